@@ -22,7 +22,7 @@ const REQUESTS: [&str; 8] =
 const SERDE: &str = "#[derive(serde::Serialize, serde::Deserialize)] #[serde(default)]";
 
 /// Returns the `rest::fields` module that encodes `field` in JSON, or `None` if serde's default encoding applies.
-fn json_form(field: &FieldDescriptorProto) -> Option<&'static str> {
+fn serde_module(field: &FieldDescriptorProto) -> Option<&'static str> {
     let is_large = field.name().ends_with("revision") || field.name() == "log_index";
     match field.r#type() {
         Type::Bytes if field.label() == Label::Repeated => Some("base64_list"),
@@ -63,8 +63,8 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         for message in &file.message_type {
             let path = format!(".mareedb.v1.{}", message.name());
             for field in &message.field {
-                if let Some(form) = json_form(field) {
-                    let with = format!(r#"#[serde(with = "crate::rest::fields::{form}")]"#);
+                if let Some(module) = serde_module(field) {
+                    let with = format!(r#"#[serde(with = "crate::rest::fields::{module}")]"#);
                     builder = builder.field_attribute(format!("{path}.{}", field.name()), with);
                 }
             }

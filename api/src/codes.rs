@@ -232,13 +232,13 @@ mod tests {
     ];
 
     #[test]
-    fn codes_are_those_of_the_contract() {
-        let got = ErrorCode::ALL.map(|code| (code.as_str(), code.http_status(), code.grpc_number()));
-        assert_eq!(got, TABLE);
+    fn codes_match_the_contract() {
+        let actual = ErrorCode::ALL.map(|code| (code.as_str(), code.http_status(), code.grpc_number()));
+        assert_eq!(actual, TABLE);
     }
 
     #[test]
-    fn texts_parse_back() {
+    fn codes_round_trip_through_strings() {
         for code in ErrorCode::ALL {
             assert_eq!(code.as_str().parse(), Ok(code));
         }

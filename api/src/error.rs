@@ -156,7 +156,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn every_code_survives_grpc() {
+    fn every_code_round_trips_through_grpc() {
         for code in ErrorCode::ALL {
             let error = ApiError::new(code, "what went wrong").with_remedy("do this");
             let status = error.to_status();
@@ -170,7 +170,7 @@ mod tests {
     }
 
     #[test]
-    fn an_overloaded_error_has_a_time_to_retry() {
+    fn only_overloaded_sets_retry_after() {
         for code in ErrorCode::ALL {
             let status = ApiError::new(code, "what went wrong").to_status();
             let retry_after = status.metadata().get(RETRY_AFTER);
@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_foreign_status_is_no_error_of_ours() {
+    fn foreign_status_is_not_an_api_error() {
         let plain = tonic::Status::unavailable("connection refused");
         assert_eq!(ApiError::from_status(&plain), None);
         let foreign = RpcStatus {

@@ -29,13 +29,13 @@ impl KeyRange {
 }
 
 /// A lower bound on lease ids, which are revisions: the first revision of the year 2020.
-const FIRST_LEASE: u64 = 1_577_836_800_000 << 18;
+const LEASE_ID_MIN: u64 = 1_577_836_800_000 << 18;
 
 /// Returns the lease id if `key` is a lock key of the form `NAME/LEASE`.
 pub fn lease_in_name(key: &[u8]) -> Option<u64> {
     let digits = &key[key.iter().rposition(|byte| *byte == b'/')? + 1..];
     let lease: u64 = std::str::from_utf8(digits).ok()?.parse().ok()?;
-    (lease >= FIRST_LEASE && lease.to_string().as_bytes() == digits).then_some(lease)
+    (lease >= LEASE_ID_MIN && lease.to_string().as_bytes() == digits).then_some(lease)
 }
 
 /// Returns the smallest key that is greater than `key`.
@@ -45,8 +45,8 @@ pub fn next_key(key: &[u8]) -> Bytes {
 
 /// Returns the exclusive end of the range of keys with `prefix`. An empty result means the end of the key space.
 pub fn after_prefix(prefix: &[u8]) -> Bytes {
-    let kept = prefix.iter().rposition(|byte| *byte != 0xff);
-    kept.map_or_else(Bytes::new, |at| {
+    let last_incrementable = prefix.iter().rposition(|byte| *byte != 0xff);
+    last_incrementable.map_or_else(Bytes::new, |at| {
         let mut end = prefix[..=at].to_vec();
         end[at] += 1;
         end.into()
@@ -59,7 +59,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_prefix_ends_where_no_key_has_it() {
+    fn after_prefix_returns_the_exclusive_end() {
         assert_eq!(&after_prefix(b"ab")[..], b"ac");
         assert_eq!(&after_prefix(b"a\xff\xff")[..], b"b");
         assert_eq!(&after_prefix(b"\xff")[..], b"");
@@ -74,7 +74,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn the_range_of_a_prefix_has_the_keys_with_it_and_no_others(prefix in bytes(), key in bytes()) {
+        fn prefix_range_contains_exactly_the_matching_keys(prefix in bytes(), key in bytes()) {
             let end = after_prefix(&prefix);
             let within = key >= prefix && (end.is_empty() || key[..] < end[..]);
             prop_assert_eq!(within, key.starts_with(&prefix));

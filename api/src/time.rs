@@ -19,9 +19,9 @@ pub struct NoTime(String);
 pub fn parse(text: &str) -> Result<u64, NoTime> {
     let parse = || {
         let (date, time) = text.trim().split_once(['T', 't', ' '])?;
-        let whole = format!("{date}T{}", time.replace(" +", "+").replace(" -", "-").replace(' ', "+"));
+        let normalised = format!("{date}T{}", time.replace(" +", "+").replace(" -", "-").replace(' ', "+"));
         let formats = ["%Y-%m-%dT%H:%M:%S%.f%#z", "%Y-%m-%dT%H:%M%#z"];
-        let time = formats.iter().find_map(|format| DateTime::parse_from_str(&whole, format).ok())?;
+        let time = formats.iter().find_map(|format| DateTime::parse_from_str(&normalised, format).ok())?;
         u64::try_from(time.timestamp_millis()).ok().filter(|ms| *ms > 0)
     };
     parse().ok_or_else(|| NoTime(text.to_owned()))
@@ -43,7 +43,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_time_needs_its_zone_and_not_its_seconds() {
+    fn time_zone_is_required_and_seconds_are_optional() {
         let ten = parse("2026-12-18T10:00:00.000Z").unwrap();
         assert_eq!(show(ten), "2026-12-18T10:00:00.000Z");
         for same in
@@ -51,8 +51,8 @@ mod tests {
         {
             assert_eq!(parse(same), Ok(ten), "{same}");
         }
-        for none in ["2026-12-18T10:00", "2026-12-18", "1969-01-01T00:00Z", "yesterday", ""] {
-            assert!(parse(none).is_err(), "{none}");
+        for invalid in ["2026-12-18T10:00", "2026-12-18", "1969-01-01T00:00Z", "yesterday", ""] {
+            assert!(parse(invalid).is_err(), "{invalid}");
         }
     }
 }

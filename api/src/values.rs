@@ -251,7 +251,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_parse_back_and_nothing_else_does() {
+    fn only_known_values_parse() {
         for value in Verdict::ALL {
             assert_eq!(value.as_str().parse(), Ok(*value));
         }

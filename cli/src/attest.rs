@@ -2,12 +2,12 @@
 
 use crate::failure::Failure;
 use crate::output;
-use crate::tamperlock::files::Kept;
+use crate::tamperlock::files::EvidenceFile;
 use clap::Args;
 use mareedb_api::v1;
 use mareedb_client::Repeat;
 use mareedb_client::{Connection, idempotency_key};
-use mareedb_trust::attested::{AttestedText, Held};
+use mareedb_trust::attested::{AttestedText, KeyState};
 use mareedb_trust::checkpoint::chain_origin;
 use mareedb_trust::keys::Keys;
 use std::path::PathBuf;
@@ -31,25 +31,25 @@ pub struct VerifyOption {
 
 /// Verifies an attestation against the keys of the trusted checkpoint or, if there is none, against the keys in the
 /// attestation itself.
-fn verify(answer: &v1::Attestation, key: &[u8], nonce: &str, trusted: Option<&Kept>) -> Result<(), String> {
+fn verify(attestation: &v1::Attestation, key: &[u8], nonce: &str, trusted: Option<&EvidenceFile>) -> Result<(), String> {
     let keys = match trusted {
-        Some(kept) if kept.evidence.checkpoint().origin != chain_origin(&answer.cluster_id, 1) => {
-            return Err(format!("it comes from a different cluster than {}", kept.path.display()));
+        Some(checkpoint) if checkpoint.evidence.checkpoint().origin != chain_origin(&attestation.cluster_id, 1) => {
+            return Err(format!("it comes from a different cluster than {}", checkpoint.path.display()));
         }
-        Some(kept) => kept.evidence.keys.clone().ok_or_else(|| format!("{} contains no validator keys", kept.path.display()))?,
+        Some(checkpoint) => checkpoint.evidence.keys.clone().ok_or_else(|| format!("{} contains no validator keys", checkpoint.path.display()))?,
         None => {
-            let named: Vec<String> = answer.validators.iter().map(|it| it.key.clone()).collect();
-            Keys::parse(&named, 0).map_err(|why| format!("its validator keys are malformed: {why}"))?
+            let listed: Vec<String> = attestation.validators.iter().map(|it| it.key.clone()).collect();
+            Keys::parse(&listed, 0).map_err(|reason| format!("its validator keys are malformed: {reason}"))?
         }
     };
-    let held = Held {
-        value: &answer.value,
-        create_revision: answer.create_revision,
-        mod_revision: answer.mod_revision,
-        version: answer.version,
+    let held = KeyState {
+        value: &attestation.value,
+        create_revision: attestation.create_revision,
+        mod_revision: attestation.mod_revision,
+        version: attestation.version,
     };
-    let text = AttestedText::new(&answer.cluster_id, nonce, key, answer.exists.then_some(held));
-    let signatures = answer.validators.iter().map(|it| &it.signature[..]);
+    let text = AttestedText::new(&attestation.cluster_id, nonce, key, attestation.exists.then_some(held));
+    let signatures = attestation.validators.iter().map(|it| &it.signature[..]);
     let signatures: Vec<&[u8]> = signatures.filter(|it| !it.is_empty()).take(SIGNATURES_MAX).collect();
     let verified = text.verify(&keys, &signatures);
     verified
@@ -58,42 +58,42 @@ fn verify(answer: &v1::Attestation, key: &[u8], nonce: &str, trusted: Option<&Ke
 }
 
 /// Returns whether the attestation lists a validator whose key is not pinned.
-fn names_others(answer: &v1::Attestation, kept: &Kept) -> bool {
-    let pinned = kept.evidence.keys.iter().flat_map(Keys::all);
-    answer.validators.iter().any(|named| pinned.clone().all(|key| key.to_string() != named.key))
+fn has_unpinned_validators(attestation: &v1::Attestation, checkpoint: &EvidenceFile) -> bool {
+    let pinned = checkpoint.evidence.keys.iter().flat_map(Keys::all);
+    attestation.validators.iter().any(|listed| pinned.clone().all(|key| key.to_string() != listed.key))
 }
 
 impl VerifyOption {
     /// Reads a key and verifies the response. Returns `None` if the validators attest that the key does not exist.
     pub async fn get(self, connection: &Connection, key: Vec<u8>) -> Result<Option<v1::Item>, Failure> {
-        let trusted = self.trust.map(Kept::load).transpose()?;
+        let trusted = self.trust.map(EvidenceFile::load).transpose()?;
         let request = v1::AttestRequest { key: key.into(), nonce: idempotency_key()?, timeout_ms: 0 };
-        let asked = connection.call(Repeat::Read, |channel, timeout_ms| {
+        let call = connection.call(Repeat::Read, |channel, timeout_ms| {
             let request = v1::AttestRequest { timeout_ms, ..request.clone() };
             async move { Connection::trust(channel).attest(request).await }
         });
-        let answer = asked.await?.into_inner();
-        verify(&answer, &request.key, &request.nonce, trusted.as_ref()).map_err(|why| {
-            let what = format!("cannot verify the response from {}: {why}", connection.endpoint());
-            if trusted.as_ref().is_some_and(|kept| names_others(&answer, kept)) {
-                return Failure::Unproved(format!("{what}; {UNKNOWN_VALIDATORS}"));
+        let attestation = call.await?.into_inner();
+        verify(&attestation, &request.key, &request.nonce, trusted.as_ref()).map_err(|reason| {
+            let message = format!("cannot verify the response from {}: {reason}", connection.endpoint());
+            if trusted.as_ref().is_some_and(|checkpoint| has_unpinned_validators(&attestation, checkpoint)) {
+                return Failure::ProofUnavailable(format!("{message}; {UNKNOWN_VALIDATORS}"));
             }
-            Failure::Broken(format!("{what}\nTry another node with --endpoint."))
+            Failure::InvalidProof(format!("{message}\nTry another node with --endpoint."))
         })?;
         if trusted.is_none() {
             output::to_stderr(
                 "note: the validator keys came from the responding node. To avoid trusting a single node, save them once and pass the file:\n      maree-db-cli tamperlock checkpoint FILE; maree-db-cli get --verify --trust FILE KEY\n",
             );
         }
-        Ok(answer.exists.then_some(v1::Item {
+        Ok(attestation.exists.then_some(v1::Item {
             expires_unix_ms: 0,
             lease: 0,
             on_expiry: None,
             key: request.key,
-            value: answer.value,
-            create_revision: answer.create_revision,
-            mod_revision: answer.mod_revision,
-            version: answer.version,
+            value: attestation.value,
+            create_revision: attestation.create_revision,
+            mod_revision: attestation.mod_revision,
+            version: attestation.version,
             ..v1::Item::default()
         }))
     }

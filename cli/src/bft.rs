@@ -16,23 +16,23 @@ use std::os::unix::ffi::OsStringExt;
 
 /// Requests the validators and their votes.
 pub async fn get_bft(connection: &Connection) -> Result<v1::BftStatus, Failure> {
-    let asked =
+    let call =
         connection.call(Repeat::Read, async |channel, _| Connection::cluster(channel).bft(v1::BftRequest {}).await);
-    Ok(asked.await?.into_inner())
+    Ok(call.await?.into_inner())
 }
 
 /// Runs `cluster bft`.
 pub async fn status(connection: &Connection, format: Format) -> Result<Exit, Failure> {
     let status = get_bft(connection).await?;
     let shown = match format {
-        Format::Table => output::bytes(screen(&status).as_bytes()),
+        Format::Table => output::bytes(render(&status).as_bytes()),
         Format::Json => output::json(&status),
     };
-    let is_sound = |it: &v1::Validator| it.state == ValidatorState::Voting.as_str();
+    let is_voting = |it: &v1::Validator| it.state == ValidatorState::Voting.as_str();
     let exit = if !status.has_quorum && status.state != TrustState::Off.as_str() {
         Exit::NoQuorum
-    } else if status.validators.iter().all(is_sound) {
-        Exit::Done
+    } else if status.validators.iter().all(is_voting) {
+        Exit::Success
     } else {
         Exit::Degraded
     };
@@ -51,7 +51,7 @@ fn row(status: &v1::BftStatus, validator: &v1::Validator) -> Vec<String> {
         .to_owned()
     };
     let voted = validator.last_heights.iter().filter(|voted| **voted).count();
-    let passed_over = if validator.is_passed_over { "; skipped as proposer" } else { "" };
+    let skipped = if validator.is_passed_over { "; skipped as proposer" } else { "" };
     vec![
         validator.name.clone(),
         thousands(validator.height),
@@ -59,11 +59,11 @@ fn row(status: &v1::BftStatus, validator: &v1::Validator) -> Vec<String> {
         mark(validator.has_precommitted),
         format!("{voted}/{}", validator.last_heights.len()),
         thousands(validator.votes_missed),
-        format!("{}{passed_over}", validator.state_text),
+        format!("{}{skipped}", validator.state_text),
     ]
 }
 
-fn screen(status: &v1::BftStatus) -> String {
+fn render(status: &v1::BftStatus) -> String {
     let mut out = format!("BFT mode. {}\n", status.text);
     if status.validators.is_empty() {
         return out;
@@ -74,9 +74,9 @@ fn screen(status: &v1::BftStatus) -> String {
         None => format!("nothing to decide, {proposer} proposes next"),
     };
     out += &format!("Height {}, decided in round {}. Now: {next}.\n", thousands(status.height), status.block_round);
-    let head = ["VALIDATOR", "HEIGHT", "PREVOTE", "PRECOMMIT", "LAST HEIGHTS", "MISSED", "STATE"].map(str::to_owned);
+    let header = ["VALIDATOR", "HEIGHT", "PREVOTE", "PRECOMMIT", "LAST HEIGHTS", "MISSED", "STATE"].map(str::to_owned);
     let rows = status.validators.iter().map(|validator| row(status, validator));
-    out += &aligned(&[head.to_vec()].into_iter().chain(rows).collect::<Vec<_>>());
+    out += &aligned(&[header.to_vec()].into_iter().chain(rows).collect::<Vec<_>>());
     out += &format!(
         "Since consensusd on {} started: {} blocks, {} commands, {} failed rounds.\nGenesis: {}\n",
         status.observed_by,
@@ -102,7 +102,7 @@ fn pending(status: &v1::BftStatus) -> String {
 }
 
 /// Reports that this node has approved a change that still needs more approvals.
-pub fn approved(status: &v1::BftStatus, format: Format) -> Result<Exit, Failure> {
+pub fn print_approval(status: &v1::BftStatus, format: Format) -> Result<Exit, Failure> {
     if format == Format::Json {
         return output::json(status);
     }
@@ -139,14 +139,14 @@ impl Guard {
         self.key.dedup();
         let keys = self.key.iter().map(|key| key.to_vec().into()).collect();
         let request = v1::GuardRequest { prefix: self.prefix.into_vec().into(), keys, timeout_ms: 0 };
-        let asked = connection.call(Repeat::Never, |channel, timeout_ms| {
+        let call = connection.call(Repeat::Never, |channel, timeout_ms| {
             let request = v1::GuardRequest { timeout_ms, ..request.clone() };
             async move { Connection::cluster(channel).set_guard(request).await }
         });
-        let status = asked.await?.into_inner();
+        let status = call.await?.into_inner();
         let guard = status.guards.iter().find(|guard| guard.prefix == request.prefix);
         if guard.map_or(&[][..], |guard| &guard.keys) != request.keys || format == Format::Json {
-            return approved(&status, format);
+            return print_approval(&status, format);
         }
         let prefix = readable(&request.prefix);
         output::line(&if self.end {

@@ -5,7 +5,7 @@ use crate::failure::{Exit, Failure};
 use crate::members;
 use crate::monitor;
 use crate::output::{self, Format};
-use crate::wait::Awaited;
+use crate::wait::Condition;
 use clap::Subcommand;
 use mareedb_api::rest::{ClusterStatus, Elections, Encoding, TransferAnswer};
 use mareedb_api::v1;
@@ -110,12 +110,12 @@ pub enum Command {
 pub async fn get_status(connection: &Connection) -> Result<v1::ClusterStatusResponse, Failure> {
     let mut first = None;
     for _ in 0..connection.endpoints().len() {
-        let asked = connection
+        let result = connection
             .call(Repeat::Read, async |channel, _| {
                 Connection::cluster(channel).status(v1::ClusterStatusRequest {}).await
             })
             .await;
-        let status = match asked {
+        let status = match result {
             Ok(status) => status.into_inner(),
             Err(failure) => return first.ok_or_else(|| failure.into()),
         };
@@ -143,22 +143,22 @@ impl Command {
             Command::Monitor { interval, count } => monitor::run(&connection, interval, count, format).await,
             Command::TransferLeadership { to } => transfer(&connection, to, format).await,
             Command::Wait { healthy, node, version, limit, timeout } => {
-                let is_alone = healthy && node.is_none() && version.is_none();
-                let awaited = Awaited {
-                    only_healthy: is_alone,
+                let only_healthy = healthy && node.is_none() && version.is_none();
+                let condition = Condition {
+                    only_healthy,
                     node,
                     version,
                     limit: timeout.filter(|_| healthy).unwrap_or(limit),
                 };
                 if healthy {
                     let connection = connection.with_timeout(crate::TIMEOUT);
-                    return awaited.run(&connection, format).await;
+                    return condition.run(&connection, format).await;
                 }
                 if let Some(timeout) = timeout.filter(|timeout| *timeout > crate::TIMEOUT_MAX) {
-                    let why = "the request timeout cannot exceed 60s: use --limit to set how long to wait";
-                    return Err(Failure::Usage(format!("--timeout {timeout:?}: {why}")));
+                    let reason = "the request timeout cannot exceed 60s: use --limit to set how long to wait";
+                    return Err(Failure::Usage(format!("--timeout {timeout:?}: {reason}")));
                 }
-                awaited.run(&connection, format).await
+                condition.run(&connection, format).await
             }
             Command::AddNode { addr, cancel: true, .. } => members::cancel(&connection, addr, format).await,
             Command::AddNode { addr, replace, reads_only, .. } => {
@@ -180,11 +180,11 @@ impl Command {
 async fn status(connection: &Connection, format: Format) -> Result<Exit, Failure> {
     let status = get_status(connection).await?;
     let shown = match format {
-        Format::Table => output::bytes(screen(&status).as_bytes()),
+        Format::Table => output::bytes(render(&status).as_bytes()),
         Format::Json => output::json(&document(&status)?),
     };
     let exit = match status.verdict.parse::<Verdict>() {
-        Ok(Verdict::Healthy) => Exit::Done,
+        Ok(Verdict::Healthy) => Exit::Success,
         Ok(Verdict::Degraded) => Exit::Degraded,
         _ => Exit::NoQuorum,
     };
@@ -242,7 +242,7 @@ fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
 
 /// Formats the status summary in BFT mode.
 fn bft_lines(status: &v1::ClusterStatusResponse, bft: &v1::BftStatus) -> String {
-    let promise = if bft.is_safe {
+    let safety = if bft.is_safe {
         "All safety properties guaranteed."
     } else if bft.has_quorum {
         "Safety is not guaranteed: too few validators are known to be healthy, or replicas have diverged."
@@ -250,7 +250,7 @@ fn bft_lines(status: &v1::ClusterStatusResponse, bft: &v1::BftStatus) -> String 
         "Cluster not operational: writes and linearizable reads wait."
     };
     format!(
-        "Cluster: {} (BFT mode active)\nMembers: {}/{} online\nBFT tolerance: {} Byzantine faults\n{promise}\nQuorum: {}/{}.\n",
+        "Cluster: {} (BFT mode active)\nMembers: {}/{} online\nBFT tolerance: {} Byzantine faults\n{safety}\nQuorum: {}/{}.\n",
         status.verdict.to_uppercase().replace('_', " "),
         status.members_online,
         status.members_total,
@@ -260,7 +260,7 @@ fn bft_lines(status: &v1::ClusterStatusResponse, bft: &v1::BftStatus) -> String 
     )
 }
 
-fn screen(status: &v1::ClusterStatusResponse) -> String {
+fn render(status: &v1::ClusterStatusResponse) -> String {
     let mut out = match &status.bft {
         // A removed node reports `no_quorum` because it serves no requests, regardless of the cluster's health.
         _ if is_removed(status) => {
@@ -270,14 +270,14 @@ fn screen(status: &v1::ClusterStatusResponse) -> String {
         None => raft_lines(status),
     };
     for reason in &status.reasons {
-        out.push_str(&with_steps(reason));
+        out.push_str(&render_reason(reason));
     }
     if status.members_total > 0 && !is_removed(status) {
         let count = status.failures_tolerated;
         out.push_str(&format!("Can still lose: {count} node{}.\n", if count == 1 { "" } else { "s" }));
     }
     for notice in &status.notices {
-        out.push_str(&with_steps(notice));
+        out.push_str(&render_reason(notice));
     }
     if let Some(licence) = &status.licence {
         out.push_str(&format!("Licence: {}\n", licence.summary));
@@ -287,32 +287,32 @@ fn screen(status: &v1::ClusterStatusResponse) -> String {
 
 /// Formats a reason and its remediation steps, with each command on its own line for easy copying. Nodes of earlier
 /// releases send no steps.
-fn with_steps(reason: &v1::Reason) -> String {
+fn render_reason(reason: &v1::Reason) -> String {
     let mut out = format!("{}: {}\n", reason.code, reason.message);
     for step in &reason.steps {
         let text = step.text.trim_end_matches(['.', ':']);
-        let what = if step.command.is_empty() { &step.link } else { &step.command };
-        out.push_str(&format!("  {text}:\n    {what}\n"));
+        let action = if step.command.is_empty() { &step.link } else { &step.command };
+        out.push_str(&format!("  {text}:\n    {action}\n"));
     }
     out
 }
 
 async fn elections(connection: &Connection, format: Format) -> Result<Exit, Failure> {
-    let answer = connection
+    let response = connection
         .call(Repeat::Read, async |channel, _| Connection::cluster(channel).elections(v1::ElectionsRequest {}).await)
         .await?
         .into_inner();
     if format == Format::Json {
-        return output::json(&Elections::from(&answer));
+        return output::json(&Elections::from(&response));
     }
-    output::bytes(election_table(&answer).as_bytes())
+    output::bytes(election_table(&response).as_bytes())
 }
 
-fn election_table(answer: &v1::ElectionsResponse) -> String {
+fn election_table(response: &v1::ElectionsResponse) -> String {
     let widest = |names: &mut dyn Iterator<Item = usize>| names.max().unwrap_or(0);
-    let leader = widest(&mut answer.items.iter().map(|election| election.leader.len())).max(6);
+    let leader = widest(&mut response.items.iter().map(|election| election.leader.len())).max(6);
     let mut out = format!("{:<20}  {:>5}  {:>6}  {:<leader$}  REASON\n", "TIME", "GROUP", "TERM", "LEADER");
-    for election in &answer.items {
+    for election in &response.items {
         let at = SystemTime::UNIX_EPOCH + Duration::from_millis(election.at_unix_ms);
         out.push_str(&format!(
             "{:<20}  {:>5}  {:>6}  {:<leader$}  {}\n",
@@ -330,7 +330,7 @@ async fn transfer(connection: &Connection, to: Option<String>, format: Format) -
     let before = get_status(connection).await?;
     let request = v1::TransferLeadershipRequest { to: to.unwrap_or_default(), timeout_ms: 0 };
     // Never retry, because a duplicate request could transfer leadership a second time.
-    let done = connection
+    let response = connection
         .call(Repeat::Never, |channel, timeout_ms| {
             let mut request = request.clone();
             request.timeout_ms = timeout_ms;
@@ -339,10 +339,10 @@ async fn transfer(connection: &Connection, to: Option<String>, format: Format) -
         .await?
         .into_inner();
     if format == Format::Json {
-        return output::json(&TransferAnswer::from(&done));
+        return output::json(&TransferAnswer::from(&response));
     }
-    let mut text = format!("Leader transferred to {}.", done.leader);
-    if let Some(old) = before.leader.filter(|old| *old != done.leader) {
+    let mut text = format!("Leader transferred to {}.", response.leader);
+    if let Some(old) = before.leader.filter(|old| *old != response.leader) {
         text.push_str(&format!(" {old} is now follower."));
     }
     output::line(&text)
@@ -384,7 +384,7 @@ mod tests {
     #[test]
     fn a_healthy_cluster_has_the_documented_output() {
         assert_eq!(
-            screen(&healthy()),
+            render(&healthy()),
             "Cluster: HEALTHY\n\
              Leader: node1 (192.168.1.10)\n\
              Members: 3/3 online\n\
@@ -405,12 +405,12 @@ mod tests {
             summary: "Example Ltd, expired on 2026-11-30".into(),
             ..v1::Licence::default()
         });
-        let text = screen(&status);
+        let text = render(&status);
         assert!(text.ends_with("\nLicence: Example Ltd, expired on 2026-11-30\n"), "{text}");
     }
 
     #[test]
-    fn the_output_has_the_reasons_of_a_bad_verdict() {
+    fn output_lists_the_reasons_for_an_unhealthy_verdict() {
         let mut status = healthy();
         status.verdict = "degraded".into();
         status.members_online = 2;
@@ -421,7 +421,7 @@ mod tests {
             message: "node3 is down".into(),
             ..v1::Reason::default()
         });
-        let text = screen(&status);
+        let text = render(&status);
         assert!(text.starts_with("Cluster: DEGRADED\n"), "{text}");
         assert!(text.contains("Members: 2/3 online\n"), "{text}");
         assert!(text.contains("node3 192.168.1.12:7001 follower down\n"), "{text}");
@@ -440,7 +440,7 @@ mod tests {
                 ..v1::Step::default()
             },
         ];
-        let text = screen(&status);
+        let text = render(&status);
         let expected = "MEMBER_DOWN: node3 is down\n  On node3, start it:\n    systemctl start mareedb\n  \
                         See what node1 says:\n    http://192.168.1.10:8080/cluster\nCan still lose: 0 nodes.\n";
         assert!(text.ends_with(expected), "{text}");
@@ -448,7 +448,7 @@ mod tests {
         let mut status = healthy();
         status.verdict = "no_quorum".into();
         status.leader = None;
-        let text = screen(&status);
+        let text = render(&status);
         assert!(text.starts_with("Cluster: NO QUORUM\nLeader: none\n"), "{text}");
 
         let forming = v1::ClusterStatusResponse {
@@ -461,7 +461,7 @@ mod tests {
             ..v1::ClusterStatusResponse::default()
         };
         assert_eq!(
-            screen(&forming),
+            render(&forming),
             "Cluster: FORMING\nLeader: none\nCluster is forming.\nFORMING: waiting for 192.168.1.12:7001\n"
         );
     }

@@ -6,7 +6,7 @@ use mareedb_config::Config;
 use std::io::{Error, ErrorKind};
 use std::path::Path;
 
-const DEFAULT: &str = "127.0.0.1:7001";
+const DEFAULT_ENDPOINT: &str = "127.0.0.1:7001";
 /// Default path of the local node's configuration file.
 pub const FILE: &str = "/etc/mareedb/maree-db.toml";
 
@@ -16,7 +16,7 @@ pub struct Target {
     /// Endpoints in `HOST:PORT` form.
     pub endpoints: Vec<String>,
     /// Whether the user specified the endpoints explicitly.
-    pub is_given: bool,
+    pub is_explicit: bool,
     /// Whether any endpoint has the `https://` scheme.
     pub is_https: bool,
     /// Whether any endpoint has the `http://` scheme.
@@ -36,8 +36,8 @@ impl Target {
         if !given.is_empty() {
             return Target::given(given, mareedb_config::load(file).ok());
         }
-        let local = configured(file, config.is_some())?;
-        let endpoints = vec![local.as_ref().map_or(DEFAULT.to_owned(), node_endpoint)];
+        let local = load_config(file, config.is_some())?;
+        let endpoints = vec![local.as_ref().map_or(DEFAULT_ENDPOINT.to_owned(), node_endpoint)];
         Ok(Target { endpoints, ..Target::given(given, local)? })
     }
 
@@ -49,7 +49,7 @@ impl Target {
         let has = |scheme| given.iter().any(|text| text.contains(scheme));
         Ok(Target {
             endpoints: given.iter().map(|text| endpoint(text)).collect::<Result<_, _>>()?,
-            is_given: !given.is_empty(),
+            is_explicit: !given.is_empty(),
             is_https: has("https://"),
             is_http: has("http://"),
             local,
@@ -65,7 +65,7 @@ pub fn endpoint(text: &str) -> Result<String, Failure> {
     let text = text.trim().trim_matches(['"', '\'']);
     if text.is_empty() {
         return Err(Failure::Usage(format!(
-            "an endpoint is empty: --endpoint and MAREEDB_ENDPOINT expect HOST or HOST:PORT, for example {DEFAULT}"
+            "an endpoint is empty: --endpoint and MAREEDB_ENDPOINT expect HOST or HOST:PORT, for example {DEFAULT_ENDPOINT}"
         )));
     }
     let text = text.strip_prefix("http://").or(text.strip_prefix("https://")).unwrap_or(text);
@@ -95,11 +95,11 @@ pub fn endpoint(text: &str) -> Result<String, Failure> {
 
 /// Loads a configuration, or returns `None` if the default endpoint should be used. The file must exist if the user
 /// specified it (`is_explicit`).
-fn configured(path: &Path, named: bool) -> Result<Option<Config>, Failure> {
+fn load_config(path: &Path, is_explicit: bool) -> Result<Option<Config>, Failure> {
     match std::fs::read_to_string(path) {
         Ok(text) => parse(&text, path).map(Some),
         Err(error) => {
-            if let Some(note) = unreadable(path, named, &error)? {
+            if let Some(note) = unreadable(path, is_explicit, &error)? {
                 output::to_stderr(&note);
             }
             Ok(None)
@@ -112,28 +112,28 @@ fn configured(path: &Path, named: bool) -> Result<Option<Config>, Failure> {
 ///
 /// # Errors
 /// Returns an error if falling back is unsafe, because the file may refer to a different node.
-fn unreadable(path: &Path, named: bool, error: &Error) -> Result<Option<String>, Failure> {
-    let why = format!("{}: cannot be read: {error}", path.display());
+fn unreadable(path: &Path, is_explicit: bool, error: &Error) -> Result<Option<String>, Failure> {
+    let reason = format!("{}: cannot be read: {error}", path.display());
     match error.kind() {
         // There is no node on this machine.
-        ErrorKind::NotFound if !named => Ok(None),
+        ErrorKind::NotFound if !is_explicit => Ok(None),
         // Only the node's user may read the file, and most nodes listen on the default address.
-        ErrorKind::PermissionDenied if !named => Ok(Some(format!(
-            "note: {why}; using {DEFAULT}. To select a node, use --endpoint HOST:7001 or MAREEDB_ENDPOINT.\n"
+        ErrorKind::PermissionDenied if !is_explicit => Ok(Some(format!(
+            "note: {reason}; using {DEFAULT_ENDPOINT}. To select a node, use --endpoint HOST:7001 or MAREEDB_ENDPOINT.\n"
         ))),
-        _ => Err(unusable(&why)),
+        _ => Err(unusable(&reason)),
     }
 }
 
-fn unusable(why: &str) -> Failure {
+fn unusable(reason: &str) -> Failure {
     Failure::Usage(format!(
         "{}\n       Fix the configuration, or specify a node with --endpoint HOST:7001 or MAREEDB_ENDPOINT.",
-        why.replace('\n', "\n       ")
+        reason.replace('\n', "\n       ")
     ))
 }
 
 fn parse(text: &str, path: &Path) -> Result<Config, Failure> {
-    mareedb_config::parse(text, &path.display().to_string()).map_err(|faults| unusable(&faults.to_string()))
+    mareedb_config::parse(text, &path.display().to_string()).map_err(|problems| unusable(&problems.to_string()))
 }
 
 /// Returns the endpoint at which local clients reach a node with this configuration.
@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn endpoints_get_a_port_and_malformed_ones_are_refused() {
+    fn endpoints_get_a_default_port_and_malformed_ones_are_rejected() {
         let ok = |text: &str| endpoint(text).unwrap();
         assert_eq!(ok("db1"), "db1:7001");
         assert_eq!(ok("10.0.0.1:9000"), "10.0.0.1:9000");
@@ -178,15 +178,15 @@ mod tests {
     fn without_an_endpoint_the_local_configuration_is_used() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("maree-db.toml");
-        assert_eq!(configured(&path, false).unwrap(), None);
+        assert_eq!(load_config(&path, false).unwrap(), None);
         std::fs::write(&path, "[server]\nlisten_addr = \"127.0.9.9\"\n").unwrap();
-        assert!(configured(&path, false).unwrap().is_some());
+        assert!(load_config(&path, false).unwrap().is_some());
         assert_eq!(endpoints(&[], Some(&path)).unwrap(), ["127.0.9.9:7001"]);
     }
 
     fn usage_error(result: Result<impl std::fmt::Debug, Failure>) -> String {
         match result {
-            Err(Failure::Usage(why)) => why,
+            Err(Failure::Usage(reason)) => reason,
             other => panic!("{other:?}"),
         }
     }
@@ -198,25 +198,25 @@ mod tests {
         let missing = usage_error(endpoints(&[], Some(&path)));
         assert!(missing.contains("maree-db.toml: cannot be read"), "{missing}");
         std::fs::write(&path, "[server]\nlisten_adr = \"127.0.9.9\"\n[clutser]\n").unwrap();
-        for named in [false, true] {
-            let why = usage_error(configured(&path, named));
+        for is_explicit in [false, true] {
+            let reason = usage_error(load_config(&path, is_explicit));
             for part in [":2: server.listen_adr", ":3: clutser", "--endpoint"] {
-                assert!(why.contains(part), "{why}");
+                assert!(reason.contains(part), "{reason}");
             }
         }
         // An invalid configuration is ignored when an endpoint is given.
         let given = endpoints(&["db1".to_owned()], Some(&path)).unwrap();
         assert_eq!(given, ["db1:7001"]);
         std::fs::write(&path, b"\xff").unwrap();
-        usage_error(configured(&path, false));
+        usage_error(load_config(&path, false));
     }
 
     #[test]
     fn without_a_readable_file_the_default_is_used_with_a_note() {
-        let unreadable = |kind: ErrorKind, named| unreadable(Path::new(FILE), named, &kind.into());
+        let unreadable = |kind: ErrorKind, is_explicit| unreadable(Path::new(FILE), is_explicit, &kind.into());
         assert_eq!(unreadable(ErrorKind::NotFound, false).unwrap(), None);
         let note = unreadable(ErrorKind::PermissionDenied, false).unwrap().unwrap();
-        assert!(note.contains(FILE) && note.contains(DEFAULT), "{note}");
+        assert!(note.contains(FILE) && note.contains(DEFAULT_ENDPOINT), "{note}");
         usage_error(unreadable(ErrorKind::IsADirectory, false));
         for kind in [ErrorKind::NotFound, ErrorKind::PermissionDenied] {
             usage_error(unreadable(kind, true));

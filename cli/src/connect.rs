@@ -32,7 +32,7 @@ pub struct Options {
 
 /// The kind of access that a command needs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub enum Work {
+pub enum AccessKind {
     /// Access to keys, which nodes do not serve on the admin socket.
     Keys,
     /// Administration of the node or its cluster.
@@ -49,8 +49,8 @@ fn local_ca(local: Option<&Config>) -> Option<PathBuf> {
     if tls.as_ref().is_some_and(|tls| tls.mode == TlsMode::Off) {
         return None;
     }
-    let own = PathBuf::from(tls.unwrap_or_default().file);
-    [own.with_file_name(CA_FILE), own].into_iter().find(|file| std::fs::File::open(file).is_ok())
+    let node_file = PathBuf::from(tls.unwrap_or_default().file);
+    [node_file.with_file_name(CA_FILE), node_file].into_iter().find(|file| std::fs::File::open(file).is_ok())
 }
 
 impl Options {
@@ -63,7 +63,7 @@ impl Options {
         };
         let mut all = given.or(Credentials::find(self.credentials.as_deref()).map_err(usage)?);
         if let (Some(user), None) = (&all.user, &all.password) {
-            all.password = password::ask(&format!("Password for {user}: "));
+            all.password = password::prompt(&format!("Password for {user}: "));
         }
         Ok(all)
     }
@@ -72,12 +72,12 @@ impl Options {
     ///
     /// # Errors
     /// Returns an error if a file is unusable or the credentials are incomplete.
-    pub fn security(&self, target: &Target, work: Work) -> Result<Security, Failure> {
+    pub fn security(&self, target: &Target, access: AccessKind) -> Result<Security, Failure> {
         let (mut credentials, local) = (self.credentials()?, target.local.as_ref());
-        let is_told = credentials.ca.is_some() || credentials.cert.is_some();
+        let has_tls_files = credentials.ca.is_some() || credentials.cert.is_some();
         let security = if target.is_https {
             Security::with_tls(&credentials)
-        } else if is_told || target.is_http {
+        } else if has_tls_files || target.is_http {
             Security::new(&credentials)
         } else {
             credentials.ca = local_ca(local);
@@ -85,7 +85,7 @@ impl Options {
             Security::new(&credentials).map(|it| if is_required { it } else { it.or_plain() })
         };
         let security = security.map_err(usage)?;
-        Ok(match local.filter(|_| work == Work::Administration && !target.is_given && !credentials.name_a_user()) {
+        Ok(match local.filter(|_| access == AccessKind::Administration && !target.is_explicit && !credentials.name_a_user()) {
             Some(local) => security
                 .through_socket(&config::node_endpoint(local), Path::new(&local.server.data_dir).join(ADMIN_SOCKET)),
             None => security,
@@ -95,7 +95,7 @@ impl Options {
 
 /// Returns whether other members may deny requests that are allowed on this connection. The permissions of an admin
 /// socket apply only to its own node.
-pub async fn has_own_rights(connection: &Connection) -> Result<bool, Failure> {
+pub async fn has_local_only_permissions(connection: &Connection) -> Result<bool, Failure> {
     if !connection.security().has_socket() {
         return Ok(false);
     }

@@ -11,9 +11,9 @@ use tonic::Response;
 /// # Errors
 /// Returns an error if no node responds or the request is rejected.
 pub async fn overview(connection: &Connection) -> Result<Option<v1::Overview>, Failure> {
-    let asked = connection
+    let call = connection
         .call(Repeat::Read, async |channel, _| Connection::cluster(channel).overview(v1::OverviewRequest {}).await);
-    if_known(asked.await.map_err(Failure::from))
+    if_supported(call.await.map_err(Failure::from))
 }
 
 /// Requests the history for a time window: 10m, 1h, 6h or 7d. Returns `None` if the node's release does not support the
@@ -22,17 +22,17 @@ pub async fn overview(connection: &Connection) -> Result<Option<v1::Overview>, F
 /// # Errors
 /// Returns an error if no node responds or the request is rejected.
 pub async fn history(connection: &Connection, window: &str) -> Result<Option<v1::History>, Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, _| {
+    let call = connection.call(Repeat::Read, async |channel, _| {
         let window = window.to_owned();
         Connection::cluster(channel).history(v1::HistoryRequest { window }).await
     });
-    if_known(asked.await.map_err(Failure::from))
+    if_supported(call.await.map_err(Failure::from))
 }
 
 /// Returns the response, or `None` if the node does not support the request.
-pub fn if_known<T>(asked: Result<Response<T>, Failure>) -> Result<Option<T>, Failure> {
-    match asked {
-        Ok(answer) => Ok(Some(answer.into_inner())),
+pub fn if_supported<T>(result: Result<Response<T>, Failure>) -> Result<Option<T>, Failure> {
+    match result {
+        Ok(response) => Ok(Some(response.into_inner())),
         Err(Failure::Api(error)) if error.code == ErrorCode::Unsupported => Ok(None),
         Err(failure) => Err(failure),
     }

@@ -25,9 +25,9 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::task::LocalSet;
 
 /// Timeout for one request. A history request takes two seconds while another node is unresponsive.
-const LIMIT: Duration = Duration::from_secs(5);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for reading the systemd journal.
-const JOURNAL_LIMIT: Duration = Duration::from_secs(20);
+const JOURNAL_TIMEOUT: Duration = Duration::from_secs(20);
 const JOURNAL_BYTES_MAX: u64 = 64 << 20;
 /// Time windows for which the history is collected.
 const WINDOWS: [&str; 4] = ["10m", "1h", "6h", "7d"];
@@ -65,7 +65,7 @@ impl Command {
         let Command::Bundle { file } = self;
         let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let name = format!("maree-db-debug-{}", now.replace([':', '-'], ""));
-        let to = Target::create(file.unwrap_or_else(|| format!("{name}.tar.gz").into()))?;
+        let archive_file = ArchiveFile::create(file.unwrap_or_else(|| format!("{name}.tar.gz").into()))?;
         let listen = |kind| signal(kind).map_err(|error| Failure::Local(error.to_string()));
         let mut interrupted = listen(SignalKind::interrupt())?;
         let mut terminated = listen(SignalKind::terminate())?;
@@ -77,27 +77,27 @@ impl Command {
             _ = terminated.recv() => return Ok(Exit::Terminated),
         }
         let missing = bundle.missing.clone();
-        let (path, bytes) = to.write(&bundle.into_archive(&name)?)?;
+        let (path, bytes) = archive_file.write(&bundle.into_archive(&name)?)?;
         if format == Format::Json {
             return output::json(&json!({"file": path, "bytes": bytes, "missing": missing}));
         }
         let mut text = format!("{} ({}), without keys and values.\n", path.display(), size(bytes));
-        for Missing { what, why } in missing {
-            text.push_str(&format!("Not included: {what}: {why}\n"));
+        for Missing { what: item, why: reason } in missing {
+            text.push_str(&format!("Not included: {item}: {reason}\n"));
         }
         output::bytes(text.as_bytes())
     }
 }
 
 /// The output file, readable only by its owner. It is removed on drop unless it was written completely.
-struct Target {
+struct ArchiveFile {
     path: PathBuf,
     file: File,
-    is_whole: bool,
+    is_complete: bool,
 }
 
-impl Target {
-    fn create(path: PathBuf) -> Result<Target, Failure> {
+impl ArchiveFile {
+    fn create(path: PathBuf) -> Result<ArchiveFile, Failure> {
         let file =
             OpenOptions::new().write(true).create_new(true).mode(0o600).open(&path).map_err(|error| {
                 match error.kind() {
@@ -108,20 +108,20 @@ impl Target {
                     _ => Failure::Local(format!("{}: {error}", path.display())),
                 }
             })?;
-        Ok(Target { path, file, is_whole: false })
+        Ok(ArchiveFile { path, file, is_complete: false })
     }
 
     fn write(mut self, bytes: &[u8]) -> Result<(PathBuf, u64), Failure> {
         let written = self.file.write_all(bytes).and_then(|()| self.file.sync_all());
         written.map_err(|error| Failure::Local(format!("{}: {error}", self.path.display())))?;
-        self.is_whole = true;
+        self.is_complete = true;
         Ok((self.path.clone(), bytes.len() as u64))
     }
 }
 
-impl Drop for Target {
+impl Drop for ArchiveFile {
     fn drop(&mut self) {
-        if !self.is_whole {
+        if !self.is_complete {
             let _ = fs::remove_file(&self.path);
         }
     }
@@ -159,26 +159,26 @@ impl Bundle {
         }
         // The timeout is divided among the endpoints, so scale it by their number.
         let count = u32::try_from(endpoints.len()).unwrap_or(1);
-        let connection = Connection::secured(endpoints, LIMIT * count, security);
+        let connection = Connection::secured(endpoints, REQUEST_TIMEOUT * count, security);
         progress("cluster status");
         let status = get_status(&connection).await;
         let documents =
-            status.as_ref().map_err(why).and_then(|status| document(status).map_err(|failure| why(&failure)));
+            status.as_ref().map_err(reason).and_then(|status| document(status).map_err(|failure| reason(&failure)));
         self.add("cluster/status.json", documents.as_ref().map_err(String::clone));
         self.versions(status.as_ref().ok());
         let Ok(status) = status else {
-            let why = "no node responded";
-            self.miss("cluster/overview.json, cluster/history-*.json, cluster/tamperlock.json, nodes/", why);
+            let reason = "no node responded";
+            self.record_missing("cluster/overview.json, cluster/history-*.json, cluster/tamperlock.json, nodes/", reason);
             return;
         };
         progress("cluster overview and history");
-        Box::pin(self.views(&connection)).await;
+        Box::pin(self.collect_cluster(&connection)).await;
         progress("node status and metrics");
-        self.nodes(&connection, &status).await;
+        self.collect_nodes(&connection, &status).await;
     }
 
     /// Collects the cluster-wide documents concurrently.
-    async fn views(&mut self, connection: &Connection) {
+    async fn collect_cluster(&mut self, connection: &Connection) {
         // Use separate connections, so that each request fails over independently.
         let [one, two, three, four, five, six] = std::array::from_fn(|_| connection.with([]));
         let [minutes, hour, hours, days] = WINDOWS;
@@ -190,39 +190,39 @@ impl Bundle {
             history(&five, days),
             tamperlock::get_status(&six),
         );
-        self.add("cluster/overview.json", told(&overview));
-        self.add("cluster/tamperlock.json", chains.as_ref().map_err(why));
+        self.add("cluster/overview.json", supported_response(&overview));
+        self.add("cluster/tamperlock.json", chains.as_ref().map_err(reason));
         for (window, found) in WINDOWS.iter().zip([minutes, hour, hours, days]) {
             let name = format!("cluster/history-{window}.json");
-            self.add(&name, told(&found));
+            self.add(&name, supported_response(&found));
         }
     }
 
     /// Collects the documents of all nodes concurrently, so that an unresponsive node does not delay the others.
-    async fn nodes(&mut self, connection: &Connection, status: &v1::ClusterStatusResponse) {
-        let asking = LocalSet::new();
+    async fn collect_nodes(&mut self, connection: &Connection, status: &v1::ClusterStatusResponse) {
+        let tasks = LocalSet::new();
         let parts = status.members.iter().cloned().map(|mut member| {
             if connection.security().has_socket() && member.name == status.observed_by {
                 // The admin socket serves both gRPC and REST.
                 (member.addr, member.rest_addr) = (connection.endpoint().into(), connection.endpoint().into());
             }
-            let connection = connection.to(&member.addr, LIMIT);
+            let connection = connection.to(&member.addr, REQUEST_TIMEOUT);
             let part = async move {
                 let mut part = Bundle::default();
-                part.node(&member, &connection).await;
+                part.collect_node(&member, &connection).await;
                 part
             };
-            asking.spawn_local(part)
+            tasks.spawn_local(part)
         });
         let parts: Vec<_> = parts.collect();
-        let collected = asking.run_until(async {
+        let collected = tasks.run_until(async {
             for part in parts {
                 match part.await {
                     Ok(part) => {
                         self.files.extend(part.files);
                         self.missing.extend(part.missing);
                     }
-                    Err(error) => self.miss("nodes/", error.to_string()),
+                    Err(error) => self.record_missing("nodes/", error.to_string()),
                 }
             }
         });
@@ -230,25 +230,25 @@ impl Bundle {
     }
 
     /// Collects the status, elections and metrics of one node.
-    async fn node(&mut self, member: &v1::Member, connection: &Connection) {
+    async fn collect_node(&mut self, member: &v1::Member, connection: &Connection) {
         let is_plain = |c: char| c.is_ascii_alphanumeric() || c == '-' || c == '_';
         let name = member.name.replace(|c| !is_plain(c), "_");
-        let file = |what: &str| format!("nodes/{name}/{what}");
+        let file = |item: &str| format!("nodes/{name}/{item}");
 
-        let asked = connection
+        let call = connection
             .call(Repeat::Read, async |channel, _| Connection::node(channel).status(v1::NodeStatusRequest {}).await);
-        match asked.await {
+        match call.await {
             Ok(node) => self.add(&file("node.json"), Ok(&NodeStatus::from(node.get_ref()))),
             // Skip the remaining requests instead of waiting for this node again.
-            Err(error) => return self.miss(&file(""), why(&error.into())),
+            Err(error) => return self.record_missing(&file(""), reason(&error.into())),
         }
-        let asked = connection.call(Repeat::Read, async |channel, _| {
+        let call = connection.call(Repeat::Read, async |channel, _| {
             Connection::cluster(channel).elections(v1::ElectionsRequest {}).await
         });
-        let elections = asked.await.map_err(|error| why(&error.into()));
-        let elections = elections.map(|answer| Elections::from(answer.get_ref()));
+        let elections = call.await.map_err(|error| reason(&error.into()));
+        let elections = elections.map(|response| Elections::from(response.get_ref()));
         self.add(&file("elections.json"), elections.as_ref().map_err(String::clone));
-        let metrics = http::get(connection.security(), &member.rest_addr, "/metrics", LIMIT).await;
+        let metrics = http::get(connection.security(), &member.rest_addr, "/metrics", REQUEST_TIMEOUT).await;
         self.put(&file("metrics.txt"), metrics.map(|text| text.to_vec()));
     }
 
@@ -256,7 +256,7 @@ impl Bundle {
     fn settings(&mut self, path: &Path) {
         match mareedb_config::load(path) {
             Ok(config) => self.add("settings.json", Ok(&config)),
-            Err(problems) => self.miss("settings.json", problems.to_string()),
+            Err(problems) => self.record_missing("settings.json", problems.to_string()),
         }
     }
 
@@ -287,14 +287,14 @@ impl Bundle {
     fn put(&mut self, name: &str, content: Result<Vec<u8>, String>) {
         match content {
             Ok(content) => self.files.push((name.to_owned(), content)),
-            Err(why) => self.miss(name, why),
+            Err(reason) => self.record_missing(name, reason),
         }
     }
 
-    fn miss(&mut self, what: &str, why: impl Into<String>) {
-        let why: String = why.into();
-        let words: Vec<&str> = why.split_whitespace().collect();
-        self.missing.push(Missing { what: what.to_owned(), why: words.join(" ") });
+    fn record_missing(&mut self, item: &str, reason: impl Into<String>) {
+        let reason: String = reason.into();
+        let words: Vec<&str> = reason.split_whitespace().collect();
+        self.missing.push(Missing { what: item.to_owned(), why: words.join(" ") });
     }
 
     /// Builds the compressed archive, with `missing.json` as its first file.
@@ -318,16 +318,16 @@ impl Bundle {
     }
 }
 
-fn progress(what: &str) {
-    output::to_stderr(&format!("collecting: {what}\n"));
+fn progress(item: &str) {
+    output::to_stderr(&format!("collecting: {item}\n"));
 }
 
 /// Returns the response to a request that earlier releases do not support, or the reason why there is none.
-fn told<T>(answer: &Result<Option<T>, Failure>) -> Result<&T, String> {
-    match answer {
-        Ok(Some(answer)) => Ok(answer),
+fn supported_response<T>(response: &Result<Option<T>, Failure>) -> Result<&T, String> {
+    match response {
+        Ok(Some(response)) => Ok(response),
         Ok(None) => Err("not supported by the node's release".into()),
-        Err(failure) => Err(why(failure)),
+        Err(failure) => Err(reason(failure)),
     }
 }
 
@@ -342,7 +342,7 @@ fn journal() -> Result<Vec<u8>, String> {
         // Keep only the newest lines.
         "--lines=200000",
     ];
-    let text = program::output("journalctl", &arguments, JOURNAL_BYTES_MAX, JOURNAL_LIMIT)?;
+    let text = program::output("journalctl", &arguments, JOURNAL_BYTES_MAX, JOURNAL_TIMEOUT)?;
     if text.is_empty() {
         return Err("the journal has no entries for the mareedb unit, or you do not have permission to read them".into());
     }
@@ -350,10 +350,10 @@ fn journal() -> Result<Vec<u8>, String> {
 }
 
 /// Describes why a request failed, omitting the remedy for connection failures.
-fn why(failure: &Failure) -> String {
+fn reason(failure: &Failure) -> String {
     match failure {
         Failure::NoConnection(tried) => {
-            let tried = tried.iter().map(|(endpoint, why)| format!("{endpoint}: {why}"));
+            let tried = tried.iter().map(|(endpoint, reason)| format!("{endpoint}: {reason}"));
             tried.collect::<Vec<_>>().join("; ")
         }
         other => other.text(),
@@ -361,15 +361,15 @@ fn why(failure: &Failure) -> String {
 }
 
 fn remove_keys(document: &mut Value) {
-    for (place, fields) in KEY_FIELDS {
-        let holders = match document.pointer_mut(place) {
+    for (pointer, fields) in KEY_FIELDS {
+        let parents = match document.pointer_mut(pointer) {
             Some(Value::Array(items)) => items.iter_mut().collect(),
             Some(one) => vec![one],
             None => Vec::new(),
         };
-        for holder in holders.into_iter().filter_map(Value::as_object_mut) {
+        for parent in parents.into_iter().filter_map(Value::as_object_mut) {
             for field in fields {
-                holder.remove(*field);
+                parent.remove(*field);
             }
         }
     }
@@ -395,7 +395,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn keys_of_users_are_in_no_document() {
+    fn user_keys_are_redacted_from_all_documents() {
         let key = "orders/4711";
         let partition = v1::Partition { id: 3, start: key.into(), end: key.into(), ..v1::Partition::default() };
         let overview = v1::Overview {
@@ -431,20 +431,20 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_sound_secret_are_left_out() {
+    fn settings_with_sensitive_names_are_redacted() {
         let mut settings = json!({"server": {"tls_private_key": "a", "rest_port": 1, "Api_Token": "b"}});
         remove_secrets(&mut settings);
         assert_eq!(settings, json!({"server": {"rest_port": 1}}));
     }
 
     #[test]
-    fn a_file_that_did_not_become_whole_is_removed() {
+    fn an_incomplete_file_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("a.tar.gz");
-        drop(Target::create(path.clone()).unwrap());
+        drop(ArchiveFile::create(path.clone()).unwrap());
         assert!(!path.exists());
         fs::write(&path, "precious").unwrap();
-        assert!(matches!(Target::create(path.clone()), Err(Failure::Usage(_))));
+        assert!(matches!(ArchiveFile::create(path.clone()), Err(Failure::Usage(_))));
         assert_eq!(fs::read(&path).unwrap(), b"precious");
     }
 }

@@ -9,7 +9,7 @@ use std::process::ExitCode;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Exit {
     /// The command succeeded. For `cluster status`, the cluster is healthy.
-    Done = 0,
+    Success = 0,
     /// The command failed.
     Failed = 1,
     /// No node responded.
@@ -19,9 +19,9 @@ pub enum Exit {
     /// The cluster has no quorum or, for `cluster status`, is still forming.
     NoQuorum = 11,
     /// `doctor` found a problem, or a proof is invalid.
-    Unwell = 12,
+    CheckFailed = 12,
     /// A proof is unavailable. For a write with `--receipt`, the write itself succeeded.
-    Unproved = 13,
+    ProofUnavailable = 13,
     /// The lock was lost while its command was running.
     LockLost = 14,
     /// The arguments or the configuration are invalid.
@@ -50,9 +50,9 @@ pub enum Failure {
     /// A local error, such as a failed file operation.
     Local(String),
     /// A proof failed verification.
-    Broken(String),
+    InvalidProof(String),
     /// A proof is unavailable, which is not evidence of tampering.
-    Unproved(String),
+    ProofUnavailable(String),
     /// The user pressed Ctrl-C. The cluster continues the operation in the background.
     Interrupted,
     /// The reader closed standard output. The command exits successfully.
@@ -73,10 +73,10 @@ impl Failure {
             Failure::Api(_) | Failure::Local(_) => Exit::Failed,
             Failure::NoConnection(_) => Exit::NoConnection,
             Failure::Usage(_) => Exit::Usage,
-            Failure::Broken(_) => Exit::Unwell,
-            Failure::Unproved(_) => Exit::Unproved,
+            Failure::InvalidProof(_) => Exit::CheckFailed,
+            Failure::ProofUnavailable(_) => Exit::ProofUnavailable,
             Failure::Interrupted => Exit::Interrupted,
-            Failure::Closed => Exit::Done,
+            Failure::Closed => Exit::Success,
         }
     }
 
@@ -105,19 +105,19 @@ impl Failure {
             }
             Failure::NoConnection(tried) => {
                 let mut text = String::from("error: no node responded\n");
-                for (endpoint, why) in tried {
-                    text.push_str(&format!("       {endpoint}: {why}\n"));
+                for (endpoint, reason) in tried {
+                    text.push_str(&format!("       {endpoint}: {reason}\n"));
                 }
-                let way_out = way_out(tried);
-                text.push_str(&format!("       {way_out}\n"));
+                let remedy = remedy(tried);
+                text.push_str(&format!("       {remedy}\n"));
                 text
             }
             Failure::Command(_, note) => note.clone(),
-            Failure::Usage(why) | Failure::Local(why) | Failure::LockLost(why) => {
-                format!("error: {why}\n")
+            Failure::Usage(reason) | Failure::Local(reason) | Failure::LockLost(reason) => {
+                format!("error: {reason}\n")
             }
-            Failure::Broken(why) => format!("error: BROKEN PROOF: {}\n", indented(why)),
-            Failure::Unproved(why) => format!("error: no proof: {}\n", indented(why)),
+            Failure::InvalidProof(reason) => format!("error: BROKEN PROOF: {}\n", indented(reason)),
+            Failure::ProofUnavailable(reason) => format!("error: no proof: {}\n", indented(reason)),
             Failure::Interrupted => {
                 "The change continues in the background. To follow it, run maree-db-cli cluster jobs.\n".into()
             }
@@ -127,14 +127,14 @@ impl Failure {
 }
 
 /// Chooses a remedy based on the connection errors of the endpoints that were tried.
-fn way_out(tried: &[(String, String)]) -> &'static str {
-    let of_tls = tried.iter().find_map(|(_, why)| why.strip_prefix(TLS_FAILS));
-    match of_tls {
+fn remedy(tried: &[(String, String)]) -> &'static str {
+    let tls_error = tried.iter().find_map(|(_, reason)| reason.strip_prefix(TLS_FAILS));
+    match tls_error {
         None => "Check that a node is running there (systemctl status mareedb), or specify another with --endpoint HOST:7001.",
-        Some(why) if why.contains("that it was shown") => {
+        Some(reason) if reason.contains("that it was shown") => {
             "The node rejected your client certificate. Get a new one from the cluster's current CA: maree-db-cli cert renew FILE."
         }
-        Some(why) if why.contains("not valid for name") => {
+        Some(reason) if reason.contains("not valid for name") => {
             "Connect using one of those names, or reissue the node's certificate with this address: see docs/tls.md."
         }
         Some(_) => "Inspect the node's certificate with maree-db-cli cert show HOST:7001, and specify its CA with --ca FILE: see docs/tls.md.",
@@ -170,14 +170,14 @@ impl From<Error> for Failure {
                     "{endpoint} responded but is not a gRPC server; nothing was done\n       If this is a node's REST port, use its gRPC port (cluster.consensus_port) instead: --endpoint {host}:{GRPC_PORT}"
                 ))
             }
-            Error::Other(why) => Failure::Local(why),
+            Error::Other(reason) => Failure::Local(reason),
         }
     }
 }
 
 impl Failure {
     /// Converts an error for a command that is safe to rerun and has no `--idempotency-key` option.
-    pub fn repeatable(error: Error) -> Failure {
+    pub fn rerunnable(error: Error) -> Failure {
         match error {
             Error::OutcomeUnknown { error, .. } => {
                 let remedy =

@@ -51,16 +51,16 @@ impl History {
             });
             let page = page.await?.into_inner();
             if page.changes.is_empty() && request.before_revision == 0 {
-                let why =
+                let reason =
                     format!("the key '{}' does not exist and has no retained history", readable(&request.key));
-                return Err(ApiError::new(ErrorCode::NotFound, why).into());
+                return Err(ApiError::new(ErrorCode::NotFound, reason).into());
             }
             for change in &page.changes {
                 show_change(change, false, format)?;
                 (request.before_revision, request.limit) = (change.revision, request.limit.saturating_sub(1));
             }
             if !page.more || (self.limit > 0 && request.limit == 0) {
-                return Ok(Exit::Done);
+                return Ok(Exit::Success);
             }
         }
     }
@@ -84,15 +84,15 @@ impl Retention {
             history_ms: u64::try_from(time.as_millis()).unwrap_or(u64::MAX),
             oldest_revision: 0,
         });
-        let kept =
+        let retention =
             connection.call(if set.is_some() { Repeat::Harmless } else { Repeat::Read }, |channel, timeout_ms| {
                 let request = v1::RetentionRequest { set: set.clone(), timeout_ms };
                 async move { Connection::kv(channel).retention(request).await }
             });
-        let kept = kept.await?.into_inner();
+        let retention = retention.await?.into_inner();
         if format == Format::Json {
             return output::json(
-                &rest::Retention::from_proto(&kept, Encoding::Base64)
+                &rest::Retention::from_proto(&retention, Encoding::Base64)
                     .map_err(|error| Failure::Local(error.to_string()))?,
             );
         }
@@ -100,11 +100,11 @@ impl Retention {
             0 => "back to the beginning".into(),
             revision => format!("back to {} (revision {revision})", time::show(time::of_revision(revision))),
         };
-        output::line(&format!("all keys: {}", back_to(kept.oldest_revision)))?;
-        for it in &kept.prefixes {
+        output::line(&format!("all keys: {}", back_to(retention.oldest_revision)))?;
+        for it in &retention.prefixes {
             let time = humantime::format_duration(Duration::from_millis(it.history_ms));
             output::line(&format!("'{}': {}, retained for {time}", readable(&it.prefix), back_to(it.oldest_revision)))?;
         }
-        Ok(Exit::Done)
+        Ok(Exit::Success)
     }
 }

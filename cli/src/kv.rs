@@ -11,7 +11,7 @@ use mareedb_api::v1::{self, Consistency};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_client::Repeat;
 use mareedb_client::{Connection, idempotency_key};
-use mareedb_trust::receipt::Written;
+use mareedb_trust::receipt::OwnedWrite;
 use mareedb_trust::signed_write::Branch;
 use std::ffi::OsString;
 use std::io::Read;
@@ -69,7 +69,7 @@ pub fn bytes_of(argument: &OsString) -> bytes::Bytes {
 }
 
 /// Reads a file, or standard input if the path is `-`.
-pub fn content(path: &std::path::Path) -> Result<Vec<u8>, Failure> {
+pub fn read_input(path: &std::path::Path) -> Result<Vec<u8>, Failure> {
     let mut bytes = Vec::new();
     let read = if path.as_os_str() == "-" {
         std::io::stdin().lock().read_to_end(&mut bytes).map(drop)
@@ -86,8 +86,8 @@ impl Put {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
         let receipt = self.receipt.prepare()?;
         let value = match (self.file, self.value) {
-            (Some(path), _) => content(&path)?,
-            (None, Some(value)) if value == "-" => content(std::path::Path::new("-"))?,
+            (Some(path), _) => read_input(&path)?,
+            (None, Some(value)) if value == "-" => read_input(std::path::Path::new("-"))?,
             (None, value) => value.unwrap_or_default().into_vec(),
         };
         let key = key_or_random(self.idempotency_key)?;
@@ -113,7 +113,7 @@ impl Put {
                 value: self.on_expiry_value.as_ref().map(bytes_of),
             }),
         };
-        let done = connection
+        let response = connection
             .call(Repeat::Keyed(&key), |channel, timeout_ms| {
                 let mut request = request.clone();
                 request.timeout_ms = timeout_ms;
@@ -122,16 +122,16 @@ impl Put {
             .await?
             .into_inner();
         let shown = match format {
-            Format::Table => output::line(&format!("OK revision {}", done.revision)),
+            Format::Table => output::line(&format!("OK revision {}", response.revision)),
             Format::Json => {
-                output::json(&PutAnswer { key: base64(request.key.as_ref()), revision: Decimal(done.revision) })
+                output::json(&PutAnswer { key: base64(request.key.as_ref()), revision: Decimal(response.revision) })
             }
         };
         let Some(receipt) = receipt else {
             return shown;
         };
-        let writes = vec![Written { key: request.key.into(), value: Some(request.value.into()) }];
-        receipt.save(&connection, done.revision, writes, format).await?;
+        let writes = vec![OwnedWrite { key: request.key.into(), value: Some(request.value.into()) }];
+        receipt.save(&connection, response.revision, writes, format).await?;
         shown
     }
 }
@@ -181,9 +181,9 @@ impl Freshness {
     }
 
     /// Prints a note if the result of a stale read may be several seconds old.
-    pub fn note_age(&self, age_ms: Option<u64>) {
-        const NOTED_MS: u64 = 3_000;
-        if let Some(ms @ NOTED_MS..) = age_ms.filter(|_| self.stale) {
+    pub fn warn_if_stale(&self, age_ms: Option<u64>) {
+        const WARN_AGE_MS: u64 = 3_000;
+        if let Some(ms @ WARN_AGE_MS..) = age_ms.filter(|_| self.stale) {
             output::to_stderr(&format!("note: the node was last known to be up to date {} s ago\n", ms / 1000));
         }
     }
@@ -213,14 +213,14 @@ impl Get {
         let found = if self.verify.verify {
             self.verify.get(&connection, request.key.into()).await?
         } else {
-            let asked = connection.call(Repeat::Read, |channel, timeout_ms| {
+            let call = connection.call(Repeat::Read, |channel, timeout_ms| {
                 let mut request = request.clone();
                 request.timeout_ms = timeout_ms;
                 async move { Connection::kv(channel).get(request).await }
             });
-            let answer = asked.await?.into_inner();
-            self.freshness.note_age(answer.age_ms);
-            answer.item
+            let response = call.await?.into_inner();
+            self.freshness.warn_if_stale(response.age_ms);
+            response.item
         };
         let Some(item) = found else {
             return Err(ApiError::new(
@@ -270,7 +270,7 @@ impl Del {
     async fn run_for_prefix(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
         let key = key_or_random(self.idempotency_key)?;
         let range = Some(v1::KeyRange::of_prefix(self.key.as_bytes()));
-        let done = connection.call(Repeat::Keyed(&key), |channel, timeout_ms| {
+        let response = connection.call(Repeat::Keyed(&key), |channel, timeout_ms| {
             let request = v1::DeleteRangeRequest {
                 range: range.clone(),
                 all: self.all,
@@ -279,10 +279,10 @@ impl Del {
             };
             async move { Connection::kv(channel).delete_range(request).await }
         });
-        let done = done.await?.into_inner();
+        let response = response.await?.into_inner();
         match format {
-            Format::Table => output::line(&format!("deleted: {}", done.deleted)),
-            Format::Json => output::json(&mareedb_api::rest::DeleteRangeAnswer::from(done)),
+            Format::Table => output::line(&format!("deleted: {}", response.deleted)),
+            Format::Json => output::json(&mareedb_api::rest::DeleteRangeAnswer::from(response)),
         }
     }
 
@@ -303,7 +303,7 @@ impl Del {
             idempotency_key: key.clone(),
             timeout_ms: 0,
         };
-        let done = connection
+        let response = connection
             .call(Repeat::Keyed(&key), |channel, timeout_ms| {
                 let mut request = request.clone();
                 request.timeout_ms = timeout_ms;
@@ -312,16 +312,16 @@ impl Del {
             .await?
             .into_inner();
         let shown = match format {
-            Format::Table if done.deleted => output::line("deleted"),
+            Format::Table if response.deleted => output::line("deleted"),
             Format::Table => output::line("there was no such key"),
-            Format::Json => output::json(&DeleteAnswer::from(&done)),
+            Format::Json => output::json(&DeleteAnswer::from(&response)),
         };
         let Some(receipt) = receipt else {
             return shown;
         };
-        let deletion = Written { key: request.key.into(), value: None };
-        let writes = Vec::from_iter(done.deleted.then_some(deletion));
-        receipt.save(&connection, done.revision(), writes, format).await?;
+        let deletion = OwnedWrite { key: request.key.into(), value: None };
+        let writes = Vec::from_iter(response.deleted.then_some(deletion));
+        receipt.save(&connection, response.revision(), writes, format).await?;
         shown
     }
 }

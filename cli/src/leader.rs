@@ -6,18 +6,18 @@ use mareedb_api::v1;
 use mareedb_client::Connection;
 
 /// Returns the address of the leader for `key`, if it is reachable and is not the node behind `connection`.
-pub async fn elsewhere(asked: Connection, key: Vec<u8>) -> Option<String> {
-    let status = get_status(&asked).await.ok()?;
+pub async fn find_remote(connection: Connection, key: Vec<u8>) -> Option<String> {
+    let status = get_status(&connection).await.ok()?;
     let leader = leader_of(&status, &key)?;
     if leader.name == status.observed_by {
         return None;
     }
     // Verify the node's identity, because from this client a peer address may be unreachable or lead to a different
     // host.
-    let there = asked.to(&leader.addr, asked.timeout());
-    let there = get_status(&there).await.ok()?;
-    let is_it = there.observed_by == leader.name && there.cluster_id == status.cluster_id;
-    is_it.then(|| leader.addr.clone())
+    let remote = connection.to(&leader.addr, connection.timeout());
+    let remote = get_status(&remote).await.ok()?;
+    let is_leader = remote.observed_by == leader.name && remote.cluster_id == status.cluster_id;
+    is_leader.then(|| leader.addr.clone())
 }
 
 /// Returns the leader of the partition that contains `key`.

@@ -72,14 +72,14 @@ async fn list(connection: &Connection, format: Format) -> Result<Exit, Failure> 
         }
         match leases.last() {
             Some(last) => after = last.lease,
-            None => return Ok(Exit::Done),
+            None => return Ok(Exit::Success),
         }
     }
 }
 
 impl Command {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
-        let about =
+        let request =
             |lease, key: &str, timeout_ms| v1::LeaseRequest { lease, idempotency_key: key.to_owned(), timeout_ms };
         match self {
             Command::Grant { ttl, idempotency_key } => {
@@ -95,22 +95,22 @@ impl Command {
             Command::Renew { id, keep_alive: true } => {
                 let lease = Client::from(connection).with_members().await?.keep_alive(id).await?;
                 lease.lost().await;
-                let why = format!("the lease {id} {}", lease.why_lost());
-                Err(ApiError::new(ErrorCode::NotFound, why).with_remedy("Grant a new lease.").into())
+                let reason = format!("the lease {id} {}", lease.why_lost());
+                Err(ApiError::new(ErrorCode::NotFound, reason).with_remedy("Grant a new lease.").into())
             }
             Command::Renew { id, .. } => {
                 let lease = connection.call(Repeat::Harmless, async |channel, ms| {
-                    Connection::leases(channel).renew(about(id, "", ms)).await
+                    Connection::leases(channel).renew(request(id, "", ms)).await
                 });
                 let lease = lease.await?.into_inner();
                 show(&lease, format, &format!("renewed for {} ms", lease.ttl_ms))
             }
             Command::Revoke { id, idempotency_key } => {
                 let key = key_or_random(idempotency_key)?;
-                let done = connection.call(Repeat::Keyed(&key), async |channel, ms| {
-                    Connection::leases(channel).revoke(about(id, &key, ms)).await
+                let call = connection.call(Repeat::Keyed(&key), async |channel, ms| {
+                    Connection::leases(channel).revoke(request(id, &key, ms)).await
                 });
-                let revision = done.await?.into_inner().revision;
+                let revision = call.await?.into_inner().revision;
                 match format {
                     Format::Table => output::line(&format!("revoked at revision {revision}")),
                     Format::Json => output::json(&RevokeAnswer { revision: Decimal(revision) }),
@@ -118,7 +118,7 @@ impl Command {
             }
             Command::Show { id } => {
                 let lease = connection
-                    .call(Repeat::Read, async |channel, ms| Connection::leases(channel).look(about(id, "", ms)).await);
+                    .call(Repeat::Read, async |channel, ms| Connection::leases(channel).look(request(id, "", ms)).await);
                 let lease = lease.await?.into_inner();
                 let keys = lease.keys.iter().map(|key| format!("\n  {}", readable(key)));
                 let more = if lease.more { "\n  and more" } else { "" };

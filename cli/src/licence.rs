@@ -35,7 +35,7 @@ impl Command {
         };
         match (format, licence) {
             (Format::Json, licence) => output::json(&licence.as_ref().map(Licence::from)),
-            (Format::Table, Some(licence)) => output::bytes(screen(&licence).as_bytes()),
+            (Format::Table, Some(licence)) => output::bytes(render(&licence).as_bytes()),
             (Format::Table, None) => output::line("No licence to show: the node is standalone, or its cluster is still forming."),
         }
     }
@@ -57,7 +57,7 @@ async fn install(connection: &Connection, path: PathBuf) -> Result<v1::Licence, 
     Ok(installed.into_inner())
 }
 
-fn screen(licence: &v1::Licence) -> String {
+fn render(licence: &v1::Licence) -> String {
     let mut out = format!("Licence: {}\n", licence.summary);
     if licence.id.is_empty() {
         return out;

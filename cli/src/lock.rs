@@ -2,7 +2,7 @@
 
 use crate::failure::{Exit, Failure};
 use crate::output::{self, readable};
-use crate::process::{Signals, end_with_parent, exit_code, kill_all, send_to_all};
+use crate::process::{Signals, signal_on_parent_death, exit_code, kill_all, send_to_all};
 use clap::Args;
 use mareedb_api::v1;
 use mareedb_client::{Client, Connection, ErrorCode, Lease};
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Grace period between SIGTERM and SIGKILL after the lock is lost. The cluster grants the lock to the next waiter half
 /// a second after the lease's TTL.
-const STOP_LIMIT: Duration = Duration::from_millis(300);
+const GRACE_PERIOD: Duration = Duration::from_millis(300);
 
 /// Run a command while holding a lock.
 #[derive(Args)]
@@ -59,13 +59,13 @@ impl Lock {
         let client = Client::from(connection).with_members().await?;
         let mut signals = Signals::new().map_err(|error| Failure::Local(error.to_string()))?;
         let lease = client.lease(Duration::from_millis(self.ttl)).await;
-        let mut lease = lease.map_err(Failure::repeatable)?;
+        let mut lease = lease.map_err(Failure::rerunnable)?;
         let lock = tokio::select! {
         lock = self.acquire(&client, &mut lease) => lock,
         failure = signals.stop() => Err(failure),
         };
-        let done = match lock {
-            Ok(lock) => self.run_under(&client, &lease, &lock, &mut signals).await,
+        let result = match lock {
+            Ok(lock) => self.run_locked(&client, &lease, &lock, &mut signals).await,
             Err(failure) => Err(failure),
         };
         if !lease.is_lost()
@@ -73,7 +73,7 @@ impl Lock {
         {
             output::to_stderr(&format!("note: the lock will not be released until its TTL expires: {error}\n"));
         }
-        done
+        result
     }
 
     /// Waits for the lock. Without `--wait`, a lease that is lost while waiting is replaced.
@@ -94,21 +94,21 @@ impl Lock {
                     output::to_stderr("note: the lease was not renewed in time; waiting with a new one\n")
                 }
                 Err(error) if error.code() == Some(ErrorCode::NotFound) => {
-                    let why = format!("stopped waiting for the lock, and the command was not run: {error}");
-                    return Err(Failure::LockLost(why));
+                    let reason = format!("stopped waiting for the lock, and the command was not run: {error}");
+                    return Err(Failure::LockLost(reason));
                 }
-                Err(error) => return Err(Failure::repeatable(error)),
+                Err(error) => return Err(Failure::rerunnable(error)),
             }
             *lease = loop {
                 match client.lease(Duration::from_millis(self.ttl)).await {
                     Err(error) if error.is_temporary() => {}
-                    granted => break granted.map_err(Failure::repeatable)?,
+                    granted => break granted.map_err(Failure::rerunnable)?,
                 }
             };
         }
     }
 
-    async fn run_under(
+    async fn run_locked(
         &self,
         client: &Client,
         lease: &Lease,
@@ -123,21 +123,21 @@ impl Lock {
         command
             .env("MAREEDB_LOCK_TOKEN", lock.token().to_string())
             .env("MAREEDB_LOCK_KEY", OsStr::from_bytes(lock.key()));
-        end_with_parent(&mut command, Signal::SIGKILL);
+        signal_on_parent_death(&mut command, Signal::SIGKILL);
         let mut child = command.spawn().map_err(failed)?;
-        let why = tokio::select! {
+        let reason = tokio::select! {
             biased;
             () = lease.lost() => format!("its lease {}", lease.why_lost()),
             status = signals.wait_for(&mut child) => match exit_code(status.map_err(failed)?) {
                 _ if lease.is_lost() => "its lease could not be renewed in time".into(),
-                0 => return Ok(Exit::Done),
+                0 => return Ok(Exit::Success),
                 code => return Err(Failure::Command(code, String::new())),
             },
             () = deleted(client, lock) => "its key was deleted".into(),
         };
         send_to_all(Signal::SIGTERM);
-        let _ = tokio::time::timeout(STOP_LIMIT, signals.wait_for(&mut child)).await;
+        let _ = tokio::time::timeout(GRACE_PERIOD, signals.wait_for(&mut child)).await;
         kill_all(&mut child);
-        Err(Failure::LockLost(format!("the lock was lost: {why}. {name} was terminated.")))
+        Err(Failure::LockLost(format!("the lock was lost: {reason}. {name} was terminated.")))
     }
 }

@@ -40,7 +40,7 @@ mod watch;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use config::Target;
-use connect::Work;
+use connect::AccessKind;
 use failure::{Exit, Failure};
 use mareedb_client::{Connection, Security};
 use output::Format;
@@ -53,7 +53,7 @@ use tokio::runtime::Runtime;
 /// Default request timeout, which `--timeout` overrides.
 const TIMEOUT: Duration = Duration::from_secs(5);
 /// Default request timeout for backup, restore, export and import, which must survive a leader election.
-const LONG_WORK_TIMEOUT: Duration = Duration::from_secs(30);
+const BULK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum value of `--timeout`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
@@ -151,15 +151,15 @@ enum Command {
 }
 
 impl Command {
-    fn work(&self) -> Work {
+    fn access_kind(&self) -> AccessKind {
         use Command::{
             Auth, Backup, Cert, Cluster, Debug, Doctor, Licence, Node, Partition, Restore, Role, Tamperlock, User,
         };
         match self {
-            Tamperlock(tamperlock::Command::Receipt(_)) => Work::Keys,
+            Tamperlock(tamperlock::Command::Receipt(_)) => AccessKind::Keys,
             Auth(_) | Backup(_) | Cert(_) | Cluster(_) | Debug(_) | Doctor | Licence(_) | Node(_) | Partition(_)
-            | Restore(_) | Role(_) | Tamperlock(_) | User(_) => Work::Administration,
-            _ => Work::Keys,
+            | Restore(_) | Role(_) | Tamperlock(_) | User(_) => AccessKind::Administration,
+            _ => AccessKind::Keys,
         }
     }
 }
@@ -248,9 +248,9 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             let _ = error.print();
-            let asked =
+            let is_help_or_version =
                 matches!(error.kind(), clap::error::ErrorKind::DisplayHelp | clap::error::ErrorKind::DisplayVersion);
-            return if asked { Exit::Done } else { Exit::Usage }.into();
+            return if is_help_or_version { Exit::Success } else { Exit::Usage }.into();
         }
     };
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
@@ -260,7 +260,7 @@ fn main() -> ExitCode {
             return Exit::Failed.into();
         }
     };
-    match run_to_end(runtime, run(cli)) {
+    match run_to_completion(runtime, run(cli)) {
         Ok(exit) => exit.into(),
         Err(failure) => {
             failure.print();
@@ -271,27 +271,27 @@ fn main() -> ExitCode {
 
 /// Runs a future to completion without then waiting for blocking threads, such as a hung DNS lookup. Output has already
 /// been flushed by then.
-fn run_to_end<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
-    let done = runtime.block_on(work);
+fn run_to_completion<T>(runtime: Runtime, work: impl Future<Output = T>) -> T {
+    let result = runtime.block_on(work);
     runtime.shutdown_background();
-    done
+    result
 }
 
 async fn run(cli: Cli) -> Result<Exit, Failure> {
     let format = cli.output;
     let file = cli.config.as_deref();
-    let work = cli.command.work();
+    let access = cli.command.access_kind();
     let connect = || -> Result<Connection, Failure> {
         let target = Target::new(&cli.endpoint, file)?;
-        let security = cli.security.security(&target, work)?;
+        let security = cli.security.security(&target, access)?;
         Ok(Connection::secured(target.endpoints, cli.timeout.unwrap_or(TIMEOUT), security))
     };
-    let patient = || Ok(connect()?.with_timeout(cli.timeout.unwrap_or(LONG_WORK_TIMEOUT)));
+    let connect_bulk = || Ok(connect()?.with_timeout(cli.timeout.unwrap_or(BULK_TIMEOUT)));
     let settings = file.unwrap_or(Path::new(config::FILE));
     // Diagnostic commands must work even if the configuration, or the disk that it is on, is broken.
     let lenient = async || {
         let target = Target::given(&cli.endpoint, doctor::settings(settings).await)?;
-        let security = cli.security.security(&target, work).unwrap_or_else(|failure| {
+        let security = cli.security.security(&target, access).unwrap_or_else(|failure| {
             output::to_stderr(&(failure.text() + "note: connecting without TLS or credentials\n"));
             Security::default()
         });
@@ -308,10 +308,10 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         Command::Retention(retention) => retention.run(connect()?, format).await,
         Command::Lease(command) => command.run(connect()?, format).await,
         Command::Lock(lock) => lock.run(connect()?).await,
-        Command::Backup(backup) => backup.run(patient, format).await,
-        Command::Restore(restore) => restore.run(patient()?, format).await,
-        Command::Export(export) => export.run(patient()?).await,
-        Command::Import(import) => import.run(patient()?, format).await,
+        Command::Backup(backup) => backup.run(connect_bulk, format).await,
+        Command::Restore(restore) => restore.run(connect_bulk()?, format).await,
+        Command::Export(export) => export.run(connect_bulk()?).await,
+        Command::Import(import) => import.run(connect_bulk()?, format).await,
         Command::Cluster(command) => command.run(connect()?, format).await,
         Command::Node(command) => command.run(connect()?, format).await,
         Command::Tamperlock(command) => Box::pin(command.run(connect, format)).await,
@@ -381,16 +381,16 @@ mod tests {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let (_open, never) = std::sync::mpsc::channel::<()>();
         let (sender, started) = tokio::sync::oneshot::channel();
-        let began = Instant::now();
-        run_to_end(runtime, async {
+        let start_time = Instant::now();
+        run_to_completion(runtime, async {
             tokio::task::spawn_blocking(move || {
                 let _ = sender.send(());
                 never.recv_timeout(Duration::from_secs(60))
             });
             started.await.unwrap();
         });
-        let took = began.elapsed();
-        assert!(took < Duration::from_secs(30), "{took:?}");
+        let elapsed = start_time.elapsed();
+        assert!(elapsed < Duration::from_secs(30), "{elapsed:?}");
     }
 
     #[test]

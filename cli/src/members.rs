@@ -2,7 +2,7 @@
 
 use crate::bft;
 use crate::cluster::{document, get_status, host, is_removed};
-use crate::connect::has_own_rights;
+use crate::connect::has_local_only_permissions;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::progress::Progress;
@@ -16,16 +16,16 @@ use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
 /// Interval between polls of a job.
-const INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Maximum number of polls for a status that reflects a completed change.
-const LOOKS_MAX: u32 = 10;
+const POLLS_MAX: u32 = 10;
 
 /// Prefix of a job's `waits_for` field while it is awaiting approvals.
 const APPROVALS: &str = "approvals";
 /// Retry policy for requests that start a job. One node gets the full timeout, because it may need that long to reach
 /// another node.
-const BEGIN: Repeat<'static> = Repeat::Never;
+const START_JOB: Repeat<'static> = Repeat::Never;
 
 /// Formats a size in decimal units.
 fn size(bytes: u64) -> String {
@@ -40,21 +40,21 @@ fn size(bytes: u64) -> String {
 }
 
 /// Formats the progress of a data sync, with its rate and the estimated time remaining.
-fn progress(job: &v1::Job, took: Duration) -> String {
+fn progress(job: &v1::Job, elapsed: Duration) -> String {
     let (done, total) = (job.done_bytes, job.total_bytes.max(1));
-    let ms = u64::try_from(took.as_millis()).unwrap_or(u64::MAX).max(1);
+    let ms = u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX).max(1);
     let rate = done.saturating_mul(1_000) / ms;
     if rate == 0 {
         return format!("{} of {}", size(done), size(total));
     }
-    let left = total.saturating_sub(done) / rate;
+    let remaining = total.saturating_sub(done) / rate;
     format!(
         "{} of {} ({} %), {}/s, {} left",
         size(done),
         size(total),
         done.saturating_mul(100) / total,
         size(rate),
-        humantime::format_duration(Duration::from_secs(left))
+        humantime::format_duration(Duration::from_secs(remaining))
     )
 }
 
@@ -69,7 +69,7 @@ async fn get_jobs(connection: &Connection) -> Result<v1::JobsResponse, Failure> 
 
 /// Returns a connection to all `members` and to the node at `new`. Create it before starting a job, because the current
 /// endpoint may fail or leave while the job continues.
-fn to_all(connection: &Connection, members: &[v1::Member], new: Option<&str>) -> Connection {
+fn connect_to_all(connection: &Connection, members: &[v1::Member], new: Option<&str>) -> Connection {
     let addrs = members.iter().map(|member| member.addr.clone());
     connection.with(addrs.chain(new.map(str::to_owned)))
 }
@@ -78,7 +78,7 @@ fn to_all(connection: &Connection, members: &[v1::Member], new: Option<&str>) ->
 async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     tokio::select! {
         _ = tokio::signal::ctrl_c() => Err(Failure::Interrupted),
-        ended = work => ended,
+        result = work => result,
     }
 }
 
@@ -86,59 +86,59 @@ async fn unless_interrupted<T>(work: impl Future<Output = Result<T, Failure>>) -
 async fn follow(
     connection: &Connection,
     is_job: impl Fn(&v1::Job) -> bool,
-    mut on_look: impl FnMut(&v1::Job) -> Result<(), Failure>,
+    mut on_poll: impl FnMut(&v1::Job) -> Result<(), Failure>,
 ) -> Result<(), Failure> {
-    let look = async {
+    let poll = async {
         loop {
             match get_jobs(connection).await {
-                Ok(answer) => match answer.jobs.iter().find(|job| is_job(job)) {
-                    Some(job) => on_look(job)?,
+                Ok(response) => match response.jobs.iter().find(|job| is_job(job)) {
+                    Some(job) => on_poll(job)?,
                     None => return Ok(()),
                 },
                 Err(Failure::Api(error)) if error.retryable => {
                     // A node reached through its admin socket cannot report progress once it has itself been removed.
-                    let is_alone = connection.endpoints().len() == 1;
-                    if is_alone && get_status(connection).await.is_ok_and(|status| is_removed(&status)) {
+                    let has_one_endpoint = connection.endpoints().len() == 1;
+                    if has_one_endpoint && get_status(connection).await.is_ok_and(|status| is_removed(&status)) {
                         return Ok(());
                     }
                 }
                 Err(Failure::NoConnection(_)) => {}
                 Err(other) => return Err(other),
             }
-            sleep(INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    unless_interrupted(look).await
+    unless_interrupted(poll).await
 }
 
 /// Polls the status until it reflects the leader's change, which reaches other nodes with a short delay. After
 /// [`POLLS_MAX`] polls, returns the last status regardless.
 async fn status_after(
     connection: &Connection,
-    shows: impl Fn(&v1::ClusterStatusResponse) -> bool,
+    is_updated: impl Fn(&v1::ClusterStatusResponse) -> bool,
 ) -> Result<v1::ClusterStatusResponse, Failure> {
-    let look = async {
-        let mut looks = 0;
+    let poll = async {
+        let mut polls = 0;
         loop {
             let status = get_status(connection).await?;
-            looks += 1;
-            if shows(&status) || looks == LOOKS_MAX {
+            polls += 1;
+            if is_updated(&status) || polls == POLLS_MAX {
                 return Ok(status);
             }
             connection.next_endpoint();
-            sleep(INTERVAL).await;
+            sleep(POLL_INTERVAL).await;
         }
     };
-    unless_interrupted(look).await
+    unless_interrupted(poll).await
 }
 
 /// Returns the BFT status if `job` is awaiting approvals from other validators.
-async fn lacks_approvals(connection: &Connection, job: Option<&v1::Job>) -> Result<Option<v1::BftStatus>, Failure> {
+async fn pending_approvals(connection: &Connection, job: Option<&v1::Job>) -> Result<Option<v1::BftStatus>, Failure> {
     if !job.is_some_and(|job| job.waits_for.starts_with(APPROVALS)) {
         return Ok(None);
     }
     // The node's own approval appears in its status after a short delay.
-    sleep(INTERVAL).await;
+    sleep(POLL_INTERVAL).await;
     bft::get_bft(connection).await.map(Some)
 }
 
@@ -150,12 +150,12 @@ fn nodes(count: usize) -> String {
 pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: Format) -> Result<Exit, Failure> {
     let is_table = format == Format::Table;
     let members = get_status(connection).await?.members;
-    let all = match has_own_rights(connection).await? {
+    let all = match has_local_only_permissions(connection).await? {
         true => connection.clone(),
-        false => to_all(connection, &members, Some(&request.addr)),
+        false => connect_to_all(connection, &members, Some(&request.addr)),
     };
-    let begun = connection
-        .call(BEGIN, |channel, timeout_ms| {
+    let response = connection
+        .call(START_JOB, |channel, timeout_ms| {
             let mut request = request.clone();
             request.timeout_ms = timeout_ms;
             async move { Connection::cluster(channel).add_node(request).await }
@@ -163,16 +163,16 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
         .await?
         .into_inner();
     let is_member = members.iter().any(|member| member.addr == request.addr);
-    let mut added = begun.jobs.iter().filter(|job| job.kind == JobKind::Add.as_str());
+    let mut added = response.jobs.iter().filter(|job| job.kind == JobKind::Add.as_str());
     let job = added.clone().find(|job| job.addr == request.addr).or_else(|| added.next_back().filter(|_| !is_member));
-    if let Some(status) = lacks_approvals(connection, job).await? {
-        return bft::approved(&status, format);
+    if let Some(status) = pending_approvals(connection, job).await? {
+        return bft::print_approval(&status, format);
     }
     // The node may have joined already, in which case there is no job.
     if is_table {
         output::line(&format!("Node {} joining cluster...", host(&request.addr)))?;
     }
-    let began = Instant::now();
+    let started = Instant::now();
     let connection = &all;
     let is_added = |id: u64, addr: &str| match job {
         // In BFT mode, the node's ID is assigned by the block that adds it.
@@ -186,37 +186,37 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
         } else if is_table {
             output::line(&format!("Syncing data ({})...", size(job.total_bytes)))?;
         }
-        let mut shown = Progress::new();
+        let mut progress_line = Progress::new();
         follow(
             connection,
             |job| is_added(job.node_id, &job.addr) && job.kind == JobKind::Add.as_str(),
             |job| {
                 let text = if job.waits_for.is_empty() {
-                    progress(job, began.elapsed())
+                    progress(job, started.elapsed())
                 } else {
                     format!("waiting for {}", job.waits_for)
                 };
-                shown.show(&text);
+                progress_line.show(&text);
                 Ok(())
             },
         )
         .await?;
     }
-    let is_it = |member: &&v1::Member| is_added(member.id, &member.addr);
-    let is_in_place = |status: &v1::ClusterStatusResponse| {
+    let is_new_member = |member: &&v1::Member| is_added(member.id, &member.addr);
+    let is_complete = |status: &v1::ClusterStatusResponse| {
         // The new node may already be leaving again.
-        let not_yet = [MemberStatus::Syncing, MemberStatus::Draining].map(|status| status.as_str());
+        let transitional = [MemberStatus::Syncing, MemberStatus::Draining].map(|status| status.as_str());
         let mut members = status.members.iter();
-        let has_joined = members.any(|member| is_it(&member) && !not_yet.contains(&member.status.as_str()));
-        let replaced = |member: &v1::Member| member.name == request.replace && !is_it(&member);
+        let has_joined = members.any(|member| is_new_member(&member) && !transitional.contains(&member.status.as_str()));
+        let replaced = |member: &v1::Member| member.name == request.replace && !is_new_member(&member);
         has_joined && !status.members.iter().any(replaced)
     };
     // The cluster removes the replaced node only when the new one has joined.
     let is_replaced = |status: &v1::ClusterStatusResponse| {
         connection.endpoints().len() == 1 && status.observed_by == request.replace && is_removed(status)
     };
-    let status = status_after(connection, |status| is_in_place(status) || is_replaced(status)).await?;
-    if is_replaced(&status) && !is_in_place(&status) {
+    let status = status_after(connection, |status| is_complete(status) || is_replaced(status)).await?;
+    if is_replaced(&status) && !is_complete(&status) {
         return match format {
             Format::Json => output::json(&document(&status)?),
             Format::Table => output::line(&format!(
@@ -226,20 +226,20 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
         };
     }
     if is_removed(&status) {
-        let what = format!(
+        let message = format!(
             "{} was removed in the meantime and cannot report whether the node at {} has joined",
             status.observed_by, request.addr
         );
-        return Err(ApiError::new(ErrorCode::OutcomeUnknown, what)
+        return Err(ApiError::new(ErrorCode::OutcomeUnknown, message)
             .with_remedy("Run maree-db-cli cluster status on another node.")
             .into());
     }
-    let Some(member) = status.members.iter().find(is_it).filter(|_| is_in_place(&status)) else {
-        let what = format!(
+    let Some(member) = status.members.iter().find(is_new_member).filter(|_| is_complete(&status)) else {
+        let message = format!(
             "the node at {} was not added: the change was cancelled, or the node did not respond for 10 minutes",
             request.addr
         );
-        let error = ApiError::new(ErrorCode::PreconditionFailed, what);
+        let error = ApiError::new(ErrorCode::PreconditionFailed, message);
         return Err(error.with_remedy("Run maree-db-cli cluster status on that node.").into());
     };
     if !is_table {
@@ -259,21 +259,21 @@ pub async fn cancel(connection: &Connection, node: String, format: Format) -> Re
     let by_addr = jobs.iter().find(|job| job.addr == node);
     let name = by_addr.map_or(node, |job| job.node.clone());
     let is_removal = |job: &v1::Job| job.node == name && job.kind == JobKind::Remove.as_str();
-    let stays = jobs.iter().any(is_removal);
-    let left = connection
-        .call(BEGIN, |channel, timeout_ms| {
+    let cancels_removal = jobs.iter().any(is_removal);
+    let remaining = connection
+        .call(START_JOB, |channel, timeout_ms| {
             let name = name.clone();
             let request = v1::CancelJobRequest { name, timeout_ms };
             async move { Connection::cluster(channel).cancel_job(request).await }
         })
         .await?
         .into_inner();
-    if let Some(status) = lacks_approvals(connection, left.jobs.iter().find(|job| is_removal(job) && !stays)).await? {
-        return bft::approved(&status, format);
+    if let Some(status) = pending_approvals(connection, remaining.jobs.iter().find(|job| is_removal(job) && !cancels_removal)).await? {
+        return bft::print_approval(&status, format);
     }
     match format {
-        Format::Json => output::json(&Jobs::from(&left)),
-        Format::Table if stays => output::line(&format!("Cancelled the removal of {name}.")),
+        Format::Json => output::json(&Jobs::from(&remaining)),
+        Format::Table if cancels_removal => output::line(&format!("Cancelled the removal of {name}.")),
         Format::Table => output::line(&format!("Cancelled the addition of {name}.")),
     }
 }
@@ -285,50 +285,50 @@ const FORCE_WARNING: &str = "Warning: Forcing removal of a node that may still b
 /// Runs `cluster remove-node`.
 pub async fn remove(connection: &Connection, name: String, force: bool, format: Format) -> Result<Exit, Failure> {
     let members = get_status(connection).await?.members;
-    let all = match has_own_rights(connection).await? {
+    let all = match has_local_only_permissions(connection).await? {
         true => connection.clone(),
-        false => to_all(connection, &members, None),
+        false => connect_to_all(connection, &members, None),
     };
     // Track the member by ID, because another node may reuse its name in the meantime.
     let named = members.iter().find(|member| member.name == name);
     let mut removed_id = named.map(|member| member.id);
-    let begun = connection
-        .call(BEGIN, |channel, timeout_ms| {
+    let response = connection
+        .call(START_JOB, |channel, timeout_ms| {
             let request = v1::RemoveNodeRequest { name: name.clone(), force, timeout_ms };
             async move { Connection::cluster(channel).remove_node(request).await }
         })
         .await?
         .into_inner();
     let removed = |job: &&v1::Job| job.kind == JobKind::Remove.as_str() && job.node == name;
-    if let Some(status) = lacks_approvals(connection, begun.jobs.iter().find(removed)).await? {
-        return bft::approved(&status, format);
+    if let Some(status) = pending_approvals(connection, response.jobs.iter().find(removed)).await? {
+        return bft::print_approval(&status, format);
     }
     let is_table = format == Format::Table;
     if is_table && !force {
         output::line(&format!("Draining {name}... reassigning partitions..."))?;
     }
     let connection = &all;
-    if let Some(id) = begun.jobs.iter().find(removed).map(|job| job.node_id) {
+    if let Some(id) = response.jobs.iter().find(removed).map(|job| job.node_id) {
         removed_id = Some(id);
-        let mut shown = Progress::new();
+        let mut progress_line = Progress::new();
         follow(
             connection,
             |job| job.node_id == id,
             |job| {
                 let waits = !job.waits_for.is_empty();
-                shown.show(&if waits { format!("waiting for {}", job.waits_for) } else { String::new() });
+                progress_line.show(&if waits { format!("waiting for {}", job.waits_for) } else { String::new() });
                 Ok(())
             },
         )
         .await?;
     }
     // The status may come from the removed node itself, which no longer lists any members.
-    let is_itself = |status: &v1::ClusterStatusResponse| {
+    let is_from_removed_node = |status: &v1::ClusterStatusResponse| {
         connection.endpoints().len() == 1 && status.observed_by == name && is_removed(status)
     };
     let is_gone = |status: &v1::ClusterStatusResponse| {
         let mut members = status.members.iter();
-        is_itself(status)
+        is_from_removed_node(status)
             || !status.members.is_empty() && members.all(|member| member.name != name || Some(member.id) != removed_id)
     };
     let status = status_after(connection, is_gone).await?;
@@ -347,8 +347,8 @@ pub async fn remove(connection: &Connection, name: String, force: bool, format: 
         output::line(&format!("{name} forcefully removed from cluster membership."))?;
         return output::line(FORCE_WARNING);
     }
-    let left = if is_itself(&status) { members.len().saturating_sub(1) } else { status.members.len() };
-    output::line(&format!("{name} removed. Cluster: {}.", nodes(left)))
+    let remaining = if is_from_removed_node(&status) { members.len().saturating_sub(1) } else { status.members.len() };
+    output::line(&format!("{name} removed. Cluster: {}.", nodes(remaining)))
 }
 
 /// Runs `cluster jobs`.
@@ -375,7 +375,7 @@ pub async fn jobs(connection: &Connection, format: Format) -> Result<Exit, Failu
 
 async fn set_drained(connection: &Connection, request: v1::DrainNodeRequest) -> Result<(), Failure> {
     connection
-        .call(BEGIN, |channel, timeout_ms| {
+        .call(START_JOB, |channel, timeout_ms| {
             let mut request = request.clone();
             request.timeout_ms = timeout_ms;
             async move { Connection::cluster(channel).drain_node(request).await }
@@ -421,21 +421,21 @@ pub async fn undrain(connection: &Connection, name: String, format: Format) -> R
 /// Runs `cluster finalize`.
 pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, Failure> {
     // In BFT mode, release 0.2.0 reports success and does nothing.
-    if crate::partition::is_unknown_to(connection).await && get_status(connection).await?.bft.is_some() {
+    if crate::partition::is_unsupported(connection).await && get_status(connection).await?.bft.is_some() {
         return Err(Failure::Local("this node still runs the previous release: upgrade all nodes first".into()));
     }
     let is_job = |job: &v1::Job| job.kind == JobKind::Finalize.as_str();
     // In BFT mode, the job also disappears when approvals are withdrawn. Only a request that starts no job proves
     // success.
     loop {
-        let begun = connection
-            .call(BEGIN, |channel, timeout_ms| async move {
+        let response = connection
+            .call(START_JOB, |channel, timeout_ms| async move {
                 Connection::cluster(channel).finalize(v1::FinalizeRequest { timeout_ms }).await
             })
             .await?;
-        let job = begun.get_ref().jobs.iter().find(|job| is_job(job));
-        if let Some(status) = lacks_approvals(connection, job).await? {
-            return bft::approved(&status, format);
+        let job = response.get_ref().jobs.iter().find(|job| is_job(job));
+        if let Some(status) = pending_approvals(connection, job).await? {
+            return bft::print_approval(&status, format);
         }
         follow(connection, |job| is_job(job) && !job.waits_for.starts_with(APPROVALS), |_| Ok(())).await?;
         if job.is_none() {
@@ -453,7 +453,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn sizes_are_for_people() {
+    fn sizes_are_human_readable() {
         for (bytes, text) in [
             (0, "0.0 kB"),
             (1_500, "1.5 kB"),

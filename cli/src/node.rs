@@ -21,7 +21,7 @@ impl Command {
         let Command::Status = self;
         let status = get_status(&connection).await?;
         match format {
-            Format::Table => output::bytes(screen(&status).as_bytes()),
+            Format::Table => output::bytes(render(&status).as_bytes()),
             Format::Json => output::json(&NodeStatus::from(&status)),
         }
     }
@@ -29,49 +29,49 @@ impl Command {
 
 /// Requests the status of whichever node responds.
 pub async fn get_status(connection: &Connection) -> Result<v1::NodeStatusResponse, Failure> {
-    let asked = connection
+    let call = connection
         .call(Repeat::Read, async |channel, _| Connection::node(channel).status(v1::NodeStatusRequest {}).await);
-    Ok(asked.await?.into_inner())
+    Ok(call.await?.into_inner())
 }
 
 /// Formats the node's TLS, authentication, sandbox and audit status.
-fn security(told: &v1::Security) -> String {
-    let mut lines = vec![format!("TLS: {}", told.tls_mode)];
-    if !told.certificate.is_empty() {
+fn security(status: &v1::Security) -> String {
+    let mut lines = vec![format!("TLS: {}", status.tls_mode)];
+    if !status.certificate.is_empty() {
         lines[0] += &format!(
             ", certificate {:.16} until {:.10}",
-            told.certificate,
-            time::show(told.certificate_expires_unix_ms)
+            status.certificate,
+            time::show(status.certificate_expires_unix_ms)
         );
     }
-    if !told.certificate_problem.is_empty() {
-        lines.push(format!("  The new certificate file was rejected: {}", told.certificate_problem));
+    if !status.certificate_problem.is_empty() {
+        lines.push(format!("  The new certificate file was rejected: {}", status.certificate_problem));
     }
-    lines.extend(told.tls_problems.iter().map(|why| format!("  TLS failure with {why}")));
-    if told.tls_mode == "permissive" {
+    lines.extend(status.tls_problems.iter().map(|reason| format!("  TLS failure with {reason}")));
+    if status.tls_mode == "permissive" {
         lines.push(format!(
             "  Plaintext connections: {} from clients, {} from nodes",
-            told.plain_clients, told.plain_peers
+            status.plain_clients, status.plain_peers
         ));
         let since = |caller: &v1::PlainCaller| ago(crate::now_ms().saturating_sub(caller.at_unix_ms));
         lines.extend(
-            told.plain_callers
+            status.plain_callers
                 .iter()
                 .map(|caller| format!("  {} connected without TLS {} ago", caller.address, since(caller))),
         );
     }
     // SEC-12: warn if the node is open to anonymous clients.
     let open =
-        if told.is_open { "; anyone who can reach the node's ports can read and write all keys (docs/users.md)" } else { "" };
-    lines.push(format!("Authentication: {}{open}", if told.auth_mode.is_empty() { "not loaded yet" } else { &told.auth_mode }));
-    lines.push(format!("Sandbox: {}", if told.sandbox_gap.is_empty() { "on" } else { &told.sandbox_gap }));
-    if !told.audit_problem.is_empty() {
-        lines.push(format!("The audit log is not being written: {}", told.audit_problem));
+        if status.is_open { "; anyone who can reach the node's ports can read and write all keys (docs/users.md)" } else { "" };
+    lines.push(format!("Authentication: {}{open}", if status.auth_mode.is_empty() { "not loaded yet" } else { &status.auth_mode }));
+    lines.push(format!("Sandbox: {}", if status.sandbox_gap.is_empty() { "on" } else { &status.sandbox_gap }));
+    if !status.audit_problem.is_empty() {
+        lines.push(format!("The audit log is not being written: {}", status.audit_problem));
     }
     lines.join("\n") + "\n"
 }
 
-fn screen(status: &v1::NodeStatusResponse) -> String {
+fn render(status: &v1::NodeStatusResponse) -> String {
     let none = || "-".to_owned();
     let mut out =
         format!("Node: {} ({}), up {}, version {}\n", status.name, status.state, ago(status.uptime_ms), status.version);
@@ -116,8 +116,8 @@ fn screen(status: &v1::NodeStatusResponse) -> String {
             disk.fsync_us_p50,
             disk.fsync_us_p99
         ));
-        if let Some(why) = &disk.io_reason {
-            out.push_str(&format!("The log uses threaded I/O, which is slower than io_uring: {why}\n"));
+        if let Some(reason) = &disk.io_reason {
+            out.push_str(&format!("The log uses threaded I/O, which is slower than io_uring: {reason}\n"));
         }
     }
     out.extend(status.security.as_ref().map(security));
@@ -150,7 +150,7 @@ mod tests {
             }],
             ..v1::NodeStatusResponse::default()
         };
-        let text = screen(&status);
+        let text = render(&status);
         assert!(text.starts_with("Node: node1 (serving), up 1 min, version 0.1.0\n"), "{text}");
         assert!(text.contains("storaged  running  77   0 ms  2         5.0 MB  signal 9 (SIGKILL)"), "{text}");
     }

@@ -12,9 +12,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::time::Duration;
 
 /// Interval between polls of a move's progress.
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum length of a boundary key that nodes accept.
-const BORDER_BYTES_MAX: usize = 256;
+const BOUNDARY_BYTES_MAX: usize = 256;
 /// Maximum number of bytes of a boundary key shown in the table.
 const SHOWN_BYTES: usize = 32;
 const NO_MERGE: &str = "partitions cannot be merged: each has its own log and TamperLock chain, and these cannot be combined.\n       An idle partition uses almost no resources. To return to a single partition, restore a backup into a new cluster: see docs/partitions.md.";
@@ -60,23 +60,23 @@ pub enum Command {
 
 impl Command {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
-        let mut said = String::new();
+        let mut report = String::new();
         let list = match self {
             Command::List => list(&connection).await?,
             Command::Split { keys } => {
                 // On failure, still report the splits that succeeded, because they cannot be undone.
-                split(&connection, &keys, &mut said).await.inspect_err(|_| eprint!("{said}"))?
+                split(&connection, &keys, &mut report).await.inspect_err(|_| eprint!("{report}"))?
             }
             Command::Move { id, from, to, leader, unpin } => {
                 let [from, to, leader] = [from, to, leader].map(Option::unwrap_or_default);
-                move_one(&connection, v1::MoveRequest { id, from, to, leader, unpin, timeout_ms: 0 }, &mut said).await?
+                move_one(&connection, v1::MoveRequest { id, from, to, leader, unpin, timeout_ms: 0 }, &mut report).await?
             }
             Command::Merge { .. } => return Err(Failure::Local(NO_MERGE.into())),
         };
         match format {
             Format::Json => output::json(&list),
-            Format::Table if said.is_empty() => output::bytes(screen(&list).as_bytes()),
-            Format::Table => output::bytes(said.as_bytes()),
+            Format::Table if report.is_empty() => output::bytes(render(&list).as_bytes()),
+            Format::Table => output::bytes(report.as_bytes()),
         }
     }
 }
@@ -92,16 +92,16 @@ pub async fn is_spread(connection: &Connection) -> bool {
 }
 
 /// Returns whether the node runs a release without partition support (0.2.0 or older).
-pub async fn is_unknown_to(connection: &Connection) -> bool {
+pub async fn is_unsupported(connection: &Connection) -> bool {
     matches!(list(connection).await, Err(Failure::Api(error)) if error.code == mareedb_api::ErrorCode::Unsupported)
 }
 
-async fn split(connection: &Connection, keys: &[OsString], said: &mut String) -> Result<v1::PartitionList, Failure> {
-    if let Some(bytes) = keys.iter().map(|key| key.len()).find(|bytes| !(1..=BORDER_BYTES_MAX).contains(bytes)) {
-        let why = format!(
-            "a split key has {bytes} bytes, but must have 1 to {BORDER_BYTES_MAX}; nothing was split"
+async fn split(connection: &Connection, keys: &[OsString], report: &mut String) -> Result<v1::PartitionList, Failure> {
+    if let Some(bytes) = keys.iter().map(|key| key.len()).find(|bytes| !(1..=BOUNDARY_BYTES_MAX).contains(bytes)) {
+        let reason = format!(
+            "a split key has {bytes} bytes, but must have 1 to {BOUNDARY_BYTES_MAX}; nothing was split"
         );
-        return Err(Failure::Api(mareedb_api::ApiError::bad_request(why)));
+        return Err(Failure::Api(mareedb_api::ApiError::bad_request(reason)));
     }
     let (mut progress, mut list) = (Progress::new(), v1::PartitionList::default());
     for (done, key) in keys.iter().map(|key| key.as_bytes()).enumerate() {
@@ -117,7 +117,7 @@ async fn split(connection: &Connection, keys: &[OsString], said: &mut String) ->
             .iter()
             .find(|it| it.start == key)
             .map_or_else(|| "A partition".to_owned(), |it| format!("Partition {}", it.id));
-        said.push_str(&format!("{new} begins at {}.\n", readable(key)));
+        report.push_str(&format!("{new} begins at {}.\n", readable(key)));
     }
     Ok(list)
 }
@@ -125,65 +125,65 @@ async fn split(connection: &Connection, keys: &[OsString], said: &mut String) ->
 async fn move_one(
     connection: &Connection,
     request: v1::MoveRequest,
-    said: &mut String,
+    report: &mut String,
 ) -> Result<v1::PartitionList, Failure> {
     let call = |channel, timeout_ms| {
         let request = v1::MoveRequest { timeout_ms, ..request.clone() };
         async move { Connection::partitioning(channel).r#move(request).await }
     };
-    let mut now = connection.call(Repeat::Read, call).await?.into_inner();
+    let mut current = connection.call(Repeat::Read, call).await?.into_inner();
     let v1::MoveRequest { id, from, to, leader, unpin, .. } = &request;
     let mut progress = Progress::new();
-    *said = loop {
-        let own = now.partitions.iter().find(|it| it.id == *id).cloned().unwrap_or_default();
-        let is_given_up = if to.is_empty() {
-            own.preferred_leader.as_ref() != Some(leader)
+    *report = loop {
+        let partition = current.partitions.iter().find(|it| it.id == *id).cloned().unwrap_or_default();
+        let is_abandoned = if to.is_empty() {
+            partition.preferred_leader.as_ref() != Some(leader)
         } else {
-            !own.voters.contains(to) && !own.arriving.contains(to)
+            !partition.voters.contains(to) && !partition.arriving.contains(to)
         };
         if *unpin {
             break format!("Partition {id} is placed automatically again.\n");
-        } else if own.leader.as_ref() == Some(leader) {
+        } else if partition.leader.as_ref() == Some(leader) {
             break format!("{leader} leads partition {id}.\n");
-        } else if own.voters.contains(to) && own.leaving.is_empty() {
+        } else if partition.voters.contains(to) && partition.leaving.is_empty() {
             break format!("Partition {id} has moved from {from} to {to}.\n");
-        } else if is_given_up {
+        } else if is_abandoned {
             return Err(Failure::Local(format!(
                 "the move of partition {id} was abandoned because {to}{leader} cannot accept it: see maree-db-cli cluster status"
             )));
         }
         progress.show(&format!("moving partition {id} to {to}{leader}; the move continues if this command is interrupted"));
-        tokio::time::sleep(LOOK_INTERVAL).await;
-        now = list(connection).await?;
+        tokio::time::sleep(POLL_INTERVAL).await;
+        current = list(connection).await?;
     };
-    Ok(now)
+    Ok(current)
 }
 
 /// Waits until a drained node's partitions have moved to other nodes, or until the planner stops moving them.
 pub async fn await_moved_from(connection: &Connection, name: &str) -> Result<(), Failure> {
     /// Number of consecutive polls without a move after which no other node is assumed to accept the remaining
     /// partitions.
-    const CALM_LOOKS: u32 = 10;
-    let (mut progress, mut calm) = (Progress::new(), 0);
-    while calm < CALM_LOOKS {
+    const IDLE_POLLS_MAX: u32 = 10;
+    let (mut progress, mut idle_polls) = (Progress::new(), 0);
+    while idle_polls < IDLE_POLLS_MAX {
         let list = match list(connection).await {
             // A node of an earlier release has one partition.
             Err(Failure::Api(error)) if error.code == mareedb_api::ErrorCode::Unsupported => break,
             list => list?,
         };
-        let has = |it: &&v1::PartitionStatus| it.voters.iter().chain(&it.leaving).any(|node| node == name);
-        let left = list.partitions.iter().filter(has).count();
+        let has_replica = |it: &&v1::PartitionStatus| it.voters.iter().chain(&it.leaving).any(|node| node == name);
+        let left = list.partitions.iter().filter(has_replica).count();
         if list.replication_factor.is_none() || left == 0 {
             break;
         }
-        calm = if list.partitions.iter().any(|it| it.state == "moving") { 0 } else { calm + 1 };
+        idle_polls = if list.partitions.iter().any(|it| it.state == "moving") { 0 } else { idle_polls + 1 };
         progress.show(&format!("Draining {name}... reassigning partitions, {left} left"));
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
 }
 
-fn border(key: &[u8]) -> String {
+fn boundary(key: &[u8]) -> String {
     match key.len() {
         0 => "-".to_owned(),
         1..=SHOWN_BYTES => readable(key),
@@ -207,8 +207,8 @@ fn row(it: &v1::PartitionStatus) -> Vec<String> {
     };
     vec![
         it.id.to_string(),
-        border(&it.start),
-        border(&it.end),
+        boundary(&it.start),
+        boundary(&it.end),
         it.bytes.map_or_else(|| "-".to_owned(), size),
         it.leader.clone().unwrap_or_else(|| "-".to_owned()) + &leader_pin,
         nodes.into_iter().map(node).collect::<Vec<_>>().join(" ") + pinned(it.replicas_pinned),
@@ -216,9 +216,9 @@ fn row(it: &v1::PartitionStatus) -> Vec<String> {
     ]
 }
 
-fn screen(list: &v1::PartitionList) -> String {
-    let head = ["ID", "FROM", "BEFORE", "SIZE", "LEADER", "NODES", "STATE"].map(String::from).to_vec();
-    let rows: Vec<Vec<String>> = [head].into_iter().chain(list.partitions.iter().map(row)).collect();
+fn render(list: &v1::PartitionList) -> String {
+    let header = ["ID", "FROM", "BEFORE", "SIZE", "LEADER", "NODES", "STATE"].map(String::from).to_vec();
+    let rows: Vec<Vec<String>> = [header].into_iter().chain(list.partitions.iter().map(row)).collect();
     let placement = list
         .replication_factor
         .map_or_else(|| "everywhere".to_owned(), |factor| format!("spread, replication factor {factor}"));

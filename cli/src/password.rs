@@ -5,7 +5,7 @@ use crate::failure::Failure;
 use std::io::{self, IsTerminal};
 
 /// Prompts for a password. Returns `None` if there is no terminal.
-pub fn ask(prompt: &str) -> Option<String> {
+pub fn prompt(prompt: &str) -> Option<String> {
     io::stderr().is_terminal().then(|| rpassword::prompt_password(prompt).ok())?
 }
 
@@ -26,8 +26,8 @@ pub fn new(user: &str) -> Result<String, Failure> {
         line.unwrap_or_default().trim_start_matches('\u{feff}').to_owned()
     };
     if password.is_empty() {
-        let why = "no password given: type one, or send it to standard input. Use --no-password for users with a token or a certificate";
-        return Err(Failure::Usage(why.into()));
+        let reason = "no password given: type one, or send it to standard input. Use --no-password for users with a token or a certificate";
+        return Err(Failure::Usage(reason.into()));
     }
     Ok(password)
 }

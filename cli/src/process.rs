@@ -12,7 +12,7 @@ use std::task::Poll;
 use tokio::signal::unix::{self, SignalKind, signal};
 
 /// Arranges for the child to receive `signal` when the thread that spawned it dies, even from SIGKILL.
-pub fn end_with_parent(command: &mut Command, signal: Signal) -> &mut Command {
+pub fn signal_on_parent_death(command: &mut Command, signal: Signal) -> &mut Command {
     // SAFETY: The closure makes a single system call and does not allocate.
     unsafe { command.pre_exec(move || Ok(nix::sys::prctl::set_pdeathsig(signal)?)) }
 }
@@ -21,7 +21,7 @@ pub fn end_with_parent(command: &mut Command, signal: Signal) -> &mut Command {
 pub async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
     let mut signals = Signals::new().map_err(|error| Failure::Local(error.to_string()))?;
     tokio::select! {
-    done = work => done,
+    result = work => result,
     failure = signals.stop() => Err(failure),
     }
 }
@@ -53,9 +53,9 @@ impl Signals {
 
     async fn next(&mut self) -> Signal {
         std::future::poll_fn(|context| {
-            let come =
+            let received =
                 self.0.iter_mut().find_map(|(signal, stream)| stream.poll_recv(context).is_ready().then_some(*signal));
-            come.map_or(Poll::Pending, Poll::Ready)
+            received.map_or(Poll::Pending, Poll::Ready)
         })
         .await
     }
@@ -87,12 +87,12 @@ impl Signals {
             }
         };
         if was_signalled || status.signal().is_some() {
-            let mut told: HashSet<u32> = descendants(std::process::id()).into_iter().collect();
-            told.iter().for_each(|pid| send(*pid, Signal::SIGTERM));
+            let mut signalled: HashSet<u32> = descendants(std::process::id()).into_iter().collect();
+            signalled.iter().for_each(|pid| send(*pid, Signal::SIGTERM));
             while has_children() {
                 // A process that was forked after the list was read is adopted when its parent exits.
                 for orphan in children(std::process::id()) {
-                    if told.insert(orphan) {
+                    if signalled.insert(orphan) {
                         send(orphan, Signal::SIGTERM);
                     }
                 }
@@ -109,8 +109,8 @@ impl Signals {
 
 /// Reaps adopted children that have exited.
 fn reap_all_but(own: &Child) {
-    let look = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-    while let Ok(Some(pid)) = waitid(Id::All, look).map(|status| status.pid())
+    let peek_flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
+    while let Ok(Some(pid)) = waitid(Id::All, peek_flags).map(|status| status.pid())
         && pid.as_raw() != own.id().cast_signed()
     {
         let _ = waitpid(pid, None);

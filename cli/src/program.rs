@@ -52,15 +52,15 @@ mod tests {
     const LONG: Duration = Duration::from_secs(60);
 
     #[test]
-    fn it_ends_with_the_program_the_limit_or_enough_bytes() {
+    fn output_stops_at_exit_timeout_or_size_limit() {
         let shell = |script, bytes_max, limit| output("sh", &["-c", script], bytes_max, limit);
         assert_eq!(shell("printf abc", 100, LONG), Ok(b"abc".to_vec()));
         assert_eq!(shell("exec yes", 4, LONG), Ok(b"y\ny\n".to_vec()));
         assert!(shell("exit 3", 100, LONG).unwrap_err().contains('3'));
-        let began = Instant::now();
-        let late = shell("exec sleep 50", 100, Duration::from_millis(50));
-        assert!(late.unwrap_err().contains("timed out after 50ms"));
-        assert!(began.elapsed() < Duration::from_secs(40));
+        let started = Instant::now();
+        let timed_out = shell("exec sleep 50", 100, Duration::from_millis(50));
+        assert!(timed_out.unwrap_err().contains("timed out after 50ms"));
+        assert!(started.elapsed() < Duration::from_secs(40));
         assert!(output("no-such-program", &[], 1, LONG).is_err());
     }
 }

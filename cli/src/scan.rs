@@ -65,19 +65,19 @@ impl Scan {
             return count(&connection, &request, format).await;
         }
         let (mut page, mut pages) = open(&connection, &request).await?;
-        self.freshness.note_age(page.as_ref().and_then(|page| page.age_ms));
+        self.freshness.warn_if_stale(page.as_ref().and_then(|page| page.age_ms));
         let mut pages_shown = 0_u64;
         let mut leader: Pin<Box<dyn Future<Output = String>>> = Box::pin(pending());
-        while let Some(now) = page {
-            for item in &now.items {
+        while let Some(current) = page {
+            for item in &current.items {
                 self.show(item, format)?;
             }
-            if advance(&mut request, &now) {
-                return Ok(Exit::Done);
+            if advance(&mut request, &current) {
+                return Ok(Exit::Success);
             }
             pages_shown += 1;
             if pages_shown == 2 && self.freshness.is_linearizable() {
-                leader = Box::pin(leader_elsewhere(&connection, &request));
+                leader = Box::pin(remote_leader(&connection, &request));
             }
             let next = tokio::select! {
                 biased;
@@ -102,7 +102,7 @@ impl Scan {
                 }
             };
         }
-        Ok(Exit::Done)
+        Ok(Exit::Success)
     }
 
     fn show(&self, item: &v1::Item, format: Format) -> Result<Exit, Failure> {
@@ -129,9 +129,9 @@ async fn count(connection: &Connection, request: &v1::RangeRequest, format: Form
 
 /// Resolves to the address of the leader for the rest of the scan. Never resolves if the current endpoint is the leader
 /// or no leader is reachable.
-fn leader_elsewhere(connection: &Connection, rest: &v1::RangeRequest) -> impl Future<Output = String> + use<> {
-    let asked = connection.to(connection.endpoint(), connection.timeout());
-    let found = leader::elsewhere(asked, rest.start.to_vec());
+fn remote_leader(connection: &Connection, rest: &v1::RangeRequest) -> impl Future<Output = String> + use<> {
+    let current = connection.to(connection.endpoint(), connection.timeout());
+    let found = leader::find_remote(current, rest.start.to_vec());
     async {
         match found.await {
             Some(addr) => addr,
@@ -197,7 +197,7 @@ mod tests {
     }
 
     #[test]
-    fn the_rest_begins_after_the_last_key_at_the_same_revision() {
+    fn scan_resumes_after_the_last_key_at_the_same_revision() {
         let mut request = v1::RangeRequest { prefix: Some("a\u{7f}".into()), limit: 3, ..v1::RangeRequest::default() };
         assert!(!advance(&mut request, &page(&[b"a\x7f1", b"a\x7f2"])));
         assert_eq!(request.prefix, None);

@@ -2,7 +2,7 @@
 
 use crate::bft::get_bft;
 use crate::failure::{Exit, Failure};
-use crate::kv::{base64, content};
+use crate::kv::{base64, read_input};
 use crate::output::{self, Format};
 use clap::{Args, Subcommand};
 use ed25519_dalek::SigningKey;
@@ -19,7 +19,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 /// How long a signature remains valid beyond the request timeout, to allow for clock skew.
-const VALID: Duration = Duration::from_secs(10);
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_secs(10);
 
 /// Subcommands of `key`.
 #[derive(Subcommand)]
@@ -37,7 +37,7 @@ pub enum Command {
 }
 
 fn load(path: &Path) -> Result<SigningKey, Failure> {
-    let bytes = content(path)?;
+    let bytes = read_input(path)?;
     let text = String::from_utf8_lossy(&bytes);
     let lines: Vec<&str> = text.trim_start_matches('\u{feff}').trim().lines().map(str::trim).collect();
     SigningKey::from_pkcs8_pem(&lines.join("\n")).map_err(|_| {
@@ -96,7 +96,7 @@ impl SignOption {
         };
         let key = load(path)?;
         let cluster = get_bft(connection).await?.cluster_id.unwrap_or_default();
-        let expires = (SystemTime::now() + connection.timeout() + VALID).duration_since(SystemTime::UNIX_EPOCH);
+        let expires = (SystemTime::now() + connection.timeout() + CLOCK_SKEW_ALLOWANCE).duration_since(SystemTime::UNIX_EPOCH);
         let expires_unix_ms = expires.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
         let mut text = SignedText::new(&cluster, idempotency_key, expires_unix_ms);
         add(&mut text);

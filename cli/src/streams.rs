@@ -24,22 +24,22 @@ fn standard_output() -> io::Result<File> {
     io::stdout().as_fd().try_clone_to_owned().map(File::from)
 }
 
-fn is_standard_output(found: &Metadata) -> bool {
+fn is_standard_output(metadata: &Metadata) -> bool {
     standard_output()
         .and_then(|out| out.metadata())
-        .is_ok_and(|out| (out.dev(), out.ino()) == (found.dev(), found.ino()))
+        .is_ok_and(|out| (out.dev(), out.ino()) == (metadata.dev(), metadata.ino()))
 }
 
 impl Destination {
     /// Resolves an output path. For a named pipe, this blocks until there is a reader.
-    pub fn of(path: &Path) -> Result<Destination, Failure> {
-        let usage = |what| Err(Failure::Usage(format!("{} is {what}", path.display())));
+    pub fn resolve(path: &Path) -> Result<Destination, Failure> {
+        let usage = |problem| Err(Failure::Usage(format!("{} is {problem}", path.display())));
         let destination = match path.metadata() {
             _ if path == Path::new("-") => standard_output().map(Destination::Stream),
-            Ok(found) if is_standard_output(&found) => standard_output().map(Destination::Stream),
-            Ok(found) if found.is_file() && path.is_symlink() => path.canonicalize().map(Destination::File),
-            Ok(found) if found.is_file() => Ok(Destination::File(path.to_owned())),
-            Ok(found) if found.file_type().is_fifo() || found.file_type().is_char_device() => {
+            Ok(metadata) if is_standard_output(&metadata) => standard_output().map(Destination::Stream),
+            Ok(metadata) if metadata.is_file() && path.is_symlink() => path.canonicalize().map(Destination::File),
+            Ok(metadata) if metadata.is_file() => Ok(Destination::File(path.to_owned())),
+            Ok(metadata) if metadata.file_type().is_fifo() || metadata.file_type().is_char_device() => {
                 File::options().write(true).open(path).map(Destination::Stream)
             }
             Ok(_) => return usage("not a file: specify a file, or - for standard output"),

@@ -66,13 +66,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn columns_line_up_whatever_the_script() {
+    fn columns_align_by_display_width() {
         let rows = vec![vec!["★ a".into(), "b".into()], vec!["ccc".into(), "d".into()]];
         assert_eq!(aligned(&rows), "★ a  b\nccc  d\n");
     }
 
     #[test]
-    fn numbers_for_people() {
+    fn numbers_are_human_readable() {
         assert_eq!(thousands(14_203), "14,203");
         assert_eq!(thousands(7), "7");
         assert_eq!(thousands(1_000_000), "1,000,000");

@@ -1,7 +1,7 @@
 //! The `txn` command, which runs a transaction from a JSON document.
 
 use crate::failure::{Exit, Failure};
-use crate::kv::{content, key_or_random};
+use crate::kv::{read_input, key_or_random};
 use crate::output::{self, Format};
 use crate::sign::{SignOption, add_txn};
 use crate::tamperlock::ReceiptOption;
@@ -10,7 +10,7 @@ use mareedb_api::rest::{Encoding, TextError, TxnAnswer, TxnBody};
 use mareedb_api::v1;
 use mareedb_client::Connection;
 use mareedb_client::Repeat;
-use mareedb_trust::receipt::Written;
+use mareedb_trust::receipt::OwnedWrite;
 use std::path::PathBuf;
 
 /// Run a transaction.
@@ -34,7 +34,7 @@ impl Txn {
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
         let receipt = self.receipt.prepare()?;
         let encoding = if self.base64 { Encoding::Base64 } else { Encoding::Utf8 };
-        let bytes = content(&self.file)?;
+        let bytes = read_input(&self.file)?;
         let usage_error = |error: &dyn std::fmt::Display| Failure::Usage(format!("{}: {error}", self.file.display()));
         let body = TxnBody::from_json(&bytes).map_err(|error| usage_error(&error))?;
         let mut request = body.to_proto(encoding).map_err(|error| usage_error(&error))?;
@@ -47,7 +47,7 @@ impl Txn {
         let key = key_or_random(self.idempotency_key)?;
         request.idempotency_key.clone_from(&key);
         request.signature = self.sign.sign(&connection, &key, |text| add_txn(text, &request)).await?;
-        let done = connection
+        let response = connection
             .call(Repeat::Keyed(&key), |channel, timeout_ms| {
                 let mut request = request.clone();
                 request.timeout_ms = timeout_ms;
@@ -56,36 +56,36 @@ impl Txn {
             .await?
             .into_inner();
         let shown = match format {
-            Format::Table => output::bytes(screen(&done, encoding)?.as_bytes()),
-            Format::Json => output::json(&document(&done)?),
+            Format::Table => output::bytes(render(&response, encoding)?.as_bytes()),
+            Format::Json => output::json(&document(&response)?),
         };
         if let Some(receipt) = receipt {
-            let writes = writes(&request, &done);
-            receipt.save(&connection, done.revision, writes, format).await?;
+            let writes = writes(&request, &response);
+            receipt.save(&connection, response.revision, writes, format).await?;
         }
         shown
     }
 }
 
 /// Returns the writes of the executed branch: its puts, and its deletions of keys that existed.
-fn writes(request: &v1::TxnRequest, done: &v1::TxnResponse) -> Vec<Written> {
+fn writes(request: &v1::TxnRequest, response: &v1::TxnResponse) -> Vec<OwnedWrite> {
     use v1::op::Op;
     use v1::op_result::Result as Outcome;
-    let branch = if done.succeeded { &request.success } else { &request.failure };
+    let branch = if response.succeeded { &request.success } else { &request.failure };
     let written = |(op, result): (&v1::Op, &v1::OpResult)| match (&op.op, &result.result) {
-        (Some(Op::Put(put)), _) => Some(Written { key: put.key.to_vec(), value: Some(put.value.to_vec()) }),
+        (Some(Op::Put(put)), _) => Some(OwnedWrite { key: put.key.to_vec(), value: Some(put.value.to_vec()) }),
         (Some(Op::Delete(delete)), Some(Outcome::Delete(outcome))) if outcome.deleted => {
-            Some(Written { key: delete.key.to_vec(), value: None })
+            Some(OwnedWrite { key: delete.key.to_vec(), value: None })
         }
         _ => None,
     };
-    branch.iter().zip(&done.results).filter_map(written).collect()
+    branch.iter().zip(&response.results).filter_map(written).collect()
 }
 
 /// Converts the response to a JSON document. It uses base64, as other commands do, because no value may make the output
 /// fail after the transaction has been applied.
-fn document(done: &v1::TxnResponse) -> Result<TxnAnswer, Failure> {
-    TxnAnswer::from_proto(done, Encoding::Base64).map_err(local)
+fn document(response: &v1::TxnResponse) -> Result<TxnAnswer, Failure> {
+    TxnAnswer::from_proto(response, Encoding::Base64).map_err(local)
 }
 
 fn local(error: TextError) -> Failure {
@@ -94,15 +94,15 @@ fn local(error: TextError) -> Failure {
 
 /// Formats the response in the transaction's encoding. Falls back to base64, with a note, if the response is not valid
 /// UTF-8.
-fn screen(done: &v1::TxnResponse, encoding: Encoding) -> Result<String, Failure> {
-    let (answer, note) = match TxnAnswer::from_proto(done, encoding) {
-        Ok(answer) => (answer, ""),
-        Err(TextError::NotUtf8) => (document(done)?, " (byte strings in base64)"),
+fn render(response: &v1::TxnResponse, encoding: Encoding) -> Result<String, Failure> {
+    let (decoded, note) = match TxnAnswer::from_proto(response, encoding) {
+        Ok(decoded) => (decoded, ""),
+        Err(TextError::NotUtf8) => (document(response)?, " (byte strings in base64)"),
         Err(error) => return Err(local(error)),
     };
-    let branch = if answer.succeeded { "success" } else { "failure" };
-    let mut out = format!("{branch}, revision {}{note}\n", answer.revision.0);
-    for result in &answer.results {
+    let branch = if decoded.succeeded { "success" } else { "failure" };
+    let mut out = format!("{branch}, revision {}{note}\n", decoded.revision.0);
+    for result in &decoded.results {
         out.push_str(&output::compact(result)?);
         out.push('\n');
     }
@@ -132,7 +132,7 @@ mod tests {
     }
 
     #[test]
-    fn programs_get_base64_whatever_was_read() {
+    fn json_output_always_uses_base64() {
         for (value, expected) in [(&b"v"[..], "dg=="), (b"\xff", "/w==")] {
             let document = serde_json::to_value(document(&read(value)).unwrap()).unwrap();
             let item = &document["results"][0]["get"]["item"];
@@ -142,18 +142,18 @@ mod tests {
     }
 
     #[test]
-    fn people_get_text_or_a_note_about_base64() {
-        let screen = |value: &'static [u8], encoding| screen(&read(value), encoding).unwrap();
+    fn table_output_falls_back_to_base64_with_a_note() {
+        let render = |value: &'static [u8], encoding| render(&read(value), encoding).unwrap();
         let line = |key: &str, value: &str| {
             format!(
                 r#"{{"get":{{"item":{{"key":"{key}","value":"{value}","create_revision":"1","mod_revision":"2","version":2}}}}}}"#
             )
         };
-        assert_eq!(screen(b"v", Encoding::Utf8), format!("success, revision 7\n{}\n", line("k", "v")));
+        assert_eq!(render(b"v", Encoding::Utf8), format!("success, revision 7\n{}\n", line("k", "v")));
         assert_eq!(
-            screen(b"\xff", Encoding::Utf8),
+            render(b"\xff", Encoding::Utf8),
             format!("success, revision 7 (byte strings in base64)\n{}\n", line("aw==", "/w=="))
         );
-        assert_eq!(screen(b"v", Encoding::Base64), format!("success, revision 7\n{}\n", line("aw==", "dg==")));
+        assert_eq!(render(b"v", Encoding::Base64), format!("success, revision 7\n{}\n", line("aw==", "dg==")));
     }
 }

@@ -11,12 +11,12 @@ use mareedb_client::Connection;
 use std::time::{Duration, Instant};
 
 /// Interval between polls.
-const INTERVAL: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Minimum timeout for a poll, even when the time limit is about to expire.
-const SHORTEST: Duration = Duration::from_millis(500);
+const POLL_TIMEOUT_MIN: Duration = Duration::from_millis(500);
 
 /// The condition to wait for.
-pub struct Awaited {
+pub struct Condition {
     /// Whether to check only the cluster's verdict.
     pub only_healthy: bool,
     /// The node to wait for, or `None` for all nodes.
@@ -27,18 +27,18 @@ pub struct Awaited {
     pub limit: Duration,
 }
 
-impl Awaited {
+impl Condition {
     /// Waits until the selected nodes are online with the required version and the cluster is healthy.
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
-        let began = Instant::now();
-        let mut shown = String::new();
+        let started = Instant::now();
+        let mut last_reason = String::new();
         loop {
             // An unresponsive node must not extend the wait beyond the limit.
-            let left = self.limit.saturating_sub(began.elapsed()).max(SHORTEST);
+            let left = self.limit.saturating_sub(started.elapsed()).max(POLL_TIMEOUT_MIN);
             let connection = &connection.with_timeout(connection.timeout().min(left));
-            let (why, exit) = match get_status(connection).await {
-                Ok(status) => match self.missing(&status)? {
-                    Some(why) => (why, exit_code(&status)),
+            let (reason, exit) = match get_status(connection).await {
+                Ok(status) => match self.unmet_reason(&status)? {
+                    Some(reason) => (reason, exit_code(&status)),
                     None if format == Format::Json => return output::json(&document(&status)?),
                     None => return output::bytes(self.report(&status).as_bytes()),
                 },
@@ -47,18 +47,18 @@ impl Awaited {
                 Err(Failure::Api(error)) if error.code == ErrorCode::NotReady => (error.message, Exit::Failed),
                 Err(failure) => return Err(failure),
             };
-            if began.elapsed() >= self.limit {
-                output::to_stderr(&format!("error: gave up waiting: {why}\n"));
+            if started.elapsed() >= self.limit {
+                output::to_stderr(&format!("error: gave up waiting: {reason}\n"));
                 return Ok(exit);
             }
-            if why != shown {
+            if reason != last_reason {
                 // A node that has just started usually finds its peers quickly, so show the remedy only if the wait
                 // times out.
-                let what = why.split_once(": start the others").map_or(&*why, |(what, _)| what);
-                output::to_stderr(&format!("waiting: {what}\n"));
-                shown = why;
+                let message = reason.split_once(": start the others").map_or(&*reason, |(message, _)| message);
+                output::to_stderr(&format!("waiting: {message}\n"));
+                last_reason = reason;
             }
-            tokio::time::sleep(INTERVAL).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
@@ -66,12 +66,12 @@ impl Awaited {
     ///
     /// # Errors
     /// Returns an error if the selected node is not a member.
-    fn missing(&self, status: &v1::ClusterStatusResponse) -> Result<Option<String>, Failure> {
+    fn unmet_reason(&self, status: &v1::ClusterStatusResponse) -> Result<Option<String>, Failure> {
         let is_awaited = |member: &&v1::Member| self.node.as_ref().is_none_or(|node| *node == member.name);
         let awaited: Vec<&v1::Member> = status.members.iter().filter(is_awaited).collect();
         if let (Some(node), true) = (&self.node, awaited.is_empty() && !status.members.is_empty()) {
-            let why = format!("there is no member named '{node}'");
-            return Err(ApiError::new(ErrorCode::NotFound, why)
+            let message = format!("there is no member named '{node}'");
+            return Err(ApiError::new(ErrorCode::NotFound, message)
                 .with_remedy("Run maree-db-cli cluster status to list the members.")
                 .into());
         }
@@ -139,8 +139,8 @@ mod tests {
         }
     }
 
-    fn awaited(node: Option<&str>, version: Option<&str>) -> Awaited {
-        Awaited {
+    fn condition(node: Option<&str>, version: Option<&str>) -> Condition {
+        Condition {
             only_healthy: false,
             node: node.map(str::to_owned),
             version: version.map(str::to_owned),
@@ -151,44 +151,44 @@ mod tests {
     #[test]
     fn a_rolling_upgrade_has_the_documented_output() {
         let half = status(["0.1.0", "1.1.0", "0.1.0"], ["ok"; 3]);
-        let node2 = awaited(Some("node2"), Some("1.1.0"));
-        assert_eq!(node2.missing(&half).unwrap(), None);
+        let node2 = condition(Some("node2"), Some("1.1.0"));
+        assert_eq!(node2.unmet_reason(&half).unwrap(), None);
         assert_eq!(node2.report(&half), "node2 upgraded to 1.1.0 and rejoined cluster.\n");
-        let all = awaited(None, Some("1.1.0"));
-        assert_eq!(all.missing(&half).unwrap().unwrap(), "node1 runs 0.1.0");
+        let all = condition(None, Some("1.1.0"));
+        assert_eq!(all.unmet_reason(&half).unwrap().unwrap(), "node1 runs 0.1.0");
         let done = status(["1.1.0"; 3], ["ok"; 3]);
-        assert_eq!(all.missing(&done).unwrap(), None);
+        assert_eq!(all.unmet_reason(&done).unwrap(), None);
         assert_eq!(all.report(&done), "All nodes running 1.1.0. Rolling upgrade complete.\n");
-        let last = awaited(Some("node1"), Some("1.1.0")).report(&done);
+        let last = condition(Some("node1"), Some("1.1.0")).report(&done);
         assert_eq!(last.lines().count(), 2, "{last}");
     }
 
     #[test]
-    fn only_the_verdict_counts_where_a_healthy_cluster_is_awaited() {
-        let healthy = Awaited { only_healthy: true, ..awaited(None, None) };
+    fn waiting_for_healthy_checks_only_the_verdict() {
+        let healthy = Condition { only_healthy: true, ..condition(None, None) };
         let mut status = status(["1.1.0"; 3], ["ok", "draining", "ok"]);
-        assert_eq!(healthy.missing(&status).unwrap(), None);
+        assert_eq!(healthy.unmet_reason(&status).unwrap(), None);
         assert_eq!(healthy.report(&status), "Cluster: HEALTHY\n");
         status.verdict = "degraded".into();
-        assert_eq!(healthy.missing(&status).unwrap().unwrap(), "degraded");
+        assert_eq!(healthy.unmet_reason(&status).unwrap().unwrap(), "degraded");
     }
 
     #[test]
-    fn it_waits_for_what_is_down_and_for_a_healthy_cluster() {
+    fn waits_for_down_nodes_and_a_healthy_cluster() {
         let mut down = status(["1.1.0"; 3], ["ok", "down", "ok"]);
-        assert_eq!(awaited(None, None).missing(&down).unwrap().unwrap(), "node2 is down");
-        let other = awaited(Some("node3"), None);
-        assert_eq!(other.missing(&down).unwrap(), None);
+        assert_eq!(condition(None, None).unmet_reason(&down).unwrap().unwrap(), "node2 is down");
+        let other = condition(Some("node3"), None);
+        assert_eq!(other.unmet_reason(&down).unwrap(), None);
         down.verdict = "degraded".into();
         down.reasons.push(v1::Reason {
             code: "MEMBER_DOWN".into(),
             message: "node2 is down".into(),
             ..v1::Reason::default()
         });
-        assert_eq!(other.missing(&down).unwrap().unwrap(), "node2 is down");
-        assert!(awaited(Some("node9"), None).missing(&down).is_err());
+        assert_eq!(other.unmet_reason(&down).unwrap().unwrap(), "node2 is down");
+        assert!(condition(Some("node9"), None).unmet_reason(&down).is_err());
         // A starting node does not know any members yet.
         down.members.clear();
-        assert!(awaited(Some("node9"), None).missing(&down).unwrap().is_some());
+        assert!(condition(Some("node9"), None).unmet_reason(&down).unwrap().is_some());
     }
 }

@@ -5,7 +5,7 @@ use crate::failure::{Exit, Failure};
 use crate::history::show_change;
 use crate::kv::bytes_of;
 use crate::output::{self, Format};
-use crate::process::{end_with_parent, exit_code};
+use crate::process::{signal_on_parent_death, exit_code};
 use clap::{Args, ValueEnum};
 use mareedb_api::v1;
 use mareedb_client::{Client, Connection, Event};
@@ -86,7 +86,7 @@ fn run_for(command: &[OsString], change: &v1::Change) -> Result<(), Failure> {
     // Environment variables cannot contain NUL bytes.
     let escaped = change.key.escape_ascii().to_string();
     let key = if change.key.contains(&0) { escaped.as_bytes() } else { &change.key };
-    let mut child = end_with_parent(&mut Command::new(&command[0]), Signal::SIGTERM)
+    let mut child = signal_on_parent_death(&mut Command::new(&command[0]), Signal::SIGTERM)
         .args(&command[1..])
         .env("MAREEDB_KEY", OsStr::from_bytes(key))
         .env("MAREEDB_KIND", kind_of(change))
@@ -148,15 +148,15 @@ impl Watch {
         while left > 0 {
             let event = tokio::select! {
                 event = watch.next() => event?,
-                () = output::closed() => return Ok(Exit::Done),
+                () = output::closed() => return Ok(Exit::Success),
             };
             let was_interrupted = std::mem::replace(&mut is_interrupted, matches!(event, Event::Interrupted(_)));
             if was_interrupted && !is_interrupted {
                 output::to_stderr("note: the watch has resumed; no changes were missed\n");
             }
             match event {
-                Event::Interrupted(why) if !was_interrupted => {
-                    output::to_stderr(&format!("note: changes may be delayed: {why}\n"))
+                Event::Interrupted(reason) if !was_interrupted => {
+                    output::to_stderr(&format!("note: changes may be delayed: {reason}\n"))
                 }
                 Event::Changes { changes, .. } => {
                     left = left.saturating_sub(changes.len() as u64);
@@ -175,6 +175,6 @@ impl Watch {
                 _ => {}
             }
         }
-        Ok(Exit::Done)
+        Ok(Exit::Success)
     }
 }

@@ -84,18 +84,18 @@ pub(crate) fn check_loopback(config: &Config, findings: &mut Findings) {
         None => ("server.listen_addr", &server.listen_addr),
     };
     if config.cluster.auto_discover && peers.is_empty() && is_loopback(own) {
-        let what = format!(
+        let message = format!(
             "is '{own}', but discovery does not work on a loopback address: use this machine's address on the cluster network, or remove the setting. To run several nodes on one machine, list them in cluster.peers instead"
         );
-        add_finding(findings, key, what);
+        add_finding(findings, key, message);
     }
-    let is_elsewhere = |peer: &&String| {
+    let is_remote = |peer: &&String| {
         host_of(peer).parse::<IpAddr>().is_ok_and(|address| {
             let address = address.to_canonical();
             !address.is_loopback() && !address.is_unspecified()
         })
     };
-    let Some(other) = peers.iter().find(is_elsewhere) else {
+    let Some(other) = peers.iter().find(is_remote) else {
         return;
     };
     if is_loopback(own) {
@@ -109,8 +109,8 @@ pub(crate) fn check_loopback(config: &Config, findings: &mut Findings) {
     }
     // The node advertises its own `peers` entry unless another setting specifies its address. In that case a loopback
     // entry is harmless, because peers recognise a node by its incarnation.
-    let named = server.advertise_addr.is_some() || !is_unspecified(&server.listen_addr);
-    let own = |peer: &&String| !named && is_loopback(host_of(peer));
+    let has_explicit_address = server.advertise_addr.is_some() || !is_unspecified(&server.listen_addr);
+    let own = |peer: &&String| !has_explicit_address && is_loopback(host_of(peer));
     for peer in peers.iter().filter(own) {
         add_finding(
             findings,
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn loopback_is_recognised_without_a_look_up() {
+    fn loopback_is_recognised_without_dns() {
         for host in
             ["127.0.0.1", "127.8.9.10", "::1", "::ffff:127.0.0.1", "localhost", "LocalHost.", "localhost.localdomain"]
         {
@@ -154,7 +154,7 @@ mod tests {
         ] {
             assert_eq!(peer_problem(good), None, "{good}");
         }
-        for (bad, why) in [
+        for (bad, reason) in [
             ("http://db1:7001", "remove the scheme"),
             ("db1:7001/", "ends with a slash"),
             ("db1", "has no port"),
@@ -174,7 +174,7 @@ mod tests {
             (":7001", "not a valid IP address or host name"),
         ] {
             let problem = peer_problem(bad);
-            assert!(problem.is_some_and(|problem| problem.contains(why)), "{bad}: {problem:?}");
+            assert!(problem.is_some_and(|problem| problem.contains(reason)), "{bad}: {problem:?}");
         }
     }
 }

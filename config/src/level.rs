@@ -21,12 +21,12 @@ pub(crate) fn check_level(text: &str, findings: &mut Findings) {
         if part.trim() != part || part.contains(char::is_control) {
             add_finding(findings, KEY, format!("contains {part:?}: remove spaces and control characters"));
         } else if !part.contains(['=', '[']) && !LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part)) {
-            let meant = nearest(part, &LEVELS).map(|level| format!(" (did you mean '{level}'?)")).unwrap_or_default();
+            let intended = nearest(part, &LEVELS).map(|level| format!(" (did you mean '{level}'?)")).unwrap_or_default();
             add_finding(
                 findings,
                 KEY,
                 format!(
-                    "'{part}' is not a log level{meant}: expected one of {}, or a per-component level such as consensusd=debug",
+                    "'{part}' is not a log level{intended}: expected one of {}, or a per-component level such as consensusd=debug",
                     LEVELS.join(", ")
                 ),
             );
@@ -46,7 +46,7 @@ mod tests {
     }
 
     #[test]
-    fn levels_and_filters_are_taken() {
+    fn levels_and_filters_are_accepted() {
         let longest = format!("info,x={}", "y".repeat(LEVEL_BYTES_MAX - 7));
         for good in [
             "info",
@@ -65,7 +65,7 @@ mod tests {
 
     #[test]
     fn a_misspelt_level_does_not_silence_the_log() {
-        for (bad, meant) in [
+        for (bad, intended) in [
             ("warning", "'warning' is not a log level (did you mean 'warn'?)"),
             ("inof", "'inof' is not a log level (did you mean 'info'?)"),
             ("", "'' is not a log level: expected one of error, warn, info, debug, trace, off,"),
@@ -75,7 +75,7 @@ mod tests {
             ("info,mareedb\0_storaged=debug", "control characters"),
         ] {
             let messages = messages(bad);
-            assert!(matches!(&messages[..], [message] if message.contains(meant)), "{bad:?}: {messages:?}");
+            assert!(matches!(&messages[..], [message] if message.contains(intended)), "{bad:?}: {messages:?}");
         }
         let long = "info,".repeat(LEVEL_BYTES_MAX);
         assert_eq!(messages(&long), ["is 5120 bytes long, but the maximum is 1024"]);

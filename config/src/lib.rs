@@ -20,7 +20,7 @@ pub use level::LEVEL_BYTES_MAX;
 pub use load::{load, load_with, parse};
 pub use problems::{Problem, Problems};
 pub use schema::*;
-pub use validate::{MESSAGE_EXTRA_BYTES, why_never_found};
+pub use validate::{MESSAGE_EXTRA_BYTES, missing_peers_problem};
 
 /// File name of the admin socket in `server.data_dir`.
 pub const ADMIN_SOCKET: &str = "admin.sock";

@@ -69,9 +69,9 @@ fn parse_with(text: &str, file: &str, check: impl FnOnce(&Config) -> Findings) -
     if let Some((config, lines, complete)) = &config {
         let mut findings = validate(config);
         if *complete {
-            let mut further = check(config);
-            further.retain(|(key, _)| findings.iter().all(|(known, _)| known != key));
-            findings.extend(further);
+            let mut additional = check(config);
+            additional.retain(|(key, _)| findings.iter().all(|(known, _)| known != key));
+            findings.extend(additional);
         } else {
             findings.retain(|(key, _)| INDEPENDENT.contains(&key.as_str()) && lines.of(key).is_some());
         }
@@ -136,11 +136,11 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
             .map(|span| line_at(text, span.start));
         let names: Vec<&str> = known.iter().map(|(name, _)| name.as_str()).collect();
         let Some((_, keys)) = known.iter().find(|(name, _)| name == section) else {
-            let elsewhere = known
+            let section_hint = known
                 .iter()
                 .find(|(_, keys)| keys.iter().any(|key| key == section))
                 .map(|(name, _)| format!("this key belongs in [{name}]"));
-            let hint = elsewhere.unwrap_or_else(|| suggestion(section, &names));
+            let hint = section_hint.unwrap_or_else(|| suggestion(section, &names));
             let message = format!("unknown section; {hint}");
             problems.push(Problem { line, key: section.to_owned(), message });
             continue;
@@ -163,11 +163,11 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
                 lines.0.push((name.clone(), line));
             }
             if !keys.contains(&key) {
-                let elsewhere = known
+                let section_hint = known
                     .iter()
                     .find(|(_, keys)| keys.iter().any(|known| known == key))
                     .map(|(name, _)| format!("it belongs in [{name}]"));
-                let hint = elsewhere.unwrap_or_else(|| suggestion(key, &keys));
+                let hint = section_hint.unwrap_or_else(|| suggestion(key, &keys));
                 problems.push(Problem { line, key: name, message: format!("unknown key; {hint}") });
                 continue;
             }
@@ -175,10 +175,10 @@ fn read(text: &str, problems: &mut Vec<Problem>) -> Option<(Config, Lines, bool)
                 Ok(value) => {
                     values.insert(key.to_owned(), value);
                 }
-                Err((message, meant)) => {
-                    let write = meant.as_ref().map(|meant| format!(": write {meant}"));
+                Err((message, intended)) => {
+                    let write = intended.as_ref().map(|intended| format!(": write {intended}"));
                     problems.push(Problem { line, key: name, message: message + &write.unwrap_or_default() });
-                    values.extend(meant.map(|meant| (key.to_owned(), meant)));
+                    values.extend(intended.map(|intended| (key.to_owned(), intended)));
                 }
             }
         }
@@ -205,7 +205,7 @@ fn check_type(section: &str, key: &str, item: &Item) -> Result<toml::Value, (Str
     let Some(value) = item_to_toml(item) else {
         return Err(("expected a value, found a table".to_owned(), None));
     };
-    let fits = |value: &toml::Value| {
+    let try_deserialize = |value: &toml::Value| {
         let mut keys = toml::Table::new();
         keys.insert(key.to_owned(), value.clone());
         let mut sections = toml::Table::new();
@@ -213,12 +213,12 @@ fn check_type(section: &str, key: &str, item: &Item) -> Result<toml::Value, (Str
         // Deserialize a configuration that contains only this key.
         Config::deserialize(toml::Value::Table(sections)).map(drop)
     };
-    match fits(&value) {
+    match try_deserialize(&value) {
         Ok(()) => Ok(value),
         Err(error) => {
             let message = error.message().trim().replace('\n', ", ");
             let mut others = syntax::other_types(&value).into_iter();
-            Err((message, others.find(|other| fits(other).is_ok())))
+            Err((message, others.find(|other| try_deserialize(other).is_ok())))
         }
     }
 }

@@ -11,7 +11,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_typo_finds_what_was_meant() {
+    fn a_typo_suggests_the_closest_name() {
         let known = ["peers", "node_id", "consensus_port"];
         assert_eq!(nearest("peres", &known), Some("peers"));
         assert_eq!(nearest("nodeid", &known), Some("node_id"));

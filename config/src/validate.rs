@@ -130,7 +130,7 @@ fn check_cluster(config: &Config, findings: &mut Findings) {
 
 fn check_bft(cluster: &Cluster, findings: &mut Findings) {
     let (peers, others) = (cluster.peers.len(), BFT_VALIDATORS_MIN - 1);
-    let why = if !cluster.enabled {
+    let reason = if !cluster.enabled {
         "requires cluster.enabled = true".to_owned()
     } else if cluster.auto_discover {
         "cannot be combined with cluster.auto_discover, because any host on the network could become a validator. List the nodes in cluster.peers instead".to_owned()
@@ -146,7 +146,7 @@ fn check_bft(cluster: &Cluster, findings: &mut Findings) {
     } else {
         return;
     };
-    add_finding(findings, "cluster.bft_mode", why);
+    add_finding(findings, "cluster.bft_mode", reason);
 }
 
 fn check_name(name: Option<&str>, key: &str, findings: &mut Findings) {
@@ -156,19 +156,19 @@ fn check_name(name: Option<&str>, key: &str, findings: &mut Findings) {
             && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
     };
     if let Some(name) = name.filter(|name| !is_valid(name)) {
-        let wanted = format!("is '{name}', but must consist of 1 to {NAME_BYTES_MAX} letters, digits, hyphens, underscores or dots");
-        add_finding(findings, key, wanted);
+        let message = format!("is '{name}', but must consist of 1 to {NAME_BYTES_MAX} letters, digits, hyphens, underscores or dots");
+        add_finding(findings, key, message);
     }
 }
 
 fn check_peers(cluster: &Cluster, findings: &mut Findings) {
     let mut seen = Vec::new();
     for peer in &cluster.peers {
-        if let Some(why) = peer_problem(peer) {
+        if let Some(reason) = peer_problem(peer) {
             add_finding(
                 findings,
                 "cluster.peers",
-                format!("'{peer}' {why}; expected HOST:PORT, for example 192.168.1.11:7001"),
+                format!("'{peer}' {reason}; expected HOST:PORT, for example 192.168.1.11:7001"),
             );
         } else if seen.contains(&peer) {
             add_finding(findings, "cluster.peers", format!("'{peer}' is listed twice"));
@@ -232,11 +232,11 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
 
 /// Returns a problem (`section.key` and message) if a new node would have no way to find other nodes. The peer list may
 /// be incomplete as long as it is not empty.
-pub fn why_never_found(cluster: &Cluster) -> Option<(String, String)> {
-    let finds_nobody = cluster.peers.is_empty() && !cluster.auto_discover;
-    (cluster.enabled && cluster.replication_factor > 1 && finds_nobody).then(|| {
-        let what = "is empty: list the other nodes as \"HOST:7001\", set auto_discover = true on a trusted network, or remove cluster.enabled to run a standalone node";
-        ("cluster.peers".to_owned(), what.to_owned())
+pub fn missing_peers_problem(cluster: &Cluster) -> Option<(String, String)> {
+    let has_no_peers = cluster.peers.is_empty() && !cluster.auto_discover;
+    (cluster.enabled && cluster.replication_factor > 1 && has_no_peers).then(|| {
+        let message = "is empty: list the other nodes as \"HOST:7001\", set auto_discover = true on a trusted network, or remove cluster.enabled to run a standalone node";
+        ("cluster.peers".to_owned(), message.to_owned())
     })
 }
 
@@ -325,7 +325,7 @@ fn check_rings(ipc: &Ipc, limits: &Limits, findings: &mut Findings) {
     let stored = (outcome.0, "a value that may already be stored");
     // A snapshot chunk contains at least one key-value pair.
     let pair = (messages_bytes(4, pair_bytes(limits).max(OUTCOME_BYTES_MAX)), "the largest key-value pair");
-    for (key, bytes, (minimum, what)) in [
+    for (key, bytes, (minimum, payload)) in [
         ("ipc.log_ring_bytes", ipc.log_ring_bytes, outcome.max(request)),
         ("ipc.client_ring_bytes", ipc.client_ring_bytes, outcome.max(request)),
         ("ipc.peer_ring_bytes", ipc.peer_ring_bytes, request),
@@ -335,8 +335,8 @@ fn check_rings(ipc: &Ipc, limits: &Limits, findings: &mut Findings) {
         if !bytes.is_power_of_two() {
             add_finding(findings, key, format!("is {bytes}, but must be a power of two"));
         } else if bytes < minimum {
-            let why = format!("is {bytes}, but must be at least {minimum}, four times the space for {what}");
-            add_finding(findings, key, why);
+            let reason = format!("is {bytes}, but must be at least {minimum}, four times the space for {payload}");
+            add_finding(findings, key, reason);
         } else {
             check_range(findings, key, bytes, bounds::RING_BYTES_MIN, bounds::RING_BYTES_MAX);
         }
@@ -374,11 +374,11 @@ fn check_limits(limits: &Limits, findings: &mut Findings) {
     // Sessions and idempotency keys must outlive any request. An expired session has lost its outcomes, and a request
     // that is retried with an expired key is applied twice.
     let minimum = limits.timeout_ms_max.saturating_mul(2);
-    for (key, kept_ms) in
+    for (key, ttl_ms) in
         [("limits.idempotency_ttl_ms", limits.idempotency_ttl_ms), ("limits.session_ttl_ms", limits.session_ttl_ms)]
     {
-        if kept_ms < minimum {
-            add_finding(findings, key, format!("is {kept_ms}, but must be at least {minimum}, twice limits.timeout_ms_max"));
+        if ttl_ms < minimum {
+            add_finding(findings, key, format!("is {ttl_ms}, but must be at least {minimum}, twice limits.timeout_ms_max"));
         }
     }
 }

@@ -8,7 +8,7 @@ fn problems(text: &str) -> String {
 }
 
 #[test]
-fn the_guides_snippets_parse_as_they_stand() {
+fn clustering_guide_snippets_parse_unchanged() {
     for (node, peers) in [
         ("node1", "\"192.168.1.11:7001\", \"192.168.1.12:7001\""),
         ("node2", "\"192.168.1.10:7001\", \"192.168.1.12:7001\""),
@@ -33,7 +33,7 @@ fn the_guides_snippets_parse_as_they_stand() {
 }
 
 #[test]
-fn nodes_are_discovered_over_a_network_and_in_a_cluster() {
+fn discovery_requires_cluster_mode_and_a_non_loopback_address() {
     let discover = "[cluster]\nenabled = true\nauto_discover = true\n";
     let report = problems(&discover.replace("enabled = true", "enabled = false"));
     assert!(report.contains("cluster.enabled: must be true when cluster.auto_discover is set"), "{report}");
@@ -49,12 +49,12 @@ fn nodes_are_discovered_over_a_network_and_in_a_cluster() {
 }
 
 #[test]
-fn an_empty_file_is_a_node_alone() {
+fn an_empty_file_configures_a_standalone_node() {
     assert_eq!(parse("", "x").unwrap(), Config::default());
 }
 
 #[test]
-fn every_problem_is_reported_at_once_with_its_line_and_a_suggestion() {
+fn all_problems_are_reported_with_lines_and_suggestions() {
     let text = "\
 [server]
 data_dir = \"relative\"
@@ -90,7 +90,7 @@ node_id = \"x\"
 }
 
 #[test]
-fn peers_without_enabled_are_refused() {
+fn peers_without_enabled_are_rejected() {
     let peers = "[cluster]\nnode_id = \"node1\"\npeers = [\"192.168.1.11:7001\"]\n";
     for text in [peers.to_owned(), format!("{peers}enabled = false\n")] {
         let report = problems(&text);
@@ -100,44 +100,44 @@ fn peers_without_enabled_are_refused() {
 }
 
 #[test]
-fn only_a_cluster_of_one_machine_is_on_loopback() {
+fn loopback_is_allowed_only_in_single_machine_clusters() {
     let cluster =
         |server: &str, peers: &str| format!("[server]\n{server}\n[cluster]\nenabled = true\npeers = [{peers}]\n");
-    let (own, far) = ("advertise_addr = \"127.0.0.1\"", "\"192.168.1.11:7001\"");
+    let (own, remote) = ("advertise_addr = \"127.0.0.1\"", "\"192.168.1.11:7001\"");
     for (server, peers) in [
         (own, "\"127.0.0.2:7001\", \"127.0.0.3:7001\""),
         (own, "\"localhost:7002\", \"[::1]:7003\""),
         ("listen_addr = \"127.0.0.1\"", "\"127.0.0.2:7001\""),
         // Host names are resolved and checked at startup.
         (own, "\"db2.example:7001\""),
-        ("advertise_addr = \"192.168.1.10\"", far),
+        ("advertise_addr = \"192.168.1.10\"", remote),
         // Peers recognise the node by its incarnation.
         ("advertise_addr = \"192.168.1.10\"", "\"127.0.0.1:7001\", \"192.168.1.11:7001\""),
         // The node runs behind a proxy.
-        ("listen_addr = \"127.0.0.1\"\nadvertise_addr = \"192.168.1.10\"", far),
+        ("listen_addr = \"127.0.0.1\"\nadvertise_addr = \"192.168.1.10\"", remote),
     ] {
         let text = cluster(server, peers);
         assert!(parse(&text, "x").is_ok(), "{}", problems(&text));
     }
-    for (server, peers, wrong) in [
-        (own, far.to_owned(), "maree-db.toml:2: server.advertise_addr: is '127.0.0.1'"),
-        ("listen_addr = \"127.0.0.1\"", far.to_owned(), "maree-db.toml:2: server.listen_addr: is '127.0.0.1'"),
+    for (server, peers, expected) in [
+        (own, remote.to_owned(), "maree-db.toml:2: server.advertise_addr: is '127.0.0.1'"),
+        ("listen_addr = \"127.0.0.1\"", remote.to_owned(), "maree-db.toml:2: server.listen_addr: is '127.0.0.1'"),
         (
             "",
-            format!("\"localhost:7001\", {far}"),
+            format!("\"localhost:7001\", {remote}"),
             "maree-db.toml:5: cluster.peers: 'localhost:7001' is a loopback address",
         ),
-        ("", format!("{far}, \"[::1]:7001\""), "maree-db.toml:5: cluster.peers: '[::1]:7001' is a loopback address"),
+        ("", format!("{remote}, \"[::1]:7001\""), "maree-db.toml:5: cluster.peers: '[::1]:7001' is a loopback address"),
     ] {
         let report = problems(&cluster(server, &peers));
-        assert!(report.starts_with(wrong), "{report}");
+        assert!(report.starts_with(expected), "{report}");
         assert_eq!(report.lines().count(), 1, "{report}");
     }
 }
 
 #[test]
-fn values_that_would_fail_while_the_node_runs_are_refused() {
-    for (section, line, why) in [
+fn values_that_would_fail_at_runtime_are_rejected() {
+    for (section, line, expected) in [
         ("cluster", "enabled = true\nconsensus_port = 0", "is 0, but must be between 1"),
         ("cluster", "enabled = true\npeers = [\"192.168.1.1111:7001\"]", "is not a valid IPv4 address"),
         ("cluster", "enabled = true\npeers = [\"0.0.0.0:7001\"]", "is a wildcard address, which other nodes cannot reach"),
@@ -179,7 +179,7 @@ fn values_that_would_fail_while_the_node_runs_are_refused() {
         let smaller = "[limits]\nvalue_bytes_max = 65536\nrequest_bytes_max = 131072\n";
         let limits = if section == "ipc" { smaller } else { "" };
         let report = problems(&format!("{limits}[{section}]\n{line}\n"));
-        assert!(report.contains(why), "{line}: {report}");
+        assert!(report.contains(expected), "{line}: {report}");
     }
     for text in [
         "[cluster]\nconsensus_port = 0\n",
@@ -194,17 +194,17 @@ fn values_that_would_fail_while_the_node_runs_are_refused() {
 }
 
 #[test]
-fn a_node_alone_is_told_of_a_split_size_that_was_meant_in_mib() {
+fn a_split_size_in_mib_is_rejected_on_a_standalone_node() {
     assert!(problems("[cluster]\nsplit_bytes = 256").contains("256 MiB"));
 }
 
 #[test]
-fn no_number_is_too_large_to_be_checked() {
-    let most = i64::MAX;
+fn huge_values_do_not_overflow_validation() {
+    let max = i64::MAX;
     let text = format!(
-        "[cluster]\nenabled = true\nheartbeat_ms = {most}\n\
-         [storage]\nsegment_bytes = {most}\n\
-         [limits]\nkey_bytes_max = {most}\nvalue_bytes_max = {most}\nrequest_bytes_max = {most}\ntimeout_ms_max = {most}\n"
+        "[cluster]\nenabled = true\nheartbeat_ms = {max}\n\
+         [storage]\nsegment_bytes = {max}\n\
+         [limits]\nkey_bytes_max = {max}\nvalue_bytes_max = {max}\nrequest_bytes_max = {max}\ntimeout_ms_max = {max}\n"
     );
     let report = problems(&text);
     for key in [
@@ -272,7 +272,7 @@ fn wrong_types_are_corrected_to_check_the_rest() {
 }
 
 #[test]
-fn encodings_of_editors_are_read_or_explained() {
+fn file_encodings_are_accepted_or_explained() {
     let dir = tempfile::tempdir().unwrap();
     let path = dir.path().join("maree-db.toml");
     let loaded = |bytes: &[u8]| {
@@ -280,10 +280,10 @@ fn encodings_of_editors_are_read_or_explained() {
         mareedb_config::load(&path).map_err(|problems| problems.to_string())
     };
     let text = "[server]\r\nrest_port = 1\r\n";
-    let with_mark = [b"\xef\xbb\xbf", text.as_bytes()].concat();
-    assert_eq!(loaded(&with_mark).unwrap().server.rest_port, 1);
-    let wide: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
-    let report = loaded(&[b"\xff\xfe", &wide[..]].concat()).unwrap_err();
+    let with_bom = [b"\xef\xbb\xbf", text.as_bytes()].concat();
+    assert_eq!(loaded(&with_bom).unwrap().server.rest_port, 1);
+    let utf16: Vec<u8> = text.encode_utf16().flat_map(u16::to_le_bytes).collect();
+    let report = loaded(&[b"\xff\xfe", &utf16[..]].concat()).unwrap_err();
     assert!(report.ends_with("is encoded as UTF-16: save it as UTF-8"), "{report}");
     let report = loaded(b"[server]\n# caf\xe9\n").unwrap_err();
     assert!(report.contains(".toml:2: contains invalid UTF-8"), "{report}");
@@ -302,7 +302,7 @@ fn a_missing_file_is_named() {
 }
 
 #[test]
-fn the_reference_page_is_what_the_schema_says() {
+fn the_reference_page_matches_the_schema() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/config.md")).unwrap_or_default();
     assert!(
         page == reference::page(),

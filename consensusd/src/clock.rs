@@ -7,9 +7,9 @@ use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 
 /// How long a forward jump of the wall clock must persist before revisions follow it.
-const JUMP_LASTS: Duration = Duration::from_secs(10);
+const JUMP_HOLD_PERIOD: Duration = Duration::from_secs(10);
 /// The longest gap between two clock readings over which a jump is still assumed to have persisted.
-const LOOK_GAP_MAX: Duration = Duration::from_secs(3);
+const SAMPLE_GAP_MAX: Duration = Duration::from_secs(3);
 
 /// Source of proposed revisions.
 pub trait Clock: Send + Sync {
@@ -29,7 +29,7 @@ pub trait Clock: Send + Sync {
     /// stop following the wall clock, and any skew that was followed before it was detected is subtracted.
     ///
     /// Returns how many milliseconds the wall clock is ahead of the time that revisions follow.
-    fn watch(&self, ahead_ms: Option<u64>) -> u64;
+    fn update_skew(&self, ahead_ms: Option<u64>) -> u64;
 }
 
 /// A hybrid logical clock based on the system clock.
@@ -40,7 +40,7 @@ pub struct HybridClock {
     jump_ms: u64,
     /// A file containing a signed offset, in milliseconds, to add to the system clock.
     #[cfg(feature = "faults")]
-    off_by: Option<std::path::PathBuf>,
+    offset_file: Option<std::path::PathBuf>,
 }
 
 #[derive(Debug)]
@@ -50,7 +50,7 @@ struct State {
     followed: (u64, Instant),
     /// When the wall clock was first seen too far ahead to be followed.
     ahead_since: Option<Instant>,
-    looked_at: Instant,
+    sampled_at: Instant,
     /// Whether the wall clock is known to be ahead of a majority of the nodes.
     is_ahead: bool,
 }
@@ -59,22 +59,22 @@ impl State {
     /// Returns the time that the wall clock would show if it had not jumped.
     fn expected(&self, now: Instant) -> u64 {
         let (before, at) = self.followed;
-        let passed = now.saturating_duration_since(at).as_millis();
-        before.saturating_add(u64::try_from(passed).unwrap_or(u64::MAX))
+        let elapsed = now.saturating_duration_since(at).as_millis();
+        before.saturating_add(u64::try_from(elapsed).unwrap_or(u64::MAX))
     }
 
     /// Returns the time that revisions follow, in milliseconds: the wall clock, excluding any forward jump that has not
     /// yet persisted long enough.
     fn follow(&mut self, wall: u64, now: Instant, jump_ms: u64) -> u64 {
-        let looked_at = std::mem::replace(&mut self.looked_at, now);
-        let unseen = now.saturating_duration_since(looked_at) > LOOK_GAP_MAX;
+        let sampled_at = std::mem::replace(&mut self.sampled_at, now);
+        let has_gap = now.saturating_duration_since(sampled_at) > SAMPLE_GAP_MAX;
         let expected = self.expected(now);
         if wall > expected && (self.is_ahead || wall - expected > jump_ms) {
-            if self.is_ahead || unseen {
+            if self.is_ahead || has_gap {
                 self.ahead_since = Some(now);
             }
             let since = *self.ahead_since.get_or_insert(now);
-            if self.is_ahead || now.saturating_duration_since(since) < JUMP_LASTS {
+            if self.is_ahead || now.saturating_duration_since(since) < JUMP_HOLD_PERIOD {
                 return expected;
             }
         }
@@ -95,20 +95,20 @@ impl HybridClock {
                 last: Revision(0),
                 followed: (wall_ms().saturating_sub(held_ms), rt::now()),
                 ahead_since: None,
-                looked_at: rt::now(),
+                sampled_at: rt::now(),
                 is_ahead: false,
             }),
             jump_ms,
             #[cfg(feature = "faults")]
-            off_by: None,
+            offset_file: None,
         }
     }
 
     /// Creates a clock that is offset by the value in the file `clock` in `data_dir`.
     #[cfg(feature = "faults")]
-    pub fn set_by(data_dir: &str, jump_ms: u64, held_ms: u64) -> HybridClock {
+    pub fn with_offset_file(data_dir: &str, jump_ms: u64, held_ms: u64) -> HybridClock {
         let mut clock = HybridClock::new(jump_ms, held_ms);
-        clock.off_by = Some(std::path::Path::new(data_dir).join("clock"));
+        clock.offset_file = Some(std::path::Path::new(data_dir).join("clock"));
         clock.state.get_mut().followed = (clock.wall_ms().saturating_sub(held_ms), rt::now());
         clock
     }
@@ -128,7 +128,7 @@ impl Clock for HybridClock {
         state.last
     }
 
-    fn watch(&self, ahead_ms: Option<u64>) -> u64 {
+    fn update_skew(&self, ahead_ms: Option<u64>) -> u64 {
         let (wall, now) = (self.wall_ms(), rt::now());
         let mut state = self.state.lock();
         state.is_ahead = ahead_ms.is_some();
@@ -145,7 +145,7 @@ impl Clock for HybridClock {
     fn wall_ms(&self) -> u64 {
         let now = wall_ms();
         #[cfg(feature = "faults")]
-        if let Some(file) = &self.off_by
+        if let Some(file) = &self.offset_file
             && let Ok(text) = std::fs::read_to_string(file)
         {
             return now.saturating_add_signed(text.trim().parse().unwrap_or(0));
@@ -181,14 +181,14 @@ mod tests {
 
     /// Returns the state of a clock that shows 1,000,000 ms at `now`.
     fn state(now: Instant) -> State {
-        State { last: Revision(0), followed: (1_000_000, now), ahead_since: None, looked_at: now, is_ahead: false }
+        State { last: Revision(0), followed: (1_000_000, now), ahead_since: None, sampled_at: now, is_ahead: false }
     }
 
     #[test]
-    fn a_jump_ahead_is_followed_once_it_has_lasted_and_a_drift_or_a_step_back_at_once() {
-        let began = rt::now();
-        let mut state = state(began);
-        let mut at = |wall: u64, seconds: u64| state.follow(wall, began + Duration::from_secs(seconds), 500);
+    fn forward_jump_is_delayed_but_drift_and_backward_step_are_not() {
+        let started = rt::now();
+        let mut state = state(started);
+        let mut at = |wall: u64, seconds: u64| state.follow(wall, started + Duration::from_secs(seconds), 500);
         assert_eq!(at(1_001_400, 1), 1_001_400, "drift is followed");
         assert_eq!(at(9_000_000, 2), 1_002_400, "a new jump is ignored");
         assert_eq!(at(9_001_000, 3), 1_003_400, "the jump has not persisted long enough");
@@ -201,11 +201,11 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_has_to_be_watched_to_last_and_a_clock_that_is_ahead_is_never_followed() {
-        let began = rt::now();
-        let mut state = state(began);
+    fn unobserved_jump_and_known_skew_are_not_followed() {
+        let started = rt::now();
+        let mut state = state(started);
         let at =
-            |state: &mut State, wall: u64, seconds: u64| state.follow(wall, began + Duration::from_secs(seconds), 500);
+            |state: &mut State, wall: u64, seconds: u64| state.follow(wall, started + Duration::from_secs(seconds), 500);
         assert_eq!(at(&mut state, 9_000_000, 1), 1_001_000);
         // The process was paused.
         assert_eq!(at(&mut state, 9_000_000, 60), 1_060_000);

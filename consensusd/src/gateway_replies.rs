@@ -9,7 +9,7 @@ use mareedb_ipc::wire::gateway::{FromConsensus, WriteSteps};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::members::MembersReply;
 use mareedb_ipc::wire::tamperlock::{ChainError, ChainReply};
-use mareedb_ipc::{Outbox, Refusal};
+use mareedb_ipc::{Outbox, PushError};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -46,12 +46,12 @@ impl GatewayReplies {
 
     /// Sends a message that is not a reply to a call.
     pub fn send(&self, message: &FromConsensus) {
-        if let Err(refusal) = self.outbox.push(message) {
-            tracing::error!(%refusal, "dropped a message to gatewayd");
+        if let Err(error) = self.outbox.push(message) {
+            tracing::error!(%error, "dropped a message to gatewayd");
         }
     }
 
-    fn answer(&self, call: Call, message: &FromConsensus) -> Result<(), Refusal> {
+    fn send_reply(&self, call: Call, message: &FromConsensus) -> Result<(), PushError> {
         if call.run == self.run.load(Ordering::Relaxed) {
             return self.outbox.push(message);
         }
@@ -60,17 +60,17 @@ impl GatewayReplies {
 
     /// Replies to `Propose`.
     pub fn proposed(&self, call: Call, result: Result<Bytes, ConsensusError>) {
-        self.written(call, result, None);
+        self.proposed_with_steps(call, result, None);
     }
 
     /// Replies to `Propose`, including the duration of each step of the write.
-    pub fn written(&self, call: Call, result: Result<Bytes, ConsensusError>, steps: Option<WriteSteps>) {
+    pub fn proposed_with_steps(&self, call: Call, result: Result<Bytes, ConsensusError>, steps: Option<WriteSteps>) {
         let number = call.number;
         let reply = |result, steps| FromConsensus::Proposed { call: number, result, steps };
-        if let Err(refusal) = self.answer(call, &reply(result, steps)) {
-            tracing::error!(%refusal, "dropped the outcome of a command");
+        if let Err(error) = self.send_reply(call, &reply(result, steps)) {
+            tracing::error!(%error, "dropped the outcome of a command");
             // The command was applied even though its outcome cannot be delivered.
-            let _ = self.answer(call, &reply(Err(ConsensusError::Uncertain), None));
+            let _ = self.send_reply(call, &reply(Err(ConsensusError::Uncertain), None));
         }
     }
 
@@ -78,33 +78,33 @@ impl GatewayReplies {
     pub fn read_index(&self, call: Call, result: Result<u64, ConsensusError>) {
         let number = call.number;
         // Replies of a few bytes always fit.
-        let _ = self.answer(call, &FromConsensus::ReadIndex { call: number, result });
+        let _ = self.send_reply(call, &FromConsensus::ReadIndex { call: number, result });
     }
 
     /// Replies to `Members`.
     pub fn members(&self, call: Call, reply: MembersReply) {
         let number = call.number;
-        let _ = self.answer(call, &FromConsensus::Members { call: number, reply });
+        let _ = self.send_reply(call, &FromConsensus::Members { call: number, reply });
     }
 
     /// Replies to `Chain`.
     pub fn chain(&self, call: Call, result: Result<ChainReply, ChainError>) {
         let (number, result) = (call.number, result.map(Box::new));
-        let _ = self.answer(call, &FromConsensus::Chain { call: number, result });
+        let _ = self.send_reply(call, &FromConsensus::Chain { call: number, result });
     }
 
     /// Replies to `Attest`.
     pub fn attested(&self, call: Call, result: Result<Attested, ChainError>) {
         let reply = |result| FromConsensus::Attested { call: call.number, result };
-        if let Err(refusal) = self.answer(call, &reply(result.map(Box::new))) {
-            let _ = self.answer(call, &reply(Err(ChainError::Invalid(refusal.to_string()))));
+        if let Err(error) = self.send_reply(call, &reply(result.map(Box::new))) {
+            let _ = self.send_reply(call, &reply(Err(ChainError::Invalid(error.to_string()))));
         }
     }
 
     /// Replies to `Admin`.
     pub fn admin(&self, call: Call, result: Result<String, ConsensusError>) {
         let number = call.number;
-        let _ = self.answer(call, &FromConsensus::Admin { call: number, result });
+        let _ = self.send_reply(call, &FromConsensus::Admin { call: number, result });
     }
 }
 
@@ -112,14 +112,14 @@ impl GatewayReplies {
 mod tests {
     use super::*;
     use mareedb_ipc::testing::NodeInProcess;
-    use mareedb_ipc::{Lane, Role};
+    use mareedb_ipc::{Channel, Role};
 
     #[test]
-    fn a_call_of_an_earlier_gatewayd_is_not_answered() {
+    fn replies_to_a_previous_gatewayd_run_are_dropped() {
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
-        let mut sender = consensus.sender(Role::Gateway, Lane::Client);
-        let outbox = Outbox::before(&sender, || {});
+        let mut sender = consensus.sender(Role::Gateway, Channel::Client);
+        let outbox = Outbox::for_sender(&sender, || {});
         let replies = GatewayReplies::new(outbox.clone());
         let (before, waiting) = (replies.call(7), replies.call(8));
         replies.read_index(waiting, Ok(1));
@@ -128,7 +128,7 @@ mod tests {
         replies.read_index(replies.call(7), Ok(2));
         outbox.flush(&mut sender).unwrap();
         let mut gateway = node.attach(Role::Gateway);
-        let mut receiver = gateway.receiver(Role::Consensus, Lane::Client);
+        let mut receiver = gateway.receiver(Role::Consensus, Channel::Client);
         let (first, _) = receiver.try_recv::<FromConsensus>().unwrap().unwrap();
         assert_eq!(first, FromConsensus::ReadIndex { call: 7, result: Ok(2) });
         assert!(receiver.try_recv::<FromConsensus>().unwrap().is_none());

@@ -4,13 +4,13 @@
 use crate::gateway_replies::Call;
 use bytes::Bytes;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::gateway::Until;
+use mareedb_ipc::wire::gateway::Deadline;
 use std::time::Instant;
 
 /// The number of entries above which a log is purged. storaged's index uses about 150 bytes per entry.
 pub const ENTRIES_MAX: u64 = 40_000;
 /// The number of entries retained by a purge, so that a member that was briefly offline does not need a snapshot.
-pub const ENTRIES_KEPT: u64 = 20_000;
+pub const ENTRIES_RETAINED: u64 = 20_000;
 
 /// A node that holds a replica of a group.
 pub struct GroupMember {
@@ -29,7 +29,7 @@ pub struct Proposal {
     /// The encoded command.
     pub command: Bytes,
     /// The deadline after which the command is rejected.
-    pub until: Until,
+    pub deadline: Deadline,
     /// When this process received the command.
     pub arrived: Instant,
 }

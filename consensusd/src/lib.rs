@@ -23,9 +23,9 @@ mod tasks;
 #[cfg(test)]
 mod testing;
 
-use host::{Host, Lanes};
+use host::{Host, Channels};
 use mareedb_config::Config;
-use mareedb_ipc::{DaemonError, ExitCode, Gauge, Inheritance, Lane, Role, Waiter};
+use mareedb_ipc::{DaemonError, ExitCode, Gauge, Inheritance, Channel, Role, Waiter};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::Interest;
@@ -36,7 +36,7 @@ use tokio::sync::Notify;
 /// The maximum interval between iterations of the main loop. Each iteration writes a heartbeat to the status page.
 const TICK: Duration = Duration::from_millis(20);
 /// How long a graceful shutdown waits for leadership transfers to complete.
-const HAND_OVER: Duration = Duration::from_millis(600);
+const TRANSFER_TIMEOUT: Duration = Duration::from_millis(600);
 
 /// Runs consensusd until it receives SIGTERM.
 ///
@@ -45,61 +45,61 @@ const HAND_OVER: Duration = Duration::from_millis(600);
 pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), DaemonError> {
     let name = config.node_name();
     let wake = Arc::new(Notify::new());
-    let bell = inheritance.bell(Waiter::Consensus);
-    let lanes = Lanes::take(&mut inheritance);
+    let doorbell = inheritance.doorbell(Waiter::Consensus);
+    let channels = Channels::take(&mut inheritance);
     let mut host = Host::new(
         config,
         name,
-        inheritance.board(),
-        inheritance.peer_board(Role::Storage),
-        lanes,
-        inheritance.sender(Role::Storage, Lane::Log(0)),
+        inheritance.status_page(),
+        inheritance.peer_status_page(Role::Storage),
+        channels,
+        inheritance.sender(Role::Storage, Channel::Log(0)),
         wake.clone(),
     );
     // SAFETY: the doorbell owns its file descriptor and neither replaces nor closes it while `AsyncFd` owns the
     // doorbell.
-    let bell = unsafe { AsyncFd::register_with_interest(bell, Interest::READABLE) }
+    let doorbell = unsafe { AsyncFd::register_with_interest(doorbell, Interest::READABLE) }
         .map_err(DaemonError::with(ExitCode::Failed))?;
     let mut terminate = signal(SignalKind::terminate()).map_err(DaemonError::with(ExitCode::Failed))?;
-    let mut hand_over = signal(SignalKind::user_defined1()).map_err(DaemonError::with(ExitCode::Failed))?;
-    let board = inheritance.board();
-    inheritance.ring_all_bells();
+    let mut transfer_signal = signal(SignalKind::user_defined1()).map_err(DaemonError::with(ExitCode::Failed))?;
+    let status_page = inheritance.status_page();
+    inheritance.ring_all_doorbells();
     host.hello();
     let mut stop_at: Option<Instant> = None;
-    let mut handing_over = false;
+    let mut transferring = false;
     loop {
-        let quiet = host.turn()?;
+        let idle = host.turn()?;
         if stop_at.is_some_and(|at| rt::now() >= at || !host.leads()) {
             return Ok(());
         }
-        if handing_over && !host.leads() {
+        if transferring && !host.leads() {
             // The supervisor waits, with a timeout, for this gauge to be cleared.
-            board.set(Gauge::Ready, 0);
-            handing_over = false;
+            status_page.set(Gauge::Ready, 0);
+            transferring = false;
         }
-        if !quiet {
+        if !idle {
             // Let woken tasks run before receiving more messages.
             tokio::task::yield_now().await;
             continue;
         }
         tokio::select! {
-            ready = bell.readable() => {
+            ready = doorbell.readable() => {
                 let mut ready = ready.map_err(DaemonError::with(ExitCode::Failed))?;
-                bell.get_ref().drain();
+                doorbell.get_ref().drain();
                 ready.clear_ready();
             }
             () = wake.notified() => {}
             // The tick is measured from the last iteration, whatever triggered it.
             () = rt::sleep(TICK) => {}
             // This signal precedes SIGTERM, while gatewayd can still forward the messages of a leadership transfer.
-            _ = hand_over.recv() => {
-                handing_over = host.leave();
-                if !handing_over {
-                    board.set(Gauge::Ready, 0);
+            _ = transfer_signal.recv() => {
+                transferring = host.leave();
+                if !transferring {
+                    status_page.set(Gauge::Ready, 0);
                 }
             }
             _ = terminate.recv(), if stop_at.is_none() => {
-                let wait = if host.leave() { HAND_OVER } else { Duration::ZERO };
+                let wait = if host.leave() { TRANSFER_TIMEOUT } else { Duration::ZERO };
                 stop_at = Some(rt::now() + wait);
             }
         }

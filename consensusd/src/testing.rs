@@ -4,7 +4,7 @@ use crate::clock::HybridClock;
 use crate::gateway_replies::GatewayReplies;
 use crate::members::InitialCluster;
 pub(crate) use crate::members::testing::formed;
-use crate::messages::raft::{Membership, Place};
+use crate::messages::raft::{Membership, ReplicaLocation};
 use crate::replica::Replica;
 use crate::replica::start::{Start, start_replica};
 use crate::rpc::PeerRpc;
@@ -18,11 +18,11 @@ use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::peer::PeerOut;
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{
     FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote, decode, encode,
 };
-use mareedb_ipc::{Lane, Outbox, Receiver, Role, Sender};
+use mareedb_ipc::{Channel, Outbox, Receiver, Role, Sender};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -38,8 +38,8 @@ pub(crate) const END: LogPosition = LogPosition { term: 1, index: 5 };
 /// client.
 pub(crate) fn rpc(node: &NodeInProcess) -> (Arc<PeerRpc>, Route) {
     let mut consensus = node.attach(Role::Consensus);
-    let peer = consensus.sender(Role::Gateway, Lane::Peer);
-    let peer = Outbox::before(&peer, || {});
+    let peer = consensus.sender(Role::Gateway, Channel::Peer);
+    let peer = Outbox::for_sender(&peer, || {});
     let route = Route { cluster: RandomId(1), group: FIRST_DATA_GROUP, from: ReplicaId(1), to: ReplicaId(2) };
     let limit = CommandLimit::new(1 << 20, 1 << 20);
     (PeerRpc::new(peer.clone(), peer, limit), route)
@@ -70,20 +70,20 @@ pub(crate) fn leaders_vote(term: u64, leader: ReplicaId) -> Vote {
 
 /// Returns the state that the follower's storaged has recovered for a group.
 pub(crate) fn state(group: GroupId) -> ReplicaState {
-    let places: BTreeMap<ReplicaId, Place> = formed()
+    let locations: BTreeMap<ReplicaId, ReplicaLocation> = formed()
         .members
         .into_iter()
         .map(|member| {
-            let place = Place {
+            let location = ReplicaLocation {
                 node: member.id,
-                name: member.facts.name,
-                addr: member.facts.addr,
-                rest_addr: member.facts.rest_addr,
+                name: member.info.name,
+                addr: member.info.addr,
+                rest_addr: member.info.rest_addr,
             };
-            (InitialCluster::replica(group, member.id), place)
+            (InitialCluster::replica(group, member.id), location)
         })
         .collect();
-    let membership = Membership::of_voters(places);
+    let membership = Membership::from_voters(locations);
     let first = LogPosition { term: 1, index: 0 };
     let applied = SnapshotMeta { last_applied: Some(END), membership: Some((first, encode(&membership).into())) };
     let vote = leaders_vote(END.term, InitialCluster::replica(group, LEADER));
@@ -91,7 +91,7 @@ pub(crate) fn state(group: GroupId) -> ReplicaState {
     ReplicaState {
         group,
         replica: InitialCluster::replica(group, ME),
-        range: KeyRange::whole(),
+        range: KeyRange::full(),
         vote: Some((vote, operation)),
         purged: Some(END),
         last: Some(END),
@@ -102,33 +102,33 @@ pub(crate) fn state(group: GroupId) -> ReplicaState {
 }
 
 /// Returns the response of a mock storaged that has the given state and completes every request immediately.
-pub(crate) fn answer(state: &ReplicaState, request: &StorageRequest) -> StorageAnswer {
+pub(crate) fn mock_response(state: &ReplicaState, request: &StorageRequest) -> StorageResponse {
     match request {
         StorageRequest::CurrentSnapshot { .. } => {
             let persisted = &state.persisted;
-            let some = persisted.last_applied.is_some();
-            StorageAnswer::MaybeSnapshot(some.then(|| persisted.clone()))
+            let has_snapshot = persisted.last_applied.is_some();
+            StorageResponse::MaybeSnapshot(has_snapshot.then(|| persisted.clone()))
         }
-        StorageRequest::Apply { upto, .. } => StorageAnswer::Applied { applied: *upto, outcomes: Vec::new() },
-        _ => StorageAnswer::Done,
+        StorageRequest::Apply { upto, .. } => StorageResponse::Applied { applied: *upto, outcomes: Vec::new() },
+        _ => StorageResponse::Done,
     }
 }
 
 /// The state of the follower's mock storaged.
 #[derive(Default)]
-pub(crate) struct Storaged {
+pub(crate) struct MockStoraged {
     /// All received requests, in order.
     pub(crate) requests: Vec<StorageRequest>,
     /// All entries that were appended.
     pub(crate) log: Vec<LogEntry>,
     /// While set, responses to the requests that match this predicate are withheld.
-    pub(crate) holds: Option<fn(&StorageRequest) -> bool>,
+    pub(crate) withhold: Option<fn(&StorageRequest) -> bool>,
 }
 
 /// A running follower of the data group, whose election timeout is longer than any test.
 pub(crate) struct Follower {
     pub(crate) replica: Replica,
-    pub(crate) storaged: Arc<Mutex<Storaged>>,
+    pub(crate) storaged: Arc<Mutex<MockStoraged>>,
     outbox: Arc<Outbox>,
     to_peers: Sender,
     at_gateway: Receiver,
@@ -152,16 +152,16 @@ impl Follower {
         let mut consensus = node.attach(Role::Consensus);
         let mut storage = node.attach(Role::Storage);
         let mut gateway = node.attach(Role::Gateway);
-        let to_storage = consensus.sender(Role::Storage, Lane::Log(0));
-        let at_storage = storage.receiver(Role::Consensus, Lane::Log(0));
+        let to_storage = consensus.sender(Role::Storage, Channel::Log(0));
+        let at_storage = storage.receiver(Role::Consensus, Channel::Log(0));
         let link = LogLink::new(to_storage, Arc::default());
-        let to_peers = consensus.sender(Role::Gateway, Lane::Peer);
-        let outbox = Outbox::before(&to_peers, || {});
-        let to_client = consensus.sender(Role::Gateway, Lane::Client);
-        let replies = GatewayReplies::new(Outbox::before(&to_client, || {}));
+        let to_peers = consensus.sender(Role::Gateway, Channel::Peer);
+        let outbox = Outbox::for_sender(&to_peers, || {});
+        let to_client = consensus.sender(Role::Gateway, Channel::Client);
+        let replies = GatewayReplies::new(Outbox::for_sender(&to_client, || {}));
         let limit = CommandLimit::new(1 << 20, 1 << 20);
         let rpc = PeerRpc::new(outbox.clone(), outbox.clone(), limit);
-        let storaged: Arc<Mutex<Storaged>> = Arc::default();
+        let storaged: Arc<Mutex<MockStoraged>> = Arc::default();
         rt::spawn(serve(link.clone(), at_storage, state.clone(), storaged.clone()));
         let mut config = Config::default();
         config.cluster.election_timeout_min_ms = 1_800_000;
@@ -170,16 +170,16 @@ impl Follower {
             group: FIRST_DATA_GROUP,
             replica: state.replica,
             parent: None,
-            range: KeyRange::whole(),
+            range: KeyRange::full(),
             me: ME,
             formed: formed(),
-            first_member: true,
+            is_initial_member: true,
             recovers: false,
             level: 0,
             founder: false,
             generation: link.generation(),
             state: Some(state),
-            sound: true,
+            is_state_trusted: true,
             config,
             link,
             rpc,
@@ -192,7 +192,7 @@ impl Follower {
             storaged,
             outbox,
             to_peers,
-            at_gateway: gateway.receiver(Role::Consensus, Lane::Peer),
+            at_gateway: gateway.receiver(Role::Consensus, Channel::Peer),
             _node: node,
         }
     }
@@ -208,10 +208,10 @@ impl Follower {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        let sound = "the ring should be intact";
-        self.outbox.flush(&mut self.to_peers).expect(sound);
+        let intact = "the ring should be intact";
+        self.outbox.flush(&mut self.to_peers).expect(intact);
         let mut requests = Vec::new();
-        while let Some((message, end)) = self.at_gateway.try_recv::<PeerOut>().expect(sound) {
+        while let Some((message, end)) = self.at_gateway.try_recv::<PeerOut>().expect(intact) {
             self.at_gateway.release(end);
             let PeerOut::Frame { frame, .. } = message;
             if let Ok(Frame::Request { request, .. }) = decode(&frame) {
@@ -222,12 +222,12 @@ impl Follower {
     }
 }
 
-async fn serve(link: Arc<LogLink>, mut receiver: Receiver, state: ReplicaState, storaged: Arc<Mutex<Storaged>>) {
+async fn serve(link: Arc<LogLink>, mut receiver: Receiver, state: ReplicaState, storaged: Arc<Mutex<MockStoraged>>) {
     let mut transfer = None;
-    let mut answers: Vec<(u64, StorageRequest, StorageAnswer)> = Vec::new();
+    let mut responses: Vec<(u64, StorageRequest, StorageResponse)> = Vec::new();
     loop {
-        let sound = "the ring should be intact";
-        while let Some((message, end)) = receiver.try_recv::<ToStorage>().expect(sound) {
+        let intact = "the ring should be intact";
+        while let Some((message, end)) = receiver.try_recv::<ToStorage>().expect(intact) {
             receiver.release(end);
             match message {
                 ToStorage::Append { entries, .. } => storaged.lock().log.extend(entries),
@@ -236,41 +236,41 @@ async fn serve(link: Arc<LogLink>, mut receiver: Receiver, state: ReplicaState, 
                         StorageRequest::ReadLog { from, to, .. } => {
                             let mut entries = storaged.lock().log.clone();
                             entries.retain(|entry| (*from..*to).contains(&entry.position.index));
-                            StorageAnswer::Log { entries }
+                            StorageResponse::Log { entries }
                         }
-                        _ => install(&mut transfer, &body).unwrap_or_else(|| answer(&state, &body)),
+                        _ => install(&mut transfer, &body).unwrap_or_else(|| mock_response(&state, &body)),
                     };
                     storaged.lock().requests.push(body.clone());
-                    answers.push((request, body, answer));
+                    responses.push((request, body, answer));
                 }
                 _ => {}
             }
         }
-        let holds = storaged.lock().holds;
-        let held = |body: &StorageRequest| holds.is_some_and(|holds| holds(body));
-        for (request, _, body) in answers.extract_if(.., |(_, body, _)| !held(body)) {
-            link.receive(FromStorage::Answer { request, body });
+        let withhold = storaged.lock().withhold;
+        let held = |body: &StorageRequest| withhold.is_some_and(|withhold| withhold(body));
+        for (request, _, body) in responses.extract_if(.., |(_, body, _)| !held(body)) {
+            link.receive(FromStorage::Response { request, body });
         }
-        link.progress().expect(sound);
+        link.progress().expect(intact);
         tokio::task::yield_now().await;
     }
 }
 
 /// Handles a snapshot installation request, allowing one transfer at a time. Returns `None` for other requests.
-fn install(transfer: &mut Option<RandomId>, request: &StorageRequest) -> Option<StorageAnswer> {
+fn install(transfer: &mut Option<RandomId>, request: &StorageRequest) -> Option<StorageResponse> {
     match request {
         StorageRequest::BeginInstall { install, .. } => {
             *transfer = Some(*install);
-            Some(StorageAnswer::Done)
+            Some(StorageResponse::Done)
         }
         StorageRequest::InstallChunk { install, .. } | StorageRequest::FinishInstall { install, .. }
             if *transfer != Some(*install) =>
         {
-            Some(StorageAnswer::Failed { message: format!("transfer {install} was not started") })
+            Some(StorageResponse::Failed { message: format!("transfer {install} was not started") })
         }
         StorageRequest::FinishInstall { meta, .. } => {
             *transfer = None;
-            Some(StorageAnswer::Snapshot(meta.clone()))
+            Some(StorageResponse::Snapshot(meta.clone()))
         }
         _ => None,
     }

@@ -54,10 +54,10 @@ fn tenths(number: u64, unit: u64) -> String {
 }
 
 /// Formats a count with its noun, such as `1 node` or `3 nodes`.
-pub(crate) fn count(number: usize, thing: &str) -> String {
+pub(crate) fn count(number: usize, noun: &str) -> String {
     match number {
-        1 => format!("1 {thing}"),
-        _ => format!("{number} {thing}s"),
+        1 => format!("1 {noun}"),
+        _ => format!("{number} {noun}s"),
     }
 }
 
@@ -80,7 +80,7 @@ pub(crate) fn sentence(message: &str) -> String {
 
 /// Makes text from another node safe for a terminal by replacing control characters, including newlines, and limiting
 /// its length.
-pub(crate) fn bounded(text: &str) -> String {
+pub(crate) fn sanitize(text: &str) -> String {
     const CHARS_MAX: usize = 400;
     let chars = text.chars().map(|c| if c.is_control() { ' ' } else { c });
     let end = text.chars().nth(CHARS_MAX).map(|_| '…');
@@ -95,8 +95,8 @@ pub(crate) fn hex(bytes: &[u8]) -> String {
 pub(crate) fn display_key(key: &[u8]) -> String {
     const BYTES_MAX: usize = 100;
     match key.get(..BYTES_MAX) {
-        Some(begin) if key.len() > BYTES_MAX => {
-            format!("the key '{}'... of {} bytes", begin.escape_ascii(), key.len())
+        Some(prefix) if key.len() > BYTES_MAX => {
+            format!("the key '{}'... of {} bytes", prefix.escape_ascii(), key.len())
         }
         _ => format!("the key '{}'", key.escape_ascii()),
     }
@@ -125,7 +125,7 @@ mod tests {
     }
 
     #[test]
-    fn microseconds_are_told_in_milliseconds() {
+    fn microseconds_are_formatted_as_milliseconds() {
         assert_eq!([90, 1_340, 64_200].map(micros), ["0 ms", "1.3 ms", "64 ms"]);
     }
 

@@ -1,6 +1,6 @@
 //! Lookups in the cluster state that consensusd reports.
 
-use crate::text::bounded;
+use crate::text::sanitize;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::tamperlock::ChainView;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
@@ -8,21 +8,21 @@ use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 /// Returns a node's name, falling back to its id if it has left the cluster.
 pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
     match view.member(node) {
-        Some(member) => bounded(&member.name),
+        Some(member) => sanitize(&member.name),
         None if view.me.id == Some(node) => view.me.name.clone(),
         None => node.to_string(),
     }
 }
 
 /// Returns the number of a group's voters that satisfy `predicate`, and the size of its quorum.
-pub(crate) fn able_voters(view: &ClusterView, group: &GroupView, able: impl Fn(&MemberView) -> bool) -> (usize, usize) {
+pub(crate) fn count_voters(view: &ClusterView, group: &GroupView, predicate: impl Fn(&MemberView) -> bool) -> (usize, usize) {
     let voters = || group.replicas.iter().filter(|(.., votes)| *votes);
     let quorum = view.bft.as_ref().map_or(voters().count() / 2 + 1, |bft| bft.quorum);
-    (voters().filter(|(_, node, _)| view.member(*node).is_some_and(&able)).count(), quorum)
+    (voters().filter(|(_, node, _)| view.member(*node).is_some_and(&predicate)).count(), quorum)
 }
 
 /// Returns whether a node last reported its replica as quarantined.
 pub(crate) fn is_quarantined(chain: &ChainView, node: NodeId) -> bool {
     let mut replicas = chain.replicas.iter();
-    replicas.any(|replica| replica.node == node && replica.standing.quarantine.is_some())
+    replicas.any(|replica| replica.node == node && replica.integrity.quarantine.is_some())
 }

@@ -51,7 +51,7 @@ impl Backlog {
             self.messages.pop_front();
         }
         sender.publish();
-        sender.rest()?;
+        sender.reclaim_if_idle()?;
         Ok(self.messages.is_empty() || sender.arm_progress(seen)?)
     }
 }
@@ -60,7 +60,7 @@ impl Backlog {
 mod tests {
     use super::*;
     use crate::testing::NodeInProcess;
-    use crate::{Lane, Role, Waiter};
+    use crate::{Channel, Role, Waiter};
     use std::time::Duration;
 
     /// Checks RING-5 with a consumer that releases one record at a time.
@@ -70,9 +70,9 @@ mod tests {
         let node = NodeInProcess::small("{}");
         let mut gateway = node.attach(Role::Gateway);
         let mut consensus = node.attach(Role::Consensus);
-        let mut sender = gateway.sender(Role::Consensus, Lane::Client);
-        let bell = gateway.bell(Waiter::Gateway);
-        let mut receiver = consensus.receiver(Role::Gateway, Lane::Client);
+        let mut sender = gateway.sender(Role::Consensus, Channel::Client);
+        let doorbell = gateway.doorbell(Waiter::Gateway);
+        let mut receiver = consensus.receiver(Role::Gateway, Channel::Client);
         let message = |number: usize| vec![u8::try_from(number).unwrap(); sender.max_message()];
         let messages: Vec<_> = (0..MESSAGES).map(message).collect();
         let mut backlog = Backlog::default();
@@ -83,15 +83,15 @@ mod tests {
         // The ring holds four messages of the maximum size.
         assert!(backlog.flush(&mut sender).unwrap(), "armed");
         assert_eq!(backlog.bytes(), (MESSAGES - 4) * len);
-        for (taken, message) in messages.iter().enumerate() {
-            assert!(!bell.wait(Some(Duration::ZERO)), "nothing was freed");
+        for (received, message) in messages.iter().enumerate() {
+            assert!(!doorbell.wait(Some(Duration::ZERO)), "nothing was freed");
             let (bytes, end) = receiver.try_recv_encoded().unwrap().unwrap();
             assert_eq!(bytes, message);
             receiver.release(end);
-            let waited = backlog.bytes() > 0;
-            assert_eq!(bell.wait(Some(Duration::ZERO)), waited, "RING-5");
+            let was_waiting = backlog.bytes() > 0;
+            assert_eq!(doorbell.wait(Some(Duration::ZERO)), was_waiting, "RING-5");
             assert!(backlog.flush(&mut sender).unwrap());
-            assert_eq!(backlog.bytes(), MESSAGES.saturating_sub(taken + 5) * len);
+            assert_eq!(backlog.bytes(), MESSAGES.saturating_sub(received + 5) * len);
         }
         assert!(receiver.try_recv_encoded().unwrap().is_none());
     }

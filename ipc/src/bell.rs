@@ -10,23 +10,23 @@ use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::time::{Duration, Instant};
 
 /// One end of a doorbell. The waiting end becomes readable when the doorbell is rung.
-pub struct Bell {
+pub struct Doorbell {
     fd: OwnedFd,
-    kind: BellKind,
+    kind: DoorbellKind,
     /// The thread to wake, by which a simulation identifies the doorbell. This is `None` at the waiting end.
     #[cfg(feature = "simulation")]
     waiter: Option<crate::Waiter>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BellKind {
+pub(crate) enum DoorbellKind {
     Event,
     Socket,
 }
 
-impl Bell {
-    pub(crate) fn new(fd: OwnedFd, kind: BellKind) -> Bell {
-        Bell {
+impl Doorbell {
+    pub(crate) fn new(fd: OwnedFd, kind: DoorbellKind) -> Doorbell {
+        Doorbell {
             fd,
             kind,
             #[cfg(feature = "simulation")]
@@ -39,13 +39,13 @@ impl Bell {
         not(feature = "simulation"),
         expect(unused_mut, unused_variables, reason = "only the simulation uses the waiter")
     )]
-    pub(crate) fn inherited(fd: OwnedFd, kind: BellKind, waiter: crate::Waiter) -> Bell {
-        let mut bell = Bell::new(fd, kind);
+    pub(crate) fn inherited(fd: OwnedFd, kind: DoorbellKind, waiter: crate::Waiter) -> Doorbell {
+        let mut doorbell = Doorbell::new(fd, kind);
         #[cfg(feature = "simulation")]
         {
-            bell.waiter = Some(waiter);
+            doorbell.waiter = Some(waiter);
         }
-        bell
+        doorbell
     }
 
     /// Wakes the waiting thread. This never blocks (RING-9), because a full doorbell already has a wake-up pending.
@@ -58,13 +58,13 @@ impl Bell {
             return world.ring(waiter);
         }
         loop {
-            let rung = match self.kind {
-                BellKind::Event => nix::unistd::write(&self.fd, &1u64.to_ne_bytes()),
+            let result = match self.kind {
+                DoorbellKind::Event => nix::unistd::write(&self.fd, &1u64.to_ne_bytes()),
                 // Do not block, even if an event loop has made the socket blocking. Do not raise SIGPIPE if the other
                 // end is closed.
-                BellKind::Socket => send(self.fd.as_raw_fd(), &[1], MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL),
+                DoorbellKind::Socket => send(self.fd.as_raw_fd(), &[1], MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL),
             };
-            match rung {
+            match result {
                 Ok(_) | Err(Errno::EAGAIN) => return,
                 // The waiting end is closed. The supervisor keeps both ends open, so the node must be exiting.
                 Err(Errno::EPIPE | Errno::ECONNRESET) => return,
@@ -90,20 +90,20 @@ impl Bell {
     /// Waits for a wake-up and consumes it. Returns `false` on timeout.
     pub fn wait(&self, timeout: Option<Duration>) -> bool {
         // A timeout that overflows the clock never expires.
-        let end = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
+        let deadline = timeout.and_then(|timeout| Instant::now().checked_add(timeout));
         loop {
-            let left = match end {
+            let remaining = match deadline {
                 None => PollTimeout::NONE,
-                Some(end) => {
+                Some(deadline) => {
                     // Round up to avoid spinning through the last fraction of a millisecond.
-                    let left = end.saturating_duration_since(Instant::now());
-                    let ms = left.as_micros().div_ceil(1000).min(60_000);
+                    let remaining = deadline.saturating_duration_since(Instant::now());
+                    let ms = remaining.as_micros().div_ceil(1000).min(60_000);
                     PollTimeout::try_from(i32::try_from(ms).unwrap_or(60_000)).unwrap_or(PollTimeout::MAX)
                 }
             };
-            match poll(&mut [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)], left) {
+            match poll(&mut [PollFd::new(self.fd.as_fd(), PollFlags::POLLIN)], remaining) {
                 Ok(0) => {
-                    if end.is_some_and(|end| Instant::now() >= end) {
+                    if deadline.is_some_and(|deadline| Instant::now() >= deadline) {
                         return false;
                     }
                 }
@@ -123,13 +123,13 @@ impl Bell {
     }
 }
 
-impl AsFd for Bell {
+impl AsFd for Doorbell {
     fn as_fd(&self) -> BorrowedFd<'_> {
         self.fd.as_fd()
     }
 }
 
-impl AsRawFd for Bell {
+impl AsRawFd for Doorbell {
     fn as_raw_fd(&self) -> RawFd {
         self.fd.as_raw_fd()
     }
@@ -143,30 +143,30 @@ mod tests {
     /// RING-9: when an unread socket fills up, ringing still returns and the waiter still wakes. This holds even if the
     /// socket is in blocking mode.
     #[test]
-    fn ring_9_a_full_bell_never_blocks_its_ringer() {
+    fn ring_9_ringing_a_full_socket_does_not_block() {
         let (wait, ring) = socketpair(AddressFamily::Unix, SockType::Stream, None, SockFlag::SOCK_CLOEXEC).unwrap();
-        let bell = Bell::new(ring, BellKind::Socket);
+        let doorbell = Doorbell::new(ring, DoorbellKind::Socket);
         let payload = [1u8; 1];
-        let full = || send(bell.fd.as_raw_fd(), &payload, MsgFlags::MSG_DONTWAIT);
+        let full = || send(doorbell.fd.as_raw_fd(), &payload, MsgFlags::MSG_DONTWAIT);
         while full().is_ok() {}
         assert_eq!(full(), Err(Errno::EAGAIN));
-        bell.ring();
+        doorbell.ring();
         nix::fcntl::fcntl(&wait, nix::fcntl::FcntlArg::F_SETFL(nix::fcntl::OFlag::O_NONBLOCK)).unwrap();
-        let waiter = Bell::new(wait, BellKind::Socket);
+        let waiter = Doorbell::new(wait, DoorbellKind::Socket);
         assert!(waiter.wait(Some(Duration::ZERO)));
         assert!(!waiter.wait(Some(Duration::ZERO)), "all wake-ups should have been consumed");
         drop(waiter);
-        bell.ring();
+        doorbell.ring();
     }
 
     #[test]
-    fn ring_9_a_full_eventfd_never_blocks_its_ringer() {
+    fn ring_9_ringing_a_full_eventfd_does_not_block() {
         use nix::sys::eventfd::{EfdFlags, EventFd};
         let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).unwrap();
         event.write(u64::MAX - 1).unwrap();
-        let bell = Bell::new(event.into(), BellKind::Event);
-        bell.ring();
-        assert!(bell.wait(Some(Duration::MAX)));
-        assert!(!bell.wait(Some(Duration::ZERO)));
+        let doorbell = Doorbell::new(event.into(), DoorbellKind::Event);
+        doorbell.ring();
+        assert!(doorbell.wait(Some(Duration::MAX)));
+        assert!(!doorbell.wait(Some(Duration::ZERO)));
     }
 }

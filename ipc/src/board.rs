@@ -62,7 +62,7 @@ pub enum Gauge {
     /// how long connections may have been waiting.
     AwakeUs,
     /// 1 if the log is written by I/O threads instead of io_uring.
-    ByThreads,
+    UsesIoThreads,
     /// 1 if an operator has drained the node. Set by consensusd.
     Draining,
     /// The free space in bytes below which writes that add data are rejected. Set by storaged.
@@ -121,10 +121,10 @@ pub(crate) const SLOT_BYTES: usize = 4096;
 pub const CELL_BYTES_MAX: usize = SLOT_BYTES - SLOT_HEADER;
 /// Size of a slot header: sequence number (`u64`), length (`u32`) and CRC (`u32`).
 const SLOT_HEADER: usize = 16;
-const AT_BEATS: usize = 0;
+const AT_HEARTBEATS: usize = 0;
 const AT_GAUGES: usize = 64;
 const AT_CELLS: usize = 4096;
-pub(crate) const BOARD_BYTES: usize = AT_CELLS + CELLS * 2 * SLOT_BYTES;
+pub(crate) const STATUS_PAGE_BYTES: usize = AT_CELLS + CELLS * 2 * SLOT_BYTES;
 const _: () = assert!(AT_GAUGES + GAUGES * 8 <= AT_CELLS);
 
 pub(crate) fn slot_at(cell: usize, sequence: u64) -> usize {
@@ -137,7 +137,7 @@ fn slot_crc(sequence: u64, payload: &[u8]) -> u32 {
 }
 
 /// Returns the longest prefix of `text` that fits into a cell.
-fn cut_to_cell(text: &str) -> &str {
+fn truncate_to_cell(text: &str) -> &str {
     // The length prefix needs at most two bytes.
     &text[..text.floor_char_boundary(CELL_BYTES_MAX - 2)]
 }
@@ -149,14 +149,14 @@ type Sequences = [u64; CELLS];
 
 /// The owner's write handle to a status page.
 #[derive(Clone)]
-pub struct BoardWriter {
+pub struct StatusPageWriter {
     map: Arc<Mapping>,
     /// The sequence number of each cell. The lock prevents concurrent writes to a cell.
     sequences: Arc<Mutex<Sequences>>,
 }
 
-impl BoardWriter {
-    pub(crate) fn new(map: Mapping) -> BoardWriter {
+impl StatusPageWriter {
+    pub(crate) fn new(map: Mapping) -> StatusPageWriter {
         let mut sequences = [0; CELLS];
         for (cell, sequence) in sequences.iter_mut().enumerate() {
             // At most one slot is torn. Continuing from the highest intact sequence number overwrites the other slot,
@@ -171,17 +171,17 @@ impl BoardWriter {
                 .max()
                 .unwrap_or(0);
         }
-        BoardWriter { map: Arc::new(map), sequences: Arc::new(Mutex::new(sequences)) }
+        StatusPageWriter { map: Arc::new(map), sequences: Arc::new(Mutex::new(sequences)) }
     }
 
     /// Returns a reader for this page. It sees the previous run's values until this process overwrites them.
-    pub fn reader(&self) -> BoardReader {
-        BoardReader { map: self.map.clone() }
+    pub fn reader(&self) -> StatusPageReader {
+        StatusPageReader { map: self.map.clone() }
     }
 
     /// Increments the heartbeat counter to show that the main loop is running.
-    pub fn beat(&self) {
-        self.map.word(AT_BEATS).fetch_add(1, Ordering::Release);
+    pub fn heartbeat(&self) {
+        self.map.word(AT_HEARTBEATS).fetch_add(1, Ordering::Release);
     }
 
     /// Sets a gauge.
@@ -198,7 +198,7 @@ impl BoardWriter {
     ///
     /// This never blocks on the lock, because a panicking thread may already hold it. In that case the reason appears
     /// only in the system journal.
-    pub fn leave_exit_reason(&self, text: &str) {
+    pub fn set_exit_reason(&self, text: &str) {
         for _ in 0..LOCK_ATTEMPTS_MAX {
             let mut sequences = match self.sequences.try_lock() {
                 Ok(sequences) => sequences,
@@ -208,27 +208,27 @@ impl BoardWriter {
                     continue;
                 }
             };
-            self.write(&mut sequences, Cell::ExitReason, &encode(&cut_to_cell(text)));
+            self.write(&mut sequences, Cell::ExitReason, &encode(&truncate_to_cell(text)));
             return;
         }
     }
 
     /// Logs `reason`, records it as this process's exit reason and returns `exit`.
-    pub fn ended(&self, exit: ExitCode, why: &str) -> ExitCode {
-        tracing::error!("{why}");
-        self.put(Cell::ExitReason, cut_to_cell(why));
+    pub fn report_exit(&self, exit: ExitCode, reason: &str) -> ExitCode {
+        tracing::error!("{reason}");
+        self.put(Cell::ExitReason, truncate_to_cell(reason));
         exit
     }
 
     /// Calls [`StatusPageWriter::report_exit`] for a ring error. A corrupt link is also recorded on the page so that
     /// the supervisor replaces it.
-    pub fn ended_by(&self, error: &RingError) -> ExitCode {
-        let RingError::Corrupt { link, blame, what } = error else {
-            return self.ended(ExitCode::Internal, &error.to_string());
+    pub fn report_ring_error(&self, error: &RingError) -> ExitCode {
+        let RingError::Corrupt { link, blame, message } = error else {
+            return self.report_exit(ExitCode::Internal, &error.to_string());
         };
-        let (link, blame, what) = (*link, *blame, what.clone());
-        self.put(Cell::CorruptLink, &CorruptLink { link, blame, what });
-        self.ended(ExitCode::LinkCorrupt, &error.to_string())
+        let (link, blame, message) = (*link, *blame, message.clone());
+        self.put(Cell::CorruptLink, &CorruptLink { link, blame, message });
+        self.report_exit(ExitCode::LinkCorrupt, &error.to_string())
     }
 
     /// Writes a record to a cell. A record larger than [`CELL_BYTES_MAX`] is dropped with a warning, so callers should
@@ -261,18 +261,18 @@ impl BoardWriter {
 
 /// A read-only handle to a status page.
 #[derive(Clone)]
-pub struct BoardReader {
+pub struct StatusPageReader {
     map: Arc<Mapping>,
 }
 
-impl BoardReader {
-    pub(crate) fn new(map: Mapping) -> BoardReader {
-        BoardReader { map: Arc::new(map) }
+impl StatusPageReader {
+    pub(crate) fn new(map: Mapping) -> StatusPageReader {
+        StatusPageReader { map: Arc::new(map) }
     }
 
     /// Returns the heartbeat count of the owner's main loop, accumulated across restarts.
-    pub fn beats(&self) -> u64 {
-        self.map.load(AT_BEATS)
+    pub fn heartbeats(&self) -> u64 {
+        self.map.load(AT_HEARTBEATS)
     }
 
     /// Returns the value of a gauge, or 0 if it was never set.
@@ -332,14 +332,14 @@ mod tests {
     /// The panic hook records the exit reason, and it may run on a thread that panicked while holding the lock.
     #[test]
     fn an_exit_reason_never_waits_for_the_lock() {
-        let board = NodeInProcess::small("{}").memory().board();
-        board.leave_exit_reason("before");
-        let held = board.sequences.lock().unwrap();
-        board.leave_exit_reason("meanwhile");
+        let status_page = NodeInProcess::small("{}").memory().status_page();
+        status_page.set_exit_reason("before");
+        let held = status_page.sequences.lock().unwrap();
+        status_page.set_exit_reason("meanwhile");
         drop(held);
-        let read = || board.reader().read::<String>(Cell::ExitReason);
+        let read = || status_page.reader().read::<String>(Cell::ExitReason);
         assert_eq!(read().as_deref(), Some("before"));
-        board.leave_exit_reason("after");
+        status_page.set_exit_reason("after");
         assert_eq!(read().as_deref(), Some("after"));
     }
 }

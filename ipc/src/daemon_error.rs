@@ -1,6 +1,6 @@
 //! Fatal errors of a daemon.
 
-use crate::board::BoardWriter;
+use crate::board::StatusPageWriter;
 use crate::exit::ExitCode;
 use crate::ring::RingError;
 use std::fmt::Display;
@@ -23,10 +23,10 @@ impl DaemonError {
     }
 
     /// Logs the error, records it as the exit reason on the status page and returns the exit code.
-    pub fn report(&self, board: &BoardWriter) -> ExitCode {
+    pub fn report(&self, status_page: &StatusPageWriter) -> ExitCode {
         match self {
-            DaemonError::Ring(error) => board.ended_by(error),
-            DaemonError::Failed(exit, why) => board.ended(*exit, why),
+            DaemonError::Ring(error) => status_page.report_ring_error(error),
+            DaemonError::Failed(exit, reason) => status_page.report_exit(*exit, reason),
         }
     }
 }

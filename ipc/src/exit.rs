@@ -163,7 +163,7 @@ mod tests {
 
     /// No remedy may suggest emptying the data directory, because the node could not resume as the same member.
     #[test]
-    fn no_way_out_costs_the_data() {
+    fn no_remedy_suggests_discarding_data() {
         for exit in ExitCode::ALL {
             let remedy = exit.remedy();
             assert!(!remedy.contains("empty"), "{exit:?}: {remedy}");

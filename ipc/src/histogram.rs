@@ -6,21 +6,21 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Upper bound of the first bucket, in microseconds.
-const FIRST_US: u64 = 50;
+const FIRST_BOUND_US: u64 = 50;
 /// Number of buckets per doubling of the duration. Each bound is 19 % above the previous one.
-const A_DOUBLING: usize = 4;
+const BUCKETS_PER_DOUBLING: usize = 4;
 /// Number of doublings from the first bound to the last.
 const DOUBLINGS: usize = 17;
 /// 2^(n/4) in billionths.
-const QUARTERS: [u64; A_DOUBLING] = [1_000_000_000, 1_189_207_115, 1_414_213_562, 1_681_792_830];
+const QUARTERS: [u64; BUCKETS_PER_DOUBLING] = [1_000_000_000, 1_189_207_115, 1_414_213_562, 1_681_792_830];
 
 /// Upper bounds of the buckets, in microseconds. Bound n is 50 us * 2^(n/4), up to 6.5536 s. An overflow bucket counts
 /// longer durations.
-pub const BOUNDS_US: [u64; DOUBLINGS * A_DOUBLING + 1] = {
-    let mut bounds = [0; DOUBLINGS * A_DOUBLING + 1];
+pub const BOUNDS_US: [u64; DOUBLINGS * BUCKETS_PER_DOUBLING + 1] = {
+    let mut bounds = [0; DOUBLINGS * BUCKETS_PER_DOUBLING + 1];
     let mut n = 0;
     while n < bounds.len() {
-        bounds[n] = (FIRST_US << (n / A_DOUBLING)) * QUARTERS[n % A_DOUBLING] / QUARTERS[0];
+        bounds[n] = (FIRST_BOUND_US << (n / BUCKETS_PER_DOUBLING)) * QUARTERS[n % BUCKETS_PER_DOUBLING] / QUARTERS[0];
         n += 1;
     }
     bounds
@@ -32,11 +32,11 @@ const _: () = assert!((BUCKETS + 2) * 10 <= CELL_BYTES_MAX);
 /// Returns the index of the first bucket whose bound is at least `us`.
 fn bucket_of(us: u64) -> usize {
     // Avoid a search by computing how many doublings of the first bound stay below `us`.
-    let Some(doublings) = (us.saturating_sub(1) / FIRST_US).checked_ilog2() else {
+    let Some(doublings) = (us.saturating_sub(1) / FIRST_BOUND_US).checked_ilog2() else {
         return 0;
     };
-    let at = doublings as usize * A_DOUBLING;
-    match BOUNDS_US.get(at + 1..at + A_DOUBLING) {
+    let at = doublings as usize * BUCKETS_PER_DOUBLING;
+    match BOUNDS_US.get(at + 1..at + BUCKETS_PER_DOUBLING) {
         Some(bounds) => at + 1 + bounds.iter().map(|end| usize::from(*end < us)).sum::<usize>(),
         None => BUCKETS - 1,
     }
@@ -57,7 +57,7 @@ impl Default for Histogram {
 
 /// A snapshot of a [`Histogram`].
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Counted {
+pub struct HistogramSnapshot {
     /// The non-cumulative count for each bucket of [`BOUNDS_US`]. An empty vector means that nothing was recorded.
     pub buckets: Vec<u64>,
     /// Sum of all durations, in microseconds.
@@ -66,8 +66,8 @@ pub struct Counted {
 
 impl Histogram {
     /// Records a duration.
-    pub fn record(&self, took: Duration) {
-        self.record_us(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+    pub fn record(&self, duration: Duration) {
+        self.record_us(u64::try_from(duration.as_micros()).unwrap_or(u64::MAX));
     }
 
     /// Records a duration given in microseconds.
@@ -77,15 +77,15 @@ impl Histogram {
     }
 
     /// Returns a snapshot of the current counts.
-    pub fn counted(&self) -> Counted {
-        Counted {
+    pub fn snapshot(&self) -> HistogramSnapshot {
+        HistogramSnapshot {
             buckets: self.buckets.iter().map(|bucket| bucket.load(Ordering::Relaxed)).collect(),
             sum_us: self.sum_us.load(Ordering::Relaxed),
         }
     }
 }
 
-impl Counted {
+impl HistogramSnapshot {
     /// Returns the total number of recorded durations.
     pub fn count(&self) -> u64 {
         self.buckets.iter().sum()
@@ -99,7 +99,7 @@ impl Counted {
     }
 
     /// Merges another snapshot into this one.
-    pub fn add(&mut self, other: &Counted) {
+    pub fn add(&mut self, other: &HistogramSnapshot) {
         let buckets = self.buckets.len().max(other.buckets.len());
         self.buckets.resize(buckets, 0);
         for (sum, count) in self.buckets.iter_mut().zip(&other.buckets) {
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_duration_lies_in_the_first_bucket_that_holds_it() {
+    fn bucket_upper_bounds_are_inclusive() {
         assert_eq!(BOUNDS_US[..6], [50, 59, 70, 84, 100, 118]);
         assert_eq!(BOUNDS_US.last(), Some(&6_553_600));
         for (at, bound) in BOUNDS_US.into_iter().enumerate() {
@@ -129,14 +129,14 @@ mod tests {
         for us in [0, 50, 51, 100, 7_000_000] {
             histogram.record(Duration::from_micros(us));
         }
-        let mut counted = histogram.counted();
-        assert_eq!(counted.buckets[..5], [2, 1, 0, 0, 1]);
-        assert_eq!((counted.count(), counted.sum_us), (5, 7_000_201));
-        assert_eq!([50, 100, 6_553_600].map(|us| counted.count_up_to(us)), [2, 4, 4]);
-        let mut sum = Counted::default();
-        sum.add(&counted);
-        assert_eq!(sum, counted);
-        counted.add(&sum);
-        assert_eq!((counted.count(), counted.sum_us), (10, 14_000_402));
+        let mut snapshot = histogram.snapshot();
+        assert_eq!(snapshot.buckets[..5], [2, 1, 0, 0, 1]);
+        assert_eq!((snapshot.count(), snapshot.sum_us), (5, 7_000_201));
+        assert_eq!([50, 100, 6_553_600].map(|us| snapshot.count_up_to(us)), [2, 4, 4]);
+        let mut sum = HistogramSnapshot::default();
+        sum.add(&snapshot);
+        assert_eq!(sum, snapshot);
+        snapshot.add(&sum);
+        assert_eq!((snapshot.count(), snapshot.sum_us), (10, 14_000_402));
     }
 }

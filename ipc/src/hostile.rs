@@ -1,16 +1,16 @@
 //! Tests with shared memory that a faulty peer has overwritten. The other end must return `Corrupt` and must never
 //! panic, loop forever or read out of bounds.
 
-use crate::bell::{Bell, BellKind};
-use crate::board::{BOARD_BYTES, BoardReader, BoardWriter, Cell, SLOT_BYTES};
+use crate::bell::{Doorbell, DoorbellKind};
+use crate::board::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Cell, SLOT_BYTES};
 use crate::inherit::Manifest;
 use crate::mapping::{Mapping, read_only, sealed_memfd};
-use crate::memory::{Extras, NodeMemory};
+use crate::memory::{ExtraFds, NodeMemory};
 use crate::receiver::Receiver;
 use crate::ring::{AT_GENERATION, AT_HEAD, AT_MAGIC, AT_TAIL, HEADER_BYTES, Ring, RingError};
 use crate::sender::Sender;
 use crate::testing::{NodeInProcess, parse_inheritance, receive_from_image};
-use crate::topology::{Lane, LinkId, RingSizes, Role, Topology};
+use crate::topology::{Channel, LinkId, RingSizes, Role, Topology};
 use crate::wire::RandomId;
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use proptest::prelude::*;
@@ -20,7 +20,7 @@ use std::sync::atomic::Ordering;
 
 const CAPACITY: u64 = 4096;
 const BYTES: usize = HEADER_BYTES + 4096;
-const LINK: LinkId = LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
+const LINK: LinkId = LinkId { from: Role::Consensus, to: Role::Storage, channel: Channel::Log(0) };
 
 /// A ring whose memory a test can overwrite, as a faulty peer would.
 struct TestRing {
@@ -32,7 +32,7 @@ impl TestRing {
     fn new() -> TestRing {
         let fd = sealed_memfd(c"test-ring", BYTES as u64).unwrap();
         let map = Mapping::new(&fd, BYTES, true).unwrap();
-        let generation = RandomId::draw();
+        let generation = RandomId::generate();
         Ring::format(&map, generation);
         TestRing { fd, map, generation }
     }
@@ -40,15 +40,15 @@ impl TestRing {
         let map = Mapping::new(&self.fd, BYTES, true).unwrap();
         Ring::open(map, LINK, CAPACITY, self.generation)
     }
-    fn bell() -> Arc<Bell> {
+    fn doorbell() -> Arc<Doorbell> {
         let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).unwrap();
-        Arc::new(Bell::new(event.into(), BellKind::Event))
+        Arc::new(Doorbell::new(event.into(), DoorbellKind::Event))
     }
     fn sender(&self) -> Result<Sender, RingError> {
-        Sender::attach(self.open()?, TestRing::bell(), true)
+        Sender::attach(self.open()?, TestRing::doorbell(), true)
     }
     fn receiver(&self) -> Result<Receiver, RingError> {
-        Receiver::attach(self.open()?, TestRing::bell())
+        Receiver::attach(self.open()?, TestRing::doorbell())
     }
     fn overwrite(&self, at: usize, value: u64) {
         self.map.word(at).store(value, Ordering::Release);
@@ -162,7 +162,7 @@ proptest! {
 
     /// Receives from an arbitrary memory image, as the fuzzer does.
     #[test]
-    fn ring_3_any_image_is_records_or_an_error(
+    fn ring_3_any_memory_image_yields_records_or_an_error(
         tail in word(), head in word(), data in prop::collection::vec(any::<u8>(), 0..6000),
     ) {
         let _records_or_error = receive_from_image(tail, head, &data);
@@ -170,7 +170,7 @@ proptest! {
 
     /// A change to any byte of a record is detected.
     #[test]
-    fn ring_3_a_changed_byte_is_noticed(len in 0usize..1000, at in 0usize..1016, flip in 1u8..=255) {
+    fn ring_3_a_changed_byte_is_detected(len in 0usize..1000, at in 0usize..1016, flip in 1u8..=255) {
         let ring = TestRing::new();
         let mut tx = ring.sender().unwrap();
         tx.try_send_encoded(&vec![0x5a; len]).unwrap();
@@ -184,7 +184,7 @@ proptest! {
 
     /// Parses arbitrary values of the environment variable.
     #[test]
-    fn any_inheritance_is_taken_or_refused(text in ".*", bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn arbitrary_text_is_rejected_as_a_manifest(text in ".*", bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let hex: String = bytes.iter().map(|byte| format!("{byte:02x}")).collect();
         prop_assert!(parse_inheritance(&text).is_err());
         prop_assert!(parse_inheritance(&hex).is_err());
@@ -192,24 +192,24 @@ proptest! {
 
     /// Parses a valid manifest after truncating it or changing one digit.
     #[test]
-    fn a_damaged_inheritance_never_panics(at in any::<prop::sample::Index>(), digit in 0u8..16, cut in any::<bool>()) {
+    fn parsing_a_corrupt_manifest_never_panics(at in any::<prop::sample::Index>(), digit in 0u8..16, truncate in any::<bool>()) {
         let mut text = manifest().to_text();
         let at = at.index(text.len());
-        if cut {
+        if truncate {
             text.truncate(at);
         } else {
             text.replace_range(at..=at, &format!("{digit:x}"));
         }
-        let _taken_or_refused = parse_inheritance(&text);
+        let _result = parse_inheritance(&text);
     }
 
     /// BOARD-2: whichever byte of the newest slot is corrupted, the reader gets the previous or the newest value.
     #[test]
-    fn board_2_a_torn_slot_leaves_the_value_before(at in 0usize..120, value in any::<u8>()) {
-        let fd = sealed_memfd(c"test-board", BOARD_BYTES as u64).unwrap();
-        let map = Mapping::new(&fd, BOARD_BYTES, true).unwrap();
-        let writer = BoardWriter::new(Mapping::new(&fd, BOARD_BYTES, true).unwrap());
-        let reader = BoardReader::new(Mapping::new(read_only(&fd).unwrap(), BOARD_BYTES, false).unwrap());
+    fn board_2_a_torn_slot_preserves_the_previous_value(at in 0usize..120, value in any::<u8>()) {
+        let fd = sealed_memfd(c"test-board", STATUS_PAGE_BYTES as u64).unwrap();
+        let map = Mapping::new(&fd, STATUS_PAGE_BYTES, true).unwrap();
+        let writer = StatusPageWriter::new(Mapping::new(&fd, STATUS_PAGE_BYTES, true).unwrap());
+        let reader = StatusPageReader::new(Mapping::new(read_only(&fd).unwrap(), STATUS_PAGE_BYTES, false).unwrap());
         let (old, new, next) = ("o".repeat(100), "n".repeat(100), "x".repeat(100));
         writer.put(Cell::ExitReason, &old);
         writer.put(Cell::ExitReason, &new);
@@ -218,7 +218,7 @@ proptest! {
         let seen: String = reader.read(Cell::ExitReason).unwrap();
         prop_assert!(seen == old || seen == new);
         // A restarted writer does not overwrite the surviving value.
-        let successor = BoardWriter::new(Mapping::new(&fd, BOARD_BYTES, true).unwrap());
+        let successor = StatusPageWriter::new(Mapping::new(&fd, STATUS_PAGE_BYTES, true).unwrap());
         prop_assert_eq!(reader.read::<String>(Cell::ExitReason).unwrap(), seen);
         successor.put(Cell::ExitReason, &next);
         let seen: String = reader.read(Cell::ExitReason).unwrap();
@@ -228,16 +228,16 @@ proptest! {
 }
 
 fn manifest() -> Manifest {
-    memory().manifest(Role::Gateway, &Extras::default())
+    memory().manifest(Role::Gateway, &ExtraFds::default())
 }
 
 fn memory() -> NodeMemory {
-    let topology = Topology { shards: 2, readers: 2, sizes: RingSizes::each(CAPACITY) };
-    NodeMemory::create(topology, "{}", RandomId::draw()).unwrap()
+    let topology = Topology { shards: 2, readers: 2, sizes: RingSizes::uniform(CAPACITY) };
+    NodeMemory::create(topology, "{}", RandomId::generate()).unwrap()
 }
 
 #[test]
-fn ring_3_the_writer_of_a_bad_word_is_named() {
+fn ring_3_corruption_is_attributed_to_the_writer() {
     for tail in [8u64, 4096 + 8, 1 << 40, 4, u64::MAX, (1 << 62) + 8] {
         let ring = TestRing::new();
         let mut rx = ring.receiver().unwrap();
@@ -274,7 +274,7 @@ fn ring_3_the_writer_of_a_bad_word_is_named() {
 }
 
 #[test]
-fn ring_3_a_record_of_an_earlier_lap_is_not_taken_for_one_of_this() {
+fn ring_3_a_record_from_an_earlier_lap_is_rejected() {
     let ring = TestRing::new();
     let mut tx = ring.sender().unwrap();
     let mut rx = ring.receiver().unwrap();
@@ -291,7 +291,7 @@ fn ring_3_a_record_of_an_earlier_lap_is_not_taken_for_one_of_this() {
 }
 
 #[test]
-fn ring_4_memory_of_another_generation_is_refused() {
+fn ring_4_memory_of_another_generation_is_rejected() {
     let ring = TestRing::new();
     ring.overwrite(AT_GENERATION, 0);
     assert_blames(ring.open().map(|_| ()), Role::Supervisor);
@@ -301,7 +301,7 @@ fn ring_4_memory_of_another_generation_is_refused() {
 }
 
 #[test]
-fn positions_near_their_limit_still_count() {
+fn positions_near_the_maximum_are_valid() {
     let ring = TestRing::new();
     let at = (1 << 62) - CAPACITY * 2;
     ring.overwrite(AT_HEAD, at);
@@ -318,7 +318,7 @@ fn positions_near_their_limit_still_count() {
 }
 
 #[test]
-fn ring_7_every_attach_counts_even_over_a_corrupt_word() {
+fn ring_7_attach_increments_the_counter_even_if_it_is_corrupt() {
     let ring = TestRing::new();
     assert_eq!(ring.sender().unwrap().attachment(), 1);
     assert_eq!(ring.sender().unwrap().attachment(), 2);
@@ -328,7 +328,7 @@ fn ring_7_every_attach_counts_even_over_a_corrupt_word() {
 }
 
 #[test]
-fn memory_that_could_shrink_or_has_another_size_is_refused() {
+fn unsealed_or_wrongly_sized_memory_is_rejected() {
     use nix::sys::memfd::{MFdFlags, memfd_create};
     let open = std::fs::File::from(memfd_create(c"open", MFdFlags::MFD_ALLOW_SEALING).unwrap());
     open.set_len(BYTES as u64).unwrap();
@@ -340,18 +340,18 @@ fn memory_that_could_shrink_or_has_another_size_is_refused() {
 
 #[test]
 fn board_1_only_the_owner_can_write() {
-    let fd = sealed_memfd(c"test-board", BOARD_BYTES as u64).unwrap();
+    let fd = sealed_memfd(c"test-board", STATUS_PAGE_BYTES as u64).unwrap();
     let others = read_only(&fd).unwrap();
-    assert!(Mapping::new(&others, BOARD_BYTES, true).is_err());
+    assert!(Mapping::new(&others, STATUS_PAGE_BYTES, true).is_err());
     assert!(nix::unistd::write(&others, b"x").is_err());
 }
 
 #[test]
-fn board_2_a_writer_killed_between_two_steps_of_a_put_leaves_the_value_before() {
-    let fd = sealed_memfd(c"test-board", BOARD_BYTES as u64).unwrap();
-    let map = Mapping::new(&fd, BOARD_BYTES, true).unwrap();
-    let writer = || BoardWriter::new(Mapping::new(&fd, BOARD_BYTES, true).unwrap());
-    let reader = BoardReader::new(Mapping::new(&fd, BOARD_BYTES, false).unwrap());
+fn board_2_a_crash_during_put_preserves_the_previous_value() {
+    let fd = sealed_memfd(c"test-board", STATUS_PAGE_BYTES as u64).unwrap();
+    let map = Mapping::new(&fd, STATUS_PAGE_BYTES, true).unwrap();
+    let writer = || StatusPageWriter::new(Mapping::new(&fd, STATUS_PAGE_BYTES, true).unwrap());
+    let reader = StatusPageReader::new(Mapping::new(&fd, STATUS_PAGE_BYTES, false).unwrap());
     writer().put(Cell::ExitReason, "first");
     writer().put(Cell::ExitReason, "second");
     let read = || reader.read::<String>(Cell::ExitReason);
@@ -371,33 +371,33 @@ fn board_2_a_writer_killed_between_two_steps_of_a_put_leaves_the_value_before() 
 }
 
 #[test]
-fn an_exit_reason_is_cut_to_a_cell() {
+fn a_long_exit_reason_is_truncated() {
     let node = NodeInProcess::small("{}");
     let storage = node.attach(Role::Storage);
     // A two-byte character straddles the size limit.
     let long = format!("x{}", "é".repeat(5000));
-    storage.board().leave_exit_reason(&long);
+    storage.status_page().set_exit_reason(&long);
     let gateway = node.attach(Role::Gateway);
-    let reason: String = gateway.peer_board(Role::Storage).read(Cell::ExitReason).unwrap();
+    let reason: String = gateway.peer_status_page(Role::Storage).read(Cell::ExitReason).unwrap();
     assert!(reason.len() > 4000 && long.starts_with(&reason));
 }
 
 #[test]
-fn an_attach_over_a_corrupt_ring_is_reported_on_the_board() {
+fn attaching_to_a_corrupt_ring_is_reported_on_the_status_page() {
     let node = NodeInProcess::small("{}");
-    let manifest = node.memory().manifest(Role::Consensus, &Extras::default());
+    let manifest = node.memory().manifest(Role::Consensus, &ExtraFds::default());
     let ring = manifest.rings.iter().find(|ring| ring.link == LINK).unwrap();
     node.memory().rings[&ring.link].map.word(AT_TAIL).store(3, Ordering::Release);
-    assert!(node.try_attach(Role::Consensus, &Extras::default()).is_err());
-    let report: crate::CorruptLink = node.memory().read_board(Role::Consensus).read(Cell::CorruptLink).unwrap();
+    assert!(node.try_attach(Role::Consensus, &ExtraFds::default()).is_err());
+    let report: crate::CorruptLink = node.memory().status_page_reader(Role::Consensus).read(Cell::CorruptLink).unwrap();
     assert_eq!((report.link, report.blame), (LINK, Role::Consensus));
 }
 
 #[test]
-fn an_inheritance_that_is_not_whole_is_refused() {
-    let whole = manifest();
-    assert_eq!(Manifest::from_text(&whole.to_text()).unwrap(), whole);
-    let broken: [fn(&mut Manifest); 14] = [
+fn an_inconsistent_manifest_is_rejected() {
+    let valid = manifest();
+    assert_eq!(Manifest::from_text(&valid.to_text()).unwrap(), valid);
+    let corruptions: [fn(&mut Manifest); 14] = [
         |m| m.role = Role::Supervisor,
         |m| m.role = Role::Storage,
         |m| m.topology.shards = 0,
@@ -405,17 +405,17 @@ fn an_inheritance_that_is_not_whole_is_refused() {
         |m| m.topology.sizes.log = 5000,
         |m| m.config_bytes = u64::MAX,
         |m| m.config = 2,
-        |m| m.board = -1,
+        |m| m.status_page = -1,
         |m| m.rings.truncate(1),
         |m| m.rings[0] = m.rings[1].clone(),
-        |m| m.bells.truncate(1),
-        |m| m.bells[1].wait = m.bells[0].wait,
-        |m| m.boards.truncate(2),
+        |m| m.doorbells.truncate(1),
+        |m| m.doorbells[1].wait = m.doorbells[0].wait,
+        |m| m.status_pages.truncate(2),
         |m| m.rest = Some(900),
     ];
-    for (number, spoil) in broken.into_iter().enumerate() {
-        let mut manifest = whole.clone();
-        spoil(&mut manifest);
+    for (number, corrupt) in corruptions.into_iter().enumerate() {
+        let mut manifest = valid.clone();
+        corrupt(&mut manifest);
         assert!(matches!(Manifest::from_text(&manifest.to_text()), Err(crate::InheritError::Malformed(_))), "{number}");
     }
     assert!(parse_inheritance("").is_err());
@@ -425,8 +425,8 @@ fn an_inheritance_that_is_not_whole_is_refused() {
 
 /// The manifest of the largest topology fits within the kernel's size limit for one environment variable.
 #[test]
-fn the_largest_inheritance_fits_into_the_environment() {
-    use crate::inherit::{BellFds, RingFd};
+fn the_largest_manifest_fits_into_the_environment() {
+    use crate::inherit::{DoorbellFds, RingFd};
     let topology =
         Topology { shards: crate::topology::SHARDS_MAX, readers: crate::topology::SHARDS_MAX, ..memory().topology };
     let fd = i32::MAX;
@@ -444,13 +444,13 @@ fn the_largest_inheritance_fits_into_the_environment() {
                 .filter(of_role)
                 .map(|link| RingFd { link, generation: RandomId(u128::MAX), fd })
                 .collect(),
-            bells: topology
+            doorbells: topology
                 .waiters()
                 .into_iter()
-                .map(|waiter| BellFds { waiter, ring: fd, wait: (waiter.role() == role).then_some(fd) })
+                .map(|waiter| DoorbellFds { waiter, ring: fd, wait: (waiter.role() == role).then_some(fd) })
                 .collect(),
-            board: fd,
-            boards: vec![(role, fd); 3],
+            status_page: fd,
+            status_pages: vec![(role, fd); 3],
             samples: Some(fd),
             rest: Some(fd),
             grpc: Some(fd),

@@ -1,15 +1,15 @@
 //! The resources that a daemon inherits from the supervisor at exec: rings, doorbells, status pages and the
 //! configuration. Each is claimed once.
 
-use crate::bell::Bell;
-use crate::board::{BOARD_BYTES, BoardReader, BoardWriter, Gauge};
+use crate::bell::Doorbell;
+use crate::board::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Gauge};
 use crate::mapping::Mapping;
-use crate::memory::bell_kind;
+use crate::memory::doorbell_kind;
 use crate::receiver::Receiver;
 use crate::ring::{HEADER_BYTES, Ring, RingError};
 use crate::samples::SampleStore;
 use crate::sender::Sender;
-use crate::topology::{Lane, LinkId, Role, Topology, Waiter};
+use crate::topology::{Channel, LinkId, Role, Topology, Waiter};
 use crate::wire::{RandomId, decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,10 +34,10 @@ pub enum InheritError {
     #[error("{ENV} is malformed: {0}")]
     Malformed(String),
     /// A descriptor does not match its description in the variable.
-    #[error("{what}: {source}")]
+    #[error("{resource}: {source}")]
     Descriptor {
         /// The expected ring, status page or file.
-        what: String,
+        resource: String,
         /// The underlying I/O error.
         source: io::Error,
     },
@@ -55,9 +55,9 @@ pub(crate) struct Manifest {
     pub(crate) config: RawFd,
     pub(crate) config_bytes: u64,
     pub(crate) rings: Vec<RingFd>,
-    pub(crate) bells: Vec<BellFds>,
-    pub(crate) board: RawFd,
-    pub(crate) boards: Vec<(Role, RawFd)>,
+    pub(crate) doorbells: Vec<DoorbellFds>,
+    pub(crate) status_page: RawFd,
+    pub(crate) status_pages: Vec<(Role, RawFd)>,
     /// The memfd in which gatewayd stores its samples.
     pub(crate) samples: Option<RawFd>,
     pub(crate) rest: Option<RawFd>,
@@ -73,7 +73,7 @@ pub(crate) struct RingFd {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(crate) struct BellFds {
+pub(crate) struct DoorbellFds {
     pub(crate) waiter: Waiter,
     pub(crate) ring: RawFd,
     pub(crate) wait: Option<RawFd>,
@@ -86,7 +86,7 @@ impl Manifest {
     }
 
     pub(crate) fn from_text(text: &str) -> Result<Manifest, InheritError> {
-        let malformed = |why: &str| InheritError::Malformed(why.to_owned());
+        let malformed = |reason: &str| InheritError::Malformed(reason.to_owned());
         if !text.len().is_multiple_of(2) || !text.is_ascii() {
             return Err(malformed("expected pairs of hexadecimal digits"));
         }
@@ -101,7 +101,7 @@ impl Manifest {
     /// Checks that the manifest lists exactly the resources that the topology assigns to this role, so that the daemon
     /// cannot find one missing later.
     fn check(&self) -> Result<(), InheritError> {
-        let malformed = |why: String| Err(InheritError::Malformed(why));
+        let malformed = |reason: String| Err(InheritError::Malformed(reason));
         if let Some(problem) = self.topology.problem() {
             return malformed(problem);
         }
@@ -113,20 +113,20 @@ impl Manifest {
         }
         let of_role = |link: &LinkId| link.from == self.role || link.to == self.role;
         let expected: BTreeSet<LinkId> = self.topology.links().into_iter().collect();
-        let given: Vec<LinkId> = self.rings.iter().map(|ring| ring.link).collect();
-        if !is_exactly(given, expected.into_iter().filter(of_role).collect()) {
+        let actual: Vec<LinkId> = self.rings.iter().map(|ring| ring.link).collect();
+        if !is_exactly(actual, expected.into_iter().filter(of_role).collect()) {
             return malformed("the rings do not match the role and topology".into());
         }
-        let given = self.bells.iter().map(|bell| bell.waiter).collect();
-        let waiting = |bell: &BellFds| bell.wait.is_some() == (bell.waiter.role() == self.role);
-        if !is_exactly(given, self.topology.waiters().into_iter().collect()) || !self.bells.iter().all(waiting) {
+        let actual = self.doorbells.iter().map(|doorbell| doorbell.waiter).collect();
+        let waiting = |doorbell: &DoorbellFds| doorbell.wait.is_some() == (doorbell.waiter.role() == self.role);
+        if !is_exactly(actual, self.topology.waiters().into_iter().collect()) || !self.doorbells.iter().all(waiting) {
             return malformed("the doorbells do not match the role and topology".into());
         }
-        let given = self.boards.iter().map(|(owner, _)| *owner).collect();
+        let actual = self.status_pages.iter().map(|(owner, _)| *owner).collect();
         let mut others: BTreeSet<Role> = Role::DAEMONS.into_iter().collect();
         others.insert(Role::Supervisor);
         others.remove(&self.role);
-        if !is_exactly(given, others) {
+        if !is_exactly(actual, others) {
             return malformed("expected one status page for each other process".into());
         }
         if self.rest.is_some() != self.grpc.is_some() || (self.rest.is_some() && self.role != Role::Gateway) {
@@ -147,18 +147,18 @@ impl Manifest {
 
     /// Returns all descriptors in the manifest.
     pub(crate) fn fds(&self) -> Vec<RawFd> {
-        let mut fds = vec![self.config, self.board];
+        let mut fds = vec![self.config, self.status_page];
         fds.extend(self.rings.iter().map(|ring| ring.fd));
-        fds.extend(self.bells.iter().flat_map(|bell| [Some(bell.ring), bell.wait].into_iter().flatten()));
-        fds.extend(self.boards.iter().map(|(_, fd)| *fd));
+        fds.extend(self.doorbells.iter().flat_map(|doorbell| [Some(doorbell.ring), doorbell.wait].into_iter().flatten()));
+        fds.extend(self.status_pages.iter().map(|(_, fd)| *fd));
         fds.extend([self.samples, self.rest, self.grpc, self.lock].into_iter().flatten());
         fds
     }
 }
 
 /// Returns whether `actual` contains each element of `expected` exactly once, and nothing else.
-fn is_exactly<T: Ord>(given: Vec<T>, expected: BTreeSet<T>) -> bool {
-    given.len() == expected.len() && given.into_iter().collect::<BTreeSet<T>>() == expected
+fn is_exactly<T: Ord>(actual: Vec<T>, expected: BTreeSet<T>) -> bool {
+    actual.len() == expected.len() && actual.into_iter().collect::<BTreeSet<T>>() == expected
 }
 
 /// The listening sockets.
@@ -169,10 +169,10 @@ pub struct Listeners {
     pub grpc: OwnedFd,
 }
 
-type Bells = BTreeMap<Waiter, Bell>;
-type Ringers = BTreeMap<Waiter, Arc<Bell>>;
-type Senders = BTreeMap<(Role, Lane), Sender>;
-type Receivers = BTreeMap<(Role, Lane), Receiver>;
+type Doorbells = BTreeMap<Waiter, Doorbell>;
+type Ringers = BTreeMap<Waiter, Arc<Doorbell>>;
+type Senders = BTreeMap<(Role, Channel), Sender>;
+type Receivers = BTreeMap<(Role, Channel), Receiver>;
 
 /// Everything that a daemon inherits.
 pub struct Inheritance {
@@ -182,10 +182,10 @@ pub struct Inheritance {
     config: String,
     senders: Senders,
     receivers: Receivers,
-    bells: Bells,
+    doorbells: Doorbells,
     ringers: Ringers,
-    board: BoardWriter,
-    boards: BTreeMap<Role, BoardReader>,
+    status_page: StatusPageWriter,
+    status_pages: BTreeMap<Role, StatusPageReader>,
     samples: Option<SampleStore>,
     listeners: Option<Listeners>,
     /// Held for the lifetime of the process, so that the data directory stays locked even if the supervisor dies first.
@@ -217,7 +217,7 @@ impl Inheritance {
             // inherited descriptors on.
             if unsafe { libc::fcntl(fd, libc::F_SETFD, libc::FD_CLOEXEC) } < 0 {
                 return Err(InheritError::Descriptor {
-                    what: format!("descriptor {fd}"),
+                    resource: format!("descriptor {fd}"),
                     source: io::Error::last_os_error(),
                 });
             }
@@ -232,21 +232,21 @@ impl Inheritance {
         manifest: &Manifest,
         mut take_fd: impl FnMut(RawFd) -> OwnedFd,
     ) -> Result<Inheritance, InheritError> {
-        let board = take_fd(manifest.board);
-        let board = Mapping::new(board.as_fd(), BOARD_BYTES, true).map_err(descriptor_error("own status page".into()))?;
-        let board = BoardWriter::new(board);
-        let (bells, ringers) = take_bells(manifest, &mut take_fd);
+        let status_page = take_fd(manifest.status_page);
+        let status_page = Mapping::new(status_page.as_fd(), STATUS_PAGE_BYTES, true).map_err(descriptor_error("own status page".into()))?;
+        let status_page = StatusPageWriter::new(status_page);
+        let (doorbells, ringers) = take_doorbells(manifest, &mut take_fd);
         let (senders, receivers) = take_rings(manifest, &ringers, &mut take_fd).inspect_err(|error| {
             if let InheritError::Ring(error) = error {
-                report_corrupt_link(&board, error);
+                report_corrupt_link(&status_page, error);
             }
         })?;
-        let mut boards = BTreeMap::new();
-        for (owner, fd) in &manifest.boards {
+        let mut status_pages = BTreeMap::new();
+        for (owner, fd) in &manifest.status_pages {
             let fd = take_fd(*fd);
             let map =
-                Mapping::new(fd.as_fd(), BOARD_BYTES, false).map_err(descriptor_error(format!("status page of {owner}")))?;
-            boards.insert(*owner, BoardReader::new(map));
+                Mapping::new(fd.as_fd(), STATUS_PAGE_BYTES, false).map_err(descriptor_error(format!("status page of {owner}")))?;
+            status_pages.insert(*owner, StatusPageReader::new(map));
         }
         let config = read_config(take_fd(manifest.config), manifest.config_bytes)?;
         let listeners = match (manifest.rest, manifest.grpc) {
@@ -261,10 +261,10 @@ impl Inheritance {
             config,
             senders,
             receivers,
-            bells,
+            doorbells,
             ringers,
-            board,
-            boards,
+            status_page,
+            status_pages,
             samples,
             listeners,
             _lock: manifest.lock.map(take_fd),
@@ -292,52 +292,52 @@ impl Inheritance {
     ///
     /// # Panics
     /// Panics if the ring does not exist or its sender was already taken.
-    pub fn sender(&mut self, to: Role, lane: Lane) -> Sender {
-        self.senders.remove(&(to, lane)).unwrap_or_else(|| panic!("the sender to {to} on {lane} does not exist or was already taken"))
+    pub fn sender(&mut self, to: Role, channel: Channel) -> Sender {
+        self.senders.remove(&(to, channel)).unwrap_or_else(|| panic!("the sender to {to} on {channel} does not exist or was already taken"))
     }
 
     /// Takes the consumer end of a ring.
     ///
     /// # Panics
     /// Panics if the ring does not exist or its receiver was already taken.
-    pub fn receiver(&mut self, from: Role, lane: Lane) -> Receiver {
-        self.receivers.remove(&(from, lane)).unwrap_or_else(|| panic!("the receiver from {from} on {lane} does not exist or was already taken"))
+    pub fn receiver(&mut self, from: Role, channel: Channel) -> Receiver {
+        self.receivers.remove(&(from, channel)).unwrap_or_else(|| panic!("the receiver from {from} on {channel} does not exist or was already taken"))
     }
 
     /// Takes the waiting end of one of this daemon's doorbells.
     ///
     /// # Panics
     /// Panics if the doorbell does not belong to this daemon or was already taken.
-    pub fn bell(&mut self, waiter: Waiter) -> Bell {
-        self.bells.remove(&waiter).unwrap_or_else(|| panic!("the doorbell of {waiter:?} does not exist or was already taken"))
+    pub fn doorbell(&mut self, waiter: Waiter) -> Doorbell {
+        self.doorbells.remove(&waiter).unwrap_or_else(|| panic!("the doorbell of {waiter:?} does not exist or was already taken"))
     }
 
     /// Returns the ringing end of a doorbell, which lets this daemon's threads wake each other.
     ///
     /// # Panics
     /// Panics if the waiter does not exist.
-    pub fn ringer(&self, waiter: Waiter) -> Arc<Bell> {
+    pub fn ringer(&self, waiter: Waiter) -> Arc<Doorbell> {
         self.ringers.get(&waiter).unwrap_or_else(|| panic!("{waiter:?} has no doorbell")).clone()
     }
 
     /// Rings every doorbell once, in case the previous run crashed between publishing and ringing (RING-6).
-    pub fn ring_all_bells(&self) {
-        for bell in self.ringers.values() {
-            bell.ring();
+    pub fn ring_all_doorbells(&self) {
+        for doorbell in self.ringers.values() {
+            doorbell.ring();
         }
     }
 
     /// Returns a writer for this daemon's status page.
-    pub fn board(&self) -> BoardWriter {
-        self.board.clone()
+    pub fn status_page(&self) -> StatusPageWriter {
+        self.status_page.clone()
     }
 
     /// Returns a reader for another process's status page.
     ///
     /// # Panics
     /// Panics if `role` is this daemon's own role.
-    pub fn peer_board(&self, role: Role) -> BoardReader {
-        self.boards.get(&role).unwrap_or_else(|| panic!("{role} requested its own status page as a peer's")).clone()
+    pub fn peer_status_page(&self, role: Role) -> StatusPageReader {
+        self.status_pages.get(&role).unwrap_or_else(|| panic!("{role} requested its own status page as a peer's")).clone()
     }
 
     /// Takes the sample store. Returns `None` if this daemon is not gatewayd or the store was already taken.
@@ -351,31 +351,31 @@ impl Inheritance {
     }
 }
 
-fn descriptor_error(what: String) -> impl FnOnce(io::Error) -> InheritError {
-    move |source| InheritError::Descriptor { what, source }
+fn descriptor_error(resource: String) -> impl FnOnce(io::Error) -> InheritError {
+    move |source| InheritError::Descriptor { resource, source }
 }
 
 /// Reports the corrupt link that prevents a daemon from attaching, so that the supervisor replaces it. The heartbeat
 /// comes last because it signals that the status page describes this run and not the previous one.
-fn report_corrupt_link(board: &BoardWriter, error: &RingError) {
-    board.set(Gauge::Ready, 0);
-    board.ended_by(error);
-    board.beat();
+fn report_corrupt_link(status_page: &StatusPageWriter, error: &RingError) {
+    status_page.set(Gauge::Ready, 0);
+    status_page.report_ring_error(error);
+    status_page.heartbeat();
 }
 
 /// Returns the waiting ends of this role's doorbells and the ringing ends of all doorbells.
-fn take_bells(manifest: &Manifest, take_fd: &mut impl FnMut(RawFd) -> OwnedFd) -> (Bells, Ringers) {
-    let mut bells = BTreeMap::new();
+fn take_doorbells(manifest: &Manifest, take_fd: &mut impl FnMut(RawFd) -> OwnedFd) -> (Doorbells, Ringers) {
+    let mut doorbells = BTreeMap::new();
     let mut ringers = BTreeMap::new();
-    for fds in &manifest.bells {
-        let kind = bell_kind(fds.waiter);
-        let ringer = Bell::inherited(take_fd(fds.ring), kind, fds.waiter);
+    for fds in &manifest.doorbells {
+        let kind = doorbell_kind(fds.waiter);
+        let ringer = Doorbell::inherited(take_fd(fds.ring), kind, fds.waiter);
         ringers.insert(fds.waiter, Arc::new(ringer));
         if let Some(wait) = fds.wait {
-            bells.insert(fds.waiter, Bell::new(take_fd(wait), kind));
+            doorbells.insert(fds.waiter, Doorbell::new(take_fd(wait), kind));
         }
     }
-    (bells, ringers)
+    (doorbells, ringers)
 }
 
 fn take_rings(
@@ -386,25 +386,25 @@ fn take_rings(
     let role = manifest.role;
     let mut senders = BTreeMap::new();
     let mut receivers = BTreeMap::new();
-    for given in &manifest.rings {
-        let link = given.link;
-        let fd = take_fd(given.fd);
-        let capacity = manifest.topology.capacity(link.lane);
+    for ring_fd in &manifest.rings {
+        let link = ring_fd.link;
+        let fd = take_fd(ring_fd.fd);
+        let capacity = manifest.topology.capacity(link.channel);
         let len = usize::try_from(capacity).unwrap_or(usize::MAX).saturating_add(HEADER_BYTES);
         let map = Mapping::new(fd.as_fd(), len, true).map_err(descriptor_error(format!("ring {link}")))?;
         map.exclude_from_core_dumps();
-        let ring = Ring::open(map, link, capacity, given.generation)?;
+        let ring = Ring::open(map, link, capacity, ring_fd.generation)?;
         let sends = link.from == role;
         let other = if sends { link.to } else { link.from };
-        let bell = ringers
+        let doorbell = ringers
             .get(&link.waiter_of(other))
             .cloned()
             .ok_or_else(|| InheritError::Malformed(format!("no doorbell for ring {link}")))?;
         if sends {
-            let may_keep = manifest.topology.sizes.may_keep;
-            senders.insert((other, link.lane), Sender::attach(ring, bell, may_keep)?);
+            let may_retain_memory = manifest.topology.sizes.may_retain_memory;
+            senders.insert((other, link.channel), Sender::attach(ring, doorbell, may_retain_memory)?);
         } else {
-            receivers.insert((other, link.lane), Receiver::attach(ring, bell)?);
+            receivers.insert((other, link.channel), Receiver::attach(ring, doorbell)?);
         }
     }
     Ok((senders, receivers))
@@ -421,7 +421,7 @@ fn read_config(fd: OwnedFd, bytes: u64) -> Result<String, InheritError> {
 mod tests {
     use super::*;
     use crate::board::Cell;
-    use crate::memory::Extras;
+    use crate::memory::ExtraFds;
     use crate::ring::AT_MAGIC;
     use crate::status::CorruptLink;
     use crate::testing::NodeInProcess;
@@ -430,20 +430,20 @@ mod tests {
     /// Without the heartbeat, the supervisor would treat the report as stale and replace all links instead of only the
     /// corrupt one.
     #[test]
-    fn a_failed_attach_reports_as_itself_and_beats() {
+    fn a_failed_attach_replaces_the_old_status_and_sends_a_heartbeat() {
         let node = NodeInProcess::small("{}");
-        let reader = node.memory().read_board(Role::Consensus);
-        let board = node.attach(Role::Consensus).board();
-        board.set(Gauge::Ready, 1);
-        board.leave_exit_reason("of the previous run");
-        let link = LinkId { from: Role::Storage, to: Role::Consensus, lane: Lane::Log(0) };
+        let reader = node.memory().status_page_reader(Role::Consensus);
+        let status_page = node.attach(Role::Consensus).status_page();
+        status_page.set(Gauge::Ready, 1);
+        status_page.set_exit_reason("of the previous run");
+        let link = LinkId { from: Role::Storage, to: Role::Consensus, channel: Channel::Log(0) };
         let magic = node.memory().rings[&link].map.word(AT_MAGIC);
         magic.store(3, Ordering::Release);
-        let before = reader.beats();
-        let Err(InheritError::Ring(error)) = node.try_attach(Role::Consensus, &Extras::default()) else {
+        let before = reader.heartbeats();
+        let Err(InheritError::Ring(error)) = node.try_attach(Role::Consensus, &ExtraFds::default()) else {
             panic!("attaching should fail with a ring error");
         };
-        assert!(reader.beats() > before);
+        assert!(reader.heartbeats() > before);
         assert_eq!(reader.get(Gauge::Ready), 0, "the previous run's value should be cleared");
         let reason: String = reader.read(Cell::ExitReason).unwrap();
         assert_eq!(reason, error.to_string());

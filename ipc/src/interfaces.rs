@@ -21,7 +21,7 @@ pub struct Interface {
 
 impl Interface {
     /// Returns whether `other` is in this interface's subnet.
-    pub fn is_neighbour(&self, other: IpAddr) -> bool {
+    pub fn subnet_contains(&self, other: IpAddr) -> bool {
         let bits = |address: IpAddr| match address {
             IpAddr::V4(v4) => u128::from(v4.to_bits()),
             IpAddr::V6(v6) => v6.to_bits(),
@@ -46,16 +46,16 @@ fn ip_of(address: SockaddrStorage) -> Option<IpAddr> {
 pub fn interfaces() -> Vec<Interface> {
     let all = getifaddrs().into_iter().flatten();
     let up = InterfaceFlags::IFF_UP | InterfaceFlags::IFF_RUNNING;
-    let others = InterfaceFlags::IFF_MULTICAST;
+    let multicast = InterfaceFlags::IFF_MULTICAST;
     // Discovery does not use loopback interfaces or tunnels.
-    let alone = InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_POINTOPOINT;
-    all.filter(|one| one.flags.contains(up))
-        .filter_map(|one| {
+    let excluded = InterfaceFlags::IFF_LOOPBACK | InterfaceFlags::IFF_POINTOPOINT;
+    all.filter(|entry| entry.flags.contains(up))
+        .filter_map(|entry| {
             Some(Interface {
-                address: one.address.and_then(ip_of)?,
-                netmask: one.netmask.and_then(ip_of),
-                has_multicast: one.flags.contains(others) && !one.flags.intersects(alone),
-                name: one.interface_name,
+                address: entry.address.and_then(ip_of)?,
+                netmask: entry.netmask.and_then(ip_of),
+                has_multicast: entry.flags.contains(multicast) && !entry.flags.intersects(excluded),
+                name: entry.interface_name,
             })
         })
         .collect()
@@ -66,32 +66,32 @@ mod tests {
     use super::*;
 
     #[test]
-    fn neighbours_share_the_bits_of_the_netmask() {
-        let one = |address: &str, netmask: &str| Interface {
+    fn subnet_contains_applies_the_netmask() {
+        let make_interface = |address: &str, netmask: &str| Interface {
             name: "eth0".into(),
             address: address.parse().unwrap(),
             netmask: netmask.parse().ok(),
             has_multicast: true,
         };
-        let v4 = one("192.168.1.10", "255.255.254.0");
-        let v6 = one("fd00::1", "ffff:ffff:ffff:ffff::");
+        let v4 = make_interface("192.168.1.10", "255.255.254.0");
+        let v6 = make_interface("fd00::1", "ffff:ffff:ffff:ffff::");
         for (interface, other, expected) in [
             (&v4, "192.168.0.255", true),
             (&v4, "192.168.2.1", false),
             (&v4, "fd00::2", false),
             (&v6, "fd00::ffff:0:0:2", true),
             (&v6, "fd00:0:0:1::2", false),
-            (&one("10.0.0.1", ""), "10.0.0.1", false),
+            (&make_interface("10.0.0.1", ""), "10.0.0.1", false),
         ] {
-            let found = interface.is_neighbour(other.parse().unwrap());
+            let found = interface.subnet_contains(other.parse().unwrap());
             assert_eq!(found, expected, "{interface}: {other}");
         }
     }
 
     #[test]
-    fn this_machine_has_loopback_which_reaches_nobody() {
+    fn loopback_is_listed_without_multicast() {
         let all = interfaces();
-        let loopback = all.iter().find(|one| one.address.is_loopback());
-        assert!(loopback.is_some_and(|one| !one.has_multicast), "{all:?}");
+        let loopback = all.iter().find(|entry| entry.address.is_loopback());
+        assert!(loopback.is_some_and(|entry| !entry.has_multicast), "{all:?}");
     }
 }

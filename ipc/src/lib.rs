@@ -33,14 +33,14 @@ pub mod wire;
 pub mod world;
 
 pub use backlog::Backlog;
-pub use bell::Bell;
-pub use board::{BoardReader, BoardWriter, CELL_BYTES_MAX, Cell, Gauge};
+pub use bell::Doorbell;
+pub use board::{StatusPageReader, StatusPageWriter, CELL_BYTES_MAX, Cell, Gauge};
 pub use daemon_error::DaemonError;
 pub use exit::ExitCode;
-pub use histogram::{BOUNDS_US, Counted, Histogram};
+pub use histogram::{BOUNDS_US, HistogramSnapshot, Histogram};
 pub use inherit::{ENV, InheritError, Inheritance, Listeners};
-pub use memory::{Extras, InheritPlan, NodeMemory};
-pub use outbox::{Outbox, Refusal};
+pub use memory::{ExtraFds, InheritPlan, NodeMemory};
+pub use outbox::{Outbox, PushError};
 pub use receiver::Receiver;
 pub use ring::RingError;
 pub use samples::{SAMPLE_BYTES_MAX, SampleStore, Series};
@@ -48,4 +48,4 @@ pub use sender::Sender;
 pub use status::{
     CorruptLink, DaemonState, DaemonStatus, GroupDigest, LastExit, LinkUsage, LogEnd, NodeStatus, SandboxStatus,
 };
-pub use topology::{Lane, LinkId, RING_BYTES, RingSizes, Role, Topology, Waiter};
+pub use topology::{Channel, LinkId, RING_BYTES, RingSizes, Role, Topology, Waiter};

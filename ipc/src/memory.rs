@@ -1,8 +1,8 @@
 //! The supervisor's side of IPC: creates all shared memory and doorbells, and holds them across daemon restarts.
 
-use crate::bell::BellKind;
-use crate::board::{BOARD_BYTES, BoardReader, BoardWriter};
-use crate::inherit::{BellFds, CONFIG_BYTES_MAX, Manifest, RingFd};
+use crate::bell::DoorbellKind;
+use crate::board::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter};
+use crate::inherit::{DoorbellFds, CONFIG_BYTES_MAX, Manifest, RingFd};
 use crate::mapping::{Mapping, frozen_memfd, read_only, sealed_memfd};
 use crate::ring::{AT_HEAD, AT_TAIL, HEADER_BYTES, Ring};
 use crate::samples;
@@ -24,10 +24,10 @@ pub struct NodeMemory {
     pub(crate) config_bytes: u64,
     pub(crate) rings: BTreeMap<LinkId, SharedRing>,
     /// The waiting end and the ringing end of each doorbell. For an eventfd, both refer to the same object.
-    pub(crate) bells: BTreeMap<Waiter, (OwnedFd, OwnedFd)>,
-    pub(crate) boards: BTreeMap<Role, SharedBoard>,
+    pub(crate) doorbells: BTreeMap<Waiter, (OwnedFd, OwnedFd)>,
+    pub(crate) status_pages: BTreeMap<Role, SharedStatusPage>,
     samples: OwnedFd,
-    board: BoardWriter,
+    status_page: StatusPageWriter,
 }
 
 pub(crate) struct SharedRing {
@@ -36,14 +36,14 @@ pub(crate) struct SharedRing {
     pub(crate) map: Mapping,
 }
 
-pub(crate) struct SharedBoard {
+pub(crate) struct SharedStatusPage {
     pub(crate) fd: OwnedFd,
     pub(crate) read_only: OwnedFd,
 }
 
 /// Descriptors that a daemon inherits in addition to links, doorbells and status pages.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Extras {
+pub struct ExtraFds {
     /// Listening socket of the REST port.
     pub rest: Option<RawFd>,
     /// Listening socket of the gRPC port.
@@ -75,17 +75,17 @@ impl NodeMemory {
         for link in topology.links() {
             rings.insert(link, SharedRing::create(&topology, link)?);
         }
-        let mut bells = BTreeMap::new();
+        let mut doorbells = BTreeMap::new();
         for waiter in topology.waiters() {
-            bells.insert(waiter, create_bell(waiter)?);
+            doorbells.insert(waiter, create_doorbell(waiter)?);
         }
-        let mut boards = BTreeMap::new();
+        let mut status_pages = BTreeMap::new();
         for role in [Role::Supervisor].into_iter().chain(Role::DAEMONS) {
-            let fd = sealed_memfd(c"mareedb-board", BOARD_BYTES as u64)?;
+            let fd = sealed_memfd(c"mareedb-board", STATUS_PAGE_BYTES as u64)?;
             let read_only = read_only(&fd)?;
-            boards.insert(role, SharedBoard { fd, read_only });
+            status_pages.insert(role, SharedStatusPage { fd, read_only });
         }
-        let board = BoardWriter::new(Mapping::new(&boards[&Role::Supervisor].fd, BOARD_BYTES, true)?);
+        let status_page = StatusPageWriter::new(Mapping::new(&status_pages[&Role::Supervisor].fd, STATUS_PAGE_BYTES, true)?);
         if config_json.len() as u64 > CONFIG_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,
@@ -99,10 +99,10 @@ impl NodeMemory {
             config,
             config_bytes: config_json.len() as u64,
             rings,
-            bells,
-            boards,
+            doorbells,
+            status_pages,
             samples: sealed_memfd(c"mareedb-samples", samples::memory_bytes())?,
-            board,
+            status_page,
         })
     }
 
@@ -117,18 +117,18 @@ impl NodeMemory {
     }
 
     /// Returns a writer for the supervisor's status page.
-    pub fn board(&self) -> BoardWriter {
-        self.board.clone()
+    pub fn status_page(&self) -> StatusPageWriter {
+        self.status_page.clone()
     }
 
     /// Returns a reader for the status page of `role`.
     ///
     /// # Panics
     /// Panics if the page cannot be mapped.
-    pub fn read_board(&self, role: Role) -> BoardReader {
-        let map = Mapping::new(&self.boards[&role].read_only, BOARD_BYTES, false)
+    pub fn status_page_reader(&self, role: Role) -> StatusPageReader {
+        let map = Mapping::new(&self.status_pages[&role].read_only, STATUS_PAGE_BYTES, false)
             .expect("an existing status page should be mappable");
-        BoardReader::new(map)
+        StatusPageReader::new(map)
     }
 
     /// Replaces all rings between two daemons with empty rings of new generations. Both daemons must then be restarted.
@@ -151,7 +151,7 @@ impl NodeMemory {
         self.rings
             .iter()
             .map(|(link, ring)| {
-                let capacity = self.topology.capacity(link.lane);
+                let capacity = self.topology.capacity(link.channel);
                 // Load the head first. In the opposite order, an advancing head could appear to be past the tail.
                 let head = ring.map.word(AT_HEAD).load(Ordering::Acquire);
                 let tail = ring.map.word(AT_TAIL).load(Ordering::Acquire);
@@ -161,32 +161,32 @@ impl NodeMemory {
     }
 
     /// Returns the descriptors and the environment variable to pass to a daemon.
-    pub fn plan(&self, role: Role, extras: &Extras) -> InheritPlan {
+    pub fn plan(&self, role: Role, extras: &ExtraFds) -> InheritPlan {
         let manifest = self.manifest(role, extras);
         InheritPlan { fds: manifest.fds(), env: (crate::inherit::ENV.to_owned(), manifest.to_text()) }
     }
 
-    pub(crate) fn manifest(&self, role: Role, extras: &Extras) -> Manifest {
+    pub(crate) fn manifest(&self, role: Role, extras: &ExtraFds) -> Manifest {
         let rings = self
             .rings
             .iter()
             .filter(|(link, _)| link.from == role || link.to == role)
             .map(|(link, ring)| RingFd { link: *link, generation: ring.generation, fd: ring.fd.as_raw_fd() })
             .collect();
-        let bells = self
-            .bells
+        let doorbells = self
+            .doorbells
             .iter()
-            .map(|(waiter, (wait, ring))| BellFds {
+            .map(|(waiter, (wait, ring))| DoorbellFds {
                 waiter: *waiter,
                 ring: ring.as_raw_fd(),
                 wait: (waiter.role() == role).then(|| wait.as_raw_fd()),
             })
             .collect();
-        let boards = self
-            .boards
+        let status_pages = self
+            .status_pages
             .iter()
             .filter(|(owner, _)| **owner != role)
-            .map(|(owner, board)| (*owner, board.read_only.as_raw_fd()))
+            .map(|(owner, status_page)| (*owner, status_page.read_only.as_raw_fd()))
             .collect();
         Manifest {
             role,
@@ -195,9 +195,9 @@ impl NodeMemory {
             config: self.config.as_raw_fd(),
             config_bytes: self.config_bytes,
             rings,
-            bells,
-            board: self.boards[&role].fd.as_raw_fd(),
-            boards,
+            doorbells,
+            status_page: self.status_pages[&role].fd.as_raw_fd(),
+            status_pages,
             samples: (role == Role::Gateway).then(|| self.samples.as_raw_fd()),
             rest: extras.rest,
             grpc: extras.grpc,
@@ -208,35 +208,35 @@ impl NodeMemory {
 
 impl SharedRing {
     fn create(topology: &Topology, link: LinkId) -> io::Result<SharedRing> {
-        let bytes = HEADER_BYTES as u64 + topology.capacity(link.lane);
+        let bytes = HEADER_BYTES as u64 + topology.capacity(link.channel);
         let fd = sealed_memfd(c"mareedb-ring", bytes)?;
         let len = usize::try_from(bytes).map_err(io::Error::other)?;
         let map = Mapping::new(&fd, len, true)?;
         map.exclude_from_core_dumps();
         // RING-4: each generation belongs to exactly one memory region.
-        let generation = RandomId::draw();
+        let generation = RandomId::generate();
         Ring::format(&map, generation);
         Ok(SharedRing { fd, generation, map })
     }
 }
 
-pub(crate) fn bell_kind(waiter: Waiter) -> BellKind {
+pub(crate) fn doorbell_kind(waiter: Waiter) -> DoorbellKind {
     match waiter {
-        Waiter::Shard(_) => BellKind::Socket,
-        _ => BellKind::Event,
+        Waiter::Shard(_) => DoorbellKind::Socket,
+        _ => DoorbellKind::Event,
     }
 }
 
-fn create_bell(waiter: Waiter) -> io::Result<(OwnedFd, OwnedFd)> {
-    match bell_kind(waiter) {
-        BellKind::Event => {
+fn create_doorbell(waiter: Waiter) -> io::Result<(OwnedFd, OwnedFd)> {
+    match doorbell_kind(waiter) {
+        DoorbellKind::Event => {
             let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
             let wait: OwnedFd = event.into();
             let ring = wait.try_clone()?;
             Ok((wait, ring))
         }
         // The supervisor never closes either end, so neither side ever sees end of file.
-        BellKind::Socket => Ok(socketpair(
+        DoorbellKind::Socket => Ok(socketpair(
             AddressFamily::Unix,
             SockType::Stream,
             None,

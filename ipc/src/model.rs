@@ -78,7 +78,7 @@ impl<A: Atomics<Position = AtomicU64, Flag = AtomicU32> + 'static> Ring<A> {
         })
     }
 
-    fn wait_for_room(&self, written: u64) {
+    fn wait_for_space(&self, written: u64) {
         loop {
             let head = A::load(&self.head);
             if head == written {
@@ -93,7 +93,7 @@ impl<A: Atomics<Position = AtomicU64, Flag = AtomicU32> + 'static> Ring<A> {
 
     /// Sends a record. If `dies` is set, the producer is killed between publishing and ringing.
     fn send(&self, number: u64, dies: bool) {
-        self.wait_for_room(number - 1);
+        self.wait_for_space(number - 1);
         self.slot.with_mut(|slot| {
             // SAFETY: loom runs one thread at a time and reports an unordered access instead of performing it.
             unsafe { *slot = number }
@@ -186,7 +186,7 @@ fn consumer_dies(successor_rings: bool) {
             })
         };
         ring.send(1, false);
-        ring.wait_for_room(1);
+        ring.wait_for_space(1);
         consumer.join().unwrap();
     });
 }
@@ -204,24 +204,24 @@ fn ring_5_without_the_fences_a_wake_up_is_lost() {
 
 #[test]
 #[should_panic(expected = "Causality violation")]
-fn ring_1_without_the_release_store_a_record_is_read_before_it_is_whole() {
+fn ring_1_without_the_release_store_an_incomplete_record_is_read() {
     both_sides_wait::<Unordered>();
 }
 
 #[test]
-fn ring_6_a_successor_that_rings_wakes_whom_the_dead_did_not() {
+fn ring_6_ringing_after_a_restart_wakes_the_peer() {
     producer_dies(true);
     consumer_dies(true);
 }
 
 #[test]
 #[should_panic(expected = "deadlock")]
-fn ring_6_a_dead_producers_sleeper_needs_the_successors_ring() {
+fn ring_6_the_consumer_hangs_unless_a_restarted_producer_rings() {
     producer_dies(false);
 }
 
 #[test]
 #[should_panic(expected = "deadlock")]
-fn ring_6_a_dead_consumers_sleeper_needs_the_successors_ring() {
+fn ring_6_the_producer_hangs_unless_a_restarted_consumer_rings() {
     consumer_dies(false);
 }

@@ -19,7 +19,7 @@ pub struct Outbox {
 
 /// The reason why an [`Outbox`] rejected a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum PushError {
     /// The queue is full.
     #[error("the IPC send queue is full")]
     Full,
@@ -32,7 +32,7 @@ impl Outbox {
     /// Creates a queue for `sender` with the same capacity as its ring.
     ///
     /// `wake` must cause the main loop to flush its outboxes. It may be called from any thread and must not block.
-    pub fn before(sender: &Sender, wake: impl Fn() + Send + Sync + 'static) -> Arc<Outbox> {
+    pub fn for_sender(sender: &Sender, wake: impl Fn() + Send + Sync + 'static) -> Arc<Outbox> {
         Arc::new(Outbox {
             backlog: Mutex::default(),
             wake: Box::new(wake),
@@ -50,7 +50,7 @@ impl Outbox {
     ///
     /// # Errors
     /// Returns [`PushError::TooLarge`] if the message exceeds the ring's size limit.
-    pub fn push<T: Serialize>(&self, message: &T) -> Result<(), Refusal> {
+    pub fn push<T: Serialize>(&self, message: &T) -> Result<(), PushError> {
         self.push_encoded(Encoded::of(message))
     }
 
@@ -58,10 +58,10 @@ impl Outbox {
     ///
     /// # Errors
     /// Returns [`PushError::TooLarge`] if the message exceeds the ring's size limit.
-    pub fn push_encoded(&self, message: impl Into<Encoded>) -> Result<(), Refusal> {
+    pub fn push_encoded(&self, message: impl Into<Encoded>) -> Result<(), PushError> {
         let message = message.into();
         if message.len() > self.message_max {
-            return Err(Refusal::TooLarge(message.len()));
+            return Err(PushError::TooLarge(message.len()));
         }
         self.backlog.lock().push(message);
         (self.wake)();
@@ -72,7 +72,7 @@ impl Outbox {
     ///
     /// # Errors
     /// Returns an error if the queue is full or the message exceeds the ring's size limit.
-    pub fn try_push<T: Serialize>(&self, message: &T) -> Result<(), Refusal> {
+    pub fn try_push<T: Serialize>(&self, message: &T) -> Result<(), PushError> {
         self.try_push_encoded(Encoded::of(message))
     }
 
@@ -80,9 +80,9 @@ impl Outbox {
     ///
     /// # Errors
     /// Returns an error if the queue is full or the message exceeds the ring's size limit.
-    pub fn try_push_encoded(&self, message: Encoded) -> Result<(), Refusal> {
+    pub fn try_push_encoded(&self, message: Encoded) -> Result<(), PushError> {
         if self.backlog.lock().bytes() >= self.bytes_max {
-            return Err(Refusal::Full);
+            return Err(PushError::Full);
         }
         self.push_encoded(message)
     }
@@ -105,25 +105,25 @@ impl Outbox {
 mod tests {
     use super::*;
     use crate::testing::NodeInProcess;
-    use crate::{Lane, Role};
+    use crate::{Channel, Role};
     use std::sync::atomic::{AtomicUsize, Ordering};
 
     #[test]
-    fn what_does_not_fit_waits_in_order_and_what_never_fits_is_refused() {
+    fn messages_queue_in_order_and_oversized_ones_are_rejected() {
         let node = NodeInProcess::small("{}");
         let mut gateway = node.attach(Role::Gateway);
         let mut consensus = node.attach(Role::Consensus);
-        let mut sender = gateway.sender(Role::Consensus, Lane::Client);
-        let mut receiver = consensus.receiver(Role::Gateway, Lane::Client);
-        let rings = Arc::new(AtomicUsize::new(0));
-        let wake = rings.clone();
-        let outbox = Outbox::before(&sender, move || {
+        let mut sender = gateway.sender(Role::Consensus, Channel::Client);
+        let mut receiver = consensus.receiver(Role::Gateway, Channel::Client);
+        let wake_ups = Arc::new(AtomicUsize::new(0));
+        let wake = wake_ups.clone();
+        let outbox = Outbox::for_sender(&sender, move || {
             wake.fetch_add(1, Ordering::Relaxed);
         });
         let huge = vec![0_u8; sender.max_message() + 1];
         assert!(matches!(
             outbox.try_push(&huge),
-            Err(Refusal::TooLarge(bytes)) if bytes > sender.max_message()
+            Err(PushError::TooLarge(bytes)) if bytes > sender.max_message()
         ));
         assert!(outbox.push(&huge).is_err());
         let mut added = 0_u64;
@@ -131,15 +131,15 @@ mod tests {
         while outbox.try_push(&(added, &filler)).is_ok() {
             added += 1;
         }
-        assert_eq!(outbox.try_push(&(added, &filler)), Err(Refusal::Full));
-        assert_eq!(rings.load(Ordering::Relaxed) as u64, added);
-        let mut taken = 0_u64;
-        while taken < added {
+        assert_eq!(outbox.try_push(&(added, &filler)), Err(PushError::Full));
+        assert_eq!(wake_ups.load(Ordering::Relaxed) as u64, added);
+        let mut received = 0_u64;
+        while received < added {
             assert!(outbox.flush(&mut sender).unwrap());
             while let Some(((number, _), end)) = receiver.try_recv::<(u64, Vec<u8>)>().unwrap() {
                 receiver.release(end);
-                assert_eq!(number, taken);
-                taken += 1;
+                assert_eq!(number, received);
+                received += 1;
             }
         }
         assert_eq!(outbox.push(&(added, &filler)), Ok(()), "push should ignore the queue limit");

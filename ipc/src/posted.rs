@@ -52,24 +52,24 @@ pub fn inherited(variable: &str) -> Option<OwnedFd> {
 }
 
 /// A value in a memfd, prefixed with its length and checksum. One process writes it and another polls it.
-pub struct Posted<T>(File, PhantomData<fn() -> T>);
+pub struct SharedValue<T>(File, PhantomData<fn() -> T>);
 
-impl<T> From<OwnedFd> for Posted<T> {
-    fn from(fd: OwnedFd) -> Posted<T> {
-        Posted(fd.into(), PhantomData)
+impl<T> From<OwnedFd> for SharedValue<T> {
+    fn from(fd: OwnedFd) -> SharedValue<T> {
+        SharedValue(fd.into(), PhantomData)
     }
 }
 
-impl<T: Serialize + DeserializeOwned> Posted<T> {
+impl<T: Serialize + DeserializeOwned> SharedValue<T> {
     /// Creates a memfd with an initial value. Also returns a read-only descriptor for it.
     ///
     /// # Errors
     /// Returns an error if memory or descriptors cannot be allocated.
-    pub fn new(value: &T) -> io::Result<(Posted<T>, OwnedFd)> {
+    pub fn new(value: &T) -> io::Result<(SharedValue<T>, OwnedFd)> {
         let fd = memfd_create(c"mareedb-posted", MFdFlags::MFD_CLOEXEC)?;
-        let (reader, posted) = (crate::mapping::read_only(&fd)?, Posted::from(fd));
-        posted.write(value)?;
-        Ok((posted, reader))
+        let (reader, writer) = (crate::mapping::read_only(&fd)?, SharedValue::from(fd));
+        writer.write(value)?;
+        Ok((writer, reader))
     }
 
     /// Replaces the value.
@@ -79,18 +79,18 @@ impl<T: Serialize + DeserializeOwned> Posted<T> {
     pub fn write(&self, value: &T) -> io::Result<()> {
         let body = encode(value);
         let len = u32::try_from(body.len()).map_err(io::Error::other)?;
-        let head = [len, crc32c::crc32c(&body)].map(u32::to_le_bytes);
-        self.0.write_all_at(&[head.as_flattened(), &body].concat(), 0)
+        let header = [len, crc32c::crc32c(&body)].map(u32::to_le_bytes);
+        self.0.write_all_at(&[header.as_flattened(), &body].concat(), 0)
     }
 
     /// Returns the value, or `None` if no intact value can be read, as during a concurrent write.
     pub fn read(&self) -> Option<T> {
-        let mut head = [[0; 4]; 2];
-        self.0.read_exact_at(head.as_flattened_mut(), 0).ok()?;
-        let [len, sum] = head.map(u32::from_le_bytes);
+        let mut header = [[0; 4]; 2];
+        self.0.read_exact_at(header.as_flattened_mut(), 0).ok()?;
+        let [len, checksum] = header.map(u32::from_le_bytes);
         let mut body = vec![0; usize::try_from(len).ok().filter(|len| *len < 1 << 22)?];
         self.0.read_exact_at(&mut body, 8).ok()?;
-        decode(&body).ok().filter(|_| crc32c::crc32c(&body) == sum)
+        decode(&body).ok().filter(|_| crc32c::crc32c(&body) == checksum)
     }
 }
 
@@ -99,9 +99,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_reader_gets_a_whole_value_or_none_and_cannot_write() {
-        let (writer, reader) = Posted::new(&"the first one".to_owned()).unwrap();
-        let reader = Posted::<String>::from(reader);
+    fn a_reader_never_sees_a_torn_value_and_cannot_write() {
+        let (writer, reader) = SharedValue::new(&"the first one".to_owned()).unwrap();
+        let reader = SharedValue::<String>::from(reader);
         writer.write(&"short".into()).unwrap();
         assert_eq!(reader.read().unwrap(), "short");
         assert!(reader.write(&"other".into()).is_err());

@@ -109,10 +109,10 @@ mod tests {
         let (position, flag) = (AtomicU64::new(0), AtomicU32::new(0));
         let (turn, met, rung) = (AtomicU64::new(0), AtomicU64::new(0), AtomicU64::new(0));
         let wait_until = |counter: &AtomicU64, value: u64| {
-            let mut looks = 0u32;
+            let mut polls = 0u32;
             while counter.load(Ordering::Acquire) < value {
-                looks += 1;
-                if looks.is_multiple_of(200) {
+                polls += 1;
+                if polls.is_multiple_of(200) {
                     std::thread::yield_now();
                 }
             }
@@ -123,7 +123,7 @@ mod tests {
                 std::hint::black_box(steps);
             }
         };
-        let mut asleep = 0;
+        let mut lost_wake_ups = 0;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for round in 1..=ROUNDS {
@@ -146,11 +146,11 @@ mod tests {
                 met.fetch_add(1, Ordering::AcqRel);
                 wait_until(&met, 2 * round);
                 if sleeps && rung.load(Ordering::Relaxed) != round {
-                    asleep += 1;
+                    lost_wake_ups += 1;
                     Real::lower(&flag);
                 }
             }
         });
-        assert_eq!(asleep, 0, "RING-5: lost wake-ups in {ROUNDS} rounds");
+        assert_eq!(lost_wake_ups, 0, "RING-5: lost wake-ups in {ROUNDS} rounds");
     }
 }

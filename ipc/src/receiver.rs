@@ -1,6 +1,6 @@
 //! The consumer end of a ring.
 
-use crate::bell::Bell;
+use crate::bell::Doorbell;
 use crate::protocol::{Real, announce, arm};
 use crate::ring::{
     AT_HEAD, AT_RECEIVER_ATTACHMENT, AT_SLEEPING, AT_WAITING, POSITION_MAX, RECORD_HEADER_BYTES, Ring, RingError,
@@ -19,7 +19,7 @@ use std::sync::atomic::Ordering;
 /// at least once.
 pub struct Receiver {
     ring: Ring,
-    bell: Arc<Bell>,
+    doorbell: Arc<Doorbell>,
     attachment: u64,
     head: u64,
     cursor: u64,
@@ -27,11 +27,11 @@ pub struct Receiver {
 }
 
 impl Receiver {
-    pub(crate) fn attach(ring: Ring, bell: Arc<Bell>) -> Result<Receiver, RingError> {
+    pub(crate) fn attach(ring: Ring, doorbell: Arc<Doorbell>) -> Result<Receiver, RingError> {
         // RING-7: every attach increments the counter.
         let attachment = ring.map.word(AT_RECEIVER_ATTACHMENT).fetch_add(1, Ordering::AcqRel).wrapping_add(1);
         let head = ring.head();
-        let mut receiver = Receiver { bell, attachment, head, cursor: head, tail: head, ring };
+        let mut receiver = Receiver { doorbell, attachment, head, cursor: head, tail: head, ring };
         if !head.is_multiple_of(8) || head > POSITION_MAX {
             return Err(receiver.ring.corrupt(receiver.ring.link.to, format!("invalid head position {head}")));
         }
@@ -87,7 +87,7 @@ impl Receiver {
         if self.cursor == self.tail && self.tail()? == self.cursor {
             return Ok(None);
         }
-        let corrupt = |what: String| self.ring.corrupt(self.ring.link.from, what);
+        let corrupt = |message: String| self.ring.corrupt(self.ring.link.from, message);
         let at = self.cursor;
         let available = self.tail - at;
         if available < RECORD_HEADER_BYTES as u64 {
@@ -129,7 +129,7 @@ impl Receiver {
         self.head = upto;
         let map = &self.ring.map;
         if announce::<Real>(map.word(AT_HEAD), map.word32(AT_WAITING), upto) {
-            self.bell.ring();
+            self.doorbell.ring();
         }
     }
 

@@ -32,14 +32,14 @@ pub(crate) const RECORD_HEADER_BYTES: usize = 16;
 #[derive(Debug, thiserror::Error)]
 pub enum RingError {
     /// The shared memory contains data that a correct peer would never write. Both ends need a new link.
-    #[error("link {link} is corrupt, written by {}: {what}", .blame)]
+    #[error("link {link} is corrupt, written by {}: {message}", .blame)]
     Corrupt {
         /// The link with the corrupt ring.
         link: LinkId,
         /// The process that wrote the invalid data.
         blame: crate::Role,
         /// A description of the corruption.
-        what: String,
+        message: String,
     },
     /// The message is larger than [`crate::Sender::max_message`].
     #[error("a message of {bytes} bytes exceeds the limit of {max} bytes on link {link}")]
@@ -124,8 +124,8 @@ impl Ring {
         self.load(AT_HEAD)
     }
 
-    pub(crate) fn corrupt(&self, blame: crate::Role, what: String) -> RingError {
-        RingError::Corrupt { link: self.link, blame, what }
+    pub(crate) fn corrupt(&self, blame: crate::Role, message: String) -> RingError {
+        RingError::Corrupt { link: self.link, blame, message }
     }
 
     pub(crate) fn max_message(&self) -> usize {
@@ -135,20 +135,20 @@ impl Ring {
     /// Returns the offset of `position` in the data area and the number of bytes before the ring wraps.
     fn locate(&self, position: u64) -> (usize, usize) {
         let at = usize::try_from(position & (self.capacity - 1)).expect("rings fit into memory");
-        let room = usize::try_from(self.capacity).expect("rings fit into memory") - at;
-        (at, room)
+        let until_wrap = usize::try_from(self.capacity).expect("rings fit into memory") - at;
+        (at, until_wrap)
     }
 
     /// Copies `bytes` into the ring at `position`, wrapping around if necessary.
     #[inline]
     pub(crate) fn write(&self, position: u64, bytes: &[u8]) {
-        let (at, room) = self.locate(position);
+        let (at, until_wrap) = self.locate(position);
         // This is the common case. A header's length is known here at compile time, so its copy becomes two stores.
-        if bytes.len() <= room {
+        if bytes.len() <= until_wrap {
             self.map.write(HEADER_BYTES + at, bytes);
             return;
         }
-        let (first, second) = bytes.split_at(room);
+        let (first, second) = bytes.split_at(until_wrap);
         self.map.write(HEADER_BYTES + at, first);
         self.map.write(HEADER_BYTES, second);
     }
@@ -159,9 +159,9 @@ impl Ring {
         if from >= to {
             return;
         }
-        let (at, room) = self.locate(from);
+        let (at, until_wrap) = self.locate(from);
         let len = usize::try_from(to - from).expect("rings fit into memory");
-        let first = len.min(room);
+        let first = len.min(until_wrap);
         self.map.free_pages(HEADER_BYTES + at, first);
         if len > first {
             self.map.free_pages(HEADER_BYTES, len - first);
@@ -172,12 +172,12 @@ impl Ring {
     #[inline]
     pub(crate) fn read_header(&self, position: u64) -> [u8; RECORD_HEADER_BYTES] {
         let mut header = [0; RECORD_HEADER_BYTES];
-        let (at, room) = self.locate(position);
-        if RECORD_HEADER_BYTES <= room {
+        let (at, until_wrap) = self.locate(position);
+        if RECORD_HEADER_BYTES <= until_wrap {
             self.map.read(HEADER_BYTES + at, &mut header);
             return header;
         }
-        let (first, second) = header.split_at_mut(room);
+        let (first, second) = header.split_at_mut(until_wrap);
         self.map.read(HEADER_BYTES + at, first);
         self.map.read(HEADER_BYTES, second);
         header
@@ -185,11 +185,11 @@ impl Ring {
 
     /// Copies `len` bytes at `position` out of the ring, wrapping around if necessary.
     pub(crate) fn read(&self, position: u64, len: usize) -> Vec<u8> {
-        let (at, room) = self.locate(position);
+        let (at, until_wrap) = self.locate(position);
         let mut bytes = Vec::with_capacity(len);
-        self.map.append_to(&mut bytes, HEADER_BYTES + at, len.min(room));
-        if len > room {
-            self.map.append_to(&mut bytes, HEADER_BYTES, len - room);
+        self.map.append_to(&mut bytes, HEADER_BYTES + at, len.min(until_wrap));
+        if len > until_wrap {
+            self.map.append_to(&mut bytes, HEADER_BYTES, len - until_wrap);
         }
         bytes
     }
@@ -216,11 +216,11 @@ const CHECKSUM_SALT: u32 = 0x4D41_5245;
 /// short message. Different seeds give different checksums for the same bytes, and the position is also compared
 /// directly.
 pub(crate) fn checksum(position: u64, payload: &[u8]) -> u32 {
-    crc32c::crc32c_append(first_sum(position, payload.len()), payload)
+    crc32c::crc32c_append(checksum_seed(position, payload.len()), payload)
 }
 
 /// Returns the initial value of a record's checksum.
-pub(crate) fn first_sum(position: u64, len: usize) -> u32 {
+pub(crate) fn checksum_seed(position: u64, len: usize) -> u32 {
     let len = u32::try_from(len).expect("messages are bounded");
     // Positions are multiples of 8. The truncation is intended: it folds both halves into 32 bits.
     #[allow(clippy::cast_possible_truncation)]
@@ -233,7 +233,7 @@ mod tests {
     use super::checksum;
 
     #[test]
-    fn zeros_are_no_record() {
+    fn zeroed_memory_is_not_a_valid_record() {
         assert_ne!(checksum(0, b""), 0);
     }
 }

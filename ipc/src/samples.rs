@@ -75,42 +75,42 @@ impl SampleStore {
     ///
     /// # Errors
     /// Returns an error if the sample is too large or memory is exhausted.
-    pub fn put(&self, series: Series, span: u64, sample: &[u8]) -> io::Result<()> {
+    pub fn put(&self, series: Series, interval: u64, sample: &[u8]) -> io::Result<()> {
         if sample.len() > SAMPLE_BYTES_MAX {
             return Err(io::ErrorKind::FileTooLarge.into());
         }
         let mut slot = Vec::with_capacity(SLOT_BYTES);
-        slot.extend(span.to_le_bytes());
+        slot.extend(interval.to_le_bytes());
         let len = u32::try_from(sample.len()).map_err(io::Error::other)?;
         slot.extend(len.to_le_bytes());
-        slot.extend(checksum(span, sample).to_le_bytes());
+        slot.extend(checksum(interval, sample).to_le_bytes());
         slot.extend(sample);
-        self.memory.write_all_at(&slot, slot_at(series, span))
+        self.memory.write_all_at(&slot, slot_at(series, interval))
     }
 
     /// Returns the samples for the given intervals in order, skipping intervals that have none.
-    pub fn read(&self, series: Series, spans: std::ops::Range<u64>) -> Vec<(u64, Vec<u8>)> {
-        let from = spans.start.max(spans.end.saturating_sub(series.slots()));
+    pub fn read(&self, series: Series, intervals: std::ops::Range<u64>) -> Vec<(u64, Vec<u8>)> {
+        let from = intervals.start.max(intervals.end.saturating_sub(series.slots()));
         let mut slot = [0; SLOT_BYTES];
-        let read = |span: u64| {
-            self.memory.read_exact_at(&mut slot, slot_at(series, span)).ok()?;
-            let (head, sample) = slot.split_at(HEADER_BYTES);
-            let word = |at: usize| head[at..at + 4].try_into().map(u32::from_le_bytes).ok();
+        let read = |interval: u64| {
+            self.memory.read_exact_at(&mut slot, slot_at(series, interval)).ok()?;
+            let (header, sample) = slot.split_at(HEADER_BYTES);
+            let word = |at: usize| header[at..at + 4].try_into().map(u32::from_le_bytes).ok();
             let len = usize::try_from(word(8)?).ok()?;
             let sample = sample.get(..len)?;
-            let is_whole = head[..8] == span.to_le_bytes() && word(12)? == checksum(span, sample);
-            is_whole.then(|| (span, sample.to_vec()))
+            let is_intact = header[..8] == interval.to_le_bytes() && word(12)? == checksum(interval, sample);
+            is_intact.then(|| (interval, sample.to_vec()))
         };
-        (from..spans.end).filter_map(read).collect()
+        (from..intervals.end).filter_map(read).collect()
     }
 }
 
-fn slot_at(series: Series, span: u64) -> u64 {
-    (series.first_slot() + span % series.slots()) * SLOT_BYTES as u64
+fn slot_at(series: Series, interval: u64) -> u64 {
+    (series.first_slot() + interval % series.slots()) * SLOT_BYTES as u64
 }
 
-fn checksum(span: u64, sample: &[u8]) -> u32 {
-    crc32c::crc32c_append(crc32c::crc32c(&span.to_le_bytes()), sample)
+fn checksum(interval: u64, sample: &[u8]) -> u32 {
+    crc32c::crc32c_append(crc32c::crc32c(&interval.to_le_bytes()), sample)
 }
 
 #[cfg(test)]
@@ -123,24 +123,24 @@ mod tests {
     }
 
     #[test]
-    fn the_newest_samples_are_kept_and_others_are_left_out() {
+    fn only_the_newest_samples_are_retained() {
         let store = store();
         let slots = Series::Seconds.slots();
-        for span in 1_000..1_000 + slots + 5 {
-            store.put(Series::Seconds, span, &span.to_le_bytes()).unwrap();
+        for interval in 1_000..1_000 + slots + 5 {
+            store.put(Series::Seconds, interval, &interval.to_le_bytes()).unwrap();
         }
-        let spans: Vec<u64> = store
+        let intervals: Vec<u64> = store
             .read(Series::Seconds, 0..1_000 + slots + 9)
             .into_iter()
-            .inspect(|(span, sample)| assert_eq!(sample[..], span.to_le_bytes()))
-            .map(|(span, _)| span)
+            .inspect(|(interval, sample)| assert_eq!(sample[..], interval.to_le_bytes()))
+            .map(|(interval, _)| interval)
             .collect();
-        assert_eq!(spans, (1_009..1_005 + slots).collect::<Vec<_>>());
+        assert_eq!(intervals, (1_009..1_005 + slots).collect::<Vec<_>>());
         assert_eq!(store.read(Series::TenSeconds, 0..u64::MAX), []);
     }
 
     #[test]
-    fn a_torn_sample_is_none() {
+    fn a_torn_sample_is_skipped() {
         let store = store();
         store.put(Series::FiveMinutes, 7, b"whole").unwrap();
         let at = slot_at(Series::FiveMinutes, 7) + HEADER_BYTES as u64;
@@ -149,7 +149,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_that_is_too_long_is_refused() {
+    fn an_oversized_sample_is_rejected() {
         let store = store();
         let longest = [1; SAMPLE_BYTES_MAX];
         store.put(Series::Seconds, 1, &longest).unwrap();

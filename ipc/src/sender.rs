@@ -1,10 +1,10 @@
 //! The producer end of a ring.
 
-use crate::bell::Bell;
+use crate::bell::Doorbell;
 use crate::protocol::{Real, announce, arm};
 use crate::ring::{
     AT_SENDER_ATTACHMENT, AT_SLEEPING, AT_TAIL, AT_WAITING, PAGE_BYTES, POSITION_MAX, RECORD_HEADER_BYTES, Ring,
-    RingError, first_sum, record_bytes,
+    RingError, checksum_seed, record_bytes,
 };
 use crate::wire::{Encoded, RandomId, encode_into};
 use crate::world::now;
@@ -15,12 +15,12 @@ use std::time::{Duration, Instant};
 
 /// The memory of released records is returned to the kernel each time this many bytes have been written, or a quarter
 /// of the ring if that is less. Otherwise a ring would occupy its full capacity once it had wrapped.
-const GIVE_BACK_BYTES: u64 = 512 << 10;
+const RECLAIM_INTERVAL_BYTES: u64 = 512 << 10;
 /// A ring that completes a reclaim interval within this time is busy and retains its memory. Reclaiming it would cost
 /// two page faults per page and lap.
-const FAST: Duration = Duration::from_secs(1);
+const BUSY_THRESHOLD: Duration = Duration::from_secs(1);
 /// Retained memory is returned once the ring has not completed a reclaim interval for this long.
-const KEEP: Duration = Duration::from_millis(1_500);
+const IDLE_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// The producer end of a ring. Each ring has one producer at a time.
 ///
@@ -28,37 +28,37 @@ const KEEP: Duration = Duration::from_millis(1_500);
 /// lost and its successor continues at the published tail.
 pub struct Sender {
     ring: Ring,
-    bell: Arc<Bell>,
+    doorbell: Arc<Doorbell>,
     attachment: u64,
     published: u64,
     written: u64,
     head: u64,
     /// The position up to which memory has been returned to the kernel.
-    given_back: u64,
+    reclaimed: u64,
     /// The position at which memory is next reclaimed, unless the ring is busy.
-    give_back_at: u64,
+    reclaim_at: u64,
     /// The time at which the previous reclaim position was reached.
-    reached: Instant,
+    interval_start: Instant,
     /// Whether the ring may hold memory that still has to be reclaimed.
-    keeps: bool,
-    may_keep: bool,
+    retains_memory: bool,
+    may_retain_memory: bool,
     scratch: Vec<u8>,
 }
 
 impl Sender {
-    pub(crate) fn attach(ring: Ring, bell: Arc<Bell>, may_keep: bool) -> Result<Sender, RingError> {
+    pub(crate) fn attach(ring: Ring, doorbell: Arc<Doorbell>, may_retain_memory: bool) -> Result<Sender, RingError> {
         // RING-7: every attach increments the counter.
         let attachment = ring.map.word(AT_SENDER_ATTACHMENT).fetch_add(1, Ordering::AcqRel).wrapping_add(1);
         let published = ring.tail();
         let mut sender = Sender {
             head: 0,
             // The previous run may have left up to one lap unreclaimed.
-            given_back: published.saturating_sub(ring.capacity),
-            give_back_at: published.saturating_add(GIVE_BACK_BYTES.min(ring.capacity / 4)),
-            reached: now(),
-            keeps: true,
-            may_keep,
-            bell,
+            reclaimed: published.saturating_sub(ring.capacity),
+            reclaim_at: published.saturating_add(RECLAIM_INTERVAL_BYTES.min(ring.capacity / 4)),
+            interval_start: now(),
+            retains_memory: true,
+            may_retain_memory,
+            doorbell,
             attachment,
             published,
             written: published,
@@ -126,7 +126,7 @@ impl Sender {
     /// # Errors
     /// Returns an error if the message is too large or the consumer's head is corrupt.
     pub fn try_send_message(&mut self, message: &Encoded) -> Result<Option<u64>, RingError> {
-        match message.whole() {
+        match message.as_contiguous() {
             Some(bytes) => self.try_send_encoded(bytes),
             None => self.try_send_parts(message.len(), message.parts()),
         }
@@ -141,27 +141,27 @@ impl Sender {
         if bytes > self.max_message() {
             return Err(RingError::TooLarge { link: self.ring.link, bytes, max: self.max_message() });
         }
-        let need = record_bytes(bytes);
-        if self.written - self.head + need > self.ring.capacity {
+        let record_size = record_bytes(bytes);
+        if self.written - self.head + record_size > self.ring.capacity {
             self.head()?;
-            if self.written - self.head + need > self.ring.capacity {
+            if self.written - self.head + record_size > self.ring.capacity {
                 return Ok(None);
             }
         }
-        if self.written >= self.give_back_at {
+        if self.written >= self.reclaim_at {
             let now = now();
-            let is_fast = self.may_keep && now.saturating_duration_since(self.reached) < FAST;
-            self.reached = now;
-            self.give_back_at = self.written.saturating_add(GIVE_BACK_BYTES.min(self.ring.capacity / 4));
-            if !is_fast {
-                self.give_back()?;
+            let is_busy = self.may_retain_memory && now.saturating_duration_since(self.interval_start) < BUSY_THRESHOLD;
+            self.interval_start = now;
+            self.reclaim_at = self.written.saturating_add(RECLAIM_INTERVAL_BYTES.min(self.ring.capacity / 4));
+            if !is_busy {
+                self.reclaim()?;
             }
             // A backlog also counts, because its memory must be reclaimed after the consumer has processed it.
-            self.keeps = is_fast || self.written - self.head > GIVE_BACK_BYTES;
+            self.retains_memory = is_busy || self.written - self.head > RECLAIM_INTERVAL_BYTES;
         }
         let mut header = [0; RECORD_HEADER_BYTES];
         let len = u32::try_from(bytes).expect("bounded by max_message");
-        let sum = parts.clone().fold(first_sum(self.written, bytes), crc32c::crc32c_append);
+        let sum = parts.clone().fold(checksum_seed(self.written, bytes), crc32c::crc32c_append);
         header[..8].copy_from_slice(&self.written.to_le_bytes());
         header[8..12].copy_from_slice(&len.to_le_bytes());
         header[12..].copy_from_slice(&sum.to_le_bytes());
@@ -171,35 +171,35 @@ impl Sender {
             self.ring.write(at, part);
             at += part.len() as u64;
         }
-        self.written += need;
+        self.written += record_size;
         Ok(Some(self.written))
     }
 
     /// Frees the memory of the records released since the last call. Only the producer may do this (RING-10).
-    fn give_back(&mut self) -> Result<(), RingError> {
+    fn reclaim(&mut self) -> Result<(), RingError> {
         let head = self.head()?;
         // Records more than one lap old have already been overwritten.
-        let from = self.given_back.max(self.written.saturating_sub(self.ring.capacity));
+        let from = self.reclaimed.max(self.written.saturating_sub(self.ring.capacity));
         self.ring.free_pages(from, head);
         // A partly released page is left for the next call.
-        self.given_back = head & !(PAGE_BYTES - 1);
+        self.reclaimed = head & !(PAGE_BYTES - 1);
         Ok(())
     }
 
     /// Returns whether the ring retains memory. If so, call [`Sender::reclaim_if_idle`] again in a second.
-    pub fn keeps_memory(&self) -> bool {
-        self.keeps
+    pub fn retains_memory(&self) -> bool {
+        self.retains_memory
     }
 
     /// Frees retained memory once the ring is no longer busy. Call this periodically, even when nothing is being sent.
     ///
     /// # Errors
     /// Returns an error if the head is corrupt. See [`Sender::head`].
-    pub fn rest(&mut self) -> Result<(), RingError> {
-        if self.keeps && now().saturating_duration_since(self.reached) >= KEEP {
-            self.give_back()?;
+    pub fn reclaim_if_idle(&mut self) -> Result<(), RingError> {
+        if self.retains_memory && now().saturating_duration_since(self.interval_start) >= IDLE_TIMEOUT {
+            self.reclaim()?;
             // Records that the consumer has not released yet are reclaimed by a later call.
-            self.keeps = self.head < self.written;
+            self.retains_memory = self.head < self.written;
         }
         Ok(())
     }
@@ -213,7 +213,7 @@ impl Sender {
         self.published = self.written;
         let map = &self.ring.map;
         if announce::<Real>(map.word(AT_TAIL), map.word32(AT_SLEEPING), self.written) {
-            self.bell.ring();
+            self.doorbell.ring();
         }
     }
 
@@ -262,13 +262,13 @@ impl Sender {
 
 #[cfg(test)]
 mod tests {
-    use super::{FAST, GIVE_BACK_BYTES, KEEP};
+    use super::{BUSY_THRESHOLD, RECLAIM_INTERVAL_BYTES, IDLE_TIMEOUT};
     use crate::mapping::{Mapping, sealed_memfd};
     use crate::ring::{HEADER_BYTES, PAGE_BYTES, Ring};
-    use crate::topology::{Lane, LinkId, Role};
+    use crate::topology::{Channel, LinkId, Role};
     use crate::wire::RandomId;
     use crate::world::now;
-    use crate::{Bell, Receiver, Sender};
+    use crate::{Doorbell, Receiver, Sender};
     use nix::sys::eventfd::{EfdFlags, EventFd};
     use std::os::fd::{AsFd, OwnedFd};
     use std::sync::Arc;
@@ -289,7 +289,7 @@ mod tests {
             Mapping::new(&self.0, HEADER_BYTES + CAPACITY_LEN, true).unwrap()
         }
         fn ring(&self) -> Ring {
-            let link = LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
+            let link = LinkId { from: Role::Consensus, to: Role::Storage, channel: Channel::Log(0) };
             Ring::open(self.map(), link, CAPACITY, RandomId(1)).unwrap()
         }
         fn bytes(&self) -> u64 {
@@ -298,9 +298,9 @@ mod tests {
         }
     }
 
-    fn bell() -> Arc<Bell> {
+    fn doorbell() -> Arc<Doorbell> {
         let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).unwrap();
-        Arc::new(Bell::new(event.into(), crate::bell::BellKind::Event))
+        Arc::new(Doorbell::new(event.into(), crate::bell::DoorbellKind::Event))
     }
 
     fn message(number: u64) -> Vec<u8> {
@@ -309,23 +309,23 @@ mod tests {
     }
 
     /// Simulates the passage of `time`.
-    fn pass(sender: &mut Sender, time: Duration) {
-        sender.reached -= time;
+    fn advance_time(sender: &mut Sender, time: Duration) {
+        sender.interval_start -= time;
     }
 
     /// RING-10: only the memory of released records is reclaimed, whether the ring is nearly empty, half full or full.
     #[test]
-    fn a_slow_ring_costs_what_is_in_it_and_loses_nothing() {
+    fn a_slow_ring_reclaims_memory_without_losing_records() {
         // A ring that may not retain memory behaves like a slow one.
-        for (backlog, may_keep) in [(0, true), (CAPACITY / 2, true), (CAPACITY, true), (0, false)] {
+        for (backlog, may_retain_memory) in [(0, true), (CAPACITY / 2, true), (CAPACITY, true), (0, false)] {
             let memory = Memory::new();
-            let mut sender = Sender::attach(memory.ring(), bell(), may_keep).unwrap();
-            let mut receiver = Receiver::attach(memory.ring(), bell()).unwrap();
+            let mut sender = Sender::attach(memory.ring(), doorbell(), may_retain_memory).unwrap();
+            let mut receiver = Receiver::attach(memory.ring(), doorbell()).unwrap();
             let (mut sent, mut received) = (0, 0);
             let mut largest = 0;
             while sender.tail() < 5 * CAPACITY {
-                if may_keep {
-                    pass(&mut sender, FAST);
+                if may_retain_memory {
+                    advance_time(&mut sender, BUSY_THRESHOLD);
                 }
                 let full = sender.try_send_encoded(&message(sent)).unwrap().is_none();
                 sent += u64::from(!full);
@@ -341,22 +341,22 @@ mod tests {
                 largest = largest.max(memory.bytes());
                 if sent.is_multiple_of(700) {
                     // Simulate a restart.
-                    sender = Sender::attach(memory.ring(), bell(), may_keep).unwrap();
+                    sender = Sender::attach(memory.ring(), doorbell(), may_retain_memory).unwrap();
                 }
             }
-            let most = backlog + 3 * GIVE_BACK_BYTES;
-            assert!(largest <= most, "{largest} bytes with a backlog of {backlog}");
+            let limit = backlog + 3 * RECLAIM_INTERVAL_BYTES;
+            assert!(largest <= limit, "{largest} bytes with a backlog of {backlog}");
         }
     }
 
     /// RING-10: a busy ring does not fault in any page twice.
     #[test]
-    fn a_fast_ring_keeps_its_memory_until_it_is_slower() {
+    fn a_busy_ring_retains_memory_until_it_is_idle() {
         let memory = Memory::new();
-        let mut sender = Sender::attach(memory.ring(), bell(), true).unwrap();
-        let mut receiver = Receiver::attach(memory.ring(), bell()).unwrap();
+        let mut sender = Sender::attach(memory.ring(), doorbell(), true).unwrap();
+        let mut receiver = Receiver::attach(memory.ring(), doorbell()).unwrap();
         let mut send = |sender: &mut Sender| {
-            sender.reached = now();
+            sender.interval_start = now();
             sender.try_send_encoded(&message(9)).unwrap().unwrap();
             sender.publish();
             let (bytes, end) = receiver.try_recv_encoded().unwrap().unwrap();
@@ -365,11 +365,11 @@ mod tests {
         };
         while sender.tail() < 2 * CAPACITY {
             send(&mut sender);
-            sender.rest().unwrap();
+            sender.reclaim_if_idle().unwrap();
         }
         assert!(memory.bytes() >= CAPACITY);
-        pass(&mut sender, KEEP);
-        sender.rest().unwrap();
+        advance_time(&mut sender, IDLE_TIMEOUT);
+        sender.reclaim_if_idle().unwrap();
         // Only the header and the next page to be written remain.
         assert!(memory.bytes() <= 3 * PAGE_BYTES, "{}", memory.bytes());
         send(&mut sender);
@@ -377,27 +377,27 @@ mod tests {
 
     /// RING-10: memory is also reclaimed if the consumer releases it after the producer has gone idle.
     #[test]
-    fn a_ring_gives_memory_back_that_is_released_after_it_came_to_rest() {
-        for may_keep in [true, false] {
+    fn memory_released_after_the_producer_is_idle_is_reclaimed() {
+        for may_retain_memory in [true, false] {
             let memory = Memory::new();
-            let mut sender = Sender::attach(memory.ring(), bell(), may_keep).unwrap();
-            let mut receiver = Receiver::attach(memory.ring(), bell()).unwrap();
+            let mut sender = Sender::attach(memory.ring(), doorbell(), may_retain_memory).unwrap();
+            let mut receiver = Receiver::attach(memory.ring(), doorbell()).unwrap();
             // Send a burst that the consumer does not process, as during a disk stall.
             while sender.try_send_encoded(&message(9)).unwrap().is_some() {
-                sender.reached = now();
+                sender.interval_start = now();
             }
             sender.publish();
-            pass(&mut sender, KEEP);
-            sender.rest().unwrap();
+            advance_time(&mut sender, IDLE_TIMEOUT);
+            sender.reclaim_if_idle().unwrap();
             while let Some((_, end)) = receiver.try_recv_encoded().unwrap() {
                 receiver.release(end);
             }
             for _ in 0..3 {
-                pass(&mut sender, KEEP);
-                sender.rest().unwrap();
+                advance_time(&mut sender, IDLE_TIMEOUT);
+                sender.reclaim_if_idle().unwrap();
             }
-            let most = 3 * GIVE_BACK_BYTES;
-            assert!(memory.bytes() <= most, "{} bytes", memory.bytes());
+            let limit = 3 * RECLAIM_INTERVAL_BYTES;
+            assert!(memory.bytes() <= limit, "{} bytes", memory.bytes());
         }
     }
 }

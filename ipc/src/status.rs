@@ -138,7 +138,7 @@ pub struct CorruptLink {
     /// The process that wrote the invalid data.
     pub blame: Role,
     /// A description of the corruption.
-    pub what: String,
+    pub message: String,
 }
 
 /// The space usage of a ring.

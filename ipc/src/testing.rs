@@ -1,16 +1,16 @@
 //! A node's shared memory within a single process, for daemon tests. Attaching a role again simulates a restart of that
 //! daemon on the same memory.
 
-use crate::bell::{Bell, BellKind};
-use crate::board::{BOARD_BYTES, BoardReader, BoardWriter, Cell, SLOT_BYTES, slot_at};
+use crate::bell::{Doorbell, DoorbellKind};
+use crate::board::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Cell, SLOT_BYTES, slot_at};
 use crate::inherit::Manifest;
 use crate::inherit::{InheritError, Inheritance};
 use crate::mapping::{Mapping, sealed_memfd};
-use crate::memory::{Extras, NodeMemory};
+use crate::memory::{ExtraFds, NodeMemory};
 use crate::receiver::Receiver;
 use crate::ring::{AT_HEAD, AT_TAIL, HEADER_BYTES, Ring, RingError};
 use crate::status::LinkUsage;
-use crate::topology::{Lane, LinkId, RingSizes, Role, Topology};
+use crate::topology::{Channel, LinkId, RingSizes, Role, Topology};
 use crate::wire::RandomId;
 use bytes::Bytes;
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -31,13 +31,13 @@ impl NodeInProcess {
     /// Panics if the topology is invalid or the memory cannot be allocated.
     pub fn new(topology: Topology, config_json: &str) -> NodeInProcess {
         NodeInProcess {
-            memory: NodeMemory::create(topology, config_json, RandomId::draw()).expect("cannot create shared memory"),
+            memory: NodeMemory::create(topology, config_json, RandomId::generate()).expect("cannot create shared memory"),
         }
     }
 
     /// Creates a node with one shard, one reader and small rings.
     pub fn small(config_json: &str) -> NodeInProcess {
-        NodeInProcess::new(Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 20) }, config_json)
+        NodeInProcess::new(Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 20) }, config_json)
     }
 
     /// Attaches as a daemon. Drop the resources from any earlier attach of the same role first.
@@ -45,22 +45,22 @@ impl NodeInProcess {
     /// # Panics
     /// Panics if a ring is corrupt. See [`NodeInProcess::try_attach`].
     pub fn attach(&self, role: Role) -> Inheritance {
-        self.try_attach(role, &Extras::default()).unwrap_or_else(|error| panic!("{error}"))
+        self.try_attach(role, &ExtraFds::default()).unwrap_or_else(|error| panic!("{error}"))
     }
 
     /// Attaches as a daemon, duplicating any listening sockets or lock in `extras`.
     ///
     /// # Errors
     /// Returns an error if a ring is corrupt.
-    pub fn try_attach(&self, role: Role, extras: &Extras) -> Result<Inheritance, InheritError> {
+    pub fn try_attach(&self, role: Role, extras: &ExtraFds) -> Result<Inheritance, InheritError> {
         let manifest = self.memory.manifest(role, extras);
-        let own = |fd: RawFd| {
+        let duplicate = |fd: RawFd| {
             // SAFETY: the descriptors come from `self.memory` and the caller's `extras`, and stay open during this
             // call.
             let borrowed = unsafe { BorrowedFd::borrow_raw(fd) };
             borrowed.try_clone_to_owned().expect("cannot duplicate descriptor")
         };
-        Inheritance::assemble(&manifest, own)
+        Inheritance::assemble(&manifest, duplicate)
     }
 
     /// See [`NodeMemory::renew_links`].
@@ -108,12 +108,12 @@ pub fn receive_from_image(tail: u64, head: u64, data: &[u8]) -> Result<Vec<Bytes
     image.write(HEADER_BYTES, &data[..data.len().min(CAPACITY)]);
     image.word(AT_TAIL).store(tail, Ordering::Release);
     image.word(AT_HEAD).store(head, Ordering::Release);
-    let link = LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
+    let link = LinkId { from: Role::Consensus, to: Role::Storage, channel: Channel::Log(0) };
     let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)
         .expect("cannot create eventfd");
-    let bell = Arc::new(Bell::new(event.into(), BellKind::Event));
+    let doorbell = Arc::new(Doorbell::new(event.into(), DoorbellKind::Event));
     let ring = Ring::open(map(), link, CAPACITY as u64, generation)?;
-    let mut receiver = Receiver::attach(ring, bell)?;
+    let mut receiver = Receiver::attach(ring, doorbell)?;
     let mut records = Vec::new();
     while let Some((bytes, end)) = receiver.try_recv_encoded()? {
         records.push(bytes);
@@ -128,8 +128,8 @@ pub fn receive_from_image(tail: u64, head: u64, data: &[u8]) -> Result<Vec<Bytes
 /// # Panics
 /// Panics if the memory cannot be allocated.
 pub fn read_from_slots(slots: [(u64, &[u8]); 2]) -> Option<String> {
-    let fd = sealed_memfd(c"image", BOARD_BYTES as u64).expect("cannot create shared memory");
-    let map = || Mapping::new(&fd, BOARD_BYTES, true).expect("cannot map shared memory");
+    let fd = sealed_memfd(c"image", STATUS_PAGE_BYTES as u64).expect("cannot create shared memory");
+    let map = || Mapping::new(&fd, STATUS_PAGE_BYTES, true).expect("cannot map shared memory");
     let image = map();
     for (slot, (sequence, bytes)) in (0..).zip(slots) {
         // The exit reason is the first cell.
@@ -137,9 +137,9 @@ pub fn read_from_slots(slots: [(u64, &[u8]); 2]) -> Option<String> {
         image.write(at + 8, &bytes[..bytes.len().min(SLOT_BYTES - 8)]);
         image.word(at).store(sequence, Ordering::Release);
     }
-    let shown = BoardReader::new(map()).read(Cell::ExitReason);
-    BoardWriter::new(map()).put(Cell::ExitReason, "next");
-    shown
+    let value = StatusPageReader::new(map()).read(Cell::ExitReason);
+    StatusPageWriter::new(map()).put(Cell::ExitReason, "next");
+    value
 }
 
 /// Decodes hexadecimal digits, ignoring all other characters.

@@ -36,7 +36,7 @@ impl fmt::Display for Role {
 
 /// An IPC channel between two daemons, made of one ring in each direction.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Lane {
+pub enum Channel {
     /// Log operations and requests for one storage shard, as a single ordered stream.
     Log(u16),
     /// Proposals, read index requests and the cluster view.
@@ -48,14 +48,14 @@ pub enum Lane {
     /// Reads served by one reader thread.
     Read(u16),
 }
-impl fmt::Display for Lane {
+impl fmt::Display for Channel {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Lane::Log(shard) => write!(f, "log-{shard}"),
-            Lane::Client => f.write_str("client"),
-            Lane::Peer => f.write_str("peer"),
-            Lane::Bulk => f.write_str("bulk"),
-            Lane::Read(reader) => write!(f, "read-{reader}"),
+            Channel::Log(shard) => write!(f, "log-{shard}"),
+            Channel::Client => f.write_str("client"),
+            Channel::Peer => f.write_str("peer"),
+            Channel::Bulk => f.write_str("bulk"),
+            Channel::Read(reader) => write!(f, "read-{reader}"),
         }
     }
 }
@@ -91,22 +91,22 @@ pub struct LinkId {
     /// The consumer.
     pub to: Role,
     /// The channel that the ring belongs to.
-    pub lane: Lane,
+    pub channel: Channel,
 }
 impl LinkId {
     /// Returns the thread that waits on `role`'s end of the ring.
     pub(crate) fn waiter_of(self, role: Role) -> Waiter {
-        match (role, self.lane) {
+        match (role, self.channel) {
             (Role::Gateway, _) => Waiter::Gateway,
-            (Role::Storage, Lane::Read(reader)) => Waiter::Reader(reader),
-            (Role::Storage, Lane::Log(shard)) => Waiter::Shard(shard),
+            (Role::Storage, Channel::Read(reader)) => Waiter::Reader(reader),
+            (Role::Storage, Channel::Log(shard)) => Waiter::Shard(shard),
             _ => Waiter::Consensus,
         }
     }
 }
 impl fmt::Display for LinkId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} -> {} ({})", self.from, self.to, self.lane)
+        write!(f, "{} -> {} ({})", self.from, self.to, self.channel)
     }
 }
 
@@ -125,12 +125,12 @@ pub struct RingSizes {
     /// Ring capacity for [`Channel::Read`].
     pub read: u64,
     /// Whether busy rings may retain all of their memory.
-    pub may_keep: bool,
+    pub may_retain_memory: bool,
 }
 impl RingSizes {
     /// Uses the same capacity for all channels.
-    pub const fn each(bytes: u64) -> RingSizes {
-        RingSizes { log: bytes, client: bytes, peer: bytes, bulk: bytes, read: bytes, may_keep: true }
+    pub const fn uniform(bytes: u64) -> RingSizes {
+        RingSizes { log: bytes, client: bytes, peer: bytes, bulk: bytes, read: bytes, may_retain_memory: true }
     }
 }
 
@@ -156,18 +156,18 @@ impl Topology {
     /// Returns all rings in a fixed order.
     pub fn links(&self) -> Vec<LinkId> {
         let mut links = Vec::new();
-        let mut both = |a: Role, b: Role, lane: Lane| {
-            links.push(LinkId { from: a, to: b, lane });
-            links.push(LinkId { from: b, to: a, lane });
+        let mut both = |a: Role, b: Role, channel: Channel| {
+            links.push(LinkId { from: a, to: b, channel });
+            links.push(LinkId { from: b, to: a, channel });
         };
         for shard in 0..self.shards {
-            both(Role::Consensus, Role::Storage, Lane::Log(shard));
+            both(Role::Consensus, Role::Storage, Channel::Log(shard));
         }
-        for lane in [Lane::Client, Lane::Peer, Lane::Bulk] {
-            both(Role::Gateway, Role::Consensus, lane);
+        for channel in [Channel::Client, Channel::Peer, Channel::Bulk] {
+            both(Role::Gateway, Role::Consensus, channel);
         }
         for reader in 0..self.readers {
-            both(Role::Gateway, Role::Storage, Lane::Read(reader));
+            both(Role::Gateway, Role::Storage, Channel::Read(reader));
         }
         links
     }
@@ -181,13 +181,13 @@ impl Topology {
     }
 
     /// Returns the capacity in bytes of each ring of a channel.
-    pub fn capacity(&self, lane: Lane) -> u64 {
-        match lane {
-            Lane::Log(_) => self.sizes.log,
-            Lane::Client => self.sizes.client,
-            Lane::Peer => self.sizes.peer,
-            Lane::Bulk => self.sizes.bulk,
-            Lane::Read(_) => self.sizes.read,
+    pub fn capacity(&self, channel: Channel) -> u64 {
+        match channel {
+            Channel::Log(_) => self.sizes.log,
+            Channel::Client => self.sizes.client,
+            Channel::Peer => self.sizes.peer,
+            Channel::Bulk => self.sizes.bulk,
+            Channel::Read(_) => self.sizes.read,
         }
     }
 
@@ -203,7 +203,7 @@ impl Topology {
             ));
         }
         self.links().into_iter().find_map(|link| {
-            let bytes = self.capacity(link.lane);
+            let bytes = self.capacity(link.channel);
             (!bytes.is_power_of_two() || !RING_BYTES.contains(&bytes))
                 .then(|| format!("ring {link}: the size must be a power of two from 4 KiB to 4 GiB, but is {bytes} bytes"))
         })

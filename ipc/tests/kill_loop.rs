@@ -12,7 +12,7 @@
 
 use libtest_mimic::{Arguments, Trial};
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::{BoardReader, Cell, Extras, Gauge, Inheritance, Lane, NodeMemory, RingSizes, Role, Topology, Waiter};
+use mareedb_ipc::{StatusPageReader, Cell, ExtraFds, Gauge, Inheritance, Channel, NodeMemory, RingSizes, Role, Topology, Waiter};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::collections::BTreeMap;
@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 const KILLS: u64 = 1000;
 const RING_BYTES: u64 = 16 << 10;
 /// A timeout so generous that only a lost wake-up reaches it.
-const STALL: Duration = Duration::from_secs(60);
+const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 const DIRECTORY: &str = "KILL_LOOP_DIRECTORY";
 const ROUND: &str = "KILL_LOOP_ROUND";
 
@@ -40,13 +40,13 @@ fn main() {
         match inheritance.role() {
             Role::Consensus => produce(inheritance, &directory),
             Role::Storage => consume(inheritance, &directory),
-            Role::Gateway => write_board(&inheritance),
+            Role::Gateway => write_status_page(&inheritance),
             Role::Supervisor => fail("the supervisor is not a daemon role"),
         }
         return;
     }
     let tests: [(&str, fn()); 2] =
-        [("a_wrong_inheritance_is_rejected", refusals), ("no_record_is_lost_when_either_side_is_killed", parent)];
+        [("a_wrong_inheritance_is_rejected", check_invalid_manifests), ("no_record_is_lost_when_either_side_is_killed", parent)];
     let trials = tests.map(|(name, test)| {
         Trial::test(name, move || {
             test();
@@ -59,11 +59,11 @@ fn main() {
 }
 
 /// A process whose descriptors do not match its manifest exits with an error. It must not panic or use unrelated files.
-fn refusals() {
-    let memory = NodeMemory::create(topology(), "{}", RandomId::draw()).unwrap();
-    let (name, truth) = memory.plan(Role::Storage, &Extras::default()).env;
+fn check_invalid_manifests() {
+    let memory = NodeMemory::create(topology(), "{}", RandomId::generate()).unwrap();
+    let (name, valid_manifest) = memory.plan(Role::Storage, &ExtraFds::default()).env;
     // The valid manifest also fails, because its descriptors are close-on-exec and the child inherits none of them.
-    for text in ["", "no hexadecimal", "00", &truth] {
+    for text in ["", "no hexadecimal", "00", &valid_manifest] {
         let child = Command::new(std::env::current_exe().unwrap())
             .env(&name, text)
             .env(DIRECTORY, "/nowhere")
@@ -74,8 +74,8 @@ fn refusals() {
 }
 
 /// Prints `reason` and exits the child, which makes the parent fail the test.
-fn fail(why: &str) -> ! {
-    eprintln!("kill_loop child {}: {why}", std::process::id());
+fn fail(reason: &str) -> ! {
+    eprintln!("kill_loop child {}: {reason}", std::process::id());
     std::process::exit(3);
 }
 
@@ -103,18 +103,18 @@ fn number(bytes: &[u8]) -> u64 {
 }
 
 /// Returns the published position that the producer last saved.
-fn promised(directory: &Path) -> u64 {
+fn saved_tail(directory: &Path) -> u64 {
     std::fs::read(directory.join("published")).ok().filter(|bytes| bytes.len() == 8).map_or(0, |bytes| number(&bytes))
 }
 
 fn produce(mut inheritance: Inheritance, directory: &Path) {
-    let mut tx = inheritance.sender(Role::Storage, Lane::Log(0));
-    let bell = inheritance.bell(Waiter::Consensus);
-    inheritance.ring_all_bells();
-    if tx.tail() < promised(directory) {
+    let mut tx = inheritance.sender(Role::Storage, Channel::Log(0));
+    let doorbell = inheritance.doorbell(Waiter::Consensus);
+    inheritance.ring_all_doorbells();
+    if tx.tail() < saved_tail(directory) {
         fail("RING-1: a published record was lost");
     }
-    let note = File::options().create(true).truncate(false).write(true).open(directory.join("published")).unwrap();
+    let tail_file = File::options().create(true).truncate(false).write(true).open(directory.join("published")).unwrap();
     let stop = directory.join("stop");
     let attachment = tx.attachment();
     while !stop.exists() {
@@ -126,7 +126,7 @@ fn produce(mut inheritance: Inheritance, directory: &Path) {
                     Ok(Some(_)) => break,
                     Ok(None) => {
                         if tx.arm_progress(seen).unwrap() {
-                            bell.wait(None);
+                            doorbell.wait(None);
                         }
                     }
                     Err(error) => fail(&error.to_string()),
@@ -137,7 +137,7 @@ fn produce(mut inheritance: Inheritance, directory: &Path) {
             }
         }
         tx.publish();
-        note.write_all_at(&tx.tail().to_le_bytes(), 0).unwrap();
+        tail_file.write_all_at(&tx.tail().to_le_bytes(), 0).unwrap();
         if mix(tx.written() ^ 2).is_multiple_of(4) {
             // Give the consumer time to go to sleep.
             std::thread::sleep(Duration::from_micros(mix(tx.written()) % 300));
@@ -157,14 +157,14 @@ fn handled(directory: &Path) -> Vec<[u64; 3]> {
 }
 
 fn consume(mut inheritance: Inheritance, directory: &Path) {
-    let mut rx = inheritance.receiver(Role::Consensus, Lane::Log(0));
-    let bell = inheritance.bell(Waiter::Shard(0));
-    let board = inheritance.board();
-    inheritance.ring_all_bells();
+    let mut rx = inheritance.receiver(Role::Consensus, Channel::Log(0));
+    let doorbell = inheritance.doorbell(Waiter::Shard(0));
+    let status_page = inheritance.status_page();
+    inheritance.ring_all_doorbells();
     let entries = handled(directory);
-    let mut done = entries.last().map_or(0, |entry| entry[1]);
+    let mut processed = entries.last().map_or(0, |entry| entry[1]);
     let known: BTreeMap<u64, u64> = entries.iter().map(|[start, _, crc]| (*start, *crc)).collect();
-    if rx.head() > done {
+    if rx.head() > processed {
         fail("RING-2: a record was released but never processed");
     }
     let mut file = OpenOptions::new().create(true).append(true).open(directory.join("handled")).unwrap();
@@ -181,38 +181,38 @@ fn consume(mut inheritance: Inheritance, directory: &Path) {
                 fail("received a record at the wrong position");
             }
             let crc = u64::from(crc32c::crc32c(&bytes));
-            if end <= done {
+            if end <= processed {
                 if known.get(&start) != Some(&crc) {
                     fail("a redelivered record differs from the original");
                 }
-                board.add(Gauge::Flushes, 1);
-            } else if start != done {
+                status_page.add(Gauge::Flushes, 1);
+            } else if start != processed {
                 fail("a record was lost");
             } else {
                 let entry: Vec<u8> = [start, end, crc].into_iter().flat_map(u64::to_le_bytes).collect();
                 file.write_all(&entry).unwrap();
-                done = end;
+                processed = end;
             }
             if mix(end ^ 3).is_multiple_of(8) {
                 rx.release(end);
-                board.set(Gauge::Applied, end);
+                status_page.set(Gauge::Applied, end);
             }
         }
         rx.release(rx.cursor());
-        board.set(Gauge::Applied, rx.cursor());
+        status_page.set(Gauge::Applied, rx.cursor());
         if rx.arm().unwrap_or_else(|error| fail(&error.to_string())) {
-            bell.wait(None);
+            doorbell.wait(None);
         }
     }
 }
 
-fn write_board(inheritance: &Inheritance) {
-    let board = inheritance.board();
+fn write_status_page(inheritance: &Inheritance) {
+    let status_page = inheritance.status_page();
     let round: u64 = std::env::var(ROUND).unwrap().parse().unwrap();
     for count in 0u64.. {
         let letter = char::from(b'a' + u8::try_from(count % 26).unwrap());
         let len = usize::try_from(500 + mix(count) % 3000).unwrap();
-        board.put(Cell::Digests, &(round << 32 | count, letter.to_string().repeat(len)));
+        status_page.put(Cell::Digests, &(round << 32 | count, letter.to_string().repeat(len)));
         if count.is_multiple_of(50) {
             std::thread::sleep(Duration::from_micros(20));
         }
@@ -220,7 +220,7 @@ fn write_board(inheritance: &Inheritance) {
 }
 
 /// Returns a disconnected replacement of the same kind for each doorbell that `role` rings.
-fn unheard_bells(role: Role, fds: &[RawFd]) -> Vec<(RawFd, OwnedFd)> {
+fn disconnected_doorbells(role: Role, fds: &[RawFd]) -> Vec<(RawFd, OwnedFd)> {
     // The doorbell of storaged's shard is a socket. All others are eventfds.
     let kind = match role {
         Role::Consensus => "socket:",
@@ -249,17 +249,17 @@ fn unheard_bells(role: Role, fds: &[RawFd]) -> Vec<(RawFd, OwnedFd)> {
 struct Process(Child);
 impl Process {
     fn start(memory: &NodeMemory, role: Role, directory: &Path, round: u64, mute: bool) -> Process {
-        let plan = memory.plan(role, &Extras::default());
+        let plan = memory.plan(role, &ExtraFds::default());
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.env(plan.env.0, plan.env.1).env(DIRECTORY, directory).env(ROUND, round.to_string());
         let fds = plan.fds;
-        let ended = if mute { unheard_bells(role, &fds) } else { Vec::new() };
+        let replacements = if mute { disconnected_doorbells(role, &fds) } else { Vec::new() };
         // SAFETY: between fork and exec, the closure makes only plain system calls and does not allocate. The
         // descriptors are open in the child.
         unsafe {
             command.pre_exec(move || {
                 nix::sys::prctl::set_pdeathsig(nix::sys::signal::Signal::SIGKILL)?;
-                for (fd, end) in &ended {
+                for (fd, end) in &replacements {
                     if nix::libc::dup2(end.as_raw_fd(), *fd) < 0 {
                         return Err(std::io::Error::last_os_error());
                     }
@@ -288,14 +288,14 @@ impl Drop for Process {
 }
 
 fn topology() -> Topology {
-    Topology { shards: 1, readers: 1, sizes: RingSizes::each(RING_BYTES) }
+    Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(RING_BYTES) }
 }
 
 /// Waits until the consumer has advanced past `position`.
-fn progress(board: &BoardReader, children: &mut [&mut Process], position: u64, seed: u64) -> u64 {
-    let begin = Instant::now();
+fn wait_for_progress(status_page: &StatusPageReader, children: &mut [&mut Process], position: u64, seed: u64) -> u64 {
+    let started = Instant::now();
     loop {
-        let now = board.get(Gauge::Applied);
+        let now = status_page.get(Gauge::Applied);
         if now > position {
             return now;
         }
@@ -304,14 +304,14 @@ fn progress(board: &BoardReader, children: &mut [&mut Process], position: u64, s
                 panic!("seed {seed}: a child exited unexpectedly: {status}");
             }
         }
-        assert!(begin.elapsed() < STALL, "seed {seed}: lost wake-up at {position}");
+        assert!(started.elapsed() < STALL_TIMEOUT, "seed {seed}: lost wake-up at {position}");
         std::thread::sleep(Duration::from_micros(200));
     }
 }
 
 /// Checks that the record is intact and no older than the previous one (BOARD-2). Returns whether a record was found.
-fn check_board(board: &BoardReader, last: &mut u64) -> bool {
-    let Some((count, text)) = board.read::<(u64, String)>(Cell::Digests) else {
+fn check_status_page(status_page: &StatusPageReader, last: &mut u64) -> bool {
+    let Some((count, text)) = status_page.read::<(u64, String)>(Cell::Digests) else {
         return false;
     };
     assert!(count >= *last, "BOARD-2: {count} after {last}");
@@ -323,40 +323,40 @@ fn check_board(board: &BoardReader, last: &mut u64) -> bool {
 }
 
 fn parent() {
-    let begin = Instant::now();
+    let started = Instant::now();
     let seed =
         std::env::var("KILL_LOOP_SEED").map_or_else(|_| u64::from(std::process::id()), |seed| seed.parse().unwrap());
     let kills = std::env::var("KILL_LOOP_KILLS").map_or(KILLS, |kills| kills.parse().unwrap());
     let directory = tempfile::tempdir().unwrap();
     let directory = directory.path();
-    let memory = NodeMemory::create(topology(), "{}", RandomId::draw()).unwrap();
-    let storage = memory.read_board(Role::Storage);
-    let gateway = memory.read_board(Role::Gateway);
+    let memory = NodeMemory::create(topology(), "{}", RandomId::generate()).unwrap();
+    let storage = memory.status_page_reader(Role::Storage);
+    let gateway = memory.status_page_reader(Role::Gateway);
     let start = |role, round, mute| Process::start(&memory, role, directory, round, mute);
 
     let mut consumer = start(Role::Storage, 0, false);
     let mut producer = start(Role::Consensus, 0, false);
-    let mut board_writer = start(Role::Gateway, 0, false);
-    let (mut at, mut board_count, mut seen) = (0, 0, false);
+    let mut page_writer = start(Role::Gateway, 0, false);
+    let (mut at, mut page_count, mut seen) = (0, 0, false);
     let mut killed = [0u64; 3];
     let mut mute: Option<Role> = None;
     while killed.iter().sum::<u64>() < kills {
         let round = killed.iter().sum::<u64>() + 1;
-        let dice = mix(seed ^ mix(round));
+        let random = mix(seed ^ mix(round));
         // One in five children is killed immediately, while it attaches. A mute child can stall the ring, so do not
         // wait for progress, and kill it next.
-        if mute.is_none() && !dice.is_multiple_of(5) {
-            at = progress(&storage, &mut [&mut consumer, &mut producer], at, seed);
+        if mute.is_none() && !random.is_multiple_of(5) {
+            at = wait_for_progress(&storage, &mut [&mut consumer, &mut producer], at, seed);
         }
-        if !dice.is_multiple_of(5) {
-            std::thread::sleep(Duration::from_micros((dice >> 8) % 4000));
+        if !random.is_multiple_of(5) {
+            std::thread::sleep(Duration::from_micros((random >> 8) % 4000));
         }
         let which = match mute.take() {
             Some(Role::Storage) => 3,
             Some(_) => 9,
-            None => (dice >> 32) % 10,
+            None => (random >> 32) % 10,
         };
-        let next_is_mute = (dice >> 40).is_multiple_of(6) && !(4..6).contains(&which);
+        let next_is_mute = (random >> 40).is_multiple_of(6) && !(4..6).contains(&which);
         if which < 6 {
             consumer.kill();
             consumer = start(Role::Storage, round, next_is_mute);
@@ -369,11 +369,11 @@ fn parent() {
             mute = next_is_mute.then_some(Role::Consensus);
             killed[1] += 1;
         }
-        seen |= check_board(&gateway, &mut board_count);
+        seen |= check_status_page(&gateway, &mut page_count);
         if which == 0 {
-            board_writer.kill();
-            assert!(check_board(&gateway, &mut board_count) || !seen, "BOARD-2: no intact record remains");
-            board_writer = start(Role::Gateway, round, false);
+            page_writer.kill();
+            assert!(check_status_page(&gateway, &mut page_count) || !seen, "BOARD-2: no intact record remains");
+            page_writer = start(Role::Gateway, round, false);
             killed[2] += 1;
         }
     }
@@ -385,21 +385,21 @@ fn parent() {
         producer.kill();
         producer = start(Role::Consensus, 0, false);
     }
-    progress(&storage, &mut [&mut consumer, &mut producer], at, seed);
+    wait_for_progress(&storage, &mut [&mut consumer, &mut producer], at, seed);
     std::fs::write(directory.join("stop"), b"").unwrap();
     let status = producer.0.wait().unwrap();
     assert!(status.success(), "seed {seed}: {status}");
-    let end = promised(directory);
+    let end = saved_tail(directory);
     if storage.get(Gauge::Applied) < end {
-        progress(&storage, &mut [&mut consumer], end - 1, seed);
+        wait_for_progress(&storage, &mut [&mut consumer], end - 1, seed);
     }
     // The consumer logs a record before releasing it. Killing it in between would leave the last record in the ring.
-    let began = Instant::now();
-    while memory.usage().iter().any(|usage| usage.used > 0) && began.elapsed() < STALL {
+    let drain_started = Instant::now();
+    while memory.usage().iter().any(|usage| usage.used > 0) && drain_started.elapsed() < STALL_TIMEOUT {
         std::thread::yield_now();
     }
     consumer.kill();
-    board_writer.kill();
+    page_writer.kill();
     let entries = handled(directory);
     let mut position = 0;
     for [start, end, _] in &entries {
@@ -407,15 +407,15 @@ fn parent() {
         position = *end;
     }
     assert!(position >= end, "seed {seed}: processed up to {position}, expected {end}");
-    let again = storage.get(Gauge::Flushes);
-    assert!(again > 0, "seed {seed}: no record was redelivered, so the kills interrupted nothing");
+    let redelivered = storage.get(Gauge::Flushes);
+    assert!(redelivered > 0, "seed {seed}: no record was redelivered, so the kills interrupted nothing");
     assert!(seen && memory.usage().iter().all(|usage| usage.used == 0));
     eprintln!(
-        "kill_loop seed {seed}: killed {} consumers, {} producers, {} status page writers in {:.1?}; {} records, {again} redelivered: ok",
+        "kill_loop seed {seed}: killed {} consumers, {} producers, {} status page writers in {:.1?}; {} records, {redelivered} redelivered: ok",
         killed[0],
         killed[1],
         killed[2],
-        begin.elapsed(),
+        started.elapsed(),
         entries.len(),
     );
 }

@@ -2,22 +2,22 @@
 
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::{
-    Cell, ExitCode, Gauge, InheritError, Lane, Receiver, RingError, RingSizes, Role, Sender, Topology, Waiter,
+    Cell, ExitCode, Gauge, InheritError, Channel, Receiver, RingError, RingSizes, Role, Sender, Topology, Waiter,
 };
 use proptest::prelude::*;
 use std::collections::VecDeque;
 use std::time::Duration;
 
 fn tiny() -> NodeInProcess {
-    NodeInProcess::new(Topology { shards: 1, readers: 1, sizes: RingSizes::each(4096) }, "{}")
+    NodeInProcess::new(Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(4096) }, "{}")
 }
 
 fn sender(node: &NodeInProcess) -> Sender {
-    node.attach(Role::Consensus).sender(Role::Storage, Lane::Log(0))
+    node.attach(Role::Consensus).sender(Role::Storage, Channel::Log(0))
 }
 
 fn receiver(node: &NodeInProcess) -> Receiver {
-    node.attach(Role::Storage).receiver(Role::Consensus, Lane::Log(0))
+    node.attach(Role::Storage).receiver(Role::Consensus, Channel::Log(0))
 }
 
 #[derive(Clone, Debug)]
@@ -105,7 +105,7 @@ proptest! {
 
     /// Receiving a record with arbitrary content yields a message or an error, never a panic.
     #[test]
-    fn hostile_messages_are_errors(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn arbitrary_messages_never_cause_a_panic(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let node = tiny();
         let mut tx = sender(&node);
         let mut rx = receiver(&node);
@@ -119,7 +119,7 @@ proptest! {
 }
 
 #[test]
-fn a_message_beyond_a_quarter_of_the_ring_is_refused() {
+fn a_message_larger_than_a_quarter_of_the_ring_is_rejected() {
     let node = tiny();
     let mut tx = sender(&node);
     let max = tx.max_message();
@@ -128,14 +128,14 @@ fn a_message_beyond_a_quarter_of_the_ring_is_refused() {
 }
 
 #[test]
-fn a_sleeping_consumer_is_rung_and_a_waiting_producer_too() {
+fn sleeping_consumers_and_waiting_producers_are_woken() {
     let node = tiny();
     let mut storage = node.attach(Role::Storage);
-    let mut rx = storage.receiver(Role::Consensus, Lane::Log(0));
-    let shard = storage.bell(Waiter::Shard(0));
+    let mut rx = storage.receiver(Role::Consensus, Channel::Log(0));
+    let shard = storage.doorbell(Waiter::Shard(0));
     let mut consensus = node.attach(Role::Consensus);
-    let mut tx = consensus.sender(Role::Storage, Lane::Log(0));
-    let bell = consensus.bell(Waiter::Consensus);
+    let mut tx = consensus.sender(Role::Storage, Channel::Log(0));
+    let doorbell = consensus.doorbell(Waiter::Consensus);
 
     assert!(rx.arm().unwrap(), "the ring should be empty");
     assert!(!shard.wait(Some(Duration::ZERO)));
@@ -151,7 +151,7 @@ fn a_sleeping_consumer_is_rung_and_a_waiting_producer_too() {
     let seen = tx.head().unwrap();
     assert!(tx.arm_progress(seen).unwrap());
     rx.release(end);
-    assert!(bell.wait(Some(Duration::from_secs(10))), "RING-5");
+    assert!(doorbell.wait(Some(Duration::from_secs(10))), "RING-5");
     assert!(!tx.arm_progress(seen).unwrap(), "the head has moved");
     assert_eq!(tx.head().unwrap(), end);
 }
@@ -160,10 +160,10 @@ fn a_sleeping_consumer_is_rung_and_a_waiting_producer_too() {
 fn an_attach_can_ring_all_doorbells() {
     let node = tiny();
     let mut storage = node.attach(Role::Storage);
-    let shard = storage.bell(Waiter::Shard(0));
-    let reader = storage.bell(Waiter::Reader(0));
+    let shard = storage.doorbell(Waiter::Shard(0));
+    let reader = storage.doorbell(Waiter::Reader(0));
     // RING-6
-    node.attach(Role::Consensus).ring_all_bells();
+    node.attach(Role::Consensus).ring_all_doorbells();
     assert!(shard.wait(Some(Duration::ZERO)));
     assert!(reader.wait(Some(Duration::ZERO)));
 }
@@ -175,38 +175,38 @@ fn a_renewed_link_is_empty_and_has_a_new_generation() {
     tx.try_send_encoded(b"x").unwrap();
     tx.publish();
     let generation = tx.generation();
-    let client = node.attach(Role::Consensus).sender(Role::Gateway, Lane::Client).generation();
+    let client = node.attach(Role::Consensus).sender(Role::Gateway, Channel::Client).generation();
     node.renew_links(Role::Consensus, Role::Storage).unwrap();
     let mut rx = receiver(&node);
     assert_ne!(rx.generation(), generation, "RING-4");
     assert!(rx.try_recv_encoded().unwrap().is_none());
-    let same = node.attach(Role::Consensus).sender(Role::Gateway, Lane::Client).generation();
+    let same = node.attach(Role::Consensus).sender(Role::Gateway, Channel::Client).generation();
     assert_eq!(client, same, "other links should be unchanged");
 }
 
 #[test]
-fn boards_outlive_their_writers() {
+fn status_pages_outlive_their_writers() {
     let node = tiny();
-    let board = node.attach(Role::Storage).board();
+    let status_page = node.attach(Role::Storage).status_page();
     let gateway = node.attach(Role::Gateway);
-    let seen = gateway.peer_board(Role::Storage);
-    assert_eq!(seen.read::<String>(Cell::ExitReason), None);
-    board.beat();
-    board.set(Gauge::DataBytes, 7);
-    board.put(Cell::ExitReason, &"first".to_owned());
-    board.put(Cell::ExitReason, &"second".to_owned());
-    drop(board);
-    assert_eq!(seen.read::<String>(Cell::ExitReason).as_deref(), Some("second"));
-    assert_eq!((seen.beats(), seen.get(Gauge::DataBytes)), (1, 7));
-    let successor = node.attach(Role::Storage).board();
+    let reader = gateway.peer_status_page(Role::Storage);
+    assert_eq!(reader.read::<String>(Cell::ExitReason), None);
+    status_page.heartbeat();
+    status_page.set(Gauge::DataBytes, 7);
+    status_page.put(Cell::ExitReason, &"first".to_owned());
+    status_page.put(Cell::ExitReason, &"second".to_owned());
+    drop(status_page);
+    assert_eq!(reader.read::<String>(Cell::ExitReason).as_deref(), Some("second"));
+    assert_eq!((reader.heartbeats(), reader.get(Gauge::DataBytes)), (1, 7));
+    let successor = node.attach(Role::Storage).status_page();
     successor.put(Cell::ExitReason, &"third".to_owned());
-    assert_eq!(seen.read::<String>(Cell::ExitReason).as_deref(), Some("third"));
+    assert_eq!(reader.read::<String>(Cell::ExitReason).as_deref(), Some("third"));
     successor.put(Cell::ExitReason, &"x".repeat(10_000));
-    assert_eq!(seen.read::<String>(Cell::ExitReason).as_deref(), Some("third"), "an oversized record should be dropped");
+    assert_eq!(reader.read::<String>(Cell::ExitReason).as_deref(), Some("third"), "an oversized record should be dropped");
 }
 
 #[test]
-fn exit_codes_come_back_from_their_numbers() {
+fn exit_codes_round_trip() {
     for exit in ExitCode::ALL {
         assert_eq!(ExitCode::from_code(i32::from(exit.code())), Some(exit));
         assert!(!exit.meaning().is_empty() && !exit.remedy().is_empty());

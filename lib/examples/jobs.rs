@@ -22,10 +22,10 @@ const TTL: Duration = Duration::from_secs(3);
 
 /// Adds a job, unless a job with this name is already queued, running or done.
 async fn add(db: &Client, name: &str, text: &str) -> Result<(), Error> {
-    let places = [READY, RUNNING, DONE].map(|place| compare::absent(format!("{place}{name}")));
-    let is_new = places.into_iter().fold(db.txn(), Txn::when);
-    let done = is_new.put(format!("{READY}{name}"), text).await?;
-    println!("{}", if done.succeeded { "added" } else { "known" });
+    let checks = [READY, RUNNING, DONE].map(|stage| compare::absent(format!("{stage}{name}")));
+    let is_new = checks.into_iter().fold(db.txn(), Txn::when);
+    let response = is_new.put(format!("{READY}{name}"), text).await?;
+    println!("{}", if response.succeeded { "added" } else { "known" });
     Ok(())
 }
 
@@ -39,17 +39,17 @@ async fn take(db: &Client, lease: &Lease) -> Result<Option<(String, u64)>, Error
         put_back: true,
         ttl_ms: 0,
     };
-    let mut done = db.txn().then(op::Op::Take(take)).await?;
-    Ok(match done.results.pop().and_then(|result| result.result) {
+    let mut response = db.txn().then(op::Op::Take(take)).await?;
+    Ok(match response.results.pop().and_then(|result| result.result) {
         Some(op_result::Result::Take(op_result::Take { item: Some(job), .. })) => {
-            Some((String::from_utf8_lossy(&job.key[READY.len()..]).into(), done.revision))
+            Some((String::from_utf8_lossy(&job.key[READY.len()..]).into(), response.revision))
         }
         _ => None,
     })
 }
 
 /// Processes jobs while the lease is alive.
-async fn work_under(db: &Client, lease: &Lease, worker: &str, time: Duration) -> Result<(), Error> {
+async fn process_jobs(db: &Client, lease: &Lease, worker: &str, time: Duration) -> Result<(), Error> {
     loop {
         // Start watching before checking the queue, so that a job added in between is not missed.
         let mut watch = db.watch(prefix(READY)).await?;
@@ -73,7 +73,7 @@ async fn work(db: &Client, worker: &str, time: Duration) -> Result<(), Error> {
         let lease = db.lease(TTL).await?;
         tokio::select! {
             () = lease.lost() => {}
-            Err(error) = work_under(db, &lease, worker, time) => {
+            Err(error) = process_jobs(db, &lease, worker, time) => {
                 // Any job that this worker claimed is requeued when the lease expires.
                 if !error.is_temporary() && !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::RevisionCompacted)) {
                     return Err(error);

@@ -26,11 +26,11 @@ fn show(revision: u64, settings: &BTreeMap<String, String>) {
 
 async fn set(db: &Client, pairs: &[&str]) -> Result<u64, Error> {
     let set = Some(v1::RetainedPrefix { prefix: SETTINGS.into(), history_ms: HISTORY_MS, oldest_revision: 0 });
-    let keep = db.connection().call(Repeat::Harmless, |channel, timeout_ms| {
+    let set_retention = db.connection().call(Repeat::Harmless, |channel, timeout_ms| {
         let request = v1::RetentionRequest { set: set.clone(), timeout_ms };
         async move { Connection::kv(channel).retention(request).await }
     });
-    keep.await?;
+    set_retention.await?;
     let mut txn = db.txn();
     for pair in pairs {
         txn = match pair.split_once('=') {

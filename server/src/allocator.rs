@@ -36,26 +36,26 @@ unsafe impl GlobalAlloc for Allocator {
 
 fn check(memory: *mut u8, bytes: usize) -> *mut u8 {
     if memory.is_null() {
-        exit_without_memory(bytes);
+        exit_out_of_memory(bytes);
     }
     memory
 }
 
 /// Prints an out-of-memory error and exits, without allocating.
 #[cold]
-fn exit_without_memory(bytes: usize) -> ! {
+fn exit_out_of_memory(bytes: usize) -> ! {
     let mut digits = [b'0'; 20];
     let mut first = digits.len() - 1;
-    let mut left = bytes;
-    while left > 0 {
-        digits[first] = b'0' + u8::try_from(left % 10).unwrap_or(0);
-        left /= 10;
+    let mut remaining = bytes;
+    while remaining > 0 {
+        digits[first] = b'0' + u8::try_from(remaining % 10).unwrap_or(0);
+        remaining /= 10;
         first = first.saturating_sub(1);
     }
-    let begin = digits.iter().position(|digit| *digit != b'0').unwrap_or(19);
+    let start = digits.iter().position(|digit| *digit != b'0').unwrap_or(19);
     let parts: [&[u8]; 3] = [
         b"maree-db-server: out of memory: cannot allocate ",
-        &digits[begin..],
+        &digits[start..],
         b" bytes; exiting. Raise the memory limit (MemoryMax, ulimit -d) or lower storage.cache_bytes\n",
     ];
     let mut stderr = libc::pollfd { fd: libc::STDERR_FILENO, events: libc::POLLOUT, revents: 0 };
@@ -81,22 +81,22 @@ mod tests {
 
     /// Re-runs itself in a child process that attempts an impossibly large allocation.
     #[test]
-    fn a_process_without_memory_ends_at_once_and_says_why() {
+    fn allocation_failure_exits_with_a_message() {
         if std::env::var_os(CHILD).is_some() {
             let layout = Layout::from_size_align(1 << 50, 8).unwrap();
             // SAFETY: The layout has a non-zero size.
             let memory = unsafe { std::alloc::alloc(layout) };
             panic!("the allocation unexpectedly returned: {memory:?}");
         }
-        let ended = Command::new(std::env::current_exe().unwrap())
+        let output = Command::new(std::env::current_exe().unwrap())
             .args(["--exact", "--nocapture"])
             .arg("allocator::tests::allocation_failure_exits_with_a_message")
             .env(CHILD, "1")
             .env("RUST_BACKTRACE", "1")
             .output()
             .unwrap();
-        assert_eq!(ended.status.code(), Some(ExitCode::Failed.code().into()));
-        let stderr = String::from_utf8_lossy(&ended.stderr).into_owned();
+        assert_eq!(output.status.code(), Some(ExitCode::Failed.code().into()));
+        let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
         assert!(stderr.contains("cannot allocate 1125899906842624 bytes"), "{stderr}");
     }
 }

@@ -5,7 +5,7 @@
 
 use super::threads;
 use mareedb_config::Config;
-use mareedb_ipc::posted::{AUDIT_FD, AUDIT_PIPE_BYTES, AUDIT_PROBLEM_FD, AuditProblem, Posted};
+use mareedb_ipc::posted::{AUDIT_FD, AUDIT_PIPE_BYTES, AUDIT_PROBLEM_FD, AuditProblem, SharedValue};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::fs::File;
 use std::io::{self, PipeReader, Read, Write};
@@ -16,27 +16,27 @@ use std::sync::mpsc;
 use std::time::Duration;
 
 /// Interval over which lines are batched into one sync.
-const GATHER: Duration = Duration::from_millis(20);
+const BATCH_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_DELAY: Duration = Duration::from_millis(200);
 /// Maximum time that shutdown waits for the remaining lines to be written.
-const END_LIMIT: Duration = Duration::from_secs(1);
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// A handle to the writer thread. Dropping it after the pipe is closed waits for the remaining lines to be written.
 pub struct AuditFile(mpsc::Receiver<()>);
 
 impl Drop for AuditFile {
     fn drop(&mut self) {
-        let _ = self.0.recv_timeout(END_LIMIT);
+        let _ = self.0.recv_timeout(SHUTDOWN_TIMEOUT);
     }
 }
 
 /// Returns the path of the audit log, or `None` if audit events go to the node's regular log.
 pub fn path(config: &Config) -> Option<PathBuf> {
-    let of_unit = || {
+    let systemd_default = || {
         let dirs = std::env::var_os("LOGS_DIRECTORY")?;
         Some(std::env::split_paths(&dirs).next()?.join("audit.jsonl"))
     };
-    config.audit.file.as_ref().map(PathBuf::from).or_else(of_unit)
+    config.audit.file.as_ref().map(PathBuf::from).or_else(systemd_default)
 }
 
 /// Appends `lines` to the file and removes the written bytes from the buffer. The file is reopened on every call to
@@ -56,26 +56,26 @@ fn append(path: &Path, lines: &mut Vec<u8>) -> io::Result<()> {
     }
 }
 
-fn copy(mut pipe: PipeReader, path: &Path, posted: &Posted<AuditProblem>) {
+fn copy_to_file(mut pipe: PipeReader, path: &Path, posted: &SharedValue<AuditProblem>) {
     // The buffer is as large as the pipe, so every read returns whole lines.
     let mut buffer = vec![0; AUDIT_PIPE_BYTES as usize];
     let (mut lines, mut problem) = (Vec::new(), None);
     loop {
-        let failed = append(path, &mut lines).err().map(|error| format!("{}: {error}", path.display()));
-        if failed != problem {
-            match &failed {
-                Some(why) => tracing::error!("the audit log cannot be written: {why}"),
+        let failure = append(path, &mut lines).err().map(|error| format!("{}: {error}", path.display()));
+        if failure != problem {
+            match &failure {
+                Some(reason) => tracing::error!("the audit log cannot be written: {reason}"),
                 None => tracing::info!("the audit log is writable again"),
             }
             // If this fails, gatewayd still notices that the pipe fills up.
-            let _ = posted.write(&failed);
-            problem = failed;
+            let _ = posted.write(&failure);
+            problem = failure;
         }
         if problem.is_some() {
             std::thread::sleep(RETRY_DELAY);
             continue;
         }
-        std::thread::sleep(GATHER);
+        std::thread::sleep(BATCH_INTERVAL);
         match pipe.read(&mut buffer) {
             Ok(0) => return,
             Ok(bytes) => lines.extend_from_slice(&buffer[..bytes]),
@@ -90,12 +90,12 @@ pub fn start(path: PathBuf, for_gateway: &mut Vec<(&'static str, OwnedFd)>) -> i
     fcntl(&writer, FcntlArg::F_SETFL(OFlag::O_NONBLOCK))?;
     // If resizing fails, the pipe merely fills up sooner.
     let _ = fcntl(&writer, FcntlArg::F_SETPIPE_SZ(AUDIT_PIPE_BYTES));
-    let (posted, problem) = Posted::new(&None)?;
-    let (running, ended) = mpsc::channel();
+    let (posted, problem) = SharedValue::new(&None)?;
+    let (running, finished) = mpsc::channel();
     threads::spawn("audit", move || {
         let _running = running;
-        copy(reader, &path, &posted);
+        copy_to_file(reader, &path, &posted);
     })?;
     for_gateway.extend([(AUDIT_FD, writer.into()), (AUDIT_PROBLEM_FD, problem)]);
-    Ok(AuditFile(ended))
+    Ok(AuditFile(finished))
 }

@@ -6,14 +6,14 @@
 use super::threads;
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::ExitCode;
-use mareedb_ipc::posted::{Certificates, Posted};
+use mareedb_ipc::posted::{Certificates, SharedValue};
 use mareedb_ipc::world::wall_ms;
-use mareedb_tls::{FILE_BYTES_MAX, NodeTls, PemFile, Unfit};
+use mareedb_tls::{FILE_BYTES_MAX, NodeTls, PemFile, PemError};
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
 
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The reason why the certificate files cannot be used.
 pub struct Problem {
@@ -23,19 +23,19 @@ pub struct Problem {
     pub code: ExitCode,
 }
 
-fn problem(setting: &str, path: &str, why: &Unfit) -> Problem {
-    let code = if *why == Unfit::NoAuthority { ExitCode::Config } else { ExitCode::Unavailable };
-    Problem { text: format!("{setting}: {path} {why}"), code }
+fn problem(setting: &str, path: &str, reason: &PemError) -> Problem {
+    let code = if *reason == PemError::NoAuthority { ExitCode::Config } else { ExitCode::Unavailable };
+    Problem { text: format!("{setting}: {path} {reason}"), code }
 }
 
 fn read_file(setting: &str, path: &str) -> Result<Vec<u8>, Problem> {
     let mut bytes = Vec::new();
     let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     read.map(|_| bytes).map_err(|error| {
-        let why = format!(
+        let reason = format!(
             "cannot be read: {error}. Run maree-db-cli cert install FILE to install a certificate that the node's user can read"
         );
-        problem(setting, path, &Unfit::Other(why))
+        problem(setting, path, &PemError::Other(reason))
     })
 }
 
@@ -55,13 +55,13 @@ fn read(config: &Config, node: String) -> Result<Certificates, Problem> {
 fn check(config: &Config, files: &Certificates) -> Result<u64, Problem> {
     let public = files.public.as_ref().zip(config.tls.public_file.as_ref()).map(|(bytes, path)| {
         let public = PemFile::parse(bytes).and_then(|public| public.certificate().map(drop).map(|()| public));
-        public.map_err(|why| problem("tls.public_file", path, &why))
+        public.map_err(|reason| problem("tls.public_file", path, &reason))
     });
     let public = public.transpose()?;
     PemFile::parse(&files.own)
         .and_then(|own| NodeTls::new(&own, public.as_ref(), &config.cluster.name, &files.node, files.checked_unix_s))
         .map(|tls| tls.expires_unix_s)
-        .map_err(|why| problem("tls.file", &config.tls.file, &why))
+        .map_err(|reason| problem("tls.file", &config.tls.file, &reason))
 }
 
 /// Reads and validates the certificates. Returns them with their expiry time, or `None` if TLS is off.
@@ -76,35 +76,35 @@ pub fn load(config: &Config) -> Result<Option<(Certificates, u64)>, Problem> {
 }
 
 /// Re-reads and validates the certificates. Returns `None` if they are identical to those in use.
-fn next(config: &Config, (used, expires): &(Certificates, u64)) -> Result<Option<(Certificates, u64)>, String> {
-    let files = read(config, used.node.clone()).map_err(|problem| problem.text)?;
-    if (&files.own, &files.public) == (&used.own, &used.public) {
+fn reload(config: &Config, (current, expires): &(Certificates, u64)) -> Result<Option<(Certificates, u64)>, String> {
+    let files = read(config, current.node.clone()).map_err(|problem| problem.text)?;
+    if (&files.own, &files.public) == (&current.own, &current.public) {
         return Ok(None);
     }
-    let ends = check(config, &files).map_err(|problem| problem.text)?;
-    if ends < files.checked_unix_s.min(*expires) {
+    let new_expiry = check(config, &files).map_err(|problem| problem.text)?;
+    if new_expiry < files.checked_unix_s.min(*expires) {
         return Err("the new certificate has expired".into());
     }
-    Ok(Some((files, ends)))
+    Ok(Some((files, new_expiry)))
 }
 
 /// Publishes the initial certificates and starts a thread that publishes every valid update. Returns the descriptor
 /// that gatewayd inherits.
-pub fn follow(config: Config, mut used: (Certificates, u64)) -> io::Result<OwnedFd> {
-    let (posted, reader) = Posted::new(&used.0)?;
+pub fn watch(config: Config, mut current: (Certificates, u64)) -> io::Result<OwnedFd> {
+    let (posted, reader) = SharedValue::new(&current.0)?;
     threads::spawn("certificates", move || {
         loop {
-            std::thread::sleep(LOOK_INTERVAL);
-            match next(&config, &used) {
-                Ok(Some(new)) => used = new,
-                Ok(None) if used.0.problem.is_some() => used.0.problem = None,
-                Err(why) if used.0.problem.as_ref() != Some(&why) => {
-                    tracing::error!("reload failed; keeping the current certificate: {why}");
-                    used.0.problem = Some(why);
+            std::thread::sleep(POLL_INTERVAL);
+            match reload(&config, &current) {
+                Ok(Some(new)) => current = new,
+                Ok(None) if current.0.problem.is_some() => current.0.problem = None,
+                Err(reason) if current.0.problem.as_ref() != Some(&reason) => {
+                    tracing::error!("reload failed; keeping the current certificate: {reason}");
+                    current.0.problem = Some(reason);
                 }
                 _ => continue,
             }
-            if let Err(error) = posted.write(&used.0) {
+            if let Err(error) = posted.write(&current.0) {
                 tracing::error!(%error, "cannot pass the certificate to gatewayd");
             }
         }

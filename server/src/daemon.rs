@@ -9,7 +9,7 @@ use super::logging::{self, Level};
 use super::output::Output;
 use super::threads;
 use mareedb_config::Config;
-use mareedb_ipc::{BoardWriter, Cell, DaemonError, ExitCode, Gauge, InheritError, Inheritance, NodeStatus, Role};
+use mareedb_ipc::{StatusPageWriter, Cell, DaemonError, ExitCode, Gauge, InheritError, Inheritance, NodeStatus, Role};
 use mareedb_supervisor::level::SharedLevel;
 use mareedb_supervisor::sandbox;
 use nix::sys::prctl;
@@ -40,17 +40,17 @@ pub fn run() -> ExitCode {
         return print_error(ExitCode::Failed, "the supervisor exited while this daemon was starting");
     }
     let role = inheritance.role();
-    let board = inheritance.board();
-    board.set(Gauge::Ready, 0);
-    board.leave_exit_reason("");
-    board.beat();
+    let status_page = inheritance.status_page();
+    status_page.set(Gauge::Ready, 0);
+    status_page.set_exit_reason("");
+    status_page.heartbeat();
     // If stderr cannot be duplicated, a panic is reported only through the exit reason.
     let output = Output::stderr().ok();
-    std::panic::set_hook(Box::new(panic_hook(board.clone(), output)));
+    std::panic::set_hook(Box::new(panic_hook(status_page.clone(), output)));
     let config = match prepare(role, &inheritance) {
         Ok(config) => config,
         Err(reason) => {
-            board.leave_exit_reason(&reason);
+            status_page.set_exit_reason(&reason);
             return print_error(ExitCode::Internal, &reason);
         }
     };
@@ -65,32 +65,32 @@ pub fn run() -> ExitCode {
 
 /// Sets the process name, completes the sandbox, initializes logging and returns the configuration.
 fn prepare(role: Role, inheritance: &Inheritance) -> Result<Config, String> {
-    name_process(role)?;
+    set_process_name(role)?;
     let config: Config = serde_json::from_str(inheritance.config_json())
         .map_err(|error| format!("cannot parse the inherited configuration: {error}"))?;
     if role == Role::Gateway {
-        forbid_cores();
+        disable_core_dumps();
     }
     if config.server.sandbox {
-        sandbox::filter_calls(role)
+        sandbox::filter_syscalls(role)
             .map_err(|error| format!("cannot enter the sandbox: {error}. Set server.sandbox = false to run without it"))?;
     }
-    start_log(role, &config)?;
+    init_logging(role, &config)?;
     Ok(config)
 }
 
 /// Disables core dumps, because gatewayd handles keys and passwords (SEC-13). Unlike a limit of 0, a limit of one byte
 /// also suppresses dumps that are piped to a program.
-fn forbid_cores() {
+fn disable_core_dumps() {
     // This fails only if the hard limit is already 0.
     let _ = setrlimit(Resource::RLIMIT_CORE, 1, 1);
 }
 
 fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
-    let board = inheritance.board();
+    let status_page = inheritance.status_page();
     match role {
-        Role::Consensus => block_on(&board, mareedb_consensusd::run(inheritance, config)),
-        Role::Gateway => block_on(&board, mareedb_gatewayd::run(inheritance, config, super::manual::PAGES)),
+        Role::Consensus => block_on(&status_page, mareedb_consensusd::run(inheritance, config)),
+        Role::Gateway => block_on(&status_page, mareedb_gatewayd::run(inheritance, config, super::manual::PAGES)),
         // storaged manages its own threads.
         Role::Storage => mareedb_storaged::run(inheritance, &config),
         Role::Supervisor => print_error(ExitCode::Internal, "a daemon cannot inherit the supervisor role"),
@@ -99,19 +99,19 @@ fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
 
 /// Number of tasks that run before the daemon's main loop gets a turn to send heartbeats and move messages. A single
 /// task can take milliseconds, for example to write a large response.
-const TASKS_IN_A_ROW: u32 = 16;
+const EVENT_INTERVAL: u32 = 16;
 
 /// Runs a daemon on a single-threaded runtime.
-fn block_on(board: &BoardWriter, daemon: impl Future<Output = Result<(), DaemonError>>) -> ExitCode {
-    let ended = tokio::runtime::Builder::new_current_thread()
+fn block_on(status_page: &StatusPageWriter, daemon: impl Future<Output = Result<(), DaemonError>>) -> ExitCode {
+    let result = tokio::runtime::Builder::new_current_thread()
         .enable_all()
-        .event_interval(TASKS_IN_A_ROW)
+        .event_interval(EVENT_INTERVAL)
         .build()
         .map_err(DaemonError::with(ExitCode::Failed))
         .and_then(|runtime| runtime.block_on(daemon));
-    match ended {
+    match result {
         Ok(()) => ExitCode::Done,
-        Err(error) => error.report(board),
+        Err(error) => error.report(status_page),
     }
 }
 
@@ -129,17 +129,17 @@ fn set_up_signals() -> nix::Result<()> {
 /// Returns whether the supervisor exited before [`set_up_signals`] requested the parent-death signal, in which case the
 /// signal will never arrive (SUP-2).
 fn is_orphan(inheritance: &Inheritance) -> bool {
-    let board = inheritance.peer_board(Role::Supervisor);
-    let supervisor: Option<NodeStatus> = board.read(Cell::Node);
+    let status_page = inheritance.peer_status_page(Role::Supervisor);
+    let supervisor: Option<NodeStatus> = status_page.read(Cell::Node);
     supervisor.is_some_and(|supervisor| supervisor.pid != parent_id())
 }
 
-fn name_process(role: Role) -> Result<(), String> {
+fn set_process_name(role: Role) -> Result<(), String> {
     let name = CString::new(role.name()).map_err(|error| error.to_string())?;
     prctl::set_name(&name).map_err(|errno| errno.to_string())
 }
 
-fn start_log(role: Role, config: &Config) -> Result<(), String> {
+fn init_logging(role: Role, config: &Config) -> Result<(), String> {
     let shared = SharedLevel::from_env();
     let text = shared.as_ref().and_then(|shared| shared.get().ok()).unwrap_or_else(|| config.log.level.clone());
     let level = logging::install(role.name(), &config.log, &text)?;
@@ -164,15 +164,15 @@ fn follow_log_level(shared: &SharedLevel, level: &Level) {
 
 /// Returns a panic hook that aborts the process without blocking. The standard hook could block on a full stderr, which
 /// would keep the process running with a broken invariant.
-fn panic_hook(board: BoardWriter, output: Option<Output>) -> impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static {
+fn panic_hook(status_page: StatusPageWriter, output: Option<Output>) -> impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static {
     move |info| {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("unnamed");
         let reason = match (info.payload_as_str(), info.location()) {
-            (Some(text), Some(place)) => format!("thread {name} panicked at {place}: {text}"),
+            (Some(text), Some(location)) => format!("thread {name} panicked at {location}: {text}"),
             (text, _) => format!("thread {name} panicked: {}", text.unwrap_or("no message")),
         };
-        report_end(&board, &reason);
+        report_abort(&status_page, &reason);
         if let Some(mut output) = output.clone() {
             // The backtrace is captured only if RUST_BACKTRACE enables it.
             let trace = Backtrace::capture();
@@ -191,9 +191,9 @@ fn panic_hook(board: BoardWriter, output: Option<Output>) -> impl Fn(&PanicHookI
 ///
 /// This also clears `Ready`. The process sends no heartbeats while the kernel writes its core dump, and the supervisor
 /// applies a short heartbeat timeout to daemons that are ready.
-fn report_end(board: &BoardWriter, reason: &str) {
-    board.leave_exit_reason(reason);
-    board.set(Gauge::Ready, 0);
+fn report_abort(status_page: &StatusPageWriter, reason: &str) {
+    status_page.set_exit_reason(reason);
+    status_page.set(Gauge::Ready, 0);
 }
 
 /// Prints an error before logging is initialized, and returns `code`.
@@ -214,33 +214,33 @@ mod tests {
     const CHILD: &str = "MAREEDB_TEST_PANIC";
 
     fn memory() -> NodeMemory {
-        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 16) };
-        NodeMemory::create(topology, "{}", RandomId::draw()).unwrap()
+        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 16) };
+        NodeMemory::create(topology, "{}", RandomId::generate()).unwrap()
     }
 
     #[test]
     fn a_process_that_aborts_is_not_ready() {
         let memory = memory();
-        let board = memory.board();
-        board.set(Gauge::Ready, 1);
-        report_end(&board, "a test");
-        let reader = memory.read_board(Role::Supervisor);
+        let status_page = memory.status_page();
+        status_page.set(Gauge::Ready, 1);
+        report_abort(&status_page, "a test");
+        let reader = memory.status_page_reader(Role::Supervisor);
         assert_eq!(reader.get(Gauge::Ready), 0);
         assert_eq!(reader.read(Cell::ExitReason), Some("a test".to_owned()));
     }
 
     /// Re-runs itself in a child process whose stderr is a full pipe that is never read.
     #[test]
-    fn a_panic_ends_the_process_though_stderr_is_full() {
+    fn a_panic_aborts_even_if_stderr_is_full() {
         if std::env::var_os(CHILD).is_some() {
-            let hook = panic_hook(memory().board(), Output::stderr().ok());
+            let hook = panic_hook(memory().status_page(), Output::stderr().ok());
             std::panic::set_hook(Box::new(hook));
             // Panic outside the test's own thread, so that only the hook can abort the process.
             let _ = std::thread::spawn(|| panic!("a test")).join();
             return;
         }
         let (reader, writer) = std::io::pipe().unwrap();
-        let mut filler = Output::over(writer.try_clone().unwrap().into());
+        let mut filler = Output::from_fd(writer.try_clone().unwrap().into());
         for _ in 0..2000 {
             filler.write_all(&[b'x'; 1024]).unwrap();
         }
@@ -252,12 +252,12 @@ mod tests {
             .stderr(writer)
             .spawn()
             .unwrap();
-        let began = Instant::now();
+        let started_at = Instant::now();
         let status = loop {
             if let Some(status) = child.try_wait().unwrap() {
                 break status;
             }
-            if began.elapsed() > Duration::from_secs(60) {
+            if started_at.elapsed() > Duration::from_secs(60) {
                 child.kill().unwrap();
                 panic!("the child process is blocked on stderr: {:?}", child.wait());
             }

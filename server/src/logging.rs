@@ -31,12 +31,12 @@ impl Level {
 
 /// The Raft library's log target. The library warns twice a second about an unreachable node, which consensusd already
 /// logs once. It is therefore limited to errors unless the filter names it.
-const QUIET_TARGET: &str = mareedb_consensusd::raft::LOG_TARGET;
+const RAFT_TARGET: &str = mareedb_consensusd::raft::LOG_TARGET;
 /// The BFT library's log target, which logs every vote.
-const VOTES_TARGET: &str = mareedb_consensusd::bft::core::LOG_TARGET;
+const BFT_TARGET: &str = mareedb_consensusd::bft::core::LOG_TARGET;
 /// A log target of storaged's executor. Its only output is an error at startup from a disk probe that storaged
 /// deliberately causes to fail.
-const SILENT_TARGET: &str = mareedb_storaged::shard::PROBE_LOG_TARGET;
+const DISK_PROBE_TARGET: &str = mareedb_storaged::shard::PROBE_LOG_TARGET;
 /// Process names as they appear in the log. The corresponding log targets have the prefix `mareedb_`.
 const PROCESSES: [&str; 4] = ["supervisor", "consensusd", "storaged", "gatewayd"];
 
@@ -61,7 +61,7 @@ pub fn filter(text: &str) -> Result<EnvFilter, String> {
         if PROCESSES.contains(&&part[..end]) { format!("mareedb_{part}") } else { part }
     });
     full.push_str(&parts.collect::<Vec<_>>().join(","));
-    for (target, level) in [(QUIET_TARGET, "error"), (VOTES_TARGET, "off"), (SILENT_TARGET, "off")] {
+    for (target, level) in [(RAFT_TARGET, "error"), (BFT_TARGET, "off"), (DISK_PROBE_TARGET, "off")] {
         if !text.contains(target) {
             full = format!("{full},{target}={level}");
         }
@@ -171,9 +171,9 @@ mod tests {
             ("warn,gatewayd::peer=trace", [finest.as_str(), "warn"]),
             ("mareedb_storaged=debug", ["mareedb_storaged=debug", "info"]),
         ] {
-            let shown = filter(text).unwrap().to_string();
-            let shown: Vec<&str> = shown.split(',').collect();
-            assert!(parts.iter().all(|part| shown.contains(part)), "{text}: {shown:?}");
+            let rendered = filter(text).unwrap().to_string();
+            let rendered: Vec<&str> = rendered.split(',').collect();
+            assert!(parts.iter().all(|part| rendered.contains(part)), "{text}: {rendered:?}");
         }
         let off = filter("off").unwrap().to_string();
         let at_info: Vec<&str> = off.split(',').filter(|it| it.contains("info")).collect();
@@ -185,16 +185,16 @@ mod tests {
         for good in ["info", "warn,mareedb_storaged=debug", "off"] {
             filter(good).unwrap();
         }
-        let shown = filter("info").unwrap().to_string();
-        let quiet = format!("{QUIET_TARGET}=error");
-        assert!(shown.contains(&quiet), "{shown}");
-        let named = format!("info,{QUIET_TARGET}=debug");
+        let rendered = filter("info").unwrap().to_string();
+        let quiet = format!("{RAFT_TARGET}=error");
+        assert!(rendered.contains(&quiet), "{rendered}");
+        let named = format!("info,{RAFT_TARGET}=debug");
         let named = filter(&named).unwrap().to_string();
         assert!(!named.contains(&quiet), "{named}");
         // Debug builds include `trace` events, but release builds do not.
         let finest = filter("trace,storaged=trace").unwrap().to_string();
-        let has = STATIC_MAX_LEVEL == LevelFilter::TRACE;
-        assert_eq!(finest.contains("mareedb_storaged=trace"), has, "{finest}");
+        let has_trace = STATIC_MAX_LEVEL == LevelFilter::TRACE;
+        assert_eq!(finest.contains("mareedb_storaged=trace"), has_trace, "{finest}");
         assert!(filter("loud=very").unwrap_err().contains("loud=very"));
     }
 }

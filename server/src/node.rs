@@ -55,10 +55,10 @@ pub fn run() -> ExitCode {
     let arguments = match Arguments::try_parse() {
         Ok(arguments) => arguments,
         Err(error) => {
-            let asked = !error.use_stderr();
+            let is_help_or_version = !error.use_stderr();
             // Help and version go to stdout; a failed write does not matter.
             let _ = error.print();
-            return if asked { ExitCode::Done } else { ExitCode::Usage };
+            return if is_help_or_version { ExitCode::Done } else { ExitCode::Usage };
         }
     };
     let config = match settings::load(&arguments.config) {
@@ -92,11 +92,11 @@ pub fn run() -> ExitCode {
             return ExitCode::Failed;
         }
     };
-    recover::withdraw_needless(&config);
+    recover::cancel_if_unnecessary(&config);
     let mut for_gateway = Vec::new();
     let files = (|| {
         if let Some(first) = certificates {
-            for_gateway.push((CERTIFICATES_FD, certificates::follow(config.clone(), first)?));
+            for_gateway.push((CERTIFICATES_FD, certificates::watch(config.clone(), first)?));
         }
         let audit = audit_file::path(&config).map(|path| audit_file::start(path, &mut for_gateway));
         audit.transpose()
@@ -122,7 +122,7 @@ fn reload(path: PathBuf, started_with: Config, level: logging::Level) -> Reload 
     Box::new(move || {
         let new = settings::load(&path)?;
         level.set(&new.log.level)?;
-        let changed = changed_beyond_level(&started_with, &new);
+        let changed = changes_requiring_restart(&started_with, &new);
         if !changed.is_empty() {
             tracing::warn!(
                 "only log.level was reloaded from {}; restart the node to apply the other changes: {}",
@@ -135,7 +135,7 @@ fn reload(path: PathBuf, started_with: Config, level: logging::Level) -> Reload 
 }
 
 /// Returns the names of the settings that differ, except `log.level`.
-fn changed_beyond_level(old: &Config, new: &Config) -> Vec<String> {
+fn changes_requiring_restart(old: &Config, new: &Config) -> Vec<String> {
     let settings = |config: &Config| {
         let sections = serde_json::to_value(config).unwrap_or_default();
         let mut settings = BTreeMap::new();
@@ -157,13 +157,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_level_can_change_while_it_runs() {
+    fn only_the_log_level_can_change_at_runtime() {
         let old = Config::default();
         let mut new = old.clone();
         new.log.level = "debug".to_owned();
-        assert!(changed_beyond_level(&old, &new).is_empty());
+        assert!(changes_requiring_restart(&old, &new).is_empty());
         new.server.rest_port = 1;
         new.cluster.node_id = Some("a".to_owned());
-        assert_eq!(changed_beyond_level(&old, &new), ["cluster.node_id", "server.rest_port"]);
+        assert_eq!(changes_requiring_restart(&old, &new), ["cluster.node_id", "server.rest_port"]);
     }
 }

@@ -28,16 +28,16 @@ struct Shared {
 impl Output {
     /// Creates a writer for a duplicate of stderr.
     pub fn stderr() -> io::Result<Output> {
-        Ok(Output::over(io::stderr().as_fd().try_clone_to_owned()?))
+        Ok(Output::from_fd(io::stderr().as_fd().try_clone_to_owned()?))
     }
 
     /// Creates a writer for `fd`.
-    pub fn over(fd: OwnedFd) -> Output {
+    pub fn from_fd(fd: OwnedFd) -> Output {
         let dropped = AtomicU64::new(0);
         Output { shared: Arc::new(Shared { fd, dropped }) }
     }
 
-    fn has_room(&self) -> bool {
+    fn is_writable(&self) -> bool {
         let mut fds = [PollFd::new(self.shared.fd.as_fd(), PollFlags::POLLOUT)];
         let ready = poll(&mut fds, PollTimeout::ZERO);
         let writable = fds[0].revents().is_some_and(|events| events.contains(PollFlags::POLLOUT));
@@ -46,11 +46,11 @@ impl Output {
 
     /// Writes as much of `bytes` as fits, which is nearly always the whole line. Returns whether everything was
     /// written.
-    fn write_if_room(&self, bytes: &[u8]) -> bool {
+    fn try_write(&self, bytes: &[u8]) -> bool {
         for chunk in bytes.chunks(CHUNK_BYTES) {
             // Two processes may race for the last free page. One write then blocks until the reader consumes a page,
             // which is rare and brief.
-            if !self.has_room() || nix::unistd::write(&self.shared.fd, chunk).is_err() {
+            if !self.is_writable() || nix::unistd::write(&self.shared.fd, chunk).is_err() {
                 return false;
             }
         }
@@ -63,10 +63,10 @@ impl Write for Output {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let dropped = self.shared.dropped.swap(0, Ordering::Relaxed);
         let reported = dropped == 0
-            || self.write_if_room(format!("[{dropped} log lines were dropped: stderr was full]\n").as_bytes());
+            || self.try_write(format!("[{dropped} log lines were dropped: stderr was full]\n").as_bytes());
         if !reported {
             self.shared.dropped.fetch_add(dropped + 1, Ordering::Relaxed);
-        } else if !self.write_if_room(bytes) {
+        } else if !self.try_write(bytes) {
             self.shared.dropped.fetch_add(1, Ordering::Relaxed);
         }
         Ok(bytes.len())
@@ -89,9 +89,9 @@ mod tests {
     use std::io::Read;
 
     #[test]
-    fn a_full_pipe_blocks_nobody_and_dropped_lines_are_reported() {
+    fn a_full_pipe_does_not_block_and_dropped_lines_are_reported() {
         let (mut reader, writer) = io::pipe().unwrap();
-        let mut output = Output::over(OwnedFd::from(writer));
+        let mut output = Output::from_fd(OwnedFd::from(writer));
         let line = [b"x".repeat(999), b"\n".to_vec()].concat();
         // Write more than a default pipe holds (64 KiB, or one page for a user with many pipes).
         for _ in 0..200 {
@@ -99,8 +99,8 @@ mod tests {
         }
         let lost = output.shared.dropped.load(Ordering::Relaxed);
         assert!((100..200).contains(&lost), "{lost}");
-        let mut taken = vec![0; 32_000];
-        reader.read_exact(&mut taken).unwrap();
+        let mut consumed = vec![0; 32_000];
+        reader.read_exact(&mut consumed).unwrap();
         output.write_all(b"after\n").unwrap();
         drop(output);
         let mut rest = String::new();

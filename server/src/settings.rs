@@ -2,7 +2,7 @@
 //! directory.
 
 use super::logging;
-use mareedb_config::{Config, why_never_found};
+use mareedb_config::{Config, missing_peers_problem};
 use std::path::Path;
 
 /// Reads and validates the configuration file. The error lists all problems found.
@@ -12,8 +12,8 @@ pub fn load(path: &Path) -> Result<Config, String> {
         let filter = filter.map(|message| ("log.level".to_owned(), message));
         // An existing member knows its peers regardless of its configuration.
         let has_data = Path::new(&config.server.data_dir).join("log/shard-0").is_dir();
-        let never_found = why_never_found(&config.cluster).filter(|_| !has_data);
-        filter.into_iter().chain(never_found).collect()
+        let missing_peers = missing_peers_problem(&config.cluster).filter(|_| !has_data);
+        filter.into_iter().chain(missing_peers).collect()
     })
     .map_err(|problems| problems.to_string())
 }
@@ -41,7 +41,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_new_node_has_to_be_told_of_others() {
+    fn only_a_new_node_requires_peers() {
         let data = tempfile::tempdir().unwrap();
         let text = format!("[server]\ndata_dir = \"{}\"\n[cluster]\nenabled = true\n", data.path().display());
         let report = loaded(&text).unwrap_err();

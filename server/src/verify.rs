@@ -12,8 +12,8 @@ use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::Path;
 
 /// The message for a directory without findings, which also states the limits of an offline check.
-const SOUND: &str = "ok: no file is modified, truncated or corrupt, and the log matches the state.\nTampering that also recomputed all checksums can be detected only by comparing nodes: start this node and run maree-db-cli tamperlock seal";
-const WAY_OUT: &str = "Nothing was changed. A node with a TamperLock chain rebuilds damaged state from its peers when it starts: see docs/runbooks/chain-mismatch.md\nFor a damaged log or manifest, or a standalone node, see docs/runbooks/lost-node.md";
+const INTACT_MESSAGE: &str = "ok: no file is modified, truncated or corrupt, and the log matches the state.\nTampering that also recomputed all checksums can be detected only by comparing nodes: start this node and run maree-db-cli tamperlock seal";
+const REMEDY_MESSAGE: &str = "Nothing was changed. A node with a TamperLock chain rebuilds damaged state from its peers when it starts: see docs/runbooks/chain-mismatch.md\nFor a damaged log or manifest, or a standalone node, see docs/runbooks/lost-node.md";
 
 /// Locks the data directory so that no node can start on it. Returns `None` if the lock file does not exist, as in some
 /// copied directories.
@@ -27,8 +27,8 @@ pub fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
     };
     let mut entries = data_dir.read_dir().map_err(|it| failed(data_dir, it))?;
     if entries.next().is_none() {
-        let why = format!("{} is empty: no node has used this directory. Check server.data_dir", data_dir.display());
-        return Err((ExitCode::Io, why));
+        let reason = format!("{} is empty: no node has used this directory. Check server.data_dir", data_dir.display());
+        return Err((ExitCode::Io, reason));
     }
     let path = data_dir.join("LOCK");
     let file = match File::open(&path) {
@@ -38,8 +38,8 @@ pub fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => {
-            let why = "the node is running: stop it first (systemctl stop mareedb), or verify all nodes online with maree-db-cli tamperlock seal";
-            Err((ExitCode::Locked, why.into()))
+            let reason = "the node is running: stop it first (systemctl stop mareedb), or verify all nodes online with maree-db-cli tamperlock seal";
+            Err((ExitCode::Locked, reason.into()))
         }
         Err(TryLockError::Error(error)) => Err(failed(&path, error)),
     }
@@ -57,7 +57,7 @@ fn line(verified: &Verified) -> String {
 fn table(report: &Report) -> String {
     let verified = report.verified.iter().map(line);
     let findings = report.findings.iter().map(|it| format!("{}\n", it.text));
-    let end = if report.findings.is_empty() { SOUND } else { WAY_OUT };
+    let end = if report.findings.is_empty() { INTACT_MESSAGE } else { REMEDY_MESSAGE };
     verified.chain(findings).collect::<String>() + end
 }
 
@@ -97,8 +97,8 @@ pub fn with_progress(config: &Config) -> Report {
 pub fn run(config: &Config, format: Format) -> ExitCode {
     let _lock = match lock(Path::new(&config.server.data_dir)) {
         Ok(lock) => lock,
-        Err((exit, why)) => {
-            let _ = writeln!(std::io::stderr(), "error: {why}");
+        Err((exit, reason)) => {
+            let _ = writeln!(std::io::stderr(), "error: {reason}");
             return exit;
         }
     };

@@ -13,7 +13,7 @@ use std::time::Instant;
 
 const SESSIONS: u64 = 3;
 /// Number of in-flight requests per session.
-const OPEN: u64 = 20;
+const IN_FLIGHT: u64 = 20;
 const ENTRIES: u64 = 40_000;
 const KEYS: u64 = 10_000;
 
@@ -21,7 +21,7 @@ fn entry(index: u64, command: &Command) -> LogEntry {
     let revision = Revision::from_unix_ms(1_700_000_000_000 + index);
     LogEntry {
         position: LogPosition { term: 1, index },
-        body: EntryBody::Normal(Stamp::at(revision).on(&encode_command(command))),
+        body: EntryBody::Normal(Stamp::at(revision).prepend_to(&encode_command(command))),
     }
 }
 
@@ -35,7 +35,7 @@ fn log() -> Vec<LogEntry> {
             origin: SessionRef {
                 session: session(number % SESSIONS),
                 sequence,
-                low_water: sequence.saturating_sub(OPEN),
+                low_water: sequence.saturating_sub(IN_FLIGHT),
             },
             epoch: 1,
             idempotency: None,
@@ -67,11 +67,11 @@ fn main() {
             cache_bytes: 32 << 20,
             unflushed_bytes_max: 8 << 20,
             proofs_bytes: 1 << 20,
-            first_rules: Rules::default(),
+            initial_rules: Rules::default(),
         })
         .expect("failed to open the store");
-        store.create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole()).expect("failed to create the replica");
-        let began = Instant::now();
+        store.create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::full()).expect("failed to create the replica");
+        let started = Instant::now();
         let mut flushing = 0;
         for entries in log.chunks(batch) {
             store.apply(FIRST_DATA_GROUP, entries, 0).expect("failed to apply entries");
@@ -81,12 +81,12 @@ fn main() {
                 flushing += now.elapsed().as_micros();
             }
         }
-        let took = began.elapsed().as_micros() - flushing;
-        let figures = format!(
+        let elapsed = started.elapsed().as_micros() - flushing;
+        let line = format!(
             "batches of {batch:>3}: {:>6.2} us per entry, plus {:>6.2} us per entry for flushes\n",
-            took as f64 / log.len() as f64,
+            elapsed as f64 / log.len() as f64,
             flushing as f64 / log.len() as f64,
         );
-        std::io::stdout().write_all(figures.as_bytes()).expect("failed to write to standard output");
+        std::io::stdout().write_all(line.as_bytes()).expect("failed to write to standard output");
     }
 }

@@ -28,7 +28,7 @@ fn main() {
     let group = FIRST_DATA_GROUP;
     for number in 0..=BATCHES {
         let change = if number == 0 {
-            Change::Create { group, replica: ReplicaId(1), range: KeyRange::whole() }
+            Change::Create { group, replica: ReplicaId(1), range: KeyRange::full() }
         } else {
             let entry = LogEntry {
                 position: LogPosition { term: 1, index: number - 1 },
@@ -46,7 +46,7 @@ fn main() {
             log.written(begin.lsn);
         }
         let id = OperationId { generation: RandomId(1), position: number };
-        let write = log.take(vec![Record::Operation { id, change }]).expect("the record should be consistent with the log");
+        let write = log.append(vec![Record::Operation { id, change }]).expect("the record should be consistent with the log");
         disk.write(write.location.segment, write.location.offset, &write.bytes).expect("failed to write the batch");
         log.written(write.lsn);
     }
@@ -57,16 +57,16 @@ fn main() {
 fn measure(disk: &mut StdDisk) {
     let key = disk.key().expect("failed to read the log key");
     for _ in 0..10 {
-        let began = Instant::now();
+        let started = Instant::now();
         let recovered =
             mareedb_storaged::log::recover::recover(disk, key, 8 << 20, 0, &|| ()).expect("failed to recover the log");
-        let took = began.elapsed().as_micros();
+        let elapsed = started.elapsed().as_micros();
         let text = format!(
             "up to batch {} in {} segments, {} entries: {:.1} ms\n",
             recovered.next_lsn - 1,
             recovered.segments.len(),
             recovered.index.groups.values().map(|group| group.entries.len()).sum::<usize>(),
-            took as f64 / 1000.0
+            elapsed as f64 / 1000.0
         );
         std::io::stdout().write_all(text.as_bytes()).expect("failed to write to standard output");
     }

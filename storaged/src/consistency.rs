@@ -5,7 +5,7 @@
 //! and the state machines must contain everything that the log has purged (SM-10). Nothing is written before this
 //! check, so an operator can still supply the missing files.
 
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use crate::log::Log;
 use crate::log::failpoint::{Failpoint, failpoint};
 use crate::log::index::Index;
@@ -19,15 +19,15 @@ use std::path::Path;
 const REMEDY: &str = "copy the whole data directory again, as it was when this node last stopped. If that is not possible, the member is lost and must be replaced: see docs/runbooks/lost-node.md";
 
 /// Returns the exit reason, including the remedy, for data that is missing from `path`.
-pub fn incomplete(exit: ExitCode, path: &Path, what: &str) -> Ended {
-    Ended::Failed(exit, format!("{}: {what}; {REMEDY}", path.display()))
+pub fn incomplete(exit: ExitCode, path: &Path, message: &str) -> ExitReason {
+    ExitReason::Failed(exit, format!("{}: {message}; {REMEDY}", path.display()))
 }
 
 /// Checks that the state machines are consistent with the log. Call this before writing to `log_dir`.
 ///
 /// # Errors
 /// Returns an error if the log or a state machine is incomplete, or on an I/O error.
-pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), Ended> {
+pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), ExitReason> {
     for (group, state) in log.replicas() {
         let persisted = store.persisted(*group).and_then(|meta| meta.last_applied);
         // SM-10
@@ -35,21 +35,21 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), Ended> {
             && persisted.is_none_or(|at| at.index < purged.index)
         {
             let has = persisted.map_or("nothing".to_owned(), |at| format!("entries up to {at}"));
-            let what = format!("state is missing: the state of {group} contains {has}, but the log starts after {purged}");
-            return Err(incomplete(ExitCode::StateDamaged, store.dir(), &what));
+            let message = format!("state is missing: the state of {group} contains {has}, but the log starts after {purged}");
+            return Err(incomplete(ExitCode::StateDamaged, store.dir(), &message));
         }
         // LOG-10: the exception is an interrupted snapshot installation, after which only the state machine has the
         // snapshot.
         if let Some(applied) = persisted
-            && log.lacks(*group, applied)
+            && log.is_missing(*group, applied)
             && !store.is_received_snapshot(*group)?
             && !failpoint(Failpoint::Ahead)
         {
             let last = state.last.map_or("nothing".to_owned(), |last| last.to_string());
-            let what = format!(
+            let message = format!(
                 "the end of the log is missing: {group} has acknowledged and applied entries up to {applied}, but the log ends with {last}"
             );
-            return Err(incomplete(ExitCode::LogDamaged, log_dir, &what));
+            return Err(incomplete(ExitCode::LogDamaged, log_dir, &message));
         }
     }
     Ok(())
@@ -64,7 +64,7 @@ pub fn check_orphans<'a>(
     store: &Store,
     logs: impl Iterator<Item = &'a Log> + Clone,
     data_dir: &Path,
-) -> Result<(), Ended> {
+) -> Result<(), ExitReason> {
     let known = |group: &GroupId| logs.clone().any(|log| log.index.groups.contains_key(group));
     let orphan = store
         .replicas()
@@ -74,8 +74,8 @@ pub fn check_orphans<'a>(
     let Some((group, applied)) = orphan else {
         return Ok(());
     };
-    let what = format!("{group} has applied entries up to {applied}, but its log is missing");
-    Err(incomplete(ExitCode::LogDamaged, &data_dir.join("log"), &what))
+    let message = format!("{group} has applied entries up to {applied}, but its log is missing");
+    Err(incomplete(ExitCode::LogDamaged, &data_dir.join("log"), &message))
 }
 
 /// Drops empty replicas that are not in any log. Call this after [`check_orphans`].
@@ -85,7 +85,7 @@ pub fn check_orphans<'a>(
 ///
 /// # Errors
 /// Returns an error if a replica cannot be removed from the disk.
-pub fn drop_unlogged<'a>(store: &Store, logs: &(impl Iterator<Item = &'a Log> + Clone)) -> Result<(), Ended> {
+pub fn drop_unlogged<'a>(store: &Store, logs: &(impl Iterator<Item = &'a Log> + Clone)) -> Result<(), ExitReason> {
     for (group, replica, _) in store.replicas() {
         let is_known = logs.clone().any(|log| log.index.groups.contains_key(&group));
         // A quarantined replica is not known to be empty.

@@ -1,6 +1,6 @@
 //! Distinguishes a failing disk from a full disk or a missing file, and records the first fault (STO-FAULT).
 
-use mareedb_ipc::{BoardWriter, Gauge};
+use mareedb_ipc::{StatusPageWriter, Gauge};
 use std::error::Error;
 use std::io;
 use std::path::Path;
@@ -55,11 +55,11 @@ pub fn is_full(error: &io::Error) -> bool {
 static FIRST_FAULT: OnceLock<String> = OnceLock::new();
 
 /// The status page on which [`record_fault`] immediately publishes the first fault.
-static BOARD: OnceLock<BoardWriter> = OnceLock::new();
+static STATUS_PAGE: OnceLock<StatusPageWriter> = OnceLock::new();
 
 /// Sets the status page on which this process publishes disk faults.
-pub fn show_faults_on(board: BoardWriter) {
-    BOARD.get_or_init(|| board);
+pub fn publish_faults_on(status_page: StatusPageWriter) {
+    STATUS_PAGE.get_or_init(|| status_page);
 }
 
 /// Records the error if it is a disk fault. The main thread then exits the process.
@@ -75,10 +75,10 @@ pub fn record_deletion(data_dir: &Path) {
     record(format!("{} was deleted while the node was running", data_dir.display()));
 }
 
-fn record(what: String) {
-    FIRST_FAULT.get_or_init(|| what);
-    if let Some(board) = BOARD.get() {
-        board.set(Gauge::DiskFault, 1);
+fn record(message: String) {
+    FIRST_FAULT.get_or_init(|| message);
+    if let Some(status_page) = STATUS_PAGE.get() {
+        status_page.set(Gauge::DiskFault, 1);
     }
 }
 
@@ -95,7 +95,7 @@ mod tests {
 
     /// STO-FAULT
     #[test]
-    fn a_fault_is_one_whatever_a_library_wraps_around_it() {
+    fn wrapped_errors_are_recognised_as_faults() {
         for (code, fault) in [(libc::EIO, true), (libc::ENOSPC, false)] {
             let error = || io::Error::from_raw_os_error(code);
             let kind = error().kind();
@@ -116,15 +116,15 @@ mod tests {
 
     /// STO-FAULT
     #[test]
-    fn a_fault_is_recorded_and_shown_whoever_gets_the_error() {
+    fn a_fault_is_recorded_and_published_on_error_conversion() {
         use crate::state::StoreError;
         use mareedb_ipc::Role;
         use mareedb_ipc::testing::NodeInProcess;
         let node = NodeInProcess::small("{}");
-        let board = node.attach(Role::Storage).board();
-        show_faults_on(board.clone());
+        let status_page = node.attach(Role::Storage).status_page();
+        publish_faults_on(status_page.clone());
         let _ = StoreError::from(io::Error::from_raw_os_error(libc::EIO));
-        assert!(first_fault().is_some_and(|why| why.contains("error 5")));
-        assert_eq!(board.reader().get(Gauge::DiskFault), 1);
+        assert!(first_fault().is_some_and(|reason| reason.contains("error 5")));
+        assert_eq!(status_page.reader().get(Gauge::DiskFault), 1);
     }
 }

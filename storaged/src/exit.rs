@@ -9,7 +9,7 @@ use std::io;
 
 /// The reason for which a thread makes storaged exit.
 #[derive(Debug)]
-pub enum Ended {
+pub enum ExitReason {
     /// The supervisor requested a graceful stop.
     Stopped,
     /// A ring is corrupt.
@@ -18,48 +18,48 @@ pub enum Ended {
     Failed(ExitCode, String),
 }
 
-impl From<RingError> for Ended {
+impl From<RingError> for ExitReason {
     fn from(error: RingError) -> Self {
-        Ended::Ring(error)
+        ExitReason::Ring(error)
     }
 }
 
-impl From<LogError> for Ended {
+impl From<LogError> for ExitReason {
     fn from(error: LogError) -> Self {
         let exit = match &error {
             LogError::Io(error) => exit_code_of(error),
             LogError::Key(_) | LogError::Damaged { .. } => ExitCode::LogDamaged,
             LogError::Newer { .. } => ExitCode::NewerData,
         };
-        Ended::Failed(exit, error.to_string())
+        ExitReason::Failed(exit, error.to_string())
     }
 }
 
-impl From<StoreError> for Ended {
+impl From<StoreError> for ExitReason {
     fn from(error: StoreError) -> Self {
         let exit = match error {
             StoreError::Io(ref error) => exit_code_of(error),
-            StoreError::Unsettled(_) => ExitCode::Io,
+            StoreError::DurabilityUnknown(_) => ExitCode::Io,
             StoreError::Damaged(_) => ExitCode::StateDamaged,
             StoreError::Newer(_) => ExitCode::NewerData,
             StoreError::NoReplica(_)
             | StoreError::Quarantined(_)
-            | StoreError::Hole { .. }
-            | StoreError::Refused(_) => ExitCode::Internal,
+            | StoreError::LogGap { .. }
+            | StoreError::Rejected(_) => ExitCode::Internal,
         };
-        Ended::Failed(exit, error.to_string())
+        ExitReason::Failed(exit, error.to_string())
     }
 }
 
-impl Ended {
+impl ExitReason {
     /// Returns the exit reason for a violated invariant.
-    pub fn broken(why: impl Into<String>) -> Ended {
-        Ended::Failed(ExitCode::Internal, why.into())
+    pub fn internal(reason: impl Into<String>) -> ExitReason {
+        ExitReason::Failed(ExitCode::Internal, reason.into())
     }
 
     /// Returns the exit reason for a failure to spawn a thread. A restart may succeed.
-    pub fn no_thread(error: &io::Error) -> Ended {
-        Ended::Failed(
+    pub fn spawn_failed(error: &io::Error) -> ExitReason {
+        ExitReason::Failed(
             ExitCode::Failed,
             format!(
                 "cannot start a thread: {error}. Raise the process limit (the unit's TasksMax, the container's pids limit, ulimit -u) or the memory limit (MemoryMax, ulimit -d), whichever was reached"
@@ -68,28 +68,28 @@ impl Ended {
     }
 
     /// Returns the exit reason for a thread that panicked with `payload`.
-    pub fn panicked(thread: &str, payload: &(dyn Any + Send)) -> Ended {
+    pub fn panicked(thread: &str, payload: &(dyn Any + Send)) -> ExitReason {
         let message = payload
             .downcast_ref::<&str>()
             .copied()
             .or_else(|| payload.downcast_ref::<String>().map(String::as_str))
             .unwrap_or("no message");
-        Ended::broken(format!("{thread} panicked: {message}"))
+        ExitReason::internal(format!("{thread} panicked: {message}"))
     }
 
     /// Overrides this reason with the disk fault, if there was one. Any other reason, even a graceful stop, is treated
     /// as a consequence of the fault.
-    pub(crate) fn after_fault(self, first_fault: Option<&str>) -> Ended {
+    pub(crate) fn after_fault(self, first_fault: Option<&str>) -> ExitReason {
         let Some(fault) = first_fault else {
             return self;
         };
-        let why = match self {
-            Ended::Failed(ExitCode::DiskFault, _) => return self,
-            Ended::Failed(_, why) => format!("{fault}; then {why}"),
-            Ended::Ring(error) => format!("{fault}; then {error}"),
-            Ended::Stopped => format!("{fault} (during shutdown)"),
+        let reason = match self {
+            ExitReason::Failed(ExitCode::DiskFault, _) => return self,
+            ExitReason::Failed(_, reason) => format!("{fault}; then {reason}"),
+            ExitReason::Ring(error) => format!("{fault}; then {error}"),
+            ExitReason::Stopped => format!("{fault} (during shutdown)"),
         };
-        Ended::Failed(ExitCode::DiskFault, why)
+        ExitReason::Failed(ExitCode::DiskFault, reason)
     }
 }
 
@@ -105,7 +105,7 @@ mod tests {
     use crate::log::{Log, LogOptions};
 
     #[test]
-    fn a_damaged_key_of_the_log_is_damage_and_not_the_disks_fault() {
+    fn a_corrupt_log_key_is_not_a_disk_fault() {
         let dir = tempfile::tempdir().unwrap();
         let mut disk = StdDisk::open(dir.path()).unwrap();
         disk.key().unwrap();
@@ -113,14 +113,14 @@ mod tests {
         std::fs::write(dir.path().join("key"), b"no key").unwrap();
         let options = LogOptions { segment_bytes: 1 << 20, cache_bytes_max: 1 << 20, writer: 1, acknowledged: 0 };
         let error = Log::open(&mut disk, options, &|| ()).err().unwrap();
-        let Ended::Failed(exit, why) = Ended::from(error) else {
+        let ExitReason::Failed(exit, reason) = ExitReason::from(error) else {
             panic!("expected a failure");
         };
-        assert_eq!(exit, ExitCode::LogDamaged, "{why}");
+        assert_eq!(exit, ExitCode::LogDamaged, "{reason}");
     }
 
     #[test]
-    fn a_full_disk_and_a_missing_file_are_no_fault() {
+    fn a_full_disk_and_a_missing_file_are_not_faults() {
         for code in [libc::ENOSPC, libc::ENOENT, libc::EACCES, libc::EDQUOT, libc::EMFILE] {
             let error = io::Error::from_raw_os_error(code);
             assert_eq!(exit_code_of(&error), ExitCode::Io, "{error}");
@@ -133,18 +133,18 @@ mod tests {
 
     /// STO-FAULT
     #[test]
-    fn whatever_follows_a_fault_ends_with_its_code() {
+    fn a_disk_fault_overrides_any_exit_reason() {
         let reasons =
-            || [Ended::Stopped, Ended::broken("a test"), Ended::Failed(ExitCode::DiskFault, "EIO".to_owned())];
-        for ended in reasons() {
-            let Ended::Failed(ExitCode::DiskFault, why) = ended.after_fault(Some("EIO")) else {
+            || [ExitReason::Stopped, ExitReason::internal("a test"), ExitReason::Failed(ExitCode::DiskFault, "EIO".to_owned())];
+        for exit_reason in reasons() {
+            let ExitReason::Failed(ExitCode::DiskFault, reason) = exit_reason.after_fault(Some("EIO")) else {
                 panic!("expected the disk fault exit code");
             };
-            assert!(why.starts_with("EIO"), "{why}");
+            assert!(reason.starts_with("EIO"), "{reason}");
         }
-        for ended in reasons() {
-            let before = format!("{ended:?}");
-            assert_eq!(format!("{:?}", ended.after_fault(None)), before);
+        for exit_reason in reasons() {
+            let before = format!("{exit_reason:?}");
+            assert_eq!(format!("{:?}", exit_reason.after_fault(None)), before);
         }
     }
 }

@@ -6,7 +6,7 @@
 //! published on the status page before the marker is written, so the supervisor does not restart the process even if it
 //! dies in between.
 
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use crate::io::sync_dir;
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::world::wall_ms;
@@ -14,48 +14,48 @@ use std::fs::{self, File};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 
-const MARK: &str = "DISK_FAULT";
+const MARKER_FILE: &str = "DISK_FAULT";
 /// Maximum number of bytes of the marker that an error message quotes.
-const SHOWN_BYTES_MAX: usize = 600;
+const EXCERPT_BYTES_MAX: usize = 600;
 
 /// Prevents startup on data that a disk fault may have affected.
 ///
 /// # Errors
 /// Returns an error if the marker exists or cannot be read. The message includes the marker's content and the remedies.
-pub fn check(data_dir: &Path) -> Result<(), Ended> {
-    refuse_if_marked(data_dir, fs::read(mark(data_dir)))
+pub fn check(data_dir: &Path) -> Result<(), ExitReason> {
+    reject_if_marked(data_dir, fs::read(marker_path(data_dir)))
 }
 
-fn refuse_if_marked(data_dir: &Path, read: io::Result<Vec<u8>>) -> Result<(), Ended> {
-    let mark = mark(data_dir);
+fn reject_if_marked(data_dir: &Path, read: io::Result<Vec<u8>>) -> Result<(), ExitReason> {
+    let marker_path = marker_path(data_dir);
     let content = match read {
         Ok(content) => content,
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
-            let (dir, mark) = (data_dir.display(), mark.display());
-            let why = format!("cannot check for {mark}: {error}. Make the node's user the owner of {dir}: chown -R USER {dir}");
-            return Err(Ended::Failed(ExitCode::NoPermission, why));
+            let (dir, marker_path) = (data_dir.display(), marker_path.display());
+            let reason = format!("cannot check for {marker_path}: {error}. Make the node's user the owner of {dir}: chown -R USER {dir}");
+            return Err(ExitReason::Failed(ExitCode::NoPermission, reason));
         }
         Err(error) => error.to_string().into_bytes(),
     };
     drop_cached_pages(data_dir);
-    let shown = &content[..content.len().min(SHOWN_BYTES_MAX)];
-    Err(Ended::Failed(
+    let excerpt = &content[..content.len().min(EXCERPT_BYTES_MAX)];
+    Err(ExitReason::Failed(
         ExitCode::DiskFault,
         format!(
             "the disk failed earlier ({}), so the data in {} may be corrupt. Check the disk. Then either remove {} to use the existing data, which is verified as it is read, or treat the node as lost; see docs/runbooks/disk-fault.md",
-            String::from_utf8_lossy(shown).trim_end(),
+            String::from_utf8_lossy(excerpt).trim_end(),
             data_dir.display(),
-            mark.display()
+            marker_path.display()
         ),
     ))
 }
 
 /// Writes the marker on a best-effort basis, and drops the cached pages of the data directory.
-pub fn leave(data_dir: &Path, why: &str) {
+pub fn write(data_dir: &Path, reason: &str) {
     let at = wall_ms() / 1000;
-    let written = File::create(mark(data_dir)).and_then(|mut file| {
-        writeln!(file, "unix time {at}: {why}")?;
+    let written = File::create(marker_path(data_dir)).and_then(|mut file| {
+        writeln!(file, "unix time {at}: {reason}")?;
         file.sync_all()
     });
     if let Err(error) = written.and_then(|()| sync_dir(data_dir)) {
@@ -64,8 +64,8 @@ pub fn leave(data_dir: &Path, why: &str) {
     drop_cached_pages(data_dir);
 }
 
-fn mark(data_dir: &Path) -> PathBuf {
-    data_dir.join(MARK)
+fn marker_path(data_dir: &Path) -> PathBuf {
+    data_dir.join(MARKER_FILE)
 }
 
 /// Recursively drops a directory's files from the page cache, on a best-effort basis.
@@ -87,39 +87,39 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_directory_that_somebody_else_owns_is_no_failed_disk() {
-        let refused = |code| refuse_if_marked(Path::new("/d"), Err(io::Error::from_raw_os_error(code)));
-        assert!(refused(libc::ENOENT).is_ok());
+    fn a_permission_error_is_not_a_disk_fault() {
+        let check_with = |code| reject_if_marked(Path::new("/d"), Err(io::Error::from_raw_os_error(code)));
+        assert!(check_with(libc::ENOENT).is_ok());
         for (code, exit) in [(libc::EACCES, ExitCode::NoPermission), (libc::EIO, ExitCode::DiskFault)] {
-            assert!(matches!(refused(code), Err(Ended::Failed(ended, _)) if ended == exit));
+            assert!(matches!(check_with(code), Err(ExitReason::Failed(actual, _)) if actual == exit));
         }
     }
 
     /// STO-FAULT
     #[test]
-    fn the_data_is_refused_until_somebody_has_removed_the_mark() {
+    fn startup_is_rejected_until_the_marker_is_removed() {
         let dir = tempfile::tempdir().unwrap();
         check(dir.path()).unwrap();
-        leave(dir.path(), "write of batch 7: Input/output error");
+        write(dir.path(), "write of batch 7: Input/output error");
         for _ in 0..2 {
-            let Err(Ended::Failed(exit, why)) = check(dir.path()) else {
+            let Err(ExitReason::Failed(exit, reason)) = check(dir.path()) else {
                 panic!("startup should be rejected");
             };
             assert_eq!(exit, ExitCode::DiskFault);
-            assert!(why.contains("batch 7") && why.contains(MARK), "{why}");
+            assert!(reason.contains("batch 7") && reason.contains(MARKER_FILE), "{reason}");
         }
-        fs::remove_file(dir.path().join(MARK)).unwrap();
+        fs::remove_file(dir.path().join(MARKER_FILE)).unwrap();
         check(dir.path()).unwrap();
     }
 
     #[test]
-    fn a_mark_that_is_no_text_or_no_file_is_one() {
+    fn a_binary_file_or_directory_counts_as_a_marker() {
         let dir = tempfile::tempdir().unwrap();
-        let mark = dir.path().join(MARK);
-        fs::write(&mark, vec![0xff; 10_000]).unwrap();
+        let marker_path = dir.path().join(MARKER_FILE);
+        fs::write(&marker_path, vec![0xff; 10_000]).unwrap();
         assert!(check(dir.path()).is_err());
-        fs::remove_file(&mark).unwrap();
-        fs::create_dir(mark).unwrap();
+        fs::remove_file(&marker_path).unwrap();
+        fs::create_dir(marker_path).unwrap();
         assert!(check(dir.path()).is_err());
     }
 }

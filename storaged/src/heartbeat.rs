@@ -4,7 +4,7 @@
 //! heartbeats between reads, but opening a large store is a single call into the engine.
 
 use flume::{RecvTimeoutError, bounded};
-use mareedb_ipc::BoardWriter;
+use mareedb_ipc::StatusPageWriter;
 use nix::time::{ClockId, clock_gettime};
 use std::time::Duration;
 
@@ -13,29 +13,29 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Runs `work` on this thread, and sends heartbeats while the thread's CPU time advances. It advances after every
 /// completed read, but not while the thread is blocked on a hung disk.
-pub fn beat_during<T>(board: &BoardWriter, work: impl FnOnce() -> T) -> T {
-    let clock = own_clock();
+pub fn beat_during<T>(status_page: &StatusPageWriter, work: impl FnOnce() -> T) -> T {
+    let clock = thread_cpu_clock();
     std::thread::scope(|scope| {
-        let (working, ended) = bounded::<()>(0);
+        let (working, finished) = bounded::<()>(0);
         scope.spawn(move || {
             let mut last = None;
-            while ended.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
+            while finished.recv_timeout(CHECK_INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // Without a clock there are no heartbeats.
                 let used = clock.and_then(|clock| clock_gettime(clock).ok());
                 if used != last {
                     last = used;
-                    board.beat();
+                    status_page.heartbeat();
                 }
             }
         });
-        let done = work();
+        let result = work();
         drop(working);
-        done
+        result
     })
 }
 
 /// Returns the CPU-time clock of the calling thread.
-fn own_clock() -> Option<ClockId> {
+fn thread_cpu_clock() -> Option<ClockId> {
     let mut clock = 0;
     // SAFETY: the id of the calling thread is valid, and `clock` is only written during the call.
     let failed = unsafe { libc::pthread_getcpuclockid(libc::pthread_self(), &mut clock) };
@@ -50,18 +50,18 @@ mod tests {
     use std::time::Instant;
 
     #[test]
-    fn work_beats_while_it_gets_on_and_not_while_it_waits() {
+    fn heartbeats_are_sent_only_while_work_progresses() {
         let node = NodeInProcess::small("{}");
-        let board = node.attach(Role::Storage).board();
-        let beats = || board.reader().beats();
+        let status_page = node.attach(Role::Storage).status_page();
+        let beats = || status_page.reader().heartbeats();
         let before = beats();
-        beat_during(&board, || {
-            let began = Instant::now();
+        beat_during(&status_page, || {
+            let started = Instant::now();
             while beats() < before + 3 {
-                assert!(began.elapsed() < Duration::from_secs(60), "no heartbeat");
+                assert!(started.elapsed() < Duration::from_secs(60), "no heartbeat");
             }
         });
-        let waited = beat_during(&board, || {
+        let waited = beat_during(&status_page, || {
             let before = beats();
             std::thread::sleep(6 * CHECK_INTERVAL);
             beats() - before

@@ -18,15 +18,15 @@ pub mod state;
 mod status_page;
 pub mod verify;
 
-use exit::Ended;
+use exit::ExitReason;
 use mareedb_config::Config;
-use mareedb_ipc::{BoardWriter, ExitCode, Gauge, Inheritance, Lane, RingError, Role, Waiter};
+use mareedb_ipc::{StatusPageWriter, ExitCode, Gauge, Inheritance, Channel, RingError, Role, Waiter};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use shard::open::{log_options, open_shard_log, store_options};
-use shard::{Acknowledged, Answers, Parts};
+use shard::{Acknowledged, Responder, Parts};
 use state::Store;
-use status_page::BoardStatus;
+use status_page::StatusPublisher;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -38,68 +38,68 @@ const WATCH_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Runs storaged until SIGTERM or a failure.
 pub fn run(inheritance: Inheritance, config: &Config) -> ExitCode {
-    let board = inheritance.board();
-    disk_error::show_faults_on(board.clone());
+    let status_page = inheritance.status_page();
+    disk_error::publish_faults_on(status_page.clone());
     let mut data_dir = None;
-    let ended = serve(inheritance, config, &mut data_dir);
+    let exit_reason = serve(inheritance, config, &mut data_dir);
     // A flush may hit a deleted data directory before the status thread notices it. Record the fault here, or the next
     // storaged would create a new directory.
-    if let (Ended::Failed(..), Some(dir)) = (&ended, &data_dir)
-        && dir.try_exists().is_ok_and(|is_there| !is_there)
+    if let (ExitReason::Failed(..), Some(dir)) = (&exit_reason, &data_dir)
+        && dir.try_exists().is_ok_and(|exists| !exists)
     {
         disk_error::record_deletion(dir);
     }
-    let ended = ended.after_fault(disk_error::first_fault());
-    report_end(&board, data_dir.as_deref(), ended)
+    let exit_reason = exit_reason.after_fault(disk_error::first_fault());
+    report_exit(&status_page, data_dir.as_deref(), exit_reason)
 }
 
 /// Publishes the exit reason on the status page. After a disk fault, also writes the fault marker to `data_dir`.
-fn report_end(board: &BoardWriter, data_dir: Option<&Path>, ended: Ended) -> ExitCode {
-    match ended {
-        Ended::Stopped => ExitCode::Done,
-        Ended::Ring(error) => board.ended_by(&error),
-        Ended::Failed(ExitCode::DiskFault, why) => {
+fn report_exit(status_page: &StatusPageWriter, data_dir: Option<&Path>, exit_reason: ExitReason) -> ExitCode {
+    match exit_reason {
+        ExitReason::Stopped => ExitCode::Done,
+        ExitReason::Ring(error) => status_page.report_ring_error(&error),
+        ExitReason::Failed(ExitCode::DiskFault, reason) => {
             // Update the status page first. Writing the marker may block for longer than the heartbeat timeout, and
             // this process may be killed meanwhile. The status page also makes consensusd transfer leadership
             // immediately.
-            board.set(Gauge::DiskFault, 1);
-            board.set(Gauge::DiskStalled, 1);
-            board.set(Gauge::Ready, 0);
-            let exit = board.ended(ExitCode::DiskFault, &why);
+            status_page.set(Gauge::DiskFault, 1);
+            status_page.set(Gauge::DiskStalled, 1);
+            status_page.set(Gauge::Ready, 0);
+            let exit = status_page.report_exit(ExitCode::DiskFault, &reason);
             if let Some(data_dir) = data_dir {
-                fault_marker::leave(data_dir, &why);
+                fault_marker::write(data_dir, &reason);
             }
             exit
         }
-        Ended::Failed(exit, why) => board.ended(exit, &why),
+        ExitReason::Failed(exit, reason) => status_page.report_exit(exit, &reason),
     }
 }
 
-fn failed(exit: ExitCode, error: &dyn std::fmt::Display) -> Ended {
-    Ended::Failed(exit, error.to_string())
+fn failed(exit: ExitCode, error: &dyn std::fmt::Display) -> ExitReason {
+    ExitReason::Failed(exit, error.to_string())
 }
 
 /// Starts the threads and monitors them until one exits. Sets `data_dir` once the directory is known to have no fault
 /// marker.
-fn serve(mut inheritance: Inheritance, config: &Config, data_dir: &mut Option<PathBuf>) -> Ended {
+fn serve(mut inheritance: Inheritance, config: &Config, data_dir: &mut Option<PathBuf>) -> ExitReason {
     match start(&mut inheritance, config, data_dir) {
         Ok(running) => running.watch(),
-        Err(ended) => ended,
+        Err(exit_reason) => exit_reason,
     }
 }
 
 struct Running {
-    board: BoardWriter,
-    status: BoardStatus,
-    shards: Vec<(JoinHandle<Ended>, Arc<AtomicU64>)>,
+    status_page: StatusPageWriter,
+    status: StatusPublisher,
+    shards: Vec<(JoinHandle<ExitReason>, Arc<AtomicU64>)>,
     /// The threads of all readers.
     readers: Vec<JoinHandle<RingError>>,
     stop: Arc<AtomicBool>,
     signals: SignalFd,
 }
 
-fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Option<PathBuf>) -> Result<Running, Ended> {
-    let board = inheritance.board();
+fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Option<PathBuf>) -> Result<Running, ExitReason> {
+    let status_page = inheritance.status_page();
     // Block SIGTERM before spawning any thread, so that only the main thread handles it.
     let mut mask = SigSet::empty();
     mask.add(Signal::SIGTERM);
@@ -109,94 +109,94 @@ fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Optio
     let data_dir = PathBuf::from(&config.server.data_dir);
     fault_marker::check(&data_dir)?;
     *checked_dir = Some(data_dir.clone());
-    let store = heartbeat::beat_during(&board, || Store::open(store_options(config)))?;
-    board.beat();
+    let store = heartbeat::beat_during(&status_page, || Store::open(store_options(config)))?;
+    status_page.heartbeat();
     let stop = Arc::new(AtomicBool::new(false));
-    let acknowledged = Acknowledged::new(board.clone());
+    let acknowledged = Acknowledged::new(status_page.clone());
     let mut opened = Vec::new();
     for number in 0..inheritance.topology().shards {
         let log_dir = data_dir.join("log").join(format!("shard-{number}"));
-        let answers = Answers::new(inheritance.sender(Role::Consensus, Lane::Log(number)));
-        let options = log_options(config, &answers, acknowledged.get(number));
-        let mut log = open_shard_log(&log_dir, options, &store, &board, &signals)?;
-        let request = offline_recovery::request(&data_dir).map_err(|error| {
-            let what = format!("{}: {error}", data_dir.join(offline_recovery::REQUEST).display());
-            failed(ExitCode::Io, &what)
+        let responder = Responder::new(inheritance.sender(Role::Consensus, Channel::Log(number)));
+        let options = log_options(config, &responder, acknowledged.get(number));
+        let mut log = open_shard_log(&log_dir, options, &store, &status_page, &signals)?;
+        let request = offline_recovery::request_record(&data_dir).map_err(|error| {
+            let message = format!("{}: {error}", data_dir.join(offline_recovery::REQUEST).display());
+            failed(ExitCode::Io, &message)
         })?;
         if let Some(record) = request {
             log.index.records.insert(record.name.clone(), record);
         }
-        let bell = inheritance.bell(Waiter::Shard(number));
+        let doorbell = inheritance.doorbell(Waiter::Shard(number));
         let parts = Parts {
             number,
-            receiver: inheritance.receiver(Role::Consensus, Lane::Log(number)),
-            answers: Arc::new(answers),
+            receiver: inheritance.receiver(Role::Consensus, Channel::Log(number)),
+            responder: Arc::new(responder),
             ringer: inheritance.ringer(Waiter::Shard(number)),
             store: store.clone(),
             log,
             log_dir,
             config: config.clone(),
-            board: board.clone(),
+            status_page: status_page.clone(),
             acknowledged: acknowledged.clone(),
             turns: Arc::new(AtomicU64::new(0)),
             stop: stop.clone(),
         };
-        opened.push((parts, bell));
+        opened.push((parts, doorbell));
     }
     // These checks must run before any shard reports its state to consensusd.
     let logs = opened.iter().map(|(parts, _)| &parts.log);
     consistency::check_orphans(&store, logs.clone(), &data_dir)?;
     consistency::drop_unlogged(&store, &logs)?;
     let mut shards = Vec::new();
-    for (parts, bell) in opened {
+    for (parts, doorbell) in opened {
         let turns = parts.turns.clone();
         let handle = std::thread::Builder::new()
             .name(format!("shard-{}", parts.number))
-            .spawn(move || shard::run(parts, bell))
-            .map_err(|error| Ended::no_thread(&error))?;
+            .spawn(move || shard::run(parts, doorbell))
+            .map_err(|error| ExitReason::spawn_failed(&error))?;
         shards.push((handle, turns));
     }
     let mut readers = Vec::new();
     for number in 0..inheritance.topology().readers {
-        let lane = Lane::Read(number);
+        let channel = Channel::Read(number);
         let parts = reader::Parts {
             store: store.clone(),
-            sender: inheritance.sender(Role::Gateway, lane),
-            receiver: inheritance.receiver(Role::Gateway, lane),
-            bell: inheritance.bell(Waiter::Reader(number)),
+            sender: inheritance.sender(Role::Gateway, channel),
+            receiver: inheritance.receiver(Role::Gateway, channel),
+            doorbell: inheritance.doorbell(Waiter::Reader(number)),
             ringer: inheritance.ringer(Waiter::Reader(number)),
         };
         let threads = reader::spawn(parts, &format!("reader-{number}"));
-        readers.extend(threads.map_err(|error| Ended::no_thread(&error))?);
+        readers.extend(threads.map_err(|error| ExitReason::spawn_failed(&error))?);
     }
-    let status = status_page::start(board.clone(), store, data_dir);
-    inheritance.ring_all_bells();
-    Ok(Running { board, status: status.map_err(|error| Ended::no_thread(&error))?, shards, readers, stop, signals })
+    let status = status_page::start(status_page.clone(), store, data_dir);
+    inheritance.ring_all_doorbells();
+    Ok(Running { status_page, status: status.map_err(|error| ExitReason::spawn_failed(&error))?, shards, readers, stop, signals })
 }
 
 impl Running {
     /// Monitors the threads until one exits. Sends heartbeats while every shard makes progress and the state machines
     /// respond.
-    fn watch(mut self) -> Ended {
+    fn watch(mut self) -> ExitReason {
         let mut last_turns: Vec<u64> = vec![0; self.shards.len()];
         let mut ready = false;
         loop {
             let turns: Vec<u64> = self.shards.iter().map(|(_, turns)| turns.load(Ordering::Relaxed)).collect();
-            let all_turn = turns.iter().zip(&last_turns).all(|(now, last)| now > last);
-            if self.status.is_recent() && all_turn {
-                self.board.beat();
+            let all_progressing = turns.iter().zip(&last_turns).all(|(now, last)| now > last);
+            if self.status.is_recent() && all_progressing {
+                self.status_page.heartbeat();
                 if !std::mem::replace(&mut ready, true) {
-                    self.board.set(Gauge::Ready, 1);
+                    self.status_page.set(Gauge::Ready, 1);
                 }
             }
             last_turns = turns;
             if self.readers.iter().any(JoinHandle::is_finished)
                 || self.shards.iter().any(|(shard, _)| shard.is_finished())
             {
-                return self.join_ended();
+                return self.join_exited();
             }
-            if let Some(why) = disk_error::first_fault() {
-                return Ended::Failed(ExitCode::DiskFault, why.to_owned());
+            if let Some(reason) = disk_error::first_fault() {
+                return ExitReason::Failed(ExitCode::DiskFault, reason.to_owned());
             }
             self.await_signal();
         }
@@ -215,21 +215,21 @@ impl Running {
         }
     }
 
-    fn join_ended(self) -> Ended {
+    fn join_exited(self) -> ExitReason {
         for (shard, _) in self.shards {
             if shard.is_finished() {
-                return shard.join().unwrap_or_else(|payload| Ended::panicked("a shard", &*payload));
+                return shard.join().unwrap_or_else(|payload| ExitReason::panicked("a shard", &*payload));
             }
         }
         for reader in self.readers {
             if reader.is_finished() {
                 return match reader.join() {
-                    Ok(error) => Ended::Ring(error),
-                    Err(payload) => Ended::panicked("a reader", &*payload),
+                    Ok(error) => ExitReason::Ring(error),
+                    Err(payload) => ExitReason::panicked("a reader", &*payload),
                 };
             }
         }
-        Ended::broken("expected a thread to have exited, but none has")
+        ExitReason::internal("expected a thread to have exited, but none has")
     }
 }
 
@@ -243,26 +243,26 @@ mod tests {
 
     /// STO-FAULT: writing the marker to a failing disk may block, and the process may be killed meanwhile.
     #[test]
-    fn a_fault_is_shown_before_it_is_remembered() {
+    fn a_fault_is_published_before_the_marker_is_written() {
         let dir = tempfile::tempdir().unwrap();
         // Writing to a FIFO blocks until it has a reader.
-        let mark = dir.path().join("DISK_FAULT");
-        nix::unistd::mkfifo(&mark, Mode::S_IRUSR | Mode::S_IWUSR).unwrap();
+        let marker = dir.path().join("DISK_FAULT");
+        nix::unistd::mkfifo(&marker, Mode::S_IRUSR | Mode::S_IWUSR).unwrap();
         let node = NodeInProcess::small("{}");
-        let board = node.attach(Role::Storage).board();
-        let (writer, data_dir) = (board.clone(), dir.path().to_owned());
-        let ending = std::thread::spawn(move || {
-            let ended = Ended::Failed(ExitCode::DiskFault, "EIO".to_owned());
-            report_end(&writer, Some(data_dir.as_path()), ended)
+        let status_page = node.attach(Role::Storage).status_page();
+        let (writer, data_dir) = (status_page.clone(), dir.path().to_owned());
+        let exiting = std::thread::spawn(move || {
+            let exit_reason = ExitReason::Failed(ExitCode::DiskFault, "EIO".to_owned());
+            report_exit(&writer, Some(data_dir.as_path()), exit_reason)
         });
-        let began = Instant::now();
-        while board.reader().get(Gauge::DiskFault) == 0 {
-            assert!(began.elapsed() < Duration::from_secs(60), "the status page does not show the fault");
+        let started = Instant::now();
+        while status_page.reader().get(Gauge::DiskFault) == 0 {
+            assert!(started.elapsed() < Duration::from_secs(60), "the status page does not show the fault");
             std::thread::yield_now();
         }
-        assert!(!ending.is_finished());
+        assert!(!exiting.is_finished());
         // Open both ends of the FIFO to unblock readers and writers.
-        let _open = File::options().read(true).write(true).open(&mark).unwrap();
-        assert_eq!(ending.join().unwrap(), ExitCode::DiskFault);
+        let _open = File::options().read(true).write(true).open(&marker).unwrap();
+        assert_eq!(exiting.join().unwrap(), ExitCode::DiskFault);
     }
 }

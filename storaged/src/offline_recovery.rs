@@ -65,7 +65,7 @@ fn path(data_dir: &Path) -> PathBuf {
 ///
 /// # Errors
 /// Returns an error if the file cannot be written or synced.
-pub fn leave_request(data_dir: &Path, value: &[u8]) -> io::Result<()> {
+pub fn write_request(data_dir: &Path, value: &[u8]) -> io::Result<()> {
     let new = data_dir.join("recover.new");
     let mut file = File::create(&new)?;
     // The node must be able to read the file regardless of root's umask.
@@ -95,7 +95,7 @@ pub fn withdraw_request(data_dir: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Returns an error if the file exists but cannot be read.
-pub(crate) fn request(data_dir: &Path) -> io::Result<Option<NodeRecord>> {
+pub(crate) fn request_record(data_dir: &Path) -> io::Result<Option<NodeRecord>> {
     match fs::read(path(data_dir)) {
         Ok(value) => Ok(Some(NodeRecord { name: REQUEST.into(), value: Bytes::from(value) })),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),

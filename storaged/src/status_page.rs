@@ -7,7 +7,7 @@
 use crate::state::Store;
 use crate::{disk_error, io};
 use flume::{RecvTimeoutError, Sender, bounded};
-use mareedb_ipc::{BoardWriter, Cell, Gauge, GroupDigest};
+use mareedb_ipc::{StatusPageWriter, Cell, Gauge, GroupDigest};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,14 +21,14 @@ const UPDATE_INTERVAL: Duration = Duration::from_millis(500);
 const SILENT_TURNS_MAX: u32 = 600;
 
 /// A handle to the status thread, which exits when the handle is dropped.
-pub struct BoardStatus {
-    _end: Sender<()>,
+pub struct StatusPublisher {
+    _stop: Sender<()>,
     updates: Arc<AtomicU64>,
     last_updates: u64,
     silent_turns: u32,
 }
 
-impl BoardStatus {
+impl StatusPublisher {
     /// Returns whether the state machines have responded in the last 30 seconds. Time is counted in main thread
     /// iterations, because the whole machine may have been paused.
     pub fn is_recent(&mut self) -> bool {
@@ -43,21 +43,21 @@ impl BoardStatus {
 ///
 /// # Errors
 /// Returns an error if the thread cannot be spawned.
-pub fn start(board: BoardWriter, store: Store, data_dir: PathBuf) -> std::io::Result<BoardStatus> {
-    let (end, ended) = bounded::<()>(0);
+pub fn start(status_page: StatusPageWriter, store: Store, data_dir: PathBuf) -> std::io::Result<StatusPublisher> {
+    let (stop, stopped) = bounded::<()>(0);
     let updates = Arc::new(AtomicU64::new(0));
-    let status = BoardStatus { _end: end, updates: updates.clone(), last_updates: 0, silent_turns: 0 };
+    let status = StatusPublisher { _stop: stop, updates: updates.clone(), last_updates: 0, silent_turns: 0 };
     std::thread::Builder::new().name("show".to_owned()).spawn(move || {
-        let mut was_gone = false;
+        let mut was_missing = false;
         loop {
-            let is_gone = update(&board, &store, &data_dir);
+            let is_missing = update(&status_page, &store, &data_dir);
             // Tolerate a single miss, because an operator may be moving the directory.
-            if was_gone && is_gone {
+            if was_missing && is_missing {
                 disk_error::record_deletion(&data_dir);
             }
-            was_gone = is_gone;
+            was_missing = is_missing;
             updates.fetch_add(1, Ordering::Relaxed);
-            if ended.recv_timeout(UPDATE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
+            if stopped.recv_timeout(UPDATE_INTERVAL) != Err(RecvTimeoutError::Timeout) {
                 return;
             }
         }
@@ -66,27 +66,27 @@ pub fn start(board: BoardWriter, store: Store, data_dir: PathBuf) -> std::io::Re
 }
 
 /// Publishes the used, reserved and free disk space. Returns `true` if the directory does not exist.
-pub(crate) fn update_space(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
+pub(crate) fn update_space(status_page: &StatusPageWriter, store: &Store, data_dir: &Path) -> bool {
     let reserve = store.reserve();
-    board.set(Gauge::PutReserveBytes, reserve.puts);
-    board.set(Gauge::DeleteReserveBytes, reserve.deletes);
-    board.set(Gauge::DataBytes, store.data_bytes());
+    status_page.set(Gauge::PutReserveBytes, reserve.puts);
+    status_page.set(Gauge::DeleteReserveBytes, reserve.deletes);
+    status_page.set(Gauge::DataBytes, store.data_bytes());
     let free = io::free_bytes(data_dir);
-    let is_gone = matches!(&free, Err(error) if error.kind() == ErrorKind::NotFound);
+    let is_missing = matches!(&free, Err(error) if error.kind() == ErrorKind::NotFound);
     match free {
         // On the status page, 0 means that the gauge has not been set.
-        Ok(bytes) => board.set(Gauge::FreeBytes, bytes.max(1)),
+        Ok(bytes) => status_page.set(Gauge::FreeBytes, bytes.max(1)),
         // Keep the last published value. A disk fault makes the process exit.
         Err(error) => {
             tracing::debug!(%error, "cannot determine the free disk space");
             disk_error::record_fault(&error);
         }
     }
-    is_gone
+    is_missing
 }
 
 /// Publishes the digests and disk usage. Returns `true` if the data directory does not exist.
-fn update(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
+fn update(status_page: &StatusPageWriter, store: &Store, data_dir: &Path) -> bool {
     // A status page cell has space for 32 digests.
     let replicas = store.replicas().into_iter().take(32);
     let digests: Vec<GroupDigest> = replicas
@@ -95,8 +95,8 @@ fn update(board: &BoardWriter, store: &Store, data_dir: &Path) -> bool {
             Some(GroupDigest { group, applied_index, digest })
         })
         .collect();
-    board.put(Cell::Digests, &digests);
-    update_space(board, store, data_dir)
+    status_page.put(Cell::Digests, &digests);
+    update_space(status_page, store, data_dir)
 }
 
 #[cfg(test)]
@@ -104,9 +104,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn state_machines_that_do_not_answer_are_noticed_after_half_a_minute() {
+    fn unresponsive_state_machines_are_detected_after_30_seconds() {
         let updates = Arc::new(AtomicU64::new(0));
-        let mut status = BoardStatus { _end: bounded(0).0, updates: updates.clone(), last_updates: 0, silent_turns: 0 };
+        let mut status = StatusPublisher { _stop: bounded(0).0, updates: updates.clone(), last_updates: 0, silent_turns: 0 };
         for _ in 1..SILENT_TURNS_MAX {
             assert!(status.is_recent());
         }

@@ -2,7 +2,7 @@
 //! consistency with each other.
 
 use crate::consistency;
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use crate::io::StdDisk;
 use crate::log::recover::LogError;
 use crate::log::{LogOptions, Unsealed};
@@ -49,8 +49,8 @@ pub struct Report {
 }
 
 impl Report {
-    fn add(&mut self, why: impl Into<Ended>) {
-        if let Ended::Failed(exit, text) = why.into() {
+    fn add(&mut self, reason: impl Into<ExitReason>) {
+        if let ExitReason::Failed(exit, text) = reason.into() {
             self.findings.push(Finding { exit, text });
         }
     }
@@ -58,20 +58,20 @@ impl Report {
 
 /// Verifies a data directory whose lock the caller holds. Calls `on_read` with each file or directory before reading
 /// it.
-pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
+pub fn verify(config: &Config, on_read: &dyn Fn(&Path)) -> Report {
     let mut report = Report::default();
     let data_dir = Path::new(&config.server.data_dir);
     let log_dir = data_dir.join("log/shard-0");
-    reading(&log_dir);
-    let log = read_log(config, &log_dir).map_err(|why| report.add(why));
+    on_read(&log_dir);
+    let log = read_log(config, &log_dir).map_err(|reason| report.add(reason));
     let options = store_options(config);
-    let damaged = verify_tables(&options.dir, reading).unwrap_or_else(|error| vec![error]);
+    let damaged = verify_tables(&options.dir, on_read).unwrap_or_else(|error| vec![error]);
     if !damaged.is_empty() {
         // Reading the key-value pairs would only report the same corruption again.
         damaged.into_iter().for_each(|error| report.add(error));
         return report;
     }
-    reading(&options.dir);
+    on_read(&options.dir);
     let (store, links) = match Store::open_linked(options) {
         Ok(opened) => opened,
         Err(error) => {
@@ -85,10 +85,10 @@ pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
                 report.add(error);
             }
         }
-        let fits = consistency::check(&store, log.index(), &log_dir)
+        let consistent = consistency::check(&store, log.index(), &log_dir)
             .and_then(|()| consistency::check_orphans(&store, std::iter::once(log.log()), data_dir));
-        if let Err(Ended::Failed(exit, text)) = fits {
-            let mut text = links.resolved(&text);
+        if let Err(ExitReason::Failed(exit, text)) = consistent {
+            let mut text = links.resolve_paths(&text);
             if exit == ExitCode::LogDamaged {
                 let (segment, offset) = log.end();
                 let path = StdDisk::unlocked(&log_dir).path(segment);
@@ -99,7 +99,7 @@ pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
     }
     for (group, ..) in store.replicas() {
         let damaged = store.verify_values(group).unwrap_or_else(|error| vec![error]);
-        let mut failures: Vec<Ended> = damaged.into_iter().map(Ended::from).collect();
+        let mut failures: Vec<ExitReason> = damaged.into_iter().map(ExitReason::from).collect();
         if failures.is_empty() {
             match verify_replica(&store, group, log.as_ref().ok(), &log_dir) {
                 Ok(verified) => report.verified.push(verified),
@@ -108,7 +108,7 @@ pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
         }
         for failure in failures {
             report.add(match failure {
-                Ended::Failed(exit, text) => Ended::Failed(exit, links.resolved(&text)),
+                ExitReason::Failed(exit, text) => ExitReason::Failed(exit, links.resolve_paths(&text)),
                 other => other,
             });
         }
@@ -116,12 +116,12 @@ pub fn verify(config: &Config, reading: &dyn Fn(&Path)) -> Report {
     report
 }
 
-fn read_log(config: &Config, dir: &Path) -> Result<Unsealed, Ended> {
+fn read_log(config: &Config, dir: &Path) -> Result<Unsealed, ExitReason> {
     let key = dir.join("key");
     // Reading a log that has no key file would create one.
-    if key.try_exists().is_ok_and(|is_there| !is_there) {
-        let what = format!("log damaged: {} is missing", key.display());
-        return Err(Ended::Failed(ExitCode::LogDamaged, what));
+    if key.try_exists().is_ok_and(|exists| !exists) {
+        let message = format!("log damaged: {} is missing", key.display());
+        return Err(ExitReason::Failed(ExitCode::LogDamaged, message));
     }
     let options =
         LogOptions { segment_bytes: config.storage.segment_bytes, cache_bytes_max: 0, writer: 0, acknowledged: 0 };
@@ -131,22 +131,22 @@ fn read_log(config: &Config, dir: &Path) -> Result<Unsealed, Ended> {
 }
 
 /// Converts a log error into an exit reason that names the affected file.
-fn log_failure(disk: &StdDisk, dir: &Path, error: LogError) -> Ended {
+fn log_failure(disk: &StdDisk, dir: &Path, error: LogError) -> ExitReason {
     let path = match &error {
         LogError::Damaged { segment, .. } | LogError::Newer { segment, .. } => disk.path(*segment),
         LogError::Io(_) | LogError::Key(_) => dir.to_owned(),
     };
-    match Ended::from(error) {
-        Ended::Failed(exit, why) => Ended::Failed(exit, format!("{}: {why}", path.display())),
+    match ExitReason::from(error) {
+        ExitReason::Failed(exit, reason) => ExitReason::Failed(exit, format!("{}: {reason}", path.display())),
         other => other,
     }
 }
 
-fn verify_replica(store: &Store, group: GroupId, log: Option<&Unsealed>, log_dir: &Path) -> Result<Verified, Ended> {
+fn verify_replica(store: &Store, group: GroupId, log: Option<&Unsealed>, log_dir: &Path) -> Result<Verified, ExitReason> {
     let status = store.chain_status(group, None)?;
-    let quarantine = status.standing.quarantine.map(|quarantine| {
-        let what = format!("{group} is in quarantine: {}", quarantine.cause);
-        StoreError::Damaged(what)
+    let quarantine = status.integrity.quarantine.map(|quarantine| {
+        let message = format!("{group} is in quarantine: {}", quarantine.cause);
+        StoreError::Damaged(message)
     });
     store.verify_pairs(group)?;
     let applied = store.applied(group).and_then(|meta| meta.last_applied);
@@ -168,5 +168,5 @@ fn verify_replica(store: &Store, group: GroupId, log: Option<&Unsealed>, log_dir
         }
     }
     let verified = Verified { group, applied, head: status.chain.map(|chain| chain.head), entries };
-    quarantine.map_or(Ok(verified), |why| Err(why.into()))
+    quarantine.map_or(Ok(verified), |reason| Err(reason.into()))
 }

@@ -7,7 +7,7 @@
 //! is also an error unless all peers are on loopback. consensusd has no sockets and reads the result from its inherited
 //! configuration.
 
-use crate::dns::{Addresses, look_up};
+use crate::dns::{Addresses, resolve_all};
 use crate::retry::{Attempt, retry};
 use crate::signals::Signals;
 use crate::start_error::{StartError, StartFailure};
@@ -28,23 +28,23 @@ pub trait Network {
     /// Returns the source address of the route to `address`. Sends no packets.
     fn source_toward(&self, address: IpAddr) -> Option<IpAddr>;
     /// Returns the interfaces that support multicast and can therefore be used for discovery.
-    fn with_multicast(&self) -> Vec<Interface>;
+    fn multicast_interfaces(&self) -> Vec<Interface>;
     /// Returns the address that this node used at its previous start.
     fn last_address(&self) -> Option<IpAddr>;
 }
 
 /// Returns the path of the file in the data directory that stores the previous address.
-fn last_file(config: &Config) -> PathBuf {
+fn last_address_file(config: &Config) -> PathBuf {
     Path::new(&config.server.data_dir).join("address")
 }
 
 /// Saves the node's address for its next start.
-pub(crate) fn remember(config: &Config, address: &str) {
+pub(crate) fn save(config: &Config, address: &str) {
     let machine = Machine { resolved: Addresses::new(), last: None };
     // Save only the address of the default route. Without that route, the right interface may not be up yet.
-    let is_sure = default_source(&machine).is_some_and(|source| source.to_string() == address);
-    let file = last_file(config);
-    if !is_sure || fs::read_to_string(&file).is_ok_and(|last| last == address) {
+    let is_default_route = default_source(&machine).is_some_and(|source| source.to_string() == address);
+    let file = last_address_file(config);
+    if !is_default_route || fs::read_to_string(&file).is_ok_and(|last| last == address) {
         return;
     }
     // If the write fails, the next start selects an address again.
@@ -71,7 +71,7 @@ impl Network for Machine {
         if address.is_loopback() {
             return true;
         }
-        interfaces().iter().any(|one| one.address == address)
+        interfaces().iter().any(|interface| interface.address == address)
     }
     fn source_toward(&self, address: IpAddr) -> Option<IpAddr> {
         let any = match address {
@@ -82,9 +82,9 @@ impl Network for Machine {
         socket.connect((address, 9)).ok()?;
         socket.local_addr().ok().map(|source| source.ip())
     }
-    fn with_multicast(&self) -> Vec<Interface> {
+    fn multicast_interfaces(&self) -> Vec<Interface> {
         let all = interfaces().into_iter();
-        all.filter(|one| one.has_multicast).collect()
+        all.filter(|interface| interface.has_multicast).collect()
     }
     fn last_address(&self) -> Option<IpAddr> {
         self.last
@@ -92,19 +92,19 @@ impl Network for Machine {
 }
 
 /// Determines the address, retrying for up to `timeout` because DNS and interfaces may come up shortly after the node.
-pub(crate) fn find(config: &Config, limit: Duration, signals: &Signals) -> Result<String, StartError> {
-    let began = Instant::now();
+pub(crate) fn find(config: &Config, timeout: Duration, signals: &Signals) -> Result<String, StartError> {
+    let started_at = Instant::now();
     let hosts: Vec<&str> = if configured_host(config).is_none_or(is_loopback) {
         peers(config).map(|(host, _)| host).collect()
     } else {
         Vec::new()
     };
-    retry(signals, limit, || {
-        let resolved = match look_up(&hosts, limit.saturating_sub(began.elapsed()), signals) {
+    retry(signals, timeout, || {
+        let resolved = match resolve_all(&hosts, timeout.saturating_sub(started_at.elapsed()), signals) {
             Ok(resolved) => resolved,
             Err(stopped) => return Attempt::Failed(stopped),
         };
-        let last = fs::read_to_string(last_file(config)).ok();
+        let last = fs::read_to_string(last_address_file(config)).ok();
         let last = last.and_then(|last| last.parse().ok());
         match choose_address(config, &Machine { resolved, last }) {
             Ok(address) => Attempt::Done(address),
@@ -152,11 +152,11 @@ pub fn choose_address(config: &Config, network: &impl Network) -> Result<String,
         return check_reachable(host, &peers);
     }
     if own.len() > 1 {
-        let why = format!("several entries of cluster.peers are addresses of this machine: {}", own.join(", "));
-        return Err(undetermined(why));
+        let reason = format!("several entries of cluster.peers are addresses of this machine: {}", own.join(", "));
+        return Err(undetermined(reason));
     }
-    let is_alone = cluster.replication_factor < 2 && !cluster.auto_discover;
-    if peers.is_empty() && (!cluster.enabled || is_alone) {
+    let is_standalone = cluster.replication_factor < 2 && !cluster.auto_discover;
+    if peers.is_empty() && (!cluster.enabled || is_standalone) {
         return Ok(address_without_peers(network));
     }
     if peers.is_empty() {
@@ -164,7 +164,7 @@ pub fn choose_address(config: &Config, network: &impl Network) -> Result<String,
         // same on all machines, for example behind a virtual router.
         let last = network.last_address();
         let last = last.filter(|last| !last.is_loopback() && network.is_local(*last));
-        return match (last, address_to_discover(&config.server.listen_addr, network)) {
+        return match (last, discovery_address(&config.server.listen_addr, network)) {
             (Some(last), _) => Ok(last.to_string()),
             // This is an existing member, which already knows its peers.
             (None, Err(_)) if !cluster.auto_discover => Ok(address_without_peers(network)),
@@ -194,16 +194,16 @@ pub fn choose_address(config: &Config, network: &impl Network) -> Result<String,
 /// Returns `host`, or an error if it is a loopback address and any peer is remote. Such a peer would dial itself.
 fn check_reachable(host: &str, peers: &[Peer<'_>]) -> Result<String, StartFailure> {
     // A host name is allowed to resolve to loopback on its own machine and to another address everywhere else.
-    let is_elsewhere = |(peer, _, addresses): &&Peer<'_>| {
-        let here = !addresses.is_empty() && addresses.iter().all(|address| address.to_canonical().is_loopback());
-        !here && !is_loopback(peer)
+    let is_remote = |(peer, _, addresses): &&Peer<'_>| {
+        let is_local = !addresses.is_empty() && addresses.iter().all(|address| address.to_canonical().is_loopback());
+        !is_local && !is_loopback(peer)
     };
-    match peers.iter().find(is_elsewhere) {
+    match peers.iter().find(is_remote) {
         Some((other, ..)) if is_loopback(host) => Err(StartFailure {
             // As in `undetermined`, this is not `Config`, because the result depends on name resolution.
             code: ExitCode::Unavailable,
-            what: format!("other nodes cannot reach this node at {host}"),
-            why: format!("it is a loopback address, but {other} in cluster.peers is a remote host"),
+            message: format!("other nodes cannot reach this node at {host}"),
+            reason: format!("it is a loopback address, but {other} in cluster.peers is a remote host"),
             remedy:
                 "set server.advertise_addr to an address of this machine that the other nodes can reach, and either list this node in cluster.peers by that address or omit it"
                     .to_owned(),
@@ -227,24 +227,24 @@ fn address_without_peers(network: &impl Network) -> String {
 
 /// Returns the address to announce for discovery: that of the default route, or else the only address on a multicast
 /// interface.
-fn address_to_discover(listens: &str, network: &impl Network) -> Result<String, StartFailure> {
-    let listens = without_brackets(listens).parse::<IpAddr>();
-    let only_v4 = listens.is_ok_and(|address| address.is_ipv4());
+fn discovery_address(listen_addr: &str, network: &impl Network) -> Result<String, StartFailure> {
+    let listen_addr = without_brackets(listen_addr).parse::<IpAddr>();
+    let only_v4 = listen_addr.is_ok_and(|address| address.is_ipv4());
     let is_usable = |address: IpAddr| match address {
         IpAddr::V4(_) => true,
         IpAddr::V6(v6) => !only_v4 && !v6.is_unicast_link_local(),
     };
-    let all = network.with_multicast().into_iter();
-    let usable: Vec<Interface> = all.filter(|one| is_usable(one.address)).collect();
+    let all = network.multicast_interfaces().into_iter();
+    let usable: Vec<Interface> = all.filter(|interface| is_usable(interface.address)).collect();
     if let Some(source) = default_source(network)
-        && usable.iter().any(|one| one.address == source)
+        && usable.iter().any(|interface| interface.address == source)
     {
         return Ok(source.to_string());
     }
-    let v4 = usable.iter().filter(|one| one.address.is_ipv4());
+    let v4 = usable.iter().filter(|interface| interface.address.is_ipv4());
     let v4: Vec<&Interface> = v4.collect();
-    let choice = if v4.is_empty() { usable.iter().collect() } else { v4 };
-    match choice[..] {
+    let candidates = if v4.is_empty() { usable.iter().collect() } else { v4 };
+    match candidates[..] {
         [] => Err(StartFailure {
             remedy: "connect this machine to the network of the other nodes, or list them in cluster.peers"
                 .to_owned(),
@@ -253,14 +253,14 @@ fn address_to_discover(listens: &str, network: &impl Network) -> Result<String, 
                     .into(),
             )
         }),
-        [one] => Ok(one.address.to_string()),
+        [interface] => Ok(interface.address.to_string()),
         _ => {
-            let names: Vec<String> = choice.iter().map(ToString::to_string).collect();
-            let why = format!(
+            let names: Vec<String> = candidates.iter().map(ToString::to_string).collect();
+            let reason = format!(
                 "there is no default route, and discovery could use any of several interfaces: {}",
                 names.join(", ")
             );
-            Err(undetermined(why))
+            Err(undetermined(reason))
         }
     }
 }
@@ -269,12 +269,12 @@ fn without_brackets(host: &str) -> &str {
     host.trim_start_matches('[').trim_end_matches(']')
 }
 
-fn undetermined(why: String) -> StartFailure {
+fn undetermined(reason: String) -> StartFailure {
     StartFailure {
         // This is not `Config`, because the network may not be up yet at boot and a later start can succeed.
         code: ExitCode::Unavailable,
-        what: "cannot determine the address to advertise to other nodes".to_owned(),
-        why,
+        message: "cannot determine the address to advertise to other nodes".to_owned(),
+        reason,
         remedy: "set server.advertise_addr to this node's address".to_owned(),
     }
 }
@@ -284,7 +284,7 @@ mod tests {
     use super::*;
 
     /// An address in TEST-NET-1, which is not assigned to any machine.
-    const STRANGER: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
+    const FOREIGN_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
 
     /// A fake machine with the given addresses. Its source address is 10.0.0.1 for `10.x`, 172.16.0.1 for `172.x`, and
     /// 127.0.0.1 for `127.x`.
@@ -314,7 +314,7 @@ mod tests {
                 IpAddr::V6(_) => None,
             }
         }
-        fn with_multicast(&self) -> Vec<Interface> {
+        fn multicast_interfaces(&self) -> Vec<Interface> {
             let all = self.0.iter().enumerate();
             let all = all.map(|(at, address)| Interface {
                 name: format!("eth{at}"),
@@ -322,7 +322,7 @@ mod tests {
                 netmask: None,
                 has_multicast: true,
             });
-            all.filter(|one| !one.address.is_loopback()).collect()
+            all.filter(|interface| !interface.address.is_loopback()).collect()
         }
         fn last_address(&self) -> Option<IpAddr> {
             // This takes effect only for fake machines that still have the address.
@@ -335,11 +335,11 @@ mod tests {
         config.cluster.enabled = true;
         config.cluster.peers = peers.iter().map(|p| (*p).to_owned()).collect();
         change(&mut config);
-        choose_address(&config, &Fake(&["10.0.0.1", "127.0.0.1", "127.0.0.2"])).map_err(|f| f.why)
+        choose_address(&config, &Fake(&["10.0.0.1", "127.0.0.1", "127.0.0.2"])).map_err(|f| f.reason)
     }
 
     #[test]
-    fn settings_go_first() {
+    fn explicit_settings_take_precedence() {
         let set = find(&["10.0.0.2:7001"], |c| {
             c.server.advertise_addr = Some("db1.example".into());
             c.server.listen_addr = "10.0.0.9".into();
@@ -364,14 +364,14 @@ mod tests {
         assert_eq!(find(&ports, |_| ()).unwrap(), "localhost");
         for other in ["10.0.0.2:7001", "db2.example:7001", "lost.example:7001"] {
             for own in ["localhost:7001", "127.0.0.1:7001"] {
-                let why = find(&[own, other], |_| ()).unwrap_err();
-                assert!(why.contains("is a loopback address"), "{own}, {other}: {why}");
+                let reason = find(&[own, other], |_| ()).unwrap_err();
+                assert!(reason.contains("is a loopback address"), "{own}, {other}: {reason}");
             }
-            for why in [
+            for reason in [
                 find(&[other], listen).unwrap_err(),
                 find(&["127.0.0.2:7001", other], advertise("127.0.0.1")).unwrap_err(),
             ] {
-                assert!(why.contains("is a loopback address"), "{other}: {why}");
+                assert!(reason.contains("is a loopback address"), "{other}: {reason}");
             }
         }
         // On some distributions, /etc/hosts maps the machine's own name to loopback, while peers resolve it to a
@@ -381,15 +381,15 @@ mod tests {
     }
 
     #[test]
-    fn the_own_entry_of_peers_is_found_by_address_and_port() {
+    fn the_local_peer_entry_is_matched_by_address_and_port() {
         assert_eq!(find(&["10.0.0.1:7001", "10.0.0.2:7001"], |_| ()).unwrap(), "10.0.0.1");
         assert_eq!(find(&["self.example:7001", "10.0.0.2:7001"], |_| ()).unwrap(), "self.example");
-        let why = find(&["127.0.0.1:7001", "127.0.0.2:7001"], |_| ()).unwrap_err();
-        assert!(why.contains("several entries"), "{why}");
+        let reason = find(&["127.0.0.1:7001", "127.0.0.2:7001"], |_| ()).unwrap_err();
+        assert!(reason.contains("several entries"), "{reason}");
     }
 
     #[test]
-    fn otherwise_it_is_the_source_address_toward_all_peers() {
+    fn falls_back_to_the_source_address_toward_all_peers() {
         // The configurations in the clustering guide list only the other nodes.
         let guide = find(&["192.168.1.11:7001", "192.168.1.12:7001"], |_| ());
         assert_eq!(guide.unwrap(), "10.0.0.1");
@@ -400,13 +400,13 @@ mod tests {
             (&["127.0.0.5:7001"], "127.0.0.1"),
             (&["lost.example:7001"], "no route"),
         ] {
-            let why = find(peers, |_| ()).unwrap_err();
-            assert!(why.contains(word), "{why}");
+            let reason = find(peers, |_| ()).unwrap_err();
+            assert!(reason.contains(word), "{reason}");
         }
     }
 
     #[test]
-    fn a_node_that_is_to_be_discovered_has_an_address_where_others_are() {
+    fn discovery_selects_an_address_on_a_multicast_interface() {
         let find = |machine: &'static [&'static str], listens: &str| {
             let mut config = Config::default();
             (config.cluster.enabled, config.cluster.auto_discover) = (true, true);
@@ -437,20 +437,20 @@ mod tests {
     }
 
     #[test]
-    fn a_node_alone_always_has_an_address() {
+    fn a_node_without_peers_always_has_an_address() {
         assert_eq!(find(&[], |_| ()).unwrap(), "10.0.0.1");
     }
 
     #[test]
-    fn the_real_machine_knows_itself() {
+    fn the_real_network_recognises_local_addresses() {
         let machine = Machine { resolved: Addresses::new(), last: None };
         let local: IpAddr = "127.0.0.1".parse().unwrap();
         assert!(machine.is_local(local));
         assert!(machine.is_local("127.8.9.10".parse().unwrap()));
-        assert!(!machine.is_local(STRANGER));
+        assert!(!machine.is_local(FOREIGN_ADDRESS));
         assert_eq!(machine.source_toward(local), Some(local));
         // The source address of an outgoing route must be local.
-        if let Some(own) = machine.source_toward(STRANGER) {
+        if let Some(own) = machine.source_toward(FOREIGN_ADDRESS) {
             assert!(machine.is_local(own), "{own}");
         }
     }
@@ -469,8 +469,8 @@ mod tests {
                 return;
             }
             let resolved = Addresses::new();
-            std::net::TcpListener::bind((STRANGER, 0)).expect("ip_nonlocal_bind should allow the bind");
-            assert!(!Machine { resolved, last: None }.is_local(STRANGER));
+            std::net::TcpListener::bind((FOREIGN_ADDRESS, 0)).expect("ip_nonlocal_bind should allow the bind");
+            assert!(!Machine { resolved, last: None }.is_local(FOREIGN_ADDRESS));
         })
         .join()
         .unwrap();

@@ -12,7 +12,7 @@ use std::net::{IpAddr, ToSocketAddrs};
 use std::sync::mpsc::{RecvTimeoutError, channel};
 use std::time::{Duration, Instant};
 
-const STEP: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The addresses of each host. Names that were not resolved in time are absent.
 pub(crate) type Addresses = HashMap<String, Vec<IpAddr>>;
@@ -21,21 +21,21 @@ pub(crate) type Addresses = HashMap<String, Vec<IpAddr>>;
 ///
 /// # Errors
 /// Returns [`StartError::Stopped`] if a stop is requested while waiting.
-pub(crate) fn look_up(hosts: &[&str], limit: Duration, signals: &Signals) -> Result<Addresses, StartError> {
-    look_up_by(resolve, hosts, limit, signals)
+pub(crate) fn resolve_all(hosts: &[&str], timeout: Duration, signals: &Signals) -> Result<Addresses, StartError> {
+    resolve_all_with(resolve, hosts, timeout, signals)
 }
 
 fn resolve(host: &str) -> Vec<IpAddr> {
     (host, 0).to_socket_addrs().map(|addresses| addresses.map(|address| address.ip()).collect()).unwrap_or_default()
 }
 
-fn look_up_by(
+fn resolve_all_with(
     resolve: fn(&str) -> Vec<IpAddr>,
     hosts: &[&str],
-    limit: Duration,
+    timeout: Duration,
     signals: &Signals,
 ) -> Result<Addresses, StartError> {
-    let deadline = Instant::now() + limit;
+    let deadline = Instant::now() + timeout;
     let mut addresses = Addresses::new();
     let (sender, receiver) = channel();
     for host in hosts {
@@ -53,7 +53,7 @@ fn look_up_by(
     }
     drop(sender);
     loop {
-        match receiver.recv_timeout(STEP) {
+        match receiver.recv_timeout(POLL_INTERVAL) {
             Ok((host, resolved)) => {
                 addresses.insert(host, resolved);
             }
@@ -84,21 +84,21 @@ mod tests {
 
     #[test]
     fn one_slow_name_delays_neither_the_others_nor_the_start() {
-        let signals = Signals::take().unwrap();
+        let signals = Signals::install().unwrap();
         let hosts = ["10.0.0.9", "lost.example", "db1.example"];
-        let addresses = look_up_by(slow, &hosts, Duration::from_millis(300), &signals).unwrap();
+        let addresses = resolve_all_with(slow, &hosts, Duration::from_millis(300), &signals).unwrap();
         assert_eq!(addresses["10.0.0.9"], [IpAddr::from([10, 0, 0, 9])]);
         assert_eq!(addresses["db1.example"], [IpAddr::from([10, 0, 0, 1])]);
         assert_eq!(addresses.get("lost.example"), None);
-        assert_eq!(look_up(&["127.0.0.9"], LONG, &signals).unwrap().len(), 1);
+        assert_eq!(resolve_all(&["127.0.0.9"], LONG, &signals).unwrap().len(), 1);
     }
 
     #[test]
-    fn a_stop_ends_a_look_up() {
-        let signals = Signals::take().unwrap();
+    fn a_stop_request_interrupts_a_lookup() {
+        let signals = Signals::install().unwrap();
         // The signal goes to this thread, which has blocked it.
         raise(Signal::SIGTERM).unwrap();
-        let stopped = look_up_by(slow, &["lost.example"], LONG, &signals);
+        let stopped = resolve_all_with(slow, &["lost.example"], LONG, &signals);
         assert!(matches!(stopped, Err(StartError::Stopped)));
     }
 }

@@ -17,11 +17,11 @@ pub(crate) fn is_encrypted(dir: &Path) -> bool {
 /// Returns whether the device itself or all of its underlying devices use dm-crypt.
 fn is_crypt(device: &Path) -> bool {
     let uuid = fs::read_to_string(device.join("dm/uuid")).unwrap_or_default();
-    let below = fs::read_dir(device.join("slaves")).into_iter().flatten().flatten();
-    let below: Vec<bool> = below.map(|below| is_crypt(&below.path())).collect();
+    let underlying = fs::read_dir(device.join("slaves")).into_iter().flatten().flatten();
+    let underlying: Vec<bool> = underlying.map(|underlying| is_crypt(&underlying.path())).collect();
     // The `CRYPT-` prefix is not sufficient, because dm-verity and dm-integrity devices also have it.
-    let is_own = ["CRYPT-LUKS", "CRYPT-PLAIN"].iter().any(|kind| uuid.starts_with(kind));
-    is_own || (!below.is_empty() && !below.contains(&false))
+    let is_crypt_device = ["CRYPT-LUKS", "CRYPT-PLAIN"].iter().any(|kind| uuid.starts_with(kind));
+    is_crypt_device || (!underlying.is_empty() && !underlying.contains(&false))
 }
 
 #[cfg(test)]

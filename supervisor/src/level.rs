@@ -39,8 +39,8 @@ impl SharedLevel {
     /// A valid configuration never has such a level.
     pub fn set(&self, text: &str) -> io::Result<()> {
         if text.len() > LEVEL_BYTES_MAX || text.contains('\0') {
-            let why = format!("log.level ({} bytes) must be at most {LEVEL_BYTES_MAX} bytes long and contain no NUL bytes", text.len());
-            return Err(io::Error::new(io::ErrorKind::InvalidInput, why));
+            let reason = format!("log.level ({} bytes) must be at most {LEVEL_BYTES_MAX} bytes long and contain no NUL bytes", text.len());
+            return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
         let mut bytes = [0u8; LEVEL_BYTES_MAX];
         bytes[..text.len()].copy_from_slice(text.as_bytes());
@@ -66,7 +66,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_shorter_text_leaves_nothing_of_the_longer_one() {
+    fn a_shorter_level_fully_replaces_a_longer_one() {
         let level = SharedLevel::new("info,mareedb_consensusd=debug").unwrap();
         assert_eq!(level.get().unwrap(), "info,mareedb_consensusd=debug");
         level.set("warn").unwrap();
@@ -74,7 +74,7 @@ mod tests {
     }
 
     #[test]
-    fn what_would_be_read_as_another_text_is_refused() {
+    fn levels_that_would_be_truncated_are_rejected() {
         let longest = "x".repeat(LEVEL_BYTES_MAX);
         let level = SharedLevel::new(&longest).unwrap();
         for bad in [format!("{longest}x"), "info,a\0=debug".to_owned()] {

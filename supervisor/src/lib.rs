@@ -102,34 +102,34 @@ pub fn run(config: Config, options: Options) -> ExitCode {
 }
 
 fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
-    let internal = |what: &str, error: &dyn std::fmt::Display| StartFailure {
+    let internal = |message: &str, error: &dyn std::fmt::Display| StartFailure {
         code: ExitCode::Internal,
-        what: what.to_owned(),
-        why: error.to_string(),
+        message: message.to_owned(),
+        reason: error.to_string(),
         remedy: "free up memory and file descriptors; if neither is exhausted, report a bug".to_owned(),
     };
-    let signals = signals::Signals::take().map_err(|error| internal("cannot set up signal handling", &error))?;
+    let signals = signals::Signals::install().map_err(|error| internal("cannot set up signal handling", &error))?;
     let mut notifier = notify::Notifier::from_env();
     notifier.status("starting: checking the system, locking the data directory, binding ports");
     let mut topology = topology_of(config);
     let log_io = os_checks::choose_log_io(config, topology.shards)?;
-    if let Some(why) = &log_io.io_uring_unusable {
+    if let Some(reason) = &log_io.io_uring_unusable {
         tracing::warn!(
-            "io_uring is unavailable, so the log is written by threads (see docs/containers.md for the performance impact): {why}"
+            "io_uring is unavailable, so the log is written by threads (see docs/containers.md for the performance impact): {reason}"
         );
     }
     if let Some(warning) = os_checks::raise_descriptor_limit(config.limits.connections_max) {
         tracing::warn!("{warning}");
     }
     let wait = Duration::from_millis(options.wait_limit_ms);
-    let executable = spawn::Executable::own().map_err(|error| StartFailure {
+    let executable = spawn::Executable::current().map_err(|error| StartFailure {
         code: ExitCode::OsUnfit,
-        what: "cannot open /proc/self/exe, which is needed to start the daemons".to_owned(),
-        why: error.to_string(),
+        message: "cannot open /proc/self/exe, which is needed to start the daemons".to_owned(),
+        reason: error.to_string(),
         remedy: "mount /proc".to_owned(),
     })?;
     let data_dir = Path::new(&config.server.data_dir);
-    let lock = lock::DirLock::take(data_dir, wait, &signals)?;
+    let lock = lock::DirLock::acquire(data_dir, wait, &signals)?;
     lock::check_access(data_dir)?;
     let sockets = sockets::Sockets::bind(
         &config.server.listen_addr,
@@ -139,15 +139,15 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         &signals,
     )?;
     let [rest, grpc] = sockets.addresses;
-    let start = RandomId::draw();
+    let start = RandomId::generate();
     // Daemons inherit a fully resolved configuration, so they need not determine the address or the I/O backend.
     let mut inherited = config.clone();
     let address = address::find(config, wait, &signals)?;
-    address::remember(config, &address);
+    address::save(config, &address);
     inherited.server.advertise_addr = Some(address.clone());
     inherited.storage.io = log_io.io;
     if let Some(limit) = memory::shrink_caches(&mut inherited.storage, memory::limit()) {
-        topology.sizes.may_keep = false;
+        topology.sizes.may_retain_memory = false;
         let mib = limit >> 20;
         tracing::info!(
             "the node is limited to {mib} MiB of memory, so the default cache sizes were reduced (see docs/containers.md)"
@@ -196,7 +196,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         executable,
         start,
         without_io_uring: log_io.io_uring_unusable,
-        sandboxes: sandbox::Sandboxes::of(config),
+        sandboxes: sandbox::Sandboxes::from_config(config),
         sandbox,
     };
     Node::new(resources, config.server.hang_limit_ms, options)
@@ -222,7 +222,7 @@ fn topology_of(config: &Config) -> Topology {
             // The bulk channel also carries appends, so it must be at least as large as the peer channel.
             bulk: config.ipc.bulk_ring_bytes.max(config.ipc.peer_ring_bytes),
             read: config.ipc.read_ring_bytes,
-            may_keep: true,
+            may_retain_memory: true,
         },
     }
 }

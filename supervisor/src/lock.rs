@@ -30,13 +30,13 @@ pub struct DirLock {
 impl DirLock {
     /// Creates the directory if necessary and acquires its lock, waiting up to `timeout` for a previous node to release
     /// it.
-    pub fn take(dir: &Path, limit: Duration, signals: &Signals) -> Result<DirLock, StartError> {
+    pub fn acquire(dir: &Path, timeout: Duration, signals: &Signals) -> Result<DirLock, StartError> {
         create_dir(dir)?;
         let path = dir.join(LOCK_FILE);
         let mut file = open(&path)?;
-        retry(signals, limit, || match file.try_lock() {
+        retry(signals, timeout, || match file.try_lock() {
             Ok(()) => Attempt::Done(()),
-            Err(TryLockError::WouldBlock) => Attempt::Retry(already_locked(&path, limit, &mut file)),
+            Err(TryLockError::WouldBlock) => Attempt::Retry(already_locked(&path, timeout, &mut file)),
             Err(TryLockError::Error(error)) => Attempt::Failed(file_failure(&path, "lock", &error)),
         })?;
         // Record the pid for the error message of any node that finds the directory locked. A failure here is harmless.
@@ -57,15 +57,15 @@ fn create_dir(dir: &Path) -> Result<(), StartFailure> {
         .create(dir)
         .map_err(|error| {
             // `AlreadyExists` means that a file occupies the path.
-            let why = if error.kind() == ErrorKind::AlreadyExists {
+            let reason = if error.kind() == ErrorKind::AlreadyExists {
                 "it exists and is not a directory".to_owned()
             } else {
                 error_text(&error)
             };
             StartFailure {
                 code: code_of(&error, ExitCode::CannotCreate),
-                what: format!("cannot create the data directory {}", dir.display()),
-                why,
+                message: format!("cannot create the data directory {}", dir.display()),
+                reason,
                 remedy: format!(
                     "create it and make the node's user its owner (mkdir -p {0} && chown <user> {0}), or change server.data_dir",
                     dir.display()
@@ -89,8 +89,8 @@ fn open(path: &PathBuf) -> Result<File, StartFailure> {
 fn file_failure(path: &Path, verb: &str, error: &io::Error) -> StartFailure {
     StartFailure {
         code: code_of(error, ExitCode::CannotCreate),
-        what: format!("cannot {verb} {}", path.display()),
-        why: error_text(error),
+        message: format!("cannot {verb} {}", path.display()),
+        reason: error_text(error),
         remedy: format!(
             "make sure that server.data_dir is on a local file system that is not mounted read-only, and that the node's user can write to it: {}",
             chown_command(path.parent().unwrap_or(path))
@@ -127,18 +127,18 @@ pub fn check_access(dir: &Path) -> Result<(), StartFailure> {
                 continue;
             }
             let (path, is_dir) = (entry.path(), entry.file_type().is_ok_and(|kind| kind.is_dir()));
-            let mut wanted = AccessFlags::R_OK | AccessFlags::W_OK;
+            let mut required = AccessFlags::R_OK | AccessFlags::W_OK;
             if is_dir {
-                wanted |= AccessFlags::X_OK;
+                required |= AccessFlags::X_OK;
             }
-            if eaccess(&path, wanted) == Err(Errno::EACCES) {
+            if eaccess(&path, required) == Err(Errno::EACCES) {
                 let owner = entry.metadata().map(|file| Uid::from_raw(file.uid()));
                 let owner = owner.ok().and_then(|owner| User::from_uid(owner).ok().flatten());
                 let owner = owner.map_or_else(|| "another user".to_owned(), |owner| owner.name);
                 return Err(StartFailure {
                     code: ExitCode::NoPermission,
-                    what: format!("cannot read and write {}", path.display()),
-                    why: format!("it belongs to {owner}, probably because the node was once started as that user"),
+                    message: format!("cannot read and write {}", path.display()),
+                    reason: format!("it belongs to {owner}, probably because the node was once started as that user"),
                     remedy: chown_command(dir),
                 });
             }
@@ -150,9 +150,9 @@ pub fn check_access(dir: &Path) -> Result<(), StartFailure> {
     Ok(())
 }
 
-fn already_locked(path: &Path, limit: Duration, file: &mut File) -> StartFailure {
+fn already_locked(path: &Path, timeout: Duration, file: &mut File) -> StartFailure {
     let mut holder = String::new();
-    let by = file
+    let owner_hint = file
         .rewind()
         .and_then(|()| file.take(32).read_to_string(&mut holder))
         .ok()
@@ -160,10 +160,10 @@ fn already_locked(path: &Path, limit: Duration, file: &mut File) -> StartFailure
         .map_or_else(String::new, |pid| format!(" (the last owner was pid {pid})"));
     StartFailure {
         code: ExitCode::Locked,
-        what: format!("cannot lock {}", path.display()),
-        why: format!(
-            "another node is using this data directory{by}, and it was still locked after {} ms",
-            limit.as_millis()
+        message: format!("cannot lock {}", path.display()),
+        reason: format!(
+            "another node is using this data directory{owner_hint}, and it was still locked after {} ms",
+            timeout.as_millis()
         ),
         remedy: format!(
             "stop the other node (systemctl stop mareedb), or use a different server.data_dir; `fuser {}` shows which process holds the lock",
@@ -182,19 +182,19 @@ mod tests {
     use std::process::{Command, Stdio};
 
     /// Time to wait for a released lock. A child forked by another test holds all our descriptors until it calls exec.
-    const FREED: Duration = Duration::from_secs(20);
+    const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 
     fn signals() -> Signals {
-        Signals::take().expect("failed to set up signals")
+        Signals::install().expect("failed to set up signals")
     }
 
     #[test]
     fn the_directory_is_created_and_locked_once() {
         let dir = tempfile::tempdir().unwrap();
         let data = dir.path().join("a/b");
-        let first = DirLock::take(&data, Duration::ZERO, &signals()).unwrap();
+        let first = DirLock::acquire(&data, Duration::ZERO, &signals()).unwrap();
         assert!(first.fd() > 2);
-        let Err(StartError::Failed(failure)) = DirLock::take(&data, Duration::from_millis(50), &signals()) else {
+        let Err(StartError::Failed(failure)) = DirLock::acquire(&data, Duration::from_millis(50), &signals()) else {
             panic!("the lock was acquired twice")
         };
         assert_eq!(failure.code, ExitCode::Locked);
@@ -203,31 +203,31 @@ mod tests {
         assert!(text.contains(&format!("pid {}", std::process::id())), "{text}");
         assert!(text.contains("server.data_dir"), "{text}");
         drop(first);
-        DirLock::take(&data, FREED, &signals()).expect("the lock should be released");
+        DirLock::acquire(&data, RELEASE_TIMEOUT, &signals()).expect("the lock should be released");
     }
 
     #[test]
     fn a_process_that_inherited_the_lock_keeps_it() {
         let dir = tempfile::tempdir().unwrap();
-        let lock = DirLock::take(dir.path(), FREED, &signals()).unwrap();
+        let lock = DirLock::acquire(dir.path(), RELEASE_TIMEOUT, &signals()).unwrap();
         // Like storaged, the child shares the open file description and outlives the original holder.
         let mut inheritor =
             Command::new("sleep").arg("600").stdin(Stdio::from(lock.file.try_clone().unwrap())).spawn().unwrap();
         drop(lock);
-        let taken = DirLock::take(dir.path(), Duration::from_millis(50), &signals());
+        let result = DirLock::acquire(dir.path(), Duration::from_millis(50), &signals());
         inheritor.kill().unwrap();
         inheritor.wait().unwrap();
-        let Err(StartError::Failed(failure)) = taken else { panic!("acquired a lock that a running process holds") };
+        let Err(StartError::Failed(failure)) = result else { panic!("acquired a lock that a running process holds") };
         assert_eq!(failure.code, ExitCode::Locked);
-        DirLock::take(dir.path(), FREED, &signals()).expect("the lock should be released when the child exits");
+        DirLock::acquire(dir.path(), RELEASE_TIMEOUT, &signals()).expect("the lock should be released when the child exits");
     }
 
     #[test]
     fn a_start_waits_until_the_lock_is_released() {
         let dir = tempfile::tempdir().unwrap();
-        let first = DirLock::take(dir.path(), Duration::ZERO, &signals()).unwrap();
+        let first = DirLock::acquire(dir.path(), Duration::ZERO, &signals()).unwrap();
         let path = dir.path().to_owned();
-        let waiter = std::thread::spawn(move || DirLock::take(&path, Duration::from_secs(20), &signals()).is_ok());
+        let waiter = std::thread::spawn(move || DirLock::acquire(&path, Duration::from_secs(20), &signals()).is_ok());
         drop(first);
         assert!(waiter.join().unwrap());
     }
@@ -237,7 +237,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let file = dir.path().join("data");
         std::fs::write(&file, b"x").unwrap();
-        let Err(StartError::Failed(failure)) = DirLock::take(&file, Duration::ZERO, &signals()) else {
+        let Err(StartError::Failed(failure)) = DirLock::acquire(&file, Duration::ZERO, &signals()) else {
             panic!("a file was accepted as the data directory")
         };
         assert_eq!(failure.code, ExitCode::CannotCreate);

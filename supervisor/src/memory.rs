@@ -6,24 +6,24 @@ use std::fs::read_to_string;
 use std::path::Path;
 
 /// The lowest memory limit that fits the default caches and requests of typical size.
-const ENOUGH_BYTES: u64 = 512 << 20;
+const FULL_CACHES_MEMORY_BYTES: u64 = 512 << 20;
 /// Minimum size of a cache.
 const CACHE_BYTES_MIN: u64 = 1 << 20;
 
 /// Shrinks the caches in proportion to `limit`, except those with a non-default size. Returns the limit if it is too
 /// low for the defaults.
 pub fn shrink_caches(storage: &mut Storage, limit: u64) -> Option<u64> {
-    if limit >= ENOUGH_BYTES {
+    if limit >= FULL_CACHES_MEMORY_BYTES {
         return None;
     }
-    let usual = Config::default().storage;
-    for (set, usual) in [
-        (&mut storage.cache_bytes, usual.cache_bytes),
-        (&mut storage.log_cache_bytes, usual.log_cache_bytes),
-        (&mut storage.unflushed_bytes_max, usual.unflushed_bytes_max),
+    let defaults = Config::default().storage;
+    for (configured, defaults) in [
+        (&mut storage.cache_bytes, defaults.cache_bytes),
+        (&mut storage.log_cache_bytes, defaults.log_cache_bytes),
+        (&mut storage.unflushed_bytes_max, defaults.unflushed_bytes_max),
     ] {
-        if *set == usual {
-            *set = (usual / (ENOUGH_BYTES >> 20) * (limit >> 20)).max(CACHE_BYTES_MIN);
+        if *configured == defaults {
+            *configured = (defaults / (FULL_CACHES_MEMORY_BYTES >> 20) * (limit >> 20)).max(CACHE_BYTES_MIN);
         }
     }
     Some(limit)
@@ -49,9 +49,9 @@ fn cgroup_limit(groups: &str, mount: &Path) -> u64 {
             _ => return None,
         };
         let path = path.trim_start_matches('/');
-        let limits = Path::new(path).ancestors().filter_map(move |above| {
+        let limits = Path::new(path).ancestors().filter_map(move |ancestor| {
             // The value "max" means unlimited and is skipped because it does not parse.
-            let text = read_to_string(root.join(above).join(file)).ok()?;
+            let text = read_to_string(root.join(ancestor).join(file)).ok()?;
             text.trim().parse::<u64>().ok()
         });
         limits.min()
@@ -65,23 +65,23 @@ mod tests {
     use std::fs;
 
     #[test]
-    fn caches_shrink_with_the_memory_and_what_was_set_stays() {
-        let usual = Config::default().storage;
-        let mut storage = usual.clone();
+    fn only_default_caches_shrink_with_the_memory_limit() {
+        let defaults = Config::default().storage;
+        let mut storage = defaults.clone();
         assert_eq!(shrink_caches(&mut storage, u64::MAX), None);
-        assert_eq!(storage, usual);
+        assert_eq!(storage, defaults);
         storage.log_cache_bytes = 5 << 20;
         assert_eq!(shrink_caches(&mut storage, 128 << 20), Some(128 << 20));
-        assert_eq!(storage.cache_bytes, usual.cache_bytes / 4);
-        assert_eq!(storage.unflushed_bytes_max, usual.unflushed_bytes_max / 4);
+        assert_eq!(storage.cache_bytes, defaults.cache_bytes / 4);
+        assert_eq!(storage.unflushed_bytes_max, defaults.unflushed_bytes_max / 4);
         assert_eq!(storage.log_cache_bytes, 5 << 20);
-        let mut storage = usual.clone();
+        let mut storage = defaults.clone();
         shrink_caches(&mut storage, 0);
         assert_eq!(storage.cache_bytes, CACHE_BYTES_MIN);
     }
 
     #[test]
-    fn the_smallest_limit_on_the_way_holds() {
+    fn the_lowest_ancestor_limit_applies() {
         let mount = tempfile::tempdir().unwrap();
         let limits = [
             ("a.slice/memory.max", "300000\n"),

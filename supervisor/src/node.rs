@@ -20,7 +20,7 @@ use crate::{Options, Reload};
 use mareedb_ipc::posted::ADMIN_FD;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{BoardWriter, Cell, ExitCode, Extras, Gauge, NodeMemory, NodeStatus, Role, SandboxStatus};
+use mareedb_ipc::{StatusPageWriter, Cell, ExitCode, ExtraFds, Gauge, NodeMemory, NodeStatus, Role, SandboxStatus};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::signal::Signal;
 use nix::sys::time::TimeSpec;
@@ -62,7 +62,7 @@ pub(crate) struct Resources {
 
 pub(crate) struct Node {
     resources: Resources,
-    board: BoardWriter,
+    status_page: StatusPageWriter,
     slots: [Slot; 3],
     state: State,
     /// Pairs of daemons whose links must be replaced before either of them starts.
@@ -72,10 +72,10 @@ pub(crate) struct Node {
     epoll: Epoll,
     tick: TimerFd,
     ticks: u64,
-    began: Instant,
+    started_at: Instant,
     last_watchdog: Option<Instant>,
     /// Whether the node serves clients, as last logged.
-    serves: bool,
+    is_serving: bool,
     has_served: bool,
     finished: Option<ExitCode>,
 }
@@ -84,12 +84,12 @@ impl Node {
     pub fn new(resources: Resources, hang_limit_ms: Millis, options: Options) -> io::Result<Node> {
         let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
         let tick = TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC | TimerFlags::TFD_NONBLOCK)?;
-        let every = TimeSpec::from_duration(Duration::from_millis(options.tick_ms));
-        tick.set(Expiration::Interval(every), TimerSetTimeFlags::empty())?;
+        let interval = TimeSpec::from_duration(Duration::from_millis(options.tick_ms));
+        tick.set(Expiration::Interval(interval), TimerSetTimeFlags::empty())?;
         epoll.add(&resources.signals, EpollEvent::new(EpollFlags::EPOLLIN, TOKEN_SIGNALS))?;
         epoll.add(&tick, EpollEvent::new(EpollFlags::EPOLLIN, TOKEN_TICK))?;
-        let board = resources.memory.board();
-        board.put(
+        let status_page = resources.memory.status_page();
+        status_page.put(
             Cell::Node,
             &NodeStatus {
                 start: resources.start,
@@ -101,9 +101,9 @@ impl Node {
                 is_encrypted: resources.is_encrypted,
             },
         );
-        let slots = START_ORDER.map(|role| Slot::new(role, resources.memory.read_board(role)));
+        let slots = START_ORDER.map(|role| Slot::new(role, resources.memory.status_page_reader(role)));
         Ok(Node {
-            board,
+            status_page,
             slots,
             state: State::new(options.policy),
             links_to_renew: Vec::new(),
@@ -116,9 +116,9 @@ impl Node {
             epoll,
             tick,
             ticks: 0,
-            began: Instant::now(),
+            started_at: Instant::now(),
             last_watchdog: None,
-            serves: false,
+            is_serving: false,
             has_served: false,
             finished: None,
             resources,
@@ -159,7 +159,7 @@ impl Node {
     }
 
     fn now(&self) -> Millis {
-        u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX)
+        u64::try_from(self.started_at.elapsed().as_millis()).unwrap_or(u64::MAX)
     }
 
     fn timeout(&self) -> EpollTimeout {
@@ -192,13 +192,13 @@ impl Node {
     fn perform(&mut self, action: Action) -> Option<Event> {
         match action {
             Action::Spawn(role) => return self.spawn(role),
-            Action::Kill(role, why) => {
+            Action::Kill(role, kill_reason) => {
                 let slot = &mut self.slots[index_of(role)];
                 if let Some(process) = &slot.process {
                     let pid = process.pid();
-                    let reason = describe_kill(why);
+                    let reason = describe_kill(kill_reason);
                     tracing::warn!(child = %role, child_pid = pid, "killing {role}: {reason}");
-                    slot.killed = Some(why);
+                    slot.killed = Some(kill_reason);
                     process.signal(Signal::SIGKILL);
                 }
             }
@@ -227,7 +227,7 @@ impl Node {
                 );
             }
             Action::Finish(code) => {
-                let code = final_code(code, self.slots.iter().map(|slot| &slot.board));
+                let code = final_code(code, self.slots.iter().map(|slot| &slot.status_page));
                 let number = code.code();
                 let meaning = code.meaning();
                 if code == ExitCode::Done {
@@ -253,13 +253,13 @@ impl Node {
             self.publish();
             return None;
         };
-        let why = error_text(&error);
-        if slot.start_error.as_ref() != Some(&why) {
+        let reason = error_text(&error);
+        if slot.start_error.as_ref() != Some(&reason) {
             tracing::error!(
                 child = %role,
-                "cannot start {role}: {why}. The supervisor keeps retrying, and the other daemons keep running. What to do: free up file descriptors, memory or processes, or raise the service's limits"
+                "cannot start {role}: {reason}. The supervisor keeps retrying, and the other daemons keep running. What to do: free up file descriptors, memory or processes, or raise the service's limits"
             );
-            slot.start_error = Some(why);
+            slot.start_error = Some(reason);
         }
         Some(Event::SpawnFailed(role))
     }
@@ -276,7 +276,7 @@ impl Node {
     }
 
     fn start(&mut self, role: Role) -> io::Result<()> {
-        let mut extras = Extras::default();
+        let mut extras = ExtraFds::default();
         let mut named = vec![(LEVEL_FD, self.resources.level.fd())];
         match role {
             Role::Gateway => {
@@ -294,8 +294,8 @@ impl Node {
         self.slots[index].starting();
 
         let process = spawn(&self.resources.executable, role, plan, &named, self.resources.sandboxes.as_ref())?;
-        let ended = EpollEvent::new(EpollFlags::EPOLLIN, index as u64);
-        if let Err(errno) = self.epoll.add(&process, ended) {
+        let exit_event = EpollEvent::new(EpollFlags::EPOLLIN, index as u64);
+        if let Err(errno) = self.epoll.add(&process, exit_event) {
             process.kill_and_reap();
             return Err(errno.into());
         }
@@ -308,23 +308,23 @@ impl Node {
         let Some(process) = &slot.process else {
             return Ok(());
         };
-        let Some(ended) = process.reap()? else {
+        let Some(status) = process.reap()? else {
             return Ok(());
         };
         let (role, pid) = (slot.role, process.pid());
         // Every daemon sends a heartbeat as soon as it attaches. Without one, the status page still describes the
         // previous run.
-        let attached = slot.heartbeats.has_beaten(slot.board.beats());
-        let (cause, exit) = classify(role, ended, slot.killed, attached, &slot.board);
+        let attached = slot.heartbeats.has_heartbeat(slot.status_page.heartbeats());
+        let (cause, exit) = classify(role, status, slot.killed, attached, &slot.status_page);
         // SIGTERM may arrive before the daemon is ready to handle it.
         let stopped = [ExitStatus::Code(0), ExitStatus::Signal(Signal::SIGTERM as i32)];
-        let expected = self.state.is_shutting_down() && stopped.contains(&ended);
+        let expected = self.state.is_shutting_down() && stopped.contains(&status);
         if expected {
             tracing::info!(child = %role, child_pid = pid, "{role} stopped");
         } else {
             tracing::error!(child = %role, child_pid = pid, "{role} ended: {}", exit.reason);
         }
-        slot.ended(exit);
+        slot.exited(exit);
         // RING-8: The process has been reaped, so a successor may attach to its rings.
         self.handle(Event::Exited(role, cause));
         self.publish();
@@ -340,8 +340,8 @@ impl Node {
         };
         let flags = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
         // Leave daemons to `reap`. Orphans that are queued behind a daemon are reaped on a later call.
-        while let Ok(ended) = waitid(Id::All, flags)
-            && let Some(pid) = ended.pid().filter(|pid| !is_daemon(*pid))
+        while let Ok(status) = waitid(Id::All, flags)
+            && let Some(pid) = status.pid().filter(|pid| !is_daemon(*pid))
         {
             if waitpid(pid, Some(WaitPidFlag::WNOHANG)).is_err() {
                 return;
@@ -382,7 +382,7 @@ impl Node {
                     }
                 }
             }
-            Err(why) => tracing::error!("reload rejected, nothing changed: {why}"),
+            Err(reason) => tracing::error!("reload rejected, nothing changed: {reason}"),
         }
         self.resources.notifier.reloaded();
     }
@@ -394,12 +394,12 @@ impl Node {
         let mut count = [0u8; 8];
         let _ = nix::unistd::read(&self.tick, &mut count);
         self.ticks += 1;
-        self.board.beat();
+        self.status_page.heartbeat();
         if std::process::id() == 1 {
             self.reap_orphans();
         }
         let mut changed = false;
-        let mut seen = Vec::new();
+        let mut events = Vec::new();
         for slot in &mut self.slots {
             if slot.process.is_none() {
                 continue;
@@ -409,9 +409,9 @@ impl Node {
                 slot.serving = serving;
                 changed = true;
                 if serving {
-                    seen.push(Event::Serving(slot.role));
+                    events.push(Event::Serving(slot.role));
                 } else if self.state.is_shutting_down() {
-                    seen.push(Event::HandedOver(slot.role));
+                    events.push(Event::HandedOver(slot.role));
                 }
             }
             if slot.missed_reload
@@ -423,10 +423,10 @@ impl Node {
             }
             if silent && slot.killed.is_none() {
                 let for_ms = slot.heartbeats.silent_for_ms(self.limits.tick_ms);
-                seen.push(Event::Silent(slot.role, for_ms));
+                events.push(Event::Hung(slot.role, for_ms));
             }
         }
-        for event in seen {
+        for event in events {
             self.handle(event);
         }
         if self.ticks.is_multiple_of(TICKS_PER_MEASURE) {
@@ -446,24 +446,24 @@ impl Node {
         let shutting_down = self.state.is_shutting_down();
         for slot in &self.slots {
             let status = slot.status(shutting_down, self.limits.tick_ms);
-            self.board.put(Cell::Daemon(slot.role), &status);
+            self.status_page.put(Cell::Daemon(slot.role), &status);
         }
-        self.board.put(Cell::Links, &self.resources.memory.usage());
+        self.status_page.put(Cell::Links, &self.resources.memory.usage());
     }
 
     /// Reports the state of the node to systemd and on the status page.
     fn report_state(&mut self) {
         let text = self.summary();
         self.resources.notifier.status(&text);
-        let serves = !self.state.is_shutting_down() && self.slots.iter().all(|slot| slot.serving);
-        self.board.set(Gauge::Ready, u64::from(serves));
-        if serves {
+        let is_serving = !self.state.is_shutting_down() && self.slots.iter().all(|slot| slot.serving);
+        self.status_page.set(Gauge::Ready, u64::from(is_serving));
+        if is_serving {
             self.resources.notifier.ready();
         }
-        if !serves {
-            self.serves = false;
-        } else if !self.serves && self.unready_reason().is_empty() {
-            self.serves = true;
+        if !is_serving {
+            self.is_serving = false;
+        } else if !self.is_serving && self.unready_reason().is_empty() {
+            self.is_serving = true;
             let again = if std::mem::replace(&mut self.has_served, true) { " again" } else { "" };
             tracing::info!("the node is serving{again}");
         }
@@ -472,7 +472,7 @@ impl Node {
     /// Returns gatewayd's reason why the node is not serving clients although its daemons are running. The string is
     /// empty if the node is serving.
     fn unready_reason(&self) -> String {
-        let gateway = &self.slots[index_of(Role::Gateway)].board;
+        let gateway = &self.slots[index_of(Role::Gateway)].status_page;
         gateway.read(Cell::Unready).unwrap_or_default()
     }
 
@@ -486,11 +486,11 @@ impl Node {
                 .join(", ")
         };
         if self.state.is_shutting_down() {
-            let left: Vec<_> =
+            let remaining: Vec<_> =
                 self.slots.iter().filter(|slot| slot.process.is_some()).map(|slot| slot.role.to_string()).collect();
-            return match left.as_slice() {
+            return match remaining.as_slice() {
                 [] => "stopped".to_owned(),
-                _ => format!("stopping: waiting for {}", left.join(", ")),
+                _ => format!("stopping: waiting for {}", remaining.join(", ")),
             };
         }
         let restarts: u64 = self.slots.iter().map(Slot::restarts).sum();
@@ -508,7 +508,7 @@ impl Node {
             }
             (true, false) => format!("waiting for {starting} to serve"),
             (false, _) => match start_error {
-                Some(why) => format!("cannot start {down} yet: {why}"),
+                Some(error) => format!("cannot start {down} yet: {error}"),
                 None => format!("restarting {down}"),
             },
         };

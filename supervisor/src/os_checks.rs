@@ -32,25 +32,25 @@ pub struct LogIo {
 /// # Errors
 /// Returns an error if io_uring is required but unavailable, or if resources are temporarily exhausted.
 pub fn choose_log_io(config: &Config, shards: u16) -> Result<LogIo, StartFailure> {
-    let wanted = config.storage.io;
-    if wanted == StorageIo::Threads {
-        return Ok(LogIo { io: wanted, io_uring_unusable: None });
+    let requested = config.storage.io;
+    if requested == StorageIo::Threads {
+        return Ok(LogIo { io: requested, io_uring_unusable: None });
     }
     let usable = check_memlock(shards)
         .and_then(|()| check_io_uring())
         .and_then(|()| check_disk(Path::new(&config.server.data_dir)))
         .and_then(|()| check_direct(Path::new(&config.server.data_dir)));
-    fall_back(wanted, usable)
+    fall_back(requested, usable)
 }
 
 /// Falls back to threads if io_uring is unusable and the configuration allows it. A temporary resource shortage is an
 /// error instead, because the next start may succeed.
-fn fall_back(wanted: StorageIo, usable: Result<(), Unusable>) -> Result<LogIo, StartFailure> {
+fn fall_back(requested: StorageIo, usable: Result<(), Unusable>) -> Result<LogIo, StartFailure> {
     match usable {
-        Ok(()) => Ok(LogIo { io: wanted, io_uring_unusable: None }),
-        Err(Unusable { failure, is_permanent }) if wanted == StorageIo::Auto && is_permanent => Ok(LogIo {
+        Ok(()) => Ok(LogIo { io: requested, io_uring_unusable: None }),
+        Err(Unusable { failure, is_permanent }) if requested == StorageIo::Auto && is_permanent => Ok(LogIo {
             io: StorageIo::Threads,
-            io_uring_unusable: Some(format!("{}. To use it: {}", failure.why, failure.remedy)),
+            io_uring_unusable: Some(format!("{}. To use it: {}", failure.reason, failure.remedy)),
         }),
         Err(Unusable { mut failure, .. }) => {
             failure.remedy.push_str("; or set storage.io = \"threads\", which works without io_uring");
@@ -82,30 +82,30 @@ fn raise_limit(resource: Resource, needed: u64) -> u64 {
     if soft >= needed {
         return soft;
     }
-    let wanted = needed.min(hard);
-    match setrlimit(resource, wanted, hard) {
-        Ok(()) => wanted,
+    let requested = needed.min(hard);
+    match setrlimit(resource, requested, hard) {
+        Ok(()) => requested,
         Err(_) => soft,
     }
 }
 
 fn check_memlock(shards: u16) -> Result<(), Unusable> {
     let needed = u64::from(shards) * MEMLOCK_BYTES_PER_SHARD;
-    let have = raise_limit(Resource::RLIMIT_MEMLOCK, needed);
-    if have >= needed {
+    let available = raise_limit(Resource::RLIMIT_MEMLOCK, needed);
+    if available >= needed {
         return Ok(());
     }
-    Err(memlock_failure(shards, needed, have).into())
+    Err(memlock_failure(shards, needed, available).into())
 }
 
-fn memlock_failure(shards: u16, needed: u64, have: u64) -> StartFailure {
+fn memlock_failure(shards: u16, needed: u64, available: u64) -> StartFailure {
     StartFailure {
         code: ExitCode::OsUnfit,
-        what: WHAT.to_owned(),
-        why: format!(
+        message: IO_URING_FAILURE.to_owned(),
+        reason: format!(
             "io_uring needs {} KiB of locked memory for {shards} shard(s), but this process may lock only {} KiB (RLIMIT_MEMLOCK, hard limit)",
             needed >> 10,
-            have >> 10
+            available >> 10
         ),
         remedy: "set LimitMEMLOCK=64M in the systemd unit (as packaging/mareedb.service does), raise `ulimit -Hl` in a shell, or pass --ulimit memlock=67108864 to Docker"
             .to_owned(),
@@ -117,15 +117,15 @@ pub fn raise_descriptor_limit(connections_max: u64) -> Option<String> {
     // Allow for connections on both ports, peer streams and the files of the LSM trees.
     let needed = connections_max.saturating_mul(2).saturating_add(1024);
     // Each partition has its own files, so raise the limit further if possible.
-    let have = raise_limit(Resource::RLIMIT_NOFILE, needed.max(1 << 20));
-    (have < needed).then(|| {
+    let available = raise_limit(Resource::RLIMIT_NOFILE, needed.max(1 << 20));
+    (available < needed).then(|| {
         format!(
-            "this process may open only {have} file descriptors, but limits.connections_max = {connections_max} on two ports may need {needed}: set LimitNOFILE={needed} in the systemd unit"
+            "this process may open only {available} file descriptors, but limits.connections_max = {connections_max} on two ports may need {needed}: set LimitNOFILE={needed} in the systemd unit"
         )
     })
 }
 
-const WHAT: &str = "cannot use io_uring to write the log";
+const IO_URING_FAILURE: &str = "cannot use io_uring to write the log";
 
 /// Creates a temporary io_uring instance and tries each of the io_uring system calls.
 fn check_io_uring() -> Result<(), Unusable> {
@@ -158,8 +158,8 @@ fn check_call(call: &str, returned: libc::c_long) -> Result<(), Unusable> {
     }
     let failure = StartFailure {
         code: ExitCode::OsUnfit,
-        what: WHAT.to_owned(),
-        why: format!("a seccomp profile allows io_uring_setup but blocks {call} ({})", errno.desc()),
+        message: IO_URING_FAILURE.to_owned(),
+        reason: format!("a seccomp profile allows io_uring_setup but blocks {call} ({})", errno.desc()),
         remedy: "allow io_uring_setup, io_uring_enter and io_uring_register in the profile, or none of them".to_owned(),
     };
     Err(Unusable { failure, is_permanent: false })
@@ -182,13 +182,13 @@ const DISK_PROPERTIES: [&str; 7] = [
 /// NVMe disks, it may be a partition, which has none of these properties.
 fn check_disk(data_dir: &Path) -> Result<(), Unusable> {
     let device = data_dir.ancestors().find_map(|dir| fs::metadata(dir).ok()).map_or(0, |dir| dir.dev());
-    let whole = format!("/sys/dev/block/{}:0", libc::major(device));
-    check_disk_properties(Path::new(&whole)).map_err(|error| {
+    let disk = format!("/sys/dev/block/{}:0", libc::major(device));
+    check_disk_properties(Path::new(&disk)).map_err(|error| {
         StartFailure {
             code: ExitCode::OsUnfit,
-            what: WHAT.to_owned(),
-            why: format!(
-                "the io_uring executor needs the disk properties in {whole}, but they cannot be read ({error})"
+            message: IO_URING_FAILURE.to_owned(),
+            reason: format!(
+                "the io_uring executor needs the disk properties in {disk}, but they cannot be read ({error})"
             ),
             remedy: "put server.data_dir on another disk".to_owned(),
         }
@@ -203,22 +203,22 @@ fn check_direct(data_dir: &Path) -> Result<(), Unusable> {
     let data_dir = data_dir.ancestors().find(|dir| dir.exists()).unwrap_or(data_dir);
     // Use an unnamed file so that nothing is left behind.
     let opened = fs::File::options().write(true).custom_flags(libc::O_DIRECT | libc::O_TMPFILE).open(data_dir);
-    let is_refused = opened.is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL));
-    if !is_refused || statfs(data_dir).is_ok_and(|it| it.filesystem_type() == TMPFS_MAGIC) {
+    let is_unsupported = opened.is_err_and(|error| error.raw_os_error() == Some(libc::EINVAL));
+    if !is_unsupported || statfs(data_dir).is_ok_and(|it| it.filesystem_type() == TMPFS_MAGIC) {
         return Ok(());
     }
-    let (why, remedy) = ("the file system does not support O_DIRECT".into(), "put server.data_dir on ext4 or XFS".into());
-    Err(StartFailure { code: ExitCode::OsUnfit, what: WHAT.to_owned(), why, remedy }.into())
+    let (reason, remedy) = ("the file system does not support O_DIRECT".into(), "put server.data_dir on ext4 or XFS".into());
+    Err(StartFailure { code: ExitCode::OsUnfit, message: IO_URING_FAILURE.to_owned(), reason, remedy }.into())
 }
 
-fn check_disk_properties(whole: &Path) -> io::Result<()> {
-    let whole = match fs::canonicalize(whole) {
-        Ok(whole) => whole,
+fn check_disk_properties(disk: &Path) -> io::Result<()> {
+    let disk = match fs::canonicalize(disk) {
+        Ok(disk) => disk,
         // An in-memory file system has no block device.
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) => return Err(error),
     };
-    let queue = whole.join("queue");
+    let queue = disk.join("queue");
     for name in DISK_PROPERTIES {
         let text = fs::read_to_string(queue.join(name))?;
         let number: Result<i64, _> = text.trim_end_matches('\n').parse();
@@ -228,7 +228,7 @@ fn check_disk_properties(whole: &Path) -> io::Result<()> {
     if !["write back", "write through"].contains(&cache.trim_end_matches('\n')) {
         return Err(io::Error::other(format!("write_cache is {cache:?}")));
     }
-    fs::read_dir(whole.join("slaves")).map(drop)
+    fs::read_dir(disk.join("slaves")).map(drop)
 }
 
 fn sysctl_disabled() -> Option<u32> {
@@ -243,7 +243,7 @@ fn seccomp_mode() -> Option<u32> {
 }
 
 fn io_uring_failure(errno: Errno, disabled: Option<u32>, seccomp: Option<u32>) -> StartFailure {
-    let (why, remedy) = match (errno, disabled, seccomp) {
+    let (reason, remedy) = match (errno, disabled, seccomp) {
         (_, Some(2), _) => (
             "the sysctl kernel.io_uring_disabled is 2, which disables io_uring for all processes".to_owned(),
             "run sysctl -w kernel.io_uring_disabled=0, and persist the setting in /etc/sysctl.d".to_owned(),
@@ -288,7 +288,7 @@ fn io_uring_failure(errno: Errno, disabled: Option<u32>, seccomp: Option<u32>) -
         Errno::ENOMEM | Errno::EMFILE | Errno::ENFILE | Errno::EAGAIN => ExitCode::Failed,
         _ => ExitCode::OsUnfit,
     };
-    StartFailure { code, what: WHAT.to_owned(), why, remedy }
+    StartFailure { code, message: IO_URING_FAILURE.to_owned(), reason, remedy }
 }
 
 #[cfg(test)]
@@ -324,37 +324,37 @@ mod tests {
         assert_eq!(by_threads.io, StorageIo::Threads);
         assert!(by_threads.io_uring_unusable.unwrap().contains("seccomp"));
         // There is no fallback if io_uring is required or if descriptors are only temporarily exhausted.
-        for (wanted, errno, code) in
+        for (requested, errno, code) in
             [(StorageIo::IoUring, Errno::EPERM, ExitCode::OsUnfit), (StorageIo::Auto, Errno::EMFILE, ExitCode::Failed)]
         {
-            let error = fall_back(wanted, Err(failure(errno).into())).unwrap_err();
+            let error = fall_back(requested, Err(failure(errno).into())).unwrap_err();
             assert_eq!(error.code, code);
             assert!(error.remedy.contains("storage.io = \"threads\""), "{error}");
         }
     }
 
     #[test]
-    fn a_partition_in_the_place_of_its_disk_is_no_disk() {
+    fn a_device_without_disk_properties_is_rejected() {
         let dir = tempfile::tempdir().unwrap();
-        let whole = dir.path().join("259:0");
+        let disk = dir.path().join("259:0");
         // In-memory and multi-disk file systems have no block device.
-        check_disk_properties(&whole).unwrap();
-        fs::create_dir_all(whole.join("slaves")).unwrap();
-        check_disk_properties(&whole).unwrap_err();
-        fs::create_dir(whole.join("queue")).unwrap();
+        check_disk_properties(&disk).unwrap();
+        fs::create_dir_all(disk.join("slaves")).unwrap();
+        check_disk_properties(&disk).unwrap_err();
+        fs::create_dir(disk.join("queue")).unwrap();
         for name in DISK_PROPERTIES {
-            fs::write(whole.join("queue").join(name), "512\n").unwrap();
+            fs::write(disk.join("queue").join(name), "512\n").unwrap();
         }
-        fs::write(whole.join("queue/write_cache"), "write back\n").unwrap();
-        check_disk_properties(&whole).unwrap();
-        fs::remove_file(whole.join("queue/rotational")).unwrap();
-        check_disk_properties(&whole).unwrap_err();
+        fs::write(disk.join("queue/write_cache"), "write back\n").unwrap();
+        check_disk_properties(&disk).unwrap();
+        fs::remove_file(disk.join("queue/rotational")).unwrap();
+        check_disk_properties(&disk).unwrap_err();
         // Check this machine's real disk.
         check_disk(dir.path()).unwrap();
     }
 
     #[test]
-    fn too_little_locked_memory_says_how_much() {
+    fn the_memlock_error_reports_both_sizes() {
         let text = memlock_failure(8, 8 << 20, 64 << 10).to_string();
         assert!(text.contains("8192 KiB"), "{text}");
         assert!(text.contains("64 KiB"), "{text}");
@@ -362,7 +362,7 @@ mod tests {
     }
 
     #[test]
-    fn descriptors_are_warned_about_only() {
+    fn a_low_descriptor_limit_is_only_a_warning() {
         assert!(raise_descriptor_limit(1).is_none());
         let warning = raise_descriptor_limit(u64::MAX).expect("an unreachable limit should cause a warning");
         assert!(warning.contains("LimitNOFILE"), "{warning}");

@@ -7,7 +7,7 @@ use crate::signals::Signals;
 use crate::start_error::StartError;
 use std::time::{Duration, Instant};
 
-const STEP: Duration = Duration::from_millis(20);
+const POLL_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The outcome of one attempt.
 pub(crate) enum Attempt<T, E> {
@@ -22,7 +22,7 @@ pub(crate) enum Attempt<T, E> {
 /// Calls `attempt` until it succeeds or fails permanently, or until `timeout` expires.
 pub(crate) fn retry<T, E: Into<StartError>>(
     signals: &Signals,
-    limit: Duration,
+    timeout: Duration,
     mut attempt: impl FnMut() -> Attempt<T, E>,
 ) -> Result<T, StartError> {
     let start = Instant::now();
@@ -30,9 +30,9 @@ pub(crate) fn retry<T, E: Into<StartError>>(
         match attempt() {
             Attempt::Done(value) => return Ok(value),
             Attempt::Failed(error) => return Err(error.into()),
-            Attempt::Retry(error) if start.elapsed() >= limit => return Err(error.into()),
+            Attempt::Retry(error) if start.elapsed() >= timeout => return Err(error.into()),
             Attempt::Retry(_) => {
-                if signals.pause(STEP) {
+                if signals.pause(POLL_INTERVAL) {
                     return Err(StartError::Stopped);
                 }
             }

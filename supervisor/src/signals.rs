@@ -27,7 +27,7 @@ pub struct Signals {
 impl Signals {
     /// Blocks the signals and opens the signalfd. Also resets SIGCHLD to its default disposition, because if the parent
     /// ignored it, the kernel would reap the daemons before the supervisor saw their exit status.
-    pub fn take() -> io::Result<Signals> {
+    pub fn install() -> io::Result<Signals> {
         let mut set = SigSet::empty();
         set.add(Signal::SIGTERM);
         set.add(Signal::SIGINT);

@@ -4,14 +4,14 @@ use crate::plan::{Heartbeats, KillReason, Limits};
 use crate::spawn::Process;
 use crate::threads::Threads;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{BoardReader, DaemonState, DaemonStatus, Gauge, LastExit, Role};
+use mareedb_ipc::{StatusPageReader, DaemonState, DaemonStatus, Gauge, LastExit, Role};
 use std::fs;
 
 /// The state of one daemon across restarts.
 pub(crate) struct Slot {
     pub role: Role,
     /// The daemon's status page, which persists across restarts.
-    pub board: BoardReader,
+    pub status_page: StatusPageReader,
     pub process: Option<Process>,
     pub heartbeats: Heartbeats,
     /// Whether the process reports that it is serving.
@@ -33,11 +33,11 @@ pub(crate) struct Slot {
 }
 
 impl Slot {
-    pub fn new(role: Role, board: BoardReader) -> Slot {
+    pub fn new(role: Role, status_page: StatusPageReader) -> Slot {
         Slot {
             role,
-            heartbeats: Heartbeats::new(board.beats()),
-            board,
+            heartbeats: Heartbeats::new(status_page.heartbeats()),
+            status_page,
             process: None,
             serving: false,
             killed: None,
@@ -59,7 +59,7 @@ impl Slot {
     /// Panics if the previous process has not been reaped.
     pub fn starting(&mut self) {
         assert!(self.process.is_none(), "RING-8: the previous process has not been reaped");
-        self.heartbeats = Heartbeats::new(self.board.beats());
+        self.heartbeats = Heartbeats::new(self.status_page.heartbeats());
     }
 
     /// Takes ownership of a newly spawned process.
@@ -75,7 +75,7 @@ impl Slot {
     }
 
     /// Records that the process has exited and been reaped.
-    pub fn ended(&mut self, exit: LastExit) {
+    pub fn exited(&mut self, exit: LastExit) {
         self.process = None;
         self.serving = false;
         self.killed = None;
@@ -90,8 +90,8 @@ impl Slot {
     /// Until the first heartbeat, `Ready` may be left over from the previous run. A daemon clears it before its first
     /// heartbeat, so reading the heartbeat counter first guarantees that a stale value is never used.
     pub fn poll(&mut self, limits: &Limits) -> (bool, bool) {
-        let silent = self.heartbeats.tick(self.board.beats(), self.serving, limits);
-        let ready = self.board.get(Gauge::Ready) == 1;
+        let silent = self.heartbeats.tick(self.status_page.heartbeats(), self.serving, limits);
+        let ready = self.status_page.get(Gauge::Ready) == 1;
         (silent, ready && self.heartbeats.is_alive())
     }
 
@@ -148,10 +148,10 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "RING-8")]
-    fn none_is_started_before_the_previous_process_was_reaped() {
-        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 16) };
-        let memory = NodeMemory::create(topology, "{}", RandomId::draw()).unwrap();
-        let mut slot = Slot::new(Role::Storage, memory.read_board(Role::Storage));
+    fn starting_before_the_previous_process_is_reaped_panics() {
+        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 16) };
+        let memory = NodeMemory::create(topology, "{}", RandomId::generate()).unwrap();
+        let mut slot = Slot::new(Role::Storage, memory.status_page_reader(Role::Storage));
         slot.starting();
         slot.started(Process::current().unwrap());
         slot.starting();
@@ -162,37 +162,37 @@ mod tests {
     #[test]
     fn ready_of_the_previous_run_is_ignored() {
         const STARTS: u64 = 20_000;
-        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 16) };
-        let memory = NodeMemory::create(topology, "{}", RandomId::draw()).unwrap();
-        let board = memory.board();
+        let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 16) };
+        let memory = NodeMemory::create(topology, "{}", RandomId::generate()).unwrap();
+        let status_page = memory.status_page();
         let limits = Limits { tick_ms: 1, serving_ms: 1 << 40, starting_ms: 1 << 40 };
         let start = AtomicU64::new(0);
-        let mut believed = 0;
+        let mut stale_reads = 0;
         std::thread::scope(|scope| {
             scope.spawn(|| {
                 for number in 1..=STARTS {
                     while start.load(Ordering::Acquire) < number {
                         std::hint::spin_loop();
                     }
-                    board.set(Gauge::Ready, 0);
-                    board.beat();
+                    status_page.set(Gauge::Ready, 0);
+                    status_page.heartbeat();
                 }
             });
             for number in 1..=STARTS {
-                board.set(Gauge::Ready, 1);
-                let mut slot = Slot::new(Role::Supervisor, memory.read_board(Role::Supervisor));
+                status_page.set(Gauge::Ready, 1);
+                let mut slot = Slot::new(Role::Supervisor, memory.status_page_reader(Role::Supervisor));
                 start.store(number, Ordering::Release);
                 while !slot.heartbeats.is_alive() {
                     let (_, serving) = slot.poll(&limits);
-                    believed += u64::from(serving);
+                    stale_reads += u64::from(serving);
                 }
             }
         });
-        assert_eq!(believed, 0, "a stale Ready value was used in some of {STARTS} starts");
+        assert_eq!(stale_reads, 0, "a stale Ready value was used in some of {STARTS} starts");
     }
 
     #[test]
-    fn the_resident_set_of_this_process_is_not_nothing() {
+    fn the_resident_set_size_is_nonzero() {
         assert!(resident_bytes(std::process::id()).unwrap() > 100_000);
         assert_eq!(resident_bytes(0), None);
     }

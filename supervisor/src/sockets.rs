@@ -31,20 +31,20 @@ impl Sockets {
         host: &str,
         rest_port: u16,
         consensus_port: u16,
-        limit: Duration,
+        timeout: Duration,
         signals: &Signals,
     ) -> Result<Sockets, StartError> {
         if rest_port == consensus_port && rest_port != 0 {
             return Err(StartFailure {
                 code: ExitCode::Config,
-                what: format!("cannot listen on {host}:{rest_port}"),
-                why: "server.rest_port and cluster.consensus_port are the same".to_owned(),
+                message: format!("cannot listen on {host}:{rest_port}"),
+                reason: "server.rest_port and cluster.consensus_port are the same".to_owned(),
                 remedy: "use different ports; the defaults are 8080 and 7001".to_owned(),
             }
             .into());
         }
-        let (rest, rest_address) = listen_on(host, rest_port, "server.rest_port", limit, signals)?;
-        let (grpc, grpc_address) = listen_on(host, consensus_port, "cluster.consensus_port", limit, signals)?;
+        let (rest, rest_address) = listen_on(host, rest_port, "server.rest_port", timeout, signals)?;
+        let (grpc, grpc_address) = listen_on(host, consensus_port, "cluster.consensus_port", timeout, signals)?;
         Ok(Sockets { rest, grpc, addresses: [rest_address, grpc_address] })
     }
 
@@ -63,14 +63,14 @@ fn listen_on(
     host: &str,
     port: u16,
     setting: &str,
-    limit: Duration,
+    timeout: Duration,
     signals: &Signals,
 ) -> Result<(OwnedFd, SocketAddr), StartError> {
     let address = address_of(host, port)?;
-    retry(signals, limit, || match bind_and_listen(address) {
+    retry(signals, timeout, || match bind_and_listen(address) {
         Ok(pair) => Attempt::Done(pair),
         Err(errno) => {
-            let failure = bind_failure(address, setting, errno, limit);
+            let failure = bind_failure(address, setting, errno, timeout);
             match errno {
                 // At boot, the address may be assigned after the node starts.
                 Errno::EADDRINUSE | Errno::EADDRNOTAVAIL => Attempt::Retry(failure),
@@ -84,8 +84,8 @@ fn listen_on(
 fn address_of(host: &str, port: u16) -> Result<SocketAddr, StartFailure> {
     host.parse::<IpAddr>().map(|address| SocketAddr::new(address, port)).map_err(|error| StartFailure {
         code: ExitCode::Config,
-        what: format!("cannot listen on server.listen_addr = \"{host}\""),
-        why: error.to_string(),
+        message: format!("cannot listen on server.listen_addr = \"{host}\""),
+        reason: error.to_string(),
         remedy: "set it to an IP address of this machine, or to 0.0.0.0 for all interfaces".to_owned(),
     })
 }
@@ -109,9 +109,9 @@ fn bind_and_listen(address: SocketAddr) -> Result<(OwnedFd, SocketAddr), Errno> 
     Ok((fd, SocketAddr::new(address.ip(), bound_port)))
 }
 
-fn bind_failure(address: SocketAddr, setting: &str, errno: Errno, limit: Duration) -> StartFailure {
-    let waited = limit.as_millis();
-    let (code, why, remedy) = match errno {
+fn bind_failure(address: SocketAddr, setting: &str, errno: Errno, timeout: Duration) -> StartFailure {
+    let waited = timeout.as_millis();
+    let (code, reason, remedy) = match errno {
         Errno::EADDRINUSE => (
             ExitCode::Unavailable,
             format!("the address was still in use by another process after {waited} ms"),
@@ -136,7 +136,7 @@ fn bind_failure(address: SocketAddr, setting: &str, errno: Errno, limit: Duratio
             format!("check server.listen_addr and {setting}"),
         ),
     };
-    StartFailure { code, what: format!("cannot listen on {address}"), why, remedy }
+    StartFailure { code, message: format!("cannot listen on {address}"), reason, remedy }
 }
 
 #[cfg(test)]
@@ -152,8 +152,8 @@ mod tests {
     }
 
     #[test]
-    fn connections_queue_without_anybody_accepting() {
-        let signals = Signals::take().unwrap();
+    fn connections_queue_until_accepted() {
+        let signals = Signals::install().unwrap();
         let sockets = Sockets::bind("127.0.0.1", 0, 0, Duration::ZERO, &signals).unwrap();
         for address in sockets.addresses {
             assert_ne!(address.port(), 0);
@@ -162,12 +162,12 @@ mod tests {
     }
 
     #[test]
-    fn a_taken_port_names_the_address_and_the_setting() {
-        let signals = Signals::take().unwrap();
+    fn the_port_in_use_error_names_the_address_and_the_setting() {
+        let signals = Signals::install().unwrap();
         let taken = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = taken.local_addr().unwrap();
-        let limit = Duration::from_millis(50);
-        let failure = failure(Sockets::bind("127.0.0.1", address.port(), 0, limit, &signals));
+        let timeout = Duration::from_millis(50);
+        let failure = failure(Sockets::bind("127.0.0.1", address.port(), 0, timeout, &signals));
         assert_eq!(failure.code, ExitCode::Unavailable);
         let text = failure.to_string();
         assert!(text.contains(&address.to_string()), "{text}");
@@ -176,7 +176,7 @@ mod tests {
 
     #[test]
     fn a_foreign_address_a_name_and_equal_ports_are_explained() {
-        let signals = Signals::take().unwrap();
+        let signals = Signals::install().unwrap();
         let zero = Duration::ZERO;
         let foreign = failure(Sockets::bind("192.0.2.1", 0, 0, zero, &signals));
         assert_eq!(foreign.code, ExitCode::Unavailable);

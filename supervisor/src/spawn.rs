@@ -39,7 +39,7 @@ pub struct Executable {
 
 impl Executable {
     /// Opens the executable of the current process.
-    pub fn own() -> io::Result<Executable> {
+    pub fn current() -> io::Result<Executable> {
         let flags = OFlag::O_PATH | OFlag::O_CLOEXEC;
         let fd = nix::fcntl::open(Path::new("/proc/self/exe"), flags, Mode::empty())?;
         Ok(Executable { fd })

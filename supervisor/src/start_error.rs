@@ -10,16 +10,16 @@ pub struct StartFailure {
     /// The node's exit code.
     pub code: ExitCode,
     /// The operation that failed, such as `cannot listen on 10.0.0.1:8080`.
-    pub what: String,
+    pub message: String,
     /// The cause of the failure.
-    pub why: String,
+    pub reason: String,
     /// Instructions for the operator.
     pub remedy: String,
 }
 
 impl fmt::Display for StartFailure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}: {}. What to do: {}", self.what, self.why, self.remedy)
+        write!(f, "{}: {}. What to do: {}", self.message, self.reason, self.remedy)
     }
 }
 

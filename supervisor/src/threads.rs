@@ -8,7 +8,7 @@ use std::time::Instant;
 #[derive(Debug, Default)]
 pub(crate) struct Threads {
     pid: u32,
-    looked: Option<Instant>,
+    sampled_at: Option<Instant>,
     /// CPU time in nanoseconds, by thread id.
     used: HashMap<String, u64>,
 }
@@ -21,24 +21,24 @@ impl Threads {
             *self = Threads { pid, ..Threads::default() };
         }
         let now = Instant::now();
-        let used = processor_times(pid);
-        let passed = self.looked.replace(now).map(|looked| now - looked);
+        let used = cpu_times(pid);
+        let elapsed = self.sampled_at.replace(now).map(|sampled_at| now - sampled_at);
         let before = std::mem::replace(&mut self.used, used);
-        let grown = self.used.iter().filter_map(|(thread, used)| {
+        let deltas = self.used.iter().filter_map(|(thread, used)| {
             let before = before.get(thread)?;
             used.checked_sub(*before)
         });
-        let (most, passed) = (grown.max(), passed.map(|passed| passed.as_nanos()));
-        let (Some(most), Some(passed)) = (most, passed) else {
+        let (max_delta, elapsed) = (deltas.max(), elapsed.map(|elapsed| elapsed.as_nanos()));
+        let (Some(max_delta), Some(elapsed)) = (max_delta, elapsed) else {
             return 0;
         };
-        let share = u128::from(most) * 1_000 / passed.max(1);
+        let share = u128::from(max_delta) * 1_000 / elapsed.max(1);
         u32::try_from(share.min(1_000)).unwrap_or(1_000)
     }
 }
 
 /// Returns the CPU time of each thread in nanoseconds.
-fn processor_times(pid: u32) -> HashMap<String, u64> {
+fn cpu_times(pid: u32) -> HashMap<String, u64> {
     let threads = fs::read_dir(format!("/proc/{pid}/task"));
     let threads = threads.into_iter().flatten().flatten();
     let time = |thread: fs::DirEntry| {
@@ -60,9 +60,9 @@ mod tests {
         let mut threads = Threads::default();
         assert_eq!(threads.busiest(pid), 0, "the first sample has no baseline");
         // Concurrent tests may leave this thread little CPU time, but it always gets some.
-        let began = Instant::now();
-        while processor_times(pid).values().sum::<u64>() < 50_000_000 || began.elapsed() < Duration::from_millis(20) {
-            std::hint::black_box(began.elapsed());
+        let started_at = Instant::now();
+        while cpu_times(pid).values().sum::<u64>() < 50_000_000 || started_at.elapsed() < Duration::from_millis(20) {
+            std::hint::black_box(started_at.elapsed());
         }
         assert!(threads.busiest(pid) > 0);
         assert_eq!(threads.busiest(0), 0);

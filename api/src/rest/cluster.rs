@@ -231,9 +231,9 @@ pub struct Election {
 }
 
 impl From<&v1::ElectionsResponse> for Elections {
-    fn from(answer: &v1::ElectionsResponse) -> Self {
+    fn from(response: &v1::ElectionsResponse) -> Self {
         Elections {
-            items: answer
+            items: response
                 .items
                 .iter()
                 .map(|election| Election {
@@ -276,8 +276,8 @@ pub struct Job {
 }
 
 impl From<&v1::JobsResponse> for Jobs {
-    fn from(answer: &v1::JobsResponse) -> Self {
-        let jobs = answer.jobs.iter().map(|job| Job {
+    fn from(response: &v1::JobsResponse) -> Self {
+        let jobs = response.jobs.iter().map(|job| Job {
             kind: job.kind.clone(),
             node_id: Decimal(job.node_id),
             node: job.node.clone(),
@@ -298,8 +298,8 @@ pub struct TransferAnswer {
 }
 
 impl From<&v1::TransferLeadershipResponse> for TransferAnswer {
-    fn from(answer: &v1::TransferLeadershipResponse) -> Self {
-        TransferAnswer { leader: answer.leader.clone() }
+    fn from(response: &v1::TransferLeadershipResponse) -> Self {
+        TransferAnswer { leader: response.leader.clone() }
     }
 }
 
@@ -356,7 +356,7 @@ mod tests {
     }
 
     #[test]
-    fn the_status_has_the_shape_of_the_contract() {
+    fn status_json_matches_the_contract() {
         let document = ClusterStatus::from_proto(&status(), Encoding::Base64).unwrap();
         let json = serde_json::to_value(&document).unwrap();
         assert_eq!(
@@ -388,7 +388,7 @@ mod tests {
 
     #[test]
     fn elections() {
-        let answer = v1::ElectionsResponse {
+        let response = v1::ElectionsResponse {
             items: vec![v1::Election {
                 at_unix_ms: 1_700_000_000_000,
                 group: 0,
@@ -397,7 +397,7 @@ mod tests {
                 reason: "the leader's node is gone".into(),
             }],
         };
-        let json = serde_json::to_value(Elections::from(&answer)).unwrap();
+        let json = serde_json::to_value(Elections::from(&response)).unwrap();
         assert_eq!(
             json,
             json!({"items": [{"at_unix_ms": 1_700_000_000_000_u64, "group": "0", "term": "2", "leader": "node2",
@@ -406,9 +406,9 @@ mod tests {
     }
 
     #[test]
-    fn a_transfer() {
-        let answer = v1::TransferLeadershipResponse { leader: "node2".into() };
-        let json = serde_json::to_value(TransferAnswer::from(&answer)).unwrap();
+    fn transfer_json_matches_the_contract() {
+        let response = v1::TransferLeadershipResponse { leader: "node2".into() };
+        let json = serde_json::to_value(TransferAnswer::from(&response)).unwrap();
         assert_eq!(json, json!({"leader": "node2"}));
     }
 }

@@ -22,18 +22,18 @@ mod tests {
     use crate::error::ApiError;
 
     #[test]
-    fn an_error_survives_its_document() {
+    fn error_round_trips_through_json() {
         let error = ApiError::new(ErrorCode::NoQuorum, "2 of 3 members are down");
         let json = serde_json::to_value(error.to_body()).unwrap();
         assert_eq!(json["code"], "NO_QUORUM");
         assert_eq!(json["retryable"], true);
         let body: ErrorBody = serde_json::from_value(json).unwrap();
-        let again = ApiError {
+        let decoded = ApiError {
             code: body.code.parse().unwrap(),
             message: body.message,
             remedy: body.remedy,
             retryable: body.retryable,
         };
-        assert_eq!(again, error);
+        assert_eq!(decoded, error);
     }
 }

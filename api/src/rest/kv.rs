@@ -124,12 +124,12 @@ impl Item {
     }
 
     /// Applies [`Item::from_proto`] to an optional item.
-    pub(super) fn of(item: Option<&v1::Item>, encoding: Encoding) -> Result<Option<Self>, TextError> {
+    pub(super) fn from_optional(item: Option<&v1::Item>, encoding: Encoding) -> Result<Option<Self>, TextError> {
         item.map(|item| Item::from_proto(item, encoding)).transpose()
     }
 
     /// Applies [`Item::from_proto`] to each item.
-    pub(super) fn all(items: &[v1::Item], encoding: Encoding) -> Result<Vec<Self>, TextError> {
+    pub(super) fn from_slice(items: &[v1::Item], encoding: Encoding) -> Result<Vec<Self>, TextError> {
         items.iter().map(|item| Item::from_proto(item, encoding)).collect()
     }
 }
@@ -154,8 +154,8 @@ pub struct DeleteAnswer {
 }
 
 impl From<&v1::DeleteResponse> for DeleteAnswer {
-    fn from(answer: &v1::DeleteResponse) -> Self {
-        DeleteAnswer { deleted: answer.deleted, revision: answer.revision.filter(|_| answer.deleted).map(Decimal) }
+    fn from(response: &v1::DeleteResponse) -> Self {
+        DeleteAnswer { deleted: response.deleted, revision: response.revision.filter(|_| response.deleted).map(Decimal) }
     }
 }
 
@@ -169,8 +169,8 @@ pub struct DeleteRangeAnswer {
 }
 
 impl From<v1::DeleteRangeResponse> for DeleteRangeAnswer {
-    fn from(answer: v1::DeleteRangeResponse) -> Self {
-        DeleteRangeAnswer { deleted: answer.deleted, revision: Decimal(answer.revision) }
+    fn from(response: v1::DeleteRangeResponse) -> Self {
+        DeleteRangeAnswer { deleted: response.deleted, revision: Decimal(response.revision) }
     }
 }
 
@@ -184,8 +184,8 @@ pub struct CountAnswer {
 }
 
 impl From<v1::CountResponse> for CountAnswer {
-    fn from(answer: v1::CountResponse) -> Self {
-        CountAnswer { count: answer.count, revision: Decimal(answer.revision) }
+    fn from(response: v1::CountResponse) -> Self {
+        CountAnswer { count: response.count, revision: Decimal(response.revision) }
     }
 }
 
@@ -211,8 +211,8 @@ pub struct RetainedPrefix {
 
 impl Retention {
     /// Converts the gRPC message.
-    pub fn from_proto(answer: &v1::RetentionResponse, encoding: Encoding) -> Result<Self, TextError> {
-        let prefixes = answer.prefixes.iter().map(|it| {
+    pub fn from_proto(response: &v1::RetentionResponse, encoding: Encoding) -> Result<Self, TextError> {
+        let prefixes = response.prefixes.iter().map(|it| {
             Ok(RetainedPrefix {
                 prefix: encoding.write(&it.prefix)?,
                 history_ms: it.history_ms,
@@ -220,7 +220,7 @@ impl Retention {
             })
         });
         Ok(Retention {
-            oldest_revision: Decimal(answer.oldest_revision),
+            oldest_revision: Decimal(response.oldest_revision),
             prefixes: prefixes.collect::<Result<_, _>>()?,
         })
     }
@@ -246,7 +246,7 @@ impl RangeAnswer {
         next_page_token: Option<String>,
         encoding: Encoding,
     ) -> Result<Self, TextError> {
-        Ok(RangeAnswer { items: Item::all(items, encoding)?, next_page_token, revision: Decimal(revision) })
+        Ok(RangeAnswer { items: Item::from_slice(items, encoding)?, next_page_token, revision: Decimal(revision) })
     }
 }
 
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn shapes_are_those_of_the_contract() {
+    fn json_matches_the_contract() {
         let page = RangeAnswer::from_proto(&[item()], 9, Some("t".into()), Encoding::Base64).unwrap();
         assert_eq!(
             serde_json::to_value(page).unwrap(),
@@ -285,7 +285,7 @@ mod tests {
     }
 
     #[test]
-    fn utf8_is_plain_and_refuses_bytes() {
+    fn utf8_encoding_rejects_binary_data() {
         let plain = Item::from_proto(&item(), Encoding::Utf8).unwrap();
         assert_eq!((plain.key.as_str(), plain.value.as_str()), ("k", "v"));
         let mut binary = item();
@@ -295,12 +295,12 @@ mod tests {
 
     proptest! {
         #[test]
-        fn items_survive(key: Vec<u8>, value: Vec<u8>, create: u64, modified: u64, version: u64) {
+        fn items_round_trip(key: Vec<u8>, value: Vec<u8>, create: u64, modified: u64, version: u64) {
             let item = v1::Item {
                 key: key.into(), value: value.into(), create_revision: create, mod_revision: modified, version, ..v1::Item::default() };
             let json = serde_json::to_string(&Item::from_proto(&item, Encoding::Base64).unwrap()).unwrap();
-            let back: Item = serde_json::from_str(&json).unwrap();
-            prop_assert_eq!(back.to_proto(Encoding::Base64).unwrap(), item);
+            let decoded: Item = serde_json::from_str(&json).unwrap();
+            prop_assert_eq!(decoded.to_proto(Encoding::Base64).unwrap(), item);
         }
     }
 }

@@ -73,11 +73,11 @@ pub struct Holders {
 
 impl Holders {
     /// Converts the gRPC message.
-    pub fn from_proto(answer: &v1::HoldersResponse, encoding: Encoding) -> Result<Self, TextError> {
+    pub fn from_proto(response: &v1::HoldersResponse, encoding: Encoding) -> Result<Self, TextError> {
         Ok(Holders {
-            holder: Item::of(answer.items.first(), encoding)?,
-            waiting: Item::all(answer.items.get(1..).unwrap_or_default(), encoding)?,
-            revision: Decimal(answer.revision),
+            holder: Item::from_optional(response.items.first(), encoding)?,
+            waiting: Item::from_slice(response.items.get(1..).unwrap_or_default(), encoding)?,
+            revision: Decimal(response.revision),
         })
     }
 }

@@ -213,7 +213,7 @@ mod tests {
     use serde_json::json;
 
     #[test]
-    fn the_status_has_the_shape_of_the_contract() {
+    fn status_json_matches_the_contract() {
         let status = v1::NodeStatusResponse {
             schema_version: 1,
             name: "node1".into(),

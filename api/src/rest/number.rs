@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_is_refused() {
+    fn invalid_integers_are_rejected() {
         for hostile in [
             "-1",
             "1.5",

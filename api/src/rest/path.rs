@@ -62,7 +62,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn keys_survive(key: Vec<u8>) {
+        fn keys_round_trip(key: Vec<u8>) {
             let path = encode_key(&key);
             prop_assert!(!path.contains('/') && path.is_ascii());
             prop_assert_eq!(decode_key(&path).unwrap(), key);

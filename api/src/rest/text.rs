@@ -72,14 +72,14 @@ mod tests {
 
     proptest! {
         #[test]
-        fn base64_carries_all_bytes(bytes: Vec<u8>) {
+        fn base64_round_trips(bytes: Vec<u8>) {
             let text = Encoding::Base64.write(&bytes).unwrap();
             prop_assert_eq!(Encoding::Base64.read(&text).unwrap(), bytes.clone());
             let unpadded = text.trim_end_matches('=');
             prop_assert_eq!(Encoding::Base64.read(unpadded).unwrap(), bytes);
         }
         #[test]
-        fn utf8_carries_all_text(text: String) {
+        fn utf8_round_trips(text: String) {
             let bytes = Encoding::Utf8.read(&text).unwrap();
             prop_assert_eq!(Encoding::Utf8.write(&bytes).unwrap(), text);
         }
@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn what_has_no_form_is_an_error() {
+    fn invalid_input_is_rejected() {
         assert_eq!(Encoding::Utf8.write(&[0xff]), Err(TextError::NotUtf8));
         for text in ["a", "a-_b", "YQ=a", "Y Q", "é"] {
             assert_eq!(Encoding::Base64.read(text), Err(TextError::NotBase64), "{text}");

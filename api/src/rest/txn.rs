@@ -305,7 +305,7 @@ impl Compare {
 }
 
 /// Converts the `revision` and `at` fields of a read to their gRPC form.
-fn past(revision: Option<Decimal>, time: Option<&str>, at: &str) -> Result<(u64, u64), TxnError> {
+fn revision_and_time(revision: Option<Decimal>, time: Option<&str>, at: &str) -> Result<(u64, u64), TxnError> {
     let unix_ms =
         time.map(crate::time::parse).transpose().map_err(|source| TxnError::Time { at: format!("{at}.at"), source })?;
     Ok((revision.unwrap_or_default().0, unix_ms.unwrap_or(0)))
@@ -313,7 +313,7 @@ fn past(revision: Option<Decimal>, time: Option<&str>, at: &str) -> Result<(u64,
 
 /// Converts the `ttl_ms` and `lease` fields of a write to their gRPC form. An explicit 0 is rejected, because gRPC
 /// treats it as unset and the key would never expire.
-fn life(ttl_ms: Option<Decimal>, lease: Option<Decimal>, at: &str) -> Result<(u64, u64), TxnError> {
+fn ttl_and_lease(ttl_ms: Option<Decimal>, lease: Option<Decimal>, at: &str) -> Result<(u64, u64), TxnError> {
     let number = |given: Option<Decimal>, field| match given {
         Some(Decimal(0)) => {
             Err(TxnError::Constant { at: format!("{at}.{field}"), expected: "greater than 0 or omitted" })
@@ -324,7 +324,7 @@ fn life(ttl_ms: Option<Decimal>, lease: Option<Decimal>, at: &str) -> Result<(u6
 }
 
 /// Converts the `prefix`, `start` and `end` fields of an operation to a key range.
-fn keys([prefix, start, end]: [&Option<String>; 3], encoding: Encoding, at: &str) -> Result<v1::KeyRange, TxnError> {
+fn key_range([prefix, start, end]: [&Option<String>; 3], encoding: Encoding, at: &str) -> Result<v1::KeyRange, TxnError> {
     if prefix.is_some() && (start.is_some() || end.is_some()) {
         return Err(TxnError::PrefixAndBounds { at: at.to_owned() });
     }
@@ -340,10 +340,10 @@ fn keys([prefix, start, end]: [&Option<String>; 3], encoding: Encoding, at: &str
 impl Op {
     fn to_proto(&self, encoding: Encoding, at: &str) -> Result<v1::Op, TxnError> {
         use v1::op;
-        let keys_of = |op: &KeysOp, name| keys([&op.prefix, &op.start, &op.end], encoding, &format!("{at}.{name}"));
+        let keys_of = |op: &KeysOp, name| key_range([&op.prefix, &op.start, &op.end], encoding, &format!("{at}.{name}"));
         let op = match self {
             Op::Put(put) => {
-                let (ttl_ms, lease) = life(put.ttl_ms, put.lease, &format!("{at}.put"))?;
+                let (ttl_ms, lease) = ttl_and_lease(put.ttl_ms, put.lease, &format!("{at}.put"))?;
                 let on_expiry = put.on_expiry.as_ref().map(|put| put.to_proto(encoding)).transpose();
                 op::Op::Put(op::Put {
                     key: read(encoding, &put.key, at, "put.key")?,
@@ -355,15 +355,15 @@ impl Op {
                 })
             }
             Op::Get(get) => {
-                let (revision, at_unix_ms) = past(get.revision, get.at.as_deref(), &format!("{at}.get"))?;
+                let (revision, at_unix_ms) = revision_and_time(get.revision, get.at.as_deref(), &format!("{at}.get"))?;
                 op::Op::Get(op::Get { key: read(encoding, &get.key, at, "get.key")?, revision, at_unix_ms })
             }
             Op::Delete(delete) => op::Op::Delete(op::Delete { key: read(encoding, &delete.key, at, "delete.key")? }),
             Op::Range(range) => {
                 let at = format!("{at}.range");
                 let v1::KeyRange { start, end, prefix, .. } =
-                    keys([&range.prefix, &range.start, &range.end], encoding, &at)?;
-                let (revision, at_unix_ms) = past(range.revision, range.at.as_deref(), &at)?;
+                    key_range([&range.prefix, &range.start, &range.end], encoding, &at)?;
+                let (revision, at_unix_ms) = revision_and_time(range.revision, range.at.as_deref(), &at)?;
                 op::Op::Range(op::Range {
                     start,
                     end,
@@ -377,7 +377,7 @@ impl Op {
             Op::Count(count) => op::Op::Count(keys_of(count, "count")?),
             Op::DeleteRange(range) => op::Op::DeleteRange(keys_of(range, "delete_range")?),
             Op::Take(take) => {
-                let (ttl_ms, lease) = life(take.ttl_ms, take.lease, &format!("{at}.take"))?;
+                let (ttl_ms, lease) = ttl_and_lease(take.ttl_ms, take.lease, &format!("{at}.take"))?;
                 op::Op::Take(op::Take {
                     prefix: read(encoding, &take.prefix, at, "take.prefix")?,
                     order: take.order.unwrap_or_default().into(),

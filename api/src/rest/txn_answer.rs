@@ -59,11 +59,11 @@ pub enum OpResult {
 
 impl TxnAnswer {
     /// Converts the gRPC message; keys and values are written in `encoding`.
-    pub fn from_proto(answer: &v1::TxnResponse, encoding: Encoding) -> Result<Self, TextError> {
+    pub fn from_proto(response: &v1::TxnResponse, encoding: Encoding) -> Result<Self, TextError> {
         Ok(TxnAnswer {
-            succeeded: answer.succeeded,
-            revision: Decimal(answer.revision),
-            results: answer
+            succeeded: response.succeeded,
+            revision: Decimal(response.revision),
+            results: response
                 .results
                 .iter()
                 // Skip the results of operations that this version does not know.
@@ -79,13 +79,13 @@ impl OpResult {
         use v1::op_result::Result as Kind;
         Ok(match result {
             Kind::Put(_) => OpResult::Put {},
-            Kind::Get(get) => OpResult::Get { item: Item::of(get.item.as_ref(), encoding)? },
+            Kind::Get(get) => OpResult::Get { item: Item::from_optional(get.item.as_ref(), encoding)? },
             Kind::Delete(delete) => OpResult::Delete { deleted: delete.deleted },
-            Kind::Range(range) => OpResult::Range { items: Item::all(&range.items, encoding)?, more: range.more },
+            Kind::Range(range) => OpResult::Range { items: Item::from_slice(&range.items, encoding)?, more: range.more },
             Kind::Count(count) => OpResult::Count { count: count.count },
             Kind::DeleteRange(range) => OpResult::DeleteRange { deleted: range.deleted },
             Kind::Take(take) => OpResult::Take {
-                item: Item::of(take.item.as_ref(), encoding)?,
+                item: Item::from_optional(take.item.as_ref(), encoding)?,
                 moved_to: take.moved_to.as_ref().map(|key| encoding.write(key)).transpose()?,
             },
         })

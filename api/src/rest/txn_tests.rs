@@ -10,7 +10,7 @@ fn parse(text: &str) -> Result<TxnBody, serde_json::Error> {
 }
 
 #[test]
-fn a_whole_transaction() {
+fn full_transaction_converts_to_proto() {
     let body = parse(
         r#"{"compare": [
               {"key": "a", "target": "value", "op": "==", "value": "old"},
@@ -44,8 +44,8 @@ fn a_whole_transaction() {
         Some(v1::op::Op::Range(v1::op::Range { start: "c".into(), end: "d".into(), ..Default::default() }))
     );
     // The document also round-trips through JSON.
-    let again: TxnBody = serde_json::from_value(serde_json::to_value(&body).unwrap()).unwrap();
-    assert_eq!(again, body);
+    let decoded: TxnBody = serde_json::from_value(serde_json::to_value(&body).unwrap()).unwrap();
+    assert_eq!(decoded, body);
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn errors_have_the_path_of_the_field() {
 }
 
 #[test]
-fn hostile_documents_are_refused() {
+fn malformed_documents_are_rejected() {
     for hostile in [
         "",
         "null",
@@ -100,7 +100,7 @@ fn hostile_documents_are_refused() {
 }
 
 #[test]
-fn an_answer_has_the_shape_of_the_contract() {
+fn response_json_matches_the_contract() {
     use v1::op_result::{Delete, Get, Put, Range, Result as Kind};
     let result = |kind| v1::OpResult { result: Some(kind) };
     let item = v1::Item {
@@ -111,7 +111,7 @@ fn an_answer_has_the_shape_of_the_contract() {
         version: 2,
         ..v1::Item::default()
     };
-    let answer = v1::TxnResponse {
+    let response = v1::TxnResponse {
         succeeded: true,
         revision: 1 << 60,
         results: vec![
@@ -121,7 +121,7 @@ fn an_answer_has_the_shape_of_the_contract() {
             result(Kind::Range(Range { items: vec![item], more: true })),
         ],
     };
-    let document = TxnAnswer::from_proto(&answer, Encoding::Utf8).unwrap();
+    let document = TxnAnswer::from_proto(&response, Encoding::Utf8).unwrap();
     let json = serde_json::to_value(&document).unwrap();
     assert_eq!(
         json,

@@ -46,8 +46,8 @@ impl Change {
             key: encoding.write(&change.key)?,
             expired: change.expired,
             by: change.by.clone(),
-            item: Item::of(change.item.as_ref(), encoding)?,
-            previous: Item::of(change.previous.as_ref(), encoding)?,
+            item: Item::from_optional(change.item.as_ref(), encoding)?,
+            previous: Item::from_optional(change.previous.as_ref(), encoding)?,
         })
     }
 

@@ -13,7 +13,7 @@ fn row(code: ErrorCode) -> String {
 }
 
 #[test]
-fn every_code_stands_on_the_page_as_it_is() {
+fn errors_page_matches_the_codes() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/errors.md")).unwrap();
     for code in ErrorCode::ALL {
         assert!(page.contains(&row(code)), "docs/errors.md is missing this line:\n{}", row(code));

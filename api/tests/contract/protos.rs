@@ -35,7 +35,7 @@ struct Method {
 }
 
 #[test]
-fn services_are_those_of_the_contract() {
+fn services_match_the_contract() {
     let files = Files::decode(FILE_DESCRIPTOR_SET).unwrap();
     let mut methods: Vec<String> = files
         .file
@@ -113,7 +113,7 @@ fn services_are_those_of_the_contract() {
 
 /// Field numbers must never change, so a fixed encoding must always decode into the same fields.
 #[test]
-fn field_numbers_do_not_move() {
+fn field_numbers_are_stable() {
     let encoded = [
         0x0a, 1, b'k', // key = 1
         0x12, 1, b'v', // value = 2

@@ -8,11 +8,11 @@ use std::collections::BTreeSet;
 
 const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/system/upgrade/0.1.0/proto");
 
-fn of_message(message: &DescriptorProto, at: &str, facts: &mut BTreeSet<String>) {
+fn collect_message(message: &DescriptorProto, at: &str, signatures: &mut BTreeSet<String>) {
     let at = format!("{at}.{}", message.name());
     for field in &message.field {
         let group = field.oneof_index.map(|_| field.proto3_optional());
-        facts.insert(format!(
+        signatures.insert(format!(
             "{at}: {} {} = {:?} {:?} {} {group:?}",
             field.name(),
             field.number(),
@@ -22,33 +22,33 @@ fn of_message(message: &DescriptorProto, at: &str, facts: &mut BTreeSet<String>)
         ));
     }
     for inner in &message.nested_type {
-        of_message(inner, &at, facts);
+        collect_message(inner, &at, signatures);
     }
     for inner in &message.enum_type {
-        of_enum(inner, &at, facts);
+        collect_enum(inner, &at, signatures);
     }
 }
 
-fn of_enum(kind: &EnumDescriptorProto, at: &str, facts: &mut BTreeSet<String>) {
+fn collect_enum(kind: &EnumDescriptorProto, at: &str, signatures: &mut BTreeSet<String>) {
     for value in &kind.value {
         let name = format!("{at}.{}: {} = {}", kind.name(), value.name(), value.number());
-        facts.insert(name);
+        signatures.insert(name);
     }
 }
 
 /// Returns the signature of every field, enum value and method that a client can depend on.
-fn facts(files: &FileDescriptorSet) -> BTreeSet<String> {
-    let mut facts = BTreeSet::new();
+fn signatures(files: &FileDescriptorSet) -> BTreeSet<String> {
+    let mut signatures = BTreeSet::new();
     for file in files.file.iter().filter(|file| file.package() == "mareedb.v1") {
         for message in &file.message_type {
-            of_message(message, "", &mut facts);
+            collect_message(message, "", &mut signatures);
         }
         for kind in &file.enum_type {
-            of_enum(kind, "", &mut facts);
+            collect_enum(kind, "", &mut signatures);
         }
         for service in &file.service {
             for method in &service.method {
-                facts.insert(format!(
+                signatures.insert(format!(
                     "{}.{}: {} -> {} {}",
                     service.name(),
                     method.name(),
@@ -59,15 +59,15 @@ fn facts(files: &FileDescriptorSet) -> BTreeSet<String> {
             }
         }
     }
-    facts
+    signatures
 }
 
 #[test]
-fn all_that_old_programs_know_is_as_it_was() {
+fn released_definitions_are_unchanged() {
     let files = ["kv", "cluster", "node"].map(|name| format!("mareedb/v1/{name}.proto"));
     let old = protox::compile(files, [RELEASED]).expect("the released protos should compile");
     let new = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("descriptors");
-    let (old, new) = (facts(&old), facts(&new));
+    let (old, new) = (signatures(&old), signatures(&new));
     assert!(old.len() > 50, "{old:?}");
     let missing: Vec<&String> = old.difference(&new).collect();
     assert!(missing.is_empty(), "{missing:#?}");

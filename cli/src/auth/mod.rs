@@ -6,7 +6,7 @@ mod users;
 pub use users::{RoleCommand, UserCommand};
 
 use crate::failure::{Exit, Failure};
-use crate::kv::content;
+use crate::kv::read_input;
 use crate::output::{self, Format};
 use clap::{Args, Subcommand};
 use mareedb_api::values::AuthMode;
@@ -16,7 +16,7 @@ use std::path::PathBuf;
 
 /// Options that specify a set of permissions.
 #[derive(Args)]
-pub struct Rights {
+pub struct PermissionArgs {
     /// Role name.
     #[arg(long = "role", value_name = "NAME", value_delimiter = ',')]
     roles: Vec<String>,
@@ -31,8 +31,8 @@ pub struct Rights {
     write: Vec<String>,
 }
 
-impl From<Rights> for v1::Rights {
-    fn from(Rights { roles, powers, read, write }: Rights) -> v1::Rights {
+impl From<PermissionArgs> for v1::Rights {
+    fn from(PermissionArgs { roles, powers, read, write }: PermissionArgs) -> v1::Rights {
         v1::Rights { roles, powers, read, write }
     }
 }
@@ -47,7 +47,7 @@ pub enum Command {
         reopen: bool,
     },
     /// Require authentication. Anonymous clients keep only the permissions given here.
-    Close(Rights),
+    Close(PermissionArgs),
     /// Disable authentication. Users and roles are kept.
     Off,
     /// Show the authentication mode, the policy in effect on each member, and recent anonymous clients.
@@ -70,10 +70,10 @@ pub enum Command {
 }
 
 async fn get(connection: &Connection, secrets: bool) -> Result<v1::AuthStatus, Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+    let call = connection.call(Repeat::Read, async |channel, timeout_ms| {
         Connection::auth(channel).get(v1::GetAuthRequest { secrets, timeout_ms }).await
     });
-    Ok(asked.await?.into_inner())
+    Ok(call.await?.into_inner())
 }
 
 async fn policy(connection: &Connection, secrets: bool) -> Result<v1::Policy, Failure> {
@@ -82,26 +82,26 @@ async fn policy(connection: &Connection, secrets: bool) -> Result<v1::Policy, Fa
 
 /// Returns the identity under which the node has authenticated this client.
 pub async fn caller(connection: &Connection) -> Result<v1::Caller, Failure> {
-    let asked = connection
+    let call = connection
         .call(Repeat::Read, async |channel, _| Connection::auth(channel).who_am_i(v1::WhoAmIRequest {}).await);
-    Ok(asked.await?.into_inner())
+    Ok(call.await?.into_inner())
 }
 
 /// Applies a policy change, then prints `message` and the new token, if there is one.
 pub async fn change(
     connection: &Connection,
     change: v1::AuthChange,
-    done: &str,
+    message: &str,
     format: Format,
 ) -> Result<Exit, Failure> {
-    let asked = connection.call(Repeat::Never, async |channel, timeout_ms| {
+    let call = connection.call(Repeat::Never, async |channel, timeout_ms| {
         Connection::auth(channel).change(v1::AuthChange { timeout_ms, ..change.clone() }).await
     });
-    let changed = match asked.await {
+    let changed = match call.await {
         Err(Error::OutcomeUnknown { error, .. }) => {
             return Err(error.with_remedy("Run maree-db-cli auth log to see whether the change was applied.").into());
         }
-        answer => answer?.into_inner(),
+        response => response?.into_inner(),
     };
     if !changed.behind.is_empty() {
         output::to_stderr(&format!(
@@ -114,25 +114,25 @@ pub async fn change(
     }
     match format {
         Format::Json => output::json(&changed),
-        Format::Table if changed.token.is_empty() => output::line(done),
+        Format::Table if changed.token.is_empty() => output::line(message),
         Format::Table => {
-            output::to_stderr(&format!("{done}\n"));
+            output::to_stderr(&format!("{message}\n"));
             output::line(&changed.token)
         }
     }
 }
 
-fn show<T: serde::Serialize>(document: &T, screen: impl FnOnce(&T) -> String, format: Format) -> Result<Exit, Failure> {
+fn show<T: serde::Serialize>(document: &T, render: impl FnOnce(&T) -> String, format: Format) -> Result<Exit, Failure> {
     match format {
         Format::Json => output::json(document),
-        Format::Table => output::bytes(screen(document).as_bytes()),
+        Format::Table => output::bytes(render(document).as_bytes()),
     }
 }
 
 impl Command {
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
-        let mut wanted = v1::AuthChange::default();
-        let done = match self {
+        let mut request = v1::AuthChange::default();
+        let message = match self {
             Command::On { reopen } => {
                 // Rerunning a setup script must not reopen the cluster to anonymous clients.
                 if !reopen && policy(connection, false).await?.mode == AuthMode::Closed.as_str() {
@@ -142,24 +142,24 @@ impl Command {
                     );
                     return Err(error.with_remedy("If you intend to reopen it, run: maree-db-cli auth on --reopen").into());
                 }
-                wanted.turn_on = Some(true);
+                request.turn_on = Some(true);
                 "Authentication is enabled. Anonymous clients can still read and write all keys.\nNext: maree-db-cli auth show, then maree-db-cli auth close".into()
             }
-            Command::Close(rights) => {
-                let kept = screens::rights(Some(wanted.close.insert(rights.into())));
-                format!("Authentication is now required. Anonymous clients keep: {kept}")
+            Command::Close(permissions) => {
+                let retained = screens::permissions(Some(request.close.insert(permissions.into())));
+                format!("Authentication is now required. Anonymous clients keep: {retained}")
             }
             Command::Off => {
-                wanted.turn_on = Some(false);
+                request.turn_on = Some(false);
                 "Authentication is disabled. Anyone who can reach a port can read and write all keys.".into()
             }
             Command::Import { file } => {
-                let bytes = content(&file)?;
-                let read = serde_json::from_slice(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes));
-                let no_export = |error| {
+                let bytes = read_input(&file)?;
+                let parsed = serde_json::from_slice(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes));
+                let invalid_export = |error| {
                     Failure::Local(format!("{} is not valid output of maree-db-cli auth export: {error}", file.display()))
                 };
-                let policy: &v1::Policy = wanted.import.insert(read.map_err(no_export)?);
+                let policy: &v1::Policy = request.import.insert(parsed.map_err(invalid_export)?);
                 format!(
                     "imported {} users and {} roles; the mode is {}",
                     policy.users.len(),
@@ -171,12 +171,12 @@ impl Command {
             Command::Show => return show(&get(connection, false).await?, screens::status, format),
             Command::Whoami => return show(&caller(connection).await?, screens::caller, format),
             Command::Log { limit } => {
-                let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+                let call = connection.call(Repeat::Read, async |channel, timeout_ms| {
                     Connection::auth(channel).acts(v1::ActsRequest { limit, timeout_ms }).await
                 });
-                return show(asked.await?.get_ref(), screens::acts, format);
+                return show(call.await?.get_ref(), screens::audit_events, format);
             }
         };
-        change(connection, wanted, &done, format).await
+        change(connection, request, &message, format).await
     }
 }

@@ -5,8 +5,8 @@ use crate::table::{ago, aligned, thousands};
 use mareedb_api::values::AuthMode;
 use mareedb_api::{time, v1};
 
-fn table<const N: usize>(head: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
-    let rows = [head.map(str::to_owned)].into_iter().chain(rows);
+fn table<const N: usize>(header: [&str; N], rows: impl Iterator<Item = [String; N]>) -> String {
+    let rows = [header.map(str::to_owned)].into_iter().chain(rows);
     aligned(&rows.map(Vec::from).collect::<Vec<_>>())
 }
 
@@ -14,8 +14,8 @@ fn or_dash(text: &str) -> String {
     if text.is_empty() { "-" } else { text }.to_owned()
 }
 
-pub(super) fn rights(rights: Option<&v1::Rights>) -> String {
-    let v1::Rights { roles, powers, read, write } = rights.cloned().unwrap_or_default();
+pub(super) fn permissions(permissions: Option<&v1::Rights>) -> String {
+    let v1::Rights { roles, powers, read, write } = permissions.cloned().unwrap_or_default();
     let keys = |verb: &'static str| {
         move |prefix: &String| match prefix.as_str() {
             "" => format!("{verb} all keys"),
@@ -39,7 +39,7 @@ pub(super) fn users(users: &[v1::User]) -> String {
     let row = |user: &v1::User| {
         let password = if user.password_hash.is_empty() { "no" } else { "yes" };
         let tokens: Vec<String> = user.tokens.iter().map(token).collect();
-        [user.name.clone(), password.into(), or_dash(&tokens.join(", ")), rights(user.rights.as_ref())]
+        [user.name.clone(), password.into(), or_dash(&tokens.join(", ")), permissions(user.rights.as_ref())]
     };
     table(["USER", "PASSWORD", "TOKENS", "PERMISSIONS"], users.iter().map(row))
 }
@@ -49,9 +49,9 @@ pub(super) fn roles(policy: &v1::Policy) -> String {
         return "There are no roles. To add one, for example: maree-db-cli role add shop --write shop/\n".into();
     }
     let row = |role: &v1::Role| {
-        let has_it = |user: &&v1::User| user.rights.as_ref().is_some_and(|it| it.roles.contains(&role.name));
-        let users: Vec<&str> = policy.users.iter().filter(has_it).map(|user| &*user.name).collect();
-        [role.name.clone(), rights(role.rights.as_ref()), or_dash(&users.join(", "))]
+        let has_role = |user: &&v1::User| user.rights.as_ref().is_some_and(|it| it.roles.contains(&role.name));
+        let users: Vec<&str> = policy.users.iter().filter(has_role).map(|user| &*user.name).collect();
+        [role.name.clone(), permissions(role.rights.as_ref()), or_dash(&users.join(", "))]
     };
     table(["ROLE", "PERMISSIONS", "USERS"], policy.roles.iter().map(row))
 }
@@ -60,7 +60,7 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
     let policy = status.policy.clone().unwrap_or_default();
     let mode = policy.mode.parse().unwrap_or(AuthMode::Closed);
     let anonymous = match mode {
-        AuthMode::Closed => rights(policy.anonymous.as_ref()),
+        AuthMode::Closed => permissions(policy.anonymous.as_ref()),
         AuthMode::Off | AuthMode::On => "all keys, and all privileges except admin".into(),
     };
     let mut out = format!(
@@ -96,12 +96,12 @@ pub(super) fn caller(caller: &v1::Caller) -> String {
     let note = if caller.mode == AuthMode::Off.as_str() { "; credentials apply only to the admin privilege" } else { "" };
     format!(
         "User: {user}\nAuthenticated by: {by}\nPermissions: {}\nMode: {}{note}\n",
-        rights(caller.rights.as_ref()),
+        permissions(caller.rights.as_ref()),
         or_dash(&caller.mode)
     )
 }
 
-pub(super) fn acts(acts: &v1::Acts) -> String {
-    let row = |act: &v1::Act| [time::show(act.at_unix_ms), or_dash(&act.by), readable(act.what.as_bytes())];
-    table(["TIME", "CALLER", "EVENT"], acts.acts.iter().map(row))
+pub(super) fn audit_events(audit_events: &v1::Acts) -> String {
+    let row = |event: &v1::Act| [time::show(event.at_unix_ms), or_dash(&event.by), readable(event.what.as_bytes())];
+    table(["TIME", "CALLER", "EVENT"], audit_events.acts.iter().map(row))
 }

@@ -5,7 +5,7 @@ mod restore;
 pub use restore::Restore;
 
 use crate::failure::{Exit, Failure};
-use crate::kv::{bytes_of, content};
+use crate::kv::{bytes_of, read_input};
 use crate::output::{self, Format};
 use crate::process::until_signal;
 use crate::progress::Progress;
@@ -25,7 +25,7 @@ use std::path::{Path, PathBuf};
 /// Minimum length of an encryption secret.
 const KEY_BYTES_MIN: usize = 12;
 /// Prefix and suffix of the file names generated for backups in a directory.
-const NAME: (&str, &str) = ("mareedb-", ".backup");
+const NAME_AFFIXES: (&str, &str) = ("mareedb-", ".backup");
 
 /// Encryption option of all commands that write or read a backup.
 #[derive(Args)]
@@ -41,7 +41,7 @@ impl KeyOption {
         let Some(path) = &self.key_file else {
             return Ok(None);
         };
-        let bytes = content(path)?;
+        let bytes = read_input(path)?;
         let secret = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).trim_ascii();
         if secret.len() < KEY_BYTES_MIN {
             return Err(Failure::Usage(format!(
@@ -73,13 +73,13 @@ pub struct Backup {
 #[derive(Subcommand)]
 enum Command {
     /// Read an entire backup and check its integrity. No cluster is needed.
-    Verify(Existing),
+    Verify(ExistingBackup),
     /// Print the users in a backup, in the format that `auth import` reads.
-    Users(Existing),
+    Users(ExistingBackup),
     /// Print the keys in a backup as JSON lines, in the format that `import` reads.
     Cat {
         #[command(flatten)]
-        backup: Existing,
+        backup: ExistingBackup,
         /// Print only the keys with this prefix.
         #[arg(long, default_value = "")]
         prefix: OsString,
@@ -87,7 +87,7 @@ enum Command {
 }
 
 #[derive(Args)]
-struct Existing {
+struct ExistingBackup {
     /// Backup file, or - for standard input.
     file: PathBuf,
     #[command(flatten)]
@@ -95,7 +95,7 @@ struct Existing {
 }
 
 fn file_failure(path: &Path, error: &FileError) -> Failure {
-    let way_out = match error {
+    let remedy = match error {
         FileError::Io(_) => "Check the path and its permissions.",
         FileError::Foreign(_) => "Specify a file written by maree-db-cli backup.",
         FileError::Newer(_) => "Use maree-db-cli from the release that wrote the backup, or from a later one.",
@@ -105,7 +105,7 @@ fn file_failure(path: &Path, error: &FileError) -> Failure {
         FileError::NeedsKey | FileError::WrongKey => "Specify the backup's encryption key with --key-file FILE.",
         FileError::NotEncrypted => "If you trust the file, omit --key-file and unset MAREEDB_BACKUP_KEY_FILE.",
     };
-    Failure::Local(format!("{}: {error}\n       {way_out}", path.display()))
+    Failure::Local(format!("{}: {error}\n       {remedy}", path.display()))
 }
 
 fn megabytes(bytes: u64) -> String {
@@ -113,12 +113,12 @@ fn megabytes(bytes: u64) -> String {
 }
 
 /// Returns a callback that displays the progress of a backup, verification or restore.
-fn progress(doing: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
+fn progress(activity: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
     let mut line = Progress::new();
     move |moment, counts| {
         let percent = (counts.data_bytes * 100).checked_div(moment.data_bytes).unwrap_or(100);
         line.show(&format!(
-            "{doing}: {percent} %, {} keys, {} of {}",
+            "{activity}: {percent} %, {} keys, {} of {}",
             counts.keys,
             megabytes(counts.data_bytes),
             megabytes(moment.data_bytes)
@@ -126,7 +126,7 @@ fn progress(doing: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
     }
 }
 
-fn json_of(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> serde_json::Value {
+fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> serde_json::Value {
     serde_json::json!({
         "file": path.to_string_lossy(),
         "cluster_id": moment.cluster_id,
@@ -141,14 +141,14 @@ fn json_of(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> ser
     })
 }
 
-fn text_of(done: &str, path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> String {
+fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at }: &Summary) -> String {
     let resumed = if *resumed_at > 0 {
         format!("\nresumed after {resumed_at} records from an earlier run")
     } else {
         String::new()
     };
     format!(
-        "{done}: {}, {} keys, {} leases, {}\nas of {}, revision {}, taken from {} in cluster {}{resumed}",
+        "{label}: {}, {} keys, {} leases, {}\nas of {}, revision {}, taken from {} in cluster {}{resumed}",
         path.display(),
         counts.keys,
         counts.leases,
@@ -160,19 +160,19 @@ fn text_of(done: &str, path: &Path, Summary { moment, counts, resumed_at }: &Sum
     )
 }
 
-fn show(done: &str, path: &Path, summary: &Summary, format: Format) -> Result<Exit, Failure> {
+fn show(label: &str, path: &Path, summary: &Summary, format: Format) -> Result<Exit, Failure> {
     match format {
-        Format::Json => output::json(&json_of(path, summary)),
-        Format::Table => output::line(&text_of(done, path, summary)),
+        Format::Json => output::json(&summary_json(path, summary)),
+        Format::Table => output::line(&summary_text(label, path, summary)),
     }
 }
 
 /// Lists the backups in `dir` that have generated names, oldest first. Pass `.part` as `suffix` to list the incomplete
 /// ones instead.
-fn backups_in(dir: &Path, part: &str) -> Vec<PathBuf> {
-    let is_own = |path: &PathBuf| {
+fn backups_in(dir: &Path, suffix: &str) -> Vec<PathBuf> {
+    let has_generated_name = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let time = name.strip_prefix(NAME.0).and_then(|rest| rest.strip_suffix(part)?.strip_suffix(NAME.1));
+        let time = name.strip_prefix(NAME_AFFIXES.0).and_then(|rest| rest.strip_suffix(suffix)?.strip_suffix(NAME_AFFIXES.1));
         time.is_some_and(|time| {
             time.len() == "20261218T100000.000Z".len()
                 && time.ends_with('Z')
@@ -180,19 +180,19 @@ fn backups_in(dir: &Path, part: &str) -> Vec<PathBuf> {
         })
     };
     let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
-    let mut found: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(is_own).collect();
+    let mut found: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(has_generated_name).collect();
     found.sort();
     found
 }
 
-fn name_at(dir: &Path, unix_ms: u64) -> PathBuf {
-    dir.join(format!("{}{}{}", NAME.0, time::show(unix_ms).replace(['-', ':'], ""), NAME.1))
+fn timestamped_path(dir: &Path, unix_ms: u64) -> PathBuf {
+    dir.join(format!("{}{}{}", NAME_AFFIXES.0, time::show(unix_ms).replace(['-', ':'], ""), NAME_AFFIXES.1))
 }
 
 /// Generates a new backup name in `dir`. Partial files of earlier runs are renamed to match, so that the backup resumes
 /// and they do not accumulate.
-fn name_in(dir: &Path) -> PathBuf {
-    let path = name_at(dir, crate::now_ms());
+fn prepare_path(dir: &Path) -> PathBuf {
+    let path = timestamped_path(dir, crate::now_ms());
     for part in backups_in(dir, ".part") {
         if std::fs::File::open(&part).is_ok_and(|file| file.try_lock().is_ok()) {
             let _ = std::fs::rename(&part, backup::part_of(&path));
@@ -205,13 +205,13 @@ fn name_in(dir: &Path) -> PathBuf {
 /// node.
 async fn with_members(connection: Connection) -> Result<Client, Failure> {
     let client = Client::from(connection);
-    if crate::connect::has_own_rights(client.connection()).await? {
+    if crate::connect::has_local_only_permissions(client.connection()).await? {
         return Ok(client);
     }
     Ok(client.with_members().await?)
 }
 
-async fn take(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
+async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
     let (part, kept) = (backup::part_of(path), backup::kept_name(path));
     match client.backup(path, secret, progress("backing up")).await {
         Ok(summary) => {
@@ -263,11 +263,11 @@ async fn take(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Sum
 
 /// Writes a backup to a stream. The backup is staged in a temporary file, because it may have to restart from the
 /// beginning.
-async fn take_into(client: &Client, mut stream: File, name: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
+async fn back_up_to_stream(client: &Client, mut stream: File, name: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
     let (summary, mut file) = until_signal(async {
         let dir = tempfile::tempdir().map_err(|error| local(&std::env::temp_dir(), error))?;
         let path = dir.path().join("backup");
-        let summary = Box::pin(take(client, &path, secret)).await?;
+        let summary = Box::pin(back_up_to_file(client, &path, secret)).await?;
         Ok((summary, File::open(&path).map_err(|error| local(&path, error))?))
     })
     .await?;
@@ -277,7 +277,7 @@ async fn take_into(client: &Client, mut stream: File, name: &Path, secret: Optio
     Ok(summary)
 }
 
-impl Existing {
+impl ExistingBackup {
     /// Opens the backup and verifies its entire contents.
     fn verify(&self, progress: impl FnMut(&v1::BackupMoment, Counts)) -> Result<(Input, Summary), Failure> {
         let (secret, input) = (self.key.secret()?, Input::open(&self.file)?);
@@ -288,7 +288,7 @@ impl Existing {
     }
 }
 
-fn cat(existing: &Existing, prefix: &[u8]) -> Result<Exit, Failure> {
+fn cat(existing: &ExistingBackup, prefix: &[u8]) -> Result<Exit, Failure> {
     // Verify the backup first, so that an import never receives part of a corrupt one.
     let secret = existing.key.secret()?;
     let input = Input::open(&existing.file)?;
@@ -296,17 +296,17 @@ fn cat(existing: &Existing, prefix: &[u8]) -> Result<Exit, Failure> {
     backup::verify(&input.path(), secret.as_deref(), |_, _| {}).map_err(failed)?;
     let mut reader = backup::open(&input.path(), secret.as_deref()).map_err(failed)?;
     // Leases precede their keys in a backup. Record their expiry times, so that the keys still expire after an import.
-    let mut lease_ends = HashMap::new();
+    let mut lease_expiries = HashMap::new();
     while let Some(page) = reader.page().map_err(failed)? {
         let mut lines = Vec::new();
         for record in page.records {
             match record.record {
                 Some(Record::Lease(it)) => {
-                    lease_ends.insert(it.lease, reader.moment.taken_unix_ms + record.left_ms);
+                    lease_expiries.insert(it.lease, reader.moment.taken_unix_ms + record.left_ms);
                 }
                 Some(Record::Item(mut item)) if item.key.starts_with(prefix) => {
-                    item.expires_unix_ms = match lease_ends.get(&item.lease) {
-                        Some(end) => *end,
+                    item.expires_unix_ms = match lease_expiries.get(&item.lease) {
+                        Some(expiry) => *expiry,
                         // TTLs are paused while the cluster has no leader.
                         None if record.left_ms > 0 => {
                             item.expires_unix_ms.max(reader.moment.taken_unix_ms + record.left_ms)
@@ -320,7 +320,7 @@ fn cat(existing: &Existing, prefix: &[u8]) -> Result<Exit, Failure> {
         }
         output::bytes(&lines)?;
     }
-    Ok(Exit::Done)
+    Ok(Exit::Success)
 }
 
 impl Backup {
@@ -345,15 +345,15 @@ impl Backup {
             return Err(Failure::Usage(format!("{} is not a directory: create it first", given.display())));
         }
         let secret = self.key.secret()?;
-        let file = match (!given.is_dir()).then(|| Destination::of(&given)).transpose()? {
+        let file = match (!given.is_dir()).then(|| Destination::resolve(&given)).transpose()? {
             None => None,
             Some(Destination::Stream(stream)) if stream.is_terminal() => {
                 return Err(Failure::Usage("cannot write a backup to a terminal: specify a file or use a pipe".into()));
             }
             Some(Destination::Stream(stream)) => {
-                let summary = take_into(&with_members(connect()?).await?, stream, &given, secret.as_deref()).await?;
-                output::to_stderr(&(text_of("backed up", &given, &summary) + "\n"));
-                return Ok(Exit::Done);
+                let summary = back_up_to_stream(&with_members(connect()?).await?, stream, &given, secret.as_deref()).await?;
+                output::to_stderr(&(summary_text("backed up", &given, &summary) + "\n"));
+                return Ok(Exit::Success);
             }
             Some(Destination::File(file)) => Some(file),
         };
@@ -366,22 +366,22 @@ impl Backup {
             )));
         }
         let client = with_members(connect()?).await?;
-        let mut path = file.unwrap_or_else(|| name_in(&given));
-        let summary = take(&client, &path, secret.as_deref()).await?;
+        let mut path = file.unwrap_or_else(|| prepare_path(&given));
+        let summary = back_up_to_file(&client, &path, secret.as_deref()).await?;
         if given.is_dir() && summary.resumed_at > 0 {
             // A resumed backup contains no writes made after its snapshot time, so a later timestamp in its name would
             // be misleading.
-            let earlier = name_at(&given, summary.moment.taken_unix_ms);
+            let earlier = timestamped_path(&given, summary.moment.taken_unix_ms);
             std::fs::rename(&path, &earlier).map_err(|error| local(&path, error))?;
             path = earlier;
         }
         if let Some(keep) = self.keep {
             // Always keep the new backup, even if the clock was set back. Keep the backups of other clusters too,
             // because this cluster may be empty by accident.
-            let is_own = |other: &PathBuf| {
+            let is_same_cluster = |other: &PathBuf| {
                 backup::open(other, secret.as_deref()).is_ok_and(|it| it.moment.cluster_id == summary.moment.cluster_id)
             };
-            let others = backups_in(&given, "").into_iter().filter(|other| *other != path && is_own(other));
+            let others = backups_in(&given, "").into_iter().filter(|other| *other != path && is_same_cluster(other));
             for old in others.rev().skip(usize::from(keep) - 1) {
                 std::fs::remove_file(&old).map_err(|error| file_failure(&old, &error.into()))?;
             }

@@ -1,6 +1,6 @@
 //! The `restore` command.
 
-use super::{KeyOption, file_failure, json_of, progress, text_of, with_members};
+use super::{KeyOption, file_failure, summary_json, progress, summary_text, with_members};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::streams::Input;
@@ -89,19 +89,19 @@ impl Restore {
             }
         };
         let policy = <v1::Policy as prost::Message>::decode(summary.moment.policy.clone()).unwrap_or_default();
-        let lacks_users = keeps_own_users || (self.without_users && !policy.users.is_empty());
-        if lacks_users {
-            let why = if keeps_own_users { "this cluster has users of its own" } else { "--without-users was specified" };
+        let users_skipped = keeps_own_users || (self.without_users && !policy.users.is_empty());
+        if users_skipped {
+            let reason = if keeps_own_users { "this cluster has users of its own" } else { "--without-users was specified" };
             output::to_stderr(&format!(
-                "note: the users in the backup were not restored, because {why}. To replace this cluster's users with them:\n      maree-db-cli backup users FILE | maree-db-cli auth import -\n"
+                "note: the users in the backup were not restored, because {reason}. To replace this cluster's users with them:\n      maree-db-cli backup users FILE | maree-db-cli auth import -\n"
             ));
         }
         if format == Format::Json {
-            let mut document = json_of(&input.name, &summary);
-            document["users_left_out"] = lacks_users.into();
+            let mut document = summary_json(&input.name, &summary);
+            document["users_left_out"] = users_skipped.into();
             return output::json(&document);
         }
         output::to_stderr("note: a backup does not include history, members, settings, the licence or certificates\n");
-        output::line(&text_of("restored", &input.name, &summary))
+        output::line(&summary_text("restored", &input.name, &summary))
     }
 }

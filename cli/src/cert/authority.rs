@@ -19,8 +19,8 @@ use x509_parser::parse_x509_certificate;
 const KEY_FILE: &str = "ca.key";
 const ORGANIZATION: &str = "Maree-DB";
 /// How far certificates are backdated to allow for clock skew.
-const BACKDATED: Duration = Duration::from_hours(1);
-const VALID_MAX: Duration = Duration::from_hours(100 * 365 * 24);
+const CLOCK_SKEW_ALLOWANCE: Duration = Duration::from_hours(1);
+const VALIDITY_MAX: Duration = Duration::from_hours(100 * 365 * 24);
 /// Loopback addresses, which let local clients reach a node.
 const LOOPBACK: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
@@ -54,7 +54,7 @@ fn identity(kind: Kind, cluster: &str, name: &str) -> Result<Identity, Failure> 
 impl Subject {
     /// Parses a node subject from `NAME=ADDRESS,ADDRESS`. If there are no addresses, the name is also used as the host
     /// name.
-    pub fn of_node(cluster: &str, text: &str) -> Result<Subject, Failure> {
+    pub fn for_node(cluster: &str, text: &str) -> Result<Subject, Failure> {
         let (name, addresses) = text.split_once('=').unwrap_or((text, text));
         let identity = identity(Kind::Node, cluster, name)?;
         let mut all = Vec::new();
@@ -72,16 +72,16 @@ impl Subject {
         Ok(Subject { identity, addresses: all })
     }
 
-    pub fn of_user(cluster: &str, name: &str) -> Result<Subject, Failure> {
+    pub fn for_user(cluster: &str, name: &str) -> Result<Subject, Failure> {
         Ok(Subject { identity: identity(Kind::User, cluster, name)?, addresses: Vec::new() })
     }
 
     /// Returns the subject of the certificate in a PEM file.
-    pub fn of_file(pem_file: &PemFile, path: &Path) -> Result<Subject, Failure> {
-        let unfit = |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}", path.display()));
-        let identity = pem_file.certificate().map_err(|why| unfit(&why))?.identity.clone();
+    pub fn from_file(pem_file: &PemFile, path: &Path) -> Result<Subject, Failure> {
+        let invalid = |reason: &dyn std::fmt::Display| Failure::Local(format!("{} {reason}", path.display()));
+        let identity = pem_file.certificate().map_err(|reason| invalid(&reason))?.identity.clone();
         Ok(Subject {
-            identity: identity.ok_or_else(|| unfit(&"does not identify a node or a user"))?,
+            identity: identity.ok_or_else(|| invalid(&"does not identify a node or a user"))?,
             addresses: pem_file.certificates().next().map(super::show::addresses).unwrap_or_default(),
         })
     }
@@ -93,7 +93,7 @@ fn params(
     cluster: &str,
     valid_for: Duration,
 ) -> Result<CertificateParams, Failure> {
-    if valid_for.is_zero() || valid_for > VALID_MAX {
+    if valid_for.is_zero() || valid_for > VALIDITY_MAX {
         return Err(Failure::Usage("--valid-for must be between 1s and 36500d".into()));
     }
     let mut params = CertificateParams::new(addresses).map_err(failed)?;
@@ -102,7 +102,7 @@ fn params(
     params.distinguished_name.push(DnType::OrganizationalUnitName, cluster);
     params.distinguished_name.push(DnType::CommonName, common_name);
     let now = SystemTime::now();
-    (params.not_before, params.not_after) = ((now - BACKDATED).into(), (now + valid_for).into());
+    (params.not_before, params.not_after) = ((now - CLOCK_SKEW_ALLOWANCE).into(), (now + valid_for).into());
     Ok(params)
 }
 
@@ -111,7 +111,7 @@ pub fn create(dir: &Path, cluster: &str, valid_for: Duration) -> Result<[PathBuf
     identity(Kind::Node, cluster, "ca")?;
     let paths = [CA_FILE, KEY_FILE].map(|name| dir.join(name));
     for path in &paths {
-        files::refuse_existing(
+        files::ensure_absent(
             path,
             "maree-db-cli cert issue uses the existing CA. To create a second one, choose another directory with --dir DIR.",
         )?;
@@ -139,7 +139,7 @@ pub struct Authority {
     issuer: Issuer<'static, KeyPair>,
     /// All CA certificates from the CA file, as PEM. During a rotation, nodes trust both the old and the new CA.
     trusted: String,
-    ends: SystemTime,
+    expires_at: SystemTime,
     /// Name of the cluster for which the CA was created.
     pub cluster: String,
 }
@@ -148,24 +148,24 @@ impl Authority {
     pub fn open(dir: &Path) -> Result<Authority, Failure> {
         let [path, key_path] = [CA_FILE, KEY_FILE].map(|name| dir.join(name));
         let key = std::fs::read(&key_path).map_err(|error| {
-            let way_out = "Create a CA with maree-db-cli cert init, or select an existing one with --dir DIR.";
-            Failure::Local(format!("{}: {error}\n       {way_out}", key_path.display()))
+            let remedy = "Create a CA with maree-db-cli cert init, or select an existing one with --dir DIR.";
+            Failure::Local(format!("{}: {error}\n       {remedy}", key_path.display()))
         })?;
-        let unfit = |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}", key_path.display()));
-        let key = PemFile::key_of(&key).map_err(|why| unfit(&why))?;
+        let invalid = |reason: &dyn std::fmt::Display| Failure::Local(format!("{} {reason}", key_path.display()));
+        let key = PemFile::private_key(&key).map_err(|reason| invalid(&reason))?;
         let key = KeyPair::try_from(&key)
-            .map_err(|_| unfit(&"contains no supported PKCS #8 signing key: convert the key with openssl pkey"))?;
+            .map_err(|_| invalid(&"contains no supported PKCS #8 signing key: convert the key with openssl pkey"))?;
         let all = read_pem_file(&path)?.0.authorities;
         let parsed = all.iter().filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)));
         let mut own =
             parsed.filter(|(_, it)| it.is_ca() && it.public_key().subject_public_key.as_ref() == key.der_bytes());
         let (der, own) =
-            own.next_back().ok_or_else(|| unfit(&format_args!("is not the key of a CA in {}", path.display())))?;
+            own.next_back().ok_or_else(|| invalid(&format_args!("is not the key of a CA in {}", path.display())))?;
         let is_ours = own.subject().iter_organization().any(|it| it.as_str() == Ok(ORGANIZATION));
         let cluster = own.subject().iter_organizational_unit().find_map(|it| it.as_str().ok()).filter(|_| is_ours);
         Ok(Authority {
             cluster: cluster.map_or_else(|| mareedb_config::Config::default().cluster.name, str::to_owned),
-            ends: own.validity().not_after.to_datetime().into(),
+            expires_at: own.validity().not_after.to_datetime().into(),
             issuer: Issuer::from_ca_cert_der(der, key).map_err(failed)?,
             trusted: pem(&all),
         })
@@ -175,11 +175,11 @@ impl Authority {
     /// later than the CA.
     pub fn issue(&self, subject: &Subject, valid_for: Duration) -> Result<String, Failure> {
         let identity = &subject.identity;
-        if self.ends <= SystemTime::now() {
+        if self.expires_at <= SystemTime::now() {
             return Err(Failure::Local("the CA has expired: see docs/tls.md for how to replace it".into()));
         }
         let mut params = params(subject.addresses.clone(), &identity.name, &identity.cluster, valid_for)?;
-        params.not_after = params.not_after.min(self.ends.into());
+        params.not_after = params.not_after.min(self.expires_at.into());
         params.subject_alt_names.push(SanType::URI(identity.to_string().try_into().map_err(failed)?));
         (params.is_ca, params.use_authority_key_identifier_extension) = (IsCa::ExplicitNoCa, true);
         params.key_usages = vec![KeyUsagePurpose::DigitalSignature];

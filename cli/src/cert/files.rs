@@ -28,10 +28,10 @@ pub fn write(path: &Path, content: &[u8], mode: u32, owner: Option<(u32, u32)>) 
 }
 
 /// Returns an error if `path` exists, to prevent a key from being overwritten.
-pub fn refuse_existing(path: &Path, way_out: &str) -> Result<(), Failure> {
+pub fn ensure_absent(path: &Path, remedy: &str) -> Result<(), Failure> {
     match path.symlink_metadata() {
         Ok(_) => {
-            Err(Failure::Local(format!("{} already exists; nothing was written\n       {way_out}", path.display())))
+            Err(Failure::Local(format!("{} already exists; nothing was written\n       {remedy}", path.display())))
         }
         Err(_) => Ok(()),
     }

@@ -9,7 +9,7 @@ use clap::Args;
 use mareedb_api::time;
 use mareedb_client::read_pem_file;
 use mareedb_config::{Config, TlsMode};
-use mareedb_tls::{NodeTls, PemFile, Unfit};
+use mareedb_tls::{NodeTls, PemFile, PemError};
 use nix::unistd::{User, geteuid};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -27,7 +27,7 @@ pub struct Install {
     force: bool,
 }
 
-fn check(pem_file: &PemFile, config: &Config) -> Result<NodeTls, Unfit> {
+fn check(pem_file: &PemFile, config: &Config) -> Result<NodeTls, PemError> {
     let name = config.node_name();
     NodeTls::new(pem_file, None, &config.cluster.name, &name, crate::now_ms() / 1_000)
 }
@@ -38,24 +38,24 @@ fn check(pem_file: &PemFile, config: &Config) -> Result<NodeTls, Unfit> {
 /// Returns the reason why the node would not start with this file.
 pub fn check_installed(config: &Config) -> Result<(), String> {
     let (pem_file, _) = read_pem_file(Path::new(&config.tls.file)).map_err(|error| error.to_string())?;
-    check(&pem_file, config).map(drop).map_err(|why| format!("{} {why}", config.tls.file))
+    check(&pem_file, config).map(drop).map_err(|reason| format!("{} {reason}", config.tls.file))
 }
 
 /// Returns the node's user and group: the owner of the data directory, or else the package's `mareedb` user. Returns
 /// `None` if this process is not root and so cannot change file ownership.
 fn owner(config: &Config) -> Option<(u32, u32)> {
-    let of_data = std::fs::metadata(&config.server.data_dir).ok().map(|dir| (dir.uid(), dir.gid()));
-    let of_package = || User::from_name("mareedb").ok()?.map(|user| (user.uid.as_raw(), user.gid.as_raw()));
-    of_data.filter(|(user, _)| *user != 0).or_else(of_package).filter(|_| geteuid().is_root())
+    let data_owner = std::fs::metadata(&config.server.data_dir).ok().map(|dir| (dir.uid(), dir.gid()));
+    let package_user = || User::from_name("mareedb").ok()?.map(|user| (user.uid.as_raw(), user.gid.as_raw()));
+    data_owner.filter(|(user, _)| *user != 0).or_else(package_user).filter(|_| geteuid().is_root())
 }
 
 /// Applies `(section, name, value)` settings to the text of a configuration, preserving comments and line endings.
 fn edited(text: &str, settings: &[(&str, &str, &str)]) -> Option<String> {
     let mut document: DocumentMut = text.trim_start_matches('\u{feff}').parse().ok()?;
-    for (section, name, wanted) in settings {
+    for (section, name, new_value) in settings {
         let item = &mut document.entry(section).or_insert_with(table)[*name];
         let decor = item.as_value().map(|old| old.decor().clone());
-        *item = value(*wanted);
+        *item = value(*new_value);
         *item.as_value_mut()?.decor_mut() = decor.unwrap_or_default();
     }
     let new = document.to_string().replace("\r\n", "\n");
@@ -66,11 +66,11 @@ impl Install {
     /// Checks that the new certificate was issued by a CA that this node already trusts. The other nodes are assumed to
     /// trust the same CAs.
     fn check_trusted(&self, config: &Config) -> Result<(), Failure> {
-        let (Ok((present, _)), mut new) = (read_pem_file(Path::new(&config.tls.file)), read_pem_file(&self.file)?.0)
+        let (Ok((installed, _)), mut new) = (read_pem_file(Path::new(&config.tls.file)), read_pem_file(&self.file)?.0)
         else {
             return Ok(());
         };
-        new.authorities = present.authorities;
+        new.authorities = installed.authorities;
         if self.force || check(&new, config).is_ok() {
             return Ok(());
         }
@@ -84,27 +84,27 @@ impl Install {
         let before = mareedb_config::load(settings).map_err(|problems| Failure::Usage(problems.to_string()))?;
         let (pem_file, bytes) = read_pem_file(&self.file)?;
         let (mut config, mut changes) = (before.clone(), Vec::new());
-        let named = pem_file.certificate().ok().and_then(|it| it.identity.as_ref());
+        let identity = pem_file.certificate().ok().and_then(|it| it.identity.as_ref());
         // Only the default cluster name is replaced. For a custom name, the check below reports the mismatch.
-        if let Some(named) = named.filter(|it| {
+        if let Some(identity) = identity.filter(|it| {
             it.cluster != before.cluster.name
                 && before.cluster.name == Config::default().cluster.name
                 && before.tls.mode == TlsMode::Off
         }) {
-            config.cluster.name.clone_from(&named.cluster);
-            changes.push(("cluster", "name", &*named.cluster));
+            config.cluster.name.clone_from(&identity.cluster);
+            changes.push(("cluster", "name", &*identity.cluster));
         }
-        let unfit =
-            |why: &dyn std::fmt::Display| Failure::Local(format!("{} {why}; nothing was changed", self.file.display()));
-        let until_ms = check(&pem_file, &config).map_err(|why| unfit(&why))?.expires_unix_s.saturating_mul(1_000);
+        let invalid =
+            |reason: &dyn std::fmt::Display| Failure::Local(format!("{} {reason}; nothing was changed", self.file.display()));
+        let until_ms = check(&pem_file, &config).map_err(|reason| invalid(&reason))?.expires_unix_s.saturating_mul(1_000);
         if until_ms < crate::now_ms() {
-            return Err(unfit(&"contains an expired certificate: renew it with maree-db-cli cert renew"));
+            return Err(invalid(&"contains an expired certificate: renew it with maree-db-cli cert renew"));
         }
         if before.tls.mode != TlsMode::Off {
             self.check_trusted(&config)?;
         }
-        let kept = if before.tls.mode == TlsMode::Off { TlsMode::Permissive } else { before.tls.mode };
-        let mode = self.mode.as_deref().unwrap_or(kept.as_str());
+        let default_mode = if before.tls.mode == TlsMode::Off { TlsMode::Permissive } else { before.tls.mode };
+        let mode = self.mode.as_deref().unwrap_or(default_mode.as_str());
         changes.extend((mode != before.tls.mode.as_str()).then_some(("tls", "mode", mode)));
 
         // By default, install the certificate next to the configuration file.
@@ -115,10 +115,10 @@ impl Install {
         }
         let name = path.to_string_lossy();
         changes.extend((name != config.tls.file).then_some(("tls", "file", &*name)));
-        let present = read_pem_file(&path).ok().map(|(present, _)| present);
+        let installed = read_pem_file(&path).ok().map(|(installed, _)| installed);
         let replaced =
-            present.as_ref().and_then(|it| it.certificate().ok()).filter(|it| Ok(*it) != pem_file.certificate());
-        if let Some(other) = replaced.and_then(|it| it.identity.as_ref()).filter(|it| Some(*it) != named && !self.force)
+            installed.as_ref().and_then(|it| it.certificate().ok()).filter(|it| Ok(*it) != pem_file.certificate());
+        if let Some(other) = replaced.and_then(|it| it.identity.as_ref()).filter(|it| Some(*it) != identity && !self.force)
         {
             return Err(Failure::Local(format!(
                 "{name} belongs to {other}; nothing was changed\n       Set tls.file to another path, or use --force to replace the file."
@@ -127,7 +127,7 @@ impl Install {
         files::write(&path, &bytes, 0o600, owner(&config))?;
         // A CA file that contains unknown CAs is not ours to overwrite.
         let ca_file = path.with_file_name(CA_FILE);
-        let is_known = |ca| [&pem_file].into_iter().chain(&present).any(|it| it.authorities.contains(ca));
+        let is_known = |ca| [&pem_file].into_iter().chain(&installed).any(|it| it.authorities.contains(ca));
         let others = read_pem_file(&ca_file).map(|(it, _)| it.authorities).unwrap_or_default();
         if others.iter().all(is_known) {
             files::write(&ca_file, authority::pem(&pem_file.authorities).as_bytes(), 0o644, None)?;
@@ -176,7 +176,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_edit_keeps_comments_and_line_ends() {
+    fn edit_preserves_comments_and_line_endings() {
         let required = [("tls", "mode", "required")];
         assert_eq!(
             edited("\u{feff}# ours\r\n[tls]\r\nmode = 'off' # for now\r\n", &required).unwrap(),

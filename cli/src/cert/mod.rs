@@ -14,7 +14,7 @@ use clap::{Args, Subcommand};
 use mareedb_api::v1;
 use mareedb_client::{Connection, read_pem_file};
 use mareedb_tls::{Identity, Kind};
-use show::Shown;
+use show::CertificateInfo;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -85,7 +85,7 @@ pub enum Command {
 }
 
 /// Prints the certificates that were written, followed by the next steps.
-fn written(all: &[Shown], next: &str, format: Format) -> Result<Exit, Failure> {
+fn print_written(all: &[CertificateInfo], next: &str, format: Format) -> Result<Exit, Failure> {
     match format {
         Format::Json => output::json(&all),
         Format::Table => output::line(&format!("{}\n{next}", show::table(all))),
@@ -105,10 +105,10 @@ fn issue(
     ];
     let mut next: Vec<String> = next.into_iter().filter(|(kind, _)| has(*kind)).map(|(_, text)| text.into()).collect();
     // Issue all certificates before writing any of them.
-    let made = subjects.iter().map(|(_, subject)| authority.issue(subject, signer.valid_for));
-    let made: Vec<String> = made.collect::<Result<_, _>>()?;
+    let issued = subjects.iter().map(|(_, subject)| authority.issue(subject, signer.valid_for));
+    let issued: Vec<String> = issued.collect::<Result<_, _>>()?;
     let mut all = Vec::new();
-    for ((path, _), text) in subjects.iter().zip(made) {
+    for ((path, _), text) in subjects.iter().zip(issued) {
         let replaces = read_pem_file(path).ok().and_then(|(old, _)| Some(old.certificate().ok()?.fingerprint.clone()));
         files::write(path, text.as_bytes(), 0o600, None)?;
         if let Some(old) = &replaces {
@@ -117,9 +117,9 @@ fn issue(
                 path.display()
             ));
         }
-        all.extend(show::of_file(path)?.into_iter().next().map(|shown| shown.replacing(replaces)));
+        all.extend(show::from_file(path)?.into_iter().next().map(|info| info.replacing(replaces)));
     }
-    written(&all, &next.join("\n"), format)
+    print_written(&all, &next.join("\n"), format)
 }
 
 fn new_subjects(
@@ -128,8 +128,8 @@ fn new_subjects(
     cluster: &str,
     dir: &Path,
 ) -> Result<Vec<(PathBuf, Subject)>, Failure> {
-    let nodes = nodes.iter().map(|text| Subject::of_node(cluster, text));
-    let users = users.iter().map(|name| Subject::of_user(cluster, name));
+    let nodes = nodes.iter().map(|text| Subject::for_node(cluster, text));
+    let users = users.iter().map(|name| Subject::for_user(cluster, name));
     let mut all: Vec<(PathBuf, Subject)> = Vec::new();
     for subject in nodes.chain(users) {
         let subject = subject?;
@@ -140,7 +140,7 @@ fn new_subjects(
                 "{name} is specified twice; separate multiple addresses of a node with commas"
             )));
         }
-        files::refuse_existing(
+        files::ensure_absent(
             &path,
             "To extend its validity, run maree-db-cli cert renew FILE. To change its addresses, move the file away first.",
         )?;
@@ -160,8 +160,8 @@ fn fingerprint(text: &str) -> Result<String, Failure> {
             "'{text}' is neither a file nor a 64-digit SHA-256 fingerprint as printed by maree-db-cli cert show"
         )));
     }
-    let own = show::of_file(Path::new(text))?.into_iter().find(|shown| !shown.is_ca);
-    own.map(|shown| shown.sha256).ok_or_else(|| {
+    let own = show::from_file(Path::new(text))?.into_iter().find(|info| !info.is_ca);
+    own.map(|info| info.sha256).ok_or_else(|| {
         Failure::Usage(format!("{text} contains only CA certificates. To stop trusting a CA, install files that omit it: see docs/tls.md"))
     })
 }
@@ -181,7 +181,7 @@ impl Command {
                     "The CA's private key is {}: keep it safe and off the nodes.\nNext: maree-db-cli cert issue node1=ADDRESS node2=ADDRESS node3=ADDRESS",
                     key.display()
                 );
-                written(&show::of_file(&certificate)?, &next, format)
+                print_written(&show::from_file(&certificate)?, &next, format)
             }
             Command::Issue { nodes, user, cluster, signer } => {
                 let authority = Authority::open(&signer.dir)?;
@@ -190,17 +190,17 @@ impl Command {
                 issue(subjects, &authority, &signer, format)
             }
             Command::Renew { files, signer } => {
-                let subject = |path: PathBuf| Ok((path.clone(), Subject::of_file(&read_pem_file(&path)?.0, &path)?));
+                let subject = |path: PathBuf| Ok((path.clone(), Subject::from_file(&read_pem_file(&path)?.0, &path)?));
                 let subjects = files.into_iter().map(subject).collect::<Result<_, Failure>>()?;
                 issue(subjects, &Authority::open(&signer.dir)?, &signer, format)
             }
             Command::Install(install) => install.run(settings, format),
-            Command::Show { what } => show::run(&what, format),
+            Command::Show { what: source } => show::run(&source, format),
             Command::Refuse { certificate, undo } => {
                 let (sha256, mut change) = (fingerprint(&certificate)?, v1::AuthChange::default());
-                let done = format!("the certificate {sha256} is {}", if undo { "no longer revoked" } else { "revoked" });
+                let confirmation = format!("the certificate {sha256} is {}", if undo { "no longer revoked" } else { "revoked" });
                 *if undo { &mut change.allow_certificate } else { &mut change.refuse_certificate } = Some(sha256);
-                crate::auth::change(&connect()?, change, &done, format).await
+                crate::auth::change(&connect()?, change, &confirmation, format).await
             }
         }
     }

@@ -16,7 +16,7 @@ use x509_parser::parse_x509_certificate;
 
 /// The displayed details of a certificate.
 #[derive(Serialize)]
-pub struct Shown {
+pub struct CertificateInfo {
     /// The file or endpoint that the certificate came from.
     source: String,
     /// The node or user identity as a URI, or the X.509 subject if there is none.
@@ -31,9 +31,9 @@ pub struct Shown {
     replaces_sha256: Option<String>,
 }
 
-impl Shown {
-    pub fn replacing(self, replaces_sha256: Option<String>) -> Shown {
-        Shown { replaces_sha256, ..self }
+impl CertificateInfo {
+    pub fn replacing(self, replaces_sha256: Option<String>) -> CertificateInfo {
+        CertificateInfo { replaces_sha256, ..self }
     }
 }
 
@@ -44,20 +44,20 @@ pub fn addresses(der: &CertificateDer<'_>) -> Vec<String> {
     let address = |name: &GeneralName<'_>| match *name {
         GeneralName::DNSName(name) => Some(readable(name.as_bytes())),
         GeneralName::IPAddress(bytes) => {
-            let (short, long) =
+            let (ipv4, ipv6) =
                 (<[u8; 4]>::try_from(bytes).map(IpAddr::from), <[u8; 16]>::try_from(bytes).map(IpAddr::from));
-            short.or(long).ok().map(|address| address.to_string())
+            ipv4.or(ipv6).ok().map(|address| address.to_string())
         }
         _ => None,
     };
     names.iter().flat_map(|names| &names.value.general_names).filter_map(address).collect()
 }
 
-fn of<'a>(source: &str, all: impl Iterator<Item = &'a CertificateDer<'static>>) -> Result<Vec<Shown>, Failure> {
-    let shown = |der| {
+fn describe<'a>(source: &str, all: impl Iterator<Item = &'a CertificateDer<'static>>) -> Result<Vec<CertificateInfo>, Failure> {
+    let info = |der| {
         let (read, (_, parsed)) = (Certificate::read(der)?, parse_x509_certificate(der).ok()?);
         let names = read.identity.map_or_else(|| parsed.subject().to_string(), |it| it.to_string());
-        Some(Shown {
+        Some(CertificateInfo {
             source: source.into(),
             names: readable(names.as_bytes()),
             is_ca: parsed.is_ca(),
@@ -68,17 +68,17 @@ fn of<'a>(source: &str, all: impl Iterator<Item = &'a CertificateDer<'static>>) 
             replaces_sha256: None,
         })
     };
-    let all: Option<Vec<Shown>> = all.map(shown).collect();
+    let all: Option<Vec<CertificateInfo>> = all.map(info).collect();
     all.filter(|all| !all.is_empty())
         .ok_or_else(|| Failure::Local(format!("{source} contains no certificate, or one that is not X.509 version 3")))
 }
 
 /// Reads the certificates in a file, starting with the one that matches its private key.
-pub fn of_file(path: &Path) -> Result<Vec<Shown>, Failure> {
-    of(&path.strip_prefix(".").unwrap_or(path).display().to_string(), read_pem_file(path)?.0.certificates())
+pub fn from_file(path: &Path) -> Result<Vec<CertificateInfo>, Failure> {
+    describe(&path.strip_prefix(".").unwrap_or(path).display().to_string(), read_pem_file(path)?.0.certificates())
 }
 
-fn of_node(endpoint: &str) -> io::Result<Vec<CertificateDer<'static>>> {
+fn fetch_from_node(endpoint: &str) -> io::Result<Vec<CertificateDer<'static>>> {
     let mut connected = Err(io::ErrorKind::AddrNotAvailable.into());
     for address in endpoint.to_socket_addrs()? {
         connected = connected.or_else(|_| TcpStream::connect_timeout(&address, crate::TIMEOUT));
@@ -86,12 +86,12 @@ fn of_node(endpoint: &str) -> io::Result<Vec<CertificateDer<'static>>> {
     let mut stream = connected?;
     stream.set_read_timeout(Some(crate::TIMEOUT))?;
     let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
-    mareedb_tls::shown_by(&mut stream, host.trim_matches(['[', ']']))
+    mareedb_tls::server_certificates(&mut stream, host.trim_matches(['[', ']']))
 }
 
 /// Formats a table with one row per certificate.
-pub fn table(all: &[Shown]) -> String {
-    let row = |it: &Shown| {
+pub fn table(all: &[CertificateInfo]) -> String {
+    let row = |it: &CertificateInfo| {
         vec![
             it.source.clone(),
             it.names.clone(),
@@ -99,11 +99,11 @@ pub fn table(all: &[Shown]) -> String {
             it.addresses.join(", "),
         ]
     };
-    let head = ["FILE", "NAMES", "UNTIL", "ADDRESSES"].map(str::to_owned).to_vec();
-    aligned(&[head].into_iter().chain(all.iter().map(row)).collect::<Vec<_>>())
+    let header = ["FILE", "NAMES", "UNTIL", "ADDRESSES"].map(str::to_owned).to_vec();
+    aligned(&[header].into_iter().chain(all.iter().map(row)).collect::<Vec<_>>())
 }
 
-fn screen(it: &Shown) -> String {
+fn render(it: &CertificateInfo) -> String {
     let left = match it.expires_unix_ms.checked_sub(crate::now_ms()) {
         Some(ms) => format!("{} days left", ms / 86_400_000),
         None => "expired".into(),
@@ -119,20 +119,20 @@ fn screen(it: &Shown) -> String {
     aligned(&lines.map(|(name, value)| vec![name.into(), value]).collect::<Vec<_>>())
 }
 
-pub fn run(what: &str, format: Format) -> Result<Exit, Failure> {
+pub fn run(source: &str, format: Format) -> Result<Exit, Failure> {
     // Avoid resolving a file name as a host name.
-    let all = if Path::new(what).exists() || !what.contains(':') && what.parse::<IpAddr>().is_err() {
-        of_file(Path::new(what))?
+    let all = if Path::new(source).exists() || !source.contains(':') && source.parse::<IpAddr>().is_err() {
+        from_file(Path::new(source))?
     } else {
-        let endpoint = crate::config::endpoint(what)?;
-        let shown = of_node(&endpoint).map_err(|error| match mareedb_tls::failure(&error) {
-            Some(why) => Failure::Local(format!("{endpoint}: {TLS_FAILS}{}", mareedb_tls::explain(why))),
+        let endpoint = crate::config::endpoint(source)?;
+        let presented = fetch_from_node(&endpoint).map_err(|error| match mareedb_tls::tls_error(&error) {
+            Some(reason) => Failure::Local(format!("{endpoint}: {TLS_FAILS}{}", mareedb_tls::explain(reason))),
             None => Failure::NoConnection(vec![(endpoint.clone(), error.to_string())]),
         })?;
-        of(&endpoint, shown.iter())?
+        describe(&endpoint, presented.iter())?
     };
     match format {
         Format::Json => output::json(&all),
-        Format::Table => output::bytes(all.iter().map(screen).collect::<Vec<_>>().join("\n").as_bytes()),
+        Format::Table => output::bytes(all.iter().map(render).collect::<Vec<_>>().join("\n").as_bytes()),
     }
 }

@@ -48,19 +48,19 @@ pub struct Finding {
 
 impl Finding {
     /// Creates a finding for a check that passed.
-    pub fn ok(check: &'static str, what: impl Into<String>) -> Finding {
-        Finding::new(check, Severity::Ok, what, "", "")
+    pub fn ok(check: &'static str, message: impl Into<String>) -> Finding {
+        Finding::new(check, Severity::Ok, message, "", "")
     }
 
     /// Creates a finding with an impact and a remedy.
     pub fn new(
         check: &'static str,
         level: Severity,
-        what: impl Into<String>,
-        why: impl Into<String>,
+        message: impl Into<String>,
+        impact: impl Into<String>,
         remedy: impl Into<String>,
     ) -> Finding {
-        Finding { check, level, what: what.into(), why: why.into(), remedy: remedy.into() }
+        Finding { check, level, what: message.into(), why: impact.into(), remedy: remedy.into() }
     }
 }
 
@@ -108,7 +108,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_finding_has_its_reason_and_its_remedy_below_it() {
+    fn impact_and_remedy_are_printed_below_the_finding() {
         let clock = Finding::new("clock", Severity::Warn, "nobody sets it", "It drifts.", "do x");
         let report = Report::new(vec![Finding::ok("memory", "8.0 GB are free"), clock]);
         assert!(!report.is_well);

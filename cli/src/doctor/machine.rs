@@ -1,7 +1,7 @@
 //! Collects the input of the checks: the configuration, the running node (if any) and its systemd unit.
 
 use super::finding::{Finding, Severity};
-use super::process::{self, Silent};
+use super::process::{self, Unresponsive};
 use super::system::Limits;
 use crate::config::node_endpoint;
 use crate::program;
@@ -16,7 +16,7 @@ use std::path::Path;
 use std::time::Duration;
 
 /// Timeout for one request to systemd or to a node.
-const LIMIT: Duration = Duration::from_secs(2);
+const TIMEOUT: Duration = Duration::from_secs(2);
 const UNIT: &str = "mareedb";
 
 /// The state of this machine, as input to the checks.
@@ -29,9 +29,9 @@ pub struct Machine {
     /// Status of the local node that runs with this configuration.
     pub node: Option<v1::NodeStatusResponse>,
     /// Whether a local node responds but denies this user access to its status.
-    pub is_refused: bool,
+    pub is_denied: bool,
     /// Whether a local node is running without responding.
-    pub silent: Silent,
+    pub unresponsive: Unresponsive,
     /// PID of one of the node's processes, if one is visible to this process.
     pub pid: Option<u32>,
     /// The user that the node runs as, if known.
@@ -44,44 +44,44 @@ pub struct Machine {
 
 impl Machine {
     /// Inspects the machine. Also returns the findings about the configuration file.
-    pub async fn look(file: &Path, security: &Security) -> (Machine, Vec<Finding>) {
+    pub async fn inspect(file: &Path, security: &Security) -> (Machine, Vec<Finding>) {
         let (config, findings) = match load(file).await {
             Some(Ok(config)) => {
-                let what = format!("{} is valid", file.display());
-                (config, vec![Finding::ok("configuration", what)])
+                let message = format!("{} is valid", file.display());
+                (config, vec![Finding::ok("configuration", message)])
             }
-            Some(Err(problems)) => (Config::default(), of_problems(&problems)),
+            Some(Err(problems)) => (Config::default(), config_findings(&problems)),
             None => {
-                let what = format!("timed out reading {}", file.display());
-                let why = "The node cannot start without this file.";
+                let message = format!("timed out reading {}", file.display());
+                let impact = "The node cannot start without this file.";
                 let remedy = "Check the disk or file server that stores the file: dmesg";
-                let finding = Finding::new("configuration", Severity::Bad, what, why, remedy);
+                let finding = Finding::new("configuration", Severity::Bad, message, impact, remedy);
                 (Config::default(), vec![finding])
             }
         };
         let is_configured = findings.iter().all(|finding| finding.level == Severity::Ok);
         // The node's address is unknown without its configuration.
-        let answer = if is_configured { Some(node(&config, security).await) } else { None };
-        let is_refused = matches!(&answer, Some(Err(Error::Api(error))) if matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::PermissionDenied));
-        let node = answer.and_then(Result::ok);
-        let silent = if is_configured && node.is_none() { silent(&config).await } else { Silent::No };
-        let pid = match silent {
-            Silent::Runs(pid) => Some(pid),
+        let response = if is_configured { Some(node(&config, security).await) } else { None };
+        let is_denied = matches!(&response, Some(Err(Error::Api(error))) if matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::PermissionDenied));
+        let node = response.and_then(Result::ok);
+        let unresponsive = if is_configured && node.is_none() { unresponsive(&config).await } else { Unresponsive::No };
+        let pid = match unresponsive {
+            Unresponsive::Running(pid) => Some(pid),
             _ => node.as_ref().and_then(local_pid),
         };
         let unit = tokio::task::spawn_blocking(unit).await.ok().flatten();
-        let of_unit = |name: &str| unit.as_deref()?.lines().find_map(|line| line.strip_prefix(name));
+        let unit_property = |name: &str| unit.as_deref()?.lines().find_map(|line| line.strip_prefix(name));
         let user = match pid {
             Some(pid) => owner(&format!("/proc/{pid}")),
-            None => of_unit("User=").and_then(|name| User::from_name(name).ok()?.map(|user| user.uid)),
+            None => unit_property("User=").and_then(|name| User::from_name(name).ok()?.map(|user| user.uid)),
         };
         let limits = match (pid, &unit) {
-            (Some(pid), _) => Limits::of_process(&pid.to_string(), "the node"),
-            (None, Some(unit)) => Limits::of_unit(unit),
-            (None, None) => Limits::of_process("self", "this shell"),
+            (Some(pid), _) => Limits::from_process(&pid.to_string(), "the node"),
+            (None, Some(unit)) => Limits::from_unit(unit),
+            (None, None) => Limits::from_process("self", "this shell"),
         };
         let machine =
-            Machine { config, is_configured, node, is_refused, silent, pid, user, limits, security: security.clone() };
+            Machine { config, is_configured, node, is_denied, unresponsive, pid, user, limits, security: security.clone() };
         (machine, findings)
     }
 
@@ -95,7 +95,7 @@ impl Machine {
 async fn load(file: &Path) -> Option<Result<Config, Problems>> {
     let path = file.to_owned();
     let read = tokio::task::spawn_blocking(move || mareedb_config::load(&path));
-    tokio::time::timeout(LIMIT, read).await.ok()?.ok()
+    tokio::time::timeout(TIMEOUT, read).await.ok()?.ok()
 }
 
 /// Returns the configuration if the file is readable and valid.
@@ -103,11 +103,11 @@ pub async fn settings(file: &Path) -> Option<Config> {
     load(file).await?.ok()
 }
 
-fn of_problems(problems: &Problems) -> Vec<Finding> {
+fn config_findings(problems: &Problems) -> Vec<Finding> {
     let is_readable = fs::File::open(&problems.file).is_ok();
     let finding = |problem: &mareedb_config::Problem| {
         let one = Problems { file: problems.file.clone(), problems: vec![problem.clone()] };
-        let (why, remedy) = if is_readable {
+        let (impact, remedy) = if is_readable {
             (
                 "The node cannot start. The directory, disk, port and peer checks are skipped.",
                 "Fix the file, then run: maree-db-server --check --config ".to_owned() + &problems.file,
@@ -119,46 +119,46 @@ fn of_problems(problems: &Problems) -> Vec<Finding> {
             }
             ("The directory, disk, port and peer checks are skipped.", remedy)
         };
-        Finding::new("configuration", Severity::Bad, one.to_string(), why, remedy)
+        Finding::new("configuration", Severity::Bad, one.to_string(), impact, remedy)
     };
     problems.problems.iter().map(finding).collect()
 }
 
 /// Requests the status of the node at the configured address.
 async fn node(config: &Config, security: &Security) -> Result<v1::NodeStatusResponse, Error> {
-    let connection = Connection::secured(vec![node_endpoint(config)], LIMIT, security.clone());
-    let asked = connection
+    let connection = Connection::secured(vec![node_endpoint(config)], TIMEOUT, security.clone());
+    let call = connection
         .call(Repeat::Read, async |channel, _| Connection::node(channel).status(v1::NodeStatusRequest {}).await);
-    Ok(asked.await?.into_inner())
+    Ok(call.await?.into_inner())
 }
 
 /// Detects an unresponsive node that holds the configured data directory and port. A timeout is ignored, because the
 /// disk checks report a hung disk.
-async fn silent(config: &Config) -> Silent {
+async fn unresponsive(config: &Config) -> Unresponsive {
     let (dir, port) = (config.server.data_dir.clone(), config.cluster.consensus_port);
-    let looking = tokio::task::spawn_blocking(move || process::silent(Path::new(&dir), port));
-    match tokio::time::timeout(LIMIT, looking).await {
-        Ok(Ok(silent)) => silent,
-        _ => Silent::No,
+    let task = tokio::task::spawn_blocking(move || process::find_unresponsive(Path::new(&dir), port));
+    match tokio::time::timeout(TIMEOUT, task).await {
+        Ok(Ok(unresponsive)) => unresponsive,
+        _ => Unresponsive::No,
     }
 }
 
 /// Returns the PID of one of the node's daemons. None may be visible if the node runs in a container or behind a
 /// forwarded port.
 fn local_pid(node: &v1::NodeStatusResponse) -> Option<u32> {
-    let is_here = |daemon: &&v1::Daemon| {
+    let is_visible = |daemon: &&v1::Daemon| {
         let name = fs::read_to_string(format!("/proc/{}/comm", daemon.pid));
         name.is_ok_and(|name| name.trim_end() == daemon.name)
     };
-    node.daemons.iter().find(is_here).map(|daemon| daemon.pid)
+    node.daemons.iter().find(is_visible).map(|daemon| daemon.pid)
 }
 
 /// Returns the properties of the systemd unit, if it is loaded.
 fn unit() -> Option<String> {
-    let asked = ["show", UNIT, "-p", "LoadState,User,LimitMEMLOCK,LimitNOFILE,TasksMax"];
-    let said = program::output("systemctl", &asked, 10_000, LIMIT).ok()?;
-    let said = String::from_utf8(said).ok()?;
-    said.contains("LoadState=loaded").then_some(said)
+    let args = ["show", UNIT, "-p", "LoadState,User,LimitMEMLOCK,LimitNOFILE,TasksMax"];
+    let output = program::output("systemctl", &args, 10_000, TIMEOUT).ok()?;
+    let output = String::from_utf8(output).ok()?;
+    output.contains("LoadState=loaded").then_some(output)
 }
 
 /// Returns the owner of a file.

@@ -26,7 +26,7 @@ use std::time::Duration;
 type Check = (&'static str, fn(&Machine) -> Vec<Finding>);
 
 /// Timeout for one local check.
-const LIMIT: Duration = Duration::from_secs(5);
+const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Checks this machine for the node configured in `file`, and prints the findings.
 ///
@@ -34,36 +34,36 @@ const LIMIT: Duration = Duration::from_secs(5);
 /// Returns an error if the output cannot be written.
 pub async fn run(file: &Path, endpoints: &[String], security: &Security, format: Format) -> Result<Exit, Failure> {
     let report = report(file, endpoints, security).await;
-    let shown = match format {
+    let printed = match format {
         Format::Table => output::bytes(report.text().as_bytes()),
         Format::Json => output::json(&report),
     };
-    match shown {
-        Ok(_) | Err(Failure::Closed) if !report.is_well => Ok(Exit::Unwell),
-        shown => shown,
+    match printed {
+        Ok(_) | Err(Failure::Closed) if !report.is_well => Ok(Exit::CheckFailed),
+        printed => printed,
     }
 }
 
 /// Runs all checks and returns their findings.
 pub async fn report(file: &Path, endpoints: &[String], security: &Security) -> Report {
-    let (machine, mut findings) = Machine::look(file, security).await;
+    let (machine, mut findings) = Machine::inspect(file, security).await;
     // These checks depend on the configuration, so they are skipped if it is unusable.
-    let of_settings: [Check; 3] =
+    let config_checks: [Check; 3] =
         [("data directory", files::directory), ("disk space", files::space), ("disk speed", files::disk_speed)];
-    let of_system: [Check; 4] = [
+    let system_checks: [Check; 4] = [
         ("limits", system::limits),
         ("memory", system::memory),
         ("io_uring", system::io_uring),
         ("clock", system::time_service),
     ];
-    let of_settings = of_settings.into_iter().filter(|_| machine.is_configured);
-    for (name, check) in of_settings.chain(of_system) {
-        findings.extend(limited(name, &machine, LIMIT, check).await);
+    let config_checks = config_checks.into_iter().filter(|_| machine.is_configured);
+    for (name, check) in config_checks.chain(system_checks) {
+        findings.extend(run_with_timeout(name, &machine, TIMEOUT, check).await);
     }
     if !machine.is_configured && endpoints.is_empty() {
         return Report::new(findings);
     }
-    findings.extend(limited("node", &machine, LIMIT, node::silent).await);
+    findings.extend(run_with_timeout("node", &machine, TIMEOUT, node::responsiveness).await);
     let own = network::own_status(&machine).await;
     let status = network::status(&machine, endpoints).await;
     if machine.is_configured {
@@ -71,16 +71,16 @@ pub async fn report(file: &Path, endpoints: &[String], security: &Security) -> R
         let members = status.as_ref().map(|status| &status.members[..]);
         findings.extend(network::peers(&machine, members.unwrap_or_default()).await);
     }
-    let refused = node::refused(own.as_ref());
+    let join_problems = node::join_problems(own.as_ref());
     // If no node returned a member list, the cluster check would only repeat this node's reasons.
     let is_alone = status.as_ref().is_none_or(|status| status.members.is_empty());
-    let is_told = is_alone && !refused.is_empty();
-    findings.extend(refused);
+    let already_reported = is_alone && !join_problems.is_empty();
+    findings.extend(join_problems);
     findings.extend(security::findings(&machine));
     let notices = own.iter().chain(&status).map(|status| &status.notices[..]);
     let notices = notices.collect::<Vec<_>>().concat();
     findings.extend(node::daemons(&machine, &notices));
-    if !is_told {
+    if !already_reported {
         let name = machine.node.as_ref().map_or("", |node| &node.name);
         findings.extend(network::cluster(status.as_ref(), name));
     }
@@ -88,21 +88,21 @@ pub async fn report(file: &Path, endpoints: &[String], security: &Security) -> R
 }
 
 /// Runs a check with a timeout. A check that hangs in the kernel keeps its thread until the process exits.
-async fn limited(
+async fn run_with_timeout(
     name: &'static str,
     machine: &Machine,
-    limit: Duration,
+    timeout: Duration,
     check: fn(&Machine) -> Vec<Finding>,
 ) -> Vec<Finding> {
     let machine = machine.clone();
     let checking = tokio::task::spawn_blocking(move || check(&machine));
-    match tokio::time::timeout(limit, checking).await {
+    match tokio::time::timeout(timeout, checking).await {
         Ok(Ok(findings)) => findings,
         Ok(Err(error)) => vec![Finding::new(name, Severity::Unknown, error.to_string(), "", "")],
         Err(_) => vec![Finding::new(
             name,
             Severity::Bad,
-            format!("timed out after {} s", limit.as_secs()),
+            format!("timed out after {} s", timeout.as_secs()),
             "An unresponsive disk or file system also blocks the node.",
             "Check for disk errors: dmesg | tail",
         )],
@@ -119,8 +119,8 @@ mod tests {
             std::thread::park_timeout(Duration::from_secs(1));
             Vec::new()
         };
-        let limit = Duration::from_millis(10);
-        let findings = limited("disk speed", &Machine::default(), limit, hangs).await;
+        let timeout = Duration::from_millis(10);
+        let findings = run_with_timeout("disk speed", &Machine::default(), timeout, hangs).await;
         assert_eq!((findings.len(), findings[0].level), (1, Severity::Bad));
     }
 }

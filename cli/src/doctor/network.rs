@@ -3,7 +3,7 @@
 use super::finding::{Finding, Severity};
 use super::machine::Machine;
 use super::node;
-use super::process::{self, Silent};
+use super::process::{self, Unresponsive};
 use crate::cluster::get_status;
 use crate::config::node_endpoint;
 use crate::http;
@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
 /// Timeout for probing one peer.
-pub const LIMIT: Duration = Duration::from_secs(3);
+pub const TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Checks that both ports are free or held by the configured node.
 pub async fn ports(machine: &Machine) -> Vec<Finding> {
@@ -36,23 +36,23 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
     {
         let address = SocketAddr::new(host, port);
         // Bind the same address as the node, and release it immediately.
-        let taken = TcpListener::bind(address).err();
-        let is_silent = |pid| process::listens(pid, port) != Some(false);
-        let is_ours = match (&taken, ours) {
-            (Some(_), None) if machine.is_refused => true,
-            (Some(_), None) => matches!(machine.silent, Silent::Runs(pid) if is_silent(pid)),
-            (Some(_), Some(node)) if setting == "server.rest_port" => is_rest_of(machine, node).await,
+        let bind_error = TcpListener::bind(address).err();
+        let may_listen = |pid| process::listens(pid, port) != Some(false);
+        let is_ours = match (&bind_error, ours) {
+            (Some(_), None) if machine.is_denied => true,
+            (Some(_), None) => matches!(machine.unresponsive, Unresponsive::Running(pid) if may_listen(pid)),
+            (Some(_), Some(node)) if setting == "server.rest_port" => owns_rest_port(machine, node).await,
             (Some(_), node) => node.is_some(),
             (None, _) => false,
         };
-        findings.push(match taken {
+        findings.push(match bind_error {
             None => Finding::ok("ports", format!("{address} is free")),
             Some(_) if is_ours => Finding::ok("ports", format!("{address} is held by this node")),
-            Some(error) if machine.silent == Silent::Hidden && error.kind() == ErrorKind::AddrInUse => {
-                let what = format!("{address} is held by this node or by another program");
-                let why = "The port does not respond, and you have no permission to read the data directory.";
+            Some(error) if machine.unresponsive == Unresponsive::Unknown && error.kind() == ErrorKind::AddrInUse => {
+                let message = format!("{address} is held by this node or by another program");
+                let impact = "The port does not respond, and you have no permission to read the data directory.";
                 let remedy = "Run as root: sudo maree-db-cli doctor";
-                Finding::new("ports", Severity::Unknown, what, why, remedy)
+                Finding::new("ports", Severity::Unknown, message, impact, remedy)
             }
             Some(error) => port_finding(address, setting, &error),
         });
@@ -61,23 +61,23 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
 }
 
 /// Returns whether the REST port belongs to the node that responded over gRPC.
-async fn is_rest_of(machine: &Machine, node: &v1::NodeStatusResponse) -> bool {
+async fn owns_rest_port(machine: &Machine, node: &v1::NodeStatusResponse) -> bool {
     let config = &machine.config;
     let endpoint = node_endpoint(config);
     let host = endpoint.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
     let address = format!("{host}:{}", config.server.rest_port);
-    let answer = http::get(&machine.security, &address, "/v1/node", LIMIT).await;
+    let response = http::get(&machine.security, &address, "/v1/node", TIMEOUT).await;
     // If this node requires authentication or TLS, a failed request is consistent with the port being its own.
-    let is_guarded = node.security.as_ref().is_some_and(|it| it.auth_mode == "closed" || it.tls_mode == "required");
-    if is_guarded && answer.is_err() {
+    let is_secured = node.security.as_ref().is_some_and(|it| it.auth_mode == "closed" || it.tls_mode == "required");
+    if is_secured && response.is_err() {
         return true;
     }
-    let answer = answer.ok().and_then(|answer| serde_json::from_slice(&answer).ok());
-    answer.is_some_and(|answer: serde_json::Value| answer["incarnation"] == *node.incarnation)
+    let response = response.ok().and_then(|response| serde_json::from_slice(&response).ok());
+    response.is_some_and(|response: serde_json::Value| response["incarnation"] == *node.incarnation)
 }
 
 fn port_finding(address: SocketAddr, setting: &str, error: &std::io::Error) -> Finding {
-    let (what, remedy) = match error.kind() {
+    let (message, remedy) = match error.kind() {
         ErrorKind::AddrInUse => (
             format!("another program listens on {address}"),
             format!("Find it with ss -ltnp 'sport = :{}' and stop it, or change {setting}", address.port()),
@@ -92,7 +92,7 @@ fn port_finding(address: SocketAddr, setting: &str, error: &std::io::Error) -> F
         ),
         _ => (format!("{address}: {error}"), format!("Check server.listen_addr and {setting}")),
     };
-    Finding::new("ports", Severity::Bad, what, "The node cannot start.", remedy)
+    Finding::new("ports", Severity::Bad, message, "The node cannot start.", remedy)
 }
 
 /// Returns whether `address` belongs to this machine rather than to a peer.
@@ -101,23 +101,23 @@ fn is_local(address: SocketAddr) -> bool {
 }
 
 /// The result of probing a peer.
-struct Called {
+struct Probe {
     /// The `host:port` that was probed.
     peer: String,
     /// The peer's clock offset (positive if it is ahead) and its error bound, in milliseconds. `Ok(None)` if the peer
     /// does not report its time, and an error if it is unreachable.
-    ahead: Result<Option<(f64, f64)>, Unreachable>,
+    clock_offset: Result<Option<(f64, f64)>, Unreachable>,
 }
 
 /// The reason that a peer is unreachable.
 #[derive(Debug, PartialEq, Eq)]
 enum Unreachable {
     /// The host name does not resolve.
-    NoAddress,
+    Unresolved,
     /// The host is up, but refused the connection.
     Refused,
     /// The connection timed out or failed with another error.
-    Silent(String),
+    NoResponse(String),
 }
 
 /// Checks that the peers are reachable, and compares their clocks with the local one.
@@ -133,38 +133,38 @@ pub async fn peers(machine: &Machine, members: &[v1::Member]) -> Vec<Finding> {
     all.remove(&own_endpoint);
     let mut calls = JoinSet::new();
     for peer in all {
-        calls.spawn(call(peer, machine.config.cluster.consensus_port, machine.security.clone()));
+        calls.spawn(probe_peer(peer, machine.config.cluster.consensus_port, machine.security.clone()));
     }
-    let mut called: Vec<Called> = calls.join_all().await.into_iter().flatten().collect();
-    called.sort_by(|one, two| one.peer.cmp(&two.peer));
-    let mut findings: Vec<Finding> = called.iter().filter_map(unreachable).collect();
+    let mut probed: Vec<Probe> = calls.join_all().await.into_iter().flatten().collect();
+    probed.sort_by(|one, two| one.peer.cmp(&two.peer));
+    let mut findings: Vec<Finding> = probed.iter().filter_map(unreachable).collect();
     let reached: Vec<&str> =
-        called.iter().filter(|called| called.ahead.is_ok()).map(|called| called.peer.as_str()).collect();
+        probed.iter().filter(|probed| probed.clock_offset.is_ok()).map(|probed| probed.peer.as_str()).collect();
     if !reached.is_empty() {
-        let what = format!("{} can be reached", reached.join(", "));
-        findings.push(Finding::ok("other nodes", what));
+        let message = format!("{} can be reached", reached.join(", "));
+        findings.push(Finding::ok("other nodes", message));
     }
-    findings.extend(clocks(&called, machine.config.cluster.max_clock_offset_ms));
+    findings.extend(clocks(&probed, machine.config.cluster.max_clock_offset_ms));
     findings
 }
 
 /// Probes a peer. Returns `None` if the address is this node's own.
-async fn call(peer: String, own_port: u16, security: Security) -> Option<Called> {
-    let ahead = match tokio::time::timeout(LIMIT, reach(&peer, own_port, &security)).await {
+async fn probe_peer(peer: String, own_port: u16, security: Security) -> Option<Probe> {
+    let clock_offset = match tokio::time::timeout(TIMEOUT, reach(&peer, own_port, &security)).await {
         Ok(Ok(None)) => return None,
-        Ok(Ok(Some(ahead))) => Ok(ahead),
-        Ok(Err(why)) => Err(why),
-        Err(_) => Err(Unreachable::Silent(format!("no response within {LIMIT:?}"))),
+        Ok(Ok(Some(clock_offset))) => Ok(clock_offset),
+        Ok(Err(reason)) => Err(reason),
+        Err(_) => Err(Unreachable::NoResponse(format!("no response within {TIMEOUT:?}"))),
     };
-    Some(Called { peer, ahead })
+    Some(Probe { peer, clock_offset })
 }
 
 /// Connects to a peer and measures its clock offset, if it reports its time. Returns `Ok(None)` if the address is this
 /// node's own.
 async fn reach(peer: &str, own_port: u16, security: &Security) -> Result<Option<Option<(f64, f64)>>, Unreachable> {
     let address = match tokio::net::lookup_host(peer).await {
-        Ok(mut found) => found.next().ok_or(Unreachable::NoAddress)?,
-        Err(_) => return Err(Unreachable::NoAddress),
+        Ok(mut found) => found.next().ok_or(Unreachable::Unresolved)?,
+        Err(_) => return Err(Unreachable::Unresolved),
     };
     // A loopback address may be a peer's, because nodes on the same machine each use their own.
     if address.port() == own_port && !address.ip().is_loopback() && is_local(address) {
@@ -175,31 +175,31 @@ async fn reach(peer: &str, own_port: u16, security: &Security) -> Result<Option<
         Err(error) if error.kind() == ErrorKind::ConnectionRefused => {
             return Err(Unreachable::Refused);
         }
-        Err(error) => return Err(Unreachable::Silent(error.to_string())),
+        Err(error) => return Err(Unreachable::NoResponse(error.to_string())),
     }
-    Ok(Some(ahead(peer, security).await))
+    Ok(Some(clock_offset(peer, security).await))
 }
 
 /// Returns a peer's clock offset and its error bound, in milliseconds. Measures twice, because the first request
 /// includes the connection setup.
-async fn ahead(peer: &str, security: &Security) -> Option<(f64, f64)> {
+async fn clock_offset(peer: &str, security: &Security) -> Option<(f64, f64)> {
     let mut client = VitalsClient::new(security.channel(peer, |endpoint| endpoint).ok()?);
-    let mut ahead = None;
+    let mut clock_offset = None;
     for _ in 0..2 {
-        let (before, began) = (SystemTime::now(), Instant::now());
-        let told = client.read(v1::VitalsRequest::default()).await.ok()?;
-        let took = began.elapsed().as_secs_f64() * 1e3;
+        let (before, started) = (SystemTime::now(), Instant::now());
+        let reported = client.read(v1::VitalsRequest::default()).await.ok()?;
+        let rtt_ms = started.elapsed().as_secs_f64() * 1e3;
         let before = before.duration_since(SystemTime::UNIX_EPOCH).ok()?;
-        let told = told.into_inner().at_unix_ms as f64;
-        ahead = Some((told - before.as_secs_f64() * 1e3 - took / 2.0, took / 2.0 + 1.0));
+        let reported = reported.into_inner().at_unix_ms as f64;
+        clock_offset = Some((reported - before.as_secs_f64() * 1e3 - rtt_ms / 2.0, rtt_ms / 2.0 + 1.0));
     }
-    ahead
+    clock_offset
 }
 
-fn unreachable(called: &Called) -> Option<Finding> {
-    let peer = &called.peer;
-    let (level, what, why, remedy) = match called.ahead.as_ref().err()? {
-        Unreachable::NoAddress => (
+fn unreachable(probe: &Probe) -> Option<Finding> {
+    let peer = &probe.peer;
+    let (level, message, impact, remedy) = match probe.clock_offset.as_ref().err()? {
+        Unreachable::Unresolved => (
             Severity::Bad,
             format!("{peer} cannot be resolved"),
             "This node cannot connect to the peer.",
@@ -211,57 +211,57 @@ fn unreachable(called: &Called) -> Option<Finding> {
             "A cluster needs a majority of its nodes to form and to acknowledge writes (more than two thirds in BFT mode).",
             "Run systemctl start mareedb on that host, or correct the port in cluster.peers".into(),
         ),
-        Unreachable::Silent(error) => (
+        Unreachable::NoResponse(error) => (
             Severity::Bad,
             format!("{peer} cannot be reached: {error}"),
             "The host is down, or the network is dropping packets.",
             "Start the host, or allow TCP to this port in both directions in the firewalls of both hosts".into(),
         ),
     };
-    Some(Finding::new("other nodes", level, what, why, remedy))
+    Some(Finding::new("other nodes", level, message, impact, remedy))
 }
 
-fn clocks(called: &[Called], most_ms: u64) -> Vec<Finding> {
-    let told = called.iter().filter_map(|called| {
-        let (ahead, error) = called.ahead.as_ref().ok()?.as_ref()?;
-        Some((called.peer.as_str(), *ahead, *error))
+fn clocks(probed: &[Probe], max_offset_ms: u64) -> Vec<Finding> {
+    let reported = probed.iter().filter_map(|probed| {
+        let (clock_offset, error) = probed.clock_offset.as_ref().ok()?.as_ref()?;
+        Some((probed.peer.as_str(), *clock_offset, *error))
     });
     let mut findings = Vec::new();
     let mut close = Vec::new();
-    for (peer, ahead, error) in told {
-        let way = if ahead > 0.0 { "ahead of" } else { "behind" };
-        let what = format!("the clock of {peer} is {:.0} ms {way} this machine's", ahead.abs());
+    for (peer, clock_offset, error) in reported {
+        let direction = if clock_offset > 0.0 { "ahead of" } else { "behind" };
+        let message = format!("the clock of {peer} is {:.0} ms {direction} this machine's", clock_offset.abs());
         // Count only the part of the offset that exceeds the measurement error.
-        let certain = ahead.abs() - error;
-        let most = most_ms as f64;
-        let level = if certain > most {
+        let min_offset = clock_offset.abs() - error;
+        let max_offset = max_offset_ms as f64;
+        let level = if min_offset > max_offset {
             Severity::Bad
-        } else if certain > most / 2.0 {
+        } else if min_offset > max_offset / 2.0 {
             Severity::Warn
         } else {
-            close.push(format!("{peer} by {:.0} ms", ahead.abs()));
+            close.push(format!("{peer} by {:.0} ms", clock_offset.abs()));
             continue;
         };
-        let why = format!("A node whose clock is more than {most_ms} ms ahead of a majority cannot be a leader.");
+        let impact = format!("A node whose clock is more than {max_offset_ms} ms ahead of a majority cannot be a leader.");
         let remedy = "Run chronyc makestep on the machine with the wrong clock; see docs/runbooks/clock.md";
-        findings.push(Finding::new("clock", level, what, why, remedy));
+        findings.push(Finding::new("clock", level, message, impact, remedy));
     }
-    let untold = called.iter().filter(|called| called.ahead == Ok(None)).map(|called| called.peer.as_str());
-    let untold: Vec<&str> = untold.collect();
-    if !untold.is_empty() {
-        let what = format!("could not be compared with {}", untold.join(", "));
-        let why = "Release 0.1 does not report its time. If authentication is required, you need the monitor privilege.";
+    let unreported = probed.iter().filter(|probed| probed.clock_offset == Ok(None)).map(|probed| probed.peer.as_str());
+    let unreported: Vec<&str> = unreported.collect();
+    if !unreported.is_empty() {
+        let message = format!("could not be compared with {}", unreported.join(", "));
+        let impact = "Release 0.1 does not report its time. If authentication is required, you need the monitor privilege.";
         findings.push(Finding::new(
             "clock",
             Severity::Unknown,
-            what,
-            why,
+            message,
+            impact,
             "Check whether a clock is reported as ahead: maree-db-cli cluster status",
         ));
     }
     if !close.is_empty() {
-        let what = format!("differs from {}", close.join(", "));
-        findings.push(Finding::ok("clock", what));
+        let message = format!("differs from {}", close.join(", "));
+        findings.push(Finding::ok("clock", message));
     }
     findings
 }
@@ -269,7 +269,7 @@ fn clocks(called: &[Called], most_ms: u64) -> Vec<Finding> {
 /// Returns the cluster status as seen by the local node, or `None` if the node does not respond.
 pub async fn own_status(machine: &Machine) -> Option<v1::ClusterStatusResponse> {
     machine.node.as_ref()?;
-    let own = Connection::secured(vec![node_endpoint(&machine.config)], LIMIT, machine.security.clone());
+    let own = Connection::secured(vec![node_endpoint(&machine.config)], TIMEOUT, machine.security.clone());
     get_status(&own).await.ok()
 }
 
@@ -280,29 +280,29 @@ pub async fn status(machine: &Machine, given: &[String]) -> Option<v1::ClusterSt
         endpoints.push(node_endpoint(&machine.config));
         endpoints.extend(machine.config.cluster.peers.iter().cloned());
     }
-    get_status(&Connection::secured(endpoints, LIMIT, machine.security.clone())).await.ok()
+    get_status(&Connection::secured(endpoints, TIMEOUT, machine.security.clone())).await.ok()
 }
 
 /// Checks the cluster's status and the versions of its members. `own` is the name of the local node, whose daemons are
 /// checked by [`node::daemons`].
 pub fn cluster(status: Option<&v1::ClusterStatusResponse>, own: &str) -> Vec<Finding> {
     let Some(status) = status else {
-        let what = "the status is unknown because no node responded";
-        return vec![Finding::new("cluster", Severity::Unknown, what, "", "")];
+        let message = "the status is unknown because no node responded";
+        return vec![Finding::new("cluster", Severity::Unknown, message, "", "")];
     };
-    let mut findings = node::of_reasons("cluster", status);
+    let mut findings = node::reason_findings("cluster", status);
     if findings.is_empty() {
-        let what = format!("{} reports the status {}", status.observed_by, status.verdict);
-        findings.push(Finding::ok("cluster", what));
+        let message = format!("{} reports the status {}", status.observed_by, status.verdict);
+        findings.push(Finding::ok("cluster", message));
     }
     let notices = status.notices.iter();
-    let notices = notices.filter(|notice| !node::is_of_daemons(notice, own));
+    let notices = notices.filter(|notice| !node::is_crash_loop(notice, own));
     findings.extend(notices.map(|notice| {
         let level = match notice.level.as_str() {
             "warn" | "bad" => Severity::Warn,
             _ => Severity::Note,
         };
-        node::of_reason("cluster", level, notice)
+        node::reason_finding("cluster", level, notice)
     }));
     findings.extend(versions(&status.members));
     findings
@@ -341,25 +341,25 @@ mod tests {
     }
 
     #[test]
-    fn clocks_are_judged_by_what_is_certain() {
-        let called = |peer: &str, ahead: f64, error: f64| Called { peer: peer.into(), ahead: Ok(Some((ahead, error))) };
+    fn clock_check_allows_for_measurement_error() {
+        let probe = |peer: &str, clock_offset: f64, error: f64| Probe { peer: peer.into(), clock_offset: Ok(Some((clock_offset, error))) };
         let others = [
-            called("a:1", 700.0, 5.0),
-            called("b:1", -400.0, 5.0),
-            called("c:1", 700.0, 600.0),
-            called("d:1", 3.0, 1.0),
+            probe("a:1", 700.0, 5.0),
+            probe("b:1", -400.0, 5.0),
+            probe("c:1", 700.0, 600.0),
+            probe("d:1", 3.0, 1.0),
         ];
         let found = clocks(&others, 500);
         assert_eq!(levels(&found), [Severity::Bad, Severity::Warn, Severity::Ok]);
         assert!(found[0].what.contains("a:1 is 700 ms ahead of"), "{found:?}");
         assert!(found[1].what.contains("b:1 is 400 ms behind"), "{found:?}");
         assert!(found[2].what.ends_with("c:1 by 700 ms, d:1 by 3 ms"), "{found:?}");
-        let silent = Called { peer: "e:1".into(), ahead: Ok(None) };
+        let silent = Probe { peer: "e:1".into(), clock_offset: Ok(None) };
         assert_eq!(levels(&clocks(&[silent], 500)), [Severity::Unknown]);
     }
 
     #[test]
-    fn an_unfinished_upgrade_is_named() {
+    fn incomplete_upgrade_is_reported() {
         let member = |name: &str, version: &str| v1::Member {
             name: name.into(),
             version: version.into(),
@@ -374,7 +374,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cluster_that_does_not_work_is_worse_than_one_that_does() {
+    fn no_quorum_is_more_severe_than_degraded() {
         let status = |verdict: &str| v1::ClusterStatusResponse {
             verdict: verdict.into(),
             reasons: vec![v1::Reason {
@@ -392,15 +392,15 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_peer_is_told_by_how_it_cannot_be_reached() {
+    async fn unreachable_peer_is_reported_with_the_cause() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap().to_string();
         drop(listener);
-        let called = call(address.clone(), 1, Security::default()).await.unwrap();
-        assert_eq!(called.ahead, Err(Unreachable::Refused));
-        let found = unreachable(&called).unwrap();
+        let probe = probe_peer(address.clone(), 1, Security::default()).await.unwrap();
+        assert_eq!(probe.clock_offset, Err(Unreachable::Refused));
+        let found = unreachable(&probe).unwrap();
         assert!(found.what.contains(&address) && found.remedy.contains("systemctl start"));
-        let nowhere = call("no-such-host.invalid:7001".into(), 1, Security::default()).await.unwrap();
-        assert_eq!(nowhere.ahead, Err(Unreachable::NoAddress));
+        let unresolved = probe_peer("no-such-host.invalid:7001".into(), 1, Security::default()).await.unwrap();
+        assert_eq!(unresolved.clock_offset, Err(Unreachable::Unresolved));
     }
 }

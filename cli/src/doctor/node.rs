@@ -2,7 +2,7 @@
 
 use super::finding::{Finding, Severity};
 use super::machine::Machine;
-use super::process::{self, Silent};
+use super::process::{self, Unresponsive};
 use crate::table::ago;
 use mareedb_api::v1;
 use mareedb_api::values::Verdict;
@@ -10,25 +10,25 @@ use std::time::SystemTime;
 
 /// A daemon with more restarts is in a crash loop if the last one was recent (docs/runbooks/crash-loop.md).
 const RESTARTS_MAX: u64 = 3;
-const LATELY_MS: u64 = 3_600_000;
+const RECENT_MS: u64 = 3_600_000;
 
 /// Checks that the local node responds, if it is running.
-pub fn silent(machine: &Machine) -> Vec<Finding> {
-    if machine.is_refused {
-        let (what, why) = ("this node responds, but denies you access to its status", "Reading the status requires the monitor privilege.");
+pub fn responsiveness(machine: &Machine) -> Vec<Finding> {
+    if machine.is_denied {
+        let (message, impact) = ("this node responds, but denies you access to its status", "Reading the status requires the monitor privilege.");
         return vec![Finding::new(
             "node",
             Severity::Unknown,
-            what,
-            why,
+            message,
+            impact,
             "Run as root, without --endpoint: sudo maree-db-cli doctor",
         )];
     }
-    let Silent::Runs(pid) = machine.silent else {
+    let Unresponsive::Running(pid) = machine.unresponsive else {
         return Vec::new();
     };
     let stopped: Vec<String> = process::stopped(pid).iter().map(u32::to_string).collect();
-    let (what, remedy) = if stopped.is_empty() {
+    let (message, remedy) = if stopped.is_empty() {
         (
             format!("this node is running as process {pid}, but does not respond"),
             "Check its log: journalctl -u mareedb -n 50\nThen restart it: systemctl restart mareedb".to_owned(),
@@ -39,31 +39,31 @@ pub fn silent(machine: &Machine) -> Vec<Finding> {
             format!("Resume them: kill -CONT {}", stopped.join(" ")),
         )
     };
-    let why = "Clients and peers see this node as down.";
-    vec![Finding::new("node", Severity::Bad, what, why, remedy)]
+    let impact = "Clients and peers see this node as down.";
+    vec![Finding::new("node", Severity::Bad, message, impact, remedy)]
 }
 
 /// Returns the reasons that the local node reports for not being in a cluster. The other nodes may be healthy without
 /// it.
-pub fn refused(own: Option<&v1::ClusterStatusResponse>) -> Vec<Finding> {
+pub fn join_problems(own: Option<&v1::ClusterStatusResponse>) -> Vec<Finding> {
     match own {
-        Some(own) if own.members.is_empty() => of_reasons("node", own),
+        Some(own) if own.members.is_empty() => reason_findings("node", own),
         _ => Vec::new(),
     }
 }
 
 /// Converts the reasons in a cluster status to findings.
-pub fn of_reasons(check: &'static str, status: &v1::ClusterStatusResponse) -> Vec<Finding> {
+pub fn reason_findings(check: &'static str, status: &v1::ClusterStatusResponse) -> Vec<Finding> {
     let level = if status.verdict.parse() == Ok(Verdict::NoQuorum) { Severity::Bad } else { Severity::Warn };
     let findings = status.reasons.iter();
-    findings.map(|reason| of_reason(check, level, reason)).collect()
+    findings.map(|reason| reason_finding(check, level, reason)).collect()
 }
 
 /// Converts a reason or notice to a finding with a remedy.
-pub fn of_reason(check: &'static str, level: Severity, reason: &v1::Reason) -> Finding {
+pub fn reason_finding(check: &'static str, level: Severity, reason: &v1::Reason) -> Finding {
     let remedy = reason.steps.iter().map(|step| {
-        let what = if step.command.is_empty() { &step.link } else { &step.command };
-        format!("{}: {what}", step.text.trim_end_matches(['.', ':']))
+        let message = if step.command.is_empty() { &step.link } else { &step.command };
+        format!("{}: {message}", step.text.trim_end_matches(['.', ':']))
     });
     let remedy: Vec<String> = remedy.collect();
     let remedy = match (remedy.is_empty(), reason.runbook.is_empty()) {
@@ -73,8 +73,8 @@ pub fn of_reason(check: &'static str, level: Severity, reason: &v1::Reason) -> F
     };
     // Use the headline if the explanation already contains the message.
     let is_repeated = !reason.headline.is_empty() && reason.means.contains(&reason.message);
-    let what = if is_repeated { &reason.headline } else { &reason.message };
-    Finding::new(check, level, what, &reason.means, remedy)
+    let message = if is_repeated { &reason.headline } else { &reason.message };
+    Finding::new(check, level, message, &reason.means, remedy)
 }
 
 /// Checks how often the local node's daemons have restarted. `notices` are the cluster's notices, which cover the last
@@ -86,33 +86,33 @@ pub fn daemons(machine: &Machine, notices: &[v1::Reason]) -> Vec<Finding> {
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
     let now_ms = u64::try_from(now.as_millis()).unwrap_or(u64::MAX);
     let mut findings = Vec::new();
-    let mut steady = Vec::new();
+    let mut stable = Vec::new();
     for daemon in &node.daemons {
-        let is_it =
-            |notice: &&v1::Reason| is_of_daemons(notice, &node.name) && notice.message.starts_with(&daemon.name);
-        match notices.iter().find(is_it) {
-            Some(notice) => findings.push(of_reason("daemons", Severity::Warn, notice)),
+        let is_match =
+            |notice: &&v1::Reason| is_crash_loop(notice, &node.name) && notice.message.starts_with(&daemon.name);
+        match notices.iter().find(is_match) {
+            Some(notice) => findings.push(reason_finding("daemons", Severity::Warn, notice)),
             None if daemon.restarts == 0 && daemon.state == "running" => {
-                steady.push(daemon.name.as_str());
+                stable.push(daemon.name.as_str());
             }
-            None => findings.push(of_daemon(daemon, now_ms)),
+            None => findings.push(daemon_finding(daemon, now_ms)),
         }
     }
-    if !steady.is_empty() {
-        let what = format!("no restarts since the node started: {}", steady.join(", "));
-        findings.push(Finding::ok("daemons", what));
+    if !stable.is_empty() {
+        let message = format!("no restarts since the node started: {}", stable.join(", "));
+        findings.push(Finding::ok("daemons", message));
     }
     findings
 }
 
 /// Returns whether `notice` reports a crash loop of a daemon on `node`.
-pub fn is_of_daemons(notice: &v1::Reason, node: &str) -> bool {
+pub fn is_crash_loop(notice: &v1::Reason, node: &str) -> bool {
     notice.code == "CRASH_LOOP" && notice.node.as_deref() == Some(node)
 }
 
-fn of_daemon(daemon: &v1::Daemon, now_ms: u64) -> Finding {
+fn daemon_finding(daemon: &v1::Daemon, now_ms: u64) -> Finding {
     let (name, restarts) = (&daemon.name, daemon.restarts);
-    let mut what = match restarts {
+    let mut message = match restarts {
         0 => name.clone(),
         1 => format!("{name} restarted once"),
         _ => format!("{name} restarted {restarts} times"),
@@ -120,19 +120,19 @@ fn of_daemon(daemon: &v1::Daemon, now_ms: u64) -> Finding {
     let mut since_ms = u64::MAX;
     if let Some(exit) = &daemon.last_exit {
         since_ms = now_ms.saturating_sub(exit.at_unix_ms);
-        what.push_str(&format!(", last exit {} ago: {}", ago(since_ms), exit.reason));
+        message.push_str(&format!(", last exit {} ago: {}", ago(since_ms), exit.reason));
     }
     let is_running = daemon.state == "running";
     if !is_running {
-        what = format!("{what}; it is {}", daemon.state);
+        message = format!("{message}; it is {}", daemon.state);
     }
-    let is_lasting = restarts > RESTARTS_MAX && since_ms < LATELY_MS;
-    if is_running && !is_lasting {
-        return Finding::new("daemons", Severity::Note, what, "", "");
+    let keeps_crashing = restarts > RESTARTS_MAX && since_ms < RECENT_MS;
+    if is_running && !keeps_crashing {
+        return Finding::new("daemons", Severity::Note, message, "", "");
     }
-    let why = "Requests wait while a daemon is down. A node whose daemons keep crashing may fail.";
+    let impact = "Requests wait while a daemon is down. A node whose daemons keep crashing may fail.";
     let remedy = "Check the log: journalctl -u mareedb -n 50\nSee docs/runbooks/crash-loop.md";
-    Finding::new("daemons", Severity::Warn, what, why, remedy)
+    Finding::new("daemons", Severity::Warn, message, impact, remedy)
 }
 
 #[cfg(test)]
@@ -154,20 +154,20 @@ mod tests {
     }
 
     #[test]
-    fn only_restarts_that_go_on_are_to_be_acted_upon() {
-        let now_ms = 100 * LATELY_MS;
-        let level = |restarts, at, state| of_daemon(&daemon(restarts, at, state), now_ms).level;
+    fn only_ongoing_restarts_cause_a_warning() {
+        let now_ms = 100 * RECENT_MS;
+        let level = |restarts, at, state| daemon_finding(&daemon(restarts, at, state), now_ms).level;
         assert_eq!(level(13, now_ms - 1_000, "running"), Severity::Warn);
         assert_eq!(level(13, 5, "running"), Severity::Note);
         assert_eq!(level(1, now_ms, "running"), Severity::Note);
         assert_eq!(level(1, now_ms, "failed"), Severity::Warn);
-        let what = of_daemon(&daemon(1, now_ms - 2_000, "running"), now_ms).what;
+        let message = daemon_finding(&daemon(1, now_ms - 2_000, "running"), now_ms).what;
         let expected = "storaged restarted once, last exit 2 s ago: signal 9 (SIGKILL)";
-        assert_eq!(what, expected);
+        assert_eq!(message, expected);
     }
 
     #[test]
-    fn a_notice_of_the_cluster_takes_the_place_of_a_daemons_restarts() {
+    fn crash_loop_notice_replaces_the_restart_count() {
         let machine = Machine {
             node: Some(v1::NodeStatusResponse {
                 name: "node1".into(),

@@ -10,32 +10,32 @@ use std::path::Path;
 /// The file that a node locks for exclusive use of its data directory.
 const LOCK_FILE: &str = "LOCK";
 /// The state code of a listening socket in /proc/net/tcp.
-const LISTENS: &str = "0A";
+const TCP_LISTEN: &str = "0A";
 
 /// Whether a node is running even though it does not respond.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Silent {
+pub enum Unresponsive {
     /// No node is running with this data directory and port.
     #[default]
     No,
     /// A node is running. Contains the PID of its supervisor.
-    Runs(u32),
+    Running(u32),
     /// This user has no permission to inspect the data directory.
-    Hidden,
+    Unknown,
 }
 
 /// Finds the node that holds the lock on `dir` and listens on `port`.
-pub fn silent(dir: &Path, port: u16) -> Silent {
-    match of_directory(dir) {
+pub fn find_unresponsive(dir: &Path, port: u16) -> Unresponsive {
+    match directory_lock_holder(dir) {
         // The lock holder may still be waiting for a port that another program uses.
-        Ok(Some(pid)) if listens(pid, port) != Some(false) => Silent::Runs(pid),
-        Err(error) if error.kind() == ErrorKind::PermissionDenied => Silent::Hidden,
-        _ => Silent::No,
+        Ok(Some(pid)) if listens(pid, port) != Some(false) => Unresponsive::Running(pid),
+        Err(error) if error.kind() == ErrorKind::PermissionDenied => Unresponsive::Unknown,
+        _ => Unresponsive::No,
     }
 }
 
 /// Returns the PID that holds the lock on a data directory, which is that of the node's supervisor.
-fn of_directory(dir: &Path) -> io::Result<Option<u32>> {
+fn directory_lock_holder(dir: &Path) -> io::Result<Option<u32>> {
     let file = fs::metadata(dir.join(LOCK_FILE))?;
     let (major, minor) = (libc::major(file.dev()), libc::minor(file.dev()));
     let id = format!("{major:02x}:{minor:02x}:{}", file.ino());
@@ -71,8 +71,8 @@ pub fn listens(pid: u32, port: u16) -> Option<bool> {
 fn listening(line: &str, port: u16) -> Option<&str> {
     let fields: Vec<&str> = line.split_whitespace().collect();
     let (_, local) = fields.get(1)?.rsplit_once(':')?;
-    let is_it = *fields.get(3)? == LISTENS && u16::from_str_radix(local, 16) == Ok(port);
-    fields.get(9).copied().filter(|_| is_it)
+    let is_match = *fields.get(3)? == TCP_LISTEN && u16::from_str_radix(local, 16) == Ok(port);
+    fields.get(9).copied().filter(|_| is_match)
 }
 
 /// Returns the node's processes that are stopped, for example by SIGSTOP or a debugger.
@@ -104,25 +104,25 @@ mod tests {
     use std::net::TcpListener;
 
     #[test]
-    fn the_lock_tells_who_uses_a_directory() {
+    fn lock_identifies_the_process_using_a_directory() {
         let dir = tempfile::tempdir().unwrap();
-        assert!(of_directory(dir.path()).is_err());
+        assert!(directory_lock_holder(dir.path()).is_err());
         let lock = fs::File::create(dir.path().join(LOCK_FILE)).unwrap();
-        assert_eq!(of_directory(dir.path()).unwrap(), None);
+        assert_eq!(directory_lock_holder(dir.path()).unwrap(), None);
         lock.lock().unwrap();
         let me = std::process::id();
-        assert_eq!(of_directory(dir.path()).unwrap(), Some(me));
+        assert_eq!(directory_lock_holder(dir.path()).unwrap(), Some(me));
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
-        assert_eq!(silent(dir.path(), port), Silent::Runs(me));
-        assert_eq!(silent(dir.path(), 1), Silent::No, "the node is still waiting for the port");
+        assert_eq!(find_unresponsive(dir.path(), port), Unresponsive::Running(me));
+        assert_eq!(find_unresponsive(dir.path(), 1), Unresponsive::No, "the node is still waiting for the port");
         let waits = "1: FLOCK  ADVISORY  WRITE 7 fe:00:12 0 EOF\n1: -> FLOCK  ADVISORY  WRITE 8 fe:00:13 0 EOF\n";
         assert_eq!(holder(waits, "fe:00:12"), Some(7));
         assert_eq!(holder(waits, "fe:00:13"), None);
     }
 
     #[test]
-    fn a_port_is_told_with_who_listens() {
+    fn detects_whether_a_process_listens_on_a_port() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let port = listener.local_addr().unwrap().port();
         assert_eq!(listens(std::process::id(), port), Some(true));

@@ -6,40 +6,40 @@ use mareedb_config::TlsMode;
 use std::io::ErrorKind;
 
 pub fn findings(machine: &Machine) -> Vec<Finding> {
-    let Some(told) = machine.node.as_ref().and_then(|node| node.security.as_ref()) else {
-        let is_hidden = std::fs::File::open(&machine.config.tls.file)
+    let Some(reported) = machine.node.as_ref().and_then(|node| node.security.as_ref()) else {
+        let is_denied = std::fs::File::open(&machine.config.tls.file)
             .is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
-        if is_hidden && machine.config.tls.mode != TlsMode::Off {
-            let what = format!("you have no permission to read {}", machine.config.tls.file);
+        if is_denied && machine.config.tls.mode != TlsMode::Off {
+            let message = format!("you have no permission to read {}", machine.config.tls.file);
             return vec![Finding::new(
                 "certificate",
                 Severity::Unknown,
-                what,
+                message,
                 "",
                 "Run as root: sudo maree-db-cli doctor",
             )];
         }
         // An unusable certificate file prevents the node from starting.
         let checked = (machine.config.tls.mode != TlsMode::Off).then(|| crate::cert::check_installed(&machine.config));
-        let unfit = |why| {
+        let unusable = |reason| {
             Finding::new(
                 "certificate",
                 Severity::Bad,
-                why,
+                reason,
                 "The node cannot start.",
                 "Run as root: maree-db-cli cert install FILE",
             )
         };
-        return checked.and_then(Result::err).map(unfit).into_iter().collect();
+        return checked.and_then(Result::err).map(unusable).into_iter().collect();
     };
     let mut findings = Vec::new();
     // SEC-12
-    if told.is_open {
-        let what = "anyone who can reach this node's ports can read and write all keys";
-        findings.push(Finding::new("users", Severity::Note, what, "", "To require authentication, see docs/users.md"));
+    if reported.is_open {
+        let message = "anyone who can reach this node's ports can read and write all keys";
+        findings.push(Finding::new("users", Severity::Note, message, "", "To require authentication, see docs/users.md"));
     }
-    if !told.sandbox_gap.is_empty() {
-        findings.push(Finding::new("sandbox", Severity::Note, &*told.sandbox_gap, "", "See docs/sandbox.md"));
+    if !reported.sandbox_gap.is_empty() {
+        findings.push(Finding::new("sandbox", Severity::Note, &*reported.sandbox_gap, "", "See docs/sandbox.md"));
     }
     findings
 }

@@ -19,14 +19,14 @@ const MEMLOCK_BYTES: u64 = 1 << 20;
 /// Minimum thread limit. A node has about forty threads (docs/containers.md).
 const THREADS: u64 = 64;
 /// Minimum and recommended memory for a node with default settings (docs/containers.md).
-const MEMORY_LEAST: u64 = 128 << 20;
-const MEMORY_GOOD: u64 = 512 << 20;
+const MEMORY_MIN: u64 = 128 << 20;
+const MEMORY_RECOMMENDED: u64 = 512 << 20;
 
 /// The resource limits of a process, or of the systemd unit that will start it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Limits {
     /// Human-readable name of the process or unit.
-    pub of: String,
+    pub source: String,
     /// Bytes of locked memory.
     pub memlock: u64,
     /// Open files.
@@ -38,29 +38,29 @@ pub struct Limits {
 impl Limits {
     /// Reads the hard limits of a process and the limits of its cgroups. Soft limits are ignored, because a node raises
     /// them.
-    pub fn of_process(pid: &str, of: &str) -> Option<Limits> {
+    pub fn from_process(pid: &str, source: &str) -> Option<Limits> {
         let text = fs::read_to_string(format!("/proc/{pid}/limits")).ok()?;
         let hard = |name: &str| {
             let line = text.lines().find_map(|line| line.strip_prefix(name))?;
             number(line.split_whitespace().nth(1)?)
         };
-        let of_group = least_of_groups(pid, "pids.max").unwrap_or(u64::MAX);
+        let cgroup_limit = cgroup_min(pid, "pids.max").unwrap_or(u64::MAX);
         Some(Limits {
-            of: of.to_owned(),
+            source: source.to_owned(),
             memlock: hard("Max locked memory")?,
             files: hard("Max open files")?,
-            threads: hard("Max processes")?.min(of_group),
+            threads: hard("Max processes")?.min(cgroup_limit),
         })
     }
 
     /// Parses the unit's limits from the output of `systemctl show`.
-    pub fn of_unit(properties: &str) -> Option<Limits> {
+    pub fn from_unit(properties: &str) -> Option<Limits> {
         let property = |name: &str| {
             let line = properties.lines().find_map(|line| line.strip_prefix(name));
             number(line?.strip_prefix('=')?)
         };
         Some(Limits {
-            of: "the systemd unit mareedb".into(),
+            source: "the systemd unit mareedb".into(),
             memlock: property("LimitMEMLOCK")?,
             files: property("LimitNOFILE")?,
             threads: property("TasksMax")?,
@@ -76,7 +76,7 @@ fn number(text: &str) -> Option<u64> {
 }
 
 /// Returns the minimum value of `file` across the cgroup of a process and its ancestors.
-fn least_of_groups(pid: &str, file: &str) -> Option<u64> {
+fn cgroup_min(pid: &str, file: &str) -> Option<u64> {
     let groups = fs::read_to_string(format!("/proc/{pid}/cgroup")).ok()?;
     let group = groups.lines().find_map(|line| line.strip_prefix("0::/"))?;
     let dir = Path::new("/sys/fs/cgroup").join(group);
@@ -88,16 +88,16 @@ fn least_of_groups(pid: &str, file: &str) -> Option<u64> {
 /// Checks locked memory, open files and threads.
 pub fn limits(machine: &Machine) -> Vec<Finding> {
     let Some(limits) = &machine.limits else {
-        let what = "the limits of this process cannot be read";
-        return vec![Finding::new("limits", Severity::Unknown, what, "", "")];
+        let message = "the limits of this process cannot be read";
+        return vec![Finding::new("limits", Severity::Unknown, message, "", "")];
     };
     let files = machine.config.limits.connections_max;
     let files = files.saturating_mul(2).saturating_add(1024);
     let mut findings = Vec::new();
-    let mut check = |have: u64, needed: u64, level, name: &str, why: &str, remedy: String| {
+    let mut check = |have: u64, needed: u64, level, name: &str, impact: &str, remedy: String| {
         if have < needed {
-            let what = format!("{} is limited to {have} {name}, but {needed} are needed", limits.of);
-            findings.push(Finding::new("limits", level, what, why, remedy));
+            let message = format!("{} is limited to {have} {name}, but {needed} are needed", limits.source);
+            findings.push(Finding::new("limits", level, message, impact, remedy));
         }
     };
     if machine.config.storage.io != StorageIo::Threads {
@@ -131,8 +131,8 @@ pub fn limits(machine: &Machine) -> Vec<Finding> {
         "Set TasksMax=infinity in the systemd unit, or use --pids-limit 256 for a container".into(),
     );
     if findings.is_empty() {
-        let what = format!("the limits of {} are sufficient", limits.of);
-        findings.push(Finding::ok("limits", what));
+        let message = format!("the limits of {} are sufficient", limits.source);
+        findings.push(Finding::ok("limits", message));
     }
     findings
 }
@@ -144,63 +144,63 @@ pub fn memory(machine: &Machine) -> Vec<Finding> {
         let kib: u64 = line.trim().strip_suffix("kB")?.trim().parse().ok()?;
         Some(kib << 10)
     }) else {
-        let what = "cannot read MemAvailable from /proc/meminfo";
-        return vec![Finding::new("memory", Severity::Unknown, what, "", "")];
+        let message = "cannot read MemAvailable from /proc/meminfo";
+        return vec![Finding::new("memory", Severity::Unknown, message, "", "")];
     };
-    let has: u64 = machine.node.iter().flat_map(|node| &node.daemons).map(|daemon| daemon.rss_bytes).sum();
+    let used: u64 = machine.node.iter().flat_map(|node| &node.daemons).map(|daemon| daemon.rss_bytes).sum();
     let pid = machine.pid.map_or_else(|| "self".into(), |pid| pid.to_string());
-    let of_group = least_of_groups(&pid, "memory.max").unwrap_or(u64::MAX);
-    vec![memory_finding(available.saturating_add(has).min(of_group))]
+    let cgroup_limit = cgroup_min(&pid, "memory.max").unwrap_or(u64::MAX);
+    vec![memory_finding(available.saturating_add(used).min(cgroup_limit))]
 }
 
 fn memory_finding(bytes: u64) -> Finding {
-    let what = format!("{} available to the node", size(bytes));
-    if bytes >= MEMORY_GOOD {
-        return Finding::ok("memory", what);
+    let message = format!("{} available to the node", size(bytes));
+    if bytes >= MEMORY_RECOMMENDED {
+        return Finding::ok("memory", message);
     }
-    let (level, why) = if bytes < MEMORY_LEAST {
+    let (level, impact) = if bytes < MEMORY_MIN {
         (Severity::Bad, "The kernel will kill daemons when memory runs out.")
     } else {
         (Severity::Warn, "Below 512 MiB, caches are smaller and reads are slower.")
     };
     let remedy = "Stop other programs, or raise the container's limit or the systemd unit's MemoryMax to 512M";
-    Finding::new("memory", level, what, why, remedy)
+    Finding::new("memory", level, message, impact, remedy)
 }
 
 /// Checks that io_uring is available, unless `storage.io` is `threads`. Prefers the report of a running node to a local
 /// probe.
 pub fn io_uring(machine: &Machine) -> Vec<Finding> {
-    let wanted = machine.config.storage.io;
-    if wanted == StorageIo::Threads {
+    let configured = machine.config.storage.io;
+    if configured == StorageIo::Threads {
         return vec![Finding::ok("io_uring", "not used: storage.io is threads")];
     }
-    let of_node = machine.node.as_ref().and_then(|node| node.disk.as_ref());
-    let refused = match of_node {
+    let node_disk = machine.node.as_ref().and_then(|node| node.disk.as_ref());
+    let error = match node_disk {
         Some(disk) => disk.io_reason.clone(),
-        None => refused_io_uring(),
+        None => io_uring_error(),
     };
-    vec![io_uring_finding(refused, wanted)]
+    vec![io_uring_finding(error, configured)]
 }
 
-fn io_uring_finding(refused: Option<String>, wanted: StorageIo) -> Finding {
-    match refused {
+fn io_uring_finding(error: Option<String>, configured: StorageIo) -> Finding {
+    match error {
         None => Finding::ok("io_uring", "available"),
-        Some(why) if wanted == StorageIo::IoUring => Finding::new(
+        Some(reason) if configured == StorageIo::IoUring => Finding::new(
             "io_uring",
             Severity::Bad,
-            format!("unavailable: {why}"),
+            format!("unavailable: {reason}"),
             "The node cannot start, because storage.io is io_uring.",
             "Set storage.io = \"auto\", or run sysctl -w kernel.io_uring_disabled=0",
         ),
         // Threads give the same guarantees, and are even faster with few clients.
-        Some(why) => {
-            Finding::ok("io_uring", format!("the log is written by threads instead (no action needed): {why}"))
+        Some(reason) => {
+            Finding::ok("io_uring", format!("the log is written by threads instead (no action needed): {reason}"))
         }
     }
 }
 
 /// Returns the reason that this process cannot use io_uring, or `None` if it can.
-fn refused_io_uring() -> Option<String> {
+fn io_uring_error() -> Option<String> {
     // `struct io_uring_params` is 120 bytes. Zeroing it sets no flags.
     let mut params = [0u64; 15];
     // SAFETY: the kernel reads and writes 120 bytes through the pointer. The array has that size and outlives the call.
@@ -223,24 +223,24 @@ pub fn time_service(_: &Machine) -> Vec<Finding> {
     // SAFETY: an all-zero `timex` is valid, and requests no adjustment.
     let mut state: libc::timex = unsafe { std::mem::zeroed() };
     // SAFETY: the kernel reads and writes `state`, which outlives the call.
-    let said = unsafe { libc::adjtimex(&raw mut state) };
-    let is_kept = said >= 0 && state.status & libc::STA_UNSYNC == 0;
-    if is_kept {
+    let result = unsafe { libc::adjtimex(&raw mut state) };
+    let is_synchronised = result >= 0 && state.status & libc::STA_UNSYNC == 0;
+    if is_synchronised {
         return vec![Finding::ok("clock", "synchronised by a time service")];
     }
     // The kernel eventually marks the clock as unsynchronised if the time service has nothing to correct.
     let limit = Duration::from_secs(2);
-    let asked = ["show", "-p", "NTPSynchronized", "--value"];
-    let said = program::output("timedatectl", &asked, 100, limit);
-    if said.is_ok_and(|said| said.trim_ascii() == b"yes") {
+    let args = ["show", "-p", "NTPSynchronized", "--value"];
+    let result = program::output("timedatectl", &args, 100, limit);
+    if result.is_ok_and(|result| result.trim_ascii() == b"yes") {
         return vec![Finding::ok("clock", "synchronised by a time service")];
     }
-    vec![unkept_clock()]
+    vec![unsynchronised_clock()]
 }
 
 /// Returns the finding for a missing time service. It is only a note: a single node does not need an accurate clock,
 /// and the host may synchronise the clock of a container or virtual machine. The peer check detects actual skew.
-fn unkept_clock() -> Finding {
+fn unsynchronised_clock() -> Finding {
     Finding::new(
         "clock",
         Severity::Note,
@@ -260,8 +260,8 @@ mod tests {
     }
 
     #[test]
-    fn each_limit_that_is_too_low_has_its_setting() {
-        let low = machine(Limits { of: "this shell".into(), memlock: 64 << 10, files: 1_024, threads: 20 });
+    fn each_low_limit_names_its_setting() {
+        let low = machine(Limits { source: "this shell".into(), memlock: 64 << 10, files: 1_024, threads: 20 });
         let findings = limits(&low);
         let remedies = ["LimitMEMLOCK=64M", "LimitNOFILE=9216", "TasksMax"];
         assert_eq!(findings.len(), remedies.len(), "{findings:?}");
@@ -276,31 +276,31 @@ mod tests {
 
     #[test]
     fn limits_come_from_the_process_or_from_the_unit() {
-        let own = Limits::of_process("self", "this shell").unwrap();
+        let own = Limits::from_process("self", "this shell").unwrap();
         assert!(own.files > 0 && own.threads > 0, "{own:?}");
         let unit = "LoadState=loaded\nLimitMEMLOCK=67108864\nLimitNOFILE=65536\nTasksMax=infinity\n";
-        let unit = Limits::of_unit(unit).unwrap();
+        let unit = Limits::from_unit(unit).unwrap();
         assert_eq!((unit.memlock, unit.files), (67_108_864, 65_536));
         assert_eq!(unit.threads, u64::MAX);
         assert_eq!(limits(&machine(unit))[0].level, Severity::Ok);
     }
 
     #[test]
-    fn a_machine_without_a_time_service_is_well() {
-        let report = Report::new(vec![unkept_clock()]);
+    fn missing_time_service_is_not_a_problem() {
+        let report = Report::new(vec![unsynchronised_clock()]);
         assert!(report.is_well, "{report:?}");
     }
 
     #[test]
-    fn too_little_memory_is_worse_than_little() {
+    fn severity_depends_on_available_memory() {
         let level = |mib: u64| memory_finding(mib << 20).level;
         assert_eq!([100, 300, 600].map(level), [Severity::Bad, Severity::Warn, Severity::Ok]);
     }
 
     #[test]
-    fn io_uring_is_missed_only_where_it_is_required() {
-        let refused = || Some("seccomp".to_owned());
-        let level = |io| io_uring_finding(refused(), io).level;
+    fn missing_io_uring_is_a_problem_only_if_required() {
+        let error = || Some("seccomp".to_owned());
+        let level = |io| io_uring_finding(error(), io).level;
         assert_eq!(level(StorageIo::Auto), Severity::Ok);
         assert_eq!(level(StorageIo::IoUring), Severity::Bad);
     }

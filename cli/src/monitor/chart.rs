@@ -4,16 +4,16 @@ use mareedb_api::v1;
 
 /// Upper bound of bucket 0 of `Point.write_counts`. The bound doubles every four buckets.
 const FIRST_BUCKET_US: f64 = 50.0;
-const BUCKETS_A_DOUBLING: f64 = 4.0;
+const BUCKETS_PER_DOUBLING: f64 = 4.0;
 /// Window of the latency figure shown next to its chart.
-const LAST_MS: u64 = 60_000;
+const LATENCY_WINDOW_MS: u64 = 60_000;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
 /// A histogram of write latencies.
 #[derive(Default)]
-struct Counts(Vec<u64>);
+struct Histogram(Vec<u64>);
 
-impl Counts {
+impl Histogram {
     fn add(&mut self, point: &v1::Point) {
         let first = usize::try_from(point.first_bucket).unwrap_or(usize::MAX);
         for (at, count) in point.write_counts.iter().enumerate() {
@@ -32,12 +32,12 @@ impl Counts {
     /// Returns the 99th percentile in microseconds, or `None` if the histogram is empty.
     fn p99_us(&self) -> Option<f64> {
         let total: u64 = self.0.iter().fold(0, |sum, count| sum.saturating_add(*count));
-        let wanted = total - total / 100;
+        let rank = total - total / 100;
         let mut seen = 0u64;
         for (bucket, count) in (0u32..).zip(&self.0) {
             seen = seen.saturating_add(*count);
-            if total > 0 && seen >= wanted {
-                return Some(FIRST_BUCKET_US * (f64::from(bucket) / BUCKETS_A_DOUBLING).exp2());
+            if total > 0 && seen >= rank {
+                return Some(FIRST_BUCKET_US * (f64::from(bucket) / BUCKETS_PER_DOUBLING).exp2());
             }
         }
         None
@@ -86,16 +86,16 @@ pub fn writes(history: &v1::History, width: usize) -> (String, Option<f64>) {
 }
 
 /// Returns a chart of the p99 write latency, and the p99 of the last minute in microseconds.
-pub fn durations(history: &v1::History, width: usize) -> (String, Option<f64>) {
+pub fn latencies(history: &v1::History, width: usize) -> (String, Option<f64>) {
     let p99 = |points: &Vec<&v1::Point>| {
-        let mut counts = Counts::default();
-        points.iter().for_each(|point| counts.add(point));
-        counts.p99_us()
+        let mut histogram = Histogram::default();
+        points.iter().for_each(|point| histogram.add(point));
+        histogram.p99_us()
     };
     let values: Vec<_> = slices(history, width).iter().map(p99).collect();
-    let since = history.until_unix_ms.saturating_sub(LAST_MS);
-    let lately = history.points.iter().filter(|point| point.at_unix_ms >= since);
-    (bars(&values), p99(&lately.collect()))
+    let since = history.until_unix_ms.saturating_sub(LATENCY_WINDOW_MS);
+    let recent = history.points.iter().filter(|point| point.at_unix_ms >= since);
+    (bars(&values), p99(&recent.collect()))
 }
 
 #[cfg(test)]
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn a_bar_stands_for_its_slice_of_time() {
+    fn each_bar_covers_one_time_slice() {
         let history = history(vec![
             point(0, 10.0, 0, &[]),
             point(1, 30.0, 0, &[]),
@@ -132,20 +132,20 @@ mod tests {
     fn percentiles_come_from_the_sums_of_the_buckets() {
         // 99 of 100 writes fall into bucket 8 (up to 200 us), and one is slower.
         let fast = point(10, 0.0, 8, &[99, 0, 1]);
-        let (chart, last) = durations(&history(vec![fast.clone()]), 2);
+        let (chart, last) = latencies(&history(vec![fast.clone()]), 2);
         assert_eq!((&*chart, last), ("█ ", None), "the point is more than a minute old");
         let now = v1::Point { at_unix_ms: 599_000, ..fast };
-        let (_, last) = durations(&history(vec![now.clone()]), 2);
+        let (_, last) = latencies(&history(vec![now.clone()]), 2);
         assert_eq!(last, Some(200.0));
         // With two slow writes, the p99 moves to bucket 10 (up to 283 us).
         let slow = point(598, 0.0, 10, &[1]);
-        let (_, last) = durations(&history(vec![slow, now]), 2);
+        let (_, last) = latencies(&history(vec![slow, now]), 2);
         assert_eq!(last.map(f64::round), Some(283.0));
     }
 
     #[test]
-    fn buckets_that_nobody_has_are_left_out() {
+    fn out_of_range_buckets_are_ignored() {
         let wrong = point(599, 0.0, u32::MAX, &[1, 1]);
-        assert_eq!(durations(&history(vec![wrong]), 1), (" ".into(), None));
+        assert_eq!(latencies(&history(vec![wrong]), 1), (" ".into(), None));
     }
 }

@@ -1,6 +1,6 @@
 //! Keyboard handling for the monitor.
 
-use super::views::names;
+use super::views::headers;
 use crossterm::event::{KeyCode, KeyEvent, KeyEventKind, KeyModifiers};
 use std::time::Duration;
 
@@ -26,18 +26,18 @@ pub enum View {
 
 impl View {
     /// Returns whether the view needs the history of the last hour.
-    pub fn needs_an_hour(self) -> bool {
+    pub fn needs_hour_history(self) -> bool {
         matches!(self, View::Slow | View::Leaders)
     }
 }
 
 /// The action that a key press triggers.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Then {
+pub enum Action {
     /// Redraw the screen.
     Draw,
     /// Query the cluster immediately.
-    Look,
+    Refresh,
     /// Exit the monitor.
     Quit,
     /// Exit the monitor as if it had received SIGINT.
@@ -46,7 +46,7 @@ pub enum Then {
 
 /// The monitor's state that is controlled from the keyboard.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Keys {
+pub struct Controls {
     /// The current view.
     pub view: View,
     /// The column to sort by, or `None` to keep the order of the node's response.
@@ -54,7 +54,7 @@ pub struct Keys {
     /// Whether the row order is reversed.
     pub reverse: bool,
     /// Only rows that contain this text are shown.
-    pub find: String,
+    pub filter: String,
     /// Whether key presses edit the filter text.
     pub typing: bool,
     /// Whether automatic refreshes are paused.
@@ -66,47 +66,47 @@ pub struct Keys {
     /// The selected row in views whose rows have details, or the first visible row in other views.
     pub row: usize,
     /// Whether the details of the selected row are shown.
-    pub opened: bool,
+    pub expanded: bool,
 }
 
-impl Keys {
+impl Controls {
     /// Creates the initial state.
-    pub fn new(interval: Duration) -> Keys {
-        Keys {
+    pub fn new(interval: Duration) -> Controls {
+        Controls {
             view: View::Nodes,
             sort: None,
             reverse: false,
-            find: String::new(),
+            filter: String::new(),
             typing: false,
             paused: false,
             interval,
             help: false,
             row: 0,
-            opened: false,
+            expanded: false,
         }
     }
 
     /// Handles a key event.
-    pub fn press(&mut self, key: KeyEvent) -> Then {
+    pub fn press(&mut self, key: KeyEvent) -> Action {
         if key.kind == KeyEventKind::Release {
-            return Then::Draw;
+            return Action::Draw;
         }
         if key.modifiers.contains(KeyModifiers::CONTROL) {
             return match key.code {
-                KeyCode::Char('c') => Then::Interrupt,
-                _ => Then::Draw,
+                KeyCode::Char('c') => Action::Interrupt,
+                _ => Action::Draw,
             };
         }
         if self.typing {
-            self.letter(key.code);
-            return Then::Draw;
+            self.edit_filter(key.code);
+            return Action::Draw;
         }
         if self.help {
             self.help = false;
-            return Then::Draw;
+            return Action::Draw;
         }
         match key.code {
-            KeyCode::Char('q') => return Then::Quit,
+            KeyCode::Char('q') => return Action::Quit,
             KeyCode::Char('1') => return self.show(View::Nodes),
             KeyCode::Char('2') => return self.show(View::Daemons),
             KeyCode::Char('3') => return self.show(View::Partitions),
@@ -115,17 +115,17 @@ impl Keys {
             KeyCode::Char('p') => {
                 self.paused = !self.paused;
                 if !self.paused {
-                    return Then::Look;
+                    return Action::Refresh;
                 }
             }
             KeyCode::Char('s') => {
                 let next = self.sort.map_or(0, |column| column + 1);
-                self.sort = (next < names(self.view).len()).then_some(next);
+                self.sort = (next < headers(self.view).len()).then_some(next);
             }
             KeyCode::Char('r') => self.reverse = !self.reverse,
             KeyCode::Char('/') => {
                 self.typing = true;
-                self.find.clear();
+                self.filter.clear();
             }
             KeyCode::Char('+') => {
                 let longer = INTERVALS_MS.map(Duration::from_millis).into_iter();
@@ -139,10 +139,10 @@ impl Keys {
             }
             KeyCode::Char('?' | 'h') => self.help = true,
             KeyCode::Esc => {
-                self.find.clear();
-                self.opened = false;
+                self.filter.clear();
+                self.expanded = false;
             }
-            KeyCode::Enter => self.opened = !self.opened,
+            KeyCode::Enter => self.expanded = !self.expanded,
             KeyCode::Down => self.row += 1,
             KeyCode::Up => self.row = self.row.saturating_sub(1),
             KeyCode::PageDown => self.row += PAGE,
@@ -150,31 +150,31 @@ impl Keys {
             KeyCode::Home => self.row = 0,
             _ => {}
         }
-        Then::Draw
+        Action::Draw
     }
 
     /// Clamps the selected row to the number of rows.
-    pub fn bound_row(&mut self, rows: usize) {
+    pub fn clamp_row(&mut self, rows: usize) {
         self.row = self.row.min(rows.saturating_sub(1));
     }
 
-    fn show(&mut self, view: View) -> Then {
+    fn show(&mut self, view: View) -> Action {
         if view == self.view {
-            return Then::Draw;
+            return Action::Draw;
         }
         // The sort order, filter and selection do not carry over to another view.
-        *self = Keys { view, paused: self.paused, ..Keys::new(self.interval) };
-        Then::Look
+        *self = Controls { view, paused: self.paused, ..Controls::new(self.interval) };
+        Action::Refresh
     }
 
-    fn letter(&mut self, code: KeyCode) {
+    fn edit_filter(&mut self, code: KeyCode) {
         match code {
-            KeyCode::Char(letter) => self.find.push(letter),
-            KeyCode::Backspace => drop(self.find.pop()),
+            KeyCode::Char(letter) => self.filter.push(letter),
+            KeyCode::Backspace => drop(self.filter.pop()),
             KeyCode::Enter => self.typing = false,
             KeyCode::Esc => {
                 self.typing = false;
-                self.find.clear();
+                self.filter.clear();
             }
             _ => {}
         }
@@ -186,77 +186,77 @@ impl Keys {
 mod tests {
     use super::*;
 
-    fn keys() -> Keys {
-        Keys::new(Duration::from_secs(2))
+    fn controls() -> Controls {
+        Controls::new(Duration::from_secs(2))
     }
 
-    fn press(keys: &mut Keys, code: KeyCode) -> Then {
-        keys.press(KeyEvent::new(code, KeyModifiers::NONE))
+    fn press(controls: &mut Controls, code: KeyCode) -> Action {
+        controls.press(KeyEvent::new(code, KeyModifiers::NONE))
     }
 
-    fn write(keys: &mut Keys, text: &str) {
+    fn write(controls: &mut Controls, text: &str) {
         for letter in text.chars() {
-            press(keys, KeyCode::Char(letter));
+            press(controls, KeyCode::Char(letter));
         }
     }
 
     #[test]
-    fn a_number_shows_a_view_and_asks_for_it() {
-        let mut keys = keys();
-        write(&mut keys, "s/x");
-        press(&mut keys, KeyCode::Enter);
-        assert_eq!(press(&mut keys, KeyCode::Char('4')), Then::Look);
-        assert_eq!((keys.view, keys.sort, &*keys.find), (View::Slow, None, ""), "switching views should reset the sort order and the filter");
-        assert_eq!(press(&mut keys, KeyCode::Char('4')), Then::Draw);
+    fn number_key_switches_view_and_refreshes() {
+        let mut controls = controls();
+        write(&mut controls, "s/x");
+        press(&mut controls, KeyCode::Enter);
+        assert_eq!(press(&mut controls, KeyCode::Char('4')), Action::Refresh);
+        assert_eq!((controls.view, controls.sort, &*controls.filter), (View::Slow, None, ""), "switching views should reset the sort order and the filter");
+        assert_eq!(press(&mut controls, KeyCode::Char('4')), Action::Draw);
     }
 
     #[test]
-    fn sorting_goes_through_all_columns_and_back() {
-        let mut keys = keys();
+    fn sorting_cycles_through_all_columns() {
+        let mut controls = controls();
         let mut seen = Vec::new();
         for _ in 0..6 {
-            press(&mut keys, KeyCode::Char('s'));
-            seen.push(keys.sort);
+            press(&mut controls, KeyCode::Char('s'));
+            seen.push(controls.sort);
         }
         assert_eq!(seen, [Some(0), Some(1), Some(2), Some(3), Some(4), None], "the node table has five columns");
     }
 
     #[test]
-    fn letters_of_a_search_do_nothing_else() {
-        let mut keys = keys();
-        write(&mut keys, "/qp2");
-        assert_eq!((&*keys.find, keys.typing), ("qp2", true));
-        press(&mut keys, KeyCode::Backspace);
-        press(&mut keys, KeyCode::Enter);
-        assert_eq!((&*keys.find, keys.typing), ("qp", false));
-        assert_eq!((keys.view, keys.paused), (View::Nodes, false));
-        press(&mut keys, KeyCode::Esc);
-        assert_eq!(keys.find, "");
-        assert_eq!(press(&mut keys, KeyCode::Char('q')), Then::Quit);
+    fn typing_a_filter_triggers_no_shortcuts() {
+        let mut controls = controls();
+        write(&mut controls, "/qp2");
+        assert_eq!((&*controls.filter, controls.typing), ("qp2", true));
+        press(&mut controls, KeyCode::Backspace);
+        press(&mut controls, KeyCode::Enter);
+        assert_eq!((&*controls.filter, controls.typing), ("qp", false));
+        assert_eq!((controls.view, controls.paused), (View::Nodes, false));
+        press(&mut controls, KeyCode::Esc);
+        assert_eq!(controls.filter, "");
+        assert_eq!(press(&mut controls, KeyCode::Char('q')), Action::Quit);
         // Ctrl-C also works while a filter is being typed.
-        write(&mut keys, "/");
+        write(&mut controls, "/");
         let interrupt = KeyEvent::new(KeyCode::Char('c'), KeyModifiers::CONTROL);
-        assert_eq!(keys.press(interrupt), Then::Interrupt);
+        assert_eq!(controls.press(interrupt), Action::Interrupt);
     }
 
     #[test]
-    fn the_interval_has_a_shortest_and_a_longest() {
-        let mut keys = Keys::new(Duration::from_millis(1_500));
-        press(&mut keys, KeyCode::Char('+'));
-        assert_eq!(keys.interval, Duration::from_secs(2));
-        press(&mut keys, KeyCode::Char('-'));
-        assert_eq!(keys.interval, Duration::from_secs(1));
-        write(&mut keys, "----------");
-        assert_eq!(keys.interval, Duration::from_millis(250));
-        write(&mut keys, "++++++++++");
-        assert_eq!(keys.interval, Duration::from_secs(60));
+    fn interval_is_bounded() {
+        let mut controls = Controls::new(Duration::from_millis(1_500));
+        press(&mut controls, KeyCode::Char('+'));
+        assert_eq!(controls.interval, Duration::from_secs(2));
+        press(&mut controls, KeyCode::Char('-'));
+        assert_eq!(controls.interval, Duration::from_secs(1));
+        write(&mut controls, "----------");
+        assert_eq!(controls.interval, Duration::from_millis(250));
+        write(&mut controls, "++++++++++");
+        assert_eq!(controls.interval, Duration::from_secs(60));
     }
 
     #[test]
-    fn the_end_of_a_pause_asks_at_once() {
-        let mut keys = keys();
-        assert_eq!(press(&mut keys, KeyCode::Char('p')), Then::Draw);
-        assert!(keys.paused);
-        assert_eq!(press(&mut keys, KeyCode::Char('p')), Then::Look);
+    fn resuming_refreshes_immediately() {
+        let mut controls = controls();
+        assert_eq!(press(&mut controls, KeyCode::Char('p')), Action::Draw);
+        assert!(controls.paused);
+        assert_eq!(press(&mut controls, KeyCode::Char('p')), Action::Refresh);
     }
 }

@@ -8,13 +8,13 @@ use mareedb_api::v1;
 use mareedb_client::Connection;
 
 /// Time window of the charts.
-const RECENT: &str = "10m";
+const CHART_WINDOW: &str = "10m";
 /// Time window of the slow requests and leader changes.
-const LONGER: &str = "1h";
+const EVENT_WINDOW: &str = "1h";
 
 /// The state of the cluster at one point in time.
 #[derive(Default)]
-pub struct Look {
+pub struct Sample {
     /// The cluster status, which every release provides.
     pub status: v1::ClusterStatusResponse,
     /// Writes per second since the previous sample. The caller fills this in.
@@ -31,17 +31,17 @@ pub struct Look {
 ///
 /// # Errors
 /// Returns an error if no node returns the cluster status. The overview and the history are optional.
-pub async fn look(connection: &Connection, view: View) -> Result<Look, Failure> {
-    let mut look = Look {
+pub async fn sample(connection: &Connection, view: View) -> Result<Sample, Failure> {
+    let mut sample = Sample {
         status: get_status(connection).await?,
         overview: overview(connection).await.unwrap_or_default(),
-        ..Look::default()
+        ..Sample::default()
     };
-    if look.overview.is_some() {
-        look.recent = history(connection, RECENT).await.unwrap_or_default();
-        if view.needs_an_hour() {
-            look.hour = history(connection, LONGER).await.unwrap_or_default();
+    if sample.overview.is_some() {
+        sample.recent = history(connection, CHART_WINDOW).await.unwrap_or_default();
+        if view.needs_hour_history() {
+            sample.hour = history(connection, EVENT_WINDOW).await.unwrap_or_default();
         }
     }
-    Ok(look)
+    Ok(sample)
 }

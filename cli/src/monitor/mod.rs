@@ -24,7 +24,7 @@ use std::time::Duration;
 /// Shows the cluster status every `interval`, `count` times or indefinitely if `count` is 0. Returns the exit code of
 /// the last refresh.
 pub async fn run(connection: &Connection, interval: Duration, count: u64, format: Format) -> Result<Exit, Failure> {
-    let mut writes = table::Writes::default();
+    let mut writes = table::WriteRate::default();
     // Computing a rate requires two samples.
     if count == 1
         && format == Format::Table
@@ -33,10 +33,10 @@ pub async fn run(connection: &Connection, interval: Duration, count: u64, format
         writes.rate(&status);
         tokio::time::sleep(interval.min(Duration::from_secs(1))).await;
     }
-    if format == Format::Table && has_keys() {
+    if format == Format::Table && is_interactive() {
         return session::run(connection, interval, count, writes).await;
     }
-    let mut count_shown = 0;
+    let mut refreshes = 0;
     loop {
         let view =
             view(get_status(connection).await, format, |status| table::draw(status, interval, writes.rate(status)))?;
@@ -47,8 +47,8 @@ pub async fn run(connection: &Connection, interval: Duration, count: u64, format
         screen.push_str(&view.stdout);
         output::bytes(screen.as_bytes())?;
         output::to_stderr(&view.stderr);
-        count_shown += 1;
-        if count_shown == count {
+        refreshes += 1;
+        if refreshes == count {
             return Ok(view.exit);
         }
         tokio::select! {
@@ -59,13 +59,13 @@ pub async fn run(connection: &Connection, interval: Duration, count: u64, format
 }
 
 /// Returns whether standard input and output are both a terminal that supports drawing.
-fn has_keys() -> bool {
+fn is_interactive() -> bool {
     let is_dumb = std::env::var_os("TERM").is_none_or(|term| term.is_empty() || term == "dumb");
     std::io::stdout().is_terminal() && std::io::stdin().is_terminal() && !is_dumb
 }
 
 /// The newline-terminated output of one refresh.
-struct View {
+struct Rendered {
     stdout: String,
     stderr: String,
     /// The exit code to use if this is the last refresh.
@@ -74,20 +74,20 @@ struct View {
 
 /// Renders a status or an error. In JSON format, standard output carries only documents, one per line.
 fn view(
-    answer: Result<v1::ClusterStatusResponse, Failure>,
+    response: Result<v1::ClusterStatusResponse, Failure>,
     format: Format,
-    drawn: impl FnOnce(&v1::ClusterStatusResponse) -> String,
-) -> Result<View, Failure> {
-    let (stdout, stderr, exit) = match (answer, format) {
-        (Ok(status), Format::Table) => (drawn(&status), String::new(), Exit::Done),
+    draw_table: impl FnOnce(&v1::ClusterStatusResponse) -> String,
+) -> Result<Rendered, Failure> {
+    let (stdout, stderr, exit) = match (response, format) {
+        (Ok(status), Format::Table) => (draw_table(&status), String::new(), Exit::Success),
         (Ok(status), Format::Json) => {
             let line = output::compact(&document(&status)?)? + "\n";
-            (line, String::new(), Exit::Done)
+            (line, String::new(), Exit::Success)
         }
         (Err(failure), Format::Table) => (failure.text(), String::new(), failure.exit()),
         (Err(failure), Format::Json) => (String::new(), failure.text(), failure.exit()),
     };
-    Ok(View { stdout, stderr, exit })
+    Ok(Rendered { stdout, stderr, exit })
 }
 
 #[cfg(test)]
@@ -95,7 +95,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_error_replaces_the_box_and_is_on_standard_error_for_programs() {
+    fn error_replaces_the_table_or_goes_to_stderr_for_json() {
         let lost = || Failure::NoConnection(vec![("n1:7001".into(), "refused".into())]);
         let not_drawn = |_: &v1::ClusterStatusResponse| -> String { panic!("an error should not draw the table") };
         let table = view(Err(lost()), Format::Table, not_drawn).unwrap();
@@ -107,12 +107,12 @@ mod tests {
     }
 
     #[test]
-    fn programs_get_one_document_for_each_line() {
+    fn json_output_has_one_document_per_line() {
         let status = v1::ClusterStatusResponse { verdict: "degraded".into(), ..v1::ClusterStatusResponse::default() };
         let table = view(Ok(status.clone()), Format::Table, |_| "box\n".into()).unwrap();
-        assert_eq!((&*table.stdout, table.exit), ("box\n", Exit::Done));
+        assert_eq!((&*table.stdout, table.exit), ("box\n", Exit::Success));
         let json = view(Ok(status), Format::Json, |_| "box\n".into()).unwrap();
-        assert_eq!((&*json.stderr, json.exit), ("", Exit::Done));
+        assert_eq!((&*json.stderr, json.exit), ("", Exit::Success));
         assert_eq!(json.stdout.find('\n'), Some(json.stdout.len() - 1));
         let document: serde_json::Value = serde_json::from_str(&json.stdout).unwrap();
         assert_eq!(document["verdict"], "degraded");

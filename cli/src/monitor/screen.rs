@@ -1,10 +1,10 @@
 //! Draws the monitor: the current view, the verdict with its remedies, the charts and the key hints.
 
 use super::chart;
-use super::keys::{Keys, View};
-use super::look::Look;
+use super::keys::{Controls, View};
+use super::look::Sample;
 use super::table;
-use super::views::{self, Page, Row, names, page};
+use super::views::{self, Page, Row, headers, page};
 use crate::failure::Failure;
 use crate::table::ago;
 use mareedb_api::v1;
@@ -38,11 +38,11 @@ const HELP: &str = " 1 nodes       members, with their role and replication lag
  Press any key to close this help.";
 
 /// The input for drawing one frame.
-pub struct Scene<'a> {
+pub struct FrameInput<'a> {
     /// The latest sample, or `None` while the first one is being fetched.
-    pub look: Option<&'a Result<Look, Failure>>,
+    pub sample: Option<&'a Result<Sample, Failure>>,
     /// The state that is controlled from the keyboard.
-    pub keys: &'a Keys,
+    pub controls: &'a Controls,
     /// Whether colours may be used.
     pub has_colours: bool,
     /// The current Unix time in milliseconds.
@@ -50,40 +50,40 @@ pub struct Scene<'a> {
 }
 
 /// Draws one frame. Returns the total number of rows in the view.
-pub fn draw(frame: &mut Frame<'_>, scene: &Scene<'_>) -> usize {
+pub fn draw(frame: &mut Frame<'_>, input: &FrameInput<'_>) -> usize {
     let area = frame.area();
     let (width, height) = (usize::from(area.width), usize::from(area.height));
-    let (mut lines, rows) = if scene.keys.help {
+    let (mut lines, rows) = if input.controls.help {
         (HELP.lines().map(Line::from).collect(), 0)
     } else {
-        scene.lines(width, height.saturating_sub(1))
+        input.lines(width, height.saturating_sub(1))
     };
     lines.truncate(height.saturating_sub(1));
     lines.resize(height.saturating_sub(1), Line::default());
-    lines.push(scene.last_line());
+    lines.push(input.footer());
     frame.render_widget(Paragraph::new(lines), area);
     rows
 }
 
-impl Scene<'_> {
+impl FrameInput<'_> {
     fn lines(&self, width: usize, height: usize) -> (Vec<Line<'static>>, usize) {
-        let look = match self.look {
+        let sample = match self.sample {
             None => return (vec![Line::from(" Querying the cluster...")], 0),
             Some(Err(failure)) => {
                 let text = failure.text();
                 let lines = text.lines().flat_map(|line| wrapped(line, width));
                 return (lines.map(Line::from).collect(), 0);
             }
-            Some(Ok(look)) => look,
+            Some(Ok(sample)) => sample,
         };
-        let page = page(look, self.keys);
-        let below = self.below(look, width);
+        let page = page(sample, self.controls);
+        let verdict_lines = self.verdict_lines(sample, width);
         let has_details = page.rows.iter().any(|row| !row.details.is_empty());
         let mut text = Vec::new();
         if !page.text.is_empty() {
             text = wrapped(&format!(" {}", page.text), width);
         }
-        let fixed = if self.keys.view == View::Nodes {
+        let fixed = if self.controls.view == View::Nodes {
             table::HEAD_LINES + 1
         } else {
             // Add the header line and the blank line below the rows.
@@ -91,61 +91,61 @@ impl Scene<'_> {
         };
         let details = self.details(&page, width);
         // Also reserve one line for the charts and one for the range of visible rows.
-        let kept = details.len() + below.len().min(VERDICT_LINES) + 2;
-        let room = height.saturating_sub(fixed + kept).max(ROWS_MIN);
+        let reserved = details.len() + verdict_lines.len().min(VERDICT_LINES) + 2;
+        let available = height.saturating_sub(fixed + reserved).max(ROWS_MIN);
         let first = if has_details {
             // Scroll so that the selected row is visible.
-            (self.keys.row + 1).saturating_sub(room)
+            (self.controls.row + 1).saturating_sub(available)
         } else {
-            self.keys.row.min(page.rows.len().saturating_sub(room))
+            self.controls.row.min(page.rows.len().saturating_sub(available))
         };
-        let shown: Vec<&Row> = page.rows.iter().skip(first).take(room).collect();
-        let chosen = has_details.then(|| self.keys.row.saturating_sub(first));
-        let mut lines = if self.keys.view == View::Nodes {
-            self.guide_table(&shown)
+        let visible: Vec<&Row> = page.rows.iter().skip(first).take(available).collect();
+        let selected = has_details.then(|| self.controls.row.saturating_sub(first));
+        let mut lines = if self.controls.view == View::Nodes {
+            self.member_table(&visible)
         } else {
             let mut lines: Vec<_> = text.into_iter().map(Line::from).collect();
-            lines.extend(self.plain_table(&shown, chosen));
+            lines.extend(self.plain_table(&visible, selected));
             lines
         };
-        if shown.len() < page.rows.len() {
-            let (from, to) = (first + 1, first + shown.len());
+        if visible.len() < page.rows.len() {
+            let (from, to) = (first + 1, first + visible.len());
             lines.push(format!(" {from} to {to} of {}", page.rows.len()).into());
         }
         lines.extend(details.into_iter().map(Line::from));
-        if self.keys.view != View::Nodes {
+        if self.controls.view != View::Nodes {
             lines.push(Line::default());
         }
         // Truncate long findings so that the line of charts stays visible.
-        let mut below = below;
-        let charts = look.recent.as_ref().map(charts);
-        let room = height.saturating_sub(lines.len() + usize::from(charts.is_some()));
-        below.truncate(room);
-        lines.extend(below);
+        let mut verdict_lines = verdict_lines;
+        let charts = sample.recent.as_ref().map(charts);
+        let available = height.saturating_sub(lines.len() + usize::from(charts.is_some()));
+        verdict_lines.truncate(available);
+        lines.extend(verdict_lines);
         lines.extend(charts.map(Line::from));
         (lines, page.rows.len())
     }
 
     /// Returns the details of the selected row if it is expanded.
     fn details(&self, page: &Page, width: usize) -> Vec<String> {
-        let chosen = page.rows.get(self.keys.row);
-        match chosen.filter(|_| self.keys.opened) {
+        let selected = page.rows.get(self.controls.row);
+        match selected.filter(|_| self.controls.expanded) {
             Some(row) => row.details.iter().flat_map(|line| wrapped(&format!("   {line}"), width)).collect(),
             None => Vec::new(),
         }
     }
 
-    fn guide_table(&self, rows: &[&Row]) -> Vec<Line<'static>> {
+    fn member_table(&self, rows: &[&Row]) -> Vec<Line<'static>> {
         let texts: Vec<Vec<String>> =
             rows.iter().map(|row| row.cells.iter().map(|cell| cell.text.clone()).collect()).collect();
         let texts: Vec<&[String]> = texts.iter().map(Vec::as_slice).collect();
-        let text = table::boxed(&texts, self.keys.interval);
+        let text = table::boxed(&texts, self.controls.interval);
         let line = |(at, line): (usize, &str)| {
             let row = at.checked_sub(table::HEAD_LINES).and_then(|at| rows.get(at));
-            let stands_out = row.is_some_and(|row| row.cells.iter().any(|cell| cell.stands_out));
+            let is_highlighted = row.is_some_and(|row| row.cells.iter().any(|cell| cell.is_highlighted));
             // The status cell is between the last two vertical borders.
             match line.trim_end_matches('│').rfind('│') {
-                Some(rule) if stands_out => {
+                Some(rule) if is_highlighted => {
                     let (before, status) = line.split_at(rule + '│'.len_utf8());
                     let (status, after) = status.split_at(status.len() - '│'.len_utf8());
                     Line::from(vec![
@@ -160,39 +160,39 @@ impl Scene<'_> {
         text.lines().enumerate().map(line).collect()
     }
 
-    fn plain_table(&self, rows: &[&Row], chosen: Option<usize>) -> Vec<Line<'static>> {
-        let names = names(self.keys.view);
-        let widths: Vec<usize> = (0..names.len())
+    fn plain_table(&self, rows: &[&Row], selected: Option<usize>) -> Vec<Line<'static>> {
+        let headers = headers(self.controls.view);
+        let widths: Vec<usize> = (0..headers.len())
             .map(|column| {
                 let cells = rows.iter().filter_map(|row| row.cells.get(column));
                 let widest = cells.map(|cell| cell.text.width()).max();
-                widest.unwrap_or(0).max(names[column].width())
+                widest.unwrap_or(0).max(headers[column].width())
             })
             .collect();
         let padded = |text: &str, column: usize| {
             let padding = widths[column].saturating_sub(text.width()) + 2;
             format!("{text}{}", " ".repeat(padding))
         };
-        let head = (0..names.len()).map(|column| padded(names[column], column));
+        let head = (0..headers.len()).map(|column| padded(headers[column], column));
         let bold = Style::new().add_modifier(Modifier::BOLD);
         let mut lines = vec![Line::styled(format!(" {}", head.collect::<String>()), bold)];
         for (at, row) in rows.iter().enumerate() {
-            let cells = row.cells.iter().enumerate().take(names.len());
+            let cells = row.cells.iter().enumerate().take(headers.len());
             let cells = cells.map(|(column, cell)| {
-                let style = if cell.stands_out { self.warning() } else { Style::new() };
+                let style = if cell.is_highlighted { self.warning() } else { Style::new() };
                 Span::styled(padded(&cell.text, column), style)
             });
-            let mark = if chosen == Some(at) { ">" } else { " " };
+            let mark = if selected == Some(at) { ">" } else { " " };
             let line = Line::from_iter(std::iter::once(Span::raw(mark)).chain(cells));
-            lines.push(if chosen == Some(at) { line.style(bold) } else { line });
+            lines.push(if selected == Some(at) { line.style(bold) } else { line });
         }
         lines
     }
 
     /// Renders the verdict and the remedy for each finding.
-    fn below(&self, look: &Look, width: usize) -> Vec<Line<'static>> {
-        let Some(overview) = &look.overview else {
-            return self.below_by_status(&look.status, width);
+    fn verdict_lines(&self, sample: &Sample, width: usize) -> Vec<Line<'static>> {
+        let Some(overview) = &sample.overview else {
+            return self.reason_lines(&sample.status, width);
         };
         let (mark, style) = match overview.level.as_str() {
             "ok" => (" ", Style::new()),
@@ -219,7 +219,7 @@ impl Scene<'_> {
     }
 
     /// Renders the reasons and remedies from the cluster status, for nodes that provide no overview.
-    fn below_by_status(&self, status: &v1::ClusterStatusResponse, width: usize) -> Vec<Line<'static>> {
+    fn reason_lines(&self, status: &v1::ClusterStatusResponse, width: usize) -> Vec<Line<'static>> {
         let mut lines = Vec::new();
         for reason in &status.reasons {
             let text = wrapped(&format!(" ▲ {}", reason.message), width);
@@ -234,45 +234,45 @@ impl Scene<'_> {
         let mut lines = Vec::new();
         for step in &reason.steps {
             let text = step.text.trim_end_matches(['.', ':']);
-            let what = if step.command.is_empty() { &step.link } else { &step.command };
-            let whole = format!("   {text}: {what}");
+            let action = if step.command.is_empty() { &step.link } else { &step.command };
+            let whole = format!("   {text}: {action}");
             if whole.width() <= width {
-                lines.push(Line::from(vec![Span::raw(format!("   {text}: ")), Span::styled(what.clone(), bold)]));
+                lines.push(Line::from(vec![Span::raw(format!("   {text}: ")), Span::styled(action.clone(), bold)]));
                 continue;
             }
             let text = wrapped(&format!("   {text}:"), width).into_iter();
             lines.extend(text.map(Line::from));
-            let what = wrapped(&format!("     {what}"), width).into_iter();
-            lines.extend(what.map(|line| Line::styled(line, bold)));
+            let action = wrapped(&format!("     {action}"), width).into_iter();
+            lines.extend(action.map(|line| Line::styled(line, bold)));
         }
         lines
     }
 
     /// Renders the key hints, or the active pause, sort and filter settings.
-    fn last_line(&self) -> Line<'static> {
-        let keys = self.keys;
-        if keys.typing {
-            return format!(" find: {}_   Enter to apply, Esc to show all", keys.find).into();
+    fn footer(&self) -> Line<'static> {
+        let controls = self.controls;
+        if controls.typing {
+            return format!(" find: {}_   Enter to apply, Esc to show all", controls.filter).into();
         }
-        let mut chosen = Vec::new();
-        if keys.paused {
-            chosen.push("paused, p resumes".to_owned());
+        let mut active = Vec::new();
+        if controls.paused {
+            active.push("paused, p resumes".to_owned());
         }
-        if let Some(name) = keys.sort.and_then(|column| names(keys.view).get(column)) {
-            chosen.push(format!("sorted by {}", name.to_lowercase()));
+        if let Some(name) = controls.sort.and_then(|column| headers(controls.view).get(column)) {
+            active.push(format!("sorted by {}", name.to_lowercase()));
         }
-        if keys.reverse {
-            chosen.push("reversed".into());
+        if controls.reverse {
+            active.push("reversed".into());
         }
-        if !keys.find.is_empty() {
-            chosen.push(format!("only rows with '{}', Esc shows all", keys.find));
+        if !controls.filter.is_empty() {
+            active.push(format!("only rows with '{}', Esc shows all", controls.filter));
         }
-        if chosen.is_empty() {
+        if active.is_empty() {
             let text = " 1 nodes  2 daemons  3 partitions  4 slow  5 leaders   s sort  p pause  ? help";
             return text.into();
         }
         let bold = Style::new().add_modifier(Modifier::BOLD);
-        Line::from(vec![Span::styled(format!(" {}", chosen.join(", ")), bold), Span::raw("   ? help")])
+        Line::from(vec![Span::styled(format!(" {}", active.join(", ")), bold), Span::raw("   ? help")])
     }
 
     fn warning(&self) -> Style {
@@ -292,11 +292,11 @@ impl Scene<'_> {
 /// Renders the charts of the write rate and the p99 write latency.
 fn charts(recent: &v1::History) -> String {
     let (writes, rate) = chart::writes(recent, CHART_WIDTH);
-    let (durations, p99_us) = chart::durations(recent, CHART_WIDTH);
+    let (latencies, p99_us) = chart::latencies(recent, CHART_WIDTH);
     let rate = rate.map_or_else(|| "—".into(), views::rate);
     let p99 = p99_us.and_then(|us| format!("{us:.0}").parse().ok());
     let p99 = p99.map_or_else(|| "—".into(), views::duration);
-    format!(" writes/s {writes} {rate:<9}  p99 latency {durations} {p99}")
+    format!(" writes/s {writes} {rate:<9}  p99 latency {latencies} {p99}")
 }
 
 /// Wraps `text` to `width` at word boundaries. Continuation lines are indented like the first line.

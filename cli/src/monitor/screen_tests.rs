@@ -1,8 +1,8 @@
 //! Tests of the rendered monitor, on a terminal of 80 by 24 and at other sizes.
 
-use super::keys::Keys;
-use super::look::Look;
-use super::screen::{Scene, draw};
+use super::keys::Controls;
+use super::look::Sample;
+use super::screen::{FrameInput, draw};
 use crate::failure::Failure;
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};
 use mareedb_api::v1;
@@ -30,7 +30,7 @@ fn daemon(name: &str, state: &str, restarts: u64, last_exit: &str) -> v1::Daemon
 }
 
 /// Returns a sample of a three-node cluster in which node3 is down.
-fn degraded() -> Look {
+fn degraded() -> Sample {
     let status = v1::ClusterStatusResponse {
         verdict: "degraded".into(),
         leader: Some("node1".into()),
@@ -87,7 +87,7 @@ fn degraded() -> Look {
                 leader: Some("node1".into()),
                 bytes: Some(12_400_000_000),
                 writes_per_s: Some(14_203.0),
-                copies: vec![copy("node1", "leads", "leads it, 12.4 GB"), copy("node3", "down", "down for 5 min")],
+                copies: vec![replica("node1", "leads", "leads it, 12.4 GB"), replica("node3", "down", "down for 5 min")],
                 ..v1::Partition::default()
             }],
         }),
@@ -100,7 +100,7 @@ fn degraded() -> Look {
         write_counts: vec![100],
         ..v1::Point::default()
     };
-    Look {
+    Sample {
         status,
         rate: Some(14_203.0),
         overview: Some(overview),
@@ -114,7 +114,7 @@ fn degraded() -> Look {
     }
 }
 
-fn copy(node: &str, state: &str, text: &str) -> v1::Copy {
+fn replica(node: &str, state: &str, text: &str) -> v1::Copy {
     v1::Copy { node: node.into(), state: state.into(), text: text.into() }
 }
 
@@ -155,30 +155,30 @@ fn hour() -> v1::History {
 }
 
 /// Returns the state after pressing these keys. `\n` is Enter and `v` is Down.
-fn keys(letters: &str) -> Keys {
-    let mut keys = Keys::new(Duration::from_secs(2));
+fn controls(letters: &str) -> Controls {
+    let mut controls = Controls::new(Duration::from_secs(2));
     for letter in letters.chars() {
         let code = match letter {
             '\n' => KeyCode::Enter,
             'v' => KeyCode::Down,
             letter => KeyCode::Char(letter),
         };
-        keys.press(KeyEvent::new(code, KeyModifiers::NONE));
+        controls.press(KeyEvent::new(code, KeyModifiers::NONE));
     }
-    keys
+    controls
 }
 
-struct Drawn {
+struct Rendered {
     lines: Vec<String>,
     colours: Vec<Color>,
 }
 
-fn drawn(size: (u16, u16), look: &Result<Look, Failure>, keys: &Keys, has_colours: bool) -> Drawn {
+fn render(size: (u16, u16), sample: &Result<Sample, Failure>, controls: &Controls, has_colours: bool) -> Rendered {
     let mut terminal = Terminal::new(TestBackend::new(size.0, size.1)).unwrap();
-    let scene = Scene { look: Some(look), keys, has_colours, now_unix_ms: NOW };
+    let input = FrameInput { sample: Some(sample), controls, has_colours, now_unix_ms: NOW };
     terminal
         .draw(|frame| {
-            draw(frame, &scene);
+            draw(frame, &input);
         })
         .unwrap();
     let cells = terminal.backend().buffer().content();
@@ -186,21 +186,21 @@ fn drawn(size: (u16, u16), look: &Result<Look, Failure>, keys: &Keys, has_colour
         let text: String = cells.iter().map(|cell| cell.symbol()).collect();
         text.trim_end().to_owned()
     };
-    Drawn {
+    Rendered {
         lines: cells.chunks(size.0.into()).map(line).collect(),
         colours: cells.iter().map(|cell| cell.fg).collect(),
     }
 }
 
-fn small(letters: &str) -> Vec<String> {
-    drawn((80, 24), &Ok(degraded()), &keys(letters), true).lines
+fn render_80x24(letters: &str) -> Vec<String> {
+    render((80, 24), &Ok(degraded()), &controls(letters), true).lines
 }
 
 const KEYS: &str = " 1 nodes  2 daemons  3 partitions  4 slow  5 leaders   s sort  p pause  ? help";
 
 #[test]
 fn the_first_view_is_the_guides_table_with_the_verdict_below() {
-    let lines = small("");
+    let lines = render_80x24("");
     let expected = [
         "┌─────────────────────────────────────────────────────────┐",
         "│ Maree-DB Cluster Monitor — refreshes every 2s           │",
@@ -221,17 +221,17 @@ fn the_first_view_is_the_guides_table_with_the_verdict_below() {
 
 #[test]
 fn each_view_has_its_rows() {
-    let daemons = small("2");
+    let daemons = render_80x24("2");
     assert!(daemons[0].starts_with(" No daemon status is available for node3."));
     let storaged = " node1  storaged  restarting  2 h 5 min  12        41.0 MB  3 %   killed by signal 9";
     assert_eq!(daemons[3], storaged[..80].trim_end());
     let silent = " node2  gatewayd  silent ";
     assert!(daemons[4].starts_with(silent), "the node's state should replace a stale daemon state: {daemons:?}");
-    let partitions = small("3");
+    let partitions = render_80x24("3");
     assert_eq!(partitions[0], " 1 partition.");
     let words: Vec<&str> = partitions[2].split_whitespace().collect();
     assert_eq!(words, [">1", "node1", "1", "of", "2", "12.4", "GB", "14,203"]);
-    let leaders = small("5");
+    let leaders = render_80x24("5");
     assert!(leaders[1].starts_with(" 10:40:00  1 ") && leaders[1].contains("1.9 s  node2 was stopped"), "{leaders:?}");
     for lines in [daemons, partitions, leaders] {
         assert!(lines.iter().any(|line| line.contains("systemctl start")));
@@ -240,13 +240,13 @@ fn each_view_has_its_rows() {
 }
 
 #[test]
-fn enter_shows_the_steps_of_the_chosen_request() {
-    let closed = small("4");
+fn enter_shows_the_steps_of_the_selected_request() {
+    let closed = render_80x24("4");
     assert_eq!(closed[0], " 9 of 10 waited for the disk of node1.");
     let first = ">10:40:00  140 ms  put        orders/  disk of node1, 82 %";
     assert_eq!(closed[2], first);
     assert!(!closed.iter().any(|line| line.contains("written to disk")));
-    let opened = small("4v\n");
+    let opened = render_80x24("4v\n");
     assert!(opened[3].starts_with(">10:40:00  9.2 ms"), "{opened:?}");
     let step = "   ▲ after   900 us    4.6 ms  node1: written to disk";
     assert!(opened.iter().any(|line| line == step), "{opened:#?}");
@@ -258,39 +258,39 @@ fn rows_are_sorted_reversed_and_searched() {
         let rows = lines.iter().filter(|line| line.starts_with("│ node"));
         rows.map(|row| row["│ ".len()..][..5].to_owned()).collect()
     };
-    assert_eq!(names(&small("r")), ["node3", "node2", "node1"]);
+    assert_eq!(names(&render_80x24("r")), ["node3", "node2", "node1"]);
     // Sort by lag. Unknown values come last.
-    let sorted = small("sss");
+    let sorted = render_80x24("sss");
     assert_eq!(names(&sorted), ["node2", "node1", "node3"]);
     assert_eq!(sorted[23], " sorted by lag   ? help");
-    let found = small("/DOWN\n");
+    let found = render_80x24("/DOWN\n");
     assert_eq!(names(&found), ["node3"]);
     assert!(found[23].contains("only rows with 'DOWN'"), "{}", found[23]);
-    assert!(small("/x")[23].starts_with(" find: x_"));
-    assert!(small("p")[23].starts_with(" paused"));
+    assert!(render_80x24("/x")[23].starts_with(" find: x_"));
+    assert!(render_80x24("p")[23].starts_with(" paused"));
 }
 
 #[test]
-fn colours_only_repeat_what_words_say() {
-    let look = Ok(degraded());
-    let coloured = drawn((80, 24), &look, &keys(""), true);
+fn text_is_the_same_without_colours() {
+    let sample = Ok(degraded());
+    let coloured = render((80, 24), &sample, &controls(""), true);
     assert!(coloured.colours.contains(&Color::Yellow));
-    let plain = drawn((80, 24), &look, &keys(""), false);
+    let plain = render((80, 24), &sample, &controls(""), false);
     assert!(plain.colours.iter().all(|colour| *colour == Color::Reset));
     assert_eq!(plain.lines, coloured.lines);
 }
 
 #[test]
-fn many_rows_leave_room_for_the_verdict_and_move_with_the_keys() {
-    let mut look = degraded();
+fn long_table_scrolls_and_keeps_the_verdict_visible() {
+    let mut sample = degraded();
     let more = (4..=40).map(|at| member(&format!("node{at}"), "follower", "ok", Some(1)));
-    look.status.members.extend(more);
-    let look = Ok(look);
-    let lines = drawn((80, 24), &look, &keys(""), true).lines;
+    sample.status.members.extend(more);
+    let sample = Ok(sample);
+    let lines = render((80, 24), &sample, &controls(""), true).lines;
     assert!(lines.iter().any(|line| line.contains("systemctl start")));
     assert!(lines.iter().any(|line| line.starts_with(" 1 to ")));
     assert!(lines.iter().any(|line| line.starts_with(" writes/s")));
-    let moved = drawn((80, 24), &look, &keys("vvvvv"), true).lines;
+    let moved = render((80, 24), &sample, &controls("vvvvv"), true).lines;
     assert!(moved[5].starts_with("│ node6 "), "{moved:#?}");
 }
 
@@ -298,32 +298,32 @@ fn many_rows_leave_room_for_the_verdict_and_move_with_the_keys() {
 fn every_size_can_be_drawn() {
     for letters in ["", "2", "3\n", "4\n", "5", "?", "/x"] {
         for size in [(1, 1), (10, 3), (40, 10), (80, 24), (200, 60)] {
-            let lines = drawn(size, &Ok(degraded()), &keys(letters), true).lines;
+            let lines = render(size, &Ok(degraded()), &controls(letters), true).lines;
             assert_eq!(lines.len(), usize::from(size.1), "{letters} {size:?}");
         }
     }
     // A verdict that is wider than the terminal wraps at word boundaries.
-    let narrow = drawn((40, 24), &Ok(degraded()), &keys(""), true).lines;
+    let narrow = render((40, 24), &Ok(degraded()), &controls(""), true).lines;
     assert!(narrow.contains(&" ▲ Works, but node3 is down and nothing".to_owned()));
     assert!(narrow.contains(&"   is to spare. For 5 min.".to_owned()), "{narrow:#?}");
 }
 
 #[test]
-fn a_released_node_tells_its_reasons_only() {
-    let mut look = degraded();
-    (look.overview, look.recent, look.hour) = (None, None, None);
-    let look = Ok(look);
-    let lines = drawn((80, 24), &look, &keys(""), true).lines;
+fn node_without_an_overview_shows_only_status_reasons() {
+    let mut sample = degraded();
+    (sample.overview, sample.recent, sample.hour) = (None, None, None);
+    let sample = Ok(sample);
+    let lines = render((80, 24), &sample, &controls(""), true).lines;
     assert!(lines[7].contains("node3"), "{lines:#?}");
     assert_eq!(lines[9], " ▲ node3 was not heard of for 5 min");
-    let lines = drawn((80, 24), &look, &keys("2"), true).lines;
+    let lines = render((80, 24), &sample, &controls("2"), true).lines;
     assert_eq!(lines[0], " Not available: node1 runs release 0.1, or you need the monitor privilege.");
 }
 
 #[test]
-fn an_error_stands_in_place_of_the_table() {
+fn error_replaces_the_table() {
     let lost = Failure::NoConnection(vec![("n1:7001".into(), "refused".into())]);
-    let lines = drawn((80, 24), &Err(lost), &keys(""), true).lines;
+    let lines = render((80, 24), &Err(lost), &controls(""), true).lines;
     assert_eq!(lines[0], "error: no node responded");
     assert!(lines[1].contains("n1:7001: refused"));
     assert_eq!(lines[23], KEYS);

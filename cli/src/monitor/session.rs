@@ -1,9 +1,9 @@
 //! The interactive monitor. It restores the terminal however it exits.
 
-use super::keys::{Keys, Then};
-use super::look::{Look, look};
-use super::screen::{self, Scene};
-use super::table::{self, Writes};
+use super::keys::{Controls, Action};
+use super::look::{Sample, sample};
+use super::screen::{self, FrameInput};
+use super::table::{self, WriteRate};
 use crate::failure::{Exit, Failure};
 use crate::output;
 use crossterm::event::{self, Event};
@@ -20,12 +20,12 @@ use tokio::time::{Instant, sleep_until};
 struct Screen(DefaultTerminal);
 
 impl Screen {
-    fn take() -> Result<Screen, Failure> {
+    fn acquire() -> Result<Screen, Failure> {
         match ratatui::try_init() {
             Ok(terminal) => Ok(Screen(terminal)),
             Err(error) => {
                 ratatui::restore();
-                Err(of_terminal(&error))
+                Err(terminal_error(&error))
             }
         }
     }
@@ -37,91 +37,91 @@ impl Drop for Screen {
     }
 }
 
-fn of_terminal(error: &std::io::Error) -> Failure {
+fn terminal_error(error: &std::io::Error) -> Failure {
     Failure::Local(format!("terminal: {error}"))
 }
 
-type Looking<'a> = Pin<Box<dyn Future<Output = Result<Look, Failure>> + 'a>>;
+type PendingSample<'a> = Pin<Box<dyn Future<Output = Result<Sample, Failure>> + 'a>>;
 
 /// Runs the interactive monitor until `q`, a signal, or `count` refreshes (0 means no limit). Leaves the last table or
 /// error on the terminal.
-pub async fn run(connection: &Connection, interval: Duration, count: u64, writes: Writes) -> Result<Exit, Failure> {
-    let mut keys = Keys::new(interval);
+pub async fn run(connection: &Connection, interval: Duration, count: u64, writes: WriteRate) -> Result<Exit, Failure> {
+    let mut controls = Controls::new(interval);
     let mut last = None;
     let exit = {
-        let mut screen = Screen::take()?;
-        watch(&mut screen.0, connection, &mut keys, count, writes, &mut last).await?
+        let mut screen = Screen::acquire()?;
+        event_loop(&mut screen.0, connection, &mut controls, count, writes, &mut last).await?
     };
-    let (text, shown) = match &last {
-        Some(Ok(look)) => (table::draw(&look.status, keys.interval, look.rate), Exit::Done),
+    let (text, last_exit) = match &last {
+        Some(Ok(sample)) => (table::draw(&sample.status, controls.interval, sample.rate), Exit::Success),
         Some(Err(failure)) => (failure.text(), failure.exit()),
-        None => (String::new(), Exit::Done),
+        None => (String::new(), Exit::Success),
     };
     output::bytes(text.as_bytes())?;
-    Ok(exit.unwrap_or(shown))
+    Ok(exit.unwrap_or(last_exit))
 }
 
 /// Runs the event loop. Returns an exit code if a signal or Ctrl-C stopped it, and `None` otherwise.
-async fn watch(
+async fn event_loop(
     terminal: &mut DefaultTerminal,
     connection: &Connection,
-    keys: &mut Keys,
+    controls: &mut Controls,
     count: u64,
-    mut writes: Writes,
-    last: &mut Option<Result<Look, Failure>>,
+    mut writes: WriteRate,
+    last: &mut Option<Result<Sample, Failure>>,
 ) -> Result<Option<Exit>, Failure> {
-    let listen = |kind| signal(kind).map_err(|error| of_terminal(&error));
+    let listen = |kind| signal(kind).map_err(|error| terminal_error(&error));
     let mut interrupted = listen(SignalKind::interrupt())?;
     let mut terminated = listen(SignalKind::terminate())?;
     let mut hung_up = listen(SignalKind::hangup())?;
     let mut events = events();
 
-    let mut count_shown = 0;
-    let mut looking: Option<Looking<'_>> = Some(Box::pin(look(connection, keys.view)));
-    let mut next = Instant::now() + keys.interval;
+    let mut refreshes = 0;
+    let mut pending: Option<PendingSample<'_>> = Some(Box::pin(sample(connection, controls.view)));
+    let mut next = Instant::now() + controls.interval;
     let has_colours = std::env::var_os("NO_COLOR").is_none_or(|value| value.is_empty());
     loop {
         let mut rows = 0;
-        let scene = Scene { look: last.as_ref(), keys, has_colours, now_unix_ms: now_unix_ms() };
-        terminal.draw(|frame| rows = screen::draw(frame, &scene)).map_err(|error| of_terminal(&error))?;
-        keys.bound_row(rows);
-        let then = tokio::select! {
+        let input = FrameInput { sample: last.as_ref(), controls, has_colours, now_unix_ms: now_unix_ms() };
+        terminal.draw(|frame| rows = screen::draw(frame, &input)).map_err(|error| terminal_error(&error))?;
+        controls.clamp_row(rows);
+        let action = tokio::select! {
             event = events.recv() => match event {
-                Some(Event::Key(key)) => keys.press(key),
+                Some(Event::Key(key)) => controls.press(key),
                 // Redraw, because the terminal may have been resized.
-                Some(_) => Then::Draw,
+                Some(_) => Action::Draw,
                 // The terminal's input is closed.
                 None => return Ok(None),
             },
-            found = async { match &mut looking {
-                Some(looking) => looking.await,
+            result = async { match &mut pending {
+                Some(pending) => pending.await,
                 None => std::future::pending().await,
             } } => {
-                looking = None;
-                *last = Some(found.map(|mut look| {
-                    look.rate = writes.rate(&look.status);
-                    look
+                pending = None;
+                *last = Some(result.map(|mut sample| {
+                    sample.rate = writes.rate(&sample.status);
+                    sample
                 }));
-                count_shown += 1;
-                if count_shown == count {
+                refreshes += 1;
+                if refreshes == count {
                     return Ok(None);
                 }
                 next = next.max(Instant::now());
-                Then::Draw
+                Action::Draw
             }
-            () = sleep_until(next), if looking.is_none() && !keys.paused => Then::Look,
-            _ = interrupted.recv() => Then::Interrupt,
+            () = sleep_until(next), if pending.is_none() && !controls.paused => Action::Refresh,
+            _ = interrupted.recv() => Action::Interrupt,
             _ = terminated.recv() => return Ok(Some(Exit::Terminated)),
             _ = hung_up.recv() => return Ok(Some(Exit::Terminated)),
         };
-        match then {
-            Then::Draw => {}
-            Then::Look => {
-                looking = Some(Box::pin(look(connection, keys.view)));
-                next = Instant::now() + keys.interval;
+        match action {
+            Action::Draw => {}
+            Action::Refresh => {
+                pending = Some(Box::pin(sample(connection, controls.view)));
+                next = Instant::now() + controls.interval;
             }
-            Then::Quit => return Ok(None),
-            Then::Interrupt => return Ok(Some(Exit::Interrupted)),
+            Action::Quit => return Ok(None),
+            Action::Interrupt => return Ok(Some(Exit::Interrupted)),
         }
     }
 }
@@ -159,7 +159,7 @@ mod tests {
     #[test]
     fn a_panic_leaves_the_terminal_as_it_was() {
         if std::env::var_os(PANICS).is_some() {
-            let _screen = Screen::take().unwrap();
+            let _screen = Screen::acquire().unwrap();
             let panicked = std::panic::catch_unwind(|| panic!("on purpose"));
             assert!(panicked.is_err());
             // Exit without running destructors, as an aborting panic does.

@@ -8,32 +8,32 @@ use std::time::{Duration, Instant};
 use unicode_width::UnicodeWidthStr;
 
 /// Minimum column widths, from the guide. A column grows to fit its cells.
-const COLUMNS: [usize; 5] = [10, 11, 10, 11, 11];
+const COLUMN_WIDTHS: [usize; 5] = [10, 11, 10, 11, 11];
 /// The column headers.
-pub const NAMES: [&str; 5] = ["Node", "Role", "Lag", "Writes/s", "Status"];
+pub const HEADERS: [&str; 5] = ["Node", "Role", "Lag", "Writes/s", "Status"];
 /// Number of lines above the first member's row.
 pub const HEAD_LINES: usize = 5;
 
 /// Measures the write rate between two samples.
 #[derive(Default)]
-pub struct Writes {
+pub struct WriteRate {
     /// The time of the previous sample, and each group's commit index at that time.
-    before: Option<(Instant, BTreeMap<u64, u64>)>,
+    previous: Option<(Instant, BTreeMap<u64, u64>)>,
 }
 
-impl Writes {
+impl WriteRate {
     /// Returns the writes per second since the last successful sample, or `None` for the first sample.
     pub fn rate(&mut self, status: &v1::ClusterStatusResponse) -> Option<f64> {
         let now = Instant::now();
         let data = status.groups.iter().filter(|group| group.kind == GroupKind::Data.as_str());
         let commits: BTreeMap<u64, u64> = data.filter_map(|group| Some((group.id, group.commit_index?))).collect();
-        let rate = self.before.as_ref().map(|(at, then)| {
+        let rate = self.previous.as_ref().map(|(at, then)| {
             // Skip replicas that are new since the previous sample, or their entire history would count as new writes.
             let grown = commits.iter().filter_map(|(group, index)| Some(index.saturating_sub(*then.get(group)?)));
             // An `f64` is precise enough for display.
             (grown.sum::<u64>() as f64 / now.duration_since(*at).as_secs_f64().max(0.001)).round()
         });
-        self.before = Some((now, commits));
+        self.previous = Some((now, commits));
         rate
     }
 }
@@ -47,25 +47,25 @@ pub fn interval_text(interval: Duration) -> String {
 /// Returns each member's cells, in the order of [`HEADERS`].
 pub fn rows(status: &v1::ClusterStatusResponse, rate: Option<f64>) -> Vec<[String; 5]> {
     let row = |member: &v1::Member| {
-        let leads = Some(&member.name) == status.leader.as_ref();
+        let is_leader = Some(&member.name) == status.leader.as_ref();
         // In BFT mode, every node orders all writes.
-        let writes = rate.filter(|_| leads || status.bft.is_some()).map(|rate| {
+        let writes = rate.filter(|_| is_leader || status.bft.is_some()).map(|rate| {
             let rate = format!("{rate:.0}").parse().unwrap_or(0);
             thousands(rate)
         });
         let mut validators = status.bft.iter().flat_map(|bft| &bft.validators);
-        let unsound = validators.find(|it| {
+        let not_voting = validators.find(|it| {
             it.name == member.name
                 && it.state != ValidatorState::Voting.as_str()
                 && member.status == MemberStatus::Ok.as_str()
         });
-        let lag = member.lag_ms.filter(|_| !leads).map(|lag| format!("{lag}ms"));
+        let lag = member.lag_ms.filter(|_| !is_leader).map(|lag| format!("{lag}ms"));
         [
-            format!("{}{}", member.name, if leads { " ★" } else { "" }),
+            format!("{}{}", member.name, if is_leader { " ★" } else { "" }),
             member.role.clone(),
             lag.unwrap_or_else(|| "—".into()),
             writes.unwrap_or_else(|| "—".into()),
-            unsound.map_or(&member.status, |validator| &validator.state).clone(),
+            not_voting.map_or(&member.status, |validator| &validator.state).clone(),
         ]
     };
     status.members.iter().map(row).collect()
@@ -73,7 +73,7 @@ pub fn rows(status: &v1::ClusterStatusResponse, rate: Option<f64>) -> Vec<[Strin
 
 /// Renders `rows` as a newline-terminated table with borders.
 pub fn boxed(rows: &[&[String]], interval: Duration) -> String {
-    let mut widths = COLUMNS;
+    let mut widths = COLUMN_WIDTHS;
     for row in rows {
         for (width, cell) in widths.iter_mut().zip(*row) {
             // Leave a space on each side.
@@ -101,7 +101,7 @@ pub fn boxed(rows: &[&[String]], interval: Duration) -> String {
     let mut out = rule("┌", "─", "┐");
     out.push_str(&format!("│{title}{}│\n", " ".repeat(width.saturating_sub(title.width()))));
     out.push_str(&rule("├", "┬", "┤"));
-    out.push_str(&line(&NAMES.map(str::to_owned)));
+    out.push_str(&line(&HEADERS.map(str::to_owned)));
     out.push_str(&rule("├", "┼", "┤"));
     for row in rows {
         out.push_str(&line(row));
@@ -122,7 +122,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_box_is_the_documented_one() {
+    fn table_matches_the_clustering_guide() {
         let member = |name: &str, role: &str, lag: u64| v1::Member {
             name: name.into(),
             role: role.into(),
@@ -165,7 +165,7 @@ mod tests {
             groups: vec![v1::Group { kind: "data".into(), commit_index: Some(commit_index), ..v1::Group::default() }],
             ..v1::ClusterStatusResponse::default()
         };
-        let mut writes = Writes::default();
+        let mut writes = WriteRate::default();
         assert_eq!(writes.rate(&status(5)), None);
         assert!(writes.rate(&status(5_000_000)).unwrap() > 0.0);
         // This status comes from a node that lags behind the previous one.

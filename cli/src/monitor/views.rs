@@ -1,20 +1,20 @@
 //! Builds, filters and sorts the rows of each view.
 
-use super::keys::{Keys, View};
-use super::look::Look;
+use super::keys::{Controls, View};
+use super::look::Sample;
 use super::table;
 use crate::table::{ago, size, thousands};
 use mareedb_api::v1;
 use std::cmp::Ordering;
 
-const NOT_KNOWN: &str = "—";
+const UNKNOWN: &str = "—";
 /// Header of the time column. Times are in UTC so that they are the same on all machines.
 const UTC: &str = "UTC";
 
 /// Returns the column headers of a view.
-pub fn names(view: View) -> &'static [&'static str] {
+pub fn headers(view: View) -> &'static [&'static str] {
     match view {
-        View::Nodes => &table::NAMES,
+        View::Nodes => &table::HEADERS,
         // RING shows the fullest ring of the whole node.
         View::Daemons => &["NODE", "DAEMON", "STATE", "UP", "RESTARTS", "MEMORY", "RING", "LAST EXIT"],
         View::Partitions => &["PARTITION", "FIRST KEY", "LEADER", "REPLICAS", "SIZE", "WRITES/S"],
@@ -29,9 +29,9 @@ pub struct Cell {
     /// The displayed text.
     pub text: String,
     /// The numeric sort key, or `None` to sort by the text.
-    rank: Option<f64>,
+    sort_key: Option<f64>,
     /// Whether the cell needs the operator's attention.
-    pub stands_out: bool,
+    pub is_highlighted: bool,
 }
 
 impl Cell {
@@ -42,19 +42,19 @@ impl Cell {
     /// Creates a numeric cell that is formatted by `text`. Unknown values sort last.
     fn number(number: Option<f64>, text: impl FnOnce(f64) -> String) -> Cell {
         Cell {
-            text: number.map_or_else(|| NOT_KNOWN.into(), text),
-            rank: Some(number.unwrap_or(f64::INFINITY)),
-            stands_out: false,
+            text: number.map_or_else(|| UNKNOWN.into(), text),
+            sort_key: Some(number.unwrap_or(f64::INFINITY)),
+            is_highlighted: false,
         }
     }
 
-    fn standing_out(mut self, stands_out: bool) -> Cell {
-        self.stands_out = stands_out;
+    fn highlight_if(mut self, is_highlighted: bool) -> Cell {
+        self.is_highlighted = is_highlighted;
         self
     }
 
     fn order(&self, other: &Cell) -> Ordering {
-        match (self.rank, other.rank) {
+        match (self.sort_key, other.sort_key) {
             (Some(one), Some(two)) => one.total_cmp(&two),
             _ => self.text.cmp(&other.text),
         }
@@ -86,9 +86,9 @@ pub struct Page {
 }
 
 /// Builds the page for the selected view, filter and sort order.
-pub fn page(look: &Look, keys: &Keys) -> Page {
-    let mut page = match (keys.view, &look.overview, &look.hour) {
-        (View::Nodes, ..) => Page { text: String::new(), rows: nodes(look) },
+pub fn page(sample: &Sample, controls: &Controls) -> Page {
+    let mut page = match (controls.view, &sample.overview, &sample.hour) {
+        (View::Nodes, ..) => Page { text: String::new(), rows: nodes(sample) },
         (View::Daemons, Some(overview), _) => daemons(overview),
         (View::Partitions, Some(overview), _) => partitions(overview),
         (View::Slow, _, Some(hour)) => slow(hour),
@@ -96,42 +96,42 @@ pub fn page(look: &Look, keys: &Keys) -> Page {
         (_, None, _) => Page {
             text: format!(
                 "Not available: {} runs release 0.1, or you need the monitor privilege.",
-                look.status.observed_by
+                sample.status.observed_by
             ),
             rows: Vec::new(),
         },
         _ => Page { text: "Data for the last hour is not available yet.".into(), rows: Vec::new() },
     };
-    if !keys.find.is_empty() {
-        let wanted = keys.find.to_lowercase();
-        let has = |cell: &Cell| cell.text.to_lowercase().contains(&wanted);
+    if !controls.filter.is_empty() {
+        let filter = controls.filter.to_lowercase();
+        let has = |cell: &Cell| cell.text.to_lowercase().contains(&filter);
         page.rows.retain(|row| row.cells.iter().any(has));
     }
-    if let Some(column) = keys.sort {
+    if let Some(column) = controls.sort {
         page.rows.sort_by(|one, two| match (one.cells.get(column), two.cells.get(column)) {
             (Some(one), Some(two)) => one.order(two),
             _ => Ordering::Equal,
         });
     }
-    if keys.reverse {
+    if controls.reverse {
         page.rows.reverse();
     }
     page
 }
 
-fn nodes(look: &Look) -> Vec<Row> {
-    let rows = table::rows(&look.status, look.rate).into_iter();
-    let rows = rows.zip(&look.status.members).map(|(texts, member)| {
+fn nodes(sample: &Sample) -> Vec<Row> {
+    let rows = table::rows(&sample.status, sample.rate).into_iter();
+    let rows = rows.zip(&sample.status.members).map(|(texts, member)| {
         let [name, role, lag, writes, status] = texts;
-        let lag_ms = member.lag_ms.filter(|_| lag != NOT_KNOWN);
-        let rate = look.rate.filter(|_| writes != NOT_KNOWN);
+        let lag_ms = member.lag_ms.filter(|_| lag != UNKNOWN);
+        let rate = sample.rate.filter(|_| writes != UNKNOWN);
         let is_ok = status == "ok";
         let cells = vec![
             Cell::text(name),
             Cell::text(role),
             Cell::number(lag_ms.map(|ms| ms as f64), |_| lag),
             Cell::number(rate, |_| writes),
-            Cell::text(status).standing_out(!is_ok),
+            Cell::text(status).highlight_if(!is_ok),
         ];
         cells.into()
     });
@@ -146,19 +146,19 @@ fn daemons(overview: &v1::Overview) -> Page {
             silent.push(node.name.as_str());
         }
         // The daemon states of a node that has stopped reporting are stale, so show the node's state instead.
-        let tells = !matches!(node.state.as_str(), "down" | "silent" | "unknown");
+        let is_reporting = !matches!(node.state.as_str(), "down" | "silent" | "unknown");
         for daemon in &node.daemons {
-            let state = if tells { &daemon.state } else { &node.state };
+            let state = if is_reporting { &daemon.state } else { &node.state };
             let is_running = state == "running";
-            let fills = node.stands_out.iter().any(|field| field == "ring_share");
+            let is_ring_filling = node.stands_out.iter().any(|field| field == "ring_share");
             let cells = vec![
                 Cell::text(&node.name),
                 Cell::text(&daemon.name),
-                Cell::text(state).standing_out(!is_running),
+                Cell::text(state).highlight_if(!is_running),
                 Cell::number(Some(daemon.uptime_ms as f64), |_| ago(daemon.uptime_ms)),
                 Cell::number(Some(daemon.restarts as f64), |_| daemon.restarts.to_string()),
                 Cell::number(Some(daemon.rss_bytes as f64), |_| size(daemon.rss_bytes)),
-                Cell::number(node.ring_share, |share| format!("{:.0} %", share * 100.0)).standing_out(fills),
+                Cell::number(node.ring_share, |share| format!("{:.0} %", share * 100.0)).highlight_if(is_ring_filling),
                 Cell::text(&daemon.last_exit),
             ];
             rows.push(cells.into());
@@ -177,11 +177,11 @@ fn partitions(overview: &v1::Overview) -> Page {
         return Page::default();
     };
     let row = |partition: &v1::Partition| {
-        let is_whole = |copy: &&v1::Copy| matches!(copy.state.as_str(), "leads" | "follows");
-        let (all, whole) = (partition.copies.len(), partition.copies.iter().filter(is_whole).count());
-        let copies = if whole == all { all.to_string() } else { format!("{whole} of {all}") };
+        let is_healthy = |replica: &&v1::Copy| matches!(replica.state.as_str(), "leads" | "follows");
+        let (all, healthy) = (partition.copies.len(), partition.copies.iter().filter(is_healthy).count());
+        let replicas = if healthy == all { all.to_string() } else { format!("{healthy} of {all}") };
         let details = partition.copies.iter();
-        let details = details.map(|copy| format!("{}: {}", copy.node, copy.text));
+        let details = details.map(|replica| format!("{}: {}", replica.node, replica.text));
         Row {
             cells: vec![
                 Cell::number(Some(partition.id as f64), |_| partition.id.to_string()),
@@ -189,9 +189,9 @@ fn partitions(overview: &v1::Overview) -> Page {
                 match &partition.leader {
                     Some(leader) => Cell::text(leader),
                     None if overview.votes.is_some() => Cell::text("rotating"),
-                    None => Cell::text("none").standing_out(true),
+                    None => Cell::text("none").highlight_if(true),
                 },
-                Cell::number(Some(whole as f64), |_| copies).standing_out(whole < all),
+                Cell::number(Some(healthy as f64), |_| replicas).highlight_if(healthy < all),
                 Cell::number(partition.bytes.map(|bytes| bytes as f64), |_| size(partition.bytes.unwrap_or(0))),
                 Cell::number(partition.writes_per_s, rate),
             ],
@@ -206,7 +206,7 @@ fn slow(hour: &v1::History) -> Page {
         return Page::default();
     };
     let row = |request: &v1::SlowRequest| {
-        let mostly = if request.cause.is_empty() {
+        let main_cause = if request.cause.is_empty() {
             String::new()
         } else {
             format!("{}, {:.0} %", request.cause, request.cause_share * 100.0)
@@ -223,7 +223,7 @@ fn slow(hour: &v1::History) -> Page {
                 Cell::number(Some(request.took_us as f64), |_| duration(request.took_us)),
                 Cell::text(&request.operation),
                 Cell::text(&request.key),
-                Cell::text(mostly),
+                Cell::text(main_cause),
             ],
             details,
         }
@@ -237,7 +237,7 @@ fn leaders(hour: &v1::History) -> Page {
         let cells = vec![
             time(change.at_unix_ms),
             Cell::number(Some(change.group as f64), |_| change.group.to_string()),
-            Cell::text(if change.from.is_empty() { NOT_KNOWN } else { &change.from }),
+            Cell::text(if change.from.is_empty() { UNKNOWN } else { &change.from }),
             Cell::text(&change.to),
             Cell::number(pause, |_| ago(change.pause_ms.unwrap_or(0))),
             Cell::text(&change.reason),

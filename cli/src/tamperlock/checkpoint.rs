@@ -1,8 +1,8 @@
 //! The `tamperlock checkpoint` command, which pins the nodes' keys on first use.
 
 use super::fetch;
-use super::files::Target;
-use super::report::{Report, Signed};
+use super::files::OutputFile;
+use super::report::{Report, SignedCheckpoint};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use clap::Args;
@@ -21,20 +21,20 @@ pub struct Checkpoint {
 
 impl Checkpoint {
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
-        let way_out = "choose another file, or update this one with 'tamperlock verify --since FILE --save FILE'";
-        let target = self.file.map(|path| Target::new(path, way_out)).transpose()?;
+        let remedy = "choose another file, or update this one with 'tamperlock verify --since FILE --save FILE'";
+        let target = self.file.map(|path| OutputFile::new(path, remedy)).transpose()?;
         let group = self.group.unwrap_or(fetch::FIRST_PARTITION);
-        let (mut today, partitions) = fetch::checkpoint(connection, group).await?;
+        let (mut current, partitions) = fetch::checkpoint(connection, group).await?;
         if self.group.is_none()
-            && let Some(failure) = fetch::add_others(connection, &mut today, partitions).await.pop()
+            && let Some(failure) = fetch::add_others(connection, &mut current, partitions).await.pop()
         {
             return Err(failure);
         }
-        fetch::add_anchors(connection, &mut today).await?;
+        fetch::add_anchors(connection, &mut current).await?;
         let Some(target) = target else {
-            return output::bytes(today.to_file().as_bytes());
+            return output::bytes(current.to_file().as_bytes());
         };
-        target.write(&today)?;
-        Report::of_saved(Signed::of(&today), None, target.path()).show(format)
+        target.write(&current)?;
+        Report::for_saved_file(SignedCheckpoint::new(&current), None, target.path()).show(format)
     }
 }

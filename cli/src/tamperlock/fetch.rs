@@ -17,33 +17,33 @@ use std::fmt::Display;
 
 /// The first partition, which is the only one until the keyspace is split.
 pub const FIRST_PARTITION: u32 = 1;
-const REQUESTS_AT_ONCE: usize = 16;
+const CONCURRENT_REQUESTS_MAX: usize = 16;
 
 /// Returns the failure for a response that is malformed or fails verification.
-pub fn bad_answer(connection: &Connection, why: impl Display) -> Failure {
-    Failure::Broken(format!(
-        "invalid response from {}: {why}\nTry another node with --endpoint, and check: maree-db-cli tamperlock status",
+pub fn invalid_response(connection: &Connection, reason: impl Display) -> Failure {
+    Failure::InvalidProof(format!(
+        "invalid response from {}: {reason}\nTry another node with --endpoint, and check: maree-db-cli tamperlock status",
         connection.endpoint()
     ))
 }
 
 /// Runs a request for each item with bounded concurrency. Returns the results in the order of the items.
-pub async fn each<T, R>(items: impl IntoIterator<Item = T>, request: impl AsyncFn(T) -> R) -> Vec<R> {
+pub async fn concurrently<T, R>(items: impl IntoIterator<Item = T>, request: impl AsyncFn(T) -> R) -> Vec<R> {
     let requests = stream::iter(items).map(|item| request(item));
-    requests.buffered(REQUESTS_AT_ONCE).collect().await
+    requests.buffered(CONCURRENT_REQUESTS_MAX).collect().await
 }
 
 /// Fetches a group's current checkpoint and the IDs of all partitions. The checkpoint is verified against the keys in
 /// the response.
 pub async fn checkpoint(connection: &Connection, group: u32) -> Result<(Evidence, BTreeSet<u32>), Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+    let call = connection.call(Repeat::Read, async |channel, timeout_ms| {
         let group = Some(group.into());
         let request = v1::CheckpointRequest { group, timeout_ms };
         Connection::trust(channel).checkpoint(request).await
     });
-    let answer = asked.await?.into_inner();
-    let evidence = verified(&answer, Some(group), None).map_err(|why| bad_answer(connection, why))?;
-    let partitions = answer.partitions.iter().filter_map(|id| u32::try_from(*id).ok());
+    let response = call.await?.into_inner();
+    let evidence = verified(&response, Some(group), None).map_err(|reason| invalid_response(connection, reason))?;
+    let partitions = response.partitions.iter().filter_map(|id| u32::try_from(*id).ok());
     Ok((evidence, partitions.collect()))
 }
 
@@ -51,7 +51,7 @@ pub async fn checkpoint(connection: &Connection, group: u32) -> Result<(Evidence
 pub async fn add_others(connection: &Connection, evidence: &mut Evidence, mut groups: BTreeSet<u32>) -> Vec<Failure> {
     groups.remove(&group_of(evidence));
     let mut failures = Vec::new();
-    for other in each(groups, async |group| checkpoint(connection, group).await).await {
+    for other in concurrently(groups, async |group| checkpoint(connection, group).await).await {
         match other {
             Ok((other, _)) => evidence.others.push(other),
             Err(failure) => failures.push(failure),
@@ -71,43 +71,43 @@ pub fn group_of(evidence: &Evidence) -> u32 {
 /// `key` is a key that the revision wrote, and identifies the partition. If it is empty, the node searches all
 /// partitions.
 pub async fn receipt(connection: &Connection, revision: u64, key: &[u8]) -> Result<Evidence, Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+    let call = connection.call(Repeat::Read, async |channel, timeout_ms| {
         let request = v1::ReceiptRequest { group: None, key: key.to_vec().into(), revision, timeout_ms };
         Connection::trust(channel).receipt(request).await
     });
-    let answer = asked.await?.into_inner();
-    verified_receipt(answer, revision).map_err(|why| bad_answer(connection, why))
+    let response = call.await?.into_inner();
+    verified_receipt(response, revision).map_err(|reason| invalid_response(connection, reason))
 }
 
 /// Moves a receipt to the current checkpoint. [`receipt`] may return any checkpoint that includes the write, even an
 /// old one.
-pub async fn renewed(connection: &Connection, old: Evidence) -> Result<Evidence, Failure> {
-    let (mut today, _) = checkpoint(connection, group_of(&old)).await?;
+pub async fn refresh_receipt(connection: &Connection, old: Evidence) -> Result<Evidence, Failure> {
+    let (mut current, _) = checkpoint(connection, group_of(&old)).await?;
     let mut receipt = old.receipt.expect("the evidence was fetched as a receipt");
-    let (index, tree) = (receipt.leaf, today.checkpoint());
-    let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+    let (index, tree) = (receipt.leaf, current.checkpoint());
+    let call = connection.call(Repeat::Read, async |channel, timeout_ms| {
         let request = v1::ProofRequest { group: tree.group().map(u64::from), index, size: tree.size, timeout_ms };
         Connection::trust(channel).proof(request).await
     });
-    let answer = asked.await?.into_inner();
-    receipt.path = hashes(&answer.path).map_err(|why| bad_answer(connection, why))?;
-    receipt.verify(tree).map_err(|why| bad_answer(connection, why))?;
-    today.receipt = Some(receipt);
-    Ok(today)
+    let response = call.await?.into_inner();
+    receipt.path = hashes(&response.path).map_err(|reason| invalid_response(connection, reason))?;
+    receipt.verify(tree).map_err(|reason| invalid_response(connection, reason))?;
+    current.receipt = Some(receipt);
+    Ok(current)
 }
 
 /// Fetches the root of the checkpoint's first `size` leaves and its consistency proof. The caller must verify it.
-pub async fn prefix(connection: &Connection, size: u64, of: &Checkpoint) -> Result<Prefix, Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        let request = v1::ConsistencyRequest { group: of.group().map(u64::from), from: size, to: of.size, timeout_ms };
+pub async fn prefix(connection: &Connection, size: u64, tree: &Checkpoint) -> Result<Prefix, Failure> {
+    let call = connection.call(Repeat::Read, async |channel, timeout_ms| {
+        let request = v1::ConsistencyRequest { group: tree.group().map(u64::from), from: size, to: tree.size, timeout_ms };
         Connection::trust(channel).consistency(request).await
     });
-    let answer = asked.await?.into_inner();
-    let malformed = |why| bad_answer(connection, why);
+    let response = call.await?.into_inner();
+    let malformed = |reason| invalid_response(connection, reason);
     Ok(Prefix {
         size,
-        root: hash(&answer.from_root).map_err(malformed)?,
-        path: hashes(&answer.path).map_err(malformed)?,
+        root: hash(&response.from_root).map_err(malformed)?,
+        path: hashes(&response.path).map_err(malformed)?,
     })
 }
 
@@ -117,38 +117,38 @@ pub async fn add_anchors(connection: &Connection, evidence: &mut Evidence) -> Re
         let checkpoint = evidence.checkpoint();
         if let Some(size) = anchor_size(checkpoint.size) {
             let anchor = prefix(connection, size, checkpoint).await?;
-            anchor.verify(checkpoint).map_err(|why| bad_answer(connection, why))?;
+            anchor.verify(checkpoint).map_err(|reason| invalid_response(connection, reason))?;
             evidence.anchor = Some(anchor);
         }
         Ok(())
     };
     add(evidence).await?;
-    each(&mut evidence.others, add).await.into_iter().collect()
+    concurrently(&mut evidence.others, add).await.into_iter().collect()
 }
 
-fn verified_receipt(answer: v1::Receipt, revision: u64) -> Result<Evidence, String> {
+fn verified_receipt(response: v1::Receipt, revision: u64) -> Result<Evidence, String> {
     let receipt = Receipt {
         revision,
         writes: None,
-        leaf: answer.leaf,
-        data: Leaf::decode(&answer.data).ok_or("the leaf has an unknown format")?,
-        path: hashes(&answer.path)?,
+        leaf: response.leaf,
+        data: Leaf::decode(&response.data).ok_or("the leaf has an unknown format")?,
+        path: hashes(&response.path)?,
     };
     let signed = v1::Checkpoint {
-        checkpoint: answer.checkpoint,
-        keys: answer.keys,
-        voters: answer.voters,
+        checkpoint: response.checkpoint,
+        keys: response.keys,
+        voters: response.voters,
         partitions: Vec::new(),
     };
     verified(&signed, None, Some(receipt))
 }
 
-fn verified(answer: &v1::Checkpoint, group: Option<u32>, receipt: Option<Receipt>) -> Result<Evidence, String> {
-    let note = answer.checkpoint.parse::<Note>();
-    let keys = Keys::parse(&answer.keys, answer.voters.into());
+fn verified(response: &v1::Checkpoint, group: Option<u32>, receipt: Option<Receipt>) -> Result<Evidence, String> {
+    let note = response.checkpoint.parse::<Note>();
+    let keys = Keys::parse(&response.keys, response.voters.into());
     let evidence = Evidence {
-        note: note.map_err(|why| format!("the checkpoint is malformed: {why}"))?,
-        keys: Some(keys.map_err(|why| format!("the keys are malformed: {why}"))?),
+        note: note.map_err(|reason| format!("the checkpoint is malformed: {reason}"))?,
+        keys: Some(keys.map_err(|reason| format!("the keys are malformed: {reason}"))?),
         anchor: None,
         receipt,
         others: Vec::new(),
@@ -158,7 +158,7 @@ fn verified(answer: &v1::Checkpoint, group: Option<u32>, receipt: Option<Receipt
         let origin = &evidence.checkpoint().origin;
         return Err(format!("the checkpoint is for {origin}, which was not requested"));
     }
-    evidence.verify().map_err(|why| why.to_string())?;
+    evidence.verify().map_err(|reason| reason.to_string())?;
     Ok(evidence)
 }
 

@@ -30,7 +30,7 @@ pub enum Command {
     /// Verify that the history has only been appended to and includes a write. Exit code 12 means a broken proof.
     Verify(verify::Verify),
     /// Save the receipt for an earlier write.
-    Receipt(receipt::Earlier),
+    Receipt(receipt::ReceiptCommand),
     /// Hash all data on every node and report whether the nodes agree.
     Seal(seal::Seal),
     /// Rebuild a node's replica from another node, and wait until it is serving again.

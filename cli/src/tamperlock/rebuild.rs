@@ -1,7 +1,7 @@
 //! The `tamperlock rebuild` and `tamperlock release` commands.
 
 use super::status::{agrees, get_status};
-use super::watch::{copies, rebuilt_since, watch};
+use super::watch::{replicas, rebuilt_since, watch};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use clap::Args;
@@ -31,7 +31,7 @@ pub struct Rebuild {
 impl Rebuild {
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
         let before = get_status(connection).await?;
-        let asked = connection.call(Repeat::Never, async |channel, timeout_ms| {
+        let call = connection.call(Repeat::Never, async |channel, timeout_ms| {
             let request = v1::RebuildRequest {
                 node: self.node.clone(),
                 from: self.from.clone().unwrap_or_default(),
@@ -40,23 +40,23 @@ impl Rebuild {
             };
             Connection::trust(channel).rebuild(request).await
         });
-        let order = asked.await.map_err(Failure::from).map_err(with_own_remedy)?.into_inner();
-        let began = Instant::now();
-        let look = |status: v1::TrustStatus| {
+        let response = call.await.map_err(Failure::from).map_err(with_tamperlock_remedy)?.into_inner();
+        let started = Instant::now();
+        let check = |status: v1::TrustStatus| {
             // Shortly after the request, the status may still report that the replica is waiting for an operator.
-            let is_current = began.elapsed() >= connection.timeout();
+            let is_current = started.elapsed() >= connection.timeout();
             let mut lines = Vec::new();
-            for &group in &order.groups {
-                match progress(&order.node, group, (&before, &status), is_current) {
+            for &group in &response.groups {
+                match progress(&response.node, group, (&before, &status), is_current) {
                     Break(Ok(line)) => lines.push(line),
                     Break(Err(failure)) => return Break(Err(failure)),
-                    Continue(awaited) => return Continue(format!("group {group}: {awaited}")),
+                    Continue(pending) => return Continue(format!("group {group}: {pending}")),
                 }
             }
             Break(Ok((status, lines)))
         };
-        let (status, lines) = match watch(connection, self.limit, look).await? {
-            Ok(end) => end?,
+        let (status, lines) = match watch(connection, self.limit, check).await? {
+            Ok(outcome) => outcome?,
             Err(exit) => return Ok(exit),
         };
         match format {
@@ -74,21 +74,21 @@ fn progress(
     (before, now): (&v1::TrustStatus, &v1::TrustStatus),
     is_current: bool,
 ) -> ControlFlow<Result<String, Failure>, String> {
-    let Some(copy) = copies(now, group).iter().find(|copy| copy.node == node) else {
+    let Some(replica) = replicas(now, group).iter().find(|replica| replica.node == node) else {
         return Continue(format!("no status from {node}"));
     };
-    match (&copy.quarantine, rebuilt_since(before, group, copy)) {
+    match (&replica.quarantine, rebuilt_since(before, group, replica)) {
         (Some(quarantine), _) if is_current && quarantine.healing == Healing::NeedsOperator.as_str() => {
-            let why = format!("{node} stays in quarantine in group {group}: {}", quarantine.healing_text);
+            let reason = format!("{node} stays in quarantine in group {group}: {}", quarantine.healing_text);
             let remedy = "Check maree-db-cli tamperlock status. Use --from NODE to choose a replica that you trust.";
-            Break(Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy).into()))
+            Break(Err(ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy).into()))
         }
         (Some(quarantine), _) => Continue(quarantine.healing_text.clone()),
-        (None, Some(rebuilt)) if agrees(copy) || is_current => {
+        (None, Some(rebuilt)) if agrees(replica) || is_current => {
             let from = rebuilt.from.as_deref().unwrap_or("the leader");
             Break(Ok(format!(
                 "Group {group}: {node} was rebuilt from {from}. History: {}. Old files: {}",
-                copy.agreement, rebuilt.old_files
+                replica.agreement, rebuilt.old_files
             )))
         }
         (None, Some(_)) => Continue("comparing the rebuilt replica".into()),
@@ -108,24 +108,24 @@ pub struct Release {
 
 impl Release {
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
-        let asked = connection.call(Repeat::Never, async |channel, timeout_ms| {
+        let call = connection.call(Repeat::Never, async |channel, timeout_ms| {
             let request = v1::ReleaseRequest { node: self.node.clone(), group: self.group.map(u64::from), timeout_ms };
             Connection::trust(channel).release(request).await
         });
-        let order = asked.await.map_err(Failure::from).map_err(with_own_remedy)?.into_inner();
+        let response = call.await.map_err(Failure::from).map_err(with_tamperlock_remedy)?.into_inner();
         if format == Format::Json {
-            return output::json(&order);
+            return output::json(&response);
         }
-        for group in &order.groups {
-            output::line(&format!("Group {group}: {} is released from quarantine. Its replica is unchanged.", order.node))?;
+        for group in &response.groups {
+            output::line(&format!("Group {group}: {} is released from quarantine. Its replica is unchanged.", response.node))?;
         }
-        Ok(Exit::Done)
+        Ok(Exit::Success)
     }
 }
 
 /// Replaces the remedy for an unknown outcome: the TamperLock status, not the cluster status, shows whether the request
 /// arrived.
-fn with_own_remedy(failure: Failure) -> Failure {
+fn with_tamperlock_remedy(failure: Failure) -> Failure {
     match failure {
         Failure::Api(error) if error.code == ErrorCode::OutcomeUnknown => {
             error.with_remedy("Check maree-db-cli tamperlock status before you retry.").into()

@@ -1,23 +1,23 @@
 //! Saves receipts, with the `--receipt` option of a write or afterwards with `tamperlock receipt`.
 
 use super::fetch;
-use super::files::Target;
-use super::report::{Claim, Report, Signed};
+use super::files::OutputFile;
+use super::report::{Claim, Report, SignedCheckpoint};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, readable};
 use clap::Args;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_client::Connection;
 use mareedb_client::Repeat;
-use mareedb_trust::Broken;
+use mareedb_trust::VerifyError;
 use mareedb_trust::evidence::Evidence;
-use mareedb_trust::receipt::Written;
+use mareedb_trust::receipt::OwnedWrite;
 use std::collections::BTreeSet;
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
 
-const OTHER_FILE: &str = "choose another file";
+const FILE_EXISTS_REMEDY: &str = "choose another file";
 
 /// The `--receipt` option of `put`, `del` and `txn`.
 #[derive(Args)]
@@ -30,42 +30,42 @@ pub struct ReceiptOption {
 
 impl ReceiptOption {
     /// Checks that the receipt file can be created. Call this first, and do not send the write if it fails.
-    pub fn prepare(self) -> Result<Option<Awaited>, Failure> {
-        let target = self.receipt.map(|path| Target::new(path, OTHER_FILE));
-        Ok(target.transpose()?.map(Awaited))
+    pub fn prepare(self) -> Result<Option<PendingReceipt>, Failure> {
+        let target = self.receipt.map(|path| OutputFile::new(path, FILE_EXISTS_REMEDY));
+        Ok(target.transpose()?.map(PendingReceipt))
     }
 }
 
 /// The receipt for a write that is in flight.
-pub struct Awaited(Target);
+pub struct PendingReceipt(OutputFile);
 
-impl Awaited {
+impl PendingReceipt {
     /// Fetches, verifies and saves the receipt after the write has succeeded.
     ///
     /// # Errors
-    /// Returns only [`Failure::Broken`] or [`Failure::Unproved`], so that scripts do not mistake the error for a failed
+    /// Returns only [`Failure::InvalidProof`] or [`Failure::ProofUnavailable`], so that scripts do not mistake the error for a failed
     /// write.
     pub async fn save(
         self,
         connection: &Connection,
         revision: u64,
-        writes: Vec<Written>,
+        writes: Vec<OwnedWrite>,
         format: Format,
     ) -> Result<(), Failure> {
-        let Awaited(target) = self;
+        let PendingReceipt(target) = self;
         let file = target.path().display();
         if writes.is_empty() {
-            return Err(Failure::Unproved(format!(
+            return Err(Failure::ProofUnavailable(format!(
                 "the request succeeded but wrote nothing, so there is no receipt: {file} was not written"
             )));
         }
         let saved = async {
             let mut evidence = fetch::receipt(connection, revision, &writes[0].key).await?;
-            add_writes(&mut evidence, writes).map_err(|why| fetch::bad_answer(connection, why))?;
+            add_writes(&mut evidence, writes).map_err(|reason| fetch::invalid_response(connection, reason))?;
             fetch::add_anchors(connection, &mut evidence).await?;
             target.write(&evidence)
         };
-        let done = format!("the write succeeded with revision {revision}");
+        let succeeded = format!("the write succeeded with revision {revision}");
         match Box::pin(saved).await {
             Ok(()) => {
                 if format == Format::Table {
@@ -74,16 +74,16 @@ impl Awaited {
                 }
                 Ok(())
             }
-            Err(Failure::Broken(why)) => {
-                Err(Failure::Broken(format!("{done}, but its receipt is invalid and was not saved\n{why}")))
+            Err(Failure::InvalidProof(reason)) => {
+                Err(Failure::InvalidProof(format!("{succeeded}, but its receipt is invalid and was not saved\n{reason}")))
             }
             // There is no chain yet.
-            Err(Failure::Api(error)) if error.code == ErrorCode::PreconditionFailed => Err(Failure::Unproved(format!(
-                "{done}, but it has no receipt\n{}",
+            Err(Failure::Api(error)) if error.code == ErrorCode::PreconditionFailed => Err(Failure::ProofUnavailable(format!(
+                "{succeeded}, but it has no receipt\n{}",
                 Failure::Api(error).text().trim_start_matches("error: ").trim_end()
             ))),
-            Err(other) => Err(Failure::Unproved(format!(
-                "{done}, but its receipt was not saved\n{}\
+            Err(other) => Err(Failure::ProofUnavailable(format!(
+                "{succeeded}, but its receipt was not saved\n{}\
                  Do not retry the write. Fetch the receipt with: \
                  maree-db-cli tamperlock receipt {file} --revision {revision} --key KEY",
                 other.text().trim_start_matches("error: ")
@@ -94,7 +94,7 @@ impl Awaited {
 
 /// Save the receipt for an earlier write.
 #[derive(Args)]
-pub struct Earlier {
+pub struct ReceiptCommand {
     /// Output file, which must not exist.
     file: PathBuf,
     /// Key that the write put or deleted. Repeat for every key of a transaction. If omitted, the receipt does not
@@ -106,9 +106,9 @@ pub struct Earlier {
     revision: Option<u64>,
 }
 
-impl Earlier {
+impl ReceiptCommand {
     pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
-        let target = Target::new(self.file, OTHER_FILE)?;
+        let target = OutputFile::new(self.file, FILE_EXISTS_REMEDY)?;
         let keys: BTreeSet<Vec<u8>> = self.key.into_iter().map(OsString::into_vec).collect();
         let mut current = Vec::new();
         for key in keys {
@@ -124,29 +124,29 @@ impl Earlier {
         let key = current.first().map_or(&[][..], |(key, _)| key);
         let found = fetch::receipt(connection, revision, key).await?;
         // The anchor of a newer checkpoint is more likely to cover the write.
-        let mut evidence = fetch::renewed(connection, found).await?;
+        let mut evidence = fetch::refresh_receipt(connection, found).await?;
         let mut writes = Vec::new();
         for (key, item) in current {
             writes.push(written_at(connection, key, item, revision).await?);
         }
         // The user supplied the keys, so a mismatch does not prove that the node is faulty.
         if !writes.is_empty() {
-            add_writes(&mut evidence, writes).map_err(|why| {
-                Failure::Unproved(format!(
-                    "{why}\nFor a transaction, specify every key that it put or deleted with --key.\n\
+            add_writes(&mut evidence, writes).map_err(|reason| {
+                Failure::ProofUnavailable(format!(
+                    "{reason}\nFor a transaction, specify every key that it put or deleted with --key.\n\
                      If you did, the node's data differs from its history. Run: maree-db-cli tamperlock seal"
                 ))
             })?;
         }
         fetch::add_anchors(connection, &mut evidence).await?;
         target.write(&evidence)?;
-        let claim = evidence.receipt.as_ref().map(Claim::of);
-        Report::of_saved(Signed::of(&evidence), claim, target.path()).show(format)
+        let claim = evidence.receipt.as_ref().map(Claim::new);
+        Report::for_saved_file(SignedCheckpoint::new(&evidence), claim, target.path()).show(format)
     }
 }
 
 /// Adds the written keys and values to the receipt and verifies them.
-fn add_writes(evidence: &mut Evidence, writes: Vec<Written>) -> Result<(), Broken> {
+fn add_writes(evidence: &mut Evidence, writes: Vec<OwnedWrite>) -> Result<(), VerifyError> {
     let receipt = evidence.receipt.as_mut().expect("the evidence was fetched as a receipt");
     receipt.writes = Some(writes);
     receipt.verify(&evidence.note.checkpoint)
@@ -159,25 +159,25 @@ async fn written_at(
     key: Vec<u8>,
     current: Option<v1::Item>,
     revision: u64,
-) -> Result<Written, Failure> {
+) -> Result<OwnedWrite, Failure> {
     let item = match current {
         Some(item) if item.mod_revision <= revision => Some(item),
         _ => get(connection, &key, revision).await?,
     };
     if item.as_ref().is_some_and(|item| item.mod_revision != revision) {
-        let why = format!("revision {revision} did not write '{}'", readable(&key));
+        let reason = format!("revision {revision} did not write '{}'", readable(&key));
         let remedy = "Specify only keys that were changed by the same write.";
-        return Err(ApiError::new(ErrorCode::NotFound, why).with_remedy(remedy).into());
+        return Err(ApiError::new(ErrorCode::NotFound, reason).with_remedy(remedy).into());
     }
     let value = item.map(|item| item.value.into());
-    Ok(Written { key, value })
+    Ok(OwnedWrite { key, value })
 }
 
 /// Reads a key at `revision`, or at the latest revision if that is 0.
 async fn get(connection: &Connection, key: &[u8], revision: u64) -> Result<Option<v1::Item>, Failure> {
-    let asked = connection.call(Repeat::Read, async |channel, timeout_ms| {
+    let call = connection.call(Repeat::Read, async |channel, timeout_ms| {
         let request = v1::GetRequest { key: key.to_vec().into(), revision, timeout_ms, ..v1::GetRequest::default() };
         Connection::kv(channel).get(request).await
     });
-    Ok(asked.await?.into_inner().item)
+    Ok(call.await?.into_inner().item)
 }

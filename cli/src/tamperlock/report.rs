@@ -1,6 +1,6 @@
 //! Text and JSON reports of verified or saved evidence (docs/receipts.md).
 
-use super::files::Kept;
+use super::files::EvidenceFile;
 use crate::failure::{Exit, Failure};
 use crate::kv::base64;
 use crate::output::{self, Format, readable};
@@ -9,7 +9,7 @@ use mareedb_api::rest::Decimal;
 use mareedb_trust::evidence::Evidence;
 use mareedb_trust::keys::{KeyChange, Keys};
 use mareedb_trust::note::VerifierKey;
-use mareedb_trust::receipt::{Receipt, Written};
+use mareedb_trust::receipt::{Receipt, OwnedWrite};
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use std::path::Path;
@@ -39,13 +39,13 @@ pub struct Report {
     /// Whether the verification ran without contacting a node.
     pub is_offline: bool,
     /// The current checkpoint, or the receipt's checkpoint when offline.
-    checkpoint: Signed,
+    checkpoint: SignedCheckpoint,
     /// The file that pins the keys, a majority of which signed the checkpoint. `None` if the checkpoint's own keys were
     /// trusted.
     pub keys_from: Option<String>,
     /// The membership change, or `None` if the voters match the pinned keys.
-    pub members: Option<Members>,
-    files: Vec<Compared>,
+    pub members: Option<MembershipChange>,
+    files: Vec<Comparison>,
     pub receipts: Vec<Claim>,
     /// Number of partitions split off since the files were saved. Their writes after the split were not verified.
     pub new_partitions: usize,
@@ -57,7 +57,7 @@ pub struct Report {
 
 /// A checkpoint and its signers.
 #[derive(Serialize)]
-pub struct Signed {
+pub struct SignedCheckpoint {
     origin: String,
     size: u64,
     root: String,
@@ -65,12 +65,12 @@ pub struct Signed {
     voters: usize,
     /// The checkpoints of the other partitions.
     #[serde(skip_serializing_if = "Vec::is_empty")]
-    others: Vec<Signed>,
+    others: Vec<SignedCheckpoint>,
 }
 
 /// The difference between the current and the pinned voters.
 #[derive(Serialize)]
-pub struct Members {
+pub struct MembershipChange {
     added: Vec<String>,
     removed: Vec<String>,
     voters: usize,
@@ -78,7 +78,7 @@ pub struct Members {
 
 /// The result of comparing a file with the current history.
 #[derive(Serialize)]
-pub struct Compared {
+pub struct Comparison {
     file: String,
     size: u64,
     /// Number of the file's newest entries that are not proved to be in the current history.
@@ -94,23 +94,23 @@ pub struct Claim {
     revision: Decimal,
     leaf: u64,
     #[serde(serialize_with = "in_base64")]
-    writes: Option<Vec<Written>>,
+    writes: Option<Vec<OwnedWrite>>,
     /// Whether the write's leaf is proved to be in the report's checkpoint.
     pub is_in_checkpoint: bool,
 }
 
-impl Signed {
+impl SignedCheckpoint {
     /// Summarises evidence that has already been verified.
-    pub fn of(evidence: &Evidence) -> Signed {
+    pub fn new(evidence: &Evidence) -> SignedCheckpoint {
         let checkpoint = evidence.checkpoint();
         let signers = evidence.verify().unwrap_or_default();
-        Signed {
+        SignedCheckpoint {
             origin: checkpoint.origin.clone(),
             size: checkpoint.size,
             root: base64(&checkpoint.root),
             signed_by: signers.iter().map(|key| key.name().to_owned()).collect(),
             voters: evidence.keys.as_ref().map_or(0, Keys::voters),
-            others: evidence.others.iter().map(Signed::of).collect(),
+            others: evidence.others.iter().map(SignedCheckpoint::from_evidence).collect(),
         }
     }
 
@@ -127,10 +127,10 @@ impl Signed {
     }
 }
 
-impl Members {
-    pub fn of(change: &KeyChange) -> Members {
+impl MembershipChange {
+    pub fn new(change: &KeyChange) -> MembershipChange {
         let texts = |keys: &[VerifierKey]| keys.iter().map(ToString::to_string).collect();
-        Members { added: texts(&change.added), removed: texts(&change.removed), voters: change.voters }
+        MembershipChange { added: texts(&change.added), removed: texts(&change.removed), voters: change.voters }
     }
 
     fn lines(&self) -> Vec<String> {
@@ -141,17 +141,17 @@ impl Members {
     }
 }
 
-impl Compared {
+impl Comparison {
     /// Creates the result for a file. `proved` is the number of its entries proved to be a prefix of the current
     /// history, and `current` is the total size of its chains now.
-    pub fn of(kept: &Kept, proved: u64, today: u64) -> Compared {
-        let sizes = kept.evidence.chains().map(|chain| chain.checkpoint().size);
+    pub fn new(saved: &EvidenceFile, proved: u64, current: u64) -> Comparison {
+        let sizes = saved.evidence.chains().map(|chain| chain.checkpoint().size);
         let size = sizes.fold(0, u64::saturating_add);
-        Compared {
-            file: kept.path.display().to_string(),
+        Comparison {
+            file: saved.path.display().to_string(),
             size,
             unchecked_entries: size - proved,
-            is_newest: size == today,
+            is_newest: size == current,
         }
     }
 
@@ -175,7 +175,7 @@ impl Compared {
 
 impl Claim {
     /// Summarises a receipt that has been verified against the report's checkpoint.
-    pub fn of(receipt: &Receipt) -> Claim {
+    pub fn new(receipt: &Receipt) -> Claim {
         Claim {
             revision: Decimal(receipt.revision),
             leaf: receipt.leaf,
@@ -192,7 +192,7 @@ impl Claim {
         let Some(writes) = &self.writes else {
             return vec![first + ". The receipt does not include the written data."];
         };
-        let write = |Written { key, value }: &Written| match value {
+        let write = |OwnedWrite { key, value }: &OwnedWrite| match value {
             None => format!("  del {}", readable(key)),
             Some(value) if value.len() > VALUE_BYTES_SHOWN => {
                 format!("  put {} ({})", readable(key), size(value.len() as u64))
@@ -205,7 +205,7 @@ impl Claim {
 
 impl Report {
     /// Creates a report that contains only a checkpoint.
-    pub fn new(checkpoint: Signed) -> Report {
+    pub fn new(checkpoint: SignedCheckpoint) -> Report {
         Report {
             verdict: Verdict::Ok,
             is_offline: false,
@@ -221,34 +221,34 @@ impl Report {
     }
 
     /// Creates the report for a newly saved file.
-    pub fn of_saved(checkpoint: Signed, receipt: Option<Claim>, file: &Path) -> Report {
+    pub fn for_saved_file(checkpoint: SignedCheckpoint, receipt: Option<Claim>, file: &Path) -> Report {
         Report { receipts: Vec::from_iter(receipt), saved: Some(file.display().to_string()), ..Report::new(checkpoint) }
     }
 
     /// Adds a file, with its receipt if it has one.
-    pub fn add(&mut self, file: Compared, receipt: Option<&Receipt>) {
+    pub fn add(&mut self, file: Comparison, receipt: Option<&Receipt>) {
         if file.unchecked_entries > 0 {
             self.verdict = Verdict::Partial;
         }
         self.receipts.extend(
-            receipt.map(|receipt| Claim { is_in_checkpoint: receipt.leaf < file.proved(), ..Claim::of(receipt) }),
+            receipt.map(|receipt| Claim { is_in_checkpoint: receipt.leaf < file.proved(), ..Claim::new(receipt) }),
         );
         self.files.push(file);
     }
 
     /// Prints the report and returns the exit code for its verdict.
     pub fn show(&self, format: Format) -> Result<Exit, Failure> {
-        let shown = match format {
+        let printed = match format {
             Format::Table => output::line(&self.lines().join("\n")),
             Format::Json => output::json(self),
         };
         let exit = match self.verdict {
-            Verdict::Ok => Exit::Done,
+            Verdict::Ok => Exit::Success,
             Verdict::Partial => Exit::Degraded,
-            Verdict::Broken => Exit::Unwell,
-            Verdict::Unproved => Exit::Unproved,
+            Verdict::Broken => Exit::CheckFailed,
+            Verdict::Unproved => Exit::ProofUnavailable,
         };
-        output::verdict(shown, exit)
+        output::verdict(printed, exit)
     }
 
     fn lines(&self) -> Vec<String> {
@@ -264,7 +264,7 @@ impl Report {
                 lines.push("  If you made this change, pin the new keys: --save to a new file, and use that file from now on.".into());
             }
         }
-        lines.extend(self.files.iter().map(Compared::line));
+        lines.extend(self.files.iter().map(Comparison::line));
         if self.new_partitions > 0 && self.saved.is_none() {
             lines.push(format!(
                 "New partitions: {}. Use --save FILE to save their checkpoints too.",
@@ -306,8 +306,8 @@ fn entries(count: u64) -> String {
     format!("{} {noun}", thousands(count))
 }
 
-fn in_base64<S: Serializer>(writes: &Option<Vec<Written>>, serializer: S) -> Result<S::Ok, S::Error> {
-    let write = |Written { key, value }: &Written| json!({"key": base64(key), "value": value.as_deref().map(base64)});
+fn in_base64<S: Serializer>(writes: &Option<Vec<OwnedWrite>>, serializer: S) -> Result<S::Ok, S::Error> {
+    let write = |OwnedWrite { key, value }: &OwnedWrite| json!({"key": base64(key), "value": value.as_deref().map(base64)});
     let writes = writes.as_ref().map(|all| Vec::from_iter(all.iter().map(write)));
     writes.serialize(serializer)
 }

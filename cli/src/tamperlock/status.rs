@@ -12,40 +12,40 @@ use std::time::{Duration, SystemTime};
 
 /// Requests the TamperLock status as seen by one node.
 pub async fn get_status(connection: &Connection) -> Result<v1::TrustStatus, Failure> {
-    let asked = connection
+    let call = connection
         .call(Repeat::Read, async |channel, _| Connection::trust(channel).status(v1::TrustStatusRequest {}).await);
-    Ok(asked.await?.into_inner())
+    Ok(call.await?.into_inner())
 }
 
 pub async fn run(connection: &Connection, format: Format) -> Result<Exit, Failure> {
     let status = get_status(connection).await?;
-    let shown = match format {
+    let printed = match format {
         Format::Table => output::bytes(screen(&status).as_bytes()),
         Format::Json => output::json(&status),
     };
-    output::verdict(shown, exit_code(&status))
+    output::verdict(printed, exit_code(&status))
 }
 
 /// Returns whether a replica's history is known to match that of the other replicas.
-pub fn agrees(copy: &v1::ChainCopy) -> bool {
-    matches!(copy.agreement.parse(), Ok(Agreement::Equal | Agreement::Behind))
+pub fn agrees(replica: &v1::ChainCopy) -> bool {
+    matches!(replica.agreement.parse(), Ok(Agreement::Equal | Agreement::Behind))
 }
 
 /// Abbreviates a root hash for display.
-pub fn short(root: &[u8]) -> String {
+pub fn short_root(root: &[u8]) -> String {
     base64(root).chars().take(12).collect()
 }
 
 fn exit_code(status: &v1::TrustStatus) -> Exit {
     let has_majority = |chain: &v1::Chain| {
-        let voters = chain.nodes.iter().filter(|copy| copy.is_voter);
-        2 * voters.clone().filter(|copy| agrees(copy)).count() > voters.count()
+        let voters = chain.nodes.iter().filter(|replica| replica.is_voter);
+        2 * voters.clone().filter(|replica| agrees(replica)).count() > voters.count()
     };
-    let mut copies = status.groups.iter().flat_map(|chain| &chain.nodes);
+    let mut replicas = status.groups.iter().flat_map(|chain| &chain.nodes);
     match status.state.parse() {
-        Ok(TrustState::Off) => Exit::Unproved,
+        Ok(TrustState::Off) => Exit::ProofUnavailable,
         _ if !status.groups.iter().all(has_majority) => Exit::NoQuorum,
-        Ok(TrustState::On) if copies.all(agrees) => Exit::Done,
+        Ok(TrustState::On) if replicas.all(agrees) => Exit::Success,
         _ => Exit::Degraded,
     }
 }
@@ -58,28 +58,28 @@ fn screen(status: &v1::TrustStatus) -> String {
         let mut rows = vec![["NODE", "HISTORY", "ENTRIES", "ROOT", "NOTES"].map(String::from).into()];
         rows.extend(chain.nodes.iter().map(row));
         out.push_str(&aligned(&rows));
-        out.extend(remarks(chain).into_iter().map(|line| line + "\n"));
+        out.extend(details(chain).into_iter().map(|line| line + "\n"));
     }
     out
 }
 
-fn row(copy: &v1::ChainCopy) -> Vec<String> {
+fn row(replica: &v1::ChainCopy) -> Vec<String> {
     let notes = [
-        (!copy.is_voter, "non-voting"),
-        (copy.is_sealing, "sealing"),
-        (copy.is_unconfirmed, "not yet confirmed by a seal"),
+        (!replica.is_voter, "non-voting"),
+        (replica.is_sealing, "sealing"),
+        (replica.is_unconfirmed, "not yet confirmed by a seal"),
     ];
-    let notes = notes.into_iter().filter_map(|(holds, note)| holds.then_some(note));
+    let notes = notes.into_iter().filter_map(|(applies, note)| applies.then_some(note));
     vec![
-        copy.node.clone(),
-        copy.agreement.clone(),
-        thousands(copy.size),
-        short(&copy.root),
+        replica.node.clone(),
+        replica.agreement.clone(),
+        thousands(replica.size),
+        short_root(&replica.root),
         notes.collect::<Vec<_>>().join(", "),
     ]
 }
 
-fn remarks(chain: &v1::Chain) -> Vec<String> {
+fn details(chain: &v1::Chain) -> Vec<String> {
     let mut lines = vec![match &chain.seal {
         Some(seal) => format!(
             "Last seal: {}, {} of {} nodes agree",
@@ -94,25 +94,25 @@ fn remarks(chain: &v1::Chain) -> Vec<String> {
     }
     if let Some(mismatch) = &chain.mismatch {
         let nodes = mismatch.nodes.join(", ");
-        let place = mismatch.difference.as_ref().map_or("", |at| &at.text);
+        let position = mismatch.difference.as_ref().map_or("", |at| &at.text);
         lines.push(if mismatch.has_majority {
-            format!("Differs from the majority {place}: {nodes}")
+            format!("Differs from the majority {position}: {nodes}")
         } else {
             format!(
-                "No majority agrees {place}: {nodes}\n  \
+                "No majority agrees {position}: {nodes}\n  \
                  No replica is changed automatically. Rebuild from a node that you trust: \
                  maree-db-cli tamperlock rebuild NODE --group {} --from NODE",
                 chain.group
             )
         });
     }
-    for copy in &chain.nodes {
-        let node = &copy.node;
-        if let Some(quarantine) = &copy.quarantine {
+    for replica in &chain.nodes {
+        let node = &replica.node;
+        if let Some(quarantine) = &replica.quarantine {
             let (since, cause) = (time(quarantine.since_unix_ms), &quarantine.cause_text);
             lines.push(format!("{node} has been in quarantine since {since}: {cause}\n  {}", quarantine.healing_text));
         }
-        if let Some(rebuilt) = &copy.last_rebuild {
+        if let Some(rebuilt) = &replica.last_rebuild {
             let (at, cause, files) = (time(rebuilt.at_unix_ms), &rebuilt.cause_text, &rebuilt.old_files);
             lines.push(format!("{node} was rebuilt at {at}: {cause}\n  Old files: {files}"));
         }

@@ -4,14 +4,14 @@
 //! pinned keys prove that the current history is the cluster's, and was not extended by the responding node alone.
 
 use super::fetch::{self, FIRST_PARTITION, group_of};
-use super::files::{Kept, Target};
-use super::report::{Claim, Compared, Members, Report, Signed, Verdict};
+use super::files::{EvidenceFile, OutputFile};
+use super::report::{Claim, Comparison, MembershipChange, Report, SignedCheckpoint, Verdict};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use clap::Args;
 use mareedb_api::ErrorCode;
 use mareedb_client::Connection;
-use mareedb_trust::Broken;
+use mareedb_trust::VerifyError;
 use mareedb_trust::checkpoint::Checkpoint;
 use mareedb_trust::evidence::Evidence;
 use mareedb_trust::keys::Keys;
@@ -48,7 +48,7 @@ impl Verify {
         };
         if format == Format::Json {
             let verdict = match failure {
-                Failure::Broken(_) => Verdict::Broken,
+                Failure::InvalidProof(_) => Verdict::Broken,
                 _ => Verdict::Unproved,
             };
             let text = failure.text();
@@ -60,46 +60,46 @@ impl Verify {
     }
 
     async fn report(self, connect: impl FnOnce() -> Result<Connection, Failure>) -> Result<Report, Failure> {
-        let since = self.since.map(Kept::load).transpose()?;
+        let since = self.since.map(EvidenceFile::load).transpose()?;
         let receipt = self.receipt.map(load_receipt).transpose()?;
         if let (true, Some(receipt)) = (self.offline, &receipt) {
             return offline(receipt, since.as_ref());
         }
         let target = self.save.map(|path| target(path, since.as_ref())).transpose()?;
-        let files: Vec<Kept> = since.into_iter().chain(receipt).collect();
+        let files: Vec<EvidenceFile> = since.into_iter().chain(receipt).collect();
         online(&connect()?, &files, target).await
     }
 }
 
-fn load_receipt(path: PathBuf) -> Result<Kept, Failure> {
-    let kept = Kept::load(path)?;
-    if kept.evidence.receipt.is_none() {
-        let path = kept.path.display();
+fn load_receipt(path: PathBuf) -> Result<EvidenceFile, Failure> {
+    let saved = EvidenceFile::load(path)?;
+    if saved.evidence.receipt.is_none() {
+        let path = saved.path.display();
         return Err(Failure::Usage(format!("{path} is a checkpoint, not a receipt: pass it with --since")));
     }
-    Ok(kept)
+    Ok(saved)
 }
 
 /// Prepares the `--save` file. Only a checkpoint that this run verifies may be overwritten. Otherwise a rewritten
 /// history could replace the genuine one.
-fn target(path: PathBuf, since: Option<&Kept>) -> Result<Target, Failure> {
-    match since.filter(|kept| kept.evidence.receipt.is_none() && kept.is_at(&path)) {
-        Some(kept) => Target::replacing(kept),
-        None => Target::new(path, "--save overwrites only the checkpoint file passed with --since"),
+fn target(path: PathBuf, since: Option<&EvidenceFile>) -> Result<OutputFile, Failure> {
+    match since.filter(|saved| saved.evidence.receipt.is_none() && saved.is_at(&path)) {
+        Some(saved) => OutputFile::replacing(saved),
+        None => OutputFile::new(path, "--save overwrites only the checkpoint file passed with --since"),
     }
 }
 
-fn offline(receipt: &Kept, since: Option<&Kept>) -> Result<Report, Failure> {
-    let mut report = Report::new(Signed::of(&receipt.evidence));
+fn offline(receipt: &EvidenceFile, since: Option<&EvidenceFile>) -> Result<Report, Failure> {
+    let mut report = Report::new(SignedCheckpoint::new(&receipt.evidence));
     report.is_offline = true;
-    report.receipts = Vec::from_iter(receipt.evidence.receipt.as_ref().map(Claim::of));
+    report.receipts = Vec::from_iter(receipt.evidence.receipt.as_ref().map(Claim::new));
     if let Some(since) = since {
-        let shown = receipt.evidence.checkpoint();
+        let presented = receipt.evidence.checkpoint();
         for chain in since.evidence.chains() {
-            let kept = chain.checkpoint();
+            let saved = chain.checkpoint();
             // Either checkpoint may be the newer one, so different sizes are not an error.
-            if !kept.has_cluster_of(shown) || (&kept.origin, kept.size) == (&shown.origin, shown.size) {
-                chain.admits(shown).map_err(|why| contradicts(since, &why))?;
+            if !saved.is_same_cluster(presented) || (&saved.origin, saved.size) == (&presented.origin, presented.size) {
+                chain.check_successor(presented).map_err(|reason| contradiction(since, &reason))?;
             }
         }
         let Some(pinned) = &since.evidence.keys else {
@@ -113,58 +113,58 @@ fn offline(receipt: &Kept, since: Option<&Kept>) -> Result<Report, Failure> {
 }
 
 /// Verifies `files` against the cluster. The trusted keys come from the first file that pins any.
-async fn online(connection: &Connection, files: &[Kept], target: Option<Target>) -> Result<Report, Failure> {
-    let first = files.first().map(|kept| &kept.evidence);
+async fn online(connection: &Connection, files: &[EvidenceFile], target: Option<OutputFile>) -> Result<Report, Failure> {
+    let first = files.first().map(|saved| &saved.evidence);
     let group = first.map_or(FIRST_PARTITION, group_of);
-    let (mut today, mut partitions) = fetch::checkpoint(connection, group).await?;
+    let (mut current, mut partitions) = fetch::checkpoint(connection, group).await?;
     // A checkpoint of the keyspace covers all partitions, even when it is saved from a receipt. A checkpoint of another
     // group covers only that group.
     let is_receipt = first.is_some_and(|first| first.receipt.is_some());
-    let is_of_keys = first.is_none_or(|first| first.chains().any(|chain| group_of(chain) == FIRST_PARTITION));
-    let covers_all = if is_receipt { target.is_some() } else { is_of_keys };
+    let is_keyspace = first.is_none_or(|first| first.chains().any(|chain| group_of(chain) == FIRST_PARTITION));
+    let covers_all = if is_receipt { target.is_some() } else { is_keyspace };
     if !covers_all {
         partitions.clear();
     }
-    let chains = files.iter().flat_map(|kept| kept.evidence.chains());
+    let chains = files.iter().flat_map(|saved| saved.evidence.chains());
     let mut groups: BTreeSet<u32> = chains.map(group_of).collect();
     let new_partitions = partitions.difference(&groups).count();
     groups.append(&mut partitions);
     // Collect all failures, so that an unavailable proof cannot hide a broken one.
-    let mut failures = fetch::add_others(connection, &mut today, groups).await;
-    let mut report = Report::new(Signed::of(&today));
+    let mut failures = fetch::add_others(connection, &mut current, groups).await;
+    let mut report = Report::new(SignedCheckpoint::new(&current));
     report.new_partitions = if files.is_empty() { 0 } else { new_partitions };
 
-    let pinned = files.iter().find_map(|kept| Some((kept, kept.evidence.keys.as_ref()?)));
-    for kept in files {
-        let compared = compare(connection, kept, &today, &mut failures).await;
-        report.add(compared, kept.evidence.receipt.as_ref());
+    let pinned = files.iter().find_map(|saved| Some((saved, saved.evidence.keys.as_ref()?)));
+    for saved in files {
+        let compared = compare(connection, saved, &current, &mut failures).await;
+        report.add(compared, saved.evidence.receipt.as_ref());
         // Anyone can append a leaf to a genuine anchor. For an unchecked entry, only the signatures reveal a forgery.
         let is_unchecked =
-            kept.evidence.receipt.is_some() && report.receipts.last().is_some_and(|it| !it.is_in_checkpoint);
+            saved.evidence.receipt.is_some() && report.receipts.last().is_some_and(|it| !it.is_in_checkpoint);
         if let Some((pinning, keys)) = pinned.filter(|_| is_unchecked)
-            && keys.verify(&kept.evidence.note).is_err()
+            && keys.verify(&saved.evidence.note).is_err()
         {
-            failures.push(Failure::Unproved(format!(
+            failures.push(Failure::ProofUnavailable(format!(
                 "the write in {} is among the pruned entries, and is not signed by a majority of the keys in {}\nThe receipt is forged, or its signers have since been replaced. In that case, use a file that pins their keys.",
-                kept.path.display(), pinning.path.display()
+                saved.path.display(), pinning.path.display()
             )));
         }
     }
-    if let Some((kept, pinned)) = pinned {
-        failures.extend(today.chains().filter_map(|chain| check_signers(kept, pinned, chain).err()));
-        report.keys_from = Some(kept.path.display().to_string());
-        match today.keys.as_ref().and_then(|keys| pinned.change_to(keys)) {
-            Some(change) => report.members = Some(Members::of(&change)),
+    if let Some((saved, pinned)) = pinned {
+        failures.extend(current.chains().filter_map(|chain| check_signers(saved, pinned, chain).err()));
+        report.keys_from = Some(saved.path.display().to_string());
+        match current.keys.as_ref().and_then(|keys| pinned.change_to(keys)) {
+            Some(change) => report.members = Some(MembershipChange::new(&change)),
             // Keep the pinned keys, because the node may not know all of them.
             None => {
-                today.keys = Some(pinned.clone());
-                for other in &mut today.others {
+                current.keys = Some(pinned.clone());
+                for other in &mut current.others {
                     other.keys = Some(pinned.clone());
                 }
             }
         }
     }
-    let is_broken = |failure: &Failure| matches!(failure, Failure::Broken(_));
+    let is_broken = |failure: &Failure| matches!(failure, Failure::InvalidProof(_));
     if let Some(worst) = failures.into_iter().min_by_key(|failure| !is_broken(failure)) {
         return Err(worst);
     }
@@ -180,8 +180,8 @@ async fn online(connection: &Connection, files: &[Kept], target: Option<Target>)
             report.not_replaced = Some(target.path().display().to_string());
         }
         Some(target) => {
-            fetch::add_anchors(connection, &mut today).await?;
-            target.write(&today)?;
+            fetch::add_anchors(connection, &mut current).await?;
+            target.write(&current)?;
             report.saved = Some(target.path().display().to_string());
         }
         None => {}
@@ -190,90 +190,90 @@ async fn online(connection: &Connection, files: &[Kept], target: Option<Target>)
 }
 
 /// Compares each chain in a file with its current checkpoint, skipping those that could not be fetched.
-async fn compare(connection: &Connection, kept: &Kept, today: &Evidence, failures: &mut Vec<Failure>) -> Compared {
-    let pairs = kept.evidence.chains().filter_map(|chain| {
-        let today = today.chains().find(|today| group_of(today) == group_of(chain))?;
-        Some((chain, today.checkpoint()))
+async fn compare(connection: &Connection, saved: &EvidenceFile, current: &Evidence, failures: &mut Vec<Failure>) -> Comparison {
+    let pairs = saved.evidence.chains().filter_map(|chain| {
+        let current = current.chains().find(|current| group_of(current) == group_of(chain))?;
+        Some((chain, current.checkpoint()))
     });
     let proofs =
-        fetch::each(pairs, async |(chain, today)| (proved_entries(connection, kept, chain, today).await, today.size));
-    let (mut proved, mut today_size) = (0u64, 0u64);
+        fetch::concurrently(pairs, async |(chain, current)| (proved_entries(connection, saved, chain, current).await, current.size));
+    let (mut proved, mut current_size) = (0u64, 0u64);
     for (proof, size) in proofs.await {
-        today_size = today_size.saturating_add(size);
+        current_size = current_size.saturating_add(size);
         match proof {
             Ok(entries) => proved = proved.saturating_add(entries),
             Err(failure) => failures.push(failure),
         }
     }
-    Compared::of(kept, proved, today_size)
+    Comparison::new(saved, proved, current_size)
 }
 
 /// Returns how many entries of a saved chain are proved to be a prefix of the current history: all of them, or those up
 /// to the anchor if the node has pruned the rest.
 async fn proved_entries(
     connection: &Connection,
-    kept: &Kept,
+    saved: &EvidenceFile,
     chain: &Evidence,
-    today: &Checkpoint,
+    current: &Checkpoint,
 ) -> Result<u64, Failure> {
-    let broken = |why| match contradicts(kept, &why) {
-        Failure::Broken(why) if !kept.evidence.others.is_empty() => {
-            Failure::Broken(format!("partition {}: {why}", group_of(chain)))
+    let broken = |reason| match contradiction(saved, &reason) {
+        Failure::InvalidProof(reason) if !saved.evidence.others.is_empty() => {
+            Failure::InvalidProof(format!("partition {}: {reason}", group_of(chain)))
         }
         failure => failure,
     };
-    chain.admits(today).map_err(broken)?;
+    chain.check_successor(current).map_err(broken)?;
     let Checkpoint { size, root, .. } = chain.checkpoint();
-    if *size == today.size {
+    if *size == current.size {
         return Ok(*size);
     }
     let anchor = chain.anchor.as_ref().filter(|anchor| anchor.size > 0);
     let anchor = anchor.map(|anchor| (anchor.size, &anchor.root));
     for (size, root) in [(*size, root)].into_iter().chain(anchor) {
-        match fetch::prefix(connection, size, today).await {
+        match fetch::prefix(connection, size, current).await {
             Ok(prefix) => {
-                return prefix.verify_root(root, today).map(|()| size).map_err(broken);
+                return prefix.verify_root(root, current).map(|()| size).map_err(broken);
             }
             Err(Failure::Api(error)) if error.code == ErrorCode::RevisionCompacted => {}
             Err(other) => return Err(other),
         }
     }
-    Err(Failure::Unproved(format!(
+    Err(Failure::ProofUnavailable(format!(
         "the node reports that it has pruned the leaves that {} needs, so none of its {size} entries was checked\n\
          Another node may still have them: try it with --endpoint. storage.proofs_bytes sets how many are retained.",
-        kept.path.display()
+        saved.path.display()
     )))
 }
 
 /// Verifies that a majority of the pinned keys signed a checkpoint, regardless of the keys presented with it.
-fn check_signers(kept: &Kept, pinned: &Keys, shown: &Evidence) -> Result<(), Failure> {
-    let (signed, voters) = match pinned.verify(&shown.note) {
+fn check_signers(saved: &EvidenceFile, pinned: &Keys, presented: &Evidence) -> Result<(), Failure> {
+    let (signed, voters) = match pinned.verify(&presented.note) {
         Ok(_) => return Ok(()),
-        Err(Broken::NoMajority { signed, voters }) => (signed, voters),
-        Err(other) => return Err(contradicts(kept, &other)),
+        Err(VerifyError::NoMajority { signed, voters }) => (signed, voters),
+        Err(other) => return Err(contradiction(saved, &other)),
     };
-    let file = kept.path.display();
-    let few = format!("only {signed} of the {voters} voters pinned in {file} have signed the checkpoint");
-    if shown.keys.as_ref().is_some_and(|keys| pinned.has_majority_in(keys)) {
-        return Err(Failure::Unproved(format!(
-            "{few}\nEnough of them may still be members. Retry when they are back online: maree-db-cli cluster status"
+    let file = saved.path.display();
+    let summary = format!("only {signed} of the {voters} voters pinned in {file} have signed the checkpoint");
+    if presented.keys.as_ref().is_some_and(|keys| pinned.has_majority_in(keys)) {
+        return Err(Failure::ProofUnavailable(format!(
+            "{summary}\nEnough of them may still be members. Retry when they are back online: maree-db-cli cluster status"
         )));
     }
-    Err(Failure::Broken(format!(
-        "{few}, and too few of them are still members\n\
+    Err(Failure::InvalidProof(format!(
+        "{summary}, and too few of them are still members\n\
          Unless you replaced these members yourself, the cluster is being impersonated.\n\
          If you did, keep {file} and pin the new keys in another file: maree-db-cli tamperlock checkpoint FILE"
     )))
 }
 
-fn contradicts(kept: &Kept, why: &Broken) -> Failure {
-    let file = kept.path.display();
-    let advice = match why {
-        Broken::OtherOrigin { .. } => {
+fn contradiction(saved: &EvidenceFile, reason: &VerifyError) -> Failure {
+    let file = saved.path.display();
+    let remedy = match reason {
+        VerifyError::OriginMismatch { .. } => {
             "Check --endpoint. If it is correct, the cluster was recovered, restored or recreated, each of which \
              gives it a new id (docs/receipts.md), or the file is from another cluster."
         }
         _ => "Verify against each node with --endpoint, and check: maree-db-cli tamperlock status",
     };
-    Failure::Broken(format!("{why}\nKeep {file} as evidence.\n{advice}"))
+    Failure::InvalidProof(format!("{reason}\nKeep {file} as evidence.\n{remedy}"))
 }

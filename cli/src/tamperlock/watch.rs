@@ -18,44 +18,44 @@ const INTERVAL: Duration = Duration::from_millis(200);
 pub async fn watch<T>(
     connection: &Connection,
     limit: Duration,
-    mut look: impl FnMut(v1::TrustStatus) -> ControlFlow<T, String>,
+    mut check: impl FnMut(v1::TrustStatus) -> ControlFlow<T, String>,
 ) -> Result<Result<T, Exit>, Failure> {
-    let mut awaited = String::from("no response yet");
-    let looking = async {
+    let mut pending = String::from("no response yet");
+    let polling = async {
         let mut progress = Progress::new();
         loop {
-            awaited = match get_status(connection).await.map(&mut look) {
-                Ok(ControlFlow::Break(end)) => return Ok(end),
-                Ok(ControlFlow::Continue(awaited)) => awaited,
+            pending = match get_status(connection).await.map(&mut check) {
+                Ok(ControlFlow::Break(outcome)) => return Ok(outcome),
+                Ok(ControlFlow::Continue(pending)) => pending,
                 Err(Failure::NoConnection(_)) => "no node is responding".into(),
                 Err(Failure::Api(error)) if error.retryable => error.message,
                 Err(other) => return Err(other),
             };
-            progress.show(&format!("waiting: {awaited}"));
+            progress.show(&format!("waiting: {pending}"));
             tokio::time::sleep(INTERVAL).await;
         }
     };
     let exit = tokio::select! {
-        ended = looking => return ended.map(Ok),
+        result = polling => return result.map(Ok),
         _ = tokio::signal::ctrl_c() => Exit::Interrupted,
         () = tokio::time::sleep(limit) => Exit::Degraded,
     };
     output::to_stderr(&format!(
-        "error: gave up waiting: {awaited}\n       The operation continues. To follow it, run: maree-db-cli tamperlock status\n"
+        "error: gave up waiting: {pending}\n       The operation continues. To follow it, run: maree-db-cli tamperlock status\n"
     ));
     Ok(Err(exit))
 }
 
 /// Returns the replicas of a group.
-pub fn copies(status: &v1::TrustStatus, group: u64) -> &[v1::ChainCopy] {
+pub fn replicas(status: &v1::TrustStatus, group: u64) -> &[v1::ChainCopy] {
     let chain = status.groups.iter().find(|chain| chain.group == group);
     chain.map_or(&[], |chain| &chain.nodes)
 }
 
 /// Returns a replica's last rebuild if it happened after the status `before` was fetched.
-pub fn rebuilt_since<'a>(before: &v1::TrustStatus, group: u64, copy: &'a v1::ChainCopy) -> Option<&'a v1::Rebuilt> {
-    let earlier = copies(before, group).iter().find(|was| was.node == copy.node);
-    let earlier = earlier.and_then(|was| was.last_rebuild.as_ref());
-    let is_new = |last: &&v1::Rebuilt| earlier.is_none_or(|was| was.at_unix_ms != last.at_unix_ms);
-    copy.last_rebuild.as_ref().filter(is_new)
+pub fn rebuilt_since<'a>(before: &v1::TrustStatus, group: u64, replica: &'a v1::ChainCopy) -> Option<&'a v1::Rebuilt> {
+    let earlier = replicas(before, group).iter().find(|previous| previous.node == replica.node);
+    let earlier = earlier.and_then(|previous| previous.last_rebuild.as_ref());
+    let is_new = |last: &&v1::Rebuilt| earlier.is_none_or(|previous| previous.at_unix_ms != last.at_unix_ms);
+    replica.last_rebuild.as_ref().filter(is_new)
 }

@@ -22,7 +22,7 @@ const PAGE_KEYS: i64 = 2_000;
 /// Maximum factor by which the page size grows after a small page.
 const GROWTH_MAX: usize = 4;
 const PAGE_BYTES_MAX: usize = 64 << 20;
-const TIME_LIMIT: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 // These types declare only the fields of etcd's messages that are used here.
 #[derive(Clone, PartialEq, Message)]
@@ -76,22 +76,22 @@ struct TimeToLiveResponse {
     ttl: i64,
 }
 
-async fn ask<Q: Message + 'static, A: Message + Default + 'static>(
+async fn unary_call<Q: Message + 'static, A: Message + Default + 'static>(
     etcd: &mut Grpc<Channel>,
     path: &'static str,
     request: Q,
 ) -> Result<A, Status> {
     etcd.ready().await.map_err(|error| Status::unavailable(error.to_string()))?;
-    let answer =
+    let response =
         etcd.unary(tonic::Request::new(request), PathAndQuery::from_static(path), tonic_prost::ProstCodec::default());
-    Ok(answer.await?.into_inner())
+    Ok(response.await?.into_inner())
 }
 
 /// Returns a lease's expiry time in Unix milliseconds.
-async fn end_of(etcd: &mut Grpc<Channel>, id: i64) -> Result<u64, Status> {
-    let left: TimeToLiveResponse = ask(etcd, "/etcdserverpb.Lease/LeaseTimeToLive", TimeToLiveRequest { id }).await?;
+async fn lease_expiry(etcd: &mut Grpc<Channel>, id: i64) -> Result<u64, Status> {
+    let remaining: TimeToLiveResponse = unary_call(etcd, "/etcdserverpb.Lease/LeaseTimeToLive", TimeToLiveRequest { id }).await?;
     // Round up, so that keys never expire early.
-    Ok(crate::now_ms() + u64::try_from(left.ttl + 1).unwrap_or(0) * 1000)
+    Ok(crate::now_ms() + u64::try_from(remaining.ttl + 1).unwrap_or(0) * 1000)
 }
 
 /// Copies the keys with `prefix` from etcd to `out` as JSON lines.
@@ -107,18 +107,18 @@ pub(super) async fn copy(
             "a user name or password in the --etcd URL is not supported: pass a user's certificate with --etcd-cert, or start an etcd from a snapshot".into(),
         ));
     }
-    let failed = |why: &dyn std::fmt::Display, way_out: &str| {
-        Failure::Local(format!("{url}: {why}; nothing was imported\n       {way_out}"))
+    let failed = |reason: &dyn std::fmt::Display, remedy: &str| {
+        Failure::Local(format!("{url}: {reason}; nothing was imported\n       {remedy}"))
     };
-    let refused = |status: Status| {
-        let way_out = match status.message() {
-            why if why.contains("compacted") => {
+    let status_failure = |status: Status| {
+        let remedy = match status.message() {
+            reason if reason.contains("compacted") => {
                 "Retry while etcd is not compacting, or import one prefix at a time with --prefix."
             }
-            why if why.contains("user name") || why.contains("permission") => {
+            reason if reason.contains("user name") || reason.contains("permission") => {
                 "Password authentication is not supported: pass a user's certificate with --etcd-cert, or start an etcd from a snapshot."
             }
-            why if why.contains("TLS") || url.starts_with("https://") => {
+            reason if reason.contains("TLS") || url.starts_with("https://") => {
                 "You may need --etcd-ca FILE, and --etcd-cert with a file that contains a client key and certificate."
             }
             _ => {
@@ -127,10 +127,10 @@ pub(super) async fn copy(
         };
         match status.message() {
             _ if status.code() == Code::Unimplemented => {
-                failed(&"the server does not implement the etcd v3 API", way_out)
+                failed(&"the server does not implement the etcd v3 API", remedy)
             }
-            "" => failed(&status.code(), way_out),
-            why => failed(&why, way_out),
+            "" => failed(&status.code(), remedy),
+            reason => failed(&reason, remedy),
         }
     };
     let (scheme, address) = url.split_once("://").unwrap_or(("http", url));
@@ -139,8 +139,8 @@ pub(super) async fn copy(
     let has_port = address.rsplit_once(':').is_some_and(|(_, port)| port.parse::<u16>().is_ok());
     let address = if has_port { address.to_owned() } else { format!("{address}:2379") };
     let channel = security
-        .channel(&address, |endpoint| endpoint.connect_timeout(crate::TIMEOUT).timeout(TIME_LIMIT))
-        .map_err(|_| refused(Status::invalid_argument("invalid URL")))?;
+        .channel(&address, |endpoint| endpoint.connect_timeout(crate::TIMEOUT).timeout(REQUEST_TIMEOUT))
+        .map_err(|_| status_failure(Status::invalid_argument("invalid URL")))?;
     let mut etcd = Grpc::new(channel).max_decoding_message_size(PAGE_BYTES_MAX);
     // In etcd, a single zero byte means the first key as a range start, and no upper bound as a range end.
     let or_zero = |key: Bytes| {
@@ -152,16 +152,16 @@ pub(super) async fn copy(
         limit: PAGE_KEYS,
         revision: 0,
     };
-    let (mut ends, mut keys, mut progress) = (HashMap::from([(0, 0)]), 0, Progress::new());
+    let (mut expiries, mut keys, mut progress) = (HashMap::from([(0, 0)]), 0, Progress::new());
     loop {
-        let page: RangeResponse = match ask(&mut etcd, "/etcdserverpb.KV/Range", request.clone()).await {
+        let page: RangeResponse = match unary_call(&mut etcd, "/etcdserverpb.KV/Range", request.clone()).await {
             Err(status)
                 if status.code() == Code::OutOfRange && status.message().contains("too large") && request.limit > 1 =>
             {
                 request.limit /= 2;
                 continue;
             }
-            page => page.map_err(refused)?,
+            page => page.map_err(status_failure)?,
         };
         if request.revision == 0 {
             request.revision = page.header.as_ref().map_or(0, |header| header.revision);
@@ -170,9 +170,9 @@ pub(super) async fn copy(
         request.limit = PAGE_KEYS.min(request.limit * growth as i64);
         let mut lines = Vec::new();
         for KeyValue { key, value, lease } in page.kvs {
-            let expires_unix_ms = match ends.entry(lease) {
+            let expires_unix_ms = match expiries.entry(lease) {
                 Entry::Occupied(known) => *known.get(),
-                Entry::Vacant(unknown) => *unknown.insert(end_of(&mut etcd, lease).await.map_err(refused)?),
+                Entry::Vacant(unknown) => *unknown.insert(lease_expiry(&mut etcd, lease).await.map_err(status_failure)?),
             };
             (request.key, keys) = (next_key(&key), keys + 1);
             super::json_line(&mut lines, &v1::Item { key, value, expires_unix_ms, ..v1::Item::default() })

@@ -50,25 +50,25 @@ enum Sink {
 /// overwritten.
 fn has_exported_keys(path: &Path) -> Result<bool, Failure> {
     let mut start = Vec::new();
-    match File::open(path).and_then(|file| file.take(2 * csv::HEAD.len() as u64).read_to_end(&mut start)) {
+    match File::open(path).and_then(|file| file.take(2 * csv::HEADER.len() as u64).read_to_end(&mut start)) {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(local(path, error)),
         _ => {}
     }
     let start = String::from_utf8_lossy(&start);
-    let without_mark = |text| str::trim_matches(text, ['\u{feff}', '\r', '\n']);
-    match without_mark(&start).strip_prefix(without_mark(csv::HEAD)) {
+    let strip_bom = |text| str::trim_matches(text, ['\u{feff}', '\r', '\n']);
+    match strip_bom(&start).strip_prefix(strip_bom(csv::HEADER)) {
         Some(rows) => Ok(!rows.is_empty()),
         None if start.is_empty() || start.starts_with(r#"{"key":""#) => Ok(!start.is_empty()),
         None => {
-            let what = if start.starts_with("MAREEBAK") { "a backup" } else { "not an export" };
-            Err(Failure::Usage(format!("{} exists and is {what}: remove it, or choose another name", path.display())))
+            let kind = if start.starts_with("MAREEBAK") { "a backup" } else { "not an export" };
+            Err(Failure::Usage(format!("{} exists and is {kind}: remove it, or choose another name", path.display())))
         }
     }
 }
 
 impl Export {
     pub async fn run(self, connection: Connection) -> Result<Exit, Failure> {
-        match Destination::of(&self.file)? {
+        match Destination::resolve(&self.file)? {
             // Keep the default signal handling, because a write to a stream may block and there is nothing to clean up.
             Destination::Stream(stream) => self.write(connection, Sink::Stream(stream), false).await,
             Destination::File(target) => {
@@ -98,8 +98,8 @@ impl Export {
             ..v1::RangeRequest::default()
         };
         let (mut out, mut keys, mut too_long, mut progress) =
-            (if is_csv { csv::HEAD.into() } else { Vec::new() }, 0, 0, Progress::new());
-        let (mut ends, mut ended) = (None, 0);
+            (if is_csv { csv::HEADER.into() } else { Vec::new() }, 0, 0, Progress::new());
+        let (mut expiries, mut expired) = (None, 0);
         loop {
             let page = client.next_page(&mut request).await;
             let mut page = page.map_err(|error| failure(error, keys))?;
@@ -107,16 +107,16 @@ impl Export {
                 // Only keys in the first partition carry their lease's expiry time, and that time can pass while the
                 // cluster is stopped.
                 if item.lease != 0 && item.expires_unix_ms <= crate::now_ms() {
-                    let ends = match &mut ends {
-                        Some(ends) => ends,
-                        None => ends.insert(lease_ends(client.connection()).await?),
+                    let expiries = match &mut expiries {
+                        Some(expiries) => expiries,
+                        None => expiries.insert(lease_expiries(client.connection()).await?),
                     };
-                    item.expires_unix_ms = match ends.entry(item.lease) {
-                        Entry::Occupied(end) => *end.get(),
+                    item.expires_unix_ms = match expiries.entry(item.lease) {
+                        Entry::Occupied(expiry) => *expiry.get(),
                         Entry::Vacant(_) if item.expires_unix_ms != 0 => item.expires_unix_ms,
-                        Entry::Vacant(end) => *end.insert(lease_end(client.connection(), item.lease).await?),
+                        Entry::Vacant(expiry) => *expiry.insert(lease_expiry(client.connection(), item.lease).await?),
                     };
-                    ended += u64::from(item.expires_unix_ms == ENDED);
+                    expired += u64::from(item.expires_unix_ms == ALREADY_EXPIRED);
                 }
                 if is_csv {
                     too_long += u64::from(!csv::write(&mut out, item).map_err(Failure::Local)?);
@@ -148,8 +148,8 @@ impl Export {
         if had_keys && keys == 0 {
             output::to_stderr("note: there are no keys, and the empty export replaced one that contained keys\n");
         }
-        if ended > 0 {
-            output::to_stderr(&format!("note: {ended} keys were exported as expired because their lease no longer exists\n"));
+        if expired > 0 {
+            output::to_stderr(&format!("note: {expired} keys were exported as expired because their lease no longer exists\n"));
         }
         if too_long > 0 {
             output::to_stderr(&format!(
@@ -157,45 +157,45 @@ impl Export {
             ));
         }
         output::to_stderr(&format!("exported {keys} keys at revision {}\n", request.revision));
-        Ok(Exit::Done)
+        Ok(Exit::Success)
     }
 }
 
 /// Returns the expiry times of the leases visible to the caller. A caller who may read all keys sees all leases.
-async fn lease_ends(connection: &Connection) -> Result<BTreeMap<u64, u64>, Failure> {
-    let mut ends = BTreeMap::new();
+async fn lease_expiries(connection: &Connection) -> Result<BTreeMap<u64, u64>, Failure> {
+    let mut expiries = BTreeMap::new();
     loop {
-        let after = ends.last_key_value().map_or(0, |(lease, _)| *lease);
+        let after = expiries.last_key_value().map_or(0, |(lease, _)| *lease);
         let page = connection.call(Repeat::Read, async |channel, timeout_ms| {
             Connection::leases(channel).list(v1::ListLeasesRequest { after, limit: 0, timeout_ms }).await
         });
         let leases = page.await?.into_inner().leases;
         if leases.is_empty() {
-            return Ok(ends);
+            return Ok(expiries);
         }
-        ends.extend(leases.iter().map(|it| (it.lease, end_of_living(it))));
+        expiries.extend(leases.iter().map(|it| (it.lease, live_lease_expiry(it))));
     }
 }
 
 /// Returns the expiry time of a live lease. If that time has passed, the lease was paused and has at most its TTL
 /// remaining.
-fn end_of_living(lease: &v1::Lease) -> u64 {
+fn live_lease_expiry(lease: &v1::Lease) -> u64 {
     let now_ms = crate::now_ms();
     if lease.expires_unix_ms > now_ms { lease.expires_unix_ms } else { now_ms + lease.ttl_ms }
 }
 
 /// Placeholder expiry time for a lease that no longer exists.
-const ENDED: u64 = 1;
+const ALREADY_EXPIRED: u64 = 1;
 
 /// Returns the expiry time of an unlisted lease, which either no longer exists or belongs to another user.
-async fn lease_end(connection: &Connection, lease: u64) -> Result<u64, Failure> {
+async fn lease_expiry(connection: &Connection, lease: u64) -> Result<u64, Failure> {
     let found = connection.call(Repeat::Read, async |channel, timeout_ms| {
         Connection::leases(channel).look(v1::LeaseRequest { lease, timeout_ms, ..Default::default() }).await
     });
     let remedy = "A key is attached to that lease, so its expiry time is unknown. Export as a user who may read all keys.";
     match found.await.map_err(Failure::from) {
-        Ok(found) => Ok(end_of_living(found.get_ref())),
-        Err(Failure::Api(error)) if error.code == ErrorCode::NotFound => Ok(ENDED),
+        Ok(found) => Ok(live_lease_expiry(found.get_ref())),
+        Err(Failure::Api(error)) if error.code == ErrorCode::NotFound => Ok(ALREADY_EXPIRED),
         Err(Failure::Api(error)) if error.code == ErrorCode::PermissionDenied => {
             Err(Failure::Api(error.with_remedy(remedy)))
         }

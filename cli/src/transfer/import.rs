@@ -55,8 +55,8 @@ pub struct Import {
 }
 
 /// Rejects entries that are invalid regardless of the cluster's settings.
-fn checked(entry: Entry) -> Result<Entry, (u64, String)> {
-    let why = match entry.ttl_ms.or(left_ms(&entry).map(|left| left.max(TTL_MS_MIN))) {
+fn validate(entry: Entry) -> Result<Entry, (u64, String)> {
+    let reason = match entry.ttl_ms.or(remaining_ms(&entry).map(|remaining| remaining.max(TTL_MS_MIN))) {
         _ if entry.key.is_empty() => "the key is empty".into(),
         None if entry.on_expiry.is_some() => "on_expiry requires ttl_ms".into(),
         _ if entry.on_expiry.as_ref().is_some_and(|put| put.key.is_empty()) => "on_expiry.key is empty".into(),
@@ -64,34 +64,34 @@ fn checked(entry: Entry) -> Result<Entry, (u64, String)> {
         Some(ms) if ms > TTL_MS_MAX => "the key must expire within ten years".into(),
         _ => return Ok(entry),
     };
-    Err((entry.line, why))
+    Err((entry.line, reason))
 }
 
-fn left_ms(entry: &Entry) -> Option<u64> {
+fn remaining_ms(entry: &Entry) -> Option<u64> {
     Some(entry.expires_unix_ms?.saturating_sub(crate::now_ms()))
 }
 
 /// Checks whether the cluster would accept an entry, using a transaction whose comparison is always false.
-async fn ask(client: &Client, entry: &Entry) -> Result<(), mareedb_client::Error> {
+async fn probe(client: &Client, entry: &Entry) -> Result<(), mareedb_client::Error> {
     let never = v1::Compare { op: v1::compare::Operator::Less.into(), ..compare::absent(&entry.key) };
     let put =
-        put_of(&Entry { ttl_ms: entry.on_expiry.as_ref().map(|_| TTL_MS_MIN), expires_unix_ms: None, ..entry.clone() });
+        to_put(&Entry { ttl_ms: entry.on_expiry.as_ref().map(|_| TTL_MS_MIN), expires_unix_ms: None, ..entry.clone() });
     let request =
         v1::TxnRequest { compare: vec![never], success: put.into_iter().collect(), ..v1::TxnRequest::default() };
     client.txn_by(request).await.map(drop)
 }
 
 /// Returns whether an error was caused by the contents of the request.
-fn is_refusal(error: &mareedb_client::Error) -> bool {
+fn is_invalid_request(error: &mareedb_client::Error) -> bool {
     matches!(error.code(), Some(ErrorCode::BadRequest | ErrorCode::KeyTooLarge | ErrorCode::ValueTooLarge))
 }
 
 /// Converts an entry to a put. Returns `None` if the entry has expired.
-fn put_of(entry: &Entry) -> Option<v1::Op> {
-    let ttl_ms = entry.ttl_ms.or(left_ms(entry).map(|left| match left {
+fn to_put(entry: &Entry) -> Option<v1::Op> {
+    let ttl_ms = entry.ttl_ms.or(remaining_ms(entry).map(|remaining| match remaining {
         0 if entry.on_expiry.is_none() => 0,
         // An expired entry with `on_expiry` gets the minimum TTL, so that its expiry write still happens.
-        left => left.max(TTL_MS_MIN),
+        remaining => remaining.max(TTL_MS_MIN),
     }));
     let put = v1::op::Put {
         key: entry.key.clone(),
@@ -107,8 +107,8 @@ fn put_of(entry: &Entry) -> Option<v1::Op> {
 /// lock.
 async fn is_in_lock_queue(client: &Client, entry: &Entry) -> Result<bool, mareedb_client::Error> {
     // An exported lock key carries the expiry time of its lease.
-    let has_end = entry.expires_unix_ms.is_some() || entry.ttl_ms.is_some();
-    match lease_in_name(&entry.key).filter(|_| has_end) {
+    let has_expiry = entry.expires_unix_ms.is_some() || entry.ttl_ms.is_some();
+    match lease_in_name(&entry.key).filter(|_| has_expiry) {
         Some(lease) => Ok(client.get(&entry.key).await?.is_some_and(|item| item.lease == lease)),
         None => Ok(false),
     }
@@ -118,13 +118,13 @@ async fn is_in_lock_queue(client: &Client, entry: &Entry) -> Result<bool, mareed
 type Longest = [Option<Entry>; 3];
 
 /// The state of an import's write phase.
-struct Writing<'a> {
+struct BatchWriter<'a> {
     client: &'a Client,
     /// The first line that might not have been written yet.
     line: u64,
-    all: u64,
+    total: u64,
     /// Maximum number of puts per transaction. It is reduced when the node rejects a batch.
-    at_once: usize,
+    batch_limit: usize,
     written: u64,
     expired: u64,
     /// Number of lock keys that were left unchanged.
@@ -132,7 +132,7 @@ struct Writing<'a> {
     progress: Progress,
 }
 
-impl Writing<'_> {
+impl BatchWriter<'_> {
     async fn write_all(&mut self, entries: impl Iterator<Item = Result<Entry, Failure>>) -> Result<(), Failure> {
         let (mut batch, mut keys, mut bytes) = (Vec::new(), HashSet::new(), 0);
         for entry in entries {
@@ -151,38 +151,38 @@ impl Writing<'_> {
     }
 
     /// Writes entries with distinct keys.
-    async fn write(&mut self, mut left: &[Entry]) -> Result<(), Failure> {
+    async fn write(&mut self, mut remaining: &[Entry]) -> Result<(), Failure> {
         // The batch shrinks before a partition boundary and grows again after it.
-        let mut within = BATCH_PUTS;
-        while !left.is_empty() {
-            let (now, rest) = left.split_at(left.len().min(self.at_once).min(within));
-            self.line = now[0].line;
-            let are_locks = try_join_all(now.iter().map(|entry| is_in_lock_queue(self.client, entry))).await;
-            let are_locks = are_locks.map_err(Failure::repeatable)?;
-            let others = now.iter().zip(&are_locks).filter(|(_, is_lock)| !**is_lock);
-            let success: Vec<v1::Op> = others.filter_map(|(entry, _)| put_of(entry)).collect();
+        let mut partition_limit = BATCH_PUTS;
+        while !remaining.is_empty() {
+            let (batch, rest) = remaining.split_at(remaining.len().min(self.batch_limit).min(partition_limit));
+            self.line = batch[0].line;
+            let are_locks = try_join_all(batch.iter().map(|entry| is_in_lock_queue(self.client, entry))).await;
+            let are_locks = are_locks.map_err(Failure::rerunnable)?;
+            let others = batch.iter().zip(&are_locks).filter(|(_, is_lock)| !**is_lock);
+            let success: Vec<v1::Op> = others.filter_map(|(entry, _)| to_put(entry)).collect();
             let kept = are_locks.iter().filter(|is_lock| **is_lock).count() as u64;
             let puts = success.len() as u64;
-            let done = match puts {
+            let result = match puts {
                 0 => Ok(()),
                 _ => self.client.txn_by(v1::TxnRequest { success, ..v1::TxnRequest::default() }).await.map(drop),
             };
-            match done {
+            match result {
                 Ok(()) => {
-                    within = BATCH_PUTS.min(within * 2);
+                    partition_limit = BATCH_PUTS.min(partition_limit * 2);
                     self.kept += kept;
-                    (left, self.written, self.expired) =
-                        (rest, self.written + puts, self.expired + now.len() as u64 - puts - kept)
+                    (remaining, self.written, self.expired) =
+                        (rest, self.written + puts, self.expired + batch.len() as u64 - puts - kept)
                 }
-                Err(error) if now.len() > 1 && error.code() == Some(ErrorCode::TxnSpansPartitions) => {
-                    within = now.len() / 2
+                Err(error) if batch.len() > 1 && error.code() == Some(ErrorCode::TxnSpansPartitions) => {
+                    partition_limit = batch.len() / 2
                 }
                 // Either the batch exceeds the node's limits, or one of its entries is invalid.
-                Err(error) if now.len() > 1 && is_refusal(&error) => self.at_once = now.len() / 2,
-                Err(error) => return Err(Failure::repeatable(error)),
+                Err(error) if batch.len() > 1 && is_invalid_request(&error) => self.batch_limit = batch.len() / 2,
+                Err(error) => return Err(Failure::rerunnable(error)),
             }
         }
-        self.progress.show(&format!("importing: {} of {} keys", self.written, self.all));
+        self.progress.show(&format!("importing: {} of {} keys", self.written, self.total));
         Ok(())
     }
 }
@@ -210,69 +210,69 @@ impl Import {
 
     /// Validates all entries. Returns their count and the longest ones.
     fn check(&self, input: &File) -> Result<(u64, Longest), (u64, String)> {
-        let (mut all, mut longest) = (0, Longest::default());
+        let (mut total, mut longest) = (0, Longest::default());
         let lengths = |entry: &Entry| {
             [entry.key.len(), entry.value.len(), entry.on_expiry.as_ref().map_or(0, prost::Message::encoded_len)]
         };
         for entry in self.entries(input)? {
-            let entry = entry.and_then(checked)?;
+            let entry = entry.and_then(validate)?;
             for (at, known) in longest.iter_mut().enumerate() {
                 if known.as_ref().is_none_or(|known| lengths(known)[at] < lengths(&entry)[at]) {
                     *known = Some(entry.clone());
                 }
             }
-            all += 1;
+            total += 1;
         }
-        Ok((all, longest))
+        Ok((total, longest))
     }
 
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
         let Input { file: input, name } = self.input().await?;
-        let place = |line| match self.etcd {
+        let location = |line| match self.etcd {
             Some(_) => format!("key number {line} of {}", name.display()),
             None => format!("{}:{line}", name.display()),
         };
-        let broken = |(line, why), done| Failure::Local(format!("{}: {why}\n       {done}", place(line)));
-        let untouched = |error| broken(error, "Nothing was imported. Fix the input and run the command again.");
-        let (all, longest) = self.check(&input).map_err(untouched)?;
-        if all == 0 {
+        let input_error = |(line, reason), remedy| Failure::Local(format!("{}: {reason}\n       {remedy}", location(line)));
+        let validation_error = |error| input_error(error, "Nothing was imported. Fix the input and run the command again.");
+        let (total, longest) = self.check(&input).map_err(validation_error)?;
+        if total == 0 {
             output::to_stderr(&format!("note: {} is empty: it has no keys\n", name.display()));
         }
         let client = &Client::from(connection).with_members().await?;
         for entry in longest.iter().flatten() {
-            ask(client, entry).await.map_err(|error| match is_refusal(&error) {
-                true => untouched((
+            probe(client, entry).await.map_err(|error| match is_invalid_request(&error) {
+                true => validation_error((
                     entry.line,
                     format!("the key '{}': {error}", readable(&entry.key[..entry.key.len().min(100)])),
                 )),
-                false => Failure::repeatable(error),
+                false => Failure::rerunnable(error),
             })?;
         }
-        let mut writing = Writing {
+        let mut writer = BatchWriter {
             client,
             line: 1,
-            all,
-            at_once: BATCH_PUTS,
+            total,
+            batch_limit: BATCH_PUTS,
             written: 0,
             expired: 0,
             kept: 0,
             progress: Progress::new(),
         };
         if !self.dry_run {
-            let changed = |error| broken(error, "The file changed during the import.");
+            let changed = |error| input_error(error, "The file changed during the import.");
             let entries = self.entries(&input).map_err(changed)?;
-            if let Err(failure) = until_signal(writing.write_all(entries.map(|entry| entry.map_err(changed)))).await {
-                writing.progress.show("");
+            if let Err(failure) = until_signal(writer.write_all(entries.map(|entry| entry.map_err(changed)))).await {
+                writer.progress.show("");
                 output::to_stderr(&format!(
                     "error: the import is incomplete: it stopped at {}. The {} preceding keys were written.\n       Fix the cause and run the command again. It will overwrite those keys.\n",
-                    place(writing.line),
-                    writing.written
+                    location(writer.line),
+                    writer.written
                 ));
                 return Err(failure);
             }
         }
-        let Writing { written, expired, kept, .. } = writing;
-        drop(writing);
+        let BatchWriter { written, expired, kept, .. } = writer;
+        drop(writer);
         if kept > 0 {
             output::to_stderr(&format!(
                 "note: {kept} keys were left unchanged, because clients are using them to hold or wait for locks\n"
@@ -280,9 +280,9 @@ impl Import {
         }
         match format {
             Format::Json => {
-                output::json(&serde_json::json!({ "read": all, "imported": written, "expired": expired, "kept": kept }))
+                output::json(&serde_json::json!({ "read": total, "imported": written, "expired": expired, "kept": kept }))
             }
-            Format::Table if self.dry_run => output::line(&format!("validated {all} keys; nothing was imported")),
+            Format::Table if self.dry_run => output::line(&format!("validated {total} keys; nothing was imported")),
             Format::Table if expired > 0 => output::line(&format!(
                 "imported {written} keys; skipped {expired} that had expired or had a lease but no expiry time"
             )),

@@ -42,7 +42,7 @@ fn settings(data_dir: &Path, rest_port: u16) -> String {
 }
 
 /// Returns the configuration of a node that listens at `endpoint` and has `other` as its peer.
-fn settings_of(endpoint: &str, data_dir: &Path, other: &str) -> String {
+fn cluster_settings(endpoint: &str, data_dir: &Path, other: &str) -> String {
     let (_, port) = endpoint.rsplit_once(':').unwrap();
     let rest_port = free_port();
     format!(
@@ -67,29 +67,29 @@ fn doctor(file: &Path) -> Output {
 }
 
 #[test]
-fn a_file_that_cannot_be_used_is_a_finding_with_its_reason() {
+fn doctor_reports_why_config_is_unusable() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("maree-db.toml");
-    let wrong = |why: &str| {
+    let assert_finding = |reason: &str| {
         let output = doctor(&file);
         assert_eq!(output.status.code(), Some(12), "{output:?}");
         let found = findings(&output, "configuration");
-        let is_there = |(level, what): &(String, String)| level == "bad" && what.contains(why);
-        assert!(found.iter().any(is_there), "{why}: {found:?}");
+        let is_expected = |(level, message): &(String, String)| level == "bad" && message.contains(reason);
+        assert!(found.iter().any(is_expected), "{reason}: {found:?}");
     };
-    wrong("cannot be read: No such file");
+    assert_finding("cannot be read: No such file");
     fs::create_dir(&file).unwrap();
-    wrong("cannot be read: Is a directory");
+    assert_finding("cannot be read: Is a directory");
     fs::remove_dir(&file).unwrap();
     fs::write(&file, b"\xff\xfe[\0").unwrap();
-    wrong("UTF-16");
+    assert_finding("UTF-16");
     fs::write(&file, "[server]\nrest_prt = 1\n[cluster]\nbft_mode = 3\n").unwrap();
-    wrong("2: server.rest_prt");
-    wrong("4: cluster.bft_mode");
+    assert_finding("2: server.rest_prt");
+    assert_finding("4: cluster.bft_mode");
 }
 
 #[test]
-fn a_file_from_another_system_and_a_port_that_is_taken() {
+fn doctor_accepts_windows_config_and_reports_port_in_use() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("maree-db.toml");
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
@@ -113,11 +113,11 @@ fn a_file_from_another_system_and_a_port_that_is_taken() {
 }
 
 #[test]
-fn a_node_that_was_removed_is_told_although_the_others_are_well() {
+fn doctor_reports_removed_node_despite_healthy_peers() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("maree-db.toml");
-    let (removed, other) = (Fake::start(Mode::Removed), Fake::start(Mode::Answers));
-    let text = settings_of(&removed.endpoint, dir.path(), &other.endpoint);
+    let (removed, other) = (Fake::start(Mode::Removed), Fake::start(Mode::Normal));
+    let text = cluster_settings(&removed.endpoint, dir.path(), &other.endpoint);
     fs::write(&file, text).unwrap();
     let output = doctor(&file);
     let expected = "This node was removed from its cluster".to_owned();
@@ -129,16 +129,16 @@ fn a_node_that_was_removed_is_told_although_the_others_are_well() {
 }
 
 #[test]
-fn a_daemon_that_keeps_dying_is_told() {
+fn doctor_reports_crash_looping_daemon() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("maree-db.toml");
-    let (dies, other) = (Fake::start(Mode::Dies), Fake::start(Mode::Answers));
-    let text = settings_of(&dies.endpoint, dir.path(), &other.endpoint);
+    let (crashing, other) = (Fake::start(Mode::CrashLoop), Fake::start(Mode::Normal));
+    let text = cluster_settings(&crashing.endpoint, dir.path(), &other.endpoint);
     fs::write(&file, text).unwrap();
     let found = findings(&doctor(&file), "daemons");
     assert_eq!((found.len(), &*found[0].0), (1, "warn"), "{found:?}");
-    let what = &found[0].1;
-    assert!(what.starts_with("storaged restarted 13 times") && what.ends_with("(SIGKILL)"), "{what}");
+    let message = &found[0].1;
+    assert!(message.starts_with("storaged restarted 13 times") && message.ends_with("(SIGKILL)"), "{message}");
 }
 
 /// A child process that is stopped with SIGSTOP and killed on drop.
@@ -162,7 +162,7 @@ impl Drop for Stopped {
 }
 
 #[test]
-fn a_node_that_is_frozen_is_not_taken_for_another_program() {
+fn doctor_distinguishes_frozen_node_from_another_program() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("maree-db.toml");
     // The test process acts as the node: it holds the lock and the port, but never responds.
@@ -170,7 +170,7 @@ fn a_node_that_is_frozen_is_not_taken_for_another_program() {
     let lock = fs::File::create(dir.path().join("LOCK")).unwrap();
     lock.lock().unwrap();
     let daemon = Stopped::start();
-    fs::write(&file, settings_of(&endpoint, dir.path(), "127.0.0.1:1")).unwrap();
+    fs::write(&file, cluster_settings(&endpoint, dir.path(), "127.0.0.1:1")).unwrap();
     let output = doctor(&file);
     let found = findings(&output, "node");
     assert_eq!((found.len(), &*found[0].0), (1, "bad"), "{found:?}");
@@ -204,14 +204,14 @@ fn unpacked(path: &Path) -> BTreeMap<String, String> {
 }
 
 #[test]
-fn a_bundle_has_what_there_is_and_says_what_is_missing() {
+fn bundle_contains_available_data_and_lists_missing_files() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("help.tar.gz");
     let config = dir.path().join("maree-db.toml");
     let port = free_port();
     let text = settings(dir.path(), port) + "# the code of the safe is 12345678\n";
     fs::write(&config, text).unwrap();
-    let node = Fake::start(Mode::Answers);
+    let node = Fake::start(Mode::Normal);
     let bundle = ["debug", "bundle", file.to_str().unwrap()];
     let with_settings = [&["--config", config.to_str().unwrap()], &bundle[..]].concat();
     let output = cli(&[&node.endpoint], &with_settings).output().unwrap();
@@ -229,14 +229,14 @@ fn a_bundle_has_what_there_is_and_says_what_is_missing() {
     assert!(files["missing.json"].contains("nodes/node1/"), "{}", files["missing.json"]);
 
     // A second bundle must not overwrite the first.
-    let whole = fs::read(&file).unwrap();
+    let original = fs::read(&file).unwrap();
     let output = cli(&[&node.endpoint], &bundle).output().unwrap();
     assert_eq!(output.status.code(), Some(64), "{output:?}");
-    assert_eq!(fs::read(&file).unwrap(), whole);
+    assert_eq!(fs::read(&file).unwrap(), original);
 }
 
 #[test]
-fn a_bundle_has_what_takes_longer_while_a_node_is_frozen() {
+fn bundle_waits_for_slow_history_while_a_node_is_frozen() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("help.tar.gz");
     let (_listener, frozen) = crate::fake::stopped();
@@ -253,7 +253,7 @@ fn a_bundle_has_what_takes_longer_while_a_node_is_frozen() {
 }
 
 #[test]
-fn a_bundle_is_made_also_when_no_node_answers() {
+fn bundle_is_created_when_no_node_responds() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("help.tar.gz");
     let output = cli(&["127.0.0.1:1"], &["debug", "bundle", file.to_str().unwrap()]).output().unwrap();

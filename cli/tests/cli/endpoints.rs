@@ -9,9 +9,9 @@ use std::time::{Duration, Instant};
 const SLACK: Duration = Duration::from_secs(2);
 
 fn run(endpoints: &[&str], arguments: &[&str]) -> (Output, Duration) {
-    let began = Instant::now();
+    let started = Instant::now();
     let output = cli(endpoints, arguments).output().unwrap();
-    (output, began.elapsed())
+    (output, started.elapsed())
 }
 
 fn stderr(output: &Output) -> String {
@@ -19,9 +19,9 @@ fn stderr(output: &Output) -> String {
 }
 
 #[test]
-fn a_node_that_never_answers_is_skipped() {
+fn unresponsive_node_is_skipped() {
     let (_open, silent) = stopped();
-    let live = Fake::start(Mode::Answers);
+    let live = Fake::start(Mode::Normal);
     for (arguments, expected) in [
         (&["get", "k1"][..], "value"),
         (&["put", "k1", "v"], "OK revision 4711"),
@@ -30,24 +30,24 @@ fn a_node_that_never_answers_is_skipped() {
     ] {
         let endpoints = [silent.as_str(), &live.endpoint];
         let arguments = [&["--timeout", "3s"], arguments].concat();
-        let (output, took) = run(&endpoints, &arguments);
+        let (output, elapsed) = run(&endpoints, &arguments);
         assert_eq!(output.status.code(), Some(0), "{arguments:?}: {output:?}");
         let text = String::from_utf8_lossy(&output.stdout);
         assert!(text.contains(expected), "{arguments:?}: {text}");
-        assert!(took < Duration::from_secs(3), "{arguments:?}: {took:?}");
+        assert!(elapsed < Duration::from_secs(3), "{arguments:?}: {elapsed:?}");
     }
 }
 
 #[test]
 fn a_node_without_a_quorum_or_with_broken_connections_is_skipped() {
-    let live = Fake::start(Mode::Answers);
-    for mode in [Mode::NoQuorum, Mode::Breaks, Mode::Hangs] {
-        let lame = Fake::start(mode);
-        let endpoints = [lame.endpoint.as_str(), &live.endpoint];
+    let live = Fake::start(Mode::Normal);
+    for mode in [Mode::NoQuorum, Mode::Disconnects, Mode::Hangs] {
+        let faulty = Fake::start(mode);
+        let endpoints = [faulty.endpoint.as_str(), &live.endpoint];
         let (output, _) = run(&endpoints, &["--timeout", "2s", "put", "k", "v"]);
         assert_eq!(output.status.code(), Some(0), "{mode:?}: {output:?}");
         // ONCE-1: both requests have the same idempotency key.
-        let (first, second) = (&lame.puts.lock().unwrap()[0], live.puts.lock().unwrap().pop());
+        let (first, second) = (&faulty.puts.lock().unwrap()[0], live.puts.lock().unwrap().pop());
         let second = second.unwrap();
         assert_eq!(first.idempotency_key, second.idempotency_key);
         assert!(first.timeout_ms < 1_000, "the first endpoint should get only part of the timeout: {first:?}");
@@ -55,26 +55,26 @@ fn a_node_without_a_quorum_or_with_broken_connections_is_skipped() {
 }
 
 #[test]
-fn a_read_without_an_answer_ends_with_2_within_its_timeout() {
+fn read_without_response_exits_with_2_within_timeout() {
     let (_open, one) = stopped();
     let (_other, two) = stopped();
     let endpoints = [one.as_str(), &two];
     for arguments in [&["get", "k"][..], &["scan"], &["cluster", "status"]] {
         let arguments = [&["--timeout", "1s"], arguments].concat();
-        let (output, took) = run(&endpoints, &arguments);
+        let (output, elapsed) = run(&endpoints, &arguments);
         let text = stderr(&output);
         assert_eq!(output.status.code(), Some(2), "{arguments:?}: {text}");
         assert!(!text.contains("OUTCOME_UNKNOWN"), "{text}");
         assert!(text.contains(&one) && text.contains(&two), "{text}");
-        assert!(took < Duration::from_secs(1) + SLACK, "{took:?}");
+        assert!(elapsed < Duration::from_secs(1) + SLACK, "{elapsed:?}");
     }
 }
 
 #[test]
-fn a_monitor_goes_on_without_an_answer() {
+fn monitor_continues_when_no_node_responds() {
     // Nothing listens on port 1.
     let monitor = ["cluster", "monitor", "--interval", "1ms", "--count", "3"];
-    for (format, of_output, of_error) in [("table", 3, 0), ("json", 0, 3)] {
+    for (format, in_stdout, in_stderr) in [("table", 3, 0), ("json", 0, 3)] {
         let arguments = [&monitor[..], &["-o", format]].concat();
         let (output, _) = run(&["127.0.0.1:1"], &arguments);
         assert_eq!(output.status.code(), Some(2), "{format}: {output:?}");
@@ -82,8 +82,8 @@ fn a_monitor_goes_on_without_an_answer() {
             let text = String::from_utf8_lossy(text);
             text.matches("error: no node responded\n").count()
         };
-        assert_eq!(count(&output.stdout), of_output, "{format}: {output:?}");
-        assert_eq!(count(&output.stderr), of_error, "{format}: {output:?}");
+        assert_eq!(count(&output.stdout), in_stdout, "{format}: {output:?}");
+        assert_eq!(count(&output.stderr), in_stderr, "{format}: {output:?}");
     }
 }
 
@@ -100,7 +100,7 @@ fn a_write_of_unknown_outcome_reports_its_idempotency_key() {
     assert!(text.contains(&option), "{text}");
 
     // The retry that the error suggests succeeds. A user-supplied idempotency key is also reported.
-    let live = Fake::start(Mode::Answers);
+    let live = Fake::start(Mode::Normal);
     let again = ["put", "k", "v", "--idempotency-key", &sent];
     let (output, _) = run(&[&live.endpoint], &again);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
@@ -114,10 +114,10 @@ fn a_write_of_unknown_outcome_reports_its_idempotency_key() {
 }
 
 #[test]
-fn the_error_of_a_later_attempt_is_not_the_outcome_of_an_earlier_one() {
+fn failed_retry_does_not_mask_unknown_outcome() {
     let hangs = Fake::start(Mode::Hangs);
-    let lacks = Fake::start(Mode::NoQuorum);
-    let endpoints = [hangs.endpoint.as_str(), &lacks.endpoint];
+    let no_quorum = Fake::start(Mode::NoQuorum);
+    let endpoints = [hangs.endpoint.as_str(), &no_quorum.endpoint];
     let (output, _) = run(&endpoints, &["--timeout", "1s", "put", "k", "v"]);
     let text = stderr(&output);
     assert_eq!(output.status.code(), Some(1), "{text}");
@@ -126,18 +126,18 @@ fn the_error_of_a_later_attempt_is_not_the_outcome_of_an_earlier_one() {
 }
 
 #[test]
-fn a_leadership_transfer_without_an_answer_is_not_sent_again() {
-    let live = Fake::start(Mode::Answers);
-    for mode in [Mode::Breaks, Mode::Hangs] {
-        let lame = Fake::start(mode);
-        let endpoints = [lame.endpoint.as_str(), &live.endpoint];
+fn leadership_transfer_without_response_is_not_retried() {
+    let live = Fake::start(Mode::Normal);
+    for mode in [Mode::Disconnects, Mode::Hangs] {
+        let faulty = Fake::start(mode);
+        let endpoints = [faulty.endpoint.as_str(), &live.endpoint];
         let transfer = ["--timeout", "1s", "cluster", "transfer-leadership"];
         let (output, _) = run(&endpoints, &transfer);
         let text = stderr(&output);
         assert_eq!(output.status.code(), Some(1), "{mode:?}: {text}");
         assert!(text.contains("OUTCOME_UNKNOWN"), "{mode:?}: {text}");
         assert!(!text.contains("idempotency"), "{mode:?}: {text}");
-        assert_eq!(lame.transfers.lock().unwrap().len(), 1, "{mode:?}");
+        assert_eq!(faulty.transfers.lock().unwrap().len(), 1, "{mode:?}");
         assert_eq!(live.transfers.lock().unwrap().len(), 0, "{mode:?}");
     }
     // A refused connection is safe to retry at the next endpoint.
@@ -148,18 +148,18 @@ fn a_leadership_transfer_without_an_answer_is_not_sent_again() {
 }
 
 #[test]
-fn a_scan_whose_pages_stop_continues_at_the_next_node() {
+fn stalled_scan_resumes_at_next_node() {
     let hangs = Fake::start(Mode::Hangs);
-    let live = Fake::start(Mode::Answers);
+    let live = Fake::start(Mode::Normal);
     let endpoints = [hangs.endpoint.as_str(), &live.endpoint];
     let scan = ["--timeout", "1s", "scan", "k", "--keys-only"];
-    let (output, took) = run(&endpoints, &scan);
+    let (output, elapsed) = run(&endpoints, &scan);
     assert_eq!(output.status.code(), Some(0), "{output:?}");
     let text = String::from_utf8_lossy(&output.stdout);
     assert_eq!(text.lines().collect::<Vec<_>>(), KEYS);
-    let asked = &live.ranges.lock().unwrap()[0];
-    assert_eq!(&asked.start[..], b"k2\0");
-    assert_eq!(&asked.end[..], b"l");
-    assert_eq!(asked.revision, REVISION, "the scan should resume at the same revision");
-    assert!(took < Duration::from_secs(2) + SLACK, "{took:?}");
+    let request = &live.ranges.lock().unwrap()[0];
+    assert_eq!(&request.start[..], b"k2\0");
+    assert_eq!(&request.end[..], b"l");
+    assert_eq!(request.revision, REVISION, "the scan should resume at the same revision");
+    assert!(elapsed < Duration::from_secs(2) + SLACK, "{elapsed:?}");
 }

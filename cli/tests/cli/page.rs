@@ -33,52 +33,52 @@ fn options(help: &str) -> BTreeSet<String> {
 }
 
 /// Returns the long options mentioned anywhere in `text`.
-fn named(text: &str) -> BTreeSet<String> {
-    let part_of_one = |c: char| c == '-' || c.is_ascii_alphanumeric();
-    text.split(|c| !part_of_one(c)).filter(|word| word.starts_with("--") && word.len() > 3).map(str::to_owned).collect()
+fn mentioned_options(text: &str) -> BTreeSet<String> {
+    let is_option_char = |c: char| c == '-' || c.is_ascii_alphanumeric();
+    text.split(|c| !is_option_char(c)).filter(|word| word.starts_with("--") && word.len() > 3).map(str::to_owned).collect()
 }
 
 /// docs/cli.md lists exactly the existing commands and options, each option in the row of its command.
 #[test]
-fn the_page_lists_every_command_and_option() {
+fn docs_list_every_command_and_option() {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/cli.md")).unwrap();
     let rows: Vec<&str> = page.lines().filter(|line| line.starts_with("| `")).collect();
     let top = help(&[]);
-    let everywhere = options(&top);
-    assert!(everywhere.len() >= 5, "{top}");
-    for option in &everywhere {
-        let listed = rows.iter().any(|row| named(row).contains(option));
+    let global_options = options(&top);
+    assert!(global_options.len() >= 5, "{top}");
+    for option in &global_options {
+        let listed = rows.iter().any(|row| mentioned_options(row).contains(option));
         assert!(listed, "docs/cli.md does not list {option}");
     }
     assert!(top.contains("MAREEDB_ENDPOINT") && page.contains("MAREEDB_ENDPOINT"));
 
     let names = commands(&top);
     assert!(names.len() >= 7, "{top}");
-    let mut of_rows: Vec<Option<BTreeSet<String>>> = vec![None; rows.len()];
-    let mut look = |command: &[&str], starts: &[String]| {
+    let mut row_options: Vec<Option<BTreeSet<String>>> = vec![None; rows.len()];
+    let mut check_command = |command: &[&str], starts: &[String]| {
         let at = rows.iter().position(|row| {
             let cell = row.trim_start_matches("| ").split(" | ").next();
             starts.iter().any(|start| cell.is_some_and(|cell| cell.contains(start)))
         });
         let at = at.unwrap_or_else(|| panic!("docs/cli.md does not list {command:?}"));
-        let own: BTreeSet<_> = &options(&help(command)) - &everywhere;
-        let missing = &own - &named(rows[at]);
+        let own: BTreeSet<_> = &options(&help(command)) - &global_options;
+        let missing = &own - &mentioned_options(rows[at]);
         assert!(missing.is_empty(), "docs/cli.md does not list these options of {command:?}: {missing:?}");
-        of_rows[at].get_or_insert_default().extend(own);
+        row_options[at].get_or_insert_default().extend(own);
     };
     for name in &names {
-        let of_group = commands(&help(&[name]));
-        if of_group.is_empty() {
-            look(&[name], &["`", " "].map(|end| format!("`{name}{end}")));
+        let subcommands = commands(&help(&[name]));
+        if subcommands.is_empty() {
+            check_command(&[name], &["`", " "].map(|end| format!("`{name}{end}")));
         }
-        for sub in &of_group {
+        for sub in &subcommands {
             let starts = ["`", " "].map(|end| format!("`{name} {sub}{end}"));
-            look(&[name, sub], &[&starts[..], &[format!("`{sub}`")]].concat());
+            check_command(&[name, sub], &[&starts[..], &[format!("`{sub}`")]].concat());
         }
     }
-    let of_commands = rows.iter().zip(of_rows);
-    for (row, own) in of_commands.filter_map(|(row, own)| Some((row, own?))) {
-        let unknown = &(&named(row) - &own) - &everywhere;
+    let command_rows = rows.iter().zip(row_options);
+    for (row, own) in command_rows.filter_map(|(row, own)| Some((row, own?))) {
+        let unknown = &(&mentioned_options(row) - &own) - &global_options;
         assert!(unknown.is_empty(), "no such option: {unknown:?} in {row}");
     }
 }
@@ -88,7 +88,7 @@ fn run(arguments: &[&str]) -> Output {
 }
 
 #[test]
-fn wrong_usage_ends_with_64_and_an_unreachable_node_with_2() {
+fn usage_error_exits_with_64_and_unreachable_node_with_2() {
     for wrong in [&["paint"][..], &["put"], &["--timeout", "soon", "get", "k"], &["--endpoint", "a b", "get", "k"]] {
         assert_eq!(run(wrong).status.code(), Some(64), "{wrong:?}");
     }
@@ -100,7 +100,7 @@ fn wrong_usage_ends_with_64_and_an_unreachable_node_with_2() {
 }
 
 #[test]
-fn a_configuration_that_names_no_node_ends_with_64_unless_an_endpoint_is_given() {
+fn unusable_config_exits_with_64_unless_endpoint_is_given() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("maree-db.toml");
     std::fs::write(&file, "[server]\nlisten_addr = 1\n").unwrap();

@@ -6,7 +6,7 @@ use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
 /// Maximum wait for a command to exit. Allows for busy machines.
-const EXIT_LIMIT: Duration = Duration::from_secs(20);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Reads one line and closes the pipe, like `head -1`. Then waits for the command to exit.
 fn head(endpoint: &str, arguments: &[&str]) -> (String, ExitStatus) {
@@ -15,12 +15,12 @@ fn head(endpoint: &str, arguments: &[&str]) -> (String, ExitStatus) {
     let mut output = BufReader::with_capacity(16, child.stdout.take().unwrap());
     output.read_line(&mut line).unwrap();
     drop(output);
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         if let Some(status) = child.try_wait().unwrap() {
             return (line, status);
         }
-        if began.elapsed() > EXIT_LIMIT {
+        if started.elapsed() > EXIT_TIMEOUT {
             child.kill().unwrap();
             panic!("{arguments:?} is still running after its output pipe was closed");
         }
@@ -29,7 +29,7 @@ fn head(endpoint: &str, arguments: &[&str]) -> (String, ExitStatus) {
 }
 
 #[test]
-fn a_scan_and_a_monitor_end_when_nobody_reads() {
+fn scan_and_monitor_exit_when_pipe_closes() {
     let node = Fake::start(Mode::Endless);
     let (line, status) = head(&node.endpoint, &["scan"]);
     assert_eq!((&*line, status.code()), ("k1\tvalue\n", Some(0)));
@@ -43,8 +43,8 @@ fn a_scan_and_a_monitor_end_when_nobody_reads() {
 }
 
 #[test]
-fn the_exit_code_has_the_verdict_even_if_nobody_reads() {
-    let node = Fake::start(Mode::Answers);
+fn exit_code_reflects_verdict_when_pipe_is_closed() {
+    let node = Fake::start(Mode::Normal);
     let mut child = cli(&[&node.endpoint], &["cluster", "status"]).spawn().unwrap();
     drop(child.stdout.take());
     assert_eq!(child.wait().unwrap().code(), Some(10));

@@ -14,14 +14,14 @@ use std::sync::mpsc::{Receiver, channel};
 use std::time::{Duration, Instant};
 
 /// Maximum wait for expected output. Allows for busy machines.
-const PATIENCE: Duration = Duration::from_secs(30);
+const TIMEOUT: Duration = Duration::from_secs(30);
 
 struct Terminal {
     /// The master side of the terminal. Bytes written here reach the monitor as key presses.
     keys: File,
     /// The slave side of the terminal, used by the monitor.
     side: OwnedFd,
-    before: Termios,
+    initial_termios: Termios,
     output: Receiver<Vec<u8>>,
     seen: String,
     child: Child,
@@ -30,7 +30,7 @@ struct Terminal {
 impl Terminal {
     fn start(endpoint: &str, arguments: &[&str]) -> Terminal {
         let pair = openpty(&size(24, 80), None).unwrap();
-        let before = tcgetattr(&pair.slave).unwrap();
+        let initial_termios = tcgetattr(&pair.slave).unwrap();
         let side = || pair.slave.try_clone().unwrap();
         let child = cli(&[endpoint], &[&["cluster", "monitor"], arguments].concat())
             .env("TERM", "xterm")
@@ -50,14 +50,14 @@ impl Terminal {
                 }
             }
         });
-        Terminal { keys, side: pair.slave, before, output, seen: String::new(), child }
+        Terminal { keys, side: pair.slave, initial_termios, output, seen: String::new(), child }
     }
 
     /// Waits until `text` appears in the output received since the previous wait.
     fn await_text(&mut self, text: &str) {
-        let began = Instant::now();
+        let started = Instant::now();
         while !self.seen.contains(text) {
-            let left = PATIENCE.saturating_sub(began.elapsed());
+            let left = TIMEOUT.saturating_sub(started.elapsed());
             match self.output.recv_timeout(left) {
                 Ok(bytes) => self.seen.push_str(&String::from_utf8_lossy(&bytes)),
                 Err(_) => panic!("'{text}' was not drawn: {:?}", self.seen),
@@ -75,11 +75,11 @@ impl Terminal {
     }
 
     /// Waits for the monitor to exit with `code`, and checks that it restored the terminal.
-    fn end(mut self, code: i32) {
+    fn assert_exit(mut self, code: i32) {
         // The monitor leaves the alternate screen and shows the cursor.
         self.await_text("\u{1b}[?1049l");
         assert_eq!(self.child.wait().unwrap().code(), Some(code));
-        assert_eq!(tcgetattr(&self.side).unwrap(), self.before);
+        assert_eq!(tcgetattr(&self.side).unwrap(), self.initial_termios);
     }
 }
 
@@ -96,8 +96,8 @@ fn size(rows: u16, columns: u16) -> Winsize {
 }
 
 #[test]
-fn it_answers_to_keys_and_follows_the_size() {
-    let node = Fake::start(Mode::Answers);
+fn monitor_handles_keys_and_resize() {
+    let node = Fake::start(Mode::Normal);
     let mut terminal = Terminal::start(&node.endpoint, &[]);
     terminal.await_text("Works,");
     terminal.press("+");
@@ -115,12 +115,12 @@ fn it_answers_to_keys_and_follows_the_size() {
     // The last line has moved to line 40.
     terminal.await_text("\u{1b}[40;2H");
     terminal.press("q");
-    terminal.end(0);
+    terminal.assert_exit(0);
 }
 
 #[test]
-fn the_terminal_is_as_it_was_whatever_ends_the_monitor() {
-    let node = Fake::start(Mode::Answers);
+fn monitor_restores_terminal_on_every_exit() {
+    let node = Fake::start(Mode::Normal);
     let start = |arguments: &[&str]| {
         let mut terminal = Terminal::start(&node.endpoint, arguments);
         terminal.await_text("Works,");
@@ -128,18 +128,18 @@ fn the_terminal_is_as_it_was_whatever_ends_the_monitor() {
     };
     let mut terminal = start(&[]);
     terminal.press("\u{3}");
-    terminal.end(130);
+    terminal.assert_exit(130);
     for (signal, code) in [(Signal::SIGINT, 130), (Signal::SIGTERM, 143), (Signal::SIGHUP, 143)] {
         let terminal = start(&[]);
         terminal.signal(signal);
-        terminal.end(code);
+        terminal.assert_exit(code);
     }
 }
 
 #[test]
-fn a_count_ends_it_with_the_code_of_the_last_look() {
+fn count_exits_with_code_of_last_refresh() {
     let node = Fake::start(Mode::Endless);
     let arguments = ["--count", "2", "--interval", "10ms"];
-    Terminal::start(&node.endpoint, &arguments).end(0);
-    Terminal::start("127.0.0.1:1", &arguments).end(2);
+    Terminal::start(&node.endpoint, &arguments).assert_exit(0);
+    Terminal::start("127.0.0.1:1", &arguments).assert_exit(2);
 }

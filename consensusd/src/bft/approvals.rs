@@ -3,7 +3,7 @@
 //! BFT-20: members, guards and settings change only when a quorum of validators has signed the same change. Each
 //! validator signs on behalf of its own operator or its own configuration file.
 
-use crate::bft_types::block::Approved;
+use crate::bft_types::block::ApprovedChange;
 use crate::bft_types::config::{Change, ClusterConfig};
 use crate::bft_types::keys::{Keys, Purpose, Signature};
 use crate::bft_types::vote::Signatures;
@@ -13,7 +13,7 @@ use std::collections::BTreeMap;
 /// Maximum number of changes that one validator may approve at the same time.
 pub const APPROVALS_MAX: usize = 8;
 /// Lifetime of an operator's approval.
-const OPERATOR_MS: u64 = 3_600_000;
+const OPERATOR_TTL_MS: u64 = 3_600_000;
 /// Interval at which approvals are resent.
 const RESEND_MS: u64 = 500;
 /// Time after which an approval expires unless it is resent or renewed.
@@ -35,15 +35,15 @@ pub(super) struct Approvals {
 }
 
 /// Returns whether `change` is valid for `config` and is not a no-op.
-fn is_open(config: &ClusterConfig, change: &Change) -> bool {
-    let changed = config.changed(change);
+fn is_applicable(config: &ClusterConfig, change: &Change) -> bool {
+    let changed = config.with_change(change);
     changed.is_ok_and(|next| ClusterConfig { number: config.number, ..next } != *config)
 }
 
 impl Approvals {
     /// Approves a change on behalf of an operator. Returns `false` if this node has too many pending approvals.
     pub(super) fn approve(&mut self, change: Change, now: u64) -> bool {
-        self.approve_until(change, now + OPERATOR_MS)
+        self.approve_until(change, now + OPERATOR_TTL_MS)
     }
 
     /// Approves a change for [`FRESH_MS`]. The caller renews the approval for as long as its reason holds.
@@ -64,9 +64,9 @@ impl Approvals {
     }
 
     /// Withdraws this node's approvals of the changes that match `predicate`. Returns whether there were any.
-    pub(super) fn withdraw(&mut self, me: NodeId, which: impl Fn(&Change) -> bool) -> bool {
-        self.signed.entry(me).or_default().retain(|it| !which(&it.change));
-        self.own.extract_if(.., |(change, _)| which(change)).count() > 0
+    pub(super) fn withdraw(&mut self, me: NodeId, predicate: impl Fn(&Change) -> bool) -> bool {
+        self.signed.entry(me).or_default().retain(|it| !predicate(&it.change));
+        self.own.extract_if(.., |(change, _)| predicate(change)).count() > 0
     }
 
     /// Signs and returns this node's approvals if they are due to be sent, and also counts them locally.
@@ -84,7 +84,7 @@ impl Approvals {
         for approvals in self.signed.values_mut() {
             approvals.retain(|approval| now < approval.at + FRESH_MS);
         }
-        self.own.retain(|(change, until)| now < *until && config.is_validator(me) && is_open(config, change));
+        self.own.retain(|(change, until)| now < *until && config.is_validator(me) && is_applicable(config, change));
         let sign =
             |(change, _): &(Change, u64)| (change.clone(), keys.sign(Purpose::Approval, &(config.number, change)));
         let signed: Vec<_> = self.own.iter().map(sign).collect();
@@ -95,7 +95,7 @@ impl Approvals {
 
     /// Records a validator's approval. An invalid signature is not misbehaviour, because it may have been made for
     /// another configuration.
-    pub(super) fn take(
+    pub(super) fn receive(
         &mut self,
         from: NodeId,
         (change, signature): (Change, Signature),
@@ -109,38 +109,38 @@ impl Approvals {
         } else if known.len() < APPROVALS_MAX
             && known.iter().all(|it| it.change != change)
             && keys.is_signed(from, Purpose::Approval, &(config.number, &change), &signature)
-            && is_open(config, &change)
+            && is_applicable(config, &change)
         {
             known.push(Approval { change, signature, at: now });
         }
     }
 
     /// Returns the changes that `node` approves, with its signatures.
-    pub(super) fn of(&self, node: NodeId) -> Vec<(Change, Signature)> {
+    pub(super) fn signed_by(&self, node: NodeId) -> Vec<(Change, Signature)> {
         self.signed.get(&node).into_iter().flatten().map(|it| (it.change.clone(), it.signature)).collect()
     }
 
     /// Returns every change that has at least one approval, with the signatures collected so far.
-    pub(super) fn all(&self) -> Vec<Approved> {
-        let mut all: Vec<Approved> = Vec::new();
+    pub(super) fn all(&self) -> Vec<ApprovedChange> {
+        let mut all: Vec<ApprovedChange> = Vec::new();
         for (node, approval) in self.signed.iter().flat_map(|(node, own)| own.iter().map(move |it| (*node, it))) {
             let signed = (node, approval.signature);
             match all.iter_mut().find(|known| known.change == approval.change) {
                 Some(known) => known.approvals.0.push(signed),
-                None => all.push(Approved { change: approval.change.clone(), approvals: Signatures(vec![signed]) }),
+                None => all.push(ApprovedChange { change: approval.change.clone(), approvals: Signatures(vec![signed]) }),
             }
         }
         all
     }
 
     /// Returns a change that a quorum has approved, if there is one.
-    pub(super) fn approved(&self, config: &ClusterConfig) -> Option<Approved> {
+    pub(super) fn approved(&self, config: &ClusterConfig) -> Option<ApprovedChange> {
         self.all().into_iter().find(|it| it.approvals.0.len() >= config.quorum())
     }
 
     /// Discards all signatures. Must be called after a configuration change, because they cover the previous
     /// configuration.
-    pub(super) fn restart(&mut self) {
+    pub(super) fn reset(&mut self) {
         self.signed.clear();
         self.send_at = 0;
     }

@@ -5,7 +5,7 @@
 //! it is at least as new as its own first read.
 
 use super::io::{GROUP, Io};
-use crate::bft_types::attest::{Answer, Floor, Question};
+use crate::bft_types::attest::{AttestResponse, Floor, AttestRequest};
 use crate::bft_types::keys::{Keys, Purpose};
 use crate::rpc::frame::{Request, Response};
 use crate::rt;
@@ -15,18 +15,18 @@ use futures::stream::FuturesUnordered;
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::lasting::command::Item;
 use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, Query, ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::peer::Way;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::peer::PeerChannel;
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::tamperlock::{ChainError, Signer};
 use mareedb_ipc::wire::{NodeId, Revision};
-use mareedb_trust::attested::{AttestedText, Held, tolerance};
+use mareedb_trust::attested::{AttestedText, KeyState, tolerance};
 use std::collections::BTreeMap;
 use std::time::Duration;
 
 /// How long a read waits for entries that are decided but not yet applied on this node.
 const APPLY_WAIT: Duration = Duration::from_millis(500);
 /// Timeout of a request to another validator.
-const ASK_LIMIT: Duration = Duration::from_millis(1_500);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// Coordinates attested reads for this node's clients, and attests reads for other validators.
 pub struct Attester {
@@ -36,8 +36,8 @@ pub struct Attester {
     pub(super) io: Io,
 }
 
-fn held(item: &Item) -> Held<'_> {
-    Held {
+fn held(item: &Item) -> KeyState<'_> {
+    KeyState {
         value: &item.value,
         create_revision: item.create_revision.0,
         mod_revision: item.mod_revision.0,
@@ -47,24 +47,24 @@ fn held(item: &Item) -> Held<'_> {
 
 impl Attester {
     async fn read(&self, key: &Bytes, min_index: u64, revision: Option<Revision>) -> Result<ReadResponse, String> {
-        let mut pause = Duration::from_millis(1);
+        let mut backoff = Duration::from_millis(1);
         loop {
             let query = Query::Get { key: key.clone(), revision };
             let read = ReadRequest { group: GROUP, epoch: 0, min_index, query };
             match self.io.link.request(StorageRequest::Read(read)).await {
-                StorageAnswer::Read(Err(ReadError::NotApplied | ReadError::FutureRevision { .. }))
-                    if pause < APPLY_WAIT => {}
-                StorageAnswer::Read(read) => return read.map_err(|error| error.to_string()),
+                StorageResponse::Read(Err(ReadError::NotApplied | ReadError::FutureRevision { .. }))
+                    if backoff < APPLY_WAIT => {}
+                StorageResponse::Read(read) => return read.map_err(|error| error.to_string()),
                 _ => return Err("storaged failed to serve the read".into()),
             }
-            rt::sleep(pause).await;
-            pause *= 2;
+            rt::sleep(backoff).await;
+            backoff *= 2;
         }
     }
 
-    fn text(&self, question: &Question, read: &ReadResponse) -> AttestedText {
+    fn text(&self, request: &AttestRequest, read: &ReadResponse) -> AttestedText {
         let cluster = self.io.cluster.to_string();
-        AttestedText::new(&cluster, &question.nonce, &question.key, read.items.first().map(held))
+        AttestedText::new(&cluster, &request.nonce, &request.key, read.items.first().map(held))
     }
 
     fn sign(&self, text: &AttestedText) -> Bytes {
@@ -75,30 +75,30 @@ impl Attester {
     ///
     /// # Errors
     /// Returns an error if the read fails, or if the request has an invalid floor or a revision below it.
-    pub async fn answer(
+    pub async fn respond(
         self,
-        question: Question,
+        request: AttestRequest,
         index: impl Future<Output = Result<u64, ConsensusError>>,
-    ) -> Result<Answer, String> {
-        let read = match question.at {
-            None => self.read(&question.key, index.await.map_err(|error| error.to_string())?, None).await?,
+    ) -> Result<AttestResponse, String> {
+        let read = match request.at {
+            None => self.read(&request.key, index.await.map_err(|error| error.to_string())?, None).await?,
             Some((revision, Floor(floor, signature))) => {
-                let is_own = self.keys.is_signed(self.me, Purpose::Floor, &(&question.nonce, floor), &signature);
+                let is_own = self.keys.is_signed(self.me, Purpose::Floor, &(&request.nonce, floor), &signature);
                 if !is_own || revision < floor {
                     return Err("the requested revision is older than this validator's first read for the nonce".into());
                 }
-                self.read(&question.key, 0, Some(revision)).await?
+                self.read(&request.key, 0, Some(revision)).await?
             }
         };
-        let floor = Floor(read.revision, self.keys.sign(Purpose::Floor, &(&question.nonce, read.revision)));
-        Ok(Answer { signature: self.sign(&self.text(&question, &read)), floor })
+        let floor = Floor(read.revision, self.keys.sign(Purpose::Floor, &(&request.nonce, read.revision)));
+        Ok(AttestResponse { signature: self.sign(&self.text(&request, &read)), floor })
     }
 
-    async fn ask(&self, node: NodeId, question: Question) -> Option<(NodeId, Answer)> {
+    async fn query_peer(&self, node: NodeId, request: AttestRequest) -> Option<(NodeId, AttestResponse)> {
         let addr = self.io.rpc.addresses().get(node)?;
-        let call = self.io.rpc.call(Way::Peer, &addr, self.io.route(self.me, node), Request::Attest(question));
-        match rt::timeout(ASK_LIMIT, call).await {
-            Ok(Ok(Response::Attest(answer))) => Some((node, answer)),
+        let call = self.io.rpc.call(PeerChannel::Peer, &addr, self.io.route(self.me, node), Request::Attest(request));
+        match rt::timeout(REQUEST_TIMEOUT, call).await {
+            Ok(Ok(Response::Attest(response))) => Some((node, response)),
             _ => None,
         }
     }
@@ -107,31 +107,31 @@ impl Attester {
     /// those that responded.
     async fn collect(
         &self,
-        question: &Question,
+        request: &AttestRequest,
         read: &ReadResponse,
-        asked: Vec<(NodeId, Option<(Revision, Floor)>)>,
+        targets: Vec<(NodeId, Option<(Revision, Floor)>)>,
     ) -> Result<Attested, BTreeMap<NodeId, Floor>> {
-        let (text, liars) = (self.text(question, read), tolerance(self.validators.len()));
-        let ask = |(node, at)| self.ask(node, Question { at, ..question.clone() });
-        let is_first = asked.iter().all(|(_, at)| at.is_none());
-        let mut answers: FuturesUnordered<_> = asked.into_iter().map(ask).collect();
+        let (text, max_faulty) = (self.text(request, read), tolerance(self.validators.len()));
+        let query_peer = |(node, at)| self.query_peer(node, AttestRequest { at, ..request.clone() });
+        let is_first = targets.iter().all(|(_, at)| at.is_none());
+        let mut responses: FuturesUnordered<_> = targets.into_iter().map(query_peer).collect();
         let (mut signatures, mut floors) = (BTreeMap::from([(self.me, self.sign(&text))]), BTreeMap::new());
         let key_of = |node| self.keys.public().get(&node).map_or(&[][..], |key| key.as_bytes());
         // The first attempt waits for all but f validators, because the client may not know the newest ones yet.
-        let awaited = self.validators.len() - 1 - liars;
-        while if is_first { floors.len() < awaited } else { signatures.len() <= liars } {
-            match answers.next().await {
-                Some(Some((node, answer))) => {
-                    floors.insert(node, answer.floor);
-                    if text.is_signed_by(key_of(node), &answer.signature) {
-                        signatures.insert(node, answer.signature);
+        let awaited = self.validators.len() - 1 - max_faulty;
+        while if is_first { floors.len() < awaited } else { signatures.len() <= max_faulty } {
+            match responses.next().await {
+                Some(Some((node, response))) => {
+                    floors.insert(node, response.floor);
+                    if text.is_signed_by(key_of(node), &response.signature) {
+                        signatures.insert(node, response.signature);
                     }
                 }
                 Some(None) => {}
                 None => break,
             }
         }
-        if signatures.len() <= liars {
+        if signatures.len() <= max_faulty {
             return Err(floors);
         }
         let signer = |node: &NodeId| Signer {
@@ -154,10 +154,10 @@ impl Attester {
         index: impl Future<Output = Result<u64, ConsensusError>>,
     ) -> Result<Attested, ChainError> {
         let index = index.await.map_err(|error| ChainError::NoQuorum(error.to_string()))?;
-        let question = Question { key, nonce, at: None };
-        let read = self.read(&question.key, index, None).await.map_err(ChainError::NotReady)?;
+        let request = AttestRequest { key, nonce, at: None };
+        let read = self.read(&request.key, index, None).await.map_err(ChainError::NotReady)?;
         let others = self.validators.iter().filter(|node| **node != self.me);
-        let mut floors = match self.collect(&question, &read, others.map(|node| (*node, None)).collect()).await {
+        let mut floors = match self.collect(&request, &read, others.map(|node| (*node, None)).collect()).await {
             Ok(attested) => return Ok(attested),
             Err(floors) => floors,
         };
@@ -167,15 +167,15 @@ impl Attester {
         let mut newest = read;
         for floor in lowest {
             if floor > newest.revision {
-                let Ok(read) = self.read(&question.key, 0, Some(floor)).await else {
+                let Ok(read) = self.read(&request.key, 0, Some(floor)).await else {
                     break;
                 };
                 newest = read;
             }
         }
         floors.retain(|_, floor| floor.0 <= newest.revision);
-        let again = floors.into_iter().map(|(node, floor)| (node, Some((newest.revision, floor))));
-        let attested = self.collect(&question, &newest, again.collect()).await;
+        let retries = floors.into_iter().map(|(node, floor)| (node, Some((newest.revision, floor))));
+        let attested = self.collect(&request, &newest, retries.collect()).await;
         attested.map_err(|_| ChainError::NoQuorum("too few validators have attested the read".into()))
     }
 }

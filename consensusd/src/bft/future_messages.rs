@@ -14,9 +14,9 @@ pub(super) const MESSAGES_MAX: usize = 32;
 const PROPOSALS_MAX: usize = 3;
 
 #[derive(Default)]
-pub(super) struct Early(BTreeMap<NodeId, VecDeque<Message>>);
+pub(super) struct FutureMessages(BTreeMap<NodeId, VecDeque<Message>>);
 
-impl Early {
+impl FutureMessages {
     pub(super) fn push(&mut self, from: NodeId, message: Message) {
         let queue = self.0.entry(from).or_default();
         if queue.contains(&message) {

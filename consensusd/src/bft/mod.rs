@@ -32,4 +32,4 @@ mod validator;
 mod vote_history;
 
 pub use io::{GROUP, Io, JOURNAL};
-pub use validator::{Surroundings, Validator};
+pub use validator::{HostState, Validator};

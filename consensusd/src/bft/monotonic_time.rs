@@ -36,9 +36,9 @@ impl Limit {
     }
 
     fn lower_for(&mut self, tip: &Tip, now: Instant) {
-        let most = tip.clock_ms() + CREDIT_MS;
-        if self.height < tip.height && self.at(now) > most {
-            (self.ms, self.since) = (most, now);
+        let max = tip.clock_ms() + CREDIT_MS;
+        if self.height < tip.height && self.at(now) > max {
+            (self.ms, self.since) = (max, now);
         }
         self.height = self.height.max(tip.height);
     }

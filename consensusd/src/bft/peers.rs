@@ -11,7 +11,7 @@ const FRESH_MS: u64 = 1_500;
 /// Time for which a peer is ignored after a protocol violation, so that it cannot cause more signature checks (BFT-14).
 const MUTED_MS: u64 = 10_000;
 /// Time for which a protocol violation is shown in the status.
-const SHOWN_MS: u64 = 600_000;
+const FAULT_SHOWN_MS: u64 = 600_000;
 
 #[derive(Default)]
 pub(super) struct Peer {
@@ -40,7 +40,7 @@ impl Peer {
     }
 
     /// Records one of the peer's own votes.
-    pub(super) fn voted(&mut self, signed: SignedVote) {
+    pub(super) fn record_vote(&mut self, signed: SignedVote) {
         if self.last_vote.is_none_or(|last| last.slot() < signed.slot()) {
             self.last_vote = Some(signed);
         }
@@ -52,11 +52,11 @@ impl Peer {
 
     /// Returns the peer's last protocol violation if it is recent.
     pub(super) fn fault(&self, now: u64) -> Option<&str> {
-        self.fault.as_ref().filter(|(_, at)| now < at + SHOWN_MS).map(|(what, _)| what.as_str())
+        self.fault.as_ref().filter(|(_, at)| now < at + FAULT_SHOWN_MS).map(|(violation, _)| violation.as_str())
     }
 
-    pub(super) fn set_fault(&mut self, what: String, now: u64) {
-        self.fault = Some((what, now));
+    pub(super) fn set_fault(&mut self, violation: String, now: u64) {
+        self.fault = Some((violation, now));
         self.faults += 1;
     }
 }
@@ -69,19 +69,19 @@ impl Peers {
         self.0.get(&node)
     }
 
-    pub(super) fn of(&mut self, node: NodeId) -> &mut Peer {
+    pub(super) fn entry(&mut self, node: NodeId) -> &mut Peer {
         self.0.entry(node).or_default()
     }
 
     /// Returns the peers that have a fresh status and are not muted.
-    pub(super) fn heard(&self, now: u64) -> impl Iterator<Item = (NodeId, &Peer, Status)> {
-        let heard = self.0.iter().filter(move |(_, peer)| !peer.is_muted(now));
-        heard.filter_map(move |(node, peer)| Some((*node, peer, peer.status(now)?)))
+    pub(super) fn active(&self, now: u64) -> impl Iterator<Item = (NodeId, &Peer, Status)> {
+        let active = self.0.iter().filter(move |(_, peer)| !peer.is_muted(now));
+        active.filter_map(move |(node, peer)| Some((*node, peer, peer.status(now)?)))
     }
 
     /// Returns the highest height that f + 1 validators claim. At least one honest validator has decided it.
-    pub(super) fn certain_height(&self, config: &ClusterConfig, now: u64) -> u64 {
-        let validators = self.heard(now).filter(|(node, ..)| config.is_validator(*node));
+    pub(super) fn confirmed_height(&self, config: &ClusterConfig, now: u64) -> u64 {
+        let validators = self.active(now).filter(|(node, ..)| config.is_validator(*node));
         let mut heights: Vec<u64> = validators.map(|(_, peer, _)| peer.height).collect();
         heights.sort_unstable_by(|a, b| b.cmp(a));
         heights.get(config.tolerance()).copied().unwrap_or(0)

@@ -23,7 +23,7 @@ struct Height {
 }
 
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct VoteStats {
     heights: BTreeMap<u64, Height>,
     /// The number of heights at which each validator missed its vote since this process started.
     pub(super) missed: BTreeMap<NodeId, u64>,
@@ -38,28 +38,28 @@ pub(super) struct Tally {
     pub(super) last_round: u32,
 }
 
-impl Tally {
+impl VoteStats {
     /// Records a vote. `tip` is the height of the last block.
-    pub(super) fn voted(&mut self, node: NodeId, height: u64, tip: u64) {
+    pub(super) fn record_vote(&mut self, node: NodeId, height: u64, tip: u64) {
         if (tip.saturating_sub(HEIGHTS)..=tip + 1).contains(&height) {
             self.heights.entry(height).or_default().voters.insert(node);
         }
     }
 
     /// Records a decision. `elapsed` is the time that this node spent on the height, if it took part.
-    pub(super) fn decided(
+    pub(super) fn record_decision(
         &mut self,
         (height, round): (u64, u32),
         commands: u64,
-        took: Option<Duration>,
+        elapsed: Option<Duration>,
         validators: impl Iterator<Item = NodeId>,
     ) {
         self.blocks += 1;
         self.commands += commands;
         self.last_round = round;
         self.rounds_failed += u64::from(round);
-        if let Some(took) = took {
-            self.decisions.record(took);
+        if let Some(elapsed) = elapsed {
+            self.decisions.record(elapsed);
             self.heights.entry(height).or_default().is_counted = true;
         }
         if let Some(settled) = self.heights.get(&height.saturating_sub(LATE_HEIGHTS)).filter(|it| it.is_counted) {
@@ -73,7 +73,7 @@ impl Tally {
     }
 
     /// Records when a height was reached.
-    pub(super) fn reached(&mut self, height: u64, now: u64) {
+    pub(super) fn record_height(&mut self, height: u64, now: u64) {
         if self.times.back().is_none_or(|(_, at)| now >= at + SAMPLE_MS) {
             self.times.push_back((height, now));
         }
@@ -83,13 +83,13 @@ impl Tally {
     }
 
     /// Returns the approximate time at which this node reached `height`, or `None` if no sample covers it yet.
-    pub(super) fn since(&self, height: u64) -> Option<u64> {
+    pub(super) fn reached_at(&self, height: u64) -> Option<u64> {
         let later = self.times.partition_point(|(sampled, _)| *sampled < height);
         self.times.get(later).map(|(_, at)| *at)
     }
 
     /// Returns whether `node` voted at each height that this node took part in, newest first.
-    pub(super) fn of(&self, node: NodeId) -> impl Iterator<Item = bool> + Clone {
+    pub(super) fn participation(&self, node: NodeId) -> impl Iterator<Item = bool> + Clone {
         let counted = self.heights.values().rev().filter(|height| height.is_counted);
         counted.map(move |height| height.voters.contains(&node))
     }

@@ -18,15 +18,15 @@ const UNVERIFIED_ROUNDS: u32 = 16;
 /// Maximum number of votes in one [`crate::bft_types::messages::Message::Dissent`].
 pub(super) const DISSENT_MAX: usize = 24;
 
-struct Kept {
+struct StoredVote {
     signed: SignedVote,
     is_verified: bool,
 }
 
 /// One vote per slot, and the evidence that no block has included yet.
 #[derive(Default)]
-pub(super) struct Witness {
-    votes: BTreeMap<Slot, Kept>,
+pub(super) struct VoteHistory {
+    votes: BTreeMap<Slot, StoredVote>,
     evidence: BTreeMap<NodeId, Evidence>,
 }
 
@@ -34,54 +34,54 @@ fn first_slot(height: u64) -> Slot {
     Slot { height, round: 0, step: Step::Propose, validator: NodeId(0) }
 }
 
-impl Witness {
+impl VoteHistory {
     /// Returns whether exactly this vote is stored, regardless of its signature.
-    pub(super) fn has(&self, vote: &Vote) -> bool {
-        self.votes.get(&vote.slot).is_some_and(|kept| kept.signed.vote == *vote)
+    pub(super) fn contains(&self, vote: &Vote) -> bool {
+        self.votes.get(&vote.slot).is_some_and(|stored| stored.signed.vote == *vote)
     }
 
     /// Returns the stored votes of a round.
     pub(super) fn of_round(&self, height: u64, round: u32) -> impl Iterator<Item = &SignedVote> {
         let from = self.votes.range(Slot { round, ..first_slot(height) }..);
-        from.take_while(move |(slot, _)| (slot.height, slot.round) == (height, round)).map(|(_, kept)| &kept.signed)
+        from.take_while(move |(slot, _)| (slot.height, slot.round) == (height, round)).map(|(_, stored)| &stored.signed)
     }
 
     /// Stores a verified vote, and records evidence if it conflicts with an earlier one.
-    pub(super) fn keep(&mut self, signed: SignedVote, keys: &Keys) {
-        let verified = Kept { signed, is_verified: true };
+    pub(super) fn insert_verified(&mut self, signed: SignedVote, keys: &Keys) {
+        let verified = StoredVote { signed, is_verified: true };
         let Some(before) = self.votes.insert(signed.slot(), verified) else {
             return;
         };
         if before.signed.vote != signed.vote && (before.is_verified || before.signed.is_signed(keys)) {
-            self.accuse(Evidence(before.signed, signed));
-            self.votes.insert(signed.slot(), Kept { is_verified: true, ..before });
+            self.add_evidence(Evidence(before.signed, signed));
+            self.votes.insert(signed.slot(), StoredVote { is_verified: true, ..before });
         }
     }
 
-    fn accuse(&mut self, evidence: Evidence) {
-        if let Entry::Vacant(place) = self.evidence.entry(evidence.slot().validator) {
-            place.insert(evidence);
+    fn add_evidence(&mut self, evidence: Evidence) {
+        if let Entry::Vacant(entry) = self.evidence.entry(evidence.slot().validator) {
+            entry.insert(evidence);
         }
     }
 
     /// Returns whether a vote's signature is valid, and stores the vote if so.
     pub(super) fn verify(&mut self, signed: &SignedVote, keys: &Keys) -> bool {
-        if self.votes.get(&signed.slot()).is_some_and(|kept| kept.is_verified && kept.signed == *signed) {
+        if self.votes.get(&signed.slot()).is_some_and(|stored| stored.is_verified && stored.signed == *signed) {
             return true;
         }
         let is_signed = signed.is_signed(keys);
         if is_signed {
-            self.keep(*signed, keys);
+            self.insert_verified(*signed, keys);
         }
         is_signed
     }
 
     /// Records a vote received directly from its validator. Most late votes are never verified. Returns `false` if the
     /// signature was checked and is invalid.
-    pub(super) fn note(&mut self, signed: SignedVote, tip: &Tip, keys: &Keys) -> bool {
+    pub(super) fn insert_unverified(&mut self, signed: SignedVote, tip: &Tip, keys: &Keys) -> bool {
         let Slot { height, round, .. } = signed.slot();
         if (tip.height.saturating_sub(HEIGHTS_KEPT)..=tip.height + 1).contains(&height) && round < UNVERIFIED_ROUNDS {
-            self.votes.entry(signed.slot()).or_insert(Kept { signed, is_verified: false });
+            self.votes.entry(signed.slot()).or_insert(StoredVote { signed, is_verified: false });
         }
         self.compare(&signed, keys)
     }
@@ -89,7 +89,7 @@ impl Witness {
     /// Compares a vote with the one stored for its slot. Returns `false` if they conflict and the new vote's signature
     /// is invalid.
     pub(super) fn compare(&mut self, signed: &SignedVote, keys: &Keys) -> bool {
-        let differs = self.votes.get(&signed.slot()).is_some_and(|kept| kept.signed.vote != signed.vote);
+        let differs = self.votes.get(&signed.slot()).is_some_and(|stored| stored.signed.vote != signed.vote);
         !differs || self.evidence.contains_key(&signed.slot().validator) || self.verify(signed, keys)
     }
 
@@ -109,46 +109,46 @@ impl Witness {
     /// Discards the votes and evidence that are outdated at `tip`.
     pub(super) fn advance(&mut self, tip: &Tip, is_validator: impl Fn(NodeId) -> bool) {
         self.votes = self.votes.split_off(&first_slot(tip.height.saturating_sub(HEIGHTS_KEPT)));
-        self.evidence.retain(|node, evidence| is_validator(*node) && tip.lacks(evidence));
+        self.evidence.retain(|node, evidence| is_validator(*node) && tip.is_new_evidence(evidence));
     }
 }
 
 /// Signs and verifies votes while the engine processes one input.
-pub(super) struct Signing<'a> {
+pub(super) struct VoteSigner<'a> {
     pub(super) me: NodeId,
     pub(super) keys: &'a Keys,
-    pub(super) witness: &'a mut Witness,
+    pub(super) history: &'a mut VoteHistory,
     /// Whether the input had an invalid signature.
     pub(super) has_forgery: bool,
     /// BFT-4: whether the input had a vote that another process signed with this node's key.
     pub(super) has_foreign_vote: bool,
 }
 
-impl<'a> Signing<'a> {
-    pub(super) fn new(me: NodeId, keys: &'a Keys, witness: &'a mut Witness) -> Signing<'a> {
-        Signing { me, keys, witness, has_forgery: false, has_foreign_vote: false }
+impl<'a> VoteSigner<'a> {
+    pub(super) fn new(me: NodeId, keys: &'a Keys, history: &'a mut VoteHistory) -> VoteSigner<'a> {
+        VoteSigner { me, keys, history, has_forgery: false, has_foreign_vote: false }
     }
 }
 
-impl Signer for Signing<'_> {
+impl Signer for VoteSigner<'_> {
     fn sign(&mut self, vote: Vote) -> SignedVote {
-        if let Some(kept) = self.witness.votes.get(&vote.slot) {
-            assert!(kept.signed.vote == vote, "BFT-1: attempted to sign {vote:?}, which conflicts with {:?}", kept.signed.vote);
-            return kept.signed;
+        if let Some(stored) = self.history.votes.get(&vote.slot) {
+            assert!(stored.signed.vote == vote, "BFT-1: attempted to sign {vote:?}, which conflicts with {:?}", stored.signed.vote);
+            return stored.signed;
         }
         let signed = vote.signed(self.keys);
-        self.witness.keep(signed, self.keys);
+        self.history.insert_verified(signed, self.keys);
         signed
     }
 
     fn is_signed(&mut self, signed: &SignedVote) -> bool {
-        if signed.slot().validator == self.me && !self.witness.has(&signed.vote) {
+        if signed.slot().validator == self.me && !self.history.contains(&signed.vote) {
             let is_signed = signed.is_signed(self.keys);
             self.has_foreign_vote |= is_signed;
             self.has_forgery |= !is_signed;
             return false;
         }
-        let is_signed = self.witness.verify(signed, self.keys);
+        let is_signed = self.history.verify(signed, self.keys);
         self.has_forgery |= !is_signed;
         is_signed
     }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// A request to a validator to read a key and sign the result.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Question {
+pub struct AttestRequest {
     /// The key.
     pub key: Bytes,
     /// The client's nonce.
@@ -23,7 +23,7 @@ pub struct Floor(pub Revision, pub Signature);
 
 /// The response to an [`AttestRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Answer {
+pub struct AttestResponse {
     /// The signature of the [`mareedb_trust::attested::AttestedText`].
     pub signature: Bytes,
     /// The revision at which the validator read the key.

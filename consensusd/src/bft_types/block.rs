@@ -26,7 +26,7 @@ const MEMBER_EXTRA_BYTES: usize = 480;
 
 /// Returns the maximum total size of a block's bundles, as measured by [`BundleHead::bytes`]. A full block fits in one
 /// message on every ring, and in one append.
-pub fn room(config: &ClusterConfig) -> usize {
+pub fn block_capacity(config: &ClusterConfig) -> usize {
     let all = usize::try_from(config.settings.block_bytes).unwrap_or(usize::MAX);
     all.saturating_sub(BLOCK_EXTRA_BYTES + MEMBER_EXTRA_BYTES * config.members().count())
 }
@@ -122,7 +122,7 @@ pub struct Bundle {
 
 /// A configuration change with its approvals. In a block, they must form a quorum.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Approved {
+pub struct ApprovedChange {
     /// The change.
     pub change: Change,
     /// Signatures over the configuration number and the change.
@@ -149,7 +149,7 @@ pub struct Header {
     /// Evidence that a validator has equivocated.
     pub evidence: Option<Box<Evidence>>,
     /// A configuration change that takes effect at the next height.
-    pub change: Option<Box<Approved>>,
+    pub change: Option<Box<ApprovedChange>>,
 }
 
 extended_format!(Header { [height, monotonic_ms], round, parent, time_ms, bundles, seals, evidence, change });
@@ -188,7 +188,7 @@ impl Block {
 
     /// Returns whether the bodies match the hashes in the header. A mismatch does not make the block invalid, because
     /// the node that relayed it may have altered the bodies. `is_known` returns whether a bundle was already checked.
-    pub fn is_whole(&self, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> bool {
+    pub fn is_complete(&self, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> bool {
         let mut bundles = self.bundles();
         self.header.bundles.len() == self.bodies.len()
             && bundles.all(|(signed, body)| is_known(signed, body) || body.hash() == signed.head.body)

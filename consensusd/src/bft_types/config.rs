@@ -2,7 +2,7 @@
 //! can change it.
 
 use super::optional_field::extended_format;
-use crate::members::{ClusterRow, Facts, NodeRow, NodeState, Rows};
+use crate::members::{ClusterRecord, NodeInfo, MemberRecord, NodeState, Metadata};
 use bytes::Bytes;
 use ed25519_dalek::VerifyingKey;
 use mareedb_config::Config;
@@ -36,7 +36,7 @@ pub struct ClusterConfig {
     /// The format level, once it is above [`FIRST_LEVEL`].
     pub raised_level: Option<u32>,
     /// All current and former members. Those that may vote form the validator set.
-    pub nodes: BTreeMap<NodeId, NodeRow>,
+    pub nodes: BTreeMap<NodeId, MemberRecord>,
     /// The settings on which all nodes must agree.
     pub settings: Settings,
     /// The client keys for each guarded prefix. One of them must sign every write under that prefix.
@@ -88,18 +88,18 @@ impl Settings {
     /// Returns the settings of a new cluster. Each is the median, which Byzantine nodes cannot move outside the range
     /// of the honest values. The block size is the minimum, so that blocks fit the smallest rings.
     pub fn agreed(all: &[&Settings]) -> Settings {
-        let middle = |of: fn(&Settings) -> u64| median(all.iter().map(|settings| of(settings)));
+        let median_of = |of: fn(&Settings) -> u64| median(all.iter().map(|settings| of(settings)));
         Settings {
             rules: Rules {
-                quota_bytes: middle(|it| it.rules.quota_bytes),
-                idempotency_keys_max: middle(|it| it.rules.idempotency_keys_max),
-                idempotency_ttl_ms: middle(|it| it.rules.idempotency_ttl_ms),
-                session_ttl_ms: middle(|it| it.rules.session_ttl_ms),
-                history_ms: middle(|it| it.rules.history_ms),
+                quota_bytes: median_of(|it| it.rules.quota_bytes),
+                idempotency_keys_max: median_of(|it| it.rules.idempotency_keys_max),
+                idempotency_ttl_ms: median_of(|it| it.rules.idempotency_ttl_ms),
+                session_ttl_ms: median_of(|it| it.rules.session_ttl_ms),
+                history_ms: median_of(|it| it.rules.history_ms),
             },
             block_bytes: all.iter().map(|it| it.block_bytes).min().unwrap_or(0),
-            page_items: middle(|it| it.page_items),
-            clock_offset_ms: middle(|it| it.clock_offset_ms),
+            page_items: median_of(|it| it.page_items),
+            clock_offset_ms: median_of(|it| it.clock_offset_ms),
         }
     }
 }
@@ -117,7 +117,7 @@ pub enum Change {
     /// Adds a node, which follows the blocks but does not vote yet.
     Add {
         /// The node's name and addresses.
-        facts: Facts,
+        facts: NodeInfo,
         /// The node's public key.
         public_key: PublicKey,
         /// The member to remove when the new node is promoted.
@@ -159,19 +159,19 @@ impl ClusterConfig {
 
     /// Returns the members: validators and joining nodes.
     pub fn members(&self) -> impl Iterator<Item = NodeId> + Clone {
-        let there = self.nodes.iter().filter(|(_, row)| row.state != NodeState::Removed);
-        there.map(|(id, _)| *id)
+        let current = self.nodes.iter().filter(|(_, record)| record.state != NodeState::Removed);
+        current.map(|(id, _)| *id)
     }
 
     /// Returns the validator set, ordered by id.
     pub fn validators(&self) -> impl Iterator<Item = NodeId> + Clone {
-        let voting = self.nodes.iter().filter(|(_, row)| row.may_vote());
+        let voting = self.nodes.iter().filter(|(_, record)| record.may_vote());
         voting.map(|(id, _)| *id)
     }
 
     /// Returns whether `node` is in the validator set.
     pub fn is_validator(&self, node: NodeId) -> bool {
-        self.nodes.get(&node).is_some_and(NodeRow::may_vote)
+        self.nodes.get(&node).is_some_and(MemberRecord::may_vote)
     }
 
     /// Returns f, the number of Byzantine validators tolerated: less than a third.
@@ -186,13 +186,13 @@ impl ClusterConfig {
 
     /// Returns a node's name for use in messages.
     pub fn name(&self, node: NodeId) -> String {
-        let row = self.nodes.get(&node);
-        row.map_or_else(|| node.to_string(), |row| row.facts.name.clone())
+        let record = self.nodes.get(&node);
+        record.map_or_else(|| node.to_string(), |record| record.info.name.clone())
     }
 
     /// Returns the membership as the metadata records that the rest of consensusd uses.
-    pub fn rows(&self) -> Rows {
-        let cluster = ClusterRow {
+    pub fn rows(&self) -> Metadata {
+        let cluster = ClusterRecord {
             changes: self.number,
             level: self.level(),
             next_level: self.level(),
@@ -200,7 +200,7 @@ impl ClusterConfig {
             next_group: 0,
             next_replica: 0,
         };
-        Rows::new(cluster, self.nodes.clone())
+        Metadata::new(cluster, self.nodes.clone())
     }
 
     fn next_node(&self) -> NodeId {
@@ -211,30 +211,30 @@ impl ClusterConfig {
     ///
     /// # Errors
     /// Returns the reason why the change is invalid.
-    pub fn changed(&self, change: &Change) -> Result<ClusterConfig, String> {
+    pub fn with_change(&self, change: &Change) -> Result<ClusterConfig, String> {
         let mut next = self.clone();
         next.number += 1;
         match change {
             Change::Add { facts, public_key, replaces } => {
-                self.check_newcomer(facts, public_key, *replaces)?;
-                let row = NodeRow {
+                self.check_new_node(facts, public_key, *replaces)?;
+                let record = MemberRecord {
                     public_key: Bytes::copy_from_slice(public_key),
                     replaces: *replaces,
-                    ..NodeRow::new(facts.clone(), NodeState::Joining)
+                    ..MemberRecord::new(facts.clone(), NodeState::Joining)
                 };
-                next.nodes.insert(self.next_node(), row);
+                next.nodes.insert(self.next_node(), record);
             }
             Change::Promote(node) => {
-                let row = next.nodes.get_mut(node).filter(|row| row.state == NodeState::Joining);
-                let row = row.ok_or("that node is not joining the cluster")?;
-                row.state = NodeState::Member;
-                if let Some(old) = row.replaces.and_then(|old| next.nodes.get_mut(&old)) {
+                let record = next.nodes.get_mut(node).filter(|record| record.state == NodeState::Joining);
+                let record = record.ok_or("that node is not joining the cluster")?;
+                record.state = NodeState::Member;
+                if let Some(old) = record.replaces.and_then(|old| next.nodes.get_mut(&old)) {
                     old.state = NodeState::Removed;
                 }
             }
             Change::Remove(node) => {
-                let row = next.nodes.get_mut(node).filter(|row| row.state != NodeState::Removed);
-                row.ok_or("that node is not a member")?.state = NodeState::Removed;
+                let record = next.nodes.get_mut(node).filter(|record| record.state != NodeState::Removed);
+                record.ok_or("that node is not a member")?.state = NodeState::Removed;
                 if next.validators().count() < BFT_VALIDATORS_MIN {
                     return Err(format!("BFT mode needs {BFT_VALIDATORS_MIN} validators: add another one first"));
                 }
@@ -253,7 +253,7 @@ impl ClusterConfig {
         Ok(next)
     }
 
-    fn check_newcomer(&self, facts: &Facts, key: &PublicKey, replaces: Option<NodeId>) -> Result<(), String> {
+    fn check_new_node(&self, facts: &NodeInfo, key: &PublicKey, replaces: Option<NodeId>) -> Result<(), String> {
         if strong_key(key).is_none() {
             return Err("the new node's public key is invalid".into());
         }
@@ -263,13 +263,13 @@ impl ClusterConfig {
         if replaces.is_some_and(|old| !self.is_validator(old)) {
             return Err("the node to replace is not a validator".into());
         }
-        for (id, row) in &self.nodes {
-            let name = &row.facts.name;
-            if row.public_key == key[..] || row.facts.incarnation == facts.incarnation {
+        for (id, record) in &self.nodes {
+            let name = &record.info.name;
+            if record.public_key == key[..] || record.info.incarnation == facts.incarnation {
                 return Err(format!("the new node uses the data directory of {name}: start it with an empty data directory"));
             }
-            let stays = row.state != NodeState::Removed && Some(*id) != replaces;
-            if stays && (*name == facts.name || row.facts.addr == facts.addr) {
+            let stays = record.state != NodeState::Removed && Some(*id) != replaces;
+            if stays && (*name == facts.name || record.info.addr == facts.addr) {
                 return Err(format!(
                     "the new node has the same name or address as {name}: change it, or add the node with --replace {name}"
                 ));

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 
 /// A member's contribution to the genesis.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct GenesisParams {
     /// The member's public key.
     pub public_key: PublicKey,
     /// The settings from the member's configuration file.
@@ -21,9 +21,9 @@ pub struct Terms {
 
 /// A message to a node that has no configuration yet, and therefore no authenticated links.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Founding {
+pub enum GenesisMessage {
     /// The sender's parameters, and the genesis signatures that it has collected.
-    Terms(Terms, BTreeMap<NodeId, Signature>),
+    Params(GenesisParams, BTreeMap<NodeId, Signature>),
     /// Notifies the receiver that it was added. Holds the cluster id and the receiver's initial configuration.
     Welcome(RandomId, ClusterConfig),
 }
@@ -31,34 +31,34 @@ pub enum Founding {
 /// A signed [`GenesisMessage`]. The key identifies the sender, because a node's incarnation is the hash of its public
 /// key.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct SignedFounding {
-    message: Founding,
+pub struct SignedGenesisMessage {
+    message: GenesisMessage,
     public_key: PublicKey,
     signature: Signature,
 }
 
-impl Founding {
+impl GenesisMessage {
     fn text(&self) -> Vec<u8> {
         [&b"maree-db/bft/founding\n"[..], &encode(self)].concat()
     }
 
     /// Signs the message with this node's key.
-    pub fn signed(self, secret: &SigningKey) -> SignedFounding {
+    pub fn signed(self, secret: &SigningKey) -> SignedGenesisMessage {
         let signature = secret.sign(&self.text());
         let (public_key, signature) =
             (secret.verifying_key().to_bytes(), Signature([*signature.r_bytes(), *signature.s_bytes()]));
-        SignedFounding { message: self, public_key, signature }
+        SignedGenesisMessage { message: self, public_key, signature }
     }
 }
 
-impl SignedFounding {
+impl SignedGenesisMessage {
     /// Returns the incarnation of the claimed sender, without verifying the signature.
     pub fn sender(&self) -> RandomId {
         incarnation_of(&self.public_key)
     }
 
     /// BFT-18: returns the message if the claimed sender has signed it.
-    pub fn verified(self) -> Option<Founding> {
+    pub fn verified(self) -> Option<GenesisMessage> {
         let Signature([r, s]) = self.signature;
         let signature = ed25519_dalek::Signature::from_components(r, s);
         strong_key(&self.public_key)?.verify_strict(&self.message.text(), &signature).ok()?;

@@ -43,7 +43,7 @@ impl Keys {
     /// Loads the public keys from `config`.
     pub fn new(config: &ClusterConfig, secret: Arc<SigningKey>) -> Keys {
         let nodes = config.nodes.iter();
-        let public = nodes.filter_map(|(id, row)| Some((*id, strong_key(&row.public_key)?)));
+        let public = nodes.filter_map(|(id, record)| Some((*id, strong_key(&record.public_key)?)));
         Keys { genesis: config.genesis, secret, public: public.collect() }
     }
 

@@ -17,11 +17,11 @@ pub struct LinkKeys {
 }
 
 /// Returns the MAC input: the sender's id, which prevents reflection attacks, and the hash of the frame.
-fn covered(from: NodeId, frame: &Hash) -> [u8; 40] {
-    let mut covered = [0; 40];
-    covered[..8].copy_from_slice(&from.0.to_be_bytes());
-    covered[8..].copy_from_slice(frame);
-    covered
+fn mac_input(from: NodeId, frame: &Hash) -> [u8; 40] {
+    let mut mac_input = [0; 40];
+    mac_input[..8].copy_from_slice(&from.0.to_be_bytes());
+    mac_input[8..].copy_from_slice(frame);
+    mac_input
 }
 
 impl LinkKeys {
@@ -38,14 +38,14 @@ impl LinkKeys {
     }
 
     /// Returns the MAC of the frame with the given SHA-256 hash, or `None` if there is no key for `to`.
-    pub fn code(&self, to: NodeId, frame: &Hash) -> Option<Hash> {
-        let code = hmac::sign(self.shared.get(&to)?, &covered(self.me, frame));
-        code.as_ref().try_into().ok()
+    pub fn mac(&self, to: NodeId, frame: &Hash) -> Option<Hash> {
+        let mac = hmac::sign(self.shared.get(&to)?, &mac_input(self.me, frame));
+        mac.as_ref().try_into().ok()
     }
 
     /// BFT-18: returns whether `mac` proves that `from` sent the frame.
-    pub fn is_from(&self, from: NodeId, frame: &[u8], code: &Hash) -> bool {
+    pub fn is_from(&self, from: NodeId, frame: &[u8], mac: &Hash) -> bool {
         let key = self.shared.get(&from);
-        key.is_some_and(|key| hmac::verify(key, &covered(from, &sha256(&[frame])), code).is_ok())
+        key.is_some_and(|key| hmac::verify(key, &mac_input(from, &sha256(&[frame])), mac).is_ok())
     }
 }

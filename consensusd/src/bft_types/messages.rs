@@ -28,12 +28,12 @@ pub enum Message {
     /// evidence of equivocation.
     Dissent(Vec<SignedVote>),
     /// Requests the receiver's height for a linearizable read. The response echoes the query number.
-    AskHeight(u64),
+    HeightRequest(u64),
     /// The response to [`Message::HeightRequest`]: the highest height at which the sender has precommitted a block or
     /// knows the decision.
     Height(u64, u64),
     /// Requests the sender's own last vote at startup. The response echoes the query number.
-    AskLastVote(u64),
+    LastVoteRequest(u64),
     /// The response to [`Message::LastVoteRequest`]: the last vote that the sender has from the receiver.
     LastVote(u64, Option<SignedVote>),
     /// Requests the blocks starting at the given log index.
@@ -42,11 +42,11 @@ pub enum Message {
     Blocks(u64, Option<Vec<(Block, Certificate)>>),
     /// Requests a snapshot of the state after the block at the given height. It is resent for as long as the snapshot
     /// is needed.
-    WantSnapshot(u64),
+    SnapshotRequest(u64),
     /// The response to [`Message::SnapshotRequest`].
-    Snapshot(u64, Offered),
+    Snapshot(u64, OfferStatus),
     /// Requests a block with a seal.
-    WantSeal,
+    SealRequest,
     /// The sender's approval of a change to the current configuration. It is resent periodically.
     Approval(Box<Change>, Signature),
     /// Notifies the receiver that it was removed from the cluster.
@@ -81,9 +81,9 @@ pub struct Status {
 
 /// The status of a snapshot request.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Offered {
+pub enum OfferStatus {
     /// The sender has no snapshot at this height and will not create one.
-    No,
+    Unavailable,
     /// The sender has pinned its state and is computing the root.
     Hashing,
     /// The snapshot can be read through the given handle.

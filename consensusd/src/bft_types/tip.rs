@@ -18,7 +18,7 @@ use std::collections::BTreeMap;
 /// Maximum logged time between two blocks, so that a halt of the cluster does not expire sessions (ONCE-1).
 pub(crate) const ELAPSED_MS_MAX: u64 = 15_000;
 /// Number of heights for which a failed proposer is skipped.
-const PASSED_OVER_HEIGHTS: u64 = 64;
+const SKIPPED_HEIGHTS: u64 = 64;
 /// Maximum number of times that [`SKIPPED_HEIGHTS`] is doubled for consecutive failures.
 const DOUBLINGS_MAX: u32 = 4;
 
@@ -84,7 +84,7 @@ pub struct BlockEnd {
 }
 
 /// A decided block, converted to log entries.
-pub struct Logged {
+pub struct LoggedBlock {
     /// The tip after the block.
     pub tip: Tip,
     /// The new configuration, if the block changes it.
@@ -98,12 +98,12 @@ fn lead(config: &ClusterConfig) -> Command {
 }
 
 /// Builds the first block, which every member derives from the genesis. It starts the chain and logs the settings.
-pub fn first_block(config: &ClusterConfig, time_ms: u64) -> Logged {
+pub fn first_block(config: &ClusterConfig, time_ms: u64) -> LoggedBlock {
     let header = Header { height: 1, parent: config.genesis, time_ms, ..Header::default() };
     let tip = Tip { height: 1, block: header.id(), time_ms, config: config.hash(), ..Tip::default() };
     let commands = [Command::Raise { level: FIRST_LEVEL }, lead(config)].map(|it| encode_command(&it));
     let (tip, entries) = entries(tip, commands.into_iter(), header, Certificate::default());
-    Logged { tip, config: None, entries }
+    LoggedBlock { tip, config: None, entries }
 }
 
 /// Returns `tip` advanced past a block's log entries, and those entries.
@@ -117,7 +117,7 @@ fn entries(
     let revision = Revision::from_unix_ms(header.time_ms);
     let mut stamped = |command: &[u8]| {
         let elapsed_ms = u32::try_from(std::mem::take(&mut tip.unlogged_ms)).unwrap_or(u32::MAX);
-        EntryBody::Normal(Stamp { revision, elapsed_ms }.on(command))
+        EntryBody::Normal(Stamp { revision, elapsed_ms }.prepend_to(command))
     };
     let mut bodies: Vec<EntryBody> = commands.map(|command| stamped(&command)).collect();
     let seal = header.seals.then(|| stamped(&encode_command(&Command::Seal)));
@@ -175,18 +175,18 @@ impl Tip {
     }
 
     /// Returns the number of the last decided bundle from `author`.
-    pub fn number_of(&self, author: NodeId) -> u64 {
+    pub fn last_bundle_number(&self, author: NodeId) -> u64 {
         self.numbers.get(&author).copied().unwrap_or(0)
     }
 
     /// Returns whether `node` is skipped as a proposer at the next height.
-    pub fn is_passed_over(&self, node: NodeId) -> bool {
+    pub fn is_skipped(&self, node: NodeId) -> bool {
         self.failures.get(&node).is_some_and(|failure| failure.until > self.height)
     }
 
     /// Returns whether `evidence` is for a decided height that is later than all recorded evidence against its
     /// validator.
-    pub fn lacks(&self, evidence: &Evidence) -> bool {
+    pub fn is_new_evidence(&self, evidence: &Evidence) -> bool {
         let (slot, known) = (evidence.slot(), self.offences.get(&evidence.slot().validator));
         slot.height <= self.height && known.is_none_or(|known| known.last.slot().height < slot.height)
     }
@@ -194,11 +194,11 @@ impl Tip {
     /// Returns the proposer order for the next height, through which its rounds cycle. The order rotates with the
     /// height. Skipped validators come last, because a dead node would otherwise cost a round in every rotation.
     pub fn proposers(&self, config: &ClusterConfig) -> Vec<NodeId> {
-        let (passed, mut order): (Vec<NodeId>, Vec<NodeId>) =
-            config.validators().partition(|node| self.is_passed_over(*node));
+        let (skipped, mut order): (Vec<NodeId>, Vec<NodeId>) =
+            config.validators().partition(|node| self.is_skipped(*node));
         let turn = self.height.checked_rem(order.len() as u64).unwrap_or(0);
         order.rotate_left(usize::try_from(turn).expect("the remainder of a length fits in usize"));
-        order.extend(passed);
+        order.extend(skipped);
         order
     }
 
@@ -206,12 +206,12 @@ impl Tip {
     ///
     /// # Panics
     /// Panics if the block has an invalid configuration change, which implies more than f Byzantine validators.
-    pub fn log(&self, config: &ClusterConfig, block: Block, certificate: Certificate) -> Logged {
+    pub fn log(&self, config: &ClusterConfig, block: Block, certificate: Certificate) -> LoggedBlock {
         let Block { header, bodies } = block;
         let change = header.change.as_ref().map(|approved| &approved.change);
-        let changed = change.map(|change| config.changed(change).expect("a decided change is valid"));
+        let changed = change.map(|change| config.with_change(change).expect("a decided change is valid"));
         let mut tip = self.clone();
-        tip.note_failures(config, header.round);
+        tip.record_failures(config, header.round);
         tip.unlogged_ms += header.clock_ms().saturating_sub(self.clock_ms()).min(ELAPSED_MS_MAX);
         let level = changed.as_ref().unwrap_or(config).level();
         tip.monotonic_ms = (level >= MONOTONIC_LEVEL).then(|| header.clock_ms());
@@ -240,22 +240,22 @@ impl Tip {
         let commands = bodies.iter().flat_map(Body::commands).flatten();
         let commands = commands.chain(for_state.as_ref().map(encode_command));
         let (tip, entries) = entries(tip, commands, header, certificate);
-        Logged { tip, config: changed, entries }
+        LoggedBlock { tip, config: changed, entries }
     }
 
     /// Marks the proposers of the rounds before `round` as failed. At most f validators are skipped at a time.
-    fn note_failures(&mut self, config: &ClusterConfig, round: u32) {
+    fn record_failures(&mut self, config: &ClusterConfig, round: u32) {
         let (proposers, round) = (self.proposers(config), round as usize);
         for failed in proposers.iter().take(round) {
             let failure = self.failures.entry(*failed).or_default();
-            failure.until = self.height + 1 + (PASSED_OVER_HEIGHTS << failure.count.min(DOUBLINGS_MAX));
+            failure.until = self.height + 1 + (SKIPPED_HEIGHTS << failure.count.min(DOUBLINGS_MAX));
             failure.count = failure.count.saturating_add(1);
         }
         self.failures.remove(&proposers[round % proposers.len()]);
         let has_just_failed = |node: &NodeId| proposers.iter().take(round).any(|it| it == node);
-        let mut passed: Vec<_> = self.failures.iter_mut().collect();
-        passed.sort_by_key(|(node, failure)| std::cmp::Reverse((has_just_failed(node), failure.until)));
-        for (_, failure) in passed.into_iter().skip(config.tolerance()) {
+        let mut skipped: Vec<_> = self.failures.iter_mut().collect();
+        skipped.sort_by_key(|(node, failure)| std::cmp::Reverse((has_just_failed(node), failure.until)));
+        for (_, failure) in skipped.into_iter().skip(config.tolerance()) {
             failure.until = 0;
         }
     }

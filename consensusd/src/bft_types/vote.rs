@@ -76,11 +76,11 @@ pub struct Signatures(pub Vec<(NodeId, Signature)>);
 
 impl Signatures {
     /// Returns whether the signers form a quorum and every signature passes `is_valid`.
-    pub fn are_quorum(&self, config: &ClusterConfig, mut is_right: impl FnMut(NodeId, Signature) -> bool) -> bool {
+    pub fn are_quorum(&self, config: &ClusterConfig, mut is_valid: impl FnMut(NodeId, Signature) -> bool) -> bool {
         let mut all = self.0.iter();
         self.0.len() >= config.quorum()
             && self.0.is_sorted_by(|one, next| one.0 < next.0)
-            && all.all(|(node, signature)| config.is_validator(*node) && is_right(*node, *signature))
+            && all.all(|(node, signature)| config.is_validator(*node) && is_valid(*node, *signature))
     }
 }
 
@@ -103,12 +103,12 @@ impl Certificate {
         mut is_signed: impl FnMut(&SignedVote) -> bool,
     ) -> bool {
         let (round, step) = (self.round, Step::Precommit);
-        let is_right = |validator, signature| {
+        let is_valid = |validator, signature| {
             let slot = Slot { height, round, step, validator };
             let vote = Vote { slot, block: Some(block), valid_round: None };
             is_signed(&SignedVote { vote, signature })
         };
-        self.precommits.are_quorum(config, is_right) || failpoint(Failpoint::CertificateBelieved)
+        self.precommits.are_quorum(config, is_valid) || failpoint(Failpoint::CertificateBelieved)
     }
 }
 
@@ -123,7 +123,7 @@ impl Evidence {
     }
 
     /// Returns whether the votes conflict and both signatures are valid.
-    pub fn is_proof(&self, keys: &Keys) -> bool {
+    pub fn is_valid(&self, keys: &Keys) -> bool {
         let Evidence(one, other) = self;
         one.slot() == other.slot() && one.vote != other.vote && one.is_signed(keys) && other.is_signed(keys)
     }

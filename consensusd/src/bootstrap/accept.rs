@@ -6,7 +6,7 @@
 //! crashes.
 
 use super::{ACCEPTED, Action, Bootstrap, IDENTITY, Message, Pending, REJECTED};
-use crate::members::{Facts, InitialCluster, Member};
+use crate::members::{NodeInfo, InitialCluster, Member};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, encode};
@@ -23,8 +23,8 @@ impl Bootstrap {
 
     /// Whether this node is free to accept a cluster.
     pub fn may_accept(&self) -> bool {
-        let writes = |name: &str| self.pending.contains_key(name);
-        self.viable_cluster().is_none() && self.identity.formed.is_none() && !writes(ACCEPTED) && !writes(IDENTITY)
+        let is_writing = |name: &str| self.pending.contains_key(name);
+        self.viable_cluster().is_none() && self.identity.formed.is_none() && !is_writing(ACCEPTED) && !is_writing(IDENTITY)
     }
 
     /// Accepts a proposal. Returns the action that saves the acceptance, which must be durable before `respond_to` gets
@@ -32,17 +32,17 @@ impl Bootstrap {
     ///
     /// # Panics
     /// Panics if [`Bootstrap::may_accept`] is false.
-    pub fn accept(&mut self, proposal: InitialCluster, answer_to: Option<String>) -> Action {
+    pub fn accept(&mut self, proposal: InitialCluster, respond_to: Option<String>) -> Action {
         assert!(self.may_accept(), "FORM-1: a node must not accept a second cluster");
         let record = NodeRecord { name: ACCEPTED.into(), value: Bytes::from(encode(&proposal)) };
         self.accepted = Some(proposal);
         self.acceptances.clear();
-        self.pending.insert(ACCEPTED.into(), Pending::Acceptance { answer_to });
+        self.pending.insert(ACCEPTED.into(), Pending::Acceptance { respond_to });
         Action::Save(record)
     }
 
     pub(super) fn form(&mut self, proposal: InitialCluster) -> Action {
-        self.refused = None;
+        self.rejection = None;
         self.identity.formed = Some(proposal);
         self.pending.insert(IDENTITY.into(), Pending::Formed);
         self.save_identity()
@@ -51,8 +51,8 @@ impl Bootstrap {
     /// Joins a cluster that has added this node, unless the node has accepted another cluster that can still form
     /// (FORM-1).
     pub(super) fn join(&mut self, cluster: InitialCluster, level: u32) -> Vec<Action> {
-        let is_last = |member: &Member| member.facts.incarnation == self.me.incarnation;
-        if !self.may_accept() || self.alone || !cluster.members.last().is_some_and(is_last) {
+        let is_last = |member: &Member| member.info.incarnation == self.me.incarnation;
+        if !self.may_accept() || self.is_single_node || !cluster.members.last().is_some_and(is_last) {
             return Vec::new();
         }
         tracing::info!(cluster = %cluster.cluster, "this node was added to a cluster");
@@ -63,41 +63,41 @@ impl Bootstrap {
     /// Proposes the accepted cluster to the members that have not responded, and forms it once all have accepted. Every
     /// member does this, so that formation does not depend on a member that is lost after accepting.
     pub(super) fn continue_forming(&mut self) -> Vec<Action> {
-        let writes = |name: &str| self.pending.contains_key(name);
-        if writes(ACCEPTED) || writes(IDENTITY) {
+        let is_writing = |name: &str| self.pending.contains_key(name);
+        if is_writing(ACCEPTED) || is_writing(IDENTITY) {
             return Vec::new();
         }
         let Some(accepted) = self.viable_cluster().cloned() else {
             return Vec::new();
         };
         // The founder accepted the cluster before it proposed it.
-        let founder = accepted.members[0].facts.incarnation;
+        let founder = accepted.members[0].info.incarnation;
         self.acceptances.extend([self.me.incarnation, founder]);
-        let unanswered: Vec<Action> = accepted
+        let proposals: Vec<Action> = accepted
             .members
             .iter()
-            .filter(|member| !self.acceptances.contains(&member.facts.incarnation))
+            .filter(|member| !self.acceptances.contains(&member.info.incarnation))
             .map(|member| {
                 let propose = Message::Propose(accepted.clone());
-                Action::Send(self.current_addr(&member.facts).to_owned(), propose)
+                Action::Send(self.current_addr(&member.info).to_owned(), propose)
             })
             .collect();
-        if unanswered.is_empty() {
+        if proposals.is_empty() {
             return vec![self.form(accepted)];
         }
-        unanswered
+        proposals
     }
 
     /// Whether a member's address or name has changed since the cluster was proposed.
-    fn has_changed(&self, member: &Facts) -> bool {
-        let others = self.hellos.values().map(|hello| &hello.facts);
+    fn has_changed(&self, member: &NodeInfo) -> bool {
+        let others = self.hellos.values().map(|hello| &hello.info);
         let mut known = others.chain([&self.me]);
-        known.any(|facts| facts.incarnation == member.incarnation && facts != member)
+        known.any(|info| info.incarnation == member.incarnation && info != member)
     }
 
-    fn current_addr<'a>(&'a self, member: &'a Facts) -> &'a str {
-        let mut known = self.hellos.values().map(|hello| &hello.facts);
-        let now = known.find(|facts| facts.incarnation == member.incarnation);
+    fn current_addr<'a>(&'a self, member: &'a NodeInfo) -> &'a str {
+        let mut known = self.hellos.values().map(|hello| &hello.info);
+        let now = known.find(|info| info.incarnation == member.incarnation);
         &now.unwrap_or(member).addr
     }
 
@@ -111,10 +111,10 @@ impl Bootstrap {
         if proposal.member(self.me.incarnation).is_none() || self.pending.contains_key(IDENTITY) {
             return Vec::new();
         }
-        let answer = |message| vec![Action::Send(addr.to_owned(), message)];
+        let respond = |message| vec![Action::Send(addr.to_owned(), message)];
         if self.rejected.contains(&cluster) {
             // FORM-1: this rejection may not be durable yet.
-            return if self.pending.contains_key(REJECTED) { Vec::new() } else { answer(Message::Rejected(cluster)) };
+            return if self.pending.contains_key(REJECTED) { Vec::new() } else { respond(Message::Rejected(cluster)) };
         }
         if let Some(accepted) = &self.accepted
             && accepted.cluster == cluster
@@ -123,22 +123,22 @@ impl Bootstrap {
                 return Vec::new();
             }
             self.accepted_by(incarnation, cluster);
-            return answer(Message::Accepted(cluster));
+            return respond(Message::Accepted(cluster));
         }
         if self.identity.formed.is_some() {
-            return answer(Message::Rejected(cluster));
+            return respond(Message::Rejected(cluster));
         }
         let sender = proposal.member(incarnation);
-        let has_moved = sender.is_some_and(|sender| sender.facts.addr != addr);
-        let mut members = proposal.members.iter().map(|member| &member.facts);
+        let has_moved = sender.is_some_and(|sender| sender.info.addr != addr);
+        let mut members = proposal.members.iter().map(|member| &member.info);
         if has_moved || members.any(|member| self.has_changed(member)) {
             // The other members could not reach the node at its old address.
             return self.reject(cluster, addr);
         }
-        if self.may_accept() && self.left_out().is_some() {
+        if self.may_accept() && self.existing_cluster().is_some() {
             return self.reject(cluster, addr);
         }
-        if self.misfit(proposal.members.iter().map(|member| &member.facts)).is_some() {
+        if self.peers_mismatch(proposal.members.iter().map(|member| &member.info)).is_some() {
             return Vec::new();
         }
         if self.may_accept() {
@@ -157,21 +157,21 @@ impl Bootstrap {
             return Vec::new();
         }
         self.rejected.insert(cluster);
-        let answer_to = addr.to_owned();
-        let pending = Pending::Rejection { cluster, answer_to };
+        let respond_to = addr.to_owned();
+        let pending = Pending::Rejection { cluster, respond_to };
         self.pending.insert(REJECTED.into(), pending);
         vec![Action::Save(NodeRecord { name: REJECTED.into(), value: Bytes::from(encode(&self.rejected)) })]
     }
 
     /// Whether a response concerns the cluster that this node accepted and comes from one of its members.
-    fn is_members_answer(&self, incarnation: RandomId, cluster: RandomId) -> bool {
+    fn is_member_response(&self, incarnation: RandomId, cluster: RandomId) -> bool {
         self.accepted
             .as_ref()
             .is_some_and(|accepted| accepted.cluster == cluster && accepted.member(incarnation).is_some())
     }
 
     pub(super) fn accepted_by(&mut self, incarnation: RandomId, cluster: RandomId) {
-        if self.is_members_answer(incarnation, cluster) {
+        if self.is_member_response(incarnation, cluster) {
             self.acceptances.insert(incarnation);
         }
     }
@@ -179,7 +179,7 @@ impl Bootstrap {
     /// Records that a node has permanently rejected a cluster, which therefore cannot form.
     pub(super) fn rejected_by(&mut self, incarnation: RandomId, cluster: RandomId) {
         if self.identity.formed.is_none()
-            && self.is_members_answer(incarnation, cluster)
+            && self.is_member_response(incarnation, cluster)
             && self.rejected.insert(cluster)
         {
             tracing::info!(%cluster, "the proposed cluster cannot form: a member has accepted another cluster");

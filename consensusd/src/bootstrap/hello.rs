@@ -1,8 +1,8 @@
 //! Handles hello messages, which establish which nodes have met and whether they can form a cluster.
 
-use super::mode::deciders;
+use super::mode::where_to_run;
 use super::{Action, Bootstrap, LastHello, Message};
-use crate::members::{Facts, NodeState, Rows};
+use crate::members::{NodeInfo, NodeState, Metadata};
 use crate::rpc::peers::PEERS_MAX;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::hello::Reason;
@@ -14,18 +14,18 @@ fn waiting(message: String) -> Forming {
     Forming { message, awaited: Vec::new() }
 }
 
-fn not_a_member(cluster: RandomId, node: &Facts, is_bft: bool) -> Reason {
-    let (name, addr, deciders) = (&node.name, &node.addr, deciders(is_bft));
+fn not_a_member(cluster: RandomId, node: &NodeInfo, is_bft: bool) -> Reason {
+    let (name, addr, where_to_run) = (&node.name, &node.addr, where_to_run(is_bft));
     Reason {
         code: "WAITING_FOR_ADD_NODE".into(),
         message: format!(
-            "'{name}' is not a member of the existing cluster {cluster}. To add it, run on {deciders}: maree-db-cli cluster add-node {addr}. If it should form a separate cluster, correct its cluster.peers, or its cluster.name if discovery is enabled"
+            "'{name}' is not a member of the existing cluster {cluster}. To add it, run on {where_to_run}: maree-db-cli cluster add-node {addr}. If it should form a separate cluster, correct its cluster.peers, or its cluster.name if discovery is enabled"
         ),
     }
 }
 
 /// Builds the reason for waiting on a cluster whose members are all unreachable. `by` is the node that remembers it.
-fn absent_cluster(cluster: RandomId, by: &Facts) -> Reason {
+fn absent_cluster(cluster: RandomId, by: &NodeInfo) -> Reason {
     Reason {
         code: "WAITING_FOR_ADD_NODE".into(),
         message: format!(
@@ -35,8 +35,8 @@ fn absent_cluster(cluster: RandomId, by: &Facts) -> Reason {
     }
 }
 
-fn label(facts: &Facts) -> String {
-    format!("{} ({})", facts.name, facts.addr)
+fn label(info: &NodeInfo) -> String {
+    format!("{} ({})", info.name, info.addr)
 }
 
 impl Bootstrap {
@@ -44,23 +44,23 @@ impl Bootstrap {
     pub(super) fn is_met(&self, addr: &str) -> bool {
         let by_dialling = self.dialled.get(addr).is_some_and(|node| {
             node.incarnation == self.me.incarnation
-                || self.hellos.values().any(|hello| hello.facts.incarnation == node.incarnation)
+                || self.hellos.values().any(|hello| hello.info.incarnation == node.incarnation)
         });
         by_dialling || addr == self.me.addr || self.hellos.contains_key(addr)
     }
 
-    fn answers_at(&self, addr: &str, facts: &Facts) -> bool {
+    fn responds_at(&self, addr: &str, info: &NodeInfo) -> bool {
         let node = self.dialled.get(addr);
-        node.is_some_and(|node| node.incarnation == facts.incarnation)
+        node.is_some_and(|node| node.incarnation == info.incarnation)
     }
 
     /// Whether a node responds at its advertised address, which is the one that members dial.
-    pub(super) fn is_reachable(&self, facts: &Facts) -> bool {
-        facts.incarnation == self.me.incarnation || self.answers_at(&facts.addr, facts)
+    pub(super) fn is_reachable(&self, info: &NodeInfo) -> bool {
+        info.incarnation == self.me.incarnation || self.responds_at(&info.addr, info)
     }
 
     /// Returns the cluster of a dialled node if it has already formed without this node.
-    pub(super) fn left_out_of(&self) -> Option<RandomId> {
+    pub(super) fn visible_existing_cluster(&self) -> Option<RandomId> {
         let accepted = self.accepted.as_ref().map(|accepted| accepted.cluster);
         let clusters = self.dialled.values().filter_map(|node| node.cluster);
         let mut others = clusters.filter(|cluster| Some(*cluster) != accepted);
@@ -69,10 +69,10 @@ impl Bootstrap {
 
     /// Returns the reason why `node` must wait to be added to an existing cluster that this node knows of. The members
     /// of that cluster dial only each other, so they cannot send the reason themselves.
-    pub(super) fn left_out_reason(&self, node: &Facts) -> Option<Reason> {
-        let present = self.left_out_of();
-        let absent = || Some(absent_cluster(self.left_out()?, &self.me));
-        present.map(|cluster| not_a_member(cluster, node, self.is_bft)).or_else(absent)
+    pub(super) fn existing_cluster_reason(&self, node: &NodeInfo) -> Option<Reason> {
+        let current = self.visible_existing_cluster();
+        let absent = || Some(absent_cluster(self.existing_cluster()?, &self.me));
+        current.map(|cluster| not_a_member(cluster, node, self.is_bft)).or_else(absent)
     }
 
     /// Returns what bootstrap is waiting for, or `None` if the cluster is formed.
@@ -88,9 +88,9 @@ impl Bootstrap {
         let missing = accepted
             .members
             .iter()
-            .map(|member| &member.facts)
-            .filter(|facts| !self.acceptances.contains(&facts.incarnation));
-        let awaited: Vec<String> = missing.clone().map(|facts| facts.addr.clone()).collect();
+            .map(|member| &member.info)
+            .filter(|info| !self.acceptances.contains(&info.incarnation));
+        let awaited: Vec<String> = missing.clone().map(|info| info.addr.clone()).collect();
         if awaited.is_empty() {
             return Some(waiting("all members have accepted the cluster".into()));
         }
@@ -107,16 +107,16 @@ impl Bootstrap {
     /// Builds this node's hello message.
     pub fn hello(&self) -> Message {
         // A node that is not at its advertised address would propose a cluster in which the others cannot reach it.
-        let known = self.hellos.values().map(|hello| &hello.facts);
-        let reachable = known.filter(|facts| self.is_reachable(facts));
-        let mut met: BTreeSet<RandomId> = reachable.map(|facts| facts.incarnation).collect();
+        let known = self.hellos.values().map(|hello| &hello.info);
+        let reachable = known.filter(|info| self.is_reachable(info));
+        let mut met: BTreeSet<RandomId> = reachable.map(|info| info.incarnation).collect();
         met.insert(self.me.incarnation);
         Message::Hello {
-            facts: self.me.clone(),
+            info: self.me.clone(),
             met,
             peers: self.peers.clone(),
             cluster: self.formed().map(|formed| formed.cluster),
-            at_least: self.at_least,
+            min_members: self.min_members,
         }
     }
 
@@ -125,11 +125,11 @@ impl Bootstrap {
     fn absent(&self) -> BTreeMap<&str, BTreeSet<&str>> {
         let own = (&self.peers, self.me.name.as_str());
         let hellos = self.hellos.values();
-        let theirs = hellos.map(|hello| (&hello.peers, hello.facts.name.as_str()));
+        let theirs = hellos.map(|hello| (&hello.peers, hello.info.name.as_str()));
         let mut absent: BTreeMap<&str, BTreeSet<&str>> = BTreeMap::new();
         for (peers, name) in theirs.chain([own]) {
             let awaited = peers.iter();
-            for peer in awaited.filter(|peer| !self.is_met(peer) && !self.is_elsewhere(peer)) {
+            for peer in awaited.filter(|peer| !self.is_met(peer) && !self.is_foreign(peer)) {
                 absent.entry(peer).or_default().insert(name);
             }
         }
@@ -140,12 +140,12 @@ impl Bootstrap {
     ///
     /// # Errors
     /// Returns what bootstrap is waiting for, and which node's configuration requires it.
-    pub(super) fn agreed_members(&self) -> Result<Vec<Facts>, Forming> {
+    pub(super) fn agreed_members(&self) -> Result<Vec<NodeInfo>, Forming> {
         if let Some((conflict, _)) = &self.addr_conflict {
             return Err(waiting(conflict.clone()));
         }
-        if self.left_out().is_some()
-            && let Some(reason) = self.left_out_reason(&self.me)
+        if self.existing_cluster().is_some()
+            && let Some(reason) = self.existing_cluster_reason(&self.me)
         {
             return Err(waiting(reason.message));
         }
@@ -170,11 +170,11 @@ impl Bootstrap {
             });
         }
         let hellos = self.hellos.values();
-        let mut members: Vec<Facts> = hellos.map(|hello| hello.facts.clone()).collect();
+        let mut members: Vec<NodeInfo> = hellos.map(|hello| hello.info.clone()).collect();
         members.push(self.me.clone());
         members.sort();
         for (at, one) in members.iter().enumerate() {
-            let copy = |other: &&Facts| other.incarnation == one.incarnation;
+            let copy = |other: &&NodeInfo| other.incarnation == one.incarnation;
             if let Some(other) = members[at + 1..].iter().find(copy) {
                 return Err(waiting(format!(
                     "{} and {} are running on copies of the same data directory: stop one of them and empty its directory",
@@ -191,27 +191,27 @@ impl Bootstrap {
             }
         }
         let others = self.hellos.values();
-        let others = others.map(|hello| (hello.at_least, hello.facts.name.as_str()));
-        let own = (self.at_least, self.me.name.as_str());
-        let (at_least, name) = others.fold(own, |most, one| if one.0 > most.0 { one } else { most });
-        if members.len() < at_least as usize {
+        let others = others.map(|hello| (hello.min_members, hello.info.name.as_str()));
+        let own = (self.min_members, self.me.name.as_str());
+        let (min_members, name) = others.fold(own, |most, one| if one.0 > most.0 { one } else { most });
+        if members.len() < min_members as usize {
             let count = match members.len() {
                 1 => "1 node is".to_owned(),
                 count => format!("{count} nodes are"),
             };
             let setting = if self.is_bft { "bft_mode" } else { "replication_factor" };
-            return Err(waiting(format!("{count} present, but cluster.{setting} on {name} requires {at_least}")));
+            return Err(waiting(format!("{count} present, but cluster.{setting} on {name} requires {min_members}")));
         }
-        if let Some(why) = self.misfit(members.iter()) {
-            return Err(waiting(why));
+        if let Some(mismatch) = self.peers_mismatch(members.iter()) {
+            return Err(waiting(mismatch));
         }
         for hello in self.hellos.values() {
-            let sender = label(&hello.facts);
+            let sender = label(&hello.info);
             if let Some(cluster) = hello.cluster {
                 let message = format!("{sender} already belongs to cluster {cluster}");
                 return Err(waiting(message));
             }
-            let unmet = members.iter().find(|facts| !hello.met.contains(&facts.incarnation));
+            let unmet = members.iter().find(|info| !hello.met.contains(&info.incarnation));
             if let Some(unmet) = unmet {
                 let message = format!("waiting for {sender} to connect to {}", label(unmet));
                 return Err(waiting(message));
@@ -223,8 +223,8 @@ impl Bootstrap {
         }
         match members.windows(2).find(|two| two[0].name == two[1].name) {
             Some(two) => Err(waiting(format!("{} and {} have the same cluster.node_id: change it on one of them", label(&two[0]), label(&two[1])))),
-            None => match self.awaits_newcomers(&members) {
-                Some(waits) => Err(waits),
+            None => match self.quiet_period_status(&members) {
+                Some(status) => Err(status),
                 None => Ok(members),
             },
         }
@@ -239,16 +239,16 @@ impl Bootstrap {
     }
 
     pub(super) fn hello_received(&mut self, mut hello: LastHello, now: u64) -> Vec<Action> {
-        let facts = hello.facts.clone();
-        if facts.incarnation == self.me.incarnation {
+        let info = hello.info.clone();
+        if info.incarnation == self.me.incarnation {
             // In BFT mode any node could make this claim. A real clone is detected by its votes (BFT-4).
-            if facts.addr != self.me.addr && !(self.is_bft && self.formed().is_some()) {
-                self.refused = Some((
+            if info.addr != self.me.addr && !(self.is_bft && self.formed().is_some()) {
+                self.rejection = Some((
                     Reason {
                         code: "DUPLICATE_INCARNATION".into(),
                         message: format!(
                             "the node at {} is running on a copy of this node's data directory: stop the node that uses the copy, and keep the original",
-                            facts.addr
+                            info.addr
                         ),
                     },
                     now,
@@ -257,121 +257,121 @@ impl Bootstrap {
             // Otherwise the hello is from this node, which is listed among its own peers.
             return Vec::new();
         }
-        let refuse = |reason| vec![Action::Send(facts.addr.clone(), Message::Refuse(reason))];
+        let reject = |reason| vec![Action::Send(info.addr.clone(), Message::Refuse(reason))];
         if let Some(formed) = self.formed() {
-            let rows = self.rows.clone().unwrap_or_else(|| Rows::of(formed));
+            let metadata = self.metadata.clone().unwrap_or_else(|| Metadata::initial(formed));
             let is_ours = hello.cluster.is_none_or(|cluster| cluster == formed.cluster);
-            let directory = rows.with_directory(facts.incarnation).filter(|_| is_ours);
-            if let Some((id, row)) = directory {
-                let answer = match row.state {
+            let directory = metadata.by_incarnation(info.incarnation).filter(|_| is_ours);
+            if let Some((id, record)) = directory {
+                let response = match record.state {
                     NodeState::Removed => Message::Removed(formed.cluster),
                     _ if hello.cluster.is_some() => return Vec::new(),
                     NodeState::Joining => {
-                        Message::Join { cluster: rows.invitation(formed.cluster, id), level: rows.cluster.level }
+                        Message::Join { cluster: metadata.invitation(formed.cluster, id), level: metadata.cluster.level }
                     }
                     _ => Message::Formed(formed.clone()),
                 };
-                return vec![Action::Send(facts.addr.clone(), answer)];
+                return vec![Action::Send(info.addr.clone(), response)];
             }
-            let known = rows.named(&facts.name);
+            let known = metadata.by_name(&info.name);
             return match (hello.cluster, known) {
-                (Some(other), _) if other != formed.cluster => refuse(Reason {
+                (Some(other), _) if other != formed.cluster => reject(Reason {
                     code: "FOREIGN_CLUSTER".into(),
                     message: format!(
                         "the data directory of '{}' belongs to cluster {other}, but the node at {} belongs to cluster {}: correct cluster.peers",
-                        facts.name, self.me.addr, formed.cluster
+                        info.name, self.me.addr, formed.cluster
                     ),
                 }),
-                (_, Some(_)) => refuse(Reason {
+                (_, Some(_)) => reject(Reason {
                     code: "EMPTY_DIRECTORY".into(),
                     message: format!(
                         "'{}' is a member of cluster {} with a different data directory: put the original directory back. If it is permanently lost, run on {}: maree-db-cli cluster add-node {} --replace {}. This requires a quorum; if most members have lost their directories, see docs/runbooks/lost-majority.md. If two nodes have the same name, change cluster.node_id on this one",
-                        facts.name,
+                        info.name,
                         formed.cluster,
-                        deciders(self.is_bft),
-                        facts.addr,
-                        facts.name
+                        where_to_run(self.is_bft),
+                        info.addr,
+                        info.name
                     ),
                 }),
-                (_, None) => refuse(not_a_member(formed.cluster, &facts, self.is_bft)),
+                (_, None) => reject(not_a_member(formed.cluster, &info, self.is_bft)),
             };
         }
-        if self.is_elsewhere(&facts.addr) {
+        if self.is_foreign(&info.addr) {
             return Vec::new();
         }
-        if self.left_out().is_some() {
+        if self.existing_cluster().is_some() {
             // This lets a new node learn of the cluster even while all of its members are down.
-            let reason = self.left_out_reason(&facts);
+            let reason = self.existing_cluster_reason(&info);
             let reason = reason.filter(|_| hello.cluster.is_none());
-            return reason.map_or_else(Vec::new, refuse);
+            return reason.map_or_else(Vec::new, reject);
         }
-        if facts.name == self.me.name
+        if info.name == self.me.name
             || self
                 .hellos
                 .values()
-                .any(|other| other.facts.name == facts.name && other.facts.incarnation != facts.incarnation)
+                .any(|other| other.info.name == info.name && other.info.incarnation != info.incarnation)
         {
-            self.refused = Some((
+            self.rejection = Some((
                 Reason {
                     code: "NAME_TAKEN".into(),
                     message: format!(
                         "two nodes are named '{}', one of them at {}: give each a unique cluster.node_id",
-                        facts.name, facts.addr
+                        info.name, info.addr
                     ),
                 },
                 now,
             ));
         }
-        if facts.addr == self.me.addr {
+        if info.addr == self.me.addr {
             let own = self.me.name.clone();
-            self.set_addr_conflict(&facts.name, &own, &facts.addr, now);
+            self.set_addr_conflict(&info.name, &own, &info.addr, now);
             return Vec::new();
         }
-        let last = self.hellos.get(&facts.addr);
-        let last = last.map(|last| (last.facts.clone(), last.previous));
+        let last = self.hellos.get(&info.addr);
+        let last = last.map(|last| (last.info.clone(), last.previous));
         if let Some((last, previous)) = last {
-            if last.incarnation == facts.incarnation {
+            if last.incarnation == info.incarnation {
                 hello.previous = previous;
             } else {
                 // A node with a new data directory replaces the old one only once. If the two alternate, both are
                 // running.
-                if previous == Some(facts.incarnation) {
-                    self.set_addr_conflict(&facts.name, &last.name, &facts.addr, now);
+                if previous == Some(info.incarnation) {
+                    self.set_addr_conflict(&info.name, &last.name, &info.addr, now);
                 }
                 hello.previous = Some(last.incarnation);
             }
         }
         if let Some(cluster) = hello.cluster {
-            self.set_cluster_of(facts.incarnation, cluster);
+            self.set_cluster_of(info.incarnation, cluster);
         }
-        let few = hello.peers.len() <= PEERS_MAX && hello.met.len() <= PEERS_MAX + 1;
-        if few && self.has_room(&facts) {
-            self.note_newcomer(facts.incarnation, now);
-            self.hellos.insert(facts.addr.clone(), hello);
-        } else if !std::mem::replace(&mut self.warned_of_crowd, true) {
+        let is_within_limits = hello.peers.len() <= PEERS_MAX && hello.met.len() <= PEERS_MAX + 1;
+        if is_within_limits && self.reserve_hello_slot(&info) {
+            self.record_hello(info.incarnation, now);
+            self.hellos.insert(info.addr.clone(), hello);
+        } else if !std::mem::replace(&mut self.warned_of_hello_limit, true) {
             // Log only once, because any host can trigger this repeatedly.
             tracing::warn!(
-                addr = facts.addr,
+                addr = info.addr,
                 "ignoring some hellos: they come from or list more nodes than a cluster can have"
             );
         }
         Vec::new()
     }
 
-    pub(super) fn is_configured(&self, facts: &Facts) -> bool {
-        self.peers.iter().any(|peer| *peer == facts.addr || self.answers_at(peer, facts))
+    pub(super) fn is_configured(&self, info: &NodeInfo) -> bool {
+        self.peers.iter().any(|peer| *peer == info.addr || self.responds_at(peer, info))
     }
 
     /// Returns whether a node's hello can be stored. If the table is full, a configured node evicts an unconfigured
     /// one.
-    fn has_room(&mut self, facts: &Facts) -> bool {
-        if self.hellos.len() < PEERS_MAX || self.hellos.contains_key(&facts.addr) {
+    fn reserve_hello_slot(&mut self, info: &NodeInfo) -> bool {
+        if self.hellos.len() < PEERS_MAX || self.hellos.contains_key(&info.addr) {
             return true;
         }
-        let mut known = self.hellos.values().map(|hello| &hello.facts);
+        let mut known = self.hellos.values().map(|hello| &hello.info);
         let unconfigured = known.find(|other| !self.is_configured(other));
-        match unconfigured.map(|facts| facts.addr.clone()) {
-            Some(addr) if self.is_configured(facts) => self.hellos.remove(&addr).is_some(),
+        match unconfigured.map(|info| info.addr.clone()) {
+            Some(addr) if self.is_configured(info) => self.hellos.remove(&addr).is_some(),
             _ => false,
         }
     }

@@ -22,10 +22,10 @@ pub struct NodeKey {
 }
 
 impl NodeKey {
-    pub(super) fn draw(first_level: u32, draw: &mut dyn FnMut() -> RandomId) -> NodeKey {
+    pub(super) fn generate(first_level: u32, random_id: &mut dyn FnMut() -> RandomId) -> NodeKey {
         let mut secret = [0; 32];
-        secret[..16].copy_from_slice(&draw().0.to_le_bytes());
-        secret[16..].copy_from_slice(&draw().0.to_le_bytes());
+        secret[..16].copy_from_slice(&random_id().0.to_le_bytes());
+        secret[16..].copy_from_slice(&random_id().0.to_le_bytes());
         NodeKey { secret, first_level }
     }
 
@@ -101,7 +101,7 @@ mod tests {
     use crate::testing::formed;
 
     #[test]
-    fn an_identity_has_its_level_behind_it_unless_that_is_0() {
+    fn identity_is_followed_by_a_nonzero_level() {
         let identity = Identity { incarnation: RandomId(8), name: "n".into(), formed: Some(formed()) };
         let old = encode_identity(&identity, 0);
         assert_eq!(decode::<Identity>(&old).unwrap(), identity);
@@ -113,13 +113,13 @@ mod tests {
     }
 
     #[test]
-    fn a_key_has_the_bytes_that_it_always_had() {
+    fn key_encoding_is_stable() {
         let mut number = 0;
-        let mut draw = || {
+        let mut random_id = || {
             number += 1;
             RandomId(number)
         };
-        let key = NodeKey::draw(1, &mut draw);
+        let key = NodeKey::generate(1, &mut random_id);
         let mut bytes = [0; 33];
         (bytes[0], bytes[16], bytes[32]) = (1, 2, 1);
         assert_eq!(encode(&key), bytes);

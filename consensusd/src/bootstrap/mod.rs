@@ -21,7 +21,7 @@ pub use records::{
     recovered_without, removed,
 };
 
-use crate::members::{Facts, InitialCluster, Member, Rows, incarnation_of};
+use crate::members::{NodeInfo, InitialCluster, Member, Metadata, incarnation_of};
 use crate::rpc::peers::PEERS_MAX;
 use discovery::Discovery;
 use mareedb_config::Config;
@@ -42,7 +42,7 @@ pub enum Message {
     /// Introduces the sender and lists the nodes that it has met.
     Hello {
         /// The sender.
-        facts: Facts,
+        info: NodeInfo,
         /// Incarnations that sent a hello recently and are reachable at their advertised addresses, including the
         /// sender's.
         met: BTreeSet<RandomId>,
@@ -51,7 +51,7 @@ pub enum Message {
         /// The sender's cluster, if it has one.
         cluster: Option<RandomId>,
         /// Smallest number of members that the sender accepts.
-        at_least: u32,
+        min_members: u32,
     },
     /// Asks the receiver to accept this cluster, which the sender has accepted.
     Propose(InitialCluster),
@@ -76,7 +76,7 @@ pub enum Message {
 
 impl Message {
     /// Whether releases before 0.2 understand this message.
-    pub fn is_old(&self) -> bool {
+    pub fn is_legacy(&self) -> bool {
         !matches!(self, Message::Rejected(_) | Message::Join { .. } | Message::Removed(_))
     }
 }
@@ -92,17 +92,17 @@ pub enum Action {
 
 /// The bootstrap state machine of one node.
 pub struct Bootstrap {
-    me: Facts,
+    me: NodeInfo,
     /// The addresses in `cluster.peers` and the discovered ones.
     peers: Vec<String>,
     /// Present if `cluster.auto_discover` is enabled.
     discovery: Option<Discovery>,
-    at_least: u32,
+    min_members: u32,
     is_bft: bool,
     /// The mode record, if it still has to be written.
     mode_record: Option<NodeRecord>,
     /// Whether this is a single-node cluster, which ignores other nodes until it is formed.
-    alone: bool,
+    is_single_node: bool,
     identity: Identity,
     /// The cluster's format level, as recorded in the data directory.
     level: u32,
@@ -111,7 +111,7 @@ pub struct Bootstrap {
     signing_key: std::sync::Arc<ed25519_dalek::SigningKey>,
     recovery: Option<Recovery>,
     /// The cluster metadata, once this node has read it.
-    rows: Option<Rows>,
+    metadata: Option<Metadata>,
     accepted: Option<InitialCluster>,
     /// Clusters that cannot form because this node or another member has rejected them.
     rejected: BTreeSet<RandomId>,
@@ -120,12 +120,12 @@ pub struct Bootstrap {
     dialled: BTreeMap<String, DialledNode>,
     /// Members that have accepted the same cluster as this node.
     acceptances: BTreeSet<RandomId>,
-    refused: Option<(Reason, u64)>,
+    rejection: Option<(Reason, u64)>,
     addr_conflict: Option<(String, u64)>,
-    warned_of_crowd: bool,
+    warned_of_hello_limit: bool,
     /// Records that are being written, by name.
     pending: BTreeMap<String, Pending>,
-    draw: Box<dyn FnMut() -> RandomId + Send>,
+    random_id: Box<dyn FnMut() -> RandomId + Send>,
 }
 
 struct DialledNode {
@@ -135,11 +135,11 @@ struct DialledNode {
 
 /// See [`Message::Hello`].
 struct LastHello {
-    facts: Facts,
+    info: NodeInfo,
     met: BTreeSet<RandomId>,
     peers: Vec<String>,
     cluster: Option<RandomId>,
-    at_least: u32,
+    min_members: u32,
     at: u64,
     /// The node that previously advertised the same address.
     previous: Option<RandomId>,
@@ -158,9 +158,9 @@ enum Pending {
     /// The key is being written.
     Key,
     /// An acceptance is being written, and will then be reported to this address.
-    Acceptance { answer_to: Option<String> },
+    Acceptance { respond_to: Option<String> },
     /// A rejection is being written, and will then be reported to this address.
-    Rejection { cluster: RandomId, answer_to: String },
+    Rejection { cluster: RandomId, respond_to: String },
 }
 
 impl Bootstrap {
@@ -176,7 +176,7 @@ impl Bootstrap {
         addr: &str,
         rest_addr: &str,
         records: &[NodeRecord],
-        mut draw: Box<dyn FnMut() -> RandomId + Send>,
+        mut random_id: Box<dyn FnMut() -> RandomId + Send>,
     ) -> Result<Bootstrap, Reason> {
         let record = |wanted: &str| records.iter().find(|record| record.name == wanted);
         let damaged = record_damaged;
@@ -200,8 +200,8 @@ impl Bootstrap {
                 level = saved_level;
                 let settled = accepted.is_some() || identity.formed.is_some();
                 // A recreated container has a new host name.
-                let keeps = settled && config.cluster.node_id.is_none();
-                let renamed = identity.name != name && !keeps;
+                let keeps_stored_name = settled && config.cluster.node_id.is_none();
+                let renamed = identity.name != name && !keeps_stored_name;
                 if renamed && settled {
                     return Err(Reason {
                         code: "NAME_CHANGED".into(),
@@ -216,15 +216,15 @@ impl Bootstrap {
                 }
                 (identity, renamed)
             }
-            None => (Identity { incarnation: draw(), name: name.to_owned(), formed: None }, true),
+            None => (Identity { incarnation: random_id(), name: name.to_owned(), formed: None }, true),
         };
         if let Some(record) = record(REMOVED) {
             let cluster = decode(&record.value).map_err(|_| damaged(REMOVED))?;
             return Err(removed(cluster, &identity.name, config.cluster.bft_mode));
         }
-        let recovery = Recovery::of(records, &identity).filter(|_| !config.cluster.bft_mode);
+        let recovery = Recovery::from_records(records, &identity).filter(|_| !config.cluster.bft_mode);
         if let Some(recovery) = &recovery {
-            unwritten |= recovery.begin(&mut identity);
+            unwritten |= recovery.start(&mut identity);
         }
         if let Some(record) = record(RECOVERED_WITHOUT) {
             let (cluster, by): (RandomId, String) = decode(&record.value).map_err(|_| damaged(RECOVERED_WITHOUT))?;
@@ -241,7 +241,7 @@ impl Bootstrap {
         if accepted.as_ref().is_some_and(empty) {
             return Err(damaged(ACCEPTED));
         }
-        let key = key.unwrap_or_else(|| NodeKey::draw(if is_new { LEVEL } else { 0 }, &mut draw));
+        let key = key.unwrap_or_else(|| NodeKey::generate(if is_new { LEVEL } else { 0 }, &mut random_id));
         let is_bft = config.cluster.bft_mode;
         let is_settled = accepted.is_some() || identity.formed.is_some();
         let mode_record = mode::check(records, is_bft, is_settled)?;
@@ -249,38 +249,38 @@ impl Bootstrap {
             let own = incarnation_of(key.signing_key().verifying_key().as_bytes());
             unwritten |= std::mem::replace(&mut identity.incarnation, own) != own;
         }
-        let me = Facts {
+        let me = NodeInfo {
             name: identity.name.clone(),
             incarnation: identity.incarnation,
             addr: addr.to_owned(),
             rest_addr: rest_addr.to_owned(),
         };
-        let alone = !config.cluster.enabled;
-        let discovers = config.cluster.auto_discover && !alone;
+        let is_single_node = !config.cluster.enabled;
+        let discovers = config.cluster.auto_discover && !is_single_node;
         let mut bootstrap = Bootstrap {
-            peers: if alone { Vec::new() } else { config.cluster.peers.clone() },
+            peers: if is_single_node { Vec::new() } else { config.cluster.peers.clone() },
             discovery: discovers.then(|| Discovery::new(&config.cluster, records)),
-            at_least: mode::members_min(&config.cluster),
+            min_members: mode::members_min(&config.cluster),
             is_bft,
             mode_record,
-            alone,
+            is_single_node,
             me,
             identity,
             level,
             signing_key: key.signing_key(),
             key,
             recovery,
-            rows: None,
+            metadata: None,
             accepted,
             rejected,
             hellos: BTreeMap::new(),
             dialled: BTreeMap::new(),
             acceptances: BTreeSet::new(),
-            refused: None,
+            rejection: None,
             addr_conflict: None,
-            warned_of_crowd: false,
+            warned_of_hello_limit: false,
             pending: BTreeMap::new(),
-            draw,
+            random_id,
         };
         if record(KEY).is_none() {
             bootstrap.pending.insert(KEY.into(), Pending::Unwritten);
@@ -293,16 +293,16 @@ impl Bootstrap {
 
     /// Returns the members in the metadata, or else the initial members. Empty until the cluster is formed.
     fn members(&self) -> Vec<Member> {
-        match (&self.rows, &self.identity.formed) {
-            (Some(rows), _) => rows.members(),
+        match (&self.metadata, &self.identity.formed) {
+            (Some(metadata), _) => metadata.members(),
             (None, Some(formed)) => formed.members.clone(),
             (None, None) => Vec::new(),
         }
     }
 
     /// Sets the cluster metadata.
-    pub fn set_rows(&mut self, rows: Rows) {
-        self.rows = Some(rows);
+    pub fn set_metadata(&mut self, metadata: Metadata) {
+        self.metadata = Some(metadata);
     }
 
     /// Id of this node's data directory.
@@ -319,7 +319,7 @@ impl Bootstrap {
     }
 
     /// This node's name, incarnation and addresses.
-    pub fn facts(&self) -> &Facts {
+    pub fn info(&self) -> &NodeInfo {
         &self.me
     }
 
@@ -336,7 +336,7 @@ impl Bootstrap {
     /// MEM-7: whether this node is an initial member, which initialises the logs of its groups. A node added later has
     /// accepted no proposal for this cluster. It receives the logs from the others, because it would otherwise be a
     /// quorum on its own.
-    pub fn is_first_member(&self) -> bool {
+    pub fn is_initial_member(&self) -> bool {
         let accepted = self.accepted.as_ref().map(|accepted| accepted.cluster);
         self.formed().is_some_and(|formed| accepted == Some(formed.cluster))
     }
@@ -344,8 +344,8 @@ impl Bootstrap {
     /// Whether this node proposed the cluster. The founder campaigns immediately in new groups.
     pub fn is_founder(&self) -> bool {
         let me = self.me.incarnation;
-        let is_first = |formed: &InitialCluster| formed.members[0].facts.incarnation == me;
-        self.is_first_member() && self.formed().is_some_and(is_first)
+        let is_first = |formed: &InitialCluster| formed.members[0].info.incarnation == me;
+        self.is_initial_member() && self.formed().is_some_and(is_first)
     }
 
     /// Returns the addresses to send hellos to. Once the cluster is formed, these are the other members. Before that,
@@ -354,22 +354,22 @@ impl Bootstrap {
     pub fn targets(&self) -> BTreeSet<String> {
         if self.identity.formed.is_some() {
             let members = self.members().into_iter();
-            let addrs = members.map(|member| member.facts.addr);
+            let addrs = members.map(|member| member.info.addr);
             return addrs.filter(|addr| *addr != self.me.addr).collect();
         }
         let (configured, others): (Vec<&LastHello>, Vec<&LastHello>) =
-            self.hellos.values().partition(|hello| self.is_configured(&hello.facts));
+            self.hellos.values().partition(|hello| self.is_configured(&hello.info));
         let hellos = configured.into_iter().chain(others);
-        let named = hellos.flat_map(|hello| [&hello.facts.addr].into_iter().chain(&hello.peers));
+        let named = hellos.flat_map(|hello| [&hello.info.addr].into_iter().chain(&hello.peers));
         // Before a restart, this node may have known some members only from other nodes' hellos.
         let members = self.accepted.iter().flat_map(|accepted| &accepted.members);
-        let mut once = BTreeSet::new();
+        let mut unique = BTreeSet::new();
         self.peers
             .iter()
-            .chain(members.map(|member| &member.facts.addr))
+            .chain(members.map(|member| &member.info.addr))
             .chain(named)
-            .filter(|addr| **addr != self.me.addr && !self.is_elsewhere(addr))
-            .filter(|addr| once.insert(*addr))
+            .filter(|addr| **addr != self.me.addr && !self.is_foreign(addr))
+            .filter(|addr| unique.insert(*addr))
             .take(PEERS_MAX)
             .cloned()
             .collect()
@@ -385,19 +385,19 @@ impl Bootstrap {
     }
 
     /// Records why this node cannot participate. Has no effect once its cluster is formed.
-    pub fn refuse(&mut self, reason: Reason, now: u64) {
+    pub fn set_rejection(&mut self, reason: Reason, now: u64) {
         // Some members may not know yet that this node was added.
         if self.identity.formed.is_none() {
-            if self.refused().is_none_or(|before| before.code != reason.code) {
+            if self.rejection().is_none_or(|before| before.code != reason.code) {
                 tracing::warn!(code = %reason.code, "{}", reason.message);
             }
-            self.refused = Some((reason, now));
+            self.rejection = Some((reason, now));
         }
     }
 
     /// Returns why this node cannot participate, according to its own checks or a recent message from another node.
-    pub fn refused(&self) -> Option<&Reason> {
-        self.refused.as_ref().map(|(reason, _)| reason)
+    pub fn rejection(&self) -> Option<&Reason> {
+        self.rejection.as_ref().map(|(reason, _)| reason)
     }
 
     fn save_identity(&self) -> Action {
@@ -407,14 +407,14 @@ impl Bootstrap {
     /// Continues bootstrap after the named record has become durable.
     pub fn saved(&mut self, name: &str) -> Vec<Action> {
         match self.pending.remove(name) {
-            Some(Pending::Acceptance { answer_to: Some(addr) }) => match &self.accepted {
+            Some(Pending::Acceptance { respond_to: Some(addr) }) => match &self.accepted {
                 // FORM-1: respond only once the acceptance is durable.
                 Some(accepted) => vec![Action::Send(addr, Message::Accepted(accepted.cluster))],
                 None => Vec::new(),
             },
             // FORM-1: respond only once the rejection is durable.
-            Some(Pending::Rejection { cluster, answer_to }) => {
-                vec![Action::Send(answer_to, Message::Rejected(cluster))]
+            Some(Pending::Rejection { cluster, respond_to }) => {
+                vec![Action::Send(respond_to, Message::Rejected(cluster))]
             }
             _ => {
                 if name == recovery::DONE {
@@ -431,8 +431,8 @@ impl Bootstrap {
         if let Some(discovery) = &mut self.discovery {
             discovery.tick(now);
         }
-        if self.refused.as_ref().is_some_and(|(_, at)| now.saturating_sub(*at) > 3 * SILENCE_MS) {
-            self.refused = None;
+        if self.rejection.as_ref().is_some_and(|(_, at)| now.saturating_sub(*at) > 3 * SILENCE_MS) {
+            self.rejection = None;
         }
         if self.addr_conflict.as_ref().is_some_and(|(_, at)| now.saturating_sub(*at) > SILENCE_MS) {
             self.addr_conflict = None;
@@ -460,19 +460,19 @@ impl Bootstrap {
         if self.formed().is_some() {
             return actions;
         }
-        let left_out = self.left_out_of();
-        actions.extend(self.note_left_out(left_out, now));
-        if self.refused.is_none() {
-            let reason = self.left_out_reason(&self.me);
-            self.refused = reason.map(|reason| (reason, now));
+        let existing_cluster = self.visible_existing_cluster();
+        actions.extend(self.record_existing_cluster(existing_cluster, now));
+        if self.rejection.is_none() {
+            let reason = self.existing_cluster_reason(&self.me);
+            self.rejection = reason.map(|reason| (reason, now));
         }
         if self.may_accept()
             && let Ok(members) = self.agreed_members()
             && members[0].incarnation == self.me.incarnation
         {
             let proposal = InitialCluster {
-                cluster: (self.draw)(),
-                members: members.into_iter().zip(1..).map(|(facts, id)| Member { id: NodeId(id), facts }).collect(),
+                cluster: (self.random_id)(),
+                members: members.into_iter().zip(1..).map(|(info, id)| Member { id: NodeId(id), info }).collect(),
             };
             actions.push(self.accept(proposal, None));
             return actions;
@@ -483,12 +483,12 @@ impl Bootstrap {
 
     /// Handles a message from the node with the given address and incarnation.
     pub fn message(&mut self, addr: &str, incarnation: RandomId, message: Message, now: u64) -> Vec<Action> {
-        if self.alone && self.formed().is_none() || self.mode_record.is_some() {
+        if self.is_single_node && self.formed().is_none() || self.mode_record.is_some() {
             return Vec::new();
         }
         match message {
-            Message::Hello { facts, met, peers, cluster, at_least } => {
-                self.hello_received(LastHello { facts, met, peers, cluster, at_least, at: now, previous: None }, now)
+            Message::Hello { info, met, peers, cluster, min_members } => {
+                self.hello_received(LastHello { info, met, peers, cluster, min_members, at: now, previous: None }, now)
             }
             Message::Propose(proposal) => self.proposal_received(addr, incarnation, proposal),
             Message::Accepted(cluster) => {
@@ -500,8 +500,8 @@ impl Bootstrap {
                 Vec::new()
             }
             Message::Formed(proposal) => {
-                let mine = self.accepted.as_ref() == Some(&proposal) && !self.pending.contains_key(ACCEPTED);
-                if mine && self.identity.formed.is_none() && !self.pending.contains_key(IDENTITY) {
+                let is_accepted = self.accepted.as_ref() == Some(&proposal) && !self.pending.contains_key(ACCEPTED);
+                if is_accepted && self.identity.formed.is_none() && !self.pending.contains_key(IDENTITY) {
                     vec![self.form(proposal)]
                 } else {
                     Vec::new()
@@ -513,7 +513,7 @@ impl Bootstrap {
             // Handled by the host, which knows whether the sender is a member.
             Message::Removed(_) => Vec::new(),
             Message::Refuse(reason) => {
-                self.refuse(reason, now);
+                self.set_rejection(reason, now);
                 Vec::new()
             }
         }

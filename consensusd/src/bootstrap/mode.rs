@@ -1,7 +1,7 @@
 //! The consensus mode, Raft or BFT. All nodes of a cluster use the same mode, and their data directories record it.
 
 use super::{Action, Bootstrap};
-use crate::members::{Facts, InitialCluster};
+use crate::members::{NodeInfo, InitialCluster};
 use bytes::Bytes;
 use mareedb_config::Cluster;
 use mareedb_config::bounds::BFT_VALIDATORS_MIN;
@@ -26,7 +26,7 @@ fn name(is_bft: bool) -> &'static str {
 }
 
 /// Describes the nodes on which an operator must run a membership command.
-pub(super) fn deciders(is_bft: bool) -> &'static str {
+pub(super) fn where_to_run(is_bft: bool) -> &'static str {
     if is_bft { "a quorum of the members" } else { "any member" }
 }
 
@@ -76,7 +76,7 @@ impl Bootstrap {
     /// FORM-5: in BFT mode, returns why `members` do not match this node's `cluster.peers`, if they do not. Without
     /// this check, one node could invent any number of members. One of seven nodes may be unlisted, as in the
     /// clustering guide.
-    pub(super) fn misfit<'a>(&self, members: impl Iterator<Item = &'a Facts> + Clone) -> Option<String> {
+    pub(super) fn peers_mismatch<'a>(&self, members: impl Iterator<Item = &'a NodeInfo> + Clone) -> Option<String> {
         let is_member = |addr: &String| {
             let dialled = self.dialled.get(addr);
             *addr == self.me.addr
@@ -96,7 +96,7 @@ impl Bootstrap {
     }
 
     /// Joins a cluster in BFT mode, after more nodes have vouched for it than can be Byzantine.
-    pub fn welcomed(&mut self, cluster: InitialCluster, level: u32) -> Option<Action> {
+    pub fn join_bft(&mut self, cluster: InitialCluster, level: u32) -> Option<Action> {
         self.join(cluster, level).pop()
     }
 }

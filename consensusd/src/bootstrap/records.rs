@@ -46,11 +46,11 @@ pub fn record_damaged(name: &str) -> Reason {
 
 /// Builds the reason shown by a node that was removed from its cluster.
 pub fn removed(cluster: RandomId, name: &str, is_bft: bool) -> Reason {
-    let deciders = super::mode::deciders(is_bft);
+    let where_to_run = super::mode::where_to_run(is_bft);
     Reason {
         code: "REMOVED".into(),
         message: format!(
-            "'{name}' was removed from cluster {cluster} and no longer serves requests; its files are kept. To add it again as a new node, stop it, empty its data directory, start it, and run on {deciders}: maree-db-cli cluster add-node ADDR"
+            "'{name}' was removed from cluster {cluster} and no longer serves requests; its files are kept. To add it again as a new node, stop it, empty its data directory, start it, and run on {where_to_run}: maree-db-cli cluster add-node ADDR"
         ),
     }
 }

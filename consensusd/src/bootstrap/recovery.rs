@@ -36,7 +36,7 @@ pub(super) struct Recovery {
 
 impl Recovery {
     /// Reads the recovery state from the records. A malformed record is ignored, because the file may contain anything.
-    pub(super) fn of(records: &[NodeRecord], identity: &Identity) -> Option<Recovery> {
+    pub(super) fn from_records(records: &[NodeRecord], identity: &Identity) -> Option<Recovery> {
         let request = |name: &str| -> Option<Request> {
             let record = records.iter().find(|record| record.name == name)?;
             decode(&record.value).ok()
@@ -44,15 +44,15 @@ impl Recovery {
         let (wanted, done) = (request(REQUEST), request(DONE));
         let cluster = identity.formed.as_ref()?.cluster;
         let is_ours = |request: &Request| [request.before, request.cluster].contains(&cluster);
-        let begun = wanted.filter(|wanted| is_ours(wanted) && done != Some(*wanted));
-        match (begun, done) {
+        let in_progress = wanted.filter(|wanted| is_ours(wanted) && done != Some(*wanted));
+        match (in_progress, done) {
             (Some(request), _) => Some(Recovery { request, is_done: false }),
             (None, done) => done.filter(is_ours).map(|request| Recovery { request, is_done: true }),
         }
     }
 
     /// Makes this node the only member. Returns whether the identity has changed.
-    pub(super) fn begin(&self, identity: &mut Identity) -> bool {
+    pub(super) fn start(&self, identity: &mut Identity) -> bool {
         let Some(formed) = identity.formed.as_ref() else {
             return false;
         };

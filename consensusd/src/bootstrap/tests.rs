@@ -8,8 +8,8 @@ fn started(peers: &[String]) -> Bootstrap {
     let mut config = Config::default();
     config.cluster.enabled = true;
     config.cluster.peers = peers.to_vec();
-    let draw = Box::new(|| RandomId(1));
-    let mut bootstrap = Bootstrap::new(&config, "node1", "10.0.0.1:7001", "rest", &[], draw).unwrap();
+    let random_id = Box::new(|| RandomId(1));
+    let mut bootstrap = Bootstrap::new(&config, "node1", "10.0.0.1:7001", "rest", &[], random_id).unwrap();
     bootstrap.tick(0);
     bootstrap.saved(IDENTITY);
     bootstrap
@@ -17,29 +17,29 @@ fn started(peers: &[String]) -> Bootstrap {
 
 /// Until a cluster is formed, any host can send hellos that list arbitrary addresses.
 #[test]
-fn a_bounded_number_of_strangers_is_remembered_beside_configured_nodes() {
+fn unknown_nodes_are_bounded_and_do_not_displace_configured_ones() {
     let own = ["node2:7001".to_owned(), "node3:7001".to_owned(), "node4:7001".to_owned()];
     let mut bootstrap = started(&own);
     let hello = |addr: &str, incarnation: RandomId, peers: Vec<String>| Message::Hello {
-        facts: Facts { name: addr.to_owned(), incarnation, addr: addr.to_owned(), rest_addr: String::new() },
+        info: NodeInfo { name: addr.to_owned(), incarnation, addr: addr.to_owned(), rest_addr: String::new() },
         met: BTreeSet::new(),
         peers,
         cluster: None,
-        at_least: 3,
+        min_members: 3,
     };
     let send_hello = |bootstrap: &mut Bootstrap, addr: &str, number: u128, peers: Vec<String>| {
         let incarnation = RandomId(number);
         bootstrap.connected(addr, incarnation, None);
-        let answer = bootstrap.message(addr, incarnation, hello(addr, incarnation, peers), 0);
-        assert_eq!(answer, []);
+        let response = bootstrap.message(addr, incarnation, hello(addr, incarnation, peers), 0);
+        assert_eq!(response, []);
     };
     for number in 0..1_000 {
         let named = (0..3).map(|peer| format!("10.2.{number}.{peer}:7001"));
-        let stranger = format!("10.1.{number}:7001");
-        send_hello(&mut bootstrap, &stranger, 1_000 + number, named.collect());
+        let unknown_node = format!("10.1.{number}:7001");
+        send_hello(&mut bootstrap, &unknown_node, 1_000 + number, named.collect());
     }
-    let crowd: Vec<String> = (0..=PEERS_MAX).map(|peer| format!("10.3.{peer}")).collect();
-    send_hello(&mut bootstrap, &own[2], 4, crowd);
+    let too_many_peers: Vec<String> = (0..=PEERS_MAX).map(|peer| format!("10.3.{peer}")).collect();
+    send_hello(&mut bootstrap, &own[2], 4, too_many_peers);
     assert!(!bootstrap.is_met(&own[2]), "the hello lists too many peers");
     // Configured nodes are remembered even if their configured and advertised addresses differ.
     send_hello(&mut bootstrap, &own[0], 2, vec!["10.9.9.9:7001".into()]);
@@ -62,11 +62,11 @@ fn only_members_acceptances_are_remembered() {
     let InitialCluster { cluster, members } = formed();
     bootstrap.accept(formed(), None);
     bootstrap.saved(ACCEPTED);
-    let member = &members[1].facts;
+    let member = &members[1].info;
     bootstrap.message(&member.addr, member.incarnation, Message::Accepted(cluster), 0);
     for number in 0..1_000 {
-        let stranger = RandomId(u128::MAX - number);
-        bootstrap.message("10.9.9.9:7001", stranger, Message::Accepted(cluster), 0);
+        let unknown_node = RandomId(u128::MAX - number);
+        bootstrap.message("10.9.9.9:7001", unknown_node, Message::Accepted(cluster), 0);
     }
     assert!(bootstrap.acceptances.contains(&member.incarnation));
     assert!(bootstrap.acceptances.len() <= 3);

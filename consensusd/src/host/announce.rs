@@ -6,7 +6,7 @@ use super::view::{Sources, lags, view};
 use crate::bootstrap::{Bootstrap, recovered_without};
 use crate::raft::State;
 use crate::rpc::frame::{Frame, LeaderReport};
-use mareedb_ipc::Counted;
+use mareedb_ipc::HistogramSnapshot;
 use mareedb_ipc::wire::bft::{ValidatorVotes, Votes};
 use mareedb_ipc::wire::gateway::{FromConsensus, Target};
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
@@ -38,13 +38,13 @@ pub(super) struct Announcer {
     /// Defers the next check for leadership changes.
     batch: Timer,
     appends: Timer,
-    sent_appends: Vec<(NodeId, Counted)>,
+    sent_appends: Vec<(NodeId, HistogramSnapshot)>,
 }
 
 impl Announcer {
     pub(super) fn new() -> Announcer {
         Announcer {
-            run: u64::try_from(RandomId::draw().0 >> 64).expect("the upper half of a u128 fits in u64"),
+            run: u64::try_from(RandomId::generate().0 >> 64).expect("the upper half of a u128 fits in u64"),
             sent_view: None,
             leadership: Vec::new(),
             sent_targets: None,
@@ -61,7 +61,7 @@ impl Announcer {
         self.run
     }
 
-    pub(super) fn build_at_once(&mut self) {
+    pub(super) fn build_now(&mut self) {
         self.build.expire();
     }
 
@@ -69,7 +69,7 @@ impl Announcer {
         self.build.within(now, after_ms);
     }
 
-    pub(super) fn ping_at_once(&mut self) {
+    pub(super) fn ping_now(&mut self) {
         self.ping.expire();
     }
 
@@ -103,7 +103,7 @@ impl Host {
         }
         let ping = Frame::Ping { run: self.announcer.run, report };
         let limits =
-            Frame::Limits { leadership: self.takes_leadership(), command_bytes: self.rpc.command_limit().own() as u64 };
+            Frame::Limits { leadership: self.accepts_leadership(), command_bytes: self.rpc.command_limit().own() as u64 };
         let report = self.report().map(|report| Frame::Report(report.encode()));
         for addr in self.member_addrs() {
             let hello = self.peers.get(&addr).and_then(|peer| peer.hello.as_ref());
@@ -125,16 +125,16 @@ impl Host {
         if !self.announcer.appends.fires(now, APPENDS_MS) {
             return;
         }
-        let mut appends: BTreeMap<NodeId, Counted> = BTreeMap::new();
+        let mut appends: BTreeMap<NodeId, HistogramSnapshot> = BTreeMap::new();
         for replica in self.groups.all() {
             let members = replica.raft().members();
-            for (follower, counted) in replica.raft().timeline().appends() {
-                if let Some(place) = members.place(follower) {
-                    appends.entry(place.node).or_default().add(&counted);
+            for (follower, histogram) in replica.raft().timeline().append_latencies() {
+                if let Some(location) = members.location(follower) {
+                    appends.entry(location.node).or_default().add(&histogram);
                 }
             }
         }
-        let appends: Vec<(NodeId, Counted)> = appends.into_iter().collect();
+        let appends: Vec<(NodeId, HistogramSnapshot)> = appends.into_iter().collect();
         if appends != self.announcer.sent_appends {
             self.announcer.sent_appends.clone_from(&appends);
             self.replies.send(&FromConsensus::Appends(appends));
@@ -170,7 +170,7 @@ impl Host {
             self.report_soon(now);
         }
         // Building the view costs a few microseconds per partition.
-        let partitions = self.cluster.rows().map_or(0, |rows| rows.partitions.len() as u64);
+        let partitions = self.cluster.metadata().map_or(0, |metadata| metadata.partitions.len() as u64);
         self.announcer.build.start(now, partitions.clamp(BUILD_MS, VIEW_MS));
         let mut rejected_by = self.peers.rejected_by();
         rejected_by.retain(|addr| self.expects_member_at(addr));
@@ -179,19 +179,19 @@ impl Host {
             (None, []) => None,
             (None, by) => Some(rejected(by)),
         };
-        let alone = self.cluster.why_alone(&self.config);
+        let single_node = self.cluster.single_node_reason(&self.config);
         let moved = self.has_moved().then(|| moved(self.cluster.addr()));
-        let apart = alone.or(moved);
+        let isolation_reason = single_node.or(moved);
         let mut view = view(&Sources {
             me: self.cluster.identity(),
             bootstrap: self.cluster.bootstrap(),
             addresses: self.rpc.addresses(),
-            rows: self.cluster.rows(),
+            metadata: self.cluster.metadata(),
             draining: self.is_draining(),
             waiting: self.waiting_nodes(),
             moved: self.moved_members(now),
             members: self.cluster.members(),
-            refused: self.cluster.refused().or(rejected.as_ref()).or(apart.as_ref()),
+            rejection: self.cluster.rejection().or(rejected.as_ref()).or(isolation_reason.as_ref()),
             replicas: self.groups.by_id(),
             leaders: self.partitions.leaders(),
             peers: &self.peers,
@@ -205,13 +205,13 @@ impl Host {
             clock_ahead: self.clocks.is_ahead(),
             now,
         });
-        if self.rows.read_at().is_some() {
+        if self.metadata.read_at().is_some() {
             // The metadata has been read, so a missing policy means that no records exist yet.
             view.access.get_or_insert_default();
         }
-        self.note_leader(&view, now);
-        self.show_validator(&mut view);
-        if apart.is_some() {
+        self.record_leader(&view, now);
+        self.add_validator_status(&mut view);
+        if isolation_reason.is_some() {
             view.ready = false;
             // Keep the meta group so that members can still be added.
             view.groups.retain(|group| group.id.is_meta());
@@ -227,7 +227,7 @@ impl Host {
         if has_changed || announcer.view.is_due(now) {
             if has_changed {
                 // Let a new leader report the lag of all nodes immediately.
-                announcer.ping_at_once();
+                announcer.ping_now();
             }
             announcer.view.start(now, VIEW_MS);
             self.replies.send(&FromConsensus::View(Box::new(view.clone())));
@@ -241,11 +241,11 @@ impl Host {
         }
         let targets = self.targets(now).into_iter();
         let target = |(addr, node): (String, _)| {
-            let member = self.cluster.others().filter(|member| member.facts.addr == addr).last();
-            Target { member: member.map(|it| (it.facts.name.clone(), it.facts.incarnation)), addr, node }
+            let member = self.cluster.others().filter(|member| member.info.addr == addr).last();
+            Target { member: member.map(|it| (it.info.name.clone(), it.info.incarnation)), addr, node }
         };
         let targets: Vec<Target> = targets.map(target).collect();
-        let predecessors = self.cluster.rows().into_iter().flat_map(|rows| rows.predecessors.iter().copied());
+        let predecessors = self.cluster.metadata().into_iter().flat_map(|metadata| metadata.predecessors.iter().copied());
         let own = self.cluster.bootstrap().and_then(Bootstrap::recovered_from);
         let current = (self.cluster.identity(), targets, predecessors.chain(own).collect::<Vec<_>>());
         if self.announcer.sent_targets.as_ref() != Some(&current) {

@@ -19,13 +19,13 @@ const LEADERLESS_MS: u64 = 2_000;
 const SETTLE_MS: u64 = 3_000;
 
 #[derive(Default)]
-pub(super) struct ClockWatch {
+pub(super) struct ClockMonitor {
     offsets: Offsets,
     round_trips: RoundTrips,
     /// How far this node's clock is ahead of a majority, if the offset exceeds the limit.
     ahead_ms: Option<u64>,
     /// Set while all groups have leaders and this node's clock is ahead or it otherwise avoids leadership.
-    bars_campaigns: bool,
+    blocks_campaigns: bool,
     led: usize,
     /// When this node last became the leader of a group.
     leading_since: u64,
@@ -33,22 +33,22 @@ pub(super) struct ClockWatch {
     report: Timer,
 }
 
-impl ClockWatch {
+impl ClockMonitor {
     /// Creates a monitor with the offset from the previous run, which holds until a majority of clocks disproves it.
-    pub(super) fn restored(ahead_ms: Option<u64>) -> ClockWatch {
-        ClockWatch { ahead_ms, ..ClockWatch::default() }
+    pub(super) fn restored(ahead_ms: Option<u64>) -> ClockMonitor {
+        ClockMonitor { ahead_ms, ..ClockMonitor::default() }
     }
 
     pub(super) fn is_ahead(&self) -> bool {
         self.ahead_ms.is_some()
     }
 
-    pub(super) fn check_at_once(&mut self) {
+    pub(super) fn check_now(&mut self) {
         self.check.expire();
     }
 
-    pub(super) fn bars_campaigns(&self) -> bool {
-        self.bars_campaigns
+    pub(super) fn blocks_campaigns(&self) -> bool {
+        self.blocks_campaigns
     }
 
     pub(super) fn round_trips(&self) -> &RoundTrips {
@@ -67,22 +67,22 @@ impl Host {
     /// Checks the clock. A leader that is more than `cluster.max_clock_offset_ms` ahead of a majority transfers
     /// leadership and does not campaign until its clock agrees again. Otherwise its revisions, and all later ones,
     /// would follow the wrong clock.
-    pub(super) fn watch_clock(&mut self, now: u64) {
+    pub(super) fn monitor_clock(&mut self, now: u64) {
         if !self.clocks.check.is_due(now) {
             return;
         }
         let ahead = self.compare_clock(now);
         self.clocks.ahead_ms = ahead;
-        let held_ms = self.clock.watch(ahead);
-        self.board.set(Gauge::ClockHeldMs, held_ms);
+        let held_ms = self.clock.update_skew(ahead);
+        self.status_page.set(Gauge::ClockHeldMs, held_ms);
         // A leader whose clock is ahead is better than none: revisions do not follow that clock.
         let has_leader = |replica: &Replica| {
             replica.raft().leading_term().is_some() || replica.leader_silence_ms() < u128::from(LEADERLESS_MS)
         };
-        let is_reluctant = ahead.is_some() || self.is_reluctant();
-        let bars_campaigns = is_reluctant && self.groups.all().all(has_leader);
-        if bars_campaigns != self.clocks.bars_campaigns {
-            self.clocks.bars_campaigns = bars_campaigns;
+        let avoids_leadership = ahead.is_some() || self.avoids_leadership();
+        let blocks_campaigns = avoids_leadership && self.groups.all().all(has_leader);
+        if blocks_campaigns != self.clocks.blocks_campaigns {
+            self.clocks.blocks_campaigns = blocks_campaigns;
             self.update_candidacy();
         }
         let led = self.groups.led().count();
@@ -91,9 +91,9 @@ impl Host {
         }
         self.clocks.led = led;
         if ahead.is_some() && now.saturating_sub(self.clocks.leading_since) > SETTLE_MS {
-            self.hand_over_if_leading("the clock is ahead", TransferReason::Unfit, now);
+            self.transfer_if_leading("the clock is ahead", TransferReason::Unfit, now);
         }
-        let pause_ms = if is_reluctant { CHECK_AHEAD_MS } else { CHECK_MS };
+        let pause_ms = if avoids_leadership { CHECK_AHEAD_MS } else { CHECK_MS };
         self.clocks.check.start(now, pause_ms);
     }
 
@@ -111,8 +111,8 @@ impl Host {
         let known = self.clocks.ahead_ms;
         // Without hysteresis, leadership would flap.
         let limit = if known.is_some() { limit / 2 } else { limit };
-        let standing = self.clocks.offsets.standing(others.iter().map(String::as_str), limit, now);
-        let ahead = match standing {
+        let clock_status = self.clocks.offsets.status(others.iter().map(String::as_str), limit, now);
+        let ahead = match clock_status {
             ClockState::Ahead(ms) => Some(ms),
             ClockState::Agrees if self.cluster.formed().is_some() => None,
             // Without members there is nothing to compare with.
@@ -139,7 +139,7 @@ impl Host {
         self.clocks.round_trips.sent(wall_ms, now);
         for addr in self.member_addrs() {
             let frame =
-                Frame::Clock { wall_ms, back: self.clocks.offsets.echo(&addr, now), ahead: self.clocks.is_ahead() };
+                Frame::Clock { wall_ms, echo: self.clocks.offsets.echo(&addr, now), ahead: self.clocks.is_ahead() };
             self.rpc.send(&addr, &frame);
         }
     }

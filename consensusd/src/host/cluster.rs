@@ -5,7 +5,7 @@ use super::events::Event;
 use crate::bootstrap::{
     Action, Bootstrap, MEMBERS, Message, RECOVERED_WITHOUT, REMOVED, modes_differ, record_damaged, removed,
 };
-use crate::members::{InitialCluster, Member, Rows};
+use crate::members::{InitialCluster, Member, Metadata};
 use crate::rpc::frame::Frame;
 use crate::rpc::peers::Peers;
 use mareedb_config::Config;
@@ -24,11 +24,11 @@ pub(super) struct Cluster {
     /// The bootstrap state. Absent until storaged has reported this node's records, and when `rejection` is set.
     bootstrap: Option<Bootstrap>,
     /// The reason why this node's own records prevent it from participating in a cluster.
-    refused: Option<Reason>,
+    rejection: Option<Reason>,
     /// Whether a member has reported that this node was removed.
     is_removed: bool,
     /// The metadata as last read, or `None` if it has not been read or does not exist yet.
-    rows: Option<Rows>,
+    metadata: Option<Metadata>,
     /// The members listed in the metadata. Without metadata, the initial members are used instead.
     members: Vec<Member>,
 }
@@ -47,9 +47,9 @@ impl Cluster {
             addr: own_addr(config, config.cluster.consensus_port),
             rest_addr: own_addr(config, config.server.rest_port),
             bootstrap: None,
-            refused: None,
+            rejection: None,
             is_removed: false,
-            rows: None,
+            metadata: None,
             members: Vec::new(),
         }
     }
@@ -59,9 +59,9 @@ impl Cluster {
         config: &Config,
         records: &[NodeRecord],
         peers: &Peers,
-        (found, elsewhere): (&[String], &[String]),
+        (discovered, foreign): (&[String], &[String]),
     ) {
-        match Bootstrap::new(config, &self.name, &self.addr, &self.rest_addr, records, Box::new(RandomId::draw)) {
+        match Bootstrap::new(config, &self.name, &self.addr, &self.rest_addr, records, Box::new(RandomId::generate)) {
             Ok(mut bootstrap) => {
                 // gatewayd may have reported connections before the records arrived.
                 for (addr, incarnation) in peers.connected() {
@@ -69,12 +69,12 @@ impl Cluster {
                     let cluster = hello.and_then(|hello| hello.identity.cluster);
                     bootstrap.connected(addr, incarnation, cluster);
                 }
-                bootstrap.set_found(found, elsewhere);
+                bootstrap.set_discovered(discovered, foreign);
                 self.bootstrap = Some(bootstrap);
             }
             Err(reason) => {
                 tracing::error!(code = reason.code, "{}", reason.message);
-                self.refused = Some(reason);
+                self.rejection = Some(reason);
             }
         }
     }
@@ -96,8 +96,8 @@ impl Cluster {
         self.bootstrap.as_ref()
     }
 
-    pub(super) fn refused(&self) -> Option<&Reason> {
-        self.refused.as_ref()
+    pub(super) fn rejection(&self) -> Option<&Reason> {
+        self.rejection.as_ref()
     }
 
     pub(super) fn formed(&self) -> Option<&InitialCluster> {
@@ -108,19 +108,19 @@ impl Cluster {
         self.bootstrap().and_then(Bootstrap::my_id)
     }
 
-    pub(super) fn rows(&self) -> Option<&Rows> {
-        self.rows.as_ref()
+    pub(super) fn metadata(&self) -> Option<&Metadata> {
+        self.metadata.as_ref()
     }
 
     /// Sets the metadata and returns whether it changed.
-    pub(super) fn set_rows(&mut self, rows: Option<Rows>) -> bool {
-        let has_changed = rows != self.rows;
+    pub(super) fn set_metadata(&mut self, metadata: Option<Metadata>) -> bool {
+        let has_changed = metadata != self.metadata;
         if has_changed {
-            if let (Some(bootstrap), Some(rows)) = (&mut self.bootstrap, &rows) {
-                bootstrap.set_rows(rows.clone());
+            if let (Some(bootstrap), Some(metadata)) = (&mut self.bootstrap, &metadata) {
+                bootstrap.set_metadata(metadata.clone());
             }
-            self.members = rows.as_ref().map(Rows::members).unwrap_or_default();
-            self.rows = rows;
+            self.members = metadata.as_ref().map(Metadata::members).unwrap_or_default();
+            self.metadata = metadata;
         }
         has_changed
     }
@@ -129,7 +129,7 @@ impl Cluster {
     /// until this node has read the metadata.
     pub(super) fn members(&self) -> &[Member] {
         match self.formed() {
-            Some(formed) if self.rows.is_none() => &formed.members,
+            Some(formed) if self.metadata.is_none() => &formed.members,
             Some(_) => &self.members,
             None => &[],
         }
@@ -137,17 +137,17 @@ impl Cluster {
 
     /// Returns a reason not to serve keys if this node started as a single-node cluster and has since been configured
     /// for replication. Until the other nodes are added, a write would be stored on only one disk.
-    pub(super) fn why_alone(&self, config: &Config) -> Option<Reason> {
-        let copies = config.cluster.replication_factor;
-        let rows = self.rows.as_ref()?;
-        let never_grew = rows.cluster.next_node == NodeId(2);
-        if !config.cluster.enabled || copies < 2 || !never_grew {
+    pub(super) fn single_node_reason(&self, config: &Config) -> Option<Reason> {
+        let replication_factor = config.cluster.replication_factor;
+        let metadata = self.metadata.as_ref()?;
+        let never_grew = metadata.cluster.next_node == NodeId(2);
+        if !config.cluster.enabled || replication_factor < 2 || !never_grew {
             return None;
         }
         Some(Reason {
             code: "SINGLE_NODE_CLUSTER".into(),
             message: format!(
-                "the data directory belongs to a single-node cluster, but cluster.replication_factor requires {copies} replicas. To keep the data, start the other nodes and add each one from this node: maree-db-cli cluster add-node ADDR. Otherwise stop this node, empty its data directory, and start it again, so that the nodes form a new cluster together"
+                "the data directory belongs to a single-node cluster, but cluster.replication_factor requires {replication_factor} replicas. To keep the data, start the other nodes and add each one from this node: maree-db-cli cluster add-node ADDR. Otherwise stop this node, empty its data directory, and start it again, so that the nodes form a new cluster together"
             ),
         })
     }
@@ -172,13 +172,13 @@ impl Cluster {
             return false;
         };
         let known = self.members().iter().find(|member| member.id == id);
-        let removed = self.rows.as_ref().is_some_and(|rows| rows.is_removed(id));
-        let is_same = |known: &Member| known.facts.incarnation == node.incarnation && known.facts.name == node.name;
-        let counts = match known {
+        let removed = self.metadata.as_ref().is_some_and(|metadata| metadata.is_removed(id));
+        let is_same = |known: &Member| known.info.incarnation == node.incarnation && known.info.name == node.name;
+        let is_accepted = match known {
             Some(known) => is_same(known),
             None => !failpoint(Failpoint::StrangersRefused),
         };
-        node.cluster == Some(formed.cluster) && !removed && counts
+        node.cluster == Some(formed.cluster) && !removed && is_accepted
     }
 
     /// Whether a member has reported that this node was removed.
@@ -201,39 +201,39 @@ impl Cluster {
 
 impl Host {
     pub(super) fn start_bootstrap(&mut self, records: &[NodeRecord]) {
-        let found = self.reach.found();
-        if self.cluster.refused.is_none() {
-            self.cluster.start(&self.config, records, &self.peers, found);
+        let discovered = self.reachability.discovered();
+        if self.cluster.rejection.is_none() {
+            self.cluster.start(&self.config, records, &self.peers, discovered);
         }
-        self.board.set(Gauge::Ready, 1);
+        self.status_page.set(Gauge::Ready, 1);
         // Start the existing replicas in this loop iteration.
         self.maintenance.expire();
         self.ping();
     }
 
     /// Updates the addresses of the discovered nodes.
-    pub(super) fn nodes_found(&mut self, addrs: Vec<String>, elsewhere: Vec<String>) {
+    pub(super) fn nodes_discovered(&mut self, addrs: Vec<String>, foreign: Vec<String>) {
         if let Some(bootstrap) = &mut self.cluster.bootstrap {
-            bootstrap.set_found(&addrs, &elsewhere);
+            bootstrap.set_discovered(&addrs, &foreign);
         }
-        self.reach.set_found(addrs, elsewhere);
+        self.reachability.set_discovered(addrs, foreign);
         self.maintenance.expire();
     }
 
     pub(super) fn tick_bootstrap(&mut self, now: u64) {
         if let Some(bootstrap) = &mut self.cluster.bootstrap {
             let actions = bootstrap.tick(now);
-            self.carry_out(actions);
+            self.execute_actions(actions);
         }
     }
 
     /// Handles a member's notice that this node was removed. The replicas stop once the notice is durable.
-    pub(super) fn told_of_removal(&mut self, cluster: RandomId) {
+    pub(super) fn removal_reported(&mut self, cluster: RandomId) {
         let formed = self.cluster.formed().map(|formed| formed.cluster);
         if formed == Some(cluster) && !std::mem::replace(&mut self.cluster.is_removed, true) {
             let value = encode(&cluster).into();
             let record = NodeRecord { name: REMOVED.into(), value };
-            self.carry_out(vec![Action::Save(record)]);
+            self.execute_actions(vec![Action::Save(record)]);
         }
     }
 
@@ -242,22 +242,22 @@ impl Host {
         if let Some(formed) = self.cluster.formed() {
             let value = encode(&(formed.cluster, by)).into();
             let name = RECOVERED_WITHOUT.into();
-            self.carry_out(vec![Action::Save(NodeRecord { name, value })]);
+            self.execute_actions(vec![Action::Save(NodeRecord { name, value })]);
         }
     }
 
     /// Stops this node from participating because the named record is unreadable.
     pub(super) fn record_damaged(&mut self, name: &str) {
-        self.cluster.refused = Some(record_damaged(name));
+        self.cluster.rejection = Some(record_damaged(name));
     }
 
     /// Stores the members' REST addresses.
     pub(super) fn save_members(&self) {
         let members = self.cluster.members().iter();
-        let addrs: Vec<&str> = members.map(|member| member.facts.rest_addr.as_str()).collect();
+        let addrs: Vec<&str> = members.map(|member| member.info.rest_addr.as_str()).collect();
         let value = encode(&addrs).into();
         let name = MEMBERS.into();
-        self.carry_out(vec![Action::Save(NodeRecord { name, value })]);
+        self.execute_actions(vec![Action::Save(NodeRecord { name, value })]);
     }
 
     /// Stops participating in the cluster.
@@ -267,10 +267,10 @@ impl Host {
         };
         let reason = removed(formed.cluster, &self.cluster.identity().name, self.bft.is_some());
         tracing::warn!(code = reason.code, "{}", reason.message);
-        self.cluster.refused = Some(reason);
+        self.cluster.rejection = Some(reason);
         self.cluster.bootstrap = None;
-        self.groups.end_all();
-        self.end_validator();
+        self.groups.shut_down_all();
+        self.stop_validator();
     }
 
     pub(super) fn record_saved(&mut self, name: &str) {
@@ -280,10 +280,10 @@ impl Host {
         self.bft_record_saved(name);
         if let Some(bootstrap) = &mut self.cluster.bootstrap {
             let actions = bootstrap.saved(name);
-            self.carry_out(actions);
+            self.execute_actions(actions);
         }
         // A format level takes effect once all nodes have reported saving it.
-        self.announcer.ping_at_once();
+        self.announcer.ping_now();
         self.maintenance.expire();
     }
 
@@ -292,16 +292,16 @@ impl Host {
         // SEC-4: a removal is persisted, so it is not accepted from a node without a local member record.
         let is_known = !self.requires_tls() || self.cluster.others().any(|member| Some(member.id) == from.id);
         if let (Message::Removed(cluster), true) = (&message, is_member && is_known) {
-            return self.told_of_removal(*cluster);
+            return self.removal_reported(*cluster);
         }
         if let Some(bootstrap) = &mut self.cluster.bootstrap {
             let actions = bootstrap.message(&from.addr, from.incarnation, message, now);
-            self.carry_out(actions);
+            self.execute_actions(actions);
         }
     }
 
     /// Completes a recovery once all groups have their new membership.
-    pub(super) fn end_recovery(&mut self) {
+    pub(super) fn finish_recovery(&mut self) {
         if self.groups.are_complete() {
             self.save_in_bootstrap(|bootstrap| bootstrap.recovery_done().map(Action::Save));
         }
@@ -309,7 +309,7 @@ impl Host {
 
     pub(super) fn save_in_bootstrap(&mut self, save: impl FnOnce(&mut Bootstrap) -> Option<Action>) {
         let action = self.cluster.bootstrap.as_mut().and_then(save);
-        self.carry_out(action.into_iter().collect());
+        self.execute_actions(action.into_iter().collect());
     }
 
     /// Wraps a bootstrap message in the frame for this node's consensus mode.
@@ -321,28 +321,28 @@ impl Host {
     }
 
     /// Handles a bootstrap message from a node in the other consensus mode.
-    pub(super) fn other_mode_heard(&mut self, from: &NodeIdentity, now: u64) {
+    pub(super) fn other_mode_message_received(&mut self, from: &NodeIdentity, now: u64) {
         if let Some(bootstrap) = &mut self.cluster.bootstrap {
-            bootstrap.refuse(modes_differ(from, self.bft.is_some()), now);
+            bootstrap.set_rejection(modes_differ(from, self.bft.is_some()), now);
             // A hello in this mode shows the sender the mismatch. The sender has no cluster, so it does not reply.
             if bootstrap.formed().is_some() && from.cluster.is_none() {
                 let hello = Action::Send(from.addr.clone(), bootstrap.hello());
-                self.carry_out(vec![hello]);
+                self.execute_actions(vec![hello]);
             }
         }
     }
 
     /// Saves a node record, and calls [`Host::record_saved`] once it is durable.
     pub(super) fn save_record(&self, record: NodeRecord) {
-        self.carry_out(vec![Action::Save(record)]);
+        self.execute_actions(vec![Action::Save(record)]);
     }
 
-    fn carry_out(&self, actions: Vec<Action>) {
+    fn execute_actions(&self, actions: Vec<Action>) {
         for action in actions {
             match action {
                 Action::Send(addr, message) => {
                     let hello = self.peers.get(&addr).and_then(|peer| peer.hello.as_ref());
-                    if message.is_old() || hello.is_some_and(|hello| hello.has_release(0, 2)) {
+                    if message.is_legacy() || hello.is_some_and(|hello| hello.has_release(0, 2)) {
                         self.rpc.send(&addr, &self.bootstrap_frame(&message));
                     }
                 }

@@ -2,76 +2,76 @@
 
 use super::Host;
 use super::timer::Timer;
-use mareedb_ipc::{BoardReader, Gauge};
+use mareedb_ipc::{StatusPageReader, Gauge};
 
-const LOOK_MS: u64 = 20;
+const CHECK_MS: u64 = 20;
 /// How long the disk must work without stalling before a stall is considered over.
-const CALM_MS: u64 = 1_000;
+const STALL_CLEAR_MS: u64 = 1_000;
 /// How long storaged may be unavailable before the disk counts as stalled. This is longer than a restart takes.
-const STORAGE_AWAY_MS: u64 = 1_500;
+const STORAGE_DOWN_MS: u64 = 1_500;
 /// A longer gap between two checks means that this process was paused and could not observe storaged.
-const LOOK_GAP_MAX_MS: u64 = 500;
+const CHECK_GAP_MAX_MS: u64 = 500;
 
-pub(super) struct DiskWatch {
+pub(super) struct DiskMonitor {
     is_stalled: bool,
     stalled_at: Option<u64>,
-    storage_serves: bool,
-    served_at: Option<u64>,
+    is_storage_available: bool,
+    available_at: Option<u64>,
     /// storaged's heartbeat count at the last check.
     beats: u64,
-    looked_at: u64,
-    look: Timer,
+    checked_at: u64,
+    check: Timer,
 }
 
-impl Default for DiskWatch {
+impl Default for DiskMonitor {
     fn default() -> Self {
-        DiskWatch {
+        DiskMonitor {
             is_stalled: false,
             stalled_at: None,
-            storage_serves: true,
-            served_at: None,
+            is_storage_available: true,
+            available_at: None,
             beats: 0,
-            looked_at: 0,
-            look: Timer::default(),
+            checked_at: 0,
+            check: Timer::default(),
         }
     }
 }
 
-impl DiskWatch {
+impl DiskMonitor {
     pub(super) fn is_stalled(&self) -> bool {
         self.is_stalled
     }
 
     /// Whether a vote could be saved immediately.
-    pub(super) fn storage_serves(&self) -> bool {
-        self.storage_serves
+    pub(super) fn is_storage_available(&self) -> bool {
+        self.is_storage_available
     }
 
     /// Reads the status page. Returns whether `is_stalled` and `is_storage_available` changed.
-    fn look(&mut self, board: &BoardReader, now: u64) -> (bool, bool) {
-        let is_ready = board.get(Gauge::Ready) == 1;
-        let beats = board.beats();
+    fn check(&mut self, status_page: &StatusPageReader, now: u64) -> (bool, bool) {
+        let is_ready = status_page.get(Gauge::Ready) == 1;
+        let beats = status_page.heartbeats();
         // A killed storaged leaves `Ready` set on its status page, so its heartbeat is checked too.
         let is_alive = std::mem::replace(&mut self.beats, beats) != beats;
-        let looked_at = std::mem::replace(&mut self.looked_at, now);
-        if is_ready && (is_alive || now.saturating_sub(looked_at) > LOOK_GAP_MAX_MS) {
-            self.served_at = Some(now);
+        let checked_at = std::mem::replace(&mut self.checked_at, now);
+        if is_ready && (is_alive || now.saturating_sub(checked_at) > CHECK_GAP_MAX_MS) {
+            self.available_at = Some(now);
         }
         // A storaged that starts on a stalled disk cannot report the stall, and a leader cannot work for long without
         // storaged.
-        let is_away = self.served_at.is_some_and(|at| now.saturating_sub(at) > STORAGE_AWAY_MS);
+        let is_down = self.available_at.is_some_and(|at| now.saturating_sub(at) > STORAGE_DOWN_MS);
         // This node leads nothing until storaged has been available once.
-        let serves = (is_ready && !is_away) || self.served_at.is_none();
+        let is_available = (is_ready && !is_down) || self.available_at.is_none();
         // On a full disk, storaged waits for free space before it serves.
-        let waits_for_space = !is_ready && board.get(Gauge::LogFull) == 1;
-        if is_away || waits_for_space || board.get(Gauge::DiskStalled) == 1 {
+        let waits_for_space = !is_ready && status_page.get(Gauge::LogFull) == 1;
+        if is_down || waits_for_space || status_page.get(Gauge::DiskStalled) == 1 {
             self.stalled_at = Some(now);
         }
         // A single completed write does not end a stall, because leadership would flap.
-        let is_stalled = self.stalled_at.is_some_and(|at| now.saturating_sub(at) < CALM_MS);
+        let is_stalled = self.stalled_at.is_some_and(|at| now.saturating_sub(at) < STALL_CLEAR_MS);
         (
             std::mem::replace(&mut self.is_stalled, is_stalled) != is_stalled,
-            std::mem::replace(&mut self.storage_serves, serves) != serves,
+            std::mem::replace(&mut self.is_storage_available, is_available) != is_available,
         )
     }
 }
@@ -79,14 +79,14 @@ impl DiskWatch {
 impl Host {
     /// Checks the disk. A leader whose disk is stalled transfers leadership and does not campaign until the stall is
     /// over.
-    pub(super) fn watch_disk(&mut self, now: u64) {
-        if !self.disk.look.fires(now, LOOK_MS) {
+    pub(super) fn monitor_disk(&mut self, now: u64) {
+        if !self.disk.check.fires(now, CHECK_MS) {
             return;
         }
-        let (stall_changed, serving_changed) = self.disk.look(&self.storage_board, now);
+        let (stall_changed, serving_changed) = self.disk.check(&self.storage_status_page, now);
         if stall_changed || serving_changed {
             // Prevent leaders from transferring leadership to a node that cannot persist its vote.
-            self.announcer.ping_at_once();
+            self.announcer.ping_now();
         }
         if stall_changed {
             self.update_candidacy();
@@ -96,7 +96,7 @@ impl Host {
                 tracing::info!("the disk is no longer stalled");
             }
         }
-        self.retry_hand_over(now);
+        self.retry_transfer(now);
     }
 }
 
@@ -109,21 +109,21 @@ mod tests {
 
     /// A killed process leaves `Ready` set on its status page.
     #[tokio::test]
-    async fn a_storaged_without_signs_of_life_does_not_serve() {
+    async fn storaged_without_heartbeats_is_unavailable() {
         let node = NodeInProcess::small("{}");
-        let storage = node.attach(Role::Storage).board();
+        let storage = node.attach(Role::Storage).status_page();
         let mut host = host(&node, "node1");
         storage.set(Gauge::Ready, 1);
         for now in (0..5_000).step_by(50) {
             if now < 2_000 {
-                storage.beat();
+                storage.heartbeat();
             }
-            host.watch_disk(now);
-            let is_away = now > 1_950 + STORAGE_AWAY_MS;
-            assert_eq!(host.takes_leadership(), !is_away, "{now}");
+            host.monitor_disk(now);
+            let is_down = now > 1_950 + STORAGE_DOWN_MS;
+            assert_eq!(host.accepts_leadership(), !is_down, "{now}");
         }
         // This process was paused, and storaged may have been paused with it.
-        host.watch_disk(9_000);
-        assert!(host.takes_leadership());
+        host.monitor_disk(9_000);
+        assert!(host.accepts_leadership());
     }
 }

@@ -3,7 +3,7 @@
 use super::tamperlock::ChainEvent;
 use crate::bft::storage::recovery::Restored;
 use crate::gateway_replies::Call;
-use crate::members::Rows;
+use crate::members::Metadata;
 use crate::replica::Replica;
 use mareedb_ipc::wire::GroupId;
 
@@ -12,19 +12,19 @@ pub(super) enum Event {
     RecordSaved(String),
     ReplicaStarted(Replica),
     /// A group that failed has shut down.
-    ReplicaEnded(GroupId),
+    ReplicaStopped(GroupId),
     /// storaged has deleted a replica.
     ReplicaDropped(GroupId),
     /// A new replica could not clone its initial state from its parent.
-    CutFailed(GroupId),
+    CloneFailed(GroupId),
     Partition(super::partitions::PartitionEvent),
     /// The metadata was read at the given applied index.
-    RowsRead {
-        rows: Result<Option<Rows>, String>,
+    MetadataRead {
+        metadata: Result<Option<Metadata>, String>,
         applied: u64,
     },
     /// A metadata write has finished. The requesting call, if any, is included only on success.
-    RowsWritten(Option<Call>),
+    MetadataWritten(Option<Call>),
     /// A membership change has succeeded or failed.
     MembersChanged {
         group: GroupId,

@@ -15,7 +15,7 @@ impl Host {
     }
 
     /// Handles a batch of messages from gatewayd. Returns `true` if the ring is drained.
-    pub(super) fn take_from_gateway(&mut self) -> Result<bool, RingError> {
+    pub(super) fn receive_from_gateway(&mut self) -> Result<bool, RingError> {
         let mut proposals: BTreeMap<GroupId, Vec<Proposal>> = BTreeMap::new();
         // All proposals of a batch share the arrival time of the first one.
         let mut arrived = None;
@@ -31,13 +31,13 @@ impl Host {
                     tracing::info!(attachment, "gatewayd is up");
                     self.gateway_started();
                 }
-                ToConsensus::Propose { call, group, command, until } => {
+                ToConsensus::Propose { call, group, command, deadline: until } => {
                     let call = self.replies.call(call);
-                    if serves && self.takes_proposals(group) {
+                    if serves && self.accepts_proposals(group) {
                         proposals.entry(group).or_default().push(Proposal {
                             call,
                             command,
-                            until,
+                            deadline: until,
                             arrived: *arrived.get_or_insert_with(rt::now),
                         });
                     } else {
@@ -53,7 +53,7 @@ impl Host {
                 }
                 ToConsensus::Admin { call, request } => {
                     let result = match request {
-                        AdminRequest::TransferLeadership { to } => self.hand_over(to),
+                        AdminRequest::TransferLeadership { to } => self.transfer_leadership(to),
                         AdminRequest::Drain { drains } => {
                             self.drain(drains);
                             Ok(String::new())
@@ -68,7 +68,7 @@ impl Host {
                     self.chain_called(self.replies.call(call), group, request)
                 }
                 ToConsensus::Attest { call, key, nonce } => self.attest(self.replies.call(call), key, nonce),
-                ToConsensus::Found { addrs, elsewhere } => self.nodes_found(addrs, elsewhere),
+                ToConsensus::Discovered { addrs, other_clusters: elsewhere } => self.nodes_discovered(addrs, elsewhere),
             }
         }
         for (group, batch) in proposals {
@@ -81,7 +81,7 @@ impl Host {
 
     /// Whether a group accepts proposals. A quarantined replica does not: it produces no outcomes, and transfers
     /// leadership.
-    fn takes_proposals(&self, group: GroupId) -> bool {
+    fn accepts_proposals(&self, group: GroupId) -> bool {
         self.group(group).is_some() && self.tamperlock.quarantine(group).is_none() && !self.awaits_first_leaf()
     }
 

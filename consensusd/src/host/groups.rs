@@ -4,7 +4,7 @@ use super::Host;
 use super::bft::Bft;
 use super::events::Event;
 use super::timer::Timer;
-use crate::group::{ENTRIES_KEPT, ENTRIES_MAX, Group};
+use crate::group::{ENTRIES_RETAINED, ENTRIES_MAX, Group};
 use crate::replica::Replica;
 use crate::rpc::peers::{EntryAges, SAMPLE_MS};
 use crate::{bft, rt};
@@ -24,7 +24,7 @@ const FAILURES_MAX: usize = 5;
 /// Window for counting failures. Failures that are further apart are considered unrelated.
 const FAILURES_MS: u64 = 600_000;
 /// Interval at which the logs of sleeping groups are trimmed. It is long because they do not grow.
-const BOUND_SLEEPING_MS: u64 = 10_000;
+const TRIM_SLEEPING_MS: u64 = 10_000;
 
 #[derive(Default)]
 pub(super) struct Groups {
@@ -33,17 +33,17 @@ pub(super) struct Groups {
     awake: Vec<Replica>,
     has_any_woken: Arc<AtomicBool>,
     /// Replicas that are running, starting or being dropped.
-    begun: BTreeMap<GroupId, ReplicaId>,
+    registered: BTreeMap<GroupId, ReplicaId>,
     /// Replicas that storaged has created but failed to clone from their parent.
-    uncut: BTreeMap<GroupId, ReplicaId>,
+    failed_clones: BTreeMap<GroupId, ReplicaId>,
     /// Groups that storaged held at startup.
-    needed: BTreeSet<GroupId>,
+    required: BTreeSet<GroupId>,
     /// When each new replica started waiting for its parent.
     waiting: BTreeMap<GroupId, u64>,
-    have_rows: bool,
-    bound_sleeping: Timer,
+    have_records: bool,
+    trim_sleeping: Timer,
     /// Groups that hit a storage error. Their leadership is not restored in this run.
-    doubtful: BTreeSet<GroupId>,
+    with_storage_errors: BTreeSet<GroupId>,
     failures: BTreeMap<GroupId, Failures>,
     ages: EntryAges,
     sample: Timer,
@@ -68,33 +68,33 @@ impl Groups {
     }
 
     /// Whether partition records exist. Until they do, there is a single partition with the meta group's membership.
-    pub(super) fn have_rows(&self) -> bool {
-        self.have_rows
+    pub(super) fn have_records(&self) -> bool {
+        self.have_records
     }
 
-    pub(super) fn set_have_rows(&mut self, have_rows: bool) {
-        self.have_rows = have_rows;
+    pub(super) fn set_have_records(&mut self, have_records: bool) {
+        self.have_records = have_records;
     }
 
     /// Returns the first group that has a partition record.
-    fn first_with_row(&self) -> GroupId {
-        GroupId(FIRST_DATA_GROUP.0 + u32::from(!self.have_rows))
+    fn first_with_record(&self) -> GroupId {
+        GroupId(FIRST_DATA_GROUP.0 + u32::from(!self.have_records))
     }
 
     /// Whether a group is one of [`Groups::partitions`].
-    pub(super) fn has_row(&self, group: GroupId) -> bool {
-        group >= self.first_with_row()
+    pub(super) fn has_record(&self, group: GroupId) -> bool {
+        group >= self.first_with_record()
     }
 
     /// Returns the replicas of the groups that every member hosts and that share one leader: the meta group, and the
     /// first partition while it has no record.
     pub(super) fn common(&self) -> impl Iterator<Item = &Replica> {
-        self.replicas.range(..self.first_with_row()).map(|(_, replica)| replica)
+        self.replicas.range(..self.first_with_record()).map(|(_, replica)| replica)
     }
 
     /// Returns the replicas of the groups that have a partition record.
     pub(super) fn partitions(&self) -> impl Iterator<Item = &Replica> {
-        self.replicas.range(self.first_with_row()..).map(|(_, replica)| replica)
+        self.replicas.range(self.first_with_record()..).map(|(_, replica)| replica)
     }
 
     pub(super) fn awake(&self) -> impl Iterator<Item = &Replica> {
@@ -103,67 +103,67 @@ impl Groups {
 
     /// Returns the replicas in [`Groups::partitions`] that are awake.
     pub(super) fn awake_partitions(&self) -> impl Iterator<Item = &Replica> {
-        self.awake().filter(|replica| self.has_row(replica.group()))
+        self.awake().filter(|replica| self.has_record(replica.group()))
     }
 
     /// Rebuilds the list of awake replicas.
-    pub(super) fn sort_out_sleeping(&mut self) {
+    pub(super) fn refresh_awake(&mut self) {
         let awake = self.all().filter(|replica| !replica.raft().is_asleep());
         self.awake = awake.cloned().collect();
     }
 
     /// Rebuilds the list of awake replicas if any replica has woken up.
-    pub(super) fn note_woken(&mut self) {
+    pub(super) fn refresh_awake_if_woken(&mut self) {
         if self.has_any_woken.swap(false, Ordering::Relaxed) {
-            self.sort_out_sleeping();
+            self.refresh_awake();
         }
     }
 
     /// Whether all replicas that the node needs for readiness are running.
     pub(super) fn are_complete(&self) -> bool {
         let runs = |group: &GroupId| self.replicas.contains_key(group);
-        let has_data = self.have_rows || runs(&FIRST_DATA_GROUP);
-        runs(&META_GROUP) && has_data && self.needed.iter().all(runs)
+        let has_data = self.have_records || runs(&FIRST_DATA_GROUP);
+        runs(&META_GROUP) && has_data && self.required.iter().all(runs)
     }
 
     pub(super) fn are_starting(&self) -> bool {
-        self.begun.len() > self.replicas.len()
+        self.registered.len() > self.replicas.len()
     }
 
     /// Returns the id of a group's replica if it is running, starting or being dropped.
-    pub(super) fn begun(&self, group: GroupId) -> Option<ReplicaId> {
-        self.begun.get(&group).copied()
+    pub(super) fn registered(&self, group: GroupId) -> Option<ReplicaId> {
+        self.registered.get(&group).copied()
     }
 
-    pub(super) fn begin(&mut self, group: GroupId, replica: ReplicaId) {
-        self.begun.insert(group, replica);
+    pub(super) fn register(&mut self, group: GroupId, replica: ReplicaId) {
+        self.registered.insert(group, replica);
         self.waiting.remove(&group);
-        self.uncut.remove(&group);
+        self.failed_clones.remove(&group);
     }
 
     /// Marks a group's replica as required for readiness.
-    pub(super) fn need(&mut self, group: GroupId) {
-        self.needed.insert(group);
+    pub(super) fn require(&mut self, group: GroupId) {
+        self.required.insert(group);
     }
 
     /// Marks a replica as being dropped. No other replica of the group is registered until [`Groups::forget`].
-    pub(super) fn begin_to_drop(&mut self, group: GroupId, replica: ReplicaId) {
-        self.begin(group, replica);
-        self.needed.remove(&group);
+    pub(super) fn start_dropping(&mut self, group: GroupId, replica: ReplicaId) {
+        self.register(group, replica);
+        self.required.remove(&group);
         self.ages.forget(group);
     }
 
     /// Records a failed clone. The replica must be either registered again or dropped.
-    pub(super) fn note_uncut(&mut self, group: GroupId) {
-        self.uncut.extend(self.begun.remove_entry(&group));
+    pub(super) fn record_failed_clone(&mut self, group: GroupId) {
+        self.failed_clones.extend(self.registered.remove_entry(&group));
     }
 
-    pub(super) fn uncut(&self, group: GroupId) -> Option<ReplicaId> {
-        self.uncut.get(&group).copied()
+    pub(super) fn failed_clone(&self, group: GroupId) -> Option<ReplicaId> {
+        self.failed_clones.get(&group).copied()
     }
 
     pub(super) fn forget(&mut self, group: GroupId) {
-        self.begun.remove(&group);
+        self.registered.remove(&group);
     }
 
     /// Returns the milliseconds since this was first called for an unregistered group.
@@ -171,8 +171,8 @@ impl Groups {
         now - *self.waiting.entry(group).or_insert(now)
     }
 
-    pub(super) fn is_doubtful(&self, group: GroupId) -> bool {
-        self.doubtful.contains(&group)
+    pub(super) fn had_storage_error(&self, group: GroupId) -> bool {
+        self.with_storage_errors.contains(&group)
     }
 
     pub(super) fn ages(&self) -> &EntryAges {
@@ -180,7 +180,7 @@ impl Groups {
     }
 
     /// Shuts down all replicas permanently.
-    pub(super) fn end_all(&mut self) {
+    pub(super) fn shut_down_all(&mut self) {
         for replica in std::mem::take(&mut self.replicas).into_values() {
             rt::spawn(async move { replica.shut_down().await });
         }
@@ -190,7 +190,7 @@ impl Groups {
     pub(super) fn add(&mut self, replica: Replica) {
         replica.raft().report_wakes_to(self.has_any_woken.clone());
         self.replicas.insert(replica.group(), replica);
-        self.sort_out_sleeping();
+        self.refresh_awake();
     }
 
     /// Removes a replica. The caller is responsible for shutting it down and restarting it.
@@ -232,13 +232,13 @@ fn needs_snapshot(upto: Option<u64>, snapshot: Option<u64>, applied: Option<u64>
 ///
 /// The limit leaves as much free space as the log files occupy. On a full disk, even the snapshot that allows the log
 /// to be purged could not be written.
-fn waiting_size_max(retain: u64, data: u64, files: u64, free: u64) -> u64 {
+fn catch_up_size_max(retain: u64, data: u64, files: u64, free: u64) -> u64 {
     // Once the log is larger than the data, catching up from a snapshot is at least as fast.
-    let most = retain.saturating_mul(RETAIN_FOR_MEMBERS).max(data);
+    let limit = retain.saturating_mul(RETAIN_FOR_MEMBERS).max(data);
     if free == 0 {
-        return most;
+        return limit;
     }
-    most.min(files.saturating_add(free) / 2).max(retain)
+    limit.min(files.saturating_add(free) / 2).max(retain)
 }
 
 /// Whether a log is too large to retain entries for lagging members. `files` is the size of its files, or 0 if unknown.
@@ -269,7 +269,7 @@ impl Host {
     pub(super) fn group_ids(&self) -> Vec<GroupId> {
         match self.bft {
             Some(_) => vec![bft::GROUP],
-            None => self.groups.begun.keys().copied().collect(),
+            None => self.groups.registered.keys().copied().collect(),
         }
     }
 
@@ -283,18 +283,18 @@ impl Host {
 
     /// Samples the logs and restarts each group whose Raft instance has failed, using the same steps as at process
     /// startup. Other groups are unaffected.
-    pub(super) fn watch_groups(&mut self, now: u64) {
+    pub(super) fn monitor_groups(&mut self, now: u64) {
         if !self.groups.sample.fires(now, SAMPLE_MS) {
             return;
         }
         let mut failed = Vec::new();
         for replica in &self.groups.awake {
             let (group, status) = (&replica.group(), replica.status());
-            if let Some(ended) = &status.ended {
-                tracing::error!(%group, why = ended.why, "the group failed; restarting it");
-                failed.push((*group, ended.by_storage));
+            if let Some(failure) = &status.stopped {
+                tracing::error!(%group, reason = failure.message, "the group failed; restarting it");
+                failed.push((*group, failure.is_storage_error));
             }
-            match status.last.filter(|_| status.leads()) {
+            match status.last.filter(|_| status.is_leader()) {
                 Some(last) => {
                     self.groups.ages.sample(*group, last, now);
                     replica.ensure_first_entry();
@@ -314,7 +314,7 @@ impl Host {
                 "{group} failed more than {FAILURES_MAX} times within {FAILURES_MS} ms"
             );
             if by_storage {
-                self.groups.doubtful.insert(group);
+                self.groups.with_storage_errors.insert(group);
             }
             self.restart_group(group);
         }
@@ -324,7 +324,7 @@ impl Host {
         if let Some(replica) = self.groups.remove(group) {
             self.events.spawn(async move {
                 replica.shut_down().await;
-                Event::ReplicaEnded(group)
+                Event::ReplicaStopped(group)
             });
         }
     }
@@ -337,19 +337,19 @@ impl Host {
     /// Whether a log of `size` bytes and `entries` entries is too large to keep retaining needed entries.
     pub(super) fn is_too_large(&self, size: u64, entries: u64) -> bool {
         let retain = self.config.storage.log_retain_bytes;
-        let files = self.storage_board.get(Gauge::LogFileBytes);
-        let data = self.storage_board.get(Gauge::DataBytes);
-        let free = self.storage_board.get(Gauge::FreeBytes);
-        is_full(files, size, entries, waiting_size_max(retain, data, files, free))
+        let files = self.storage_status_page.get(Gauge::LogFileBytes);
+        let data = self.storage_status_page.get(Gauge::DataBytes);
+        let free = self.storage_status_page.get(Gauge::FreeBytes);
+        is_full(files, size, entries, catch_up_size_max(retain, data, files, free))
     }
 
     /// Purges logs that exceed their share of `storage.log_retain_bytes` or have too many entries, once a snapshot
     /// covers the entries. Entries that members need to catch up are retained, within limits (ADR 21).
-    pub(super) fn bound_logs(&mut self, now: u64) {
+    pub(super) fn trim_logs(&mut self, now: u64) {
         let (all, awake) = (self.groups.replicas.len(), self.groups.awake().count());
-        let also_sleeping = self.groups.bound_sleeping.fires(now, BOUND_SLEEPING_MS);
+        let also_sleeping = self.groups.trim_sleeping.fires(now, TRIM_SLEEPING_MS);
         let retain = self.config.storage.log_retain_bytes;
-        let files = self.storage_board.get(Gauge::LogFileBytes);
+        let files = self.storage_status_page.get(Gauge::LogFileBytes);
         let replicas: Vec<&Replica> = match also_sleeping {
             true => self.groups.all().collect(),
             false => self.groups.awake().collect(),
@@ -368,9 +368,9 @@ impl Host {
                 let fitting = u64::try_from(fitting / u128::from(files)).unwrap_or(u64::MAX);
                 share = share.min(fitting.max(retain / 16));
             }
-            let many = log.entry_count() > ENTRIES_MAX;
-            let beyond = many.then(|| log.beyond_entries(ENTRIES_KEPT)).flatten();
-            let beyond = beyond.max(log.beyond_bytes(share));
+            let has_too_many_entries = log.entry_count() > ENTRIES_MAX;
+            let beyond = has_too_many_entries.then(|| log.purge_index_for_entries(ENTRIES_RETAINED)).flatten();
+            let beyond = beyond.max(log.purge_index_for_bytes(share));
             let is_full = self.is_log_full(replica);
             let status = replica.status();
             let index = |at: Option<LogPosition>| at.map(|at| at.index);
@@ -431,13 +431,13 @@ mod tests {
             (30, Some(10), Some(20), Some(10)),
             (30, Some(40), None, None),
         ] {
-            let found = purgeable(upto, snapshot, applied);
-            assert_eq!(found, expected, "{upto} {snapshot:?} {applied:?}");
+            let actual = purgeable(upto, snapshot, applied);
+            assert_eq!(actual, expected, "{upto} {snapshot:?} {applied:?}");
         }
     }
 
     #[test]
-    fn no_snapshot_is_built_that_would_let_nothing_be_purged() {
+    fn snapshot_is_built_only_if_it_allows_a_purge() {
         for (upto, snapshot, applied, expected) in [
             (Some(30), None, Some(50), true),
             (Some(30), Some(29), Some(50), true),
@@ -448,13 +448,13 @@ mod tests {
             (Some(30), Some(20), Some(20), false),
             (Some(30), None, None, false),
         ] {
-            let found = needs_snapshot(upto, snapshot, applied);
-            assert_eq!(found, expected, "{upto:?} {snapshot:?} {applied:?}");
+            let actual = needs_snapshot(upto, snapshot, applied);
+            assert_eq!(actual, expected, "{upto:?} {snapshot:?} {applied:?}");
         }
     }
 
     #[test]
-    fn a_log_that_waits_for_members_does_not_fill_the_disk() {
+    fn log_retained_for_lagging_members_does_not_fill_the_disk() {
         const RETAIN: u64 = 32 << 20;
         let gib = |count: u64| count << 30;
         for (data, files, free, expected) in [
@@ -465,25 +465,25 @@ mod tests {
             (gib(60), RETAIN, 1, RETAIN),
             (gib(60), gib(30), 0, gib(60)),
         ] {
-            let found = waiting_size_max(RETAIN, data, files, free);
-            assert_eq!(found, expected, "{data} {files} {free}");
+            let actual = catch_up_size_max(RETAIN, data, files, free);
+            assert_eq!(actual, expected, "{data} {files} {free}");
         }
     }
 
     /// LIVE-4: a restored leader overestimates entry sizes, and would otherwise purge entries that a member is missing.
     #[test]
-    fn the_size_of_its_files_decides_whether_a_log_is_full() {
-        let many = ENTRIES_FOR_MEMBERS_MAX + 1;
+    fn file_size_decides_whether_a_log_is_full() {
+        let has_too_many_entries = ENTRIES_FOR_MEMBERS_MAX + 1;
         for (files, size, entries, expected) in [
             (100, 900, 1, false),
             (100, 0, 1, false),
             (101, 0, 1, true),
             (0, 100, 1, false),
             (0, 101, 1, true),
-            (100, 100, many, true),
+            (100, 100, has_too_many_entries, true),
         ] {
-            let found = is_full(files, size, entries, 100);
-            assert_eq!(found, expected, "{files} {size} {entries}");
+            let actual = is_full(files, size, entries, 100);
+            assert_eq!(actual, expected, "{files} {size} {entries}");
         }
     }
 

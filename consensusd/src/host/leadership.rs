@@ -24,7 +24,7 @@ const FOLLOW_AFTER: u64 = 2;
 const MOVE_META_AFTER: u64 = 5 * FOLLOW_AFTER;
 /// Number of maximum election timeouts without a leader after which a quarantined node campaigns.
 const QUARANTINED_AFTER: u64 = 3;
-const HAND_OVER_MS: u64 = 500;
+const TRANSFER_RETRY_MS: u64 = 500;
 
 /// The reason for a leadership transfer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ pub(super) struct Leadership {
     leaders: Vec<(GroupId, Option<NodeId>, u64)>,
     /// When `leaders` last changed.
     unchanged_since: u64,
-    hand_over: Timer,
+    transfer_retry: Timer,
 }
 
 /// A replica that could take over a group, with its ranking criteria. A correct clock matters more than a few entries,
@@ -54,8 +54,8 @@ pub(super) struct Leadership {
 #[derive(Clone, Debug)]
 struct Candidate {
     /// Whether the replica has nearly all of the log.
-    is_close: bool,
-    has_right_clock: bool,
+    is_caught_up: bool,
+    has_correct_clock: bool,
     matched: Option<u64>,
     replica: ReplicaId,
     name: String,
@@ -65,21 +65,21 @@ struct Candidate {
 type Candidates = BTreeMap<NodeId, Candidate>;
 
 /// Returns the best node that is a candidate in all of the given groups.
-fn one_for_all<'a>(groups: impl Iterator<Item = &'a Candidates> + Clone) -> Option<NodeId> {
+fn best_common_candidate<'a>(groups: impl Iterator<Item = &'a Candidates> + Clone) -> Option<NodeId> {
     let first = groups.clone().next()?;
     let of =
         |node: &NodeId| -> Option<Vec<&Candidate>> { groups.clone().map(|candidates| candidates.get(node)).collect() };
-    let able = first.keys().filter_map(|node| {
+    let eligible = first.keys().filter_map(|node| {
         let candidates = of(node)?;
-        let are_close = candidates.iter().all(|candidate| candidate.is_close);
-        let have_right_clock = candidates.iter().all(|candidate| candidate.has_right_clock);
+        let are_caught_up = candidates.iter().all(|candidate| candidate.is_caught_up);
+        let have_correct_clock = candidates.iter().all(|candidate| candidate.has_correct_clock);
         let matched: u64 = candidates.iter().filter_map(|candidate| candidate.matched).sum();
-        Some((are_close, have_right_clock, matched, *node))
+        Some((are_caught_up, have_correct_clock, matched, *node))
     });
-    able.max().map(|(.., node)| node)
+    eligible.max().map(|(.., node)| node)
 }
 
-fn begin_transfer(replica: &Replica, to: ReplicaId) {
+fn start_transfer(replica: &Replica, to: ReplicaId) {
     let replica = replica.clone();
     rt::spawn(async move {
         replica.proposals().write_tick().await;
@@ -89,7 +89,7 @@ fn begin_transfer(replica: &Replica, to: ReplicaId) {
         }
         // One task watches all transfers of a term.
         if replica.watch_transfer(term) {
-            withdraw(&replica, to, term).await;
+            abort_stalled_transfer(&replica, to, term).await;
         }
     });
 }
@@ -97,7 +97,7 @@ fn begin_transfer(replica: &Replica, to: ReplicaId) {
 /// LIVE-7: aborts a failed transfer. A Raft leader makes no progress once it has started a transfer. If it still leads
 /// two election timeouts later, it grants the candidate its vote for the next term as if the candidate had requested
 /// it. It thereby becomes a follower and can campaign again.
-async fn withdraw(replica: &Replica, to: ReplicaId, term: u64) {
+async fn abort_stalled_transfer(replica: &Replica, to: ReplicaId, term: u64) {
     let (_, longest) = replica.raft().election_timeout();
     loop {
         rt::sleep(longest * 2).await;
@@ -105,7 +105,7 @@ async fn withdraw(replica: &Replica, to: ReplicaId, term: u64) {
             return;
         }
         let mut request = VoteRequest::campaign(term + 1, to, replica.log().last());
-        request.past_lease = true;
+        request.ignore_lease = true;
         if let Err(error) = replica.raft().vote(&request).await {
             tracing::warn!(%error, "failed to abort a leadership transfer");
             return;
@@ -119,7 +119,7 @@ impl Host {
     pub(super) fn candidacy(&self) -> Candidacy {
         if self.leadership.is_leaving || self.disk.is_stalled() {
             Candidacy::No
-        } else if self.clocks.bars_campaigns() || self.quarantine_bars_campaigns() {
+        } else if self.clocks.blocks_campaigns() || self.quarantine_blocks_campaigns() {
             Candidacy::LastResort
         } else {
             Candidacy::Yes
@@ -128,31 +128,31 @@ impl Host {
 
     /// Whether a quarantine prevents this node from campaigning. The node does campaign if no other node wins, because
     /// its log may be the longest. It then transfers leadership.
-    fn quarantine_bars_campaigns(&self) -> bool {
-        let patience = u128::from(QUARANTINED_AFTER * self.config.cluster.election_timeout_max_ms);
+    fn quarantine_blocks_campaigns(&self) -> bool {
+        let timeout = u128::from(QUARANTINED_AFTER * self.config.cluster.election_timeout_max_ms);
         let is_leaderless =
-            |replica: &Replica| replica.raft().leading_term().is_none() && replica.leader_silence_ms() > patience;
+            |replica: &Replica| replica.raft().leading_term().is_none() && replica.leader_silence_ms() > timeout;
         self.tamperlock.any_quarantine().is_some() && !self.groups.all().any(is_leaderless)
     }
 
     /// Whether this node leads only as a last resort, because it is drained or being removed.
-    pub(super) fn is_reluctant(&self) -> bool {
-        self.is_draining() || self.is_to_leave()
+    pub(super) fn avoids_leadership(&self) -> bool {
+        self.is_draining() || self.is_being_removed()
     }
 
     /// Whether an operator has drained this node. The flag is on the status page, so it survives a restart of this
     /// process but not of the supervisor.
     pub(super) fn is_draining(&self) -> bool {
-        self.board.reader().get(Gauge::Draining) == 1
+        self.status_page.reader().get(Gauge::Draining) == 1
     }
 
     /// Drains or undrains this node. A drained node transfers and avoids all leadership until it is undrained or
     /// restarted.
     pub(super) fn drain(&mut self, drains: bool) {
-        self.board.set(Gauge::Draining, u64::from(drains));
-        self.clocks.check_at_once();
-        self.announcer.ping_at_once();
-        self.leadership.hand_over.expire();
+        self.status_page.set(Gauge::Draining, u64::from(drains));
+        self.clocks.check_now();
+        self.announcer.ping_now();
+        self.leadership.transfer_retry.expire();
     }
 
     /// Passes [`Host::candidacy`] on to the replicas.
@@ -164,11 +164,11 @@ impl Host {
 
     /// Whether this node could accept leadership immediately, which requires running replicas that can persist a vote.
     /// The clock status is reported separately.
-    pub(super) fn takes_leadership(&self) -> bool {
+    pub(super) fn accepts_leadership(&self) -> bool {
         let is_starting = self.cluster.formed().is_some() && !self.groups.are_complete();
         self.candidacy() != Candidacy::No
-            && !self.is_reluctant()
-            && self.disk.storage_serves()
+            && !self.avoids_leadership()
+            && self.disk.is_storage_available()
             && !is_starting
             // If only its meta replica is quarantined, this may be the only node that can serve clients.
             && !self.tamperlock.has_data_in_quarantine()
@@ -178,7 +178,7 @@ impl Host {
     ///
     /// # Errors
     /// Returns an error if this node leads no group, or if no node can take over all of them.
-    pub(super) fn hand_over(&self, to: Option<NodeId>) -> Result<String, ConsensusError> {
+    pub(super) fn transfer_leadership(&self, to: Option<NodeId>) -> Result<String, ConsensusError> {
         self.transfer(to, TransferReason::Requested)
     }
 
@@ -187,15 +187,15 @@ impl Host {
     pub fn leave(&mut self) -> bool {
         self.leadership.is_leaving = true;
         self.update_candidacy();
-        self.announcer.ping_at_once();
+        self.announcer.ping_now();
         let now = self.now();
-        self.leadership.hand_over.start(now, HAND_OVER_MS);
-        self.try_hand_over("stopping", TransferReason::Leaving)
+        self.leadership.transfer_retry.start(now, TRANSFER_RETRY_MS);
+        self.try_transfer("stopping", TransferReason::Leaving)
     }
 
     /// Whether a follower with match index `matched` has nearly all of the log of a group that this node leads. A
     /// transfer succeeds only once the target has the whole log, and a failed transfer blocks the leader.
-    pub(super) fn is_close(&self, group: GroupId, matched: Option<u64>, last: Option<u64>, now: u64) -> bool {
+    pub(super) fn is_caught_up(&self, group: GroupId, matched: Option<u64>, last: Option<u64>, now: u64) -> bool {
         let lag = self.groups.ages().known_lag(group, matched, now);
         let few = matched.map(|index| index + CANDIDATE_LAG_ENTRIES_MAX) >= last;
         let new = lag.is_some_and(|lag| lag < CANDIDATE_LAG_MS_MAX);
@@ -210,25 +210,25 @@ impl Host {
         others
             .filter(|(id, _)| **id != status.id && voters.contains(id))
             .filter_map(|(id, matched)| {
-                let place = status.members.place(*id)?;
-                let is_wanted = to.is_none_or(|to| to == place.node);
+                let location = status.members.location(*id)?;
+                let is_wanted = to.is_none_or(|to| to == location.node);
                 // A transfer to a node that is not reachable would block.
-                let addr = self.rpc.addresses().of(place);
+                let addr = self.rpc.addresses().resolve(location);
                 // A node with a quarantined replica would transfer leadership again. It is still better than a leader
                 // that cannot serve clients or is stopping.
-                let is_better = !self.tamperlock.is_quarantined(place.node)
+                let is_better = !self.tamperlock.is_quarantined(location.node)
                     || self.tamperlock.has_data_in_quarantine()
                     || self.candidacy() == Candidacy::No;
-                let takes_it = is_better && self.peers.takes_leadership(&addr, now);
-                let has_right_clock = !self.peers.is_clock_ahead(&addr);
+                let accepts = is_better && self.peers.accepts_leadership(&addr, now);
+                let has_correct_clock = !self.peers.is_clock_ahead(&addr);
                 // A transfer gains nothing if both clocks are ahead.
-                let clock_is_fine = has_right_clock || !self.clocks.is_ahead();
+                let clock_is_fine = has_correct_clock || !self.clocks.is_ahead();
                 let matched = *matched;
-                let is_close = self.is_close(replica.group(), matched, status.last, now);
-                let is_fit = reason == TransferReason::Leaving || (clock_is_fine && is_close);
+                let is_caught_up = self.is_caught_up(replica.group(), matched, status.last, now);
+                let is_fit = reason == TransferReason::Leaving || (clock_is_fine && is_caught_up);
                 let candidate =
-                    Candidate { is_close, has_right_clock, matched, replica: *id, name: place.name.clone() };
-                (is_wanted && takes_it && is_fit).then_some((place.node, candidate))
+                    Candidate { is_caught_up, has_correct_clock, matched, replica: *id, name: location.name.clone() };
+                (is_wanted && accepts && is_fit).then_some((location.node, candidate))
             })
             .collect()
     }
@@ -247,47 +247,47 @@ impl Host {
         if led.is_empty() && partitions.is_empty() {
             return Err(ConsensusError::NotLeader { leader: None });
         }
-        let one = one_for_all(led.iter().map(|(_, candidates)| candidates));
+        let common_target = best_common_candidate(led.iter().map(|(_, candidates)| candidates));
         let mut names = BTreeSet::new();
         for (replica, candidates) in &led {
-            let candidate = match one {
+            let candidate = match common_target {
                 Some(node) => candidates.get(&node),
                 None if reason == TransferReason::Requested => None,
-                None => one_for_all(std::iter::once(candidates)).and_then(|node| candidates.get(&node)),
+                None => best_common_candidate(std::iter::once(candidates)).and_then(|node| candidates.get(&node)),
             };
             let Some(candidate) = candidate else { continue };
             names.insert(candidate.name.clone());
-            begin_transfer(replica, candidate.replica);
+            start_transfer(replica, candidate.replica);
         }
-        let mut handed: BTreeMap<NodeId, usize> = BTreeMap::new();
+        let mut transfer_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (replica, candidates) in &partitions {
             let rank =
-                |(node, it): &(&NodeId, &Candidate)| (!it.is_close, !it.has_right_clock, handed.get(node).copied());
+                |(node, it): &(&NodeId, &Candidate)| (!it.is_caught_up, !it.has_correct_clock, transfer_counts.get(node).copied());
             let Some((node, candidate)) = candidates.iter().min_by_key(rank) else {
                 continue;
             };
-            *handed.entry(*node).or_default() += 1;
+            *transfer_counts.entry(*node).or_default() += 1;
             names.insert(candidate.name.clone());
-            begin_transfer(replica, candidate.replica);
+            start_transfer(replica, candidate.replica);
         }
         if names.is_empty() {
-            let what = "able to take over leadership (it must be online and caught up, with a working disk and a correct clock)";
-            return Err(ConsensusError::Refused(match to {
-                Some(_) => format!("the target node is not a voter that is {what}"),
-                None => format!("no other voter is {what}"),
+            let requirement = "able to take over leadership (it must be online and caught up, with a working disk and a correct clock)";
+            return Err(ConsensusError::Rejected(match to {
+                Some(_) => format!("the target node is not a voter that is {requirement}"),
+                None => format!("no other voter is {requirement}"),
             }));
         }
         Ok(names.into_iter().collect::<Vec<_>>().join(", "))
     }
 
     /// Starts transferring one group to `node` if that node is eligible. Returns whether the transfer started.
-    pub(super) fn hand_group_to(&self, replica: &Replica, node: NodeId, now: u64) -> bool {
+    pub(super) fn transfer_group_to(&self, replica: &Replica, node: NodeId, now: u64) -> bool {
         let candidates = self.candidates(replica, Some(node), TransferReason::Unfit, now);
-        let Some(candidate) = candidates.get(&node).filter(|candidate| candidate.has_right_clock) else {
+        let Some(candidate) = candidates.get(&node).filter(|candidate| candidate.has_correct_clock) else {
             return false;
         };
         tracing::info!(group = %replica.group(), to = candidate.name, "transferring leadership");
-        begin_transfer(replica, candidate.replica);
+        start_transfer(replica, candidate.replica);
         true
     }
 
@@ -332,20 +332,20 @@ impl Host {
         self.leadership.unchanged_since = now;
         for replica in self.groups.common() {
             let status = replica.status();
-            if replica.group() == META_GROUP || !status.leads() {
+            if replica.group() == META_GROUP || !status.is_leader() {
                 continue;
             }
             let matched = |id| *status.matched.get(&id)?;
             let voters = status.members.voters();
-            let target = status.members.all().find(|(id, place)| {
-                place.node == *meta
+            let target = status.members.all().find(|(id, location)| {
+                location.node == *meta
                     && voters.contains(id)
-                    && self.peers.is_fit_to_lead(&self.rpc.addresses().of(place), now)
-                    && self.is_close(replica.group(), matched(*id), status.last, now)
+                    && self.peers.is_fit_to_lead(&self.rpc.addresses().resolve(location), now)
+                    && self.is_caught_up(replica.group(), matched(*id), status.last, now)
             });
             if let Some((target, _)) = target {
                 tracing::info!(group = %replica.group(), %meta, "transferring leadership to the meta group's leader");
-                begin_transfer(replica, target);
+                start_transfer(replica, target);
             }
         }
     }
@@ -356,51 +356,51 @@ impl Host {
             return;
         };
         for replica in self.groups.common().filter(|replica| replica.raft().is_leader()) {
-            self.hand_group_to(replica, other, now);
+            self.transfer_group_to(replica, other, now);
         }
     }
 
     /// Retries transferring the groups that this node still leads although it should not, for example because it is
     /// stopping, its disk is stalled or a replica is quarantined.
-    pub(super) fn retry_hand_over(&mut self, now: u64) {
+    pub(super) fn retry_transfer(&mut self, now: u64) {
         if self.leadership.is_leaving {
             // While load balancers have yet to notice the shutdown, the node may have been re-elected or found no
             // candidate.
-            self.hand_over_if_leading("stopping", TransferReason::Leaving, now);
+            self.transfer_if_leading("stopping", TransferReason::Leaving, now);
         } else if self.disk.is_stalled() {
-            self.hand_over_if_leading("the disk is stalled", TransferReason::Unfit, now);
+            self.transfer_if_leading("the disk is stalled", TransferReason::Unfit, now);
         } else if self.tamperlock.any_quarantine().is_some() {
-            self.hand_over_if_leading("a replica is in quarantine", TransferReason::Unfit, now);
+            self.transfer_if_leading("a replica is in quarantine", TransferReason::Unfit, now);
         } else if self.is_draining() {
-            self.hand_over_if_leading("the node is drained", TransferReason::Unfit, now);
-        } else if self.is_to_leave() {
+            self.transfer_if_leading("the node is drained", TransferReason::Unfit, now);
+        } else if self.is_being_removed() {
             // Transfer even if this node leads only some groups, because only a leader of all groups can remove it.
-            self.hand_over_if_leading("the node is being removed", TransferReason::Unfit, now);
+            self.transfer_if_leading("the node is being removed", TransferReason::Unfit, now);
         }
     }
 
     /// Attempts a transfer every [`TRANSFER_RETRY_MS`], because there may be no candidate yet or the message may be
     /// lost.
-    pub(super) fn hand_over_if_leading(&mut self, why: &str, reason: TransferReason, now: u64) {
-        if self.leadership.hand_over.is_due(now) && self.leads() {
-            self.leadership.hand_over.start(now, HAND_OVER_MS);
-            self.try_hand_over(why, reason);
+    pub(super) fn transfer_if_leading(&mut self, cause: &str, reason: TransferReason, now: u64) {
+        if self.leadership.transfer_retry.is_due(now) && self.leads() {
+            self.leadership.transfer_retry.start(now, TRANSFER_RETRY_MS);
+            self.try_transfer(cause, reason);
         }
     }
 
     /// Attempts a transfer and returns whether it started. A missing candidate is logged only once across retries.
-    fn try_hand_over(&mut self, why: &str, reason: TransferReason) -> bool {
+    fn try_transfer(&mut self, cause: &str, reason: TransferReason) -> bool {
         match self.transfer(None, reason) {
             Ok(to) => {
                 self.leadership.warning.clear();
-                tracing::info!(to, "{why}: transferring leadership");
+                tracing::info!(to, "{cause}: transferring leadership");
                 return true;
             }
             Err(ConsensusError::NotLeader { .. }) => {}
             // A single-node cluster never has a candidate, so no warning is needed.
             Err(_) if reason == TransferReason::Leaving && self.is_only_voter() => {}
             Err(error) => {
-                let warning = format!("{why}, but leadership cannot be transferred: {error}");
+                let warning = format!("{cause}, but leadership cannot be transferred: {error}");
                 if self.leadership.warning != warning {
                     tracing::warn!("{warning}");
                     self.leadership.warning = warning;
@@ -423,10 +423,10 @@ mod tests {
 
     fn candidates(of: &[(u64, bool, bool, u64)]) -> Candidates {
         of.iter()
-            .map(|(node, is_close, has_right_clock, matched)| {
+            .map(|(node, is_caught_up, has_correct_clock, matched)| {
                 let candidate = Candidate {
-                    is_close: *is_close,
-                    has_right_clock: *has_right_clock,
+                    is_caught_up: *is_caught_up,
+                    has_correct_clock: *has_correct_clock,
                     matched: Some(*matched),
                     replica: ReplicaId(*node),
                     name: format!("node{node}"),
@@ -437,20 +437,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_node_that_is_about_to_stop_reports_that_at_once() {
+    async fn stopping_node_notifies_peers_immediately() {
         let node = NodeInProcess::small("{}");
         let mut host = host(&node, "node1");
-        assert!(host.takes_leadership());
+        assert!(host.accepts_leadership());
         host.ping_if_due(0);
         assert!(!host.announcer.is_ping_due(1));
         assert!(!host.leave(), "the node leads no group");
-        assert!(!host.takes_leadership());
+        assert!(!host.accepts_leadership());
         assert!(host.announcer.is_ping_due(1));
     }
 
     #[test]
     fn one_node_takes_all_groups_over_or_none_does() {
-        let best = |groups: &[Candidates]| one_for_all(groups.iter());
+        let best = |groups: &[Candidates]| best_common_candidate(groups.iter());
         // Each node is ahead in one group. The combined log length decides.
         let meta = candidates(&[(2, true, true, 10), (3, true, true, 9)]);
         let data = candidates(&[(2, true, true, 100), (3, true, true, 105)]);

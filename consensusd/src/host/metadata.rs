@@ -5,7 +5,7 @@ use super::Host;
 use super::events::Event;
 use crate::bootstrap::{Bootstrap, PARTITIONS};
 use crate::gateway_replies::Call;
-use crate::members::Rows;
+use crate::members::Metadata;
 use crate::replica::Replica;
 use crate::rt::sleep;
 use crate::storage::log_link::LogLink;
@@ -13,8 +13,8 @@ use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::Txn;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest};
 use mareedb_ipc::wire::lasting::log::NodeRecord;
-use mareedb_ipc::wire::lasting::members::POLICY_ROW;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::lasting::members::POLICY_RECORD_KEY;
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{META_GROUP, NodeId, encode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,14 +25,14 @@ const FIRST_AFTER_RECOVERY: NodeId = NodeId(1_000);
 const PAGE_BYTES: u32 = 256 << 10;
 
 #[derive(Default)]
-pub(super) struct RowWatch {
+pub(super) struct MetadataSync {
     /// The meta group's applied index when the metadata was read, or `None` if it has not been read.
     read_at: Option<u64>,
     is_reading: bool,
     is_writing: bool,
 }
 
-impl RowWatch {
+impl MetadataSync {
     pub(super) fn read_at(&self) -> Option<u64> {
         self.read_at
     }
@@ -42,17 +42,17 @@ impl RowWatch {
     }
 
     /// Whether the metadata was read after entry `index` was applied.
-    pub(super) fn are_read_at(&self, index: u64) -> bool {
+    pub(super) fn is_current_at(&self, index: u64) -> bool {
         self.read_at.is_some_and(|read_at| read_at >= index)
     }
 }
 
 /// Reads all metadata records at a single revision. Waits for index `applied`, because a restarted storaged may briefly
 /// be behind.
-async fn read_rows(link: Arc<LogLink>, applied: u64) -> Result<Option<Rows>, String> {
+async fn read_metadata(link: Arc<LogLink>, applied: u64) -> Result<Option<Metadata>, String> {
     let mut items = Vec::new();
     // Skip the audit records, which sort before this key and which only gateways read.
-    let (mut start, mut revision) = (Bytes::from(POLICY_ROW), None);
+    let (mut start, mut revision) = (Bytes::from(POLICY_RECORD_KEY), None);
     loop {
         let request = ReadRequest {
             group: META_GROUP,
@@ -68,8 +68,8 @@ async fn read_rows(link: Arc<LogLink>, applied: u64) -> Result<Option<Rows>, Str
             },
         };
         let page = match link.request(StorageRequest::Read(request)).await {
-            StorageAnswer::Read(Ok(page)) => page,
-            StorageAnswer::Read(Err(error)) => return Err(error.to_string()),
+            StorageResponse::Read(Ok(page)) => page,
+            StorageResponse::Read(Err(error)) => return Err(error.to_string()),
             other => return Err(format!("unexpected response from storaged: {other:?}")),
         };
         revision = Some(page.revision);
@@ -79,7 +79,7 @@ async fn read_rows(link: Arc<LogLink>, applied: u64) -> Result<Option<Rows>, Str
         start = [&last.key[..], &[0]].concat().into();
     }
     let pairs = items.iter().map(|item| (&item.key, &item.value));
-    Rows::read(pairs).map_err(|error| error.to_string())
+    Metadata::read(pairs).map_err(|error| error.to_string())
 }
 
 /// Delay after a failed write, for example one that had no quorum.
@@ -87,91 +87,91 @@ const WRITE_PAUSE: Duration = Duration::from_millis(50);
 
 impl Host {
     /// Reloads the metadata if the meta group has applied entries since the last read.
-    pub(super) fn watch_rows(&mut self) {
+    pub(super) fn refresh_metadata(&mut self) {
         let meta = self.groups.get(META_GROUP);
         // Right after a restart, Raft's own state has no applied entry.
         let Some(applied) = meta.and_then(Replica::applied) else {
             return;
         };
         let applied = applied.index;
-        if self.rows.is_reading || Some(applied) <= self.rows.read_at {
+        if self.metadata.is_reading || Some(applied) <= self.metadata.read_at {
             return;
         }
-        self.rows.is_reading = true;
+        self.metadata.is_reading = true;
         let link = self.link.clone();
         self.events.spawn(async move {
-            let rows = read_rows(link, applied).await;
-            Event::RowsRead { rows, applied }
+            let metadata = read_metadata(link, applied).await;
+            Event::MetadataRead { metadata, applied }
         });
     }
 
-    pub(super) fn rows_read(&mut self, rows: Result<Option<Rows>, String>, applied: u64) {
-        self.rows.is_reading = false;
-        match rows {
-            Ok(rows) => {
-                self.rows.read_at = Some(applied);
-                if rows.is_none() {
-                    self.write_first_rows();
+    pub(super) fn metadata_read(&mut self, metadata: Result<Option<Metadata>, String>, applied: u64) {
+        self.metadata.is_reading = false;
+        match metadata {
+            Ok(metadata) => {
+                self.metadata.read_at = Some(applied);
+                if metadata.is_none() {
+                    self.write_initial_metadata();
                 }
                 // An added node replays the log from the start, when other nodes were members, possibly at the same
                 // addresses.
                 let me = self.cluster.my_id();
-                let rows = rows.filter(|rows| me.is_none_or(|me| rows.nodes.contains_key(&me)));
-                let members = |rows: Option<&Rows>| rows.map(|rows| rows.nodes.clone());
-                let have_members_changed = members(rows.as_ref()) != members(self.cluster.rows());
-                self.groups.set_have_rows(rows.as_ref().is_some_and(|rows| !rows.partitions.is_empty()));
-                let groups = |rows: Option<&Rows>| -> Vec<_> {
-                    rows.iter()
-                        .flat_map(|rows| &rows.partitions)
-                        .filter(|(_, row)| !row.is_pending)
+                let metadata = metadata.filter(|metadata| me.is_none_or(|me| metadata.nodes.contains_key(&me)));
+                let members = |metadata: Option<&Metadata>| metadata.map(|metadata| metadata.nodes.clone());
+                let have_members_changed = members(metadata.as_ref()) != members(self.cluster.metadata());
+                self.groups.set_have_records(metadata.as_ref().is_some_and(|metadata| !metadata.partitions.is_empty()));
+                let groups = |metadata: Option<&Metadata>| -> Vec<_> {
+                    metadata.iter()
+                        .flat_map(|metadata| &metadata.partitions)
+                        .filter(|(_, record)| !record.is_pending)
                         .map(|(group, _)| *group)
                         .collect()
                 };
-                let partitions = groups(rows.as_ref());
-                if partitions != groups(self.cluster.rows()) {
+                let partitions = groups(metadata.as_ref());
+                if partitions != groups(self.cluster.metadata()) {
                     self.save_record(NodeRecord { name: PARTITIONS.into(), value: encode(&partitions).into() });
                 }
-                if self.cluster.set_rows(rows) {
+                if self.cluster.set_metadata(metadata) {
                     self.maintenance.expire();
-                    self.announcer.build_at_once();
-                    self.partitions.look_at_once();
+                    self.announcer.build_now();
+                    self.partitions.check_now();
                 }
                 if have_members_changed {
                     self.save_members();
                     self.forget_addresses();
                     // Let all nodes show the new members and their lag immediately.
-                    self.announcer.ping_at_once();
+                    self.announcer.ping_now();
                 }
                 self.save_level();
-                self.coordinator_looks_at_once();
+                self.reconcile_now();
             }
             // A restarting replica briefly serves no reads.
-            Err(why) => tracing::debug!(why, "failed to read the cluster metadata"),
+            Err(reason) => tracing::debug!(reason, "failed to read the cluster metadata"),
         }
     }
 
     /// Writes the initial metadata if this node leads. Release 0.1 nodes apply the records without interpreting them.
-    fn write_first_rows(&mut self) {
+    fn write_initial_metadata(&mut self) {
         let meta = self.groups.get(META_GROUP);
         let leads = meta.filter(|meta| meta.raft().leading_term().is_some());
         if let (Some(_), Some(formed)) = (leads, self.cluster.formed()) {
-            let mut rows = Rows::of(formed);
+            let mut metadata = Metadata::initial(formed);
             let bootstrap = self.cluster.bootstrap();
             if bootstrap.and_then(Bootstrap::recovered_from).is_some() {
                 // RAFT-5: `formed` lists only this node, but its logs may still refer to the lost members.
-                rows.cluster.next_node = rows.cluster.next_node.max(FIRST_AFTER_RECOVERY);
+                metadata.cluster.next_node = metadata.cluster.next_node.max(FIRST_AFTER_RECOVERY);
             }
-            let txn = rows.first_write();
-            self.write_rows(txn, None);
+            let txn = metadata.initial_write();
+            self.write_metadata(txn, None);
         }
     }
 
     /// Writes metadata unless a write is already in progress. `call` is the request that caused the write, if any.
-    pub(super) fn write_rows(&mut self, txn: Txn, call: Option<Call>) {
+    pub(super) fn write_metadata(&mut self, txn: Txn, call: Option<Call>) {
         let Some(meta) = self.groups.get(META_GROUP) else {
             return;
         };
-        if std::mem::replace(&mut self.rows.is_writing, true) {
+        if std::mem::replace(&mut self.metadata.is_writing, true) {
             return;
         }
         let proposals = meta.proposals().clone();
@@ -183,24 +183,24 @@ impl Host {
                 sleep(WRITE_PAUSE).await;
             }
             let call = call.filter(|_| written == Ok(true));
-            Event::RowsWritten(call)
+            Event::MetadataWritten(call)
         });
     }
 
     /// Handles the end of a metadata write. `call` is the request whose change was written, if any.
-    pub(super) fn rows_written(&mut self, call: Option<Call>) {
-        self.rows.is_writing = false;
+    pub(super) fn metadata_written(&mut self, call: Option<Call>) {
+        self.metadata.is_writing = false;
         if let Some(call) = call {
             self.request_written(call);
         }
         // Whatever the result, reload the metadata. The initial records are written again if there are still none.
-        self.rows.read_at = None;
-        self.watch_rows();
+        self.metadata.read_at = None;
+        self.refresh_metadata();
     }
 
     /// MEM-6: records the next format level in the data directory before any log uses it.
     pub(super) fn save_level(&mut self) {
-        let Some(level) = self.cluster.rows().map(|rows| rows.cluster.next_level) else {
+        let Some(level) = self.cluster.metadata().map(|metadata| metadata.cluster.next_level) else {
             return;
         };
         self.save_in_bootstrap(|bootstrap| bootstrap.save_level(level));

@@ -27,33 +27,33 @@ mod tests;
 mod timer;
 pub mod view;
 
-pub use rings::Lanes;
+pub use rings::Channels;
 
 use crate::clock::{Clock, HybridClock};
 use crate::gateway_replies::GatewayReplies;
 use crate::group::Group;
-use crate::replica::{Replica, Snapshots};
+use crate::replica::{Replica, SnapshotSources};
 use crate::rpc::PeerRpc;
 use crate::rpc::command_limit::CommandLimit;
 use crate::rpc::peers::Peers;
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use crate::tasks::Tasks;
-use admin::Waiting;
+use admin::PendingRequest;
 use announce::Announcer;
 use bft::Bft;
-use clock_monitor::ClockWatch;
+use clock_monitor::ClockMonitor;
 use cluster::Cluster;
 use coordinator::Coordinator;
-use disk_monitor::DiskWatch;
+use disk_monitor::DiskMonitor;
 use events::Event;
 use groups::Groups;
 use leadership::Leadership;
 use mareedb_config::Config;
 use mareedb_ipc::world::{Failpoint, failpoint};
-use mareedb_ipc::{BoardReader, BoardWriter, Gauge, RingError, Sender};
-use metadata::RowWatch;
-use reachability::Reach;
+use mareedb_ipc::{StatusPageReader, StatusPageWriter, Gauge, RingError, Sender};
+use metadata::MetadataSync;
+use reachability::Reachability;
 use recovery::Recovery;
 use rings::Rings;
 use std::sync::Arc;
@@ -71,8 +71,8 @@ const MAINTENANCE_MS: u64 = 100;
 pub struct Host {
     config: Config,
     started: Instant,
-    board: BoardWriter,
-    storage_board: BoardReader,
+    status_page: StatusPageWriter,
+    storage_status_page: StatusPageReader,
     rings: Rings,
     link: Arc<LogLink>,
     replies: Arc<GatewayReplies>,
@@ -85,15 +85,15 @@ pub struct Host {
     groups: Groups,
     /// Set in BFT mode, where `groups` stays empty.
     bft: Option<Bft>,
-    rows: RowWatch,
-    reach: Reach,
+    metadata: MetadataSync,
+    reachability: Reachability,
     coordinator: Coordinator,
     partitions: partitions::Partitions,
     /// Pending membership requests.
-    requests: Vec<Waiting>,
+    requests: Vec<PendingRequest>,
     leadership: Leadership,
-    disk: DiskWatch,
-    clocks: ClockWatch,
+    disk: DiskMonitor,
+    clocks: ClockMonitor,
     tamperlock: TamperLock,
     announcer: Announcer,
     maintenance: Timer,
@@ -108,32 +108,32 @@ impl Host {
     pub fn new(
         config: Config,
         name: String,
-        board: BoardWriter,
-        storage_board: BoardReader,
-        lanes: Lanes,
+        status_page: StatusPageWriter,
+        storage_status_page: StatusPageReader,
+        channels: Channels,
         to_storage: Sender,
         wake: Arc<Notify>,
     ) -> Host {
-        let rings = Rings::new(lanes, &wake);
+        let rings = Rings::new(channels, &wake);
         let replies = GatewayReplies::new(rings.client().clone());
         let limit = CommandLimit::new(to_storage.max_message(), rings.message_max());
-        let limit = limit.stored_on(board.clone());
+        let limit = limit.stored_on(status_page.clone());
         let rpc = PeerRpc::new(rings.peer().clone(), rings.bulk().clone(), limit);
         let link = LogLink::new(to_storage, wake.clone());
 
-        let held_ms = board.reader().get(Gauge::ClockHeldMs);
+        let held_ms = status_page.reader().get(Gauge::ClockHeldMs);
         let is_ahead = held_ms > config.cluster.max_clock_offset_ms;
         #[cfg(not(feature = "faults"))]
         let clock = HybridClock::new(config.cluster.max_clock_offset_ms, held_ms);
         #[cfg(feature = "faults")]
-        let clock = HybridClock::set_by(&config.server.data_dir, config.cluster.max_clock_offset_ms, held_ms);
+        let clock = HybridClock::with_offset_file(&config.server.data_dir, config.cluster.max_clock_offset_ms, held_ms);
         Host {
             cluster: Cluster::new(&config, name),
             bft: config.cluster.bft_mode.then(|| Bft::new(wake.clone())),
             config,
             started: rt::now(),
-            board,
-            storage_board,
+            status_page,
+            storage_status_page,
             rings,
             link,
             replies,
@@ -143,14 +143,14 @@ impl Host {
             recovery: Recovery::default(),
             peers: Peers::default(),
             groups: Groups::default(),
-            rows: RowWatch::default(),
-            reach: Reach::default(),
+            metadata: MetadataSync::default(),
+            reachability: Reachability::default(),
             coordinator: Coordinator::default(),
             partitions: partitions::Partitions::default(),
             requests: Vec::new(),
             leadership: Leadership::default(),
-            disk: DiskWatch::default(),
-            clocks: ClockWatch::restored(is_ahead.then_some(held_ms)),
+            disk: DiskMonitor::default(),
+            clocks: ClockMonitor::restored(is_ahead.then_some(held_ms)),
             tamperlock: TamperLock::new(),
             announcer: Announcer::new(),
             maintenance: Timer::default(),
@@ -188,39 +188,39 @@ impl Host {
     /// # Panics
     /// Panics if a replica cannot start or fails repeatedly, so that the process exits.
     pub fn turn(&mut self) -> Result<bool, RingError> {
-        self.board.beat();
-        let mut quiet = self.link.progress()?;
-        quiet &= self.take_from_storage()?;
-        quiet &= self.take_from_gateway()?;
-        quiet &= self.take_from_peers()?;
-        self.take_events();
-        self.do_what_is_due();
-        quiet &= self.rings.flush()?;
-        quiet &= self.rings.arm()?;
-        Ok(quiet)
+        self.status_page.heartbeat();
+        let mut idle = self.link.progress()?;
+        idle &= self.receive_from_storage()?;
+        idle &= self.receive_from_gateway()?;
+        idle &= self.receive_from_peers()?;
+        self.handle_events();
+        self.run_periodic_work();
+        idle &= self.rings.flush()?;
+        idle &= self.rings.arm()?;
+        Ok(idle)
     }
 
-    fn take_events(&mut self) {
+    fn handle_events(&mut self) {
         while let Some(event) = self.events.next() {
             match event {
                 Event::RecordSaved(name) => self.record_saved(&name),
                 Event::ReplicaStarted(replica) => self.replica_started(replica),
-                Event::ReplicaEnded(group) => self.restart_after_recovery(group),
-                Event::RowsRead { rows, applied } => self.rows_read(rows, applied),
-                Event::RowsWritten(call) => self.rows_written(call),
+                Event::ReplicaStopped(group) => self.restart_after_recovery(group),
+                Event::MetadataRead { metadata, applied } => self.metadata_read(metadata, applied),
+                Event::MetadataWritten(call) => self.metadata_written(call),
                 Event::MembersChanged { group, has_changed } => {
                     self.members_changed(group, has_changed);
                 }
                 Event::LevelRaised { group, is_raised } => self.level_raised(group, is_raised),
-                Event::CutFailed(group) => {
-                    self.groups.note_uncut(group);
-                    self.partitions.read_at_once();
+                Event::CloneFailed(group) => {
+                    self.groups.record_failed_clone(group);
+                    self.partitions.read_now();
                 }
                 Event::ReplicaDropped(group) => self.replica_dropped(group),
                 Event::Partition(event) => self.partition_event(event),
                 Event::Chain(group, event) => self.chain_event(group, event),
                 Event::Restored(restored) => self.validator_restored(*restored),
-                Event::StartFailed(why) => panic!("failed to start a replica: {why}"),
+                Event::StartFailed(reason) => panic!("failed to start a replica: {reason}"),
             }
         }
     }
@@ -231,49 +231,49 @@ impl Host {
             replica.apply_again();
         }
         replica.set_candidacy(self.candidacy());
-        if self.groups.has_row(replica.group()) {
+        if self.groups.has_record(replica.group()) {
             replica.raft().stop_timers();
         }
         if self.tamperlock.quarantine(replica.group()).is_some() {
-            replica.change_intake(|intake| intake.snapshots = Snapshots::None);
+            replica.update_accept_policy(|intake| intake.snapshots = SnapshotSources::None);
         }
-        self.tamperlock.poll_chain_at_once(replica.group());
-        self.partitions.read_at_once();
+        self.tamperlock.poll_chain_now(replica.group());
+        self.partitions.read_now();
         self.groups.add(replica);
         if self.cluster.is_removed() {
             // The removal notice arrived while this replica was starting.
-            self.groups.end_all();
+            self.groups.shut_down_all();
         }
-        self.end_recovery();
+        self.finish_recovery();
         // An added node serves stale reads once it has read its member record.
         self.maintenance.expire();
         // Notify the other members that this node accepts leadership.
-        self.announcer.ping_at_once();
+        self.announcer.ping_now();
     }
 
     /// Runs the periodic work. The order matters: most steps can trigger a ping, and all of them can change the view.
-    fn do_what_is_due(&mut self) {
+    fn run_periodic_work(&mut self) {
         let now = self.now();
-        self.groups.note_woken();
+        self.groups.refresh_awake_if_woken();
         if self.maintenance.fires(now, MAINTENANCE_MS) {
             self.tick_bootstrap(now);
             self.find_members(now);
             self.send_targets(now);
             self.start_replicas(now);
-            self.watch_validator();
-            self.watch_rows();
-            self.greet_newcomers();
-            self.watch_chains(now);
-            self.bound_logs(now);
+            self.maintain_validator();
+            self.refresh_metadata();
+            self.send_hello_to_new_nodes();
+            self.monitor_chains(now);
+            self.trim_logs(now);
             self.follow_meta(now);
         }
         self.turn_validator(now);
-        self.watch_partitions(now);
+        self.tick_partitions(now);
         self.coordinate(now);
-        self.watch_disk(now);
-        self.watch_clock(now);
+        self.monitor_disk(now);
+        self.monitor_clock(now);
         self.report_clock(now);
-        self.watch_groups(now);
+        self.monitor_groups(now);
         self.ping_if_due(now);
         self.send_view(now);
         self.send_appends(now);

@@ -4,7 +4,7 @@
 use super::Host;
 use super::events::Event;
 use crate::bootstrap::Bootstrap;
-use crate::members::{InitialCluster, PartitionRow};
+use crate::members::{InitialCluster, PartitionRecord};
 use crate::replica::Replica;
 use crate::replica::start::{Start, has_no_log, start_replica};
 use crate::rt;
@@ -18,7 +18,7 @@ use std::time::Duration;
 /// How long a new replica waits for its local parent to apply the split before it falls back to a snapshot.
 const PARENT_MS: u64 = 10_000;
 /// Delay after a failed clone, for example on a full disk.
-const CUT_PAUSE: Duration = Duration::from_millis(500);
+const CLONE_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 impl Host {
     /// Starts and drops replicas as needed, once the cluster is formed and storaged has reported its state.
@@ -26,19 +26,19 @@ impl Host {
         let (None, Some(me), true) = (&self.bft, self.cluster.my_id(), self.recovery.is_done()) else {
             return;
         };
-        if self.groups.begun(META_GROUP).is_none() {
+        if self.groups.registered(META_GROUP).is_none() {
             self.start_stored_replicas(me, now);
         }
-        let is_first_member = self.cluster.bootstrap().is_some_and(Bootstrap::is_first_member);
+        let is_initial_member = self.cluster.bootstrap().is_some_and(Bootstrap::is_initial_member);
         let first = InitialCluster::replica(FIRST_DATA_GROUP, me);
         // An added node learns from the metadata whether it should host the first partition.
-        let has_first = !self.groups.have_rows() && (is_first_member || self.cluster.rows().is_some());
-        if has_first && self.groups.begun(FIRST_DATA_GROUP).is_none() && !self.recovery.is_dropped(first) {
-            self.begin_replica(FIRST_DATA_GROUP, first, None);
+        let has_first = !self.groups.have_records() && (is_initial_member || self.cluster.metadata().is_some());
+        if has_first && self.groups.registered(FIRST_DATA_GROUP).is_none() && !self.recovery.is_dropped(first) {
+            self.register_and_start_replica(FIRST_DATA_GROUP, first, None);
         }
         if self.is_sole_survivor() {
-            for (child, parent) in self.uncut_children() {
-                self.begin_replica(child, InitialCluster::replica(child, me), Some(parent));
+            for (child, parent) in self.uncloned_children() {
+                self.register_and_start_replica(child, InitialCluster::replica(child, me), Some(parent));
             }
             // REC-3: a child that was cloned just before a crash still lists the lost members.
             let has_others =
@@ -46,22 +46,22 @@ impl Host {
             let waiting: Vec<GroupId> = self.groups.all().filter(has_others).map(Replica::group).collect();
             waiting.into_iter().for_each(|group| self.restart_group(group));
         }
-        let Some(rows) = self.cluster.rows() else {
+        let Some(metadata) = self.cluster.metadata() else {
             return;
         };
         let (mut new, mut dropped) = (Vec::new(), Vec::new());
-        for (group, row) in &rows.partitions {
-            let begun = self.groups.begun(*group);
+        for (group, record) in &metadata.partitions {
+            let registered = self.groups.registered(*group);
             let held =
-                begun.or(self.groups.uncut(*group)).or_else(|| self.recovery.stored(*group).map(|state| state.replica));
-            match (held, row.on(me)) {
-                (Some(held), _) if rows.has_dropped(*group, held) => dropped.push((*group, held)),
+                registered.or(self.groups.failed_clone(*group)).or_else(|| self.recovery.stored(*group).map(|state| state.replica));
+            match (held, record.on(me)) {
+                (Some(held), _) if metadata.has_dropped(*group, held) => dropped.push((*group, held)),
                 (_, Some(own))
-                    if begun.is_none()
+                    if registered.is_none()
                         && held.is_none_or(|held| held == own.id)
                         && !self.recovery.is_dropped(own.id) =>
                 {
-                    new.push((*group, own.id, row.clone()));
+                    new.push((*group, own.id, record.clone()));
                 }
                 _ => {}
             }
@@ -69,15 +69,15 @@ impl Host {
         for (group, replica) in dropped {
             self.drop_replica(group, replica);
         }
-        for (group, replica, row) in new {
-            self.make_replica(group, replica, &row, (me, now));
+        for (group, replica, record) in new {
+            self.create_replica(group, replica, &record, (me, now));
         }
     }
 
     fn start_stored_replicas(&mut self, me: NodeId, now: u64) {
         let first = InitialCluster::replica(FIRST_DATA_GROUP, me);
         let is_new = self.recovery.stored(FIRST_DATA_GROUP).is_none() && !self.recovery.is_dropped(first);
-        if is_new && self.cluster.bootstrap().is_some_and(Bootstrap::is_first_member) {
+        if is_new && self.cluster.bootstrap().is_some_and(Bootstrap::is_initial_member) {
             self.tamperlock.await_first_leaf(now);
         }
         // A replica without a log may still be cloned from its parent.
@@ -87,32 +87,32 @@ impl Host {
             .filter(|state| state.group != META_GROUP && (state.replica == first || !has_no_log(state)));
         let stored: Vec<_> = stored.map(|state| (state.group, state.replica)).collect();
         for (group, replica) in [(META_GROUP, InitialCluster::replica(META_GROUP, me))].into_iter().chain(stored) {
-            self.begin_replica(group, replica, None);
-            self.groups.need(group);
+            self.register_and_start_replica(group, replica, None);
+            self.groups.require(group);
         }
-        self.replies.send(&FromConsensus::ChainsKept(self.group_ids()));
+        self.replies.send(&FromConsensus::ChainsRetained(self.group_ids()));
     }
 
     /// Creates an assigned replica, by cloning its parent if possible and otherwise empty. PART-3: an empty replica is
     /// created only after a majority holds the group's state.
-    fn make_replica(&mut self, group: GroupId, replica: ReplicaId, row: &PartitionRow, (me, now): (NodeId, u64)) {
-        let state = row.parent.and_then(|parent| self.partitions.state(parent));
-        if state.is_some_and(|state| state.cuts.contains(&group)) {
-            return self.begin_replica(group, replica, row.parent);
+    fn create_replica(&mut self, group: GroupId, replica: ReplicaId, record: &PartitionRecord, (me, now): (NodeId, u64)) {
+        let state = record.parent.and_then(|parent| self.partitions.state(parent));
+        if state.is_some_and(|state| state.cloneable_children.contains(&group)) {
+            return self.register_and_start_replica(group, replica, record.parent);
         }
         let has_passed = state.is_some_and(|state| state.last_split.is_some_and(|(child, _)| child >= group));
-        let parent = row.parent.and_then(|parent| self.cluster.rows()?.partitions.get(&parent));
-        let may_be_cut = !has_passed
+        let parent = record.parent.and_then(|parent| self.cluster.metadata()?.partitions.get(&parent));
+        let may_be_cloned = !has_passed
             && replica == InitialCluster::replica(group, me)
             && parent.is_some_and(|parent| parent.on(me).is_some());
-        if row.is_pending || self.is_sole_survivor() || (may_be_cut && self.groups.waited_ms(group, now) < PARENT_MS) {
+        if record.is_pending || self.is_sole_survivor() || (may_be_cloned && self.groups.waited_ms(group, now) < PARENT_MS) {
             return;
         }
-        self.begin_replica(group, replica, None);
+        self.register_and_start_replica(group, replica, None);
     }
 
-    fn begin_replica(&mut self, group: GroupId, replica: ReplicaId, parent: Option<GroupId>) {
-        self.groups.begin(group, replica);
+    fn register_and_start_replica(&mut self, group: GroupId, replica: ReplicaId, parent: Option<GroupId>) {
+        self.groups.register(group, replica);
         self.tamperlock.add_chain(group);
         self.start_replica(group, parent);
     }
@@ -120,7 +120,7 @@ impl Host {
     /// Starts a registered replica from the state that storaged last reported.
     pub(super) fn start_replica(&self, group: GroupId, parent: Option<GroupId>) {
         let (Some(bootstrap), Some(generation), Some(replica)) =
-            (self.cluster.bootstrap(), self.recovery.generation(), self.groups.begun(group))
+            (self.cluster.bootstrap(), self.recovery.generation(), self.groups.registered(group))
         else {
             return;
         };
@@ -130,18 +130,18 @@ impl Host {
         let start = Start {
             group,
             // The state machine holds the effective range.
-            range: KeyRange::whole(),
+            range: KeyRange::full(),
             replica,
             parent,
             me,
             formed: formed.clone(),
-            first_member: bootstrap.is_first_member(),
+            is_initial_member: bootstrap.is_initial_member(),
             recovers: bootstrap.is_recovering() || self.is_sole_survivor(),
             level: bootstrap.saved_level(),
             founder: bootstrap.is_founder(),
             state: self.recovery.stored(group).cloned(),
             generation,
-            sound: self.storage_board.get(Gauge::IoErrors) == 0 && !self.groups.is_doubtful(group),
+            is_state_trusted: self.storage_status_page.get(Gauge::IoErrors) == 0 && !self.groups.had_storage_error(group),
             config: self.config.clone(),
             link: self.link.clone(),
             rpc: self.rpc.clone(),
@@ -158,12 +158,12 @@ impl Host {
                     }
                     Event::ReplicaStarted(replica)
                 }
-                Err(why) if parent.is_some() => {
-                    tracing::warn!(%group, why, "failed to start a new partition; will retry");
-                    rt::sleep(CUT_PAUSE).await;
-                    Event::CutFailed(group)
+                Err(reason) if parent.is_some() => {
+                    tracing::warn!(%group, reason, "failed to start a new partition; will retry");
+                    rt::sleep(CLONE_RETRY_DELAY).await;
+                    Event::CloneFailed(group)
                 }
-                Err(why) => Event::StartFailed(why),
+                Err(reason) => Event::StartFailed(reason),
             }
         });
     }
@@ -172,13 +172,13 @@ impl Host {
         // Never drop a replica that is starting or is the last one. A survivor's metadata may be older than its
         // replicas.
         let is_last = |running: &Replica| running.raft().members().voters().into_iter().eq([replica]);
-        if self.groups.get(group).map_or(self.groups.begun(group).is_some(), is_last) {
+        if self.groups.get(group).map_or(self.groups.registered(group).is_some(), is_last) {
             return;
         }
         tracing::info!(%group, %replica, "dropping the local replica of a partition that has moved");
         let (running, link) = (self.groups.remove(group), self.link.clone());
-        self.groups.begin_to_drop(group, replica);
-        self.recovery.note_dropped(replica);
+        self.groups.start_dropping(group, replica);
+        self.recovery.record_dropped(replica);
         self.tamperlock.remove_chain(group);
         self.events.spawn(async move {
             if let Some(running) = running {
@@ -191,7 +191,7 @@ impl Host {
 
     pub(super) fn replica_dropped(&mut self, group: GroupId) {
         self.groups.forget(group);
-        self.partitions.read_at_once();
-        self.replies.send(&FromConsensus::ChainsKept(self.group_ids()));
+        self.partitions.read_now();
+        self.replies.send(&FromConsensus::ChainsRetained(self.group_ids()));
     }
 }

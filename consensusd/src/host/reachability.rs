@@ -20,7 +20,7 @@ use mareedb_ipc::wire::{META_GROUP, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time without a known leader after which a node may have missed a membership change.
-const UNLED_MS: u64 = 10_000;
+const LEADERLESS_MS: u64 = 10_000;
 /// Time without a response at its address after which a member is searched for in `cluster.peers` and at the discovered
 /// addresses.
 const SILENT_MS: u64 = 5_000;
@@ -31,7 +31,7 @@ const CALLER_MS: u64 = 60_000;
 const CALLERS_MAX: usize = PEERS_MAX / 4;
 
 #[derive(Default)]
-pub(super) struct Reach {
+pub(super) struct Reachability {
     /// When a known member was last seen leading.
     led_at: u64,
     /// When each member stopped responding at its recorded address.
@@ -39,18 +39,18 @@ pub(super) struct Reach {
     /// Addresses advertised by non-members and by members that have moved, with the time of the last frame.
     callers: BTreeMap<String, u64>,
     /// Addresses of nodes that are being added.
-    wanted: BTreeSet<String>,
+    extra_targets: BTreeSet<String>,
     /// The discovered addresses for this cluster, and those for other clusters.
-    found: (Vec<String>, Vec<String>),
+    discovered: (Vec<String>, Vec<String>),
 }
 
-impl Reach {
-    pub(super) fn found(&self) -> (&[String], &[String]) {
-        (&self.found.0, &self.found.1)
+impl Reachability {
+    pub(super) fn discovered(&self) -> (&[String], &[String]) {
+        (&self.discovered.0, &self.discovered.1)
     }
 
-    pub(super) fn set_found(&mut self, found: Vec<String>, elsewhere: Vec<String>) {
-        self.found = (found, elsewhere);
+    pub(super) fn set_discovered(&mut self, discovered: Vec<String>, foreign: Vec<String>) {
+        self.discovered = (discovered, foreign);
     }
 
     fn is_lost(&self, node: NodeId, now: u64) -> bool {
@@ -62,7 +62,7 @@ impl Reach {
 impl Host {
     /// Returns the addresses at which this node searches for members: `cluster.peers` and the discovered ones.
     fn known_addrs(&self) -> impl Iterator<Item = &String> {
-        self.config.cluster.peers.iter().chain(&self.reach.found.0)
+        self.config.cluster.peers.iter().chain(&self.reachability.discovered.0)
     }
 
     /// Resolves all member addresses again, because the metadata may have newer ones.
@@ -74,27 +74,27 @@ impl Host {
     /// Determines the address at which each member responds.
     pub(super) fn find_members(&mut self, now: u64) {
         let known_addrs: Vec<String> = self.known_addrs().cloned().collect();
-        let reach = &mut self.reach;
-        reach.callers.retain(|_, at| now.saturating_sub(*at) < CALLER_MS);
+        let reachability = &mut self.reachability;
+        reachability.callers.retain(|_, at| now.saturating_sub(*at) < CALLER_MS);
         let others: Vec<_> = self.cluster.others().collect();
-        reach.silent.retain(|node, _| others.iter().any(|member| member.id == *node));
+        reachability.silent.retain(|node, _| others.iter().any(|member| member.id == *node));
         let mut addresses = BTreeMap::new();
         for member in others {
-            let answers = |addr: &&String| self.peers.answers(addr, member.facts.incarnation);
-            let known = &member.facts.addr;
-            let present = self.rpc.addresses().get(member.id);
-            let addr = if answers(&known) {
-                reach.silent.remove(&member.id);
+            let responds = |addr: &&String| self.peers.is_connected_to(addr, member.info.incarnation);
+            let known = &member.info.addr;
+            let current = self.rpc.addresses().get(member.id);
+            let addr = if responds(&known) {
+                reachability.silent.remove(&member.id);
                 known.clone()
             } else {
-                reach.silent.entry(member.id).or_insert(now);
-                let elsewhere = known_addrs.iter().find(answers).cloned();
-                let elsewhere = elsewhere.filter(|_| reach.is_lost(member.id, now));
-                if self.peers.is_taken(known, member.facts.incarnation) {
+                reachability.silent.entry(member.id).or_insert(now);
+                let elsewhere = known_addrs.iter().find(responds).cloned();
+                let elsewhere = elsewhere.filter(|_| reachability.is_lost(member.id, now));
+                if self.peers.has_other_incarnation(known, member.info.incarnation) {
                     // The machine runs a new node, for example after losing its disk.
                     elsewhere.unwrap_or_default()
                 } else {
-                    elsewhere.or(present).unwrap_or_else(|| known.clone())
+                    elsewhere.or(current).unwrap_or_else(|| known.clone())
                 }
             };
             addresses.insert(member.id, addr);
@@ -106,8 +106,8 @@ impl Host {
     }
 
     /// Sets the additional addresses to dial.
-    pub(super) fn reach_for(&mut self, wanted: &[String]) {
-        self.reach.wanted = wanted.iter().cloned().collect();
+    pub(super) fn set_extra_targets(&mut self, extra_targets: &[String]) {
+        self.reachability.extra_targets = extra_targets.iter().cloned().collect();
     }
 
     /// The addresses of the other members or, before the cluster is formed, of all nodes that bootstrap knows.
@@ -118,8 +118,8 @@ impl Host {
         let others = self.cluster.others();
         others
             .map(|member| {
-                let present = self.rpc.addresses().get(member.id);
-                present.unwrap_or_else(|| member.facts.addr.clone())
+                let current = self.rpc.addresses().get(member.id);
+                current.unwrap_or_else(|| member.info.addr.clone())
             })
             .filter(|addr| !addr.is_empty())
             .collect()
@@ -133,27 +133,27 @@ impl Host {
             return targets.iter().map(unexpected).collect();
         };
         let own = self.cluster.addr();
-        let lost = |node| self.reach.is_lost(node, now);
+        let lost = |node| self.reachability.is_lost(node, now);
         let others: Vec<_> = self.cluster.others().collect();
         let mut targets: BTreeMap<String, Option<NodeId>> = BTreeMap::new();
         if others.iter().any(|member| lost(member.id)) {
             targets.extend(self.known_addrs().map(unexpected));
         }
-        targets.extend(self.reach.callers.keys().map(unexpected));
-        if self.cluster.rows().is_none() {
+        targets.extend(self.reachability.callers.keys().map(unexpected));
+        if self.cluster.metadata().is_none() {
             // gatewayd may be connected to members that were added after the cluster formed.
             let connected = self.peers.connected().map(|(addr, _)| addr.to_owned());
             targets.extend(connected.map(|addr| (addr, None)));
         }
-        targets.extend(self.reach.wanted.iter().map(unexpected));
+        targets.extend(self.reachability.extra_targets.iter().map(unexpected));
         // Dial this node's previous address. If the same node responds there, the data directory was cloned.
         let me = formed.members.iter();
         let me = me.filter(|member| Some(member.id) == self.cluster.my_id());
-        targets.extend(me.map(|member| unexpected(&member.facts.addr)));
+        targets.extend(me.map(|member| unexpected(&member.info.addr)));
         for member in others {
             // Another member may now use the address of one that has moved.
             let expected = (!lost(member.id)).then_some(member.id);
-            targets.insert(member.facts.addr.clone(), expected);
+            targets.insert(member.info.addr.clone(), expected);
         }
         targets.remove(own);
         targets
@@ -162,12 +162,12 @@ impl Host {
     /// Whether a rejection from `addr` indicates a problem with this node. An unrelated cluster may run at a discovered
     /// address, at this node's former address, or at the address of a node that is being added.
     pub(super) fn expects_member_at(&self, addr: &str) -> bool {
-        let is_found = self.reach.found.0.iter().any(|found| found == addr);
+        let is_discovered = self.reachability.discovered.0.iter().any(|discovered| discovered == addr);
         if self.cluster.formed().is_none() {
-            return !is_found;
+            return !is_discovered;
         }
-        let is_configured = !is_found && self.config.cluster.peers.iter().any(|peer| peer == addr);
-        self.cluster.others().any(|member| is_configured || member.facts.addr == addr)
+        let is_configured = !is_discovered && self.config.cluster.peers.iter().any(|peer| peer == addr);
+        self.cluster.others().any(|member| is_configured || member.info.addr == addr)
     }
 
     /// Returns the address at which this node reaches the member that sent a frame, or `None` if the sender is not a
@@ -179,7 +179,7 @@ impl Host {
         }
         // A node that is not in the local metadata yet can be reached only at its advertised address.
         let known = sender.id.and_then(|id| self.rpc.addresses().get(id));
-        if known.is_none() && !self.takes_strangers() {
+        if known.is_none() && !self.accepts_unknown_nodes() {
             return None;
         }
         let addr = known.unwrap_or_else(|| sender.addr.clone());
@@ -191,10 +191,10 @@ impl Host {
     }
 
     /// Records the current time if a known member leads the meta group.
-    pub(super) fn note_leader(&mut self, view: &ClusterView, now: u64) {
+    pub(super) fn record_leader(&mut self, view: &ClusterView, now: u64) {
         let leader = view.group(META_GROUP).and_then(|meta| meta.leader);
         if leader.is_some_and(|leader| view.member(leader).is_some()) {
-            self.reach.led_at = now;
+            self.reachability.led_at = now;
         }
     }
 
@@ -204,8 +204,8 @@ impl Host {
 
     /// Whether nodes without a local member record are accepted (MEM-2). SEC-4: a removed node still has its
     /// certificate, so when TLS is required, the metadata from a known leader takes precedence.
-    fn takes_strangers(&self) -> bool {
-        !self.requires_tls() || self.bft.is_some() || self.now() >= self.reach.led_at + UNLED_MS
+    fn accepts_unknown_nodes(&self) -> bool {
+        !self.requires_tls() || self.bft.is_some() || self.now() >= self.reachability.led_at + LEADERLESS_MS
     }
 
     /// Returns the name and address of each node without a cluster that has made contact recently.
@@ -220,7 +220,7 @@ impl Host {
 
     /// Returns the recent unverified senders, with the identities that they present when dialled back.
     fn callers(&self) -> impl Iterator<Item = &NodeIdentity> {
-        let callers = self.reach.callers.keys();
+        let callers = self.reachability.callers.keys();
         let peers = callers.filter_map(|addr| self.peers.get(addr));
         let hellos = peers.filter(|peer| peer.up).filter_map(|peer| peer.hello.as_ref());
         hellos.map(|hello| &hello.identity)
@@ -230,11 +230,11 @@ impl Host {
     pub(super) fn has_moved(&self) -> bool {
         let me = self.cluster.my_id();
         let mut members = self.cluster.members().iter();
-        let mine = members.find(|member| Some(member.id) == me);
-        let is_elsewhere = mine.is_some_and(|mine| mine.facts.addr != self.cluster.addr());
+        let local = members.find(|member| Some(member.id) == me);
+        let is_elsewhere = local.is_some_and(|local| local.info.addr != self.cluster.addr());
         let meta = self.groups.get(META_GROUP);
         // The other members wait equally long before they search for this node.
-        let is_silent = |meta: &Replica| !meta.is_in_touch() && meta.leader_silence_ms() >= u128::from(SILENT_MS);
+        let is_silent = |meta: &Replica| !meta.has_leader_contact() && meta.leader_silence_ms() >= u128::from(SILENT_MS);
         is_elsewhere && self.cluster.others().next().is_some() && meta.is_some_and(is_silent)
     }
 
@@ -244,7 +244,7 @@ impl Host {
         let has_moved = self.has_moved();
         let is_lost = |node: &&NodeIdentity| {
             let mut others = self.cluster.others();
-            others.any(|member| member.facts.incarnation == node.incarnation && self.reach.is_lost(member.id, now))
+            others.any(|member| member.info.incarnation == node.incarnation && self.reachability.is_lost(member.id, now))
         };
         let others = self.callers().filter(is_lost);
         let others = others.filter(|node| !self.known_addrs().any(|addr| *addr == node.addr));
@@ -253,8 +253,8 @@ impl Host {
     }
 
     /// Records an unverified sender, which is then dialled back so that it can learn why its frames are ignored.
-    pub(super) fn called_by(&mut self, sender: &NodeIdentity, now: u64) {
-        let callers = &mut self.reach.callers;
+    pub(super) fn record_caller(&mut self, sender: &NodeIdentity, now: u64) {
+        let callers = &mut self.reachability.callers;
         if callers.len() < CALLERS_MAX || callers.contains_key(&sender.addr) {
             callers.insert(sender.addr.clone(), now);
         }
@@ -266,7 +266,7 @@ mod tests {
     use super::*;
     use crate::bootstrap::{IDENTITY, Identity};
     use crate::host::tests::host;
-    use crate::members::{NodeState, Rows};
+    use crate::members::{NodeState, Metadata};
     use crate::testing::{formed, hello};
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::lasting::log::NodeRecord;
@@ -295,17 +295,17 @@ mod tests {
 
     /// MEM-1
     #[tokio::test]
-    async fn only_the_node_that_answers_at_a_members_address_counts_as_that_member() {
+    async fn only_the_node_at_a_members_address_counts_as_that_member() {
         let node = NodeInProcess::small("{}");
         let mut host = node1(&node, "10.9.9.2:7001");
         let (known, copy) = ("10.0.0.2:7001", "10.9.9.2:7001");
-        let (true_one, cloned) = (member(2, 7, known), member(2, 8, copy));
-        assert_eq!(host.sender_addr(&true_one), None, "the member has not been dialled yet");
-        host.peers.up(known, true_one.clone());
+        let (original, cloned) = (member(2, 7, known), member(2, 8, copy));
+        assert_eq!(host.sender_addr(&original), None, "the member has not been dialled yet");
+        host.peers.up(known, original.clone());
         host.peers.up(copy, cloned.clone());
         for now in [1, 2 * SILENT_MS] {
             host.find_members(now);
-            assert_eq!(host.sender_addr(&true_one).as_deref(), Some(known));
+            assert_eq!(host.sender_addr(&original).as_deref(), Some(known));
             assert_eq!(host.sender_addr(&cloned), None, "the sender is a clone");
         }
         assert_eq!(host.moved_members(2 * SILENT_MS), [], "the member is at its recorded address");
@@ -318,7 +318,7 @@ mod tests {
         assert_eq!(host.moved_members(4 * SILENT_MS), [], "the new address is configured");
         // `cluster.peers` does not list the new address.
         host.config.cluster.peers.clear();
-        host.called_by(&cloned.identity, 4 * SILENT_MS);
+        host.record_caller(&cloned.identity, 4 * SILENT_MS);
         let moved = host.moved_members(4 * SILENT_MS);
         assert_eq!(moved, [("node2".to_owned(), copy.to_owned())]);
         let targets = host.targets(4 * SILENT_MS);
@@ -327,52 +327,52 @@ mod tests {
 
     /// MEM-2: the sender may have been added while this node was offline, and may now be the leader.
     #[tokio::test]
-    async fn a_node_that_is_in_no_row_counts_unless_it_was_removed() {
+    async fn node_without_a_record_is_accepted_unless_removed() {
         let node = NodeInProcess::small("{}");
         let mut host = node1(&node, "10.0.0.2:7001");
         let newer = member(9, 7, "10.0.0.9:7001");
         assert_eq!(host.sender_addr(&newer), None);
-        host.called_by(&newer.identity, 0);
+        host.record_caller(&newer.identity, 0);
         assert!(host.targets(0).contains_key("10.0.0.9:7001"));
         host.peers.up("10.0.0.9:7001", newer.clone());
         assert!(host.sender_addr(&newer).is_some());
-        let mut rows = Rows::of(&formed());
-        let mut row = rows.nodes[&NodeId(3)].clone();
-        row.state = NodeState::Removed;
-        rows.nodes.insert(NodeId(9), row);
-        host.cluster.set_rows(Some(rows));
+        let mut metadata = Metadata::initial(&formed());
+        let mut record = metadata.nodes[&NodeId(3)].clone();
+        record.state = NodeState::Removed;
+        metadata.nodes.insert(NodeId(9), record);
+        host.cluster.set_metadata(Some(metadata));
         assert_eq!(host.sender_addr(&newer), None);
     }
 
     #[tokio::test]
-    async fn strangers_do_not_take_the_places_of_members_among_the_dialled() {
+    async fn unknown_nodes_do_not_displace_members_as_dial_targets() {
         let node = NodeInProcess::small("{}");
         let mut host = node1(&node, "10.0.0.2:7001");
-        let stranger = |number| member(9, 7, &format!("10.1.0.1:{number}")).identity;
+        let unknown_node = |number| member(9, 7, &format!("10.1.0.1:{number}")).identity;
         for number in 0..2 * PEERS_MAX {
-            host.called_by(&stranger(number), 0);
+            host.record_caller(&unknown_node(number), 0);
         }
         let targets = host.targets(0);
         assert!(targets.len() < PEERS_MAX / 2 && targets.contains_key("10.0.0.2:7001"));
         // A node that makes contact again keeps its slot, and the others expire.
-        host.called_by(&stranger(0), CALLER_MS - 1);
+        host.record_caller(&unknown_node(0), CALLER_MS - 1);
         host.find_members(CALLER_MS);
-        assert_eq!(host.reach.callers.keys().collect::<Vec<_>>(), ["10.1.0.1:0"]);
+        assert_eq!(host.reachability.callers.keys().collect::<Vec<_>>(), ["10.1.0.1:0"]);
     }
 
     /// An added node replays the log from the start, when a different node had a current member's address.
     #[tokio::test]
-    async fn a_node_that_was_added_does_not_look_for_earlier_members() {
+    async fn added_node_ignores_metadata_from_before_it_joined() {
         let node = NodeInProcess::small("{}");
         let mut host = node1(&node, "10.0.0.2:7001");
-        let mut rows = Rows::of(&formed());
-        rows.nodes.remove(&NodeId(1));
-        rows.nodes.get_mut(&NodeId(2)).unwrap().facts.incarnation = RandomId(99);
-        host.rows_read(Ok(Some(rows.clone())), 1);
+        let mut metadata = Metadata::initial(&formed());
+        metadata.nodes.remove(&NodeId(1));
+        metadata.nodes.get_mut(&NodeId(2)).unwrap().info.incarnation = RandomId(99);
+        host.metadata_read(Ok(Some(metadata.clone())), 1);
         assert_eq!(host.cluster.members(), formed().members);
-        let own = Rows::of(&formed()).nodes[&NodeId(1)].clone();
-        rows.nodes.insert(NodeId(1), own);
-        host.rows_read(Ok(Some(rows.clone())), 2);
-        assert_eq!(host.cluster.members(), rows.members());
+        let own = Metadata::initial(&formed()).nodes[&NodeId(1)].clone();
+        metadata.nodes.insert(NodeId(1), own);
+        host.metadata_read(Ok(Some(metadata.clone())), 2);
+        assert_eq!(host.cluster.members(), metadata.members());
     }
 }

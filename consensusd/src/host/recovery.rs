@@ -16,7 +16,7 @@ pub(super) struct Recovery {
     last_hello: u64,
     /// Stopped groups, each with the number of the `Hello` whose report it restarts from. Earlier reports predate the
     /// stop.
-    ended: BTreeMap<GroupId, u64>,
+    stopped: BTreeMap<GroupId, u64>,
     dropped: BTreeSet<ReplicaId>,
 }
 
@@ -51,7 +51,7 @@ impl Recovery {
         self.dropped.contains(&replica)
     }
 
-    pub(super) fn note_dropped(&mut self, replica: ReplicaId) {
+    pub(super) fn record_dropped(&mut self, replica: ReplicaId) {
         self.dropped.insert(replica);
     }
 }
@@ -70,11 +70,11 @@ impl Host {
 
     pub(super) fn restart_after_recovery(&mut self, group: GroupId) {
         self.hello_to_storage();
-        self.recovery.ended.insert(group, self.recovery.last_hello);
+        self.recovery.stopped.insert(group, self.recovery.last_hello);
     }
 
     /// Handles a batch of messages from storaged. Returns `true` if the ring is drained.
-    pub(super) fn take_from_storage(&mut self) -> Result<bool, RingError> {
+    pub(super) fn receive_from_storage(&mut self) -> Result<bool, RingError> {
         for _ in 0..BATCH {
             let Some(message) = self.rings.next_from_storage()? else {
                 return Ok(true);
@@ -92,16 +92,16 @@ impl Host {
                 }
                 Some(FromStorage::Up { .. }) => {
                     // The previous storaged may have crashed before responding to a `Hello`.
-                    if !self.recovery.is_done() || !self.recovery.ended.is_empty() {
+                    if !self.recovery.is_done() || !self.recovery.stopped.is_empty() {
                         self.hello_to_storage();
                     }
                     self.apply_again();
-                    self.partitions.read_at_once();
-                    self.tamperlock.poll_at_once();
+                    self.partitions.read_now();
+                    self.tamperlock.poll_now();
                 }
-                Some(FromStorage::PartitionNews) => self.partitions.read_at_once(),
-                Some(FromStorage::ChainNews(groups)) => {
-                    groups.into_iter().for_each(|group| self.tamperlock.poll_chain_at_once(group));
+                Some(FromStorage::PartitionsChanged) => self.partitions.read_now(),
+                Some(FromStorage::ChainsChanged(groups)) => {
+                    groups.into_iter().for_each(|group| self.tamperlock.poll_chain_now(group));
                     self.maintenance.expire();
                 }
                 _ => {}
@@ -117,7 +117,7 @@ impl Host {
             self.start_bootstrap(records);
             return;
         }
-        let waiting = &mut self.recovery.ended;
+        let waiting = &mut self.recovery.stopped;
         let due: Vec<GroupId> = waiting.extract_if(.., |_, hello| *hello <= number).map(|(group, _)| group).collect();
         for group in due {
             self.start_replica(group, None);

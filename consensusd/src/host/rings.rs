@@ -1,15 +1,15 @@
 //! The main loop's rings. Each ring to gatewayd has an outbox in front of it.
 
 use mareedb_ipc::wire::gateway::ToConsensus;
-use mareedb_ipc::wire::peer::{PeerIn, Way};
+use mareedb_ipc::wire::peer::{PeerIn, PeerChannel};
 use mareedb_ipc::wire::storage::FromStorage;
-use mareedb_ipc::{Inheritance, Lane, Outbox, Receiver, RingError, Role, Sender};
+use mareedb_ipc::{Inheritance, Channel, Outbox, Receiver, RingError, Role, Sender};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use tokio::sync::Notify;
 
 /// consensusd's ring endpoints, except for the sender to storaged, which the log link owns.
-pub struct Lanes {
+pub struct Channels {
     from_storage: Receiver,
     to_client: Sender,
     from_client: Receiver,
@@ -19,23 +19,23 @@ pub struct Lanes {
     from_bulk: Receiver,
 }
 
-impl Lanes {
+impl Channels {
     /// Attaches to the rings.
-    pub fn take(inheritance: &mut Inheritance) -> Lanes {
-        Lanes {
-            from_storage: inheritance.receiver(Role::Storage, Lane::Log(0)),
-            to_client: inheritance.sender(Role::Gateway, Lane::Client),
-            from_client: inheritance.receiver(Role::Gateway, Lane::Client),
-            to_peer: inheritance.sender(Role::Gateway, Lane::Peer),
-            from_peer: inheritance.receiver(Role::Gateway, Lane::Peer),
-            to_bulk: inheritance.sender(Role::Gateway, Lane::Bulk),
-            from_bulk: inheritance.receiver(Role::Gateway, Lane::Bulk),
+    pub fn take(inheritance: &mut Inheritance) -> Channels {
+        Channels {
+            from_storage: inheritance.receiver(Role::Storage, Channel::Log(0)),
+            to_client: inheritance.sender(Role::Gateway, Channel::Client),
+            from_client: inheritance.receiver(Role::Gateway, Channel::Client),
+            to_peer: inheritance.sender(Role::Gateway, Channel::Peer),
+            from_peer: inheritance.receiver(Role::Gateway, Channel::Peer),
+            to_bulk: inheritance.sender(Role::Gateway, Channel::Bulk),
+            from_bulk: inheritance.receiver(Role::Gateway, Channel::Bulk),
         }
     }
 }
 
 pub(super) struct Rings {
-    lanes: Lanes,
+    channels: Channels,
     client: Arc<Outbox>,
     peer: Arc<Outbox>,
     bulk: Arc<Outbox>,
@@ -51,12 +51,12 @@ fn next<T: DeserializeOwned>(ring: &mut Receiver) -> Result<Option<T>, RingError
 
 impl Rings {
     /// Creates the outboxes. `wake` wakes the main loop, which must then call [`Rings::flush`].
-    pub(super) fn new(lanes: Lanes, wake: &Arc<Notify>) -> Rings {
+    pub(super) fn new(channels: Channels, wake: &Arc<Notify>) -> Rings {
         let outbox = |sender: &Sender| {
             let wake = wake.clone();
-            Outbox::before(sender, move || wake.notify_one())
+            Outbox::for_sender(sender, move || wake.notify_one())
         };
-        Rings { client: outbox(&lanes.to_client), peer: outbox(&lanes.to_peer), bulk: outbox(&lanes.to_bulk), lanes }
+        Rings { client: outbox(&channels.to_client), peer: outbox(&channels.to_peer), bulk: outbox(&channels.to_bulk), channels }
     }
 
     pub(super) fn client(&self) -> &Arc<Outbox> {
@@ -73,42 +73,42 @@ impl Rings {
 
     /// Returns the maximum message size, which is the same for all rings to and from gatewayd.
     pub(super) fn message_max(&self) -> usize {
-        self.lanes.to_peer.max_message()
+        self.channels.to_peer.max_message()
     }
 
     pub(super) fn attachment(&self) -> u64 {
-        self.lanes.to_client.attachment()
+        self.channels.to_client.attachment()
     }
 
     pub(super) fn next_from_storage(&mut self) -> Result<Option<FromStorage>, RingError> {
-        next(&mut self.lanes.from_storage)
+        next(&mut self.channels.from_storage)
     }
 
     pub(super) fn next_from_gateway(&mut self) -> Result<Option<ToConsensus>, RingError> {
-        next(&mut self.lanes.from_client)
+        next(&mut self.channels.from_client)
     }
 
-    pub(super) fn next_from_peers(&mut self, way: Way) -> Result<Option<PeerIn>, RingError> {
-        next(match way {
-            Way::Peer => &mut self.lanes.from_peer,
-            Way::Bulk => &mut self.lanes.from_bulk,
+    pub(super) fn next_from_peers(&mut self, channel: PeerChannel) -> Result<Option<PeerIn>, RingError> {
+        next(match channel {
+            PeerChannel::Peer => &mut self.channels.from_peer,
+            PeerChannel::Bulk => &mut self.channels.from_bulk,
         })
     }
 
     /// Flushes the outboxes. Returns `true` if nothing more can be sent until the doorbell rings.
     pub(super) fn flush(&mut self) -> Result<bool, RingError> {
-        let mut quiet = self.client.flush(&mut self.lanes.to_client)?;
-        quiet &= self.peer.flush(&mut self.lanes.to_peer)?;
-        quiet &= self.bulk.flush(&mut self.lanes.to_bulk)?;
-        Ok(quiet)
+        let mut idle = self.client.flush(&mut self.channels.to_client)?;
+        idle &= self.peer.flush(&mut self.channels.to_peer)?;
+        idle &= self.bulk.flush(&mut self.channels.to_bulk)?;
+        Ok(idle)
     }
 
     /// Arms the doorbell for new messages. Returns `false` if messages are already waiting.
     pub(super) fn arm(&mut self) -> Result<bool, RingError> {
-        let mut quiet = self.lanes.from_storage.arm()?;
-        quiet &= self.lanes.from_client.arm()?;
-        quiet &= self.lanes.from_peer.arm()?;
-        quiet &= self.lanes.from_bulk.arm()?;
-        Ok(quiet)
+        let mut idle = self.channels.from_storage.arm()?;
+        idle &= self.channels.from_client.arm()?;
+        idle &= self.channels.from_peer.arm()?;
+        idle &= self.channels.from_bulk.arm()?;
+        Ok(idle)
     }
 }

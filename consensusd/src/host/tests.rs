@@ -7,23 +7,23 @@ use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, RandomId, encode};
-use mareedb_ipc::{Lane, Role};
+use mareedb_ipc::{Channel, Role};
 use std::time::Duration;
 
 /// A generous timeout, since the machine may be slow.
-const PATIENCE: Duration = Duration::from_secs(40);
+const TIMEOUT: Duration = Duration::from_secs(40);
 
 /// Creates the host for a node with the given name.
 pub(super) fn host(node: &NodeInProcess, name: &str) -> Host {
     let mut inheritance = node.attach(Role::Consensus);
-    let lanes = Lanes::take(&mut inheritance);
+    let channels = Channels::take(&mut inheritance);
     Host::new(
         Config::default(),
         name.into(),
-        inheritance.board(),
-        inheritance.peer_board(Role::Storage),
-        lanes,
-        inheritance.sender(Role::Storage, Lane::Log(0)),
+        inheritance.status_page(),
+        inheritance.peer_status_page(Role::Storage),
+        channels,
+        inheritance.sender(Role::Storage, Channel::Log(0)),
         Arc::default(),
     )
 }
@@ -36,9 +36,9 @@ async fn a_reported_command_limit_outlives_consensusd() {
     limit.set_member_limit("b", "node2", 1000);
     drop(first);
     let second = host(&node, "node1");
-    let largest = second.rpc.command_limit().largest();
-    assert_eq!(largest.refusal(1000), None);
-    assert!(largest.refusal(1001).is_some());
+    let largest = second.rpc.command_limit().effective();
+    assert_eq!(largest.rejection_reason(1000), None);
+    assert!(largest.rejection_reason(1001).is_some());
 }
 
 /// LIVE-4: storaged may restart between its report and the start of the replicas, and lose applied state that was not
@@ -48,14 +48,14 @@ async fn known_entries_are_applied_again_when_replicas_start() {
     let node = NodeInProcess::small("{}");
     let mut host = host(&node, "node2");
     let mut storage = node.attach(Role::Storage);
-    let mut receiver = storage.receiver(Role::Consensus, Lane::Log(0));
-    let mut sender = storage.sender(Role::Consensus, Lane::Log(0));
+    let mut receiver = storage.receiver(Role::Consensus, Channel::Log(0));
+    let mut sender = storage.sender(Role::Consensus, Channel::Log(0));
     let identity =
         Identity { incarnation: RandomId(testing::ME.0.into()), name: "node2".into(), formed: Some(testing::formed()) };
     let record = NodeRecord { name: IDENTITY.into(), value: encode(&identity).into() };
     host.hello();
     let mut applied = Vec::new();
-    let deadline = rt::now() + PATIENCE;
+    let deadline = rt::now() + TIMEOUT;
     // Run extra iterations to check that each apply is requested only once.
     let mut more = 100;
     while more > 0 && rt::now() < deadline {
@@ -63,7 +63,7 @@ async fn known_entries_are_applied_again_when_replicas_start() {
         tokio::task::yield_now().await;
         while let Some((message, end)) = receiver.try_recv::<ToStorage>().unwrap() {
             receiver.release(end);
-            let answers = match message {
+            let responses = match message {
                 ToStorage::Hello { attachment, number } => vec![
                     FromStorage::Recovered {
                         attachment,
@@ -86,13 +86,13 @@ async fn known_entries_are_applied_again_when_replicas_start() {
                         StorageRequest::Read(_) => continue,
                         ref other => panic!("{other:?}"),
                     };
-                    let body = testing::answer(&testing::state(group), &body);
-                    vec![FromStorage::Answer { request, body }]
+                    let body = testing::mock_response(&testing::state(group), &body);
+                    vec![FromStorage::Response { request, body }]
                 }
                 _ => Vec::new(),
             };
-            for answer in answers {
-                assert!(sender.try_send(&answer).unwrap().is_some());
+            for response in responses {
+                assert!(sender.try_send(&response).unwrap().is_some());
             }
             sender.publish();
         }

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 /// Name, incarnation and addresses of a node.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Facts {
+pub struct NodeInfo {
     /// The configured name, or the host name.
     pub name: String,
     /// Id of the data directory.
@@ -24,7 +24,7 @@ pub struct Member {
     /// The node id, assigned from 1 in name order.
     pub id: NodeId,
     /// The node as it was when the cluster was proposed.
-    pub facts: Facts,
+    pub info: NodeInfo,
 }
 
 /// A cluster as proposed, accepted, and formed. Stored, and sent between nodes.
@@ -43,7 +43,7 @@ impl InitialCluster {
     }
     /// The groups of a new cluster.
     pub fn groups() -> [(GroupId, KeyRange); 2] {
-        [(META_GROUP, KeyRange::whole()), (FIRST_DATA_GROUP, KeyRange::whole())]
+        [(META_GROUP, KeyRange::full()), (FIRST_DATA_GROUP, KeyRange::full())]
     }
     /// Whether this cluster takes precedence over another that shares a member. The larger cluster wins.
     pub(crate) fn outranks(&self, other: &InitialCluster) -> bool {
@@ -51,7 +51,7 @@ impl InitialCluster {
     }
     /// The member with this incarnation.
     pub fn member(&self, incarnation: RandomId) -> Option<&Member> {
-        self.members.iter().find(|member| member.facts.incarnation == incarnation)
+        self.members.iter().find(|member| member.info.incarnation == incarnation)
     }
 }
 

@@ -13,9 +13,9 @@ pub mod steps;
 pub mod testing;
 pub mod voters;
 
-pub use initial::{Facts, InitialCluster, Member, incarnation_of};
-pub use records::partition::{PartitionRow, Role, RowReplica};
-pub use records::{ClusterRow, NodeRow, NodeState, Rows};
+pub use initial::{NodeInfo, InitialCluster, Member, incarnation_of};
+pub use records::partition::{PartitionRecord, Role, ReplicaAssignment};
+pub use records::{ClusterRecord, MemberRecord, NodeState, Metadata};
 
 use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::NodeId;
@@ -24,23 +24,23 @@ use std::collections::BTreeMap;
 
 /// The state of a node as the coordinator currently observes it.
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
+pub struct Observation {
     /// Milliseconds since the last contact, or `None` if the node is offline. It is 0 for the coordinator itself.
     pub silence_ms: Option<u64>,
     /// How long the node has been offline, in milliseconds.
-    pub away_ms: u64,
+    pub offline_ms: u64,
     /// How long the node has been offline or without a working disk, in milliseconds.
-    pub unable_ms: u64,
+    pub unavailable_ms: u64,
     /// The identity that the node presents, if it is reachable at its advertised address.
     pub identity: Option<NodeIdentity>,
     /// The node's last report. Release 0.1 nodes send none.
     pub report: Option<NodeReport>,
     /// Whether the node's disk completes writes.
-    pub writes: bool,
+    pub can_write: bool,
     /// How long the node has been fit to lead, in milliseconds, or `None` if it is unfit.
     pub fit_ms: Option<u64>,
     /// Whether the node has nearly all of every group's log.
-    pub is_close: bool,
+    pub is_caught_up: bool,
     /// Whether the node has nearly all of the logs but has a quarantined replica. If so, `is_caught_up` is false.
     pub has_only_log: bool,
     /// Whether the node has nearly all of the logs that are still replicated to it.
@@ -50,37 +50,37 @@ pub struct Seen {
 }
 
 /// Time since the last contact within which a node counts as responsive.
-const HEARD_MS: u64 = 1_000;
+const RESPONSIVE_MS: u64 = 1_000;
 
-impl Seen {
+impl Observation {
     /// Whether the node has been in contact recently enough to take part in a decision.
-    pub fn is_heard(&self) -> bool {
-        self.silence_ms.is_some_and(|ms| ms < HEARD_MS)
+    pub fn is_responsive(&self) -> bool {
+        self.silence_ms.is_some_and(|ms| ms < RESPONSIVE_MS)
     }
 
     /// Whether the node could vote now: it is responsive, has a working disk and is caught up.
     pub fn could_vote(&self) -> bool {
-        self.is_heard() && self.writes && self.is_close
+        self.is_responsive() && self.can_write && self.is_caught_up
     }
 
     /// Whether the node could acknowledge an entry now, which is possible even in quarantine.
     pub fn could_acknowledge(&self) -> bool {
-        self.is_heard() && self.writes && (self.is_close || self.has_only_log)
+        self.is_responsive() && self.can_write && (self.is_caught_up || self.has_only_log)
     }
 }
 
 /// The coordinator's observations of all nodes.
-pub type AllSeen = BTreeMap<NodeId, Seen>;
+pub type Observations = BTreeMap<NodeId, Observation>;
 
 /// Whether all healthy nodes that are not leaving know of `node`, and so accept its frames and can follow it.
-fn is_known_to_all(node: NodeId, rows: &Rows, seen: &AllSeen) -> bool {
-    let others = rows.there().filter(|(id, _)| **id != node);
-    let mut others = others.filter(|(_, row)| row.state != NodeState::Leaving);
+fn is_known_to_all(node: NodeId, metadata: &Metadata, observed: &Observations) -> bool {
+    let others = metadata.current_nodes().filter(|(id, _)| **id != node);
+    let mut others = others.filter(|(_, record)| record.state != NodeState::Leaving);
     others.all(|(id, _)| {
-        let Some(seen) = seen.get(id).filter(|seen| seen.is_heard() && seen.writes) else {
+        let Some(observed) = observed.get(id).filter(|observed| observed.is_responsive() && observed.can_write) else {
             return true;
         };
-        let report = seen.report.as_ref();
+        let report = observed.report.as_ref();
         report.is_some_and(|report| report.newest_node >= Some(node))
     })
 }

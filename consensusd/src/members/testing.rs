@@ -1,6 +1,6 @@
 //! Fixtures for the unit tests and for `tests/model`.
 
-use super::{AllSeen, Facts, InitialCluster, Member, NodeRow, NodeState, Rows, Seen};
+use super::{Observations, NodeInfo, InitialCluster, Member, MemberRecord, NodeState, Metadata, Observation};
 use crate::messages::node_report::NodeReport;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareTarget, LEVEL, Op, Txn};
@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 fn member(node: u64) -> Member {
     Member {
         id: NodeId(node),
-        facts: Facts {
+        info: NodeInfo {
             name: format!("node{node}"),
             incarnation: RandomId(node.into()),
             addr: format!("10.0.0.{node}:7001"),
@@ -25,24 +25,24 @@ pub fn formed() -> InitialCluster {
 }
 
 /// Returns the metadata of a cluster with `nodes` members at the highest format level.
-pub fn rows_of(nodes: usize) -> Rows {
-    let mut rows = Rows::of(&formed());
-    rows.nodes.clear();
+pub fn metadata_of(nodes: usize) -> Metadata {
+    let mut metadata = Metadata::initial(&formed());
+    metadata.nodes.clear();
     for node in 1..=nodes as u64 {
-        let row = NodeRow::new(member(node).facts, NodeState::Member);
-        rows.nodes.insert(NodeId(node), row);
+        let record = MemberRecord::new(member(node).info, NodeState::Member);
+        metadata.nodes.insert(NodeId(node), record);
     }
-    rows.cluster.next_node = NodeId(nodes as u64 + 1);
-    (rows.cluster.level, rows.cluster.next_level) = (LEVEL, LEVEL);
-    rows
+    metadata.cluster.next_node = NodeId(nodes as u64 + 1);
+    (metadata.cluster.level, metadata.cluster.next_level) = (LEVEL, LEVEL);
+    metadata
 }
 
 /// Returns the observation of a healthy, caught-up node.
-pub fn heard() -> Seen {
-    Seen {
+pub fn healthy_node() -> Observation {
+    Observation {
         silence_ms: Some(10),
-        writes: true,
-        is_close: true,
+        can_write: true,
+        is_caught_up: true,
         follows: true,
         has_replicas: true,
         report: Some(NodeReport {
@@ -51,20 +51,20 @@ pub fn heard() -> Seen {
             newest_node: Some(NodeId(u64::MAX)),
             ..NodeReport::default()
         }),
-        ..Seen::default()
+        ..Observation::default()
     }
 }
 
 /// Returns observations in which all nodes are healthy.
-pub fn seen_of(rows: &Rows) -> AllSeen {
-    rows.nodes.keys().map(|id| (*id, heard())).collect()
+pub fn all_healthy(metadata: &Metadata) -> Observations {
+    metadata.nodes.keys().map(|id| (*id, healthy_node())).collect()
 }
 
 /// Applies a transaction to a map of records, and returns whether its comparisons held.
 ///
 /// # Panics
 /// Panics if the transaction compares anything other than a value or the absence of a key.
-pub fn carry_out(map: &mut BTreeMap<Bytes, Bytes>, txn: Txn) -> bool {
+pub fn apply_txn(map: &mut BTreeMap<Bytes, Bytes>, txn: Txn) -> bool {
     let holds = |compare: &Compare| match &compare.target {
         CompareTarget::Value(value) => map.get(&compare.key) == Some(value),
         CompareTarget::Version(0) => !map.contains_key(&compare.key),

@@ -1,7 +1,7 @@
 //! The reports that each node sends to its peers about the partitions it leads. Added in format level 4.
 
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::partition::SplitRefusal;
+use mareedb_ipc::wire::lasting::partition::SplitRejection;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};
@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 ///
 /// Each message replaces the sender's previous one. Newer versions may append fields, which older versions ignore.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Leads {
+pub struct PartitionReports {
     /// The run id of the sender's consensusd.
     pub run: u64,
     /// The partition settings in the sender's configuration file.
@@ -18,7 +18,7 @@ pub struct Leads {
     /// For each voter of these partitions, the age in milliseconds of the oldest entry it is missing.
     pub lags: Vec<(NodeId, u64)>,
     /// The partitions in which the sender has committed an entry in its term and still has a quorum.
-    pub partitions: Vec<Report>,
+    pub partitions: Vec<PartitionReport>,
     /// Partitions for which the sender requests a heartbeat, because its replica has just started or is behind the
     /// leader's report.
     pub behind: Vec<GroupId>,
@@ -26,7 +26,7 @@ pub struct Leads {
 
 /// The state of a partition as seen by its leader.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct PartitionReport {
     /// The partition's group.
     pub group: GroupId,
     /// The leader's term.
@@ -42,7 +42,7 @@ pub struct Report {
     /// The size of the partition's keys and values, in bytes.
     pub bytes: u64,
     /// The child of the most recently decided split, with the reason if the split was rejected.
-    pub last_split: Option<(GroupId, Option<SplitRefusal>)>,
+    pub last_split: Option<(GroupId, Option<SplitRejection>)>,
     /// Whether writes are blocked until the child of the last split has a leader.
     pub is_splitting: bool,
     /// Whether the partition still holds keys that belong to another partition.
@@ -63,27 +63,27 @@ pub struct ReportedReplica {
     /// The node that holds the replica.
     pub node: NodeId,
     /// Whether the replica's log is at most slightly behind and the replica is not quarantined.
-    pub is_close: bool,
+    pub is_caught_up: bool,
 }
 
-impl Report {
+impl PartitionReport {
     /// Returns the member with the given id.
     pub fn replica(&self, id: ReplicaId) -> Option<&ReportedReplica> {
         self.replicas.iter().find(|replica| replica.id == id)
     }
 
     /// Returns whether a replica is a voter. During joint consensus, either configuration counts.
-    pub fn votes(&self, id: ReplicaId) -> bool {
+    pub fn is_voter(&self, id: ReplicaId) -> bool {
         self.voters.iter().any(|voters| voters.contains(&id))
     }
 
     /// Returns whether a replica is a member and is at most slightly behind.
-    pub fn is_close(&self, id: ReplicaId) -> bool {
-        self.replica(id).is_some_and(|replica| replica.is_close)
+    pub fn is_caught_up(&self, id: ReplicaId) -> bool {
+        self.replica(id).is_some_and(|replica| replica.is_caught_up)
     }
 }
 
-impl Leads {
+impl PartitionReports {
     /// Encodes the reports for a frame.
     pub fn encode(&self) -> Bytes {
         encode(self).into()
@@ -93,7 +93,7 @@ impl Leads {
     ///
     /// # Errors
     /// Returns an error if the bytes are not a valid encoding.
-    pub fn decode(bytes: &[u8]) -> Result<Leads, WireError> {
-        decode_first(bytes).map(|(leads, _)| leads)
+    pub fn decode(bytes: &[u8]) -> Result<PartitionReports, WireError> {
+        decode_first(bytes).map(|(reports, _)| reports)
     }
 }

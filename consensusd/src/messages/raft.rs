@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 /// The node that holds a replica.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Place {
+pub struct ReplicaLocation {
     /// The node's id.
     pub node: NodeId,
     /// The node's name.
@@ -22,9 +22,9 @@ pub struct Place {
 }
 
 /// A placeholder node for tests.
-impl Default for Place {
+impl Default for ReplicaLocation {
     fn default() -> Self {
-        Place { node: NodeId(0), name: String::new(), addr: String::new(), rest_addr: String::new() }
+        ReplicaLocation { node: NodeId(0), name: String::new(), addr: String::new(), rest_addr: String::new() }
     }
 }
 
@@ -34,13 +34,13 @@ pub struct Membership {
     /// The voters: one set, or two during joint consensus. A quorum requires a majority of each set.
     pub voters: Vec<BTreeSet<ReplicaId>>,
     /// The locations of all replicas. Replicas that are not voters are learners.
-    pub places: BTreeMap<ReplicaId, Place>,
+    pub locations: BTreeMap<ReplicaId, ReplicaLocation>,
 }
 
 impl Membership {
     /// Creates a configuration in which all the given replicas are voters.
-    pub fn of_voters(places: BTreeMap<ReplicaId, Place>) -> Membership {
-        Membership { voters: vec![places.keys().copied().collect()], places }
+    pub fn from_voters(locations: BTreeMap<ReplicaId, ReplicaLocation>) -> Membership {
+        Membership { voters: vec![locations.keys().copied().collect()], locations }
     }
 }
 
@@ -91,7 +91,7 @@ pub enum AppendResponse {
 }
 
 /// The result of a streamed append: the last position at which the follower's log matches the leader's.
-pub type Appended = Result<Option<LogPosition>, AppendError>;
+pub type AppendResult = Result<Option<LogPosition>, AppendError>;
 
 /// An error that terminates an append stream.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -111,13 +111,13 @@ pub struct VoteRequest {
     pub last: Option<LogPosition>,
     /// Whether the voter should ignore the leader's lease, because the leader requested this election or its node is
     /// down.
-    pub past_lease: bool,
+    pub ignore_lease: bool,
 }
 
 impl VoteRequest {
     /// Creates a vote request for `candidate` in `term`. `last` is the last entry of the candidate's log.
     pub fn campaign(term: u64, candidate: ReplicaId, last: Option<LogPosition>) -> VoteRequest {
-        VoteRequest { vote: Vote { term, voted_for: Some(candidate), committed: false }, last, past_lease: false }
+        VoteRequest { vote: Vote { term, voted_for: Some(candidate), committed: false }, last, ignore_lease: false }
     }
 }
 

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::lasting::tamperlock::{Difference, Order, SignedHead, Standing};
+use mareedb_ipc::wire::lasting::tamperlock::{Difference, OperatorOrder, SignedHead, IntegrityStatus};
 use mareedb_ipc::wire::tamperlock::{Cosigned, Healing, Mismatch};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};
@@ -23,7 +23,7 @@ pub struct ChainReport {
     /// Whether the replica is currently computing a seal.
     pub is_sealing: bool,
     /// The replica's integrity status.
-    pub standing: Standing,
+    pub integrity: IntegrityStatus,
     /// The state of the repair. Set while the replica is quarantined.
     pub healing: Option<Healing>,
     /// A mismatch that the sender has detected among the serving replicas.
@@ -45,13 +45,13 @@ impl ChainReport {
     }
 
     /// Returns whether the replica is serving, that is, not quarantined.
-    pub fn is_sound(&self) -> bool {
-        self.standing.quarantine.is_none()
+    pub fn is_serving(&self) -> bool {
+        self.integrity.quarantine.is_none()
     }
 
     /// Returns where the replica diverges from the majority, if it was quarantined for being outvoted.
     pub fn outvoted_at(&self) -> Option<Difference> {
-        self.standing.quarantine.as_ref()?.cause.difference()
+        self.integrity.quarantine.as_ref()?.cause.difference()
     }
 }
 
@@ -65,21 +65,21 @@ pub enum ChainRequest {
         size: u64,
     },
     /// Opens a snapshot of the receiver's state for a rebuild.
-    OpenCopy,
+    OpenSnapshot,
     /// Reads the next chunk of a snapshot. Safe to retry.
-    ReadCopy {
+    ReadSnapshot {
         /// Handle from `Opened`.
-        copy: RandomId,
+        snapshot: RandomId,
         /// The `next` cursor of the previous chunk, or empty for the first chunk.
         cursor: Bytes,
     },
     /// Closes a snapshot.
-    CloseCopy {
+    CloseSnapshot {
         /// Handle from `Opened`.
-        copy: RandomId,
+        snapshot: RandomId,
     },
     /// Forwards an operator's order.
-    Order(Order),
+    Order(OperatorOrder),
     /// Requests that a meta group replica countersign a partition's head. Added in format level 4.
     Countersign {
         /// The partition.
@@ -96,7 +96,7 @@ pub enum ChainResponse {
     Root {
         /// The root.
         signed: SignedHead,
-        /// [`Standing::is_unconfirmed`].
+        /// [`IntegrityStatus::is_unconfirmed`].
         is_unconfirmed: bool,
     },
     /// The response to `Root` if the required leaves have been pruned.
@@ -104,15 +104,15 @@ pub enum ChainResponse {
     /// The response to `OpenSnapshot`.
     Opened {
         /// Handle for `ReadSnapshot`.
-        copy: RandomId,
+        snapshot: RandomId,
         /// The snapshot's metadata.
         meta: SnapshotMeta,
         /// The size of the snapshot's chain.
         size: u64,
     },
     /// The response to `ReadSnapshot`.
-    Part(SnapshotChunk),
-    /// The response to `CloseSnapshot` and `Order`.
+    Chunk(SnapshotChunk),
+    /// The response to `CloseSnapshot` and `OperatorOrder`.
     Done,
     /// The response to `Countersign`, containing the signature.
     Countersigned(Bytes),

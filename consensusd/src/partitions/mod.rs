@@ -10,9 +10,9 @@ pub mod requests;
 pub mod splits;
 pub mod steps;
 
-use crate::messages::partition_report::Report;
+use crate::messages::partition_report::PartitionReport;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::BTreeMap;
 
 /// The newest report of each partition that has a leader, with that leader's node.
-pub type Reports<'a> = BTreeMap<GroupId, (NodeId, &'a Report)>;
+pub type Reports<'a> = BTreeMap<GroupId, (NodeId, &'a PartitionReport)>;

@@ -6,10 +6,10 @@
 //! keeps a replica in its group until its replacement has caught up.
 
 use super::Reports;
-use super::steps::is_sound;
+use super::steps::is_healthy;
 use crate::members::voters::voter_count;
-use crate::members::{AllSeen, NodeRow, NodeState, PartitionRow, Role, Rows, Seen};
-use crate::messages::partition_report::Report;
+use crate::members::{Observations, MemberRecord, NodeState, PartitionRecord, Role, Metadata, Observation};
+use crate::messages::partition_report::PartitionReport;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -23,13 +23,13 @@ const ARRIVAL_MS: u64 = 30_000;
 const STABLE_MS: u64 = 3_000;
 
 /// The planner's input.
-pub struct Known<'a> {
+pub struct Input<'a> {
     /// The current desired state.
-    pub rows: &'a Rows,
+    pub metadata: &'a Metadata,
     /// The actual state, as the leaders report it.
     pub reports: &'a Reports<'a>,
     /// The observed state of the nodes.
-    pub seen: &'a AllSeen,
+    pub observed: &'a Observations,
     /// The desired voters when every node hosts every partition.
     pub voters: &'a BTreeSet<NodeId>,
     /// `cluster.heal_after_ms`
@@ -37,22 +37,22 @@ pub struct Known<'a> {
 }
 
 /// Returns the updated metadata, or `None` if no change is needed.
-pub fn next(known: &Known<'_>) -> Option<Rows> {
-    let mut planner = Planner::new(known);
-    match known.rows.placement.spread {
+pub fn next(input: &Input<'_>) -> Option<Metadata> {
+    let mut planner = Planner::new(input);
+    match input.metadata.placement.spread {
         None => planner.place_everywhere(),
         Some(factor) => planner.spread(factor as usize),
     }
     planner.choose_leaders();
-    (planner.rows != *known.rows).then_some(planner.rows)
+    (planner.metadata != *input.metadata).then_some(planner.metadata)
 }
 
 struct Planner<'a> {
-    known: &'a Known<'a>,
-    rows: Rows,
+    input: &'a Input<'a>,
+    metadata: Metadata,
     /// The partitions whose replicas may change, because they have a leader and are not involved in a split. Those with
     /// the fewest healthy voters come first.
-    open: Vec<(GroupId, &'a Report)>,
+    changeable: Vec<(GroupId, &'a PartitionReport)>,
     /// The total weight assigned to each node.
     loads: BTreeMap<NodeId, u64>,
     /// Partitions that are being copied.
@@ -60,36 +60,36 @@ struct Planner<'a> {
 }
 
 impl<'a> Planner<'a> {
-    fn new(known: &'a Known<'a>) -> Planner<'a> {
-        let rows = known.rows;
+    fn new(input: &'a Input<'a>) -> Planner<'a> {
+        let metadata = input.metadata;
         let splitting: BTreeSet<GroupId> =
-            rows.partitions.values().filter(|row| row.is_pending).filter_map(|row| row.parent).collect();
+            metadata.partitions.values().filter(|record| record.is_pending).filter_map(|record| record.parent).collect();
         let mut planner =
-            Planner { known, rows: rows.clone(), open: Vec::new(), loads: BTreeMap::new(), copying: BTreeSet::new() };
-        for (group, row) in &rows.partitions {
+            Planner { input, metadata: metadata.clone(), changeable: Vec::new(), loads: BTreeMap::new(), copying: BTreeSet::new() };
+        for (group, record) in &metadata.partitions {
             let (report, weight) = (planner.report(*group), planner.weight(*group));
-            for replica in row.replicas.iter().filter(|it| it.role != Role::Leaving) {
+            for replica in record.replicas.iter().filter(|it| it.role != Role::Leaving) {
                 *planner.loads.entry(replica.node).or_default() += weight;
-                let is_copied = |report: &Report| !report.votes(replica.id) && !report.is_close(replica.id);
-                if report.is_some_and(is_copied) && planner.is_well(replica.node) {
+                let is_copied = |report: &PartitionReport| !report.is_voter(replica.id) && !report.is_caught_up(replica.id);
+                if report.is_some_and(is_copied) && planner.is_healthy(replica.node) {
                     planner.copying.insert(*group);
                 }
             }
-            let is_open = |report: &&Report| !row.is_pending && !report.is_splitting && !splitting.contains(group);
-            planner.open.extend(report.filter(is_open).map(|report| (*group, report)));
+            let is_changeable = |report: &&PartitionReport| !record.is_pending && !report.is_splitting && !splitting.contains(group);
+            planner.changeable.extend(report.filter(is_changeable).map(|report| (*group, report)));
         }
-        let sound =
-            |report: &Report| report.voters.iter().flatten().filter(|id| is_sound(report, known.seen, **id)).count();
-        planner.open.sort_by_cached_key(|(_, report)| sound(report));
+        let healthy =
+            |report: &PartitionReport| report.voters.iter().flatten().filter(|id| is_healthy(report, input.observed, **id)).count();
+        planner.changeable.sort_by_cached_key(|(_, report)| healthy(report));
         planner
     }
 
-    fn report(&self, group: GroupId) -> Option<&'a Report> {
-        self.known.reports.get(&group).map(|(_, report)| *report)
+    fn report(&self, group: GroupId) -> Option<&'a PartitionReport> {
+        self.input.reports.get(&group).map(|(_, report)| *report)
     }
 
-    fn row(&self, group: GroupId) -> &PartitionRow {
-        &self.rows.partitions[&group]
+    fn record(&self, group: GroupId) -> &PartitionRecord {
+        &self.metadata.partitions[&group]
     }
 
     fn weight(&self, group: GroupId) -> u64 {
@@ -100,37 +100,37 @@ impl<'a> Planner<'a> {
         self.loads.get(&node).copied().unwrap_or(0)
     }
 
-    fn node(&self, node: NodeId) -> Option<(&'a NodeRow, &'a Seen)> {
-        let row = self.known.rows.nodes.get(&node).filter(|row| row.state != NodeState::Removed)?;
-        Some((row, self.known.seen.get(&node)?))
+    fn node(&self, node: NodeId) -> Option<(&'a MemberRecord, &'a Observation)> {
+        let record = self.input.metadata.nodes.get(&node).filter(|record| record.state != NodeState::Removed)?;
+        Some((record, self.input.observed.get(&node)?))
     }
 
     /// Whether a node is online with a working disk.
-    fn is_well(&self, node: NodeId) -> bool {
-        self.node(node).is_some_and(|(_, seen)| seen.is_heard() && seen.writes)
+    fn is_healthy(&self, node: NodeId) -> bool {
+        self.node(node).is_some_and(|(_, observed)| observed.is_responsive() && observed.can_write)
     }
 
     /// Whether a node is permanently lost.
     fn is_lost(&self, node: NodeId) -> bool {
-        self.node(node).is_none_or(|(row, _)| row.is_lost)
+        self.node(node).is_none_or(|(record, _)| record.is_lost)
     }
 
     /// Whether a node may keep its voters, tolerating an outage shorter than `offline_ms`.
-    fn keeps(&self, node: NodeId, away_ms: u64) -> bool {
-        let is_drained = |seen: &Seen| seen.is_heard() && seen.report.as_ref().is_some_and(|report| report.is_draining);
-        self.node(node).is_some_and(|(row, seen)| row.may_vote() && !is_drained(seen) && seen.unable_ms < away_ms)
+    fn may_keep_voters(&self, node: NodeId, offline_ms: u64) -> bool {
+        let is_drained = |observed: &Observation| observed.is_responsive() && observed.report.as_ref().is_some_and(|report| report.is_draining);
+        self.node(node).is_some_and(|(record, observed)| record.may_vote() && !is_drained(observed) && observed.unavailable_ms < offline_ms)
     }
 
     /// Whether a node can accept a voter of this partition now.
-    fn takes(&self, node: NodeId, group: GroupId) -> bool {
-        let free = self.node(node).and_then(|(_, seen)| seen.report.as_ref()).map_or(0, |report| report.free_bytes);
-        let has_room = free == 0 || free / 2 >= self.weight(group) || self.row(group).on(node).is_some();
-        self.keeps(node, u64::MAX) && self.is_well(node) && has_room && self.row(group).role(node) != Some(Role::Voter)
+    fn can_accept_voter(&self, node: NodeId, group: GroupId) -> bool {
+        let free = self.node(node).and_then(|(_, observed)| observed.report.as_ref()).map_or(0, |report| report.free_bytes);
+        let has_space = free == 0 || free / 2 >= self.weight(group) || self.record(group).on(node).is_some();
+        self.may_keep_voters(node, u64::MAX) && self.is_healthy(node) && has_space && self.record(group).role(node) != Some(Role::Voter)
     }
 
     /// Whether an operator has pinned the partition's leader to this node. Balancing does not move that replica.
     fn is_pinned_leader(&self, group: GroupId, node: NodeId) -> bool {
-        self.row(group).is_leader_pinned && self.row(group).leader == Some(node)
+        self.record(group).is_leader_pinned && self.record(group).leader == Some(node)
     }
 
     fn may_copy(&self, group: GroupId) -> bool {
@@ -138,28 +138,28 @@ impl<'a> Planner<'a> {
     }
 
     fn set_role(&mut self, group: GroupId, node: NodeId, role: Role) {
-        let (weight, before) = (self.weight(group), self.row(group).role(node));
+        let (weight, before) = (self.weight(group), self.record(group).role(node));
         let counts = |role| u64::from(matches!(role, Some(Role::Voter | Role::Learner)));
         let load = self.loads.entry(node).or_default();
         *load = *load + weight * counts(Some(role)) - weight * counts(before);
         if before.is_none() {
             self.copying.insert(group);
         }
-        if let Some(row) = self.rows.partitions.get_mut(&group) {
-            row.set_role(group, node, role, &mut self.rows.cluster.next_replica);
+        if let Some(record) = self.metadata.partitions.get_mut(&group) {
+            record.set_role(group, node, role, &mut self.metadata.cluster.next_replica);
         }
     }
 
     /// The nodes of a partition's replicas with this role.
     fn nodes(&self, group: GroupId, role: Role) -> Vec<NodeId> {
-        self.row(group).with_role(role).map(|replica| replica.node).collect()
+        self.record(group).with_role(role).map(|replica| replica.node).collect()
     }
 
     /// Assigns a learner to a node that has no replica or only a leaving one. A new replica is added only if it can be
     /// copied now.
     fn add_learner(&mut self, group: GroupId, node: NodeId) {
-        match self.row(group).role(node) {
-            None if !self.may_copy(group) || !self.is_well(node) => {}
+        match self.record(group).role(node) {
+            None if !self.may_copy(group) || !self.is_healthy(node) => {}
             None | Some(Role::Leaving) => self.set_role(group, node, Role::Learner),
             Some(_) => {}
         }
@@ -167,16 +167,16 @@ impl<'a> Planner<'a> {
 
     /// Places every partition on every node, with the same voters as the meta group.
     fn place_everywhere(&mut self) {
-        let (known, voters) = (self.known, self.known.voters);
+        let (input, voters) = (self.input, self.input.voters);
         let staying: Vec<NodeId> =
-            known.rows.there().filter(|(_, row)| row.state != NodeState::Leaving).map(|(id, _)| *id).collect();
-        for (group, _) in self.open.clone() {
+            input.metadata.current_nodes().filter(|(_, record)| record.state != NodeState::Leaving).map(|(id, _)| *id).collect();
+        for (group, _) in self.changeable.clone() {
             for node in &staying {
                 self.add_learner(group, *node);
             }
             // Change the voters only once all of them have a replica. Otherwise the voter set would shrink temporarily.
-            let has_all = !voters.is_empty() && voters.iter().all(|node| self.row(group).on(*node).is_some());
-            for replica in self.row(group).replicas.clone() {
+            let has_all = !voters.is_empty() && voters.iter().all(|node| self.record(group).on(*node).is_some());
+            for replica in self.record(group).replicas.clone() {
                 let role = match replica.node {
                     node if has_all && voters.contains(&node) => Role::Voter,
                     node if !has_all && replica.role == Role::Voter && !self.is_lost(node) => Role::Voter,
@@ -190,19 +190,19 @@ impl<'a> Planner<'a> {
 
     /// Gives each partition `factor` voters, plus a learner on every read-only node.
     fn spread(&mut self, factor: usize) {
-        let rows = self.known.rows;
-        let members: Vec<NodeId> = rows.there().filter(|(_, row)| row.may_vote()).map(|(id, _)| *id).collect();
-        let readers: Vec<NodeId> = rows
-            .there()
-            .filter(|(_, row)| row.reads_only && row.state != NodeState::Leaving)
+        let metadata = self.input.metadata;
+        let members: Vec<NodeId> = metadata.current_nodes().filter(|(_, record)| record.may_vote()).map(|(id, _)| *id).collect();
+        let readers: Vec<NodeId> = metadata
+            .current_nodes()
+            .filter(|(_, record)| record.reads_only && record.state != NodeState::Leaving)
             .map(|(id, _)| *id)
             .collect();
         let count = voter_count(factor.min(members.len()));
-        for (group, report) in self.open.clone() {
+        for (group, report) in self.changeable.clone() {
             self.heal(group, report, &members, count);
         }
         // When every node has a replica, choosing which ones to keep does most of the balancing.
-        let mut heaviest = self.open.clone();
+        let mut heaviest = self.changeable.clone();
         heaviest.sort_by_key(|(_, report)| std::cmp::Reverse(report.bytes));
         for (group, report) in heaviest {
             self.trim(group, report, count);
@@ -227,38 +227,38 @@ impl<'a> Planner<'a> {
     /// of a split report the combined size until they are swept.
     fn unmeasured_nodes(&self) -> BTreeSet<NodeId> {
         let has_size = |group: GroupId| self.report(group).is_some_and(|it| !it.is_splitting && !it.is_sweeping);
-        let unknown = self.rows.partitions.iter().filter(|(group, _)| !has_size(**group));
-        unknown.flat_map(|(_, row)| &row.replicas).map(|replica| replica.node).collect()
+        let unknown = self.metadata.partitions.iter().filter(|(group, _)| !has_size(**group));
+        unknown.flat_map(|(_, record)| &record.replicas).map(|replica| replica.node).collect()
     }
 
     /// Adds a voter if fewer than `count` are on nodes that may keep them.
-    fn heal(&mut self, group: GroupId, report: &Report, members: &[NodeId], count: usize) {
-        for replica in self.row(group).replicas.clone() {
-            let never_came =
-                !report.votes(replica.id) && !self.keeps(replica.node, ARRIVAL_MS.min(self.known.heal_after_ms));
-            if replica.role == Role::Voter && (never_came || self.is_lost(replica.node)) {
+    fn heal(&mut self, group: GroupId, report: &PartitionReport, members: &[NodeId], count: usize) {
+        for replica in self.record(group).replicas.clone() {
+            let never_arrived =
+                !report.is_voter(replica.id) && !self.may_keep_voters(replica.node, ARRIVAL_MS.min(self.input.heal_after_ms));
+            if replica.role == Role::Voter && (never_arrived || self.is_lost(replica.node)) {
                 self.set_role(group, replica.node, Role::Leaving);
             }
         }
         loop {
-            let row = self.row(group);
-            if row.with_role(Role::Voter).filter(|it| self.keeps(it.node, self.known.heal_after_ms)).count() >= count {
+            let record = self.record(group);
+            if record.with_role(Role::Voter).filter(|it| self.may_keep_voters(it.node, self.input.heal_after_ms)).count() >= count {
                 return;
             }
-            let has_data = |node: NodeId| row.on(node).is_some_and(|it| report.is_close(it.id));
-            let able = members
+            let has_data = |node: NodeId| record.on(node).is_some_and(|it| report.is_caught_up(it.id));
+            let eligible = members
                 .iter()
                 .copied()
-                .filter(|node| self.takes(*node, group) && (has_data(*node) || self.may_copy(group)));
-            let Some(node) = able.min_by_key(|node| (!has_data(*node), self.load(*node))) else {
+                .filter(|node| self.can_accept_voter(*node, group) && (has_data(*node) || self.may_copy(group)));
+            let Some(node) = eligible.min_by_key(|node| (!has_data(*node), self.load(*node))) else {
                 break;
             };
             self.set_role(group, node, Role::Voter);
         }
         // No replacement is available, so the current voters keep voting, even on a leaving node.
-        for replica in self.row(group).replicas.clone() {
-            let lacks = self.row(group).with_role(Role::Voter).count() < count;
-            if lacks && replica.role == Role::Leaving && report.votes(replica.id) && !self.is_lost(replica.node) {
+        for replica in self.record(group).replicas.clone() {
+            let needs_voter = self.record(group).with_role(Role::Voter).count() < count;
+            if needs_voter && replica.role == Role::Leaving && report.is_voter(replica.id) && !self.is_lost(replica.node) {
                 self.set_role(group, replica.node, Role::Voter);
             }
         }
@@ -266,11 +266,11 @@ impl<'a> Planner<'a> {
 
     /// Marks surplus voters as leaving: first those whose node may not keep them, then unhealthy ones, then those on
     /// the most loaded node.
-    fn trim(&mut self, group: GroupId, report: &Report, count: usize) {
-        while self.row(group).with_role(Role::Voter).count() > count.max(1) {
-            let worst = self.row(group).with_role(Role::Voter).max_by_key(|it| {
-                let is_down = report.votes(it.id) && !is_sound(report, self.known.seen, it.id);
-                let is_unwanted = !self.keeps(it.node, self.known.heal_after_ms);
+    fn trim(&mut self, group: GroupId, report: &PartitionReport, count: usize) {
+        while self.record(group).with_role(Role::Voter).count() > count.max(1) {
+            let worst = self.record(group).with_role(Role::Voter).max_by_key(|it| {
+                let is_down = report.is_voter(it.id) && !is_healthy(report, self.input.observed, it.id);
+                let is_unwanted = !self.may_keep_voters(it.node, self.input.heal_after_ms);
                 (is_unwanted, is_down, !self.is_pinned_leader(group, it.node), self.load(it.node))
             });
             let Some(node) = worst.map(|it| it.node) else {
@@ -283,14 +283,14 @@ impl<'a> Planner<'a> {
     /// Returns a move `(partition, from, to)` that narrows the gap between an overloaded and an underloaded node.
     fn next_move(&self, members: &[NodeId]) -> Option<(GroupId, NodeId, NodeId)> {
         let mut nodes: Vec<NodeId> =
-            members.iter().copied().filter(|node| self.keeps(*node, u64::MAX) && self.is_well(*node)).collect();
+            members.iter().copied().filter(|node| self.may_keep_voters(*node, u64::MAX) && self.is_healthy(*node)).collect();
         nodes.sort_by_key(|node| self.load(*node));
         let mean = nodes.iter().map(|node| self.load(*node)).sum::<u64>().checked_div(nodes.len() as u64)?;
-        let is_movable = |(group, report): &&(GroupId, &Report)| {
-            let row = self.row(*group);
-            !row.are_replicas_pinned
-                && row.is_met(report)
-                && row.replicas.iter().all(|it| is_sound(report, self.known.seen, it.id))
+        let is_movable = |(group, report): &&(GroupId, &PartitionReport)| {
+            let record = self.record(*group);
+            !record.are_replicas_pinned
+                && record.is_satisfied(report)
+                && record.replicas.iter().all(|it| is_healthy(report, self.input.observed, it.id))
         };
         for to in nodes.iter().copied().filter(|node| self.load(*node) < mean) {
             for from in nodes.iter().rev().copied().filter(|node| self.load(*node) > mean) {
@@ -300,17 +300,17 @@ impl<'a> Planner<'a> {
                 }
                 // Leave a margin, so that a partition that grows slightly does not move back.
                 let gains = |group: GroupId| self.weight(group) <= gap / 3 * 2;
-                let held = self.open.iter().filter(|(group, _)| {
-                    self.row(*group).role(from) == Some(Role::Voter)
+                let held = self.changeable.iter().filter(|(group, _)| {
+                    self.record(*group).role(from) == Some(Role::Voter)
                         && !self.is_pinned_leader(*group, from)
                         && gains(*group)
-                        && self.takes(to, *group)
+                        && self.can_accept_voter(to, *group)
                 });
                 // Prefer a partition of average size. Otherwise a node keeps all the small ones and has to lead them.
-                let count = self.rows.partitions.values().filter(|row| row.role(from) == Some(Role::Voter)).count();
-                let wanted = (gap / 2).min(self.load(from) / count.max(1) as u64);
+                let count = self.metadata.partitions.values().filter(|record| record.role(from) == Some(Role::Voter)).count();
+                let desired = (gap / 2).min(self.load(from) / count.max(1) as u64);
                 if let Some((group, _)) =
-                    held.filter(is_movable).min_by_key(|(group, _)| self.weight(*group).abs_diff(wanted))
+                    held.filter(is_movable).min_by_key(|(group, _)| self.weight(*group).abs_diff(desired))
                 {
                     return Some((*group, from, to));
                 }
@@ -321,33 +321,33 @@ impl<'a> Planner<'a> {
 
     /// Distributes partition leadership evenly across the nodes.
     fn choose_leaders(&mut self) {
-        let known = self.known;
-        let fit_ms = |node: NodeId| known.seen.get(&node).and_then(|seen| seen.fit_ms);
+        let input = self.input;
+        let fit_ms = |node: NodeId| input.observed.get(&node).and_then(|observed| observed.fit_ms);
         let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
-        for row in self.rows.partitions.values_mut() {
-            let votes = row.leader.is_some_and(|node| row.role(node) == Some(Role::Voter));
-            row.is_leader_pinned &= votes;
-            row.leader = row.leader.filter(|node| votes && (row.is_leader_pinned || fit_ms(*node).is_some()));
-            if let Some(node) = row.leader {
+        for record in self.metadata.partitions.values_mut() {
+            let votes = record.leader.is_some_and(|node| record.role(node) == Some(Role::Voter));
+            record.is_leader_pinned &= votes;
+            record.leader = record.leader.filter(|node| votes && (record.is_leader_pinned || fit_ms(*node).is_some()));
+            if let Some(node) = record.leader {
                 *counts.entry(node).or_default() += 1;
             }
         }
         let mut has_changed = true;
         while std::mem::take(&mut has_changed) {
-            for (group, (leader, report)) in known.reports {
-                let Some(row) =
-                    self.rows.partitions.get_mut(group).filter(|row| !row.is_leader_pinned && !row.is_pending)
+            for (group, (leader, report)) in input.reports {
+                let Some(record) =
+                    self.metadata.partitions.get_mut(group).filter(|record| !record.is_leader_pinned && !record.is_pending)
                 else {
                     continue;
                 };
                 let count = |node: NodeId| counts.get(&node).copied().unwrap_or(0);
                 let is_fit = |node: NodeId| fit_ms(node).is_some_and(|ms| ms >= STABLE_MS || node == *leader);
-                let able = row.with_role(Role::Voter).filter(|it| report.votes(it.id) && is_fit(it.node));
-                let Some(best) = able.map(|it| it.node).min_by_key(|node| (count(*node), node != leader)) else {
+                let eligible = record.with_role(Role::Voter).filter(|it| report.is_voter(it.id) && is_fit(it.node));
+                let Some(best) = eligible.map(|it| it.node).min_by_key(|node| (count(*node), node != leader)) else {
                     continue;
                 };
-                if row.leader.is_none_or(|node| count(node) >= count(best) + 2) {
-                    if let Some(before) = row.leader.replace(best) {
+                if record.leader.is_none_or(|node| count(node) >= count(best) + 2) {
+                    if let Some(before) = record.leader.replace(best) {
                         *counts.entry(before).or_default() -= 1;
                     }
                     *counts.entry(best).or_default() += 1;

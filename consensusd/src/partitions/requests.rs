@@ -2,20 +2,20 @@
 //! updates the metadata in one transaction.
 
 use super::{Reports, splits};
-use crate::members::requests::{refused, unknown};
-use crate::members::{AllSeen, PartitionRow, Role, Rows};
+use crate::members::requests::{precondition_failed, unknown_member};
+use crate::members::{Observations, PartitionRecord, Role, Metadata};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::members::{MembersError, RefusalKind};
-use mareedb_ipc::wire::lasting::partition::{BORDER_BYTES_MAX, PARTITIONS_MAX, PartitionAction, SplitRefusal};
+use mareedb_ipc::wire::lasting::members::{MembersError, MembersErrorKind};
+use mareedb_ipc::wire::lasting::partition::{BOUNDARY_BYTES_MAX, PARTITIONS_MAX, PartitionAction, SplitRejection};
 use mareedb_ipc::wire::{GroupId, NodeId};
 
 /// The result of evaluating a request.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Answer {
+pub enum Decision {
     /// The metadata already satisfies the request.
     Done,
     /// Writing this metadata satisfies the request.
-    Write(Rows),
+    Write(Metadata),
     /// The request must wait for the described condition.
     Wait(String),
 }
@@ -24,80 +24,80 @@ pub enum Answer {
 ///
 /// # Errors
 /// Returns an error if the request cannot be fulfilled.
-pub fn look_at(
+pub fn evaluate(
     action: &PartitionAction,
-    rows: &Rows,
+    metadata: &Metadata,
     reports: &Reports<'_>,
-    seen: &AllSeen,
-) -> Result<Answer, MembersError> {
-    let mut next = rows.clone();
+    observed: &Observations,
+) -> Result<Decision, MembersError> {
+    let mut next = metadata.clone();
     match action {
-        PartitionAction::Split { at } => return split(rows, reports, at),
+        PartitionAction::Split { at } => return split(metadata, reports, at),
         PartitionAction::Move { group, from, to } => {
-            if let Some(waits) = move_replica(&mut next, *group, (from, to), seen)? {
-                return Ok(Answer::Wait(waits));
+            if let Some(condition) = move_replica(&mut next, *group, (from, to), observed)? {
+                return Ok(Decision::Wait(condition));
             }
         }
         PartitionAction::Lead { group, node: name } => {
-            let (node, row) = (node(rows, name)?, row(&mut next, *group)?);
-            if row.role(node) != Some(Role::Voter) {
-                return Err(refused(format!("{name} cannot lead partition {} because it is not one of its voters", group.0), LIST));
+            let (node, record) = (node(metadata, name)?, record(&mut next, *group)?);
+            if record.role(node) != Some(Role::Voter) {
+                return Err(precondition_failed(format!("{name} cannot lead partition {} because it is not one of its voters", group.0), LIST_REMEDY));
             }
-            (row.leader, row.is_leader_pinned) = (Some(node), true);
+            (record.leader, record.is_leader_pinned) = (Some(node), true);
         }
         PartitionAction::Unpin { group } => {
-            let row = row(&mut next, *group)?;
-            (row.is_leader_pinned, row.are_replicas_pinned) = (false, false);
+            let record = record(&mut next, *group)?;
+            (record.is_leader_pinned, record.are_replicas_pinned) = (false, false);
         }
     }
-    Ok(if next == *rows { Answer::Done } else { Answer::Write(next) })
+    Ok(if next == *metadata { Decision::Done } else { Decision::Write(next) })
 }
 
-const LIST: &str = "List the partitions and their nodes with maree-db-cli partition list.";
+const LIST_REMEDY: &str = "List the partitions and their nodes with maree-db-cli partition list.";
 
-fn node(rows: &Rows, name: &str) -> Result<NodeId, MembersError> {
-    Ok(rows.named(name).ok_or_else(|| unknown(name))?.0)
+fn node(metadata: &Metadata, name: &str) -> Result<NodeId, MembersError> {
+    Ok(metadata.by_name(name).ok_or_else(|| unknown_member(name))?.0)
 }
 
-fn row(rows: &mut Rows, group: GroupId) -> Result<&mut PartitionRow, MembersError> {
-    let row = rows.partitions.get_mut(&group).filter(|row| !row.is_pending);
-    row.ok_or_else(|| MembersError::new(RefusalKind::NotFound, format!("there is no partition {}", group.0), LIST))
+fn record(metadata: &mut Metadata, group: GroupId) -> Result<&mut PartitionRecord, MembersError> {
+    let record = metadata.partitions.get_mut(&group).filter(|record| !record.is_pending);
+    record.ok_or_else(|| MembersError::new(MembersErrorKind::NotFound, format!("there is no partition {}", group.0), LIST_REMEDY))
 }
 
-fn split(rows: &Rows, reports: &Reports<'_>, at: &Bytes) -> Result<Answer, MembersError> {
-    if !(1..=BORDER_BYTES_MAX).contains(&at.len()) {
-        return Err(refusal(at, SplitRefusal::Outside));
+fn split(metadata: &Metadata, reports: &Reports<'_>, at: &Bytes) -> Result<Decision, MembersError> {
+    if !(1..=BOUNDARY_BYTES_MAX).contains(&at.len()) {
+        return Err(split_error(at, SplitRejection::Outside));
     }
-    if let Some(row) = rows.partitions.values().find(|row| row.start == at) {
-        return Ok(if row.is_pending {
-            Answer::Wait("the new partition to elect a leader".into())
+    if let Some(record) = metadata.partitions.values().find(|record| record.start == at) {
+        return Ok(if record.is_pending {
+            Decision::Wait("the new partition to elect a leader".into())
         } else {
-            Answer::Done
+            Decision::Done
         });
     }
-    if rows.partitions.len() >= PARTITIONS_MAX {
-        return Err(refused(
+    if metadata.partitions.len() >= PARTITIONS_MAX {
+        return Err(precondition_failed(
             format!("the cluster has reached the limit of {PARTITIONS_MAX} partitions"),
             "Let the partitions grow, or run a second cluster.",
         ));
     }
-    let mut next = rows.clone();
-    if splits::begin(&mut next, reports, at) {
-        return Ok(Answer::Write(next));
+    let mut next = metadata.clone();
+    if splits::start(&mut next, reports, at) {
+        return Ok(Decision::Write(next));
     }
-    let parent = splits::partition_of(rows, at).map_or(0, |(group, _)| group.0);
-    Ok(Answer::Wait(format!("partition {parent} to have a leader and finish its current move or split")))
+    let parent = splits::partition_of(metadata, at).map_or(0, |(group, _)| group.0);
+    Ok(Decision::Wait(format!("partition {parent} to have a leader and finish its current move or split")))
 }
 
 /// Builds the error for a rejected split at key `at`.
-pub fn refusal(at: &[u8], why: SplitRefusal) -> MembersError {
-    match why {
-        SplitRefusal::Outside => refused(
-            format!("the split key has {} bytes, but must have 1 to {BORDER_BYTES_MAX}", at.len()),
+pub fn split_error(at: &[u8], reason: SplitRejection) -> MembersError {
+    match reason {
+        SplitRejection::Outside => precondition_failed(
+            format!("the split key has {} bytes, but must have 1 to {BOUNDARY_BYTES_MAX}", at.len()),
             "Use a prefix of the key. The split key does not have to exist.",
         ),
-        SplitRefusal::Restoring => refused("a restore is in progress; nothing was split", "Try again after the restore has finished."),
-        SplitRefusal::OnExpiry => refused(
+        SplitRejection::Restoring => precondition_failed("a restore is in progress; nothing was split", "Try again after the restore has finished."),
+        SplitRejection::OnExpiry => precondition_failed(
             format!(
                 "a key on one side of '{}' writes to a key on the other side when it expires (on_expiry, put_back); nothing was split",
                 at.escape_ascii()
@@ -109,15 +109,15 @@ pub fn refusal(at: &[u8], why: SplitRefusal) -> MembersError {
 
 /// Moves a voter between nodes in the metadata. Returns the condition to wait for if the move cannot start yet.
 fn move_replica(
-    rows: &mut Rows,
+    metadata: &mut Metadata,
     group: GroupId,
     (from_name, to_name): (&str, &str),
-    seen: &AllSeen,
+    observed: &Observations,
 ) -> Result<Option<String>, MembersError> {
-    let (from, to, id) = (node(rows, from_name)?, node(rows, to_name)?, group.0);
-    let mut moved = row(rows, group)?.clone();
-    if rows.placement.spread.is_none() {
-        return Err(refused(
+    let (from, to, id) = (node(metadata, from_name)?, node(metadata, to_name)?, group.0);
+    let mut moved = record(metadata, group)?.clone();
+    if metadata.placement.spread.is_none() {
+        return Err(precondition_failed(
             "cannot move the replica: every node already has a replica of every partition",
             "To move the leader, run: maree-db-cli partition move ID --leader NODE. To spread replicas, set cluster.placement = \"spread\" on all nodes; see docs/partitions.md.",
         ));
@@ -126,28 +126,28 @@ fn move_replica(
         // This is a retry of a move that was already accepted.
         (false, true) if moved.are_replicas_pinned => return Ok(None),
         (false, _) => {
-            return Err(refused(format!("{from_name} is not a voter of partition {id}"), LIST));
+            return Err(precondition_failed(format!("{from_name} is not a voter of partition {id}"), LIST_REMEDY));
         }
         (true, true) => {
-            return Err(refused(format!("{to_name} already has a replica of partition {id}"), LIST));
+            return Err(precondition_failed(format!("{to_name} already has a replica of partition {id}"), LIST_REMEDY));
         }
         (true, false) => {}
     }
-    let is_well = seen.get(&to).is_some_and(|seen| {
-        seen.is_heard() && seen.writes && !seen.report.as_ref().is_some_and(|report| report.is_draining)
+    let is_healthy = observed.get(&to).is_some_and(|observed| {
+        observed.is_responsive() && observed.can_write && !observed.report.as_ref().is_some_and(|report| report.is_draining)
     });
-    if !is_well || !rows.nodes[&to].may_vote() {
-        return Err(refused(
+    if !is_healthy || !metadata.nodes[&to].may_vote() {
+        return Err(precondition_failed(
             format!("{to_name} cannot become a voter: it is offline, drained, joining, leaving or read-only"),
             "Check the node with maree-db-cli cluster status.",
         ));
     }
-    if moved.with_role(Role::Leaving).next().is_some() || rows.pending_child(group).is_some() {
+    if moved.with_role(Role::Leaving).next().is_some() || metadata.pending_child(group).is_some() {
         return Ok(Some(format!("partition {id} to finish its current move or split")));
     }
-    moved.set_role(group, to, Role::Voter, &mut rows.cluster.next_replica);
-    moved.set_role(group, from, Role::Leaving, &mut rows.cluster.next_replica);
+    moved.set_role(group, to, Role::Voter, &mut metadata.cluster.next_replica);
+    moved.set_role(group, from, Role::Leaving, &mut metadata.cluster.next_replica);
     moved.are_replicas_pinned = true;
-    rows.partitions.insert(group, moved);
+    metadata.partitions.insert(group, moved);
     Ok(None)
 }

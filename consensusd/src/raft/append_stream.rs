@@ -5,12 +5,12 @@
 
 use super::C;
 use super::catch_up::CatchingUp;
-use super::convert::{from_append, to_appended};
+use super::convert::{from_append, to_append_result};
 use super::last_contact::Contact;
 use super::log_store::request_bytes;
 use super::network::{from_rpc_error, invalid, unexpected};
 use super::timeline::Timeline;
-use crate::rpc::frame::{Request, Response, UNANSWERED_MAX};
+use crate::rpc::frame::{Request, Response, IN_FLIGHT_MAX};
 use crate::rpc::{RpcError, StreamCall};
 use crate::rt;
 use futures::{Stream, StreamExt};
@@ -27,15 +27,15 @@ const COMMIT_HOLD: Duration = Duration::from_millis(5);
 
 /// The number of in-flight bytes at which sending pauses. This is far below the capacity of a peer's queue, and above
 /// the bandwidth-delay product of any link.
-const UNANSWERED_BYTES_MAX: usize = 4 << 20;
+const IN_FLIGHT_BYTES_MAX: usize = 4 << 20;
 
 /// The response timeout for receivers older than release 0.2, which do not support `Progress`, as a multiple of the
 /// contact timeout.
-const PATIENCE_WITHOUT_PROGRESS: u32 = 6;
+const LEGACY_TIMEOUT_FACTOR: u32 = 6;
 
 /// How long the receiver's consensusd may send no frames before the stream is closed, as a multiple of the contact
 /// timeout. The log then no longer has to retain the entries that the receiver is missing.
-pub(super) const SILENT: u32 = 4;
+pub(super) const SILENCE_TIMEOUT_FACTOR: u32 = 4;
 
 type Item = Result<StreamAppendResult<C>, RPCError<C>>;
 
@@ -45,7 +45,7 @@ pub(super) struct AppendStream<S> {
     responses: Receiver<Result<Response, RpcError>>,
     sent: u64,
     /// The size in bytes and the send time of each in-flight request.
-    unanswered: VecDeque<(usize, Instant)>,
+    in_flight: VecDeque<(usize, Instant)>,
     /// A delayed request and its deadline. If it has no entries, the next request supersedes it.
     held: Option<(AppendEntriesRequest<C>, Instant)>,
     /// When the receiver last responded or was sent a request while idle. The response timeout starts here.
@@ -55,11 +55,11 @@ pub(super) struct AppendStream<S> {
     contact: Contact,
     catching_up: CatchingUp,
     timeline: Timeline,
-    ended: bool,
+    closed: bool,
 }
 
-fn broken(why: &str) -> RPCError<C> {
-    RPCError::Network(NetworkError::from_string(why))
+fn stream_error(reason: &str) -> RPCError<C> {
+    RPCError::Network(NetworkError::from_string(reason))
 }
 
 impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
@@ -76,37 +76,37 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
             call,
             responses,
             sent: 0,
-            unanswered: VecDeque::new(),
+            in_flight: VecDeque::new(),
             held: None,
             quiet_since: rt::now(),
             matched: None,
             contact,
             catching_up,
             timeline,
-            ended: false,
+            closed: false,
         }
     }
 
     /// Returns the next result in request order, sending further requests while it waits.
     pub(super) async fn next(&mut self) -> Option<Item> {
         let item = self.run().await;
-        self.ended = !matches!(item, Some(Ok(Ok(_))));
+        self.closed = !matches!(item, Some(Ok(Ok(_))));
         item
     }
 
     async fn run(&mut self) -> Option<Item> {
         loop {
-            let is_done = self.input.is_none() && self.held.is_none() && self.unanswered.is_empty();
-            if self.ended || is_done {
+            let is_done = self.input.is_none() && self.held.is_none() && self.in_flight.is_empty();
+            if self.closed || is_done {
                 return None;
             }
             if self.matched.is_some_and(|at| self.catching_up.is_given_up(at)) {
                 // openraft does not purge entries that a stream has yet to send. Closing the stream makes it send a
                 // snapshot instead.
-                return Some(Err(broken("the log no longer retains entries for the follower")));
+                return Some(Err(stream_error("the log no longer retains entries for the follower")));
             }
-            if self.call.is_silent(self.contact.patience() * SILENT) {
-                return Some(Err(broken("the follower's consensusd is not responding")));
+            if self.call.is_silent(self.contact.timeout() * SILENCE_TIMEOUT_FACTOR) {
+                return Some(Err(stream_error("the follower's consensusd is not responding")));
             }
             // LIVE-5
             let has_quorum = self.contact.has_quorum();
@@ -116,15 +116,15 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                 }
                 continue;
             }
-            let has_room = self.unanswered.len() < UNANSWERED_MAX
-                && self.unanswered.iter().map(|(bytes, _)| bytes).sum::<usize>() < UNANSWERED_BYTES_MAX;
-            let may_send = has_quorum && has_room;
-            let patience_ends = self.quiet_since + self.patience();
-            let held_until = self.held.as_ref().map_or(patience_ends, |(_, until)| *until);
+            let has_capacity = self.in_flight.len() < IN_FLIGHT_MAX
+                && self.in_flight.iter().map(|(bytes, _)| bytes).sum::<usize>() < IN_FLIGHT_BYTES_MAX;
+            let may_send = has_quorum && has_capacity;
+            let deadline = self.quiet_since + self.response_timeout();
+            let held_until = self.held.as_ref().map_or(deadline, |(_, until)| *until);
             tokio::select! {
                 biased;
                 response = self.responses.recv() => {
-                    if let Some(item) = self.take(response) {
+                    if let Some(item) = self.handle_response(response) {
                         return Some(item);
                     }
                 }
@@ -140,11 +140,11 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
                         return Some(Err(from_rpc_error(error)));
                     }
                 }
-                () = rt::sleep_until(patience_ends), if !self.unanswered.is_empty() => {
+                () = rt::sleep_until(deadline), if !self.in_flight.is_empty() => {
                     if !self.call.is_numbered() || failpoint(Failpoint::ImpatientAppends) {
-                        return Some(Err(broken("timed out waiting for a response")));
+                        return Some(Err(stream_error("timed out waiting for a response")));
                     }
-                    if let Err(error) = self.ask_progress() {
+                    if let Err(error) = self.request_progress() {
                         return Some(Err(from_rpc_error(error)));
                     }
                 }
@@ -152,24 +152,24 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
         }
     }
 
-    fn patience(&self) -> Duration {
-        let patience = self.contact.patience();
+    fn response_timeout(&self) -> Duration {
+        let timeout = self.contact.timeout();
         if self.call.is_numbered() || failpoint(Failpoint::ImpatientAppends) {
-            patience
+            timeout
         } else {
-            patience * PATIENCE_WITHOUT_PROGRESS
+            timeout * LEGACY_TIMEOUT_FACTOR
         }
     }
 
     /// Handles a response. Returns `None` if it contains no new result for openraft.
-    fn take(&mut self, response: Option<Result<Response, RpcError>>) -> Option<Item> {
+    fn handle_response(&mut self, response: Option<Result<Response, RpcError>>) -> Option<Item> {
         let now = rt::now();
         self.quiet_since = now;
         let (result, request) = match response {
-            None => return Some(Err(broken("the stream is closed"))),
+            None => return Some(Err(stream_error("the stream is closed"))),
             Some(Err(error)) => {
-                if !self.unanswered.is_empty() {
-                    self.contact.stream_broke(self.call.receiver());
+                if !self.in_flight.is_empty() {
+                    self.contact.stream_failed(self.call.receiver());
                 }
                 return Some(Err(from_rpc_error(error)));
             }
@@ -179,31 +179,31 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
             }
             Some(Ok(Response::Numbered { sequence, result })) => {
                 self.contact.stream_responded(self.call.receiver());
-                let first_unanswered = self.sent - self.unanswered.len() as u64;
-                if sequence < first_unanswered {
+                let first_in_flight = self.sent - self.in_flight.len() as u64;
+                if sequence < first_in_flight {
                     // This is a duplicate response, caused by a `Progress` request.
                     return None;
                 }
                 if sequence >= self.sent {
-                    return Some(Err(broken("received a response to a request that was never sent")));
+                    return Some(Err(stream_error("received a response to a request that was never sent")));
                 }
                 // Responses are cumulative, so this one also covers earlier requests whose responses were lost.
-                let answered = usize::try_from(sequence - first_unanswered).unwrap_or(usize::MAX);
-                (result, self.unanswered.drain(..=answered).next_back())
+                let acknowledged = usize::try_from(sequence - first_in_flight).unwrap_or(usize::MAX);
+                (result, self.in_flight.drain(..=acknowledged).next_back())
             }
             Some(Ok(Response::Stream(result))) => {
                 self.contact.stream_responded(self.call.receiver());
-                (result, self.unanswered.pop_front())
+                (result, self.in_flight.pop_front())
             }
             Some(Ok(other)) => return Some(unexpected(&other)),
         };
         if let Ok(Some(at)) = &result {
             self.matched = Some(at.index);
             let sent = request.filter(|(bytes, _)| *bytes > 0);
-            let took = sent.map(|(_, sent)| now.saturating_duration_since(sent));
-            self.timeline.acknowledged(self.call.receiver(), at.index, now, took);
+            let elapsed = sent.map(|(_, sent)| now.saturating_duration_since(sent));
+            self.timeline.acknowledged(self.call.receiver(), at.index, now, elapsed);
         }
-        Some(to_appended(&result).map_err(invalid))
+        Some(to_append_result(&result).map_err(invalid))
     }
 
     /// Sends or delays the next request. `None` means that openraft has no more requests.
@@ -244,18 +244,18 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
         }
         let request = Request::Stream { stream: self.call.id(), sequence: self.sent, request: from_append(request) };
         let now = rt::now();
-        if self.unanswered.is_empty() {
+        if self.in_flight.is_empty() {
             self.quiet_since = now;
         }
         self.call.send(request)?;
         self.sent += 1;
-        self.unanswered.push_back((bytes, now));
+        self.in_flight.push_back((bytes, now));
         Ok(())
     }
 
     /// LIVE-6: requests the last response again instead of resending entries. `Progress` uses the same channel as the
     /// appends, so none of them is still in transit when its response arrives.
-    fn ask_progress(&mut self) -> Result<(), RpcError> {
+    fn request_progress(&mut self) -> Result<(), RpcError> {
         self.quiet_since = rt::now();
         self.call.send(Request::Progress { stream: self.call.id(), sent: self.sent })
     }
@@ -264,7 +264,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messages::raft::Appended;
+    use crate::messages::raft::AppendResult;
     use crate::raft::convert::log_id;
     use crate::rpc::PeerRpc;
     use crate::rpc::frame::Route;
@@ -274,7 +274,7 @@ mod tests {
     use openraft::alias::VoteOf;
     use std::sync::Arc;
 
-    const PATIENCE: Duration = Duration::from_secs(60);
+    const TIMEOUT: Duration = Duration::from_secs(60);
 
     type Requests = futures::stream::BoxStream<'static, AppendEntriesRequest<C>>;
 
@@ -284,29 +284,29 @@ mod tests {
         input: Requests,
         catching_up: &CatchingUp,
     ) -> (AppendStream<Requests>, u64) {
-        let (call, responses) = rpc.open_stream("a", route, PATIENCE).unwrap();
+        let (call, responses) = rpc.open_stream("a", route, TIMEOUT).unwrap();
         let id = call.id();
-        let contact = Contact::new(ReplicaId(1), PATIENCE);
+        let contact = Contact::new(ReplicaId(1), TIMEOUT);
         let timeline = Timeline::default();
         let catching_up = catching_up.clone();
         let stream = AppendStream::new(input, call, responses, contact, catching_up, timeline);
         (stream, id)
     }
 
-    fn matched(index: u64) -> Appended {
+    fn matched(index: u64) -> AppendResult {
         Ok(Some(LogPosition { term: 1, index }))
     }
 
     #[tokio::test]
-    async fn a_stream_ends_once_its_receiver_is_given_up() {
+    async fn stream_closes_once_the_log_is_no_longer_retained_for_its_receiver() {
         let node = NodeInProcess::small("{}");
         let (rpc, route) = testing::rpc(&node);
         let catching_up = CatchingUp::default();
-        let nothing = futures::stream::pending().boxed();
-        let (mut stream, id) = open(&rpc, route, nothing, &catching_up);
+        let no_requests = futures::stream::pending().boxed();
+        let (mut stream, id) = open(&rpc, route, no_requests, &catching_up);
         catching_up.give_up_below(5);
         for index in [5, 6] {
-            rpc.response_received(route.back(), id, Response::Stream(matched(index)));
+            rpc.response_received(route.reversed(), id, Response::Stream(matched(index)));
             let item = stream.next().await;
             assert!(matches!(item, Some(Ok(Ok(Some(at)))) if at.index == index));
         }
@@ -318,7 +318,7 @@ mod tests {
 
     /// LIVE-6: a response also covers earlier lost responses, and duplicates are ignored.
     #[tokio::test]
-    async fn responses_are_counted_by_their_numbers() {
+    async fn responses_are_matched_by_sequence_number() {
         let node = NodeInProcess::small("{}");
         let (rpc, route) = testing::rpc(&node);
         let request = || AppendEntriesRequest::<C> {
@@ -336,22 +336,22 @@ mod tests {
         let respond = |sequence| {
             let result = matched(10 + sequence);
             let response = Response::Numbered { sequence, result };
-            rpc.response_received(route.back(), id, response);
+            rpc.response_received(route.reversed(), id, response);
         };
         let sent = rt::timeout(Duration::from_millis(1), stream.next()).await;
         assert!(sent.is_err(), "no response has been sent yet");
-        assert_eq!((stream.sent, stream.unanswered.len()), (3, 3));
+        assert_eq!((stream.sent, stream.in_flight.len()), (3, 3));
         // The response to request 0 was lost.
         respond(1);
         let item = stream.next().await;
         assert!(matches!(item, Some(Ok(Ok(Some(at)))) if at.index == 11));
-        assert_eq!(stream.unanswered.len(), 1);
+        assert_eq!(stream.in_flight.len(), 1);
         respond(1);
-        rpc.response_received(route.back(), id, Response::Pending);
+        rpc.response_received(route.reversed(), id, Response::Pending);
         respond(2);
         let item = stream.next().await;
         assert!(matches!(item, Some(Ok(Ok(Some(at)))) if at.index == 12));
-        assert!(stream.unanswered.is_empty());
+        assert!(stream.in_flight.is_empty());
         respond(3);
         let end = stream.next().await;
         assert!(matches!(end, Some(Err(_))), "request 3 was never sent: {end:?}");

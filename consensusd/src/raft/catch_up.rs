@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 /// How long the log retains the entries that a snapshot's receiver is missing. The period starts on delivery and
 /// restarts whenever a check finds that the receiver's match index has advanced.
-const CATCH_UP: Duration = Duration::from_secs(30);
+const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The members that are catching up. Clones share the same state.
 #[derive(Clone, Default)]
@@ -56,7 +56,7 @@ pub(super) struct SendingSnapshot {
 impl CatchingUp {
     /// Registers the transfer of a snapshot that ends at index `last`, replacing any earlier transfer to the same
     /// member.
-    pub(super) fn begin_snapshot(&self, replica: ReplicaId, last: u64) -> SendingSnapshot {
+    pub(super) fn start_snapshot(&self, replica: ReplicaId, last: u64) -> SendingSnapshot {
         let mut members = self.0.members.lock();
         members.receivers.retain(|_, receiver| receiver.replica != replica);
         let number = members.next;
@@ -85,14 +85,14 @@ impl CatchingUp {
     }
 
     /// Returns whether a snapshot is being sent to a member.
-    pub(super) fn gets_snapshot(&self, replica: ReplicaId) -> bool {
+    pub(super) fn is_receiving_snapshot(&self, replica: ReplicaId) -> bool {
         let members = self.0.members.lock();
         let mut receivers = members.receivers.values();
         receivers.any(|receiver| receiver.replica == replica && receiver.until.is_none())
     }
 
     /// Records that a member has accepted a snapshot chunk.
-    pub(super) fn part_taken(&self, replica: ReplicaId, bytes: u64) {
+    pub(super) fn chunk_accepted(&self, replica: ReplicaId, bytes: u64) {
         let mut members = self.0.members.lock();
         for receiver in members.receivers.values_mut() {
             if receiver.replica == replica {
@@ -120,10 +120,10 @@ impl Members {
         matched: impl Fn(ReplicaId) -> Option<u64>,
     ) -> Option<u64> {
         self.receivers.retain(|_, receiver| {
-            let found = matched(receiver.replica);
-            if found > receiver.matched {
-                receiver.matched = found;
-                receiver.until = receiver.until.map(|_| now + CATCH_UP);
+            let match_index = matched(receiver.replica);
+            if match_index > receiver.matched {
+                receiver.matched = match_index;
+                receiver.until = receiver.until.map(|_| now + CATCH_UP_TIMEOUT);
             }
             receiver.until.is_none_or(|until| now < until)
         });
@@ -136,7 +136,7 @@ impl SendingSnapshot {
     pub(super) fn delivered(&self) {
         let mut members = self.catching_up.0.members.lock();
         if let Some(receiver) = members.receivers.get_mut(&self.number) {
-            receiver.until = Some(rt::now() + CATCH_UP);
+            receiver.until = Some(rt::now() + CATCH_UP_TIMEOUT);
         }
     }
 }
@@ -153,47 +153,47 @@ impl Drop for SendingSnapshot {
 mod tests {
     use super::*;
 
-    const NOBODY: fn(ReplicaId) -> Option<u64> = |_| None;
+    const NO_MATCH: fn(ReplicaId) -> Option<u64> = |_| None;
 
     #[test]
     fn entries_after_a_snapshot_are_kept_until_its_receiver_has_them() {
         let catching_up = CatchingUp::default();
-        assert_eq!(catching_up.common_entry(None, NOBODY), None);
-        let sending = catching_up.begin_snapshot(ReplicaId(2), 10);
-        assert_eq!(catching_up.common_entry(Some(10), NOBODY), Some(10));
-        assert_eq!(catching_up.common_entry(Some(11), NOBODY), None, "the entries after the snapshot are already purged");
+        assert_eq!(catching_up.common_entry(None, NO_MATCH), None);
+        let sending = catching_up.start_snapshot(ReplicaId(2), 10);
+        assert_eq!(catching_up.common_entry(Some(10), NO_MATCH), Some(10));
+        assert_eq!(catching_up.common_entry(Some(11), NO_MATCH), None, "the entries after the snapshot are already purged");
         // A retry starts with a newer snapshot.
-        assert!(catching_up.gets_snapshot(ReplicaId(2)));
+        assert!(catching_up.is_receiving_snapshot(ReplicaId(2)));
         drop(sending);
-        assert_eq!(catching_up.common_entry(None, NOBODY), None);
-        assert!(!catching_up.gets_snapshot(ReplicaId(2)));
-        let first = catching_up.begin_snapshot(ReplicaId(2), 20);
-        let second = catching_up.begin_snapshot(ReplicaId(2), 30);
+        assert_eq!(catching_up.common_entry(None, NO_MATCH), None);
+        assert!(!catching_up.is_receiving_snapshot(ReplicaId(2)));
+        let first = catching_up.start_snapshot(ReplicaId(2), 20);
+        let second = catching_up.start_snapshot(ReplicaId(2), 30);
         drop(first);
-        assert_eq!(catching_up.common_entry(None, NOBODY), Some(30));
+        assert_eq!(catching_up.common_entry(None, NO_MATCH), Some(30));
         second.delivered();
         drop(second);
-        assert_eq!(catching_up.common_entry(None, NOBODY), Some(30));
-        let other = catching_up.begin_snapshot(ReplicaId(3), 35);
+        assert_eq!(catching_up.common_entry(None, NO_MATCH), Some(30));
+        let other = catching_up.start_snapshot(ReplicaId(3), 35);
         let matched = |replica: ReplicaId| (replica == ReplicaId(2)).then_some(40);
         assert_eq!(catching_up.common_entry(None, matched), Some(35));
         drop(other);
         assert_eq!(catching_up.common_entry(None, matched), Some(40));
-        let later = rt::now() + CATCH_UP;
+        let later = rt::now() + CATCH_UP_TIMEOUT;
         let mut members = catching_up.0.members.lock();
         assert_eq!(members.common_entry(later, None, matched), None);
     }
 
     #[test]
-    fn the_log_waits_as_long_as_a_receiver_makes_progress() {
+    fn log_is_retained_while_a_receiver_makes_progress() {
         let catching_up = CatchingUp::default();
-        let sending = catching_up.begin_snapshot(ReplicaId(2), 10);
+        let sending = catching_up.start_snapshot(ReplicaId(2), 10);
         sending.delivered();
         drop(sending);
-        let came = rt::now();
+        let delivered_at = rt::now();
         let mut members = catching_up.0.members.lock();
         let mut common_entry = |seconds, matched| {
-            let now = came + Duration::from_secs(seconds);
+            let now = delivered_at + Duration::from_secs(seconds);
             members.common_entry(now, None, |_| Some(matched))
         };
         assert_eq!(common_entry(20, 15), Some(15));
@@ -202,7 +202,7 @@ mod tests {
     }
 
     #[test]
-    fn members_that_lack_purged_entries_are_given_up() {
+    fn members_missing_purged_entries_are_given_up() {
         let catching_up = CatchingUp::default();
         assert!(!catching_up.is_given_up(0));
         catching_up.give_up_below(5);

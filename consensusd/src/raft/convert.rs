@@ -3,7 +3,7 @@
 
 use super::{C, Payload};
 use crate::messages::raft::{
-    AppendError, AppendRequest, AppendResponse, Appended, Body, Entry, Membership, TransferError, VoteRequest,
+    AppendError, AppendRequest, AppendResponse, AppendResult, Body, Entry, Membership, TransferError, VoteRequest,
     VoteResponse,
 };
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use openraft::vote::RaftVote;
 use std::collections::BTreeSet;
 use std::io;
 
-type OpenMembership = openraft::Membership<u64, crate::messages::raft::Place>;
+type OpenMembership = openraft::Membership<u64, crate::messages::raft::ReplicaLocation>;
 
 pub(super) fn position(id: &LogIdOf<C>) -> LogPosition {
     LogPosition { term: id.leader_id.term, index: id.index }
@@ -50,7 +50,7 @@ pub(super) fn from_membership(membership: &OpenMembership) -> Membership {
     let replicas = |voters: &BTreeSet<u64>| voters.iter().copied().map(ReplicaId).collect();
     Membership {
         voters: membership.get_joint_config().iter().map(replicas).collect(),
-        places: membership.nodes().map(|(replica, place)| (ReplicaId(*replica), place.clone())).collect(),
+        locations: membership.nodes().map(|(replica, location)| (ReplicaId(*replica), location.clone())).collect(),
     }
 }
 
@@ -58,9 +58,9 @@ pub(super) fn from_membership(membership: &OpenMembership) -> Membership {
 pub(super) fn to_membership(membership: Membership) -> io::Result<OpenMembership> {
     let ids = |voters: BTreeSet<ReplicaId>| voters.into_iter().map(|replica| replica.0).collect();
     let voters = membership.voters.into_iter().map(ids).collect();
-    let places = membership.places.into_iter();
-    let places: std::collections::BTreeMap<u64, _> = places.map(|(replica, place)| (replica.0, place)).collect();
-    OpenMembership::new(voters, places).map_err(io::Error::other)
+    let locations = membership.locations.into_iter();
+    let locations: std::collections::BTreeMap<u64, _> = locations.map(|(replica, location)| (replica.0, location)).collect();
+    OpenMembership::new(voters, locations).map_err(io::Error::other)
 }
 
 pub(super) fn encode_membership(membership: &OpenMembership) -> Bytes {
@@ -160,7 +160,7 @@ pub(super) fn to_append_response(response: &AppendResponse) -> io::Result<Append
     })
 }
 
-pub(super) fn from_appended(result: StreamAppendResult<C>) -> Appended {
+pub(super) fn from_append_result(result: StreamAppendResult<C>) -> AppendResult {
     match result {
         Ok(last) => Ok(last.as_ref().map(position)),
         Err(StreamAppendError::Conflict(at)) => Err(AppendError::Conflict(position(&at))),
@@ -168,7 +168,7 @@ pub(super) fn from_appended(result: StreamAppendResult<C>) -> Appended {
     }
 }
 
-pub(super) fn to_appended(result: &Appended) -> io::Result<StreamAppendResult<C>> {
+pub(super) fn to_append_result(result: &AppendResult) -> io::Result<StreamAppendResult<C>> {
     Ok(match result {
         Ok(last) => Ok(last.map(log_id)),
         Err(AppendError::Conflict(at)) => Err(StreamAppendError::Conflict(log_id(*at))),
@@ -180,14 +180,14 @@ pub(super) fn from_vote_request(request: &openraft::raft::VoteRequest<C>) -> Vot
     VoteRequest {
         vote: from_vote(&request.vote),
         last: request.last_log_id.as_ref().map(position),
-        past_lease: request.leadership_transfer,
+        ignore_lease: request.leadership_transfer,
     }
 }
 
 pub(super) fn to_vote_request(request: &VoteRequest) -> io::Result<openraft::raft::VoteRequest<C>> {
     let last = request.last.map(log_id);
     let mut converted = openraft::raft::VoteRequest::new(to_vote(&request.vote)?, last);
-    converted.leadership_transfer = request.past_lease;
+    converted.leadership_transfer = request.ignore_lease;
     Ok(converted)
 }
 
@@ -234,7 +234,7 @@ pub(super) fn to_transfer_response(response: &Result<(), TransferError>) -> io::
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messages::raft::Place;
+    use crate::messages::raft::ReplicaLocation;
     use mareedb_ipc::wire::{NodeId, encode};
     use std::collections::BTreeMap;
 
@@ -245,7 +245,7 @@ mod tests {
     }
 
     fn membership() -> Membership {
-        let place = |node| Place {
+        let location = |node| ReplicaLocation {
             node: NodeId(node),
             name: format!("node{node}"),
             addr: "127.0.0.1:7001".into(),
@@ -253,7 +253,7 @@ mod tests {
         };
         Membership {
             voters: vec![BTreeSet::from([ReplicaId(1), ReplicaId(300)])],
-            places: BTreeMap::from([1, 2, 300].map(|node| (ReplicaId(node), place(node)))),
+            locations: BTreeMap::from([1, 2, 300].map(|node| (ReplicaId(node), location(node)))),
         }
     }
 
@@ -275,43 +275,43 @@ mod tests {
     /// can be compared directly.
     #[test]
     fn openraft_writes_the_same_bytes() {
-        fn same(own: &impl serde::Serialize, openrafts: &impl serde::Serialize) {
+        fn assert_same_encoding(own: &impl serde::Serialize, openrafts: &impl serde::Serialize) {
             assert_eq!(encode(own), encode(openrafts));
         }
         let (request, last) = (append(), Some(AT));
-        same(&request, &to_append(request.clone()).unwrap());
-        same(&membership(), &to_membership(membership()).unwrap());
+        assert_same_encoding(&request, &to_append(request.clone()).unwrap());
+        assert_same_encoding(&membership(), &to_membership(membership()).unwrap());
         for vote in [vote(false), vote(true)] {
-            same(&vote, &to_vote(&vote).unwrap());
+            assert_same_encoding(&vote, &to_vote(&vote).unwrap());
             for response in [
                 AppendResponse::Success,
                 AppendResponse::PartialSuccess(last),
                 AppendResponse::Conflict,
                 AppendResponse::HigherVote(vote),
             ] {
-                same(&response, &to_append_response(&response).unwrap());
+                assert_same_encoding(&response, &to_append_response(&response).unwrap());
             }
             for result in [Ok(last), Err(AppendError::Conflict(AT)), Err(AppendError::HigherVote(vote))] {
-                same(&result, &to_appended(&result).unwrap());
+                assert_same_encoding(&result, &to_append_result(&result).unwrap());
             }
-            for past_lease in [false, true] {
-                let request = VoteRequest { vote, last, past_lease };
-                same(&request, &to_vote_request(&request).unwrap());
+            for ignore_lease in [false, true] {
+                let request = VoteRequest { vote, last, ignore_lease };
+                assert_same_encoding(&request, &to_vote_request(&request).unwrap());
             }
             let response = VoteResponse { vote, granted: true, last };
-            same(&response, &to_vote_response(&response).unwrap());
+            assert_same_encoding(&response, &to_vote_response(&response).unwrap());
             for response in [
                 Ok(()),
                 Err(TransferError::VoteChanged { expected: vote, actual: vote }),
                 Err(TransferError::LogNotFlushed { expected: last, actual: None }),
             ] {
-                same(&response, &to_transfer_response(&response).unwrap());
+                assert_same_encoding(&response, &to_transfer_response(&response).unwrap());
             }
         }
     }
 
     #[test]
-    fn conversions_lose_nothing() {
+    fn conversions_are_lossless() {
         let request = append();
         assert_eq!(from_append(to_append(request.clone()).unwrap()), request);
         for entry in to_append(request).unwrap().entries {
@@ -325,11 +325,11 @@ mod tests {
 
     /// Such values can come from a faulty peer or a corrupt log.
     #[test]
-    fn values_that_openraft_cannot_have_are_errors() {
-        let nobody = Vote { voted_for: None, ..vote(true) };
-        assert!(to_vote(&nobody).is_err());
+    fn unrepresentable_values_are_rejected() {
+        let without_candidate = Vote { voted_for: None, ..vote(true) };
+        assert!(to_vote(&without_candidate).is_err());
         let mut without_node = membership();
-        without_node.places.remove(&ReplicaId(300));
+        without_node.locations.remove(&ReplicaId(300));
         let mut without_voters = membership();
         without_voters.voters.push(BTreeSet::new());
         for wrong in [without_node, without_voters] {

@@ -1,7 +1,7 @@
 //! A group's Raft instance, which wraps the openraft operations that the rest of consensusd uses.
 
 use super::convert::{
-    from_append_response, from_appended, from_transfer_response, from_vote, from_vote_response, log_id, position,
+    from_append_response, from_append_result, from_transfer_response, from_vote, from_vote_response, log_id, position,
     to_append, to_membership, to_snapshot_meta, to_vote, to_vote_request,
 };
 use super::log_store::{LogStore, request_bytes};
@@ -11,7 +11,7 @@ use super::status::{Leadership, Members, State, Status};
 use super::timeline::Timeline;
 use super::{C, Payload};
 use crate::messages::raft::{
-    AppendRequest, AppendResponse, Appended, Membership, TransferError, VoteRequest, VoteResponse,
+    AppendRequest, AppendResponse, AppendResult, Membership, TransferError, VoteRequest, VoteResponse,
 };
 use bytes::Bytes;
 use futures::stream::BoxStream;
@@ -144,15 +144,15 @@ fn proposal_result(result: Result<WriteResult<C>, Fatal<C>>) -> ProposalResult {
         Ok(Ok(response)) if response.response.0.is_empty() => Err(ConsensusError::Uncertain),
         Ok(Ok(response)) => Ok(response.response.0),
         // The command was not appended, because openraft does not allow the requested change.
-        Ok(Err(refused @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)))) => {
-            Err(ConsensusError::Refused(refused.to_string()))
+        Ok(Err(error @ (ClientWriteError::ChangeMembershipError(_) | ClientWriteError::PreconditionFailed(_)))) => {
+            Err(ConsensusError::Rejected(error.to_string()))
         }
         // ONCE-1: the command was not appended. For a client write, openraft 0.10.0-alpha.37 returns this error only
         // when it checks that this replica is the leader, may write, and is not transferring leadership. Those checks
         // run before any entry of the batch is appended (`write_entries` and the `expected_leader` check in
         // raft_core.rs). When upgrading openraft, review every place that constructs a `ForwardToLeader`.
-        Ok(Err(ClientWriteError::ForwardToLeader(elsewhere))) => {
-            let leader = elsewhere.leader_node.map(|place| place.node);
+        Ok(Err(ClientWriteError::ForwardToLeader(forward))) => {
+            let leader = forward.leader_node.map(|location| location.node);
             Err(ConsensusError::NotLeader { leader })
         }
         // The command was appended. Whether it commits depends on another leader's log.
@@ -202,13 +202,13 @@ impl Raft {
     }
 
     /// Returns the replicas that had persisted the entry at `index` by `until`, with their times, fastest first.
-    pub fn disks(&self, index: u64, until: Instant) -> Vec<(ReplicaId, Instant)> {
-        self.timeline.disks(self.own, index, until)
+    pub fn persisted_by(&self, index: u64, until: Instant) -> Vec<(ReplicaId, Instant)> {
+        self.timeline.persisted_by(self.own, index, until)
     }
 
     /// Returns the replica's full current status.
     pub fn status(&self) -> Status {
-        Status::of(&self.inner.metrics().borrow_watched())
+        Status::from_metrics(&self.inner.metrics().borrow_watched())
     }
 
     /// Returns the group's current members.
@@ -231,14 +231,14 @@ impl Raft {
     pub fn leader_node(&self) -> Option<NodeId> {
         let metrics = self.inner.metrics();
         let metrics = metrics.borrow_watched();
-        let place = metrics.membership_config.get_node(&metrics.current_leader?);
-        place.map(|place| place.node)
+        let location = metrics.membership_config.get_node(&metrics.current_leader?);
+        location.map(|location| location.node)
     }
 
     /// Returns the current term if this replica is the leader.
     pub fn leading_term(&self) -> Option<u64> {
-        let found = self.leadership();
-        (found.state == State::Leader).then_some(found.term)
+        let leadership = self.leadership();
+        (leadership.state == State::Leader).then_some(leadership.term)
     }
 
     /// Returns whether this replica is the leader.
@@ -288,8 +288,8 @@ impl Raft {
         self.renew_lease().await;
         match self.inner.get_read_linearizer(linearizer_option()).await {
             Ok(linearizer) => Ok(self.not_before_restart(position(linearizer.read_log_id().log_id()))),
-            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(elsewhere))) => {
-                let leader = elsewhere.leader_node.as_ref().map(|place| place.node);
+            Err(RaftError::APIError(LinearizableReadError::ForwardToLeader(forward))) => {
+                let leader = forward.leader_node.as_ref().map(|location| location.node);
                 Err(ConsensusError::NotLeader { leader })
             }
             Err(RaftError::APIError(LinearizableReadError::QuorumNotEnough(_))) => Err(ConsensusError::NoQuorum),
@@ -322,8 +322,8 @@ impl Raft {
     /// Returns an error if the group has stopped or the request is invalid.
     pub async fn append(&self, request: AppendRequest) -> Result<AppendResponse, String> {
         let request = to_append(request).map_err(|error| text(&error))?;
-        let taken = self.inner.append_entries(request).await;
-        taken.map(from_append_response).map_err(|error| text(&error))
+        let result = self.inner.append_entries(request).await;
+        result.map(from_append_response).map_err(|error| text(&error))
     }
 
     /// Handles a peer's append stream. Results are returned in request order, and the first error terminates the
@@ -331,10 +331,10 @@ impl Raft {
     pub fn append_stream(
         &self,
         requests: impl Stream<Item = Append> + Send + 'static,
-    ) -> BoxStream<'static, Result<Appended, String>> {
+    ) -> BoxStream<'static, Result<AppendResult, String>> {
         let requests = Box::pin(requests.map(|request| request.0));
         let results = self.inner.stream_append(requests);
-        let results = results.map(|result| result.map(from_appended).map_err(|fatal| text(&fatal)));
+        let results = results.map(|result| result.map(from_append_result).map_err(|fatal| text(&fatal)));
         results.boxed()
     }
 
@@ -365,7 +365,7 @@ impl Raft {
     ///
     /// # Errors
     /// Returns an error if the group has stopped or the request is invalid.
-    pub async fn take_leadership(
+    pub async fn handle_transfer(
         &self,
         from: &Vote,
         to: ReplicaId,
@@ -373,8 +373,8 @@ impl Raft {
     ) -> Result<Result<(), TransferError>, String> {
         let from = to_vote(from).map_err(|error| text(&error))?;
         let request = TransferLeaderRequest::new(from, to.0, last.map(log_id));
-        let taken = self.inner.handle_transfer_leader(request).await;
-        taken.map(from_transfer_response).map_err(|fatal| text(&fatal))
+        let result = self.inner.handle_transfer_leader(request).await;
+        result.map(from_transfer_response).map_err(|fatal| text(&fatal))
     }
 
     /// Installs a snapshot that storaged has fully received, and returns this replica's vote.
@@ -421,8 +421,8 @@ impl Raft {
     /// Returns an error if the group has stopped.
     pub async fn campaign(&self) -> Result<(), String> {
         self.wake();
-        let begun = self.inner.trigger().elect(false).await;
-        begun.map_err(|fatal| text(&fatal))
+        let result = self.inner.trigger().elect(false).await;
+        result.map_err(|fatal| text(&fatal))
     }
 
     /// Starts a leadership transfer to another replica.
@@ -434,8 +434,8 @@ impl Raft {
     /// Returns an error if the group has stopped.
     pub async fn transfer_to(&self, replica: ReplicaId) -> Result<(), String> {
         self.renew_lease().await;
-        let begun = self.inner.trigger().transfer_leader(replica.0).await;
-        begun.map_err(|fatal| text(&fatal))
+        let result = self.inner.trigger().transfer_leader(replica.0).await;
+        result.map_err(|fatal| text(&fatal))
     }
 
     /// Purges the log up to the given index.
@@ -443,8 +443,8 @@ impl Raft {
     /// # Errors
     /// Returns an error if the group has stopped.
     pub async fn purge(&self, upto: u64) -> Result<(), String> {
-        let begun = self.inner.trigger().purge_log(upto).await;
-        begun.map_err(|fatal| text(&fatal))
+        let result = self.inner.trigger().purge_log(upto).await;
+        result.map_err(|fatal| text(&fatal))
     }
 
     /// Starts building a snapshot of the applied state.
@@ -452,8 +452,8 @@ impl Raft {
     /// # Errors
     /// Returns an error if the group has stopped.
     pub async fn snapshot(&self) -> Result<(), String> {
-        let begun = self.inner.trigger().snapshot().await;
-        begun.map_err(|fatal| text(&fatal))
+        let result = self.inner.trigger().snapshot().await;
+        result.map_err(|fatal| text(&fatal))
     }
 
     /// Resets the retry backoff for replicas that did not respond.
@@ -467,8 +467,8 @@ impl Raft {
             return Ok(());
         }
         let replicas = replicas.into_iter().map(|replica| replica.0).collect::<Vec<_>>();
-        let begun = self.inner.trigger().reset_backoff(replicas).await;
-        begun.map_err(|fatal| text(&fatal))
+        let result = self.inner.trigger().reset_backoff(replicas).await;
+        result.map_err(|fatal| text(&fatal))
     }
 
     /// Shuts down openraft's core and waits for it to exit. The state machine task keeps running.
@@ -480,30 +480,30 @@ impl Raft {
 
     /// Waits until the status satisfies `predicate`.
     #[cfg(test)]
-    pub(crate) async fn wait_for(&self, is_so: impl Fn(&Status) -> bool + Send + Sync) {
+    pub(crate) async fn wait_for(&self, predicate: impl Fn(&Status) -> bool + Send + Sync) {
         let wait = self.inner.wait(None);
-        let found = wait.metrics(|metrics| is_so(&Status::of(metrics)), "the expected status");
-        found.await.expect("the group should be running");
+        let matched = wait.metrics(|metrics| predicate(&Status::from_metrics(metrics)), "the expected status");
+        matched.await.expect("the group should be running");
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::messages::raft::Place;
+    use crate::messages::raft::ReplicaLocation;
     use openraft::errors::ForwardToLeader;
 
     /// ONCE-1: a command is reported as rejected only if it is certain not to be in any log.
     #[test]
     fn the_outcome_of_a_discarded_entry_is_uncertain() {
-        let elsewhere = ForwardToLeader::<C>::empty();
-        let place = Place { node: NodeId(7), ..Place::default() };
-        let there = ForwardToLeader::<C>::new(3, place);
+        let forward = ForwardToLeader::<C>::empty();
+        let location = ReplicaLocation { node: NodeId(7), ..ReplicaLocation::default() };
+        let forward_to_known = ForwardToLeader::<C>::new(3, location);
         let leader = Some(NodeId(7));
         for (result, expected) in [
-            (Ok(Err(ClientWriteError::ForwardToLeader(there))), ConsensusError::NotLeader { leader }),
-            (Ok(Err(ClientWriteError::ForwardToLeader(elsewhere.clone()))), ConsensusError::NotLeader { leader: None }),
-            (Ok(Err(ClientWriteError::LogEntryDiscarded(elsewhere))), ConsensusError::Uncertain),
+            (Ok(Err(ClientWriteError::ForwardToLeader(forward_to_known))), ConsensusError::NotLeader { leader }),
+            (Ok(Err(ClientWriteError::ForwardToLeader(forward.clone()))), ConsensusError::NotLeader { leader: None }),
+            (Ok(Err(ClientWriteError::LogEntryDiscarded(forward))), ConsensusError::Uncertain),
             (Err(Fatal::Stopped), ConsensusError::Uncertain),
         ] {
             assert_eq!(proposal_result(result), Err(expected));

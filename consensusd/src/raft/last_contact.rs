@@ -26,24 +26,24 @@ const STUCK_FOR: u32 = 4;
 
 /// A series of append streams to one replica that failed without a response.
 #[derive(Clone, Copy)]
-struct Breaks {
+struct StreamFailures {
     first: Instant,
     last: Instant,
 }
 
-impl Breaks {
+impl StreamFailures {
     /// Records a failure at `now`. A long period without failures starts a new series.
-    fn another(before: Option<Breaks>, now: Instant, patience: Duration) -> Breaks {
-        let goes_on =
-            |breaks: &Breaks| now.saturating_duration_since(breaks.last) < patience * (STUCK_AFTER + STUCK_FOR);
-        Breaks { first: before.filter(goes_on).map_or(now, |breaks| breaks.first), last: now }
+    fn record(before: Option<StreamFailures>, now: Instant, timeout: Duration) -> StreamFailures {
+        let continues =
+            |failures: &StreamFailures| now.saturating_duration_since(failures.last) < timeout * (STUCK_AFTER + STUCK_FOR);
+        StreamFailures { first: before.filter(continues).map_or(now, |failures| failures.first), last: now }
     }
 
     /// Returns whether entries persistently fail to reach the replica. A single failure is never sufficient, regardless
     /// of its age, because there may have been nothing to send since.
-    fn are_lasting(self, now: Instant, patience: Duration) -> bool {
-        self.last.saturating_duration_since(self.first) >= patience * STUCK_AFTER
-            && now.saturating_duration_since(self.last) < patience * STUCK_FOR
+    fn are_persistent(self, now: Instant, timeout: Duration) -> bool {
+        self.last.saturating_duration_since(self.first) >= timeout * STUCK_AFTER
+            && now.saturating_duration_since(self.last) < timeout * STUCK_FOR
     }
 }
 
@@ -53,26 +53,26 @@ pub struct Contact(Arc<Shared>);
 
 struct Shared {
     me: ReplicaId,
-    patience: Duration,
+    timeout: Duration,
     /// When this replica started to expect responses, or `None` while heartbeats are paused.
     started: Mutex<Option<Instant>>,
     metrics: OnceLock<WatchReceiverOf<C, RaftMetrics<C>>>,
     responded: Mutex<BTreeMap<ReplicaId, Instant>>,
     /// Each replica's stream failures since its last response on an append stream.
-    breaks: Mutex<BTreeMap<ReplicaId, Breaks>>,
+    failures: Mutex<BTreeMap<ReplicaId, StreamFailures>>,
     changed: Notify,
 }
 
 impl Contact {
     /// Creates a tracker in which a response counts as recent for `timeout`.
-    pub fn new(me: ReplicaId, patience: Duration) -> Contact {
+    pub fn new(me: ReplicaId, timeout: Duration) -> Contact {
         Contact(Arc::new(Shared {
             me,
-            patience,
+            timeout,
             started: Mutex::new(Some(rt::now())),
             metrics: OnceLock::new(),
             responded: Mutex::default(),
-            breaks: Mutex::default(),
+            failures: Mutex::default(),
             changed: Notify::new(),
         }))
     }
@@ -84,8 +84,8 @@ impl Contact {
     }
 
     /// Returns the contact timeout: how long a response counts as recent. It equals the minimum election timeout.
-    pub fn patience(&self) -> Duration {
-        self.0.patience
+    pub fn timeout(&self) -> Duration {
+        self.0.timeout
     }
 
     /// Stops expecting responses, provided that a majority has responded recently. Returns whether tracking is now
@@ -109,9 +109,9 @@ impl Contact {
     }
 
     /// Returns whether tracking is paused, or started too recently for responses to have arrived.
-    pub fn is_new(&self) -> bool {
+    pub fn is_in_grace_period(&self) -> bool {
         let started = *self.0.started.lock();
-        started.is_none_or(|at| rt::now().saturating_duration_since(at) < self.0.patience)
+        started.is_none_or(|at| rt::now().saturating_duration_since(at) < self.0.timeout)
     }
 
     /// Records a response from a replica.
@@ -121,16 +121,16 @@ impl Contact {
     }
 
     /// Records that an append stream failed while requests were in flight.
-    pub fn stream_broke(&self, replica: ReplicaId) {
-        let mut all = self.0.breaks.lock();
+    pub fn stream_failed(&self, replica: ReplicaId) {
+        let mut all = self.0.failures.lock();
         let before = all.get(&replica).copied();
-        let breaks = Breaks::another(before, rt::now(), self.0.patience);
-        all.insert(replica, breaks);
+        let failures = StreamFailures::record(before, rt::now(), self.0.timeout);
+        all.insert(replica, failures);
     }
 
     /// Records a response on an append stream.
     pub fn stream_responded(&self, replica: ReplicaId) {
-        self.0.breaks.lock().remove(&replica);
+        self.0.failures.lock().remove(&replica);
         self.responded(replica);
     }
 
@@ -143,40 +143,40 @@ impl Contact {
     }
 
     /// Like [`Contact::has_quorum`], but does not count the excluded replicas.
-    fn has_quorum_without(&self, some: impl Fn(ReplicaId) -> bool) -> bool {
-        self.is_new() || failpoint(Failpoint::LeadsUnheard) || self.has_majority_without(some)
+    fn has_quorum_without(&self, is_excluded: impl Fn(ReplicaId) -> bool) -> bool {
+        self.is_in_grace_period() || failpoint(Failpoint::LeadsUnheard) || self.has_majority_without(is_excluded)
     }
 
     /// Returns whether a majority has responded recently, not counting the excluded replicas.
-    fn has_majority_without(&self, some: impl Fn(ReplicaId) -> bool) -> bool {
+    fn has_majority_without(&self, is_excluded: impl Fn(ReplicaId) -> bool) -> bool {
         let now = rt::now();
-        let lately = |at: Instant| now.saturating_duration_since(at) < self.0.patience;
+        let is_recent = |at: Instant| now.saturating_duration_since(at) < self.0.timeout;
         let Some(metrics) = self.0.metrics.get() else {
             return true;
         };
-        let (responded, breaks) = (self.0.responded.lock(), self.0.breaks.lock());
+        let (responded, failures) = (self.0.responded.lock(), self.0.failures.lock());
         let is_stuck = |voter| {
-            let breaks = breaks.get(&voter);
-            breaks.is_some_and(|breaks| breaks.are_lasting(now, self.0.patience))
+            let failures = failures.get(&voter);
+            failures.is_some_and(|failures| failures.are_persistent(now, self.0.timeout))
         };
-        let has_responded = |voter| responded.get(&voter).copied().is_some_and(lately);
-        let is_reached = |voter| {
+        let has_responded = |voter| responded.get(&voter).copied().is_some_and(is_recent);
+        let is_reachable = |voter| {
             let responds = has_responded(voter) && !is_stuck(voter);
-            voter == self.0.me || (responds && !some(voter))
+            voter == self.0.me || (responds && !is_excluded(voter))
         };
         let members = Members(metrics.borrow_watched().membership_config.clone());
-        members.is_majority(is_reached)
+        members.is_majority(is_reachable)
     }
 
     /// Throttles a snapshot transfer by waiting up to `limit` for all entries currently in the log to commit.
     ///
     /// Returns immediately if the quorum depends on a replica that is receiving a snapshot, because the writes are then
     /// waiting for the transfer.
-    pub async fn wait_for_writes(&self, gets_copy: impl Fn(ReplicaId) -> bool, limit: Duration) {
+    pub async fn wait_for_writes(&self, is_receiving_snapshot: impl Fn(ReplicaId) -> bool, limit: Duration) {
         let Some(mut metrics) = self.0.metrics.get().cloned() else {
             return;
         };
-        if !self.has_quorum_without(gets_copy) {
+        if !self.has_quorum_without(is_receiving_snapshot) {
             return;
         }
         let last = metrics.borrow_watched().last_log_index;
@@ -200,7 +200,7 @@ impl Contact {
                 return;
             }
             // Recheck periodically, because the set of voters can change without any response arriving.
-            let _ = rt::timeout(self.0.patience, changed).await;
+            let _ = rt::timeout(self.0.timeout, changed).await;
         }
     }
 }
@@ -211,26 +211,26 @@ mod tests {
 
     /// LIVE-5: a leader that can deliver heartbeats but not entries temporarily lets another leader be elected.
     #[test]
-    fn a_replica_that_no_entry_reaches_counts_as_unreachable_for_a_while() {
-        let (began, patience) = (rt::now(), Duration::from_millis(500));
-        let at = |ms| began + Duration::from_millis(ms);
-        let after = |breaks: &[u64]| {
-            let another = |before, ms: &u64| Some(Breaks::another(before, at(*ms), patience));
-            let breaks = breaks.iter().fold(None, another).unwrap();
-            move |ms| breaks.are_lasting(at(ms), patience)
+    fn replica_with_failing_streams_is_temporarily_unreachable() {
+        let (started, timeout) = (rt::now(), Duration::from_millis(500));
+        let at = |ms| started + Duration::from_millis(ms);
+        let after = |failures: &[u64]| {
+            let record = |before, ms: &u64| Some(StreamFailures::record(before, at(*ms), timeout));
+            let failures = failures.iter().fold(None, record).unwrap();
+            move |ms| failures.are_persistent(at(ms), timeout)
         };
-        let again_and_again = after(&[0, 1_500, 3_000]);
-        assert!(again_and_again(3_000) && again_and_again(4_900) && !again_and_again(5_000));
+        let repeated = after(&[0, 1_500, 3_000]);
+        assert!(repeated(3_000) && repeated(4_900) && !repeated(5_000));
         assert!(!after(&[0, 1_500])(3_100), "the failures have not lasted long enough");
         assert!(!after(&[0])(3_500), "a single failure is not sufficient");
         assert!(!after(&[0, 5_000])(5_100), "the failures are too far apart to form a series");
     }
 
     #[test]
-    fn a_response_ends_a_series_of_breaks() {
+    fn response_clears_stream_failures() {
         let contact = Contact::new(ReplicaId(1), Duration::ZERO);
-        contact.stream_broke(ReplicaId(2));
+        contact.stream_failed(ReplicaId(2));
         contact.stream_responded(ReplicaId(2));
-        assert!(contact.0.breaks.lock().is_empty());
+        assert!(contact.0.failures.lock().is_empty());
     }
 }

@@ -59,7 +59,7 @@ impl Marks {
 
     /// Returns the index up to which to purge so that about `bytes` remain, or `None` if the log is not larger than
     /// that.
-    pub(super) fn last_beyond(&self, bytes: u64) -> Option<u64> {
+    pub(super) fn purge_index(&self, bytes: u64) -> Option<u64> {
         let limit = self.written.checked_sub(bytes)?;
         let found = self.marks.iter().rev().find(|(_, before)| *before <= limit);
         found?.0.checked_sub(1)
@@ -76,8 +76,8 @@ mod tests {
         let marks = Marks::recovered(10, 1_010).marks;
         assert_eq!(marks.front(), Some(&(10, 0)));
         assert_eq!(marks.back(), Some(&(1_010, 1_000 * RECOVERED_ENTRY_BYTES)));
-        let apart = |(a, b): (&(u64, u64), &(u64, u64))| b.1 - a.1;
-        assert!(marks.iter().zip(marks.iter().skip(1)).map(apart).all(|bytes| bytes <= MARK_BYTES));
+        let distance = |(a, b): (&(u64, u64), &(u64, u64))| b.1 - a.1;
+        assert!(marks.iter().zip(marks.iter().skip(1)).map(distance).all(|bytes| bytes <= MARK_BYTES));
         assert_eq!(Marks::recovered(5, 5).marks, VecDeque::from([(5, 0)]));
     }
 }

@@ -13,7 +13,7 @@ use super::timeline::Timeline;
 use crate::rpc::PeerRpc;
 use crate::storage::log_link::{LogLink, OnDurable};
 use mareedb_ipc::wire::lasting::log::LogEntry;
-use mareedb_ipc::wire::storage::{ReplicaState, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};
@@ -100,16 +100,16 @@ impl LogStore {
     }
 
     /// Additionally bounds requests to peers by the cluster-wide command limit.
-    pub fn within_limit_of(self, rpc: Arc<PeerRpc>) -> LogStore {
+    pub fn with_command_limit(self, rpc: Arc<PeerRpc>) -> LogStore {
         LogStore { rpc: Some(rpc), ..self }
     }
 
     /// Returns the maximum size in bytes of the entries in one request to a peer. A single entry may exceed it.
     fn sent_bytes_max(&self) -> usize {
-        let largest = self.rpc.as_ref().map(|all| all.command_limit().largest().bytes);
+        let limit = self.rpc.as_ref().map(|all| all.command_limit().effective().bytes);
         // Use half the limit, for the same reason as in `batch_bytes_max`.
-        let carried = largest.map_or(usize::MAX, |bytes| bytes / 2);
-        self.batch_bytes_max.min(carried)
+        let peer_limit = limit.map_or(usize::MAX, |bytes| bytes / 2);
+        self.batch_bytes_max.min(peer_limit)
     }
 
     /// Returns the position of the last entry, whether or not it is durable.
@@ -137,16 +137,16 @@ impl LogStore {
 
     /// Returns the index up to which to purge so that about `bytes` remain, or `None` if the log is not larger than
     /// that.
-    pub fn beyond_bytes(&self, bytes: u64) -> Option<u64> {
+    pub fn purge_index_for_bytes(&self, bytes: u64) -> Option<u64> {
         let inner = self.inner.lock();
         let first = inner.first();
-        let upto = inner.marks.last_beyond(bytes);
+        let upto = inner.marks.purge_index(bytes);
         upto.filter(|upto| *upto >= first)
     }
 
     /// Returns the index up to which to purge so that `entries` entries remain, or `None` if the log is not longer than
     /// that.
-    pub fn beyond_entries(&self, entries: u64) -> Option<u64> {
+    pub fn purge_index_for_entries(&self, entries: u64) -> Option<u64> {
         let inner = self.inner.lock();
         let upto = inner.last?.index.checked_sub(entries)?;
         Some(upto).filter(|upto| *upto >= inner.first())
@@ -230,8 +230,8 @@ impl LogStore {
         let Some(last) = self.last().filter(|last| *last > entry) else {
             return Ok(false);
         };
-        let there = self.read(entry.index, entry.index + 1, 0).await?;
-        Ok(last.index < entry.index || there.iter().any(|it| position(&it.log_id) != entry))
+        let stored = self.read(entry.index, entry.index + 1, 0).await?;
+        Ok(last.index < entry.index || stored.iter().any(|it| position(&it.log_id) != entry))
     }
 
     /// Reads the existing entries in `[from, to)`, up to `bytes_max` bytes but at least one entry.
@@ -263,7 +263,7 @@ impl LogStore {
                 return Ok(entries);
             }
             // Read evicted entries from storaged. They were published to its ring before this request.
-            let answer = self
+            let response = self
                 .link
                 .request(StorageRequest::ReadLog {
                     group: self.group,
@@ -272,9 +272,9 @@ impl LogStore {
                     max_bytes: u32::try_from(self.batch_bytes_max).unwrap_or(READ_BYTES_MAX),
                 })
                 .await;
-            let read = match answer {
-                StorageAnswer::Log { entries } => entries,
-                StorageAnswer::Failed { message } => return Err(io::Error::other(message)),
+            let read = match response {
+                StorageResponse::Log { entries } => entries,
+                StorageResponse::Failed { message } => return Err(io::Error::other(message)),
                 other => return Err(io::Error::other(format!("unexpected response from storaged: {other:?}"))),
             };
             if read.is_empty() {
@@ -412,8 +412,8 @@ impl RaftLogStorage<C> for LogStore {
                     callback.io_completed(Ok(()));
                     return Ok(());
                 }
-                (_, _, kept) => {
-                    callback = kept;
+                (_, _, unused) => {
+                    callback = unused;
                     OnDurable::Nothing
                 }
             };
@@ -493,7 +493,7 @@ mod tests {
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::lasting::log::KeyRange;
     use mareedb_ipc::wire::{FIRST_DATA_GROUP, ReplicaId};
-    use mareedb_ipc::{Lane, Role, Sender};
+    use mareedb_ipc::{Channel, Role, Sender};
     use std::panic::AssertUnwindSafe;
 
     fn at(index: u64) -> LogPosition {
@@ -502,17 +502,17 @@ mod tests {
 
     /// Returns a log with last index 5 and commit index 3.
     fn recovered(sender: Sender) -> LogStore {
-        let empty = empty_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole());
+        let empty = empty_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::full());
         let state = ReplicaState { last: Some(at(5)), committed: Some(at(3)), ..empty };
         let link = LogLink::new(sender, Arc::default());
         LogStore::recovered(link, &state, 1 << 20, 1 << 20)
     }
 
     #[tokio::test]
-    async fn a_log_bypasses_an_entry_that_it_lacks_only_if_it_has_gone_further() {
+    async fn log_bypasses_a_missing_entry_only_after_advancing_past_it() {
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
-        let log = recovered(consensus.sender(Role::Storage, Lane::Log(0)));
+        let log = recovered(consensus.sender(Role::Storage, Channel::Log(0)));
         for (term, index) in [(1, 6), (3, 7), (3, 8)] {
             let entry = EntryOf::<C> { log_id: log_id(LogPosition { term, index }), payload: EntryPayload::Blank };
             log.inner.lock().add(log.group, entry, 1, 1 << 20);
@@ -529,11 +529,11 @@ mod tests {
     async fn raft_7_committed_entries_are_not_truncated() {
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
-        let mut log = recovered(consensus.sender(Role::Storage, Lane::Log(0)));
+        let mut log = recovered(consensus.sender(Role::Storage, Channel::Log(0)));
         log.truncate_after(Some(log_id(at(3)))).await.unwrap();
         assert_eq!(log.last(), Some(at(3)));
-        let cut = AssertUnwindSafe(log.truncate_after(Some(log_id(at(2))))).catch_unwind();
-        let panic = cut.await.expect_err("truncating a committed entry should panic");
+        let truncation = AssertUnwindSafe(log.truncate_after(Some(log_id(at(2))))).catch_unwind();
+        let panic = truncation.await.expect_err("truncating a committed entry should panic");
         let text = panic.downcast_ref::<String>().expect("the panic payload should be a string");
         assert!(text.starts_with("RAFT-7"), "{text}");
     }

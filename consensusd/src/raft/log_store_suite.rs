@@ -12,9 +12,9 @@ use futures::{Stream, TryStreamExt};
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::log::KeyRange;
-use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId};
-use mareedb_ipc::{Bell, ExitCode, Lane, Receiver, RingSizes, Role, Topology, Waiter};
+use mareedb_ipc::{Doorbell, ExitCode, Channel, Receiver, RingSizes, Role, Topology, Waiter};
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf, VoteOf};
 use openraft::entry::RaftEntry;
 use openraft::storage::{EntryResponder, IOFlushed, RaftLogStorage, RaftStateMachine};
@@ -117,7 +117,7 @@ impl RaftLogStorage<C> for Log {
             StorageRequest::Apply { group, results_from: u64::MAX, upto: position(&upto) },
             StorageRequest::BuildSnapshot { group },
         ] {
-            if let StorageAnswer::Failed { message } = self.link.request(request).await {
+            if let StorageResponse::Failed { message } = self.link.request(request).await {
                 return Err(io::Error::other(message));
             }
         }
@@ -189,7 +189,7 @@ impl StoreBuilder<C, Log, Machine> for Groups {
     async fn build(&self) -> Result<((), Log, Machine), StorageError<C>> {
         let number = self.next.fetch_add(1, Ordering::Relaxed);
         let (group, replica) = (GroupId(number), ReplicaId(number.into()));
-        let range = KeyRange::whole();
+        let range = KeyRange::full();
         let create = ToStorage::CreateReplica { group, replica, range: range.clone() };
         self.link.send_durably(&create).await;
         let state = empty_replica(group, replica, range);
@@ -204,24 +204,24 @@ impl StoreBuilder<C, Log, Machine> for Groups {
 }
 
 /// Stops [`pump`] when dropped, including during a panic.
-struct End<'a>(&'a AtomicBool);
-impl Drop for End<'_> {
+struct StopGuard<'a>(&'a AtomicBool);
+impl Drop for StopGuard<'_> {
     fn drop(&mut self) {
         self.0.store(true, Ordering::Relaxed);
     }
 }
 
 /// Runs the part of consensusd's main loop that drives the log channel.
-fn pump(link: &LogLink, mut receiver: Receiver, bell: &Bell, end: &AtomicBool) {
-    while !end.load(Ordering::Relaxed) {
+fn pump(link: &LogLink, mut receiver: Receiver, doorbell: &Doorbell, stop: &AtomicBool) {
+    while !stop.load(Ordering::Relaxed) {
         while let Some((message, upto)) = receiver.try_recv::<FromStorage>().unwrap() {
             receiver.release(upto);
             link.receive(message);
         }
-        let quiet = link.progress().unwrap() & receiver.arm().unwrap();
-        if quiet {
-            bell.wait(Some(Duration::from_millis(50)));
-            bell.drain();
+        let idle = link.progress().unwrap() & receiver.arm().unwrap();
+        if idle {
+            doorbell.wait(Some(Duration::from_millis(50)));
+            doorbell.drain();
         }
     }
 }
@@ -234,23 +234,23 @@ fn openrafts_log_suite_over_storaged() {
     config.server.data_dir = dir.path().to_str().unwrap().into();
     config.storage.segment_bytes = 2 << 20;
     let json = serde_json::to_string(&config).unwrap();
-    let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(4 << 20) };
+    let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(4 << 20) };
     let node = NodeInProcess::new(topology, &json);
     let mut consensus = node.attach(Role::Consensus);
     let storage = node.attach(Role::Storage);
     let storaged = std::thread::spawn(move || mareedb_storaged::run(storage, &config));
 
     let wake = Arc::new(Notify::new());
-    let lane = Lane::Log(0);
-    let link = LogLink::new(consensus.sender(Role::Storage, lane), wake.clone());
-    let receiver = consensus.receiver(Role::Storage, lane);
-    let bell = consensus.bell(Waiter::Consensus);
+    let channel = Channel::Log(0);
+    let link = LogLink::new(consensus.sender(Role::Storage, channel), wake.clone());
+    let receiver = consensus.receiver(Role::Storage, channel);
+    let doorbell = consensus.doorbell(Waiter::Consensus);
     let ringer = consensus.ringer(Waiter::Consensus);
-    consensus.ring_all_bells();
-    let end = AtomicBool::new(false);
+    consensus.ring_all_doorbells();
+    let stop = AtomicBool::new(false);
     std::thread::scope(|scope| {
-        scope.spawn(|| pump(&link, receiver, &bell, &end));
-        let _end = End(&end);
+        scope.spawn(|| pump(&link, receiver, &doorbell, &stop));
+        let _stop_guard = StopGuard(&stop);
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
         let suite = async {
             tokio::spawn(async move {
@@ -268,16 +268,16 @@ fn openrafts_log_suite_over_storaged() {
             Ok::<(), StorageError<C>>(())
         };
         // If storaged exited, the suite would wait forever.
-        let ended = async {
-            let mut look = tokio::time::interval(Duration::from_millis(50));
+        let exited = async {
+            let mut interval = tokio::time::interval(Duration::from_millis(50));
             while !storaged.is_finished() {
-                look.tick().await;
+                interval.tick().await;
             }
         };
         runtime.block_on(async {
             tokio::select! {
                 tested = suite => tested.unwrap(),
-                () = ended => panic!("storaged exited unexpectedly"),
+                () = exited => panic!("storaged exited unexpectedly"),
             }
         });
     });

@@ -26,9 +26,9 @@ pub mod timeline;
 mod timers;
 
 pub use group::{Append, ProposalResult, Proposed, Raft, Restored};
-pub use status::{Ended, Leadership, Members, State, Status};
+pub use status::{StopReason, Leadership, Members, State, Status};
 
-use crate::messages::raft::Place;
+use crate::messages::raft::ReplicaLocation;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::fmt;
@@ -60,7 +60,7 @@ openraft::declare_raft_types!(
         D = Payload,
         R = Reply,
         NodeId = u64,
-        Node = Place,
+        Node = ReplicaLocation,
         LeaderId = openraft::impls::leader_id_std::LeaderId<u64, u64>,
         AsyncRuntime = runtime::Runtime,
 );

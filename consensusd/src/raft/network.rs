@@ -1,7 +1,7 @@
 //! Implements openraft's network traits on top of peer RPC.
 
 use super::C;
-use super::append_stream::{AppendStream, SILENT};
+use super::append_stream::{AppendStream, SILENCE_TIMEOUT_FACTOR};
 use super::catch_up::CatchingUp;
 use super::convert::{
     from_append, from_vote, from_vote_request, position, to_append_response, to_snapshot_meta, to_transfer_response,
@@ -11,7 +11,7 @@ use super::last_contact::Contact;
 use super::overlap::without_known_entries;
 use super::state_machine::SnapshotHandle;
 use super::timeline::Timeline;
-use crate::messages::raft::{self, AppendResponse, Place};
+use crate::messages::raft::{self, AppendResponse, ReplicaLocation};
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rpc::{PeerRpc, RpcError};
 use crate::rt;
@@ -20,8 +20,8 @@ use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
 use mareedb_ipc::wire::lasting::log::SnapshotChunk;
-use mareedb_ipc::wire::peer::Way;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::peer::PeerChannel;
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{GroupId, RandomId, ReplicaId};
 use openraft::OptionalSend;
 use openraft::alias::{SnapshotOf, VoteOf};
@@ -40,30 +40,30 @@ use tokio::sync::oneshot;
 
 /// The lower and upper bound of the snapshot chunk size, in bytes. Within these bounds the size depends on the members'
 /// rings, through which a chunk travels like a command. Chunks are sent sequentially, so small ones would be slow.
-const PART_BYTES: (u32, u32) = (64 << 10, 512 << 10);
+const CHUNK_BYTES: (u32, u32) = (64 << 10, 512 << 10);
 /// The ratio of the command limit to the chunk size, which leaves space for per-entry overhead.
-const PART_DIVISOR: usize = 4;
+const CHUNK_DIVISOR: usize = 4;
 
 /// The timeout for one snapshot chunk. For the last chunk, it includes the installation.
-const PART_TIMEOUT: Duration = Duration::from_secs(30);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long to wait for a response before resending a chunk. A response is lost if the receiver reconnects, as it does
 /// just after joining the cluster.
-const PART_PATIENCE: Duration = Duration::from_secs(3);
+const CHUNK_RESEND_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long a transfer waits between chunks for pending writes to commit, as a multiple of the time a chunk takes. This
 /// leaves most resources to the writes and still lets the transfer finish.
-const WRITES_FIRST: u32 = 3;
+const WRITE_PRIORITY_FACTOR: u32 = 3;
 /// The delay before resending a chunk after an error.
-const PART_PAUSE: Duration = Duration::from_millis(500);
+const CHUNK_RETRY_DELAY: Duration = Duration::from_millis(500);
 
 /// The call timeout, as a multiple of the contact timeout. openraft gives up earlier, but a late response still shows
 /// that the replica is reachable.
-const CALL_LASTS: u32 = 4;
+const CALL_TIMEOUT_FACTOR: u32 = 4;
 
 /// Returns the target size of a snapshot chunk in bytes.
-pub(crate) fn part_bytes(rpc: &PeerRpc) -> u32 {
-    let (least, most) = PART_BYTES;
-    let limit = rpc.command_limit().largest().bytes / PART_DIVISOR;
-    u32::try_from(limit).unwrap_or(most).clamp(least, most)
+pub(crate) fn snapshot_chunk_bytes(rpc: &PeerRpc) -> u32 {
+    let (min, max) = CHUNK_BYTES;
+    let limit = rpc.command_limit().effective().bytes / CHUNK_DIVISOR;
+    u32::try_from(limit).unwrap_or(max).clamp(min, max)
 }
 
 /// Creates a replica's connections to the other replicas of its group.
@@ -92,7 +92,7 @@ pub struct Connection {
     rpc: Arc<PeerRpc>,
     link: Arc<LogLink>,
     route: Route,
-    place: Place,
+    location: ReplicaLocation,
     contact: Contact,
     catching_up: CatchingUp,
     timeline: Timeline,
@@ -100,12 +100,12 @@ pub struct Connection {
 
 impl RaftNetworkFactory<C> for Factory {
     type Network = Connection;
-    async fn new_client(&mut self, target: u64, place: &Place) -> Connection {
+    async fn new_client(&mut self, target: u64, location: &ReplicaLocation) -> Connection {
         Connection {
             rpc: self.rpc.clone(),
             link: self.link.clone(),
             route: Route { cluster: self.cluster, group: self.group, from: self.from, to: ReplicaId(target) },
-            place: place.clone(),
+            location: location.clone(),
             contact: self.contact.clone(),
             catching_up: self.catching_up.clone(),
             timeline: self.timeline.clone(),
@@ -143,7 +143,7 @@ impl Drop for OpenSnapshot {
 impl Connection {
     /// Returns the current address of the target replica's node.
     fn addr(&self) -> String {
-        self.rpc.addresses().of(&self.place)
+        self.rpc.addresses().resolve(&self.location)
     }
 
     async fn call(&self, request: Request, option: &RPCOption) -> Result<Response, RPCError<C>> {
@@ -151,8 +151,8 @@ impl Connection {
         let (rpc, contact) = (self.rpc.clone(), self.contact.clone());
         let (addr, route) = (self.addr(), self.route);
         rt::spawn(async move {
-            let call = rpc.call(Way::Peer, &addr, route, request);
-            let Ok(response) = rt::timeout(contact.patience() * CALL_LASTS, call).await else {
+            let call = rpc.call(PeerChannel::Peer, &addr, route, request);
+            let Ok(response) = rt::timeout(contact.timeout() * CALL_TIMEOUT_FACTOR, call).await else {
                 return;
             };
             if response.is_ok() {
@@ -175,7 +175,7 @@ impl Connection {
         option: &RPCOption,
     ) -> Result<StreamAppendResult<C>, RPCError<C>> {
         if !self.contact.has_quorum() {
-            return self.look_for_later_vote(&request.vote, option).await;
+            return self.probe_for_higher_term(&request.vote, option).await;
         }
         let before = request.prev_log_id;
         let last = request.entries.last().map(|entry| entry.log_id);
@@ -186,7 +186,7 @@ impl Connection {
             (Response::Append(appended), _) => {
                 // A heartbeat refers to the last entry that the receiver acknowledged.
                 if *appended == AppendResponse::Conflict && last.is_none() {
-                    let (group, node) = (self.route.group, &self.place.name);
+                    let (group, node) = (self.route.group, &self.location.name);
                     tracing::warn!(%group, node, "a member is missing entries that it acknowledged earlier: check whether it was started from an older copy of its directory");
                 }
                 let appended = to_append_response(appended).map_err(invalid)?;
@@ -203,8 +203,8 @@ impl Connection {
         self.contact.wait_for_quorum().await;
         let request = Request::Append(from_append(probe));
         let addr = self.addr();
-        let call = self.rpc.call(Way::Peer, &addr, self.route, request);
-        let limit = self.contact.patience() * SILENT;
+        let call = self.rpc.call(PeerChannel::Peer, &addr, self.route, request);
+        let limit = self.contact.timeout() * SILENCE_TIMEOUT_FACTOR;
         match rt::timeout(limit, call).await {
             Ok(Ok(Response::Append(response))) => {
                 self.contact.responded(self.route.to);
@@ -216,7 +216,7 @@ impl Connection {
 
     /// LIVE-5: sends a pre-vote in place of a heartbeat while the leader has no quorum. A pre-vote does not renew the
     /// lease, but reveals whether another leader has been elected.
-    async fn look_for_later_vote(
+    async fn probe_for_higher_term(
         &self,
         own: &VoteOf<C>,
         option: &RPCOption,
@@ -233,10 +233,10 @@ impl Connection {
         }
     }
 
-    async fn storage(&self, request: StorageRequest) -> Result<StorageAnswer, StreamingError<C>> {
+    async fn storage(&self, request: StorageRequest) -> Result<StorageResponse, StreamingError<C>> {
         match self.link.request(request).await {
-            StorageAnswer::Failed { message } => Err(StreamingError::Network(NetworkError::from_string(message))),
-            answer => Ok(answer),
+            StorageResponse::Failed { message } => Err(StreamingError::Network(NetworkError::from_string(message))),
+            response => Ok(response),
         }
     }
 
@@ -246,22 +246,22 @@ impl Connection {
         let link = self.link.clone();
         // Use a separate task, so that the snapshot is still closed if this call is cancelled before it opens.
         rt::spawn(async move {
-            let answer = link.request(StorageRequest::OpenSnapshot { group }).await;
-            let _ = sender.send(match answer {
-                StorageAnswer::Opened { snapshot, meta } => Ok((OpenSnapshot { link, snapshot }, meta)),
-                StorageAnswer::Failed { message } => Err(message),
+            let response = link.request(StorageRequest::OpenSnapshot { group }).await;
+            let _ = sender.send(match response {
+                StorageResponse::Opened { snapshot, meta } => Ok((OpenSnapshot { link, snapshot }, meta)),
+                StorageResponse::Failed { message } => Err(message),
                 _ => Err("failed to open the snapshot: unexpected response from storaged".into()),
             });
         });
         let opened = opened.await.unwrap_or_else(|_| Err("failed to open the snapshot: the task was dropped".into()));
         let (open, meta) = opened.map_err(|message| StreamingError::Network(NetworkError::from_string(message)))?;
-        self.send_parts(vote, open.snapshot, &meta).await
+        self.send_chunks(vote, open.snapshot, &meta).await
     }
 
-    async fn read_part(&self, snapshot: RandomId, cursor: Bytes) -> Result<SnapshotChunk, StreamingError<C>> {
-        let request = StorageRequest::ReadSnapshot { snapshot, cursor, max_bytes: part_bytes(&self.rpc) };
+    async fn read_chunk(&self, snapshot: RandomId, cursor: Bytes) -> Result<SnapshotChunk, StreamingError<C>> {
+        let request = StorageRequest::ReadSnapshot { snapshot, cursor, max_bytes: snapshot_chunk_bytes(&self.rpc) };
         match self.storage(request).await? {
-            StorageAnswer::Chunk(chunk) => Ok(chunk),
+            StorageResponse::Chunk(chunk) => Ok(chunk),
             _ => Err(StreamingError::Network(NetworkError::from_string("failed to read the snapshot: unexpected response from storaged"))),
         }
     }
@@ -270,44 +270,44 @@ impl Connection {
     /// receiver ignores duplicates.
     ///
     /// `elapsed` holds the duration of the previous chunk and is updated with the duration of this one.
-    async fn send_part(&self, request: Request, took: &mut Duration) -> Result<Response, StreamingError<C>> {
+    async fn send_chunk(&self, request: Request, elapsed: &mut Duration) -> Result<Response, StreamingError<C>> {
         let call = async || {
             let addr = self.addr();
-            let way = self.rpc.bulk_way(&addr);
-            self.rpc.call(way, &addr, self.route, request.clone()).await
+            let channel = self.rpc.bulk_channel(&addr);
+            self.rpc.call(channel, &addr, self.route, request.clone()).await
         };
         let is_first = matches!(request, Request::Snapshot { number: 0, .. });
-        let began = rt::now();
-        let mut wait = PART_PATIENCE.max(*took * 4);
-        let answered = async {
+        let started = rt::now();
+        let mut wait = CHUNK_RESEND_TIMEOUT.max(*elapsed * 4);
+        let attempts = async {
             // A response to any of the attempts is sufficient.
             let mut calls = FuturesUnordered::new();
             loop {
                 calls.push(call());
                 match rt::timeout(wait, calls.next()).await {
                     Ok(Some(Ok(response))) => return Ok(response),
-                    Ok(Some(Err(error @ (RpcError::Refused(_) | RpcError::TooLarge(_))))) => {
+                    Ok(Some(Err(error @ (RpcError::Rejected(_) | RpcError::TooLarge(_))))) => {
                         return Err(error);
                     }
                     // Failing now loses no progress, and the log must not be retained for a dead member (ADR 21).
                     Ok(Some(Err(error @ RpcError::Disconnected(_)))) if is_first => {
                         return Err(error);
                     }
-                    Ok(_) => rt::sleep(PART_PAUSE).await,
+                    Ok(_) => rt::sleep(CHUNK_RETRY_DELAY).await,
                     Err(_) => wait *= 2,
                 }
             }
         };
-        let response = rt::timeout(PART_TIMEOUT, answered).await.map_err(|_| {
-            let why = "timed out sending a snapshot chunk";
-            StreamingError::Network(NetworkError::from_string(why))
+        let response = rt::timeout(CHUNK_TIMEOUT, attempts).await.map_err(|_| {
+            let reason = "timed out sending a snapshot chunk";
+            StreamingError::Network(NetworkError::from_string(reason))
         })?;
         // Cap the estimate, because time lost to a broken connection says little about the next chunk.
-        *took = (rt::now().saturating_duration_since(began)).min(PART_TIMEOUT / 8);
+        *elapsed = (rt::now().saturating_duration_since(started)).min(CHUNK_TIMEOUT / 8);
         response.map_err(|error| from_rpc_error(error).into())
     }
 
-    async fn send_parts(
+    async fn send_chunks(
         &self,
         vote: VoteOf<C>,
         snapshot: RandomId,
@@ -315,10 +315,10 @@ impl Connection {
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
         // Validate the metadata first, because the receiver could not install an invalid snapshot.
         to_snapshot_meta(meta).map_err(|error| StreamingError::from(invalid(error)))?;
-        let install = RandomId::draw();
-        let mut chunk = self.read_part(snapshot, Bytes::new()).await?;
+        let install = RandomId::generate();
+        let mut chunk = self.read_chunk(snapshot, Bytes::new()).await?;
         let mut number = 0;
-        let mut took = Duration::ZERO;
+        let mut elapsed = Duration::ZERO;
         loop {
             let next = chunk.next.clone();
             let pairs = chunk.entries.iter();
@@ -326,7 +326,7 @@ impl Connection {
             if next.is_none() {
                 // LIVE-5: wait for a quorum, because the installation renews the lease.
                 let no_quorum = |_| StreamingError::Network(NetworkError::from_string("no majority is responding"));
-                rt::timeout(PART_TIMEOUT, self.contact.wait_for_quorum()).await.map_err(no_quorum)?;
+                rt::timeout(CHUNK_TIMEOUT, self.contact.wait_for_quorum()).await.map_err(no_quorum)?;
             }
             let request = Request::Snapshot {
                 install,
@@ -334,11 +334,11 @@ impl Connection {
                 chunk,
                 finish: next.is_none().then(|| (from_vote(&vote), meta.clone())),
             };
-            let call = self.send_part(request, &mut took);
+            let call = self.send_chunk(request, &mut elapsed);
             // Read the next chunk while this one is in flight.
             let read = async {
                 match next {
-                    Some(cursor) => self.read_part(snapshot, cursor).await.map(Some),
+                    Some(cursor) => self.read_chunk(snapshot, cursor).await.map(Some),
                     None => Ok(None),
                 }
             };
@@ -348,11 +348,11 @@ impl Connection {
                     let vote = to_vote(&vote).map_err(|error| StreamingError::from(invalid(error)))?;
                     return Ok(SnapshotResponse::new(vote));
                 }
-                (Response::Taken, Some(next)) => {
-                    self.catching_up.part_taken(self.route.to, bytes as u64);
-                    let gets_copy = |replica| self.catching_up.gets_snapshot(replica);
-                    let limit = took * WRITES_FIRST;
-                    self.contact.wait_for_writes(gets_copy, limit).await;
+                (Response::Accepted, Some(next)) => {
+                    self.catching_up.chunk_accepted(self.route.to, bytes as u64);
+                    let is_receiving_snapshot = |replica| self.catching_up.is_receiving_snapshot(replica);
+                    let limit = elapsed * WRITE_PRIORITY_FACTOR;
+                    self.contact.wait_for_writes(is_receiving_snapshot, limit).await;
                     chunk = next;
                 }
                 (response, _) => {
@@ -406,7 +406,7 @@ impl RaftNetworkV2<C> for Connection {
                 return futures::stream::iter([appended]).boxed();
             }
             let first = without_known_entries(first, |probe| connection.matches(probe)).await;
-            let opened = rpc.open_stream(&addr, route, contact.patience() * SILENT);
+            let opened = rpc.open_stream(&addr, route, contact.timeout() * SILENCE_TIMEOUT_FACTOR);
             let (call, responses) = match opened {
                 Ok(opened) => opened,
                 Err(error) => return futures::stream::iter([Err(from_rpc_error(error))]).boxed(),
@@ -425,7 +425,7 @@ impl RaftNetworkV2<C> for Connection {
 
     async fn vote(&mut self, request: VoteRequest<C>, option: RPCOption) -> Result<VoteResponse<C>, RPCError<C>> {
         let request = from_vote_request(&request);
-        let request = if self.rpc.gone_nodes().is_fast_election(self.route.group) {
+        let request = if self.rpc.down_nodes().is_fast_election(self.route.group) {
             Request::FastVote(request)
         } else {
             Request::Vote(request)
@@ -454,7 +454,7 @@ impl RaftNetworkV2<C> for Connection {
         let permits = self.rpc.snapshot_permits(&self.addr()).map_err(from_rpc_error)?;
         // The snapshot that is actually sent is newer, but openraft resumes replication after this index.
         let last = snapshot.meta.last_log_id.map_or(0, |at| at.index);
-        let sending = self.catching_up.begin_snapshot(self.route.to, last);
+        let sending = self.catching_up.start_snapshot(self.route.to, last);
         let send = async {
             let _permit = if self.route.group.is_meta() { None } else { permits.acquire().await.ok() };
             self.send_snapshot(vote).await
@@ -494,9 +494,9 @@ mod tests {
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
     use mareedb_ipc::wire::lasting::log::SnapshotMeta;
     use mareedb_ipc::wire::storage::{FromStorage, ToStorage};
-    use mareedb_ipc::{Lane, Outbox, Receiver, Role};
+    use mareedb_ipc::{Channel, Outbox, Receiver, Role};
 
-    fn taken(receiver: &mut Receiver) -> Option<(u64, StorageRequest)> {
+    fn next_request(receiver: &mut Receiver) -> Option<(u64, StorageRequest)> {
         let (message, end) = receiver.try_recv::<ToStorage>().unwrap()?;
         receiver.release(end);
         match message {
@@ -510,11 +510,11 @@ mod tests {
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
         let mut storage = node.attach(Role::Storage);
-        let mut receiver = storage.receiver(Role::Consensus, Lane::Log(0));
-        let sender = consensus.sender(Role::Storage, Lane::Log(0));
+        let mut receiver = storage.receiver(Role::Consensus, Channel::Log(0));
+        let sender = consensus.sender(Role::Storage, Channel::Log(0));
         let link = LogLink::new(sender, Arc::default());
-        let peer = consensus.sender(Role::Gateway, Lane::Peer);
-        let peer = Outbox::before(&peer, || {});
+        let peer = consensus.sender(Role::Gateway, Channel::Peer);
+        let peer = Outbox::for_sender(&peer, || {});
         let mut factory = Factory {
             rpc: PeerRpc::new(peer.clone(), peer, CommandLimit::new(1 << 20, 1 << 20)),
             link: link.clone(),
@@ -525,10 +525,10 @@ mod tests {
             catching_up: CatchingUp::default(),
             timeline: Timeline::default(),
         };
-        let mut connection = factory.new_client(2, &Place::default()).await;
-        let nothing = SnapshotMeta { last_applied: None, membership: None };
+        let mut connection = factory.new_client(2, &ReplicaLocation::default()).await;
+        let empty_meta = SnapshotMeta { last_applied: None, membership: None };
         let own = SnapshotOf::<C, SnapshotHandle> {
-            meta: to_snapshot_meta(&nothing).unwrap(),
+            meta: to_snapshot_meta(&empty_meta).unwrap(),
             snapshot: SnapshotHandle::Own,
         };
         let cancel = async { ReplicationClosed::new("the leader has changed") };
@@ -536,15 +536,15 @@ mod tests {
         let sent = connection.full_snapshot(VoteOf::<C>::new(1, 1), own, cancel, option).await;
         assert!(matches!(sent, Err(StreamingError::Closed(_))));
         tokio::task::yield_now().await;
-        let Some((request, StorageRequest::OpenSnapshot { .. })) = taken(&mut receiver) else {
+        let Some((request, StorageRequest::OpenSnapshot { .. })) = next_request(&mut receiver) else {
             panic!("expected a request to open the snapshot");
         };
         let snapshot = RandomId(5);
-        let body = StorageAnswer::Opened { snapshot, meta: nothing };
-        link.receive(FromStorage::Answer { request, body });
+        let body = StorageResponse::Opened { snapshot, meta: empty_meta };
+        link.receive(FromStorage::Response { request, body });
         tokio::task::yield_now().await;
         link.progress().unwrap();
-        let closed = taken(&mut receiver).map(|(_, body)| body);
+        let closed = next_request(&mut receiver).map(|(_, body)| body);
         assert_eq!(closed, Some(StorageRequest::CloseSnapshot { snapshot }));
     }
 }

@@ -9,7 +9,7 @@ use crate::storage::session::StorageSession;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition, RandomId};
 use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};
@@ -47,16 +47,16 @@ impl StateMachine {
         StateMachine { group, storage_session, applied, timeline }
     }
 
-    async fn request(&self, request: StorageRequest) -> io::Result<StorageAnswer> {
+    async fn request(&self, request: StorageRequest) -> io::Result<StorageResponse> {
         match self.storage_session.request(request).await {
-            StorageAnswer::Failed { message } => Err(io::Error::other(message)),
-            answer => Ok(answer),
+            StorageResponse::Failed { message } => Err(io::Error::other(message)),
+            response => Ok(response),
         }
     }
 }
 
-fn unexpected(answer: &StorageAnswer) -> io::Error {
-    io::Error::other(format!("unexpected response from storaged: {answer:?}"))
+fn unexpected(response: &StorageResponse) -> io::Error {
+    io::Error::other(format!("unexpected response from storaged: {response:?}"))
 }
 
 impl RaftSnapshotBuilder<C> for StateMachine {
@@ -66,7 +66,7 @@ impl RaftSnapshotBuilder<C> for StateMachine {
         // STO-PURGE: `meta` must describe the *persisted* state, because openraft purges the log up to that point.
         let group = self.group;
         match self.request(StorageRequest::BuildSnapshot { group }).await? {
-            StorageAnswer::Snapshot(meta) => {
+            StorageResponse::Snapshot(meta) => {
                 Ok(SnapshotOf::<C, SnapshotHandle> { meta: to_snapshot_meta(&meta)?, snapshot: SnapshotHandle::Own })
             }
             other => Err(unexpected(&other)),
@@ -97,12 +97,12 @@ impl RaftStateMachine<C> for StateMachine {
             }
         }
         let Some(upto) = upto else { return Ok(()) };
-        let mut answers = Vec::new();
-        let answer = |responder: ApplyResponder<C>, outcome| answers.push((responder, outcome));
-        let applied = apply_upto(&self.storage_session, self.group, upto, &mut waiting, answer).await;
+        let mut responses = Vec::new();
+        let respond = |responder: ApplyResponder<C>, outcome| responses.push((responder, outcome));
+        let applied = apply_upto(&self.storage_session, self.group, upto, &mut waiting, respond).await;
         applied.map_err(io::Error::other)?;
         self.timeline.applied(upto.index);
-        for (responder, outcome) in answers {
+        for (responder, outcome) in responses {
             responder.send(Reply(outcome));
         }
         for index in waiting.keys() {
@@ -126,7 +126,7 @@ impl RaftStateMachine<C> for StateMachine {
         };
         let request = StorageRequest::FinishInstall { group: self.group, install, meta: from_snapshot_meta(meta) };
         match self.request(request).await? {
-            StorageAnswer::Snapshot(_) => Ok(()),
+            StorageResponse::Snapshot(_) => Ok(()),
             other => Err(unexpected(&other)),
         }
     }
@@ -134,8 +134,8 @@ impl RaftStateMachine<C> for StateMachine {
     async fn get_current_snapshot(&mut self) -> Result<Option<SnapshotOf<C, SnapshotHandle>>, io::Error> {
         let group = self.group;
         match self.request(StorageRequest::CurrentSnapshot { group }).await? {
-            StorageAnswer::MaybeSnapshot(None) => Ok(None),
-            StorageAnswer::MaybeSnapshot(Some(meta)) => Ok(Some(SnapshotOf::<C, SnapshotHandle> {
+            StorageResponse::MaybeSnapshot(None) => Ok(None),
+            StorageResponse::MaybeSnapshot(Some(meta)) => Ok(Some(SnapshotOf::<C, SnapshotHandle> {
                 meta: to_snapshot_meta(&meta)?,
                 snapshot: SnapshotHandle::Own,
             })),

@@ -2,7 +2,7 @@
 
 use super::C;
 use super::convert::{from_membership, position};
-use crate::messages::raft::{Membership, Place};
+use crate::messages::raft::{Membership, ReplicaLocation};
 use mareedb_ipc::wire::{LogPosition, ReplicaId};
 use openraft::alias::StoredMembershipOf;
 use openraft::errors::Fatal;
@@ -49,11 +49,11 @@ pub struct Leadership {
 
 /// The reason a group has stopped.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Ended {
+pub struct StopReason {
     /// The error message.
-    pub why: String,
+    pub message: String,
     /// Whether the failure occurred in the log or the state machine.
-    pub by_storage: bool,
+    pub is_storage_error: bool,
 }
 
 /// A point-in-time view of a replica's state.
@@ -84,11 +84,11 @@ pub struct Status {
     /// Time since a majority last confirmed this leader.
     pub quorum_age: Option<Duration>,
     /// Set once the group has stopped.
-    pub ended: Option<Ended>,
+    pub stopped: Option<StopReason>,
 }
 
 impl Status {
-    pub(super) fn of(metrics: &RaftMetrics<C>) -> Status {
+    pub(super) fn from_metrics(metrics: &RaftMetrics<C>) -> Status {
         let at = |id: &Option<_>| id.as_ref().map(position);
         let replication = metrics.replication.iter().flatten();
         Status {
@@ -104,16 +104,16 @@ impl Status {
             members: Members(metrics.membership_config.clone()),
             matched: replication.map(|(replica, id)| (ReplicaId(*replica), id.as_ref().map(|id| id.index))).collect(),
             quorum_age: metrics.last_quorum_acked.map(|at| at.elapsed()),
-            ended: metrics
+            stopped: metrics
                 .running_state
                 .as_ref()
                 .err()
-                .map(|fatal| Ended { why: fatal.to_string(), by_storage: matches!(fatal, Fatal::StorageError(_)) }),
+                .map(|fatal| StopReason { message: fatal.to_string(), is_storage_error: matches!(fatal, Fatal::StorageError(_)) }),
         }
     }
 
     /// Returns whether this replica is the leader.
-    pub fn leads(&self) -> bool {
+    pub fn is_leader(&self) -> bool {
         self.state == State::Leader
     }
 }
@@ -124,13 +124,13 @@ pub struct Members(pub(super) Arc<StoredMembershipOf<C>>);
 
 impl Members {
     /// Returns all replicas, including learners, with their locations.
-    pub fn all(&self) -> impl Iterator<Item = (ReplicaId, &Place)> {
+    pub fn all(&self) -> impl Iterator<Item = (ReplicaId, &ReplicaLocation)> {
         let all = self.0.nodes();
-        all.map(|(replica, place)| (ReplicaId(*replica), place))
+        all.map(|(replica, location)| (ReplicaId(*replica), location))
     }
 
     /// Returns the location of a replica, or `None` if it is not a member.
-    pub fn place(&self, replica: ReplicaId) -> Option<&Place> {
+    pub fn location(&self, replica: ReplicaId) -> Option<&ReplicaLocation> {
         self.0.get_node(&replica.0)
     }
 
@@ -156,17 +156,17 @@ impl Members {
 
     /// Returns whether `predicate` holds for a majority of the voters. Joint consensus requires a majority in each
     /// configuration.
-    pub fn is_majority(&self, has: impl Fn(ReplicaId) -> bool) -> bool {
-        is_majority(self.0.get_joint_config(), has)
+    pub fn is_majority(&self, predicate: impl Fn(ReplicaId) -> bool) -> bool {
+        is_majority(self.0.get_joint_config(), predicate)
     }
 }
 
-fn is_majority(configurations: &[BTreeSet<u64>], has: impl Fn(ReplicaId) -> bool) -> bool {
-    let is_in = |voters: &BTreeSet<u64>| {
-        let having = voters.iter().filter(|voter| has(ReplicaId(**voter))).count();
-        having > voters.len() / 2
+fn is_majority(configurations: &[BTreeSet<u64>], predicate: impl Fn(ReplicaId) -> bool) -> bool {
+    let has_majority = |voters: &BTreeSet<u64>| {
+        let count = voters.iter().filter(|voter| predicate(ReplicaId(**voter))).count();
+        count > voters.len() / 2
     };
-    configurations.iter().all(is_in)
+    configurations.iter().all(has_majority)
 }
 
 #[cfg(test)]
@@ -174,7 +174,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_majority_is_one_of_each_configuration() {
+    fn joint_consensus_requires_a_majority_in_each_configuration() {
         let before = BTreeSet::from([1, 2, 3]);
         let after = BTreeSet::from([3, 4, 5]);
         let both = [before.clone(), after];

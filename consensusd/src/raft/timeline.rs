@@ -3,7 +3,7 @@
 
 use crate::rt;
 use mareedb_ipc::wire::ReplicaId;
-use mareedb_ipc::{Counted, Histogram};
+use mareedb_ipc::{HistogramSnapshot, Histogram};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -19,7 +19,7 @@ const MARKS_MAX: usize = 4096;
 struct Marks {
     marks: VecDeque<(u64, Instant)>,
     /// The highest index whose mark has been discarded.
-    forgotten: Option<u64>,
+    discarded: Option<u64>,
 }
 
 impl Marks {
@@ -28,23 +28,23 @@ impl Marks {
             return;
         }
         if self.marks.len() == MARKS_MAX {
-            self.forgotten = self.marks.pop_front().map(|(upto, _)| upto);
+            self.discarded = self.marks.pop_front().map(|(upto, _)| upto);
         }
         self.marks.push_back((upto, at));
     }
 
     /// Returns the mark that covers `index`: the last index of its batch, and when the batch completed the step.
-    fn of(&self, index: u64) -> Option<(u64, Instant)> {
-        if self.forgotten.is_some_and(|gone| index <= gone) {
+    fn get(&self, index: u64) -> Option<(u64, Instant)> {
+        if self.discarded.is_some_and(|discarded| index <= discarded) {
             return None;
         }
         let at = self.marks.partition_point(|(upto, _)| *upto < index);
         self.marks.get(at).copied()
     }
 
-    fn forget(&mut self, upto: u64) {
+    fn discard(&mut self, upto: u64) {
         while self.marks.front().is_some_and(|(last, _)| *last <= upto) {
-            self.forgotten = self.marks.pop_front().map(|(upto, _)| upto);
+            self.discarded = self.marks.pop_front().map(|(upto, _)| upto);
         }
     }
 }
@@ -52,7 +52,7 @@ impl Marks {
 #[derive(Default)]
 struct Follower {
     acknowledged: Marks,
-    appends: Histogram,
+    append_latencies: Histogram,
 }
 
 #[derive(Default)]
@@ -117,32 +117,32 @@ impl Timeline {
         if inner.applied.marks.len() <= ROUNDS_MAX {
             return;
         }
-        let Some((gone, _)) = inner.applied.marks.front().copied() else {
+        let Some((discarded, _)) = inner.applied.marks.front().copied() else {
             return;
         };
         let inner = &mut *inner;
         let own = [&mut inner.logged, &mut inner.durable, &mut inner.committed, &mut inner.applied];
         let followers = inner.followers.values_mut();
         let all = own.into_iter().chain(followers.map(|follower| &mut follower.acknowledged));
-        all.for_each(|marks| marks.forget(gone));
+        all.for_each(|marks| marks.discard(discarded));
     }
 
     /// Records that a follower acknowledged, at time `at`, that it has persisted the entries up to `upto`. `elapsed` is
     /// the latency of the request, if it contained entries.
-    pub fn acknowledged(&self, by: ReplicaId, upto: u64, at: Instant, took: Option<Duration>) {
+    pub fn acknowledged(&self, by: ReplicaId, upto: u64, at: Instant, elapsed: Option<Duration>) {
         let mut inner = self.0.lock();
         let follower = inner.followers.entry(by).or_default();
         follower.acknowledged.add(upto, at);
-        if let Some(took) = took {
-            follower.appends.record(took);
+        if let Some(elapsed) = elapsed {
+            follower.append_latencies.record(elapsed);
         }
     }
 
     /// Returns the times of an applied entry, or `None` if any of them is unknown.
     pub fn times(&self, index: u64) -> Option<Times> {
         let inner = self.0.lock();
-        let (logged, committed) = (inner.logged.of(index)?, inner.committed.of(index)?);
-        let applied = inner.applied.of(index)?;
+        let (logged, committed) = (inner.logged.get(index)?, inner.committed.get(index)?);
+        let applied = inner.applied.get(index)?;
         Some(Times {
             logged: logged.1,
             committed: committed.1,
@@ -153,13 +153,13 @@ impl Timeline {
 
     /// Returns the replicas that had persisted the entry at `index` by `until`, with their times, fastest first. `own`
     /// is the local replica.
-    pub fn disks(&self, own: ReplicaId, index: u64, until: Instant) -> Vec<(ReplicaId, Instant)> {
+    pub fn persisted_by(&self, own: ReplicaId, index: u64, until: Instant) -> Vec<(ReplicaId, Instant)> {
         let inner = self.0.lock();
         let followers = inner.followers.iter();
         let all = followers.map(|(replica, follower)| (*replica, &follower.acknowledged));
         let mut disks: Vec<(ReplicaId, Instant)> = all
             .chain([(own, &inner.durable)])
-            .filter_map(|(replica, marks)| Some((replica, marks.of(index)?.1)))
+            .filter_map(|(replica, marks)| Some((replica, marks.get(index)?.1)))
             .filter(|(_, at)| *at <= until)
             .collect();
         disks.sort_unstable_by_key(|(_, at)| *at);
@@ -167,10 +167,10 @@ impl Timeline {
     }
 
     /// Returns each follower's append latencies, which include the disk write and the network round trip.
-    pub fn appends(&self) -> Vec<(ReplicaId, Counted)> {
+    pub fn append_latencies(&self) -> Vec<(ReplicaId, HistogramSnapshot)> {
         let inner = self.0.lock();
         let followers = inner.followers.iter();
-        followers.map(|(replica, follower)| (*replica, follower.appends.counted())).collect()
+        followers.map(|(replica, follower)| (*replica, follower.append_latencies.snapshot())).collect()
     }
 }
 
@@ -179,22 +179,22 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_mark_holds_for_the_entries_since_the_one_before() {
-        let began = rt::now();
-        let at = |ms| began + Duration::from_millis(ms);
+    fn mark_covers_the_entries_since_the_previous_mark() {
+        let started = rt::now();
+        let at = |ms| started + Duration::from_millis(ms);
         let mut marks = Marks::default();
         for (upto, ms) in [(5, 1), (9, 2), (9, 3), (7, 4), (10, 5)] {
             marks.add(upto, at(ms));
         }
-        let found = [1, 5, 6, 9, 10].map(|index| marks.of(index));
+        let found = [1, 5, 6, 9, 10].map(|index| marks.get(index));
         assert_eq!(found, [(5, 1), (5, 1), (9, 2), (9, 2), (10, 5)].map(|(upto, ms)| Some((upto, at(ms)))));
-        assert_eq!(marks.of(11), None);
-        marks.forget(8);
-        assert_eq!((marks.of(5), marks.of(6)), (None, Some((9, at(2)))));
+        assert_eq!(marks.get(11), None);
+        marks.discard(8);
+        assert_eq!((marks.get(5), marks.get(6)), (None, Some((9, at(2)))));
     }
 
     #[test]
-    fn what_is_applied_is_forgotten_a_little_later() {
+    fn marks_are_discarded_soon_after_apply() {
         let timeline = Timeline::default();
         for index in 1..1000 {
             timeline.logged(index);
@@ -224,18 +224,18 @@ mod tests {
 
     /// A leader without a quorum loses its last entries and is later re-elected.
     #[test]
-    fn a_follower_has_an_entry_that_replaces_another_one_when_it_says_so() {
+    fn truncation_discards_follower_acknowledgements() {
         let timeline = Timeline::default();
         let (own, near) = (ReplicaId(1), ReplicaId(2));
         timeline.acknowledged(near, 9, rt::now(), None);
         timeline.truncated(Some(4));
         let again = rt::now();
         timeline.acknowledged(near, 6, again, None);
-        assert_eq!(timeline.disks(own, 6, again), [(near, again)]);
+        assert_eq!(timeline.persisted_by(own, 6, again), [(near, again)]);
     }
 
     #[test]
-    fn the_disks_that_were_waited_for_come_in_order() {
+    fn replicas_are_ordered_by_persistence_time() {
         let timeline = Timeline::default();
         let (own, near, far) = (ReplicaId(1), ReplicaId(2), ReplicaId(3));
         timeline.logged(1);
@@ -244,11 +244,11 @@ mod tests {
         let until = rt::now();
         let late = until + Duration::from_millis(9);
         timeline.acknowledged(far, 1, late, None);
-        let disks = timeline.disks(own, 1, until);
+        let disks = timeline.persisted_by(own, 1, until);
         let replicas: Vec<ReplicaId> = disks.iter().map(|(replica, _)| *replica).collect();
         assert_eq!(replicas, [near, own]);
-        let counts = timeline.appends();
-        let counts: Vec<u64> = counts.iter().map(|(_, counted)| counted.count()).collect();
+        let counts = timeline.append_latencies();
+        let counts: Vec<u64> = counts.iter().map(|(_, histogram)| histogram.count()).collect();
         assert_eq!(counts, [1, 0]);
     }
 }

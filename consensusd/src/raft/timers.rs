@@ -50,7 +50,7 @@ impl Raft {
     /// Returns whether heartbeats are paused or have only just resumed. In that case the age of the last quorum
     /// acknowledgement is meaningless.
     pub fn expects_no_responses(&self) -> bool {
-        !self.has_timers() && self.contact.is_new()
+        !self.has_timers() && self.contact.is_in_grace_period()
     }
 
     /// LIVE-5: returns whether a majority is responding to this leader, or no responses are expected.
@@ -80,19 +80,19 @@ impl Raft {
             return;
         }
         self.contact.resume();
-        let (patience, lease) = self.election_timeout();
+        let (timeout, lease) = self.election_timeout();
         let is_older = |age| is_unconfirmed(&self.inner.metrics().borrow_watched(), age);
         // After the grace period, the host sends the heartbeats.
-        if !is_older(lease / 4) || !self.contact.is_new() {
+        if !is_older(lease / 4) || !self.contact.is_in_grace_period() {
             return;
         }
         self.send_heartbeat();
-        let nearly_over = lease * 3 / 4;
-        if is_older(nearly_over) {
+        let nearly_expired = lease * 3 / 4;
+        if is_older(nearly_expired) {
             let wait = self.inner.wait(None);
-            let renewed = wait.metrics(|now| !is_unconfirmed(now, nearly_over), "a quorum acknowledgement");
+            let renewed = wait.metrics(|now| !is_unconfirmed(now, nearly_expired), "a quorum acknowledgement");
             // If this times out, openraft rejects the operation that follows.
-            let _ = rt::timeout(patience, renewed).await;
+            let _ = rt::timeout(timeout, renewed).await;
         }
     }
 }

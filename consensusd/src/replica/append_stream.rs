@@ -7,7 +7,7 @@
 
 use crate::messages::raft::AppendRequest;
 use crate::raft::{Append, Raft};
-use crate::rpc::frame::{Response, UNANSWERED_MAX};
+use crate::rpc::frame::{Response, IN_FLIGHT_MAX};
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use futures::StreamExt;
@@ -29,25 +29,25 @@ pub struct IncomingStream {
 
 /// The sizes of the requests to which Raft has not yet responded.
 #[derive(Default)]
-struct Unanswered {
+struct InFlight {
     sizes: Mutex<VecDeque<usize>>,
-    answered: Notify,
+    completed: Notify,
 }
 
-impl Unanswered {
+impl InFlight {
     fn bytes(&self) -> usize {
         self.sizes.lock().iter().sum()
     }
     /// Waits until fewer than `limit` bytes are in flight.
-    async fn below(&self, limit: usize) {
+    async fn wait_below(&self, limit: usize) {
         loop {
-            let answered = self.answered.notified();
-            tokio::pin!(answered);
-            answered.as_mut().enable();
+            let completed = self.completed.notified();
+            tokio::pin!(completed);
+            completed.as_mut().enable();
             if self.bytes() < limit {
                 return;
             }
-            answered.await;
+            completed.await;
         }
     }
 }
@@ -63,19 +63,19 @@ impl IncomingStream {
         respond: impl Fn(Response) + Send + 'static,
     ) -> IncomingStream {
         let (open, incoming) = IncomingStream::with_queue(stream);
-        let unanswered = Arc::new(Unanswered::default());
+        let in_flight = Arc::new(InFlight::default());
         let limit = usize::try_from(link.capacity() / 4).unwrap_or(usize::MAX);
         let input = {
-            let (link, unanswered) = (link.clone(), unanswered.clone());
+            let (link, in_flight) = (link.clone(), in_flight.clone());
             futures::stream::unfold(incoming, move |mut incoming| {
-                let (link, unanswered) = (link.clone(), unanswered.clone());
+                let (link, in_flight) = (link.clone(), in_flight.clone());
                 async move {
                     let request = incoming.recv().await?;
                     if !request.is_empty() {
-                        unanswered.below(limit).await;
+                        in_flight.wait_below(limit).await;
                         link.uncongested().await;
                     }
-                    unanswered.sizes.lock().push_back(request.bytes());
+                    in_flight.sizes.lock().push_back(request.bytes());
                     Some((request, incoming))
                 }
             })
@@ -85,12 +85,12 @@ impl IncomingStream {
         rt::spawn(async move {
             let mut sequence = 0;
             while let Some(result) = output.next().await {
-                unanswered.sizes.lock().pop_front();
-                unanswered.answered.notify_waiters();
+                in_flight.sizes.lock().pop_front();
+                in_flight.completed.notify_waiters();
                 let response = match result {
                     Ok(result) if numbered => Response::Numbered { sequence, result },
                     Ok(result) => Response::Stream(result),
-                    Err(why) => Response::Refused(why),
+                    Err(reason) => Response::Rejected(reason),
                 };
                 sequence += 1;
                 if numbered {
@@ -104,7 +104,7 @@ impl IncomingStream {
 
     /// Creates a stream and the receiver of its request queue.
     fn with_queue(stream: u64) -> (IncomingStream, mpsc::Receiver<Append>) {
-        let (requests, queue) = mpsc::channel(UNANSWERED_MAX);
+        let (requests, queue) = mpsc::channel(IN_FLIGHT_MAX);
         let open = IncomingStream { stream, next: 0, requests, last: Arc::default() };
         (open, queue)
     }
@@ -116,7 +116,7 @@ impl IncomingStream {
 
     /// Queues a request. Returns `false` if it is out of sequence or invalid, the sender has too many requests in
     /// flight, or the stream is closed.
-    pub fn take(&mut self, sequence: u64, request: AppendRequest) -> bool {
+    pub fn enqueue(&mut self, sequence: u64, request: AppendRequest) -> bool {
         if sequence != self.next {
             return false;
         }
@@ -138,7 +138,7 @@ mod tests {
     use mareedb_ipc::wire::{ReplicaId, Vote};
 
     #[test]
-    fn a_sender_with_too_many_unanswered_requests_ends_its_stream() {
+    fn too_many_in_flight_requests_close_the_stream() {
         let request = || AppendRequest {
             vote: Vote { term: 1, voted_for: Some(ReplicaId(1)), committed: true },
             previous: None,
@@ -146,14 +146,14 @@ mod tests {
             committed: None,
         };
         let (mut open, mut queue) = IncomingStream::with_queue(7);
-        for sequence in 0..UNANSWERED_MAX as u64 {
-            assert!(open.take(sequence, request()));
+        for sequence in 0..IN_FLIGHT_MAX as u64 {
+            assert!(open.enqueue(sequence, request()));
         }
         assert!(queue.try_recv().is_ok());
-        let next = UNANSWERED_MAX as u64;
-        assert!(!open.take(next + 1, request()), "a sequence gap is rejected");
-        assert!(open.take(next, request()), "one request was dequeued");
-        assert!(!open.take(next + 1, request()), "the queue is full again");
+        let next = IN_FLIGHT_MAX as u64;
+        assert!(!open.enqueue(next + 1, request()), "a sequence gap is rejected");
+        assert!(open.enqueue(next, request()), "one request was dequeued");
+        assert!(!open.enqueue(next + 1, request()), "the queue is full again");
     }
 
     /// LIVE-6

@@ -15,7 +15,7 @@ use crate::raft::State;
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::wire::lasting::command::Cause;
-use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::{LogPosition, ReplicaId};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -26,7 +26,7 @@ use std::time::Duration;
 /// How long a poll waits for a voter.
 const POLL_TIMEOUT: Duration = Duration::from_millis(200);
 /// The delay between polls. The followers' connections are refused a few milliseconds apart.
-const POLL_PAUSE: Duration = Duration::from_millis(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(15);
 /// The number of polls before falling back to the normal election timeout.
 const POLLS_MAX: usize = 20;
 
@@ -39,7 +39,7 @@ pub(crate) struct Running(Arc<AtomicBool>);
 
 impl FastElection {
     /// Acquires the guard, or returns `None` if a fast election is already running.
-    fn begin(&self) -> Option<Running> {
+    fn try_start(&self) -> Option<Running> {
         let idle = !self.0.swap(true, Ordering::Relaxed);
         idle.then(|| Running(self.0.clone()))
     }
@@ -51,40 +51,40 @@ impl Drop for Running {
 }
 
 /// The rank of a voter: the most up-to-date log wins, then fitness to lead, then the smallest name.
-type Claim = (Option<LogPosition>, bool, Reverse<String>);
+type Rank = (Option<LogPosition>, bool, Reverse<String>);
 
 impl Replica {
     /// Returns whether `leader` is the group's leader in `term` and its node has refused a connection from this node.
-    pub(crate) fn confirms_leader_gone(&self, leader: ReplicaId, term: u64) -> bool {
-        let known = self.raft().leadership();
+    pub(crate) fn confirms_leader_down(&self, leader: ReplicaId, term: u64) -> bool {
+        let leadership = self.raft().leadership();
         let members = self.raft().members();
-        let place = members.place(leader);
-        known.term == term
-            && known.leader == Some(leader)
-            && place.is_some_and(|place| self.rpc().gone_nodes().is_gone(&self.rpc().addresses().of(place)))
+        let location = members.location(leader);
+        leadership.term == term
+            && leadership.leader == Some(leader)
+            && location.is_some_and(|location| self.rpc().down_nodes().is_down(&self.rpc().addresses().resolve(location)))
     }
 
     /// Returns this replica's last log position and its node's name, which are used to rank it.
-    pub(crate) fn claim(&self) -> (Option<LogPosition>, String) {
+    pub(crate) fn rank_inputs(&self) -> (Option<LogPosition>, String) {
         let members = self.raft().members();
-        let name = members.place(self.id()).map(|place| place.name.clone());
+        let name = members.location(self.id()).map(|location| location.name.clone());
         (self.log().last(), name.unwrap_or_default())
     }
 
     /// Handles a refused connection to `addr` by starting a fast election if that is the leader's address.
     pub fn suspect(&self, addr: &str) {
-        let (known, members) = (self.raft().leadership(), self.raft().members());
+        let (leadership, members) = (self.raft().leadership(), self.raft().members());
         let is_at_addr = |leader: &ReplicaId| {
-            let place = members.place(*leader);
-            *leader != self.id() && place.is_some_and(|place| self.rpc().addresses().of(place) == addr)
+            let location = members.location(*leader);
+            *leader != self.id() && location.is_some_and(|location| self.rpc().addresses().resolve(location) == addr)
         };
-        let Some(leader) = known.leader.filter(is_at_addr) else {
+        let Some(leader) = leadership.leader.filter(is_at_addr) else {
             return;
         };
-        let Some(running) = self.fast_election().begin() else {
+        let Some(running) = self.fast_election().try_start() else {
             return;
         };
-        let (replica, term) = (self.clone(), known.term);
+        let (replica, term) = (self.clone(), leadership.term);
         rt::spawn(async move {
             replica.replace_leader(leader, term).await;
             drop(running);
@@ -99,45 +99,45 @@ impl Replica {
             if self.raft().leadership().state != State::Follower
                 || self.candidacy() == Candidacy::No
                 || !voters.contains(&self.id())
-                || !self.confirms_leader_gone(leader, term)
+                || !self.confirms_leader_down(leader, term)
             {
                 return;
             }
             let quorum = voters.len() / 2 + 1;
-            let (last, name) = self.claim();
-            let own: Claim = (last, self.candidacy() == Candidacy::Yes, Reverse(name));
+            let (last, name) = self.rank_inputs();
+            let own: Rank = (last, self.candidacy() == Candidacy::Yes, Reverse(name));
             let others = self.poll(&voters, leader, term).await;
-            if others.len() + 1 >= quorum && self.confirms_leader_gone(leader, term) {
+            if others.len() + 1 >= quorum && self.confirms_leader_down(leader, term) {
                 // All polling voters see the same ranks, so only one campaigns. If two or none do, the normal election
                 // timeout resolves it.
-                if others.iter().all(|claim| *claim < own) {
+                if others.iter().all(|rank| *rank < own) {
                     tracing::info!(group = %self.group(), %leader, term, "the leader's node is down: starting an election");
-                    if let Some(place) = members.place(leader) {
-                        self.election_cause().set_campaign(Cause::Refused(place.node));
+                    if let Some(location) = members.location(leader) {
+                        self.election_cause().set_campaign(Cause::Refused(location.node));
                     }
-                    self.rpc().gone_nodes().start_election(self.group());
+                    self.rpc().down_nodes().start_election(self.group());
                     if let Err(error) = self.raft().campaign().await {
                         tracing::warn!(%error, "failed to start an election");
                     }
                     return;
                 }
             }
-            rt::sleep(POLL_PAUSE).await;
+            rt::sleep(POLL_INTERVAL).await;
         }
     }
 
-    async fn poll(&self, voters: &BTreeSet<ReplicaId>, leader: ReplicaId, term: u64) -> Vec<Claim> {
+    async fn poll(&self, voters: &BTreeSet<ReplicaId>, leader: ReplicaId, term: u64) -> Vec<Rank> {
         let members = self.raft().members();
         let polls = voters
             .iter()
             .filter(|voter| **voter != leader && **voter != self.id())
-            .filter_map(|voter| Some((*voter, self.rpc().addresses().of(members.place(*voter)?))))
+            .filter_map(|voter| Some((*voter, self.rpc().addresses().resolve(members.location(*voter)?))))
             .map(|(voter, addr)| async move {
                 let route = Route { from: self.id(), to: voter, ..self.route() };
-                let request = Request::LeaderGone { leader, term };
-                let call = self.rpc().call(Way::Peer, &addr, route, request);
+                let request = Request::LeaderDown { leader, term };
+                let call = self.rpc().call(PeerChannel::Peer, &addr, route, request);
                 match rt::timeout(POLL_TIMEOUT, call).await {
-                    Ok(Ok(Response::LeaderGone { confirmed: true, last, fit, name })) => {
+                    Ok(Ok(Response::LeaderDown { confirmed: true, last, fit, name })) => {
                         Some((last, fit, Reverse(name)))
                     }
                     _ => None,
@@ -156,36 +156,36 @@ mod tests {
     async fn a_replica_that_must_not_campaign_starts_no_fast_election() {
         let mut follower = Follower::start().await;
         follower.wait_for_leader().await;
-        let leader = testing::formed().members.remove(0).facts.addr;
-        follower.replica.rpc().gone_nodes().connection_refused(&leader);
+        let leader = testing::formed().members.remove(0).info.addr;
+        follower.replica.rpc().down_nodes().connection_refused(&leader);
         follower.replica.set_candidacy(Candidacy::No);
         follower.replica.suspect(&leader);
         assert!(follower.sent_requests().await.is_empty());
         follower.replica.set_candidacy(Candidacy::Yes);
         follower.replica.suspect(&leader);
         let sent = follower.sent_requests().await;
-        assert!(matches!(sent[..], [Request::LeaderGone { .. }]), "{sent:?}");
+        assert!(matches!(sent[..], [Request::LeaderDown { .. }]), "{sent:?}");
     }
 
     #[test]
     fn one_fast_election_runs_at_a_time() {
         let fast_election = FastElection::default();
-        let first = fast_election.begin();
-        assert!(first.is_some() && fast_election.begin().is_none());
+        let first = fast_election.try_start();
+        assert!(first.is_some() && fast_election.try_start().is_none());
         drop(first);
-        assert!(fast_election.begin().is_some());
+        assert!(fast_election.try_start().is_some());
     }
 
     #[test]
-    fn the_longest_log_wins_then_a_fit_replica_then_the_smallest_name() {
+    fn voters_are_ranked_by_log_then_fitness_then_name() {
         let id = |term, index| Some(LogPosition { term, index });
-        let claim = |last, name: &str| -> Claim { (last, true, Reverse(name.to_owned())) };
-        let unfit = |last, name: &str| -> Claim { (last, false, Reverse(name.to_owned())) };
-        assert!(claim(id(2, 5), "b") > claim(id(1, 9), "a"));
-        assert!(claim(id(2, 5), "b") > claim(id(2, 4), "a"));
-        assert!(claim(id(2, 5), "a") > claim(id(2, 5), "b"));
-        assert!(claim(id(1, 0), "b") > claim(None, "a"));
-        assert!(claim(id(2, 5), "b") > unfit(id(2, 5), "a"));
-        assert!(unfit(id(2, 6), "b") > claim(id(2, 5), "a"));
+        let rank = |last, name: &str| -> Rank { (last, true, Reverse(name.to_owned())) };
+        let unfit = |last, name: &str| -> Rank { (last, false, Reverse(name.to_owned())) };
+        assert!(rank(id(2, 5), "b") > rank(id(1, 9), "a"));
+        assert!(rank(id(2, 5), "b") > rank(id(2, 4), "a"));
+        assert!(rank(id(2, 5), "a") > rank(id(2, 5), "b"));
+        assert!(rank(id(1, 0), "b") > rank(None, "a"));
+        assert!(rank(id(2, 5), "b") > unfit(id(2, 5), "a"));
+        assert!(unfit(id(2, 6), "b") > rank(id(2, 5), "a"));
     }
 }

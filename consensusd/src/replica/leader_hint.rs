@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 pub struct LeaderHint {
     received: Instant,
     /// When the leader's last snapshot chunk arrived. A replica receives no appends during a snapshot transfer.
-    part_received: Option<Instant>,
+    chunk_received: Option<Instant>,
     /// The leader's term and id.
     leader: Option<(u64, ReplicaId)>,
     has_had_append: bool,
@@ -21,13 +21,13 @@ pub struct LeaderHint {
 impl LeaderHint {
     /// Creates a hint without a leader. Silence is measured from now.
     pub fn none() -> LeaderHint {
-        LeaderHint { received: rt::now(), part_received: None, leader: None, has_had_append: false }
+        LeaderHint { received: rt::now(), chunk_received: None, leader: None, has_had_append: false }
     }
 
     /// Records a snapshot chunk. Chunks carry no term and do not prevent this replica from electing another leader.
-    pub fn part_received(&mut self, from: ReplicaId) {
+    pub fn chunk_received(&mut self, from: ReplicaId) {
         if self.leader.is_some_and(|(_, leader)| leader == from) {
-            self.part_received = Some(rt::now());
+            self.chunk_received = Some(rt::now());
         }
     }
 
@@ -35,7 +35,7 @@ impl LeaderHint {
     /// successor does not update the hint.
     pub fn append_received(&mut self, term: u64, from: ReplicaId) {
         self.has_had_append = true;
-        self.heard(term, from);
+        self.record_contact(term, from);
     }
 
     /// Returns whether any append has arrived since the replica started.
@@ -44,11 +44,11 @@ impl LeaderHint {
     }
 
     /// Records contact from a leader: an append, or a partition report, which counts as a heartbeat.
-    pub fn heard(&mut self, term: u64, from: ReplicaId) {
+    pub fn record_contact(&mut self, term: u64, from: ReplicaId) {
         if self.leader.is_none_or(|(known, _)| known <= term) {
             self.received = rt::now();
             if self.leader != Some((term, from)) {
-                self.part_received = None;
+                self.chunk_received = None;
             }
             self.leader = Some((term, from));
         }
@@ -65,9 +65,9 @@ impl LeaderHint {
     }
 
     /// Returns whether an append or a snapshot chunk from a leader has arrived within `timeout`.
-    pub fn is_heard(&self, patience: Duration) -> bool {
-        let last = self.part_received.max(Some(self.received));
-        let is_recent = last.is_some_and(|at| rt::now().saturating_duration_since(at) < patience);
+    pub fn has_recent_contact(&self, timeout: Duration) -> bool {
+        let last = self.chunk_received.max(Some(self.received));
+        let is_recent = last.is_some_and(|at| rt::now().saturating_duration_since(at) < timeout);
         self.leader.is_some() && is_recent
     }
 
@@ -75,10 +75,10 @@ impl LeaderHint {
     ///
     /// A hint older than `timeout` yields no leader, because the hinted leader may be down and has deposed the one that
     /// Raft knows.
-    pub fn latest(&self, leader: Option<ReplicaId>, term: u64, patience: Duration) -> (Option<ReplicaId>, u64) {
+    pub fn latest(&self, leader: Option<ReplicaId>, term: u64, timeout: Duration) -> (Option<ReplicaId>, u64) {
         match self.leader {
             Some((hinted, from)) if term < hinted || term == hinted && leader.is_none() => {
-                (self.is_heard(patience).then_some(from), hinted)
+                (self.has_recent_contact(timeout).then_some(from), hinted)
             }
             _ => (leader, term),
         }
@@ -89,27 +89,27 @@ impl LeaderHint {
 mod tests {
     use super::*;
 
-    const PATIENCE: Duration = Duration::from_secs(3600);
+    const TIMEOUT: Duration = Duration::from_secs(3600);
 
     #[test]
-    fn a_hint_of_a_later_term_or_of_a_leader_that_raft_does_not_name_yet_counts() {
+    fn hint_is_used_when_newer_than_the_raft_state() {
         let mut hint = LeaderHint::none();
-        assert!(!hint.is_heard(PATIENCE), "no append has arrived");
-        assert_eq!(hint.latest(Some(ReplicaId(1)), 2, PATIENCE), (Some(ReplicaId(1)), 2));
+        assert!(!hint.has_recent_contact(TIMEOUT), "no append has arrived");
+        assert_eq!(hint.latest(Some(ReplicaId(1)), 2, TIMEOUT), (Some(ReplicaId(1)), 2));
         hint.append_received(3, ReplicaId(7));
-        assert_eq!(hint.latest(Some(ReplicaId(1)), 2, PATIENCE), (Some(ReplicaId(7)), 3));
-        assert_eq!(hint.latest(None, 3, PATIENCE), (Some(ReplicaId(7)), 3));
+        assert_eq!(hint.latest(Some(ReplicaId(1)), 2, TIMEOUT), (Some(ReplicaId(7)), 3));
+        assert_eq!(hint.latest(None, 3, TIMEOUT), (Some(ReplicaId(7)), 3));
         // Raft's view of the same or a later term takes precedence.
-        assert_eq!(hint.latest(Some(ReplicaId(7)), 3, PATIENCE), (Some(ReplicaId(7)), 3));
-        assert_eq!(hint.latest(None, 4, PATIENCE), (None, 4));
+        assert_eq!(hint.latest(Some(ReplicaId(7)), 3, TIMEOUT), (Some(ReplicaId(7)), 3));
+        assert_eq!(hint.latest(None, 4, TIMEOUT), (None, 4));
     }
 
     #[test]
-    fn an_append_of_an_earlier_leader_is_ignored_and_an_old_hint_names_nobody() {
+    fn stale_append_is_ignored_and_expired_hint_has_no_leader() {
         let mut hint = LeaderHint::none();
         hint.append_received(3, ReplicaId(7));
         hint.append_received(2, ReplicaId(5));
-        assert_eq!(hint.latest(None, 2, PATIENCE), (Some(ReplicaId(7)), 3));
+        assert_eq!(hint.latest(None, 2, TIMEOUT), (Some(ReplicaId(7)), 3));
         assert_eq!(hint.latest(Some(ReplicaId(5)), 2, Duration::ZERO), (None, 3));
     }
 
@@ -123,19 +123,19 @@ mod tests {
         assert_eq!(hint.latest(Some(ReplicaId(5)), 2, silence), (None, 3));
         assert!(hint.silence() >= silence);
         hint.append_received(3, ReplicaId(7));
-        assert_eq!(hint.latest(Some(ReplicaId(5)), 2, PATIENCE), (Some(ReplicaId(7)), 3));
+        assert_eq!(hint.latest(Some(ReplicaId(5)), 2, TIMEOUT), (Some(ReplicaId(7)), 3));
     }
 
     /// A replica that is receiving its initial snapshot still knows where to forward requests.
     #[test]
-    fn parts_of_a_snapshot_keep_the_hint_fresh_and_not_the_leader() {
+    fn snapshot_chunks_refresh_the_hint_but_not_the_leader_contact() {
         let mut hint = LeaderHint::none();
         hint.append_received(3, ReplicaId(7));
         let silence = Duration::from_secs(1);
         hint.received -= silence;
-        hint.part_received(ReplicaId(5));
+        hint.chunk_received(ReplicaId(5));
         assert_eq!(hint.latest(None, 3, silence), (None, 3));
-        hint.part_received(ReplicaId(7));
+        hint.chunk_received(ReplicaId(7));
         assert_eq!(hint.latest(None, 3, silence), (Some(ReplicaId(7)), 3));
         assert!(hint.silence() >= silence);
     }

@@ -72,7 +72,7 @@ struct Shared {
     candidacy: Mutex<Candidacy>,
     /// Whether this replica is leaving the first election to the founder.
     awaits_founder: AtomicBool,
-    intake: Mutex<Intake>,
+    accept_policy: Mutex<AcceptPolicy>,
     leader_hint: Mutex<LeaderHint>,
     /// The last entry that storaged had applied when the replica started.
     recovered_applied: Option<LogPosition>,
@@ -92,27 +92,27 @@ pub enum Candidacy {
 /// Controls which data a replica accepts from its leader. Only a quarantined replica rejects any, and heartbeats are
 /// always accepted.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Intake {
+pub struct AcceptPolicy {
     /// Whether entries are accepted. This is `false` while the log is full.
     pub entries: bool,
     /// The sources from which snapshots are accepted.
-    pub snapshots: Snapshots,
+    pub snapshots: SnapshotSources,
 }
 
 /// The sources from which a replica accepts snapshots.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Snapshots {
+pub enum SnapshotSources {
     /// Any leader.
     All,
     /// Only the source that an operator has specified.
-    Of(ReplicaId),
+    Only(ReplicaId),
     /// No source. The replica's state must not be replaced at present.
     None,
 }
 
-impl Intake {
+impl AcceptPolicy {
     /// The policy of a replica that is not quarantined.
-    pub const ALL: Intake = Intake { entries: true, snapshots: Snapshots::All };
+    pub const ALL: AcceptPolicy = AcceptPolicy { entries: true, snapshots: SnapshotSources::All };
 }
 
 impl Replica {
@@ -152,7 +152,7 @@ impl Replica {
             fast_election: FastElection::default(),
             candidacy: Mutex::new(Candidacy::Yes),
             awaits_founder: AtomicBool::new(started.awaits_founder),
-            intake: Mutex::new(Intake::ALL),
+            accept_policy: Mutex::new(AcceptPolicy::ALL),
             leader_hint: Mutex::new(LeaderHint::none()),
             recovered_applied: started.applied,
         }));
@@ -165,10 +165,10 @@ impl Replica {
 
     async fn await_founder(self) {
         let (_, longest) = self.raft().election_timeout();
-        let waits = Arc::downgrade(&self.0);
+        let weak = Arc::downgrade(&self.0);
         drop(self);
         rt::sleep(longest * FOUNDER_TIMEOUTS).await;
-        if let Some(replica) = waits.upgrade().map(Replica) {
+        if let Some(replica) = weak.upgrade().map(Replica) {
             replica.0.awaits_founder.store(false, Ordering::Relaxed);
             replica.set_candidacy(replica.candidacy());
         }
@@ -209,8 +209,8 @@ impl Replica {
         self.0.raft.allow_campaigns(candidacy == Candidacy::Yes && !self.0.awaits_founder.load(Ordering::Relaxed));
     }
     /// Updates which data this replica accepts from its leader.
-    pub fn change_intake(&self, change: impl FnOnce(&mut Intake)) {
-        change(&mut self.0.intake.lock());
+    pub fn update_accept_policy(&self, change: impl FnOnce(&mut AcceptPolicy)) {
+        change(&mut self.0.accept_policy.lock());
     }
     /// Returns the proposal queue.
     pub(crate) fn proposals(&self) -> &Proposals {
@@ -227,7 +227,7 @@ impl Replica {
     }
     /// Records a report from this partition's leader.
     pub fn leader_reported(&self, term: u64, leader: ReplicaId) {
-        self.0.leader_hint.lock().heard(term, leader);
+        self.0.leader_hint.lock().record_contact(term, leader);
     }
     /// Returns whether this replica has received an append since it started.
     pub fn has_had_append(&self) -> bool {
@@ -239,9 +239,9 @@ impl Replica {
     }
 
     /// Returns whether this replica is the leader or has recently received a message from the leader.
-    pub fn is_in_touch(&self) -> bool {
-        let (_, patience) = self.0.raft.election_timeout();
-        self.0.raft.leading_term().is_some() || self.0.leader_hint.lock().is_heard(patience)
+    pub fn has_leader_contact(&self) -> bool {
+        let (_, timeout) = self.0.raft.election_timeout();
+        self.0.raft.leading_term().is_some() || self.0.leader_hint.lock().has_recent_contact(timeout)
     }
 
     /// Returns the last entry that storaged is known to have applied. A restarted storaged must reapply up to this
@@ -265,10 +265,10 @@ impl Replica {
 
     /// Returns the leader and its term according to Raft, or to the leader hint if that is newer. Intended for display
     /// and request forwarding.
-    pub fn latest_leader(&self, known: &Leadership) -> (Option<ReplicaId>, u64) {
-        let (_, patience) = self.0.raft.election_timeout();
+    pub fn latest_leader(&self, leadership: &Leadership) -> (Option<ReplicaId>, u64) {
+        let (_, timeout) = self.0.raft.election_timeout();
         let hint = self.0.leader_hint.lock();
-        hint.latest(known.leader, known.term, patience)
+        hint.latest(leadership.leader, leadership.term, timeout)
     }
 
     /// Returns the leader's node according to Raft, or `None` if no leader is known.
@@ -278,7 +278,7 @@ impl Replica {
 
     /// Starts writing this leader's first entry if the current term does not have one yet. Must be called periodically.
     pub fn ensure_first_entry(&self) {
-        if !self.0.proposals.lacks_first_entry() {
+        if !self.0.proposals.needs_first_entry() {
             return;
         }
         let replica = self.clone();
@@ -328,9 +328,9 @@ impl Replica {
     /// storage session cancels its requests and those that install snapshots from peers.
     pub async fn shut_down(&self) {
         self.0.streams.lock().clear();
-        self.0.proposals.end();
+        self.0.proposals.reject_queued();
         self.0.raft.shut_down().await;
-        self.0.storage_session.end();
+        self.0.storage_session.close();
     }
 }
 
@@ -346,9 +346,9 @@ impl Group for Replica {
     fn members(&self) -> Vec<GroupMember> {
         let members = self.0.raft.members();
         let voters = members.voters();
-        let all = members.all().map(|(replica, place)| GroupMember {
-            node: place.node,
-            name: place.name.clone(),
+        let all = members.all().map(|(replica, location)| GroupMember {
+            node: location.node,
+            name: location.name.clone(),
             is_voter: voters.contains(&replica),
         });
         all.collect()
@@ -372,7 +372,7 @@ mod tests {
 
     /// LIVE-4: right after the start, the Raft status does not yet report an applied entry.
     #[tokio::test]
-    async fn what_storaged_had_applied_is_known_from_the_start() {
+    async fn recovered_applied_position_is_known_at_start() {
         let follower = Follower::start().await;
         let replica = &follower.replica;
         assert_eq!(replica.status().applied, None);

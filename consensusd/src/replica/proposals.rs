@@ -6,13 +6,13 @@
 //! here, and further commands are rejected with `Overloaded`.
 
 use super::election_cause::ElectionCause;
-use super::write_trace::{Slowest, StepsFinder};
+use super::write_trace::{Slowest, WriteTracer};
 use crate::clock::Clock;
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::group::Proposal;
 use crate::raft::{Proposed, Raft};
 use crate::rpc::PeerRpc;
-use crate::rpc::command_limit::{By, Largest};
+use crate::rpc::command_limit::{LimitSource, EffectiveLimit};
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
@@ -30,7 +30,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// The number of attempts to write a leader's first entry before the commands waiting for it are rejected.
 const FIRST_ENTRY_TRIES: u32 = 10;
-const FIRST_ENTRY_PAUSE: Duration = Duration::from_millis(1);
+const FIRST_ENTRY_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// In-flight bytes are counted in units of this size.
 const UNIT: usize = 64;
 
@@ -53,7 +53,7 @@ struct Shared {
     units_max: usize,
     queue: Mutex<Queue>,
     /// The unreported limit that the last warning was about. Used to suppress repeated warnings.
-    warned_of: Mutex<Option<By>>,
+    warned_of: Mutex<Option<LimitSource>>,
     slowest: Arc<Slowest>,
 }
 
@@ -76,19 +76,19 @@ struct Queue {
 
 impl Shared {
     /// Returns the error for a command of `bytes` bytes, or `None` if it is within the limit.
-    fn refusal(&self, largest: &Largest, bytes: usize) -> Option<ConsensusError> {
-        let why = largest.refusal(bytes)?;
-        if !matches!(largest.by, By::Unreported(_)) {
-            return Some(ConsensusError::TooLarge(why));
+    fn size_error(&self, limit: &EffectiveLimit, bytes: usize) -> Option<ConsensusError> {
+        let reason = limit.rejection_reason(bytes)?;
+        if !matches!(limit.source, LimitSource::Unreported(_)) {
+            return Some(ConsensusError::TooLarge(reason));
         }
-        let reported = self.rpc.command_limit().largest_reported();
-        if let Some(why) = reported.refusal(bytes) {
-            return Some(ConsensusError::TooLarge(why));
+        let reported = self.rpc.command_limit().reported();
+        if let Some(reason) = reported.rejection_reason(bytes) {
+            return Some(ConsensusError::TooLarge(reason));
         }
         // The member may be starting and about to report its limit. Until then, gatewayd keeps retrying the command.
-        let before = self.warned_of.lock().replace(largest.by.clone());
-        if before.as_ref() != Some(&largest.by) {
-            tracing::warn!(%why, "a command is waiting for a member to report its size limit");
+        let before = self.warned_of.lock().replace(limit.source.clone());
+        if before.as_ref() != Some(&limit.source) {
+            tracing::warn!(%reason, "a command is waiting for a member to report its size limit");
         }
         Some(ConsensusError::NotReady)
     }
@@ -131,15 +131,15 @@ impl Proposals {
     /// Queues the commands received in one wake-up. Each call gets exactly one reply.
     pub fn add(&self, proposals: Vec<Proposal>) {
         let me = &self.0;
-        let mut refused: Vec<(Call, ConsensusError)> = Vec::new();
-        let largest = me.rpc.command_limit().largest();
+        let mut rejected: Vec<(Call, ConsensusError)> = Vec::new();
+        let limit = me.rpc.command_limit().effective();
         let mut queue = me.queue.lock();
         for proposal in proposals {
             let units = units(&proposal.command);
-            if let Some(why) = me.refusal(&largest, proposal.command.len()) {
-                refused.push((proposal.call, why));
+            if let Some(reason) = me.size_error(&limit, proposal.command.len()) {
+                rejected.push((proposal.call, reason));
             } else if queue.units > 0 && queue.units + units > me.units_max {
-                refused.push((proposal.call, ConsensusError::Overloaded));
+                rejected.push((proposal.call, ConsensusError::Overloaded));
             } else {
                 queue.units += units;
                 queue.waiting.push_back(proposal);
@@ -147,8 +147,8 @@ impl Proposals {
         }
         let start = !queue.waiting.is_empty() && !std::mem::replace(&mut queue.running, true);
         drop(queue);
-        for (call, why) in refused {
-            me.replies.proposed(call, Err(why));
+        for (call, reason) in rejected {
+            me.replies.proposed(call, Err(reason));
         }
         if start {
             let me = self.clone();
@@ -157,14 +157,14 @@ impl Proposals {
     }
 
     /// Rejects all queued proposals. Called when the group stops.
-    pub fn end(&self) {
+    pub fn reject_queued(&self) {
         let waiting = std::mem::take(&mut self.0.queue.lock().waiting);
-        self.refuse(waiting, &ConsensusError::NotReady);
+        self.reject(waiting, &ConsensusError::NotReady);
     }
 
-    fn refuse(&self, proposals: impl IntoIterator<Item = Proposal>, why: &ConsensusError) {
+    fn reject(&self, proposals: impl IntoIterator<Item = Proposal>, reason: &ConsensusError) {
         for Proposal { call, .. } in proposals {
-            self.0.replies.proposed(call, Err(why.clone()));
+            self.0.replies.proposed(call, Err(reason.clone()));
         }
     }
 
@@ -192,7 +192,7 @@ impl Proposals {
         for _ in 0..FIRST_ENTRY_TRIES {
             // This leader does not log time that elapsed before its term.
             let from = rt::now();
-            let stamped = Stamp::at(me.clock.revision()).on(&command);
+            let stamped = Stamp::at(me.clock.revision()).prepend_to(&command);
             match me.raft.propose(stamped).await {
                 Ok(()) => {
                     *me.logged_until.lock() = from;
@@ -203,9 +203,9 @@ impl Proposals {
                 }
                 // This node is no longer the leader or cannot write yet. Raft reports a restored leader before it can
                 // write.
-                Err(refused) => {
-                    tracing::debug!(term, %refused, "failed to write the leader's first entry");
-                    rt::sleep(FIRST_ENTRY_PAUSE).await;
+                Err(error) => {
+                    tracing::debug!(term, %error, "failed to write the leader's first entry");
+                    rt::sleep(FIRST_ENTRY_RETRY_DELAY).await;
                 }
             }
             if self.leading_term() != Some(term) {
@@ -220,18 +220,18 @@ impl Proposals {
     /// # Errors
     /// Returns an error if this node is not the leader, the write was rejected, or its outcome is unknown.
     pub async fn write(&self, txn: Txn) -> Result<bool, ConsensusError> {
-        let session = RandomId::draw();
+        let session = RandomId::generate();
         let node = self.0.first_entry.node;
-        self.carry_out(&Command::OpenSession { session, node }).await?;
+        self.execute(&Command::OpenSession { session, node }).await?;
         let write = Command::Write {
             origin: SessionRef { session, sequence: 1, low_water: 1 },
             epoch: 1,
             idempotency: None,
             txn,
         };
-        match self.carry_out(&write).await? {
+        match self.execute(&write).await? {
             Outcome::Done(result) => Ok(result.succeeded),
-            other => Err(ConsensusError::Refused(format!("{other:?}"))),
+            other => Err(ConsensusError::Rejected(format!("{other:?}"))),
         }
     }
 
@@ -240,7 +240,7 @@ impl Proposals {
     /// # Errors
     /// See [`Proposals::write`].
     pub async fn raise(&self, level: u32) -> Result<(), ConsensusError> {
-        self.carry_out(&Command::Raise { level }).await.map(drop)
+        self.execute(&Command::Raise { level }).await.map(drop)
     }
 
     /// Appends a seal entry.
@@ -248,20 +248,20 @@ impl Proposals {
     /// # Errors
     /// See [`Proposals::write`].
     pub async fn seal(&self) -> Result<(), ConsensusError> {
-        self.carry_out(&Command::Seal).await.map(drop)
+        self.execute(&Command::Seal).await.map(drop)
     }
 
     /// Proposes a command and waits until it is applied.
     ///
     /// # Errors
     /// See [`Proposals::write`].
-    pub async fn carry_out(&self, command: &Command) -> Result<Outcome, ConsensusError> {
+    pub async fn execute(&self, command: &Command) -> Result<Outcome, ConsensusError> {
         let now = rt::now();
         if !self.write_first_entry().await {
             return Err(ConsensusError::NotLeader { leader: None });
         }
         let stamp = Stamp { revision: self.0.clock.revision(), elapsed_ms: self.take_elapsed_ms(now) };
-        let stamped = stamp.on(&encode_command(command));
+        let stamped = stamp.prepend_to(&encode_command(command));
         let proposed = self.0.raft.propose_all(std::iter::once(stamped)).await;
         let mut results = proposed.map_err(|_| ConsensusError::Uncertain)?;
         let proposed = results.next().await.ok_or(ConsensusError::Uncertain)?;
@@ -281,7 +281,7 @@ impl Proposals {
             return;
         }
         let stamp = Stamp { revision: self.0.clock.revision(), elapsed_ms: self.take_elapsed_ms(now) };
-        let tick = stamp.on(&encode_command(&Command::Tick));
+        let tick = stamp.prepend_to(&encode_command(&Command::Tick));
         if let Err(fatal) = self.0.raft.propose_all(std::iter::once(tick)).await {
             tracing::debug!(%fatal, "failed to propose a tick");
         }
@@ -293,7 +293,7 @@ impl Proposals {
 
     /// Returns whether this node is the leader, its term has no first entry, and no task is writing one. This is only a
     /// hint, because the state can change at any time.
-    pub fn lacks_first_entry(&self) -> bool {
+    pub fn needs_first_entry(&self) -> bool {
         let written = self.0.first_entry_term.try_lock();
         written.is_ok_and(|written| self.leading_term().is_some_and(|term| term != *written))
     }
@@ -310,7 +310,7 @@ impl Proposals {
         let me = &self.0;
         loop {
             me.link.uncongested().await;
-            let Some((batch, units)) = self.next() else {
+            let Some((batch, units)) = self.next_batch() else {
                 return;
             };
             let permits = u32::try_from(units.min(me.units_max)).unwrap_or(u32::MAX);
@@ -323,7 +323,7 @@ impl Proposals {
 
     /// Dequeues the next batch. It uses at most half of the in-flight budget, so that one batch can be prepared while
     /// another is in flight.
-    fn next(&self) -> Option<(Vec<Proposal>, usize)> {
+    fn next_batch(&self) -> Option<(Vec<Proposal>, usize)> {
         let mut queue = self.0.queue.lock();
         let mut batch = Vec::new();
         let mut total = 0;
@@ -346,18 +346,18 @@ impl Proposals {
         let now = rt::now();
         if !me.raft.is_leader() {
             let leader = me.raft.leader_node();
-            self.refuse(batch, &ConsensusError::NotLeader { leader });
+            self.reject(batch, &ConsensusError::NotLeader { leader });
             return;
         }
         if !self.write_first_entry().await {
-            self.refuse(batch, &ConsensusError::NotLeader { leader: None });
+            self.reject(batch, &ConsensusError::NotLeader { leader: None });
             return;
         }
         // ONCE-2: the client of an expired command may have given up and written a newer value. Commands that pass this
         // check are appended before any that arrive later.
-        let in_time = |proposal: &Proposal| !proposal.until.is_over() || failpoint(Failpoint::LateProposed);
+        let in_time = |proposal: &Proposal| !proposal.deadline.has_passed() || failpoint(Failpoint::LateProposed);
         let (batch, late): (Vec<Proposal>, Vec<Proposal>) = batch.into_iter().partition(in_time);
-        self.refuse(late, &ConsensusError::NotReady);
+        self.reject(late, &ConsensusError::NotReady);
         if batch.is_empty() {
             return;
         }
@@ -366,12 +366,12 @@ impl Proposals {
         let mut elapsed_ms = self.take_elapsed_ms(now);
         let stamped = commands.into_iter().map(|command| {
             let stamp = Stamp { revision: me.clock.revision(), elapsed_ms: std::mem::take(&mut elapsed_ms) };
-            stamp.on(&command)
+            stamp.prepend_to(&command)
         });
         match me.raft.propose_all(stamped).await {
             Ok(results) => {
                 let replies = me.replies.clone();
-                let steps = StepsFinder::new(me.raft.clone(), me.slowest.clone());
+                let steps = WriteTracer::new(me.raft.clone(), me.slowest.clone());
                 rt::spawn(async move {
                     reply_to_all(&replies, calls, results, steps).await;
                     drop(permit);
@@ -391,15 +391,15 @@ async fn reply_to_all(
     replies: &GatewayReplies,
     calls: Vec<(Call, Instant)>,
     mut results: BoxStream<'static, Proposed>,
-    mut steps: StepsFinder,
+    mut steps: WriteTracer,
 ) {
     let mut calls = calls.into_iter();
     while let Some(Proposed { result, index }) = results.next().await {
         let Some((call, arrived)) = calls.next() else {
             return;
         };
-        let steps = index.and_then(|index| steps.of(index, arrived));
-        replies.written(call, result, steps);
+        let steps = index.and_then(|index| steps.trace(index, arrived));
+        replies.proposed_with_steps(call, result, steps);
     }
     for (call, _) in calls {
         replies.proposed(call, Err(ConsensusError::Uncertain));
@@ -414,8 +414,8 @@ mod tests {
     use crate::testing::{Follower, ME};
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::gateway::FromConsensus;
-    use mareedb_ipc::wire::gateway::Until;
-    use mareedb_ipc::{Lane, Outbox, Role};
+    use mareedb_ipc::wire::gateway::Deadline;
+    use mareedb_ipc::{Channel, Outbox, Role};
     use std::collections::BTreeSet;
 
     /// A member that has not reported its limit may be about to do so, so it must not cause a permanent rejection.
@@ -424,13 +424,13 @@ mod tests {
         let follower = Follower::start().await;
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
-        let mut sender = consensus.sender(Role::Gateway, Lane::Client);
-        let outbox = Outbox::before(&sender, || {});
+        let mut sender = consensus.sender(Role::Gateway, Channel::Client);
+        let outbox = Outbox::for_sender(&sender, || {});
         let replies = GatewayReplies::new(outbox.clone());
-        let peer = consensus.sender(Role::Gateway, Lane::Peer);
-        let peer = Outbox::before(&peer, || {});
+        let peer = consensus.sender(Role::Gateway, Channel::Peer);
+        let peer = Outbox::for_sender(&peer, || {});
         let rpc = PeerRpc::new(peer.clone(), peer, CommandLimit::new(4 << 20, 4 << 20));
-        let log = consensus.sender(Role::Storage, Lane::Log(0));
+        let log = consensus.sender(Role::Storage, Channel::Log(0));
         let proposals = Proposals::new(
             follower.replica.raft().clone(),
             LogLink::new(log, Arc::default()),
@@ -442,9 +442,9 @@ mod tests {
         let limit = rpc.command_limit();
         limit.set_members(&BTreeSet::from(["a".to_owned(), "b".to_owned()]));
         limit.set_member_limit("a", "node1", 4 << 20);
-        let (large, huge) = (limit.largest().bytes + 1, limit.own() + 1);
+        let (large, huge) = (limit.effective().bytes + 1, limit.own() + 1);
         let mut gateway = node.attach(Role::Gateway);
-        let mut receiver = gateway.receiver(Role::Consensus, Lane::Client);
+        let mut receiver = gateway.receiver(Role::Consensus, Channel::Client);
         let mut results = Vec::new();
         for (number, (reported, bytes)) in
             (0..).zip([(None, huge), (None, large), (Some(1000), large), (Some(4 << 20), large)])
@@ -455,7 +455,7 @@ mod tests {
             proposals.add(vec![Proposal {
                 call: replies.call(number),
                 command: Bytes::from(vec![0; bytes]),
-                until: Until(u64::MAX),
+                deadline: Deadline(u64::MAX),
                 arrived: rt::now(),
             }]);
             let reply = loop {
@@ -470,8 +470,8 @@ mod tests {
             assert_eq!(call, number);
             results.push(result);
         }
-        let too_large = |at: usize, who: &str| match &results[at] {
-            Err(ConsensusError::TooLarge(why)) => why.contains(who),
+        let too_large = |at: usize, member: &str| match &results[at] {
+            Err(ConsensusError::TooLarge(reason)) => reason.contains(member),
             _ => false,
         };
         assert!(too_large(0, "this node"), "{results:?}");
@@ -487,8 +487,8 @@ mod tests {
     async fn each_call_gets_one_reply_and_a_missing_result_is_uncertain() {
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
-        let mut sender = consensus.sender(Role::Gateway, Lane::Client);
-        let outbox = Outbox::before(&sender, || {});
+        let mut sender = consensus.sender(Role::Gateway, Channel::Client);
+        let outbox = Outbox::for_sender(&sender, || {});
         let replies = GatewayReplies::new(outbox.clone());
         let outcome = Bytes::from_static(b"done");
         let results = [Ok(outcome.clone()), Err(ConsensusError::NoQuorum)];
@@ -496,11 +496,11 @@ mod tests {
         let calls = (0..4).map(|number| (replies.call(number), rt::now()));
         let results = futures::stream::iter(results).boxed();
         let follower = Follower::start().await;
-        let steps = StepsFinder::new(follower.replica.raft().clone(), Arc::default());
+        let steps = WriteTracer::new(follower.replica.raft().clone(), Arc::default());
         reply_to_all(&replies, calls.collect(), results, steps).await;
         outbox.flush(&mut sender).unwrap();
         let mut gateway = node.attach(Role::Gateway);
-        let mut receiver = gateway.receiver(Role::Consensus, Lane::Client);
+        let mut receiver = gateway.receiver(Role::Consensus, Channel::Client);
         let expected = [
             Ok(outcome),
             Err(ConsensusError::NoQuorum),

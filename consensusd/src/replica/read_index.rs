@@ -12,7 +12,7 @@ use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use mareedb_ipc::wire::ReplicaId;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -27,10 +27,10 @@ const OVERLAP: Duration = Duration::from_micros(500);
 /// The maximum number of concurrent rounds.
 const ROUNDS_MAX: usize = 16;
 /// The delay before retrying an unreachable voter.
-const RETRY_PAUSE: Duration = Duration::from_millis(10);
+const RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// A read index or an error.
-type Index = Result<u64, ConsensusError>;
+type IndexResult = Result<u64, ConsensusError>;
 
 /// Serves a group's read index requests. Clones share the same queue.
 #[derive(Clone)]
@@ -38,7 +38,7 @@ pub struct Reads(Arc<Shared>);
 
 struct Shared {
     /// Starts a round.
-    round: Box<dyn Fn() -> BoxFuture<'static, Index> + Send + Sync>,
+    round: Box<dyn Fn() -> BoxFuture<'static, IndexResult> + Send + Sync>,
     replies: Arc<GatewayReplies>,
     queue: Mutex<Queue>,
     /// Notified whenever a call is queued.
@@ -60,11 +60,11 @@ impl Reads {
             let voters = voters.clone();
             async move { voters.index().await }.boxed()
         };
-        Reads::by(round, replies)
+        Reads::with_round(round, replies)
     }
 
-    fn by(
-        round: impl Fn() -> BoxFuture<'static, Index> + Send + Sync + 'static,
+    fn with_round(
+        round: impl Fn() -> BoxFuture<'static, IndexResult> + Send + Sync + 'static,
         replies: Arc<GatewayReplies>,
     ) -> Reads {
         Reads(Arc::new(Shared { round: Box::new(round), replies, queue: Mutex::default(), queued: Notify::new() }))
@@ -121,14 +121,14 @@ impl Reads {
     ///
     /// # Errors
     /// Returns an error if this replica is not the leader or no majority responds.
-    pub async fn index(&self) -> Index {
+    pub async fn index(&self) -> IndexResult {
         (self.0.round)().await
     }
 }
 
 /// Returns whether a majority of a group's voters responds within an election timeout, and none of them has voted yet.
 pub async fn are_voters_new(raft: Raft, route: Route, rpc: Arc<PeerRpc>) -> bool {
-    Voters { raft, route, rpc }.still_leads(0).await.is_ok()
+    Voters { raft, route, rpc }.confirm_leadership(0).await.is_ok()
 }
 
 /// Queries the voters of a group.
@@ -141,33 +141,33 @@ struct Voters {
 
 impl Voters {
     /// Runs one round and returns the read index.
-    async fn index(&self) -> Index {
+    async fn index(&self) -> IndexResult {
         let raft = &self.raft;
         if !raft.is_leader() {
             return Err(ConsensusError::NotLeader { leader: raft.leader_node() });
         }
         let at = raft.read_index().await?;
         if !failpoint(Failpoint::LeaseReads) && !failpoint(Failpoint::OldAnswersConfirm) {
-            self.still_leads(at.term).await?;
+            self.confirm_leadership(at.term).await?;
         }
         Ok(at.index)
     }
 
     /// RAFT-4: confirms that a majority, queried after the reads started, has not voted in a later term. A later leader
     /// would also need a majority, and any two majorities overlap. Raft has just checked this replica's own vote.
-    async fn still_leads(&self, term: u64) -> Result<(), ConsensusError> {
-        let (attempt, patience) = self.raft.election_timeout();
-        let asked = self.ask_for_votes(term, attempt);
-        rt::timeout(patience, asked).await.unwrap_or(Err(ConsensusError::NoQuorum))
+    async fn confirm_leadership(&self, term: u64) -> Result<(), ConsensusError> {
+        let (attempt_timeout, timeout) = self.raft.election_timeout();
+        let confirmation = self.query_terms(term, attempt_timeout);
+        rt::timeout(timeout, confirmation).await.unwrap_or(Err(ConsensusError::NoQuorum))
     }
 
-    async fn ask_for_votes(&self, term: u64, attempt: Duration) -> Result<(), ConsensusError> {
+    async fn query_terms(&self, term: u64, attempt_timeout: Duration) -> Result<(), ConsensusError> {
         let me = self.route.to;
         let members = self.raft.members();
         let voters = members.voters();
         let others = members.all().filter(|(replica, _)| *replica != me && voters.contains(replica));
         let mut votes: FuturesUnordered<_> =
-            others.map(|(voter, place)| self.vote_of(voter, self.rpc.addresses().of(place), term, attempt)).collect();
+            others.map(|(voter, location)| self.query_term(voter, self.rpc.addresses().resolve(location), term, attempt_timeout)).collect();
         let mut agree = BTreeSet::from([me]);
         while !members.is_majority(|voter| agree.contains(&voter)) {
             match votes.next().await {
@@ -181,16 +181,16 @@ impl Voters {
 
     /// Queries the term of a voter's current vote. This uses a pre-vote, which neither waits for the disk nor renews
     /// the lease. `attempt_timeout` applies to each request.
-    async fn vote_of(&self, voter: ReplicaId, addr: String, term: u64, attempt: Duration) -> (ReplicaId, u64) {
+    async fn query_term(&self, voter: ReplicaId, addr: String, term: u64, attempt_timeout: Duration) -> (ReplicaId, u64) {
         let own = self.route;
         let route = Route { from: own.to, to: voter, ..own };
         let campaign = VoteRequest::campaign(term, own.to, None);
         loop {
             let request = Request::PreVote(campaign.clone());
-            let call = self.rpc.call(Way::Peer, &addr, route, request);
-            match rt::timeout(attempt, call).await {
+            let call = self.rpc.call(PeerChannel::Peer, &addr, route, request);
+            match rt::timeout(attempt_timeout, call).await {
                 Ok(Ok(Response::Vote(response))) => return (voter, response.vote.term),
-                Ok(_) => rt::sleep(RETRY_PAUSE).await,
+                Ok(_) => rt::sleep(RETRY_DELAY).await,
                 Err(_) => {}
             }
         }
@@ -202,22 +202,22 @@ mod tests {
     use super::*;
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::gateway::FromConsensus;
-    use mareedb_ipc::{Lane, Outbox, Role};
+    use mareedb_ipc::{Channel, Outbox, Role};
     use tokio::sync::{mpsc, oneshot};
 
     /// LIN-1: the result of a round is not valid for a read that arrived after the round started.
     #[tokio::test]
     async fn lin_1_a_read_waits_for_a_round_that_begins_after_it() {
         let node = NodeInProcess::small("{}");
-        let mut sender = node.attach(Role::Consensus).sender(Role::Gateway, Lane::Client);
-        let outbox = Outbox::before(&sender, || {});
-        let mut gateway = node.attach(Role::Gateway).receiver(Role::Consensus, Lane::Client);
-        let mut next_answer = async || {
+        let mut sender = node.attach(Role::Consensus).sender(Role::Gateway, Channel::Client);
+        let outbox = Outbox::for_sender(&sender, || {});
+        let mut gateway = node.attach(Role::Gateway).receiver(Role::Consensus, Channel::Client);
+        let mut next_response = async || {
             loop {
                 outbox.flush(&mut sender).unwrap();
-                if let Some((answer, end)) = gateway.try_recv().unwrap() {
+                if let Some((response, end)) = gateway.try_recv().unwrap() {
                     gateway.release(end);
-                    match answer {
+                    match response {
                         FromConsensus::ReadIndex { call, result } => return (call, result),
                         other => panic!("{other:?}"),
                     }
@@ -226,31 +226,31 @@ mod tests {
             }
         };
         let replies = GatewayReplies::new(outbox.clone());
-        let (begun, mut rounds) = mpsc::unbounded_channel();
+        let (started, mut rounds) = mpsc::unbounded_channel();
         let mut next_round = async || {
             let round = rt::timeout(Duration::from_secs(60), rounds.recv()).await;
             round.expect("a round should start").unwrap()
         };
         let round = move || {
-            let (found, index) = oneshot::channel();
-            begun.send(found).unwrap();
+            let (index_sender, index) = oneshot::channel();
+            started.send(index_sender).unwrap();
             async { Ok(index.await.unwrap()) }.boxed()
         };
-        let reads = Reads::by(round, replies.clone());
+        let reads = Reads::with_round(round, replies.clone());
         // Each call arrives while the earlier rounds are in flight. The last one arrives when the round limit is
         // reached.
-        let mut under_way = Vec::new();
+        let mut in_flight = Vec::new();
         for call in 0..ROUNDS_MAX as u64 {
             reads.add(replies.call(call));
-            under_way.push(next_round().await);
+            in_flight.push(next_round().await);
         }
         reads.add(replies.call(100));
-        under_way.remove(1).send(5).unwrap();
-        assert_eq!(next_answer().await, (1, Ok(5)));
+        in_flight.remove(1).send(5).unwrap();
+        assert_eq!(next_response().await, (1, Ok(5)));
         let last = next_round().await;
-        under_way.remove(0).send(6).unwrap();
-        assert_eq!(next_answer().await, (0, Ok(6)));
+        in_flight.remove(0).send(6).unwrap();
+        assert_eq!(next_response().await, (0, Ok(6)));
         last.send(7).unwrap();
-        assert_eq!(next_answer().await, (100, Ok(7)));
+        assert_eq!(next_response().await, (100, Ok(7)));
     }
 }

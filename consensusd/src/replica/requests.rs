@@ -1,14 +1,14 @@
 //! Validates requests from peers, and either forwards them to Raft or rejects them.
 
 use super::append_stream::IncomingStream;
-use super::{Candidacy, Intake, Replica, Snapshots};
+use super::{Candidacy, AcceptPolicy, Replica, SnapshotSources};
 use crate::messages::raft::{AppendRequest, Membership};
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::wire::lasting::command::Cause;
 use mareedb_ipc::wire::lasting::hello::PeerHello;
 use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{LogPosition, NodeId, RandomId, ReplicaId, Vote};
 
 /// The maximum number of requests waiting for Raft. Raft handles no requests while it waits for a dead storaged to
@@ -17,7 +17,7 @@ pub(super) const WAITING_MAX: usize = 1_024;
 
 /// Returns the reason, if any, that a snapshot ending at `last` is inconsistent with the leader's `vote` or with this
 /// replica's `committed` entry. Raft would panic on such a snapshot.
-fn contradiction(vote: &Vote, last: Option<LogPosition>, committed: Option<LogPosition>) -> Option<&'static str> {
+fn snapshot_inconsistency(vote: &Vote, last: Option<LogPosition>, committed: Option<LogPosition>) -> Option<&'static str> {
     if !vote.committed {
         return Some("the sender is not an elected leader");
     }
@@ -32,43 +32,43 @@ fn contradiction(vote: &Vote, last: Option<LogPosition>, committed: Option<LogPo
 impl Replica {
     /// Handles a request from a peer. The response is sent to `addr` over this node's outgoing connection.
     pub fn on_request(&self, from: &PeerHello, addr: &str, route: Route, call: u64, request: Request) {
-        if let Some(why) = self.misroute(from.identity.id, route) {
-            tracing::warn!(addr, ?route, why, "rejected a request from a peer");
-            self.respond(addr, route, call, Response::Refused(why));
+        if let Some(reason) = self.route_error(from.identity.id, route) {
+            tracing::warn!(addr, ?route, reason, "rejected a request from a peer");
+            self.respond(addr, route, call, Response::Rejected(reason));
             return;
         }
         if let Request::Append(request) | Request::Stream { request, .. } = &request {
             self.0.leader_hint.lock().append_received(request.vote.term, route.from);
         }
         if let Request::Snapshot { .. } = &request {
-            self.0.leader_hint.lock().part_received(route.from);
+            self.0.leader_hint.lock().chunk_received(route.from);
         }
-        if self.is_against_leader(route.from, &request) {
-            return self.respond(addr, route, call, Response::Refused("the group has an active leader".into()));
+        if self.is_disruptive_pre_vote(route.from, &request) {
+            return self.respond(addr, route, call, Response::Rejected("the group has an active leader".into()));
         }
         self.0.raft.wake();
-        if let Some(why) = self.refusal(route.from, &request) {
-            self.respond(addr, route, call, Response::Refused(why.into()));
+        if let Some(reason) = self.policy_rejection(route.from, &request) {
+            self.respond(addr, route, call, Response::Rejected(reason.into()));
             return;
         }
         match request {
             Request::Stream { stream, sequence, request } => {
                 let numbered = from.has_release(0, 2);
-                self.take_append(addr, route, stream, sequence, request, numbered);
+                self.handle_stream_append(addr, route, stream, sequence, request, numbered);
             }
             Request::Progress { stream, sent } => {
-                let response = self.progress_of(route.from, stream, sent);
+                let response = self.handle_progress(route.from, stream, sent);
                 self.respond(addr, route, stream, response);
             }
             other => {
                 let Ok(permit) = self.0.request_permits.clone().try_acquire_owned() else {
-                    let why = Response::Refused("too many pending requests".into());
-                    self.respond(addr, route, call, why);
+                    let reason = Response::Rejected("too many pending requests".into());
+                    self.respond(addr, route, call, reason);
                     return;
                 };
                 let (replica, addr) = (self.clone(), addr.to_owned());
                 rt::spawn(async move {
-                    let response = replica.serve(other).await.unwrap_or_else(Response::Refused);
+                    let response = replica.serve(other).await.unwrap_or_else(Response::Rejected);
                     drop(permit);
                     replica.respond(&addr, route, call, response);
                 });
@@ -78,7 +78,7 @@ impl Replica {
 
     /// LIVE-8: returns whether a request is a pre-vote that would disrupt an active partition leader. Raft would grant
     /// it, because there are no heartbeats to renew the lease.
-    fn is_against_leader(&self, from: ReplicaId, request: &Request) -> bool {
+    fn is_disruptive_pre_vote(&self, from: ReplicaId, request: &Request) -> bool {
         let raft = &self.0.raft;
         // A pre-vote without a last log position is a leader querying the term.
         let is_campaign = matches!(request, Request::PreVote(vote) if vote.last.is_some());
@@ -110,9 +110,9 @@ impl Replica {
             Some(mut to) => {
                 // Preserve the known location even if the node has moved. Raft rejects a change to a member's location,
                 // and the effective address comes from the metadata record anyway.
-                for (id, place) in &mut to.places {
-                    if let Some(known) = members.place(*id) {
-                        place.clone_from(known);
+                for (id, location) in &mut to.locations {
+                    if let Some(known) = members.location(*id) {
+                        location.clone_from(known);
                     }
                 }
                 self.0.raft.change_members(&members, to).await
@@ -122,13 +122,13 @@ impl Replica {
     }
 
     /// Returns the reason, if any, that this replica's [`AcceptPolicy`] rejects a request.
-    fn refusal(&self, from: ReplicaId, request: &Request) -> Option<&'static str> {
-        let Intake { entries, snapshots } = *self.0.intake.lock();
+    fn policy_rejection(&self, from: ReplicaId, request: &Request) -> Option<&'static str> {
+        let AcceptPolicy { entries, snapshots } = *self.0.accept_policy.lock();
         match (snapshots, request) {
-            (Snapshots::None, Request::Snapshot { .. }) => {
+            (SnapshotSources::None, Request::Snapshot { .. }) => {
                 Some("the replica is quarantined and cannot be replaced now")
             }
-            (Snapshots::Of(source), Request::Snapshot { .. }) if source != from => {
+            (SnapshotSources::Only(source), Request::Snapshot { .. }) if source != from => {
                 Some("the replica is waiting for a snapshot from another node")
             }
             (_, Request::Append(request) | Request::Stream { request, .. })
@@ -141,7 +141,7 @@ impl Replica {
     }
 
     /// Checks a request's route and sending node. Returns the reason if the request must not reach Raft.
-    fn misroute(&self, node: Option<NodeId>, route: Route) -> Option<String> {
+    fn route_error(&self, node: Option<NodeId>, route: Route) -> Option<String> {
         let own = self.0.route;
         if route.cluster != own.cluster {
             // FORM-2
@@ -155,18 +155,18 @@ impl Replica {
             return Some(format!("the sender claims to be replica {}, which is on the receiving node", route.from));
         }
         let members = self.0.raft.members();
-        let lives = members.place(route.from).map(|place| place.node);
-        match (lives, node) {
+        let known_node = members.location(route.from).map(|location| location.node);
+        match (known_node, node) {
             // Unknown senders are accepted, because a newer configuration may have added them.
-            (Some(lives), Some(node)) if lives != node => {
-                Some(format!("replica {} is on {lives}, not on {node}", route.from))
+            (Some(known_node), Some(node)) if known_node != node => {
+                Some(format!("replica {} is on {known_node}, not on {node}", route.from))
             }
             _ => None,
         }
     }
 
     fn respond(&self, addr: &str, route: Route, call: u64, response: Response) {
-        let route = route.back();
+        let route = route.reversed();
         self.0.rpc.send(addr, &Frame::Response { route, call, response });
     }
 
@@ -177,15 +177,15 @@ impl Replica {
             Request::Vote(request) => raft.vote(&request).await.map(Response::Vote),
             Request::FastVote(mut request) => {
                 // This voter honours the lease unless it has its own evidence that the leader is down.
-                let known = raft.leadership();
-                let gone = |leader| self.confirms_leader_gone(leader, known.term);
-                request.past_lease = known.leader.is_some_and(gone);
+                let leadership = raft.leadership();
+                let is_down = |leader| self.confirms_leader_down(leader, leadership.term);
+                request.ignore_lease = leadership.leader.is_some_and(is_down);
                 raft.vote(&request).await.map(Response::Vote)
             }
-            Request::LeaderGone { leader, term } => {
-                let (last, name) = self.claim();
-                Ok(Response::LeaderGone {
-                    confirmed: self.confirms_leader_gone(leader, term),
+            Request::LeaderDown { leader, term } => {
+                let (last, name) = self.rank_inputs();
+                Ok(Response::LeaderDown {
+                    confirmed: self.confirms_leader_down(leader, term),
                     // Omitting the last entry gives this replica the lowest rank.
                     last: last.filter(|_| self.candidacy() != Candidacy::No),
                     fit: self.candidacy() == Candidacy::Yes,
@@ -197,19 +197,19 @@ impl Replica {
                 if let Some(node) = raft.leader_node().filter(|_| to == self.id()) {
                     self.election_cause().set_campaign(Cause::HandOver(node));
                 }
-                let taken = raft.take_leadership(&from, to, last).await;
-                taken.map(Response::Transfer)
+                let result = raft.handle_transfer(&from, to, last).await;
+                result.map(Response::Transfer)
             }
             Request::Snapshot { install, number, chunk, finish } => {
-                self.take_snapshot(install, number, chunk, finish).await
+                self.handle_snapshot_chunk(install, number, chunk, finish).await
             }
             Request::Stream { .. } | Request::Progress { .. } => Err("the request is only valid on an append stream".into()),
-            Request::Members { since, to } => self.change_members(since, to).await.map(|()| Response::Taken),
+            Request::Members { since, to } => self.change_members(since, to).await.map(|()| Response::Accepted),
             Request::Chain(_) | Request::Attest(_) => Err("not a Raft request".into()),
         }
     }
 
-    async fn take_snapshot(
+    async fn handle_snapshot_chunk(
         &self,
         install: RandomId,
         number: u64,
@@ -218,27 +218,27 @@ impl Replica {
     ) -> Result<Response, String> {
         // The first chunk of a snapshot replaces any unfinished snapshot in storaged. Raft panics if a complete
         // snapshot is replaced before it is installed.
-        let _one = if number == 0 || finish.is_some() { Some(self.0.installing.lock().await) } else { None };
+        let _guard = if number == 0 || finish.is_some() { Some(self.0.installing.lock().await) } else { None };
         if let Some((vote, meta)) = &finish {
             let committed = self.status().committed;
-            if let Some(why) = contradiction(vote, meta.last_applied, committed) {
-                return Err(format!("invalid snapshot: {why}"));
+            if let Some(reason) = snapshot_inconsistency(vote, meta.last_applied, committed) {
+                return Err(format!("invalid snapshot: {reason}"));
             }
         }
         // The last chunk is resent if its response was lost. Skip the write and let Raft confirm the installation
         // again.
         let is_installed = finish.as_ref().is_some_and(|(_, meta)| self.status().committed >= meta.last_applied);
         if !is_installed {
-            self.take_part(install, number, chunk).await?;
+            self.write_chunk(install, number, chunk).await?;
         }
         let Some((vote, meta)) = finish else {
-            return Ok(Response::Taken);
+            return Ok(Response::Accepted);
         };
         let installed = self.0.raft.install_snapshot(&vote, install, &meta).await;
         installed.map(Response::Installed)
     }
 
-    async fn take_part(&self, install: RandomId, number: u64, chunk: SnapshotChunk) -> Result<(), String> {
+    async fn write_chunk(&self, install: RandomId, number: u64, chunk: SnapshotChunk) -> Result<(), String> {
         let group = self.0.route.group;
         if number == 0 {
             self.storage(StorageRequest::BeginInstall { group, install }).await?;
@@ -248,14 +248,14 @@ impl Replica {
 
     async fn storage(&self, request: StorageRequest) -> Result<(), String> {
         match self.0.storage_session.request(request).await {
-            StorageAnswer::Done => Ok(()),
-            StorageAnswer::Failed { message } => Err(message),
+            StorageResponse::Done => Ok(()),
+            StorageResponse::Failed { message } => Err(message),
             other => Err(format!("unexpected response from storaged: {other:?}")),
         }
     }
 
     /// Handles a streamed append. Sequence number 0 opens a new stream.
-    fn take_append(
+    fn handle_stream_append(
         &self,
         addr: &str,
         route: Route,
@@ -274,11 +274,11 @@ impl Replica {
             let incoming = IncomingStream::open(stream, &self.0.raft, &self.0.link, numbered, respond);
             streams.insert(route.from, incoming);
         }
-        let taken = streams
+        let accepted = streams
             .get_mut(&route.from)
             .filter(|open| open.id() == stream)
-            .is_some_and(|open| open.take(sequence, request));
-        if !taken {
+            .is_some_and(|open| open.enqueue(sequence, request));
+        if !accepted {
             // The request follows a gap, is a duplicate, or belongs to a stream from the previous run of this process.
             if known == Some(stream) {
                 streams.remove(&route.from);
@@ -289,7 +289,7 @@ impl Replica {
     }
 
     /// Returns the response to `Progress`, and closes the stream if a request was lost.
-    fn progress_of(&self, from: ReplicaId, stream: u64, sent: u64) -> Response {
+    fn handle_progress(&self, from: ReplicaId, stream: u64, sent: u64) -> Response {
         let mut streams = self.0.streams.lock();
         let known = streams.get(&from).filter(|open| open.id() == stream);
         let Some(open) = known else {
@@ -303,7 +303,7 @@ impl Replica {
 }
 
 fn broken() -> Response {
-    Response::Refused("the stream is broken".into())
+    Response::Rejected("the stream is broken".into())
 }
 
 #[cfg(test)]
@@ -319,7 +319,7 @@ mod tests {
     }
 
     /// Returns a request with an empty snapshot chunk.
-    fn part(install: u64, number: u64, finish: Option<(Vote, SnapshotMeta)>) -> Request {
+    fn chunk_request(install: u64, number: u64, finish: Option<(Vote, SnapshotMeta)>) -> Request {
         Request::Snapshot {
             install: RandomId(install.into()),
             number,
@@ -346,7 +346,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_claim_in_a_fast_election_depends_on_the_candidacy() {
+    async fn fast_election_rank_depends_on_candidacy() {
         let follower = Follower::start().await;
         let replica = &follower.replica;
         for (candidacy, last, fits) in
@@ -354,17 +354,17 @@ mod tests {
         {
             replica.set_candidacy(candidacy);
             let (leader, term) = (ReplicaId(1), END.term);
-            let response = replica.serve(Request::LeaderGone { leader, term }).await;
-            let Ok(Response::LeaderGone { last: claim, fit, .. }) = response else { panic!("{response:?}") };
-            assert_eq!((claim, fit), (last, fits), "{candidacy:?}");
+            let response = replica.serve(Request::LeaderDown { leader, term }).await;
+            let Ok(Response::LeaderDown { last: reported_last, fit, .. }) = response else { panic!("{response:?}") };
+            assert_eq!((reported_last, fit), (last, fits), "{candidacy:?}");
         }
     }
 
     #[test]
-    fn no_snapshot_is_later_than_its_leader_or_contradicts_what_is_committed() {
+    fn snapshot_must_be_consistent_with_leader_term_and_committed_entry() {
         let at = |term, index| Some(LogPosition { term, index });
         let leader = testing::leaders_vote(3, ReplicaId(1));
-        for (last, committed, sound) in [
+        for (last, committed, valid) in [
             (at(3, 9), at(2, 5), true),
             (at(2, 5), at(2, 5), true),
             // A stale snapshot, which Raft itself rejects.
@@ -376,15 +376,15 @@ mod tests {
             (at(3, 5), at(2, 5), false),
             (at(3, 4), at(2, 5), false),
         ] {
-            let found = contradiction(&leader, last, committed);
-            assert_eq!(found.is_none(), sound, "{last:?} {committed:?} {found:?}");
+            let found = snapshot_inconsistency(&leader, last, committed);
+            assert_eq!(found.is_none(), valid, "{last:?} {committed:?} {found:?}");
         }
         let candidate = VoteRequest::campaign(3, ReplicaId(1), None).vote;
-        assert!(contradiction(&candidate, at(3, 9), None).is_some());
+        assert!(snapshot_inconsistency(&candidate, at(3, 9), None).is_some());
     }
 
     #[tokio::test]
-    async fn a_snapshot_that_no_leader_can_have_is_refused() {
+    async fn inconsistent_snapshot_is_rejected() {
         let follower = Follower::start().await;
         follower.wait_for_leader().await;
         let meta = SnapshotMeta {
@@ -393,14 +393,14 @@ mod tests {
         };
         let leader = InitialCluster::replica(FIRST_DATA_GROUP, LEADER);
         let vote = testing::leaders_vote(END.term, leader);
-        let whole = part(7, 0, Some((vote, meta)));
-        let why = follower.replica.serve(whole).await.unwrap_err();
-        assert!(why.contains("its term is later than the leader's term"), "{why}");
-        assert_eq!(follower.replica.status().ended, None);
+        let complete = chunk_request(7, 0, Some((vote, meta)));
+        let reason = follower.replica.serve(complete).await.unwrap_err();
+        assert!(reason.contains("its term is later than the leader's term"), "{reason}");
+        assert_eq!(follower.replica.status().stopped, None);
     }
 
     /// Returns the vote and metadata for the last chunk of a snapshot that is ahead of the follower's log.
-    fn end_of_newer() -> (Vote, SnapshotMeta) {
+    fn newer_snapshot_finish() -> (Vote, SnapshotMeta) {
         let leader = InitialCluster::replica(FIRST_DATA_GROUP, LEADER);
         let meta = SnapshotMeta {
             last_applied: Some(LogPosition { index: END.index + 1, ..END }),
@@ -411,39 +411,39 @@ mod tests {
 
     /// LIVE-4: a sender whose last chunk times out starts another snapshot while the first is still being written.
     #[tokio::test]
-    async fn the_first_part_of_a_snapshot_waits_until_a_whole_one_is_installed() {
+    async fn first_chunk_waits_until_a_complete_snapshot_is_installed() {
         let follower = Follower::start().await;
         follower.wait_for_leader().await;
         let (replica, storaged) = (&follower.replica, &follower.storaged);
-        let taken = replica.serve(part(1, 0, None)).await;
-        assert!(matches!(taken, Ok(Response::Taken)), "{taken:?}");
-        storaged.lock().holds = Some(is_last_chunk);
+        let result = replica.serve(chunk_request(1, 0, None)).await;
+        assert!(matches!(result, Ok(Response::Accepted)), "{result:?}");
+        storaged.lock().withhold = Some(is_last_chunk);
         let written = async {
             while !storaged.lock().requests.iter().any(is_last_chunk) {
                 tokio::task::yield_now().await;
             }
-            storaged.lock().holds = None;
+            storaged.lock().withhold = None;
         };
-        let whole = replica.serve(part(1, 1, Some(end_of_newer())));
-        let another = replica.serve(part(2, 0, None));
-        let (whole, another, ()) = futures::future::join3(whole, another, written).await;
-        assert!(matches!(whole, Ok(Response::Installed(_))), "{whole:?}");
-        assert!(matches!(another, Ok(Response::Taken)), "{another:?}");
-        assert_eq!(replica.status().ended, None);
+        let complete = replica.serve(chunk_request(1, 1, Some(newer_snapshot_finish())));
+        let another = replica.serve(chunk_request(2, 0, None));
+        let (complete, another, ()) = futures::future::join3(complete, another, written).await;
+        assert!(matches!(complete, Ok(Response::Installed(_))), "{complete:?}");
+        assert!(matches!(another, Ok(Response::Accepted)), "{another:?}");
+        assert_eq!(replica.status().stopped, None);
         let requests = storaged.lock().requests.clone();
         let finished = requests.iter().rposition(|request| matches!(request, StorageRequest::FinishInstall { .. }));
-        let begun = requests.iter().rposition(|request| matches!(request, StorageRequest::BeginInstall { .. }));
-        assert!(finished.is_some() && finished < begun, "{requests:?}");
+        let started = requests.iter().rposition(|request| matches!(request, StorageRequest::BeginInstall { .. }));
+        assert!(finished.is_some() && finished < started, "{requests:?}");
     }
 
     #[tokio::test]
-    async fn the_last_part_of_a_snapshot_may_come_again() {
+    async fn last_snapshot_chunk_can_be_retried() {
         let follower = Follower::start().await;
         follower.wait_for_leader().await;
         for attempt in 0..3 {
-            let whole = part(1, 0, Some(end_of_newer()));
-            let answer = follower.replica.serve(whole).await;
-            assert!(matches!(answer, Ok(Response::Installed(_))), "{attempt}: {answer:?}");
+            let complete = chunk_request(1, 0, Some(newer_snapshot_finish()));
+            let response = follower.replica.serve(complete).await;
+            assert!(matches!(response, Ok(Response::Installed(_))), "{attempt}: {response:?}");
         }
         let requests = follower.storaged.lock().requests.clone();
         let written = requests.iter().filter(|request| matches!(request, StorageRequest::BeginInstall { .. }));

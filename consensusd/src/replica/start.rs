@@ -1,7 +1,7 @@
 //! Starts a replica from the state that storaged recovered. This is the only way to start a replica.
 
 use crate::members::{InitialCluster, Member};
-use crate::messages::raft::{Membership, Place};
+use crate::messages::raft::{Membership, ReplicaLocation};
 use crate::raft::catch_up::CatchingUp;
 use crate::raft::last_contact::Contact;
 use crate::raft::log_store::LogStore;
@@ -16,7 +16,7 @@ use crate::storage::session::StorageSession;
 use mareedb_config::Config;
 use mareedb_ipc::wire::lasting::command::{Command, PARTITION_LEVEL, Stamp, encode_command};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
-use mareedb_ipc::wire::storage::{ReplicaState, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{
     FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Revision, Vote, encode,
 };
@@ -41,7 +41,7 @@ pub struct Start {
     pub formed: InitialCluster,
     /// Whether this node is an initial member and may initialise a log (MEM-7). A node that was added later receives
     /// its logs from the other members.
-    pub first_member: bool,
+    pub is_initial_member: bool,
     /// Whether this node continues as the only member because a majority is lost (REC-2).
     pub recovers: bool,
     /// The cluster's format level, as saved on this node.
@@ -53,7 +53,7 @@ pub struct Start {
     /// The generation of the log ring, as reported by storaged.
     pub generation: RandomId,
     /// Whether the recovered state can be trusted. This is `false` after an I/O error or a storage error in this group.
-    pub sound: bool,
+    pub is_state_trusted: bool,
     /// This node's configuration.
     pub config: Config,
     /// The log channel.
@@ -92,11 +92,11 @@ pub struct Started {
 /// The log is complete if the vote was written through the ring that is still in use. That ring holds everything that
 /// was not yet durable, and storaged persists it before reporting the state. `local_generation` and
 /// `storage_generation` are the ring's generation as seen by this process and by storaged.
-pub fn is_clean(state: &ReplicaState, here: RandomId, there: RandomId, sound: bool) -> bool {
+pub fn is_clean(state: &ReplicaState, local_generation: RandomId, storage_generation: RandomId, is_state_trusted: bool) -> bool {
     if failpoint(Failpoint::RestoreAlways) {
         return true;
     }
-    sound && here == there && state.vote.is_some_and(|(_, operation)| operation.generation == here)
+    is_state_trusted && local_generation == storage_generation && state.vote.is_some_and(|(_, operation)| operation.generation == local_generation)
 }
 
 /// Returns the leadership that Raft restores from `state`, provided that it is `clean`.
@@ -117,8 +117,8 @@ pub fn has_no_log(state: &ReplicaState) -> bool {
 /// FORM-3: writes the first entry of an empty log. The entry is identical on all members, so any majority can elect a
 /// leader. The Raft library's `initialize` is not used, because it rejects a replica that has voted and makes every
 /// member campaign immediately.
-async fn begin_log(start: &Start) {
-    let membership = Membership::of_voters(places(&start.formed, start.group));
+async fn initialize_log(start: &Start) {
+    let membership = Membership::from_voters(initial_locations(&start.formed, start.group));
     let first = LogEntry { position: FIRST, body: EntryBody::Membership(encode(&membership).into()) };
     let append = ToStorage::Append { group: start.group, entries: vec![first] };
     start.link.send_durably(&append).await;
@@ -126,21 +126,21 @@ async fn begin_log(start: &Start) {
 
 /// REC-2: makes this replica the group's only member by appending a membership entry. Entries that only other replicas
 /// acknowledged are lost. Every entry in the local log becomes committed, whether or not it was before.
-async fn go_on_alone(start: &Start, state: &mut ReplicaState) -> Result<(), String> {
+async fn force_single_member(start: &Start, state: &mut ReplicaState) -> Result<(), String> {
     let last = state.last.or(state.applied.last_applied);
     let last = last.ok_or("the replica has no data to recover from")?;
     // Use a term in which this replica has not voted, so that it can vote for itself.
     let term = state.vote.map_or(0, |(vote, _)| vote.term).max(last.term) + 1;
     let vote = Vote { term, voted_for: Some(state.replica), committed: false };
 
-    let own = places(&start.formed, start.group).into_values().filter(|place| place.node == start.me);
-    let own = own.map(|place| (state.replica, place)).collect();
-    let mut bodies = vec![EntryBody::Membership(encode(&Membership::of_voters(own)).into())];
+    let own = initial_locations(&start.formed, start.group).into_values().filter(|location| location.node == start.me);
+    let own = own.map(|location| (state.replica, location)).collect();
+    let mut bodies = vec![EntryBody::Membership(encode(&Membership::from_voters(own)).into())];
     if start.level >= PARTITION_LEVEL {
         // LEASE-5: revisions that are ahead of the wall clock increase by one, so the lost nodes may already have
         // issued the next ones.
         let stamp = Stamp { revision: Revision(0), elapsed_ms: 0 };
-        bodies.push(EntryBody::Normal(stamp.on(&encode_command(&Command::Advance { to: Revision(0) }))));
+        bodies.push(EntryBody::Normal(stamp.prepend_to(&encode_command(&Command::Advance { to: Revision(0) }))));
     }
     let position = LogPosition { term, index: last.index + bodies.len() as u64 };
     let entries = (last.index + 1..)
@@ -186,8 +186,8 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
         ));
     }
     if let Some(parent) = start.parent.filter(|_| has_no_log(&state)) {
-        match start.link.request(StorageRequest::Cut { group: start.group, parent }).await {
-            StorageAnswer::Snapshot(meta) => {
+        match start.link.request(StorageRequest::CloneFromParent { group: start.group, parent }).await {
+            StorageResponse::Snapshot(meta) => {
                 (state.purged, state.last) = (meta.last_applied, meta.last_applied);
                 (state.applied, state.persisted) = (meta.clone(), meta);
             }
@@ -197,27 +197,27 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
     let is_first_group = start.group <= FIRST_DATA_GROUP && own == InitialCluster::replica(start.group, start.me);
     let new = has_no_log(&state)
         && is_first_group
-        && (start.first_member || failpoint(Failpoint::JoinerBegins))
+        && (start.is_initial_member || failpoint(Failpoint::JoinerBegins))
         && (start.founder || !failpoint(Failpoint::FounderBegins));
     if new {
-        begin_log(&start).await;
+        initialize_log(&start).await;
         state.last = Some(FIRST);
     }
     if start.recovers {
-        go_on_alone(&start, &mut state).await?;
+        force_single_member(&start, &mut state).await?;
     }
-    let here = start.link.generation();
-    let clean = !fresh && !start.recovers && is_clean(&state, here, start.generation, start.sound);
+    let local_generation = start.link.generation();
+    let clean = !fresh && !start.recovers && is_clean(&state, local_generation, start.generation, start.is_state_trusted);
     let restored = restored(&state, clean);
     let cache = usize::try_from(start.config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX);
     let peer = start.rpc.message_max();
-    let log = LogStore::recovered(start.link.clone(), &state, cache, peer).within_limit_of(start.rpc.clone());
+    let log = LogStore::recovered(start.link.clone(), &state, cache, peer).with_command_limit(start.rpc.clone());
     let storage_session = StorageSession::new(start.link.clone());
     let machine =
         StateMachine::recovered(storage_session.clone(), start.group, state.applied.clone(), log.timeline().clone());
     let catching_up = CatchingUp::default();
-    let patience = Duration::from_millis(start.config.cluster.election_timeout_min_ms);
-    let contact = Contact::new(own, patience);
+    let timeout = Duration::from_millis(start.config.cluster.election_timeout_min_ms);
+    let contact = Contact::new(own, timeout);
     let network = Factory {
         rpc: start.rpc.clone(),
         link: start.link.clone(),
@@ -247,17 +247,17 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
     })
 }
 
-fn places(formed: &InitialCluster, group: GroupId) -> BTreeMap<ReplicaId, Place> {
-    let on = |member: &Member| {
-        let place = Place {
+fn initial_locations(formed: &InitialCluster, group: GroupId) -> BTreeMap<ReplicaId, ReplicaLocation> {
+    let to_location = |member: &Member| {
+        let location = ReplicaLocation {
             node: member.id,
-            name: member.facts.name.clone(),
-            addr: member.facts.addr.clone(),
-            rest_addr: member.facts.rest_addr.clone(),
+            name: member.info.name.clone(),
+            addr: member.info.addr.clone(),
+            rest_addr: member.info.rest_addr.clone(),
         };
-        (InitialCluster::replica(group, member.id), place)
+        (InitialCluster::replica(group, member.id), location)
     };
-    formed.members.iter().map(on).collect()
+    formed.members.iter().map(to_location).collect()
 }
 
 #[cfg(test)]
@@ -269,9 +269,9 @@ mod tests {
 
     /// FORM-3: in release 0.1, only the founder initially had a log, and the founder may have been lost since.
     #[tokio::test]
-    async fn a_replica_that_has_voted_and_has_no_log_begins_one() {
+    async fn replica_with_a_vote_but_no_log_initializes_one() {
         let replica = |node| InitialCluster::replica(FIRST_DATA_GROUP, node);
-        let mut state = empty_replica(FIRST_DATA_GROUP, replica(ME), KeyRange::whole());
+        let mut state = empty_replica(FIRST_DATA_GROUP, replica(ME), KeyRange::full());
         let vote = Vote { term: 1, voted_for: Some(replica(LEADER)), committed: false };
         let generation = RandomId(1);
         let position = 1;
@@ -290,20 +290,20 @@ mod tests {
             let times = &mut start.config.cluster;
             (times.heartbeat_ms, times.election_timeout_min_ms, times.election_timeout_max_ms) = (20, 150, 300);
         };
-        let began = rt::now();
+        let started = rt::now();
         let mut follower =
-            Follower::start_with(empty_replica(FIRST_DATA_GROUP, replica, KeyRange::whole()), quick).await;
+            Follower::start_with(empty_replica(FIRST_DATA_GROUP, replica, KeyRange::full()), quick).await;
         let campaigns = async { while follower.sent_requests().await.is_empty() {} };
         assert!(rt::timeout(Duration::from_secs(60), campaigns).await.is_ok());
-        assert!(rt::now() - began >= Duration::from_millis(600));
+        assert!(rt::now() - started >= Duration::from_millis(600));
     }
 
     /// MEM-7: otherwise the added node would form a quorum by itself.
     #[tokio::test]
-    async fn a_node_that_was_added_begins_no_log() {
+    async fn added_node_does_not_initialize_a_log() {
         let replica = InitialCluster::replica(FIRST_DATA_GROUP, ME);
-        let state = empty_replica(FIRST_DATA_GROUP, replica, KeyRange::whole());
-        let follower = Follower::start_with(state, |start| start.first_member = false).await;
+        let state = empty_replica(FIRST_DATA_GROUP, replica, KeyRange::full());
+        let follower = Follower::start_with(state, |start| start.is_initial_member = false).await;
         assert!(follower.storaged.lock().log.is_empty());
         let status = follower.replica.status();
         assert!(status.members.voters().is_empty() && status.last.is_none());
@@ -312,22 +312,22 @@ mod tests {
     /// RAFT-3
     #[test]
     fn leadership_is_restored_only_over_the_link_that_carried_the_vote() {
-        let (here, other) = (RandomId(1), RandomId(2));
-        let mut state = empty_replica(GroupId(1), ReplicaId(7), KeyRange::whole());
-        assert!(!is_clean(&state, here, here, true), "no vote");
+        let (local_generation, other) = (RandomId(1), RandomId(2));
+        let mut state = empty_replica(GroupId(1), ReplicaId(7), KeyRange::full());
+        assert!(!is_clean(&state, local_generation, local_generation, true), "no vote");
         let mut vote = Vote { term: 3, voted_for: Some(ReplicaId(7)), committed: true };
         let id = |generation| OperationId { generation, position: 9 };
         state.last = Some(LogPosition { term: 3, index: 5 });
-        state.vote = Some((vote, id(here)));
-        assert!(is_clean(&state, here, here, true));
-        assert!(!is_clean(&state, here, here, false), "an I/O error");
+        state.vote = Some((vote, id(local_generation)));
+        assert!(is_clean(&state, local_generation, local_generation, true));
+        assert!(!is_clean(&state, local_generation, local_generation, false), "an I/O error");
         assert!(!is_clean(&state, other, other, true), "a replaced link");
-        assert!(!is_clean(&state, here, other, true), "the generations differ");
+        assert!(!is_clean(&state, local_generation, other, true), "the generations differ");
         assert_eq!(restored(&state, false), None);
-        let whole = Restored { term: 3, last: 5 };
-        assert_eq!(restored(&state, true), Some(whole));
+        let expected = Restored { term: 3, last: 5 };
+        assert_eq!(restored(&state, true), Some(expected));
         vote.voted_for = Some(ReplicaId(8));
-        state.vote = Some((vote, id(here)));
+        state.vote = Some((vote, id(local_generation)));
         assert_eq!(restored(&state, true), None, "a follower");
     }
 }

@@ -9,7 +9,7 @@ use std::time::{Duration, Instant};
 
 /// The number of slowest write batches tracked per minute. This is twice as many as gatewayd retains, because gatewayd
 /// has two lists.
-const A_MINUTE_MAX: usize = 20;
+const SLOWEST_PER_MINUTE: usize = 20;
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Identifies the slowest writes of each minute. Writes that completed all steps in the same batch count once.
@@ -18,27 +18,27 @@ pub struct Slowest(Mutex<Minute>);
 
 #[derive(Default)]
 struct Minute {
-    began: Option<Instant>,
+    started: Option<Instant>,
     /// The longest durations so far, in ascending order.
-    took: Vec<Duration>,
+    durations: Vec<Duration>,
 }
 
 impl Slowest {
-    fn takes(&self, now: Instant, took: Duration) -> bool {
+    fn try_insert(&self, now: Instant, elapsed: Duration) -> bool {
         let mut minute = self.0.lock();
-        let is_over = |began| now.saturating_duration_since(began) >= MINUTE;
-        if minute.began.is_none_or(is_over) {
-            minute.began = Some(now);
-            minute.took.clear();
+        let is_over = |started| now.saturating_duration_since(started) >= MINUTE;
+        if minute.started.is_none_or(is_over) {
+            minute.started = Some(now);
+            minute.durations.clear();
         }
-        if minute.took.len() == A_MINUTE_MAX {
-            if minute.took[0] >= took {
+        if minute.durations.len() == SLOWEST_PER_MINUTE {
+            if minute.durations[0] >= elapsed {
                 return false;
             }
-            minute.took.remove(0);
+            minute.durations.remove(0);
         }
-        let at = minute.took.partition_point(|other| *other < took);
-        minute.took.insert(at, took);
+        let at = minute.durations.partition_point(|other| *other < elapsed);
+        minute.durations.insert(at, elapsed);
         true
     }
 }
@@ -49,26 +49,26 @@ fn micros(from: Instant, until: Instant) -> u32 {
 }
 
 /// Looks up the step durations of writes that were proposed together. Writes must be looked up in log order.
-pub struct StepsFinder {
+pub struct WriteTracer {
     raft: Raft,
     slowest: Arc<Slowest>,
     /// The times of the previous write, which also apply to the rest of its batch, and the disk times if it was slow.
     last: Option<(Times, Vec<DiskTime>)>,
 }
 
-impl StepsFinder {
+impl WriteTracer {
     /// Creates a tracer for writes to the given group.
-    pub fn new(raft: Raft, slowest: Arc<Slowest>) -> StepsFinder {
-        StepsFinder { raft, slowest, last: None }
+    pub fn new(raft: Raft, slowest: Arc<Slowest>) -> WriteTracer {
+        WriteTracer { raft, slowest, last: None }
     }
 
     /// Returns the step durations of an applied write, or `None` if any is unknown. `arrived` is when this process
     /// received the write.
-    pub fn of(&mut self, index: u64, arrived: Instant) -> Option<WriteSteps> {
+    pub fn trace(&mut self, index: u64, arrived: Instant) -> Option<WriteSteps> {
         if self.last.as_ref().is_none_or(|(times, _)| times.upto < index) {
             let times = self.raft.timeline().times(index)?;
-            let took = times.applied.saturating_duration_since(arrived);
-            let disks = if self.slowest.takes(times.applied, took) { self.disks(index, &times) } else { Vec::new() };
+            let elapsed = times.applied.saturating_duration_since(arrived);
+            let disks = if self.slowest.try_insert(times.applied, elapsed) { self.disks(index, &times) } else { Vec::new() };
             self.last = Some((times, disks));
         }
         let (times, disks) = self.last.as_ref()?;
@@ -82,9 +82,9 @@ impl StepsFinder {
 
     fn disks(&self, index: u64, times: &Times) -> Vec<DiskTime> {
         let members = self.raft.members();
-        let disks = self.raft.disks(index, times.committed);
+        let disks = self.raft.persisted_by(index, times.committed);
         let disk =
-            |(replica, at)| Some(DiskTime { node: members.place(replica)?.node, took_us: micros(times.logged, at) });
+            |(replica, at)| Some(DiskTime { node: members.location(replica)?.node, took_us: micros(times.logged, at) });
         disks.into_iter().filter_map(disk).collect()
     }
 }
@@ -95,16 +95,16 @@ mod tests {
     use crate::rt;
 
     #[test]
-    fn the_slowest_of_each_minute_are_told_apart() {
+    fn slowest_writes_of_each_minute_are_identified() {
         let slowest = Slowest::default();
-        let began = rt::now();
+        let started = rt::now();
         let ms = Duration::from_millis;
-        for took in 1..=20 {
-            assert!(slowest.takes(began, ms(took)));
+        for elapsed in 1..=20 {
+            assert!(slowest.try_insert(started, ms(elapsed)));
         }
-        assert!(!slowest.takes(began, ms(1)), "not slower than any tracked write");
-        assert!(slowest.takes(began, ms(2)));
-        assert!(!slowest.takes(began, ms(2)), "ties with the fastest tracked writes");
-        assert!(slowest.takes(began + MINUTE, ms(1)), "a new minute has started");
+        assert!(!slowest.try_insert(started, ms(1)), "not slower than any tracked write");
+        assert!(slowest.try_insert(started, ms(2)));
+        assert!(!slowest.try_insert(started, ms(2)), "ties with the fastest tracked writes");
+        assert!(slowest.try_insert(started + MINUTE, ms(1)), "a new minute has started");
     }
 }

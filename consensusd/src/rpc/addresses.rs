@@ -1,7 +1,7 @@
 //! The current addresses of the members. Nodes can move, whereas a group's membership records the address that a node
 //! had when it was added.
 
-use crate::messages::raft::Place;
+use crate::messages::raft::ReplicaLocation;
 use mareedb_ipc::wire::NodeId;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
@@ -36,7 +36,7 @@ impl Addresses {
     }
 
     /// Returns the address of the node that holds a replica.
-    pub fn of(&self, place: &Place) -> String {
-        self.get(place.node).unwrap_or_else(|| place.addr.clone())
+    pub fn resolve(&self, location: &ReplicaLocation) -> String {
+        self.get(location.node).unwrap_or_else(|| location.addr.clone())
     }
 }

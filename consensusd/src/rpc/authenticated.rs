@@ -4,7 +4,7 @@ use super::frame::Frame;
 use super::{PeerRpc, RpcError, envelope};
 use crate::bft_types::link_keys::LinkKeys;
 use bytes::Bytes;
-use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::{NodeId, encode};
 use mareedb_trust::hash::{Hash, sha256};
 
@@ -15,26 +15,26 @@ impl PeerRpc {
     }
 
     /// BFT-18: returns whether the MAC proves that `node` sent the encoded frame.
-    pub fn is_from(&self, node: NodeId, frame: &[u8], code: &Hash) -> bool {
+    pub fn is_from(&self, node: NodeId, frame: &[u8], mac: &Hash) -> bool {
         let keys = self.link_keys.lock();
-        keys.as_ref().is_some_and(|keys| keys.is_from(node, frame, code))
+        keys.as_ref().is_some_and(|keys| keys.is_from(node, frame, mac))
     }
 
     /// Sends an authenticated frame to the given members. The frame is encoded and hashed once. If the outbox is full,
     /// the frame is dropped for either all of them or none.
-    pub fn send_to_members(&self, way: Way, nodes: impl Iterator<Item = NodeId>, frame: &Frame) {
-        let places = nodes.filter_map(|node| Some((node, self.addresses.get(node)?)));
-        let _ = self.push_authenticated(way, places.filter(|(_, addr)| !addr.is_empty()), frame);
+    pub fn send_to_members(&self, channel: PeerChannel, nodes: impl Iterator<Item = NodeId>, frame: &Frame) {
+        let targets = nodes.filter_map(|node| Some((node, self.addresses.get(node)?)));
+        let _ = self.push_authenticated(channel, targets.filter(|(_, addr)| !addr.is_empty()), frame);
     }
 
     /// Sends an authenticated frame to a node that is no longer a member.
     pub fn send_to_removed(&self, node: NodeId, addr: &str, frame: &Frame) {
-        let _ = self.push_authenticated(Way::Peer, [(node, addr.to_owned())].into_iter(), frame);
+        let _ = self.push_authenticated(PeerChannel::Peer, [(node, addr.to_owned())].into_iter(), frame);
     }
 
     pub(super) fn push_authenticated(
         &self,
-        way: Way,
+        channel: PeerChannel,
         to: impl Iterator<Item = (NodeId, String)>,
         frame: &Frame,
     ) -> Result<(), RpcError> {
@@ -42,11 +42,11 @@ impl PeerRpc {
         let hash = sha256(&[&frame]);
         let mut is_first = true;
         for (node, addr) in to {
-            let Some(code) = self.link_keys.lock().as_ref().and_then(|keys| keys.code(node, &hash)) else {
+            let Some(mac) = self.link_keys.lock().as_ref().and_then(|keys| keys.mac(node, &hash)) else {
                 continue;
             };
-            let message = envelope(&addr, &Frame::Authenticated { code, frame: frame.clone() });
-            let outbox = self.outbox(if way == Way::Bulk { self.bulk_way(&addr) } else { way });
+            let message = envelope(&addr, &Frame::Authenticated { mac, frame: frame.clone() });
+            let outbox = self.outbox(if channel == PeerChannel::Bulk { self.bulk_channel(&addr) } else { channel });
             if std::mem::take(&mut is_first) {
                 outbox.try_push_encoded(message)?;
             } else {

@@ -16,7 +16,7 @@ pub struct ClockEcho {
     /// The received time, in Unix milliseconds.
     pub wall_ms: u64,
     /// The milliseconds elapsed since the time was received.
-    pub for_ms: u64,
+    pub age_ms: u64,
 }
 
 #[derive(Debug, Default)]
@@ -45,8 +45,8 @@ impl Offsets {
     /// Returns the echo to send to the node at `addr`.
     pub fn echo(&self, addr: &str, now: u64) -> Option<ClockEcho> {
         let (wall_ms, at) = self.0.get(addr)?.time?;
-        let for_ms = now.saturating_sub(at);
-        Some(ClockEcho { wall_ms, for_ms })
+        let age_ms = now.saturating_sub(at);
+        Some(ClockEcho { wall_ms, age_ms })
     }
 
     /// Records the time reported by the node at `addr`, and its echo of this node's time.
@@ -54,7 +54,7 @@ impl Offsets {
         let clock = self.0.entry(addr.to_owned()).or_default();
         clock.time = Some((wall_ms, now));
         if let Some(echo) = echo {
-            let lead = i128::from(echo.wall_ms) + i128::from(echo.for_ms) - i128::from(wall_ms);
+            let lead = i128::from(echo.wall_ms) + i128::from(echo.age_ms) - i128::from(wall_ms);
             let lead = lead.clamp(i64::MIN.into(), i64::MAX.into());
             clock.lead_ms = Some((i64::try_from(lead).unwrap_or(0), now));
         }
@@ -77,7 +77,7 @@ impl Offsets {
     }
 
     /// Compares this node's clock with a majority of the nodes. `others` yields the addresses of all other members.
-    pub fn standing<'a>(&self, others: impl ExactSizeIterator<Item = &'a str>, limit_ms: u64, now: u64) -> ClockState {
+    pub fn status<'a>(&self, others: impl ExactSizeIterator<Item = &'a str>, limit_ms: u64, now: u64) -> ClockState {
         let count = others.len();
         let majority = count.div_ceil(2) + 1;
         let fresh = others
@@ -100,8 +100,8 @@ mod tests {
     use super::ClockState::{Agrees, Ahead, Unknown};
     use super::*;
 
-    fn echo(wall_ms: u64, for_ms: u64) -> Option<ClockEcho> {
-        Some(ClockEcho { wall_ms, for_ms })
+    fn echo(wall_ms: u64, age_ms: u64) -> Option<ClockEcho> {
+        Some(ClockEcho { wall_ms, age_ms })
     }
 
     fn measured(leads: &[(&str, i64)], now: u64) -> Offsets {
@@ -113,12 +113,12 @@ mod tests {
         offsets
     }
 
-    fn standing(offsets: &Offsets, others: &[&str], now: u64) -> ClockState {
-        offsets.standing(others.iter().copied(), 500, now)
+    fn status(offsets: &Offsets, others: &[&str], now: u64) -> ClockState {
+        offsets.status(others.iter().copied(), 500, now)
     }
 
     #[test]
-    fn a_clock_that_is_behind_most_others_is_found_while_they_are_heard() {
+    fn clock_behind_most_others_is_detected_while_readings_are_fresh() {
         let offsets = measured(&[("a", -2_000), ("b", -900), ("c", 0)], 0);
         let is_behind = |limit_ms, now| offsets.is_behind(["a", "b", "c"].into_iter(), 1_000_000 + now, limit_ms, now);
         assert!(is_behind(500, 0) && is_behind(500, 2_000));
@@ -126,36 +126,36 @@ mod tests {
     }
 
     #[test]
-    fn a_clock_that_is_ahead_of_a_majority_is_found() {
+    fn clock_ahead_of_a_majority_is_detected() {
         let both = measured(&[("b", 800), ("c", 700)], 0);
-        assert_eq!(standing(&both, &["b", "c"], 0), Ahead(700));
-        assert_eq!(standing(&both, &["b", "c"], FRESH_MS), Unknown, "the measurements are stale");
+        assert_eq!(status(&both, &["b", "c"], 0), Ahead(700));
+        assert_eq!(status(&both, &["b", "c"], FRESH_MS), Unknown, "the measurements are stale");
         // A majority of three is two, so the clock must be ahead of both other nodes.
         let one = measured(&[("b", 800), ("c", 500)], 0);
-        assert_eq!(standing(&one, &["b", "c"], 0), Agrees);
-        assert_eq!(standing(&measured(&[("b", 800)], 0), &["b", "c"], 0), Unknown);
-        assert_eq!(standing(&measured(&[("b", 80)], 0), &["b", "c"], 0), Agrees);
+        assert_eq!(status(&one, &["b", "c"], 0), Agrees);
+        assert_eq!(status(&measured(&[("b", 800)], 0), &["b", "c"], 0), Unknown);
+        assert_eq!(status(&measured(&[("b", 80)], 0), &["b", "c"], 0), Agrees);
         let five = measured(&[("b", 800), ("c", 700), ("d", 600), ("e", -9_000)], 0);
-        assert_eq!(standing(&five, &["b", "c", "d", "e"], 0), Ahead(600));
+        assert_eq!(status(&five, &["b", "c", "d", "e"], 0), Ahead(600));
         let five = measured(&[("b", 800), ("c", 70), ("d", -600)], 0);
-        assert_eq!(standing(&five, &["b", "c", "d", "e"], 0), Agrees);
+        assert_eq!(status(&five, &["b", "c", "d", "e"], 0), Agrees);
         // Neither one node out of two nor two out of four is a majority.
-        assert_eq!(standing(&measured(&[("b", 800)], 0), &["b"], 0), Agrees);
+        assert_eq!(status(&measured(&[("b", 800)], 0), &["b"], 0), Agrees);
         let four = measured(&[("b", 800), ("c", 700)], 0);
-        assert_eq!(standing(&four, &["b", "c", "d"], 0), Unknown);
-        assert_eq!(standing(&Offsets::default(), &[], 0), Agrees);
+        assert_eq!(status(&four, &["b", "c", "d"], 0), Unknown);
+        assert_eq!(status(&Offsets::default(), &[], 0), Agrees);
     }
 
     #[test]
-    fn a_slow_network_makes_no_clock_look_fast_and_absurd_times_do_no_harm() {
+    fn network_delay_and_extreme_times_cause_no_false_skew() {
         // With equal clocks, an echo that takes 9 s each way shows no offset.
         let mut offsets = Offsets::default();
         offsets.received("b", 1_010_000, echo(1_000_000, 1_000), 18_000);
         assert_eq!(offsets.echo("b", 18_250), echo(1_010_000, 250));
-        assert_eq!(standing(&offsets, &["b", "c"], 18_000), Agrees);
+        assert_eq!(status(&offsets, &["b", "c"], 18_000), Agrees);
         offsets.received("b", 0, echo(u64::MAX, u64::MAX), 1);
         offsets.received("c", u64::MAX, echo(0, 0), 1);
-        assert_eq!(standing(&offsets, &["b", "c"], 1), Agrees);
+        assert_eq!(status(&offsets, &["b", "c"], 1), Agrees);
         assert_eq!(offsets.echo("b", 0), echo(0, 0));
         assert_eq!(offsets.echo("d", 0), None);
     }

@@ -9,7 +9,7 @@
 //! process. A member that has not reported since this node's supervisor started is assumed to use the default settings.
 //! Larger commands wait until it reports.
 
-use mareedb_ipc::{BoardWriter, Gauge};
+use mareedb_ipc::{StatusPageWriter, Gauge};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +22,7 @@ const ASSUMED_BYTES: usize = (2 << 20) + (64 << 10) - OVERHEAD_BYTES;
 /// This node's own limit and the limits reported by the other members.
 pub struct CommandLimit {
     own: usize,
-    board: Option<BoardWriter>,
+    status_page: Option<StatusPageWriter>,
     members: Mutex<Members>,
 }
 
@@ -42,16 +42,16 @@ struct MemberLimit {
 
 /// A command limit and the member that determines it.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Largest {
+pub struct EffectiveLimit {
     /// The maximum command size in bytes.
     pub bytes: usize,
     /// The member with the smallest rings.
-    pub by: By,
+    pub source: LimitSource,
 }
 
 /// The member that determines the command limit.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum By {
+pub enum LimitSource {
     /// This node.
     Own,
     /// The named member, which has reported its limit.
@@ -63,16 +63,16 @@ pub enum By {
 impl CommandLimit {
     /// Creates the limit from the maximum message sizes of this node's rings.
     pub fn new(log_message_max: usize, peer_message_max: usize) -> CommandLimit {
-        let carried = log_message_max.min(peer_message_max);
-        CommandLimit { own: carried.saturating_sub(OVERHEAD_BYTES), board: None, members: Mutex::default() }
+        let message_max = log_message_max.min(peer_message_max);
+        CommandLimit { own: message_max.saturating_sub(OVERHEAD_BYTES), status_page: None, members: Mutex::default() }
     }
 
     /// Loads the limit that the previous run left on the status page, and stores future changes there.
-    pub fn stored_on(self, board: BoardWriter) -> CommandLimit {
-        let inherited = board.reader().get(Gauge::CommandBytes);
+    pub fn stored_on(self, status_page: StatusPageWriter) -> CommandLimit {
+        let inherited = status_page.reader().get(Gauge::CommandBytes);
         let inherited = usize::try_from(inherited).unwrap_or(usize::MAX);
         self.members.lock().inherited = (inherited > 0).then_some(inherited);
-        CommandLimit { board: Some(board), ..self }
+        CommandLimit { status_page: Some(status_page), ..self }
     }
 
     /// Returns the size in bytes of the largest command that fits this node's rings.
@@ -111,22 +111,22 @@ impl CommandLimit {
     }
 
     fn store(&self, members: &Members) {
-        if let Some(board) = &self.board {
+        if let Some(status_page) = &self.status_page {
             // 0 means unknown.
-            let bytes = members.least().map_or(0, |(bytes, _)| bytes.max(1));
-            board.set(Gauge::CommandBytes, bytes as u64);
+            let bytes = members.smallest().map_or(0, |(bytes, _)| bytes.max(1));
+            status_page.set(Gauge::CommandBytes, bytes as u64);
         }
     }
 
     /// Returns the command limit, based on both reported and assumed limits.
-    pub fn largest(&self) -> Largest {
-        self.bounded(self.members.lock().least())
+    pub fn effective(&self) -> EffectiveLimit {
+        self.bounded(self.members.lock().smallest())
     }
 
     /// Returns the limit based on reported values only. A larger command is too large regardless of what the remaining
     /// members report.
-    pub fn largest_reported(&self) -> Largest {
-        self.bounded(self.members.lock().least_reported())
+    pub fn reported(&self) -> EffectiveLimit {
+        self.bounded(self.members.lock().smallest_reported())
     }
 
     /// Returns the block size that this node approves in BFT mode, given the `current` size.
@@ -135,79 +135,79 @@ impl CommandLimit {
     /// value, a report never lowers it below `needed`, the size that this node's requests require.
     pub fn block_bytes(&self, current: usize, needed: usize) -> usize {
         let members = self.members.lock();
-        let reported = members.least_reported().map_or(usize::MAX, |(bytes, _)| bytes);
+        let reported = members.smallest_reported().map_or(usize::MAX, |(bytes, _)| bytes);
         let is_known = members.all.is_some() && members.unreported().is_none();
         let wanted = if is_known { reported } else { reported.min(current) };
         wanted.max(needed.min(current)).min(self.own)
     }
 
-    fn bounded(&self, least: Option<(usize, Other<'_>)>) -> Largest {
-        match least {
-            Some((bytes, other)) if bytes < self.own => Largest { bytes, by: other.to_owned() },
-            _ => Largest { bytes: self.own, by: By::Own },
+    fn bounded(&self, smallest: Option<(usize, LimitSourceRef<'_>)>) -> EffectiveLimit {
+        match smallest {
+            Some((bytes, other)) if bytes < self.own => EffectiveLimit { bytes, source: other.to_owned() },
+            _ => EffectiveLimit { bytes: self.own, source: LimitSource::Own },
         }
     }
 }
 
 /// A borrowed [`LimitSource`] that refers to another member.
-enum Other<'a> {
+enum LimitSourceRef<'a> {
     Member(&'a str),
     Unreported(Option<&'a str>),
 }
 
-impl Other<'_> {
-    fn to_owned(&self) -> By {
+impl LimitSourceRef<'_> {
+    fn to_owned(&self) -> LimitSource {
         match self {
-            Other::Member(name) => By::Member((*name).to_owned()),
-            Other::Unreported(addr) => By::Unreported(addr.map(str::to_owned)),
+            LimitSourceRef::Member(name) => LimitSource::Member((*name).to_owned()),
+            LimitSourceRef::Unreported(addr) => LimitSource::Unreported(addr.map(str::to_owned)),
         }
     }
 }
 
 impl Members {
     /// Returns the smallest reported or assumed limit, or `None` if no member is known.
-    fn least(&self) -> Option<(usize, Other<'_>)> {
-        let both = self.least_reported().into_iter().chain(self.unreported());
+    fn smallest(&self) -> Option<(usize, LimitSourceRef<'_>)> {
+        let both = self.smallest_reported().into_iter().chain(self.unreported());
         both.min_by_key(|(bytes, _)| *bytes)
     }
 
-    fn least_reported(&self) -> Option<(usize, Other<'_>)> {
+    fn smallest_reported(&self) -> Option<(usize, LimitSourceRef<'_>)> {
         let reported = self.reported.values();
-        reported.map(|limit| (limit.bytes, Other::Member(&limit.name))).min_by_key(|(bytes, _)| *bytes)
+        reported.map(|limit| (limit.bytes, LimitSourceRef::Member(&limit.name))).min_by_key(|(bytes, _)| *bytes)
     }
 
-    fn unreported(&self) -> Option<(usize, Other<'_>)> {
+    fn unreported(&self) -> Option<(usize, LimitSourceRef<'_>)> {
         let Some(all) = &self.all else {
             // Nothing is replicated yet.
-            return Some((self.inherited?, Other::Unreported(None)));
+            return Some((self.inherited?, LimitSourceRef::Unreported(None)));
         };
         let addr = all.iter().find(|addr| !self.reported.contains_key(*addr))?;
         let bytes = self.inherited.unwrap_or(ASSUMED_BYTES);
-        Some((bytes, Other::Unreported(Some(addr))))
+        Some((bytes, LimitSourceRef::Unreported(Some(addr))))
     }
 }
 
-impl Largest {
+impl EffectiveLimit {
     /// Returns the error message for a command of `bytes` bytes, or `None` if it is within the limit.
-    pub fn refusal(&self, bytes: usize) -> Option<String> {
+    pub fn rejection_reason(&self, bytes: usize) -> Option<String> {
         if bytes <= self.bytes {
             return None;
         }
-        let most = self.bytes;
-        let who = match &self.by {
-            By::Own => "this node".into(),
-            By::Member(name) => format!("member '{name}'"),
-            By::Unreported(addr) => {
+        let max = self.bytes;
+        let member = match &self.source {
+            LimitSource::Own => "this node".into(),
+            LimitSource::Member(name) => format!("member '{name}'"),
+            LimitSource::Unreported(addr) => {
                 let at = addr.as_ref().map(|addr| format!(" at {addr}"));
                 return Some(format!(
                     "the command is {bytes} bytes, but a member{} has not reported yet whether it accepts more \
-                     than {most}: retry once that member is connected",
+                     than {max}: retry once that member is connected",
                     at.unwrap_or_default()
                 ));
             }
         };
         Some(format!(
-            "the command is {bytes} bytes, but {who} accepts at most {most}: raise limits.request_bytes_max, \
+            "the command is {bytes} bytes, but {member} accepts at most {max}: raise limits.request_bytes_max, \
              ipc.log_ring_bytes and ipc.peer_ring_bytes there"
         ))
     }
@@ -237,17 +237,17 @@ mod tests {
     fn the_smallest_rings_limit_commands() {
         let limit = CommandLimit::new(1 << 20, 4 << 20);
         let own = (1 << 20) - OVERHEAD_BYTES;
-        assert_eq!(limit.largest().bytes, own, "no member is known");
-        assert_eq!(limit.largest().refusal(own), None);
-        assert!(limit.largest().refusal(own + 1).unwrap().contains("this node"));
+        assert_eq!(limit.effective().bytes, own, "no member is known");
+        assert_eq!(limit.effective().rejection_reason(own), None);
+        assert!(limit.effective().rejection_reason(own + 1).unwrap().contains("this node"));
         limit.set_member_limit("a", "node1", 2 << 20);
-        assert_eq!(limit.largest().by, By::Own, "this node has the smallest limit");
+        assert_eq!(limit.effective().source, LimitSource::Own, "this node has the smallest limit");
         limit.set_member_limit("b", "node2", 1000);
-        let why = limit.largest().refusal(1001).unwrap();
-        assert!(why.contains("'node2' accepts at most 1000"), "{why}");
-        assert_eq!(limit.largest().refusal(1000), None);
+        let reason = limit.effective().rejection_reason(1001).unwrap();
+        assert!(reason.contains("'node2' accepts at most 1000"), "{reason}");
+        assert_eq!(limit.effective().rejection_reason(1000), None);
         limit.set_member_limit("b", "node2", 4 << 20);
-        assert_eq!(limit.largest().bytes, own, "node2's limit was raised");
+        assert_eq!(limit.effective().bytes, own, "node2's limit was raised");
     }
 
     #[test]
@@ -259,11 +259,11 @@ mod tests {
         let own = limit.own();
         limit.set_members(&BTreeSet::from(["a".to_owned(), "b".to_owned()]));
         limit.set_member_limit("a", "node1", 4 << 20);
-        assert_eq!(limit.largest().refusal(ASSUMED_BYTES), None);
-        let why = limit.largest().refusal(ASSUMED_BYTES + 1).unwrap();
-        assert!(why.contains("a member at b has not reported"), "{why}");
+        assert_eq!(limit.effective().rejection_reason(ASSUMED_BYTES), None);
+        let reason = limit.effective().rejection_reason(ASSUMED_BYTES + 1).unwrap();
+        assert!(reason.contains("a member at b has not reported"), "{reason}");
         limit.set_member_limit("b", "node2", 4 << 20);
-        assert_eq!(limit.largest().refusal(own), None, "all members have reported");
+        assert_eq!(limit.effective().rejection_reason(own), None, "all members have reported");
     }
 
     #[test]
@@ -272,7 +272,7 @@ mod tests {
         let all = BTreeSet::from(["a".to_owned(), "b".to_owned()]);
         let start = || {
             let limit = CommandLimit::new(4 << 20, 4 << 20);
-            limit.stored_on(node.attach(Role::Consensus).board())
+            limit.stored_on(node.attach(Role::Consensus).status_page())
         };
         let limit = start();
         limit.set_members(&all);
@@ -280,21 +280,21 @@ mod tests {
         limit.set_member_limit("b", "node2", 1000);
         for round in 0..2 {
             let limit = start();
-            let why = limit.largest().refusal(1001);
-            assert!(why.is_some(), "round {round}: before the cluster is known");
+            let reason = limit.effective().rejection_reason(1001);
+            assert!(reason.is_some(), "round {round}: before the cluster is known");
             limit.set_members(&all);
             limit.set_member_limit("a", "node1", 3 << 20);
-            let why = limit.largest().refusal(1001).unwrap();
-            assert!(why.contains("a member at b has not reported"), "{why}");
+            let reason = limit.effective().rejection_reason(1001).unwrap();
+            assert!(reason.contains("a member at b has not reported"), "{reason}");
         }
         let limit = start();
         limit.set_members(&all);
         limit.set_member_limit("a", "node1", 3 << 20);
         limit.set_member_limit("b", "node2", 4 << 20);
-        assert_eq!(limit.largest().bytes, 3 << 20, "node2's limit was raised");
+        assert_eq!(limit.effective().bytes, 3 << 20, "node2's limit was raised");
         // The inherited limit replaces the default, because the members reported to the previous run.
         let limit = start();
         limit.set_members(&all);
-        assert_eq!(limit.largest().bytes, 3 << 20);
+        assert_eq!(limit.effective().bytes, 3 << 20);
     }
 }

@@ -9,19 +9,19 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 /// How long after the start of a fast election its vote requests ignore the lease.
-const CAMPAIGN: Duration = Duration::from_millis(300);
+const FAST_ELECTION_WINDOW: Duration = Duration::from_millis(300);
 
 /// The nodes that have refused a connection since their last frame, and the fast elections that this node has started
 /// as a result.
 #[derive(Default)]
-pub struct GoneNodes {
+pub struct DownNodes {
     /// The addresses that refused a connection.
     refused: Mutex<BTreeSet<String>>,
     /// For each group, the time until which its election counts as a fast election.
     elections: Mutex<BTreeMap<GroupId, Instant>>,
 }
 
-impl GoneNodes {
+impl DownNodes {
     /// Records that the node at `addr` refused a connection. Must be called for every refused connection, because
     /// frames that the node sent before it died may arrive late and clear the record.
     pub fn connection_refused(&self, addr: &str) {
@@ -39,12 +39,12 @@ impl GoneNodes {
         self.refused.lock().remove(addr);
     }
     /// Returns whether the node at `addr` has refused a connection since its last frame.
-    pub fn is_gone(&self, addr: &str) -> bool {
+    pub fn is_down(&self, addr: &str) -> bool {
         self.refused.lock().contains(addr)
     }
     /// Records that this node is starting a fast election in a group.
     pub fn start_election(&self, group: GroupId) {
-        self.elections.lock().insert(group, rt::now() + CAMPAIGN);
+        self.elections.lock().insert(group, rt::now() + FAST_ELECTION_WINDOW);
     }
     /// Returns whether this node's campaign in a group is a fast election.
     pub fn is_fast_election(&self, group: GroupId) -> bool {
@@ -57,15 +57,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_node_whose_frames_come_is_not_gone() {
-        let gone = GoneNodes::default();
-        gone.connection_refused("a");
-        assert!(gone.is_gone("a") && !gone.is_gone("b"));
-        gone.frame_received("a");
-        assert!(!gone.is_gone("a"));
-        gone.connection_refused("a");
-        assert!(gone.is_gone("a"), "the frame was only a late arrival");
-        gone.retain(&BTreeSet::from(["b".to_owned()]));
-        assert!(!gone.is_gone("a"), "the node is not a member");
+    fn node_that_sends_frames_is_not_down() {
+        let down = DownNodes::default();
+        down.connection_refused("a");
+        assert!(down.is_down("a") && !down.is_down("b"));
+        down.frame_received("a");
+        assert!(!down.is_down("a"));
+        down.connection_refused("a");
+        assert!(down.is_down("a"), "the frame was only a late arrival");
+        down.retain(&BTreeSet::from(["b".to_owned()]));
+        assert!(!down.is_down("a"), "the node is not a member");
     }
 }

@@ -4,10 +4,10 @@
 
 use super::clock_offsets::ClockEcho;
 use crate::bft_types::attest;
-use crate::bft_types::genesis::SignedFounding;
+use crate::bft_types::genesis::SignedGenesisMessage;
 use crate::bft_types::messages::Message;
 use crate::messages::raft::{
-    AppendRequest, AppendResponse, Appended, Membership, TransferError, VoteRequest, VoteResponse,
+    AppendRequest, AppendResponse, AppendResult, Membership, TransferError, VoteRequest, VoteResponse,
 };
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use bytes::Bytes;
@@ -53,7 +53,7 @@ pub enum Frame {
         /// Milliseconds since the Unix epoch.
         wall_ms: u64,
         /// The echo of the receiver's clock, or `None` if no reading has arrived recently.
-        back: Option<ClockEcho>,
+        echo: Option<ClockEcho>,
         /// Whether the sender's clock is ahead of a majority. If so, leadership must not be transferred to the sender.
         ahead: bool,
     },
@@ -74,11 +74,11 @@ pub enum Frame {
     /// cluster.
     BftBootstrap(Bytes),
     /// The genesis message for a BFT-mode member that has no configuration yet.
-    Founding(Box<SignedFounding>),
+    Founding(Box<SignedGenesisMessage>),
     /// Wraps every frame between members in BFT mode, except `BftBootstrap` and `Founding` (BFT-18).
     Authenticated {
         /// The MAC that authenticates the sender.
-        code: [u8; 32],
+        mac: [u8; 32],
         /// The encoded frame.
         #[serde(with = "mareedb_ipc::wire::large")]
         frame: Bytes,
@@ -86,7 +86,7 @@ pub enum Frame {
     /// A message from a validator.
     Bft(Message),
     /// An encoded [`crate::messages::partition_report::PartitionReports`]. Added in format level 4.
-    Leads(Bytes),
+    PartitionReports(Bytes),
 }
 
 /// A report that the meta group's leader sends to all other nodes, so that each of them can display replication lag.
@@ -114,14 +114,14 @@ pub struct Route {
 }
 impl Route {
     /// Returns the route in the opposite direction, for the response.
-    pub fn back(self) -> Route {
+    pub fn reversed(self) -> Route {
         Route { from: self.to, to: self.from, ..self }
     }
 }
 
 /// The maximum number of in-flight requests per stream, enforced by both sender and receiver. Further entries wait in
 /// the sender's log rather than in rings and queues.
-pub(crate) const UNANSWERED_MAX: usize = 64;
+pub(crate) const IN_FLIGHT_MAX: usize = 64;
 
 /// A request to a replica.
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -163,7 +163,7 @@ pub enum Request {
         finish: Option<(Vote, SnapshotMeta)>,
     },
     /// Queries whether the leader's node has also refused the receiver's connection. Has no side effects.
-    LeaderGone {
+    LeaderDown {
         /// The leader's replica.
         leader: ReplicaId,
         /// The leader's term.
@@ -181,7 +181,7 @@ pub enum Request {
     /// A request about the group's chain. Added in format level 2.
     Chain(ChainRequest),
     /// Requests that a validator attest a read.
-    Attest(attest::Question),
+    Attest(attest::AttestRequest),
     /// A membership change, sent by the coordinator to a partition's leader, which responds with `Accepted`. Added in
     /// format level 4.
     Members {
@@ -200,19 +200,19 @@ pub enum Response {
     /// The response to `Append`.
     Append(AppendResponse),
     /// The response to `Stream` if either node runs release 0.1.
-    Stream(Appended),
+    Stream(AppendResult),
     /// The response to `Vote`, `PreVote` and `FastVote`.
     Vote(VoteResponse),
     /// The response to `Transfer`.
     Transfer(Result<(), TransferError>),
     /// The response to `Members` and to every `Snapshot` chunk except the last.
-    Taken,
+    Accepted,
     /// The response to the last `Snapshot` chunk, containing the receiver's vote.
     Installed(Vote),
     /// The request did not reach the replica, or failed there.
-    Refused(String),
+    Rejected(String),
     /// The response to `LeaderDown`.
-    LeaderGone {
+    LeaderDown {
         /// Whether the leader's node has refused the responder's connection.
         confirmed: bool,
         /// The last entry of the responder's log.
@@ -227,12 +227,12 @@ pub enum Response {
         /// The sequence number of the append within the stream.
         sequence: u64,
         /// The cumulative result of this append and all earlier ones.
-        result: Appended,
+        result: AppendResult,
     },
     /// The response to `Progress` if all appends have arrived but none has completed yet.
     Pending,
     /// The response to `Chain`.
     Chain(ChainResponse),
     /// The response to `Attest`.
-    Attest(attest::Answer),
+    Attest(attest::AttestResponse),
 }

@@ -20,12 +20,12 @@ use crate::rt;
 use addresses::Addresses;
 use bytes::Bytes;
 use command_limit::CommandLimit;
-use down_nodes::GoneNodes;
-use frame::{Frame, Request, Response, Route, UNANSWERED_MAX};
+use down_nodes::DownNodes;
+use frame::{Frame, Request, Response, Route, IN_FLIGHT_MAX};
 use mareedb_ipc::wire::lasting::hello::PeerHello;
-use mareedb_ipc::wire::peer::{PeerOut, Way};
+use mareedb_ipc::wire::peer::{PeerOut, PeerChannel};
 use mareedb_ipc::wire::{Encoded, RandomId, ReplicaId};
-use mareedb_ipc::{Outbox, Refusal};
+use mareedb_ipc::{Outbox, PushError};
 use parking_lot::Mutex;
 use peers::PEERS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
@@ -34,10 +34,10 @@ use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
 /// The capacity of a stream's response queue: one response per in-flight request, plus space for resent responses.
-const RESPONSES_MAX: usize = 2 * UNANSWERED_MAX;
+const RESPONSES_MAX: usize = 2 * IN_FLIGHT_MAX;
 
 /// The time within which the bulk connection is normally established after the peer connection.
-const BULK_CONNECT: Duration = Duration::from_secs(1);
+const BULK_CONNECT_GRACE: Duration = Duration::from_secs(1);
 
 /// The reason a call failed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,7 +56,7 @@ pub enum RpcError {
     TooLarge(usize),
     /// The peer rejected the request.
     #[error("rejected: {0}")]
-    Refused(String),
+    Rejected(String),
     /// The peer is connected, but its consensusd is not sending frames.
     #[error("consensusd at {0} is not responding")]
     Silent(String),
@@ -68,7 +68,7 @@ pub struct PeerRpc {
     bulk: Arc<Outbox>,
     inner: Mutex<Inner>,
     addresses: Addresses,
-    gone_nodes: GoneNodes,
+    down_nodes: DownNodes,
     command_limit: CommandLimit,
     /// Set in BFT mode, once this node has a configuration.
     link_keys: Mutex<Option<LinkKeys>>,
@@ -98,15 +98,15 @@ impl Inner {
 
     /// Returns the channel for large frames: the bulk channel if it is connected or about to be, otherwise the peer
     /// channel.
-    fn bulk_way(&self, addr: &str) -> Way {
-        let is_new = |since: &Instant| rt::now().saturating_duration_since(*since) < BULK_CONNECT;
-        if self.bulk_down.get(addr).is_none_or(is_new) { Way::Bulk } else { Way::Peer }
+    fn bulk_channel(&self, addr: &str) -> PeerChannel {
+        let is_new = |since: &Instant| rt::now().saturating_duration_since(*since) < BULK_CONNECT_GRACE;
+        if self.bulk_down.get(addr).is_none_or(is_new) { PeerChannel::Bulk } else { PeerChannel::Peer }
     }
 }
 
 struct Call {
     addr: String,
-    way: Way,
+    channel: PeerChannel,
     route: Route,
     reply: Reply,
 }
@@ -116,11 +116,11 @@ enum Reply {
     Stream(mpsc::Sender<Result<Response, RpcError>>),
 }
 
-impl From<Refusal> for RpcError {
-    fn from(refusal: Refusal) -> RpcError {
-        match refusal {
-            Refusal::Full => RpcError::Full,
-            Refusal::TooLarge(bytes) => RpcError::TooLarge(bytes),
+impl From<PushError> for RpcError {
+    fn from(error: PushError) -> RpcError {
+        match error {
+            PushError::Full => RpcError::Full,
+            PushError::TooLarge(bytes) => RpcError::TooLarge(bytes),
         }
     }
 }
@@ -142,12 +142,12 @@ impl PeerRpc {
             peer,
             bulk,
             addresses: Addresses::default(),
-            gone_nodes: GoneNodes::default(),
+            down_nodes: DownNodes::default(),
             command_limit,
             link_keys: Mutex::default(),
             inner: Mutex::new(Inner {
                 // Start far from the previous run's call numbers, and far from overflow.
-                last_call: u64::try_from(RandomId::draw().0 >> 65).expect("a 63-bit value fits in u64"),
+                last_call: u64::try_from(RandomId::generate().0 >> 65).expect("a 63-bit value fits in u64"),
                 calls: BTreeMap::new(),
                 down: BTreeSet::new(),
                 runs: BTreeMap::new(),
@@ -161,29 +161,29 @@ impl PeerRpc {
 
     /// Sends a one-way frame. The frame is dropped if there is no connection or the outbox is full.
     pub fn send(&self, addr: &str, frame: &Frame) {
-        self.send_on(Way::Peer, addr, frame);
+        self.send_on(PeerChannel::Peer, addr, frame);
     }
 
     /// Like [`PeerRpc::send`], but uses the given channel.
-    pub fn send_on(&self, way: Way, addr: &str, frame: &Frame) {
-        let _ = self.push(way, addr, frame);
+    pub fn send_on(&self, channel: PeerChannel, addr: &str, frame: &Frame) {
+        let _ = self.push(channel, addr, frame);
     }
 
-    fn outbox(&self, way: Way) -> &Outbox {
-        match way {
-            Way::Peer => &self.peer,
-            Way::Bulk => &self.bulk,
+    fn outbox(&self, channel: PeerChannel) -> &Outbox {
+        match channel {
+            PeerChannel::Peer => &self.peer,
+            PeerChannel::Bulk => &self.bulk,
         }
     }
 
-    fn push(&self, way: Way, addr: &str, frame: &Frame) -> Result<(), RpcError> {
+    fn push(&self, channel: PeerChannel, addr: &str, frame: &Frame) -> Result<(), RpcError> {
         if !matches!(frame, Frame::BftBootstrap(_) | Frame::Founding(_))
             && self.link_keys.lock().is_some()
             && let Some(node) = self.addresses.node_at(addr)
         {
-            return self.push_authenticated(way, [(node, addr.to_owned())].into_iter(), frame);
+            return self.push_authenticated(channel, [(node, addr.to_owned())].into_iter(), frame);
         }
-        Ok(self.outbox(way).try_push_encoded(envelope(addr, frame))?)
+        Ok(self.outbox(channel).try_push_encoded(envelope(addr, frame))?)
     }
 
     /// Sends a request and waits for the response.
@@ -192,22 +192,22 @@ impl PeerRpc {
     ///
     /// # Errors
     /// Returns an error if the request cannot be sent, the connection is lost, or the peer rejects the request.
-    pub async fn call(&self, way: Way, addr: &str, route: Route, request: Request) -> Result<Response, RpcError> {
+    pub async fn call(&self, channel: PeerChannel, addr: &str, route: Route, request: Request) -> Result<Response, RpcError> {
         let (reply, response) = oneshot::channel();
-        let call = self.add_call(way, addr, route, Reply::Once(reply))?;
-        let guard = ForgetCall { rpc: self, call };
-        self.push(way, addr, &Frame::Request { route, call, request })?;
+        let call = self.add_call(channel, addr, route, Reply::Once(reply))?;
+        let guard = CallGuard { rpc: self, call };
+        self.push(channel, addr, &Frame::Request { route, call, request })?;
         let response = response.await.unwrap_or_else(|_| Err(RpcError::Broken(addr.to_owned())));
         drop(guard);
         match response? {
-            Response::Refused(why) => Err(RpcError::Refused(why)),
+            Response::Rejected(reason) => Err(RpcError::Rejected(reason)),
             response => Ok(response),
         }
     }
 
     /// Returns the channel for sending a snapshot to `addr`, which is the bulk channel if it is available.
-    pub fn bulk_way(&self, addr: &str) -> Way {
-        self.inner.lock().bulk_way(addr)
+    pub fn bulk_channel(&self, addr: &str) -> PeerChannel {
+        self.inner.lock().bulk_channel(addr)
     }
 
     /// Returns the members' addresses.
@@ -216,8 +216,8 @@ impl PeerRpc {
     }
 
     /// Returns the nodes that refuse connections.
-    pub fn gone_nodes(&self) -> &GoneNodes {
-        &self.gone_nodes
+    pub fn down_nodes(&self) -> &DownNodes {
+        &self.down_nodes
     }
 
     /// Returns the maximum message size on the peer channel in bytes, including the frame's envelope.
@@ -244,29 +244,29 @@ impl PeerRpc {
         silence: Duration,
     ) -> Result<(StreamCall, mpsc::Receiver<Result<Response, RpcError>>), RpcError> {
         let (reply, responses) = mpsc::channel(RESPONSES_MAX);
-        let (is_numbered, way) = {
+        let (is_numbered, channel) = {
             let mut inner = self.inner.lock();
             if inner.is_silent(addr, silence) {
                 return Err(RpcError::Silent(addr.to_owned()));
             }
             inner.received.entry(addr.to_owned()).or_insert_with(rt::now);
             let is_numbered = inner.numbering.contains(addr);
-            let way = if is_numbered { inner.bulk_way(addr) } else { Way::Peer };
-            (is_numbered, way)
+            let channel = if is_numbered { inner.bulk_channel(addr) } else { PeerChannel::Peer };
+            (is_numbered, channel)
         };
-        let call = self.add_call(way, addr, route, Reply::Stream(reply))?;
-        let stream = StreamCall { rpc: self.clone(), addr: addr.to_owned(), route, call, is_numbered, way };
+        let call = self.add_call(channel, addr, route, Reply::Stream(reply))?;
+        let stream = StreamCall { rpc: self.clone(), addr: addr.to_owned(), route, call, is_numbered, channel };
         Ok((stream, responses))
     }
 
-    fn add_call(&self, way: Way, addr: &str, route: Route, reply: Reply) -> Result<u64, RpcError> {
+    fn add_call(&self, channel: PeerChannel, addr: &str, route: Route, reply: Reply) -> Result<u64, RpcError> {
         let mut inner = self.inner.lock();
         if inner.down.contains(addr) {
             return Err(RpcError::Disconnected(addr.to_owned()));
         }
         inner.last_call += 1;
         let call = inner.last_call;
-        inner.calls.insert(call, Call { addr: addr.to_owned(), way, route, reply });
+        inner.calls.insert(call, Call { addr: addr.to_owned(), channel, route, reply });
         Ok(call)
     }
 
@@ -274,9 +274,9 @@ impl PeerRpc {
     pub fn response_received(&self, route: Route, call: u64, response: Response) {
         let mut inner = self.inner.lock();
         let expected = |call: &Call| {
-            let asked = call.route;
+            let requested = call.route;
             // FORM-2, RAFT-5: accept a response only from the replica to which the request was sent.
-            (asked.cluster, asked.group, asked.to, asked.from) == (route.cluster, route.group, route.from, route.to)
+            (requested.cluster, requested.group, requested.to, requested.from) == (route.cluster, route.group, route.from, route.to)
         };
         if inner.calls.get(&call).is_some_and(|call| !expected(call)) {
             tracing::warn!(?route, "dropped a response from an unexpected replica");
@@ -284,14 +284,14 @@ impl PeerRpc {
         }
         match inner.calls.get(&call).map(|call| &call.reply) {
             Some(Reply::Stream(reply)) => {
-                let ended = matches!(response, Response::Refused(_));
+                let is_rejected = matches!(response, Response::Rejected(_));
                 let result = match response {
-                    Response::Refused(why) => Err(RpcError::Refused(why)),
+                    Response::Rejected(reason) => Err(RpcError::Rejected(reason)),
                     response => Ok(response),
                 };
                 // The queue can hold the responses to all requests. A peer that sends more is faulty, so its stream is
                 // closed.
-                if reply.try_send(result).is_err() || ended {
+                if reply.try_send(result).is_err() || is_rejected {
                     inner.calls.remove(&call);
                 }
             }
@@ -316,15 +316,15 @@ impl PeerRpc {
             inner.numbering.remove(addr);
         } else if inner.numbering.len() < PEERS_MAX && inner.numbering.insert(addr.to_owned()) {
             drop(inner);
-            self.end_streams_on_peer_lane(addr);
+            self.close_streams_on_peer_channel(addr);
         }
     }
 
     /// Closes the streams on the peer channel, so that they are reopened on the bulk channel. Otherwise they would stay
     /// open as long as the connection.
-    fn end_streams_on_peer_lane(&self, addr: &str) {
+    fn close_streams_on_peer_channel(&self, addr: &str) {
         let is_stream = |call: &Call| matches!(call.reply, Reply::Stream(_));
-        self.fail_where(|call| call.addr == addr && call.way == Way::Peer && is_stream(call));
+        self.fail_where(|call| call.addr == addr && call.channel == PeerChannel::Peer && is_stream(call));
     }
 
     /// Records that a frame arrived from the member at `addr`.
@@ -344,7 +344,7 @@ impl PeerRpc {
             inner.down.insert(addr.to_owned());
         }
         drop(inner);
-        self.fail_calls(addr, Way::Peer);
+        self.fail_calls(addr, PeerChannel::Peer);
     }
 
     /// Records that the bulk connection to `addr` is up.
@@ -352,7 +352,7 @@ impl PeerRpc {
         let mut inner = self.inner.lock();
         if inner.bulk_down.remove(addr).is_some() && inner.numbering.contains(addr) {
             drop(inner);
-            self.end_streams_on_peer_lane(addr);
+            self.close_streams_on_peer_channel(addr);
         }
     }
 
@@ -364,7 +364,7 @@ impl PeerRpc {
             since.or_insert_with(rt::now);
         }
         drop(inner);
-        self.fail_calls(addr, Way::Bulk);
+        self.fail_calls(addr, PeerChannel::Bulk);
     }
 
     /// Returns the semaphore that limits concurrent snapshot transfers to a node. Each transfer uses memory on the
@@ -373,12 +373,12 @@ impl PeerRpc {
     /// # Errors
     /// Returns an error if the connection is down.
     pub fn snapshot_permits(&self, addr: &str) -> Result<Arc<Semaphore>, RpcError> {
-        const AT_ONCE: usize = 4;
+        const CONCURRENT_MAX: usize = 4;
         let mut inner = self.inner.lock();
         if inner.down.contains(addr) {
             return Err(RpcError::Disconnected(addr.to_owned()));
         }
-        Ok(inner.snapshot_permits.entry(addr.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(AT_ONCE))).clone())
+        Ok(inner.snapshot_permits.entry(addr.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(CONCURRENT_MAX))).clone())
     }
 
     /// Removes the state of all addresses except `targets`. Called once the cluster is formed.
@@ -391,12 +391,12 @@ impl PeerRpc {
         inner.snapshot_permits.retain(|addr, _| targets.contains(addr));
         inner.received.retain(|addr, _| targets.contains(addr));
         drop(inner);
-        self.gone_nodes.retain(targets);
+        self.down_nodes.retain(targets);
     }
 
     /// Fails the calls to `addr` on one channel, after a frame was dropped or the connection broke.
-    pub fn fail_calls(&self, addr: &str, way: Way) {
-        self.fail_where(|call| call.addr == addr && call.way == way);
+    pub fn fail_calls(&self, addr: &str, channel: PeerChannel) {
+        self.fail_where(|call| call.addr == addr && call.channel == channel);
     }
 
     /// Fails all calls, because a restarted gatewayd may have lost requests and responses.
@@ -413,11 +413,11 @@ impl PeerRpc {
         }
     }
 
-    fn fail_where(&self, which: impl Fn(&Call) -> bool) {
+    fn fail_where(&self, predicate: impl Fn(&Call) -> bool) {
         let failed: Vec<Call> = {
             let mut inner = self.inner.lock();
             let numbers: Vec<u64> =
-                inner.calls.iter().filter(|(_, call)| which(call)).map(|(number, _)| *number).collect();
+                inner.calls.iter().filter(|(_, call)| predicate(call)).map(|(number, _)| *number).collect();
             numbers.into_iter().filter_map(|number| inner.calls.remove(&number)).collect()
         };
         for call in failed {
@@ -438,7 +438,7 @@ pub struct StreamCall {
     route: Route,
     call: u64,
     is_numbered: bool,
-    way: Way,
+    channel: PeerChannel,
 }
 impl StreamCall {
     /// Returns the stream id, which every request carries.
@@ -466,7 +466,7 @@ impl StreamCall {
             return Err(RpcError::Broken(self.addr.clone()));
         }
         let (route, call) = (self.route, self.call);
-        self.rpc.push(self.way, &self.addr, &Frame::Request { route, call, request })
+        self.rpc.push(self.channel, &self.addr, &Frame::Request { route, call, request })
     }
 }
 impl Drop for StreamCall {
@@ -476,11 +476,11 @@ impl Drop for StreamCall {
 }
 
 /// A guard that removes a call once it has completed or been cancelled.
-struct ForgetCall<'a> {
+struct CallGuard<'a> {
     rpc: &'a PeerRpc,
     call: u64,
 }
-impl Drop for ForgetCall<'_> {
+impl Drop for CallGuard<'_> {
     fn drop(&mut self) {
         self.rpc.inner.lock().calls.remove(&self.call);
     }
@@ -494,37 +494,37 @@ mod tests {
 
     /// Otherwise a stream would stay on the peer channel as long as the connection.
     #[test]
-    fn streams_take_the_bulk_lane_as_soon_as_it_is_connected() {
+    fn streams_move_to_the_bulk_channel_once_it_connects() {
         let node = NodeInProcess::small("{}");
         let (rpc, route) = testing::rpc(&node);
         let open = || rpc.open_stream("a", route, Duration::MAX).unwrap();
         let peer = testing::hello("a", "0.2.0");
         let (early, mut responses) = open();
-        assert_eq!((early.way, early.is_numbered), (Way::Peer, false));
+        assert_eq!((early.channel, early.is_numbered), (PeerChannel::Peer, false));
         rpc.peer_up("a", &peer);
         let end = responses.try_recv().expect("the stream should close once the peer's release is known");
         assert_eq!(end.err(), Some(RpcError::Broken("a".into())));
         rpc.bulk_down("a");
         let (soon, _responses) = open();
-        assert_eq!((soon.way, soon.is_numbered), (Way::Bulk, true));
-        let long_ago = rt::now().checked_sub(BULK_CONNECT);
+        assert_eq!((soon.channel, soon.is_numbered), (PeerChannel::Bulk, true));
+        let long_ago = rt::now().checked_sub(BULK_CONNECT_GRACE);
         let since = |at| rpc.inner.lock().bulk_down.insert("a".into(), at);
         since(long_ago.expect("the uptime should exceed the grace period"));
         let (meanwhile, mut responses) = open();
-        assert_eq!(meanwhile.way, Way::Peer, "there is no bulk connection");
+        assert_eq!(meanwhile.channel, PeerChannel::Peer, "there is no bulk connection");
         rpc.bulk_up("a");
         assert!(responses.try_recv().is_ok(), "the stream closes once the bulk connection is up");
         since(long_ago.unwrap());
         rpc.peer_up("a", &peer);
-        assert_eq!(open().0.way, Way::Bulk, "a new peer connection restarts the grace period");
+        assert_eq!(open().0.channel, PeerChannel::Bulk, "a new peer connection restarts the grace period");
     }
 
     #[test]
-    fn a_peer_that_sends_too_many_responses_ends_its_stream() {
+    fn too_many_responses_close_the_stream() {
         let node = NodeInProcess::small("{}");
         let (rpc, route) = testing::rpc(&node);
         let (call, mut responses) = rpc.open_stream("a", route, Duration::MAX).unwrap();
-        let respond = || rpc.response_received(route.back(), call.id(), Response::Taken);
+        let respond = || rpc.response_received(route.reversed(), call.id(), Response::Accepted);
         (0..RESPONSES_MAX).for_each(|_| respond());
         assert!(responses.try_recv().is_ok());
         respond();

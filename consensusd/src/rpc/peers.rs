@@ -29,11 +29,11 @@ pub struct Peer {
     /// When the last frame arrived.
     pub received_at: Option<u64>,
     /// Whether the run that sent the last frame has exited: the node refuses connections, or a different run responds.
-    has_ended: bool,
+    has_exited: bool,
     stalled_at: Option<u64>,
     clock_ahead: bool,
     /// Whether the peer declines leadership transfers.
-    declines: bool,
+    declines_leadership: bool,
 }
 
 /// All peers, by address. Times are in milliseconds on a single monotonic clock.
@@ -68,7 +68,7 @@ impl Peers {
         // different node.
         let before = peer.hello.as_ref();
         let has_restarted = before.is_some_and(|before| before.start != hello.start);
-        peer.has_ended |= has_restarted;
+        peer.has_exited |= has_restarted;
         if has_restarted {
             // The node may now be running a different release.
             peer.report = None;
@@ -78,12 +78,12 @@ impl Peers {
         peer.hello = Some(hello);
     }
     /// Records that the stream to `addr` is down.
-    pub fn down(&mut self, addr: &str, why: DownReason) {
+    pub fn down(&mut self, addr: &str, reason: DownReason) {
         let peer = self.peer(addr);
         peer.up = false;
         // A node that is shutting down declines leadership first.
-        peer.has_ended |= why == DownReason::Refused || peer.declines;
-        peer.down_reason = Some(why);
+        peer.has_exited |= reason == DownReason::Refused || peer.declines_leadership;
+        peer.down_reason = Some(reason);
     }
     /// Returns why the stream to `addr` is down, or `None` if it is up or was never attempted.
     pub fn down_reason(&self, addr: &str) -> Option<DownReason> {
@@ -93,7 +93,7 @@ impl Peers {
     pub fn frame_received(&mut self, addr: &str, hello: &PeerHello, now: u64) {
         let peer = self.peer(addr);
         peer.received_at = Some(now);
-        peer.has_ended = false;
+        peer.has_exited = false;
         if peer.hello.as_ref() != Some(hello) {
             peer.hello = Some(hello.clone());
         }
@@ -118,12 +118,12 @@ impl Peers {
         self.peer(addr).clock_ahead = ahead;
     }
     /// Sets whether a peer declines leadership transfers.
-    pub fn set_declines(&mut self, addr: &str, declines: bool) {
-        self.peer(addr).declines = declines;
+    pub fn set_declines_leadership(&mut self, addr: &str, declines: bool) {
+        self.peer(addr).declines_leadership = declines;
     }
     /// Returns whether the peer could accept leadership immediately, ignoring its clock.
-    pub fn takes_leadership(&self, addr: &str, now: u64) -> bool {
-        let declines = self.by_addr.get(addr).is_some_and(|peer| peer.declines);
+    pub fn accepts_leadership(&self, addr: &str, now: u64) -> bool {
+        let declines = self.by_addr.get(addr).is_some_and(|peer| peer.declines_leadership);
         self.is_online(addr, now) && !self.is_disk_stalled(addr, now) && !declines
     }
     /// Returns whether the peer last reported that its clock is ahead of a majority of the nodes.
@@ -132,7 +132,7 @@ impl Peers {
     }
     /// Returns whether the peer could accept leadership immediately and its clock is not ahead.
     pub fn is_fit_to_lead(&self, addr: &str, now: u64) -> bool {
-        self.takes_leadership(addr, now) && !self.is_clock_ahead(addr)
+        self.accepts_leadership(addr, now) && !self.is_clock_ahead(addr)
     }
     /// Stores a leader's report, unless it is from an older term.
     pub fn set_report(&mut self, term: u64, lags: Vec<(NodeId, u64)>, now: u64) {
@@ -156,13 +156,13 @@ impl Peers {
         Some(now.saturating_sub(self.by_addr.get(addr)?.received_at?))
     }
     /// Returns whether the node connected at `addr` has the given incarnation.
-    pub fn answers(&self, addr: &str, incarnation: RandomId) -> bool {
+    pub fn is_connected_to(&self, addr: &str, incarnation: RandomId) -> bool {
         let peer = self.by_addr.get(addr).filter(|peer| peer.up);
         let hello = peer.and_then(|peer| peer.hello.as_ref());
         hello.is_some_and(|hello| hello.identity.incarnation == incarnation)
     }
     /// Returns whether a node with a different incarnation is connected at `addr`.
-    pub fn is_taken(&self, addr: &str, incarnation: RandomId) -> bool {
+    pub fn has_other_incarnation(&self, addr: &str, incarnation: RandomId) -> bool {
         let peer = self.by_addr.get(addr).filter(|peer| peer.up);
         let hello = peer.and_then(|peer| peer.hello.as_ref());
         hello.is_some_and(|hello| hello.identity.incarnation != incarnation)
@@ -174,8 +174,8 @@ impl Peers {
     }
     /// Returns whether the peer has sent a frame recently and has not exited since.
     pub fn is_online(&self, addr: &str, now: u64) -> bool {
-        let has_ended = self.by_addr.get(addr).is_some_and(|peer| peer.has_ended);
-        !has_ended && self.silence(addr, now).is_some_and(|silence| silence < OFFLINE_MS)
+        let has_exited = self.by_addr.get(addr).is_some_and(|peer| peer.has_exited);
+        !has_exited && self.silence(addr, now).is_some_and(|silence| silence < OFFLINE_MS)
     }
     /// Returns a node's lag in milliseconds, if a recent report includes it.
     pub fn lag(&self, node: NodeId, now: u64) -> Option<u64> {
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn a_stall_is_over_when_it_is_not_reported_any_more() {
+    fn disk_stall_expires_when_no_longer_reported() {
         let mut peers = Peers::default();
         peers.by_addr.entry("a".into()).or_default().received_at = Some(1_000);
         assert!(peers.is_fit_to_lead("a", 1_000) && !peers.is_disk_stalled("a", 1_000));
@@ -274,16 +274,16 @@ mod tests {
     fn a_peer_that_declines_leadership_is_not_fit_to_lead() {
         let mut peers = Peers::default();
         peers.by_addr.entry("a".into()).or_default().received_at = Some(1_000);
-        assert!(peers.takes_leadership("a", 1_000));
-        peers.set_declines("a", true);
-        assert!(!peers.takes_leadership("a", 1_000) && !peers.is_fit_to_lead("a", 1_000));
-        peers.set_declines("a", false);
-        assert!(peers.takes_leadership("a", 1_000));
+        assert!(peers.accepts_leadership("a", 1_000));
+        peers.set_declines_leadership("a", true);
+        assert!(!peers.accepts_leadership("a", 1_000) && !peers.is_fit_to_lead("a", 1_000));
+        peers.set_declines_leadership("a", false);
+        assert!(peers.accepts_leadership("a", 1_000));
     }
 
     /// Otherwise the cluster would be reported as healthy while a restarted node is being rejected.
     #[test]
-    fn a_node_that_ended_is_offline_until_its_next_run_sends_frames() {
+    fn exited_node_is_offline_until_its_next_run_sends_frames() {
         let hello = |start| PeerHello { start: RandomId(start), ..crate::testing::hello("a", "0.2.0") };
         let mut peers = Peers::default();
         peers.up("a", hello(1));
@@ -300,7 +300,7 @@ mod tests {
         peers.down("a", DownReason::Refused);
         assert!(!peers.is_online("a", 1_003));
         peers.frame_received("a", &hello(2), 1_004);
-        peers.set_declines("a", true);
+        peers.set_declines_leadership("a", true);
         assert!(peers.is_online("a", 1_005));
         peers.down("a", DownReason::Closed);
         assert!(!peers.is_online("a", 1_005), "the peer has shut down");
@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn addresses_that_anybody_names_do_not_fill_the_memory() {
+    fn number_of_tracked_addresses_is_bounded() {
         let mut peers = Peers::default();
         peers.by_addr.entry("member".into()).or_default().received_at = Some(u64::MAX);
         for number in 0..3 * PEERS_MAX {

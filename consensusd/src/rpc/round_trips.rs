@@ -32,7 +32,7 @@ impl RoundTrips {
         let Some((_, at)) = sent else {
             return;
         };
-        let round_trip = now.saturating_sub(*at).saturating_sub(echo.for_ms);
+        let round_trip = now.saturating_sub(*at).saturating_sub(echo.age_ms);
         let samples = self.by_addr.entry(addr.to_owned()).or_default();
         if samples.len() == SAMPLES {
             samples.pop_front();
@@ -59,11 +59,11 @@ mod tests {
             // The wall clock keeps moving backwards.
             let (wall_ms, at) = (1_000_000 - number, 1_000 * number);
             trips.sent(wall_ms, at);
-            let echo = ClockEcho { wall_ms, for_ms: 700 };
+            let echo = ClockEcho { wall_ms, age_ms: 700 };
             trips.echoed("a", echo, at + 900 + 10 * number);
         }
         assert_eq!(trips.shortest("a"), Some(200));
-        let unknown = ClockEcho { wall_ms: 5, for_ms: 0 };
+        let unknown = ClockEcho { wall_ms: 5, age_ms: 0 };
         trips.echoed("a", unknown, 9_000);
         assert_eq!(trips.shortest("a"), Some(200));
     }

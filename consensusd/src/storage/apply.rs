@@ -2,7 +2,7 @@
 
 use super::session::StorageSession;
 use bytes::Bytes;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::collections::BTreeMap;
 
@@ -18,20 +18,20 @@ pub async fn apply_upto<T>(
     group: GroupId,
     upto: LogPosition,
     waiting: &mut BTreeMap<u64, T>,
-    mut answer: impl FnMut(T, Bytes),
+    mut respond: impl FnMut(T, Bytes),
 ) -> Result<(), String> {
     let first = |waiting: &BTreeMap<u64, T>| waiting.keys().next().copied().unwrap_or(u64::MAX);
     loop {
         let results_from = first(waiting);
         let request = StorageRequest::Apply { group, results_from, upto };
         let outcomes = match session.request(request).await {
-            StorageAnswer::Applied { outcomes, .. } => outcomes,
-            StorageAnswer::Failed { message } => return Err(message),
+            StorageResponse::Applied { outcomes, .. } => outcomes,
+            StorageResponse::Failed { message } => return Err(message),
             other => return Err(format!("unexpected response from storaged: {other:?}")),
         };
         for (index, outcome) in outcomes {
-            if let Some(who) = waiting.remove(&index) {
-                answer(who, outcome);
+            if let Some(waiter) = waiting.remove(&index) {
+                respond(waiter, outcome);
             }
         }
         // Request the outcomes that did not fit in the response, for as long as each request makes progress.

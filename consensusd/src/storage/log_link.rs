@@ -3,7 +3,7 @@
 //!
 //! All of this code runs on one thread, and locks are never held across an await.
 
-use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{Encoded, RandomId};
 use mareedb_ipc::{RingError, Sender};
 use parking_lot::Mutex;
@@ -16,7 +16,7 @@ use tokio::sync::{Notify, oneshot};
 pub struct LogLink {
     inner: Mutex<Inner>,
     /// Notified when the ring's head advances and frees space.
-    room: Notify,
+    space_freed: Notify,
     wake: Arc<Notify>,
     generation: RandomId,
     attachment: u64,
@@ -39,9 +39,9 @@ struct Inner {
 
 struct Request {
     message: Encoded,
-    reply: Option<oneshot::Sender<StorageAnswer>>,
+    reply: Option<oneshot::Sender<StorageResponse>>,
     /// Set when the requesting [`super::session`] is closed.
-    ended: Option<Arc<AtomicBool>>,
+    closed: Option<Arc<AtomicBool>>,
 }
 
 /// The action to take once an operation is durable.
@@ -69,11 +69,11 @@ impl LogLink {
                 unsent: BTreeSet::new(),
                 // Start far from the previous run's request numbers, because storaged's threads may still respond to
                 // those.
-                next_request: u64::try_from(RandomId::draw().0 >> 65).expect("a 63-bit value fits in u64"),
+                next_request: u64::try_from(RandomId::generate().0 >> 65).expect("a 63-bit value fits in u64"),
                 error: None,
                 head: 0,
             }),
-            room: Notify::new(),
+            space_freed: Notify::new(),
             wake,
         })
     }
@@ -109,13 +109,13 @@ impl LogLink {
     /// Raft, so that Raft never blocks on ring space when it needs to vote.
     pub async fn uncongested(&self) {
         loop {
-            let room = self.room.notified();
-            tokio::pin!(room);
-            room.as_mut().enable();
+            let space_freed = self.space_freed.notified();
+            tokio::pin!(space_freed);
+            space_freed.as_mut().enable();
             if !self.is_congested() {
                 return;
             }
-            room.await;
+            space_freed.await;
         }
     }
 
@@ -126,14 +126,14 @@ impl LogLink {
         let message = Encoded::of(operation);
         let mut on_durable = Some(on_durable);
         loop {
-            let room = self.room.notified();
-            tokio::pin!(room);
+            let space_freed = self.space_freed.notified();
+            tokio::pin!(space_freed);
             // Register before trying to send, so that a head movement in between is not missed.
-            room.as_mut().enable();
+            space_freed.as_mut().enable();
             if self.try_send(&message, &mut on_durable) {
                 return;
             }
-            room.await;
+            space_freed.await;
         }
     }
 
@@ -170,26 +170,26 @@ impl LogLink {
     /// Sends a request and waits for the response. The request is resent after each restart of storaged.
     ///
     /// If this future is cancelled, the request is not resent and its response is discarded.
-    pub async fn request(&self, body: StorageRequest) -> StorageAnswer {
+    pub async fn request(&self, body: StorageRequest) -> StorageResponse {
         self.request_until(None, body).await
     }
 
     /// Like [`LogLink::request`], but fails once `closed` is set and [`LogLink::drop_closed_requests`] is called.
-    pub async fn request_until(&self, ended: Option<Arc<AtomicBool>>, body: StorageRequest) -> StorageAnswer {
-        let (reply, answer) = oneshot::channel();
+    pub async fn request_until(&self, closed: Option<Arc<AtomicBool>>, body: StorageRequest) -> StorageResponse {
+        let (reply, response) = oneshot::channel();
         let number = {
             let mut inner = self.inner.lock();
-            let number = inner.add(body, Some(reply), ended);
+            let number = inner.add(body, Some(reply), closed);
             inner.send_requests();
             number
         };
         // The main loop must arm the doorbell to be notified when the head advances.
         self.wake.notify_one();
-        let guard = ForgetRequest { link: self, number };
-        let answer =
-            answer.await.unwrap_or_else(|_| StorageAnswer::Failed { message: "the request was dropped".into() });
+        let guard = RequestGuard { link: self, number };
+        let response =
+            response.await.unwrap_or_else(|_| StorageResponse::Failed { message: "the request was dropped".into() });
         drop(guard);
-        answer
+        response
     }
 
     /// Queues a request whose response is not needed. The main loop sends it, so this is safe to call while tasks are
@@ -200,13 +200,13 @@ impl LogLink {
     }
 
     /// Drops the requests of closed sessions. They receive no response and are not resent.
-    pub fn drop_ended_requests(&self) {
-        let has_ended = |request: &Request| {
-            let ended = request.ended.as_ref();
-            ended.is_some_and(|ended| ended.load(Ordering::Relaxed))
+    pub fn drop_closed_requests(&self) {
+        let is_closed = |request: &Request| {
+            let closed = request.closed.as_ref();
+            closed.is_some_and(|closed| closed.load(Ordering::Relaxed))
         };
         let mut inner = self.inner.lock();
-        let dropped: Vec<(u64, Request)> = inner.requests.extract_if(.., |_, request| has_ended(request)).collect();
+        let dropped: Vec<(u64, Request)> = inner.requests.extract_if(.., |_, request| is_closed(request)).collect();
         for (number, _) in &dropped {
             inner.unsent.remove(number);
         }
@@ -215,7 +215,7 @@ impl LogLink {
     /// Handles a message from storaged. Responses are consumed, and all other messages are returned.
     pub fn receive(&self, message: FromStorage) -> Option<FromStorage> {
         match message {
-            FromStorage::Answer { request, body } => {
+            FromStorage::Response { request, body } => {
                 let mut inner = self.inner.lock();
                 let waiting = inner.requests.remove(&request);
                 inner.unsent.remove(&request);
@@ -245,33 +245,33 @@ impl LogLink {
     /// Returns an error if the ring is corrupt.
     pub fn progress(&self) -> Result<bool, RingError> {
         let mut completed = Vec::new();
-        let (quiet, has_moved) = {
+        let (idle, has_moved) = {
             let mut inner = self.inner.lock();
             if let Some(error) = inner.error.take() {
                 return Err(error);
             }
             let head = inner.sender.head()?;
             while inner.waiting.front().is_some_and(|(end, _)| *end <= head) {
-                completed.extend(inner.waiting.pop_front().map(|(_, then)| then));
+                completed.extend(inner.waiting.pop_front().map(|(_, action)| action));
             }
             inner.send_requests();
-            inner.sender.rest()?;
-            let quiet = head >= inner.sender.tail() || inner.sender.arm_progress(head)?;
+            inner.sender.reclaim_if_idle()?;
+            let idle = head >= inner.sender.tail() || inner.sender.arm_progress(head)?;
             // Compare the head itself, because messages from the previous run free space without completing any
             // operation here.
-            (quiet, std::mem::replace(&mut inner.head, head) != head)
+            (idle, std::mem::replace(&mut inner.head, head) != head)
         };
         if has_moved {
-            self.room.notify_waiters();
+            self.space_freed.notify_waiters();
         }
-        for then in completed {
-            match then {
+        for action in completed {
+            match action {
                 OnDurable::Call(call) => call(),
                 OnDurable::Wake(sender) => drop(sender.send(())),
                 OnDurable::Nothing => {}
             }
         }
-        Ok(quiet)
+        Ok(idle)
     }
 }
 
@@ -279,13 +279,13 @@ impl Inner {
     fn add(
         &mut self,
         body: StorageRequest,
-        reply: Option<oneshot::Sender<StorageAnswer>>,
-        ended: Option<Arc<AtomicBool>>,
+        reply: Option<oneshot::Sender<StorageResponse>>,
+        closed: Option<Arc<AtomicBool>>,
     ) -> u64 {
         let number = self.next_request;
         self.next_request += 1;
         let message = Encoded::of(&ToStorage::Request { request: number, body });
-        let request = Request { message, reply, ended };
+        let request = Request { message, reply, closed };
         self.requests.insert(number, request);
         self.unsent.insert(number);
         number
@@ -303,8 +303,8 @@ impl Inner {
                     self.waiting.push_back((end, OnDurable::Nothing));
                 }
                 Ok(None) => break,
-                Err(found) => {
-                    self.error.get_or_insert(found);
+                Err(error) => {
+                    self.error.get_or_insert(error);
                     break;
                 }
             }
@@ -314,11 +314,11 @@ impl Inner {
 }
 
 /// A guard that removes a request if its caller is cancelled, so that it is not resent.
-struct ForgetRequest<'a> {
+struct RequestGuard<'a> {
     link: &'a LogLink,
     number: u64,
 }
-impl Drop for ForgetRequest<'_> {
+impl Drop for RequestGuard<'_> {
     fn drop(&mut self) {
         let mut inner = self.link.inner.lock();
         inner.requests.remove(&self.number);
@@ -330,14 +330,14 @@ impl Drop for ForgetRequest<'_> {
 mod tests {
     use super::*;
     use mareedb_ipc::testing::NodeInProcess;
-    use mareedb_ipc::{Lane, Role};
+    use mareedb_ipc::{Channel, Role};
 
     /// Otherwise a restarted consensusd would never send its `Hello` to storaged.
     #[tokio::test]
-    async fn room_that_the_previous_runs_messages_leave_is_noticed() {
+    async fn space_freed_by_messages_of_the_previous_run_wakes_senders() {
         let node = NodeInProcess::small("{}");
         let link = || {
-            let sender = node.attach(Role::Consensus).sender(Role::Storage, Lane::Log(0));
+            let sender = node.attach(Role::Consensus).sender(Role::Storage, Channel::Log(0));
             LogLink::new(sender, Arc::default())
         };
         let operation = ToStorage::Hello { attachment: 1, number: 1 };
@@ -354,7 +354,7 @@ mod tests {
         }
         link.progress().unwrap();
         let mut storage = node.attach(Role::Storage);
-        let mut receiver = storage.receiver(Role::Consensus, Lane::Log(0));
+        let mut receiver = storage.receiver(Role::Consensus, Channel::Log(0));
         while let Some((_, end)) = receiver.try_recv_encoded().unwrap() {
             receiver.release(end);
         }

@@ -10,7 +10,7 @@ use mareedb_ipc::wire::{GroupId, ReplicaId};
 
 /// Returns the state of a newly created replica, which has no vote and no entries.
 pub(crate) fn empty_replica(group: GroupId, replica: ReplicaId, range: KeyRange) -> ReplicaState {
-    let nothing = SnapshotMeta { last_applied: None, membership: None };
+    let empty_meta = SnapshotMeta { last_applied: None, membership: None };
     ReplicaState {
         group,
         replica,
@@ -19,7 +19,7 @@ pub(crate) fn empty_replica(group: GroupId, replica: ReplicaId, range: KeyRange)
         purged: None,
         last: None,
         committed: None,
-        applied: nothing.clone(),
-        persisted: nothing,
+        applied: empty_meta.clone(),
+        persisted: empty_meta,
     }
 }

@@ -8,7 +8,7 @@
 
 use super::log_link::LogLink;
 use mareedb_ipc::wire::LogPosition;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,25 +17,25 @@ use std::sync::atomic::{AtomicBool, Ordering};
 #[derive(Clone)]
 pub struct StorageSession {
     link: Arc<LogLink>,
-    ended: Arc<AtomicBool>,
+    closed: Arc<AtomicBool>,
     applying: Arc<Mutex<Option<LogPosition>>>,
 }
 
 impl StorageSession {
     /// Creates the session for a new run.
     pub fn new(link: Arc<LogLink>) -> StorageSession {
-        StorageSession { link, ended: Arc::default(), applying: Arc::default() }
+        StorageSession { link, closed: Arc::default(), applying: Arc::default() }
     }
 
     /// Like [`LogLink::request`], but fails once the session is closed.
-    pub async fn request(&self, body: StorageRequest) -> StorageAnswer {
-        if self.ended.load(Ordering::Relaxed) {
-            return StorageAnswer::Failed { message: "the group has stopped".into() };
+    pub async fn request(&self, body: StorageRequest) -> StorageResponse {
+        if self.closed.load(Ordering::Relaxed) {
+            return StorageResponse::Failed { message: "the group has stopped".into() };
         }
         if let StorageRequest::Apply { upto, .. } = &body {
             *self.applying.lock() = Some(*upto);
         }
-        self.link.request_until(Some(self.ended.clone()), body).await
+        self.link.request_until(Some(self.closed.clone()), body).await
     }
 
     /// Returns the last entry that storaged was requested to apply. Raft learns of the completion only later.
@@ -44,9 +44,9 @@ impl StorageSession {
     }
 
     /// Closes the session. Pending requests fail and are never resent.
-    pub fn end(&self) {
-        self.ended.store(true, Ordering::Relaxed);
-        self.link.drop_ended_requests();
+    pub fn close(&self) {
+        self.closed.store(true, Ordering::Relaxed);
+        self.link.drop_closed_requests();
     }
 }
 
@@ -57,15 +57,15 @@ mod tests {
     use mareedb_ipc::wire::lasting::log::SnapshotMeta;
     use mareedb_ipc::wire::storage::{FromStorage, ToStorage};
     use mareedb_ipc::wire::{FIRST_DATA_GROUP, RandomId};
-    use mareedb_ipc::{Lane, Receiver, Role};
+    use mareedb_ipc::{Channel, Receiver, Role};
 
-    fn taken(receiver: &mut Receiver) -> Vec<ToStorage> {
-        let mut taken = Vec::new();
+    fn drain(receiver: &mut Receiver) -> Vec<ToStorage> {
+        let mut messages = Vec::new();
         while let Some((message, end)) = receiver.try_recv::<ToStorage>().unwrap() {
             receiver.release(end);
-            taken.push(message);
+            messages.push(message);
         }
-        taken
+        messages
     }
 
     fn finish() -> StorageRequest {
@@ -79,44 +79,44 @@ mod tests {
     /// RAFT-2: an old snapshot must not be installed after its group has restarted.
     #[tokio::test]
     #[expect(clippy::disallowed_methods, reason = "the test needs the tasks' join handles")]
-    async fn requests_of_an_ended_session_are_not_sent_to_the_next_storaged() {
+    async fn requests_of_a_closed_session_are_not_sent_to_the_next_storaged() {
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
-        let sender = consensus.sender(Role::Storage, Lane::Log(0));
+        let sender = consensus.sender(Role::Storage, Channel::Log(0));
         let mut storage = node.attach(Role::Storage);
-        let mut receiver = storage.receiver(Role::Consensus, Lane::Log(0));
+        let mut receiver = storage.receiver(Role::Consensus, Channel::Log(0));
         let link = LogLink::new(sender, Arc::default());
         let (old, new) = (StorageSession::new(link.clone()), StorageSession::new(link.clone()));
-        let mut answers = Vec::new();
+        let mut responses = Vec::new();
         for storage_session in [&old, &new] {
             let storage_session = storage_session.clone();
-            answers.push(tokio::spawn(async move { storage_session.request(finish()).await }));
+            responses.push(tokio::spawn(async move { storage_session.request(finish()).await }));
         }
         tokio::task::yield_now().await;
-        assert_eq!(taken(&mut receiver).len(), 2);
-        old.end();
+        assert_eq!(drain(&mut receiver).len(), 2);
+        old.close();
         link.receive(FromStorage::Up { attachment: 9 });
-        assert_eq!(taken(&mut receiver).len(), 1, "only the new session's request is resent");
-        let failed = StorageAnswer::Failed { message: "the request was dropped".into() };
-        assert_eq!(answers.remove(0).await.unwrap(), failed);
-        let refused = old.request(finish()).await;
-        assert!(matches!(refused, StorageAnswer::Failed { .. }));
-        assert_eq!(taken(&mut receiver), Vec::new());
+        assert_eq!(drain(&mut receiver).len(), 1, "only the new session's request is resent");
+        let failed = StorageResponse::Failed { message: "the request was dropped".into() };
+        assert_eq!(responses.remove(0).await.unwrap(), failed);
+        let rejected = old.request(finish()).await;
+        assert!(matches!(rejected, StorageResponse::Failed { .. }));
+        assert_eq!(drain(&mut receiver), Vec::new());
     }
 
     #[tokio::test]
     async fn a_queued_request_is_sent_by_the_next_turn_of_the_main_loop() {
         let node = NodeInProcess::small("{}");
         let mut consensus = node.attach(Role::Consensus);
-        let sender = consensus.sender(Role::Storage, Lane::Log(0));
+        let sender = consensus.sender(Role::Storage, Channel::Log(0));
         let mut storage = node.attach(Role::Storage);
-        let mut receiver = storage.receiver(Role::Consensus, Lane::Log(0));
+        let mut receiver = storage.receiver(Role::Consensus, Channel::Log(0));
         let link = LogLink::new(sender, Arc::default());
         let snapshot = RandomId(3);
         link.request_later(StorageRequest::CloseSnapshot { snapshot });
-        assert_eq!(taken(&mut receiver), Vec::new());
+        assert_eq!(drain(&mut receiver), Vec::new());
         link.progress().unwrap();
-        let sent = taken(&mut receiver);
+        let sent = drain(&mut receiver);
         assert!(
             matches!(sent[..], [ToStorage::Request { body: StorageRequest::CloseSnapshot { .. }, .. }]),
             "{sent:?}"

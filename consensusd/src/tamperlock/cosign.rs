@@ -4,7 +4,7 @@
 //! Clients pin the keys of the cluster's voters, but a spread partition moves between nodes. The cluster's voters
 //! therefore countersign a head that a majority of the partition's voters has signed.
 
-use super::{Group, Member, ROOT_LIMIT, Tree, majority, unexpected};
+use super::{Group, Member, ROOT_TIMEOUT, Tree, majority, unexpected};
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::rt;
 use bytes::Bytes;
@@ -30,11 +30,11 @@ pub async fn cosign(
     group: &Group,
     signatories: Option<&Signatories>,
     head: Head,
-    patience: Duration,
+    grace_period: Duration,
 ) -> Result<Cosigned, ChainError> {
     let nodes = |group: &Group| Vec::from_iter(voters(group).map(|member| member.node));
     let Some(Signatories { placed, meta }) = signatories.filter(|it| nodes(&it.meta) != nodes(group)) else {
-        return collect(group, head, patience, |member| own_root(group, member, head)).await;
+        return collect(group, head, grace_period, |member| own_root(group, member, head)).await;
     };
     let signed = &collect(placed, head, Duration::ZERO, |member| own_root(placed, member, head)).await?;
     let countersignature = |member: Member| async move {
@@ -42,7 +42,7 @@ pub async fn cosign(
             return Ok(group.sign(Tree::Chain, head).signature);
         }
         let request = ChainRequest::Countersign { group: group.id, signed: signed.clone() };
-        match meta.ask(member.node, request, ROOT_LIMIT).await? {
+        match meta.call_peer(member.node, request, ROOT_TIMEOUT).await? {
             ChainResponse::Countersigned(signature) => {
                 let signed = SignedHead { head, signature };
                 let is_valid = group.is_signed(Tree::Chain, &signed, &member.public_key);
@@ -51,7 +51,7 @@ pub async fn cosign(
             other => Err(unexpected(&other)),
         }
     };
-    collect(meta, head, patience, countersignature).await
+    collect(meta, head, grace_period, countersignature).await
 }
 
 /// A replica's signature of a root that it has computed itself.
@@ -62,7 +62,7 @@ async fn own_root(group: &Group, member: Member, head: Head) -> Result<Bytes, St
     match group.root_of(&member, head.size).await {
         Ok(root) if root.signed.head == head => Ok(root.signed.signature),
         Ok(_) => Err("the replica has a different root".to_owned()),
-        Err(why) => Err(why.to_string()),
+        Err(reason) => Err(reason.to_string()),
     }
 }
 
@@ -100,36 +100,36 @@ fn voters(group: &Group) -> impl Iterator<Item = &Member> + Clone {
 async fn collect<F: Future<Output = Result<Bytes, String>>>(
     group: &Group,
     head: Head,
-    patience: Duration,
+    grace_period: Duration,
     signature_of: impl Fn(Member) -> F,
 ) -> Result<Cosigned, ChainError> {
-    let (mut signers, mut asked) = (Vec::new(), FuturesUnordered::new());
+    let (mut signers, mut pending) = (Vec::new(), FuturesUnordered::new());
     for (at, member) in voters(group).enumerate() {
         signers.push(Signer { node: member.node, public_key: member.public_key.clone(), signature: None });
         let (name, signature) = (&member.name, signature_of(member.clone()));
-        asked.push(async move { (at, signature.await.map_err(|why| format!("{name}: {why}"))) });
+        pending.push(async move { (at, signature.await.map_err(|reason| format!("{name}: {reason}"))) });
     }
-    let (mut missing, mut refusals) = (majority(&group.members), Vec::new());
+    let (mut missing, mut rejections) = (majority(&group.members), Vec::new());
     while missing > 0 {
-        match asked.next().await {
+        match pending.next().await {
             Some((at, Ok(signature))) => {
                 signers[at].signature = Some(signature);
                 missing -= 1;
             }
-            Some((_, Err(why))) => refusals.push(why),
+            Some((_, Err(reason))) => rejections.push(reason),
             None => {
-                let why = format!("no majority has signed ({})", refusals.join("; "));
-                return Err(ChainError::NoQuorum(why));
+                let reason = format!("no majority has signed ({})", rejections.join("; "));
+                return Err(ChainError::NoQuorum(reason));
             }
         }
     }
-    if !patience.is_zero() {
+    if !grace_period.is_zero() {
         let rest = async {
-            while let Some((at, signature)) = asked.next().await {
+            while let Some((at, signature)) = pending.next().await {
                 signers[at].signature = signature.ok();
             }
         };
-        let _ = rt::timeout(patience, rest).await;
+        let _ = rt::timeout(grace_period, rest).await;
     }
     Ok(Cosigned { head, signers })
 }
@@ -141,7 +141,7 @@ mod tests {
 
     /// TL-7. In this test, a signature is valid if it equals the key.
     #[test]
-    fn only_the_replicas_and_keys_of_the_own_rows_count() {
+    fn only_replicas_and_keys_in_the_local_metadata_count() {
         let key = |node: u64| Bytes::from(node.to_string());
         let replicas = [(1, false), (2, true), (3, true), (4, true)].map(|(node, is_voter)| Member {
             node: NodeId(node),

@@ -3,11 +3,11 @@
 use super::{Member, majority, signed_size};
 use crate::messages::tamperlock::ChainReport;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::tamperlock::{Difference, Quarantine, QuarantineCause, Standing};
+use mareedb_ipc::wire::lasting::tamperlock::{Difference, Quarantine, QuarantineCause, IntegrityStatus};
 use mareedb_ipc::wire::tamperlock::Healing;
 
 /// A replica that is quarantined again within this time waits for an operator, because the rebuild did not fix it.
-const AGAIN_MS: u64 = 86_400_000;
+const RECURRENCE_MS: u64 = 86_400_000;
 
 /// Returns the nodes from which this node may fetch a snapshot, best first.
 ///
@@ -16,21 +16,21 @@ const AGAIN_MS: u64 = 86_400_000;
 pub fn sources(
     members: &[Member],
     me: NodeId,
-    (standing, quarantine): (&Standing, &Quarantine),
+    (integrity, quarantine): (&IntegrityStatus, &Quarantine),
     unix_ms: u64,
 ) -> Result<Vec<NodeId>, Healing> {
     let others = members.iter().filter(|member| member.node != me);
     // An unconfirmed replica may be a copy of a forged state, and the local replica may be the last correct one.
-    let sound = others.clone();
-    let sound = sound.filter_map(|member| Some((member, member.witness_report()?)));
+    let healthy = others.clone();
+    let healthy = healthy.filter_map(|member| Some((member, member.witness_report()?)));
     match quarantine.order.map(|order| order.from) {
         Some(Some(from)) => return ordered(members, from),
         Some(None) => {}
-        None => check_needs_no_operator(sound.clone().map(|(_, report)| report), 0, standing, quarantine, unix_ms)?,
+        None => check_needs_no_operator(healthy.clone().map(|(_, report)| report), 0, integrity, quarantine, unix_ms)?,
     }
-    let (needed, found) = (majority(members), sound.clone().count());
+    let (needed, found) = (majority(members), healthy.clone().count());
     if found < needed {
-        let is_copy = |it: &&Member| it.is_voter && it.sound_report().is_some() && it.witness_report().is_none();
+        let is_copy = |it: &&Member| it.is_voter && it.healthy_report().is_some() && it.witness_report().is_none();
         let copies = others
             .clone()
             .filter(is_copy)
@@ -54,21 +54,21 @@ pub fn sources(
         let mismatch = report.mismatch.as_ref();
         mismatch.is_some_and(|mismatch| !mismatch.has_majority || mismatch.nodes != [me])
     };
-    if sound.clone().any(|(_, report)| is_about_others(report)) {
-        let why = "the other replicas differ among themselves";
-        return Err(Healing::Waiting(why.into()));
+    if healthy.clone().any(|(_, report)| is_about_others(report)) {
+        let reason = "the other replicas differ among themselves";
+        return Err(Healing::Waiting(reason.into()));
     }
     let is_copying = |member: &&Member| {
         let healing = member.report.as_ref().and_then(|it| it.healing.as_ref());
         matches!(healing, Some(Healing::Copying { .. }))
     };
     if let Some(first) = others.clone().find(is_copying) {
-        let why = format!("{} is being rebuilt first", first.name);
-        return Err(Healing::Waiting(why));
+        let reason = format!("{} is being rebuilt first", first.name);
+        return Err(Healing::Waiting(reason));
     }
-    let mut sound: Vec<_> = sound.collect();
-    sound.sort_by_key(|(_, it)| std::cmp::Reverse(it.head.as_ref().map_or(0, signed_size)));
-    Ok(sound.iter().map(|(member, _)| member.node).collect())
+    let mut healthy: Vec<_> = healthy.collect();
+    healthy.sort_by_key(|(_, it)| std::cmp::Reverse(it.head.as_ref().map_or(0, signed_size)));
+    Ok(healthy.iter().map(|(member, _)| member.node).collect())
 }
 
 /// Checks whether the local replica may be replaced now in BFT mode, where reports may be false and snapshots carry
@@ -78,7 +78,7 @@ pub fn sources(
 /// Returns the reason if an operator must decide.
 pub fn check_among_validators(
     members: &[Member],
-    (standing, quarantine): (&Standing, &Quarantine),
+    (integrity, quarantine): (&IntegrityStatus, &Quarantine),
     unix_ms: u64,
 ) -> Result<(), Healing> {
     let validators = members.iter().filter(|member| member.is_voter);
@@ -88,7 +88,7 @@ pub fn check_among_validators(
         None => check_needs_no_operator(
             validators.filter_map(Member::witness_report),
             faulty,
-            standing,
+            integrity,
             quarantine,
             unix_ms,
         ),
@@ -97,32 +97,32 @@ pub fn check_among_validators(
 
 fn ordered(members: &[Member], from: NodeId) -> Result<Vec<NodeId>, Healing> {
     let Some(source) = members.iter().find(|member| member.node == from) else {
-        let why = "the chosen source node no longer has a replica";
-        return Err(Healing::NeedsOperator(why.into()));
+        let reason = "the chosen source node no longer has a replica";
+        return Err(Healing::NeedsOperator(reason.into()));
     };
-    let why = match &source.report {
-        Some(report) if report.is_sound() => return Ok(vec![from]),
+    let reason = match &source.report {
+        Some(report) if report.is_serving() => return Ok(vec![from]),
         Some(_) => "is also in quarantine",
         None => "is not responding",
     };
     let name = &source.name;
-    Err(Healing::Waiting(format!("the source node {name} {why}")))
+    Err(Healing::Waiting(format!("the source node {name} {reason}")))
 }
 
 /// Checks that a rebuild may start without an operator. `faulty` is the number of reports that may be Byzantine. That
 /// many nodes with a different version cannot have outvoted this one.
 fn check_needs_no_operator<'a>(
-    sound: impl Iterator<Item = &'a ChainReport>,
+    healthy: impl Iterator<Item = &'a ChainReport>,
     faulty: usize,
-    standing: &'a Standing,
+    integrity: &'a IntegrityStatus,
     quarantine: &Quarantine,
     unix_ms: u64,
 ) -> Result<(), Healing> {
-    let last = standing.rebuilt.as_ref();
+    let last = integrity.rebuilt.as_ref();
     let last = last.filter(|last| last.quarantine.cause != QuarantineCause::Ordered);
-    if last.is_some_and(|last| unix_ms.abs_diff(last.unix_ms) < AGAIN_MS) {
-        let why = "the replica was rebuilt less than a day ago and is in quarantine again";
-        return Err(Healing::NeedsOperator(why.into()));
+    if last.is_some_and(|last| unix_ms.abs_diff(last.unix_ms) < RECURRENCE_MS) {
+        let reason = "the replica was rebuilt less than a day ago and is in quarantine again";
+        return Err(Healing::NeedsOperator(reason.into()));
     }
     let equal_up_to = match quarantine.cause.difference() {
         Some(Difference::Chain { leaf, .. }) => leaf,
@@ -130,10 +130,10 @@ fn check_needs_no_operator<'a>(
         None => return Ok(()),
     };
     // The majority may be running the faulty version.
-    let is_other = |it: &Standing| it.version != standing.version || it.version_since > equal_up_to;
-    if is_other(standing) || sound.filter(|report| is_other(&report.standing)).count() > faulty {
-        let why = "the replicas may have diverged while the nodes ran different versions";
-        return Err(Healing::NeedsOperator(why.into()));
+    let is_other = |it: &IntegrityStatus| it.version != integrity.version || it.version_since > equal_up_to;
+    if is_other(integrity) || healthy.filter(|report| is_other(&report.integrity)).count() > faulty {
+        let reason = "the replicas may have diverged while the nodes ran different versions";
+        return Err(Healing::NeedsOperator(reason.into()));
     }
     Ok(())
 }
@@ -148,38 +148,38 @@ mod tests {
     const NOW: u64 = 1 << 40;
 
     /// Node 1 is outvoted at leaf 50.
-    fn odd_first(count: u64) -> Vec<Member> {
+    fn first_outvoted(count: u64) -> Vec<Member> {
         let mut members = members(count);
         change(&mut members, 1, |it| outvoted(it, 50));
         members
     }
 
     fn planned(members: &[Member]) -> String {
-        let standing = &members[0].report.as_ref().unwrap().standing;
-        let own = (standing, standing.quarantine.as_ref().unwrap());
+        let integrity = &members[0].report.as_ref().unwrap().integrity;
+        let own = (integrity, integrity.quarantine.as_ref().unwrap());
         match sources(members, NodeId(1), own, NOW) {
             Ok(sources) => format!("{:?}", sources.iter().map(|it| it.0).collect::<Vec<_>>()),
-            Err(waits) => format!("{waits:?}"),
+            Err(status) => format!("{status:?}"),
         }
     }
 
     fn order(members: &mut [Member], from: Option<u64>) {
         let from = from.map(NodeId);
         change(members, 1, |it| {
-            it.standing.quarantine.as_mut().unwrap().order = Some(RebuildOrder { from });
+            it.integrity.quarantine.as_mut().unwrap().order = Some(RebuildOrder { from });
         });
     }
 
     /// TL-5
     #[test]
-    fn a_rebuild_needs_a_sound_majority_or_an_operator_who_names_the_source() {
-        let mut members = odd_first(3);
+    fn rebuild_needs_a_healthy_majority_or_an_explicit_source() {
+        let mut members = first_outvoted(3);
         change(&mut members, 3, |it| it.head = Some(signed(999, 1)));
         assert_eq!(planned(&members), "[3, 2]");
         let second = members[1].report.take();
         assert!(planned(&members).ends_with("no report from node2\")"));
         members[1].report = second;
-        change(&mut members, 2, |it| it.standing.is_unconfirmed = true);
+        change(&mut members, 2, |it| it.integrity.is_unconfirmed = true);
         assert!(planned(&members).starts_with("NeedsOperator(\"no majority"));
         assert!(planned(&members).contains("node2 holds only an unconfirmed copy"));
         change(&mut members, 2, |it| outvoted(it, 60));
@@ -194,7 +194,7 @@ mod tests {
 
     #[test]
     fn a_rebuild_waits_while_the_others_differ_or_one_is_rebuilt() {
-        let mut members = odd_first(5);
+        let mut members = first_outvoted(5);
         let mismatch =
             |node| Mismatch { difference: Difference::Seal(SEAL), nodes: vec![NodeId(node)], has_majority: true };
         change(&mut members, 2, |it| it.mismatch = Some(mismatch(1)));
@@ -211,36 +211,36 @@ mod tests {
     }
 
     #[test]
-    fn a_validator_waits_for_an_operator_if_more_nodes_than_can_lie_run_another_version() {
-        let mut members = odd_first(7);
-        for (node, is_free) in [(2, true), (3, true), (4, false)] {
-            change(&mut members, node, |it| it.standing.version = "9".into());
-            let standing = &members[0].report.as_ref().unwrap().standing;
-            let checked = check_among_validators(&members, (standing, standing.quarantine.as_ref().unwrap()), NOW);
-            assert_eq!(checked.is_ok(), is_free, "{checked:?}");
+    fn validator_needs_an_operator_if_more_than_f_nodes_run_another_version() {
+        let mut members = first_outvoted(7);
+        for (node, is_allowed) in [(2, true), (3, true), (4, false)] {
+            change(&mut members, node, |it| it.integrity.version = "9".into());
+            let integrity = &members[0].report.as_ref().unwrap().integrity;
+            let checked = check_among_validators(&members, (integrity, integrity.quarantine.as_ref().unwrap()), NOW);
+            assert_eq!(checked.is_ok(), is_allowed, "{checked:?}");
         }
     }
 
     #[test]
     fn a_second_rebuild_in_a_day_and_one_across_versions_need_an_operator() {
-        let mut members = odd_first(3);
-        for (since, is_free) in [(51, false), (50, true)] {
-            change(&mut members, 3, |it| it.standing.version_since = since);
-            assert_eq!(planned(&members) == "[2, 3]", is_free);
+        let mut members = first_outvoted(3);
+        for (since, is_allowed) in [(51, false), (50, true)] {
+            change(&mut members, 3, |it| it.integrity.version_since = since);
+            assert_eq!(planned(&members) == "[2, 3]", is_allowed);
         }
         let mut mixed = members.clone();
-        change(&mut mixed, 3, |it| it.standing.version = "9".into());
+        change(&mut mixed, 3, |it| it.integrity.version = "9".into());
         assert!(planned(&mixed).contains("different versions"));
-        for (ago_ms, is_free) in [(AGAIN_MS, true), (AGAIN_MS - 1, false)] {
+        for (ago_ms, is_allowed) in [(RECURRENCE_MS, true), (RECURRENCE_MS - 1, false)] {
             change(&mut members, 1, |it| {
-                it.standing.rebuilt = Some(Rebuilt {
-                    quarantine: it.standing.quarantine.clone().unwrap(),
+                it.integrity.rebuilt = Some(Rebuilt {
+                    quarantine: it.integrity.quarantine.clone().unwrap(),
                     unix_ms: NOW - ago_ms,
                     from: None,
                     suspect: 1,
                 });
             });
-            assert_eq!(planned(&members) == "[2, 3]", is_free);
+            assert_eq!(planned(&members) == "[2, 3]", is_allowed);
         }
         order(&mut members, None);
         assert_eq!(planned(&members), "[2, 3]");

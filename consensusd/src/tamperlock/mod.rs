@@ -28,9 +28,9 @@ use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
-use mareedb_ipc::wire::peer::Way;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
-use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainError, ChainQuery, ChainStatus};
+use mareedb_ipc::wire::peer::PeerChannel;
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, ChainStatus};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use mareedb_trust::checkpoint::{Checkpoint, chain_origin, seal_origin};
 use std::sync::Arc;
@@ -39,7 +39,7 @@ use std::time::Duration;
 /// How long a query waits for entries that are not applied locally yet.
 const APPLY_WAIT: Duration = Duration::from_millis(500);
 /// Timeout of a root request.
-const ROOT_LIMIT: Duration = Duration::from_millis(1_500);
+const ROOT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 /// A replica of the group.
 #[derive(Clone, Debug)]
@@ -61,13 +61,13 @@ pub struct Member {
 impl Member {
     /// Returns the report if the replica is a witness: a voter that is neither quarantined nor unconfirmed (TL-3).
     pub fn witness_report(&self) -> Option<&ChainReport> {
-        let report = self.sound_report().filter(|_| self.is_voter);
-        report.filter(|report| !report.standing.is_unconfirmed)
+        let report = self.healthy_report().filter(|_| self.is_voter);
+        report.filter(|report| !report.integrity.is_unconfirmed)
     }
 
     /// Returns the report unless the replica is in quarantine.
-    pub fn sound_report(&self) -> Option<&ChainReport> {
-        self.report.as_deref().filter(|report| report.is_sound())
+    pub fn healthy_report(&self) -> Option<&ChainReport> {
+        self.report.as_deref().filter(|report| report.is_serving())
     }
 }
 
@@ -102,7 +102,7 @@ pub struct Group {
     /// The replica ids that cannot be derived from the node ids.
     pub replicas: std::collections::BTreeMap<NodeId, mareedb_ipc::wire::ReplicaId>,
     /// The number of Byzantine members tolerated, which is 0 in Raft mode.
-    pub liars: usize,
+    pub byzantine_max: usize,
     /// The log channel to storaged.
     pub link: Arc<LogLink>,
     /// RPC to peers.
@@ -111,7 +111,7 @@ pub struct Group {
 
 /// The reason why a replica did not return a root.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum NoRoot {
+pub enum RootError {
     /// The replica has pruned the leaves.
     #[error("the replica has pruned the leaves")]
     Pruned,
@@ -134,7 +134,7 @@ fn signed_size(signed: &SignedHead) -> u64 {
 }
 
 /// Describes an unexpected response by its type only, because the value may contain snapshot data.
-fn unexpected<T>(_answer: &T) -> String {
+fn unexpected<T>(_response: &T) -> String {
     format!("unexpected {}", std::any::type_name::<T>())
 }
 
@@ -190,10 +190,10 @@ impl Group {
     ///
     /// # Errors
     /// Returns storaged's error message if the request fails.
-    pub async fn storage(&self, request: StorageRequest) -> Result<StorageAnswer, String> {
+    pub async fn storage(&self, request: StorageRequest) -> Result<StorageResponse, String> {
         match self.link.request(request).await {
-            StorageAnswer::Failed { message } => Err(message),
-            answer => Ok(answer),
+            StorageResponse::Failed { message } => Err(message),
+            response => Ok(response),
         }
     }
 
@@ -207,7 +207,7 @@ impl Group {
             has_peers: (!self.members.is_empty()).then(|| self.others().next().is_some()),
         };
         match self.storage(request).await? {
-            StorageAnswer::ChainStatus(status) => Ok(*status),
+            StorageResponse::ChainStatus(status) => Ok(*status),
             other => Err(unexpected(&other)),
         }
     }
@@ -217,14 +217,14 @@ impl Group {
     ///
     /// # Errors
     /// See [`ChainError`].
-    pub async fn query(&self, query: ChainQuery) -> Result<ChainAnswer, ChainError> {
+    pub async fn query(&self, query: ChainQuery) -> Result<ChainQueryResponse, ChainError> {
         let group = self.id;
         let mut pause = Duration::from_millis(1);
         loop {
-            let answer = self.storage(StorageRequest::Chain { group, query }).await;
-            match answer.map_err(ChainError::NotReady)? {
-                StorageAnswer::Chain(Err(ChainError::NotReached { .. })) if pause < APPLY_WAIT => {}
-                StorageAnswer::Chain(answer) => return answer,
+            let response = self.storage(StorageRequest::Chain { group, query }).await;
+            match response.map_err(ChainError::NotReady)? {
+                StorageResponse::Chain(Err(ChainError::NotReached { .. })) if pause < APPLY_WAIT => {}
+                StorageResponse::Chain(response) => return response,
                 other => return Err(ChainError::NotReady(unexpected(&other))),
             }
             rt::sleep(pause).await;
@@ -238,7 +238,7 @@ impl Group {
     /// See [`ChainError`].
     pub async fn head(&self, query: ChainQuery) -> Result<Head, ChainError> {
         match self.query(query).await? {
-            ChainAnswer::Head(head) => Ok(head),
+            ChainQueryResponse::Head(head) => Ok(head),
             other => Err(ChainError::NotReady(unexpected(&other))),
         }
     }
@@ -247,13 +247,13 @@ impl Group {
     ///
     /// # Errors
     /// Returns an error if the node rejects the request or does not respond within `limit`.
-    pub async fn ask(&self, node: NodeId, request: ChainRequest, limit: Duration) -> Result<ChainResponse, String> {
+    pub async fn call_peer(&self, node: NodeId, request: ChainRequest, limit: Duration) -> Result<ChainResponse, String> {
         let addr = self.member(node).map(|member| &member.addr);
         let addr = addr.filter(|addr| !addr.is_empty());
         let addr = addr.ok_or("the node's address is unknown")?;
         let route = self.route_to(node);
-        let way = way_of(&self.rpc, addr, &request);
-        let call = self.rpc.call(way, addr, route, Request::Chain(request));
+        let channel = channel_for(&self.rpc, addr, &request);
+        let call = self.rpc.call(channel, addr, route, Request::Chain(request));
         match rt::timeout(limit, call).await {
             Ok(Ok(Response::Chain(response))) => Ok(response),
             Ok(Ok(other)) => Err(unexpected(&other)),
@@ -263,14 +263,14 @@ impl Group {
     }
 
     /// This replica's root of the first `size` leaves.
-    async fn own_root(&self, size: u64) -> Result<Root, NoRoot> {
+    async fn own_root(&self, size: u64) -> Result<Root, RootError> {
         let head = match self.head(ChainQuery::Head { size }).await {
-            Err(ChainError::Pruned { .. }) => return Err(NoRoot::Pruned),
-            head => head.map_err(|error| NoRoot::Failed(error.to_string()))?,
+            Err(ChainError::Pruned { .. }) => return Err(RootError::Pruned),
+            head => head.map_err(|error| RootError::Failed(error.to_string()))?,
         };
         // TL-3: read the status after the head, so that it reflects a snapshot installed in between.
-        let status = self.status().await.map_err(NoRoot::Failed)?;
-        Ok(Root { signed: self.sign(Tree::Chain, head), is_unconfirmed: status.standing.is_unconfirmed })
+        let status = self.status().await.map_err(RootError::Failed)?;
+        Ok(Root { signed: self.sign(Tree::Chain, head), is_unconfirmed: status.integrity.is_unconfirmed })
     }
 
     /// Returns a replica's root of the first `size` leaves, after verifying its signature. A quarantined replica
@@ -278,27 +278,27 @@ impl Group {
     ///
     /// # Errors
     /// See [`RootError`].
-    pub async fn root_of(&self, member: &Member, size: u64) -> Result<Root, NoRoot> {
+    pub async fn root_of(&self, member: &Member, size: u64) -> Result<Root, RootError> {
         if member.node == self.me {
             return self.own_root(size).await;
         }
-        let asked = self.ask(member.node, ChainRequest::Root { size }, ROOT_LIMIT);
-        match asked.await.map_err(NoRoot::Failed)? {
+        let pending = self.call_peer(member.node, ChainRequest::Root { size }, ROOT_TIMEOUT);
+        match pending.await.map_err(RootError::Failed)? {
             ChainResponse::Root { signed, is_unconfirmed }
                 if signed.head.size == size && self.is_signed(Tree::Chain, &signed, &member.public_key) =>
             {
                 Ok(Root { signed, is_unconfirmed })
             }
-            ChainResponse::Pruned => Err(NoRoot::Pruned),
-            _ => Err(NoRoot::Failed("invalid signature".into())),
+            ChainResponse::Pruned => Err(RootError::Pruned),
+            _ => Err(RootError::Failed("invalid signature".into())),
         }
     }
 }
 
 /// Returns the channel for a request and its response.
-pub fn way_of(rpc: &PeerRpc, addr: &str, request: &ChainRequest) -> Way {
+pub fn channel_for(rpc: &PeerRpc, addr: &str, request: &ChainRequest) -> PeerChannel {
     match request {
-        ChainRequest::ReadCopy { .. } => rpc.bulk_way(addr),
-        _ => Way::Peer,
+        ChainRequest::ReadSnapshot { .. } => rpc.bulk_channel(addr),
+        _ => PeerChannel::Peer,
     }
 }

@@ -9,20 +9,20 @@ use mareedb_ipc::wire::tamperlock::Mismatch;
 /// Returns the roots that the serving replicas reported for a seal. Their signatures were verified on receipt.
 fn ballots(members: &[Member], seal: SealMark) -> Vec<Ballot> {
     let ballot = |member: &Member| {
-        let report = member.sound_report()?;
+        let report = member.healthy_report()?;
         let head = report.seal.as_ref()?.head;
         (head.size == seal.size).then_some(Ballot {
             node: member.node,
             root: head.root,
             is_voter: member.is_voter,
-            is_unconfirmed: report.standing.is_unconfirmed,
+            is_unconfirmed: report.integrity.is_unconfirmed,
         })
     };
     members.iter().filter_map(ballot).collect()
 }
 
-fn is_anybody_sealing(members: &[Member]) -> bool {
-    let mut reports = members.iter().filter_map(Member::sound_report);
+fn is_any_sealing(members: &[Member]) -> bool {
+    let mut reports = members.iter().filter_map(Member::healthy_report);
     reports.any(|report| report.is_sealing)
 }
 
@@ -30,7 +30,7 @@ fn is_anybody_sealing(members: &[Member]) -> bool {
 pub fn mismatch(members: &[Member], seal: SealMark) -> Option<Mismatch> {
     let difference = Difference::Seal(seal);
     let found = vote::mismatch(&ballots(members, seal), majority(members), difference)?;
-    (found.has_majority || !is_anybody_sealing(members)).then_some(found)
+    (found.has_majority || !is_any_sealing(members)).then_some(found)
 }
 
 /// TL-3: whether a seal confirms a replica's state. It does if a majority of witnesses has the same root, or if every
@@ -49,16 +49,16 @@ pub fn is_confirmed(members: &[Member], seal: SealMark, node: NodeId) -> bool {
 /// TL-3: whether a new replica must wait for a seal before it votes. Otherwise two moves could leave only copies of a
 /// single, possibly corrupt replica. The replica does not wait if too few voters are available to verify it, because
 /// the group then needs its vote.
-pub fn is_awaited(members: &[Member], node: NodeId) -> bool {
+pub fn needs_confirmation(members: &[Member], node: NodeId) -> bool {
     let is_witness =
-        |member: &&Member| member.sound_report().is_some_and(|it| it.head.is_some() && !it.standing.is_unconfirmed);
+        |member: &&Member| member.healthy_report().is_some_and(|it| it.head.is_some() && !it.integrity.is_unconfirmed);
     if members.iter().filter(is_witness).any(|member| member.node == node) {
         return false;
     }
     let voters = || members.iter().filter(|member| member.is_voter);
-    let is_disputed = |member: &Member| member.sound_report().is_some_and(|it| it.mismatch.is_some());
+    let is_disputed = |member: &Member| member.healthy_report().is_some_and(|it| it.mismatch.is_some());
     voters().filter(is_witness).count() >= majority(members)
-        || voters().all(|it| it.sound_report().is_some())
+        || voters().all(|it| it.healthy_report().is_some())
         || voters().any(is_disputed)
 }
 
@@ -67,23 +67,23 @@ pub fn is_awaited(members: &[Member], node: NodeId) -> bool {
 #[derive(Default)]
 pub struct SealAge {
     /// The seal's size, when it was first seen, and how old it was then.
-    seen: Option<(u64, u64, u64)>,
+    observed: Option<(u64, u64, u64)>,
 }
 
 impl SealAge {
     /// Records the latest seal. The wall clock determines the age only for the first seal that a process observes.
-    pub fn see(&mut self, seal: SealMark, now: u64, unix_ms: u64) {
-        let age = match self.seen {
+    pub fn observe(&mut self, seal: SealMark, now: u64, unix_ms: u64) {
+        let age = match self.observed {
             Some((size, ..)) if size == seal.size => return,
             Some(_) => 0,
             None => unix_ms.saturating_sub(seal.revision.unix_ms()),
         };
-        self.seen = Some((seal.size, now, age));
+        self.observed = Some((seal.size, now, age));
     }
 
     /// Whether the seal is at least `interval_ms` old. An interval of 0 disables periodic seals.
     pub fn exceeds(&self, interval_ms: u64, now: u64) -> bool {
-        let age = self.seen.map(|(_, at, age)| age + now.saturating_sub(at));
+        let age = self.observed.map(|(_, at, age)| age + now.saturating_sub(at));
         interval_ms > 0 && age >= Some(interval_ms)
     }
 }
@@ -100,9 +100,9 @@ pub enum Due {
 
 /// Whether a validator requests a regular seal although it reports a mismatch. A faulty validator may never enter the
 /// quarantine that would resolve the mismatch, and must not block the others' seals.
-pub fn is_due_beside_outvoted(own: &Member, is_old: bool) -> bool {
+pub fn is_due_despite_outvoted(own: &Member, is_old: bool) -> bool {
     let is_of_others = |mismatch: &Mismatch| mismatch.has_majority && !mismatch.nodes.contains(&own.node);
-    is_old && own.sound_report().is_some_and(|it| !it.is_sealing && it.mismatch.as_ref().is_some_and(is_of_others))
+    is_old && own.healthy_report().is_some_and(|it| !it.is_sealing && it.mismatch.as_ref().is_some_and(is_of_others))
 }
 
 /// Returns why a seal is due, if one is. `is_old` is true if the last seal is older than the interval.
@@ -111,11 +111,11 @@ pub fn due(members: &[Member], last: Option<SealMark>, is_old: bool) -> Option<D
         return Some(Due::Regular);
     };
     // A new seal would replace the one in progress.
-    if is_anybody_sealing(members) {
+    if is_any_sealing(members) {
         return None;
     }
-    let mut sound = members.iter().filter_map(Member::sound_report);
-    let is_missed = sound.any(|report| {
+    let mut healthy = members.iter().filter_map(Member::healthy_report);
+    let is_missed = healthy.any(|report| {
         let size = |signed: &Option<_>| signed.as_ref().map_or(0, super::signed_size);
         size(&report.head) >= last.size && size(&report.seal) < last.size
     });
@@ -125,7 +125,7 @@ pub fn due(members: &[Member], last: Option<SealMark>, is_old: bool) -> Option<D
         // A new seal temporarily hides a mismatch at the last one. This is acceptable if one more root could form a
         // majority, unless a quarantined replica could fetch a snapshot in the meantime.
         let is_open = |it: &Mismatch| !it.has_majority && it.difference == Difference::Seal(last);
-        let all_serve = reports.clone().all(|report| report.is_sound());
+        let all_serve = reports.clone().all(|report| report.is_serving());
         return (is_missed && all_serve && mismatches.all(is_open)).then_some(Due::Again);
     }
     if is_old {
@@ -160,25 +160,25 @@ mod tests {
     fn a_new_replica_votes_once_it_is_confirmed_or_cannot_be() {
         let (mut members, new) = (members(4), NodeId(4));
         members[3].is_voter = false;
-        assert!(!is_awaited(&members, new));
-        change(&mut members, 4, |it| it.standing.is_unconfirmed = true);
-        assert!(is_awaited(&members, new));
+        assert!(!needs_confirmation(&members, new));
+        change(&mut members, 4, |it| it.integrity.is_unconfirmed = true);
+        assert!(needs_confirmation(&members, new));
         members[2].report = None;
-        assert!(is_awaited(&members, new), "two witnesses can verify the replica");
-        change(&mut members, 2, |it| it.standing.is_unconfirmed = true);
-        assert!(!is_awaited(&members, new), "too few witnesses remain to verify the replica");
+        assert!(needs_confirmation(&members, new), "two witnesses can verify the replica");
+        change(&mut members, 2, |it| it.integrity.is_unconfirmed = true);
+        assert!(!needs_confirmation(&members, new), "too few witnesses remain to verify the replica");
     }
 
     #[test]
-    fn a_validator_goes_on_sealing_beside_a_copy_that_is_outvoted() {
+    fn validator_keeps_sealing_despite_an_outvoted_replica() {
         let mut members = members(3);
         change(&mut members, 1, |it| it.seal = Some(signed(SEAL.size, 9)));
         let found = mismatch(&members, SEAL);
         for node in [1, 2] {
             change(&mut members, node, |it| it.mismatch = found.clone());
         }
-        assert!(is_due_beside_outvoted(&members[1], true));
-        assert!(!is_due_beside_outvoted(&members[1], false) && !is_due_beside_outvoted(&members[0], true));
+        assert!(is_due_despite_outvoted(&members[1], true));
+        assert!(!is_due_despite_outvoted(&members[1], false) && !is_due_despite_outvoted(&members[0], true));
     }
 
     #[test]
@@ -204,18 +204,18 @@ mod tests {
 
     /// TL-3
     #[test]
-    fn a_copy_is_confirmed_by_witnesses_or_by_all() {
+    fn replica_is_confirmed_by_witnesses_or_by_all_voters() {
         let mut members = members(3);
         // A cluster that has grown from one node.
         for node in [2, 3] {
-            change(&mut members, node, |it| it.standing.is_unconfirmed = true);
+            change(&mut members, node, |it| it.integrity.is_unconfirmed = true);
         }
         assert!(is_confirmed(&members, SEAL, NodeId(2)));
-        change(&mut members, 3, |it| it.standing.is_unconfirmed = false);
+        change(&mut members, 3, |it| it.integrity.is_unconfirmed = false);
         members[2].report = None;
         assert!(!is_confirmed(&members, SEAL, NodeId(2)), "the source alone must not confirm its copy");
         let mut members = super::super::testing::members(5);
-        change(&mut members, 2, |it| it.standing.is_unconfirmed = true);
+        change(&mut members, 2, |it| it.integrity.is_unconfirmed = true);
         members[4].report = None;
         assert!(is_confirmed(&members, SEAL, NodeId(2)));
         change(&mut members, 2, |it| it.seal = Some(signed(SEAL.size, 9)));
@@ -223,17 +223,17 @@ mod tests {
     }
 
     #[test]
-    fn a_seal_grows_old_whatever_the_wall_clock_does() {
+    fn seal_age_ignores_wall_clock_jumps() {
         const YEAR_MS: u64 = 31_536_000_000;
         let logged = SEAL.revision.unix_ms();
         let mut age = SealAge::default();
-        age.see(SEAL, 50, logged + 400);
+        age.observe(SEAL, 50, logged + 400);
         assert!(!age.exceeds(1000, 649) && age.exceeds(1000, 650));
         assert!(!age.exceeds(0, YEAR_MS));
         for (size, now, unix_ms) in [(1, 700, logged + YEAR_MS), (2, 1700, 0)] {
             let size = SEAL.size + size;
-            age.see(SealMark { size, ..SEAL }, now, unix_ms);
-            age.see(SealMark { size, ..SEAL }, now + 500, unix_ms);
+            age.observe(SealMark { size, ..SEAL }, now, unix_ms);
+            age.observe(SealMark { size, ..SEAL }, now + 500, unix_ms);
             assert!(!age.exceeds(1000, now + 999) && age.exceeds(1000, now + 1000));
         }
     }

@@ -5,20 +5,20 @@ use super::compare::ballots;
 use super::vote::Ballot;
 use super::{Group, majority, unexpected};
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
-use crate::replica::{Intake, Replica, Snapshots};
+use crate::replica::{AcceptPolicy, Replica, SnapshotSources};
 use crate::rt;
 use bytes::Bytes;
 use futures::future::join;
 use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::{Difference, Head, Quarantine};
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 /// Timeouts of the successive attempts to read one chunk. A response is lost if its connection closes.
-const ATTEMPT_LIMITS: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(10), Duration::from_secs(30)];
+const ATTEMPT_TIMEOUTS: [Duration; 3] = [Duration::from_secs(3), Duration::from_secs(10), Duration::from_secs(30)];
 /// Delay after a failed attempt.
 const ATTEMPT_PAUSE: Duration = Duration::from_millis(500);
 /// Maximum time to wait for the local log to reach the snapshot. storaged discards an unused snapshot after twice this
@@ -30,7 +30,7 @@ const LOG_STALL: Duration = Duration::from_secs(20);
 const LOG_PAUSE: Duration = Duration::from_millis(20);
 
 /// A snapshot fetch in progress.
-pub struct Pull {
+pub struct SnapshotFetch {
     /// The source.
     pub from: NodeId,
     /// The quarantine that this fetch is meant to resolve.
@@ -42,13 +42,13 @@ pub struct Pull {
     is_cancelled: AtomicBool,
 }
 
-impl Pull {
+impl SnapshotFetch {
     /// Creates a fetch that has not started yet.
-    pub fn new(from: NodeId, quarantine: Quarantine) -> Arc<Pull> {
-        Arc::new(Pull {
+    pub fn new(from: NodeId, quarantine: Quarantine) -> Arc<SnapshotFetch> {
+        Arc::new(SnapshotFetch {
             from,
             quarantine,
-            install: RandomId::draw(),
+            install: RandomId::generate(),
             bytes: AtomicU64::new(0),
             awaits_log: AtomicBool::new(false),
             is_cancelled: AtomicBool::new(false),
@@ -62,12 +62,12 @@ impl Pull {
 
     /// Returns what the replica accepts from its leader during the fetch. `before` is what it accepted when the fetch
     /// started, and `has_space` is true unless its log is full.
-    pub fn intake(&self, before: Intake, has_room: bool) -> Intake {
-        Intake {
+    pub fn intake(&self, before: AcceptPolicy, has_space: bool) -> AcceptPolicy {
+        AcceptPolicy {
             // A complete snapshot needs the log up to its last entry.
-            entries: has_room || self.awaits_log.load(Ordering::Relaxed),
+            entries: has_space || self.awaits_log.load(Ordering::Relaxed),
             // TL-5: after a cancellation, the quarantine for which snapshots were allowed has changed.
-            snapshots: (self.check_wanted()).map_or(Snapshots::None, |()| before.snapshots),
+            snapshots: (self.check_not_cancelled()).map_or(SnapshotSources::None, |()| before.snapshots),
         }
     }
 
@@ -80,7 +80,7 @@ impl Pull {
     ///
     /// # Errors
     /// Returns an error if the fetch was cancelled.
-    pub fn check_wanted(&self) -> Result<(), String> {
+    pub fn check_not_cancelled(&self) -> Result<(), String> {
         if self.is_cancelled.load(Ordering::Relaxed) {
             return Err("the snapshot transfer was cancelled".into());
         }
@@ -92,20 +92,20 @@ impl Pull {
     /// # Errors
     /// Returns an error if the snapshot cannot be fetched or must not be used.
     pub async fn run(&self, group: &Group, replica: &Replica) -> Result<SnapshotMeta, String> {
-        let opened = group.ask(self.from, ChainRequest::OpenCopy, ATTEMPT_LIMITS[1]);
-        let (copy, meta, size) = match opened.await? {
-            ChainResponse::Opened { copy, meta, size } => (copy, meta, size),
+        let opened = group.call_peer(self.from, ChainRequest::OpenSnapshot, ATTEMPT_TIMEOUTS[1]);
+        let (snapshot, meta, size) = match opened.await? {
+            ChainResponse::Opened { snapshot, meta, size } => (snapshot, meta, size),
             other => return Err(unexpected(&other)),
         };
         let receive = async {
             check_history(replica, &meta).await?;
-            self.receive(group, copy).await
+            self.receive(group, snapshot).await
         };
         // Request the roots concurrently, because their leaves may be pruned by the end of a long transfer.
         let (received, ballots) = join(receive, ballots(group, size)).await;
         // Errors are ignored, because the source eventually closes the snapshot itself.
-        let close = ChainRequest::CloseCopy { copy };
-        let _ = group.ask(self.from, close, ATTEMPT_LIMITS[0]).await;
+        let close = ChainRequest::CloseSnapshot { snapshot };
+        let _ = group.call_peer(self.from, close, ATTEMPT_TIMEOUTS[0]).await;
         self.check(received?, &ballots, majority(&group.members))?;
         self.await_log(replica, &meta).await?;
         Ok(meta)
@@ -113,39 +113,39 @@ impl Pull {
 
     /// Receives the snapshot and returns the head of its chain, against which storaged has verified the key-value
     /// pairs.
-    async fn receive(&self, group: &Group, copy: RandomId) -> Result<Head, String> {
+    async fn receive(&self, group: &Group, snapshot: RandomId) -> Result<Head, String> {
         // The replica may have been dropped and a new one created.
-        self.check_wanted()?;
+        self.check_not_cancelled()?;
         let install = self.install;
         let begin = StorageRequest::BeginRebuild { group: group.id, install };
         group.storage(begin).await?;
         let mut cursor = Some(Bytes::new());
         for number in 0.. {
             let Some(next) = cursor else { break };
-            let chunk = self.read_part(group, copy, next).await?;
+            let chunk = self.read_chunk(group, snapshot, next).await?;
             let pairs = chunk.entries.iter();
             let bytes: usize = pairs.map(|(key, value)| key.len() + value.len()).sum();
             cursor = chunk.next.clone();
-            let part = StorageRequest::InstallChunk { install, number, chunk };
-            group.storage(part).await?;
+            let request = StorageRequest::InstallChunk { install, number, chunk };
+            group.storage(request).await?;
             self.bytes.fetch_add(bytes as u64, Ordering::Relaxed);
         }
         match group.storage(StorageRequest::ReceivedHead { install }).await? {
-            StorageAnswer::Head(head) => Ok(head),
+            StorageResponse::Head(head) => Ok(head),
             other => Err(unexpected(&other)),
         }
     }
 
-    async fn read_part(&self, group: &Group, copy: RandomId, cursor: Bytes) -> Result<SnapshotChunk, String> {
+    async fn read_chunk(&self, group: &Group, snapshot: RandomId, cursor: Bytes) -> Result<SnapshotChunk, String> {
         let mut failure = String::new();
-        for limit in ATTEMPT_LIMITS {
-            self.check_wanted()?;
+        for limit in ATTEMPT_TIMEOUTS {
+            self.check_not_cancelled()?;
             let cursor = cursor.clone();
-            let read = ChainRequest::ReadCopy { copy, cursor };
-            match group.ask(self.from, read, limit).await {
-                Ok(ChainResponse::Part(chunk)) => return Ok(chunk),
+            let read = ChainRequest::ReadSnapshot { snapshot, cursor };
+            match group.call_peer(self.from, read, limit).await {
+                Ok(ChainResponse::Chunk(chunk)) => return Ok(chunk),
                 Ok(other) => return Err(unexpected(&other)),
-                Err(why) => failure = why,
+                Err(reason) => failure = reason,
             }
             rt::sleep(ATTEMPT_PAUSE).await;
         }
@@ -176,10 +176,10 @@ impl Pull {
     /// arrived here.
     async fn await_log(&self, replica: &Replica, meta: &SnapshotMeta) -> Result<(), String> {
         self.awaits_log.store(true, Ordering::Relaxed);
-        let began = rt::now();
-        let (mut grown_at, mut before) = (began, None);
-        while rt::now() < (grown_at + LOG_STALL).min(began + LOG_WAIT) {
-            self.check_wanted()?;
+        let started = rt::now();
+        let (mut grown_at, mut before) = (started, None);
+        while rt::now() < (grown_at + LOG_STALL).min(started + LOG_WAIT) {
+            self.check_not_cancelled()?;
             let last = replica.log().last();
             if last >= meta.last_applied {
                 return Ok(());
@@ -213,43 +213,43 @@ mod tests {
     use crate::tamperlock::testing::{SEAL, ballots, signed};
     use mareedb_ipc::wire::lasting::tamperlock::{QuarantineCause, RebuildOrder};
 
-    fn pull(cause: QuarantineCause, order: Option<RebuildOrder>) -> Arc<Pull> {
+    fn fetch(cause: QuarantineCause, order: Option<RebuildOrder>) -> Arc<SnapshotFetch> {
         let quarantine = Quarantine { cause, since_unix_ms: 0, order };
-        Pull::new(NodeId(2), quarantine)
+        SnapshotFetch::new(NodeId(2), quarantine)
     }
 
     /// TL-5
     #[test]
-    fn a_copy_needs_a_majority_and_must_reach_the_difference_unless_its_source_was_named() {
+    fn snapshot_needs_a_majority_and_must_cover_the_divergence_unless_its_source_is_explicit() {
         let at_leaf = Difference::Chain { leaf: SEAL.size - 1, index: 0, revision: None };
         for difference in [at_leaf, Difference::Seal(SEAL)] {
-            let is_taken = |order, size, roots| {
-                let pull = pull(QuarantineCause::Outvoted(difference), order);
+            let is_accepted = |order, size, roots| {
+                let fetch = fetch(QuarantineCause::Outvoted(difference), order);
                 let head = signed(size, b'A').head;
-                pull.check(head, &ballots(roots, 3), 2).is_ok()
+                fetch.check(head, &ballots(roots, 3), 2).is_ok()
             };
             for order in [None, Some(RebuildOrder { from: None })] {
-                assert!(is_taken(order, SEAL.size, "AA"));
-                assert!(!is_taken(order, SEAL.size - 1, "AA"));
+                assert!(is_accepted(order, SEAL.size, "AA"));
+                assert!(!is_accepted(order, SEAL.size - 1, "AA"));
                 for roots in ["A", "Aa", "ABB", "ABCA"] {
-                    assert!(!is_taken(order, SEAL.size, roots), "{roots}");
+                    assert!(!is_accepted(order, SEAL.size, roots), "{roots}");
                 }
             }
             let from = Some(NodeId(2));
-            assert!(is_taken(Some(RebuildOrder { from }), 1, "ABB"));
+            assert!(is_accepted(Some(RebuildOrder { from }), 1, "ABB"));
         }
     }
 
     #[test]
-    fn a_full_log_takes_entries_only_for_a_copy_that_is_whole() {
-        let pull = pull(QuarantineCause::Ordered, None);
-        let full = pull.intake(Intake::ALL, false);
+    fn full_log_accepts_entries_only_for_a_complete_snapshot() {
+        let fetch = fetch(QuarantineCause::Ordered, None);
+        let full = fetch.intake(AcceptPolicy::ALL, false);
         // If the leader has purged the missing entries, only its snapshot can help.
-        assert_eq!((full.entries, full.snapshots), (false, Snapshots::All));
-        assert_eq!(pull.intake(full, true), Intake::ALL);
-        pull.awaits_log.store(true, Ordering::Relaxed);
-        assert_eq!(pull.intake(full, false), Intake::ALL);
-        pull.cancel();
-        assert_eq!(pull.intake(Intake::ALL, true).snapshots, Snapshots::None);
+        assert_eq!((full.entries, full.snapshots), (false, SnapshotSources::All));
+        assert_eq!(fetch.intake(full, true), AcceptPolicy::ALL);
+        fetch.awaits_log.store(true, Ordering::Relaxed);
+        assert_eq!(fetch.intake(full, false), AcceptPolicy::ALL);
+        fetch.cancel();
+        assert_eq!(fetch.intake(AcceptPolicy::ALL, true).snapshots, SnapshotSources::None);
     }
 }

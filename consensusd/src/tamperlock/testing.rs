@@ -5,7 +5,7 @@ use super::vote::Ballot;
 use crate::messages::tamperlock::ChainReport;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::tamperlock::{
-    Difference, Head, Quarantine, QuarantineCause, SealMark, SignedHead, Standing,
+    Difference, Head, Quarantine, QuarantineCause, SealMark, SignedHead, IntegrityStatus,
 };
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, Revision};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub fn members(count: u64) -> Vec<Member> {
         head: Some(signed(100, 1)),
         seal: Some(signed(SEAL.size, 2)),
         is_sealing: false,
-        standing: Standing::default(),
+        integrity: IntegrityStatus::default(),
         healing: None,
         mismatch: None,
     });
@@ -58,7 +58,7 @@ pub fn change(members: &mut [Member], node: usize, change: impl FnOnce(&mut Chai
 }
 
 pub fn outvoted(report: &mut ChainReport, leaf: u64) {
-    report.standing.quarantine = Some(Quarantine {
+    report.integrity.quarantine = Some(Quarantine {
         cause: QuarantineCause::Outvoted(Difference::Chain { leaf, index: leaf, revision: None }),
         since_unix_ms: 0,
         order: None,

@@ -39,9 +39,9 @@ pub fn mismatch(ballots: &[Ballot], majority: usize, difference: Difference) -> 
     if ballots.is_sorted_by(|one, next| one.root == next.root) {
         return None;
     }
-    let right = majority_root(ballots, majority);
-    let odd = ballots.iter().filter(|ballot| Some(ballot.root) != right);
-    Some(Mismatch { difference, nodes: odd.map(|ballot| ballot.node).collect(), has_majority: right.is_some() })
+    let winning_root = majority_root(ballots, majority);
+    let divergent = ballots.iter().filter(|ballot| Some(ballot.root) != winning_root);
+    Some(Mismatch { difference, nodes: divergent.map(|ballot| ballot.node).collect(), has_majority: winning_root.is_some() })
 }
 
 #[cfg(test)]
@@ -49,7 +49,7 @@ mod tests {
     use super::super::testing::ballots;
     use super::*;
 
-    fn judged(roots: &str, voters: usize) -> Option<(Vec<u64>, bool)> {
+    fn verdict(roots: &str, voters: usize) -> Option<(Vec<u64>, bool)> {
         let difference = Difference::Chain { leaf: 0, index: 0, revision: None };
         let found = mismatch(&ballots(roots, voters), voters / 2 + 1, difference)?;
         let nodes = found.nodes.iter().map(|node| node.0).collect();
@@ -59,22 +59,22 @@ mod tests {
     /// TL-2
     #[test]
     fn only_a_majority_of_all_voters_outvotes() {
-        assert_eq!(judged("AAA", 3), None);
-        assert_eq!(judged("ABA", 3), Some((vec![2], true)));
-        assert_eq!(judged("ABC", 3), Some((vec![1, 2, 3], false)));
+        assert_eq!(verdict("AAA", 3), None);
+        assert_eq!(verdict("ABA", 3), Some((vec![2], true)));
+        assert_eq!(verdict("ABC", 3), Some((vec![1, 2, 3], false)));
         // One voter is down.
-        assert_eq!(judged("AB", 3), Some((vec![1, 2], false)));
-        assert_eq!(judged("AAB", 5), Some((vec![1, 2, 3], false)));
-        assert_eq!(judged("ABACA", 5), Some((vec![2, 4], true)));
+        assert_eq!(verdict("AB", 3), Some((vec![1, 2], false)));
+        assert_eq!(verdict("AAB", 5), Some((vec![1, 2, 3], false)));
+        assert_eq!(verdict("ABACA", 5), Some((vec![2, 4], true)));
         // Learners can be outvoted, but cannot outvote other replicas.
-        assert_eq!(judged("AAABBB", 3), Some((vec![4, 5, 6], true)));
-        assert_eq!(judged("ABCAA", 3), Some((vec![1, 2, 3, 4, 5], false)));
+        assert_eq!(verdict("AAABBB", 3), Some((vec![4, 5, 6], true)));
+        assert_eq!(verdict("ABCAA", 3), Some((vec![1, 2, 3, 4, 5], false)));
     }
 
     /// TL-3: node 3 was offline and caught up from a snapshot of node 1, which is corrupt.
     #[test]
     fn a_wrong_replica_and_its_copy_do_not_outvote_the_right_one() {
-        assert_eq!(judged("ABa", 3), Some((vec![1, 2, 3], false)));
-        assert_eq!(judged("BBa", 3), Some((vec![3], true)));
+        assert_eq!(verdict("ABa", 3), Some((vec![1, 2, 3], false)));
+        assert_eq!(verdict("BBa", 3), Some((vec![3], true)));
     }
 }

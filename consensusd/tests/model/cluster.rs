@@ -7,7 +7,7 @@ use crate::network::Network;
 use crate::storage::{Disk, Storage};
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Until};
+use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Deadline};
 use mareedb_ipc::wire::lasting::command::{Command, Op, SessionRef, Txn, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
@@ -21,7 +21,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 /// The time limit for waits. It is generous because the machine may be slow.
-pub const PATIENCE: Duration = Duration::from_secs(40);
+pub const TIMEOUT: Duration = Duration::from_secs(40);
 
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().expect("the mutex should not be poisoned")
@@ -43,8 +43,8 @@ impl Daemon {
                 tokio::select! {
                     biased;
                     _ = killed => {}
-                    ended = mareedb_consensusd::run(inheritance, config) => {
-                        panic!("consensusd exited: {:?}", ended.err().map(|ended| ended.to_string()))
+                    exit = mareedb_consensusd::run(inheritance, config) => {
+                        panic!("consensusd exited: {:?}", exit.err().map(|exit| exit.to_string()))
                     }
                 }
             });
@@ -59,9 +59,9 @@ impl Drop for Daemon {
     fn drop(&mut self) {
         drop(self.kill.take());
         if let Some(thread) = self.thread.take() {
-            let ended = thread.join();
+            let exit = thread.join();
             if !std::thread::panicking() {
-                ended.expect("consensusd panicked");
+                exit.expect("consensusd panicked");
             }
         }
     }
@@ -117,24 +117,24 @@ impl Cluster {
 
     /// Like [`Cluster::form`], but applies `change` to each node's configuration.
     pub fn form_with(timing: &Timing, planted: Option<Failpoint>, change: impl Fn(&mut Config)) -> Cluster {
-        Cluster::form_over(timing, planted, change, [1 << 20; 3])
+        Cluster::form_with_rings(timing, planted, change, [1 << 20; 3])
     }
 
     /// Like [`Cluster::form_with`], but with the given ring size for each node.
-    pub fn form_over(
+    pub fn form_with_rings(
         timing: &Timing,
         planted: Option<Failpoint>,
         change: impl Fn(&mut Config),
         rings: [u64; 3],
     ) -> Cluster {
-        let cluster = Cluster::begin(timing, planted, change, rings);
+        let cluster = Cluster::start(timing, planted, change, rings);
         cluster.network.wait("the cluster to form", |views| {
             (views.len() == 3 && views.values().all(|view| view.ready)).then_some(())
         });
         cluster
     }
 
-    pub fn begin(
+    pub fn start(
         timing: &Timing,
         planted: Option<Failpoint>,
         change: impl Fn(&mut Config),
@@ -143,7 +143,7 @@ impl Cluster {
         let mut nodes = Vec::new();
         let mut ports = Vec::new();
         for (number, ring) in rings.into_iter().chain([1 << 20]).enumerate() {
-            let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(ring) };
+            let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(ring) };
             let config = config(number, timing, &change);
             let json = serde_json::to_string(&config).expect("configuration");
             let memory = NodeInProcess::new(topology, &json);
@@ -200,19 +200,19 @@ impl Cluster {
     }
 
     /// Pauses or resumes the application of entries on a node.
-    pub fn apply_late(&self, node: usize, late: bool) {
+    pub fn pause_apply(&self, node: usize, paused: bool) {
         let storage = self.nodes[node].storage.as_ref().expect("storaged should be running");
-        storage.switches.applies_late.store(late, Ordering::SeqCst);
+        storage.switches.apply_paused.store(paused, Ordering::SeqCst);
     }
 
-    pub fn storage_ready(&self, node: usize, ready: bool) {
+    pub fn set_storage_ready(&self, node: usize, ready: bool) {
         let storage = self.nodes[node].storage.as_ref().expect("storaged should be running");
-        storage.board.set(Gauge::Ready, u64::from(ready));
+        storage.status_page.set(Gauge::Ready, u64::from(ready));
     }
 
-    pub fn disk_stalls(&self, node: usize, stalls: bool) {
+    pub fn set_disk_stalled(&self, node: usize, stalls: bool) {
         let storage = self.nodes[node].storage.as_ref().expect("storaged should be running");
-        storage.board.set(Gauge::DiskStalled, u64::from(stalls));
+        storage.status_page.set(Gauge::DiskStalled, u64::from(stalls));
     }
 
     pub fn network(&self) -> &Network {
@@ -231,10 +231,10 @@ impl Cluster {
                     .values()
                     .filter(|view| {
                         let id = views[node].me.id;
-                        data(view).is_some_and(|group| id.is_some() && group.leader == id)
+                        data_group(view).is_some_and(|group| id.is_some() && group.leader == id)
                     })
                     .count();
-                named >= 2 && leads(&views[node])
+                named >= 2 && leads_data_group(&views[node])
             })
         })
     }
@@ -243,7 +243,7 @@ impl Cluster {
         self.network.wait("one node to lead all groups", |views| {
             let leads_all = |view: &ClusterView| {
                 let me = view.me.id;
-                me.is_some() && leads(view) && view.groups.iter().all(|group| group.leader == me)
+                me.is_some() && leads_data_group(view) && view.groups.iter().all(|group| group.leader == me)
             };
             let leading = views.iter().find(|(_, view)| leads_all(view));
             leading.map(|(node, _)| *node)
@@ -253,12 +253,12 @@ impl Cluster {
     /// Returns the term of a node's durable vote in the data group.
     pub fn term(&self, node: usize) -> u64 {
         self.disk(node)
-            .look(|content| content.groups[&FIRST_DATA_GROUP].vote.map(|(vote, _)| vote.term))
+            .inspect(|content| content.groups[&FIRST_DATA_GROUP].vote.map(|(vote, _)| vote.term))
             .expect("the node should have voted")
     }
 
     pub fn propose(&mut self, node: usize, key: &str, value: &str) -> std::sync::mpsc::Receiver<FromConsensus> {
-        self.propose_until(node, key, value, Until(u64::MAX))
+        self.propose_until(node, key, value, Deadline(u64::MAX))
     }
 
     fn propose_until(
@@ -266,7 +266,7 @@ impl Cluster {
         node: usize,
         key: &str,
         value: &str,
-        until: Until,
+        until: Deadline,
     ) -> std::sync::mpsc::Receiver<FromConsensus> {
         self.sequence += 1;
         let command = encode_command(&Command::Write {
@@ -278,32 +278,32 @@ impl Cluster {
                 ..Txn::default()
             },
         });
-        self.network.call(node, |call| ToConsensus::Propose { call, group: FIRST_DATA_GROUP, command, until })
+        self.network.call(node, |call| ToConsensus::Propose { call, group: FIRST_DATA_GROUP, command, deadline: until })
     }
 
     pub fn transfer(&self, leader: usize, to: usize) -> Result<String, ConsensusError> {
         let to = self.network().wait("the target's node id", |views| views.get(&to).map(|view| view.me.id));
-        let answers = self
+        let responses = self
             .network()
             .call(leader, |call| ToConsensus::Admin { call, request: AdminRequest::TransferLeadership { to } });
-        match answers.recv_timeout(PATIENCE).unwrap() {
+        match responses.recv_timeout(TIMEOUT).unwrap() {
             FromConsensus::Admin { result, .. } => result,
             other => panic!("{other:?}"),
         }
     }
 
     /// Proposes a write at a node, without waiting for the outcome.
-    pub fn begin_write(&mut self, node: usize, key: &str, value: &str) {
+    pub fn start_write(&mut self, node: usize, key: &str, value: &str) {
         drop(self.propose(node, key, value));
     }
 
     /// Proposes a write at a node once, and waits for the outcome.
     pub fn try_write(&mut self, node: usize, key: &str, value: &str) -> Result<(), String> {
-        self.write_until(node, key, value, Until(u64::MAX))
+        self.write_until(node, key, value, Deadline(u64::MAX))
     }
 
     /// Like [`Cluster::try_write`], but with a deadline.
-    pub fn write_until(&mut self, node: usize, key: &str, value: &str, until: Until) -> Result<(), String> {
+    pub fn write_until(&mut self, node: usize, key: &str, value: &str, until: Deadline) -> Result<(), String> {
         match self.propose_until(node, key, value, until).recv_timeout(Duration::from_secs(5)) {
             Ok(FromConsensus::Proposed { result: Ok(_), .. }) => Ok(()),
             other => Err(format!("{other:?}")),
@@ -312,37 +312,37 @@ impl Cluster {
 
     /// Retries a write on `nodes` until one acknowledges it, and returns that node.
     pub fn write(&mut self, nodes: &[usize], key: &str, value: &str) -> usize {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
-            let mut why = String::new();
+            let mut last_error = String::new();
             for node in nodes {
                 match self.try_write(*node, key, value) {
                     Ok(()) => return *node,
-                    Err(error) => why = error,
+                    Err(error) => last_error = error,
                 }
             }
-            assert!(Instant::now() < deadline, "no node accepted the write: {why}");
+            assert!(Instant::now() < deadline, "no node accepted the write: {last_error}");
             std::thread::yield_now();
         }
     }
 
     /// Performs a linearizable read on a node. Returns an error if the read is rejected or times out.
     pub fn read(&self, node: usize, key: &str) -> Result<Option<String>, String> {
-        self.end_read(node, key, &self.begin_read(node))
+        self.finish_read(node, key, &self.start_read(node))
     }
 
-    pub fn begin_read(&self, node: usize) -> std::sync::mpsc::Receiver<FromConsensus> {
+    pub fn start_read(&self, node: usize) -> std::sync::mpsc::Receiver<FromConsensus> {
         self.network.call(node, |call| ToConsensus::ReadIndex { call, group: FIRST_DATA_GROUP })
     }
 
     /// Waits until the read index has been received and applied, and then reads `key`.
-    pub fn end_read(
+    pub fn finish_read(
         &self,
         node: usize,
         key: &str,
-        answers: &std::sync::mpsc::Receiver<FromConsensus>,
+        responses: &std::sync::mpsc::Receiver<FromConsensus>,
     ) -> Result<Option<String>, String> {
-        let index = match answers.recv_timeout(Duration::from_secs(3)) {
+        let index = match responses.recv_timeout(Duration::from_secs(3)) {
             Ok(FromConsensus::ReadIndex { result: Ok(index), .. }) => index,
             Ok(FromConsensus::ReadIndex { result: Err(ConsensusError::NotLeader { .. }), .. }) => {
                 return Err("not the leader".into());
@@ -359,7 +359,7 @@ impl Cluster {
 
     /// Compares the disks and returns all violations of RAFT-2 (different entries at the same position) and DET-1.
     pub fn violations(&self) -> Vec<String> {
-        let disks: Vec<_> = self.nodes.iter().map(|node| node.disk.look(|content| content.groups.clone())).collect();
+        let disks: Vec<_> = self.nodes.iter().map(|node| node.disk.inspect(|content| content.groups.clone())).collect();
         let mut found = Vec::new();
         for (a, left) in disks.iter().enumerate() {
             for (b, right) in disks.iter().enumerate().skip(a + 1) {
@@ -373,8 +373,8 @@ impl Cluster {
                             found.push(format!("RAFT-2: {id} {} on {a} and {b}", entry.position));
                         }
                     }
-                    let (mine, its) = (&group.state, &other.state);
-                    if mine.meta.last_applied == its.meta.last_applied && mine.map != its.map {
+                    let (ours, theirs) = (&group.state, &other.state);
+                    if ours.meta.last_applied == theirs.meta.last_applied && ours.map != theirs.map {
                         found.push(format!("DET-1: {id} on {a} and {b}"));
                     }
                 }
@@ -385,11 +385,11 @@ impl Cluster {
 
     /// Waits until these nodes have applied the same entries, and returns the keys of the data group.
     pub fn settle(&self, nodes: &[usize]) -> std::collections::BTreeMap<bytes::Bytes, bytes::Bytes> {
-        let deadline = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let states: Vec<_> = nodes
                 .iter()
-                .map(|node| self.disk(*node).look(|content| content.groups[&FIRST_DATA_GROUP].state.clone()))
+                .map(|node| self.disk(*node).inspect(|content| content.groups[&FIRST_DATA_GROUP].state.clone()))
                 .collect();
             let applied = states[0].meta.last_applied;
             if states.iter().all(|state| state.meta.last_applied == applied) {
@@ -405,10 +405,10 @@ fn group(view: &ClusterView, id: GroupId) -> Option<&GroupView> {
     view.groups.iter().find(|group| group.id == id)
 }
 
-pub fn data(view: &ClusterView) -> Option<&GroupView> {
+pub fn data_group(view: &ClusterView) -> Option<&GroupView> {
     group(view, FIRST_DATA_GROUP)
 }
 
-pub fn leads(view: &ClusterView) -> bool {
-    data(view).and_then(|group| group.local.as_ref()).is_some_and(|local| local.role == "leader")
+pub fn leads_data_group(view: &ClusterView) -> bool {
+    data_group(view).and_then(|group| group.local.as_ref()).is_some_and(|local| local.role == "leader")
 }

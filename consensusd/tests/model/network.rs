@@ -1,14 +1,14 @@
 //! A model of the gateways and the network between them. It forwards frames, makes client calls and records each node's
 //! cluster view.
 
-use crate::cluster::{PATIENCE, lock};
+use crate::cluster::{TIMEOUT, lock};
 use mareedb_consensusd::rpc::frame::Frame;
 use mareedb_ipc::wire::gateway::{FromConsensus, Target, ToConsensus};
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
-use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, Way};
+use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, PeerChannel};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{RandomId, decode};
-use mareedb_ipc::{Bell, Inheritance, Lane, Receiver, Role, Sender, Waiter};
+use mareedb_ipc::{Doorbell, Inheritance, Channel, Receiver, Role, Sender, Waiter};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -32,53 +32,53 @@ struct State {
     views: BTreeMap<usize, ClusterView>,
     /// The (sender, receiver) pairs between which frames are dropped.
     cut: BTreeSet<(usize, usize)>,
-    slow: BTreeMap<usize, Slow>,
+    delays: BTreeMap<usize, Delay>,
     injected: Vec<(usize, Origin, Vec<u8>)>,
 }
 
 /// Decides whether to delay a frame, given its destination address and content.
-type Which = Box<dyn Fn(&str, &Frame) -> bool + Send>;
+type FrameFilter = Box<dyn Fn(&str, &Frame) -> bool + Send>;
 
 /// A rule that delays some of a node's outgoing frames.
-struct Slow {
-    which: Which,
-    pass: bool,
+struct Delay {
+    filter: FrameFilter,
+    release_one: bool,
 }
 
 /// The apparent sender of an injected frame.
 enum Origin {
     Node(usize),
-    Stranger(Box<NodeIdentity>),
+    Identity(Box<NodeIdentity>),
 }
 
 pub struct Network {
     shared: Arc<Shared>,
-    end: Arc<AtomicBool>,
+    stop: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 struct Port {
     addr: String,
-    bell: Bell,
+    doorbell: Doorbell,
     start: RandomId,
     me: Option<NodeIdentity>,
     targets: Vec<Target>,
     up: BTreeSet<String>,
     client: (Sender, Receiver, VecDeque<ToConsensus>),
-    peer: PeerLane,
-    bulk: PeerLane,
+    peer: PeerEndpoint,
+    bulk: PeerEndpoint,
     /// Delayed frames, per channel.
-    waiting: [VecDeque<PeerOut>; 2],
-    open: BTreeMap<u64, ReplySender<FromConsensus>>,
+    delayed: [VecDeque<PeerOut>; 2],
+    pending_calls: BTreeMap<u64, ReplySender<FromConsensus>>,
 }
 
-type PeerLane = (Sender, Receiver, VecDeque<PeerIn>);
+type PeerEndpoint = (Sender, Receiver, VecDeque<PeerIn>);
 
 impl Port {
-    fn lane(&mut self, way: Way) -> &mut PeerLane {
-        match way {
-            Way::Peer => &mut self.peer,
-            Way::Bulk => &mut self.bulk,
+    fn endpoint(&mut self, channel: PeerChannel) -> &mut PeerEndpoint {
+        match channel {
+            PeerChannel::Peer => &mut self.peer,
+            PeerChannel::Bulk => &mut self.bulk,
         }
     }
 }
@@ -87,15 +87,15 @@ impl Network {
     /// Attaches as the gatewayd of every node.
     pub fn start(nodes: Vec<(String, Inheritance)>) -> Network {
         let shared = Arc::new(Shared::default());
-        let end = Arc::new(AtomicBool::new(false));
-        let (own, ended) = (shared.clone(), end.clone());
+        let stop = Arc::new(AtomicBool::new(false));
+        let (own, stopped) = (shared.clone(), stop.clone());
         let thread = std::thread::spawn(move || {
             let mut ports: Vec<Port> = nodes.into_iter().map(port).collect();
-            while !ended.load(Ordering::SeqCst) {
+            while !stopped.load(Ordering::SeqCst) {
                 turn(&mut ports, &own);
             }
         });
-        Network { shared, end, thread: Some(thread) }
+        Network { shared, stop, thread: Some(thread) }
     }
 
     pub fn call(&self, node: usize, make: impl FnOnce(u64) -> ToConsensus) -> ReplyReceiver<FromConsensus> {
@@ -114,8 +114,8 @@ impl Network {
     }
 
     /// Like [`Network::inject`], but with an arbitrary sender identity.
-    pub fn inject_of(&self, to: usize, from: NodeIdentity, frame: Vec<u8>) {
-        let sender = Origin::Stranger(Box::new(from));
+    pub fn inject_as(&self, to: usize, from: NodeIdentity, frame: Vec<u8>) {
+        let sender = Origin::Identity(Box::new(from));
         lock(&self.shared.state).injected.push((to, sender, frame));
     }
 
@@ -125,20 +125,20 @@ impl Network {
 
     /// Delays a node's outgoing frames that match `filter`, until they are released or the network heals. Other frames
     /// overtake them.
-    pub fn slow(&self, from: usize, which: impl Fn(&str, &Frame) -> bool + Send + 'static) {
-        let slow = Slow { which: Box::new(which), pass: false };
-        lock(&self.shared.state).slow.insert(from, slow);
+    pub fn delay(&self, from: usize, filter: impl Fn(&str, &Frame) -> bool + Send + 'static) {
+        let delay = Delay { filter: Box::new(filter), release_one: false };
+        lock(&self.shared.state).delays.insert(from, delay);
     }
 
     /// Releases the oldest delayed frame of a node, or the next one if none is queued.
-    pub fn let_one_pass(&self, from: usize) {
-        if let Some(slow) = lock(&self.shared.state).slow.get_mut(&from) {
-            slow.pass = true;
+    pub fn release_one(&self, from: usize) {
+        if let Some(delay) = lock(&self.shared.state).delays.get_mut(&from) {
+            delay.release_one = true;
         }
     }
 
     /// Restores all cut connections. Delays stay in effect.
-    pub fn end_cuts(&self) {
+    pub fn restore_connections(&self) {
         lock(&self.shared.state).cut.clear();
     }
 
@@ -146,18 +146,18 @@ impl Network {
     pub fn heal(&self) {
         let mut state = lock(&self.shared.state);
         state.cut.clear();
-        state.slow.clear();
+        state.delays.clear();
     }
 
     /// Waits until `check` returns a value for the nodes' views. Panics on timeout.
-    pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&BTreeMap<usize, ClusterView>) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+    pub fn wait<T>(&self, description: &str, mut check: impl FnMut(&BTreeMap<usize, ClusterView>) -> Option<T>) -> T {
+        let deadline = Instant::now() + TIMEOUT;
         let mut state = lock(&self.shared.state);
         loop {
-            if let Some(found) = look(&state.views) {
+            if let Some(found) = check(&state.views) {
                 return found;
             }
-            assert!(Instant::now() < deadline, "timed out waiting for {what}: {:#?}", state.views);
+            assert!(Instant::now() < deadline, "timed out waiting for {description}: {:#?}", state.views);
             state = self.shared.changed.wait_timeout(state, Duration::from_millis(100)).expect("the mutex should not be poisoned").0;
         }
     }
@@ -165,7 +165,7 @@ impl Network {
 
 impl Drop for Network {
     fn drop(&mut self) {
-        self.end.store(true, Ordering::SeqCst);
+        self.stop.store(true, Ordering::SeqCst);
         if let Some(thread) = self.thread.take() {
             thread.join().expect("the network thread panicked");
         }
@@ -173,41 +173,41 @@ impl Drop for Network {
 }
 
 fn port((addr, mut inheritance): (String, Inheritance)) -> Port {
-    let mut lane = |lane| (inheritance.sender(Role::Consensus, lane), inheritance.receiver(Role::Consensus, lane));
-    let (client, peer, bulk) = (lane(Lane::Client), lane(Lane::Peer), lane(Lane::Bulk));
+    let mut channel = |channel| (inheritance.sender(Role::Consensus, channel), inheritance.receiver(Role::Consensus, channel));
+    let (client, peer, bulk) = (channel(Channel::Client), channel(Channel::Peer), channel(Channel::Bulk));
     let attachment = client.0.attachment();
     let port = Port {
         addr,
         start: inheritance.start(),
-        bell: inheritance.bell(Waiter::Gateway),
+        doorbell: inheritance.doorbell(Waiter::Gateway),
         me: None,
         targets: Vec::new(),
         up: BTreeSet::new(),
         client: (client.0, client.1, VecDeque::from([ToConsensus::Hello { attachment }])),
         peer: (peer.0, peer.1, VecDeque::new()),
         bulk: (bulk.0, bulk.1, VecDeque::new()),
-        waiting: [VecDeque::new(), VecDeque::new()],
-        open: BTreeMap::new(),
+        delayed: [VecDeque::new(), VecDeque::new()],
+        pending_calls: BTreeMap::new(),
     };
-    inheritance.ring_all_bells();
+    inheritance.ring_all_doorbells();
     port
 }
 
-fn flush<T: Serialize>(lane: &mut (Sender, Receiver, VecDeque<T>)) {
-    while let Some(message) = lane.2.front() {
-        if lane.0.try_send(message).expect("the ring should be intact").is_none() {
+fn flush<T: Serialize>(endpoint: &mut (Sender, Receiver, VecDeque<T>)) {
+    while let Some(message) = endpoint.2.front() {
+        if endpoint.0.try_send(message).expect("the ring should be intact").is_none() {
             break;
         }
-        lane.2.pop_front();
+        endpoint.2.pop_front();
     }
-    lane.0.publish();
+    endpoint.0.publish();
 }
 
 fn turn(ports: &mut [Port], shared: &Shared) {
     let cut = {
         let mut state = lock(&shared.state);
         while let Some((node, message, call, reply)) = state.calls.pop_front() {
-            ports[node].open.insert(call, reply);
+            ports[node].pending_calls.insert(call, reply);
             ports[node].client.2.push_back(message);
         }
         for (to, from, frame) in state.injected.drain(..) {
@@ -216,7 +216,7 @@ fn turn(ports: &mut [Port], shared: &Shared) {
                     let me = ports[from].me.clone().expect("the sender should have reported its identity");
                     hello(&ports[from], &me)
                 }
-                Origin::Stranger(who) => hello(&ports[to], &who),
+                Origin::Identity(identity) => hello(&ports[to], &identity),
             };
             let frame = frame.into();
             ports[to].peer.2.push_back(PeerIn::Frame { from, frame });
@@ -224,34 +224,34 @@ fn turn(ports: &mut [Port], shared: &Shared) {
         state.cut.clone()
     };
     for (node, port) in ports.iter_mut().enumerate() {
-        take_client(node, port, shared);
+        receive_client_messages(node, port, shared);
     }
     for from in 0..ports.len() {
         connect(ports, from, &cut);
-        for way in [Way::Peer, Way::Bulk] {
-            carry(ports, from, way, &cut, shared);
+        for channel in [PeerChannel::Peer, PeerChannel::Bulk] {
+            forward(ports, from, channel, &cut, shared);
         }
     }
-    let mut quiet = true;
+    let mut is_idle = true;
     for port in ports.iter_mut() {
         flush(&mut port.client);
         flush(&mut port.peer);
         flush(&mut port.bulk);
         for receiver in [&mut port.client.1, &mut port.peer.1, &mut port.bulk.1] {
-            quiet &= receiver.arm().expect("the ring should be intact");
+            is_idle &= receiver.arm().expect("the ring should be intact");
         }
     }
-    if quiet {
-        let mut bells: Vec<PollFd<'_>> =
-            ports.iter().map(|port| PollFd::new(port.bell.as_fd(), PollFlags::POLLIN)).collect();
-        poll(&mut bells, PollTimeout::from(2u8)).expect("poll");
+    if is_idle {
+        let mut doorbells: Vec<PollFd<'_>> =
+            ports.iter().map(|port| PollFd::new(port.doorbell.as_fd(), PollFlags::POLLIN)).collect();
+        poll(&mut doorbells, PollTimeout::from(2u8)).expect("poll");
         for port in ports.iter() {
-            port.bell.drain();
+            port.doorbell.drain();
         }
     }
 }
 
-fn take_client(node: usize, port: &mut Port, shared: &Shared) {
+fn receive_client_messages(node: usize, port: &mut Port, shared: &Shared) {
     while let Some((message, end)) = port.client.1.try_recv::<FromConsensus>().expect("the ring should be intact") {
         port.client.1.release(end);
         let call = match &message {
@@ -273,7 +273,7 @@ fn take_client(node: usize, port: &mut Port, shared: &Shared) {
             FromConsensus::Appends(_)
             | FromConsensus::Chain { .. }
             | FromConsensus::Chains(_)
-            | FromConsensus::ChainsKept(_) => {
+            | FromConsensus::ChainsRetained(_) => {
                 continue;
             }
             FromConsensus::Proposed { call, .. }
@@ -282,7 +282,7 @@ fn take_client(node: usize, port: &mut Port, shared: &Shared) {
             | FromConsensus::Attested { call, .. }
             | FromConsensus::Members { call, .. } => *call,
         };
-        if let Some(reply) = port.open.remove(&call) {
+        if let Some(reply) = port.pending_calls.remove(&call) {
             // The test may have dropped the receiver.
             let _ = reply.send(message);
         }
@@ -295,8 +295,8 @@ fn hello(port: &Port, identity: &NodeIdentity) -> Box<PeerHello> {
 
 fn connect(ports: &mut [Port], from: usize, cut: &BTreeSet<(usize, usize)>) {
     for target in ports[from].targets.clone() {
-        let there = ports.iter().position(|port| port.addr == target.addr);
-        let peer = there
+        let target_port = ports.iter().position(|port| port.addr == target.addr);
+        let peer = target_port
             .filter(|to| !cut.contains(&(from, *to)))
             .and_then(|to| Some(hello(&ports[to], ports[to].me.as_ref()?)));
         let (addr, port) = (target.addr, &mut ports[from]);
@@ -305,8 +305,8 @@ fn connect(ports: &mut [Port], from: usize, cut: &BTreeSet<(usize, usize)>) {
                 port.peer.2.push_back(PeerIn::Up { addr, peer });
             }
             None if port.up.remove(&addr) => {
-                let why = DownReason::Unreachable;
-                port.peer.2.push_back(PeerIn::Down { addr, why });
+                let reason = DownReason::Unreachable;
+                port.peer.2.push_back(PeerIn::Down { addr, reason });
             }
             _ => {}
         }
@@ -314,36 +314,36 @@ fn connect(ports: &mut [Port], from: usize, cut: &BTreeSet<(usize, usize)>) {
 }
 
 /// Returns a node's next outgoing frame on a channel, skipping those that are delayed.
-fn next_sent(port: &mut Port, from: usize, way: Way, shared: &Shared) -> Option<PeerOut> {
+fn next_sent(port: &mut Port, from: usize, channel: PeerChannel, shared: &Shared) -> Option<PeerOut> {
     let mut state = lock(&shared.state);
-    let mut slow = state.slow.get_mut(&from);
-    let may_pass = slow.as_ref().is_none_or(|slow| slow.pass);
-    if may_pass && let Some(message) = port.waiting[way as usize].pop_front() {
-        if let Some(slow) = &mut slow {
-            slow.pass = false;
+    let mut delay = state.delays.get_mut(&from);
+    let may_pass = delay.as_ref().is_none_or(|delay| delay.release_one);
+    if may_pass && let Some(message) = port.delayed[channel as usize].pop_front() {
+        if let Some(delay) = &mut delay {
+            delay.release_one = false;
         }
         return Some(message);
     }
     loop {
-        let lane = port.lane(way);
-        let (message, end) = lane.1.try_recv::<PeerOut>().expect("the ring should be intact")?;
-        lane.1.release(end);
+        let endpoint = port.endpoint(channel);
+        let (message, end) = endpoint.1.try_recv::<PeerOut>().expect("the ring should be intact")?;
+        endpoint.1.release(end);
         let PeerOut::Frame { addr, frame } = &message;
         let frame = decode::<Frame>(frame);
-        if let (Some(slow), Ok(frame)) = (&slow, &frame)
-            && (slow.which)(addr, frame)
+        if let (Some(delay), Ok(frame)) = (&delay, &frame)
+            && (delay.filter)(addr, frame)
         {
-            port.waiting[way as usize].push_back(message);
+            port.delayed[channel as usize].push_back(message);
         } else {
             return Some(message);
         }
     }
 }
 
-fn carry(ports: &mut [Port], from: usize, way: Way, cut: &BTreeSet<(usize, usize)>, shared: &Shared) {
+fn forward(ports: &mut [Port], from: usize, channel: PeerChannel, cut: &BTreeSet<(usize, usize)>, shared: &Shared) {
     loop {
         let port = &mut ports[from];
-        let Some(PeerOut::Frame { addr, frame }) = next_sent(port, from, way, shared) else {
+        let Some(PeerOut::Frame { addr, frame }) = next_sent(port, from, channel, shared) else {
             return;
         };
         let me = port.me.clone();
@@ -351,12 +351,12 @@ fn carry(ports: &mut [Port], from: usize, way: Way, cut: &BTreeSet<(usize, usize
         match (to, me) {
             (Some(to), Some(me)) if !cut.contains(&(from, to)) => {
                 let from = hello(&ports[from], &me);
-                let lane = ports[to].lane(way);
-                lane.2.push_back(PeerIn::Frame { from, frame });
+                let endpoint = ports[to].endpoint(channel);
+                endpoint.2.push_back(PeerIn::Frame { from, frame });
             }
             _ => {
-                let lane = ports[from].lane(way);
-                lane.2.push_back(PeerIn::Unsent { addr });
+                let endpoint = ports[from].endpoint(channel);
+                endpoint.2.push_back(PeerIn::Unsent { addr });
             }
         }
     }

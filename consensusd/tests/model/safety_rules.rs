@@ -2,17 +2,17 @@
 //! Each scenario runs once with the rule and once with a failpoint that disables it, to show that the test detects the
 //! failure.
 
-use crate::cluster::{Cluster, DEFAULT, PATIENCE, Timing, data};
+use crate::cluster::{Cluster, DEFAULT, TIMEOUT, Timing, data_group};
 use mareedb_consensusd::rpc::frame::{Frame, Response};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
-use mareedb_ipc::wire::gateway::Until;
+use mareedb_ipc::wire::gateway::Deadline;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::world::Failpoint;
 use std::time::{Duration, Instant};
 
 /// Returns the index of the data group's last entry on a node's disk.
-fn last_of(cluster: &Cluster, node: usize) -> u64 {
-    cluster.disk(node).look(|content| {
+fn last_index(cluster: &Cluster, node: usize) -> u64 {
+    cluster.disk(node).inspect(|content| {
         let log = &content.groups[&FIRST_DATA_GROUP].log;
         log.last_key_value().map_or(0, |(index, _)| *index)
     })
@@ -33,8 +33,8 @@ fn lose_an_entry(cluster: &mut Cluster, replace_link: bool) -> (usize, u64) {
     cluster.write(&[leader], "before", "1");
     let term = cluster.term(leader);
     cluster.pause_storage(leader, true);
-    let before = last_of(cluster, leader);
-    cluster.begin_write(leader, "unflushed", "x");
+    let before = last_index(cluster, leader);
+    cluster.start_write(leader, "unflushed", "x");
     for follower in (0..3).filter(|node| *node != leader) {
         cluster.disk(follower).wait("the entry to be replicated", |content| {
             let log = &content.groups[&FIRST_DATA_GROUP].log;
@@ -43,7 +43,7 @@ fn lose_an_entry(cluster: &mut Cluster, replace_link: bool) -> (usize, u64) {
     }
     cluster.kill_consensus(leader);
     cluster.kill_storage(leader);
-    assert_eq!(last_of(cluster, leader), before, "the entry should not be on the leader's disk");
+    assert_eq!(last_index(cluster, leader), before, "the entry should not be on the leader's disk");
     if replace_link {
         cluster.renew_links(leader);
     }
@@ -54,7 +54,7 @@ fn lose_an_entry(cluster: &mut Cluster, replace_link: bool) -> (usize, u64) {
 
 /// RAFT-2, RAFT-3: a leader whose ring was replaced does not resume leadership, and no entry is lost.
 #[test]
-fn a_leader_with_a_lost_log_tail_does_not_go_on_without_an_election() {
+fn leader_with_a_lost_log_tail_needs_an_election() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let (leader, term) = lose_an_entry(&mut cluster, true);
     cluster.write(&[leader, (leader + 1) % 3, (leader + 2) % 3], "after", "2");
@@ -73,7 +73,7 @@ fn a_leader_that_is_restored_with_a_lost_log_tail_diverges() {
         let mut cluster = Cluster::form(&DEFAULT, planted);
         let (leader, _) = lose_an_entry(&mut cluster, true);
         // The write may fail, because Raft may detect that its log is inconsistent.
-        while cluster.try_write(leader, "after", "2").is_err_and(|why| why.contains("NotReady")) {
+        while cluster.try_write(leader, "after", "2").is_err_and(|error| error.contains("NotReady")) {
             std::thread::yield_now();
         }
         found = cluster.violations();
@@ -87,7 +87,7 @@ fn a_leader_that_is_restored_with_a_lost_log_tail_diverges() {
 /// RAFT-6: a surviving ring holds all replicated entries that are missing from the disk, so the leader resumes in the
 /// same term.
 #[test]
-fn a_leader_whose_ring_survives_goes_on_in_its_term() {
+fn leader_whose_ring_survives_resumes_its_term() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let (leader, term) = lose_an_entry(&mut cluster, false);
     assert_eq!(cluster.write(&[leader], "after", "2"), leader);
@@ -98,7 +98,7 @@ fn a_leader_whose_ring_survives_goes_on_in_its_term() {
     cluster.start_consensus(leader);
     assert_eq!(cluster.write(&[leader], "again", "3"), leader);
     cluster.kill_storage(leader);
-    cluster.begin_write(leader, "meanwhile", "4");
+    cluster.start_write(leader, "meanwhile", "4");
     cluster.start_storage(leader);
     assert_eq!(cluster.write(&[leader], "at last", "5"), leader);
     assert_eq!(cluster.term(leader), term);
@@ -116,57 +116,57 @@ const LONG_LEASE: Timing = Timing { heartbeat_ms: 50, min_ms: 200, max_ms: 1500 
 /// leader's response to a read that starts after the new leader has acknowledged a write.
 fn read_at_a_deposed_leader(cluster: &mut Cluster, round: u32) -> Result<Option<String>, String> {
     let old = cluster.leader();
-    let (forgetful, rival) = ((old + 1) % 3, (old + 2) % 3);
+    let (restarted, rival) = ((old + 1) % 3, (old + 2) % 3);
     cluster.write(&[old], "key", &format!("old {round}"));
     cluster.settle(&[0, 1, 2]);
     // The rival campaigns unsuccessfully, because the other voter honours the leader's lease.
     cluster.network().cut(old, rival);
     cluster.network().wait("the rival to lose its leader", |views| {
-        let group = data(views.get(&rival)?)?;
+        let group = data_group(views.get(&rival)?)?;
         group.leader.is_none().then_some(())
     });
     let until = std::time::Instant::now() + std::time::Duration::from_millis(2 * LONG_LEASE.max_ms);
     while std::time::Instant::now() < until {
         std::thread::sleep(std::time::Duration::from_millis(50));
     }
-    cluster.network().cut(old, forgetful);
-    cluster.kill_consensus(forgetful);
-    cluster.start_consensus(forgetful);
-    cluster.write(&[rival, forgetful], "key", &format!("new {round}"));
-    let answer = cluster.read(old, "key");
+    cluster.network().cut(old, restarted);
+    cluster.kill_consensus(restarted);
+    cluster.start_consensus(restarted);
+    cluster.write(&[rival, restarted], "key", &format!("new {round}"));
+    let response = cluster.read(old, "key");
     cluster.network().heal();
-    answer
+    response
 }
 
 /// LIN-1, RAFT-4: reads never rely on the leader lease.
 #[test]
-fn a_deposed_leader_answers_no_read() {
+fn deposed_leader_serves_no_reads() {
     let mut cluster = Cluster::form(&LONG_LEASE, None);
-    let answer = read_at_a_deposed_leader(&mut cluster, 0);
-    assert!(answer.is_err(), "the deposed leader served a read: {answer:?}");
+    let response = read_at_a_deposed_leader(&mut cluster, 0);
+    assert!(response.is_err(), "the deposed leader served a read: {response:?}");
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
 /// If reads rely on the leader lease, the test detects a stale read.
 #[test]
-fn with_lease_reads_a_deposed_leader_answers_stale_reads() {
+fn with_lease_reads_a_deposed_leader_serves_stale_reads() {
     let planted = Some(Failpoint::LeaseReads);
     let mut cluster = Cluster::form(&LONG_LEASE, planted);
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for round in 0..6 {
-        let answer = read_at_a_deposed_leader(&mut cluster, round);
-        let stale = answer == Ok(Some(format!("old {round}")));
-        answers.push(answer);
+        let response = read_at_a_deposed_leader(&mut cluster, round);
+        let stale = response == Ok(Some(format!("old {round}")));
+        responses.push(response);
         if stale {
             return;
         }
     }
-    panic!("no lease read was stale: {answers:?}");
+    panic!("no lease read was stale: {responses:?}");
 }
 
 /// Returns the last index that a follower acknowledges in `frame`, if it is a response on the data group's append
 /// stream.
-fn acknowledges(frame: &Frame) -> Option<u64> {
+fn acknowledged_index(frame: &Frame) -> Option<u64> {
     match frame {
         Frame::Response { route, response: Response::Numbered { result, .. }, .. }
             if route.group == FIRST_DATA_GROUP =>
@@ -179,96 +179,96 @@ fn acknowledges(frame: &Frame) -> Option<u64> {
 
 /// An election takes up to twice the maximum timeout, and a leader closes a silent stream after four times the minimum.
 /// These settings leave a margin of one second.
-const ROOMY: Timing = Timing { heartbeat_ms: 100, min_ms: 1000, max_ms: 1500 };
+const LONG_TIMEOUTS: Timing = Timing { heartbeat_ms: 100, min_ms: 1000, max_ms: 1500 };
 
 /// Deposes the leader while both followers' responses to an append are in flight. The responses arrive after a read has
 /// started on the old leader. Returns the result of that read.
 fn read_while_old_responses_arrive(planted: Option<Failpoint>) -> Result<Option<String>, String> {
-    let attempt = |_| try_old_responses(&mut Cluster::form(&ROOMY, planted));
+    let attempt = |_| try_old_responses(&mut Cluster::form(&LONG_TIMEOUTS, planted));
     (0..8).find_map(attempt).expect("no election finished in time")
 }
 
 /// Makes one attempt at the scenario. Returns `None` if a split vote delayed the election so much that the old leader
 /// may have closed its streams and discarded the responses.
 fn try_old_responses(cluster: &mut Cluster) -> Option<Result<Option<String>, String>> {
-    let in_time = Duration::from_millis(4 * ROOMY.min_ms - 4 * ROOMY.heartbeat_ms);
+    let time_limit = Duration::from_millis(4 * LONG_TIMEOUTS.min_ms - 4 * LONG_TIMEOUTS.heartbeat_ms);
     await_level(cluster);
     let old = cluster.leader_of_all();
     let others = [(old + 1) % 3, (old + 2) % 3];
     cluster.write(&[old], "key", "old");
     cluster.settle(&[0, 1, 2]);
-    let there = format!("127.0.0.{}:7001", old + 1);
-    let before = last_of(cluster, old);
+    let old_addr = format!("127.0.0.{}:7001", old + 1);
+    let before = last_index(cluster, old);
     let (responded, responses) = std::sync::mpsc::channel();
     for other in others {
-        let (there, responded) = (there.clone(), responded.clone());
-        cluster.network().slow(other, move |to, frame| {
-            let waits = to == there && acknowledges(frame).is_some_and(|index| index > before);
+        let (old_addr, responded) = (old_addr.clone(), responded.clone());
+        cluster.network().delay(other, move |to, frame| {
+            let is_delayed = to == old_addr && acknowledged_index(frame).is_some_and(|index| index > before);
             // The receiver is dropped after the first responses.
-            let _ = waits.then(|| responded.send(()));
-            waits
+            let _ = is_delayed.then(|| responded.send(()));
+            is_delayed
         });
     }
-    let began = Instant::now();
-    cluster.begin_write(old, "other", "1");
+    let started = Instant::now();
+    cluster.start_write(old, "other", "1");
     for _ in others {
-        responses.recv_timeout(PATIENCE).expect("the follower did not respond");
+        responses.recv_timeout(TIMEOUT).expect("the follower did not respond");
     }
     // Delay all other traffic between the old leader and the other nodes.
     for other in others {
-        let there = there.clone();
-        cluster.network().slow(other, move |to, _| to == there);
+        let old_addr = old_addr.clone();
+        cluster.network().delay(other, move |to, _| to == old_addr);
     }
-    cluster.network().slow(old, |_, _| true);
+    cluster.network().delay(old, |_, _| true);
     cluster.write(&others, "key", "new");
-    if began.elapsed() > in_time {
+    if started.elapsed() > time_limit {
         return None;
     }
-    let read = cluster.begin_read(old);
+    let read = cluster.start_read(old);
     // The first response commits the entry. The second is counted towards the append with which Raft announces the
     // commit.
-    cluster.network().let_one_pass(others[0]);
+    cluster.network().release_one(others[0]);
     cluster.disk(old).wait("the entry to be committed", |content| {
         let state = &content.groups[&FIRST_DATA_GROUP].state;
         state.map.contains_key("other".as_bytes()).then_some(())
     });
-    cluster.network().let_one_pass(others[1]);
-    Some(cluster.end_read(old, "key", &read))
+    cluster.network().release_one(others[1]);
+    Some(cluster.finish_read(old, "key", &read))
 }
 
 /// LIN-1, RAFT-4: responses to appends that predate a read do not confirm leadership for that read.
 #[test]
 fn old_responses_confirm_no_read() {
-    let answer = read_while_old_responses_arrive(None);
-    assert!(answer.is_err(), "the deposed leader served a read: {answer:?}");
+    let response = read_while_old_responses_arrive(None);
+    assert!(response.is_err(), "the deposed leader served a read: {response:?}");
 }
 
 /// If reads rely only on the Raft library's read index, the test detects a stale read.
 #[test]
 fn with_the_librarys_read_index_old_responses_confirm_a_read() {
-    let mut answers = Vec::new();
+    let mut responses = Vec::new();
     for _ in 0..6 {
-        let answer = read_while_old_responses_arrive(Some(Failpoint::OldAnswersConfirm));
-        if answer == Ok(Some("old".into())) {
+        let response = read_while_old_responses_arrive(Some(Failpoint::OldAnswersConfirm));
+        if response == Ok(Some("old".into())) {
             return;
         }
-        answers.push(answer);
+        responses.push(response);
     }
-    panic!("no read was stale: {answers:?}");
+    panic!("no read was stale: {responses:?}");
 }
 
 /// Delays all frames to the leader while it has a write to replicate. Returns the new leader, if one is elected within
 /// `timeout`.
-fn cut_off_responses(cluster: &mut Cluster, patience: Duration) -> Option<usize> {
+fn cut_off_responses(cluster: &mut Cluster, timeout: Duration) -> Option<usize> {
     let old = cluster.leader_of_all();
     let others = [(old + 1) % 3, (old + 2) % 3];
-    let there = format!("127.0.0.{}:7001", old + 1);
+    let old_addr = format!("127.0.0.{}:7001", old + 1);
     for other in others {
-        let there = there.clone();
-        cluster.network().slow(other, move |to, _| to == there);
+        let old_addr = old_addr.clone();
+        cluster.network().delay(other, move |to, _| to == old_addr);
     }
-    cluster.begin_write(old, "waits", "1");
-    let deadline = Instant::now() + patience;
+    cluster.start_write(old, "waits", "1");
+    let deadline = Instant::now() + timeout;
     while Instant::now() < deadline {
         for other in others {
             if cluster.try_write(other, "key", "value").is_ok() {
@@ -282,9 +282,9 @@ fn cut_off_responses(cluster: &mut Cluster, patience: Duration) -> Option<usize>
 
 /// LIVE-5
 #[test]
-fn a_leader_without_responses_of_a_majority_is_replaced() {
+fn leader_without_responses_from_a_majority_is_replaced() {
     let mut cluster = Cluster::form(&DEFAULT, None);
-    let new = cut_off_responses(&mut cluster, PATIENCE);
+    let new = cut_off_responses(&mut cluster, TIMEOUT);
     assert!(new.is_some(), "no new leader was elected");
     cluster.network().heal();
     cluster.settle(&[0, 1, 2]);
@@ -305,7 +305,7 @@ fn a_late_command_is_not_proposed() {
     for planted in [None, Some(Failpoint::LateProposed)] {
         let mut cluster = Cluster::form(&DEFAULT, planted);
         let leader = cluster.write(&[0, 1, 2], "key", "new");
-        let late = cluster.write_until(leader, "key", "old", Until(0));
+        let late = cluster.write_until(leader, "key", "old", Deadline(0));
         assert_eq!(late.is_err(), planted.is_none(), "{late:?}");
         let expected = if planted.is_none() { "new" } else { "old" };
         assert_eq!(cluster.settle(&[0, 1, 2])[&b"key"[..]], expected);

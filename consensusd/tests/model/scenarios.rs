@@ -1,9 +1,9 @@
 //! Scenarios that a cluster must survive: lost nodes, slow disks, failed leadership transfers and frames from
 //! non-members. Scenarios that depend on a single safety rule are in `safety_rules`.
 
-use crate::cluster::{Cluster, DEFAULT, PATIENCE, Timing, data};
+use crate::cluster::{Cluster, DEFAULT, TIMEOUT, Timing, data_group};
 use mareedb_consensusd::bootstrap::ACCEPTED;
-use mareedb_consensusd::members::Rows;
+use mareedb_consensusd::members::Metadata;
 use mareedb_consensusd::rpc::frame::{Frame, Request, Response};
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
@@ -17,7 +17,7 @@ use std::time::Instant;
 /// later.
 #[test]
 fn a_cluster_serves_without_the_node_that_proposed_it() {
-    let mut cluster = Cluster::begin(&DEFAULT, None, |_| {}, [1 << 20; 3]);
+    let mut cluster = Cluster::start(&DEFAULT, None, |_| {}, [1 << 20; 3]);
     cluster.disk(1).wait("node2 to accept the proposal", |content| content.records.get(ACCEPTED).map(drop));
     // The proposer is the node with the smallest name.
     cluster.kill_consensus(0);
@@ -33,15 +33,15 @@ fn a_cluster_serves_without_the_node_that_proposed_it() {
 
 /// A follower whose next entry was purged while it was offline receives a snapshot in chunks on the bulk channel.
 #[test]
-fn a_follower_that_was_away_gets_a_snapshot() {
+fn follower_receives_a_snapshot_after_an_outage() {
     let mut cluster = Cluster::form_with(&DEFAULT, None, |config| {
         config.storage.log_retain_bytes = 1 << 20;
     });
     let leader = cluster.leader();
-    let away = (leader + 1) % 3;
-    cluster.kill_consensus(away);
-    cluster.kill_storage(away);
-    let seen = cluster.disk(away).look(|content| {
+    let follower = (leader + 1) % 3;
+    cluster.kill_consensus(follower);
+    cluster.kill_storage(follower);
+    let follower_index = cluster.disk(follower).inspect(|content| {
         let log = &content.groups[&FIRST_DATA_GROUP].log;
         log.last_key_value().map_or(0, |(index, _)| *index)
     });
@@ -51,13 +51,13 @@ fn a_follower_that_was_away_gets_a_snapshot() {
     }
     cluster.disk(leader).wait("the log to be purged", |content| {
         let purged = content.groups[&FIRST_DATA_GROUP].purged;
-        purged.filter(|at| at.index > seen + 1)
+        purged.filter(|at| at.index > follower_index + 1)
     });
-    cluster.start_storage(away);
-    cluster.start_consensus(away);
+    cluster.start_storage(follower);
+    cluster.start_consensus(follower);
     let map = cluster.settle(&[0, 1, 2]);
     assert_eq!(map.len(), 7);
-    assert!(cluster.disk(away).look(|content| content.installed) > 0);
+    assert!(cluster.disk(follower).inspect(|content| content.installed) > 0);
     // Replication continues after the snapshot.
     cluster.write(&[leader], "last", "1");
     cluster.settle(&[0, 1, 2]);
@@ -67,21 +67,21 @@ fn a_follower_that_was_away_gets_a_snapshot() {
 /// LIVE-4: entries written while a follower receives a snapshot stay in the log, however low the configured retention
 /// is.
 #[test]
-fn a_follower_catches_up_by_a_snapshot_while_others_write() {
+fn follower_catches_up_from_a_snapshot_during_writes() {
     let mut cluster = Cluster::form_with(&DEFAULT, None, |config| {
         config.storage.log_retain_bytes = 1 << 20;
     });
     let leader = cluster.leader();
-    let away = (leader + 1) % 3;
-    cluster.kill_consensus(away);
-    cluster.kill_storage(away);
+    let follower = (leader + 1) % 3;
+    cluster.kill_consensus(follower);
+    cluster.kill_storage(follower);
     let applied = |cluster: &Cluster, node: usize| {
-        cluster.disk(node).look(|content| {
+        cluster.disk(node).inspect(|content| {
             let applied = content.groups[&FIRST_DATA_GROUP].state.meta.last_applied;
             applied.map_or(0, |at| at.index)
         })
     };
-    let seen = applied(&cluster, away);
+    let follower_index = applied(&cluster, follower);
     let value = "v".repeat(10 << 10);
     let mut keys = (0..100).cycle();
     let mut write = |cluster: &mut Cluster, count: usize| {
@@ -92,28 +92,28 @@ fn a_follower_catches_up_by_a_snapshot_while_others_write() {
     write(&mut cluster, 150);
     cluster.disk(leader).wait("the log to be purged", |content| {
         let purged = content.groups[&FIRST_DATA_GROUP].purged;
-        purged.filter(|at| at.index > seen + 1)
+        purged.filter(|at| at.index > follower_index + 1)
     });
     // The snapshot has 50 chunks. The writes between two chunks exceed the chunk size, and their total is several times
     // the log retention.
-    cluster.network().slow(leader, |_, frame| {
+    cluster.network().delay(leader, |_, frame| {
         let Frame::Request { request, .. } = frame else {
             return false;
         };
         matches!(request, Request::Snapshot { .. })
     });
-    cluster.start_storage(away);
-    cluster.start_consensus(away);
-    let began = Instant::now();
+    cluster.start_storage(follower);
+    cluster.start_consensus(follower);
+    let started = Instant::now();
     loop {
         write(&mut cluster, 8);
-        cluster.network().let_one_pass(leader);
-        if applied(&cluster, away) + 10 >= applied(&cluster, leader) {
+        cluster.network().release_one(leader);
+        if applied(&cluster, follower) + 10 >= applied(&cluster, leader) {
             break;
         }
-        assert!(began.elapsed() < PATIENCE, "the follower did not catch up");
+        assert!(started.elapsed() < TIMEOUT, "the follower did not catch up");
     }
-    let installed = cluster.disk(away).look(|content| content.installed);
+    let installed = cluster.disk(follower).inspect(|content| content.installed);
     assert!((1..=2).contains(&installed), "{installed} snapshots");
     cluster.network().heal();
     assert_eq!(cluster.settle(&[0, 1, 2]).len(), 100);
@@ -132,31 +132,31 @@ fn a_slow_follower_does_not_keep_the_log_from_being_purged() {
     let slow = (leader + 1) % 3;
     let value = "v".repeat(10 << 10);
     let end = |cluster: &Cluster| {
-        cluster.disk(leader).look(|content| {
+        cluster.disk(leader).inspect(|content| {
             let log = &content.groups[&FIRST_DATA_GROUP].log;
             log.last_key_value().map_or(0, |(index, _)| *index)
         })
     };
     let purged = |cluster: &Cluster| {
-        let purged = cluster.disk(leader).look(|content| content.groups[&FIRST_DATA_GROUP].purged);
+        let purged = cluster.disk(leader).inspect(|content| content.groups[&FIRST_DATA_GROUP].purged);
         purged.map_or(0, |at| at.index)
     };
-    let began_at = end(&cluster);
-    cluster.network().slow(slow, |_, frame| {
+    let start_index = end(&cluster);
+    cluster.network().delay(slow, |_, frame| {
         let Frame::Response { route, response, .. } = frame else {
             return false;
         };
         route.group == FIRST_DATA_GROUP && matches!(response, Response::Numbered { .. })
     });
-    let began = Instant::now();
+    let started = Instant::now();
     // Each response allows one more request, which carries the entries written since the previous one. The follower
     // therefore lags by the maximum number of in-flight requests.
-    while purged(&cluster) <= began_at {
+    while purged(&cluster) <= start_index {
         for key in 0..8 {
             cluster.write(&[leader], &format!("key {key}"), &value);
         }
-        cluster.network().let_one_pass(slow);
-        assert!(began.elapsed() < PATIENCE, "the slow follower prevents the purge");
+        cluster.network().release_one(slow);
+        assert!(started.elapsed() < TIMEOUT, "the slow follower prevents the purge");
     }
     cluster.network().heal();
     assert_eq!(cluster.settle(&[0, 1, 2]).len(), 8);
@@ -180,10 +180,10 @@ fn leadership_moves_on_request() {
 fn many_proposals_get_one_outcome_each() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader();
-    let open: Vec<_> = (0..200).map(|number| cluster.propose(leader, &format!("{number}"), "v")).collect();
+    let pending: Vec<_> = (0..200).map(|number| cluster.propose(leader, &format!("{number}"), "v")).collect();
     let mut revisions = std::collections::BTreeSet::new();
-    for answers in open {
-        match answers.recv_timeout(PATIENCE).unwrap() {
+    for responses in pending {
+        match responses.recv_timeout(TIMEOUT).unwrap() {
             FromConsensus::Proposed { result: Ok(outcome), .. } => {
                 assert!(revisions.insert(outcome), "two writes have the same revision");
             }
@@ -202,43 +202,43 @@ fn proposals_wait_while_the_disk_stalls() {
         cluster.pause_storage(node, true);
     }
     let value = "v".repeat(50 << 10);
-    let open: Vec<_> = (0..60).map(|number| cluster.propose(leader, &format!("{number}"), &value)).collect();
+    let pending: Vec<_> = (0..60).map(|number| cluster.propose(leader, &format!("{number}"), &value)).collect();
     // Calls are processed in order, and an oversized command is rejected immediately. Its response therefore follows
     // all other rejections.
     let too_large = "v".repeat(255 << 10);
-    let answer = cluster.propose(leader, "last", &too_large);
-    let answer = answer.recv_timeout(PATIENCE).unwrap();
-    assert!(matches!(answer, FromConsensus::Proposed { result: Err(_), .. }), "{answer:?}");
-    let mut refused = 0;
+    let response = cluster.propose(leader, "last", &too_large);
+    let response = response.recv_timeout(TIMEOUT).unwrap();
+    assert!(matches!(response, FromConsensus::Proposed { result: Err(_), .. }), "{response:?}");
+    let mut rejected = 0;
     let mut waiting = Vec::new();
-    for answers in open {
-        match answers.try_recv() {
+    for responses in pending {
+        match responses.try_recv() {
             Ok(FromConsensus::Proposed { result, .. }) => {
                 assert!(matches!(result, Err(ConsensusError::Overloaded)), "{result:?}");
-                refused += 1;
+                rejected += 1;
             }
             Ok(other) => panic!("{other:?}"),
-            Err(_) => waiting.push(answers),
+            Err(_) => waiting.push(responses),
         }
     }
     assert!(!waiting.is_empty(), "no proposal is waiting for the disk");
-    assert!(refused > 0, "no proposal was rejected, although 3 MB cannot fit in a 1 MB log ring");
+    assert!(rejected > 0, "no proposal was rejected, although 3 MB cannot fit in a 1 MB log ring");
     for node in 0..3 {
         cluster.pause_storage(node, false);
     }
-    for answers in waiting {
-        let answer = answers.recv_timeout(PATIENCE).unwrap();
-        assert!(matches!(answer, FromConsensus::Proposed { .. }), "{answer:?}");
+    for responses in waiting {
+        let response = responses.recv_timeout(TIMEOUT).unwrap();
+        assert!(matches!(response, FromConsensus::Proposed { .. }), "{response:?}");
     }
-    let now = [leader, (leader + 1) % 3, (leader + 2) % 3];
-    cluster.write(&now, "after", "1");
+    let nodes = [leader, (leader + 1) % 3, (leader + 2) % 3];
+    cluster.write(&nodes, "after", "1");
     cluster.settle(&[0, 1, 2]);
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
 /// FORM-2, RAFT-5: frames with the wrong cluster, replica or sender never reach Raft. Malformed frames are ignored.
 #[test]
-fn frames_of_strangers_do_not_reach_raft() {
+fn foreign_frames_do_not_reach_raft() {
     use mareedb_consensusd::messages::raft::{AppendRequest, VoteRequest};
     use mareedb_consensusd::rpc::frame::Route;
     use mareedb_ipc::wire::{RandomId, ReplicaId, Vote};
@@ -248,27 +248,27 @@ fn frames_of_strangers_do_not_reach_raft() {
     let term = cluster.term(leader);
     let (own, other, id, member) = cluster.network().wait("views", |views| {
         let view = views.get(&leader)?;
-        let group = data(view)?;
+        let group = data_group(view)?;
         let other = group.replicas.iter().find(|(_, node, _)| Some(*node) != view.me.id)?;
         let member = views.values().find(|view| view.me.id == Some(other.1))?;
         let own = group.local.clone()?.replica;
         Some((own, other.0, view.me.cluster?, member.me.clone()))
     });
-    let ask = |cluster: RandomId, from: ReplicaId, to: ReplicaId| Frame::Request {
+    let vote_request = |cluster: RandomId, from: ReplicaId, to: ReplicaId| Frame::Request {
         route: Route { cluster, group: FIRST_DATA_GROUP, from, to },
         call: 1,
         // A vote request with a much higher term would depose the leader.
         request: Request::Vote(VoteRequest::campaign(term + 100, from, None)),
     };
-    let honest = |frame: &Frame| mareedb_ipc::wire::encode(frame);
+    let encode_frame = |frame: &Frame| mareedb_ipc::wire::encode(frame);
     for frame in [
-        honest(&ask(RandomId(7), other, own)),
-        honest(&ask(id, other, ReplicaId(own.0 + 999))),
-        honest(&ask(id, own, own)),
-        honest(&Frame::Response {
+        encode_frame(&vote_request(RandomId(7), other, own)),
+        encode_frame(&vote_request(id, other, ReplicaId(own.0 + 999))),
+        encode_frame(&vote_request(id, own, own)),
+        encode_frame(&Frame::Response {
             route: Route { cluster: id, group: FIRST_DATA_GROUP, from: other, to: own },
             call: 1,
-            response: Response::Taken,
+            response: Response::Accepted,
         }),
         vec![0xff; 40],
         Vec::new(),
@@ -287,32 +287,32 @@ fn frames_of_strangers_do_not_reach_raft() {
             committed: None,
         }),
     };
-    cluster.network().inject_of(leader, wiped, honest(&deposes));
+    cluster.network().inject_as(leader, wiped, encode_frame(&deposes));
     cluster.write(&[leader], "still", "1");
     assert_eq!(cluster.term(leader), term, "an invalid frame changed the term");
 }
 
 /// Frames from another node at a dead member's address do not make the member appear online.
 #[test]
-fn a_stranger_at_a_members_address_is_not_the_member() {
+fn other_node_at_a_members_address_is_not_the_member() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader();
     let dead = (leader + 1) % 3;
-    let who = cluster.network().wait("views", |views| Some(views.get(&dead)?.me.clone()));
-    let (id, run) = (who.id, 7);
+    let identity = cluster.network().wait("views", |views| Some(views.get(&dead)?.me.clone()));
+    let (id, run) = (identity.id, 7);
     cluster.kill_consensus(dead);
-    let strangers = [
+    let impostors = [
         // The same node with a wiped data directory.
-        NodeIdentity { id: None, cluster: None, ..who.clone() },
+        NodeIdentity { id: None, cluster: None, ..identity.clone() },
         // Another member with a copied configuration.
-        NodeIdentity { id: id.map(|id| mareedb_ipc::wire::NodeId(id.0 % 3 + 1)), ..who.clone() },
+        NodeIdentity { id: id.map(|id| mareedb_ipc::wire::NodeId(id.0 % 3 + 1)), ..identity.clone() },
     ];
-    let began = std::time::Instant::now();
-    let seen = loop {
-        for stranger in &strangers {
+    let started = std::time::Instant::now();
+    let is_online = loop {
+        for impostor in &impostors {
             let ping = Frame::Ping { run, report: None };
             let ping = mareedb_ipc::wire::encode(&ping);
-            cluster.network().inject_of(leader, stranger.clone(), ping);
+            cluster.network().inject_as(leader, impostor.clone(), ping);
         }
         std::thread::sleep(std::time::Duration::from_millis(50));
         let online = cluster.network().wait("views", |views| {
@@ -320,27 +320,27 @@ fn a_stranger_at_a_members_address_is_not_the_member() {
             let member = view.members.iter().find(|member| Some(member.id) == id)?;
             Some(member.online)
         });
-        if !online || began.elapsed() > PATIENCE {
+        if !online || started.elapsed() > TIMEOUT {
             break online;
         }
     };
-    assert!(!seen, "a dead voter is reported as online");
+    assert!(!is_online, "a dead voter is reported as online");
 }
 
 /// If the leader fails before it writes the initial metadata, the next leader of the meta group writes it.
 #[test]
-fn a_new_cluster_gets_its_rows() {
+fn new_cluster_writes_its_initial_metadata() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader_of_all();
     cluster.kill_consensus(leader);
     cluster.start_consensus(leader);
     for node in 0..3 {
-        let rows = cluster.disk(node).wait("the metadata", |content| {
+        let metadata = cluster.disk(node).wait("the metadata", |content| {
             let state = &content.groups.get(&META_GROUP)?.state;
-            Rows::read(state.map.iter()).expect("the metadata should be valid")
+            Metadata::read(state.map.iter()).expect("the metadata should be valid")
         });
-        let members = rows.members().into_iter();
-        let names: Vec<String> = members.map(|member| member.facts.name).collect();
+        let members = metadata.members().into_iter();
+        let names: Vec<String> = members.map(|member| member.info.name).collect();
         assert_eq!(names, ["node1", "node2", "node3"]);
     }
 }
@@ -348,27 +348,27 @@ fn a_new_cluster_gets_its_rows() {
 /// A node whose storage is unavailable cannot persist its vote, so a transfer to it would leave the group without a
 /// leader.
 #[test]
-fn leadership_is_not_handed_to_a_node_without_storage() {
+fn leadership_is_not_transferred_to_a_node_without_storage() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader();
-    let away = (leader + 1) % 3;
+    let follower = (leader + 1) % 3;
     // The other nodes learn the storage state from the next ping, within 300 ms. An earlier transfer would be accepted,
     // and no view exposes this state, so the test must sleep.
     let pause = std::time::Duration::from_millis(500);
-    cluster.storage_ready(away, true);
+    cluster.set_storage_ready(follower, true);
     std::thread::sleep(pause);
-    cluster.storage_ready(away, false);
+    cluster.set_storage_ready(follower, false);
     std::thread::sleep(pause);
-    let refused = cluster.transfer(leader, away);
-    assert!(refused.is_err(), "{refused:?}");
+    let rejected = cluster.transfer(leader, follower);
+    assert!(rejected.is_err(), "{rejected:?}");
     cluster.write(&[leader], "still", "1");
-    cluster.storage_ready(away, true);
-    let began = std::time::Instant::now();
-    while let Err(why) = cluster.transfer(leader, away) {
-        assert!(began.elapsed() < PATIENCE, "{why:?}");
+    cluster.set_storage_ready(follower, true);
+    let started = std::time::Instant::now();
+    while let Err(error) = cluster.transfer(leader, follower) {
+        assert!(started.elapsed() < TIMEOUT, "{error:?}");
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
-    cluster.write(&[away], "moved", "2");
+    cluster.write(&[follower], "moved", "2");
 }
 
 /// LIVE-7: a leader stops serving once it starts a transfer. Here no other node has the complete log, so the leader
@@ -377,23 +377,23 @@ fn leadership_is_not_handed_to_a_node_without_storage() {
 fn a_leader_whose_transfer_fails_campaigns_again() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader_of_all();
-    let (heir, third) = ((leader + 1) % 3, (leader + 2) % 3);
+    let (target, third) = ((leader + 1) % 3, (leader + 2) % 3);
     // Transfer leadership and back, so that a transfer from an earlier term is still being monitored when the failing
     // one starts.
-    while cluster.transfer(leader, heir).is_err() {}
-    while cluster.leader_of_all() != heir {}
-    while cluster.transfer(heir, leader).is_err() {}
+    while cluster.transfer(leader, target).is_err() {}
+    while cluster.leader_of_all() != target {}
+    while cluster.transfer(target, leader).is_err() {}
     while cluster.leader_of_all() != leader {}
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
-        cluster.kill_consensus(heir);
+        cluster.kill_consensus(target);
         cluster.write(&[leader], "without it", "1");
         // Unless the machine is busy, the leader does not know yet that the target is down.
-        let Err(why) = cluster.transfer(leader, heir) else {
+        let Err(error) = cluster.transfer(leader, target) else {
             break;
         };
-        assert!(began.elapsed() < PATIENCE, "{why:?}");
-        cluster.start_consensus(heir);
+        assert!(started.elapsed() < TIMEOUT, "{error:?}");
+        cluster.start_consensus(target);
         cluster.settle(&[0, 1, 2]);
         assert_eq!(cluster.leader_of_all(), leader);
     }
@@ -402,19 +402,19 @@ fn a_leader_whose_transfer_fails_campaigns_again() {
         let groups = &views.get(&leader)?.groups;
         groups.iter().all(|group| !group.quorum_ok).then_some(())
     });
-    cluster.start_consensus(heir);
-    cluster.write(&[leader, heir], "again", "2");
+    cluster.start_consensus(target);
+    cluster.write(&[leader, target], "again", "2");
 }
 
 /// A transfer completes only when the target has the whole log, and the group has no leader until then.
 #[test]
-fn leadership_is_not_handed_to_a_node_that_lacks_many_entries() {
+fn leadership_is_not_transferred_to_a_lagging_node() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let leader = cluster.leader_of_all();
-    let away = (leader + 1) % 3;
-    let to = cluster.network().wait("the target's node id", |views| views.get(&away).map(|view| view.me.id));
+    let follower = (leader + 1) % 3;
+    let to = cluster.network().wait("the target's node id", |views| views.get(&follower).map(|view| view.me.id));
     let term = cluster.term(leader);
-    cluster.pause_storage(away, true);
+    cluster.pause_storage(follower, true);
     for number in 0..1_200 {
         cluster.write(&[leader], &format!("{}", number % 10), "v");
     }
@@ -424,25 +424,25 @@ fn leadership_is_not_handed_to_a_node_that_lacks_many_entries() {
         let member = members.iter().find(|member| Some(member.id) == to)?;
         member.lag_ms.filter(|lag| *lag > 400).map(drop)
     });
-    let refused = cluster.transfer(leader, away);
-    assert!(matches!(refused, Err(ConsensusError::Refused(_))), "{refused:?}");
+    let rejected = cluster.transfer(leader, follower);
+    assert!(matches!(rejected, Err(ConsensusError::Rejected(_))), "{rejected:?}");
     cluster.write(&[leader], "still", "1");
     assert_eq!(cluster.term(leader), term);
-    cluster.pause_storage(away, false);
+    cluster.pause_storage(follower, false);
     cluster.settle(&[0, 1, 2]);
-    let began = Instant::now();
-    while let Err(why) = cluster.transfer(leader, away) {
-        assert!(began.elapsed() < PATIENCE, "{why:?}");
+    let started = Instant::now();
+    while let Err(error) = cluster.transfer(leader, follower) {
+        assert!(started.elapsed() < TIMEOUT, "{error:?}");
         std::thread::sleep(std::time::Duration::from_millis(20));
     }
-    cluster.write(&[away], "moved", "2");
+    cluster.write(&[follower], "moved", "2");
     assert_eq!(cluster.violations(), Vec::<String>::new());
 }
 
 /// Only a node that leads all groups can change the membership. Here the meta group's leader never receives the data
 /// group's entries, so it cannot lead both.
 #[test]
-fn the_meta_group_follows_the_data_if_its_leader_lacks_that() {
+fn lagging_meta_leader_yields_to_the_data_leader() {
     const QUICK: Timing = Timing { heartbeat_ms: 50, min_ms: 200, max_ms: 400 };
     let mut cluster = Cluster::form(&QUICK, None);
     let first = cluster.leader_of_all();
@@ -452,7 +452,7 @@ fn the_meta_group_follows_the_data_if_its_leader_lacks_that() {
     let hold = |cluster: &Cluster, holds_votes: bool| {
         for from in [first, other] {
             let to_meta = format!("127.0.0.{}:7001", meta + 1);
-            cluster.network().slow(from, move |addr, frame| {
+            cluster.network().delay(from, move |addr, frame| {
                 let Frame::Request { route, request, .. } = frame else {
                     return false;
                 };
@@ -482,13 +482,13 @@ fn the_meta_group_follows_the_data_if_its_leader_lacks_that() {
 /// A former leader with a stalled disk cannot follow its successor yet. It reports the successor from the leader hint,
 /// as long as a majority can follow that successor.
 #[test]
-fn a_leader_that_only_the_hint_names_is_shown_while_a_majority_can_follow_it() {
+fn hinted_leader_is_reported_while_a_majority_can_follow_it() {
     let mut cluster = Cluster::form(&DEFAULT, None);
     let stalled = cluster.leader_of_all();
     cluster.write(&[stalled], "before", "1");
     cluster.pause_storage(stalled, true);
-    cluster.disk_stalls(stalled, true);
-    let shown = |views: &BTreeMap<usize, ClusterView>| data(views.get(&stalled)?)?.leader;
+    cluster.set_disk_stalled(stalled, true);
+    let shown = |views: &BTreeMap<usize, ClusterView>| data_group(views.get(&stalled)?)?.leader;
     let successor = cluster.network().wait("the successor to be reported", |views| {
         let leader = shown(views)?;
         (0..3).find(|node| *node != stalled && views[node].me.id == Some(leader))
@@ -503,10 +503,10 @@ fn a_leader_that_only_the_hint_names_is_shown_while_a_majority_can_follow_it() {
 /// A command that is too large for one member's rings is rejected with that member's name and does not block later
 /// writes. Smaller commands reach the member in requests that fit its rings.
 #[test]
-fn a_command_that_one_member_cannot_receive_is_refused() {
+fn command_too_large_for_one_member_is_rejected() {
     let small = 0;
     let rings = [1 << 18, 1 << 20, 1 << 20];
-    let mut cluster = Cluster::form_over(&DEFAULT, None, |_| {}, rings);
+    let mut cluster = Cluster::form_with_rings(&DEFAULT, None, |_| {}, rings);
     let mut leader = cluster.leader();
     if leader == small {
         cluster.transfer(leader, 1).unwrap();
@@ -514,8 +514,8 @@ fn a_command_that_one_member_cannot_receive_is_refused() {
         leader = cluster.leader();
     }
     let large = "v".repeat(100 << 10);
-    let refused = cluster.try_write(leader, "large", &large).unwrap_err();
-    assert!(refused.contains("TooLarge") && refused.contains("'node1' accepts at most"), "{refused}");
+    let rejected = cluster.try_write(leader, "large", &large).unwrap_err();
+    assert!(rejected.contains("TooLarge") && rejected.contains("'node1' accepts at most"), "{rejected}");
     cluster.write(&[leader], "after", "2");
     cluster.kill_consensus(small);
     let value = "v".repeat(40 << 10);

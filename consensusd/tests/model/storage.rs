@@ -4,17 +4,17 @@
 //! An operation is durable exactly when the ring's head has passed it. A paused storaged reads operations from the ring
 //! but does not persist them, like a slow device. The state machine is a map whose changes are durable immediately.
 
-use crate::cluster::{PATIENCE, lock};
+use crate::cluster::{TIMEOUT, lock};
 use bytes::Bytes;
-use mareedb_consensusd::members::testing::carry_out;
+use mareedb_consensusd::members::testing::apply_txn;
 use mareedb_ipc::wire::lasting::command::{Command, Item, Outcome, TxnResult, unstamp};
 use mareedb_ipc::wire::lasting::forwarded::ReadResponse;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::lasting::tamperlock::{Head, SealMark, Standing};
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::lasting::tamperlock::{Head, SealMark, IntegrityStatus};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::tamperlock::{ChainState, ChainStatus};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, RandomId, ReplicaId, Revision, Vote, encode};
-use mareedb_ipc::{BoardWriter, Inheritance, Lane, Role, Sender, Waiter};
+use mareedb_ipc::{StatusPageWriter, Inheritance, Channel, Role, Sender, Waiter};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
@@ -47,11 +47,11 @@ pub struct State {
     outcomes: BTreeMap<u64, Bytes>,
 }
 
-const NOTHING: SnapshotMeta = SnapshotMeta { last_applied: None, membership: None };
+const EMPTY_META: SnapshotMeta = SnapshotMeta { last_applied: None, membership: None };
 
 impl Default for State {
     fn default() -> Self {
-        State { meta: NOTHING, map: BTreeMap::new(), level: 0, outcomes: BTreeMap::new() }
+        State { meta: EMPTY_META, map: BTreeMap::new(), level: 0, outcomes: BTreeMap::new() }
     }
 }
 
@@ -70,19 +70,19 @@ pub struct Content {
 }
 
 impl Disk {
-    pub fn look<T>(&self, look: impl FnOnce(&Content) -> T) -> T {
-        look(&lock(&self.content))
+    pub fn inspect<T>(&self, read: impl FnOnce(&Content) -> T) -> T {
+        read(&lock(&self.content))
     }
 
     /// Waits until `check` returns a value for the disk's content. Panics on timeout.
-    pub fn wait<T>(&self, what: &str, mut look: impl FnMut(&Content) -> Option<T>) -> T {
-        let deadline = Instant::now() + PATIENCE;
+    pub fn wait<T>(&self, description: &str, mut check: impl FnMut(&Content) -> Option<T>) -> T {
+        let deadline = Instant::now() + TIMEOUT;
         let mut content = lock(&self.content);
         loop {
-            if let Some(found) = look(&content) {
+            if let Some(found) = check(&content) {
                 return found;
             }
-            assert!(Instant::now() < deadline, "timed out waiting for {what} on disk");
+            assert!(Instant::now() < deadline, "timed out waiting for {description} on disk");
             content = self.changed.wait_timeout(content, Duration::from_millis(100)).expect("the mutex should not be poisoned").0;
         }
     }
@@ -91,33 +91,33 @@ impl Disk {
 /// A running storaged. Dropping it kills it.
 pub struct Storage {
     pub switches: Arc<Switches>,
-    pub board: BoardWriter,
+    pub status_page: StatusPageWriter,
     thread: Option<JoinHandle<()>>,
 }
 
 /// Flags with which a test controls a running storaged.
 #[derive(Default)]
 pub struct Switches {
-    end: AtomicBool,
+    stop: AtomicBool,
     /// While set, nothing becomes durable and no request receives a response.
     pub paused: AtomicBool,
     /// While set, nothing is applied.
-    pub applies_late: AtomicBool,
+    pub apply_paused: AtomicBool,
 }
 
 impl Storage {
     pub fn start(inheritance: Inheritance, disk: Arc<Disk>) -> Storage {
         let switches = Arc::new(Switches::default());
-        let asked = switches.clone();
-        let board = inheritance.board();
-        let thread = std::thread::spawn(move || run(inheritance, &disk, &asked));
-        Storage { switches, board, thread: Some(thread) }
+        let thread_switches = switches.clone();
+        let status_page = inheritance.status_page();
+        let thread = std::thread::spawn(move || run(inheritance, &disk, &thread_switches));
+        Storage { switches, status_page, thread: Some(thread) }
     }
 }
 
 impl Drop for Storage {
     fn drop(&mut self) {
-        self.switches.end.store(true, Ordering::SeqCst);
+        self.switches.stop.store(true, Ordering::SeqCst);
         if let Some(thread) = self.thread.take() {
             thread.join().expect("the storage thread panicked");
         }
@@ -128,47 +128,47 @@ struct Running<'a> {
     disk: &'a Disk,
     generation: RandomId,
     sender: Sender,
-    answers: VecDeque<FromStorage>,
-    open: BTreeMap<RandomId, State>,
+    responses: VecDeque<FromStorage>,
+    open_snapshots: BTreeMap<RandomId, State>,
     receiving: BTreeMap<RandomId, BTreeMap<Bytes, Bytes>>,
     /// Deferred apply requests.
-    late: Vec<(u64, StorageRequest)>,
+    deferred: Vec<(u64, StorageRequest)>,
 }
 
 fn run(mut inheritance: Inheritance, disk: &Disk, switches: &Switches) {
-    let lane = Lane::Log(0);
-    let mut receiver = inheritance.receiver(Role::Consensus, lane);
-    let bell = inheritance.bell(Waiter::Shard(0));
-    let board = inheritance.board();
+    let channel = Channel::Log(0);
+    let mut receiver = inheritance.receiver(Role::Consensus, channel);
+    let doorbell = inheritance.doorbell(Waiter::Shard(0));
+    let status_page = inheritance.status_page();
     let mut running = Running {
         disk,
         generation: receiver.generation(),
-        sender: inheritance.sender(Role::Consensus, lane),
-        answers: VecDeque::new(),
-        open: BTreeMap::new(),
+        sender: inheritance.sender(Role::Consensus, channel),
+        responses: VecDeque::new(),
+        open_snapshots: BTreeMap::new(),
         receiving: BTreeMap::new(),
-        late: Vec::new(),
+        deferred: Vec::new(),
     };
     let attachment = running.sender.attachment();
-    running.answers.push_back(FromStorage::Up { attachment });
-    inheritance.ring_all_bells();
+    running.responses.push_back(FromStorage::Up { attachment });
+    inheritance.ring_all_doorbells();
     let mut pending = VecDeque::new();
-    while !switches.end.load(Ordering::SeqCst) {
-        board.beat();
-        while let Some(taken) = receiver.try_recv::<ToStorage>().expect("the ring should be intact") {
-            pending.push_back(taken);
+    while !switches.stop.load(Ordering::SeqCst) {
+        status_page.heartbeat();
+        while let Some(received) = receiver.try_recv::<ToStorage>().expect("the ring should be intact") {
+            pending.push_back(received);
         }
         if !switches.paused.load(Ordering::SeqCst) {
-            let applies_late = switches.applies_late.load(Ordering::SeqCst);
-            if !applies_late {
-                running.apply_late();
+            let apply_paused = switches.apply_paused.load(Ordering::SeqCst);
+            if !apply_paused {
+                running.apply_deferred();
             }
             while let Some((message, position)) = pending.pop_front() {
                 match message {
                     ToStorage::Request { request, body }
-                        if applies_late && matches!(body, StorageRequest::Apply { .. }) =>
+                        if apply_paused && matches!(body, StorageRequest::Apply { .. }) =>
                     {
-                        running.late.push((request, body));
+                        running.deferred.push((request, body));
                     }
                     message => running.handle(message, position),
                 }
@@ -176,25 +176,25 @@ fn run(mut inheritance: Inheritance, disk: &Disk, switches: &Switches) {
             }
             disk.changed.notify_all();
         }
-        while let Some(answer) = running.answers.front() {
-            if running.sender.try_send(answer).expect("the ring should be intact").is_none() {
+        while let Some(response) = running.responses.front() {
+            if running.sender.try_send(response).expect("the ring should be intact").is_none() {
                 break;
             }
-            running.answers.pop_front();
+            running.responses.pop_front();
         }
         running.sender.publish();
         if receiver.arm().expect("the ring should be intact") {
-            bell.wait(Some(Duration::from_millis(2)));
-            bell.drain();
+            doorbell.wait(Some(Duration::from_millis(2)));
+            doorbell.drain();
         }
     }
 }
 
 impl Running<'_> {
-    fn apply_late(&mut self) {
-        for (request, body) in std::mem::take(&mut self.late) {
-            let body = self.answer(&mut lock(&self.disk.content), body);
-            self.answers.push_back(FromStorage::Answer { request, body });
+    fn apply_deferred(&mut self) {
+        for (request, body) in std::mem::take(&mut self.deferred) {
+            let body = self.respond(&mut lock(&self.disk.content), body);
+            self.responses.push_back(FromStorage::Response { request, body });
         }
     }
 
@@ -206,12 +206,12 @@ impl Running<'_> {
         };
         match message {
             ToStorage::Hello { attachment, number } => {
-                let answer = recovered(&content, attachment, number, self.generation);
-                self.answers.push_back(answer);
+                let response = recovered(&content, attachment, number, self.generation);
+                self.responses.push_back(response);
             }
             ToStorage::Request { request, body } => {
-                let body = self.answer(&mut content, body);
-                self.answers.push_back(FromStorage::Answer { request, body });
+                let body = self.respond(&mut content, body);
+                self.responses.push_back(FromStorage::Response { request, body });
             }
             ToStorage::CreateReplica { group, replica, range } => {
                 content.groups.entry(group).or_insert(Group {
@@ -266,55 +266,55 @@ impl Running<'_> {
         }
     }
 
-    fn answer(&mut self, content: &mut Content, request: StorageRequest) -> StorageAnswer {
+    fn respond(&mut self, content: &mut Content, request: StorageRequest) -> StorageResponse {
         match request {
             StorageRequest::Apply { group, results_from, upto } => {
                 let group = content.groups.get_mut(&group).expect("the replica should exist");
                 apply(group, upto, results_from)
             }
-            StorageRequest::ReadLog { group, from, to, .. } => StorageAnswer::Log {
+            StorageRequest::ReadLog { group, from, to, .. } => StorageResponse::Log {
                 entries: content.groups[&group].log.range(from..to).map(|(_, entry)| entry.clone()).collect(),
             },
             StorageRequest::Read(request) => {
                 let state = &content.groups[&request.group].state;
-                StorageAnswer::Read(Ok(read_all(state)))
+                StorageResponse::Read(Ok(read_all(state)))
             }
             StorageRequest::BuildSnapshot { group } => {
-                StorageAnswer::Snapshot(content.groups[&group].state.meta.clone())
+                StorageResponse::Snapshot(content.groups[&group].state.meta.clone())
             }
             StorageRequest::CurrentSnapshot { group } => {
                 let meta = content.groups[&group].state.meta.clone();
-                StorageAnswer::MaybeSnapshot(meta.last_applied.is_some().then_some(meta))
+                StorageResponse::MaybeSnapshot(meta.last_applied.is_some().then_some(meta))
             }
             StorageRequest::OpenSnapshot { group } => {
-                let (snapshot, state) = (RandomId::draw(), content.groups[&group].state.clone());
+                let (snapshot, state) = (RandomId::generate(), content.groups[&group].state.clone());
                 let meta = state.meta.clone();
-                self.open.insert(snapshot, state);
-                StorageAnswer::Opened { snapshot, meta }
+                self.open_snapshots.insert(snapshot, state);
+                StorageResponse::Opened { snapshot, meta }
             }
-            StorageRequest::ReadSnapshot { snapshot, cursor, .. } => match self.open.get(&snapshot) {
+            StorageRequest::ReadSnapshot { snapshot, cursor, .. } => match self.open_snapshots.get(&snapshot) {
                 None => failed("no such snapshot"),
                 Some(state) => {
                     let mut rest = state.map.range(cursor..);
                     let entries: Vec<(Bytes, Bytes)> =
                         rest.by_ref().take(2).map(|(key, value)| (key.clone(), value.clone())).collect();
                     let next = rest.next().map(|(key, _)| key.clone());
-                    StorageAnswer::Chunk(SnapshotChunk { entries, next })
+                    StorageResponse::Chunk(SnapshotChunk { entries, next })
                 }
             },
             StorageRequest::CloseSnapshot { snapshot } => {
-                self.open.remove(&snapshot);
-                StorageAnswer::Done
+                self.open_snapshots.remove(&snapshot);
+                StorageResponse::Done
             }
             StorageRequest::BeginInstall { install, .. } => {
                 self.receiving.insert(install, BTreeMap::new());
-                StorageAnswer::Done
+                StorageResponse::Done
             }
             StorageRequest::InstallChunk { install, chunk, .. } => match self.receiving.get_mut(&install) {
                 None => failed("no such transfer"),
                 Some(map) => {
                     map.extend(chunk.entries);
-                    StorageAnswer::Done
+                    StorageResponse::Done
                 }
             },
             StorageRequest::FinishInstall { group, install, meta } => match self.receiving.remove(&install) {
@@ -324,14 +324,14 @@ impl Running<'_> {
                     let group = content.groups.get_mut(&group).expect("the replica should exist");
                     group.state =
                         State { level: group.state.level, meta: meta.clone(), map, outcomes: BTreeMap::new() };
-                    StorageAnswer::Snapshot(meta)
+                    StorageResponse::Snapshot(meta)
                 }
             },
-            StorageRequest::ChainStatus { .. } => StorageAnswer::ChainStatus(sealed_chain().into()),
-            StorageRequest::Partitions => StorageAnswer::Partitions(Vec::new()),
-            StorageRequest::Cut { .. } | StorageRequest::Measure { .. } => failed("the model does not support splits"),
+            StorageRequest::ChainStatus { .. } => StorageResponse::ChainStatus(sealed_chain().into()),
+            StorageRequest::Partitions => StorageResponse::Partitions(Vec::new()),
+            StorageRequest::CloneFromParent { .. } | StorageRequest::Measure { .. } => failed("the model does not support splits"),
             StorageRequest::Chain { .. }
-            | StorageRequest::ChangeStanding { .. }
+            | StorageRequest::ChangeIntegrity { .. }
             | StorageRequest::BeginRebuild { .. }
             | StorageRequest::ReceivedHead { .. }
             | StorageRequest::OpenSealed { .. }
@@ -350,7 +350,7 @@ fn sealed_chain() -> ChainStatus {
         tree: 0,
         chain: Some(ChainState { first_index: 0, since: Revision(0), head, oldest_leaf: 0, seal: Some(seal) }),
         is_sealing: false,
-        standing: Standing { seal: Some(head), ..Standing::default() },
+        integrity: IntegrityStatus { seal: Some(head), ..IntegrityStatus::default() },
     }
 }
 
@@ -374,8 +374,8 @@ fn read_all(state: &State) -> ReadResponse {
     }
 }
 
-fn failed(why: &str) -> StorageAnswer {
-    StorageAnswer::Failed { message: why.into() }
+fn failed(reason: &str) -> StorageResponse {
+    StorageResponse::Failed { message: reason.into() }
 }
 
 fn recovered(content: &Content, attachment: u64, number: u64, generation: RandomId) -> FromStorage {
@@ -404,7 +404,7 @@ fn recovered(content: &Content, attachment: u64, number: u64, generation: Random
     }
 }
 
-fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnswer {
+fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageResponse {
     let next = group.state.meta.last_applied.map_or(0, |at| at.index + 1);
     let due: Vec<LogEntry> = group
         .log
@@ -422,7 +422,7 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
                 let (stamp, command) = unstamp(&payload).expect("the payload should be a stamped command");
                 let outcome = match command {
                     Command::Write { txn, .. } => {
-                        let succeeded = carry_out(&mut state.map, txn);
+                        let succeeded = apply_txn(&mut state.map, txn);
                         Outcome::Done(TxnResult { succeeded, revision: stamp.revision, results: Vec::new() })
                     }
                     Command::OpenSession { .. } => Outcome::SessionOpen,
@@ -458,5 +458,5 @@ fn apply(group: &mut Group, upto: LogPosition, results_from: u64) -> StorageAnsw
             .map(|(index, outcome)| (*index, outcome.clone()))
             .collect()
     };
-    StorageAnswer::Applied { applied: upto, outcomes }
+    StorageResponse::Applied { applied: upto, outcomes }
 }

@@ -14,9 +14,9 @@ const HOUR_MS: u64 = 3_600_000;
 type Calls = BTreeMap<String, (u64, u64)>;
 
 #[derive(Default)]
-pub(crate) struct Callers(Mutex<BTreeMap<IpAddr, Calls>>);
+pub(crate) struct AnonymousCallers(Mutex<BTreeMap<IpAddr, Calls>>);
 
-impl Callers {
+impl AnonymousCallers {
     /// Counts an anonymous request. `call` must come from a small, fixed set of names.
     pub(crate) fn count(&self, address: IpAddr, call: &str) {
         let mut all = self.0.lock();
@@ -33,7 +33,7 @@ impl Callers {
     }
 
     /// Returns the anonymous callers seen in the last hour.
-    pub(crate) fn lately(&self, node: &str) -> Vec<v1::AnonymousCaller> {
+    pub(crate) fn recent(&self, node: &str) -> Vec<v1::AnonymousCaller> {
         let (since, all) = (wall_ms().saturating_sub(HOUR_MS), self.0.lock());
         let calls = all.iter().flat_map(|(address, calls)| calls.iter().map(move |call| (address, call)));
         calls

@@ -4,7 +4,7 @@
 //! Lines are sent through a pipe to the supervisor, which writes the file. Identical actions and rejections are
 //! aggregated so that one caller cannot fill the disk.
 
-use super::{Act, Operation, Transport, Who};
+use super::{AuditContext, Operation, Transport, Caller};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
 use mareedb_ipc::wire::lasting::command::{OpResult, TxnResult};
@@ -19,9 +19,9 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 
 /// Maximum number of distinct lines tracked per interval. Further rejections are aggregated without their details.
-const SUMS_MAX: usize = 1024;
+const DISTINCT_LINES_MAX: usize = 1024;
 /// Maximum number of distinct rejections tracked per user and address, so that one caller cannot hide those of others.
-const SUMS_OF_CALLER_MAX: usize = 64;
+const DISTINCT_LINES_PER_CALLER_MAX: usize = 64;
 /// Maximum characters of `what` per line, which keeps each pipe write atomic (PIPE_BUF). Longer text is split across
 /// lines.
 const TEXT_MAX: usize = 600;
@@ -59,7 +59,7 @@ struct Line {
 }
 
 #[derive(Serialize)]
-struct Stamped<'a> {
+struct TimestampedLine<'a> {
     time: &'a str,
     node: &'a str,
     #[serde(flatten)]
@@ -71,7 +71,7 @@ struct Stamped<'a> {
 }
 
 /// Truncates text that may come from an untrusted caller.
-fn cut(text: &str) -> String {
+fn truncate(text: &str) -> String {
     text.chars().take(TEXT_MAX).collect()
 }
 
@@ -93,7 +93,7 @@ fn split(mut text: &str) -> Vec<String> {
 
 /// The lines written in the current aggregation interval.
 #[derive(Default)]
-struct Sums {
+struct Aggregates {
     /// The number of times that each line has been repeated.
     repeats: HashMap<Line, u64>,
     /// The number of distinct lines per user and address.
@@ -102,15 +102,15 @@ struct Sums {
 
 impl Line {
     /// Creates the line for a rejected connection.
-    fn of_connection(address: IpAddr, why: &str) -> Line {
-        Line { address: Some(address), what: cut(why), outcome: "REFUSED".into(), ..Line::default() }
+    fn of_connection(address: IpAddr, reason: &str) -> Line {
+        Line { address: Some(address), what: truncate(reason), outcome: "REFUSED".into(), ..Line::default() }
     }
 
-    fn of(who: &Who, user: &str, call: &str) -> Line {
+    fn of(caller: &Caller, user: &str, call: &str) -> Line {
         Line {
             user: user.into(),
-            by: who.by(),
-            address: who.client.address,
+            by: caller.describe_credentials(),
+            address: caller.client.address,
             call: call.chars().take(200).collect(),
             ..Line::default()
         }
@@ -127,22 +127,22 @@ pub struct Audit {
     pub(crate) problem: Mutex<Option<String>>,
     /// The number of lines dropped because the pipe was full.
     pub(crate) lost: AtomicU64,
-    sums: Mutex<Sums>,
+    aggregates: Mutex<Aggregates>,
 }
 
 /// The subject of one of a request's audit lines.
 pub(crate) struct Subject {
     pub(crate) event: Event,
-    pub(crate) what: String,
+    pub(crate) description: String,
     /// The transaction operation that determines the outcome, or `None` to use the outcome of the whole request.
     pub(crate) operation: Option<Operation>,
 }
 
 /// Returns the audit outcome of an operation that had no effect although its transaction was applied, or `None` if the
 /// outcome is `OK` (ACCESS-6).
-fn without_effect(operation: Operation, done: &TxnResult) -> Option<&'static str> {
-    match done.results.get(operation.index) {
-        _ if operation.is_success_branch != done.succeeded => Some("NOT_RUN"),
+fn without_effect(operation: Operation, result: &TxnResult) -> Option<&'static str> {
+    match result.results.get(operation.index) {
+        _ if operation.is_success_branch != result.succeeded => Some("NOT_RUN"),
         _ if operation.is_deferred => Some("SCHEDULED"),
         Some(
             OpResult::Delete { deleted: false }
@@ -160,40 +160,40 @@ pub(crate) struct Entry<'a> {
     /// The subjects, each with its own outcome if that differs from the request's.
     subjects: Vec<(Subject, Option<&'static str>)>,
     /// The details of an administrative request, which become known only while it is served.
-    act: Option<Arc<Act>>,
+    context: Option<Arc<AuditContext>>,
 }
 
 impl Entry<'_> {
     /// Sets the outcome: a revision, or an error.
-    pub(crate) fn end(&mut self, outcome: Result<u64, &ApiError>) {
+    pub(crate) fn set_outcome(&mut self, outcome: Result<u64, &ApiError>) {
         self.line.outcome = outcome.map_or_else(|error| error.code.as_str(), |_| "OK").into();
         self.line.revision = outcome.ok().filter(|revision| *revision > 0).map(|revision| revision.to_string());
     }
 
     /// Sets the outcome of a transaction, and of each of its operations.
-    pub(crate) fn end_transaction(&mut self, outcome: Result<&TxnResult, &ApiError>) {
-        self.end(outcome.map(|done| done.revision.0));
-        for (subject, own) in &mut self.subjects {
-            *own = subject.operation.zip(outcome.ok()).and_then(|(operation, done)| without_effect(operation, done));
+    pub(crate) fn set_transaction_outcome(&mut self, outcome: Result<&TxnResult, &ApiError>) {
+        self.set_outcome(outcome.map(|result| result.revision.0));
+        for (subject, subject_outcome) in &mut self.subjects {
+            *subject_outcome = subject.operation.zip(outcome.ok()).and_then(|(operation, result)| without_effect(operation, result));
         }
     }
 
     /// Sets the outcome of an administrative action.
-    pub(crate) fn end_act(&mut self, outcome: &str) {
+    pub(crate) fn set_action_outcome(&mut self, outcome: &str) {
         self.line.outcome = outcome.into();
     }
 }
 
 impl Drop for Entry<'_> {
     fn drop(&mut self) {
-        for (Subject { event, what, .. }, outcome) in self.subjects.drain(..) {
-            let mut line = Line { event, what, ..self.line.clone() };
+        for (Subject { event, description, .. }, outcome) in self.subjects.drain(..) {
+            let mut line = Line { event, what: description, ..self.line.clone() };
             if let Some(outcome) = outcome {
                 (line.outcome, line.revision) = (outcome.into(), None);
             }
             if event == Event::Act {
-                line.what = self.act.as_ref().and_then(|act| act.what.get().cloned()).unwrap_or_default();
-                self.audit.sum(line);
+                line.what = self.context.as_ref().and_then(|context| context.action.get().cloned()).unwrap_or_default();
+                self.audit.write_aggregated(line);
             } else {
                 self.audit.write(&line, None);
             }
@@ -209,17 +209,17 @@ impl Audit {
             pipe: OnceLock::new(),
             problem: Mutex::default(),
             lost: AtomicU64::new(0),
-            sums: Mutex::default(),
+            aggregates: Mutex::default(),
         }
     }
 
     fn write(&self, line: &Line, repeats: Option<u64>) {
         let (time, parts) = (mareedb_api::time::show(wall_ms()), split(&line.what));
         let (count, mut line) = (parts.len(), line.clone());
-        for (number, what) in (1..).zip(parts) {
-            line.what = what;
+        for (number, description) in (1..).zip(parts) {
+            line.what = description;
             let part = (count > 1).then(|| format!("{number}/{count}"));
-            let stamped = Stamped { time: &time, node: &self.node, line: &line, part, repeats };
+            let stamped = TimestampedLine { time: &time, node: &self.node, line: &line, part, repeats };
             let text = serde_json::to_string(&stamped).expect("an audit line contains only strings and numbers");
             match self.pipe.get() {
                 None => tracing::info!(target: "audit", "{text}"),
@@ -230,21 +230,21 @@ impl Audit {
     }
 
     /// Writes a line, or only counts it if an identical line was written in the current interval.
-    fn sum(&self, mut line: Line) {
-        let Sums { repeats, by_caller } = &mut *self.sums.lock();
+    fn write_aggregated(&self, mut line: Line) {
+        let Aggregates { repeats, by_caller } = &mut *self.aggregates.lock();
         if !repeats.contains_key(&line) {
-            let is_full = repeats.len() >= SUMS_MAX;
+            let is_full = repeats.len() >= DISTINCT_LINES_MAX;
             if line.event == Event::Act {
                 if is_full {
                     return self.write(&line, None);
                 }
             } else if is_full {
-                let what = "rejections of many other callers".into();
-                line = Line { event: line.event, outcome: line.outcome, what, ..Line::default() };
+                let description = "rejections of many other callers".into();
+                line = Line { event: line.event, outcome: line.outcome, what: description, ..Line::default() };
             } else {
                 let count = by_caller.entry((line.user.clone(), line.address)).or_default();
                 *count += 1;
-                if *count > SUMS_OF_CALLER_MAX {
+                if *count > DISTINCT_LINES_PER_CALLER_MAX {
                     line = Line { by: String::new(), what: "further rejections of this caller".into(), ..line };
                 }
             }
@@ -259,29 +259,29 @@ impl Audit {
     }
 
     /// Writes the repeat counts and starts a new aggregation interval.
-    pub(crate) fn write_sums(&self) {
-        for (line, repeats) in std::mem::take(&mut *self.sums.lock()).repeats {
+    pub(crate) fn flush_aggregates(&self) {
+        for (line, repeats) in std::mem::take(&mut *self.aggregates.lock()).repeats {
             if repeats > 0 {
                 self.write(&line, Some(repeats));
             }
         }
     }
 
-    pub(crate) fn refused(&self, who: &Who, user: &str, call: &str, error: &ApiError) {
-        self.sum(Line { outcome: error.code.as_str().into(), what: cut(&error.message), ..Line::of(who, user, call) });
+    pub(crate) fn request_rejected(&self, caller: &Caller, user: &str, call: &str, error: &ApiError) {
+        self.write_aggregated(Line { outcome: error.code.as_str().into(), what: truncate(&error.message), ..Line::of(caller, user, call) });
     }
 
-    pub(crate) fn handshake_failed(&self, address: IpAddr, why: &str) {
-        self.sum(Line { call: "handshake".into(), ..Line::of_connection(address, why) });
+    pub(crate) fn handshake_failed(&self, address: IpAddr, reason: &str) {
+        self.write_aggregated(Line { call: "handshake".into(), ..Line::of_connection(address, reason) });
     }
 
     /// Logs that a node, or a caller that poses as one, was rejected.
-    pub(crate) fn peer_refused(&self, address: IpAddr, why: &str) {
-        self.sum(Line { event: Event::Peer, ..Line::of_connection(address, why) });
+    pub(crate) fn peer_rejected(&self, address: IpAddr, reason: &str) {
+        self.write_aggregated(Line { event: Event::Peer, ..Line::of_connection(address, reason) });
     }
 
     /// Returns the reason why the next line may not reach the file, or `None` if the log is healthy.
-    pub(crate) fn trouble(&self) -> Option<String> {
+    pub(crate) fn current_problem(&self) -> Option<String> {
         let (pipe, mut unread) = (self.pipe.get()?, 0);
         // SAFETY: FIONREAD writes a single `i32`, and `unread` is valid for that write.
         let _ = unsafe { unread_bytes(pipe.as_raw_fd(), &raw mut unread) };
@@ -296,7 +296,7 @@ impl Audit {
     /// Returns NOT_READY if `audit.strict` is set and the log cannot be written.
     pub(crate) fn begin(
         &self,
-        who: &Who,
+        caller: &Caller,
         user: &str,
         call: &str,
         subjects: Vec<Subject>,
@@ -305,17 +305,17 @@ impl Audit {
             return Ok(None);
         }
         if self.is_strict
-            && who.client.transport != Transport::Socket
-            && let Some(why) = self.trouble()
+            && caller.client.transport != Transport::Socket
+            && let Some(reason) = self.current_problem()
         {
             let error = ApiError::new(
                 ErrorCode::NotReady,
-                format!("this node cannot write its audit log, and audit.strict is set: {why}"),
+                format!("this node cannot write its audit log, and audit.strict is set: {reason}"),
             );
             return Err(error.with_remedy("The request was not executed. Retry on another node."));
         }
-        let line = Line { outcome: ErrorCode::OutcomeUnknown.as_str().into(), ..Line::of(who, user, call) };
+        let line = Line { outcome: ErrorCode::OutcomeUnknown.as_str().into(), ..Line::of(caller, user, call) };
         let subjects = subjects.into_iter().map(|subject| (subject, None)).collect();
-        Ok(Some(Box::new(Entry { audit: self, line, subjects, act: who.act.clone() })))
+        Ok(Some(Box::new(Entry { audit: self, line, subjects, context: caller.audit_context.clone() })))
     }
 }

@@ -3,7 +3,7 @@
 
 use super::password::Password;
 use crate::text::hex;
-use crate::tls::{Plain, PlainConnection, PlainKind};
+use crate::tls::{PlaintextStats, PlaintextConnection, PlaintextKind};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::HeaderMap;
@@ -29,7 +29,7 @@ pub enum Transport {
     /// The local admin socket, `admin.sock`.
     Socket,
     /// No connection: this node issued the request itself, for example to expire leases.
-    Itself,
+    Internal,
 }
 
 /// The properties of a client connection.
@@ -42,7 +42,7 @@ pub struct Client {
     pub(crate) certificate: Option<Certificate>,
     /// The user id of the process connected to the admin socket.
     pub(crate) uid: Option<u32>,
-    pub(crate) plain: OnceLock<PlainConnection>,
+    pub(crate) plain: OnceLock<PlaintextConnection>,
 }
 
 impl Client {
@@ -52,9 +52,9 @@ impl Client {
     }
 
     /// Counts the connection if it is plaintext. Call this for every request except health checks.
-    pub(crate) fn count_if_plain(&self, plain: &Arc<Plain>) {
+    pub(crate) fn count_if_plain(&self, plain: &Arc<PlaintextStats>) {
         if let (Transport::Plain, Some(address)) = (self.transport, self.address) {
-            self.plain.get_or_init(|| plain.open(PlainKind::Client, address));
+            self.plain.get_or_init(|| plain.open(PlaintextKind::Client, address));
         }
     }
 }
@@ -111,7 +111,7 @@ impl Credential {
         matches!(self.0, Secret::Token { .. })
     }
 
-    pub(crate) fn of(headers: &HeaderMap) -> Option<Arc<Credential>> {
+    pub(crate) fn from_headers(headers: &HeaderMap) -> Option<Arc<Credential>> {
         let mut values = headers.get_all(AUTHORIZATION).iter();
         let first = Credential::parse(values.next()?.as_bytes());
         Some(Arc::new(values.next().map_or(first, |_| Credential(Secret::Malformed))))
@@ -120,33 +120,33 @@ impl Credential {
 
 /// The audit details of an administrative request, filled in while the request is served.
 #[derive(Default)]
-pub(crate) struct Act {
+pub(crate) struct AuditContext {
     pub(crate) user: OnceLock<String>,
-    pub(crate) what: OnceLock<String>,
+    pub(crate) action: OnceLock<String>,
 }
 
 /// The caller of one request.
 #[derive(Clone)]
-pub struct Who {
+pub struct Caller {
     pub(crate) client: Arc<Client>,
     pub(crate) credential: Option<Arc<Credential>>,
-    pub(crate) act: Option<Arc<Act>>,
+    pub(crate) audit_context: Option<Arc<AuditContext>>,
 }
 
-impl Who {
+impl Caller {
     /// Creates the caller of a request on the given connection.
-    pub fn new(client: Arc<Client>, credential: Option<Arc<Credential>>) -> Who {
-        Who { client, credential, act: None }
+    pub fn new(client: Arc<Client>, credential: Option<Arc<Credential>>) -> Caller {
+        Caller { client, credential, audit_context: None }
     }
 
     /// Returns the caller for requests that this node issues itself.
-    pub fn itself() -> &'static Who {
-        static ITSELF: LazyLock<Who> = LazyLock::new(|| Who::new(Arc::new(Client::local(Transport::Itself)), None));
-        &ITSELF
+    pub fn internal() -> &'static Caller {
+        static INTERNAL: LazyLock<Caller> = LazyLock::new(|| Caller::new(Arc::new(Client::local(Transport::Internal)), None));
+        &INTERNAL
     }
 
     /// Returns the unverified user name that was sent with a password.
-    pub(crate) fn claimed(&self) -> Option<&str> {
+    pub(crate) fn claimed_user(&self) -> Option<&str> {
         match &self.credential.as_ref()?.0 {
             Secret::Password(password) => Some(&password.user),
             _ => None,
@@ -154,7 +154,7 @@ impl Who {
     }
 
     /// Describes the credentials that the caller presented, without the secret.
-    pub(crate) fn by(&self) -> String {
+    pub(crate) fn describe_credentials(&self) -> String {
         match (self.client.uid, self.credential.as_deref(), &self.client.certificate) {
             (Some(uid), ..) => format!("socket, uid {uid}"),
             (_, Some(Credential(Secret::Token { id, .. })), _) if super::change::is_token_id(id) => {
@@ -171,15 +171,15 @@ impl Who {
 
     /// Records the action of an administrative request for the audit log. Returns a human-readable description of the
     /// caller.
-    pub(crate) fn does(&self, what: impl fmt::Display) -> String {
-        let Some(act) = &self.act else {
+    pub(crate) fn record_action(&self, action: impl fmt::Display) -> String {
+        let Some(audit_context) = &self.audit_context else {
             return String::new();
         };
-        act.what.get_or_init(|| what.to_string());
-        match (act.user.get().filter(|user| !user.is_empty()), self.client.address) {
-            (_, None) => self.by(),
+        audit_context.action.get_or_init(|| action.to_string());
+        match (audit_context.user.get().filter(|user| !user.is_empty()), self.client.address) {
+            (_, None) => self.describe_credentials(),
             (None, Some(address)) => format!("anonymous from {address}"),
-            (Some(user), Some(address)) => format!("{user} ({}) from {address}", self.by()),
+            (Some(user), Some(address)) => format!("{user} ({}) from {address}", self.describe_credentials()),
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use super::Policy;
 use super::password::salt_of;
-use crate::text::bounded;
+use crate::text::sanitize;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::USER_BYTES_MAX;
@@ -33,57 +33,57 @@ pub(super) fn is_token_id(text: &str) -> bool {
 
 fn not_found(kind: &str, name: &str) -> ApiError {
     let list = if kind == "role" { "role" } else { "user" };
-    ApiError::new(ErrorCode::NotFound, format!("{kind} '{}' does not exist", bounded(name)))
+    ApiError::new(ErrorCode::NotFound, format!("{kind} '{}' does not exist", sanitize(name)))
         .with_remedy(format!("To see which ones exist, run: maree-db-cli {list} list"))
 }
 
-fn exists(kind: &str, name: &str) -> ApiError {
+fn already_exists(kind: &str, name: &str) -> ApiError {
     ApiError::new(ErrorCode::PreconditionFailed, format!("{kind} '{name}' already exists"))
         .with_remedy(format!("To add permissions to it, use: maree-db-cli {kind} grant"))
 }
 
-fn lists(rights: &mut v1::Rights) -> [(&'static str, &mut Vec<String>); 4] {
+fn lists(permissions: &mut v1::Rights) -> [(&'static str, &mut Vec<String>); 4] {
     [
-        ("role", &mut rights.roles),
-        ("power", &mut rights.powers),
-        ("read", &mut rights.read),
-        ("write", &mut rights.write),
+        ("role", &mut permissions.roles),
+        ("power", &mut permissions.powers),
+        ("read", &mut permissions.read),
+        ("write", &mut permissions.write),
     ]
 }
 
 /// Formats permissions with the names that the command line uses.
-fn show(rights: Option<&v1::Rights>) -> String {
-    let mut rights = rights.cloned().unwrap_or_default();
-    let all = lists(&mut rights)
+fn format_permissions(permissions: Option<&v1::Rights>) -> String {
+    let mut permissions = permissions.cloned().unwrap_or_default();
+    let all = lists(&mut permissions)
         .into_iter()
         .flat_map(|(kind, list)| list.iter().map(move |one| format!("{kind} '{}'", one.escape_debug())));
     Some(all.collect::<Vec<_>>().join(", ")).filter(|text| !text.is_empty()).unwrap_or("nothing".into())
 }
 
 /// Grants and revokes permissions. Returns a human-readable description of the change.
-fn edit(
-    own: &mut Option<v1::Rights>,
+fn edit_permissions(
+    current: &mut Option<v1::Rights>,
     grant: Option<&v1::Rights>,
     revoke: Option<&v1::Rights>,
 ) -> Result<String, ApiError> {
-    let [mut more, mut less] = [grant, revoke].map(|rights| rights.cloned().unwrap_or_default());
-    let changes = lists(&mut more).into_iter().zip(lists(&mut less));
-    for ((kind, own), ((_, more), (_, less))) in lists(own.get_or_insert_default()).into_iter().zip(changes) {
+    let [mut granted, mut revoked] = [grant, revoke].map(|permissions| permissions.cloned().unwrap_or_default());
+    let changes = lists(&mut granted).into_iter().zip(lists(&mut revoked));
+    for ((kind, current), ((_, granted), (_, revoked))) in lists(current.get_or_insert_default()).into_iter().zip(changes) {
         // Ignoring a misspelled name would make the operator believe that the permission was revoked.
-        if let Some(one) = less.iter().find(|one| !own.contains(one)) {
-            let what = format!("cannot revoke {kind} '{}': it was not granted under this exact name; nothing was changed", bounded(one));
-            return Err(ApiError::new(ErrorCode::NotFound, what)
+        if let Some(one) = revoked.iter().find(|one| !current.contains(one)) {
+            let message = format!("cannot revoke {kind} '{}': it was not granted under this exact name; nothing was changed", sanitize(one));
+            return Err(ApiError::new(ErrorCode::NotFound, message)
                 .with_remedy("Check the granted permissions with maree-db-cli user list or maree-db-cli role list."));
         }
-        own.retain(|one| !less.contains(one));
-        own.append(more);
-        own.sort_unstable();
-        own.dedup();
+        current.retain(|one| !revoked.contains(one));
+        current.append(granted);
+        current.sort_unstable();
+        current.dedup();
     }
-    let said = [("grant", grant), ("revoke", revoke)]
+    let actions = [("grant", grant), ("revoke", revoke)]
         .into_iter()
-        .filter(|(_, rights)| rights.is_some_and(|it| it.encoded_len() > 0));
-    Ok(said.map(|(verb, rights)| format!("; {verb} {}", show(rights))).collect::<Vec<_>>().concat())
+        .filter(|(_, permissions)| permissions.is_some_and(|it| it.encoded_len() > 0));
+    Ok(actions.map(|(verb, permissions)| format!("; {verb} {}", format_permissions(permissions))).collect::<Vec<_>>().concat())
 }
 
 fn user<'a>(policy: &'a mut v1::Policy, name: &str) -> Result<&'a mut v1::User, ApiError> {
@@ -96,26 +96,26 @@ fn change_user(policy: &mut v1::Policy, change: &v1::UserChange, secrets: &Secre
         user.password_hash.clone_from(hash);
         if hash.is_empty() { "; no password" } else { "; a password" }
     });
-    let rights = edit(&mut user.rights, change.grant.as_ref(), change.revoke.as_ref())?;
-    Ok(format!("the user {}{password}{rights}", change.name))
+    let permissions = edit_permissions(&mut user.rights, change.grant.as_ref(), change.revoke.as_ref())?;
+    Ok(format!("the user {}{password}{permissions}", change.name))
 }
 
 fn change_role(policy: &mut v1::Policy, change: &v1::RoleChange) -> Result<String, ApiError> {
     let role = policy.roles.iter_mut().find(|role| role.name == change.name);
     let role = role.ok_or_else(|| not_found("role", &change.name))?;
-    let rights = edit(&mut role.rights, change.grant.as_ref(), change.revoke.as_ref())?;
-    Ok(format!("the role {}{rights}", change.name))
+    let permissions = edit_permissions(&mut role.rights, change.grant.as_ref(), change.revoke.as_ref())?;
+    Ok(format!("the role {}{permissions}", change.name))
 }
 
-fn remove<T>(all: &mut Vec<T>, is_it: impl Fn(&T) -> bool) -> bool {
-    all.extract_if(.., |one| is_it(one)).count() > 0
+fn remove<T>(all: &mut Vec<T>, is_match: impl Fn(&T) -> bool) -> bool {
+    all.extract_if(.., |one| is_match(one)).count() > 0
 }
 
 fn remove_role(policy: &mut v1::Policy, name: &str) -> Result<String, ApiError> {
     let users = policy.users.iter().map(|user| (user.name.as_str(), &user.rights));
     let mut holders = users.chain([("anonymous", &policy.anonymous)]);
     if let Some((user, _)) =
-        holders.find(|(_, rights)| rights.as_ref().is_some_and(|it| it.roles.iter().any(|role| role == name)))
+        holders.find(|(_, permissions)| permissions.as_ref().is_some_and(|it| it.roles.iter().any(|role| role == name)))
     {
         let error = ApiError::new(ErrorCode::PreconditionFailed, format!("role {name} is still granted to {user}"));
         return Err(error.with_remedy("Revoke it first with maree-db-cli user revoke. For anonymous, run maree-db-cli auth close without the role."));
@@ -136,48 +136,48 @@ fn describe_import(before: &v1::Policy, after: &v1::Policy) -> String {
     let anonymous = (after.anonymous != before.anonymous).then(|| ("anonymous".to_owned(), &after.anonymous));
     let changed = users.chain(roles).chain(anonymous);
     let details: Vec<String> =
-        changed.map(|(name, rights)| format!("; {name} has {}", show(rights.as_ref()))).collect();
-    let whole = summary.clone() + &details.concat();
+        changed.map(|(name, permissions)| format!("; {name} has {}", format_permissions(permissions.as_ref()))).collect();
+    let full = summary.clone() + &details.concat();
     // Shorten the record instead of failing, because an import cannot be split and restores depend on it.
-    if whole.len() > RECORD_BYTES_MAX {
+    if full.len() > RECORD_BYTES_MAX {
         return format!("{summary}; it changes too many rights to list them: see maree-db-cli auth export");
     }
-    whole
+    full
 }
 
 /// Applies each field that is set in `change`, and returns a human-readable description of each.
-fn make(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secrets) -> Result<Vec<String>, ApiError> {
-    let mut done = Vec::new();
+fn apply_fields(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secrets) -> Result<Vec<String>, ApiError> {
+    let mut descriptions = Vec::new();
     if let Some(new) = &change.add_user {
         if user(policy, &new.name).is_ok() {
-            return Err(exists("user", &new.name));
+            return Err(already_exists("user", &new.name));
         }
         policy.users.push(v1::User { name: new.name.clone(), ..v1::User::default() });
-        done.push(format!("add {}", change_user(policy, new, secrets)?));
+        descriptions.push(format!("add {}", change_user(policy, new, secrets)?));
     }
     if let Some(change) = &change.change_user {
-        done.push(format!("change {}", change_user(policy, change, secrets)?));
+        descriptions.push(format!("change {}", change_user(policy, change, secrets)?));
     }
     if let Some(name) = &change.remove_user {
         remove(&mut policy.users, |user| user.name == *name).then_some(()).ok_or_else(|| not_found("user", name))?;
-        done.push(format!("remove the user {name}"));
+        descriptions.push(format!("remove the user {name}"));
     }
     if let Some(new) = &change.add_role {
         if policy.roles.iter().any(|role| role.name == new.name) {
-            return Err(exists("role", &new.name));
+            return Err(already_exists("role", &new.name));
         }
         policy.roles.push(v1::Role { name: new.name.clone(), rights: None });
-        done.push(format!("add {}", change_role(policy, new)?));
+        descriptions.push(format!("add {}", change_role(policy, new)?));
     }
     if let Some(change) = &change.change_role {
-        done.push(format!("change {}", change_role(policy, change)?));
+        descriptions.push(format!("change {}", change_role(policy, change)?));
     }
     if let Some(name) = &change.remove_role {
-        done.push(remove_role(policy, name)?);
+        descriptions.push(remove_role(policy, name)?);
     }
     if let Some(new) = &change.add_token {
         user(policy, &new.user)?.tokens.push(secrets.token.clone());
-        done.push(format!("add the token {} of {}", secrets.token.id, new.user));
+        descriptions.push(format!("add the token {} of {}", secrets.token.id, new.user));
     }
     if let Some(id) = &change.remove_token {
         // The caller may have passed the whole token, which must not appear in any message.
@@ -186,32 +186,32 @@ fn make(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secrets) -> 
             .users
             .iter_mut()
             .find_map(|user| remove(&mut user.tokens, |token| token.id == id).then_some(&user.name));
-        done.push(format!("remove the token {id} of {}", user.ok_or_else(|| not_found("token", id))?));
+        descriptions.push(format!("remove the token {id} of {}", user.ok_or_else(|| not_found("token", id))?));
     }
     if let Some(is_on) = change.turn_on {
         (policy.mode, policy.anonymous) = (if is_on { AuthMode::On } else { AuthMode::Off }.into(), None);
-        done.push(format!("turn users {}", policy.mode));
+        descriptions.push(format!("turn users {}", policy.mode));
     }
-    if let Some(rights) = &change.close {
-        (policy.mode, policy.anonymous) = (AuthMode::Closed.into(), Some(rights.clone()));
-        done.push(format!("close the cluster; anonymous keeps {}", show(Some(rights))));
+    if let Some(permissions) = &change.close {
+        (policy.mode, policy.anonymous) = (AuthMode::Closed.into(), Some(permissions.clone()));
+        descriptions.push(format!("close the cluster; anonymous keeps {}", format_permissions(Some(permissions))));
     }
     if let Some(fingerprint) = &change.refuse_certificate {
         policy.refused_certificates.push(fingerprint.clone());
-        done.push(format!("refuse the certificate {fingerprint}"));
+        descriptions.push(format!("refuse the certificate {fingerprint}"));
     }
     if let Some(fingerprint) = &change.allow_certificate {
         if !remove(&mut policy.refused_certificates, |one| one == fingerprint) {
             return Err(ApiError::new(ErrorCode::NotFound, "the certificate is not on the deny list")
                 .with_remedy("To list the denied certificates, run: maree-db-cli auth show"));
         }
-        done.push(format!("allow the certificate {fingerprint}"));
+        descriptions.push(format!("allow the certificate {fingerprint}"));
     }
     if let Some(other) = &change.import {
-        done.push(describe_import(policy, other));
+        descriptions.push(describe_import(policy, other));
         *policy = v1::Policy { number: policy.number, ..other.clone() };
     }
-    Ok(done)
+    Ok(descriptions)
 }
 
 fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Result<(), ApiError> {
@@ -219,8 +219,8 @@ fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Resul
     for name in names {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
         if !(1..=USER_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) || name == "anonymous" {
-            let wanted = format!("it must consist of 1 to {USER_BYTES_MAX} letters, digits or the characters - _ . @ and must not be 'anonymous'");
-            return Err(ApiError::bad_request(format!("invalid {kind} name '{}': {wanted}", bounded(name))));
+            let rule = format!("it must consist of 1 to {USER_BYTES_MAX} letters, digits or the characters - _ . @ and must not be 'anonymous'");
+            return Err(ApiError::bad_request(format!("invalid {kind} name '{}': {rule}", sanitize(name))));
         }
         if !seen.insert(name) {
             return Err(ApiError::bad_request(format!("{kind} {name} is listed more than once")));
@@ -229,17 +229,17 @@ fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Resul
     Ok(())
 }
 
-fn check_rights(policy: &v1::Policy, rights: &v1::Rights) -> Result<(), ApiError> {
-    if let Some(role) = rights.roles.iter().find(|name| policy.roles.iter().all(|role| role.name != **name)) {
+fn check_permissions(policy: &v1::Policy, permissions: &v1::Rights) -> Result<(), ApiError> {
+    if let Some(role) = permissions.roles.iter().find(|name| policy.roles.iter().all(|role| role.name != **name)) {
         return Err(not_found("role", role));
     }
-    if let Some(power) = rights.powers.iter().find(|name| name.parse::<Power>().is_err()) {
+    if let Some(privilege) = permissions.powers.iter().find(|name| name.parse::<Power>().is_err()) {
         return Err(ApiError::bad_request(format!(
             "unknown privilege '{}': expected monitor, operator, proofs, backup or admin",
-            bounded(power)
+            sanitize(privilege)
         )));
     }
-    if rights.read.iter().chain(&rights.write).any(|prefix| prefix.len() > PREFIX_BYTES_MAX) {
+    if permissions.read.iter().chain(&permissions.write).any(|prefix| prefix.len() > PREFIX_BYTES_MAX) {
         return Err(ApiError::bad_request(format!("a prefix exceeds the limit of {PREFIX_BYTES_MAX} bytes")));
     }
     Ok(())
@@ -247,8 +247,8 @@ fn check_rights(policy: &v1::Policy, rights: &v1::Rights) -> Result<(), ApiError
 
 /// Validates the whole policy, regardless of which change produced it.
 fn check(policy: &v1::Policy) -> Result<(), ApiError> {
-    let require = |holds: bool, otherwise: &str| {
-        if holds { Ok(()) } else { Err(ApiError::bad_request(otherwise)) }
+    let require = |condition: bool, message: &str| {
+        if condition { Ok(()) } else { Err(ApiError::bad_request(message)) }
     };
     require(
         policy.encoded_len() <= POLICY_BYTES_MAX,
@@ -257,10 +257,10 @@ fn check(policy: &v1::Policy) -> Result<(), ApiError> {
     require(policy.mode.parse::<AuthMode>().is_ok(), "invalid auth mode: expected off, on or closed")?;
     check_names("user", policy.users.iter().map(|user| &user.name))?;
     check_names("role", policy.roles.iter().map(|role| &role.name))?;
-    let of_roles = policy.roles.iter().filter_map(|role| role.rights.as_ref());
-    require(of_roles.clone().all(|rights| rights.roles.is_empty()), "a role cannot contain other roles")?;
-    let of_users = policy.users.iter().filter_map(|user| user.rights.as_ref());
-    of_roles.chain(of_users).chain(&policy.anonymous).try_for_each(|rights| check_rights(policy, rights))?;
+    let role_permissions = policy.roles.iter().filter_map(|role| role.rights.as_ref());
+    require(role_permissions.clone().all(|permissions| permissions.roles.is_empty()), "a role cannot contain other roles")?;
+    let user_permissions = policy.users.iter().filter_map(|user| user.rights.as_ref());
+    role_permissions.chain(user_permissions).chain(&policy.anonymous).try_for_each(|permissions| check_permissions(policy, permissions))?;
     // ACCESS-3
     let is_open = Policy::decode(policy.encode_to_vec().into()).has_anonymous_admin();
     require(!is_open, "anonymous clients cannot have the admin privilege, either directly or through a role")?;
@@ -290,7 +290,7 @@ pub fn apply(
     secrets: &Secrets,
 ) -> Result<(v1::Policy, String), ApiError> {
     let mut policy = before.clone();
-    let Ok([what]) = <[String; 1]>::try_from(make(&mut policy, change, secrets)?) else {
+    let Ok([description]) = <[String; 1]>::try_from(apply_fields(&mut policy, change, secrets)?) else {
         return Err(ApiError::bad_request("a request must contain exactly one change"));
     };
     policy.users.sort_by(|one, other| one.name.cmp(&other.name));
@@ -299,9 +299,9 @@ pub fn apply(
     policy.refused_certificates.dedup();
     check(&policy)?;
     // ACCESS-6: the audit record must list every permission that is granted.
-    if what.len() > RECORD_BYTES_MAX {
-        let why = format!("the change lists too many permissions: its audit record would exceed {RECORD_BYTES_MAX} bytes");
-        return Err(ApiError::bad_request(why).with_remedy("Grant or revoke them in several requests."));
+    if description.len() > RECORD_BYTES_MAX {
+        let reason = format!("the change lists too many permissions: its audit record would exceed {RECORD_BYTES_MAX} bytes");
+        return Err(ApiError::bad_request(reason).with_remedy("Grant or revoke them in several requests."));
     }
-    Ok((policy, what))
+    Ok((policy, description))
 }

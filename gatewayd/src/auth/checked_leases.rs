@@ -7,9 +7,9 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The time during which writes allowed under the previous policy may still reach this node's replica.
-const SETTLING: Duration = Duration::from_secs(10);
+const RECHECK_DELAY: Duration = Duration::from_secs(10);
 /// Maximum number of leases in each of the allowed and denied sets. A full set is cleared.
-const REMEMBERED_MAX: usize = 200_000;
+const CACHED_MAX: usize = 200_000;
 
 /// This node's cache of lease permission checks.
 #[derive(Default)]
@@ -19,7 +19,7 @@ pub(crate) struct CheckedLeases(Mutex<Checks>);
 struct Checks {
     policy_version: u64,
     /// The time at which to repeat the checks once after a policy change, or `None` if that has been done.
-    repeat_at: Option<Instant>,
+    recheck_at: Option<Instant>,
     /// The leases that passed the check under the current policy, with their owners.
     allowed: HashMap<u64, String>,
     /// The leases that failed the check. They stay denied until a check passes, even across policy changes.
@@ -32,10 +32,10 @@ impl CheckedLeases {
     pub(crate) fn is_allowed(&self, policy_version: u64, lease: u64, user: &str) -> bool {
         let mut checks = self.0.lock();
         if policy_version > checks.policy_version {
-            (checks.policy_version, checks.repeat_at) = (policy_version, Some(Instant::now() + SETTLING));
+            (checks.policy_version, checks.recheck_at) = (policy_version, Some(Instant::now() + RECHECK_DELAY));
             checks.allowed.clear();
         }
-        if checks.repeat_at.take_if(|at| *at <= Instant::now()).is_some() || checks.allowed.len() >= REMEMBERED_MAX {
+        if checks.recheck_at.take_if(|at| *at <= Instant::now()).is_some() || checks.allowed.len() >= CACHED_MAX {
             checks.allowed.clear();
         }
         checks.allowed.get(&lease).is_some_and(|owner| owner == user)
@@ -61,7 +61,7 @@ impl CheckedLeases {
                 checks.allowed.insert(lease, owner.to_owned());
             }
             Some(false) => {
-                if checks.denied.len() >= REMEMBERED_MAX {
+                if checks.denied.len() >= CACHED_MAX {
                     checks.denied.clear();
                 }
                 checks.denied.insert(lease);
@@ -80,10 +80,10 @@ mod tests {
     fn access_8_a_denial_holds_until_a_check_passes_under_the_current_policy() {
         let leases = CheckedLeases::default();
         assert!(!leases.is_allowed(1, 7, "anna"));
-        let ((end, is_first), (_, is_first_again)) = (leases.join(7), leases.join(7));
-        assert!(is_first && !is_first_again && end.has_changed().is_ok());
+        let ((finished, is_first), (_, is_first_again)) = (leases.join(7), leases.join(7));
+        assert!(is_first && !is_first_again && finished.has_changed().is_ok());
         leases.finish(1, 7, "anna", Some(false));
-        assert!(end.has_changed().is_err(), "the check should have finished");
+        assert!(finished.has_changed().is_err(), "the check should have finished");
 
         assert!(!leases.is_allowed(2, 7, "anna"));
         for (policy_version, has_passed) in [(2, None), (1, Some(true))] {

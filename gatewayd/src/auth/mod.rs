@@ -16,11 +16,11 @@ pub(crate) mod policy;
 mod tests;
 mod users_marker;
 
-pub(crate) use caller::Act;
-pub use caller::{Client, Credential, Transport, Who};
+pub(crate) use caller::AuditContext;
+pub use caller::{Client, Credential, Transport, Caller};
 pub use change::{Secrets, apply};
 pub(crate) use checked_leases::CheckedLeases;
-pub(crate) use permissions::{Grant, Keys, Need, Operation};
+pub(crate) use permissions::{Grant, Keys, Requirement, Operation};
 pub use policy::Policy;
 pub(crate) use users_marker::{Marker, follow_users_marker};
 
@@ -34,10 +34,10 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// The time for which a member relies on a policy after the leader has confirmed it.
-const CONFIRMED_FOR: Duration = Duration::from_secs(3);
+const CONFIRMATION_TTL: Duration = Duration::from_secs(3);
 
 #[derive(Default)]
-struct Known {
+struct PolicyState {
     /// The current policy, or `None` if it has not been read yet.
     policy: Option<Arc<Policy>>,
     /// The last time at which the policy was known to be current, or `None` if it has not been confirmed since startup.
@@ -46,24 +46,24 @@ struct Known {
     may_change_elsewhere: bool,
 }
 
-impl Known {
+impl PolicyState {
     fn is_confirmed(&self) -> bool {
-        self.confirmed_at.is_some_and(|at| !self.may_change_elsewhere || at.elapsed() < CONFIRMED_FOR)
+        self.confirmed_at.is_some_and(|at| !self.may_change_elsewhere || at.elapsed() < CONFIRMATION_TTL)
     }
 }
 
 /// The current auth policy and the cached state of callers.
 #[derive(Default)]
 pub struct Access {
-    known: watch::Sender<Known>,
+    state: watch::Sender<PolicyState>,
     version: AtomicU64,
     /// Signalled after `version` has increased.
     changed: watch::Sender<()>,
     pub(crate) marker: OnceLock<Marker>,
     pub(crate) passwords: Arc<password::Passwords>,
-    pub(crate) anonymous: anonymous::Callers,
+    pub(crate) anonymous: anonymous::AnonymousCallers,
     /// The numbers of requests that failed authentication (index 0) and authorization (index 1).
-    pub(crate) refusals: [AtomicU64; 2],
+    pub(crate) rejections: [AtomicU64; 2],
 }
 
 impl Access {
@@ -71,11 +71,11 @@ impl Access {
     ///
     /// ACCESS-2: a request that needs a quorum is never checked against a stale policy from before this node went down
     /// or was isolated.
-    pub(crate) fn policy(&self, fresh: Fresh) -> Option<Arc<Policy>> {
-        let known = self.known.borrow();
-        match fresh {
-            Fresh::Local => known.policy.clone(),
-            Fresh::Linearizable => known.is_confirmed().then(|| known.policy.clone().unwrap_or_else(Policy::none)),
+    pub(crate) fn policy(&self, consistency: ReadConsistency) -> Option<Arc<Policy>> {
+        let state = self.state.borrow();
+        match consistency {
+            ReadConsistency::Local => state.policy.clone(),
+            ReadConsistency::Linearizable => state.is_confirmed().then(|| state.policy.clone().unwrap_or_else(Policy::none)),
         }
     }
 
@@ -85,38 +85,38 @@ impl Access {
     }
 
     /// Waits until [`Access::policy`] returns a policy.
-    pub(crate) async fn known(&self, fresh: Fresh) {
-        let is_known = |known: &Known| {
-            if fresh == Fresh::Local { known.policy.is_some() } else { known.is_confirmed() }
+    pub(crate) async fn wait_for_policy(&self, consistency: ReadConsistency) {
+        let is_known = |state: &PolicyState| {
+            if consistency == ReadConsistency::Local { state.policy.is_some() } else { state.is_confirmed() }
         };
         // This cannot fail, because `self` owns the sender.
-        let _ = self.known.subscribe().wait_for(is_known).await;
+        let _ = self.state.subscribe().wait_for(is_known).await;
     }
 
     /// Records that the policy was still current at the given time.
     pub fn confirm(&self, at: Instant) {
-        self.known.send_modify(|known| known.confirmed_at = known.confirmed_at.max(Some(at)));
+        self.state.send_modify(|state| state.confirmed_at = state.confirmed_at.max(Some(at)));
     }
 
     /// Whether other members can change the policy, in which case the leader must confirm it periodically.
     pub(crate) fn may_change_elsewhere(&self) -> bool {
-        self.known.borrow().may_change_elsewhere
+        self.state.borrow().may_change_elsewhere
     }
 
     pub(crate) fn set_may_change_elsewhere(&self, may: bool) {
-        self.known.send_if_modified(|known| {
-            if may && !known.may_change_elsewhere {
+        self.state.send_if_modified(|state| {
+            if may && !state.may_change_elsewhere {
                 // No other member could change the policy until now, so it is still current.
-                known.confirmed_at = known.confirmed_at.map(|_| Instant::now());
+                state.confirmed_at = state.confirmed_at.map(|_| Instant::now());
             }
-            std::mem::replace(&mut known.may_change_elsewhere, may) != may
+            std::mem::replace(&mut state.may_change_elsewhere, may) != may
         });
     }
 
     /// Replaces the policy, and notifies the subscribers.
     pub(crate) fn set_policy(&self, policy: Policy) {
         self.passwords.retain(|user| policy.user(user).is_some());
-        self.known.send_modify(|known| known.policy = Some(Arc::new(policy)));
+        self.state.send_modify(|state| state.policy = Some(Arc::new(policy)));
         self.version.fetch_add(1, Ordering::Release);
         // ACCESS-1: each watch checks its permission again.
         self.changed.send_replace(());
@@ -128,15 +128,15 @@ impl Access {
     }
 
     /// Verifies a credential and returns the permissions of its user.
-    pub(crate) async fn user_of<'p>(
+    pub(crate) async fn authenticate<'p>(
         &self,
-        who: &Who,
+        caller: &Caller,
         credential: &Credential,
         policy: &'p Policy,
     ) -> Result<&'p Arc<Grant>, ApiError> {
-        if who.client.transport == Transport::Plain && !who.client.is_local {
-            let why = "credentials without TLS are accepted only from the node's own machine; these credentials may have been intercepted";
-            return Err(unauthenticated(why).with_remedy("Connect with TLS, and rotate the credentials."));
+        if caller.client.transport == Transport::Plain && !caller.client.is_local {
+            let reason = "credentials without TLS are accepted only from the node's own machine; these credentials may have been intercepted";
+            return Err(unauthenticated(reason).with_remedy("Connect with TLS, and rotate the credentials."));
         }
         match &credential.0 {
             Secret::Malformed => Err(unauthenticated(
@@ -152,8 +152,8 @@ impl Access {
             Secret::Password(password) => {
                 let user = policy.user(&password.user);
                 let hash = user.map_or("", |(user, _)| &user.password_hash);
-                let holds = Box::pin(self.passwords.verify(password, hash, who.client.address)).await?;
-                user.filter(|_| holds)
+                let is_valid = Box::pin(self.passwords.verify(password, hash, caller.client.address)).await?;
+                user.filter(|_| is_valid)
                     .map(|(_, grant)| grant)
                     .ok_or_else(|| unauthenticated("invalid user name or password"))
             }
@@ -161,13 +161,13 @@ impl Access {
     }
 }
 
-pub(crate) fn unauthenticated(why: impl Into<String>) -> ApiError {
-    ApiError::new(ErrorCode::Unauthenticated, why)
+pub(crate) fn unauthenticated(reason: impl Into<String>) -> ApiError {
+    ApiError::new(ErrorCode::Unauthenticated, reason)
 }
 
 /// The consistency that a read requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fresh {
+pub(crate) enum ReadConsistency {
     /// The read reflects every write that was acknowledged before the request.
     Linearizable,
     /// The read reflects the writes that this node has applied.

@@ -45,7 +45,7 @@ pub(super) struct Password {
     tag: Tag,
     text: String,
     /// Whether this request has already verified the password, in which case it does not count as a guess.
-    was_right: AtomicBool,
+    was_verified: AtomicBool,
 }
 
 impl Password {
@@ -60,7 +60,7 @@ impl Password {
             user: user.into(),
             tag: tag.as_ref().try_into().ok()?,
             text: text.into(),
-            was_right: false.into(),
+            was_verified: false.into(),
         })
     }
 }
@@ -80,8 +80,8 @@ pub(super) fn salt_of(stored: &str) -> Option<[u8; 16]> {
     BASE64.decode(salt).ok().filter(|_| hash.len() == 43)?.try_into().ok()
 }
 
-fn overloaded(why: &str) -> ApiError {
-    ApiError::new(ErrorCode::Overloaded, why)
+fn overloaded(reason: &str) -> ApiError {
+    ApiError::new(ErrorCode::Overloaded, reason)
         .with_remedy("Retry in a second. Tokens and certificates are not subject to this limit.")
 }
 
@@ -90,12 +90,12 @@ type Checks = HashMap<(Tag, String), Shared<BoxFuture<'static, bool>>>;
 
 pub(crate) struct Passwords {
     /// Each user's stored hash and the tag of the password that matched it.
-    right: Mutex<HashMap<String, (String, Tag)>>,
+    verified: Mutex<HashMap<String, (String, Tag)>>,
     /// The passwords known not to match a stored hash. Repeating one does not count as a new guess.
     wrong: Mutex<HashSet<(Tag, String)>>,
     checks: Mutex<Checks>,
     /// Allows one hash computation at a time, including those for password changes (SEC-9).
-    turn: Arc<Semaphore>,
+    hash_permit: Arc<Semaphore>,
     /// Rate-limits wrong passwords per address and user. Accounts are never locked, because anyone could then lock a
     /// user out. The address alone is not enough, because clients behind a proxy share one.
     by_user: RateLimit<(Option<IpAddr>, String)>,
@@ -105,10 +105,10 @@ pub(crate) struct Passwords {
 impl Default for Passwords {
     fn default() -> Passwords {
         Passwords {
-            right: Mutex::default(),
+            verified: Mutex::default(),
             wrong: Mutex::default(),
             checks: Mutex::default(),
-            turn: Arc::new(Semaphore::new(1)),
+            hash_permit: Arc::new(Semaphore::new(1)),
             by_user: RateLimit::new(10, Duration::from_secs(1)),
             by_address: RateLimit::new(100, Duration::from_millis(200)),
         }
@@ -116,21 +116,21 @@ impl Default for Passwords {
 }
 
 impl Passwords {
-    async fn in_turn(&self, text: String, salt: [u8; 16]) -> Option<String> {
-        let turn = self.turn.clone().acquire_owned().await.ok()?;
-        let hashed = tokio::task::spawn_blocking(move || (hash(&text, &salt), turn));
+    async fn hash_serially(&self, text: String, salt: [u8; 16]) -> Option<String> {
+        let hash_permit = self.hash_permit.clone().acquire_owned().await.ok()?;
+        let hashed = tokio::task::spawn_blocking(move || (hash(&text, &salt), hash_permit));
         hashed.await.ok().map(|(hash, _)| hash)
     }
 
     /// Hashes a new password for storage.
     pub(crate) async fn hash(&self, text: String) -> Result<String, ApiError> {
-        let hash = self.in_turn(text, random()).await;
+        let hash = self.hash_serially(text, random()).await;
         hash.filter(|hash| salt_of(hash).is_some()).ok_or_else(|| overloaded("not enough memory to hash the password"))
     }
 
     /// Evicts the cached passwords of removed users.
     pub(super) fn retain(&self, is_user: impl Fn(&str) -> bool) {
-        self.right.lock().retain(|user, _| is_user(user));
+        self.verified.lock().retain(|user, _| is_user(user));
     }
 
     /// Checks a password against a stored hash. An empty hash, as used for an unknown user, takes the same time.
@@ -140,10 +140,10 @@ impl Passwords {
         stored: &str,
         from: Option<IpAddr>,
     ) -> Result<bool, ApiError> {
-        let is_right =
-            self.right.lock().get(&password.user).is_some_and(|(hash, tag)| hash == stored && *tag == password.tag);
-        let was_right = password.was_right.load(Ordering::Relaxed);
-        if is_right && was_right {
+        let is_correct =
+            self.verified.lock().get(&password.user).is_some_and(|(hash, tag)| hash == stored && *tag == password.tag);
+        let was_verified = password.was_verified.load(Ordering::Relaxed);
+        if is_correct && was_verified {
             return Ok(true);
         }
         let id = (password.tag, stored.to_owned());
@@ -152,12 +152,12 @@ impl Passwords {
         }
         let caller = (from.map(network), password.user.clone());
         // Apply the rate limit before accepting a cached password. Otherwise it could be guessed without limit.
-        if !was_right && !self.by_user.wait(&caller).is_zero() {
+        if !was_verified && !self.by_user.wait(&caller).is_zero() {
             return Err(overloaded("too many failed login attempts for this user from this address"));
         }
-        let is_right = is_right || self.check(password.text.clone(), id, caller)?.await;
-        password.was_right.store(is_right, Ordering::Relaxed);
-        Ok(is_right)
+        let is_correct = is_correct || self.check(password.text.clone(), id, caller)?.await;
+        password.was_verified.store(is_correct, Ordering::Relaxed);
+        Ok(is_correct)
     }
 
     /// Starts verifying a password, or joins the verification that another request has started.
@@ -176,26 +176,26 @@ impl Passwords {
             return Err(overloaded("too many passwords are waiting to be verified"));
         }
         self.by_address.charge(caller.0);
-        let (this, own) = (self.clone(), id.clone());
+        let (this, check_id) = (self.clone(), id.clone());
         let check = tokio::spawn(async move {
-            let (tag, stored) = &own;
-            let hash = this.in_turn(text, salt_of(stored).unwrap_or_default()).await;
-            let is_right = hash.as_ref() == Some(stored);
-            if is_right {
+            let (tag, stored) = &check_id;
+            let hash = this.hash_serially(text, salt_of(stored).unwrap_or_default()).await;
+            let is_correct = hash.as_ref() == Some(stored);
+            if is_correct {
                 this.by_user.refund(&caller);
                 this.by_address.refund(&caller.0);
-                this.right.lock().insert(caller.1, (stored.clone(), *tag));
+                this.verified.lock().insert(caller.1, (stored.clone(), *tag));
             } else if hash.is_some_and(|hash| salt_of(&hash).is_some()) {
                 let mut wrong = this.wrong.lock();
                 if wrong.len() >= WRONG_MAX {
                     wrong.clear();
                 }
-                wrong.insert(own.clone());
+                wrong.insert(check_id.clone());
             }
-            this.checks.lock().remove(&own);
-            is_right
+            this.checks.lock().remove(&check_id);
+            is_correct
         });
-        let check = check.map(|is_right| is_right.unwrap_or(false)).boxed().shared();
+        let check = check.map(|is_correct| is_correct.unwrap_or(false)).boxed().shared();
         checks.insert(id, check.clone());
         Ok(check)
     }

@@ -25,7 +25,7 @@ impl Keys<'_> {
     }
 
     /// Whether the set contains `key`.
-    pub(crate) fn contain(&self, key: &[u8]) -> bool {
+    pub(crate) fn contains(&self, key: &[u8]) -> bool {
         match *self {
             Keys::One(own) => key == own,
             Keys::Prefix(prefix) => key.starts_with(prefix),
@@ -34,7 +34,7 @@ impl Keys<'_> {
     }
 
     /// Whether any key in the set can start with `prefix`.
-    pub(crate) fn overlap(&self, prefix: &[u8]) -> bool {
+    pub(crate) fn overlaps(&self, prefix: &[u8]) -> bool {
         self.first().starts_with(prefix)
             || match *self {
                 Keys::One(_) => false,
@@ -47,9 +47,9 @@ impl Keys<'_> {
 impl fmt::Display for Keys<'_> {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         /// Maximum number of key bytes to display.
-        const SHOWN: usize = 200;
+        const DISPLAY_BYTES_MAX: usize = 200;
         let show = |key: &[u8]| {
-            format!("'{}'{}", key[..key.len().min(SHOWN)].escape_ascii(), if key.len() > SHOWN { "..." } else { "" })
+            format!("'{}'{}", key[..key.len().min(DISPLAY_BYTES_MAX)].escape_ascii(), if key.len() > DISPLAY_BYTES_MAX { "..." } else { "" })
         };
         match *self {
             Keys::One(key) => write!(out, "the key {}", show(key)),
@@ -66,18 +66,18 @@ impl fmt::Display for Keys<'_> {
 
 /// The permission that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Need<'a> {
+pub(crate) enum Requirement<'a> {
     /// No permission. Credentials must still be valid if they are present.
     Nothing,
     /// At least one permission of any kind.
-    AnyRight,
+    AnyPermission,
     /// Access to at least one key. The specific keys are checked after the request is decoded.
     AnyKey,
-    Power(Power),
+    Privilege(Power),
     /// At least one cluster privilege.
-    AnyPower,
+    AnyPrivilege,
     /// The monitor privilege or a member's certificate.
-    Vitals,
+    Stats,
     Read(Keys<'a>),
     Write(Keys<'a>),
     /// Read access to each of these `(start, end)` ranges.
@@ -134,7 +134,7 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
         Op::Grant { .. }
         | Op::Renew { .. }
         | Op::Revoke { .. }
-        | Op::EndDue
+        | Op::ExpireDue
         | Op::Restore(_)
         | Op::AdoptLease { .. }
         | Op::ExpireLeases { .. }
@@ -143,28 +143,28 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
     [Some(own), second.map(|keys| (keys, true))]
 }
 
-impl<'a> Need<'a> {
-    pub(crate) fn of_query(query: &'a Query) -> Need<'a> {
+impl<'a> Requirement<'a> {
+    pub(crate) fn of_query(query: &'a Query) -> Requirement<'a> {
         match query {
-            Query::Get { key, .. } => Need::Read(Keys::One(key)),
-            Query::Range { start, end, .. } => Need::Read(Keys::Range(start, end)),
-            Query::Sorted(sorted) => Need::Read(Keys::Range(&sorted.start, &sorted.end)),
-            Query::Elections => Need::Power(Power::Monitor),
+            Query::Get { key, .. } => Requirement::Read(Keys::One(key)),
+            Query::Range { start, end, .. } => Requirement::Read(Keys::Range(start, end)),
+            Query::Sorted(sorted) => Requirement::Read(Keys::Range(&sorted.start, &sorted.end)),
+            Query::Elections => Requirement::Privilege(Power::Monitor),
         }
     }
 
     /// Whether the request only reads the status of the cluster.
     pub(crate) fn is_status(self) -> bool {
-        matches!(self, Need::AnyRight | Need::AnyPower | Need::Vitals | Need::Power(Power::Monitor))
+        matches!(self, Requirement::AnyPermission | Requirement::AnyPrivilege | Requirement::Stats | Requirement::Privilege(Power::Monitor))
     }
 
     /// Returns all keys that the request reads or writes, including those in comparisons and in both branches.
     pub(crate) fn uses(self) -> impl Iterator<Item = KeyUse<'a>> {
         let (one, ranges, txn) = match self {
-            Need::Read(keys) => (Some((keys, false)), &[][..], None),
-            Need::Write(keys) => (Some((keys, true)), &[][..], None),
-            Need::Ranges(ranges) => (None, ranges, None),
-            Need::Txn(txn) => (None, &[][..], Some(txn)),
+            Requirement::Read(keys) => (Some((keys, false)), &[][..], None),
+            Requirement::Write(keys) => (Some((keys, true)), &[][..], None),
+            Requirement::Ranges(ranges) => (None, ranges, None),
+            Requirement::Txn(txn) => (None, &[][..], Some(txn)),
             _ => (None, &[][..], None),
         };
         let compared = txn.into_iter().flat_map(|txn| &txn.compare).map(|compare| Keys::One(&compare.key));
@@ -190,11 +190,11 @@ impl Prefixes {
     }
 
     /// Whether a single prefix covers all of `keys`, up to the end of a range (SEC-2).
-    fn cover(&self, keys: Keys<'_>) -> bool {
+    fn covers(&self, keys: Keys<'_>) -> bool {
         let before = self.0.partition_point(|(prefix, _)| prefix.as_bytes() <= keys.first());
-        self.0[..before].last().is_some_and(|(prefix, beyond)| {
+        self.0[..before].last().is_some_and(|(prefix, prefix_end)| {
             let ends_within = match keys {
-                Keys::Range(_, end) => beyond.is_empty() || (!end.is_empty() && end <= beyond),
+                Keys::Range(_, end) => prefix_end.is_empty() || (!end.is_empty() && end <= prefix_end),
                 Keys::One(_) | Keys::Prefix(_) => true,
             };
             keys.first().starts_with(prefix.as_bytes()) && ends_within
@@ -213,7 +213,7 @@ pub(crate) struct Grant {
     pub(crate) user: String,
     /// Whether `auth close` would remove these permissions, so the caller is counted as an anonymous client.
     pub(crate) is_counted: bool,
-    powers: Vec<Power>,
+    privileges: Vec<Power>,
     /// The readable prefixes. Write access implies read access, because conditions and retries reveal the stored data.
     read: Prefixes,
     write: Prefixes,
@@ -222,30 +222,30 @@ pub(crate) struct Grant {
 impl Grant {
     /// Creates the union of the given permissions. Roles are not resolved.
     pub(super) fn new(user: &str, all: &[&v1::Rights]) -> Grant {
-        let named = |power: Power| all.iter().any(|rights| rights.powers.iter().any(|name| name == power.as_str()));
-        let has = |power: &Power| match power {
+        let named = |privilege: Power| all.iter().any(|permissions| permissions.powers.iter().any(|name| name == privilege.as_str()));
+        let has = |privilege: &Power| match privilege {
             Power::Monitor => [Power::Monitor, Power::Operator, Power::Admin].into_iter().any(named),
             Power::Operator => named(Power::Operator) || named(Power::Admin),
             Power::Proofs => {
                 [Power::Proofs, Power::Operator, Power::Admin].into_iter().any(named)
                     || all.iter().any(|it| it.read.iter().chain(&it.write).any(String::is_empty))
             }
-            Power::Backup | Power::Admin => named(*power),
+            Power::Backup | Power::Admin => named(*privilege),
         };
-        let written = || all.iter().flat_map(|rights| &rights.write);
+        let written = || all.iter().flat_map(|permissions| &permissions.write);
         Grant {
             user: user.into(),
             is_counted: false,
-            powers: Power::ALL.iter().copied().filter(has).collect(),
-            read: Prefixes::new(all.iter().flat_map(|rights| &rights.read).chain(written())),
+            privileges: Power::ALL.iter().copied().filter(has).collect(),
+            read: Prefixes::new(all.iter().flat_map(|permissions| &permissions.read).chain(written())),
             write: Prefixes::new(written()),
         }
     }
 
     /// Creates a grant for all keys and the given privileges.
-    pub(super) fn of_all_keys(powers: &[Power]) -> Grant {
-        let rights = v1::Rights { write: vec![String::new()], ..v1::Rights::default() };
-        Grant { powers: powers.to_vec(), ..Grant::new("", &[&rights]) }
+    pub(super) fn of_all_keys(privileges: &[Power]) -> Grant {
+        let permissions = v1::Rights { write: vec![String::new()], ..v1::Rights::default() };
+        Grant { privileges: privileges.to_vec(), ..Grant::new("", &[&permissions]) }
     }
 
     pub(crate) fn everything() -> Arc<Grant> {
@@ -255,57 +255,57 @@ impl Grant {
 
     /// Returns the admin socket's grant: all privileges, regardless of the policy, and no access to keys (SEC-14).
     pub(crate) fn socket() -> Arc<Grant> {
-        Arc::new(Grant { powers: Power::ALL.to_vec(), ..Grant::default() })
+        Arc::new(Grant { privileges: Power::ALL.to_vec(), ..Grant::default() })
     }
 
-    pub(crate) fn reads(&self, keys: Keys<'_>) -> bool {
-        self.read.cover(keys)
+    pub(crate) fn can_read(&self, keys: Keys<'_>) -> bool {
+        self.read.covers(keys)
     }
 
-    pub(crate) fn writes(&self, keys: Keys<'_>) -> bool {
-        self.write.cover(keys)
+    pub(crate) fn can_write(&self, keys: Keys<'_>) -> bool {
+        self.write.covers(keys)
     }
 
-    pub(crate) fn writes_any(&self) -> bool {
+    pub(crate) fn can_write_any(&self) -> bool {
         !self.write.0.is_empty()
     }
 
     /// Describes the action that this grant does not permit, as a verb phrase. Returns `None` if the requirement is
     /// met.
-    pub(crate) fn lacks(&self, need: Need<'_>) -> Option<String> {
-        let power = |power: Power| {
-            (!self.powers.contains(&power)).then(|| format!("perform operations that require the {} privilege", power.as_str()))
+    pub(crate) fn missing_permission(&self, requirement: Requirement<'_>) -> Option<String> {
+        let privilege = |privilege: Power| {
+            (!self.privileges.contains(&privilege)).then(|| format!("perform operations that require the {} privilege", privilege.as_str()))
         };
-        let lacking =
-            need.uses().find(|used| !if used.writes { self.writes(used.keys) } else { self.reads(used.keys) });
-        if let Some(KeyUse { keys, writes, .. }) = lacking {
+        let denied =
+            requirement.uses().find(|used| !if used.writes { self.can_write(used.keys) } else { self.can_read(used.keys) });
+        if let Some(KeyUse { keys, writes, .. }) = denied {
             return Some(format!("{} {keys}", if writes { "write" } else { "read" }));
         }
-        let first = match need {
-            Need::Nothing => return None,
-            Need::Power(needed) => return power(needed),
-            Need::Vitals => return power(Power::Monitor),
-            Need::AnyRight | Need::AnyPower if !self.powers.is_empty() => return None,
-            Need::AnyPower => return power(Power::Monitor),
-            Need::Txn(txn) => txn.success.first(),
+        let first = match requirement {
+            Requirement::Nothing => return None,
+            Requirement::Privilege(needed) => return privilege(needed),
+            Requirement::Stats => return privilege(Power::Monitor),
+            Requirement::AnyPermission | Requirement::AnyPrivilege if !self.privileges.is_empty() => return None,
+            Requirement::AnyPrivilege => return privilege(Power::Monitor),
+            Requirement::Txn(txn) => txn.success.first(),
             _ => None,
         };
         match first {
-            Some(Op::Restore(_) | Op::AbandonRestore) => power(Power::Backup),
-            Some(Op::Grant { .. } | Op::Revoke { .. }) if !self.writes_any() => {
+            Some(Op::Restore(_) | Op::AbandonRestore) => privilege(Power::Backup),
+            Some(Op::Grant { .. } | Op::Revoke { .. }) if !self.can_write_any() => {
                 Some("grant or revoke leases, which requires write access to at least one key".into())
             }
-            _ if need == Need::AnyRight => self.read.0.is_empty().then(|| "perform any operation".into()),
+            _ if requirement == Requirement::AnyPermission => self.read.0.is_empty().then(|| "perform any operation".into()),
             _ => self.read.0.is_empty().then(|| "read or write keys".into()),
         }
     }
 
     /// Returns the permissions in the API's form, for display.
-    pub(crate) fn rights(&self) -> v1::Rights {
-        let only_read = |prefix: &String| !self.writes(Keys::Prefix(prefix.as_bytes()));
+    pub(crate) fn permissions(&self) -> v1::Rights {
+        let only_read = |prefix: &String| !self.can_write(Keys::Prefix(prefix.as_bytes()));
         v1::Rights {
             roles: Vec::new(),
-            powers: self.powers.iter().map(|power| power.as_str().into()).collect(),
+            powers: self.privileges.iter().map(|privilege| privilege.as_str().into()).collect(),
             read: self.read.all().into_iter().filter(only_read).collect(),
             write: self.write.all(),
         }

@@ -34,10 +34,10 @@ pub(crate) fn mode_of(policy: &v1::Policy) -> AuthMode {
     }
 }
 
-fn grant(policy: &v1::Policy, user: &str, own: Option<&v1::Rights>) -> Grant {
-    let has = |role: &&v1::Role| own.is_some_and(|own| own.roles.contains(&role.name));
-    let of_roles = policy.roles.iter().filter(has).filter_map(|role| role.rights.as_ref());
-    Grant::new(user, &own.into_iter().chain(of_roles).collect::<Vec<_>>())
+fn grant(policy: &v1::Policy, user: &str, direct: Option<&v1::Rights>) -> Grant {
+    let has = |role: &&v1::Role| direct.is_some_and(|direct| direct.roles.contains(&role.name));
+    let role_permissions = policy.roles.iter().filter(has).filter_map(|role| role.rights.as_ref());
+    Grant::new(user, &direct.into_iter().chain(role_permissions).collect::<Vec<_>>())
 }
 
 impl Policy {
@@ -59,9 +59,9 @@ impl Policy {
             }
         };
         let (mut users, mut tokens) = (HashMap::new(), HashMap::new());
-        for (at, user) in document.users.iter().enumerate() {
-            users.insert(user.name.clone(), (at, Arc::new(grant(&document, &user.name, user.rights.as_ref()))));
-            tokens.extend(user.tokens.iter().enumerate().map(|(own, token)| (token.id.clone(), (at, own))));
+        for (index, user) in document.users.iter().enumerate() {
+            users.insert(user.name.clone(), (index, Arc::new(grant(&document, &user.name, user.rights.as_ref()))));
+            tokens.extend(user.tokens.iter().enumerate().map(|(token_index, token)| (token.id.clone(), (index, token_index))));
         }
         Policy { encoded, document, mode, anonymous: Arc::new(anonymous), users, tokens }
     }
@@ -78,22 +78,22 @@ impl Policy {
 
     /// Whether anonymous clients may manage users.
     pub fn has_anonymous_admin(&self) -> bool {
-        self.anonymous.lacks(super::Need::Power(Power::Admin)).is_none()
+        self.anonymous.missing_permission(super::Requirement::Privilege(Power::Admin)).is_none()
     }
 
     /// Whether anonymous clients may write all keys.
     pub(crate) fn is_open(&self) -> bool {
-        self.anonymous.writes(super::Keys::Prefix(b""))
+        self.anonymous.can_write(super::Keys::Prefix(b""))
     }
 
     pub(crate) fn user(&self, name: &str) -> Option<(&v1::User, &Arc<Grant>)> {
-        self.users.get(name).map(|(at, grant)| (&self.document.users[*at], grant))
+        self.users.get(name).map(|(index, grant)| (&self.document.users[*index], grant))
     }
 
     /// Looks up a token and the permissions of its user.
     pub(super) fn token(&self, id: &str) -> Option<(&v1::Token, &Arc<Grant>)> {
-        let (user, at) = self.tokens.get(id)?;
+        let (user, index) = self.tokens.get(id)?;
         let (user, grant) = self.user(&self.document.users[*user].name)?;
-        Some((user.tokens.get(*at)?, grant))
+        Some((user.tokens.get(*index)?, grant))
     }
 }

@@ -5,7 +5,7 @@ use super::*;
 use bytes::Bytes;
 use mareedb_api::v1;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn};
-use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
+use mareedb_ipc::wire::lasting::expiry::{KeyLifetime, OnExpiry};
 use proptest::prelude::*;
 use proptest::test_runner::RngSeed;
 use std::net::IpAddr;
@@ -31,7 +31,7 @@ fn between(start: &Bytes, end: &Bytes) -> Vec<Bytes> {
     keys(|key| key >= start && (end.is_empty() || key < end))
 }
 
-fn one_has_all(prefixes: &[String], keys: &[Bytes]) -> bool {
+fn one_prefix_covers(prefixes: &[String], keys: &[Bytes]) -> bool {
     prefixes.iter().any(|prefix| keys.iter().all(|key| key.starts_with(prefix.as_bytes())))
 }
 
@@ -53,10 +53,10 @@ fn sec_2_a_range_is_allowed_if_one_prefix_has_all_its_keys() {
         for (one, other) in
             prefixes().iter().flat_map(|one| prefixes().into_iter().map(move |other| (one.clone(), other)))
         {
-            let rights = v1::Rights { read: vec![one, other], ..v1::Rights::default() };
-            let (grant, range) = (Grant::new("anna", &[&rights]), Keys::Range(&start, &end));
-            assert_eq!(grant.reads(range), one_has_all(&rights.read, &keys), "{range:?} of {rights:?}");
-            assert!(!grant.writes(range));
+            let permissions = v1::Rights { read: vec![one, other], ..v1::Rights::default() };
+            let (grant, range) = (Grant::new("anna", &[&permissions]), Keys::Range(&start, &end));
+            assert_eq!(grant.can_read(range), one_prefix_covers(&permissions.read, &keys), "{range:?} of {permissions:?}");
+            assert!(!grant.can_write(range));
         }
     }
 }
@@ -73,7 +73,7 @@ fn operation() -> impl Strategy<Value = (Op, Vec<(Vec<Bytes>, bool)>)> {
             2 => (Op::Delete { key }, vec![(one, true)]),
             3 => {
                 let on_expiry = Some(Box::new(OnExpiry { key: second.clone(), value: None }));
-                (Op::PutExpiring { key, value, life: Life::Ttl(1), on_expiry }, vec![(one, true), (vec![second], true)])
+                (Op::PutExpiring { key, value, lifetime: KeyLifetime::Ttl(1), on_expiry }, vec![(one, true), (vec![second], true)])
             }
             4 => (Op::Range { start, end, limit: 1 }, vec![(range, false)]),
             5 => (Op::Sorted { start, end, limit: 1, order }, vec![(range, false)]),
@@ -81,7 +81,7 @@ fn operation() -> impl Strategy<Value = (Op, Vec<(Vec<Bytes>, bool)>)> {
             7 => (Op::DeleteRange { start, end, in_parts: false }, vec![(range, true)]),
             8 => (Op::Retain { prefix: second, history_ms: 1 }, vec![(below, true)]),
             _ => {
-                let to = Some(Move { prefix: second, life: None, puts_back: false });
+                let to = Some(Move { prefix: second, lifetime: None, puts_back: false });
                 (Op::Take(Box::new(Take { start, end, order, to })), vec![(range, true), (below, true)])
             }
         }
@@ -93,7 +93,7 @@ proptest! {
 
     /// ACCESS-1
     #[test]
-    fn sec_1_a_transaction_is_allowed_if_each_key_of_both_branches_and_of_its_comparisons_is(
+    fn sec_1_a_transaction_requires_access_to_all_keys_in_its_branches_and_comparisons(
         read in prop::sample::subsequence(prefixes(), 1..3),
         write in prop::sample::subsequence(prefixes(), 0..4),
         compared in prop::sample::subsequence(words(b"ab", 2), 0..2),
@@ -102,13 +102,13 @@ proptest! {
     ) {
         let readable = [&read[..], &write].concat();
         let mut touched = success.iter().chain(&failure).flat_map(|(_, keys)| keys);
-        let is_allowed = touched.all(|(keys, writes)| one_has_all(if *writes { &write } else { &readable }, keys))
-            && compared.chunks(1).all(|key| one_has_all(&readable, key));
+        let is_allowed = touched.all(|(keys, writes)| one_prefix_covers(if *writes { &write } else { &readable }, keys))
+            && compared.chunks(1).all(|key| one_prefix_covers(&readable, key));
         let compare = |key| Compare { key, target: CompareTarget::Version(0), op: CompareOp::Equal };
         let [success, failure] = [success, failure].map(|ops| ops.into_iter().map(|(op, _)| op).collect());
         let txn = Txn { compare: compared.into_iter().map(compare).collect(), success, failure };
         let grant = Grant::new("anna", &[&v1::Rights { read, write, ..v1::Rights::default() }]);
-        prop_assert_eq!(grant.lacks(Need::Txn(&txn)).is_none(), is_allowed);
+        prop_assert_eq!(grant.missing_permission(Requirement::Txn(&txn)).is_none(), is_allowed);
     }
 }
 
@@ -120,7 +120,7 @@ fn changed(before: &v1::Policy, change: &str) -> Result<v1::Policy, String> {
 
 /// ACCESS-3
 #[test]
-fn a_change_that_would_not_do_what_it_seems_to_is_refused() {
+fn invalid_or_misleading_policy_changes_are_rejected() {
     let mut policy = Policy::none().document.clone();
     for change in [
         r#"{"add_role": {"name": "all", "grant": {"write": ["a/"]}}}"#,
@@ -129,7 +129,7 @@ fn a_change_that_would_not_do_what_it_seems_to_is_refused() {
     ] {
         policy = changed(&policy, change).unwrap();
     }
-    for (change, why) in [
+    for (change, reason) in [
         (r#"{"close": {"powers": ["admin"]}}"#, "cannot have the admin privilege"),
         (r#"{"change_role": {"name": "all", "grant": {"powers": ["admin"]}}}"#, "cannot have the admin privilege"),
         (r#"{"change_user": {"name": "anna", "revoke": {"read": ["b"]}}}"#, "was not granted"),
@@ -141,19 +141,19 @@ fn a_change_that_would_not_do_what_it_seems_to_is_refused() {
         (r#"{"remove_user": "anna", "turn_on": true}"#, "exactly one"),
         (r#"{"import": {"mode": "on", "users": [{"name": "a", "password_hash": "hidden"}]}}"#, "user a has an invalid password hash"),
     ] {
-        let refused = changed(&policy, change).unwrap_err();
-        assert!(refused.contains(why), "{change}: {refused}");
+        let rejected = changed(&policy, change).unwrap_err();
+        assert!(rejected.contains(reason), "{change}: {rejected}");
     }
 }
 
 #[test]
-fn a_policy_that_cannot_be_read_lets_nobody_in() {
+fn an_undecodable_policy_denies_all_access() {
     let policy = Policy::decode(Bytes::from_static(b"\xff\xff"));
-    assert!(policy.is_used() && policy.anonymous.lacks(Need::AnyRight).is_some());
+    assert!(policy.is_used() && policy.anonymous.missing_permission(Requirement::AnyPermission).is_some());
 }
 
 #[tokio::test]
-async fn wrong_passwords_hold_up_only_their_user_at_their_address() {
+async fn wrong_passwords_are_rate_limited_per_user_and_address() {
     let passwords = Arc::new(Passwords::default());
     let stored = passwords.hash("the right one".into()).await.unwrap();
     let verify = async |user, text: String, from: u8| {
@@ -171,36 +171,36 @@ async fn wrong_passwords_hold_up_only_their_user_at_their_address() {
 }
 
 #[tokio::test]
-async fn a_repeated_wrong_password_is_one_guess_and_a_password_that_is_set_again_stays_right() {
+async fn a_repeated_wrong_password_counts_once_and_a_rehashed_password_stays_valid() {
     let passwords = Arc::new(Passwords::default());
     let stored = passwords.hash("the new one".into()).await.unwrap();
     for _ in 0..30 {
         assert_eq!(passwords.verify(&Password::new("anna", "the old one").unwrap(), &stored, None).await, Ok(false));
     }
-    let of_watch = Password::new("anna", "the new one").unwrap();
-    assert_eq!(passwords.verify(&of_watch, &stored, None).await, Ok(true));
-    for (text, is_right) in [("the new one", true), ("another one", false)] {
+    let watch_password = Password::new("anna", "the new one").unwrap();
+    assert_eq!(passwords.verify(&watch_password, &stored, None).await, Ok(true));
+    for (text, is_correct) in [("the new one", true), ("another one", false)] {
         let stored = passwords.hash(text.into()).await.unwrap();
-        assert_eq!(passwords.verify(&of_watch, &stored, None).await, Ok(is_right));
+        assert_eq!(passwords.verify(&watch_password, &stored, None).await, Ok(is_correct));
     }
 }
 
 #[test]
-fn access_6_the_record_of_a_change_names_each_right_or_the_change_is_rejected() {
+fn access_6_the_audit_record_lists_each_permission_or_the_change_is_rejected() {
     let record = |change: v1::AuthChange| {
-        apply(&Policy::none().document, &change, &Secrets::default()).map(|(_, what)| what).map_err(|error| error.code)
+        apply(&Policy::none().document, &change, &Secrets::default()).map(|(_, message)| message).map_err(|error| error.code)
     };
-    let rights = |count: usize| {
+    let permissions = |count: usize| {
         let read = (0..count).map(|number| format!("team-{number}/")).collect();
         Some(v1::Rights { read, write: vec!["pay/".into()], ..v1::Rights::default() })
     };
     let add = |count| {
-        let user = v1::UserChange { name: "anna".into(), grant: rights(count), ..v1::UserChange::default() };
+        let user = v1::UserChange { name: "anna".into(), grant: permissions(count), ..v1::UserChange::default() };
         v1::AuthChange { add_user: Some(user), ..v1::AuthChange::default() }
     };
     assert!(record(add(1_000)).unwrap().ends_with("read 'team-999/', write 'pay/'"));
     assert_eq!(record(add(15_000)), Err(ErrorCode::BadRequest));
-    let users = vec![v1::User { name: "anna".into(), rights: rights(0), ..v1::User::default() }];
+    let users = vec![v1::User { name: "anna".into(), rights: permissions(0), ..v1::User::default() }];
     let import = Some(v1::Policy { mode: "on".into(), users, ..v1::Policy::default() });
     assert!(record(v1::AuthChange { import, ..v1::AuthChange::default() }).unwrap().ends_with("anna has write 'pay/'"));
 }

@@ -5,7 +5,7 @@
 
 use super::Access;
 use mareedb_api::values::AuthMode;
-use mareedb_ipc::posted::{Posted, USERS_MARKER_FD, inherited};
+use mareedb_ipc::posted::{SharedValue, USERS_MARKER_FD, inherited};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
@@ -25,24 +25,24 @@ pub(crate) enum Marker {
 
 /// Reads the marker and spawns the task that updates it. Call this before accepting any connection.
 pub(crate) fn follow_users_marker(access: &Access) {
-    let file = inherited(USERS_MARKER_FD).map(|fd| Arc::new(Posted::<bool>::from(fd)));
+    let file = inherited(USERS_MARKER_FD).map(|fd| Arc::new(SharedValue::<bool>::from(fd)));
     let mut recorded = file.as_ref().and_then(|file| file.read());
     access.marker.get_or_init(|| match recorded {
         Some(true) => Marker::Users,
         Some(false) => Marker::NoUsers,
         None => Marker::Missing(Instant::now() + UNRECORDED_WAIT),
     });
-    let (Some(file), mut known) = (file, access.known.subscribe()) else { return };
+    let (Some(file), mut state) = (file, access.state.subscribe()) else { return };
     tokio::spawn(async move {
         loop {
-            let has_users = known.borrow_and_update().policy.as_ref().map(|policy| policy.mode != AuthMode::Off);
+            let has_users = state.borrow_and_update().policy.as_ref().map(|policy| policy.mode != AuthMode::Off);
             if let Some(has_users) = has_users.filter(|now| Some(*now) != recorded) {
                 // Write on another thread, because the disk may hang. A failed write is retried on the next change.
                 let file = file.clone();
                 let written = tokio::task::spawn_blocking(move || file.write(&has_users)).await;
                 recorded = matches!(written, Ok(Ok(()))).then_some(has_users);
             }
-            if known.changed().await.is_err() {
+            if state.changed().await.is_err() {
                 return;
             }
         }

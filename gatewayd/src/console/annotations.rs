@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// A node counts as down once a gap in its samples exceeds this many sample intervals.
 const MISSING_SAMPLES: u64 = 3;
 /// Minimum age of a node's newest sample before the node counts as down. It allows for the polling interval.
-const ASKED_MS: u64 = 25_000;
+const POLL_GRACE_MS: u64 = 25_000;
 /// Maximum number of restarts marked for one sample.
 const RESTARTS_MAX: u32 = 20;
 /// A disk counts as slow only if its p99 log write latency exceeds this threshold.
@@ -27,35 +27,35 @@ const DISK_WRITES_MIN: u64 = 20;
 pub(super) fn marks(from: u64, now_ms: u64, samples: &SamplesByNode, names: &BTreeMap<u64, String>) -> Vec<v1::Mark> {
     let mut marks = Vec::new();
     // Use the fastest node as the baseline, so that a disk that has always been slow is detected too.
-    let usual_us = samples.values().map(|samples| usual_disk_us(samples));
-    let usual_us = usual_us.filter(|us| *us > 0).min().unwrap_or(0);
+    let baseline_us = samples.values().map(|samples| baseline_disk_us(samples));
+    let baseline_us = baseline_us.filter(|us| *us > 0).min().unwrap_or(0);
     for (node, samples) in samples {
         let is_member = names.values().any(|member| member == node);
-        marks.extend(of_node(node, from, now_ms, samples, usual_us, is_member));
+        marks.extend(node_marks(node, from, now_ms, samples, baseline_us, is_member));
     }
     marks.sort_by_key(|mark| mark.from_unix_ms);
     marks
 }
 
 /// An ongoing disk problem.
-struct Trouble {
+struct DiskProblem {
     kind: &'static str,
-    began: u64,
+    started: u64,
     samples: usize,
 }
 
-impl Trouble {
-    fn is_worth_telling(&self) -> bool {
+impl DiskProblem {
+    fn is_reportable(&self) -> bool {
         self.kind != SLOW_DISK || self.samples >= SLOW_SAMPLES
     }
 }
 
-fn of_node(
+fn node_marks(
     node: &str,
     from: u64,
     now_ms: u64,
     samples: &[v1::Sample],
-    usual_us: u64,
+    baseline_us: u64,
     is_member: bool,
 ) -> Vec<v1::Mark> {
     let mark = |kind: &str, from_unix_ms: u64, until_unix_ms: Option<u64>| v1::Mark {
@@ -65,15 +65,15 @@ fn of_node(
         until_unix_ms,
     };
     let mut marks = Vec::new();
-    let mut trouble: Option<Trouble> = None;
+    let mut problem: Option<DiskProblem> = None;
     let mut last: Option<&v1::Sample> = None;
     for sample in samples.iter().filter(|sample| sample.at_unix_ms > from) {
-        let began = sample.at_unix_ms.saturating_sub(sample.span_ms.into());
+        let started = sample.at_unix_ms.saturating_sub(sample.span_ms.into());
         let mut is_gap = false;
         if let Some(last) = last {
-            is_gap = began > last.at_unix_ms + gap_ms(last);
+            is_gap = started > last.at_unix_ms + gap_ms(last);
             if is_gap {
-                marks.push(mark("down", last.at_unix_ms, Some(began)));
+                marks.push(mark("down", last.at_unix_ms, Some(started)));
             }
             let restarts = |sample: &v1::Sample| sample.restarts.iter().sum::<u32>();
             // The counters reset when the whole node restarts, which makes this range empty.
@@ -81,24 +81,24 @@ fn of_node(
                 marks.push(mark("restart", sample.at_unix_ms, Some(sample.at_unix_ms)));
             }
         }
-        let kind = disk_trouble(sample, usual_us);
-        if is_gap || trouble.as_ref().map(|trouble| trouble.kind) != kind {
-            let over = trouble.take().filter(Trouble::is_worth_telling);
+        let kind = disk_problem(sample, baseline_us);
+        if is_gap || problem.as_ref().map(|problem| problem.kind) != kind {
+            let resolved = problem.take().filter(DiskProblem::is_reportable);
             let until = last.map(|last| last.at_unix_ms);
-            marks.extend(over.map(|trouble| mark(trouble.kind, trouble.began, until)));
-            trouble = kind.map(|kind| Trouble { kind, began, samples: 0 });
+            marks.extend(resolved.map(|problem| mark(problem.kind, problem.started, until)));
+            problem = kind.map(|kind| DiskProblem { kind, started, samples: 0 });
         }
-        if let Some(trouble) = &mut trouble {
-            trouble.samples += 1;
+        if let Some(problem) = &mut problem {
+            problem.samples += 1;
         }
         last = Some(sample);
     }
     let Some(last) = last else { return marks };
-    let is_gone = now_ms.saturating_sub(last.at_unix_ms) > gap_ms(last).max(ASKED_MS);
-    let until = is_gone.then_some(last.at_unix_ms);
-    let left = trouble.filter(Trouble::is_worth_telling);
-    marks.extend(left.map(|trouble| mark(trouble.kind, trouble.began, until)));
-    if is_gone && is_member {
+    let is_down = now_ms.saturating_sub(last.at_unix_ms) > gap_ms(last).max(POLL_GRACE_MS);
+    let until = is_down.then_some(last.at_unix_ms);
+    let ongoing = problem.filter(DiskProblem::is_reportable);
+    marks.extend(ongoing.map(|problem| mark(problem.kind, problem.started, until)));
+    if is_down && is_member {
         marks.push(mark("down", last.at_unix_ms, None));
     }
     marks
@@ -111,7 +111,7 @@ fn gap_ms(sample: &v1::Sample) -> u64 {
 const SLOW_DISK: &str = "slow_disk";
 
 /// Returns a node's baseline log write latency: the median over its samples.
-fn usual_disk_us(samples: &[v1::Sample]) -> u64 {
+fn baseline_disk_us(samples: &[v1::Sample]) -> u64 {
     let times = samples.iter().filter_map(|sample| sample.step_us.get(DISK));
     let mut times: Vec<u64> = times.copied().filter(|us| *us > 0).collect();
     let middle = times.len() / 2;
@@ -121,8 +121,8 @@ fn usual_disk_us(samples: &[v1::Sample]) -> u64 {
     *times.select_nth_unstable(middle).1
 }
 
-fn disk_trouble(sample: &v1::Sample, usual_us: u64) -> Option<&'static str> {
-    let limit_us = SLOW_WRITE_US.max(usual_us.saturating_mul(SLOW_FACTOR));
+fn disk_problem(sample: &v1::Sample, baseline_us: u64) -> Option<&'static str> {
+    let limit_us = SLOW_WRITE_US.max(baseline_us.saturating_mul(SLOW_FACTOR));
     let slowest_us = sample.step_us.get(DISK).copied().unwrap_or(0);
     if sample.disk_stalled {
         Some("stalled_disk")

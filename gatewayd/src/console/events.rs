@@ -1,6 +1,6 @@
 //! Describes the most important events of a time window.
 
-use super::history::count_of;
+use super::history::request_count;
 use crate::stats::SamplesByNode;
 use crate::text::{count, duration};
 use mareedb_api::v1;
@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const EVENTS_MAX: usize = 8;
 /// Correlation window. Events this close to a leader change are attributed to it, and failures this close to each other
 /// form one outage.
-const NEAR_MS: u64 = 15_000;
+const CORRELATION_MS: u64 = 15_000;
 
 /// An event with its rank. Rank 0 is the most important and marks events that affected clients.
 type Ranked = (u8, v1::Event);
@@ -25,16 +25,16 @@ pub(super) fn events(
 ) -> Vec<v1::Event> {
     let outages = outages(from, samples);
     let failed = |from: u64, until: u64| {
-        let is_near = |outage: &Outage| outage.until + NEAR_MS >= from && outage.from <= until + NEAR_MS;
+        let is_near = |outage: &Outage| outage.until + CORRELATION_MS >= from && outage.from <= until + CORRELATION_MS;
         outages.iter().any(is_near)
     };
     let mut events: Vec<Ranked> = outages.iter().map(|outage| (0, outage.event(leaders))).collect();
     let is_split = changes.iter().any(|change| change.group > 1);
-    let leads = |change: &v1::LeaderChange| match is_split {
+    let new_leader_text = |change: &v1::LeaderChange| match is_split {
         true => format!("{} became leader of partition {}", change.to, change.group),
         false => format!("{} became leader", change.to),
     };
-    let mut told = BTreeSet::new();
+    let mut reported = BTreeSet::new();
     for mark in marks.iter().filter(|mark| mark.kind == "down") {
         let at = mark.from_unix_ms;
         let until = mark.until_unix_ms;
@@ -42,18 +42,18 @@ pub(super) fn events(
             Some(until) => format!("{} was down for {}.", mark.node, duration(until.saturating_sub(at))),
             None => format!("{} went down.", mark.node),
         };
-        let change = changes.iter().find(|change| change.at_unix_ms.abs_diff(at) < NEAR_MS && change.from == mark.node);
-        let led = change.map_or_else(String::new, |change| {
-            told.insert(change.at_unix_ms);
-            format!(" {}{}.", leads(change), waited(change))
+        let change = changes.iter().find(|change| change.at_unix_ms.abs_diff(at) < CORRELATION_MS && change.from == mark.node);
+        let leader_text = change.map_or_else(String::new, |change| {
+            reported.insert(change.at_unix_ms);
+            format!(" {}{}.", new_leader_text(change), pause_text(change))
         });
         let end = if failed(at, until.unwrap_or(at)) { "" } else { " No requests failed." };
-        events.push((1, event(at, was + &led + end)));
+        events.push((1, event(at, was + &leader_text + end)));
     }
     for change in changes {
         let is_shown = change.at_unix_ms >= from && !change.from.is_empty();
-        if is_shown && !told.contains(&change.at_unix_ms) {
-            let text = format!("{}: {}{}.", leads(change), change.reason, waited(change));
+        if is_shown && !reported.contains(&change.at_unix_ms) {
+            let text = format!("{}: {}{}.", new_leader_text(change), change.reason, pause_text(change));
             events.push((2, event(change.at_unix_ms, text)));
         }
     }
@@ -81,7 +81,7 @@ fn event(at_unix_ms: u64, text: String) -> v1::Event {
     v1::Event { at_unix_ms, text }
 }
 
-fn waited(change: &v1::LeaderChange) -> String {
+fn pause_text(change: &v1::LeaderChange) -> String {
     change.pause_ms.map_or_else(String::new, |ms| format!("; writes waited up to {}", duration(ms)))
 }
 
@@ -94,10 +94,10 @@ struct Outage {
 
 impl Outage {
     fn event(&self, leaders: &[v1::Leadership]) -> v1::Event {
-        let nobody = leaders.iter().filter(|span| span.node.is_empty());
-        let nobody = nobody.filter(|span| span.until_unix_ms + NEAR_MS >= self.from && span.from_unix_ms <= self.until);
-        let ms: u64 = nobody.map(|span| span.until_unix_ms.saturating_sub(span.from_unix_ms)).sum();
-        let requests = count_of(self.failed);
+        let leaderless = leaders.iter().filter(|span| span.node.is_empty());
+        let leaderless = leaderless.filter(|span| span.until_unix_ms + CORRELATION_MS >= self.from && span.from_unix_ms <= self.until);
+        let ms: u64 = leaderless.map(|span| span.until_unix_ms.saturating_sub(span.from_unix_ms)).sum();
+        let requests = request_count(self.failed);
         let text = match ms {
             0 => format!("{requests} failed within {}.", duration(self.until.saturating_sub(self.from))),
             ms => format!("No leader for {}: reads and writes were blocked, and {requests} failed.", duration(ms)),
@@ -112,15 +112,15 @@ fn outages(from: u64, samples: &SamplesByNode) -> Vec<Outage> {
         .flatten()
         .filter(|sample| sample.at_unix_ms > from && sample.failed > 0)
         .map(|sample| {
-            let began = sample.at_unix_ms.saturating_sub(sample.span_ms.into());
-            (began, sample.at_unix_ms, sample.failed)
+            let started = sample.at_unix_ms.saturating_sub(sample.span_ms.into());
+            (started, sample.at_unix_ms, sample.failed)
         })
         .collect();
     failed.sort_unstable();
     let mut outages: Vec<Outage> = Vec::new();
     for (from, until, failed) in failed {
         match outages.last_mut() {
-            Some(last) if last.until + NEAR_MS >= from => {
+            Some(last) if last.until + CORRELATION_MS >= from => {
                 last.until = last.until.max(until);
                 last.failed += failed;
             }

@@ -1,90 +1,90 @@
 //! Builds the partition section of the overview: the key range, leader and replicas of each partition.
 
-use crate::diagnostics::{Scene, member_status};
+use crate::diagnostics::{DiagnosticInput, member_status};
 use crate::text::bytes;
 use mareedb_api::v1;
 use mareedb_api::values::MemberStatus;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 use std::collections::BTreeMap;
 
-pub(super) fn partitions(scene: &Scene<'_>, view: &ClusterView) -> v1::Partitions {
+pub(super) fn partitions(input: &DiagnosticInput<'_>, view: &ClusterView) -> v1::Partitions {
     let data = || view.groups.iter().filter(|group| !group.id.is_meta());
-    let is_whole = |group: &GroupView| {
-        let copies = group.replicas.iter();
-        copies.filter_map(|(_, node, _)| view.member(*node)).all(|member| member.online && !member.joining)
+    let is_fully_online = |group: &GroupView| {
+        let replicas = group.replicas.iter();
+        replicas.filter_map(|(_, node, _)| view.member(*node)).all(|member| member.online && !member.joining)
     };
     let number = data().count();
     let leaderless = data().filter(|group| group.leader.is_none() && view.bft.is_none()).count();
-    let whole = data().filter(|group| is_whole(group)).count();
+    let fully_online = data().filter(|group| is_fully_online(group)).count();
     let keys = match number {
         0 => "This node has no partition information yet.".to_owned(),
         1 => "All keys are in one partition.".to_owned(),
         some => format!("There are {some} partitions."),
     };
-    let copies = || data().flat_map(|group| &group.replicas);
-    let online = copies().filter(|(_, node, _)| {
+    let replicas = || data().flat_map(|group| &group.replicas);
+    let online = replicas().filter(|(_, node, _)| {
         let member = view.member(*node);
         member.is_some_and(|member| member.online && !member.joining)
     });
     let state = if number == 0 {
         String::new()
-    } else if number == 1 && leaderless == 0 && whole == 0 {
-        let (online, all) = (online.count(), copies().count());
+    } else if number == 1 && leaderless == 0 && fully_online == 0 {
+        let (online, all) = (online.count(), replicas().count());
         format!(" {online} of its {all} replicas are online.")
     } else if leaderless > 0 {
-        format!(" {} no leader.", has(leaderless))
-    } else if whole == number {
-        let copies = data().map(|group| group.replicas.len()).max().unwrap_or(0);
-        match copies {
+        format!(" {} no leader.", count_with_verb(leaderless))
+    } else if fully_online == number {
+        let replicas = data().map(|group| group.replicas.len()).max().unwrap_or(0);
+        match replicas {
             0 | 1 if number > 1 => " They are not replicated.".to_owned(),
             _ if number > 1 => " All replicas are online.".to_owned(),
             0 | 1 => " It is not replicated.".to_owned(),
             some => format!(" All {some} replicas are online."),
         }
     } else {
-        format!(" {} offline replicas.", has(number - whole))
+        format!(" {} offline replicas.", count_with_verb(number - fully_online))
     };
-    let rates = writes_per_s(scene);
+    let rates = writes_per_s(input);
     let item = |group: &GroupView| v1::Partition {
         writes_per_s: (number > 1).then(|| rates.get(&group.id.0.into()).copied().unwrap_or(0.0)),
-        ..partition(scene, view, group)
+        ..partition(input, view, group)
     };
     v1::Partitions { text: keys + &state, items: data().map(item).collect() }
 }
 
 /// Returns each partition's write throughput, summed over the gateways that have reported recently.
-fn writes_per_s(scene: &Scene<'_>) -> BTreeMap<u64, f64> {
-    const TOLD_MS: u64 = 5_000;
-    let told = scene.told.values().filter(|told| scene.now_ms < told.at_ms + TOLD_MS);
+fn writes_per_s(input: &DiagnosticInput<'_>) -> BTreeMap<u64, f64> {
+    const REPORT_MAX_AGE_MS: u64 = 5_000;
+    let report = input.reports.values().filter(|report| input.now_ms < report.at_ms + REPORT_MAX_AGE_MS);
     let mut sums = BTreeMap::new();
-    for rate in told.flat_map(|told| &told.vitals.partitions) {
+    for rate in report.flat_map(|report| &report.stats.partitions) {
         *sums.entry(rate.id).or_default() += rate.writes_per_s;
     }
     sums
 }
 
-fn has(partitions: usize) -> String {
+fn count_with_verb(partitions: usize) -> String {
     match partitions {
         1 => "One has".to_owned(),
         some => format!("{some} have"),
     }
 }
 
-fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Partition {
-    let copies = group.replicas.iter().filter_map(|(_, node, _)| {
+fn partition(input: &DiagnosticInput<'_>, view: &ClusterView, group: &GroupView) -> v1::Partition {
+    let replicas = group.replicas.iter().filter_map(|(_, node, _)| {
         let member = view.member(*node)?;
-        let vitals = scene.told.get(&member.name);
-        let status = vitals.and_then(|told| told.vitals.status.as_ref());
+        let stats = input.reports.get(&member.name);
+        let status = stats.and_then(|report| report.stats.status.as_ref());
         let data = status.and_then(|status| status.disk.as_ref());
-        let own = group.partition.as_ref();
-        let size = own
-            .map_or(data.and_then(flushed_bytes), |own| own.bytes)
+        let record = group.partition.as_ref();
+        let size = record
+            .map_or(data.and_then(flushed_bytes), |record| record.bytes)
             .map_or_else(String::new, |size| format!(", {}", bytes(size)));
-        let (state, word) = match member_status(member) {
+        let (state, label) = match member_status(member) {
             MemberStatus::Down => ("down", "down"),
-            _ if is_quarantined(scene, group, &member.name) => ("behind", "quarantined"),
-            _ if own.is_some_and(|own| own.arriving.contains(node)) => ("joining", "syncing"),
-            _ if own.is_some_and(|own| own.leaving.contains(node)) && group.leader != Some(*node) => {
+            _ if is_quarantined(input, group, &member.name) => ("behind", "quarantined"),
+            _ if record.is_some_and(|record| record.arriving.contains(node)) => ("joining", "syncing"),
+            _ if record.is_some_and(|record| record.leaving.contains(node)) && group.leader != Some(*node) => {
                 ("behind", "being removed")
             }
             MemberStatus::Syncing => ("joining", "syncing"),
@@ -92,29 +92,29 @@ fn partition(scene: &Scene<'_>, view: &ClusterView, group: &GroupView) -> v1::Pa
             _ if group.leader == Some(*node) => ("leads", "leader"),
             _ => ("follows", "replica"),
         };
-        Some(v1::Copy { node: member.name.clone(), state: state.into(), text: format!("{word}{size}") })
+        Some(v1::Copy { node: member.name.clone(), state: state.into(), text: format!("{label}{size}") })
     });
     let leader = group.leader.and_then(|leader| view.member(leader));
     let leader = leader.map(|member| member.name.clone());
-    let told = leader.as_ref().and_then(|name| scene.told.get(name));
-    let disk = told.and_then(|told| told.vitals.status.as_ref()?.disk.as_ref());
+    let report = leader.as_ref().and_then(|name| input.reports.get(name));
+    let disk = report.and_then(|report| report.stats.status.as_ref()?.disk.as_ref());
     v1::Partition {
         id: group.id.0.into(),
         start: key(&group.range.start),
         end: key(&group.range.end),
         leader,
         // A partition without a metadata record holds all of its leader's data.
-        bytes: group.partition.as_ref().map_or(disk.and_then(flushed_bytes), |own| own.bytes),
+        bytes: group.partition.as_ref().map_or(disk.and_then(flushed_bytes), |record| record.bytes),
         writes_per_s: None,
-        copies: copies.collect(),
+        copies: replicas.collect(),
     }
 }
 
-fn is_quarantined(scene: &Scene<'_>, group: &GroupView, node: &str) -> bool {
-    let chains = scene.chains.iter();
+fn is_quarantined(input: &DiagnosticInput<'_>, group: &GroupView, node: &str) -> bool {
+    let chains = input.chains.iter();
     let chains = chains.filter(|chain| chain.group == u64::from(group.id.0));
-    let mut copies = chains.flat_map(|chain| &chain.nodes);
-    copies.any(|copy| copy.node == node && copy.quarantine.is_some())
+    let mut replicas = chains.flat_map(|chain| &chain.nodes);
+    replicas.any(|replica| replica.node == node && replica.quarantine.is_some())
 }
 
 /// Returns the size of a node's data files, or `None` before the first memtable flush. Until then the data is only in
@@ -126,13 +126,13 @@ fn flushed_bytes(disk: &v1::Disk) -> Option<u64> {
 /// Formats a key for display, truncating it if it is long. As in the CLI, the key is escaped unless it is valid UTF-8
 /// without control characters.
 fn key(key: &[u8]) -> String {
-    const SHOWN: usize = 40;
+    const CHARS_MAX: usize = 40;
     match std::str::from_utf8(key) {
-        Ok(text) if !text.chars().any(char::is_control) => match text.char_indices().nth(SHOWN) {
+        Ok(text) if !text.chars().any(char::is_control) => match text.char_indices().nth(CHARS_MAX) {
             Some((end, _)) => format!("{}…", &text[..end]),
             None => text.to_owned(),
         },
-        _ if key.len() > SHOWN => format!("{}…", key[..SHOWN].escape_ascii()),
+        _ if key.len() > CHARS_MAX => format!("{}…", key[..CHARS_MAX].escape_ascii()),
         _ => key.escape_ascii().to_string(),
     }
 }

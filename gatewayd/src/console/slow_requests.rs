@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 /// Maximum number of requests shown.
 const SHOWN_MAX: usize = 10;
 /// Minimum number of requests that must share a cause for the summary to name it.
-const SHARED: usize = 3;
+const COMMON_CAUSE_MIN: usize = 3;
 
 /// Partial traces of slow requests, keyed by the name of the node that recorded them.
 type Parts = BTreeMap<String, Vec<v1::SlowPart>>;
@@ -19,86 +19,86 @@ pub(super) fn slowest(parts: &Parts, names: &BTreeMap<u64, String>) -> v1::SlowR
         let nodes = parts.iter();
         nodes.flat_map(|(node, parts)| parts.iter().map(move |part| (node, part)))
     };
-    let mut asked: Vec<(&String, &v1::SlowPart)> = all().filter(|(_, part)| !part.operation.is_empty()).collect();
+    let mut received: Vec<(&String, &v1::SlowPart)> = all().filter(|(_, part)| !part.operation.is_empty()).collect();
     // Requests that mostly waited for an election are shown among the failures, and would crowd out the slow ones.
-    asked.retain(|(_, part)| {
+    received.retain(|(_, part)| {
         let waited = part.steps.iter().filter(|step| step.name == "leader");
         waited.map(|step| step.took_us).sum::<u64>() <= part.took_us / 2
     });
-    asked.sort_by_key(|(_, part)| (std::cmp::Reverse(part.took_us), part.at_unix_ms));
-    asked.truncate(SHOWN_MAX);
-    let led = |asked: &v1::SlowPart| {
+    received.sort_by_key(|(_, part)| (std::cmp::Reverse(part.took_us), part.at_unix_ms));
+    received.truncate(SHOWN_MAX);
+    let leader_part = |received: &v1::SlowPart| {
         all().find(|(_, part)| {
             part.operation.is_empty()
                 && part.session != 0
-                && (part.session, part.number) == (asked.session, asked.number)
+                && (part.session, part.number) == (received.session, received.number)
         })
     };
     let items: Vec<v1::SlowRequest> =
-        asked.into_iter().map(|(node, part)| request(node, part, led(part), names)).collect();
-    v1::SlowRequests { text: in_common(&items), items }
+        received.into_iter().map(|(node, part)| request(node, part, leader_part(part), names)).collect();
+    v1::SlowRequests { text: common_cause(&items), items }
 }
 
 fn request(
     node: &str,
-    asked: &v1::SlowPart,
-    led: Option<(&String, &v1::SlowPart)>,
+    received: &v1::SlowPart,
+    leader_part: Option<(&String, &v1::SlowPart)>,
     names: &BTreeMap<u64, String>,
 ) -> v1::SlowRequest {
     let mut steps = Vec::new();
-    let shown = |of: &str, step: &v1::PartStep, began_us: u64| {
+    let to_step = |of: &str, step: &v1::PartStep, start_us: u64| {
         let at = match step.node {
             0 => of.to_owned(),
             id => names.get(&id).cloned().unwrap_or_else(|| crate::status::elections::removed_node(id)),
         };
         v1::SlowStep {
             node: at,
-            step: words(&step.name).into(),
-            from_us: began_us + step.from_us,
+            step: step_label(&step.name).into(),
+            from_us: start_us + step.from_us,
             took_us: step.took_us,
             is_cause: false,
         }
     };
-    for step in &asked.steps {
-        match led.filter(|_| step.name == "forward") {
+    for step in &received.steps {
+        match leader_part.filter(|_| step.name == "forward") {
             // Replace the forwarding step with the leader's steps. Split the remaining time evenly between the two
             // network directions.
-            Some((leader, led)) => {
-                let way_us = step.took_us.saturating_sub(led.took_us);
-                let began_us = step.from_us + way_us / 2;
-                let way = |node: String, from_us: u64, took_us: u64| v1::SlowStep {
+            Some((leader, leader_part)) => {
+                let network_us = step.took_us.saturating_sub(leader_part.took_us);
+                let start_us = step.from_us + network_us / 2;
+                let transit = |node: String, from_us: u64, took_us: u64| v1::SlowStep {
                     node,
                     step: "in transit".into(),
                     from_us,
                     took_us,
                     is_cause: false,
                 };
-                steps.push(way(format!("{node} to {leader}"), step.from_us, way_us / 2));
-                steps.extend(led.steps.iter().map(|step| shown(leader, step, began_us)));
-                let back_us = began_us + led.took_us;
-                steps.push(way(format!("{leader} to {node}"), back_us, way_us - way_us / 2));
+                steps.push(transit(format!("{node} to {leader}"), step.from_us, network_us / 2));
+                steps.extend(leader_part.steps.iter().map(|step| to_step(leader, step, start_us)));
+                let back_us = start_us + leader_part.took_us;
+                steps.push(transit(format!("{leader} to {node}"), back_us, network_us - network_us / 2));
             }
-            None => steps.push(shown(node, step, 0)),
+            None => steps.push(to_step(node, step, 0)),
         }
     }
     let cause = cause(&mut steps);
     let (mut cause_text, mut cause_us) = (String::new(), 0);
     if let Some(at) = cause {
         steps[at].is_cause = true;
-        (cause_text, cause_us) = (because(&steps[at]), steps[at].took_us);
+        (cause_text, cause_us) = (describe_cause(&steps[at]), steps[at].took_us);
     }
-    let share = cause_us as f64 / asked.took_us.max(1) as f64;
+    let share = cause_us as f64 / received.took_us.max(1) as f64;
     v1::SlowRequest {
-        at_unix_ms: asked.at_unix_ms,
-        operation: asked.operation.clone(),
-        key: asked.key.clone(),
-        group: asked.group,
+        at_unix_ms: received.at_unix_ms,
+        operation: received.operation.clone(),
+        key: received.key.clone(),
+        group: received.group,
         node: node.to_owned(),
-        took_us: asked.took_us,
+        took_us: received.took_us,
         text: if cause_text.is_empty() {
             String::new()
         } else {
-            let (cause, all) = (micros(cause_us), micros(asked.took_us));
+            let (cause, all) = (micros(cause_us), micros(received.took_us));
             format!("{cause} of {all} was spent in one step: {cause_text}.")
         },
         cause: cause_text,
@@ -109,8 +109,8 @@ fn request(
 
 /// Returns the index of the longest step. Among disk writes, only the one that completed the quorum counts.
 fn cause(steps: &mut Vec<v1::SlowStep>) -> Option<usize> {
-    let is_disk = |step: &v1::SlowStep| step.step == words("disk");
-    let quorum = steps.iter().position(|step| step.step == words("quorum"));
+    let is_disk = |step: &v1::SlowStep| step.step == step_label("disk");
+    let quorum = steps.iter().position(|step| step.step == step_label("quorum"));
     // The quorum step duplicates the disk steps.
     let quorum = quorum.filter(|_| steps.iter().any(is_disk));
     let last = quorum.map(|at| steps.remove(at).node);
@@ -122,7 +122,7 @@ fn cause(steps: &mut Vec<v1::SlowStep>) -> Option<usize> {
 }
 
 /// Returns the display label of a step.
-fn words(step: &str) -> &str {
+fn step_label(step: &str) -> &str {
     match step {
         "admit" => "admission",
         "forward" => "forwarding",
@@ -139,17 +139,17 @@ fn words(step: &str) -> &str {
 }
 
 /// Describes a step as the cause of a request's latency.
-fn because(step: &v1::SlowStep) -> String {
+fn describe_cause(step: &v1::SlowStep) -> String {
     match step.step.as_str() {
         "disk write" => format!("disk of {}", step.node),
         "leader election" => "no leader".into(),
         "in transit" => format!("network, {}", step.node),
-        what => format!("{what} on {}", step.node),
+        label => format!("{label} on {}", step.node),
     }
 }
 
 /// Summarises the most common cause of the slow requests.
-fn in_common(items: &[v1::SlowRequest]) -> String {
+fn common_cause(items: &[v1::SlowRequest]) -> String {
     if items.is_empty() {
         return "No slow requests were recorded.".into();
     }
@@ -158,7 +158,7 @@ fn in_common(items: &[v1::SlowRequest]) -> String {
         *causes.entry(&item.cause).or_default() += 1;
     }
     match causes.into_iter().max_by_key(|(_, count)| *count) {
-        Some((cause, count)) if count >= SHARED => {
+        Some((cause, count)) if count >= COMMON_CAUSE_MIN => {
             format!("{count} of the {} slowest: {cause}.", items.len())
         }
         _ => "No common cause: no single step or node dominates.".into(),
@@ -174,8 +174,8 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_of_both_nodes_are_one_request() {
-        let asked = v1::SlowPart {
+    fn parts_from_both_nodes_are_joined() {
+        let received = v1::SlowPart {
             session: 7,
             number: 3,
             operation: "put".into(),
@@ -183,7 +183,7 @@ mod tests {
             steps: vec![step("admit", 0, 0, 200), step("forward", 0, 200, 41_000)],
             ..v1::SlowPart::default()
         };
-        let led = v1::SlowPart {
+        let leader_part = v1::SlowPart {
             session: 7,
             number: 3,
             took_us: 39_000,
@@ -196,17 +196,17 @@ mod tests {
             ],
             ..v1::SlowPart::default()
         };
-        let other = v1::SlowPart { number: 4, ..led.clone() };
-        let parts = Parts::from([("node1".into(), vec![other, led]), ("node2".into(), vec![asked])]);
+        let other = v1::SlowPart { number: 4, ..leader_part.clone() };
+        let parts = Parts::from([("node1".into(), vec![other, leader_part]), ("node2".into(), vec![received])]);
         let names = BTreeMap::from([(1, "node1".into()), (3, "node3".into())]);
         let slow = slowest(&parts, &names);
         assert_eq!(slow.items.len(), 1);
         let request = &slow.items[0];
         assert_eq!((&*request.node, &*request.cause), ("node2", "disk of node1"));
         assert!(request.cause_share > 0.9);
-        let shown: Vec<_> = request.steps.iter().map(|step| (&*step.node, &*step.step, step.from_us)).collect();
+        let steps: Vec<_> = request.steps.iter().map(|step| (&*step.node, &*step.step, step.from_us)).collect();
         assert_eq!(
-            shown,
+            steps,
             [
                 ("node2", "admission", 0),
                 ("node2 to node1", "in transit", 200),
@@ -220,11 +220,11 @@ mod tests {
     }
 
     #[test]
-    fn a_common_cause_is_told() {
+    fn common_cause_is_reported() {
         let item =
             |cause: &str| v1::SlowRequest { cause: cause.into(), cause_share: 0.9, ..v1::SlowRequest::default() };
         let items = ["disk of a", "disk of a", "disk of a", "applied on b"].map(item);
-        assert_eq!(in_common(&items), "3 of the 4 slowest: disk of a.");
-        assert!(in_common(&items[2..]).starts_with("No common cause"));
+        assert_eq!(common_cause(&items), "3 of the 4 slowest: disk of a.");
+        assert!(common_cause(&items[2..]).starts_with("No common cause"));
     }
 }

@@ -20,40 +20,40 @@ const FRESH_FOR: Duration = Duration::from_millis(1_500);
 
 /// The state published to viewers.
 #[derive(Clone, Default)]
-struct Shown {
+struct Update {
     /// Sequence number of the update, or 0 before the first one.
     number: u64,
     overview: Bytes,
     /// Sequence number of the update that last refreshed the history.
     history_number: u64,
     history: Bytes,
-    made: Option<Instant>,
+    built_at: Option<Instant>,
     /// Whether the node is shutting down.
-    has_ended: bool,
+    is_closed: bool,
 }
 
-impl Shown {
+impl Update {
     /// Returns whether the update is out of date, which happens while there are no viewers.
-    fn is_old(&self) -> bool {
-        self.made.is_none_or(|made| made.elapsed() >= FRESH_FOR)
+    fn is_stale(&self) -> bool {
+        self.built_at.is_none_or(|built_at| built_at.elapsed() >= FRESH_FOR)
     }
 }
 
 /// The clients that stream the console from this node. A slow reader skips updates instead of having them buffered.
 #[derive(Default)]
 pub(super) struct Viewers {
-    shown: watch::Sender<Shown>,
+    latest: watch::Sender<Update>,
     /// Held while the next update is being built.
-    making: tokio::sync::Mutex<()>,
+    build_lock: tokio::sync::Mutex<()>,
 }
 
 impl Viewers {
-    pub(super) fn are_there(&self) -> bool {
-        self.shown.receiver_count() > 0
+    pub(super) fn any_connected(&self) -> bool {
+        self.latest.receiver_count() > 0
     }
 
-    pub(super) fn end(&self) {
-        self.shown.send_modify(|shown| shown.has_ended = true);
+    pub(super) fn close(&self) {
+        self.latest.send_modify(|update| update.is_closed = true);
     }
 }
 
@@ -68,19 +68,19 @@ fn event<T: Serialize>(name: &str, id: u64, document: &T) -> Bytes {
 
 impl Console {
     /// Builds and publishes the next update. With `only_if_stale`, does nothing if another task has just published one.
-    pub(super) async fn show(&self, only_if_old: bool) {
-        let _making = self.viewers.making.lock().await;
-        if only_if_old && !self.viewers.shown.borrow().is_old() {
+    pub(super) async fn publish(&self, only_if_stale: bool) {
+        let _guard = self.viewers.build_lock.lock().await;
+        if only_if_stale && !self.viewers.latest.borrow().is_stale() {
             return;
         }
-        self.ask_jobs().await;
-        let mut before = self.viewers.shown.borrow().clone();
-        if before.is_old() {
+        self.refresh_jobs().await;
+        let mut before = self.viewers.latest.borrow().clone();
+        if before.is_stale() {
             before.history = Bytes::new();
         }
         let number = before.number + 1;
         let is_due = number >= before.history_number + OVERVIEWS_PER_HISTORY;
-        let mut next = Shown { number, ..before };
+        let mut next = Update { number, ..before };
         if next.history.is_empty() || is_due {
             match self.history("").await {
                 Ok(history) => {
@@ -90,11 +90,11 @@ impl Console {
                 Err(error) => tracing::error!(%error, "failed to build the console history"),
             }
         }
-        next.made = Some(Instant::now());
+        next.built_at = Some(Instant::now());
         next.overview = event("overview", number, &self.overview());
-        self.viewers.shown.send_modify(|shown| {
-            next.has_ended = shown.has_ended;
-            *shown = next;
+        self.viewers.latest.send_modify(|update| {
+            next.is_closed = update.is_closed;
+            *update = next;
         });
     }
 
@@ -107,18 +107,18 @@ impl Console {
         self: &Arc<Console>,
         last_seen: Option<u64>,
     ) -> Result<impl Stream<Item = Result<Bytes, Infallible>> + use<>, ApiError> {
-        let receiver = self.viewers.shown.subscribe();
-        if self.viewers.shown.receiver_count() > VIEWERS_MAX {
-            let what = format!("this node has reached its limit of {VIEWERS_MAX} console streams");
+        let receiver = self.viewers.latest.subscribe();
+        if self.viewers.latest.receiver_count() > VIEWERS_MAX {
+            let message = format!("this node has reached its limit of {VIEWERS_MAX} console streams");
             let remedy = "Connect to another node, or poll /v1/cluster/overview every few seconds.";
-            return Err(ApiError::new(ErrorCode::Overloaded, what).with_remedy(remedy));
+            return Err(ApiError::new(ErrorCode::Overloaded, message).with_remedy(remedy));
         }
-        let is_old = self.viewers.shown.borrow().is_old();
-        if is_old {
-            self.show(true).await;
+        let is_stale = self.viewers.latest.borrow().is_stale();
+        if is_stale {
+            self.publish(true).await;
         }
         // An id from before a gatewayd restart may be higher than the current one.
-        let now = self.viewers.shown.borrow().number;
+        let now = self.viewers.latest.borrow().number;
         let seen = last_seen.filter(|seen| *seen <= now).unwrap_or(0);
         let first = (receiver, 0, seen);
         Ok(stream::unfold(first, next_events))
@@ -127,18 +127,18 @@ impl Console {
 
 /// Waits for the next events for a viewer that has received update `seen` and the history as of update `history_seen`.
 async fn next_events(
-    (mut receiver, seen, history_seen): (watch::Receiver<Shown>, u64, u64),
-) -> Option<(Result<Bytes, Infallible>, (watch::Receiver<Shown>, u64, u64))> {
-    let is_new = |shown: &Shown| shown.has_ended || shown.number > seen;
-    let shown = receiver.wait_for(is_new).await.ok()?.clone();
-    if shown.has_ended {
+    (mut receiver, seen, history_seen): (watch::Receiver<Update>, u64, u64),
+) -> Option<(Result<Bytes, Infallible>, (watch::Receiver<Update>, u64, u64))> {
+    let is_new = |update: &Update| update.is_closed || update.number > seen;
+    let update = receiver.wait_for(is_new).await.ok()?.clone();
+    if update.is_closed {
         return None;
     }
-    let events = if shown.history_number > history_seen {
-        Bytes::from([shown.history, shown.overview].concat())
+    let events = if update.history_number > history_seen {
+        Bytes::from([update.history, update.overview].concat())
     } else {
-        shown.overview
+        update.overview
     };
-    let history_seen = shown.history_number.max(history_seen);
-    Some((Ok(events), (receiver, shown.number, history_seen)))
+    let history_seen = update.history_number.max(history_seen);
+    Some((Ok(events), (receiver, update.number, history_seen)))
 }

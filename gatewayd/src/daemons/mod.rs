@@ -3,21 +3,21 @@
 
 mod pump;
 
-pub use pump::{Lanes, Pump};
+pub use pump::{Channels, Pump};
 
 use crate::peer::{OnDrop, Peers};
 use bytes::Bytes;
 use mareedb_ipc::wire::bft::Attested;
-use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Until, WriteSteps};
+use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Deadline, WriteSteps};
 use mareedb_ipc::wire::lasting::command::Outcome;
 use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, InquiryError};
-use mareedb_ipc::wire::lasting::members::{MembersError, MembersReply, MembersRequest, RefusalKind};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQuery, LocalQueryError};
+use mareedb_ipc::wire::lasting::members::{MembersError, MembersReply, MembersRequest, MembersErrorKind};
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode};
-use mareedb_ipc::{BoardReader, Counted, Outbox, Refusal};
+use mareedb_ipc::{StatusPageReader, HistogramSnapshot, Outbox, PushError};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -29,45 +29,45 @@ use tokio::time::Instant;
 /// Client for calls to consensusd and to storaged's readers.
 pub struct Calls {
     next_call: AtomicU64,
-    consensus: OpenCalls<ToConsensus, ConsensusReply>,
+    consensus: PendingCalls<ToConsensus, ConsensusReply>,
     client: Arc<Outbox>,
-    /// The most recent [`ToConsensus::Found`].
+    /// The most recent [`ToConsensus::Discovered`].
     found: Mutex<Option<ToConsensus>>,
     readers: Vec<Reader>,
     view: watch::Sender<Option<Arc<ClusterView>>>,
     /// The most recent [`FromConsensus::Appends`].
-    appends: Mutex<Vec<(NodeId, Counted)>>,
+    appends: Mutex<Vec<(NodeId, HistogramSnapshot)>>,
     /// The chains reported by [`FromConsensus::Chains`], sorted by group.
     chains: Mutex<Arc<Vec<ChainView>>>,
 }
 
 /// The result of a proposal.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct ProposalResult {
     /// The encoded outcome.
     pub result: Result<Bytes, ConsensusError>,
     /// The duration of each step of the write, if known.
     pub steps: Option<WriteSteps>,
 }
 
-impl From<ConsensusError> for Written {
-    fn from(error: ConsensusError) -> Written {
-        Written { result: Err(error), steps: None }
+impl From<ConsensusError> for ProposalResult {
+    fn from(error: ConsensusError) -> ProposalResult {
+        ProposalResult { result: Err(error), steps: None }
     }
 }
 
 struct Reader {
     outbox: Arc<Outbox>,
-    open: OpenCalls<SentReadCall, ReadReply>,
+    pending: PendingCalls<SentReadCall, ReadReply>,
 }
 
 type ReadResult = Result<ReadResponse, ReadError>;
 
 /// Calls that await a response, by call number.
-type OpenCalls<M, T> = Mutex<BTreeMap<u64, OpenCall<M, T>>>;
+type PendingCalls<M, T> = Mutex<BTreeMap<u64, PendingCall<M, T>>>;
 
 /// A call that has sent a message `M` and awaits a response `T`.
-struct OpenCall<M, T> {
+struct PendingCall<M, T> {
     message: M,
     waiter: Waiter<T>,
     sent: Sent,
@@ -77,15 +77,15 @@ struct OpenCall<M, T> {
 enum Waiter<T> {
     Task(oneshot::Sender<(T, Sent)>),
     /// A callback that is invoked inline with the response, and the deadline at which the call expires.
-    Function(Box<dyn FnOnce(T, Sent) + Send>, Instant),
+    Callback(Box<dyn FnOnce(T, Sent) + Send>, Instant),
 }
 
 impl<T> Waiter<T> {
-    fn answer(self, answer: T, sent: Sent) {
+    fn complete(self, response: T, sent: Sent) {
         match self {
             // The task may have been cancelled.
-            Waiter::Task(task) => drop(task.send((answer, sent))),
-            Waiter::Function(function, _) => function(answer, sent),
+            Waiter::Task(task) => drop(task.send((response, sent))),
+            Waiter::Callback(callback, _) => callback(response, sent),
         }
     }
 }
@@ -97,7 +97,7 @@ enum Sent {
     Again,
 }
 
-impl<M: Serialize, T> OpenCall<M, T> {
+impl<M: Serialize, T> PendingCall<M, T> {
     /// Sends the call to a restarted daemon.
     fn resend(&mut self, outbox: &Outbox) {
         self.sent = Sent::Again;
@@ -109,40 +109,40 @@ impl<M: Serialize, T> OpenCall<M, T> {
 /// Sends a call and registers it as pending. Returns the waiter with an error if the outbox is full or the message is
 /// too large.
 fn send_call<M: Serialize, T>(
-    open: &OpenCalls<M, T>,
+    pending: &PendingCalls<M, T>,
     outbox: &Outbox,
     call: u64,
     message: M,
     waiter: Waiter<T>,
 ) -> Result<(), (ConsensusError, Waiter<T>)> {
     // The lock is held across the push so that the response cannot be handled before the call is in the table.
-    let mut open = open.lock();
-    if let Err(refusal) = outbox.try_push(&message) {
-        let error = match refusal {
-            Refusal::Full => ConsensusError::Overloaded,
-            Refusal::TooLarge(_) => ConsensusError::TooLarge(refusal.to_string()),
+    let mut pending = pending.lock();
+    if let Err(rejection) = outbox.try_push(&message) {
+        let error = match rejection {
+            PushError::Full => ConsensusError::Overloaded,
+            PushError::TooLarge(_) => ConsensusError::TooLarge(rejection.to_string()),
         };
         return Err((error, waiter));
     }
     let sent = Sent::Once;
-    open.insert(call, OpenCall { message, waiter, sent });
+    pending.insert(call, PendingCall { message, waiter, sent });
     Ok(())
 }
 
 /// Sends a call with [`send_call`] and returns a receiver for its response.
 fn send_task_call<M: Serialize, T>(
-    open: &OpenCalls<M, T>,
+    pending: &PendingCalls<M, T>,
     outbox: &Outbox,
     call: u64,
     message: M,
 ) -> Result<oneshot::Receiver<(T, Sent)>, ConsensusError> {
-    let (task, answer) = oneshot::channel();
-    send_call(open, outbox, call, message, Waiter::Task(task)).map_err(|(error, _)| error)?;
-    Ok(answer)
+    let (task, response) = oneshot::channel();
+    send_call(pending, outbox, call, message, Waiter::Task(task)).map_err(|(error, _)| error)?;
+    Ok(response)
 }
 
 enum ConsensusReply {
-    Proposed(Written),
+    Proposed(ProposalResult),
     Index(Result<u64, ConsensusError>),
     Admin(Result<String, ConsensusError>),
     Members(MembersReply),
@@ -152,7 +152,7 @@ enum ConsensusReply {
 
 impl ConsensusReply {
     /// Converts the reply into the result of a proposal.
-    fn into_proposed(self, sent: Sent) -> Written {
+    fn into_proposed(self, sent: Sent) -> ProposalResult {
         match (self, sent) {
             (ConsensusReply::Proposed(written), Sent::Once) => written,
             // consensusd may have proposed the command before it restarted. Neither a rejection nor an unknown session
@@ -174,11 +174,11 @@ impl Calls {
     pub fn new(client: Arc<Outbox>, readers: Vec<Arc<Outbox>>) -> Arc<Calls> {
         Arc::new(Calls {
             // Start at a random number so that late responses to the previous gatewayd match no call.
-            next_call: AtomicU64::new(u64::try_from(RandomId::draw().0 >> 65).expect("63 bits fit in a u64")),
+            next_call: AtomicU64::new(u64::try_from(RandomId::generate().0 >> 65).expect("63 bits fit in a u64")),
             consensus: Mutex::default(),
             client,
             found: Mutex::default(),
-            readers: readers.into_iter().map(|outbox| Reader { outbox, open: Mutex::default() }).collect(),
+            readers: readers.into_iter().map(|outbox| Reader { outbox, pending: Mutex::default() }).collect(),
             view: watch::Sender::new(None),
             appends: Mutex::default(),
             chains: Mutex::default(),
@@ -201,7 +201,7 @@ impl Calls {
     pub fn set_found(&self, addrs: Vec<String>, elsewhere: Vec<String>) {
         let mut found = self.found.lock();
         // The message holds only a few addresses, so it always fits.
-        let _ = self.client.push(found.insert(ToConsensus::Found { addrs, elsewhere }));
+        let _ = self.client.push(found.insert(ToConsensus::Discovered { addrs, other_clusters: elsewhere }));
     }
 
     /// Calls consensusd. Any error other than `Uncertain` means that the call was not sent.
@@ -210,24 +210,24 @@ impl Calls {
         make: impl FnOnce(u64) -> ToConsensus,
     ) -> Result<(ConsensusReply, Sent), ConsensusError> {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let answer = send_task_call(&self.consensus, &self.client, call, make(call))?;
+        let response = send_task_call(&self.consensus, &self.client, call, make(call))?;
         let _remove = OnDrop(|| {
             self.consensus.lock().remove(&call);
         });
         // The sender stays in the table for the lifetime of this future.
-        answer.await.map_err(|_| ConsensusError::Uncertain)
+        response.await.map_err(|_| ConsensusError::Uncertain)
     }
 
     /// Returns the time that each follower of this node took to persist appends, including the network round trip.
-    pub fn appends(&self) -> Vec<(NodeId, Counted)> {
+    pub fn appends(&self) -> Vec<(NodeId, HistogramSnapshot)> {
         self.appends.lock().clone()
     }
 
     /// Proposes a command on this node no later than `until`. The call is resent if consensusd restarts. Cancelling the
     /// future discards the response but does not withdraw the proposal.
-    pub async fn propose(&self, group: GroupId, command: Bytes, until: Until) -> Written {
-        let answer = self.call_consensus(|call| ToConsensus::Propose { call, group, command, until });
-        match answer.await {
+    pub async fn propose(&self, group: GroupId, command: Bytes, until: Deadline) -> ProposalResult {
+        let response = self.call_consensus(|call| ToConsensus::Propose { call, group, command, deadline: until });
+        match response.await {
             Ok((reply, sent)) => reply.into_proposed(sent),
             Err(error) => error.into(),
         }
@@ -239,28 +239,28 @@ impl Calls {
         &self,
         group: GroupId,
         command: Bytes,
-        until: Until,
-        late_at: Instant,
-        then: impl FnOnce(Written) + Send + 'static,
+        until: Deadline,
+        deadline: Instant,
+        then: impl FnOnce(ProposalResult) + Send + 'static,
     ) {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let message = ToConsensus::Propose { call, group, command, until };
-        let function = Box::new(|reply: ConsensusReply, sent| then(reply.into_proposed(sent)));
-        let waiter = Waiter::Function(function, late_at);
+        let message = ToConsensus::Propose { call, group, command, deadline: until };
+        let callback = Box::new(|reply: ConsensusReply, sent| then(reply.into_proposed(sent)));
+        let waiter = Waiter::Callback(callback, deadline);
         if let Err((error, waiter)) = send_call(&self.consensus, &self.client, call, message, waiter) {
-            waiter.answer(ConsensusReply::Proposed(error.into()), Sent::Once);
+            waiter.complete(ConsensusReply::Proposed(error.into()), Sent::Once);
         }
     }
 
     /// Drops the [`Calls::propose_then`] calls whose deadline has passed.
-    pub fn forget_late(&self) {
+    pub fn drop_expired(&self) {
         let now = Instant::now();
-        let is_late =
-            |open: &mut OpenCall<_, _>| matches!(&open.waiter, Waiter::Function(_, late_at) if *late_at <= now);
-        let mut open = self.consensus.lock();
-        let late: Vec<_> = open.extract_if(.., |_, open| is_late(open)).collect();
+        let is_expired =
+            |pending: &mut PendingCall<_, _>| matches!(&pending.waiter, Waiter::Callback(_, deadline) if *deadline <= now);
+        let mut pending = self.consensus.lock();
+        let expired: Vec<_> = pending.extract_if(.., |_, pending| is_expired(pending)).collect();
         // Release the lock first, because dropping a callback may wake other tasks.
-        drop((open, late));
+        drop((pending, expired));
     }
 
     /// Requests a read index for a group that this node leads.
@@ -268,8 +268,8 @@ impl Calls {
     /// # Errors
     /// See [`ConsensusError`].
     pub async fn read_index(&self, group: GroupId) -> Result<u64, ConsensusError> {
-        let answer = self.call_consensus(|call| ToConsensus::ReadIndex { call, group });
-        match answer.await? {
+        let response = self.call_consensus(|call| ToConsensus::ReadIndex { call, group });
+        match response.await? {
             (ConsensusReply::Index(result), _) => result,
             _ => Err(ConsensusError::NotReady),
         }
@@ -280,8 +280,8 @@ impl Calls {
     /// # Errors
     /// See [`ConsensusError`].
     pub async fn admin(&self, request: AdminRequest) -> Result<String, ConsensusError> {
-        let answer = self.call_consensus(|call| ToConsensus::Admin { call, request });
-        match answer.await? {
+        let response = self.call_consensus(|call| ToConsensus::Admin { call, request });
+        match response.await? {
             (ConsensusReply::Admin(result), _) => result,
             _ => Err(ConsensusError::NotReady),
         }
@@ -292,12 +292,12 @@ impl Calls {
     /// # Errors
     /// See [`MembersError`].
     pub async fn members(&self, request: MembersRequest) -> MembersReply {
-        let answer = self.call_consensus(|call| ToConsensus::Members { call, request });
-        match answer.await {
+        let response = self.call_consensus(|call| ToConsensus::Members { call, request });
+        match response.await {
             Ok((ConsensusReply::Members(reply), _)) => reply,
             Ok(_) | Err(_) => {
-                let why = "consensusd is not responding";
-                Err(MembersError::new(RefusalKind::NotReady, why, ""))
+                let reason = "consensusd is not responding";
+                Err(MembersError::new(MembersErrorKind::NotReady, reason, ""))
             }
         }
     }
@@ -312,8 +312,8 @@ impl Calls {
     /// # Errors
     /// See [`ChainError`].
     pub async fn chain(&self, group: GroupId, request: ChainCall) -> Result<ChainReply, ChainError> {
-        let answer = self.call_consensus(|call| ToConsensus::Chain { call, group, request });
-        match answer.await {
+        let response = self.call_consensus(|call| ToConsensus::Chain { call, group, request });
+        match response.await {
             Ok((ConsensusReply::Chain(result), _)) => result.map(|reply| *reply),
             Err(ConsensusError::Overloaded) => Err(ChainError::Overloaded),
             Ok(_) | Err(_) => Err(ChainError::NotReady("consensusd is not responding".into())),
@@ -356,7 +356,7 @@ impl Calls {
         awaits_revision: bool,
     ) -> Result<ReadResult, ConsensusError> {
         match self.call_reader(Read::Keys(read), until, awaits_revision).await? {
-            Some(ReadReply::Reply { result, .. }) => Ok(result),
+            Some(ReadReply::Keys { result, .. }) => Ok(result),
             _ => Ok(Err(ReadError::NotApplied)),
         }
     }
@@ -366,14 +366,14 @@ impl Calls {
     ///
     /// # Errors
     /// See [`Calls::read`].
-    pub async fn inquire(
+    pub async fn local_query(
         &self,
-        inquiry: Inquiry,
+        query: LocalQuery,
         until: Instant,
         waits: bool,
-    ) -> Result<Result<Answer, InquiryError>, ConsensusError> {
-        match self.call_reader(Read::Inquiry(Box::new(inquiry)), until, waits).await? {
-            Some(ReadReply::Answer { result, .. }) => Ok(result),
+    ) -> Result<Result<LocalQueryResponse, LocalQueryError>, ConsensusError> {
+        match self.call_reader(Read::LocalQuery(Box::new(query)), until, waits).await? {
+            Some(ReadReply::LocalQuery { result, .. }) => Ok(result),
             _ => Ok(Err(ReadError::NotApplied.into())),
         }
     }
@@ -386,8 +386,8 @@ impl Calls {
     ) -> Result<Option<ReadReply>, ConsensusError> {
         let call = self.next_call.fetch_add(1, Ordering::Relaxed);
         let readers = self.readers.len() as u64;
-        let at = usize::try_from(call % readers).expect("the reader index fits in a usize");
-        let reader = &self.readers[at];
+        let index = usize::try_from(call % readers).expect("the reader index fits in a usize");
+        let reader = &self.readers[index];
         let wait = until.saturating_duration_since(Instant::now());
         let message = SentReadCall::now(ReadCall {
             call,
@@ -395,11 +395,11 @@ impl Calls {
             awaits_revision,
             read,
         });
-        let answer = send_task_call(&reader.open, &reader.outbox, call, message)?;
+        let response = send_task_call(&reader.pending, &reader.outbox, call, message)?;
         let _remove = OnDrop(|| {
-            reader.open.lock().remove(&call);
+            reader.pending.lock().remove(&call);
         });
-        Ok(answer.await.ok().map(|(reply, _)| reply))
+        Ok(response.await.ok().map(|(reply, _)| reply))
     }
 
     fn on_message(&self, message: FromConsensus, peers: &Arc<Peers>) {
@@ -412,12 +412,12 @@ impl Calls {
                 if let Some(found) = &*self.found.lock() {
                     let _ = self.client.push(found);
                 }
-                for open in self.consensus.lock().values_mut() {
-                    open.resend(&self.client);
+                for pending in self.consensus.lock().values_mut() {
+                    pending.resend(&self.client);
                 }
             }
             FromConsensus::Proposed { call, result, steps } => {
-                let written = Written { result, steps };
+                let written = ProposalResult { result, steps };
                 self.complete(call, ConsensusReply::Proposed(written));
             }
             FromConsensus::ReadIndex { call, result } => {
@@ -440,12 +440,12 @@ impl Calls {
                 let chains = Arc::make_mut(&mut chains);
                 for chain in changed {
                     match chains.binary_search_by_key(&chain.group, |known| known.group) {
-                        Ok(at) => chains[at] = chain,
-                        Err(at) => chains.insert(at, chain),
+                        Ok(index) => chains[index] = chain,
+                        Err(index) => chains.insert(index, chain),
                     }
                 }
             }
-            FromConsensus::ChainsKept(groups) => {
+            FromConsensus::ChainsRetained(groups) => {
                 Arc::make_mut(&mut self.chains.lock()).retain(|chain| groups.contains(&chain.group))
             }
             FromConsensus::Appends(appends) => *self.appends.lock() = appends,
@@ -460,25 +460,25 @@ impl Calls {
     }
 
     fn complete(&self, call: u64, reply: ConsensusReply) {
-        let open = self.consensus.lock().remove(&call);
-        if let Some(open) = open {
-            open.waiter.answer(reply, open.sent);
+        let pending = self.consensus.lock().remove(&call);
+        if let Some(pending) = pending {
+            pending.waiter.complete(reply, pending.sent);
         }
     }
 
-    fn on_reader_message(&self, at: usize, reply: ReadReply) {
-        let reader = &self.readers[at];
+    fn on_reader_message(&self, index: usize, reply: ReadReply) {
+        let reader = &self.readers[index];
         match reply {
             ReadReply::Up { attachment } => {
-                tracing::info!(attachment, reader = at, "a reader is up");
-                for open in reader.open.lock().values_mut() {
-                    open.resend(&reader.outbox);
+                tracing::info!(attachment, reader = index, "a reader is up");
+                for pending in reader.pending.lock().values_mut() {
+                    pending.resend(&reader.outbox);
                 }
             }
-            ReadReply::Reply { call, .. } | ReadReply::Answer { call, .. } => {
-                let open = reader.open.lock().remove(&call);
-                if let Some(open) = open {
-                    open.waiter.answer(reply, open.sent);
+            ReadReply::Keys { call, .. } | ReadReply::LocalQuery { call, .. } => {
+                let pending = reader.pending.lock().remove(&call);
+                if let Some(pending) = pending {
+                    pending.waiter.complete(reply, pending.sent);
                 }
             }
         }
@@ -486,11 +486,11 @@ impl Calls {
 }
 
 /// The status pages of the node's other processes.
-pub struct Boards {
+pub struct StatusPages {
     /// The supervisor's page, which covers the node, its daemons and the rings.
-    pub supervisor: BoardReader,
+    pub supervisor: StatusPageReader,
     /// storaged's page, which covers the disk, the log and the digests.
-    pub storage: BoardReader,
+    pub storage: StatusPageReader,
 }
 
 #[cfg(test)]

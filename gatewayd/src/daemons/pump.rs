@@ -3,7 +3,7 @@
 use super::Calls;
 use crate::peer::Peers;
 use mareedb_ipc::wire::gateway::ToConsensus;
-use mareedb_ipc::wire::peer::{PeerOut, Way};
+use mareedb_ipc::wire::peer::{PeerOut, PeerChannel};
 use mareedb_ipc::{Outbox, Receiver, RingError, Sender};
 use std::sync::Arc;
 
@@ -13,7 +13,7 @@ const BATCH: usize = 256;
 const BATCH_BYTES: u64 = 1 << 20;
 
 /// gatewayd's ends of all rings.
-pub struct Lanes {
+pub struct Channels {
     /// Calls to consensusd.
     pub to_client: Sender,
     /// Responses and cluster state from consensusd.
@@ -33,7 +33,7 @@ pub struct Lanes {
 /// Moves messages between the rings and this process.
 pub struct Pump {
     /// gatewayd's ends of all rings.
-    pub lanes: Lanes,
+    pub channels: Channels,
     /// Handles responses and cluster views.
     pub calls: Arc<Calls>,
     /// Sends frames to peers.
@@ -51,7 +51,7 @@ pub struct Pump {
 impl Pump {
     /// Announces this process to consensusd.
     pub fn send_hello(&self) {
-        let hello = ToConsensus::Hello { attachment: self.lanes.to_client.attachment() };
+        let hello = ToConsensus::Hello { attachment: self.channels.to_client.attachment() };
         // A hello always fits.
         let _ = self.client.push(&hello);
     }
@@ -62,49 +62,49 @@ impl Pump {
     /// # Errors
     /// Returns an error if a ring is corrupt.
     pub fn turn(&mut self) -> Result<bool, RingError> {
-        let mut quiet = true;
-        quiet &= receive_batch(&mut self.lanes.from_peer, |message: PeerOut| {
-            self.peers.send(message, Way::Peer);
+        let mut idle = true;
+        idle &= receive_batch(&mut self.channels.from_peer, |message: PeerOut| {
+            self.peers.send(message, PeerChannel::Peer);
         })?;
-        quiet &= receive_batch(&mut self.lanes.from_client, |message| {
+        idle &= receive_batch(&mut self.channels.from_client, |message| {
             self.calls.on_message(message, &self.peers);
         })?;
-        quiet &= receive_batch(&mut self.lanes.from_bulk, |message: PeerOut| {
-            self.peers.send(message, Way::Bulk);
+        idle &= receive_batch(&mut self.channels.from_bulk, |message: PeerOut| {
+            self.peers.send(message, PeerChannel::Bulk);
         })?;
-        for (at, (_, receiver)) in self.lanes.readers.iter_mut().enumerate() {
-            quiet &= receive_batch(receiver, |reply| self.calls.on_reader_message(at, reply))?;
+        for (index, (_, receiver)) in self.channels.readers.iter_mut().enumerate() {
+            idle &= receive_batch(receiver, |reply| self.calls.on_reader_message(index, reply))?;
         }
         // Peer traffic goes first.
-        quiet &= self.peer.flush(&mut self.lanes.to_peer)?;
-        quiet &= self.client.flush(&mut self.lanes.to_client)?;
-        quiet &= self.bulk.flush(&mut self.lanes.to_bulk)?;
-        for ((sender, _), outbox) in self.lanes.readers.iter_mut().zip(&self.readers) {
-            quiet &= outbox.flush(sender)?;
+        idle &= self.peer.flush(&mut self.channels.to_peer)?;
+        idle &= self.client.flush(&mut self.channels.to_client)?;
+        idle &= self.bulk.flush(&mut self.channels.to_bulk)?;
+        for ((sender, _), outbox) in self.channels.readers.iter_mut().zip(&self.readers) {
+            idle &= outbox.flush(sender)?;
         }
-        quiet &= self.lanes.from_client.arm()?;
-        quiet &= self.lanes.from_peer.arm()?;
-        quiet &= self.lanes.from_bulk.arm()?;
-        for (_, receiver) in &mut self.lanes.readers {
-            quiet &= receiver.arm()?;
+        idle &= self.channels.from_client.arm()?;
+        idle &= self.channels.from_peer.arm()?;
+        idle &= self.channels.from_bulk.arm()?;
+        for (_, receiver) in &mut self.channels.readers {
+            idle &= receiver.arm()?;
         }
-        Ok(quiet)
+        Ok(idle)
     }
 }
 
 /// Consumes a batch of messages from a ring. Returns `true` if the ring is now empty.
 fn receive_batch<T: serde::de::DeserializeOwned>(
     receiver: &mut Receiver,
-    mut take: impl FnMut(T),
+    mut handle: impl FnMut(T),
 ) -> Result<bool, RingError> {
-    let begin = receiver.cursor();
+    let start = receiver.cursor();
     for _ in 0..BATCH {
         let Some((message, end)) = receiver.try_recv::<T>()? else {
             return Ok(true);
         };
         receiver.release(end);
-        take(message);
-        if end - begin > BATCH_BYTES {
+        handle(message);
+        if end - start > BATCH_BYTES {
             break;
         }
     }

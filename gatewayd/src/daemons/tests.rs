@@ -6,11 +6,11 @@ use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::peer::PeerIn;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, encode};
-use mareedb_ipc::{Inheritance, Lane, Receiver, Role, Sender};
+use mareedb_ipc::{Inheritance, Channel, Receiver, Role, Sender};
 use std::time::Duration;
 
 /// A proposal deadline that never expires.
-const NEVER: Until = Until(u64::MAX);
+const NEVER: Deadline = Deadline(u64::MAX);
 
 pub(crate) fn later() -> Instant {
     Instant::now() + Duration::from_secs(60)
@@ -18,22 +18,22 @@ pub(crate) fn later() -> Instant {
 
 pub(crate) fn gateway(node: &NodeInProcess) -> Pump {
     let mut own = node.attach(Role::Gateway);
-    let lanes = Lanes {
-        to_client: own.sender(Role::Consensus, Lane::Client),
-        from_client: own.receiver(Role::Consensus, Lane::Client),
-        to_peer: own.sender(Role::Consensus, Lane::Peer),
-        from_peer: own.receiver(Role::Consensus, Lane::Peer),
-        to_bulk: own.sender(Role::Consensus, Lane::Bulk),
-        from_bulk: own.receiver(Role::Consensus, Lane::Bulk),
-        readers: vec![(own.sender(Role::Storage, Lane::Read(0)), own.receiver(Role::Storage, Lane::Read(0)))],
+    let channels = Channels {
+        to_client: own.sender(Role::Consensus, Channel::Client),
+        from_client: own.receiver(Role::Consensus, Channel::Client),
+        to_peer: own.sender(Role::Consensus, Channel::Peer),
+        from_peer: own.receiver(Role::Consensus, Channel::Peer),
+        to_bulk: own.sender(Role::Consensus, Channel::Bulk),
+        from_bulk: own.receiver(Role::Consensus, Channel::Bulk),
+        readers: vec![(own.sender(Role::Storage, Channel::Read(0)), own.receiver(Role::Storage, Channel::Read(0)))],
     };
-    let outbox = |sender: &Sender| Outbox::before(sender, || {});
-    let (client, peer, bulk) = (outbox(&lanes.to_client), outbox(&lanes.to_peer), outbox(&lanes.to_bulk));
-    let readers = vec![outbox(&lanes.readers[0].0)];
+    let outbox = |sender: &Sender| Outbox::for_sender(sender, || {});
+    let (client, peer, bulk) = (outbox(&channels.to_client), outbox(&channels.to_peer), outbox(&channels.to_bulk));
+    let readers = vec![outbox(&channels.readers[0].0)];
     Pump {
         calls: Calls::new(client.clone(), readers.clone()),
-        peers: Peers::new(RandomId::draw(), peer.clone(), bulk.clone()),
-        lanes,
+        peers: Peers::new(RandomId::generate(), peer.clone(), bulk.clone()),
+        channels,
         client,
         peer,
         bulk,
@@ -52,8 +52,8 @@ impl Consensus {
     pub(crate) fn new(node: &NodeInProcess) -> Consensus {
         let mut own: Inheritance = node.attach(Role::Consensus);
         let mut consensus = Consensus {
-            sender: own.sender(Role::Gateway, Lane::Client),
-            receiver: own.receiver(Role::Gateway, Lane::Client),
+            sender: own.sender(Role::Gateway, Channel::Client),
+            receiver: own.receiver(Role::Gateway, Channel::Client),
         };
         let attachment = consensus.sender.attachment();
         consensus.send(&FromConsensus::Hello { attachment });
@@ -79,10 +79,10 @@ impl Consensus {
 }
 
 /// Proposes on behalf of another node. The receiver fails once the call is dropped.
-fn propose_for_peer(calls: &Calls, late_at: Instant) -> oneshot::Receiver<Result<Bytes, ConsensusError>> {
+fn propose_for_peer(calls: &Calls, deadline: Instant) -> oneshot::Receiver<Result<Bytes, ConsensusError>> {
     let (sender, receiver) = oneshot::channel();
     let command = Bytes::from_static(b"command");
-    calls.propose_then(FIRST_DATA_GROUP, command, NEVER, late_at, |written| {
+    calls.propose_then(FIRST_DATA_GROUP, command, NEVER, deadline, |written| {
         sender.send(written.result).unwrap();
     });
     receiver
@@ -90,7 +90,7 @@ fn propose_for_peer(calls: &Calls, late_at: Instant) -> oneshot::Receiver<Result
 
 /// Makes one proposal for a client and one for a peer, and restarts consensusd after it has received both. The new
 /// consensusd replies with `response`. Returns the result, which must be the same for both proposals.
-async fn proposed_twice(answer: Result<Bytes, ConsensusError>) -> Result<Bytes, ConsensusError> {
+async fn proposed_twice(response: Result<Bytes, ConsensusError>) -> Result<Bytes, ConsensusError> {
     let node = NodeInProcess::small("{}");
     let mut pump = gateway(&node);
     let calls = pump.calls.clone();
@@ -101,13 +101,13 @@ async fn proposed_twice(answer: Result<Bytes, ConsensusError>) -> Result<Bytes, 
     let for_peer = propose_for_peer(&calls, later());
     pump.turn().unwrap();
     let mut first = Consensus::new(&node);
-    let asked = [first.next_proposal(), first.next_proposal()];
-    assert!(asked.iter().all(Option::is_some));
+    let sent = [first.next_proposal(), first.next_proposal()];
+    assert!(sent.iter().all(Option::is_some));
     let mut second = Consensus::new(&node);
     pump.turn().unwrap();
-    assert_eq!([second.next_proposal(), second.next_proposal()], asked);
-    for call in asked.into_iter().flatten() {
-        let result = answer.clone();
+    assert_eq!([second.next_proposal(), second.next_proposal()], sent);
+    for call in sent.into_iter().flatten() {
+        let result = response.clone();
         second.send(&FromConsensus::Proposed { call, result, steps: None });
     }
     pump.turn().unwrap();
@@ -118,45 +118,45 @@ async fn proposed_twice(answer: Result<Bytes, ConsensusError>) -> Result<Bytes, 
 
 /// Calls that a peer has abandoned must not block other callers.
 #[tokio::test]
-async fn a_proposal_for_another_node_is_forgotten_when_its_time_is_over() {
+async fn a_forwarded_proposal_is_dropped_at_its_deadline() {
     let node = NodeInProcess::small("{}");
     let mut pump = gateway(&node);
     let mut consensus = Consensus::new(&node);
-    let late = propose_for_peer(&pump.calls, Instant::now());
-    let mut open = propose_for_peer(&pump.calls, later());
-    pump.calls.forget_late();
-    assert!(late.await.is_err());
-    assert!(open.try_recv().is_err());
+    let expired = propose_for_peer(&pump.calls, Instant::now());
+    let mut pending = propose_for_peer(&pump.calls, later());
+    pump.calls.drop_expired();
+    assert!(expired.await.is_err());
+    assert!(pending.try_recv().is_err());
     pump.turn().unwrap();
-    let done = Bytes::from(encode(&Outcome::Ticked));
+    let outcome = Bytes::from(encode(&Outcome::Ticked));
     while let Some(call) = consensus.next_proposal() {
-        let result = Ok(done.clone());
+        let result = Ok(outcome.clone());
         consensus.send(&FromConsensus::Proposed { call, result, steps: None });
     }
     pump.turn().unwrap();
-    assert_eq!(open.await.unwrap(), Ok(done));
+    assert_eq!(pending.await.unwrap(), Ok(outcome));
 }
 
 #[tokio::test]
-async fn once_1_a_refusal_after_a_restart_does_not_show_that_nothing_was_proposed() {
-    let refusals = [
+async fn once_1_a_rejection_after_a_restart_is_uncertain() {
+    let rejections = [
         ConsensusError::NotReady,
         ConsensusError::Overloaded,
         ConsensusError::NotLeader { leader: None },
-        ConsensusError::Refused("no".into()),
+        ConsensusError::Rejected("no".into()),
     ];
-    for refusal in refusals {
-        let result = proposed_twice(Err(refusal)).await;
+    for rejection in rejections {
+        let result = proposed_twice(Err(rejection)).await;
         assert_eq!(result, Err(ConsensusError::Uncertain));
     }
     let lost = encode(&Outcome::SessionUnknown).into();
     assert_eq!(proposed_twice(Ok(lost)).await, Err(ConsensusError::Uncertain));
-    let done = Bytes::from(encode(&Outcome::Ticked));
-    assert_eq!(proposed_twice(Ok(done.clone())).await, Ok(done));
+    let outcome = Bytes::from(encode(&Outcome::Ticked));
+    assert_eq!(proposed_twice(Ok(outcome.clone())).await, Ok(outcome));
 }
 
 #[tokio::test]
-async fn an_answer_to_the_previous_gatewayd_is_ignored() {
+async fn a_response_to_the_previous_gatewayd_is_ignored() {
     let node = NodeInProcess::small("{}");
     let read = || ReadRequest { group: FIRST_DATA_GROUP, epoch: 0, min_index: 0, query: Query::Elections };
     let reply = |applied_index| ReadResponse {
@@ -167,8 +167,8 @@ async fn an_answer_to_the_previous_gatewayd_is_ignored() {
         applied_index,
     };
     let mut storage = node.attach(Role::Storage);
-    let mut sender = storage.sender(Role::Gateway, Lane::Read(0));
-    let mut receiver = storage.receiver(Role::Gateway, Lane::Read(0));
+    let mut sender = storage.sender(Role::Gateway, Channel::Read(0));
+    let mut receiver = storage.receiver(Role::Gateway, Channel::Read(0));
     let mut next_call = || {
         let (sent, end) = receiver.try_recv::<SentReadCall>().unwrap().expect("a call");
         receiver.release(end);
@@ -192,7 +192,7 @@ async fn an_answer_to_the_previous_gatewayd_is_ignored() {
     let now = next_call();
     for (call, index) in [(before, 1), (now, 2)] {
         let result = Ok(reply(index));
-        let message = ReadReply::Reply { call, result };
+        let message = ReadReply::Keys { call, result };
         sender.try_send(&message).unwrap().expect("the ring has free space");
     }
     sender.publish();
@@ -201,7 +201,7 @@ async fn an_answer_to_the_previous_gatewayd_is_ignored() {
 }
 
 #[tokio::test]
-async fn a_call_to_a_reader_has_the_time_that_is_left() {
+async fn a_reader_call_carries_the_remaining_time() {
     let node = NodeInProcess::small("{}");
     let mut pump = gateway(&node);
     let calls = pump.calls.clone();
@@ -210,32 +210,32 @@ async fn a_call_to_a_reader_has_the_time_that_is_left() {
     assert!(futures::poll!(std::pin::pin!(waiting)).is_pending());
     pump.turn().unwrap();
     let mut storage = node.attach(Role::Storage);
-    let mut receiver = storage.receiver(Role::Gateway, Lane::Read(0));
+    let mut receiver = storage.receiver(Role::Gateway, Channel::Read(0));
     let (sent, _) = receiver.try_recv::<SentReadCall>().unwrap().expect("a call");
     assert!(sent.call.wait_ms <= 51, "{sent:?}");
 }
 
 #[tokio::test]
-async fn calls_that_are_too_large_for_a_ring_are_refused() {
+async fn calls_too_large_for_a_ring_are_rejected() {
     let node = NodeInProcess::small("{}");
     let mut pump = gateway(&node);
     let large = Bytes::from(vec![0; 1 << 20]);
-    let refused = pump.calls.propose(FIRST_DATA_GROUP, large.clone(), NEVER);
-    let refused = refused.await.result;
-    assert!(matches!(refused, Err(ConsensusError::TooLarge(_))));
+    let rejected = pump.calls.propose(FIRST_DATA_GROUP, large.clone(), NEVER);
+    let rejected = rejected.await.result;
+    assert!(matches!(rejected, Err(ConsensusError::TooLarge(_))));
     let read = ReadRequest {
         group: FIRST_DATA_GROUP,
         epoch: 0,
         min_index: 0,
         query: Query::Get { key: large, revision: None },
     };
-    let refused = pump.calls.read(read, later()).await;
-    assert!(matches!(refused, Err(ConsensusError::TooLarge(_))));
+    let rejected = pump.calls.read(read, later()).await;
+    assert!(matches!(rejected, Err(ConsensusError::TooLarge(_))));
     pump.turn().unwrap();
 }
 
 #[tokio::test]
-async fn calls_beyond_the_capacity_are_refused_and_the_others_are_sent() {
+async fn calls_beyond_capacity_are_rejected_and_the_rest_are_sent() {
     let node = NodeInProcess::small("{}");
     let mut pump = gateway(&node);
     let calls = pump.calls.clone();
@@ -246,17 +246,17 @@ async fn calls_beyond_the_capacity_are_refused_and_the_others_are_sent() {
         query: Query::Get { key: Bytes::from(vec![b'k'; 4 << 10]), revision: None },
     };
     // Nothing consumes the ring, and each caller gives up immediately.
-    let mut taken = 0;
+    let mut accepted = 0;
     loop {
         let call = calls.read(read(), Instant::now() + Duration::from_millis(1));
         match futures::poll!(std::pin::pin!(call)) {
-            std::task::Poll::Pending => taken += 1,
-            std::task::Poll::Ready(answer) => {
-                assert_eq!(answer, Err(ConsensusError::Overloaded));
+            std::task::Poll::Pending => accepted += 1,
+            std::task::Poll::Ready(response) => {
+                assert_eq!(response, Err(ConsensusError::Overloaded));
                 break;
             }
         }
-        assert!(taken < 10_000, "the queue is unbounded");
+        assert!(accepted < 10_000, "the queue is unbounded");
     }
     let command = Bytes::from(vec![0; 64 << 10]);
     let mut proposals = Vec::new();
@@ -264,18 +264,18 @@ async fn calls_beyond_the_capacity_are_refused_and_the_others_are_sent() {
         let mut proposal = Box::pin(calls.propose(FIRST_DATA_GROUP, command.clone(), NEVER));
         match futures::poll!(&mut proposal) {
             std::task::Poll::Pending => proposals.push(proposal),
-            std::task::Poll::Ready(answer) => {
-                assert_eq!(answer.result, Err(ConsensusError::Overloaded));
+            std::task::Poll::Ready(response) => {
+                assert_eq!(response.result, Err(ConsensusError::Overloaded));
                 break;
             }
         }
         assert!(proposals.len() < 1_000, "the queue is unbounded");
     }
-    assert!(taken > 100 && proposals.len() > 10);
+    assert!(accepted > 100 && proposals.len() > 10);
     let mut storage = node.attach(Role::Storage);
-    let mut reader = storage.receiver(Role::Gateway, Lane::Read(0));
+    let mut reader = storage.receiver(Role::Gateway, Channel::Read(0));
     let mut arrived = 0;
-    while arrived < taken {
+    while arrived < accepted {
         pump.turn().unwrap();
         while let Some((_, end)) = reader.try_recv::<SentReadCall>().unwrap() {
             reader.release(end);
@@ -309,7 +309,7 @@ async fn a_call_without_a_stream_fails_as_not_sent() {
 }
 
 #[test]
-fn events_of_streams_are_sent_however_full_the_ring_is() {
+fn stream_events_are_delivered_even_if_the_ring_is_full() {
     let node = NodeInProcess::small("{}");
     let mut pump = gateway(&node);
     let frame = || PeerIn::Frame { from: Box::new(hello()), frame: Bytes::from(vec![0; 64 << 10]) };
@@ -319,7 +319,7 @@ fn events_of_streams_are_sent_however_full_the_ring_is() {
     let up = PeerIn::Up { addr: "a".into(), peer: Box::new(hello()) };
     deliver(&pump.peer, &up);
     let mut consensus = node.attach(Role::Consensus);
-    let mut receiver = consensus.receiver(Role::Gateway, Lane::Peer);
+    let mut receiver = consensus.receiver(Role::Gateway, Channel::Peer);
     let mut last = None;
     loop {
         pump.turn().unwrap();

@@ -1,7 +1,7 @@
 //! Diagnoses validators in BFT mode.
 
 use super::explain::{Explain, finding, level};
-use super::findings::is_plain;
+use super::findings::is_shell_safe;
 use crate::text::{count, list, sentence};
 use crate::view::node_name;
 use mareedb_api::v1;
@@ -13,29 +13,29 @@ use mareedb_ipc::wire::view::{ClusterView, MemberView};
 const RUNBOOK: &str = "docs/runbooks/validator.md";
 
 /// Returns whether a validator is voting and has no known faults.
-pub(crate) fn is_sound(validator: &ValidatorView) -> bool {
+pub(crate) fn is_healthy(validator: &ValidatorView) -> bool {
     state(validator).0 == ValidatorState::Voting
 }
 
 /// Returns the members that are unhealthy validators.
-pub(super) fn unsound(view: &ClusterView) -> impl Iterator<Item = &MemberView> {
+pub(super) fn unhealthy_validators(view: &ClusterView) -> impl Iterator<Item = &MemberView> {
     let validators = view.bft.iter().flat_map(|bft| &bft.validators);
-    validators.filter(|it| !is_sound(it)).filter_map(|it| view.member(it.node))
+    validators.filter(|it| !is_healthy(it)).filter_map(|it| view.member(it.node))
 }
 
 /// Returns whether a quorum of validators is healthy and not quarantined, and no replicas have diverged.
 pub(crate) fn is_safe(view: &ClusterView, bft: &BftView, chains: &[v1::Chain]) -> bool {
-    let copies = chains.iter().flat_map(|chain| &chain.nodes);
-    let is_quarantined = |name: String| copies.clone().any(|copy| copy.node == name && copy.quarantine.is_some());
-    let sound = bft.validators.iter().filter(|it| is_sound(it) && !is_quarantined(node_name(view, it.node)));
-    bft.has_quorum && sound.count() >= bft.quorum && chains.iter().all(|chain| chain.mismatch.is_none())
+    let replicas = chains.iter().flat_map(|chain| &chain.nodes);
+    let is_quarantined = |name: String| replicas.clone().any(|replica| replica.node == name && replica.quarantine.is_some());
+    let healthy = bft.validators.iter().filter(|it| is_healthy(it) && !is_quarantined(node_name(view, it.node)));
+    bft.has_quorum && healthy.count() >= bft.quorum && chains.iter().all(|chain| chain.mismatch.is_none())
 }
 
-fn why_it_abstains(abstention: Abstention) -> &'static str {
+fn abstention_reason(abstention: Abstention) -> &'static str {
     match abstention {
         Abstention::Joining => "it has not yet learned that it is a validator",
         Abstention::Cloned => "another node is signing with its key",
-        Abstention::Asking => "it has just started and is waiting for a quorum to report its last vote",
+        Abstention::RecoveringVotes => "it has just started and is waiting for a quorum to report its last vote",
         Abstention::StaleDisk => "its data directory is an outdated copy that is missing votes it has already sent",
         Abstention::SmallRings => "its IPC rings are too small for the cluster's blocks",
         Abstention::Disk => "its disk is not accepting blocks",
@@ -51,7 +51,7 @@ pub(crate) fn state(validator: &ValidatorView) -> (ValidatorState, String) {
     } else if let Some(fault) = &validator.fault {
         (ValidatorState::Faulty, format!("sent {fault}"))
     } else if let Some(abstention) = validator.abstains {
-        (ValidatorState::Abstains, format!("is not voting: {}", why_it_abstains(abstention)))
+        (ValidatorState::Abstains, format!("is not voting: {}", abstention_reason(abstention)))
     } else if validator.is_voting {
         (ValidatorState::Voting, "is voting".into())
     } else {
@@ -60,7 +60,7 @@ pub(crate) fn state(validator: &ValidatorView) -> (ValidatorState, String) {
 }
 
 /// Explains why no blocks are being committed, and names the missing validators.
-pub(crate) fn halted(view: &ClusterView, bft: &BftView) -> String {
+pub(crate) fn halt_reason(view: &ClusterView, bft: &BftView) -> String {
     let missing = bft.validators.iter().filter(|it| !it.is_voting);
     let missing: Vec<String> = missing.map(|it| node_name(view, it.node)).collect();
     let (total, quorum) = (bft.validators.len(), bft.quorum);
@@ -74,21 +74,21 @@ pub(crate) fn halted(view: &ClusterView, bft: &BftView) -> String {
 }
 
 pub(super) fn no_quorum(view: &ClusterView, bft: &BftView) -> v1::Reason {
-    let what = halted(view, bft);
-    let means =
-        format!("{} The cluster resumes automatically once a quorum votes. No acknowledged writes are lost.", sentence(&what));
-    finding("NO_QUORUM", what)
+    let message = halt_reason(view, bft);
+    let explanation =
+        format!("{} The cluster resumes automatically once a quorum votes. No acknowledged writes are lost.", sentence(&message));
+    finding("NO_QUORUM", message)
         .level(level::BAD)
-        .says("Reads and writes are blocked: too few validators are voting", means)
-        .run("Check which validators are voting:", "maree-db-cli cluster bft")
-        .see(RUNBOOK)
+        .with_summary("Reads and writes are blocked: too few validators are voting", explanation)
+        .with_command("Check which validators are voting:", "maree-db-cli cluster bft")
+        .with_runbook(RUNBOOK)
 }
 
 /// Returns the finding for a misbehaving or non-voting validator. A member that is merely down gets none.
 pub(super) fn problem(view: &ClusterView, member: &MemberView) -> Option<v1::Reason> {
     let validator = view.bft.as_ref()?.validator(member.id)?;
     let ((state, text), name) = (state(validator), &member.name);
-    let (code, headline, means) = match (state, validator.abstains) {
+    let (code, headline, explanation) = match (state, validator.abstains) {
         (ValidatorState::Lied, _) => (
             "VALIDATOR_LIED",
             "signed conflicting messages",
@@ -126,27 +126,27 @@ pub(super) fn problem(view: &ClusterView, member: &MemberView) -> Option<v1::Rea
             "It is online but reports no reason. Its disk may be stalled, its clock may be behind, or it may be withholding votes.",
         ),
     };
-    let what = format!("{name} {text}");
+    let message = format!("{name} {text}");
     let found =
-        finding(code, &what).on(name).says(format!("{name} {headline}"), format!("{what}. {means}")).see(RUNBOOK);
-    if state == ValidatorState::Lied && is_plain(name) {
-        return Some(found.run(
+        finding(code, &message).with_node(name).with_summary(format!("{name} {headline}"), format!("{message}. {explanation}")).with_runbook(RUNBOOK);
+    if state == ValidatorState::Lied && is_shell_safe(name) {
+        return Some(found.with_command(
             "To replace it, start a new node and run this on a quorum of the other members:",
             format!("maree-db-cli cluster add-node ADDR --replace {name}"),
         ));
     }
-    Some(found.run("Check the votes on this node and on others:", "maree-db-cli cluster bft"))
+    Some(found.with_command("Check the votes on this node and on others:", "maree-db-cli cluster bft"))
 }
 
 /// Reports whether the cluster is protected against Byzantine nodes.
 pub(crate) fn feature(view: &ClusterView) -> v1::Feature {
-    let says = |state: TrustState, text: String| v1::Feature { state: state.into(), text };
+    let with_state = |state: TrustState, text: String| v1::Feature { state: state.into(), text };
     let Some(bft) = &view.bft else {
-        return says(TrustState::Off, "Off: the cluster tolerates crashes but not Byzantine faults. A new cluster of 7 or more nodes can set cluster.bft_mode.".into());
+        return with_state(TrustState::Off, "Off: the cluster tolerates crashes but not Byzantine faults. A new cluster of 7 or more nodes can set cluster.bft_mode.".into());
     };
-    let hostile = bft.validators.iter().filter(|it| it.has_lied || it.fault.is_some());
-    let hostile: Vec<String> = hostile.map(|it| node_name(view, it.node)).collect();
-    let hostile: Vec<&str> = hostile.iter().map(String::as_str).collect();
+    let byzantine = bft.validators.iter().filter(|it| it.has_equivocated || it.fault.is_some());
+    let byzantine: Vec<String> = byzantine.map(|it| node_name(view, it.node)).collect();
+    let byzantine: Vec<&str> = byzantine.iter().map(String::as_str).collect();
     let rule = format!(
         "{} of {} validators must agree on each block, and up to {} may be Byzantine",
         bft.quorum,
@@ -154,10 +154,10 @@ pub(crate) fn feature(view: &ClusterView) -> v1::Feature {
         bft.tolerance
     );
     if !bft.has_quorum {
-        says(TrustState::Alarm, format!("Halted: {}.", halted(view, bft)))
-    } else if hostile.is_empty() {
-        says(TrustState::On, format!("On: {rule}."))
+        with_state(TrustState::Alarm, format!("Halted: {}.", halt_reason(view, bft)))
+    } else if byzantine.is_empty() {
+        with_state(TrustState::On, format!("On: {rule}."))
     } else {
-        says(TrustState::Alarm, format!("Byzantine behaviour by {}: {}. {rule}.", count(hostile.len(), "validator"), list(&hostile)))
+        with_state(TrustState::Alarm, format!("Byzantine behaviour by {}: {}. {rule}.", count(byzantine.len(), "validator"), list(&byzantine)))
     }
 }

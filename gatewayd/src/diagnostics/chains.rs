@@ -1,8 +1,8 @@
 //! Reports TamperLock findings: replicas that have diverged, are quarantined or were rebuilt.
 
 use super::explain::{Explain, finding, level};
-use super::findings::is_plain;
-use crate::text::{bounded, count, duration, list, sentence};
+use super::findings::is_shell_safe;
+use crate::text::{sanitize, count, duration, list, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::{GroupKind, Healing, QuarantineCause, TrustState};
 use mareedb_ipc::wire::view::ClusterView;
@@ -20,69 +20,69 @@ const FROM_TRUSTED: &str = " --from TRUSTED";
 pub(super) fn findings(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reason> {
     let mut found = Vec::new();
     for chain in chains {
-        found.extend(none_serves(view, chain));
+        found.extend(all_quarantined(view, chain));
         found.extend(chain.mismatch.iter().flat_map(|one| mismatch(chain, one)));
-        let copies = in_quarantine(view, chain);
-        found.extend(copies.map(|(node, quarantine)| quarantined(chain, node, quarantine)));
+        let replicas = quarantined_replicas(view, chain);
+        found.extend(replicas.map(|(node, quarantine)| quarantined(chain, node, quarantine)));
     }
     // If the local replica cannot be opened, its quarantine may be all that this node knows about.
-    if let Some(why) = &view.quarantine
+    if let Some(reason) = &view.quarantine
         && !found.iter().any(|one| one.node.as_ref() == Some(&view.me.name))
     {
-        let (name, why) = (&view.me.name, bounded(why));
+        let (name, reason) = (&view.me.name, sanitize(reason));
         let headline = format!("The replica on {name} is quarantined");
-        let own = about_chain(format!("the replica on {name} is quarantined: {why}"));
-        found.push(own.on(name).says(headline, sentence(&why)));
+        let own = chain_finding(format!("the replica on {name} is quarantined: {reason}"));
+        found.push(own.with_node(name).with_summary(headline, sentence(&reason)));
     }
     found.sort_by_key(|one| (one.level != level::BAD, one.node.is_some()));
     if view.bft.is_some() {
-        found.iter_mut().for_each(without_trust);
+        found.iter_mut().for_each(adapt_to_bft);
     }
     found
 }
 
 /// Adapts a finding's remedies to BFT mode, where no single replica is trusted and a node accepts repair commands only
 /// from its own host.
-fn without_trust(found: &mut v1::Reason) {
+fn adapt_to_bft(found: &mut v1::Reason) {
     found.message = found.message.replace(FROM_TRUSTED, "");
     found.steps.retain(|step| !step.command.ends_with(FROM_TRUSTED));
-    let is_order = |step: &&mut v1::Step| [" rebuild ", " release "].iter().any(|order| step.command.contains(order));
-    for step in found.steps.iter_mut().filter(is_order) {
+    let is_repair = |step: &&mut v1::Step| [" rebuild ", " release "].iter().any(|action| step.command.contains(action));
+    for step in found.steps.iter_mut().filter(is_repair) {
         step.text = format!("{} (run on that node):", step.text.trim_end_matches(':'));
     }
 }
 
 /// Returns the names of the nodes that have a quarantined replica.
 pub(super) fn quarantined_nodes(view: &ClusterView, chains: &[v1::Chain]) -> Vec<String> {
-    let copies = chains.iter().flat_map(|chain| in_quarantine(view, chain));
+    let replicas = chains.iter().flat_map(|chain| quarantined_replicas(view, chain));
     let own = view.quarantine.as_ref().map(|_| view.me.name.as_str());
-    let names = copies.map(|(node, _)| node).chain(own);
+    let names = replicas.map(|(node, _)| node).chain(own);
     names.map(str::to_owned).collect()
 }
 
 /// Returns a chain's quarantined replicas. Offline nodes are skipped because they are reported as down.
-fn in_quarantine<'a>(
+fn quarantined_replicas<'a>(
     view: &'a ClusterView,
     chain: &'a v1::Chain,
 ) -> impl Iterator<Item = (&'a str, &'a v1::Quarantine)> {
-    let copies = chain.nodes.iter().filter(|copy| !is_down(view, copy));
-    copies.filter_map(|copy| Some((copy.node.as_str(), copy.quarantine.as_ref()?)))
+    let replicas = chain.nodes.iter().filter(|replica| !is_down(view, replica));
+    replicas.filter_map(|replica| Some((replica.node.as_str(), replica.quarantine.as_ref()?)))
 }
 
-fn is_down(view: &ClusterView, copy: &v1::ChainCopy) -> bool {
-    let member = view.member_named(&copy.node);
+fn is_down(view: &ClusterView, replica: &v1::ChainCopy) -> bool {
+    let member = view.member_named(&replica.node);
     member.is_some_and(|member| !member.online)
 }
 
 /// Creates a chain finding with the first remedy step that all of them share.
-fn about_chain(message: String) -> v1::Reason {
+fn chain_finding(message: String) -> v1::Reason {
     let status = format!("{TAMPERLOCK} status");
-    finding(CHAIN_MISMATCH, message).run("Check what differs and since when:", status).see(RUNBOOK)
+    finding(CHAIN_MISMATCH, message).with_command("Check what differs and since when:", status).with_runbook(RUNBOOK)
 }
 
 /// Returns the group qualifier that follows the word "replica". It is empty for the first partition, since most
 /// clusters have no other.
-fn of_group(chain: &v1::Chain) -> String {
+fn group_suffix(chain: &v1::Chain) -> String {
     match chain.group {
         _ if chain.kind == GroupKind::Meta.as_str() => " of the meta group".into(),
         1 => String::new(),
@@ -92,69 +92,69 @@ fn of_group(chain: &v1::Chain) -> String {
 
 /// Returns a node's name for use in a command, or a placeholder if the name is not shell-safe.
 fn argument(name: &str) -> &str {
-    if is_plain(name) { name } else { "NODE" }
+    if is_shell_safe(name) { name } else { "NODE" }
 }
 
 /// Returns a finding if all online voters are quarantined, so that none can become leader.
-fn none_serves(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> {
-    let voters = chain.nodes.iter().filter(|copy| copy.is_voter);
-    let (down, online): (Vec<_>, Vec<_>) = voters.partition(|copy| is_down(view, copy));
-    if online.is_empty() || online.iter().any(|copy| copy.quarantine.is_none()) {
+fn all_quarantined(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> {
+    let voters = chain.nodes.iter().filter(|replica| replica.is_voter);
+    let (down, online): (Vec<_>, Vec<_>) = voters.partition(|replica| is_down(view, replica));
+    if online.is_empty() || online.iter().any(|replica| replica.quarantine.is_none()) {
         return None;
     }
-    let down: Vec<&str> = down.iter().map(|copy| copy.node.as_str()).collect();
-    let of = of_group(chain);
-    let (which, way_out) = match down.as_slice() {
+    let down: Vec<&str> = down.iter().map(|replica| replica.node.as_str()).collect();
+    let suffix = group_suffix(chain);
+    let (which, remedy) = match down.as_slice() {
         [] => ("", "Decide which replica you trust.".to_owned()),
         down => (" that is online", format!("Start {}, or decide which replica you trust.", list(down))),
     };
-    let what = format!("every replica{of}{which} is quarantined");
-    let means = format!("A quarantined replica cannot become leader or serve reads. The log is retained. {way_out}");
-    let found = about_chain(format!("{what}, so no requests can be served; run {TAMPERLOCK} status"))
+    let summary = format!("every replica{suffix}{which} is quarantined");
+    let explanation = format!("A quarantined replica cannot become leader or serve reads. The log is retained. {remedy}");
+    let found = chain_finding(format!("{summary}, so no requests can be served; run {TAMPERLOCK} status"))
         .level(level::BAD)
-        .says(format!("Unavailable: {what}"), means)
-        .run("Return the trusted replica to service unchanged:", order(chain, "release", "TRUSTED"));
+        .with_summary(format!("Unavailable: {summary}"), explanation)
+        .with_command("Return the trusted replica to service unchanged:", repair_command(chain, "release", "TRUSTED"));
     Some(rebuild_from_trusted(found, chain, "NODE"))
 }
 
 /// Builds a repair command for this group only, since another group's correct replica may be on a different node.
-fn order(chain: &v1::Chain, what: &str, node: &str) -> String {
-    format!("{TAMPERLOCK} {what} {node} --group {}", chain.group)
+fn repair_command(chain: &v1::Chain, action: &str, node: &str) -> String {
+    format!("{TAMPERLOCK} {action} {node} --group {}", chain.group)
 }
 
 fn rebuild_from_trusted(found: v1::Reason, chain: &v1::Chain, node: &str) -> v1::Reason {
-    found.run("Rebuild a bad replica from one that you trust:", order(chain, "rebuild", node) + FROM_TRUSTED)
+    found.with_command("Rebuild a bad replica from one that you trust:", repair_command(chain, "rebuild", node) + FROM_TRUSTED)
 }
 
 /// Returns the findings for replicas that have diverged but are still serving.
 fn mismatch(chain: &v1::Chain, mismatch: &v1::Mismatch) -> Vec<v1::Reason> {
-    let of = of_group(chain);
+    let suffix = group_suffix(chain);
     let at = mismatch.difference.as_ref().map_or("", |at| &at.text);
     if !mismatch.has_majority {
         let nodes: Vec<&str> = mismatch.nodes.iter().map(String::as_str).collect();
-        let what = format!("the replicas{of} on {} differ {at}", list(&nodes));
-        let means = format!(
+        let summary = format!("the replicas{suffix} on {} differ {at}", list(&nodes));
+        let explanation = format!(
             "{} All replicas are left unchanged and continue to serve, so responses may differ. Start the nodes that are down, or decide which replica you trust.",
-            sentence(&what)
+            sentence(&summary)
         );
         let message = format!(
-            "{what}, and no majority agrees: all replicas are left unchanged until an operator intervenes ({TAMPERLOCK} status)"
+            "{summary}, and no majority agrees: all replicas are left unchanged until an operator intervenes ({TAMPERLOCK} status)"
         );
-        let found = about_chain(message)
-            .says(format!("The replicas{of} have diverged, and no majority agrees"), means)
-            .run("Compare all data across all nodes:", format!("{TAMPERLOCK} seal"));
+        let found = chain_finding(message)
+            .with_summary(format!("The replicas{suffix} have diverged, and no majority agrees"), explanation)
+            .with_command("Compare all data across all nodes:", format!("{TAMPERLOCK} seal"));
         return vec![rebuild_from_trusted(found, chain, "NODE")];
     }
     let serves = |node: &&String| {
-        let mut copies = chain.nodes.iter();
-        !copies.any(|copy| copy.node == **node && copy.quarantine.is_some())
+        let mut replicas = chain.nodes.iter();
+        !replicas.any(|replica| replica.node == **node && replica.quarantine.is_some())
     };
     let outvoted = mismatch.nodes.iter().filter(serves).map(|node| {
         let message = format!(
-            "the replica{of} on {node} differs from the majority {at} and will be quarantined ({TAMPERLOCK} status)"
+            "the replica{suffix} on {node} differs from the majority {at} and will be quarantined ({TAMPERLOCK} status)"
         );
-        about_chain(message).on(node).says(
-            format!("The replica{of} on {node} has diverged"),
+        chain_finding(message).with_node(node).with_summary(
+            format!("The replica{suffix} on {node} has diverged"),
             format!("It differs from the majority {at}. It will be quarantined within seconds."),
         )
     });
@@ -162,50 +162,50 @@ fn mismatch(chain: &v1::Chain, mismatch: &v1::Mismatch) -> Vec<v1::Reason> {
 }
 
 fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1::Reason {
-    let (of, name) = (of_group(chain), argument(node));
+    let (suffix, name) = (group_suffix(chain), argument(node));
     let (cause, healing) = (&quarantine.cause_text, &quarantine.healing_text);
     let needs_operator = quarantine.healing == Healing::NeedsOperator.as_str();
-    let rebuild = order(chain, "rebuild", name);
-    let next = match (needs_operator, has_sound_majority(chain)) {
+    let rebuild = repair_command(chain, "rebuild", name);
+    let next = match (needs_operator, has_healthy_majority(chain)) {
         (false, _) => format!("{TAMPERLOCK} status"),
         (true, true) => rebuild.clone(),
         (true, false) => format!("{rebuild}{FROM_TRUSTED}"),
     };
-    let message = format!("the replica{of} on {node} is quarantined because {cause}; {healing} ({next})");
-    let means = format!(
+    let message = format!("the replica{suffix} on {node} is quarantined because {cause}; {healing} ({next})");
+    let explanation = format!(
         "{} The replica cannot serve reads or become leader, but it still votes and stores the log. {}",
         sentence(cause),
         sentence(healing)
     );
-    let mut found = about_chain(message).on(node).says(format!("The replica{of} on {node} is quarantined"), means);
+    let mut found = chain_finding(message).with_node(node).with_summary(format!("The replica{suffix} on {node} is quarantined"), explanation);
     found.since_unix_ms = Some(quarantine.since_unix_ms);
     if quarantine.cause != QuarantineCause::Ordered.as_str() {
-        found = look_at_machine(found, node);
+        found = add_host_check(found, node);
     }
     if !needs_operator {
         return found;
     }
-    if has_sound_majority(chain) {
-        found = found.run("Rebuild the replica from the majority:", rebuild);
+    if has_healthy_majority(chain) {
+        found = found.with_command("Rebuild the replica from the majority:", rebuild);
     }
     let found = rebuild_from_trusted(found, chain, name);
     if quarantine.cause == QuarantineCause::Damaged.as_str() {
         return found;
     }
-    let release = order(chain, "release", name);
-    found.run("Release the replica only if its data is correct:", release)
+    let release = repair_command(chain, "release", name);
+    found.with_command("Release the replica only if its data is correct:", release)
 }
 
 /// Returns whether a majority of voters is confirmed and not quarantined, so that a rebuild needs no operator to choose
 /// a trusted source.
-fn has_sound_majority(chain: &v1::Chain) -> bool {
-    let voters = chain.nodes.iter().filter(|copy| copy.is_voter);
-    let is_sound = |copy: &&v1::ChainCopy| copy.quarantine.is_none() && !copy.is_unconfirmed;
-    voters.clone().filter(is_sound).count() > voters.count() / 2
+fn has_healthy_majority(chain: &v1::Chain) -> bool {
+    let voters = chain.nodes.iter().filter(|replica| replica.is_voter);
+    let is_healthy = |replica: &&v1::ChainCopy| replica.quarantine.is_none() && !replica.is_unconfirmed;
+    voters.clone().filter(is_healthy).count() > voters.count() / 2
 }
 
-fn look_at_machine(found: v1::Reason, node: &str) -> v1::Reason {
-    found.run(
+fn add_host_check(found: v1::Reason, node: &str) -> v1::Reason {
+    found.with_command(
         format!("Check {node} for disk errors, memory errors and recent logins:"),
         "dmesg | tail -30; last | head",
     )
@@ -215,39 +215,39 @@ fn look_at_machine(found: v1::Reason, node: &str) -> v1::Reason {
 pub(super) fn notices(chains: &[v1::Chain], now_ms: u64) -> Vec<v1::Reason> {
     let mut notices = Vec::new();
     for chain in chains {
-        for copy in &chain.nodes {
-            let Some(rebuilt) = &copy.last_rebuild else {
+        for replica in &chain.nodes {
+            let Some(rebuilt) = &replica.last_rebuild else {
                 continue;
             };
             // The timestamp comes from another node's clock, so it may be in the future.
             if now_ms.abs_diff(rebuilt.at_unix_ms) < REBUILT_MS {
-                notices.push(was_rebuilt(chain, &copy.node, rebuilt, now_ms));
+                notices.push(rebuild_notice(chain, &replica.node, rebuilt, now_ms));
             }
         }
     }
     notices
 }
 
-fn was_rebuilt(chain: &v1::Chain, node: &str, rebuilt: &v1::Rebuilt, now_ms: u64) -> v1::Reason {
-    let (of, cause, files) = (of_group(chain), &rebuilt.cause_text, &rebuilt.old_files);
+fn rebuild_notice(chain: &v1::Chain, node: &str, rebuilt: &v1::Rebuilt, now_ms: u64) -> v1::Reason {
+    let (suffix, cause, files) = (group_suffix(chain), &rebuilt.cause_text, &rebuilt.old_files);
     let from = rebuilt.from.as_deref().unwrap_or("the leader");
     let ago = duration(now_ms.saturating_sub(rebuilt.at_unix_ms));
     let message = format!(
-        "the replica{of} on {node} was rebuilt from {from} {ago} ago because {cause}; the old files are under {files} in its data directory"
+        "the replica{suffix} on {node} was rebuilt from {from} {ago} ago because {cause}; the old files are under {files} in its data directory"
     );
-    let means = format!(
+    let explanation = format!(
         "It was rebuilt from {from} because {cause}. The old files are kept under {files} in its data directory."
     );
     let mut found = finding("COPY_REBUILT", message)
         .level(level::INFO)
-        .on(node)
-        .says(format!("The replica{of} on {node} was rebuilt"), means)
-        .see(RUNBOOK);
+        .with_node(node)
+        .with_summary(format!("The replica{suffix} on {node} was rebuilt"), explanation)
+        .with_runbook(RUNBOOK);
     found.since_unix_ms = Some(rebuilt.at_unix_ms);
     if rebuilt.cause == QuarantineCause::Ordered.as_str() {
         return found;
     }
-    look_at_machine(found, node)
+    add_host_check(found, node)
 }
 
 /// Returns the TamperLock state with a short description.

@@ -22,15 +22,15 @@ pub(crate) trait Explain: Sized {
     /// Sets the severity to one of the constants in [`level`].
     fn level(self, level: &str) -> Self;
     /// Sets the affected node.
-    fn on(self, node: &str) -> Self;
+    fn with_node(self, node: &str) -> Self;
     /// Sets a short headline and a longer explanation.
-    fn says(self, headline: impl Into<String>, means: impl Into<String>) -> Self;
+    fn with_summary(self, headline: impl Into<String>, explanation: impl Into<String>) -> Self;
     /// Adds a remedy step that runs `command`. `text` states its purpose.
-    fn run(self, text: impl Into<String>, command: impl Into<String>) -> Self;
+    fn with_command(self, text: impl Into<String>, command: impl Into<String>) -> Self;
     /// Adds a remedy step that opens `link` in a browser. `text` states its purpose.
-    fn open(self, text: impl Into<String>, link: impl Into<String>) -> Self;
+    fn with_link(self, text: impl Into<String>, link: impl Into<String>) -> Self;
     /// Sets the documentation page that has more details.
-    fn see(self, page: &str) -> Self;
+    fn with_runbook(self, page: &str) -> Self;
 }
 
 impl Explain for v1::Reason {
@@ -39,28 +39,28 @@ impl Explain for v1::Reason {
         self
     }
 
-    fn on(mut self, node: &str) -> Self {
+    fn with_node(mut self, node: &str) -> Self {
         self.node = Some(node.into());
         self
     }
 
-    fn says(mut self, headline: impl Into<String>, means: impl Into<String>) -> Self {
+    fn with_summary(mut self, headline: impl Into<String>, explanation: impl Into<String>) -> Self {
         self.headline = headline.into();
-        self.means = means.into();
+        self.means = explanation.into();
         self
     }
 
-    fn run(mut self, text: impl Into<String>, command: impl Into<String>) -> Self {
+    fn with_command(mut self, text: impl Into<String>, command: impl Into<String>) -> Self {
         self.steps.push(v1::Step { text: text.into(), command: command.into(), link: String::new() });
         self
     }
 
-    fn open(mut self, text: impl Into<String>, link: impl Into<String>) -> Self {
+    fn with_link(mut self, text: impl Into<String>, link: impl Into<String>) -> Self {
         self.steps.push(v1::Step { text: text.into(), command: String::new(), link: link.into() });
         self
     }
 
-    fn see(mut self, page: &str) -> Self {
+    fn with_runbook(mut self, page: &str) -> Self {
         self.runbook = page.into();
         self
     }

@@ -1,8 +1,8 @@
 //! Summarises the cluster's health in a headline and reports how many more node failures it can tolerate.
 
 use super::explain::level;
-use super::findings::{Voters, votes};
-use super::{CHAIN_MISMATCH, Judgement, Scene};
+use super::findings::{Voters, is_voter};
+use super::{CHAIN_MISMATCH, Diagnosis, DiagnosticInput};
 use crate::text::{count, duration, list};
 use mareedb_api::v1;
 use mareedb_api::values::Verdict;
@@ -28,7 +28,7 @@ impl Headline {
         Headline { level, title: title.into(), text: text.into(), has_details: true }
     }
 
-    fn alone(self) -> Headline {
+    fn without_details(self) -> Headline {
         Headline { has_details: false, ..self }
     }
 }
@@ -36,43 +36,43 @@ impl Headline {
 /// Returns the headline shown until consensusd has reported the cluster's state.
 pub(crate) fn starting() -> Headline {
     let text = "consensusd has not reported the cluster's state yet. Try another node in the meantime.";
-    Headline::new(UNKNOWN, "This node is starting", text).alone()
+    Headline::new(UNKNOWN, "This node is starting", text).without_details()
 }
 
 /// Summarises the verdict and its impact on reads and writes.
-pub(crate) fn headline(scene: &Scene<'_>, view: &ClusterView, judgement: &Judgement) -> Headline {
-    let first = judgement.reasons.first();
-    let has = |code: &str| judgement.reasons.iter().any(|reason| reason.code == code);
-    let of_first =
-        |level| Headline::new(level, first.map_or("", |why| &why.headline), first.map_or("", |why| &why.means));
+pub(crate) fn headline(input: &DiagnosticInput<'_>, view: &ClusterView, diagnosis: &Diagnosis) -> Headline {
+    let first = diagnosis.reasons.first();
+    let has = |code: &str| diagnosis.reasons.iter().any(|reason| reason.code == code);
+    let from_first_reason =
+        |level| Headline::new(level, first.map_or("", |cause| &cause.headline), first.map_or("", |cause| &cause.means));
     let voters = Voters::of(view);
-    match judgement.verdict {
+    match diagnosis.verdict {
         // A rejected node may be waiting for something other than its peers.
-        Verdict::Forming if view.refused.is_some() => of_first(level::WARN).alone(),
+        Verdict::Forming if view.blocked.is_some() => from_first_reason(level::WARN).without_details(),
         Verdict::Forming => forming(view),
         // If enough voters are online overall, only some partitions have lost their quorum.
         Verdict::NoQuorum if has("NO_QUORUM") && (view.bft.is_some() || voters.online >= voters.quorum()) => {
-            of_first(level::BAD)
+            from_first_reason(level::BAD)
         }
-        Verdict::NoQuorum if has("NO_QUORUM") => no_quorum(scene, view),
+        Verdict::NoQuorum if has("NO_QUORUM") => no_quorum(input, view),
         // The problem is local to this node, so the others may still be serving.
-        Verdict::NoQuorum if has("NO_LEADER") && first.is_some_and(|why| why.node.is_some()) => of_first(level::BAD),
+        Verdict::NoQuorum if has("NO_LEADER") && first.is_some_and(|cause| cause.node.is_some()) => from_first_reason(level::BAD),
         Verdict::NoQuorum if has("NO_LEADER") => Headline::new(
             level::BAD,
             "Reads and writes are waiting for a leader election",
             "An election takes less than a second when a majority is connected.",
         ),
-        Verdict::NoQuorum if first.is_some_and(|why| why.code == CHAIN_MISMATCH) => {
+        Verdict::NoQuorum if first.is_some_and(|cause| cause.code == CHAIN_MISMATCH) => {
             let title = first.map_or("", |reason| &reason.headline);
             let text = "Reads and writes are blocked until a replica is back in service.";
             Headline::new(level::BAD, title, text)
         }
-        Verdict::NoQuorum => of_first(if has("STARTING") { UNKNOWN } else { level::BAD }).alone(),
+        Verdict::NoQuorum => from_first_reason(if has("STARTING") { UNKNOWN } else { level::BAD }).without_details(),
         Verdict::Degraded if has("RESTORING") => {
             let text = "Reads and writes are rejected until the restore completes.";
             Headline::new(level::BAD, "A restore is in progress", text)
         }
-        Verdict::Healthy | Verdict::Degraded => works(view, judgement),
+        Verdict::Healthy | Verdict::Degraded => available(view, diagnosis),
     }
 }
 
@@ -85,23 +85,23 @@ fn forming(view: &ClusterView) -> Headline {
         some => format!("The cluster is forming: waiting for {}", list(some)),
     };
     let text = "Reads and writes become available once all nodes have joined.";
-    Headline::new(UNKNOWN, title, text).alone()
+    Headline::new(UNKNOWN, title, text).without_details()
 }
 
-fn no_quorum(scene: &Scene<'_>, view: &ClusterView) -> Headline {
+fn no_quorum(input: &DiagnosticInput<'_>, view: &ClusterView) -> Headline {
     let voters = Voters::of(view);
     let offline = || {
         let members = view.members.iter();
-        members.filter(|member| votes(view, member) && !member.online)
+        members.filter(|member| is_voter(view, member) && !member.online)
     };
-    let refuses = |member: &MemberView| scene.unreachable.get(&member.addr) == Some(&DownReason::Refused);
+    let refuses = |member: &MemberView| input.unreachable.get(&member.addr) == Some(&DownReason::Refused);
     // If all peers become unreachable together, the fault is nearly always in this node's own network.
     if voters.total > 2 && voters.online == 1 && !offline().any(refuses) {
         let silent = offline().filter_map(|member| member.last_contact_ms).min();
         let silent = silent.map_or("yet".to_owned(), |ms| format!("for {}", duration(ms)));
         let title = format!("You are connected to {}, which is isolated", view.me.name);
         let text = format!("It has not heard from any peer {silent}. The other nodes may still be available: check from one of them.");
-        return Headline::new(level::BAD, title, text).alone();
+        return Headline::new(level::BAD, title, text).without_details();
     }
     let title = format!("No quorum: {} of {} nodes are down", voters.total - voters.online, voters.total);
     let names: Vec<&str> = offline().map(|member| member.name.as_str()).collect();
@@ -121,60 +121,60 @@ fn no_quorum(scene: &Scene<'_>, view: &ClusterView) -> Headline {
     Headline::new(level::BAD, title, text)
 }
 
-fn works(view: &ClusterView, judgement: &Judgement) -> Headline {
+fn available(view: &ClusterView, diagnosis: &Diagnosis) -> Headline {
     let online = view.members.iter().filter(|member| member.online).count();
-    let wrong = judgement.wrong();
-    let down: Vec<&str> = wrong
+    let problems = diagnosis.problems();
+    let down: Vec<&str> = problems
         .iter()
         .filter(|reason| reason.code == "MEMBER_DOWN")
         .filter_map(|reason| reason.node.as_deref())
         // Report a flapping node by its underlying problem instead of as down.
-        .filter(|node| !judgement.unsteady.iter().any(|unsteady| unsteady == node))
+        .filter(|node| !diagnosis.unstable.iter().any(|unstable| unstable == node))
         .collect();
-    let wrong_first = wrong.iter().find(|reason| reason.code != "MEMBER_DOWN" || down.is_empty());
-    let dying = wrong.iter().find(|reason| reason.code == "CRASH_LOOP");
-    let wrong_first = dying.or(wrong_first);
-    let is_tight = judgement.to_spare == 0 && view.members.len() > 2;
+    let first_problem = problems.iter().find(|reason| reason.code != "MEMBER_DOWN" || down.is_empty());
+    let crash_loop = problems.iter().find(|reason| reason.code == "CRASH_LOOP");
+    let first_problem = crash_loop.or(first_problem);
+    let is_at_risk = diagnosis.failures_tolerated == 0 && view.members.len() > 2;
     let names = view.members.iter().map(|member| &member.name);
-    let quarantined = names.filter(|name| judgement.quarantined.contains(name));
+    let quarantined = names.filter(|name| diagnosis.quarantined.contains(name));
     let quarantined: Vec<&str> = quarantined.map(String::as_str).collect();
-    let what = match (down.as_slice(), wrong_first) {
-        ([], None) => return well(view, online),
+    let problem = match (down.as_slice(), first_problem) {
+        ([], None) => return healthy(view, online),
         ([], Some(first)) if first.code == CHAIN_MISMATCH && quarantined.len() > 1 => {
             format!("the replicas on {} are quarantined", list(&quarantined))
         }
-        ([], Some(first)) => lower(&first.headline),
+        ([], Some(first)) => as_clause(&first.headline),
         ([one], _) => format!("{one} is down"),
         (some, _) => format!("{} are down", list(some)),
     };
-    if judgement.writes_wait {
-        let disk = wrong.iter().find(|reason| ["DISK_FULL", "DISK_STALL"].contains(&&*reason.code));
-        let what = disk.map_or(what, |disk| lower(&disk.headline));
+    if diagnosis.writes_blocked {
+        let disk = problems.iter().find(|reason| ["DISK_FULL", "DISK_STALL"].contains(&&*reason.code));
+        let problem = disk.map_or(problem, |disk| as_clause(&disk.headline));
         return Headline::new(
             level::BAD,
-            format!("Writes are blocked: {what}"),
+            format!("Writes are blocked: {problem}"),
             "Too few nodes can write to their disks. No acknowledged writes are lost.",
         );
     }
-    let and = if is_tight && !down.is_empty() { " and quorum is at risk" } else { "" };
-    let text = match judgement.to_spare {
+    let risk_suffix = if is_at_risk && !down.is_empty() { " and quorum is at risk" } else { "" };
+    let text = match diagnosis.failures_tolerated {
         _ if view.members.len() < 2 => "Reads and writes are being served.".to_owned(),
         // A quarantined node still votes, so writes may survive another failure even though its rebuild would not.
-        0 if !judgement.quarantined.is_empty() => "Reads and writes are being served. There is no spare replica.".to_owned(),
+        0 if !diagnosis.quarantined.is_empty() => "Reads and writes are being served. There is no spare replica.".to_owned(),
         0 => "Reads and writes are being served. One more node failure will stop them.".to_owned(),
         spare => format!("Reads and writes are being served. The cluster can still lose {}.", count(spare, "node")),
     };
-    Headline::new(level::WARN, format!("Available, but {what}{and}"), text)
+    Headline::new(level::WARN, format!("Available, but {problem}{risk_suffix}"), text)
 }
 
-fn well(view: &ClusterView, online: usize) -> Headline {
-    let moving = |what: &str, is: fn(&MemberView) -> bool| {
+fn healthy(view: &ClusterView, online: usize) -> Headline {
+    let moving = |state: &str, is: fn(&MemberView) -> bool| {
         let moving = view.members.iter().filter(|member| is(member));
         let names: Vec<&str> = moving.map(|member| member.name.as_str()).collect();
         match names.as_slice() {
             [] => None,
-            [one] => Some(format!("{one} is {what}")),
-            some => Some(format!("{} are {what}", list(some))),
+            [one] => Some(format!("{one} is {state}")),
+            some => Some(format!("{} are {state}", list(some))),
         }
     };
     let moves = [
@@ -196,7 +196,7 @@ fn well(view: &ClusterView, online: usize) -> Headline {
 }
 
 /// Lowercases a leading "The" so that the sentence can be embedded in another.
-fn lower(sentence: &str) -> String {
+fn as_clause(sentence: &str) -> String {
     match sentence.strip_prefix("The ") {
         Some(rest) => format!("the {rest}"),
         None => sentence.to_owned(),
@@ -204,17 +204,17 @@ fn lower(sentence: &str) -> String {
 }
 
 /// Reports how many more node failures the cluster can tolerate.
-pub(crate) fn spare(view: &ClusterView, judgement: &Judgement) -> v1::Spare {
+pub(crate) fn fault_tolerance(view: &ClusterView, diagnosis: &Diagnosis) -> v1::Spare {
     let voters = Voters::of(view);
-    let is_unsteady = |member: &MemberView| member.disk_stalled || judgement.unsteady.contains(&member.name);
-    let marks = view.members.iter().filter(|member| votes(view, member));
-    let steady = marks.clone().filter(|member| member.online && !is_unsteady(member));
+    let is_unstable = |member: &MemberView| member.disk_stalled || diagnosis.unstable.contains(&member.name);
+    let marks = view.members.iter().filter(|member| is_voter(view, member));
+    let stable = marks.clone().filter(|member| member.online && !is_unstable(member));
     // This exceeds the quorum if a partition tolerates fewer failures than the cluster as a whole.
-    let mut needed = steady.count().saturating_sub(judgement.to_spare).max(judgement.quorum);
+    let mut needed = stable.count().saturating_sub(diagnosis.failures_tolerated).max(diagnosis.quorum);
     let marks = marks.map(|member| {
         let mark = if !member.online {
             "down"
-        } else if is_unsteady(member) {
+        } else if is_unstable(member) {
             "unsteady"
         } else if needed > 0 {
             needed -= 1;
@@ -224,14 +224,14 @@ pub(crate) fn spare(view: &ClusterView, judgement: &Judgement) -> v1::Spare {
         };
         mark.to_owned()
     });
-    let headline = match judgement.to_spare {
-        _ if voters.online < judgement.quorum => {
-            format!("{} below quorum", judgement.quorum - voters.online)
+    let headline = match diagnosis.failures_tolerated {
+        _ if voters.online < diagnosis.quorum => {
+            format!("{} below quorum", diagnosis.quorum - voters.online)
         }
         0 => "0 nodes".to_owned(),
         some => count(some, "node"),
     };
-    let (quorum, total, online) = (judgement.quorum, voters.total, voters.online);
+    let (quorum, total, online) = (diagnosis.quorum, voters.total, voters.online);
     let spread = view.partition_settings.spread.map(|factor| factor as usize);
     let text = if total == 1 {
         "This cluster has one node".to_owned()
@@ -243,5 +243,5 @@ pub(crate) fn spare(view: &ClusterView, judgement: &Judgement) -> v1::Spare {
         let are = if online == 1 { "is" } else { "are" };
         format!("Quorum is {quorum} of {total}, and {online} {are} online")
     };
-    v1::Spare { nodes: u32::try_from(judgement.to_spare).unwrap_or(u32::MAX), headline, text, marks: marks.collect() }
+    v1::Spare { nodes: u32::try_from(diagnosis.failures_tolerated).unwrap_or(u32::MAX), headline, text, marks: marks.collect() }
 }

@@ -13,9 +13,9 @@ mod security;
 
 pub(crate) use chains::{CHAIN_MISMATCH, tamperlock};
 pub(crate) use explain::{Explain, finding, level};
-pub(crate) use findings::{LAGGING_MS, disk_full, member_status, votes};
-pub(crate) use headline::{Headline, headline, spare, starting};
-pub(crate) use node_reports::{by_vitals, disk_low, has_slow_disk};
+pub(crate) use findings::{LAGGING_MS, disk_full, member_status, is_voter};
+pub(crate) use headline::{Headline, headline, fault_tolerance, starting};
+pub(crate) use node_reports::{report_findings, disk_low, has_slow_disk};
 pub(crate) use security::expiries;
 
 use findings::Voters;
@@ -26,18 +26,18 @@ use mareedb_ipc::wire::view::{ClusterView, MemberView};
 use std::collections::BTreeMap;
 
 /// The input to a diagnosis, in addition to the cluster view.
-pub(crate) struct Scene<'a> {
+pub(crate) struct DiagnosticInput<'a> {
     /// The current Unix time in milliseconds.
     pub(crate) now_ms: u64,
     /// The reason why each address is unreachable. Connected and untried addresses have no entry.
     pub(crate) unreachable: BTreeMap<String, DownReason>,
     /// The latest report from each member, by name.
-    pub(crate) told: &'a BTreeMap<String, Told>,
+    pub(crate) reports: &'a BTreeMap<String, NodeReport>,
     /// Each member's daemon restart counts over the last ten minutes, in the order of [`mareedb_ipc::Role::DAEMONS`].
     pub(crate) restarts: BTreeMap<String, [u32; 3]>,
     /// When this node last saw each member offline, or first observed it. Online members have been reachable ever
     /// since.
-    pub(crate) missed_ms: BTreeMap<String, u64>,
+    pub(crate) last_offline_ms: BTreeMap<String, u64>,
     /// The TamperLock chains of the groups that have one.
     pub(crate) chains: Vec<v1::Chain>,
     /// Whether this node is in BFT mode.
@@ -51,75 +51,75 @@ pub(crate) struct Scene<'a> {
 /// Time without contact after which a peer counts as unreachable.
 pub(crate) const SILENT_MS: u64 = 2_000;
 /// Age at which a member's report becomes stale. Members are polled every ten seconds.
-const TOLD_LATELY_MS: u64 = 25_000;
+const REPORT_MAX_AGE_MS: u64 = 25_000;
 
-impl Scene<'_> {
+impl DiagnosticInput<'_> {
     /// Returns a member's statistics, unless its report is stale.
-    pub(crate) fn told_lately(&self, node: &str) -> Option<&v1::VitalsResponse> {
-        let told = self.told.get(node)?;
-        (self.now_ms.saturating_sub(told.at_ms) < TOLD_LATELY_MS).then_some(&told.vitals)
+    pub(crate) fn recent_stats(&self, node: &str) -> Option<&v1::VitalsResponse> {
+        let report = self.reports.get(node)?;
+        (self.now_ms.saturating_sub(report.at_ms) < REPORT_MAX_AGE_MS).then_some(&report.stats)
     }
 
     /// Returns whether `node` recently reported contact with `other`, or `None` if that is unknown.
-    fn hears(&self, node: &str, other: &str) -> Option<bool> {
-        let told = self.told_lately(node)?;
-        let heard = told.heard.iter().find(|heard| heard.node == other)?;
-        Some(heard.last_contact_ms.is_some_and(|ms| ms < SILENT_MS))
+    fn reaches(&self, node: &str, other: &str) -> Option<bool> {
+        let report = self.recent_stats(node)?;
+        let contact = report.heard.iter().find(|contact| contact.node == other)?;
+        Some(contact.last_contact_ms.is_some_and(|ms| ms < SILENT_MS))
     }
 
-    fn missed_ms(&self, member: &MemberView) -> u64 {
-        self.missed_ms.get(&member.name).copied().unwrap_or(0)
+    fn last_offline_ms(&self, member: &MemberView) -> u64 {
+        self.last_offline_ms.get(&member.name).copied().unwrap_or(0)
     }
 
     /// Returns whether `member` cannot reach `other`, although both have been reachable from this node for long enough.
     /// A report from while either was offline, or had just returned, is no evidence about the link between them.
-    fn is_cut_from(&self, member: &MemberView, other: &MemberView) -> bool {
-        let settled_ms = self.missed_ms(member).max(self.missed_ms(other)) + 2 * SILENT_MS;
-        let is_news = self.told.get(&member.name).is_some_and(|told| told.at_ms > settled_ms);
-        member.online && other.online && is_news && self.hears(&member.name, &other.name) == Some(false)
+    fn is_disconnected_from(&self, member: &MemberView, other: &MemberView) -> bool {
+        let settled_ms = self.last_offline_ms(member).max(self.last_offline_ms(other)) + 2 * SILENT_MS;
+        let is_current = self.reports.get(&member.name).is_some_and(|report| report.at_ms > settled_ms);
+        member.online && other.online && is_current && self.reaches(&member.name, &other.name) == Some(false)
     }
 
     /// Returns whether the online member `third` has had contact with `other` since this node lost it. If so, only this
     /// node's link to `other` is down.
-    fn still_hears(&self, third: &MemberView, other: &MemberView) -> bool {
-        let told = self.told.get(&third.name).filter(|_| third.online);
-        let heard_at = told.and_then(|told| {
-            let mut heard = told.vitals.heard.iter();
-            let heard = heard.find(|heard| heard.node == other.name)?;
-            told.at_ms.checked_sub(heard.last_contact_ms?)
+    fn still_reaches(&self, third: &MemberView, other: &MemberView) -> bool {
+        let report = self.reports.get(&third.name).filter(|_| third.online);
+        let contact_at = report.and_then(|report| {
+            let mut contact = report.stats.heard.iter();
+            let contact = contact.find(|contact| contact.node == other.name)?;
+            report.at_ms.checked_sub(contact.last_contact_ms?)
         });
         // Ignore the period in which this node could not reach `third` either.
         let silent_since =
-            self.now_ms.saturating_sub(other.last_contact_ms.unwrap_or(u64::MAX)).max(self.missed_ms(third));
-        heard_at.is_some_and(|at| at > silent_since.saturating_add(SILENT_MS))
-            && self.hears(&third.name, &other.name) == Some(true)
+            self.now_ms.saturating_sub(other.last_contact_ms.unwrap_or(u64::MAX)).max(self.last_offline_ms(third));
+        contact_at.is_some_and(|at| at > silent_since.saturating_add(SILENT_MS))
+            && self.reaches(&third.name, &other.name) == Some(true)
     }
 
     /// Returns a third member that can reach both this node and `other`, which this node cannot reach.
-    fn between<'v>(&self, view: &'v ClusterView, other: &MemberView) -> Option<&'v MemberView> {
+    fn witness<'v>(&self, view: &'v ClusterView, other: &MemberView) -> Option<&'v MemberView> {
         let thirds = view.members.iter().filter(|third| Some(third.id) != view.me.id && third.id != other.id);
-        let mut thirds = thirds.filter(|third| self.hears(&third.name, &view.me.name) == Some(true));
-        thirds.find(|third| self.still_hears(third, other))
+        let mut thirds = thirds.filter(|third| self.reaches(&third.name, &view.me.name) == Some(true));
+        thirds.find(|third| self.still_reaches(third, other))
     }
 
     /// Returns a reachable member and its leader, if that leader is unreachable from this node.
-    fn led_elsewhere<'v>(&self, view: &'v ClusterView) -> Option<(&'v MemberView, &'v MemberView)> {
+    fn unreachable_leader<'v>(&self, view: &'v ClusterView) -> Option<(&'v MemberView, &'v MemberView)> {
         let others = view.members.iter().filter(|member| member.online);
         let mut others = others.filter(|member| Some(member.id) != view.me.id);
         others.find_map(|other| {
-            let lately = self.told_lately(&other.name)?.lately.as_ref()?;
-            let leader = view.members.iter().find(|member| member.id.0 == lately.leader)?;
-            let is_heard = !leader.online && self.still_hears(other, leader);
-            (is_heard && !other.rest_addr.is_empty()).then_some((other, leader))
+            let recent = self.recent_stats(&other.name)?.lately.as_ref()?;
+            let leader = view.members.iter().find(|member| member.id.0 == recent.leader)?;
+            let is_reached = !leader.online && self.still_reaches(other, leader);
+            (is_reached && !other.rest_addr.is_empty()).then_some((other, leader))
         })
     }
 
     /// Returns the baseline latency of a write step: the lower of `node`'s own baseline and the current latency of the
     /// fastest other node. Returns 0 if it is unknown.
-    pub(crate) fn usual_us(&self, node: &str, step: usize) -> u64 {
-        let own = self.told_lately(node).and_then(|told| told.usual_us.get(step));
-        let others = self.told.keys().filter(|name| *name != node);
-        let others = others.filter_map(|name| self.told_lately(name)?.step_us.get(step));
+    pub(crate) fn baseline_us(&self, node: &str, step: usize) -> u64 {
+        let own = self.recent_stats(node).and_then(|report| report.usual_us.get(step));
+        let others = self.reports.keys().filter(|name| *name != node);
+        let others = others.filter_map(|name| self.recent_stats(name)?.step_us.get(step));
         let known = own.into_iter().chain(others).copied();
         known.filter(|us| *us > 0).min().unwrap_or(0)
     }
@@ -130,7 +130,7 @@ impl Scene<'_> {
 }
 
 /// The result of diagnosing the cluster.
-pub(crate) struct Judgement {
+pub(crate) struct Diagnosis {
     pub(crate) verdict: Verdict,
     /// The reasons why the cluster is not healthy.
     pub(crate) reasons: Vec<v1::Reason>,
@@ -138,19 +138,19 @@ pub(crate) struct Judgement {
     pub(crate) notices: Vec<v1::Reason>,
     pub(crate) quorum: usize,
     /// How many more members may fail before the quorum is lost.
-    pub(crate) to_spare: usize,
+    pub(crate) failures_tolerated: usize,
     /// Whether a group has too few voters with writable disks for a quorum.
-    pub(crate) writes_wait: bool,
+    pub(crate) writes_blocked: bool,
     /// Online members that do not count towards fault tolerance, because they may fail at any moment or have a bad
     /// replica.
-    pub(crate) unsteady: Vec<String>,
+    pub(crate) unstable: Vec<String>,
     /// Members that have a quarantined replica.
     pub(crate) quarantined: Vec<String>,
 }
 
-impl Judgement {
+impl Diagnosis {
     /// Returns the findings that require operator action.
-    pub(crate) fn wrong(&self) -> Vec<&v1::Reason> {
+    pub(crate) fn problems(&self) -> Vec<&v1::Reason> {
         let all = self.reasons.iter().chain(&self.notices);
         all.filter(|reason| reason.level != level::INFO).collect()
     }
@@ -168,19 +168,19 @@ impl Judgement {
 /// Diagnoses the cluster from consensusd's view and the members' reports.
 ///
 /// `report_findings` is the result of [`report_findings`].
-pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Reason>) -> Judgement {
-    let (mut verdict, mut reasons) = findings::verdict(scene, view);
+pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_findings: Vec<v1::Reason>) -> Diagnosis {
+    let (mut verdict, mut reasons) = findings::verdict(input, view);
     // A node with a full disk cannot acknowledge writes, so the finding affects the verdict.
-    let (full, by_vitals): (Vec<_>, Vec<_>) = by_vitals.into_iter().partition(|found| found.code == "DISK_FULL");
-    let (expiring, by_vitals): (Vec<_>, Vec<_>) = by_vitals
+    let (full, report_findings): (Vec<_>, Vec<_>) = report_findings.into_iter().partition(|found| found.code == "DISK_FULL");
+    let (expiring, report_findings): (Vec<_>, Vec<_>) = report_findings
         .into_iter()
         .partition(|found| found.code == security::CERTIFICATE_EXPIRES && found.level == level::WARN);
-    let of_chains = chains::findings(view, &scene.chains);
-    if verdict == Verdict::Healthy && !(full.is_empty() && of_chains.is_empty() && expiring.is_empty()) {
+    let chain_findings = chains::findings(view, &input.chains);
+    if verdict == Verdict::Healthy && !(full.is_empty() && chain_findings.is_empty() && expiring.is_empty()) {
         verdict = Verdict::Degraded;
     }
     // If a quarantine is the cause, neither an election nor waiting will help.
-    if of_chains.iter().any(|found| found.level == level::BAD) {
+    if chain_findings.iter().any(|found| found.level == level::BAD) {
         verdict = Verdict::NoQuorum;
         reasons.retain(|found| found.code != "NO_LEADER");
     }
@@ -188,59 +188,59 @@ pub(crate) fn judge(scene: &Scene<'_>, view: &ClusterView, by_vitals: Vec<v1::Re
         reasons.retain(|found| found.code != "STARTING");
     }
     let voters = Voters::of(view);
-    let writes = |member: &MemberView| {
+    let can_write = |member: &MemberView| {
         member.online && !member.disk_stalled && !full.iter().any(|found| found.node.as_ref() == Some(&member.name))
     };
     let partitions = || view.partitions().iter().filter(|group| group.partition.is_some());
-    let writers = view.members.iter().filter(|member| votes(view, member) && writes(member)).count();
-    let mut of_groups =
-        partitions().map(|group| crate::view::able_voters(view, group, writes)).chain([(writers, voters.quorum())]);
-    let writes_wait = view.members.iter().any(|member| member.online && !writes(member))
-        && of_groups.any(|(able, quorum)| able < quorum);
-    let dying = by_vitals.iter().filter(|found| found.code == "CRASH_LOOP");
-    let mut unsteady: Vec<String> = dying.filter_map(|found| found.node.clone()).collect();
-    let failed = of_chains.iter().chain(&full);
-    unsteady.extend(failed.filter_map(|found| found.node.clone()));
-    reasons.extend(of_chains);
+    let writers = view.members.iter().filter(|member| is_voter(view, member) && can_write(member)).count();
+    let mut group_counts =
+        partitions().map(|group| crate::view::count_voters(view, group, can_write)).chain([(writers, voters.quorum())]);
+    let writes_blocked = view.members.iter().any(|member| member.online && !can_write(member))
+        && group_counts.any(|(able, quorum)| able < quorum);
+    let crash_looping = report_findings.iter().filter(|found| found.code == "CRASH_LOOP");
+    let mut unstable: Vec<String> = crash_looping.filter_map(|found| found.node.clone()).collect();
+    let failed = chain_findings.iter().chain(&full);
+    unstable.extend(failed.filter_map(|found| found.node.clone()));
+    reasons.extend(chain_findings);
     reasons.extend(full);
     reasons.extend(expiring);
-    unsteady.extend(bft::unsound(view).filter(|member| member.online).map(|member| member.name.clone()));
-    unsteady.dedup();
-    let to_spare = if verdict == Verdict::NoQuorum {
+    unstable.extend(bft::unhealthy_validators(view).filter(|member| member.online).map(|member| member.name.clone()));
+    unstable.dedup();
+    let failures_tolerated = if verdict == Verdict::NoQuorum {
         0
     } else {
         // A disk also appears stalled while storaged restarts. Count such a node as one failure.
-        let is_steady = |member: &MemberView| {
+        let is_stable = |member: &MemberView| {
             // MEM-9: a member counts only while it is shown to replicate.
             let lags = member.lag_ms.is_some_and(|lag| lag > LAGGING_MS);
-            member.online && !member.disk_stalled && !lags && !unsteady.contains(&member.name)
+            member.online && !member.disk_stalled && !lags && !unstable.contains(&member.name)
         };
-        let steady = view.members.iter().filter(|member| votes(view, member) && is_steady(member));
+        let stable = view.members.iter().filter(|member| is_voter(view, member) && is_stable(member));
         // The least redundant partition determines the result.
         let spares = partitions()
-            .map(|group| crate::view::able_voters(view, group, is_steady))
+            .map(|group| crate::view::count_voters(view, group, is_stable))
             .map(|(able, quorum)| able.saturating_sub(quorum));
-        spares.fold(steady.count().saturating_sub(voters.quorum()), usize::min)
+        spares.fold(stable.count().saturating_sub(voters.quorum()), usize::min)
     };
     let mut notices = findings::notices(view, verdict != Verdict::NoQuorum);
-    notices.extend(by_vitals);
-    notices.extend(chains::notices(&scene.chains, scene.now_ms));
-    Judgement {
+    notices.extend(report_findings);
+    notices.extend(chains::notices(&input.chains, input.now_ms));
+    Diagnosis {
         verdict,
         reasons,
         notices,
         quorum: voters.quorum(),
-        to_spare,
-        writes_wait,
-        unsteady,
-        quarantined: chains::quarantined_nodes(view, &scene.chains),
+        failures_tolerated,
+        writes_blocked,
+        unstable,
+        quarantined: chains::quarantined_nodes(view, &input.chains),
     }
 }
 
 /// The statistics that a node reported about itself.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Told {
-    pub(crate) vitals: v1::VitalsResponse,
+pub(crate) struct NodeReport {
+    pub(crate) stats: v1::VitalsResponse,
     /// When the report arrived, in Unix milliseconds on this node's clock.
     pub(crate) at_ms: u64,
     pub(crate) round_trip_us: u64,

@@ -1,8 +1,8 @@
 //! Detects certificate, authentication and audit log problems in the members' reports.
 
-use super::Scene;
+use super::DiagnosticInput;
 use super::explain::{Explain, finding, level};
-use crate::text::{bounded, sentence};
+use crate::text::{sanitize, sentence};
 use mareedb_api::v1;
 use mareedb_ipc::wire::view::ClusterView;
 
@@ -24,98 +24,98 @@ fn expiry(node: &str, certificate: &v1::NeededCertificate, now_ms: u64) -> Optio
         return None;
     }
     let with_grace = "After expiry, clients reject the node. Other nodes accept it for another 30 days.";
-    let (which, effect) = match certificate.kind.as_str() {
+    let (subject, effect) = match certificate.kind.as_str() {
         "ca" => (format!("a CA in the certificate chain of {node}"), with_grace),
         "public" => (format!("the certificate in tls.public_file of {node}"), "After expiry, clients reject the node."),
         _ => (format!("the certificate of {node}"), with_grace),
     };
-    let ends = if left_ms == 0 { "expired" } else { "expires" };
-    let what = format!("{which} {ends} on {:.10}", mareedb_api::time::show(certificate.expires_unix_ms));
+    let verb = if left_ms == 0 { "expired" } else { "expires" };
+    let message = format!("{subject} {verb} on {:.10}", mareedb_api::time::show(certificate.expires_unix_ms));
     let remedy = match certificate.kind.as_str() {
         "ca" => " Get a new certificate from a CA that expires later.",
         "public" => " Renew the certificate with its issuer and replace the file. No restart is needed.",
         _ => "",
     };
-    let found = finding(CERTIFICATE_EXPIRES, &what)
+    let found = finding(CERTIFICATE_EXPIRES, &message)
         .level(if is_within(DEGRADED) { level::WARN } else { level::INFO })
-        .says(sentence(&what).trim_end_matches('.'), format!("{effect}{remedy}"))
-        .on(node)
-        .see(TLS);
+        .with_summary(sentence(&message).trim_end_matches('.'), format!("{effect}{remedy}"))
+        .with_node(node)
+        .with_runbook(TLS);
     let install = format!("maree-db-cli cert install {node}.pem");
     Some(match certificate.kind.as_str() {
         "public" => found,
-        "ca" => found.run(format!("On {node}, install a certificate from a CA that expires later:"), install),
+        "ca" => found.with_command(format!("On {node}, install a certificate from a CA that expires later:"), install),
         _ => found
-            .run("On the host that has the CA key:", format!("maree-db-cli cert renew {node}.pem"))
-            .run(format!("Then on {node}:"), install),
+            .with_command("On the host that has the CA key:", format!("maree-db-cli cert renew {node}.pem"))
+            .with_command(format!("Then on {node}:"), install),
     })
 }
 
 /// Returns the findings for a node's certificates that expire soon.
-pub(crate) fn expiries(node: &str, told: &v1::Security, now_ms: u64) -> Vec<v1::Reason> {
+pub(crate) fn expiries(node: &str, report: &v1::Security, now_ms: u64) -> Vec<v1::Reason> {
     // Release 0.2.0 reports only the earliest expiry.
-    let only = [v1::NeededCertificate { expires_unix_ms: told.certificate_expires_unix_ms, ..Default::default() }];
-    let all = if told.needed_certificates.is_empty() { &only[..] } else { &told.needed_certificates };
+    let only = [v1::NeededCertificate { expires_unix_ms: report.certificate_expires_unix_ms, ..Default::default() }];
+    let all = if report.needed_certificates.is_empty() { &only[..] } else { &report.needed_certificates };
     all.iter().filter_map(|certificate| expiry(node, certificate, now_ms)).collect()
 }
 
 /// Returns the finding for a peer that is disconnected because of a TLS failure.
 pub(super) fn tls_fails(code: &str, node: &str, other: &str) -> v1::Reason {
     finding(code, format!("{other} is not connected: its TLS connection with {node} is failing"))
-        .says(
+        .with_summary(
             format!("TLS is failing between {node} and {other}"),
             "One node rejects the other's certificate, or requires TLS while the other does not use it.",
         )
-        .run("Check the cause on both nodes:", "maree-db-cli node status")
-        .see(TLS)
+        .with_command("Check the cause on both nodes:", "maree-db-cli node status")
+        .with_runbook(TLS)
 }
 
-fn of_member(node: &str, told: &v1::Security, now_ms: u64) -> impl Iterator<Item = v1::Reason> {
-    let problem = |code, headline: String, why: &str| {
-        let why = bounded(why);
-        (!why.is_empty()).then(|| finding(code, format!("{headline}: {why}")).on(node).says(headline, sentence(&why)))
+fn member_findings(node: &str, report: &v1::Security, now_ms: u64) -> impl Iterator<Item = v1::Reason> {
+    let problem = |code, headline: String, reason: &str| {
+        let reason = sanitize(reason);
+        (!reason.is_empty()).then(|| finding(code, format!("{headline}: {reason}")).with_node(node).with_summary(headline, sentence(&reason)))
     };
     [
-        problem("CERTIFICATE_NOT_TAKEN", format!("{node} is still using its old certificate"), &told.certificate_problem)
-            .map(|it| it.see(TLS)),
+        problem("CERTIFICATE_NOT_TAKEN", format!("{node} is still using its old certificate"), &report.certificate_problem)
+            .map(|it| it.with_runbook(TLS)),
         problem(
             "TLS_FAILS",
             format!("TLS from {node} to another node is failing"),
-            told.tls_problems.first().map_or("", String::as_str),
+            report.tls_problems.first().map_or("", String::as_str),
         )
-        .map(|it| it.see(TLS)),
-        problem("AUDIT_FAILS", format!("{node} cannot write its audit log"), &told.audit_problem)
-            .map(|it| it.see("docs/audit.md")),
+        .map(|it| it.with_runbook(TLS)),
+        problem("AUDIT_FAILS", format!("{node} cannot write its audit log"), &report.audit_problem)
+            .map(|it| it.with_runbook("docs/audit.md")),
     ]
     .into_iter()
     .flatten()
-    .chain(expiries(node, told, now_ms))
+    .chain(expiries(node, report, now_ms))
 }
 
-pub(super) fn findings(scene: &Scene<'_>, view: &ClusterView) -> Vec<v1::Reason> {
-    let told = |name| scene.told_lately(name)?.status.as_ref()?.security.as_ref();
+pub(super) fn findings(input: &DiagnosticInput<'_>, view: &ClusterView) -> Vec<v1::Reason> {
+    let report = |name| input.recent_stats(name)?.status.as_ref()?.security.as_ref();
     let online = view.members.iter().filter(|member| member.online);
-    let all: Vec<_> = online.filter_map(|member| Some((member.name.as_str(), told(&member.name)?))).collect();
-    let mut found: Vec<_> = all.iter().flat_map(|(node, told)| of_member(node, told, scene.now_ms)).collect();
-    let has_users = |told: &v1::Security| matches!(told.auth_mode.as_str(), "on" | "closed");
-    for (node, _) in all.iter().filter(|(_, told)| all.len() > 1 && has_users(told) && told.tls_mode != "required") {
-        let what = format!("the cluster has users, but {node} does not require TLS: set tls.mode = \"required\" on that node");
-        let means = "It rejects requests without TLS regardless. Set tls.mode = \"required\" on that node and restart it.";
-        let notice = finding("TLS_NOT_REQUIRED", what).level(level::INFO).on(node);
-        found.push(notice.says(format!("{node} does not require TLS"), means).see("docs/users.md"));
+    let all: Vec<_> = online.filter_map(|member| Some((member.name.as_str(), report(&member.name)?))).collect();
+    let mut found: Vec<_> = all.iter().flat_map(|(node, report)| member_findings(node, report, input.now_ms)).collect();
+    let has_users = |report: &v1::Security| matches!(report.auth_mode.as_str(), "on" | "closed");
+    for (node, _) in all.iter().filter(|(_, report)| all.len() > 1 && has_users(report) && report.tls_mode != "required") {
+        let message = format!("the cluster has users, but {node} does not require TLS: set tls.mode = \"required\" on that node");
+        let explanation = "It rejects requests without TLS regardless. Set tls.mode = \"required\" on that node and restart it.";
+        let notice = finding("TLS_NOT_REQUIRED", message).level(level::INFO).with_node(node);
+        found.push(notice.with_summary(format!("{node} does not require TLS"), explanation).with_runbook("docs/users.md"));
     }
-    let is_closed = |(_, told): &&(&str, &v1::Security)| told.auth_mode == "closed";
+    let is_closed = |(_, report): &&(&str, &v1::Security)| report.auth_mode == "closed";
     if let Some((open, _)) =
-        all.iter().find(|it| !is_closed(it)).filter(|_| scene.is_bft && all.iter().any(|it| is_closed(&it)))
+        all.iter().find(|it| !is_closed(it)).filter(|_| input.is_bft && all.iter().any(|it| is_closed(&it)))
     {
-        let what = format!("{open} accepts requests without credentials, unlike other nodes");
-        let means = "In BFT mode, each node has its own users, but all nodes serve the same data.";
+        let message = format!("{open} accepts requests without credentials, unlike other nodes");
+        let explanation = "In BFT mode, each node has its own users, but all nodes serve the same data.";
         found.push(
-            finding("MEMBER_OPEN", &what)
-                .on(open)
-                .says(what, means)
-                .run(format!("On {open}:"), "maree-db-cli auth close")
-                .see("docs/users.md"),
+            finding("MEMBER_OPEN", &message)
+                .with_node(open)
+                .with_summary(message, explanation)
+                .with_command(format!("On {open}:"), "maree-db-cli auth close")
+                .with_runbook("docs/users.md"),
         );
     }
     found
@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_own_certificate_is_to_be_renewed_by_the_command_line() {
+    fn cert_renew_is_suggested_only_for_the_node_certificate() {
         for (kind, named, renews) in
             [("node", "the certificate of", true), ("ca", "a CA", false), ("public", "public_file", false)]
         {

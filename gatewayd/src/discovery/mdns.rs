@@ -1,6 +1,6 @@
 //! Announces this node and discovers others over multicast DNS.
 
-use super::{Discovery, Found};
+use super::{Discovery, DiscoveredNode};
 use crate::daemons::Calls;
 use crate::peer::Peers;
 use mareedb_config::Config;
@@ -18,17 +18,17 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 /// The service type that nodes announce and browse for.
 const SERVICE: &str = "_mareedb._tcp.local.";
 /// Delay before the first peer list is sent to consensusd. A restarted gatewayd needs time to rediscover its peers.
-const FIRST_LIST: Duration = Duration::from_secs(2);
+const FIRST_LIST_DELAY: Duration = Duration::from_secs(2);
 /// Query interval while this node has no cluster. Queries are repeated because a network partition may have healed.
-const ASK_AGAIN: Duration = Duration::from_secs(15);
+const QUERY_INTERVAL_FORMING: Duration = Duration::from_secs(15);
 /// Query interval once this node belongs to a cluster.
-const ASK_SELDOM: Duration = Duration::from_secs(60);
+const QUERY_INTERVAL_FORMED: Duration = Duration::from_secs(60);
 /// TTL of an announcement in seconds. It limits how long a vanished node stays listed.
-const LASTS_S: u32 = 120;
+const TTL_S: u32 = 120;
 /// Delay before retrying after a failure, such as an interface being down.
-const RETRY: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// Timeout for sending the goodbye announcement at shutdown.
-const GOODBYE: Duration = Duration::from_millis(300);
+const GOODBYE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Maximum displayed length of a node name.
 const NAME_MAX: usize = 63;
 
@@ -48,9 +48,9 @@ pub(crate) async fn search(context: Arc<SearchContext>, mut stop: watch::Receive
     let mut last_problem = String::new();
     loop {
         let problem = match own_interface(&context).await {
-            Some(interface) => match Search::begin(context.clone(), cluster.clone(), interface) {
+            Some(interface) => match Search::start(context.clone(), cluster.clone(), interface) {
                 Ok(mut search) => match search.run(&mut stop).await {
-                    Ok(()) => return search.end().await,
+                    Ok(()) => return search.shut_down().await,
                     Err(error) => error.to_string(),
                 },
                 Err(error) => error.to_string(),
@@ -63,7 +63,7 @@ pub(crate) async fn search(context: Arc<SearchContext>, mut stop: watch::Receive
         }
         tokio::select! {
             _ = stop.wait_for(|stop| *stop) => return,
-            () = sleep(RETRY) => {}
+            () = sleep(RETRY_DELAY) => {}
         }
     }
 }
@@ -91,21 +91,21 @@ struct Search {
     cluster: String,
     interface: Interface,
     daemon: Daemon,
-    heard: Receiver<ServiceEvent>,
+    events: Receiver<ServiceEvent>,
     changes: Receiver<DaemonEvent>,
-    ask_at: Instant,
+    query_at: Instant,
 }
 
 impl Search {
-    fn begin(context: Arc<SearchContext>, cluster: String, interface: Interface) -> Result<Search, Error> {
+    fn start(context: Arc<SearchContext>, cluster: String, interface: Interface) -> Result<Search, Error> {
         let daemon = Daemon(ServiceDaemon::new()?);
         daemon.0.disable_interface(IfKind::All)?;
         daemon.0.enable_interface(interface.address)?;
         tracing::info!(cluster, %interface, "looking for other nodes");
         Ok(Search {
-            heard: daemon.0.browse(SERVICE)?,
+            events: daemon.0.browse(SERVICE)?,
             changes: daemon.0.monitor()?,
-            ask_at: Instant::now() + ASK_AGAIN,
+            query_at: Instant::now() + QUERY_INTERVAL_FORMING,
             context,
             cluster,
             interface,
@@ -118,14 +118,14 @@ impl Search {
         let context = self.context.clone();
         let mut identities = context.peers.identities();
         self.announce()?;
-        let first_list = Instant::now() + FIRST_LIST;
-        let (mut is_listed, mut is_news) = (false, true);
+        let first_list = Instant::now() + FIRST_LIST_DELAY;
+        let (mut is_listed, mut has_changed) = (false, true);
         loop {
             tokio::select! {
                 _ = stop.wait_for(|stop| *stop) => return Ok(()),
                 Ok(()) = identities.changed() => self.announce()?,
-                event = self.heard.recv_async() => {
-                    is_news |= self.take(event.map_err(|_| Error::DaemonShutdown)?);
+                event = self.events.recv_async() => {
+                    has_changed |= self.handle_event(event.map_err(|_| Error::DaemonShutdown)?);
                 }
                 change = self.changes.recv_async() => {
                     // Start over: the interface's announcements are lost, and it may return as a different interface.
@@ -135,10 +135,10 @@ impl Search {
                         return Err(Error::Msg(format!("{} is down", self.interface)));
                     }
                 }
-                () = sleep_until(self.ask_at) => is_news |= self.ask()?,
+                () = sleep_until(self.query_at) => has_changed |= self.query()?,
                 () = sleep_until(first_list), if !is_listed => is_listed = true,
             }
-            if is_listed && std::mem::take(&mut is_news) {
+            if is_listed && std::mem::take(&mut has_changed) {
                 let (addrs, elsewhere) = context.discovery.addrs();
                 context.calls.set_found(addrs, elsewhere);
             }
@@ -146,9 +146,9 @@ impl Search {
     }
 
     /// Sends a goodbye announcement so that peers drop this node immediately.
-    async fn end(self) {
-        if let Ok(ended) = self.daemon.0.shutdown() {
-            let _ = timeout(GOODBYE, ended.recv_async()).await;
+    async fn shut_down(self) {
+        if let Ok(stopped) = self.daemon.0.shutdown() {
+            let _ = timeout(GOODBYE_TIMEOUT, stopped.recv_async()).await;
         }
     }
 
@@ -171,34 +171,34 @@ impl Search {
     }
 
     /// Queries the network again. Returns true if a known node has disappeared.
-    fn ask(&mut self) -> Result<bool, Error> {
+    fn query(&mut self) -> Result<bool, Error> {
         let identity = self.context.peers.hello(None).map(|hello| hello.identity);
         let has_formed = identity.is_some_and(|me| me.cluster.is_some());
-        self.ask_at = Instant::now() + if has_formed { ASK_SELDOM } else { ASK_AGAIN };
-        let has_lost = self.context.discovery.forget_unheard();
+        self.query_at = Instant::now() + if has_formed { QUERY_INTERVAL_FORMED } else { QUERY_INTERVAL_FORMING };
+        let has_lost = self.context.discovery.remove_stale();
         // Browsing again reports every node that is still present.
-        self.heard = self.daemon.0.browse(SERVICE)?;
+        self.events = self.daemon.0.browse(SERVICE)?;
         Ok(has_lost)
     }
 
     /// Handles an mDNS event. Returns true if the known nodes or their state changed.
-    fn take(&self, event: ServiceEvent) -> bool {
+    fn handle_event(&self, event: ServiceEvent) -> bool {
         let discovery = &self.context.discovery;
         match event {
             ServiceEvent::ServiceResolved(service) => {
-                match found(&service, &self.cluster, &self.interface, self.own_addr()) {
+                match parse_announcement(&service, &self.cluster, &self.interface, self.own_addr()) {
                     Some(node) => {
-                        let shown = node.clone();
-                        let is_news = discovery.announced(&service.fullname, node);
-                        if is_news {
-                            tracing::info!(name = shown.name, addr = shown.addr, "found a node");
+                        let logged = node.clone();
+                        let has_changed = discovery.record_announcement(&service.fullname, node);
+                        if has_changed {
+                            tracing::info!(name = logged.name, addr = logged.addr, "found a node");
                         }
-                        is_news
+                        has_changed
                     }
-                    None => discovery.ended(&service.fullname),
+                    None => discovery.remove_announcement(&service.fullname),
                 }
             }
-            ServiceEvent::ServiceRemoved(_, fullname) => discovery.ended(&fullname),
+            ServiceEvent::ServiceRemoved(_, fullname) => discovery.remove_announcement(&fullname),
             _ => false,
         }
     }
@@ -211,18 +211,18 @@ fn announcement(me: &NodeIdentity, cluster: &str, own: SocketAddr) -> Result<Ser
     keys.extend(me.cluster.map(|id| ("id", id.to_string())));
     let host = format!("{instance}.local.");
     let mut info = ServiceInfo::new(SERVICE, &instance, &host, own.ip(), own.port(), &keys[..])?;
-    info.set_host_ttl(LASTS_S)?;
-    info.set_other_ttl(LASTS_S)?;
+    info.set_host_ttl(TTL_S)?;
+    info.set_other_ttl(TTL_S)?;
     Ok(info)
 }
 
 /// Parses an announcement. Returns `None` if it describes this node or one outside the local subnet.
-fn found(service: &ResolvedService, cluster: &str, interface: &Interface, own: SocketAddr) -> Option<Found> {
+fn parse_announcement(service: &ResolvedService, cluster: &str, interface: &Interface, own: SocketAddr) -> Option<DiscoveredNode> {
     let key = |key: &str| service.get_property_val_str(key);
     let addresses = service.addresses.iter();
     let addresses = addresses.map(|address| SocketAddr::new(address.to_ip_addr(), service.port));
-    let mut neighbours = addresses.filter(|addr| interface.is_neighbour(addr.ip()) && *addr != own);
-    Some(Found {
+    let mut neighbours = addresses.filter(|addr| interface.subnet_contains(addr.ip()) && *addr != own);
+    Some(DiscoveredNode {
         addr: neighbours.next()?.to_string(),
         name: key("name").unwrap_or_default().chars().take(NAME_MAX).collect(),
         cluster: key("id").and_then(RandomId::parse),
@@ -235,9 +235,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_announcement_is_read_as_it_was_made() {
+    fn announcement_round_trips() {
         let own: SocketAddr = "10.0.0.1:7001".parse().unwrap();
-        let there: SocketAddr = "10.0.0.2:7001".parse().unwrap();
+        let peer: SocketAddr = "10.0.0.2:7001".parse().unwrap();
         let interface = |netmask: &str| Interface {
             name: "eth0".into(),
             address: own.ip(),
@@ -250,22 +250,22 @@ mod tests {
             id: None,
             incarnation: RandomId(2),
             cluster: None,
-            addr: there.to_string(),
+            addr: peer.to_string(),
             rest_addr: String::new(),
             version: String::new(),
         };
         let read = |me: &NodeIdentity, cluster: &str, interface: &Interface, own| {
-            let service = announcement(me, "shop", there).unwrap();
-            found(&service.as_resolved_service(), cluster, interface, own)
+            let service = announcement(me, "shop", peer).unwrap();
+            parse_announcement(&service.as_resolved_service(), cluster, interface, own)
         };
-        let expected = Found { name: "node2".into(), addr: there.to_string(), cluster: None, is_ours: true };
+        let expected = DiscoveredNode { name: "node2".into(), addr: peer.to_string(), cluster: None, is_ours: true };
         assert_eq!(read(&me, "shop", &eth0, own), Some(expected.clone()));
         me.cluster = Some(RandomId(7));
-        let formed = Found { cluster: me.cluster, ..expected };
+        let formed = DiscoveredNode { cluster: me.cluster, ..expected };
         assert_eq!(read(&me, "shop", &eth0, own), Some(formed));
         let elsewhere = read(&me, "mareedb", &eth0, own);
         assert!(elsewhere.is_some_and(|node| !node.is_ours));
-        assert_eq!(read(&me, "shop", &eth0, there), None, "itself");
+        assert_eq!(read(&me, "shop", &eth0, peer), None, "itself");
         let narrow = interface("255.255.255.255");
         assert_eq!(read(&me, "shop", &narrow, own), None, "not on this network");
     }

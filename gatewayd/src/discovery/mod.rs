@@ -21,16 +21,16 @@ use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 /// Time without finding a peer after which the status lists possible causes.
-const NOBODY_AFTER: Duration = Duration::from_secs(10);
+const NO_PEERS_DELAY: Duration = Duration::from_secs(10);
 /// Time allowed for finding the network interface at startup.
-const STARTS: Duration = Duration::from_secs(1);
+const STARTUP_GRACE: Duration = Duration::from_secs(1);
 /// Maximum number of discovered nodes, counted separately for this cluster name and for all others. Any host on the
 /// network can send announcements.
-const FOUND_MAX: usize = 64;
+const DISCOVERED_MAX: usize = 64;
 
 /// A node that has announced itself.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Found {
+pub struct DiscoveredNode {
     /// The node's `cluster.node_id` or host name.
     pub name: String,
     /// The node's peer address, as `ip:port`.
@@ -42,8 +42,8 @@ pub struct Found {
 }
 
 /// A discovered node, and whether it has announced itself since the last query.
-struct Heard {
-    node: Found,
+struct Entry {
+    node: DiscoveredNode,
     is_fresh: bool,
 }
 
@@ -53,9 +53,9 @@ pub struct Discovery {
     cluster: Option<String>,
     /// The interface through which peers reach this node, if it has been found.
     interface: Mutex<Option<Interface>>,
-    began: Instant,
+    started: Instant,
     /// Discovered nodes, keyed by the name of their announcement.
-    nodes: Mutex<BTreeMap<String, Heard>>,
+    nodes: Mutex<BTreeMap<String, Entry>>,
 }
 
 fn list(items: impl Iterator<Item = impl ToString>) -> String {
@@ -70,7 +70,7 @@ impl Discovery {
         Discovery {
             cluster: (cluster.enabled && cluster.auto_discover).then(|| cluster.name.clone()),
             interface: Mutex::default(),
-            began: Instant::now(),
+            started: Instant::now(),
             nodes: Mutex::default(),
         }
     }
@@ -84,35 +84,35 @@ impl Discovery {
     }
 
     /// Records an announcement. Returns true if it added or changed a node.
-    fn announced(&self, key: &str, node: Found) -> bool {
+    fn record_announcement(&self, key: &str, node: DiscoveredNode) -> bool {
         let mut nodes = self.nodes.lock();
-        let alike = nodes.values();
-        let alike = alike.filter(|heard| heard.node.is_ours == node.is_ours);
-        if alike.count() >= FOUND_MAX && !nodes.contains_key(key) {
+        let same_kind = nodes.values();
+        let same_kind = same_kind.filter(|entry| entry.node.is_ours == node.is_ours);
+        if same_kind.count() >= DISCOVERED_MAX && !nodes.contains_key(key) {
             return false;
         }
-        let heard = Heard { node: node.clone(), is_fresh: true };
-        let before = nodes.insert(key.to_owned(), heard);
+        let entry = Entry { node: node.clone(), is_fresh: true };
+        let before = nodes.insert(key.to_owned(), entry);
         before.is_none_or(|before| before.node != node)
     }
 
     /// Removes the nodes that have not announced themselves since the last call. Returns true if there were any.
-    fn forget_unheard(&self) -> bool {
+    fn remove_stale(&self) -> bool {
         let mut nodes = self.nodes.lock();
         let before = nodes.len();
-        nodes.retain(|_, heard| std::mem::take(&mut heard.is_fresh));
+        nodes.retain(|_, entry| std::mem::take(&mut entry.is_fresh));
         nodes.len() < before
     }
 
     /// Removes an announcement. Returns true if it was known.
-    fn ended(&self, key: &str) -> bool {
+    fn remove_announcement(&self, key: &str) -> bool {
         self.nodes.lock().remove(key).is_some()
     }
 
     /// Returns the addresses of the nodes with this cluster name, and those of all other nodes.
     fn addrs(&self) -> (Vec<String>, Vec<String>) {
         let nodes = self.nodes.lock();
-        let nodes = nodes.values().map(|heard| &heard.node);
+        let nodes = nodes.values().map(|entry| &entry.node);
         let (ours, others): (BTreeSet<_>, BTreeSet<_>) =
             nodes.map(|node| (node.is_ours, &node.addr)).partition(|(is_ours, _)| *is_ours);
         let addrs = |found: BTreeSet<(bool, &String)>| {
@@ -131,60 +131,60 @@ impl Discovery {
         let Some(cluster) = &self.cluster else {
             return (None, Vec::new());
         };
-        let is_late = self.began.elapsed() >= NOBODY_AFTER;
-        let is_alone = is_alone && is_late && !self.nodes.lock().values().any(|heard| heard.node.is_ours);
-        let waits = view.forming.is_some() && view.refused.is_none();
-        let nobody = (is_alone && waits).then(|| {
+        let is_late = self.started.elapsed() >= NO_PEERS_DELAY;
+        let is_alone = is_alone && is_late && !self.nodes.lock().values().any(|entry| entry.node.is_ours);
+        let is_forming = view.forming.is_some() && view.blocked.is_none();
+        let no_peers = (is_alone && is_forming).then(|| {
             let own = self.interface.lock().clone();
             let all = interfaces().into_iter();
             let others = all.filter(|one| one.has_multicast && own.as_ref().is_none_or(|own| own.name != one.name));
             let others: Vec<Interface> = others.collect();
-            let what = nobody_found(cluster, own.as_ref(), &others);
-            finding("NOBODY_FOUND", &what)
-                .says("No other nodes were found on this network", sentence(&what))
-                .see("docs/discovery.md")
+            let message = no_peers_message(cluster, own.as_ref(), &others);
+            finding("NOBODY_FOUND", &message)
+                .with_summary("No other nodes were found on this network", sentence(&message))
+                .with_runbook("docs/discovery.md")
         });
-        let rivals = view.me.cluster.map(|mine| self.other_clusters(cluster, mine));
+        let duplicates = view.me.cluster.map(|mine| self.other_clusters(cluster, mine));
         let is_gone = view.me.cluster.is_some() && self.interface.lock().is_none();
-        let gone = (is_gone && self.began.elapsed() >= STARTS).then(|| {
-            let what = format!(
+        let gone = (is_gone && self.started.elapsed() >= STARTUP_GRACE).then(|| {
+            let message = format!(
                 "member {} was started with the address {}, which this host no longer has: restart it (systemctl restart mareedb)",
                 view.me.name, view.me.addr
             );
-            finding("ADDRESS_GONE", &what)
-                .on(&view.me.name)
-                .says("The address of this host has changed", sentence(&what))
-                .run("Restart this node:", "systemctl restart mareedb")
+            finding("ADDRESS_GONE", &message)
+                .with_node(&view.me.name)
+                .with_summary("The address of this host has changed", sentence(&message))
+                .with_command("Restart this node:", "systemctl restart mareedb")
         });
-        (nobody.or(gone), rivals.unwrap_or_default())
+        (no_peers.or(gone), duplicates.unwrap_or_default())
     }
 
     /// Returns a finding for each other cluster with the same name. This happens if nodes start separately or the
     /// network is partitioned during bootstrap.
     fn other_clusters(&self, name: &str, mine: RandomId) -> Vec<v1::Reason> {
         let mut clusters: BTreeMap<RandomId, Vec<String>> = BTreeMap::new();
-        for Heard { node, .. } in self.nodes.lock().values() {
+        for Entry { node, .. } in self.nodes.lock().values() {
             if let Some(theirs) = node.cluster.filter(|id| node.is_ours && *id != mine) {
                 let nodes = clusters.entry(theirs).or_default();
                 nodes.push(format!("{} ({})", node.name, node.addr));
             }
         }
-        let two = clusters.into_iter().map(|(other, nodes)| {
-            let what = format!(
+        let findings = clusters.into_iter().map(|(other, nodes)| {
+            let message = format!(
                 "cluster {other} on this network is also named {name}: {}. To keep both clusters, give one a different cluster.name. To combine them, stop the nodes whose data you do not need, empty their data directories, start them, and add each to this cluster (cluster add-node)",
                 nodes.join(", ")
             );
-            finding("TWO_CLUSTERS", &what)
-                .says("Two clusters on this network have the same name", sentence(&what))
-                .see("docs/discovery.md")
+            finding("TWO_CLUSTERS", &message)
+                .with_summary("Two clusters on this network have the same name", sentence(&message))
+                .with_runbook("docs/discovery.md")
         });
-        two.collect()
+        findings.collect()
     }
 }
 
 /// Explains why discovery may have found no peers, and how to fix it.
-fn nobody_found(cluster: &str, own: Option<&Interface>, others: &[Interface]) -> String {
-    let why = match own {
+fn no_peers_message(cluster: &str, own: Option<&Interface>, others: &[Interface]) -> String {
+    let reason = match own {
         None => "peers cannot be discovered because no interface on this host has this node's address (server.advertise_addr)"
             .to_owned(),
         Some(own) if !own.has_multicast => {
@@ -202,7 +202,7 @@ fn nobody_found(cluster: &str, own: Option<&Interface>, others: &[Interface]) ->
         ),
     };
     format!(
-        "{why}.{elsewhere} Otherwise list the nodes in cluster.peers, as in peers = [\"192.168.1.11:7001\", \"192.168.1.12:7001\"]"
+        "{reason}.{elsewhere} Otherwise list the nodes in cluster.peers, as in peers = [\"192.168.1.11:7001\", \"192.168.1.12:7001\"]"
     )
 }
 
@@ -217,14 +217,14 @@ mod tests {
         let discovery = Discovery::new(&config);
         assert!(discovery.find_interface(&["127.0.0.1".parse().unwrap()]).is_some());
         for (at, (name, cluster)) in nodes.iter().enumerate() {
-            let node = Found {
+            let node = DiscoveredNode {
                 name: (*name).into(),
                 addr: format!("10.0.0.{at}:7001"),
                 cluster: cluster.map(RandomId),
                 is_ours: true,
             };
-            assert!(discovery.announced(name, node.clone()));
-            assert!(!discovery.announced(name, node), "a repeated announcement should not count as a change");
+            assert!(discovery.record_announcement(name, node.clone()));
+            assert!(!discovery.record_announcement(name, node), "a repeated announcement should not count as a change");
         }
         discovery
     }
@@ -240,25 +240,25 @@ mod tests {
         assert_eq!(notices[0].code, "TWO_CLUSTERS");
         let message = &notices[0].message;
         assert!(message.contains("node8 (10.0.0.1:7001), node9 (10.0.0.2:7001)"), "{message}");
-        assert!(discovery.ended("node8") && !discovery.ended("node8"));
+        assert!(discovery.remove_announcement("node8") && !discovery.remove_announcement("node8"));
         // Only node1 responds to the next query.
-        assert!(!discovery.forget_unheard());
+        assert!(!discovery.remove_stale());
         let node =
-            Found { name: "node1".into(), addr: "10.0.0.0:7001".into(), cluster: Some(RandomId(7)), is_ours: true };
-        assert!(!discovery.announced("node1", node));
-        assert!(discovery.forget_unheard());
+            DiscoveredNode { name: "node1".into(), addr: "10.0.0.0:7001".into(), cluster: Some(RandomId(7)), is_ours: true };
+        assert!(!discovery.record_announcement("node1", node));
+        assert!(discovery.remove_stale());
         assert_eq!(discovery.report(&view, false).1, []);
         assert_eq!(discovery.addrs().0, ["10.0.0.0:7001"]);
     }
 
     #[test]
-    fn a_node_that_finds_nobody_says_where_it_has_looked() {
+    fn node_without_peers_reports_the_searched_interface() {
         let mut view = crate::router::tests::view(1, 1);
         let mut alone = discovery(&[]);
         let report = |alone: &Discovery, view: &ClusterView| alone.report(view, true).0;
         view.forming = Some(Forming { message: String::new(), awaited: Vec::new() });
         assert_eq!(report(&alone, &view), None, "discovery has only just started");
-        alone.began = Instant::now().checked_sub(NOBODY_AFTER).expect("the host's uptime should exceed the delay");
+        alone.started = Instant::now().checked_sub(NO_PEERS_DELAY).expect("the host's uptime should exceed the delay");
         let reason = report(&alone, &view).expect("the lack of peers should be reported");
         assert_eq!(reason.code, "NOBODY_FOUND");
         assert!(reason.message.contains("lo (127.0.0.1), which does not support multicast"), "{reason:?}");
@@ -268,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_way_out_names_other_interfaces() {
+    fn remedy_names_other_interfaces() {
         let interface = |name: &str, address: &str| Interface {
             name: name.into(),
             address: address.parse().unwrap(),
@@ -276,23 +276,23 @@ mod tests {
             has_multicast: true,
         };
         let (eth0, eth1) = (interface("eth0", "10.0.0.1"), interface("eth1", "192.168.1.5"));
-        let one = nobody_found("shop", Some(&eth0), &[]);
+        let one = no_peers_message("shop", Some(&eth0), &[]);
         assert!(one.starts_with("no other node of a cluster named shop responded on eth0 (10.0.0.1)"));
         assert!(!one.contains("advertise_addr"));
-        let two = nobody_found("shop", Some(&eth0), &[eth1]);
+        let two = no_peers_message("shop", Some(&eth0), &[eth1]);
         assert!(two.contains("on the network of eth1 (192.168.1.5), set server.advertise_addr"));
-        assert!(nobody_found("shop", None, &[]).contains("no interface on this host"));
+        assert!(no_peers_message("shop", None, &[]).contains("no interface on this host"));
     }
 
     #[test]
-    fn whoever_announces_nodes_does_not_fill_the_memory() {
+    fn number_of_discovered_nodes_is_bounded() {
         let discovery = discovery(&[]);
-        for number in 0..4 * FOUND_MAX {
+        for number in 0..4 * DISCOVERED_MAX {
             let node =
-                Found { name: "x".into(), addr: format!("10.0.0.1:{number}"), cluster: None, is_ours: number % 2 == 0 };
-            discovery.announced(&number.to_string(), node);
+                DiscoveredNode { name: "x".into(), addr: format!("10.0.0.1:{number}"), cluster: None, is_ours: number % 2 == 0 };
+            discovery.record_announcement(&number.to_string(), node);
         }
         let (ours, others) = discovery.addrs();
-        assert_eq!((ours.len(), others.len()), (FOUND_MAX, FOUND_MAX));
+        assert_eq!((ours.len(), others.len()), (DISCOVERED_MAX, DISCOVERED_MAX));
     }
 }

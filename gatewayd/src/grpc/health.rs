@@ -32,7 +32,7 @@ fn status(router: &Router) -> ServingStatus {
     }
 }
 
-fn answer(status: ServingStatus) -> HealthCheckResponse {
+fn response(status: ServingStatus) -> HealthCheckResponse {
     HealthCheckResponse { status: status.into() }
 }
 
@@ -42,7 +42,7 @@ impl Health for Service {
         if !is_known(&request.get_ref().service) {
             return Err(Status::not_found("unknown service"));
         }
-        Ok(Response::new(answer(status(&self.router))))
+        Ok(Response::new(response(status(&self.router))))
     }
 
     type WatchStream = BoxStream<'static, Result<HealthCheckResponse, Status>>;
@@ -60,7 +60,7 @@ impl Health for Service {
                 shutdown.mark_unchanged();
                 let now = if known { status(&router) } else { ServingStatus::ServiceUnknown };
                 if before != Some(now) {
-                    return Some((Ok(answer(now)), (router, view, shutdown, Some(now))));
+                    return Some((Ok(response(now)), (router, view, shutdown, Some(now))));
                 }
                 if router.shutdown.is_stopping() {
                     return None;
@@ -85,7 +85,7 @@ mod tests {
     use mareedb_config::Config;
 
     #[tokio::test]
-    async fn a_watch_gets_the_status_at_once_and_at_each_change() {
+    async fn watch_streams_the_initial_status_and_every_change() {
         let mut node = TestNode::new(Config::default());
         let service = Service { router: node.router.clone() };
         let watch = async |name: &str| {
@@ -93,21 +93,21 @@ mod tests {
             let stream = service.watch(Request::new(request)).await;
             stream.unwrap().into_inner()
         };
-        let (mut all, mut strange) = (watch("").await, watch("no.such.Service").await);
+        let (mut all, mut unknown) = (watch("").await, watch("no.such.Service").await);
         let next_status =
             async |stream: &mut <Service as Health>::WatchStream| stream.next().await.unwrap().unwrap().status();
-        assert_eq!(next_status(&mut strange).await, ServingStatus::ServiceUnknown);
+        assert_eq!(next_status(&mut unknown).await, ServingStatus::ServiceUnknown);
         assert_eq!(next_status(&mut all).await, ServingStatus::NotServing);
         assert!(all.next().now_or_never().is_none(), "nothing has changed");
         node.set_leaders(1, 1);
         assert_eq!(next_status(&mut all).await, ServingStatus::Serving);
-        node.router.shutdown.begin_drain();
+        node.router.shutdown.start_drain();
         assert_eq!(next_status(&mut all).await, ServingStatus::NotServing);
-        assert!(strange.next().now_or_never().is_none());
+        assert!(unknown.next().now_or_never().is_none());
         node.router.shutdown.stop();
         assert!(all.next().await.is_none(), "the stream closes when the node stops");
         let request = HealthCheckRequest { service: "no.such.Service".to_owned() };
-        let refused = service.check(Request::new(request)).await.unwrap_err();
-        assert_eq!(refused.code(), tonic::Code::NotFound);
+        let rejected = service.check(Request::new(request)).await.unwrap_err();
+        assert_eq!(rejected.code(), tonic::Code::NotFound);
     }
 }

@@ -11,10 +11,10 @@ mod partitions;
 mod trust;
 mod watch;
 
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::console::Console;
-use crate::daemons::Boards;
-use crate::limits::decoding::{self, Counted};
+use crate::daemons::StatusPages;
+use crate::limits::decoding::{self, LimitedCodec};
 use crate::limits::responses;
 use crate::router::Router;
 use crate::service::Services;
@@ -44,28 +44,28 @@ pub const PATHS: &str = "/mareedb.v1.";
 /// The read-only methods of the `Cluster` service.
 const READS: [&str; 6] = ["Bft", "Status", "Overview", "History", "Elections", "Jobs"];
 /// The mutating methods of the `Trust` service.
-const ORDERS: [&str; 3] = ["Seal", "Rebuild", "Release"];
+const MUTATIONS: [&str; 3] = ["Seal", "Rebuild", "Release"];
 
 /// Returns whether the method at `path` modifies the cluster.
 pub(crate) fn changes_cluster(path: &str) -> bool {
     let call = path.strip_prefix("/mareedb.v1.Cluster/");
-    let order = path.strip_prefix("/mareedb.v1.Trust/");
+    let trust_call = path.strip_prefix("/mareedb.v1.Trust/");
     call.is_some_and(|call| !READS.contains(&call))
-        || order.is_some_and(|call| ORDERS.contains(&call))
+        || trust_call.is_some_and(|call| MUTATIONS.contains(&call))
         || path.strip_prefix("/mareedb.v1.Partitioning/").is_some_and(|call| call != "List")
 }
 
 /// The time reserved from a client's deadline for sending the response, capped at a tenth of the deadline.
-const ANSWER_MS_MAX: u64 = 100;
+const RESPONSE_MARGIN_MS_MAX: u64 = 100;
 
-type Answer<T> = Result<Response<T>, Status>;
+type GrpcResult<T> = Result<Response<T>, Status>;
 
 /// Implements all services.
 #[derive(Clone)]
 struct Handlers {
     router: Arc<Router>,
     services: Arc<Services>,
-    boards: Arc<Boards>,
+    status_pages: Arc<StatusPages>,
     console: Arc<Console>,
 }
 
@@ -73,13 +73,13 @@ struct Handlers {
 pub(crate) fn routes(
     router: &Arc<Router>,
     services: &Arc<Services>,
-    boards: &Arc<Boards>,
+    status_pages: &Arc<StatusPages>,
     console: &Arc<Console>,
 ) -> Routes {
     let handlers = Handlers {
         router: router.clone(),
         services: services.clone(),
-        boards: boards.clone(),
+        status_pages: status_pages.clone(),
         console: console.clone(),
     };
     let limit = router.body_bytes_max();
@@ -112,7 +112,7 @@ pub(crate) fn routes(
 
 /// Serves `Kv.Txn` with a codec that counts the operations before decoding them.
 async fn txn(handlers: Handlers, request: axum::extract::Request) -> http::Response<tonic::body::Body> {
-    let grpc = tonic::server::Grpc::new(Counted::new(decoding::OF_REQUEST));
+    let grpc = tonic::server::Grpc::new(LimitedCodec::new(decoding::REQUEST_LIMIT));
     let mut grpc = grpc.max_decoding_message_size(handlers.router.body_bytes_max());
     grpc.unary(tower::service_fn(|request| mareedb_api::v1::kv_server::Kv::txn(&handlers, request)), request).await
 }
@@ -124,7 +124,7 @@ fn reflection() -> tonic_reflection::server::Builder<'static> {
 }
 
 /// Returns the caller that the middleware attached to the request.
-fn who_of<T>(request: &Request<T>) -> Who {
+fn caller_of<T>(request: &Request<T>) -> Caller {
     request.extensions().get().cloned().expect("the middleware sets the caller")
 }
 
@@ -141,8 +141,8 @@ fn with_timeout<T>(router: &Router, request: Request<T>, timeout_ms: fn(&mut T) 
 /// before the client gives up.
 pub(crate) fn fill_timeout(router: &Router, given: Option<u64>, timeout_ms: &mut u64) {
     if let Some(ms) = given.filter(|_| *timeout_ms == 0) {
-        let answer_ms = (ms / 10).min(ANSWER_MS_MAX);
-        *timeout_ms = (ms - answer_ms).clamp(1, router.config.limits.timeout_ms_max);
+        let margin_ms = (ms / 10).min(RESPONSE_MARGIN_MS_MAX);
+        *timeout_ms = (ms - margin_ms).clamp(1, router.config.limits.timeout_ms_max);
     }
 }
 
@@ -163,24 +163,24 @@ pub(crate) fn parse_timeout_ms(text: &str) -> Option<u64> {
 
 impl Handlers {
     /// Returns the caller and the request message, whose timeout defaults to the client's deadline.
-    fn open<T>(&self, request: Request<T>, timeout_ms: fn(&mut T) -> &mut u64) -> (Who, T) {
-        (who_of(&request), with_timeout(&self.router, request, timeout_ms))
+    fn unpack<T>(&self, request: Request<T>, timeout_ms: fn(&mut T) -> &mut u64) -> (Caller, T) {
+        (caller_of(&request), with_timeout(&self.router, request, timeout_ms))
     }
 
     fn measure<T>(
         &self,
-        what: &'static str,
-        answer: impl Future<Output = Result<T, ApiError>>,
-    ) -> impl Future<Output = Answer<T>> {
+        operation: &'static str,
+        response: impl Future<Output = Result<T, ApiError>>,
+    ) -> impl Future<Output = GrpcResult<T>> {
         let code = |error: &ApiError| error.code.as_str();
-        let answer = self.router.metrics.measure(what, answer, code);
-        answer.map_ok(Response::new).map_err(Status::from)
+        let response = self.router.metrics.measure(operation, response, code);
+        response.map_ok(Response::new).map_err(Status::from)
     }
 }
 
 /// The part of a range that is still to be sent.
 #[derive(Debug)]
-struct RangeLeft {
+struct RemainingRange {
     request: v1::RangeRequest,
     /// The maximum number of items still to be sent.
     left: u64,
@@ -188,39 +188,39 @@ struct RangeLeft {
     last_page_bytes: Option<usize>,
 }
 
-impl RangeLeft {
+impl RemainingRange {
     /// Starts with the entire requested range.
-    fn of(request: v1::RangeRequest) -> RangeLeft {
+    fn of(request: v1::RangeRequest) -> RemainingRange {
         let left = match request.limit {
             0 => u64::MAX,
             limit => limit,
         };
-        RangeLeft { request, left, last_page_bytes: None }
+        RemainingRange { request, left, last_page_bytes: None }
     }
 
     /// Reads one page and returns it with the remaining range.
-    async fn next_page(self, kv: &KvService, who: &Who) -> Result<(v1::RangeResponse, Option<RangeLeft>), ApiError> {
-        let RangeLeft { mut request, left, last_page_bytes } = self;
+    async fn next_page(self, kv: &KvService, caller: &Caller) -> Result<(v1::RangeResponse, Option<RemainingRange>), ApiError> {
+        let RemainingRange { mut request, left, last_page_bytes } = self;
         let deadline = kv.router.deadline(request.timeout_ms)?;
         // Once a stream has started, it waits for capacity instead of failing or reading a page that it cannot send.
         // The page acquires its own capacity after this reservation is released.
         let _capacity = match last_page_bytes {
             None => None,
             Some(bytes) => {
-                let capacity = responses::wait_for_capacity(&kv.router.answer_bytes, bytes, deadline).await;
+                let capacity = responses::wait_for_capacity(&kv.router.response_bytes, bytes, deadline).await;
                 Some(capacity.ok_or_else(responses::no_capacity)?)
             }
         };
         let limit = kv.router.page_items(left);
-        let page = kv.page_by(who, &request, limit, deadline).await?;
+        let page = kv.page_with_deadline(caller, &request, limit, deadline).await?;
         let bytes: usize = page.items.iter().map(approximate_bytes).sum();
         let left = left.saturating_sub(page.items.len() as u64);
-        let range_left = page.next.filter(|_| left > 0).map(|next| {
+        let remaining = page.next.filter(|_| left > 0).map(|next| {
             crate::service::kv::continue_at(&mut request, page.revision, next);
-            RangeLeft { request, left, last_page_bytes: Some(bytes) }
+            RemainingRange { request, left, last_page_bytes: Some(bytes) }
         });
         let response = v1::RangeResponse { items: page.items, revision: page.revision, age_ms: page.age_ms };
-        Ok((response, range_left))
+        Ok((response, remaining))
     }
 }
 
@@ -243,7 +243,7 @@ pub(crate) fn error_without_details(router: &Router, headers: &HeaderMap) -> Opt
             ErrorCode::Unsupported,
             match status.message() {
                 "" => "unknown gRPC method",
-                why => why,
+                message => message,
             },
         )),
         Code::Internal => Some(ApiError::bad_request(status.message())),
@@ -253,37 +253,37 @@ pub(crate) fn error_without_details(router: &Router, headers: &HeaderMap) -> Opt
 
 #[tonic::async_trait]
 impl Kv for Handlers {
-    async fn put(&self, request: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
-        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("put", self.services.kv.put(&who, request)).await
+    async fn put(&self, request: Request<v1::PutRequest>) -> GrpcResult<v1::PutResponse> {
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        self.measure("put", self.services.kv.put(&caller, request)).await
     }
 
-    async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
-        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("get", self.services.kv.get(&who, request)).await
+    async fn get(&self, request: Request<v1::GetRequest>) -> GrpcResult<v1::GetResponse> {
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        self.measure("get", self.services.kv.get(&caller, request)).await
     }
 
-    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
-        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("delete", self.services.kv.delete(&who, request)).await
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> GrpcResult<v1::DeleteResponse> {
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        self.measure("delete", self.services.kv.delete(&caller, request)).await
     }
 
     type RangeStream = BoxStream<'static, Result<v1::RangeResponse, Status>>;
 
     /// Streams a range. Each page is read only when the client's window has space, so a stalled client holds neither a
     /// page nor a slot.
-    async fn range(&self, request: Request<v1::RangeRequest>) -> Answer<Self::RangeStream> {
-        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        let all = RangeLeft::of(request);
+    async fn range(&self, request: Request<v1::RangeRequest>) -> GrpcResult<Self::RangeStream> {
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        let all = RemainingRange::of(request);
         let handlers = self.clone();
-        let pages = stream::unfold(Some(all), move |range_left: Option<RangeLeft>| {
-            let (handlers, who) = (handlers.clone(), who.clone());
+        let pages = stream::unfold(Some(all), move |remaining: Option<RemainingRange>| {
+            let (handlers, caller) = (handlers.clone(), caller.clone());
             async move {
-                let page = range_left?.next_page(&handlers.services.kv, &who);
+                let page = remaining?.next_page(&handlers.services.kv, &caller);
                 Some(match handlers.measure("range", page).await {
                     Ok(page) => {
-                        let (page, range_left) = page.into_inner();
-                        (Ok(page), range_left)
+                        let (page, remaining) = page.into_inner();
+                        (Ok(page), remaining)
                     }
                     Err(status) => (Err(status), None),
                 })
@@ -292,52 +292,52 @@ impl Kv for Handlers {
         Ok(Response::new(pages.boxed()))
     }
 
-    async fn txn(&self, request: Request<v1::TxnRequest>) -> Answer<v1::TxnResponse> {
-        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("txn", self.services.kv.txn(&who, request)).await
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> GrpcResult<v1::TxnResponse> {
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        self.measure("txn", self.services.kv.txn(&caller, request)).await
     }
 
     type WatchStream = BoxStream<'static, Result<v1::WatchResponse, Status>>;
 
     /// This method is never reached, because `watch::serve` handles the route. That handler produces a message only
     /// when the client's window has space.
-    async fn watch(&self, _: Request<v1::WatchRequest>) -> Answer<Self::WatchStream> {
+    async fn watch(&self, _: Request<v1::WatchRequest>) -> GrpcResult<Self::WatchStream> {
         Err(Status::internal("Watch is served by a separate route"))
     }
 
-    async fn count(&self, request: Request<v1::RangeRequest>) -> Answer<v1::CountResponse> {
-        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("range", self.services.kv.count(&who, request)).await
+    async fn count(&self, request: Request<v1::RangeRequest>) -> GrpcResult<v1::CountResponse> {
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        self.measure("range", self.services.kv.count(&caller, request)).await
     }
 
-    async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> Answer<v1::DeleteRangeResponse> {
-        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("delete", self.services.kv.delete_range(&who, request)).await
+    async fn delete_range(&self, request: Request<v1::DeleteRangeRequest>) -> GrpcResult<v1::DeleteRangeResponse> {
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        self.measure("delete", self.services.kv.delete_range(&caller, request)).await
     }
 
-    async fn versions(&self, request: Request<v1::VersionsRequest>) -> Answer<v1::VersionsResponse> {
-        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("range", self.services.kv.versions(&who, request)).await
+    async fn versions(&self, request: Request<v1::VersionsRequest>) -> GrpcResult<v1::VersionsResponse> {
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        self.measure("range", self.services.kv.versions(&caller, request)).await
     }
 
-    async fn retention(&self, request: Request<v1::RetentionRequest>) -> Answer<v1::RetentionResponse> {
-        let (who, request) = self.open(request, |it| &mut it.timeout_ms);
-        self.measure("retention", self.services.kv.retention(&who, request)).await
+    async fn retention(&self, request: Request<v1::RetentionRequest>) -> GrpcResult<v1::RetentionResponse> {
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        self.measure("retention", self.services.kv.retention(&caller, request)).await
     }
 }
 
 #[tonic::async_trait]
 impl Node for Handlers {
-    async fn status(&self, _request: Request<v1::NodeStatusRequest>) -> Answer<v1::NodeStatusResponse> {
-        status::node(&self.router, &self.boards).map(Response::new).map_err(Status::from)
+    async fn status(&self, _request: Request<v1::NodeStatusRequest>) -> GrpcResult<v1::NodeStatusResponse> {
+        status::node(&self.router, &self.status_pages).map(Response::new).map_err(Status::from)
     }
 }
 
 #[tonic::async_trait]
 impl Vitals for Handlers {
-    async fn read(&self, request: Request<v1::VitalsRequest>) -> Answer<v1::VitalsResponse> {
-        let told = self.console.vitals().tell(request.get_ref());
-        Ok(Response::new(told))
+    async fn read(&self, request: Request<v1::VitalsRequest>) -> GrpcResult<v1::VitalsResponse> {
+        let stats = self.console.stats().respond(request.get_ref());
+        Ok(Response::new(stats))
     }
 }
 
@@ -382,27 +382,27 @@ mod tests {
         node.set_leaders(1, 1);
         let router = node.router.clone();
         let kv = KvService::new(router.clone());
-        let range_left = |timeout_ms, last_page_bytes| RangeLeft {
+        let remaining = |timeout_ms, last_page_bytes| RemainingRange {
             request: v1::RangeRequest { start: Bytes::from_static(b"k"), timeout_ms, ..v1::RangeRequest::default() },
             left: u64::MAX,
             last_page_bytes,
         };
-        let max = router.answer_bytes.max();
-        assert!(router.answer_bytes.take(max, max));
+        let max = router.response_bytes.max();
+        assert!(router.response_bytes.reserve(max, max));
         let last_page_bytes = Some(1 << 20);
-        let late = range_left(1, last_page_bytes).next_page(&kv, Who::itself()).await;
-        let code = late.err().map(|late| late.code);
+        let timed_out = remaining(1, last_page_bytes).next_page(&kv, Caller::internal()).await;
+        let code = timed_out.err().map(|timed_out| timed_out.code);
         assert_eq!(code, Some(ErrorCode::Overloaded));
-        let mut page = pin!(range_left(60_000, last_page_bytes).next_page(&kv, Who::itself()));
+        let mut page = pin!(remaining(60_000, last_page_bytes).next_page(&kv, Caller::internal()));
         assert!(poll!(page.as_mut()).is_pending());
         assert!(node.has_no_call(), "nothing is read until capacity is available");
-        router.answer_bytes.release(max);
-        let asked = node.next_call(page.as_mut()).await;
-        assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
+        router.response_bytes.release(max);
+        let request = node.next_call(page.as_mut()).await;
+        assert!(matches!(request, ToConsensus::ReadIndex { .. }), "{request:?}");
         // The first page does not wait, because the middleware has already checked the capacity.
-        assert!(router.answer_bytes.take(max - (2 << 20), max));
-        let mut first = pin!(range_left(60_000, None).next_page(&kv, Who::itself()));
-        let asked = node.next_call(first.as_mut()).await;
-        assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
+        assert!(router.response_bytes.reserve(max - (2 << 20), max));
+        let mut first = pin!(remaining(60_000, None).next_page(&kv, Caller::internal()));
+        let request = node.next_call(first.as_mut()).await;
+        assert!(matches!(request, ToConsensus::ReadIndex { .. }), "{request:?}");
     }
 }

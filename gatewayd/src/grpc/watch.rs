@@ -4,8 +4,8 @@
 //! 80 MiB, or 10 GiB after receiving a 1 MiB value.
 
 use super::Handlers;
-use crate::auth::Who;
-use crate::limits::decoding::{self, Counted};
+use crate::auth::Caller;
+use crate::limits::decoding::{self, LimitedCodec};
 use crate::service::watch::Watch;
 use axum::body::Body;
 use axum::extract::Request;
@@ -44,13 +44,13 @@ fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
 }
 
 async fn open(handlers: &Handlers, request: Request) -> Result<Watch, Status> {
-    let (router, decoder) = (&handlers.router, Counted::<(), v1::WatchRequest>::new(decoding::OF_REQUEST));
-    let who: Who = request.extensions().get().cloned().expect("the middleware sets the caller");
+    let (router, decoder) = (&handlers.router, LimitedCodec::<(), v1::WatchRequest>::new(decoding::REQUEST_LIMIT));
+    let caller: Caller = request.extensions().get().cloned().expect("the middleware sets the caller");
     let mut messages = Streaming::new_request(decoder, request.into_body(), None, Some(router.body_bytes_max()));
     let request = messages.message().await?.ok_or_else(|| ApiError::bad_request("the request has no message"))?;
     // Read the body to its end, because dropping it early resets the stream.
     messages.trailers().await?;
-    Ok(handlers.measure("watch", Watch::open(&handlers.services.watches, &who, request)).await?.into_inner())
+    Ok(handlers.measure("watch", Watch::open(&handlers.services.watches, &caller, request)).await?.into_inner())
 }
 
 pub(super) async fn serve(handlers: Handlers, request: Request) -> Response {

@@ -39,7 +39,7 @@ pub enum Kind {
 /// A node's slots for requests in flight.
 #[derive(Debug)]
 pub struct Admission {
-    taken: AtomicUsize,
+    in_use: AtomicUsize,
     limit: AtomicUsize,
     max: usize,
     /// The target latency. If it is `None`, the limit never falls.
@@ -49,7 +49,7 @@ pub struct Admission {
 
 #[derive(Debug)]
 struct Window {
-    began: Instant,
+    started: Instant,
     shortest: [Option<Duration>; 2],
     /// The minimum latencies under light load, carried over between windows.
     light_load: [Option<Duration>; 2],
@@ -67,7 +67,7 @@ struct Window {
 pub struct Slot<'a> {
     admission: &'a Admission,
     kind: Kind,
-    began: Instant,
+    started: Instant,
 }
 
 impl Admission {
@@ -76,12 +76,12 @@ impl Admission {
     pub fn new(max: usize, target: Duration) -> Admission {
         let now = Instant::now();
         Admission {
-            taken: AtomicUsize::new(0),
+            in_use: AtomicUsize::new(0),
             limit: AtomicUsize::new(max),
             max,
             target: (target > Duration::ZERO).then_some(target),
             window: Mutex::new(Window {
-                began: now,
+                started: now,
                 shortest: [None; 2],
                 light_load: [None; 2],
                 is_reached: false,
@@ -92,58 +92,58 @@ impl Admission {
     }
 
     /// Acquires a slot, or returns `None` if none is free.
-    pub fn take(&self, kind: Kind) -> Option<Slot<'_>> {
-        self.take_at(kind, Instant::now())
+    pub fn try_acquire(&self, kind: Kind) -> Option<Slot<'_>> {
+        self.try_acquire_at(kind, Instant::now())
     }
 
-    fn take_at(&self, kind: Kind, now: Instant) -> Option<Slot<'_>> {
+    fn try_acquire_at(&self, kind: Kind, now: Instant) -> Option<Slot<'_>> {
         let limit = self.limit_at(now);
-        let taken =
-            self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| (taken < limit).then_some(taken + 1));
-        if taken.is_err() {
-            self.on_refusal(now);
+        let in_use =
+            self.in_use.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |in_use| (in_use < limit).then_some(in_use + 1));
+        if in_use.is_err() {
+            self.on_rejection(now);
             return None;
         }
-        Some(Slot { admission: self, kind, began: now })
+        Some(Slot { admission: self, kind, started: now })
     }
 
     /// Returns whether all slots are in use, and records a rejection if they are.
     pub fn is_full(&self) -> bool {
         let now = Instant::now();
-        let full = self.taken.load(Ordering::Relaxed) >= self.limit_at(now);
+        let full = self.in_use.load(Ordering::Relaxed) >= self.limit_at(now);
         if full {
-            self.on_refusal(now);
+            self.on_rejection(now);
         }
         full
     }
 
     /// Releases a slot.
     fn release(&self, now: impl FnOnce() -> Instant) {
-        let taken = self.taken.fetch_sub(1, Ordering::Relaxed);
+        let in_use = self.in_use.fetch_sub(1, Ordering::Relaxed);
         // The limit cannot rise above its maximum, so there is no need to read the clock in that case.
-        if taken >= LIMIT_MIN && self.limit.load(Ordering::Relaxed) < self.max {
+        if in_use >= LIMIT_MIN && self.limit.load(Ordering::Relaxed) < self.max {
             self.window.lock().quiet_since = now();
         }
     }
 
     /// Resets the light-load latencies, which change when leadership moves.
-    pub fn forget_latencies(&self) {
+    pub fn reset_latencies(&self) {
         self.window.lock().light_load = [None; 2];
     }
 
     /// Records a rejection. If no requests complete, there is no evidence of a queue and the limit rises. Otherwise
     /// stuck requests could hold every slot and lock out requests that can be served.
-    fn on_refusal(&self, now: Instant) {
+    fn on_rejection(&self, now: Instant) {
         let mut window = self.window.lock();
         window.is_reached = true;
-        if now.saturating_duration_since(window.began) >= 2 * WINDOW {
+        if now.saturating_duration_since(window.started) >= 2 * WINDOW {
             self.end_window(&mut window, now);
         }
     }
 
     /// Returns the number of slots in use and the current limit.
-    pub fn places(&self) -> (usize, usize) {
-        (self.taken.load(Ordering::Relaxed), self.limit())
+    pub fn usage(&self) -> (usize, usize) {
+        (self.in_use.load(Ordering::Relaxed), self.limit())
     }
 
     /// Returns the current number of slots.
@@ -155,7 +155,7 @@ impl Admission {
     /// an idle node.
     fn limit_at(&self, now: Instant) -> usize {
         let limit = self.limit.load(Ordering::Relaxed);
-        if limit >= self.max || self.taken.load(Ordering::Relaxed) >= LIMIT_MIN {
+        if limit >= self.max || self.in_use.load(Ordering::Relaxed) >= LIMIT_MIN {
             return limit;
         }
         let mut window = self.window.lock();
@@ -168,19 +168,19 @@ impl Admission {
         limit
     }
 
-    fn on_served(&self, kind: Kind, took: Duration, now: Instant) {
+    fn on_served(&self, kind: Kind, latency: Duration, now: Instant) {
         if self.target.is_none() {
             return;
         }
-        let at = match kind {
+        let index = match kind {
             Kind::Write => 0,
             Kind::Get => 1,
             Kind::Other => return,
         };
         let mut window = self.window.lock();
-        let shortest = &mut window.shortest[at];
-        *shortest = Some(shortest.map_or(took, |shortest| shortest.min(took)));
-        if now.saturating_duration_since(window.began) < WINDOW {
+        let shortest = &mut window.shortest[index];
+        *shortest = Some(shortest.map_or(latency, |shortest| shortest.min(latency)));
+        if now.saturating_duration_since(window.started) < WINDOW {
             return;
         }
         self.end_window(&mut window, now);
@@ -188,12 +188,12 @@ impl Admission {
 
     fn end_window(&self, window: &mut Window, now: Instant) {
         let Some(target) = self.target else { return };
-        let taken = self.taken.load(Ordering::Relaxed);
+        let in_use = self.in_use.load(Ordering::Relaxed);
         let limit = self.limit.load(Ordering::Relaxed);
-        let slow_windows = if window.is_slow(target, taken) { window.slow_windows + 1 } else { 0 };
+        let slow_windows = if window.is_slow(target, in_use) { window.slow_windows + 1 } else { 0 };
         let (has_queue, is_reached) = (slow_windows >= QUEUE_WINDOWS, window.is_reached);
         *window = Window {
-            began: now,
+            started: now,
             shortest: [None; 2],
             light_load: window.light_load,
             is_reached: false,
@@ -201,13 +201,13 @@ impl Admission {
             // `quiet_since` is not maintained while the limit is at its maximum, so reset it here.
             quiet_since: if has_queue { now } else { window.quiet_since },
         };
-        self.limit.store(self.next_limit(limit, taken, has_queue, is_reached), Ordering::Relaxed);
+        self.limit.store(self.next_limit(limit, in_use, has_queue, is_reached), Ordering::Relaxed);
     }
 
-    fn next_limit(&self, limit: usize, taken: usize, has_queue: bool, is_reached: bool) -> usize {
+    fn next_limit(&self, limit: usize, in_use: usize, has_queue: bool, is_reached: bool) -> usize {
         let next_limit = if has_queue {
             // Reduce from the number of requests in flight, because a limit far above that has no effect.
-            limit.min(taken) * 7 / 8
+            limit.min(in_use) * 7 / 8
         } else if is_reached {
             raised(limit)
         } else {
@@ -225,21 +225,21 @@ fn raised(limit: usize) -> usize {
 impl Window {
     /// Returns whether even the fastest request was slow while the load was at or above the lowest limit. `in_use` is
     /// the number of slots in use at the end of the window.
-    fn is_slow(&mut self, target: Duration, taken: usize) -> bool {
-        let is_light = taken < LIGHT_LOAD && !self.is_reached;
+    fn is_slow(&mut self, target: Duration, in_use: usize) -> bool {
+        let is_light = in_use < LIGHT_LOAD && !self.is_reached;
         let mut is_long = false;
         for (shortest, light_load) in self.shortest.iter().zip(&mut self.light_load) {
             let Some(shortest) = *shortest else { continue };
-            let usual = light_load.get_or_insert(shortest);
-            if shortest < *usual {
-                *usual = shortest;
+            let baseline = light_load.get_or_insert(shortest);
+            if shortest < *baseline {
+                *baseline = shortest;
             } else if is_light {
                 // Adapt slowly, because one slow window does not imply a slower disk or network.
-                *usual += (shortest - *usual) / 16;
+                *baseline += (shortest - *baseline) / 16;
             }
-            is_long |= shortest > target.max(*usual * LATENCY_FACTOR);
+            is_long |= shortest > target.max(*baseline * LATENCY_FACTOR);
         }
-        is_long && (taken >= LIMIT_MIN || self.is_reached)
+        is_long && (in_use >= LIMIT_MIN || self.is_reached)
     }
 }
 
@@ -247,7 +247,7 @@ impl Slot<'_> {
     /// Records the latency of a successful request. Failures are not recorded because they do not reflect queueing
     /// delay.
     pub fn on_served(&self) {
-        self.admission.on_served(self.kind, self.began.elapsed(), Instant::now());
+        self.admission.on_served(self.kind, self.started.elapsed(), Instant::now());
     }
 }
 
@@ -265,7 +265,7 @@ mod tests {
 
     /// Simulates a window in which every request takes at least `ms`. If `is_loaded` is set, all slots are in use.
     fn run_window(admission: &Admission, at: &mut Instant, ms: u64, is_loaded: bool) {
-        let held: Vec<_> = std::iter::from_fn(|| admission.take_at(Kind::Write, *at))
+        let held: Vec<_> = std::iter::from_fn(|| admission.try_acquire_at(Kind::Write, *at))
             .take(if is_loaded { usize::MAX } else { 10 })
             .collect();
         *at += WINDOW;
@@ -298,11 +298,11 @@ mod tests {
     #[test]
     fn no_more_slots_than_the_limit() {
         let admission = Admission::new(2, TARGET);
-        let first = admission.take(Kind::Write).unwrap();
-        let _second = admission.take(Kind::Other).unwrap();
-        assert!(admission.is_full() && admission.take(Kind::Get).is_none());
+        let first = admission.try_acquire(Kind::Write).unwrap();
+        let _second = admission.try_acquire(Kind::Other).unwrap();
+        assert!(admission.is_full() && admission.try_acquire(Kind::Get).is_none());
         drop(first);
-        assert!(!admission.is_full() && admission.take(Kind::Get).is_some());
+        assert!(!admission.is_full() && admission.try_acquire(Kind::Get).is_some());
     }
 
     #[test]
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_rises_once_it_is_reached_and_nobody_waits() {
+    fn the_limit_rises_when_reached_without_a_queue() {
         let admission = Admission::new(1000, TARGET);
         let mut at = Instant::now();
         run_window(&admission, &mut at, 2, false);
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn the_limit_rises_with_the_time_without_requests() {
+    fn the_limit_rises_while_idle() {
         let (admission, at) = overloaded(4096);
         assert_eq!(admission.limit_at(at + WINDOW * 9 / 10), LIMIT_MIN);
         assert_eq!(admission.limit_at(at + WINDOW), 272);
@@ -344,12 +344,12 @@ mod tests {
         assert_eq!(admission.limit_at(at + 2 * WINDOW), 289);
         // The very first burst after the idle period is admitted in full.
         let at = at + Duration::from_secs(10);
-        let burst: Vec<_> = (0..1000).filter_map(|_| admission.take_at(Kind::Write, at)).collect();
+        let burst: Vec<_> = (0..1000).filter_map(|_| admission.try_acquire_at(Kind::Write, at)).collect();
         assert_eq!((burst.len(), admission.limit_at(at)), (1000, 4096));
     }
 
     #[test]
-    fn the_limit_rises_while_few_requests_come() {
+    fn the_limit_rises_under_light_load() {
         let (admission, mut at) = overloaded(4096);
         for _ in 0..80 {
             run_window(&admission, &mut at, 2, false);
@@ -365,7 +365,7 @@ mod tests {
         at += Duration::from_secs(10);
         // The first rejection closes the preceding long window.
         for _ in 0..=QUEUE_WINDOWS {
-            let held: Vec<_> = std::iter::from_fn(|| admission.take_at(Kind::Write, at)).collect();
+            let held: Vec<_> = std::iter::from_fn(|| admission.try_acquire_at(Kind::Write, at)).collect();
             release(&admission, held, at);
             at += WINDOW;
             // No requests are in flight when the window ends.
@@ -377,7 +377,7 @@ mod tests {
     #[test]
     fn time_in_which_many_requests_hang_is_not_quiet() {
         let (admission, at) = overloaded(4096);
-        let held: Vec<_> = (0..LIMIT_MIN).filter_map(|_| admission.take_at(Kind::Write, at)).collect();
+        let held: Vec<_> = (0..LIMIT_MIN).filter_map(|_| admission.try_acquire_at(Kind::Write, at)).collect();
         assert_eq!(held.len(), LIMIT_MIN);
         // All requests eventually fail, so none records a latency.
         let at = at + Duration::from_secs(10);
@@ -388,7 +388,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_stalls_for_a_moment_is_no_queue() {
+    fn a_brief_disk_stall_is_not_a_queue() {
         let admission = Admission::new(4096, TARGET);
         let mut at = Instant::now();
         for _ in 0..60 {
@@ -407,7 +407,7 @@ mod tests {
         let mut at = Instant::now();
         run_window(&admission, &mut at, 2, false);
         for _ in 0..60 {
-            let held: Vec<_> = (0..200).filter_map(|_| admission.take_at(Kind::Write, at)).collect();
+            let held: Vec<_> = (0..200).filter_map(|_| admission.try_acquire_at(Kind::Write, at)).collect();
             assert_eq!(held.len(), 200);
             at += WINDOW;
             admission.on_served(Kind::Write, Duration::from_millis(150), at);
@@ -417,7 +417,7 @@ mod tests {
     }
 
     #[test]
-    fn a_slow_moment_of_a_quiet_node_is_no_queue() {
+    fn a_latency_spike_under_light_load_is_not_a_queue() {
         let admission = Admission::new(4096, TARGET);
         let mut at = Instant::now();
         run_window(&admission, &mut at, 2, false);
@@ -436,18 +436,18 @@ mod tests {
             run_window(&admission, &mut at, 300, true);
         }
         assert_eq!(admission.limit(), LIMIT_MIN);
-        let _held: Vec<_> = (0..LIMIT_MIN).map(|_| admission.take(Kind::Write)).collect();
-        assert!(admission.take(Kind::Other).is_none());
+        let _held: Vec<_> = (0..LIMIT_MIN).map(|_| admission.try_acquire(Kind::Write)).collect();
+        assert!(admission.try_acquire(Kind::Other).is_none());
         // In the first of these windows requests were still served.
         for _ in 0..2 {
             at += 2 * WINDOW;
-            admission.on_refusal(at);
+            admission.on_rejection(at);
         }
-        assert!(admission.take(Kind::Other).is_some());
+        assert!(admission.try_acquire(Kind::Other).is_some());
     }
 
     #[test]
-    fn one_quick_request_in_a_window_is_no_queue() {
+    fn one_fast_request_per_window_rules_out_a_queue() {
         let admission = Admission::new(4096, TARGET);
         let mut at = Instant::now();
         for _ in 0..60 {
@@ -458,7 +458,7 @@ mod tests {
     }
 
     #[test]
-    fn a_latency_that_is_long_under_light_load_too_is_no_queue() {
+    fn a_high_baseline_latency_is_not_a_queue() {
         let admission = Admission::new(4096, TARGET);
         let mut at = Instant::now();
         // The nodes are on three continents.
@@ -492,11 +492,11 @@ mod tests {
     }
 
     #[test]
-    fn slow_writes_show_beside_quick_reads_and_other_requests_never_do() {
+    fn slow_writes_count_despite_fast_reads_and_other_kinds_are_ignored() {
         let admission = Admission::new(4096, TARGET);
         let mut at = Instant::now();
         run_window(&admission, &mut at, 2, false);
-        let _held: Vec<_> = (0..400).map(|_| admission.take(Kind::Write)).collect();
+        let _held: Vec<_> = (0..400).map(|_| admission.try_acquire(Kind::Write)).collect();
         for _ in 0..3 {
             at += WINDOW;
             admission.on_served(Kind::Other, TARGET * 100, at);

@@ -5,8 +5,8 @@
 //! connection established after the last pause. Older connections are closed once their requests have received
 //! responses.
 
-use mareedb_ipc::wire::gateway::Until;
-use mareedb_ipc::world::up_us;
+use mareedb_ipc::wire::gateway::Deadline;
+use mareedb_ipc::world::uptime_us;
 use nix::libc;
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
@@ -24,7 +24,7 @@ const PROPOSE_LIMIT: Duration = Duration::from_secs(1);
 /// Grace period after a pause for responding to requests on older connections.
 const CLOSE_DELAY: Duration = Duration::from_millis(100);
 
-/// The earliest time at which a connection may have been established, according to [`up_us`]. It is `None` if the
+/// The earliest time at which a connection may have been established, according to [`uptime_us`]. It is `None` if the
 /// connection may have waited arbitrarily long in the accept queue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectedAt(Option<u64>);
@@ -53,7 +53,7 @@ impl Pauses {
     /// Creates a detector that starts measuring now.
     pub fn new() -> Arc<Pauses> {
         Arc::new(Pauses {
-            awake_us: AtomicU64::new(up_us()),
+            awake_us: AtomicU64::new(uptime_us()),
             ended_us: watch::Sender::new(0),
             #[cfg(feature = "faults")]
             ignore_file: std::sync::OnceLock::new(),
@@ -78,31 +78,31 @@ impl Pauses {
     /// Reads the clock and records a pause if one occurred since the last reading. All code that accepts external input
     /// calls this first, so no pause is missed.
     pub fn check(&self) -> u64 {
-        let now = up_us();
+        let now = uptime_us();
         let before = self.awake_us.swap(now, Ordering::Relaxed);
-        let still = Duration::from_micros(now.saturating_sub(before));
-        if still > PAUSE_MIN {
-            self.record_pause(now, still);
+        let gap = Duration::from_micros(now.saturating_sub(before));
+        if gap > PAUSE_MIN {
+            self.record_pause(now, gap);
         }
         now
     }
 
     /// Records a pause that only a peer's clock reveals. This happens if the machine was suspended together with its
     /// clock, or restored from a memory snapshot.
-    pub fn on_missed_pause(&self, still: Duration) {
-        if still > PAUSE_MIN {
+    pub fn on_missed_pause(&self, gap: Duration) {
+        if gap > PAUSE_MIN {
             // Connections established in this same microsecond count as older than the pause.
-            self.record_pause(self.check() + 1, still);
+            self.record_pause(self.check() + 1, gap);
         }
     }
 
-    fn record_pause(&self, now: u64, still: Duration) {
+    fn record_pause(&self, now: u64, gap: Duration) {
         #[cfg(feature = "faults")]
         if self.ignore_file.get().is_some_and(|file| file.exists()) {
             return;
         }
         tracing::warn!(
-            ms = still.as_millis(),
+            ms = gap.as_millis(),
             "this node was paused: rejecting writes that may predate the pause"
         );
         self.ended_us.send_replace(now);
@@ -132,10 +132,10 @@ impl Pauses {
     ///
     /// The check and the deadline use the same clock reading, so a pause immediately after the check expires the
     /// deadline.
-    pub fn permit(&self, connected_at: ConnectedAt) -> Option<Until> {
+    pub fn permit(&self, connected_at: ConnectedAt) -> Option<Deadline> {
         let now = self.check();
         let is_new = connected_at.0.is_some_and(|connected_at| self.last_end_us() <= connected_at);
-        is_new.then(|| Until::after(now, PROPOSE_LIMIT))
+        is_new.then(|| Deadline::after(now, PROPOSE_LIMIT))
     }
 
     /// Waits until a pause has occurred since the connection was established.
@@ -181,7 +181,7 @@ impl AcceptQueue {
 
     /// Records a failed `accept`. If the failures persist, queued connections become stale, as they do after a pause.
     pub fn on_accept_error(&mut self, port: &impl AsRawFd) {
-        let now = up_us();
+        let now = uptime_us();
         let is_long = |since| Duration::from_micros(now - since) > PAUSE_MIN;
         let series = self.failing_us.filter(|(_, last)| !is_long(*last));
         let mut since = series.map_or(now, |(since, _)| since);
@@ -227,8 +227,8 @@ mod tests {
     }
 
     /// Simulates a three-second pause that ends now.
-    fn stand_still(pauses: &Pauses) {
-        let before = up_us().saturating_sub(3_000_000);
+    fn simulate_pause(pauses: &Pauses) {
+        let before = uptime_us().saturating_sub(3_000_000);
         pauses.awake_us.store(before, Ordering::Relaxed);
     }
 
@@ -237,8 +237,8 @@ mod tests {
         let pauses = Pauses::new();
         let before = older_connection(&pauses);
         let until = pauses.permit(before).expect("there was no pause");
-        assert!(!until.is_over() && until < Until::after(up_us(), 2 * PROPOSE_LIMIT));
-        stand_still(&pauses);
+        assert!(!until.has_passed() && until < Deadline::after(uptime_us(), 2 * PROPOSE_LIMIT));
+        simulate_pause(&pauses);
         assert_eq!(pauses.permit(before), None);
         let after = pauses.connected_now();
         assert!(pauses.permit(after).is_some());
@@ -252,10 +252,10 @@ mod tests {
     #[test]
     fn once_2_connections_that_waited_long_for_a_restarted_gatewayd_may_not_write() {
         let port = TcpListener::bind("127.0.0.1:0").unwrap();
-        let _waits = TcpStream::connect(port.local_addr().unwrap()).unwrap();
-        for (passed_us, served) in [(10_000, true), (3_000_000, false)] {
+        let _queued = TcpStream::connect(port.local_addr().unwrap()).unwrap();
+        for (elapsed_us, served) in [(10_000, true), (3_000_000, false)] {
             let pauses = Pauses::new();
-            pauses.count_from(up_us().saturating_sub(passed_us));
+            pauses.count_from(uptime_us().saturating_sub(elapsed_us));
             let mut queue = AcceptQueue::default();
             queue.check(&pauses, &port);
             assert_eq!(pauses.permit(queue.on_accepted()).is_some(), served);
@@ -275,7 +275,7 @@ mod tests {
         };
         let _before = [connect(), connect()];
         assert!(accepts(&pauses));
-        stand_still(&pauses);
+        simulate_pause(&pauses);
         assert!(!accepts(&pauses));
         // The queue does not stay empty, as when clients reconnect after a rejection.
         let _again = [connect(), connect()];
@@ -289,19 +289,19 @@ mod tests {
         let pauses = Pauses::new();
         let mut queue = AcceptQueue::default();
         for (failing_us, served) in [(10_000, true), (3_000_000, false)] {
-            let _waits = [connect(), connect()];
+            let _queued = [connect(), connect()];
             queue.on_accept_error(&port);
             let (since, last) = queue.failing_us.unwrap();
             queue.failing_us = Some((since - failing_us, last));
             queue.on_accept_error(&port);
-            let _comes = connect();
+            let _fresh = connect();
             for served in [served, served, true] {
                 port.accept().unwrap();
                 assert_eq!(pauses.permit(queue.on_accepted()).is_some(), served);
             }
         }
         queue.failing_us = Some((0, 0));
-        let _waits = connect();
+        let _queued = connect();
         queue.on_accept_error(&port);
         assert!(pauses.permit(queue.on_accepted()).is_some(), "the previous failure is too old to count");
     }
@@ -313,7 +313,7 @@ mod tests {
             let connected_at = pauses.connection();
             let mut closes = std::pin::pin!(pauses.wait_to_close(connected_at, false));
             assert!(futures::poll!(closes.as_mut()).is_pending());
-            stand_still(&pauses);
+            simulate_pause(&pauses);
             assert_eq!(pauses.permit(pauses.connection()), None);
             closes.await;
         })

@@ -19,42 +19,42 @@ pub(crate) fn network(address: IpAddr) -> IpAddr {
 }
 
 pub(crate) struct RateLimit<K> {
-    at_once: u32,
-    gap: Duration,
+    burst: u32,
+    interval: Duration,
     /// The time at which each caller's token bucket is full again.
-    rested_at: Mutex<HashMap<K, Instant>>,
+    refilled_at: Mutex<HashMap<K, Instant>>,
 }
 
 impl<K: Eq + Hash> RateLimit<K> {
-    pub(crate) fn new(at_once: u32, gap: Duration) -> RateLimit<K> {
-        RateLimit { at_once, gap, rested_at: Mutex::default() }
+    pub(crate) fn new(burst: u32, interval: Duration) -> RateLimit<K> {
+        RateLimit { burst, interval, refilled_at: Mutex::default() }
     }
 
     /// Returns the time until the caller's next token is available.
     pub(crate) fn wait(&self, caller: &K) -> Duration {
-        let rested_at = self.rested_at.lock().get(caller).copied();
-        let left = rested_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
-        left.saturating_sub(self.gap * (self.at_once - 1))
+        let refilled_at = self.refilled_at.lock().get(caller).copied();
+        let left = refilled_at.map_or(Duration::ZERO, |at| at.saturating_duration_since(Instant::now()));
+        left.saturating_sub(self.interval * (self.burst - 1))
     }
 
     /// Consumes a token.
     pub(crate) fn charge(&self, caller: K) {
-        let (mut all, now) = (self.rested_at.lock(), Instant::now());
+        let (mut all, now) = (self.refilled_at.lock(), Instant::now());
         if all.len() >= CALLERS_MAX {
             // Also evict callers that have used only one token, so that a flood of new callers cannot help another
             // caller escape its limit.
-            all.retain(|_, at| *at > now + self.gap);
+            all.retain(|_, at| *at > now + self.interval);
         }
         if all.len() < CALLERS_MAX || all.contains_key(&caller) {
             let at = all.entry(caller).or_insert(now);
-            *at = now.max(*at) + self.gap;
+            *at = now.max(*at) + self.interval;
         }
     }
 
     /// Refunds a token.
     pub(crate) fn refund(&self, caller: &K) {
-        if let Some(at) = self.rested_at.lock().get_mut(caller) {
-            *at -= self.gap;
+        if let Some(at) = self.refilled_at.lock().get_mut(caller) {
+            *at -= self.interval;
         }
     }
 }
@@ -64,7 +64,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_caller_waits_after_its_first_turns_and_others_do_not() {
+    fn a_caller_is_throttled_after_its_burst_and_others_are_not() {
         let (hour, address) = (Duration::from_secs(3_600), |text: &str| network(text.parse().unwrap()));
         let limit = RateLimit::new(2, hour);
         for one in ["2001:db8::1", "2001:db8::2"] {

@@ -50,25 +50,25 @@ impl Shutdown {
 
     /// Reports the node as not ready from now on. Returns whether there is a periodic health check that needs time to
     /// notice.
-    pub fn begin_drain(&self) -> bool {
-        self.reach(Phase::Draining);
+    pub fn start_drain(&self) -> bool {
+        self.advance_to(Phase::Draining);
         self.health_checks.lock().are_regular(Instant::now())
     }
 
     /// Enters the stopping phase, which cancels waits for events that may never occur, such as a future revision.
     pub fn stop(&self) {
-        self.reach(Phase::Stopping);
+        self.advance_to(Phase::Stopping);
     }
 
-    fn reach(&self, phase: Phase) {
-        self.phase.send_if_modified(|now| {
-            let before = std::mem::replace(now, phase.max(*now));
-            before != *now
+    fn advance_to(&self, phase: Phase) {
+        self.phase.send_if_modified(|current| {
+            let before = std::mem::replace(current, phase.max(*current));
+            before != *current
         });
     }
 
     /// Returns whether the node is draining or stopping.
-    pub fn has_begun(&self) -> bool {
+    pub fn has_started(&self) -> bool {
         *self.phase.borrow() > Phase::Running
     }
 
@@ -107,15 +107,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn polling_for_a_start_is_no_regular_health_check() {
-        let begin = Instant::now();
+    fn startup_polling_is_not_a_periodic_health_check() {
+        let start = Instant::now();
         let checks_at = |at_ms: &[u64]| {
             let mut health_checks = HealthChecks::default();
             for ms in at_ms {
-                health_checks.record(begin + Duration::from_millis(*ms));
+                health_checks.record(start + Duration::from_millis(*ms));
             }
             let last = at_ms.last().copied().unwrap_or(0);
-            move |later_ms| health_checks.are_regular(begin + Duration::from_millis(last + later_ms))
+            move |later_ms| health_checks.are_regular(start + Duration::from_millis(last + later_ms))
         };
         assert!(!checks_at(&[])(0));
         assert!(!checks_at(&[0])(0));

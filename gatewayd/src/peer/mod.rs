@@ -13,11 +13,11 @@ use frame::{Call, Frame, Purpose, Reply};
 use mareedb_ipc::wire::gateway::Target;
 use mareedb_ipc::wire::lasting::command::Item;
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
-use mareedb_ipc::wire::lasting::inquiry::{Answer, Change};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, Change};
 use mareedb_ipc::wire::lasting::restore::Record;
-use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, Way};
+use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, PeerChannel};
 use mareedb_ipc::wire::{NodeId, RandomId};
-use mareedb_ipc::{Outbox, Refusal};
+use mareedb_ipc::{Outbox, PushError};
 use mareedb_tls::Certificate;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, HashMap};
@@ -36,7 +36,7 @@ const RECOVERED: &str = "RECOVERED";
 /// Prefix of rejections caused by an invalid or missing certificate.
 pub(crate) const TLS: &str = "TLS: ";
 /// Maximum number of bytes queued for one stream.
-pub(crate) const WAITING_BYTES_MAX: usize = 32 << 20;
+pub(crate) const QUEUED_BYTES_MAX: usize = 32 << 20;
 
 /// This node's streams to all other nodes.
 pub struct Peers {
@@ -63,12 +63,12 @@ struct Inner {
     /// Outbound streams, keyed by address because frames are routed by address.
     dialled: BTreeMap<String, BTreeMap<Purpose, DialledStream>>,
     /// Set in BFT mode, in which no call is forwarded and no peer's clock is trusted.
-    forwards_nothing: bool,
+    is_forwarding_disabled: bool,
     /// Whether the targets exceed the limit, which has then already been logged.
     has_too_many: bool,
     targets: Vec<Target>,
     /// The last logged rejection reason and its time, by peer address.
-    turned_away: BTreeMap<String, (String, Instant)>,
+    logged_rejections: BTreeMap<String, (String, Instant)>,
 }
 
 struct DialledStream {
@@ -84,11 +84,11 @@ pub(crate) struct LiveStream {
     /// Whether the stream is plaintext.
     pub(crate) is_plain: bool,
     /// Pending calls by number.
-    pub(crate) calls: HashMap<u64, OpenCall>,
+    pub(crate) calls: HashMap<u64, PendingCall>,
 }
 
 /// A call that awaits its reply.
-pub(crate) struct OpenCall {
+pub(crate) struct PendingCall {
     /// When the call was written to the stream.
     sent_at: Option<Instant>,
     reply: oneshot::Sender<Reply>,
@@ -118,23 +118,23 @@ pub enum CallError {
 }
 
 /// Maximum number of addresses whose logged rejection is remembered.
-const TURNED_AWAY_MAX: usize = 256;
+const LOGGED_REJECTIONS_MAX: usize = 256;
 /// Interval after which an identical rejection is logged again.
-const NEWS_AGAIN: Duration = Duration::from_secs(3_600);
+const REJECTION_LOG_INTERVAL: Duration = Duration::from_secs(3_600);
 
 impl Peers {
     /// Returns whether to log a peer's rejection. Rejected peers retry constantly, so duplicates are suppressed.
-    pub(crate) fn is_news(&self, addr: &str, why: &str) -> bool {
+    pub(crate) fn should_log_rejection(&self, addr: &str, reason: &str) -> bool {
         let mut inner = self.inner.lock();
-        let known = inner.turned_away.get(addr);
-        if known.is_some_and(|(known, at)| known == why && at.elapsed() < NEWS_AGAIN) {
+        let known = inner.logged_rejections.get(addr);
+        if known.is_some_and(|(known, at)| known == reason && at.elapsed() < REJECTION_LOG_INTERVAL) {
             return false;
         }
-        if inner.turned_away.len() >= TURNED_AWAY_MAX {
-            inner.turned_away.clear();
+        if inner.logged_rejections.len() >= LOGGED_REJECTIONS_MAX {
+            inner.logged_rejections.clear();
         }
-        let logged = (why.to_owned(), Instant::now());
-        inner.turned_away.insert(addr.to_owned(), logged);
+        let logged = (reason.to_owned(), Instant::now());
+        inner.logged_rejections.insert(addr.to_owned(), logged);
         true
     }
 
@@ -164,8 +164,8 @@ impl Peers {
     }
 
     /// Disables the streams for forwarded calls. Call this before setting the first targets.
-    pub fn forward_nothing(&self) {
-        self.inner.lock().forwards_nothing = true;
+    pub fn disable_forwarding(&self) {
+        self.inner.lock().is_forwarding_disabled = true;
     }
 
     /// Sets the clusters that lost their majority and were recovered as this one.
@@ -221,7 +221,7 @@ impl Peers {
             });
             !streams.is_empty()
         });
-        let calls = (!inner.forwards_nothing).then_some(Purpose::Client);
+        let calls = (!inner.is_forwarding_disabled).then_some(Purpose::Client);
         for target in targets {
             let streams = inner.dialled.entry(target.addr.clone()).or_default();
             for purpose in [Purpose::Peer, Purpose::Bulk].into_iter().chain(calls) {
@@ -231,7 +231,7 @@ impl Peers {
     }
 
     fn dial(self: &Arc<Self>, target: &Target, purpose: Purpose) -> DialledStream {
-        let (frames, waiting) = mpsc::unbounded_channel();
+        let (frames, queued) = mpsc::unbounded_channel();
         let queue = SendQueue {
             frames,
             bytes: Arc::default(),
@@ -247,7 +247,7 @@ impl Peers {
             queue: queue.clone(),
             clock: Mutex::default(),
         };
-        let task = tokio::spawn(dial.run(waiting)).abort_handle();
+        let task = tokio::spawn(dial.run(queued)).abort_handle();
         DialledStream { node: target.node, queue, task }
     }
 
@@ -258,7 +258,7 @@ impl Peers {
     }
 
     /// Sends a consensusd frame to a peer, or reports that it was not sent.
-    pub fn send(&self, message: PeerOut, way: Way) {
+    pub fn send(&self, message: PeerOut, way: PeerChannel) {
         let PeerOut::Frame { addr, frame } = message;
         let is_sent = self.queue(&addr, way.into()).is_some_and(|queue| queue.push(Frame::Peer(frame)));
         if !is_sent {
@@ -267,10 +267,10 @@ impl Peers {
     }
 
     /// Delivers a peer's frame or a stream event to consensusd.
-    pub(crate) fn send_to_consensus(&self, message: &PeerIn, way: Way) {
+    pub(crate) fn send_to_consensus(&self, message: &PeerIn, way: PeerChannel) {
         let outbox = match way {
-            Way::Peer => &self.peer,
-            Way::Bulk => &self.bulk,
+            PeerChannel::Peer => &self.peer,
+            PeerChannel::Bulk => &self.bulk,
         };
         deliver(outbox, message);
     }
@@ -292,10 +292,10 @@ impl Peers {
     pub async fn call(&self, addr: &str, deadline: Instant, within: Duration, call: Call) -> Result<Reply, CallError> {
         let queue = self.queue(addr, Purpose::Client).ok_or(CallError::NotSent)?;
         let number = self.next_call.fetch_add(1, Ordering::Relaxed);
-        let (reply, mut answer) = oneshot::channel();
+        let (reply, mut response) = oneshot::channel();
         let sent_at = None;
         match queue.live.lock().as_mut() {
-            Some(live) => live.calls.insert(number, OpenCall { sent_at, reply }),
+            Some(live) => live.calls.insert(number, PendingCall { sent_at, reply }),
             None => return Err(CallError::NotSent),
         };
         let _remove = OnDrop(|| {
@@ -309,7 +309,7 @@ impl Peers {
         }
         let mut until = deadline.min(Instant::now() + within);
         loop {
-            match timeout_at(until, &mut answer).await {
+            match timeout_at(until, &mut response).await {
                 Ok(Ok(reply)) => return Ok(reply),
                 // The stream is lost, and the reply with it.
                 Ok(Err(_)) => return Err(CallError::Lost),
@@ -348,8 +348,8 @@ impl Peers {
         let inner = self.inner.lock();
         let streams = inner.dialled.iter();
         let down = streams.filter_map(|(addr, streams)| {
-            let why = *streams.get(&Purpose::Peer)?.queue.down.lock();
-            Some((addr.clone(), why?))
+            let reason = *streams.get(&Purpose::Peer)?.queue.down.lock();
+            Some((addr.clone(), reason?))
         });
         down.collect()
     }
@@ -358,28 +358,28 @@ impl Peers {
     pub(crate) fn tls_problems(&self) -> Vec<String> {
         let inner = self.inner.lock();
         let problems = inner.dialled.iter().filter_map(|(addr, streams)| {
-            let why = streams.get(&Purpose::Peer)?.queue.tls_problem.lock().clone()?;
-            Some(format!("{addr}: {why}"))
+            let reason = streams.get(&Purpose::Peer)?.queue.tls_problem.lock().clone()?;
+            Some(format!("{addr}: {reason}"))
         });
         problems.collect()
     }
 
     /// SEC-4: returns a reason if a dialled node is not the one that its certificate names. A node that has a member's
     /// address or incarnation must have a certificate for that member's name.
-    fn why_not_there(&self, addr: &str, identity: &NodeIdentity, certificate: &Certificate) -> Option<String> {
+    fn identity_mismatch(&self, addr: &str, identity: &NodeIdentity, certificate: &Certificate) -> Option<String> {
         let inner = self.inner.lock();
         let members = inner.targets.iter().filter_map(|target| {
             let (name, incarnation) = target.member.as_ref()?;
             (*incarnation == identity.incarnation || (target.addr == addr && target.node.is_some())).then_some(name)
         });
-        members.chain([&identity.name]).find_map(|name| self.tls.why_not_of(certificate, name))
+        members.chain([&identity.name]).find_map(|name| self.tls.node_certificate_problem(certificate, name))
     }
 
     /// Returns whether a certificate belongs to a member.
-    fn is_of_member(&self, certificate: &Certificate) -> bool {
+    fn is_member_certificate(&self, certificate: &Certificate) -> bool {
         let inner = self.inner.lock();
         let mut members = inner.targets.iter().filter_map(|target| target.member.as_ref());
-        members.any(|(name, _)| self.tls.why_not_of(certificate, name).is_none())
+        members.any(|(name, _)| self.tls.node_certificate_problem(certificate, name).is_none())
     }
 
     /// Returns whether to contact a node in plaintext, based on its peer stream.
@@ -402,11 +402,11 @@ impl Peers {
 impl SendQueue {
     /// Queues a frame. Returns `false` if the stream is down or the queue is full.
     fn push(&self, frame: Frame) -> bool {
-        self.bytes.load(Ordering::Relaxed) <= WAITING_BYTES_MAX && self.push_anyway(frame)
+        self.bytes.load(Ordering::Relaxed) <= QUEUED_BYTES_MAX && self.force_push(frame)
     }
 
     /// Queues a frame regardless of the queue limit. Returns `false` if the stream is down.
-    fn push_anyway(&self, frame: Frame) -> bool {
+    fn force_push(&self, frame: Frame) -> bool {
         if self.live.lock().is_none() {
             return false;
         }
@@ -415,7 +415,7 @@ impl SendQueue {
     }
 
     /// Returns whether a call still awaits its reply.
-    fn is_open(&self, number: u64) -> bool {
+    fn is_pending(&self, number: u64) -> bool {
         let live = self.live.lock();
         live.as_ref().is_some_and(|live| live.calls.contains_key(&number))
     }
@@ -446,8 +446,8 @@ pub(crate) fn approximate_bytes(frame: &Frame) -> usize {
         },
         Frame::Reply(_, reply) => match &**reply {
             Reply::Proposed(Ok(outcome)) => bytes(outcome),
-            Reply::Answer(Ok(Ok(Answer::Changes(page)))) => page.changes.iter().map(Change::bytes).sum(),
-            Reply::Answer(Ok(Ok(Answer::Backup(records, _)))) => records.iter().map(Record::bytes).sum(),
+            Reply::LocalQuery(Ok(Ok(LocalQueryResponse::Changes(page)))) => page.changes.iter().map(Change::bytes).sum(),
+            Reply::LocalQuery(Ok(Ok(LocalQueryResponse::Backup(records, _)))) => records.iter().map(Record::bytes).sum(),
             Reply::Read(Ok(Ok(response))) => {
                 let items = response.items.iter();
                 items.map(|item| size_of::<Item>() + item.key.len() + item.value.len()).sum::<usize>()
@@ -479,8 +479,8 @@ pub(crate) fn rejection(me: &NodeIdentity, hello: &PeerHello) -> Option<String> 
 
 /// Describes a TLS failure that was detected locally or reported by the peer. Returns `None` for other errors.
 fn tls_problem(error: &std::io::Error) -> Option<String> {
-    let told = || Some(crate::text::bounded(error.to_string().strip_prefix(TLS)?));
-    mareedb_tls::failure(error).map(mareedb_tls::explain).or_else(told)
+    let reported = || Some(crate::text::sanitize(error.to_string().strip_prefix(TLS)?));
+    mareedb_tls::tls_error(error).map(mareedb_tls::explain).or_else(reported)
 }
 
 /// Classifies a connection error for consensusd.
@@ -506,12 +506,12 @@ pub(crate) fn deliver(outbox: &Outbox, message: &PeerIn) {
     match pushed {
         Ok(()) => {}
         // Retries will never fit either, because the sender's rings are larger than this node's.
-        Err(refusal @ Refusal::TooLarge(_)) => tracing::error!(
-            %refusal,
+        Err(rejection @ PushError::TooLarge(_)) => tracing::error!(
+            %rejection,
             "dropped a peer frame: increase ipc.peer_ring_bytes on this node to match the other nodes"
         ),
-        Err(refusal @ Refusal::Full) => {
-            tracing::debug!(%refusal, "dropped a peer frame");
+        Err(rejection @ PushError::Full) => {
+            tracing::debug!(%rejection, "dropped a peer frame");
         }
     }
 }
@@ -529,18 +529,18 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 mod tests {
     use super::*;
     use mareedb_ipc::testing::NodeInProcess;
-    use mareedb_ipc::{Lane, Role};
+    use mareedb_ipc::{Channel, Role};
 
     #[tokio::test]
-    async fn a_peer_that_is_turned_away_again_is_no_news() {
+    async fn a_repeated_rejection_is_not_logged_again() {
         let node = NodeInProcess::small("{}");
         let mut gateway = node.attach(Role::Gateway);
-        let lane = gateway.sender(Role::Consensus, Lane::Peer);
-        let outbox = Outbox::before(&lane, || {});
+        let channel = gateway.sender(Role::Consensus, Channel::Peer);
+        let outbox = Outbox::for_sender(&channel, || {});
         let peers = Peers::new(RandomId(1), outbox.clone(), outbox);
-        assert!(peers.is_news("a", "why"));
-        assert!(!peers.is_news("a", "why"));
-        assert!(peers.is_news("a", "another reason"));
-        assert!(peers.is_news("b", "why"));
+        assert!(peers.should_log_rejection("a", "why"));
+        assert!(!peers.should_log_rejection("a", "why"));
+        assert!(peers.should_log_rejection("a", "another reason"));
+        assert!(peers.should_log_rejection("b", "why"));
     }
 }

@@ -4,7 +4,7 @@ use super::App;
 use super::body::read_body;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::auth::Who;
+use crate::auth::Caller;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
@@ -16,36 +16,36 @@ pub(super) fn routes() -> axum::Router<App> {
     axum::Router::new()
         .route("/v1/auth", get(status).post(change))
         .route("/v1/auth/whoami", get(who_am_i))
-        .route("/v1/auth/acts", get(acts))
+        .route("/v1/auth/acts", get(audit_events))
 }
 
-async fn status(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
+async fn status(State(app): State<App>, Extension(caller): Extension<Caller>, params: Params) -> Result<Response, Failure> {
     let request = v1::GetAuthRequest { secrets: params.flag("secrets")?, timeout_ms: params.timeout_ms() };
     params.finish()?;
-    Ok(json(&app.services.auth.auth_status(&who, request).await?))
+    Ok(json(&app.services.auth.auth_status(&caller, request).await?))
 }
 
 async fn change(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     params: Params,
     body: Body,
 ) -> Result<Response, Failure> {
     params.finish()?;
     let (body, timeout_ms) = read_body(&app.router, body, app.router.deadline(params.timeout_ms())?).await?;
-    crate::limits::decoding::check_json(&body, crate::limits::decoding::OF_JSON_REQUEST)?;
+    crate::limits::decoding::check_json(&body, crate::limits::decoding::JSON_REQUEST_LIMIT)?;
     let change: v1::AuthChange = serde_json::from_slice(body.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&body))
         .map_err(|error| ApiError::bad_request(format!("the request body is not a valid auth change: {error}")))?;
-    Ok(json(&app.services.auth.change_policy(&who, v1::AuthChange { timeout_ms, ..change }).await?))
+    Ok(json(&app.services.auth.change_policy(&caller, v1::AuthChange { timeout_ms, ..change }).await?))
 }
 
-async fn who_am_i(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
+async fn who_am_i(State(app): State<App>, Extension(caller): Extension<Caller>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    Ok(json(&app.services.auth.who_am_i(&who).await?))
+    Ok(json(&app.services.auth.who_am_i(&caller).await?))
 }
 
-async fn acts(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+async fn audit_events(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     let request = v1::ActsRequest { limit: params.number("limit")?.unwrap_or(0), timeout_ms: params.timeout_ms() };
     params.finish()?;
-    Ok(json(&app.services.auth.acts(request).await?))
+    Ok(json(&app.services.auth.audit_events(request).await?))
 }

@@ -4,7 +4,7 @@ use super::App;
 use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::service::bft;
 use axum::Extension;
 use axum::extract::State;
@@ -19,18 +19,18 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
     Ok(json(&bft::status(&app.router)?))
 }
 
-async fn approve(app: &App, who: &Who, params: &Params, keys: Vec<Bytes>) -> Result<Response, Failure> {
+async fn approve(app: &App, caller: &Caller, params: &Params, keys: Vec<Bytes>) -> Result<Response, Failure> {
     let prefix = params.bytes("prefix");
     params.finish()?;
     let prefix =
         prefix.ok_or_else(|| ApiError::bad_request("parameter prefix is missing; use an empty prefix to select all keys"))?;
     let request = v1::GuardRequest { prefix, keys, timeout_ms: params.timeout_ms() };
-    Ok(json(&bft::set_guard(&app.services.cluster, who, request).await?))
+    Ok(json(&bft::set_guard(&app.services.cluster, caller, request).await?))
 }
 
 pub(super) async fn set_guard(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     // A base64 `+` that was not percent-encoded has been decoded as a space.
@@ -39,13 +39,13 @@ pub(super) async fn set_guard(
     let keys = keys
         .collect::<Result<_, _>>()
         .map_err(|_| ApiError::bad_request("parameter keys must be a comma-separated list of base64-encoded public keys"))?;
-    approve(&app, &who, &params, keys).await
+    approve(&app, &caller, &params, keys).await
 }
 
-pub(super) async fn end_guard(
+pub(super) async fn remove_guard(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    approve(&app, &who, &params, Vec::new()).await
+    approve(&app, &caller, &params, Vec::new()).await
 }

@@ -1,7 +1,7 @@
 //! Reads request bodies.
 
 use crate::router::Router;
-use crate::service::kv::left_ms;
+use crate::service::kv::remaining_ms;
 use axum::body::{Body, Bytes, HttpBody, to_bytes};
 use axum::http::{HeaderMap, header};
 use http_body_util::LengthLimitError;
@@ -16,7 +16,7 @@ pub(super) async fn read_body(router: &Router, body: Body, deadline: Instant) ->
             .with_remedy("Send the body faster, or increase timeout_ms."));
     };
     let body = result.map_err(|error| read_error(router, &error))?;
-    Ok((body, left_ms(deadline)))
+    Ok((body, remaining_ms(deadline)))
 }
 
 /// Reads a body of at most `bytes_max` bytes. Returns `None` if it is longer or is incomplete at `deadline`.
@@ -27,7 +27,7 @@ pub(super) async fn read_short_body(
 ) -> Result<Option<Bytes>, ApiError> {
     match timeout_at(deadline, to_bytes(body, bytes_max)).await {
         Ok(Ok(body)) => Ok(Some(body)),
-        Ok(Err(error)) => gate_error(&error).map_or(Ok(None), Err),
+        Ok(Err(error)) => middleware_error(&error).map_or(Ok(None), Err),
         Err(_) => Ok(None),
     }
 }
@@ -50,7 +50,7 @@ fn causes<'a>(error: &'a (dyn Error + 'static)) -> impl Iterator<Item = &'a (dyn
 
 /// Returns the error with which the middleware aborted a body, if any. This happens when the caller loses its
 /// permission or the byte budget is exhausted.
-fn gate_error(error: &(dyn Error + 'static)) -> Option<ApiError> {
+fn middleware_error(error: &(dyn Error + 'static)) -> Option<ApiError> {
     causes(error).find_map(|error| error.downcast_ref::<tonic::Status>().and_then(ApiError::from_status))
 }
 
@@ -59,5 +59,5 @@ fn read_error(router: &Router, error: &(dyn Error + 'static)) -> ApiError {
     if causes(error).any(<dyn Error>::is::<LengthLimitError>) {
         return router.too_large("body");
     }
-    gate_error(error).unwrap_or_else(|| ApiError::bad_request(format!("cannot read the request body: {error}")))
+    middleware_error(error).unwrap_or_else(|| ApiError::bad_request(format!("cannot read the request body: {error}")))
 }

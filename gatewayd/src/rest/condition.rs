@@ -77,7 +77,7 @@ mod tests {
     }
 
     #[test]
-    fn every_form_of_the_rfc_is_taken() {
+    fn all_rfc_forms_are_accepted() {
         let of = |revisions: &[u64]| Some(Versions::Of(revisions.to_vec()));
         for (values, versions) in [
             (&[][..], None),

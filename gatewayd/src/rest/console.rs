@@ -3,7 +3,7 @@
 use super::App;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::auth::{Fresh, Need, Who};
+use crate::auth::{ReadConsistency, Requirement, Caller};
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
@@ -34,20 +34,20 @@ fn compressed() -> Bytes {
 }
 
 /// Returns whether the client accepts gzip.
-fn takes_gzip(headers: &HeaderMap) -> bool {
+fn accepts_gzip(headers: &HeaderMap) -> bool {
     let accepted = headers.get_all(header::ACCEPT_ENCODING).iter();
     let accepted = accepted.filter_map(|value| value.to_str().ok());
     accepted.flat_map(|value| value.split(',')).any(|coding| {
         let (name, weight) = coding.split_once(';').unwrap_or((coding, ""));
         let weight = weight.trim().trim_start_matches("q=");
-        let is_refused = weight.parse() == Ok(0.0_f32);
-        name.trim().eq_ignore_ascii_case("gzip") && !is_refused
+        let is_excluded = weight.parse() == Ok(0.0_f32);
+        name.trim().eq_ignore_ascii_case("gzip") && !is_excluded
     })
 }
 
 pub(super) async fn page(headers: HeaderMap) -> Response {
     let (body, coding) =
-        if takes_gzip(&headers) { (Body::from(compressed()), Some("gzip")) } else { (Body::from(PAGE), None) };
+        if accepts_gzip(&headers) { (Body::from(compressed()), Some("gzip")) } else { (Body::from(PAGE), None) };
     let mut response = body.into_response();
     let headers = response.headers_mut();
     let fixed = [
@@ -81,7 +81,7 @@ pub(super) async fn history(State(app): State<App>, params: Params) -> Result<Re
 
 pub(super) async fn events(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
@@ -91,9 +91,9 @@ pub(super) async fn events(
     // ACCESS-1: the permission is checked again for every event.
     let events =
         app.console.events(last).await?.take_while(move |_| {
-            let (router, who) = (app.router.clone(), who.clone());
+            let (router, caller) = (app.router.clone(), caller.clone());
             async move {
-                router.allow(&who, "monitor", Need::Power(Power::Monitor), Fresh::Local, Instant::now()).await.is_ok()
+                router.allow(&caller, "monitor", Requirement::Privilege(Power::Monitor), ReadConsistency::Local, Instant::now()).await.is_ok()
             }
         });
     let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];
@@ -107,14 +107,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_page_is_compressed_for_who_takes_that() {
-        let takes = |accepted: &str| {
+    fn page_is_compressed_for_clients_that_accept_gzip() {
+        let accepts = |accepted: &str| {
             let mut headers = HeaderMap::new();
             headers.insert(header::ACCEPT_ENCODING, accepted.parse().unwrap());
-            takes_gzip(&headers)
+            accepts_gzip(&headers)
         };
-        assert!(takes("gzip, deflate, br") && takes("br;q=1.0, GZIP;q=0.5"));
-        assert!(!takes("br") && !takes("gzip;q=0") && !takes("identity"));
+        assert!(accepts("gzip, deflate, br") && accepts("br;q=1.0, GZIP;q=0.5"));
+        assert!(!accepts("br") && !accepts("gzip;q=0") && !accepts("identity"));
         // Enforce the size budget for the initial page load.
         let bytes = compressed().len();
         assert!((1_000..100 << 10).contains(&bytes), "{bytes}");

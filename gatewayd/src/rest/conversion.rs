@@ -33,7 +33,7 @@ pub(super) async fn convert<T: Send + 'static>(bytes: usize, convert: impl FnOnc
 ///
 /// # Errors
 /// Returns `OVERLOADED` if no capacity is available.
-pub(super) async fn convert_answer<T: Send + 'static>(
+pub(super) async fn convert_response<T: Send + 'static>(
     router: &Router,
     bytes: usize,
     work: impl FnOnce() -> T + Send + 'static,
@@ -42,7 +42,7 @@ pub(super) async fn convert_answer<T: Send + 'static>(
         return Ok(work());
     }
     let now = Instant::now();
-    let capacity = responses::wait_for_capacity(&router.answer_bytes, bytes, now).await;
+    let capacity = responses::wait_for_capacity(&router.response_bytes, bytes, now).await;
     let _capacity = capacity.ok_or_else(responses::no_capacity)?;
     Ok(convert(bytes, work).await)
 }
@@ -63,17 +63,17 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn pages_that_wait_for_a_thread_take_capacity() {
+    async fn pages_waiting_for_a_thread_hold_capacity() {
         let node = TestNode::new(Config::default());
         let router = &node.router;
-        let page = router.answer_bytes.max() / 8;
-        let taken = convert_answer(router, page, {
-            let budget = router.answer_bytes.clone();
+        let page = router.response_bytes.max() / 8;
+        let taken = convert_response(router, page, {
+            let budget = router.response_bytes.clone();
             move || budget.is_full(budget.max() - page)
         });
         assert!(taken.await.unwrap());
-        assert!(!router.answer_bytes.is_full(router.answer_bytes.max() - page));
-        let refused = convert_answer(router, 2 * router.answer_bytes.max(), || ()).await;
-        assert_eq!(refused.unwrap_err().code, ErrorCode::Overloaded);
+        assert!(!router.response_bytes.is_full(router.response_bytes.max() - page));
+        let rejected = convert_response(router, 2 * router.response_bytes.max(), || ()).await;
+        assert_eq!(rejected.unwrap_err().code, ErrorCode::Overloaded);
     }
 }

@@ -2,12 +2,12 @@
 
 use super::body::{expected_bytes, read_body};
 use super::condition::condition;
-use super::conversion::{convert, convert_answer};
+use super::conversion::{convert, convert_response};
 use super::query::Params;
 use super::reply::{Failure, Json, json};
 use super::{App, token};
-use crate::auth::Who;
-use crate::service::kv::{Page, left_ms};
+use crate::auth::Caller;
+use crate::service::kv::{Page, remaining_ms};
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
@@ -64,13 +64,13 @@ fn signature(headers: &HeaderMap) -> Result<String, ApiError> {
 
 pub(super) async fn put(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     uri: Uri,
     params: Params,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    let answer = async {
+    let response = async {
         let deadline = app.router.deadline(params.timeout_ms())?;
         let (ttl_ms, lease) = (params.positive("ttl_ms")?, params.positive("lease")?);
         let on_expiry = match (params.bytes("on_expiry_key"), params.bytes("on_expiry_value")) {
@@ -94,30 +94,30 @@ pub(super) async fn put(
             app.router.check_value(format_args!("the value"), bytes)?;
         }
         (request.value, request.timeout_ms) = read_body(&app.router, body, deadline).await?;
-        let done = app.services.kv.put_if(&who, request, &condition).await?;
-        Ok(json(&PutAnswer { key, revision: Decimal(done.revision) }))
+        let outcome = app.services.kv.put_if(&caller, request, &condition).await?;
+        Ok(json(&PutAnswer { key, revision: Decimal(outcome.revision) }))
     };
-    app.measure("put", answer).await
+    app.measure("put", response).await
 }
 
 pub(super) async fn get(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     uri: Uri,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let answer = async {
+    let response = async {
         // Invalid conditions are ignored, for compatibility with the first release.
         let condition = condition(&headers).unwrap_or_default();
         let key = key_of(&uri)?;
         if let Some(nonce) = params.text("attest") {
             params.finish()?;
             let request = v1::AttestRequest { key, nonce, timeout_ms: params.timeout_ms() };
-            return Ok(json(&Box::pin(crate::service::bft::attest(&app.router, &who, request)).await?));
+            return Ok(json(&Box::pin(crate::service::bft::attest(&app.router, &caller, request)).await?));
         }
         if let Some(limit) = params.number("history")? {
-            return Box::pin(versions(&app, &who, &params, key, limit)).await;
+            return Box::pin(versions(&app, &caller, &params, key, limit)).await;
         }
         let request = v1::GetRequest {
             key: key.clone(),
@@ -128,7 +128,7 @@ pub(super) async fn get(
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let v1::GetResponse { item, age_ms } = app.services.kv.get(&who, request).await?;
+        let v1::GetResponse { item, age_ms } = app.services.kv.get(&caller, request).await?;
         let item = item.ok_or_else(|| {
             let age = age_ms.map(|ms| format!(" (as of at most {ms} ms ago)")).unwrap_or_default();
             ApiError::new(ErrorCode::NotFound, format!("{} does not exist{age}", crate::text::display_key(&key)))
@@ -145,8 +145,8 @@ pub(super) async fn get(
             revision_header(revision),
         ];
         if condition.if_match.is_some_and(|versions| !versions.matches(revision)) {
-            let what = format!("{} is at revision {revision}", crate::text::display_key(&key));
-            return Err(ApiError::new(ErrorCode::PreconditionFailed, what).into());
+            let message = format!("{} is at revision {revision}", crate::text::display_key(&key));
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, message).into());
         }
         if condition.if_none_match.is_some_and(|versions| versions.matches(revision)) {
             return Ok((StatusCode::NOT_MODIFIED, headers, more).into_response());
@@ -154,11 +154,11 @@ pub(super) async fn get(
         let kind = [(header::CONTENT_TYPE, "application/octet-stream")];
         Ok((headers, more, kind, item.value).into_response())
     };
-    app.measure("get", answer).await
+    app.measure("get", response).await
 }
 
 /// Serves `GET /v1/kv/{key}?history=N`.
-async fn versions(app: &App, who: &Who, params: &Params, key: bytes::Bytes, limit: u64) -> Result<Response, Failure> {
+async fn versions(app: &App, caller: &Caller, params: &Params, key: bytes::Bytes, limit: u64) -> Result<Response, Failure> {
     let request = v1::VersionsRequest {
         key,
         limit,
@@ -166,8 +166,8 @@ async fn versions(app: &App, who: &Who, params: &Params, key: bytes::Bytes, limi
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    let (found, encoding) = (app.services.kv.versions(who, request).await?, params.encoding());
-    let document = convert_answer(&app.router, found.encoded_len(), move || {
+    let (found, encoding) = (app.services.kv.versions(caller, request).await?, params.encoding());
+    let document = convert_response(&app.router, found.encoded_len(), move || {
         Ok(Json::of(&Versions { changes: Change::all(&found.changes, encoding)?, more: found.more }))
     });
     Ok(document.await?.map_err(not_text)?.into_response())
@@ -181,11 +181,11 @@ fn number_headers<const N: usize>(all: [(&'static str, Option<u64>); N]) -> Head
 
 pub(super) async fn delete_range(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let answer = async {
+    let response = async {
         let range = v1::KeyRange {
             start: params.bytes("start").unwrap_or_default(),
             end: params.bytes("end").unwrap_or_default(),
@@ -204,19 +204,19 @@ pub(super) async fn delete_range(
                 .with_remedy("Use delete_range in a transaction.")
                 .into());
         }
-        Ok(json(&DeleteRangeAnswer::from(app.services.kv.delete_range(&who, request).await?)))
+        Ok(json(&DeleteRangeAnswer::from(app.services.kv.delete_range(&caller, request).await?)))
     };
-    app.measure("delete", answer).await
+    app.measure("delete", response).await
 }
 
 /// Returns the history retention. PUT and DELETE first update it for a prefix.
 pub(super) async fn retention(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     method: Method,
     params: Params,
 ) -> Result<Response, Failure> {
-    let answer = async {
+    let response = async {
         let missing = |name| {
             ApiError::bad_request(format!("{name} is missing; example: PUT /v1/retention?prefix=settings/&history_ms=86400000"))
         };
@@ -228,11 +228,11 @@ pub(super) async fn retention(
         };
         params.finish()?;
         let set = set.map(|(prefix, history_ms)| v1::RetainedPrefix { prefix, history_ms, oldest_revision: 0 });
-        let kept =
-            app.services.kv.retention(&who, v1::RetentionRequest { set, timeout_ms: params.timeout_ms() }).await?;
-        Ok(json(&Retention::from_proto(&kept, params.encoding()).map_err(not_text)?))
+        let retained =
+            app.services.kv.retention(&caller, v1::RetentionRequest { set, timeout_ms: params.timeout_ms() }).await?;
+        Ok(json(&Retention::from_proto(&retained, params.encoding()).map_err(not_text)?))
     };
-    app.measure("retention", answer).await
+    app.measure("retention", response).await
 }
 
 /// Builds the revision header.
@@ -243,12 +243,12 @@ fn revision_header(revision: u64) -> (HeaderName, HeaderValue) {
 
 pub(super) async fn delete(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     uri: Uri,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let answer = async {
+    let response = async {
         params.finish()?;
         let condition = condition(&headers)?;
         let request = v1::DeleteRequest {
@@ -258,18 +258,18 @@ pub(super) async fn delete(
             timeout_ms: params.timeout_ms(),
             ..v1::DeleteRequest::default()
         };
-        let done = app.services.kv.delete_if(&who, request, &condition).await?;
-        Ok(json(&DeleteAnswer::from(&done)))
+        let outcome = app.services.kv.delete_if(&caller, request, &condition).await?;
+        Ok(json(&DeleteAnswer::from(&outcome)))
     };
-    app.measure("delete", answer).await
+    app.measure("delete", response).await
 }
 
 pub(super) async fn list(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     params: Params,
 ) -> Result<Response, Failure> {
-    let answer = async {
+    let response = async {
         let mut request = v1::RangeRequest {
             correct_expiry: false,
             start: params.bytes("start").unwrap_or_default(),
@@ -293,7 +293,7 @@ pub(super) async fn list(
         let counts = params.flag("count")?;
         params.finish()?;
         if counts {
-            let count = Box::pin(app.services.kv.count(&who, request)).await?;
+            let count = Box::pin(app.services.kv.count(&caller, request)).await?;
             return Ok(([revision_header(count.revision)], json(&CountAnswer::from(count))).into_response());
         }
         if let Some(token) = token {
@@ -301,29 +301,29 @@ pub(super) async fn list(
             crate::service::kv::continue_at(&mut request, revision, next);
         }
         let limit = app.router.page_items(request.limit);
-        let page = app.services.kv.page(&who, &request, limit).await?;
+        let page = app.services.kv.page(&caller, &request, limit).await?;
         let Page { items, revision, next, age_ms } = page;
         let token = next.map(|next| token::write(revision, &next));
         let encoding = params.encoding();
         let bytes = items.iter().map(|item| item.key.len() + item.value.len()).sum();
-        let document = convert_answer(&app.router, bytes, move || {
+        let document = convert_response(&app.router, bytes, move || {
             let document = RangeAnswer::from_proto(&items, revision, token, encoding)?;
             Ok(Json::of(&document))
         });
         let document = document.await?.map_err(not_text)?;
         Ok(([revision_header(revision)], number_headers([(AGE_HEADER, age_ms)]), document).into_response())
     };
-    app.measure("range", answer).await
+    app.measure("range", response).await
 }
 
 pub(super) async fn txn(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     params: Params,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    let answer = async {
+    let response = async {
         let deadline = app.router.deadline(params.timeout_ms())?;
         params.finish()?;
         let (idempotency_key, signature) = (idempotency_key(&headers)?, signature(&headers)?);
@@ -333,7 +333,7 @@ pub(super) async fn txn(
         let (body, _) = read_body(&app.router, body, deadline).await?;
         let encoding = params.encoding();
         let request = convert(body.len(), move || {
-            crate::limits::decoding::check_json(&body, crate::limits::decoding::OF_JSON_REQUEST)?;
+            crate::limits::decoding::check_json(&body, crate::limits::decoding::JSON_REQUEST_LIMIT)?;
             let body = TxnBody::from_json(&body)
                 .map_err(|error| ApiError::bad_request(format!("the request body is not a valid transaction: {error}")))?;
             let request = body.to_proto(encoding);
@@ -342,22 +342,22 @@ pub(super) async fn txn(
         let mut request = request.await?;
         (request.idempotency_key, request.signature) = (idempotency_key, signature);
         // Recompute the timeout, because the conversion may have waited for a thread.
-        request.timeout_ms = left_ms(deadline);
-        let done = app.services.kv.txn(&who, request).await?;
-        let document = convert(done.encoded_len(), move || {
-            let document = TxnAnswer::from_proto(&done, encoding).map_err(|error| encoding_error(&done, error))?;
+        request.timeout_ms = remaining_ms(deadline);
+        let outcome = app.services.kv.txn(&caller, request).await?;
+        let document = convert(outcome.encoded_len(), move || {
+            let document = TxnAnswer::from_proto(&outcome, encoding).map_err(|error| encoding_error(&outcome, error))?;
             Ok::<_, ApiError>(Json::of(&document))
         });
         Ok(document.await?.into_response())
     };
-    app.measure("txn", answer).await
+    app.measure("txn", response).await
 }
 
 /// Returns the error for results that the requested encoding cannot represent. If the transaction wrote anything, the
 /// error must not imply that it had no effect.
-fn encoding_error(done: &v1::TxnResponse, error: TextError) -> ApiError {
+fn encoding_error(outcome: &v1::TxnResponse, error: TextError) -> ApiError {
     use v1::op_result::Result::{Delete, DeleteRange, Put, Take};
-    let mut results = done.results.iter().filter_map(|result| result.result.as_ref());
+    let mut results = outcome.results.iter().filter_map(|result| result.result.as_ref());
     let wrote = results.any(|result| match result {
         Put(_) => true,
         Delete(delete) => delete.deleted,
@@ -368,11 +368,11 @@ fn encoding_error(done: &v1::TxnResponse, error: TextError) -> ApiError {
     if !wrote {
         return not_text(error);
     }
-    let what = format!(
+    let message = format!(
         "the transaction was applied at revision {}, but its results cannot be encoded: {error}",
-        done.revision
+        outcome.revision
     );
-    ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(
+    ApiError::new(ErrorCode::OutcomeUnknown, message).with_remedy(
         "Read the keys without encoding=utf8. Do not retry the transaction unless it had an idempotency key.",
     )
 }
@@ -382,9 +382,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_transaction_that_wrote_is_never_called_a_bad_request() {
+    fn transaction_that_wrote_is_never_reported_as_a_bad_request() {
         use v1::op_result::{self, Result};
-        let done = |result| v1::TxnResponse {
+        let outcome = |result| v1::TxnResponse {
             revision: 7,
             results: vec![v1::OpResult { result: Some(result) }],
             ..v1::TxnResponse::default()
@@ -396,7 +396,7 @@ mod tests {
             (deleted(false), ErrorCode::BadRequest),
             (Result::Get(op_result::Get::default()), ErrorCode::BadRequest),
         ] {
-            let error = encoding_error(&done(result), TextError::NotUtf8);
+            let error = encoding_error(&outcome(result), TextError::NotUtf8);
             assert_eq!(error.code, code, "{error}");
             assert_eq!(error.message.contains("at revision 7"), code == ErrorCode::OutcomeUnknown);
         }

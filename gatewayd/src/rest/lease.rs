@@ -5,7 +5,7 @@ use super::kv::{idempotency_key, not_text};
 use super::query::Params;
 use super::reply::{Failure, json};
 use super::{App, LEASES, LOCKS};
-use crate::auth::Who;
+use crate::auth::Caller;
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::{Path, State};
@@ -19,7 +19,7 @@ use mareedb_api::{ApiError, v1};
 pub(super) fn routes() -> axum::Router<App> {
     axum::Router::new()
         .route(LEASES, get(list).post(grant))
-        .route(&format!("{LEASES}/{{id}}"), get(look).delete(revoke))
+        .route(&format!("{LEASES}/{{id}}"), get(get_lease).delete(revoke))
         .route(&format!("{LEASES}/{{id}}/keep-alive"), post(renew))
         .route(&format!("{LOCKS}{{*name}}"), get(holders).post(lock))
 }
@@ -44,12 +44,12 @@ fn document(lease: &v1::Lease, params: &Params) -> Result<Lease, ApiError> {
 
 async fn grant(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     mut params: Params,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    let answer = async {
+    let response = async {
         add_body(&app, &mut params, body).await?;
         let ttl_ms = params.number("ttl_ms")?;
         params.finish()?;
@@ -58,66 +58,66 @@ async fn grant(
             idempotency_key: idempotency_key(&headers)?,
             timeout_ms: params.timeout_ms(),
         };
-        Ok(json(&document(&app.services.leases.grant(&who, request).await?, &params)?))
+        Ok(json(&document(&app.services.leases.grant(&caller, request).await?, &params)?))
     };
-    app.measure("grant", answer).await
+    app.measure("grant", response).await
 }
 
 async fn renew(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let answer = async {
-        let lease = app.services.leases.renew(&who, lease_request(&id, &params, &headers)?).await?;
+    let response = async {
+        let lease = app.services.leases.renew(&caller, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
-    app.measure("renew", answer).await
+    app.measure("renew", response).await
 }
 
 async fn revoke(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let answer = async {
-        let done = app.services.leases.revoke(&who, lease_request(&id, &params, &headers)?).await?;
-        Ok(json(&RevokeAnswer { revision: Decimal(done.revision) }))
+    let response = async {
+        let result = app.services.leases.revoke(&caller, lease_request(&id, &params, &headers)?).await?;
+        Ok(json(&RevokeAnswer { revision: Decimal(result.revision) }))
     };
-    app.measure("revoke", answer).await
+    app.measure("revoke", response).await
 }
 
-async fn look(
+async fn get_lease(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     Path(id): Path<String>,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
-    let answer = async {
-        let lease = app.services.leases.look_at_lease(&who, lease_request(&id, &params, &headers)?).await?;
+    let response = async {
+        let lease = app.services.leases.get_lease(&caller, lease_request(&id, &params, &headers)?).await?;
         Ok(json(&document(&lease, &params)?))
     };
-    app.measure("leases", answer).await
+    app.measure("leases", response).await
 }
 
-async fn list(State(app): State<App>, Extension(who): Extension<Who>, params: Params) -> Result<Response, Failure> {
-    let answer = async {
+async fn list(State(app): State<App>, Extension(caller): Extension<Caller>, params: Params) -> Result<Response, Failure> {
+    let response = async {
         let request = v1::ListLeasesRequest {
             after: params.number("after")?.unwrap_or(0),
             limit: params.number("limit")?.unwrap_or(0),
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let found = app.services.leases.list_leases(&who, request).await?.leases;
+        let found = app.services.leases.list_leases(&caller, request).await?.leases;
         let leases = found.iter().map(|lease| document(lease, &params));
         Ok(json(&Leases { leases: leases.collect::<Result<_, _>>()? }))
     };
-    app.measure("leases", answer).await
+    app.measure("leases", response).await
 }
 
 fn name_of(uri: &Uri) -> Result<Bytes, ApiError> {
@@ -127,13 +127,13 @@ fn name_of(uri: &Uri) -> Result<Bytes, ApiError> {
 
 async fn lock(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     uri: Uri,
     mut params: Params,
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response, Failure> {
-    let answer = async {
+    let response = async {
         add_body(&app, &mut params, body).await?;
         let request = v1::LockRequest {
             name: name_of(&uri)?,
@@ -148,27 +148,27 @@ async fn lock(
         params.finish()?;
         // Check the encoding first, so that the lock is not acquired if the response cannot be encoded.
         params.encoding().write(&request.name).map_err(not_text)?;
-        let held = app.services.locks.lock(&who, request).await?;
+        let held = app.services.locks.lock(&caller, request).await?;
         let key = params.encoding().write(&held.key).map_err(not_text)?;
         Ok(json(&LockAnswer { key, lease: Decimal(held.lease), token: Decimal(held.token) }))
     };
-    app.measure("lock", answer).await
+    app.measure("lock", response).await
 }
 
 async fn holders(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     uri: Uri,
     params: Params,
 ) -> Result<Response, Failure> {
-    let answer = async {
+    let response = async {
         params.finish()?;
         let found = app
             .services
             .locks
-            .holders(&who, v1::HoldersRequest { name: name_of(&uri)?, timeout_ms: params.timeout_ms() })
+            .holders(&caller, v1::HoldersRequest { name: name_of(&uri)?, timeout_ms: params.timeout_ms() })
             .await?;
         Ok(json(&Holders::from_proto(&found, params.encoding()).map_err(not_text)?))
     };
-    app.measure("range", answer).await
+    app.measure("range", response).await
 }

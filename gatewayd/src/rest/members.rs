@@ -4,7 +4,7 @@ use super::App;
 use super::body::read_short_body;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::service::licence;
 use axum::Extension;
 use axum::body::Body;
@@ -50,24 +50,24 @@ impl FromRequestParts<App> for Name {
     }
 }
 
-async fn change(app: &App, who: &Who, params: Params, action: MembersAction) -> Result<Response, Failure> {
+async fn change(app: &App, caller: &Caller, params: Params, action: MembersAction) -> Result<Response, Failure> {
     let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    let jobs = app.services.cluster.change_members(who, action, deadline).await?;
+    let jobs = app.services.cluster.change_members(caller, action, deadline).await?;
     Ok(json(&Jobs::from(&jobs)))
 }
 
 pub(super) async fn jobs(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     params: Params,
 ) -> Result<Response, Failure> {
-    change(&app, &who, params, MembersAction::Jobs).await
+    change(&app, &caller, params, MembersAction::Jobs).await
 }
 
 pub(super) async fn add(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     let action = MembersAction::Add {
@@ -75,40 +75,40 @@ pub(super) async fn add(
         replaces: params.text("replace").unwrap_or_default(),
         reads_only: params.flag("reads_only")?,
     };
-    change(&app, &who, params, action).await
+    change(&app, &caller, params, action).await
 }
 
 pub(super) async fn remove(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     Name(name): Name,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     let force = params.flag("force")?;
-    change(&app, &who, params, MembersAction::Remove { name, force }).await
+    change(&app, &caller, params, MembersAction::Remove { name, force }).await
 }
 
 pub(super) async fn cancel(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     Name(name): Name,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    change(&app, &who, params, MembersAction::Cancel { name }).await
+    change(&app, &caller, params, MembersAction::Cancel { name }).await
 }
 
 pub(super) async fn finalize(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    change(&app, &who, params, MembersAction::Finalize).await
+    change(&app, &caller, params, MembersAction::Finalize).await
 }
 
 /// Installs a licence. The request body is the unmodified licence file.
 pub(super) async fn install_licence(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     params: Params,
     body: Body,
 ) -> Result<Response, Failure> {
@@ -116,7 +116,7 @@ pub(super) async fn install_licence(
     params.finish()?;
     let file = read_short_body(body, BYTES_MAX, deadline).await?;
     let file = file.ok_or_else(|| ApiError::bad_request(format!("a licence file must be at most {BYTES_MAX} bytes")))?;
-    let licence = licence::install(&app.services.cluster, &who, &file, deadline).await?;
+    let licence = licence::install(&app.services.cluster, &caller, &file, deadline).await?;
     Ok(json(&Licence::from(&licence)))
 }
 

@@ -24,7 +24,7 @@ pub(crate) use origin::{add_cors_headers, allowed_origin};
 pub use pages::Manual;
 
 use crate::console::Console;
-use crate::daemons::Boards;
+use crate::daemons::StatusPages;
 use crate::router::Router;
 use crate::service::Services;
 use crate::status;
@@ -46,7 +46,7 @@ pub struct App {
     pub router: Arc<Router>,
     pub(crate) services: Arc<Services>,
     /// The status pages of the other processes.
-    pub boards: Arc<Boards>,
+    pub status_pages: Arc<StatusPages>,
     /// Provides the cluster status and the console's data.
     pub console: Arc<Console>,
     /// The pages that are served at `/docs/`.
@@ -57,10 +57,10 @@ impl App {
     /// Awaits a response and records it in the metrics under `operation`.
     async fn measure<T>(
         &self,
-        what: &'static str,
-        answer: impl Future<Output = Result<T, Failure>>,
+        operation: &'static str,
+        response: impl Future<Output = Result<T, Failure>>,
     ) -> Result<T, Failure> {
-        self.router.metrics.measure(what, answer, Failure::code).await
+        self.router.metrics.measure(operation, response, Failure::code).await
     }
 }
 
@@ -79,8 +79,8 @@ const READS: [&str; 6] = ["partitions", "overview", "history", "events", "electi
 
 /// Returns whether requests to `path` modify the cluster.
 pub(crate) fn changes_cluster(path: &str) -> bool {
-    let what = path.strip_prefix("/v1/cluster/");
-    what.is_some_and(|what| !READS.contains(&what)) || tamperlock::ORDERS.contains(&path)
+    let suffix = path.strip_prefix("/v1/cluster/");
+    suffix.is_some_and(|suffix| !READS.contains(&suffix)) || tamperlock::MUTATIONS.contains(&path)
 }
 
 /// Builds all REST routes.
@@ -111,7 +111,7 @@ pub fn routes(app: App) -> axum::Router {
         .route("/v1/cluster/partitions/split", post(partitions::split))
         .route("/v1/cluster/partitions/move", post(partitions::move_one))
         .route("/v1/cluster/licence", put(members::install_licence))
-        .route("/v1/cluster/guards", put(bft::set_guard).delete(bft::end_guard))
+        .route("/v1/cluster/guards", put(bft::set_guard).delete(bft::remove_guard))
         .route("/v1/bft", get(bft::status))
         .merge(tamperlock::routes())
         .route("/v1/node", get(node))
@@ -134,8 +134,8 @@ async fn not_found(method: Method, uri: Uri) -> Response {
     if method == Method::OPTIONS && uri.path() == "*" {
         return StatusCode::NO_CONTENT.into_response();
     }
-    let what = format!("unknown path {}", uri.path());
-    failure(ApiError::new(ErrorCode::NotFound, what).with_remedy("See /openapi.json for the available paths."))
+    let message = format!("unknown path {}", uri.path());
+    failure(ApiError::new(ErrorCode::NotFound, message).with_remedy("See /openapi.json for the available paths."))
 }
 
 /// Handles an unsupported method. axum adds the `Allow` header.
@@ -143,10 +143,10 @@ async fn method_not_allowed(method: Method, uri: Uri) -> Response {
     if method == Method::OPTIONS {
         return StatusCode::NO_CONTENT.into_response();
     }
-    let what = format!("{} does not support {method}", uri.path());
+    let message = format!("{} does not support {method}", uri.path());
     Failure::with_status(
         StatusCode::METHOD_NOT_ALLOWED,
-        ApiError::bad_request(what).with_remedy("See /openapi.json for the supported methods."),
+        ApiError::bad_request(message).with_remedy("See /openapi.json for the supported methods."),
     )
     .into_response()
 }
@@ -159,12 +159,12 @@ async fn no_store(mut response: Response) -> Response {
 
 async fn cluster(
     State(app): State<App>,
-    who: axum::Extension<crate::auth::Who>,
+    caller: axum::Extension<crate::auth::Caller>,
     params: Params,
 ) -> Result<Response, Failure> {
     params.finish()?;
     let mut status = app.console.status();
-    app.router.hide_borders(&who, &mut status).await;
+    app.router.redact_boundaries(&caller, &mut status).await;
     let document = ClusterStatus::from_proto(&status, params.encoding())
         .map_err(|error| ApiError::bad_request(error.to_string()))?;
     Ok(json(&document))
@@ -173,8 +173,8 @@ async fn cluster(
 async fn elections(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
     let deadline = app.router.deadline(params.timeout_ms())?;
-    let answer = crate::status::elections::elections(&app.router, deadline).await?;
-    Ok(json(&Elections::from(&answer)))
+    let response = crate::status::elections::elections(&app.router, deadline).await?;
+    Ok(json(&Elections::from(&response)))
 }
 
 async fn transfer(State(app): State<App>, params: Params) -> Result<Response, Failure> {
@@ -187,7 +187,7 @@ async fn transfer(State(app): State<App>, params: Params) -> Result<Response, Fa
 
 async fn node(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    let status = status::node(&app.router, &app.boards)?;
+    let status = status::node(&app.router, &app.status_pages)?;
     Ok(json(&NodeStatus::from(&status)))
 }
 
@@ -202,12 +202,12 @@ async fn manual(State(app): State<App>, Path(page): Path<String>) -> Response {
 async fn ready(State(app): State<App>) -> Response {
     match app.router.check_ready() {
         Ok(()) => "ready\n".into_response(),
-        Err(why) => failure(why),
+        Err(error) => failure(error),
     }
 }
 
 async fn metrics(State(app): State<App>) -> String {
-    metrics_page::text(&app.router, &app.services.watches, &app.boards)
+    metrics_page::text(&app.router, &app.services.watches, &app.status_pages)
 }
 
 /// Converts an error into an HTTP response.

@@ -25,11 +25,11 @@ pub(super) async fn check_origin(State(app): State<App>, request: Request, next:
     let (method, headers) = (request.method(), request.headers());
     if allowed_origin(&app.router, headers).is_none() {
         let host = request.uri().authority().map(|host| host.as_str());
-        if is_cross_site(method, headers, host) || may_be_rebound(&app.router, method, headers) {
+        if is_cross_site(method, headers, host) || may_be_dns_rebinding(&app.router, method, headers) {
             return forbidden(headers).into_response();
         }
     } else if method == Method::OPTIONS && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD) {
-        return preflight_answer(headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned());
+        return preflight_response(headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned());
     }
     next.run(request).await
 }
@@ -43,14 +43,14 @@ pub(crate) fn allowed_origin<'a>(router: &Router, headers: &'a HeaderMap) -> Opt
 pub(crate) fn add_cors_headers(headers: &mut HeaderMap, origin: HeaderValue) {
     headers.insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
     headers.append(header::VARY, HeaderValue::from_static("origin"));
-    let shown = format!("etag, retry-after, {REVISION_HEADER}, {AGE_HEADER}, {EXPIRES_HEADER}, {LEASE_HEADER}");
-    if let Ok(shown) = HeaderValue::try_from(shown) {
-        headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, shown);
+    let exposed = format!("etag, retry-after, {REVISION_HEADER}, {AGE_HEADER}, {EXPIRES_HEADER}, {LEASE_HEADER}");
+    if let Ok(exposed) = HeaderValue::try_from(exposed) {
+        headers.insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, exposed);
     }
 }
 
 /// Builds the response to a CORS preflight request.
-fn preflight_answer(wanted_headers: Option<HeaderValue>) -> Response {
+fn preflight_response(wanted_headers: Option<HeaderValue>) -> Response {
     let mut response = StatusCode::NO_CONTENT.into_response();
     let headers = response.headers_mut();
     let methods = HeaderValue::from_static("GET, HEAD, PUT, POST, DELETE");
@@ -94,7 +94,7 @@ fn is_cross_site(method: &Method, headers: &HeaderMap, http2_host: Option<&str>)
 
 /// Returns whether a write may be a DNS rebinding attack, in which a site points its own name at this node (SEC-11).
 /// The attack requires a host name and plain HTTP.
-fn may_be_rebound(router: &Router, method: &Method, headers: &HeaderMap) -> bool {
+fn may_be_dns_rebinding(router: &Router, method: &Method, headers: &HeaderMap) -> bool {
     let origin = headers.get(header::ORIGIN).filter(|_| !method.is_safe());
     let origin = origin.and_then(|origin| Uri::try_from(origin.as_bytes()).ok());
     let Some(host) = origin.as_ref().filter(|it| it.scheme_str() != Some("https")).and_then(Uri::host) else {
@@ -110,8 +110,8 @@ fn may_be_rebound(router: &Router, method: &Method, headers: &HeaderMap) -> bool
 fn forbidden(headers: &HeaderMap) -> Failure {
     let origin = headers.get(header::ORIGIN);
     let origin = origin.map_or("another site".into(), |origin| String::from_utf8_lossy(origin.as_bytes()));
-    let what = format!("the request was not executed: browser requests from {origin} are not allowed");
-    ApiError::new(ErrorCode::Forbidden, what).into()
+    let message = format!("the request was not executed: browser requests from {origin} are not allowed");
+    ApiError::new(ErrorCode::Forbidden, message).into()
 }
 
 #[cfg(test)]
@@ -132,7 +132,7 @@ mod tests {
     type Case<'a> = (&'a Method, &'a [(&'static str, &'static str)], bool);
 
     #[test]
-    fn only_requests_of_other_sites_pages_are_cross_site() {
+    fn only_browser_requests_from_other_sites_are_cross_site() {
         let (get, post) = (Method::GET, Method::POST);
         let host = ("host", "db1:8080");
         let cases: [Case<'_>; 15] = [
@@ -165,7 +165,7 @@ mod tests {
     }
 
     #[test]
-    fn a_site_is_allowed_as_it_is_written_or_all_are() {
+    fn origins_match_exactly_or_by_wildcard() {
         let site = HeaderValue::from_static("https://a.example");
         let allows = |origins: &[&str]| {
             let origins: Vec<String> = origins.iter().map(|text| (*text).to_owned()).collect();

@@ -4,7 +4,7 @@ use super::App;
 use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::service::partitions;
 use axum::Extension;
 use axum::extract::State;
@@ -18,17 +18,17 @@ pub(super) async fn list(State(app): State<App>, params: Params) -> Result<Respo
 
 pub(super) async fn split(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     let request = v1::SplitRequest { key: params.bytes("key").unwrap_or_default(), timeout_ms: params.timeout_ms() };
     params.finish()?;
-    Ok(json(&partitions::split(&app.services.cluster, &who, request).await?))
+    Ok(json(&partitions::split(&app.services.cluster, &caller, request).await?))
 }
 
 pub(super) async fn move_one(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     let request = v1::MoveRequest {
@@ -40,5 +40,5 @@ pub(super) async fn move_one(
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    Ok(json(&partitions::move_one(&app.services.cluster, &who, request).await?))
+    Ok(json(&partitions::move_partition(&app.services.cluster, &caller, request).await?))
 }

@@ -20,7 +20,7 @@ pub struct Params {
     seen: Mutex<Vec<&'static str>>,
 }
 
-fn twice(name: &str) -> ApiError {
+fn duplicate_error(name: &str) -> ApiError {
     ApiError::bad_request(format!("parameter {name} is given more than once"))
 }
 
@@ -45,7 +45,7 @@ impl Params {
             let all = values.entry(name.to_owned()).or_default();
             all.push(decoded);
             if all.len() > 1 && !repeatable.contains(&name) {
-                return Err(twice(name));
+                return Err(duplicate_error(name));
             }
         }
         let mut params = Params { timeout_ms: 0, encoding: Encoding::default(), values, seen: Mutex::default() };
@@ -91,7 +91,7 @@ impl Params {
         for (name, value) in fields {
             let text = value.as_str().map_or_else(|| value.to_string(), str::to_owned);
             if self.values.contains_key(&name) {
-                return Err(twice(&name));
+                return Err(duplicate_error(&name));
             }
             self.values.insert(name, vec![text.into()]);
         }
@@ -174,10 +174,10 @@ impl Params {
             return Err(ApiError::bad_request("max_staleness_ms is 0; omit it for a linearizable read"));
         }
         if self.text("consistency").as_deref() == Some("linearizable") {
-            let why =
+            let message =
                 "consistency=linearizable cannot be combined with max_staleness_ms, which allows stale reads";
             return Err(
-                ApiError::bad_request(why).with_remedy("Omit consistency when you set max_staleness_ms.")
+                ApiError::bad_request(message).with_remedy("Omit consistency when you set max_staleness_ms.")
             );
         }
         Ok(ms)

@@ -36,7 +36,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn tokens_come_back_and_others_are_refused(revision: u64, next in prop::collection::vec(any::<u8>(), 1..20), hostile in ".{0,60}") {
+        fn tokens_round_trip_and_invalid_ones_are_rejected(revision: u64, next in prop::collection::vec(any::<u8>(), 1..20), hostile in ".{0,60}") {
             let token = write(revision, &next);
             prop_assert_eq!(read(&token).unwrap(), (revision, Bytes::from(next)));
             let _ = read(&hostile);

@@ -5,7 +5,7 @@ use super::App;
 use super::kv::header_text;
 use super::query::Params;
 use super::reply::Failure;
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::service::watch::{CLUSTER_DIGITS, Watch};
 use axum::Extension;
 use axum::body::Body;
@@ -124,13 +124,13 @@ fn add_events(
 
 pub(super) async fn watch(
     State(app): State<App>,
-    Extension(who): Extension<Who>,
+    Extension(caller): Extension<Caller>,
     uri: Uri,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let opened = async {
         let params = Params::parse_with(uri.query().unwrap_or_default(), &["key", "prefix", "start", "end"])?;
-        Ok((Watch::open(&app.services.watches, &who, request(&params, &headers)?).await?, params.encoding()))
+        Ok((Watch::open(&app.services.watches, &caller, request(&params, &headers)?).await?, params.encoding()))
     };
     let (watch, encoding) = app.router.metrics.measure("watch", opened, Failure::code).await?;
     let mut cluster = app.router.cluster_id();

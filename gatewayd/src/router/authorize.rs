@@ -5,7 +5,7 @@
 
 use super::Router;
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{Fresh, Grant, Keys, Marker, Need, Policy, Transport, Who, unauthenticated};
+use crate::auth::{ReadConsistency, Grant, Keys, Marker, Requirement, Policy, Transport, Caller, unauthenticated};
 use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
@@ -31,15 +31,15 @@ const FIRST_KEY: Bytes = Bytes::from_static(b"\0");
 /// A request whose keys can be checked against a caller's permissions.
 pub(crate) trait KeyRequest {
     /// Returns the permission that the request needs.
-    fn need(&self) -> Need<'_>;
+    fn need(&self) -> Requirement<'_>;
 
     /// Applies the request's cursor, if any, to its range.
     fn apply_cursor(&mut self) {}
 }
 
 impl KeyRequest for Query {
-    fn need(&self) -> Need<'_> {
-        Need::of_query(self)
+    fn need(&self) -> Requirement<'_> {
+        Requirement::of_query(self)
     }
 
     /// Turns the cursor of a descending list into its end key. This is not left to the node that reads, because release
@@ -58,14 +58,14 @@ impl KeyRequest for Query {
 }
 
 impl KeyRequest for Txn {
-    fn need(&self) -> Need<'_> {
-        Need::Txn(self)
+    fn need(&self) -> Requirement<'_> {
+        Requirement::Txn(self)
     }
 }
 
 impl KeyRequest for Filter {
-    fn need(&self) -> Need<'_> {
-        Need::Ranges(self.ranges())
+    fn need(&self) -> Requirement<'_> {
+        Requirement::Ranges(self.ranges())
     }
 }
 
@@ -73,8 +73,8 @@ impl KeyRequest for Filter {
 pub(crate) struct ReadKey(pub(crate) Bytes);
 
 impl KeyRequest for ReadKey {
-    fn need(&self) -> Need<'_> {
-        Need::Read(Keys::One(&self.0))
+    fn need(&self) -> Requirement<'_> {
+        Requirement::Read(Keys::One(&self.0))
     }
 }
 
@@ -121,8 +121,8 @@ impl Authorized<Query> {
 
     /// Removes the items that lie outside the authorized range, whatever storage has returned.
     pub(crate) fn confine(&self, items: &mut Vec<Item>) {
-        if let Need::Read(keys) = self.need() {
-            items.retain(|item| keys.contain(&item.key));
+        if let Requirement::Read(keys) = self.need() {
+            items.retain(|item| keys.contains(&item.key));
         }
     }
 }
@@ -130,9 +130,9 @@ impl Authorized<Query> {
 /// The state of a request between its permission check and its response. Its audit lines are written when it is dropped.
 pub(crate) struct Permit<'a> {
     router: &'a Router,
-    who: &'a Who,
+    caller: &'a Caller,
     call: &'static str,
-    fresh: Fresh,
+    fresh: ReadConsistency,
     /// The caller's permissions at the time of the check.
     pub(crate) grant: Arc<Grant>,
     policy_version: u64,
@@ -143,28 +143,28 @@ pub(crate) struct Permit<'a> {
 impl Permit<'_> {
     /// Finishes a read. ACCESS-2: the permission may have expired or been revoked while the read waited, so it is
     /// checked again before the result is returned.
-    pub(crate) async fn end_read<R>(
+    pub(crate) async fn finish_read<R>(
         self,
         request: &Authorized<impl KeyRequest>,
         mut result: Result<R, ApiError>,
         revision: impl FnOnce(&R) -> u64,
         deadline: Instant,
     ) -> Result<R, ApiError> {
-        let Permit { router, who, call, fresh, .. } = self;
+        let Permit { router, caller, call, fresh, .. } = self;
         if result.is_ok() && (router.access.version() != self.policy_version || self.checked_at.elapsed() > LONG_WAIT) {
             // Boxed, because it is rare and would make the future of every read larger.
-            result = Box::pin(router.allow(who, call, request.need(), fresh, deadline)).await.and(result);
+            result = Box::pin(router.allow(caller, call, request.need(), fresh, deadline)).await.and(result);
         }
         if let Some(mut entry) = self.entry {
-            entry.end(result.as_ref().map(revision));
+            entry.set_outcome(result.as_ref().map(revision));
         }
         result
     }
 
     /// Finishes a transaction and records its result for the audit log.
-    pub(crate) fn end_write(self, result: Result<&TxnResult, &ApiError>) {
+    pub(crate) fn finish_write(self, result: Result<&TxnResult, &ApiError>) {
         if let Some(mut entry) = self.entry {
-            entry.end_transaction(result);
+            entry.set_transaction_outcome(result);
         }
     }
 }
@@ -173,45 +173,45 @@ impl Router {
     /// Authorizes a client's request for keys and starts its audit entry.
     pub(crate) async fn authorize<'a, T: KeyRequest>(
         &'a self,
-        who: &'a Who,
+        caller: &'a Caller,
         call: &'static str,
         mut request: T,
-        fresh: Fresh,
+        fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<(Authorized<T>, Permit<'a>), ApiError> {
         let policy_version = self.access.version();
-        let grant = self.allow_keys(who, call, request.need(), fresh, deadline).await?;
+        let grant = self.allow_keys(caller, call, request.need(), fresh, deadline).await?;
         let mut entry = None;
-        if !self.config.audit.prefixes.is_empty() && who.client.transport != Transport::Itself {
+        if !self.config.audit.prefixes.is_empty() && caller.client.transport != Transport::Internal {
             let audited = request.need().uses().filter(|used| self.is_audited(used.keys));
             let subjects = audited.map(|used| Subject {
                 event: if used.writes { Event::Write } else { Event::Read },
-                what: used.keys.to_string(),
+                description: used.keys.to_string(),
                 operation: used.operation,
             });
-            entry = self.audit.begin(who, &grant.user, call, subjects.collect())?;
+            entry = self.audit.begin(caller, &grant.user, call, subjects.collect())?;
         }
         request.apply_cursor();
         let permit =
-            Permit { router: self, who, call, fresh, grant, policy_version, checked_at: Instant::now(), entry };
+            Permit { router: self, caller, call, fresh, grant, policy_version, checked_at: Instant::now(), entry };
         Ok((Authorized(request), permit))
     }
 
     /// Whether some of these keys may lie under `audit.prefixes`.
     pub(crate) fn is_audited(&self, keys: Keys<'_>) -> bool {
-        self.config.audit.prefixes.iter().any(|prefix| keys.overlap(prefix.as_bytes()))
+        self.config.audit.prefixes.iter().any(|prefix| keys.overlaps(prefix.as_bytes()))
     }
 
     /// Returns the caller's permissions under a policy. If `by_credentials` is set, credentials are evaluated even
     /// while authentication is off.
     pub(crate) async fn grant_of(
         &self,
-        who: &Who,
+        caller: &Caller,
         policy: &Policy,
         by_credentials: bool,
     ) -> Result<Arc<Grant>, ApiError> {
         let mut named = None;
-        if let Some(certificate) = &who.client.certificate {
+        if let Some(certificate) = &caller.client.certificate {
             // SEC-7
             if certificate.fingerprints().any(|it| policy.document.refused_certificates.contains(it)) {
                 return Err(unauthenticated("the certificate is on the cluster's list of refused certificates"));
@@ -223,8 +223,8 @@ impl Router {
         if policy.mode == AuthMode::Off && !by_credentials {
             return Ok(policy.anonymous.clone());
         }
-        let by_header = match &who.credential {
-            Some(credential) => Some(self.access.user_of(who, credential, policy).await?),
+        let by_header = match &caller.credential {
+            Some(credential) => Some(self.access.authenticate(caller, credential, policy).await?),
             None => None,
         };
         // SEC-10: the name in a certificate is the user name. A certificate cannot be mapped to another user.
@@ -248,8 +248,8 @@ impl Router {
 
     pub(crate) async fn policy_for(
         &self,
-        need: Need<'_>,
-        fresh: Fresh,
+        need: Requirement<'_>,
+        fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<Arc<Policy>, ApiError> {
         if let Some(policy) = self.access.policy(fresh) {
@@ -268,75 +268,75 @@ impl Router {
     }
 
     /// ACCESS-3: a member of a cluster with users serves no request without TLS, whatever its own `tls.mode` is.
-    fn check_transport(&self, who: &Who, policy: &Policy) -> Result<(), ApiError> {
-        let is_plain = who.client.transport == Transport::Plain;
+    fn check_transport(&self, caller: &Caller, policy: &Policy) -> Result<(), ApiError> {
+        let is_plain = caller.client.transport == Transport::Plain;
         if is_plain && policy.is_used() && self.view().is_some_and(|view| view.members.len() > 1) {
             return Err(crate::tls::needs_tls());
         }
         Ok(())
     }
 
-    fn is_member(&self, who: &Who) -> bool {
+    fn is_member(&self, caller: &Caller) -> bool {
         let (Some(view), Some(certificate), Transport::Node) =
-            (self.view(), &who.client.certificate, who.client.transport)
+            (self.view(), &caller.client.certificate, caller.client.transport)
         else {
             return false;
         };
-        view.members.iter().any(|member| self.peers().tls.why_not_of(certificate, &member.name).is_none())
+        view.members.iter().any(|member| self.peers().tls.node_certificate_problem(certificate, &member.name).is_none())
     }
 
     /// ACCESS-1: returns the caller's permissions if they cover `need`, and logs the denial otherwise. A streamed
     /// response repeats this check for each part.
     pub(crate) async fn allow(
         &self,
-        who: &Who,
+        caller: &Caller,
         call: &str,
-        need: Need<'_>,
-        fresh: Fresh,
+        need: Requirement<'_>,
+        fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<Arc<Grant>, ApiError> {
-        let grant = match who.client.transport {
-            Transport::Itself => return Ok(Grant::everything()),
+        let grant = match caller.client.transport {
+            Transport::Internal => return Ok(Grant::everything()),
             Transport::Socket => Ok(Grant::socket()),
-            Transport::Node if need == Need::Vitals && self.is_member(who) => {
+            Transport::Node if need == Requirement::Stats && self.is_member(caller) => {
                 return Ok(Grant::socket());
             }
             _ => {
                 let policy = self.policy_for(need, fresh, deadline).await?;
-                self.check_transport(who, &policy)?;
-                let by_credentials = matches!(need, Need::Power(Power::Admin) | Need::Nothing);
-                self.grant_of(who, &policy, by_credentials).await
+                self.check_transport(caller, &policy)?;
+                let by_credentials = matches!(need, Requirement::Privilege(Power::Admin) | Requirement::Nothing);
+                self.grant_of(caller, &policy, by_credentials).await
             }
         };
-        self.require(who, call, need, grant)
+        self.require(caller, call, need, grant)
     }
 
     /// Returns the caller's permissions if they cover `need`, and logs the denial otherwise.
     pub(crate) fn require(
         &self,
-        who: &Who,
+        caller: &Caller,
         call: &str,
-        need: Need<'_>,
+        need: Requirement<'_>,
         grant: Result<Arc<Grant>, ApiError>,
     ) -> Result<Arc<Grant>, ApiError> {
         match grant {
-            Ok(grant) => match grant.lacks(need) {
+            Ok(grant) => match grant.missing_permission(need) {
                 None => Ok(grant),
-                Some(what) => Err(self.deny(who, &grant, call, &what)),
+                Some(action) => Err(self.deny(caller, &grant, call, &action)),
             },
-            Err(error) => Err(self.refuse(who, "", call, error)),
+            Err(error) => Err(self.record_denial(caller, "", call, error)),
         }
     }
 
     /// Redacts partition boundaries from a status unless the caller may list partitions, because boundaries reveal key
     /// prefixes.
-    pub(crate) async fn hide_borders(&self, who: &Who, status: &mut mareedb_api::v1::ClusterStatusResponse) {
-        let has_borders = status.groups.iter().any(|group| !group.start.is_empty());
-        if !has_borders || matches!(who.client.transport, Transport::Itself | Transport::Socket) {
+    pub(crate) async fn redact_boundaries(&self, caller: &Caller, status: &mut mareedb_api::v1::ClusterStatusResponse) {
+        let has_boundaries = status.groups.iter().any(|group| !group.start.is_empty());
+        if !has_boundaries || matches!(caller.client.transport, Transport::Internal | Transport::Socket) {
             return;
         }
-        if let Some(policy) = self.access.policy(Fresh::Local)
-            && self.grant_of(who, &policy, false).await.is_ok_and(|grant| grant.lacks(Need::AnyPower).is_none())
+        if let Some(policy) = self.access.policy(ReadConsistency::Local)
+            && self.grant_of(caller, &policy, false).await.is_ok_and(|grant| grant.missing_permission(Requirement::AnyPrivilege).is_none())
         {
             return;
         }
@@ -347,43 +347,43 @@ impl Router {
     }
 
     /// Logs a denial and returns the error for a caller who may not perform `action`.
-    pub(crate) fn deny(&self, who: &Who, grant: &Grant, call: &str, what: &str) -> ApiError {
+    pub(crate) fn deny(&self, caller: &Caller, grant: &Grant, call: &str, action: &str) -> ApiError {
         let error = match grant.user.as_str() {
-            "" if who.client.transport == Transport::Socket => ApiError::new(ErrorCode::PermissionDenied, "the admin socket does not serve requests for keys").with_remedy("Send the request to the node's REST or gRPC port."),
+            "" if caller.client.transport == Transport::Socket => ApiError::new(ErrorCode::PermissionDenied, "the admin socket does not serve requests for keys").with_remedy("Send the request to the node's REST or gRPC port."),
             // Older clients show only the message, without the remedy.
-            "" => unauthenticated(format!("credentials are needed to {what}: a token, a password or a user's certificate (docs/users.md)"))
+            "" => unauthenticated(format!("credentials are needed to {action}: a token, a password or a user's certificate (docs/users.md)"))
                 .with_remedy("Pass credentials to maree-db-cli with MAREEDB_TOKEN, --login or --cert. Admin commands need none when run as root on a node's machine."),
-            user => ApiError::new(ErrorCode::PermissionDenied, format!("{user} may not {what}")),
+            user => ApiError::new(ErrorCode::PermissionDenied, format!("{user} may not {action}")),
         };
-        self.refuse(who, &grant.user, call, error)
+        self.record_denial(caller, &grant.user, call, error)
     }
 
-    fn refuse(&self, who: &Who, user: &str, call: &str, error: ApiError) -> ApiError {
-        self.access.refusals[usize::from(error.code == ErrorCode::PermissionDenied)].fetch_add(1, Ordering::Relaxed);
+    fn record_denial(&self, caller: &Caller, user: &str, call: &str, error: ApiError) -> ApiError {
+        self.access.rejections[usize::from(error.code == ErrorCode::PermissionDenied)].fetch_add(1, Ordering::Relaxed);
         // Do not log an unknown user name, because it may be a password typed into the wrong field.
-        let policy = self.access.policy(Fresh::Local);
-        let claimed = who.claimed().filter(|name| policy.is_some_and(|policy| policy.user(name).is_some()));
-        self.audit.refused(who, claimed.unwrap_or(user), call, &error);
+        let policy = self.access.policy(ReadConsistency::Local);
+        let claimed = caller.claimed_user().filter(|name| policy.is_some_and(|policy| policy.user(name).is_some()));
+        self.audit.request_rejected(caller, claimed.unwrap_or(user), call, &error);
         error
     }
 
     /// Applies [`Router::allow`] to a client's request for keys or leases, and counts anonymous callers.
     pub(crate) async fn allow_keys(
         &self,
-        who: &Who,
+        caller: &Caller,
         call: &'static str,
-        need: Need<'_>,
-        fresh: Fresh,
+        need: Requirement<'_>,
+        fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<Arc<Grant>, ApiError> {
-        let grant = self.allow(who, call, need, fresh, deadline).await?;
-        self.count_anonymous(who, &grant, call);
+        let grant = self.allow(caller, call, need, fresh, deadline).await?;
+        self.count_anonymous(caller, &grant, call);
         Ok(grant)
     }
 
     /// Records a caller that would be denied after `auth close`.
-    pub(crate) fn count_anonymous(&self, who: &Who, grant: &Grant, call: &str) {
-        if let Some(address) = who.client.address.filter(|_| grant.is_counted) {
+    pub(crate) fn count_anonymous(&self, caller: &Caller, grant: &Grant, call: &str) {
+        if let Some(address) = caller.client.address.filter(|_| grant.is_counted) {
             self.access.anonymous.count(address, call);
         }
     }

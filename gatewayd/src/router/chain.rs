@@ -1,6 +1,6 @@
 //! Routes chain calls and seal proposals, retrying each until it has a final result or its deadline passes.
 
-use super::errors::{chain_error, consensus_error, quarantined, refusal};
+use super::errors::{chain_error, consensus_error, quarantined, outcome_error};
 use super::{AttemptError, BUSY_RETRY_DELAY, Router};
 use crate::peer::CallError;
 use crate::peer::frame::{Call, Reply};
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 pub(super) const CHAIN_REQUESTS_MAX: usize = 256;
 
 /// Timeout for other nodes to report their chains.
-const VIEWS_LIMIT: Duration = Duration::from_secs(1);
+const VIEWS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Whether a request changes state. A read-only request never has an uncertain outcome.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -33,7 +33,7 @@ enum Effect {
 impl Router {
     /// Queries this node's chain for a proof, a tile or a receipt. An item is reported as missing only after this node
     /// has applied all acknowledged writes, so that a lagging node does not appear to have lost history.
-    pub(crate) async fn ask_chain(
+    pub(crate) async fn query_chain(
         &self,
         group: GroupId,
         call: ChainCall,
@@ -48,18 +48,18 @@ impl Router {
             }
             reply.map_err(|error| self.chain_error(error))
         };
-        self.repeat(attempt, Effect::Reads, deadline).await
+        self.retry_chain_call(attempt, Effect::Reads, deadline).await
     }
 
     /// Requests the voters' signatures on a chain head that covers all writes acknowledged before this call.
-    pub(crate) async fn ask_checkpoint(&self, group: GroupId, deadline: Instant) -> Result<ChainReply, ApiError> {
+    pub(crate) async fn request_checkpoint(&self, group: GroupId, deadline: Instant) -> Result<ChainReply, ApiError> {
         let checkpoint = |min_index| ChainCall::Checkpoint { min_index };
         let attempt = || self.call_by_read_index(group, checkpoint);
-        self.repeat(attempt, Effect::Reads, deadline).await
+        self.retry_chain_call(attempt, Effect::Reads, deadline).await
     }
 
     /// Requests the validators' attestation of a key's value.
-    pub(crate) async fn ask_attestation(
+    pub(crate) async fn request_attestation(
         &self,
         key: &Bytes,
         nonce: &str,
@@ -70,11 +70,11 @@ impl Router {
             let attested = self.calls.attest(key.clone(), nonce.to_owned()).await;
             attested.map_err(|error| self.chain_error(error))
         };
-        self.repeat(attempt, Effect::Reads, deadline).await
+        self.retry_chain_call(attempt, Effect::Reads, deadline).await
     }
 
     /// Sends a [`ChainCall::Order`]. At worst, a duplicate causes the replica to be copied twice.
-    pub(crate) async fn give_order(
+    pub(crate) async fn send_chain_command(
         &self,
         group: GroupId,
         order: ChainCall,
@@ -84,14 +84,14 @@ impl Router {
         let attempt = || async move {
             self.permit(connected_at, deadline)?;
             match self.call_chain(group, order).await {
-                Err(ChainError::Invalid(why)) => Err(AttemptError::Final(
-                    ApiError::new(ErrorCode::PreconditionFailed, why)
+                Err(ChainError::Invalid(reason)) => Err(AttemptError::Final(
+                    ApiError::new(ErrorCode::PreconditionFailed, reason)
                         .with_remedy("Run maree-db-cli tamperlock status to see the state of each replica."),
                 )),
                 reply => reply.map_err(|error| self.chain_error(error)),
             }
         };
-        self.repeat(attempt, Effect::Changes, deadline).await
+        self.retry_chain_call(attempt, Effect::Changes, deadline).await
     }
 
     /// Proposes a seal and returns the size of the chain including its leaf. A duplicate proposal creates a second
@@ -106,18 +106,18 @@ impl Router {
             let outcome = self.propose(None, group, command, connected_at, deadline);
             match outcome.await? {
                 Outcome::Sealed { size } => Ok(size),
-                other => Err(AttemptError::Final(refusal(other))),
+                other => Err(AttemptError::Final(outcome_error(other))),
             }
         };
-        self.repeat(attempt, Effect::Changes, deadline).await
+        self.retry_chain_call(attempt, Effect::Changes, deadline).await
     }
 
     /// Calls this node's consensusd, or the leader's if this node has no replica.
     async fn call_chain(&self, group: GroupId, call: ChainCall) -> Result<ChainReply, ChainError> {
-        let (false, Ok(super::Leader::At(_, addr))) = (self.is_here(group), self.leader_of(group)) else {
+        let (false, Ok(super::Leader::Remote(_, addr))) = (self.has_local_replica(group), self.leader_of(group)) else {
             return self.calls.chain(group, call).await;
         };
-        match self.forward(&addr, Instant::now() + super::FORWARD_LIMIT, Call::Chain { group, call }).await {
+        match self.forward(&addr, Instant::now() + super::FORWARD_TIMEOUT, Call::Chain { group, call }).await {
             Ok(Reply::Chain(reply)) => reply.map(|reply| *reply),
             _ => Err(ChainError::NotReady("the partition's leader is not responding".into())),
         }
@@ -130,14 +130,14 @@ impl Router {
         call: impl FnOnce(u64) -> ChainCall,
     ) -> Result<ChainReply, AttemptError> {
         let leader = self.leader_of(group)?;
-        if !self.can_ask(&leader) {
+        if !self.supports_read_index(&leader) {
             // The leader's release predates chains, or this node is not connected to it.
-            if self.has_chain(group) || !self.is_here(group) {
+            if self.has_chain(group) || !self.has_local_replica(group) {
                 return Err(CallError::NotSent.into());
             }
             return Err(self.chain_error(ChainError::Off));
         }
-        let index = pin!(async { Ok(self.read_indexes.ask(group, &leader).await?) });
+        let index = pin!(async { Ok(self.read_indexes.fetch(group, &leader).await?) });
         let index = self.unless_leader_changes(group, &leader, index).await?;
         // LIN-1
         let min_index = index.map_err(consensus_error)?;
@@ -158,14 +158,14 @@ impl Router {
         let Some(view) = self.view() else {
             return all.into_values().collect();
         };
-        let mut asked: BTreeMap<&str, Vec<GroupId>> = BTreeMap::new();
-        for group in view.partitions().iter().filter(|group| !group.is_here()) {
+        let mut requests: BTreeMap<&str, Vec<GroupId>> = BTreeMap::new();
+        for group in view.partitions().iter().filter(|group| !group.is_local()) {
             let nodes = group.replicas.iter().map(|(_, node, _)| *node);
             let mut members = group.leader.into_iter().chain(nodes).filter_map(|node| view.member(node));
             if let Some(member) = members.find(|member| member.online && Some(member.id) != view.me.id) {
-                asked.entry(&member.addr).or_default().push(group.id);
+                requests.entry(&member.addr).or_default().push(group.id);
             }
-            let replicas = group.replicas.iter().map(|(_, node, votes)| ReplicaChain::unheard(*node, *votes));
+            let replicas = group.replicas.iter().map(|(_, node, votes)| ReplicaChain::unknown(*node, *votes));
             all.entry(group.id).or_insert_with(|| ChainView {
                 group: group.id,
                 chain: None,
@@ -173,13 +173,13 @@ impl Router {
                 mismatch: None,
             });
         }
-        let deadline = Instant::now() + VIEWS_LIMIT;
-        let asked = asked
+        let deadline = Instant::now() + VIEWS_TIMEOUT;
+        let requests = requests
             .into_iter()
             .map(|(addr, groups)| timeout_at(deadline, self.forward(addr, deadline, Call::Chains(groups))));
-        for reply in join_all(asked).await {
+        for reply in join_all(requests).await {
             if let Ok(Ok(Reply::Chains(chains))) = reply {
-                let chains = chains.into_iter().filter(|chain| !self.is_here(chain.group));
+                let chains = chains.into_iter().filter(|chain| !self.has_local_replica(chain.group));
                 all.extend(chains.map(|chain| (chain.group, chain)));
             }
         }
@@ -214,7 +214,7 @@ impl Router {
     }
 
     /// Retries until an attempt succeeds, fails permanently or reaches the deadline.
-    async fn repeat<T, A: Future<Output = Result<T, AttemptError>>>(
+    async fn retry_chain_call<T, A: Future<Output = Result<T, AttemptError>>>(
         &self,
         attempt: impl Fn() -> A,
         effect: Effect,
@@ -227,17 +227,17 @@ impl Router {
         let mut uncertain = false;
         while Instant::now() < deadline {
             match timeout_at(deadline, attempt()).await {
-                Ok(Ok(answer)) => return Ok(answer),
+                Ok(Ok(response)) => return Ok(response),
                 Ok(Err(AttemptError::Final(error))) => return Err(error),
                 Ok(Err(AttemptError::Uncertain)) | Err(_) => uncertain = true,
-                Ok(Err(why)) => last_error = why.into_api_error(),
+                Ok(Err(failure)) => last_error = failure.into_api_error(),
             }
             // Use the longer delay, because an attempt may cost each voter a signature.
             self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
         }
         if uncertain && effect == Effect::Changes {
-            let what = "no response within timeout_ms; the operation may have started";
-            return Err(ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(
+            let message = "no response within timeout_ms; the operation may have started";
+            return Err(ApiError::new(ErrorCode::OutcomeUnknown, message).with_remedy(
                 "Run maree-db-cli tamperlock status to see what is in progress. It is safe to retry the command.",
             ));
         }

@@ -4,7 +4,7 @@
 //! for it: one full disk must not stop a cluster.
 
 use super::Router;
-use crate::daemons::Boards;
+use crate::daemons::StatusPages;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::command::{Op, Txn};
@@ -69,19 +69,19 @@ impl Report {
 /// The disk space of this node, and estimates for the other members.
 #[derive(Default)]
 pub(crate) struct DiskSpace {
-    boards: OnceLock<Arc<Boards>>,
+    status_pages: OnceLock<Arc<StatusPages>>,
     reports: RwLock<BTreeMap<String, Report>>,
 }
 
 impl DiskSpace {
     /// Starts reading storaged's gauges. Until then no write is rejected.
-    pub(crate) fn attach(&self, boards: Arc<Boards>) {
-        self.boards.get_or_init(|| boards);
+    pub(crate) fn attach(&self, status_pages: Arc<StatusPages>) {
+        self.status_pages.get_or_init(|| status_pages);
     }
 
     /// Reads this node's space from storaged's gauges.
     pub(crate) fn local(&self) -> Space {
-        let gauge = |gauge| self.boards.get().map_or(0, |boards| boards.storage.get(gauge));
+        let gauge = |gauge| self.status_pages.get().map_or(0, |status_pages| status_pages.storage.get(gauge));
         Space {
             free: gauge(Gauge::FreeBytes),
             used: gauge(Gauge::DataBytes) + gauge(Gauge::LogFileBytes),
@@ -159,11 +159,11 @@ impl Router {
         if others.len() >= quorum || others.len() + low.len() < quorum {
             return Ok(());
         }
-        let why = format!(
+        let reason = format!(
             "{LOW_DISK}{}: the remaining space is reserved for compaction, so the write was rejected",
             low.join(", ")
         );
-        Err(ApiError::new(code, why).with_remedy(remedy))
+        Err(ApiError::new(code, reason).with_remedy(remedy))
     }
 }
 

@@ -1,11 +1,11 @@
 //! Maps errors from consensusd, the readers and the state machine to either a retry or a client error.
 
 use super::AttemptError;
-use crate::text::bounded;
+use crate::text::sanitize;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::Outcome;
 use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, ReadError};
-use mareedb_ipc::wire::lasting::inquiry::InquiryError;
+use mareedb_ipc::wire::lasting::inquiry::LocalQueryError;
 use mareedb_ipc::wire::tamperlock::ChainError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 
@@ -14,15 +14,15 @@ use mareedb_ipc::wire::view::{ClusterView, GroupView};
 pub(crate) fn no_leader(view: &ClusterView, group: &GroupView) -> String {
     let down: Vec<&str> =
         view.members.iter().filter(|member| !member.online).map(|member| member.name.as_str()).collect();
-    let mut why = if down.is_empty() {
+    let mut reason = if down.is_empty() {
         format!("{} currently has no leader", group.id)
     } else {
         format!("{} has no leader; down: {}", group.id, down.join(", "))
     };
     if view.quarantine.is_some() {
-        why.push_str("; this node's replica is in quarantine and cannot become leader (see maree-db-cli tamperlock status)");
+        reason.push_str("; this node's replica is in quarantine and cannot become leader (see maree-db-cli tamperlock status)");
     }
-    why
+    reason
 }
 
 pub(crate) fn consensus_error(error: ConsensusError) -> AttemptError {
@@ -42,13 +42,13 @@ pub(crate) fn consensus_error(error: ConsensusError) -> AttemptError {
             ErrorCode::Overloaded,
             "the node is overloaded: its log or its readers cannot keep up".into(),
         ),
-        ConsensusError::Refused(why) => {
-            AttemptError::Final(ApiError::new(ErrorCode::Unsupported, why))
+        ConsensusError::Rejected(reason) => {
+            AttemptError::Final(ApiError::new(ErrorCode::Unsupported, reason))
         }
-        ConsensusError::Forbidden(why) => AttemptError::Final(ApiError::new(ErrorCode::Forbidden, why).with_remedy(
+        ConsensusError::Forbidden(reason) => AttemptError::Final(ApiError::new(ErrorCode::Forbidden, reason).with_remedy(
             "This attempt wrote nothing. List the guards with maree-db-cli cluster bft, and sign the write with --sign-key FILE.")),
-        ConsensusError::TooLarge(why) => {
-            AttemptError::Final(ApiError::new(ErrorCode::ValueTooLarge, why))
+        ConsensusError::TooLarge(reason) => {
+            AttemptError::Final(ApiError::new(ErrorCode::ValueTooLarge, reason))
         }
     }
 }
@@ -78,26 +78,26 @@ pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
 }
 
 /// Returns the client error for a local query that is not retried.
-pub(crate) fn inquiry_error(error: InquiryError) -> ApiError {
+pub(crate) fn local_query_error(error: LocalQueryError) -> ApiError {
     match error {
-        InquiryError::Read(error) => read_error(error, true).into_api_error(),
-        InquiryError::Quarantined(cause) => quarantined(&cause, true),
-        InquiryError::PinLost => {
+        LocalQueryError::Read(error) => read_error(error, true).into_api_error(),
+        LocalQueryError::Quarantined(cause) => quarantined(&cause, true),
+        LocalQueryError::PinLost => {
             ApiError::new(ErrorCode::RevisionCompacted, error.to_string()).with_remedy("Restart the backup.")
         }
     }
 }
 
 pub(crate) fn restoring() -> ApiError {
-    let why = "a restore is in progress, and the cluster serves no other requests until it completes";
+    let reason = "a restore is in progress, and the cluster serves no other requests until it completes";
     let remedy = "Wait for the restore to finish. If it was interrupted, resume it by running maree-db-cli restore FILE with the same file, or run restore --abandon to keep the data restored so far.";
-    ApiError::new(ErrorCode::NotReady, why).with_remedy(remedy)
+    ApiError::new(ErrorCode::NotReady, reason).with_remedy(remedy)
 }
 
 fn not_empty() -> ApiError {
-    let why = "the cluster is not empty: it has or had keys or leases, or was split; nothing was restored";
+    let reason = "the cluster is not empty: it has or had keys or leases, or was split; nothing was restored";
     let remedy = "Restore into a new cluster: stop all nodes, empty their data directories, and start them. To add the backup's keys to this cluster instead, run: maree-db-cli backup cat FILE | maree-db-cli import -";
-    ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)
+    ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy)
 }
 
 /// Returns the error for a lease that has expired, was revoked or never existed.
@@ -108,14 +108,14 @@ pub(crate) fn lease_unknown(lease: u64) -> ApiError {
 
 /// Returns the error for a request to a quarantined replica.
 pub(super) fn quarantined(cause: &str, is_bft: bool) -> ApiError {
-    let why = format!("this node's replica is in quarantine: {}", bounded(cause));
+    let reason = format!("this node's replica is in quarantine: {}", sanitize(cause));
     let forwards = if is_bft { "" } else { "; this node still forwards writes and linearizable reads" };
-    ApiError::new(ErrorCode::NotReady, why)
+    ApiError::new(ErrorCode::NotReady, reason)
         .with_remedy(format!("Send the request to another node{forwards}. Run maree-db-cli tamperlock status to follow the repair."))
 }
 
 pub(super) fn chain_error(error: ChainError) -> AttemptError {
-    let message = bounded(&error.to_string());
+    let message = sanitize(&error.to_string());
     let (code, remedy) = match error {
         ChainError::NoQuorum(_) => return AttemptError::NotProposed(ErrorCode::NoQuorum, message),
         ChainError::NotReady(_) => return AttemptError::NotProposed(ErrorCode::NotReady, message),
@@ -146,7 +146,7 @@ pub(super) fn chain_error(error: ChainError) -> AttemptError {
     AttemptError::Final(ApiError::new(code, message).with_remedy(remedy))
 }
 
-pub(super) fn refusal(outcome: Outcome) -> ApiError {
+pub(super) fn outcome_error(outcome: Outcome) -> ApiError {
     match outcome {
         Outcome::IdempotencyKeyReused => {
             ApiError::new(ErrorCode::IdempotencyKeyReused, "the idempotency key was used for another request")

@@ -1,13 +1,13 @@
 //! Finds the leader of a group, forwards calls to it, and waits between attempts.
 
 use super::trace::Trace;
-use super::{AttemptError, FORWARD_LIMIT, Leader, RETRY_DELAY, Router, errors};
+use super::{AttemptError, FORWARD_TIMEOUT, Leader, RETRY_DELAY, Router, errors};
 use crate::limits::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::gateway::Until;
-use mareedb_ipc::wire::lasting::hello::is_release;
+use mareedb_ipc::wire::gateway::Deadline;
+use mareedb_ipc::wire::lasting::hello::is_at_least_release;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::pin::Pin;
 use std::time::Duration;
@@ -32,37 +32,37 @@ impl Router {
         if let Some(bft) = &view.bft {
             // BFT-10: each node serves its own clients.
             return match bft.has_quorum {
-                _ if view.quarantine.is_some() || view.lacks_data => Err(AttemptError::Final(self.not_ready())),
-                true => Ok(Leader::Here),
+                _ if view.quarantine.is_some() || view.is_missing_data => Err(AttemptError::Final(self.not_ready())),
+                true => Ok(Leader::Local),
                 false => {
-                    Err(AttemptError::NotProposed(ErrorCode::NoQuorum, crate::diagnostics::bft::halted(view, bft)))
+                    Err(AttemptError::NotProposed(ErrorCode::NoQuorum, crate::diagnostics::bft::halt_reason(view, bft)))
                 }
             };
         }
         match state.leader {
             None => Err(AttemptError::NotProposed(ErrorCode::NoQuorum, errors::no_leader(view, state))),
-            Some(leader) if view.me.id == Some(leader) => Ok(Leader::Here),
+            Some(leader) if view.me.id == Some(leader) => Ok(Leader::Local),
             Some(leader) => match view.member(leader) {
-                Some(member) => Ok(Leader::At(leader, member.addr.clone())),
+                Some(member) => Ok(Leader::Remote(leader, member.addr.clone())),
                 None => Err(self.no_group()),
             },
         }
     }
 
     /// Returns the latest time at which a command from this connection may be proposed, given the client's `deadline`.
-    pub(crate) fn permit(&self, connected_at: ConnectedAt, deadline: Instant) -> Result<Until, AttemptError> {
+    pub(crate) fn permit(&self, connected_at: ConnectedAt, deadline: Instant) -> Result<Deadline, AttemptError> {
         // ONCE-2
         let until = self.pauses.permit(connected_at).ok_or_else(|| {
-            let why = "the request was rejected and not executed: this node was paused, and the connection predates the pause";
-            let error = ApiError::new(ErrorCode::NotReady, why);
+            let reason = "the request was rejected and not executed: this node was paused, and the connection predates the pause";
+            let error = ApiError::new(ErrorCode::NotReady, reason);
             AttemptError::Final(error.with_remedy("Retry on a new connection."))
         })?;
         let left = deadline.saturating_duration_since(Instant::now());
         if left.is_zero() {
-            let why = "the request timed out before it could be proposed";
-            return Err(AttemptError::NotProposed(ErrorCode::NotReady, why.into()));
+            let reason = "the request timed out before it could be proposed";
+            return Err(AttemptError::NotProposed(ErrorCode::NotReady, reason.into()));
         }
-        Ok(until.min(Until::after(self.pauses.check(), left)))
+        Ok(until.min(Deadline::after(self.pauses.check(), left)))
     }
 
     /// Retries an idempotent attempt until it succeeds, fails permanently, or `deadline` passes.
@@ -79,7 +79,7 @@ impl Router {
                 Ok(Ok(response)) => return Ok(response),
                 Ok(Err(AttemptError::Final(error))) => return Err(error),
                 Ok(Err(AttemptError::Uncertain)) | Err(_) => {}
-                Ok(Err(why)) => last_error = why.into_api_error(),
+                Ok(Err(failure)) => last_error = failure.into_api_error(),
             }
             self.wait_to_retry(RETRY_DELAY, deadline).await;
         }
@@ -102,20 +102,20 @@ impl Router {
         &self,
         group: GroupId,
         leader: &Leader,
-        answer: Pin<&mut impl Future<Output = Result<T, AttemptError>>>,
+        response: Pin<&mut impl Future<Output = Result<T, AttemptError>>>,
     ) -> Result<T, AttemptError> {
         tokio::select! {
             biased;
-            answer = answer => answer,
-            () = self.other_leader(group, Some(leader)) => Err(AttemptError::Uncertain),
+            response = response => response,
+            () = self.wait_for_new_leader(group, Some(leader)) => Err(AttemptError::Uncertain),
         }
     }
 
     /// Waits until the group has a leader other than `current`.
-    pub(super) async fn other_leader(&self, group: GroupId, than: Option<&Leader>) {
+    pub(super) async fn wait_for_new_leader(&self, group: GroupId, current: Option<&Leader>) {
         let mut view = self.calls.watch_view();
         loop {
-            if self.leader_of(group).is_ok_and(|now| Some(&now) != than) {
+            if self.leader_of(group).is_ok_and(|now| Some(&now) != current) {
                 return;
             }
             if view.changed().await.is_err() {
@@ -145,11 +145,11 @@ impl Router {
         deadline: Instant,
         call: Call,
     ) -> Result<Reply, AttemptError> {
-        let began = self.enter(trace, Hop::Forward, node);
+        let started = self.enter(trace, Hop::Forward, node);
         let is_write = matches!(call, Call::Propose { .. });
-        let within = deadline.saturating_duration_since(Instant::now()).min(FORWARD_LIMIT);
+        let within = deadline.saturating_duration_since(Instant::now()).min(FORWARD_TIMEOUT);
         let reply = self.peers.call(addr, deadline, within, call).await;
-        let took = self.leave(trace, Hop::Forward, began);
+        let took = self.leave(trace, Hop::Forward, started);
         if is_write {
             self.metrics.record_forwarded_write(took);
         }
@@ -158,14 +158,14 @@ impl Router {
 
     /// Returns whether this node leads a group. In BFT mode every node counts as the leader while there is a quorum.
     pub(crate) fn leads(&self, group: GroupId) -> bool {
-        self.leader_of(group).is_ok_and(|leader| leader == Leader::Here)
+        self.leader_of(group).is_ok_and(|leader| leader == Leader::Local)
     }
 
     /// Returns whether the leader is this node, or a connected node whose release supports read index requests.
-    pub(super) fn can_ask(&self, leader: &Leader) -> bool {
+    pub(super) fn supports_read_index(&self, leader: &Leader) -> bool {
         match leader {
-            Leader::Here => true,
-            Leader::At(_, addr) => self.peers.has_release(addr, 0, 2),
+            Leader::Local => true,
+            Leader::Remote(_, addr) => self.peers.has_release(addr, 0, 2),
         }
     }
 
@@ -175,9 +175,9 @@ impl Router {
         let view = self.view();
         let mut members = view.iter().flat_map(|view| &view.members);
         match members.find(|member| member.addr == addr) {
-            Some(old) if !old.version.is_empty() && !is_release(&old.version, 0, 2) => {
-                let what = format!("{} runs version {}, which does not support this request", old.name, old.version);
-                let error = ApiError::new(ErrorCode::PreconditionFailed, what);
+            Some(old) if !old.version.is_empty() && !is_at_least_release(&old.version, 0, 2) => {
+                let message = format!("{} runs version {}, which does not support this request", old.name, old.version);
+                let error = ApiError::new(ErrorCode::PreconditionFailed, message);
                 let remedy = "Upgrade that node first. If it is the leader, you can move leadership to an upgraded node with maree-db-cli cluster transfer-leadership.";
                 Err(AttemptError::Final(error.with_remedy(remedy)))
             }

@@ -4,16 +4,16 @@
 //! their `on_expiry` puts, so both require current write permission for those keys. A lease without an owner may be
 //! used by any caller with that permission.
 
-use super::{Part, Router, lease_unknown, unexpected_answer};
+use super::{PartitionRef, Router, lease_unknown, unexpected_response};
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{Fresh, Grant, Keys, Need, Who};
+use crate::auth::{ReadConsistency, Grant, Keys, Requirement, Caller};
 use bytes::Bytes;
 use mareedb_api::keys::next_key;
 use mareedb_api::values::AuthMode;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::{Item, Op, Txn};
-use mareedb_ipc::wire::lasting::expiry::Life;
-use mareedb_ipc::wire::lasting::inquiry::{Answer, LeaseStatus, Question};
+use mareedb_ipc::wire::lasting::expiry::KeyLifetime;
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LeaseStatus, LocalQueryKind};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -24,7 +24,7 @@ const AUDITED_ITEMS_MAX: usize = 1_000;
 /// The way in which a request uses a lease.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum LeaseUse {
-    Look,
+    Inspect,
     Attach,
     Renew,
     Revoke,
@@ -33,7 +33,7 @@ pub(crate) enum LeaseUse {
 impl LeaseUse {
     fn call(self) -> &'static str {
         match self {
-            LeaseUse::Look => "leases",
+            LeaseUse::Inspect => "leases",
             LeaseUse::Attach => "put",
             LeaseUse::Renew => "renew",
             LeaseUse::Revoke => "revoke",
@@ -42,33 +42,33 @@ impl LeaseUse {
 }
 
 /// Returns the keys that change when an item expires.
-fn changed_by_end(item: &Item) -> impl Iterator<Item = &Bytes> {
+fn keys_changed_on_expiry(item: &Item) -> impl Iterator<Item = &Bytes> {
     let put = item.expiry.as_ref().and_then(|expiry| expiry.on_expiry.as_ref());
     std::iter::once(&item.key).chain(put.map(|put| &put.key).filter(|key| **key != item.key))
 }
 
 /// Returns whether an item's expiry changes a key that the caller may not write.
-pub(crate) fn is_forbidden(item: &Item, grant: &Grant, owner: &str, used: LeaseUse) -> bool {
+pub(crate) fn is_forbidden(item: &Item, grant: &Grant, owner: &str, usage: LeaseUse) -> bool {
     // By attaching the item, another user who may write all keys has let the lease's owner decide when it is deleted.
     // Its `on_expiry` put, however, must not be attributed to the owner.
     let has_put = item.expiry.as_ref().is_some_and(|expiry| expiry.on_expiry.is_some());
     let is_delegated =
-        !owner.is_empty() && !item.by.is_empty() && item.by != owner && (used == LeaseUse::Renew || !has_put);
-    !is_delegated && changed_by_end(item).any(|key| !grant.writes(Keys::One(key)))
+        !owner.is_empty() && !item.by.is_empty() && item.by != owner && (usage == LeaseUse::Renew || !has_put);
+    !is_delegated && keys_changed_on_expiry(item).any(|key| !grant.can_write(Keys::One(key)))
 }
 
 /// Returns the lease, if any, on whose expiry the operation schedules a put.
 fn lease_with_put(op: &Op) -> Option<u64> {
     let life = match op {
-        Op::PutExpiring { life, on_expiry: Some(_), .. } => *life,
-        Op::Take(take) => take.to.as_ref().filter(|to| to.puts_back)?.life?,
+        Op::PutExpiring { lifetime: life, on_expiry: Some(_), .. } => *life,
+        Op::Take(take) => take.to.as_ref().filter(|to| to.puts_back)?.lifetime?,
         _ => return None,
     };
-    if let Life::Lease(lease) = life { Some(lease) } else { None }
+    if let KeyLifetime::Lease(lease) = life { Some(lease) } else { None }
 }
 
 pub(crate) fn writes_all(grant: &Grant) -> bool {
-    grant.writes(Keys::Prefix(b""))
+    grant.can_write(Keys::Prefix(b""))
 }
 
 impl Router {
@@ -76,50 +76,50 @@ impl Router {
     /// request still gets its original outcome. When the owner renews, `LeaseService::allow_renewal` checks the keys.
     pub(crate) async fn allow_lease(
         &self,
-        who: &Who,
+        caller: &Caller,
         lease: u64,
-        used: LeaseUse,
+        usage: LeaseUse,
         deadline: Instant,
     ) -> Result<Arc<Grant>, ApiError> {
         let policy_version = self.access.version();
-        let grant = self.allow_keys(who, used.call(), Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        let grant = self.allow_keys(caller, usage.call(), Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
         if writes_all(&grant)
-            || (self.checked_leases.is_allowed(policy_version, lease, &grant.user) && used != LeaseUse::Revoke)
+            || (self.checked_leases.is_allowed(policy_version, lease, &grant.user) && usage != LeaseUse::Revoke)
         {
             return Ok(grant);
         }
         let Some(owner) = self.owner_of(lease, deadline).await? else { return Ok(grant) };
         let is_own = !owner.is_empty() && owner == grant.user;
-        if !(is_own || (owner.is_empty() && grant.writes_any())) {
+        if !(is_own || (owner.is_empty() && grant.can_write_any())) {
             return Err(self.deny(
-                who,
+                caller,
                 &grant,
-                used.call(),
+                usage.call(),
                 &format!("use lease {lease}, which belongs to another user"),
             ));
         }
-        let fresh = match used {
-            LeaseUse::Look | LeaseUse::Attach | LeaseUse::Renew if is_own => return Ok(grant),
-            LeaseUse::Renew => Fresh::Local,
-            _ => Fresh::Linearizable,
+        let fresh = match usage {
+            LeaseUse::Inspect | LeaseUse::Attach | LeaseUse::Renew if is_own => return Ok(grant),
+            LeaseUse::Renew => ReadConsistency::Local,
+            _ => ReadConsistency::Linearizable,
         };
         let forbidden =
-            self.lease_items(lease, |item| is_forbidden(item, &grant, &owner, used), 1, fresh, || deadline).await?;
-        if forbidden.is_empty() { Ok(grant) } else { Err(self.deny_keys_of_lease(who, &grant, lease, used)) }
+            self.lease_items(lease, |item| is_forbidden(item, &grant, &owner, usage), 1, fresh, || deadline).await?;
+        if forbidden.is_empty() { Ok(grant) } else { Err(self.deny_keys_of_lease(caller, &grant, lease, usage)) }
     }
 
     /// Denies the use of a lease because of its keys. The error names no key, because the caller may lack permission to
     /// read it.
-    pub(crate) fn deny_keys_of_lease(&self, who: &Who, grant: &Grant, lease: u64, used: LeaseUse) -> ApiError {
-        let what = format!("use lease {lease} without permission to write all of its keys");
-        self.deny(who, grant, used.call(), &what)
+    pub(crate) fn deny_keys_of_lease(&self, caller: &Caller, grant: &Grant, lease: u64, usage: LeaseUse) -> ApiError {
+        let action = format!("use lease {lease} without permission to write all of its keys");
+        self.deny(caller, grant, usage.call(), &action)
     }
 
     /// Repeats the permission check for a transaction that revokes a lease, because the policy may have changed while
     /// it waited.
-    pub(crate) async fn allow_revoking(&self, who: &Who, txn: &Txn, deadline: Instant) -> Result<(), ApiError> {
+    pub(crate) async fn allow_revoking(&self, caller: &Caller, txn: &Txn, deadline: Instant) -> Result<(), ApiError> {
         match txn.success[..] {
-            [Op::Revoke { lease }] => self.allow_lease(who, lease, LeaseUse::Revoke, deadline).await.map(drop),
+            [Op::Revoke { lease }] => self.allow_lease(caller, lease, LeaseUse::Revoke, deadline).await.map(drop),
             _ => Ok(()),
         }
     }
@@ -127,21 +127,21 @@ impl Router {
     /// Checks that the caller may attach keys to the leases that a transaction names.
     pub(crate) async fn allow_attaching(
         &self,
-        who: &Who,
+        caller: &Caller,
         grant: &Grant,
         txn: &Txn,
         deadline: Instant,
     ) -> Result<(), ApiError> {
         if !writes_all(grant) {
             for lease in leases_of(txn) {
-                self.allow_lease(who, lease, LeaseUse::Attach, deadline).await?;
+                self.allow_lease(caller, lease, LeaseUse::Attach, deadline).await?;
             }
-        } else if self.access.policy(Fresh::Local).is_some_and(|policy| policy.mode != AuthMode::Off) {
+        } else if self.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.mode != AuthMode::Off) {
             for lease in txn.ops().filter_map(lease_with_put) {
                 // The put would be recorded under the name of the user who revokes the lease.
                 if self.owner_of(lease, deadline).await?.is_some_and(|owner| !owner.is_empty() && owner != grant.user) {
-                    let what = format!("set on_expiry with lease {lease}, which belongs to another user");
-                    return Err(self.deny(who, grant, LeaseUse::Attach.call(), &what));
+                    let action = format!("set on_expiry with lease {lease}, which belongs to another user");
+                    return Err(self.deny(caller, grant, LeaseUse::Attach.call(), &action));
                 }
             }
         }
@@ -151,7 +151,7 @@ impl Router {
     /// Starts the audit entry for the keys that revoking a lease changes.
     pub(crate) async fn audit_revocation(
         &self,
-        who: &Who,
+        caller: &Caller,
         grant: &Grant,
         lease: u64,
         deadline: Instant,
@@ -160,12 +160,12 @@ impl Router {
             return Ok(None);
         }
         let is_audited = |key: &&Bytes| self.is_audited(Keys::One(key));
-        let has_audited = |item: &Item| changed_by_end(item).any(|key| is_audited(&key));
-        let items = self.lease_items(lease, has_audited, AUDITED_ITEMS_MAX, Fresh::Linearizable, || deadline).await?;
-        let keys = items.iter().flat_map(changed_by_end).filter(is_audited).map(|key| Keys::One(key).to_string());
+        let has_audited = |item: &Item| keys_changed_on_expiry(item).any(|key| is_audited(&key));
+        let items = self.lease_items(lease, has_audited, AUDITED_ITEMS_MAX, ReadConsistency::Linearizable, || deadline).await?;
+        let keys = items.iter().flat_map(keys_changed_on_expiry).filter(is_audited).map(|key| Keys::One(key).to_string());
         let more = (items.len() >= AUDITED_ITEMS_MAX).then(|| format!("any further keys of the lease {lease}"));
-        let subjects = keys.chain(more).map(|what| Subject { event: Event::Write, what, operation: None });
-        self.audit.begin(who, &grant.user, LeaseUse::Revoke.call(), subjects.collect())
+        let subjects = keys.chain(more).map(|what| Subject { event: Event::Write, description: what, operation: None });
+        self.audit.begin(caller, &grant.user, LeaseUse::Revoke.call(), subjects.collect())
     }
 
     /// Returns the user who granted a lease, an empty string if it has no owner, or `None` if the lease no longer
@@ -176,15 +176,15 @@ impl Router {
             Ok::<_, ApiError>(first.filter(|first| first.id == lease).map(|first| first.by))
         };
         // The owner never changes, so the local replica is sufficient once it has the lease.
-        if let Some(owner) = find(Fresh::Local).await? {
+        if let Some(owner) = find(ReadConsistency::Local).await? {
             return Ok(Some(owner));
         }
         // A lease's id is the revision of its grant. A future id could be granted to any user before this request takes
         // effect.
-        if lease > self.replica_status(Fresh::Linearizable, deadline).await?.revision.0 {
+        if lease > self.replica_status(ReadConsistency::Linearizable, deadline).await?.revision.0 {
             return Err(lease_unknown(lease));
         }
-        find(Fresh::Linearizable).await
+        find(ReadConsistency::Linearizable).await
     }
 
     /// Returns the items of a lease that match `is_wanted`, without their values. Each partition is read until it has
@@ -194,15 +194,15 @@ impl Router {
         lease: u64,
         is_wanted: impl Fn(&Item) -> bool,
         limit: usize,
-        fresh: Fresh,
+        fresh: ReadConsistency,
         deadline: impl Fn() -> Instant,
     ) -> Result<Vec<Item>, ApiError> {
         let (is_wanted, deadline) = (&is_wanted, &deadline);
-        let read = |part: Part| async move {
+        let read = |partition: PartitionRef| async move {
             let (mut from, mut found) = (Bytes::new(), Vec::new());
             loop {
-                let answer = self.inquire_in(&part, Question::LeaseItems { lease, from }, fresh, deadline()).await?;
-                let Answer::LeaseItems(items, more) = answer else { return Err(unexpected_answer()) };
+                let response = self.query_partition(&partition, LocalQueryKind::LeaseItems { lease, from }, fresh, deadline()).await?;
+                let LocalQueryResponse::LeaseItems(items, more) = response else { return Err(unexpected_response()) };
                 let next = items.last().filter(|_| more).map(|last| next_key(&last.key));
                 found.extend(items.into_iter().filter(is_wanted));
                 match next.filter(|_| found.len() < limit) {
@@ -211,22 +211,22 @@ impl Router {
                 }
             }
         };
-        Ok(self.in_each(&[Default::default()], deadline(), read).await?.concat())
+        Ok(self.for_each_partition(&[Default::default()], deadline(), read).await?.concat())
     }
 
     /// Makes the partition of `key` adopt the transaction's live leases. Returns whether it adopted any.
     pub(crate) async fn adopt_leases(&self, key: &Bytes, txn: &Txn, deadline: Instant) -> Result<bool, ApiError> {
         let mut has_adopted = false;
-        for lease in leases_of(txn).into_iter().filter(|_| !self.part_of(key).is_first()) {
+        for lease in leases_of(txn).into_iter().filter(|_| !self.partition_of(key).is_first()) {
             if self
-                .leases_from(lease, 1, Fresh::Linearizable, deadline)
+                .leases_from(lease, 1, ReadConsistency::Linearizable, deadline)
                 .await?
                 .pop()
                 .is_some_and(|first| first.id == lease)
             {
                 let adopt =
-                    |part: Part| async move { self.write_in(&part, "grant", Op::AdoptLease { lease }, deadline).await };
-                self.in_each(&[(key.clone(), next_key(key))], deadline, adopt).await.map_err(|error| {
+                    |partition: PartitionRef| async move { self.write_in(&partition, "grant", Op::AdoptLease { lease }, deadline).await };
+                self.for_each_partition(&[(key.clone(), next_key(key))], deadline, adopt).await.map_err(|error| {
                     match error.code {
                         ErrorCode::NotFound => lease_unknown(lease),
                         _ => crate::router::as_read_error(error),
@@ -242,12 +242,12 @@ impl Router {
         &self,
         from: u64,
         limit: u32,
-        fresh: Fresh,
+        fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<Vec<LeaseStatus>, ApiError> {
-        match self.inquire(Question::Leases { from, limit }, fresh, deadline).await? {
-            Answer::Leases(leases) => Ok(leases),
-            _ => Err(unexpected_answer()),
+        match self.query_first_partition(LocalQueryKind::Leases { from, limit }, fresh, deadline).await? {
+            LocalQueryResponse::Leases(leases) => Ok(leases),
+            _ => Err(unexpected_response()),
         }
     }
 }
@@ -255,12 +255,12 @@ impl Router {
 /// Returns the leases to which a transaction attaches keys.
 fn leases_of(txn: &Txn) -> BTreeSet<u64> {
     let life = |op: &Op| match op {
-        Op::PutExpiring { life, .. } => Some(*life),
-        Op::Take(take) => take.to.as_ref()?.life,
+        Op::PutExpiring { lifetime: life, .. } => Some(*life),
+        Op::Take(take) => take.to.as_ref()?.lifetime,
         _ => None,
     };
     txn.ops()
         .filter_map(life)
-        .filter_map(|life| if let Life::Lease(lease) = life { Some(lease) } else { None })
+        .filter_map(|life| if let KeyLifetime::Lease(lease) = life { Some(lease) } else { None })
         .collect()
 }

@@ -20,9 +20,9 @@ mod write;
 
 pub(crate) use authorize::{Authorized, KeyRequest, ReadKey};
 pub(crate) use disk_space::{WriteKind, is_low_disk};
-pub(crate) use errors::{as_read_error, inquiry_error, lease_unknown, restoring};
-pub(crate) use local_query::unexpected_answer;
-pub(crate) use partitions::{Part, is_outdated, outdated};
+pub(crate) use errors::{as_read_error, local_query_error, lease_unknown, restoring};
+pub(crate) use local_query::unexpected_response;
+pub(crate) use partitions::{PartitionRef, is_outdated, outdated};
 pub use staleness::Freshness;
 
 use crate::daemons::Calls;
@@ -30,7 +30,7 @@ use crate::limits::admission::{Admission, Kind, Slot};
 use crate::limits::byte_budget::ByteBudget;
 use crate::limits::pauses::Pauses;
 use crate::limits::shutdown::Shutdown;
-use crate::limits::sizes::{check_length, items_within};
+use crate::limits::sizes::{check_length, page_size};
 use crate::peer::{CallError, Peers};
 use crate::telemetry::metrics::Hop;
 use mareedb_api::{ApiError, ErrorCode};
@@ -51,13 +51,13 @@ pub(crate) const RETRY_DELAY: Duration = Duration::from_millis(10);
 /// Delay before retrying a request that was rejected because of overload.
 const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout for a forwarded call once it is sent, so that another leader can be tried.
-pub(crate) const FORWARD_LIMIT: Duration = Duration::from_secs(5);
+pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The byte budget for request bodies, as a multiple of the largest body.
 const LARGEST_BODIES: usize = 16;
 /// The byte budget for responses, as a multiple of the largest body. Responses are larger than requests and are freed
 /// only as fast as clients read.
-const LARGEST_ANSWERS: usize = 32;
+const LARGEST_RESPONSES: usize = 32;
 /// The byte budget for watch messages, as a multiple of the largest body.
 const LARGEST_WATCH_MESSAGES: usize = 24;
 
@@ -65,8 +65,8 @@ const LARGEST_WATCH_MESSAGES: usize = 24;
 const UNDRAIN: &str = "Use another node. To cancel the drain, run maree-db-cli cluster undrain NAME or restart the node.";
 
 pub(crate) fn about_to_stop() -> ApiError {
-    let why = "this node is about to stop";
-    ApiError::new(ErrorCode::NotReady, why).with_remedy("Send the request to another node.")
+    let reason = "this node is about to stop";
+    ApiError::new(ErrorCode::NotReady, reason).with_remedy("Send the request to another node.")
 }
 
 fn body_bytes_max(config: &Config) -> usize {
@@ -89,7 +89,7 @@ pub struct Router {
     /// Byte budget for request bodies.
     pub request_bytes: Arc<ByteBudget>,
     /// Byte budget for responses that clients have not read yet.
-    pub answer_bytes: Arc<ByteBudget>,
+    pub response_bytes: Arc<ByteBudget>,
     /// Byte budget for watch messages.
     pub watch_bytes: crate::limits::responses::WatchBudget,
     /// The configuration that this process was started with.
@@ -111,9 +111,9 @@ pub struct Router {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum Leader {
-    Here,
+    Local,
     /// Another node, and its address.
-    At(NodeId, String),
+    Remote(NodeId, String),
 }
 
 pub(crate) enum AttemptError {
@@ -134,7 +134,7 @@ impl AttemptError {
     /// Converts this into the error for the client when no further attempt is made.
     pub(crate) fn into_api_error(self) -> ApiError {
         match self {
-            AttemptError::NotProposed(code, why) => ApiError::new(code, why),
+            AttemptError::NotProposed(code, reason) => ApiError::new(code, reason),
             AttemptError::Uncertain => ApiError::new(ErrorCode::OutcomeUnknown, "the leader did not respond"),
             AttemptError::NotApplied { newest } => ApiError::new(
                 ErrorCode::NotReady,
@@ -147,8 +147,8 @@ impl AttemptError {
 }
 
 impl From<CallError> for AttemptError {
-    fn from(why: CallError) -> AttemptError {
-        match why {
+    fn from(error: CallError) -> AttemptError {
+        match error {
             CallError::NotSent => {
                 AttemptError::NotProposed(ErrorCode::NoQuorum, "this node has no connection to the leader".into())
             }
@@ -162,7 +162,7 @@ impl Router {
     pub fn new(calls: Arc<Calls>, peers: Arc<Peers>, sessions: Arc<Sessions>, config: Config) -> Arc<Router> {
         peers.tls.configure(&config);
         if config.cluster.bft_mode {
-            peers.forward_nothing();
+            peers.disable_forwarding();
         }
         let slots_max = usize::try_from(config.limits.requests_in_flight_max).unwrap_or(usize::MAX);
         let target = Duration::from_millis(config.limits.queueing_target_ms);
@@ -178,7 +178,7 @@ impl Router {
             chain_requests: Semaphore::new(chain::CHAIN_REQUESTS_MAX),
             shutdown: Shutdown::default(),
             request_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_BODIES)),
-            answer_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_ANSWERS)),
+            response_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_RESPONSES)),
             watch_bytes: crate::limits::responses::WatchBudget::new(
                 largest_bytes.max(1 << 20).saturating_mul(LARGEST_WATCH_MESSAGES),
             ),
@@ -210,7 +210,7 @@ impl Router {
     /// # Errors
     /// Returns OVERLOADED if all slots are in use.
     pub fn admit(&self, kind: Kind) -> Result<Slot<'_>, ApiError> {
-        self.admission.take(kind).ok_or_else(|| self.overloaded())
+        self.admission.try_acquire(kind).ok_or_else(|| self.overloaded())
     }
 
     /// Returns the error for a request that finds all slots in use.
@@ -228,17 +228,17 @@ impl Router {
     }
 
     /// Returns the error for an oversized body or message, which `subject` names.
-    pub fn too_large(&self, what: &str) -> ApiError {
+    pub fn too_large(&self, subject: &str) -> ApiError {
         let max = self.config.limits.request_bytes_max;
         ApiError::new(
             ErrorCode::ValueTooLarge,
-            format!("the {what} is larger than limits.request_bytes_max ({max} bytes) allows"),
+            format!("the {subject} is larger than limits.request_bytes_max ({max} bytes) allows"),
         )
     }
 
     /// Returns whether the response budget currently has no capacity for the largest response.
-    pub(crate) fn answer_bytes_are_full(&self) -> bool {
-        self.answer_bytes.is_full(self.body_bytes_max())
+    pub(crate) fn is_response_budget_full(&self) -> bool {
+        self.response_bytes.is_full(self.body_bytes_max())
     }
 
     /// Returns the latest cluster view from consensusd, or `None` if it has not reported one yet.
@@ -252,25 +252,25 @@ impl Router {
     }
 
     /// Rejects a BFT-only feature unless the node runs in BFT mode.
-    pub(crate) fn require_bft(&self, what: &str) -> Result<(), ApiError> {
+    pub(crate) fn require_bft(&self, feature: &str) -> Result<(), ApiError> {
         if self.is_bft() {
             return Ok(());
         }
         let error =
-            ApiError::new(ErrorCode::Unsupported, format!("{what} need BFT mode, but this cluster is in Raft mode"));
+            ApiError::new(ErrorCode::Unsupported, format!("{feature} need BFT mode, but this cluster is in Raft mode"));
         Err(error.with_remedy("See docs/bft.md. In Raft mode, use a receipt to prove a write: see docs/receipts.md."))
     }
 
     /// Returns the partition of a key, and whether this node has a readable replica of it.
-    fn group_of(&self, key: &[u8]) -> Result<(Part, bool), AttemptError> {
+    fn group_of(&self, key: &[u8]) -> Result<(PartitionRef, bool), AttemptError> {
         let view = self.view();
         let group = view.as_ref().and_then(|view| view.partition_of(key));
-        group.map(|group| (Part::of(group), group.is_here())).ok_or_else(|| self.no_group())
+        group.map(|group| (PartitionRef::of(group), group.is_local())).ok_or_else(|| self.no_group())
     }
 
     /// Returns whether this node has a readable replica of a group, assuming so if the view does not list the group.
-    pub(crate) fn is_here(&self, group: GroupId) -> bool {
-        self.view().is_none_or(|view| view.group(group).is_none_or(|group| group.is_here()))
+    pub(crate) fn has_local_replica(&self, group: GroupId) -> bool {
+        self.view().is_none_or(|view| view.group(group).is_none_or(|group| group.is_local()))
     }
 
     /// Returns an error that explains why this node is not serving: for example, consensusd has not reported yet, the
@@ -280,14 +280,14 @@ impl Router {
         if let Some(cause) = view.as_ref().and_then(|view| view.quarantine.as_ref()) {
             return errors::quarantined(cause, self.is_bft());
         }
-        let why = match view {
+        let reason = match view {
             None => "consensusd has not reported the cluster's state yet".to_owned(),
-            Some(view) => match (&view.refused, &view.forming) {
-                (Some(refused), _) => refused.message.clone(),
+            Some(view) => match (&view.blocked, &view.forming) {
+                (Some(rejection), _) => rejection.message.clone(),
                 (None, Some(forming)) => format!("the cluster is forming: {}", forming.message),
-                (None, None) if view.lacks_data => "this node is still receiving its copy of the data".to_owned(),
+                (None, None) if view.is_missing_data => "this node is still receiving its copy of the data".to_owned(),
                 (None, None) if let Some(bft) = view.bft.as_ref().filter(|bft| !bft.has_quorum) => {
-                    crate::diagnostics::bft::halted(&view, bft)
+                    crate::diagnostics::bft::halt_reason(&view, bft)
                 }
                 (None, None) if !self.is_bft() && view.groups.iter().any(|group| group.leader.is_none()) => {
                     "no leader is known".to_owned()
@@ -295,8 +295,8 @@ impl Router {
                 (None, None) => "this node's replicas are starting".to_owned(),
             },
         };
-        let error = ApiError::new(ErrorCode::NotReady, why);
-        if self.is_refused() {
+        let error = ApiError::new(ErrorCode::NotReady, reason);
+        if self.is_rejected() {
             return error.with_remedy("Use another node. Run maree-db-cli cluster status to see how to fix this one.");
         }
         error
@@ -306,28 +306,28 @@ impl Router {
     /// is quarantined.
     fn lacks_data(&self) -> bool {
         let view = self.view();
-        view.is_some_and(|view| view.lacks_data || view.quarantine.is_some())
+        view.is_some_and(|view| view.is_missing_data || view.quarantine.is_some())
     }
 
     /// Returns whether this node was rejected and needs an operator's action to participate in a cluster.
-    fn is_refused(&self) -> bool {
-        self.view().is_some_and(|view| view.refused.is_some())
+    fn is_rejected(&self) -> bool {
+        self.view().is_some_and(|view| view.blocked.is_some())
     }
 
     /// Returns whether this node is excluded from its cluster and not ready until an operator intervenes, for example
     /// after its removal.
-    pub(crate) fn is_shut_out(&self) -> bool {
-        self.view().is_some_and(|view| view.refused.is_some() && !view.ready)
+    pub(crate) fn is_excluded(&self) -> bool {
+        self.view().is_some_and(|view| view.blocked.is_some() && !view.ready)
     }
 
     /// Returns [`Router::not_ready`] for an attempt that found no group. The error is final on a rejected node, because
     /// an operator must intervene first.
     pub(crate) fn no_group(&self) -> AttemptError {
-        let why = self.not_ready();
-        if self.is_refused() {
-            return AttemptError::Final(why);
+        let error = self.not_ready();
+        if self.is_rejected() {
+            return AttemptError::Final(error);
         }
-        AttemptError::NotProposed(why.code, why.message)
+        AttemptError::NotProposed(error.code, error.message)
     }
 
     /// Whether an operator has drained this node.
@@ -351,12 +351,12 @@ impl Router {
     /// # Errors
     /// Returns NOT_READY with the reason if the node should not receive requests.
     pub fn check_ready(&self) -> Result<(), ApiError> {
-        if self.shutdown.has_begun() {
+        if self.shutdown.has_started() {
             return Err(about_to_stop());
         }
         if self.is_drained() {
-            let why = "this node is drained";
-            return Err(ApiError::new(ErrorCode::NotReady, why).with_remedy(UNDRAIN));
+            let reason = "this node is drained";
+            return Err(ApiError::new(ErrorCode::NotReady, reason).with_remedy(UNDRAIN));
         }
         if self.view().is_some_and(|view| view.ready) {
             self.shutdown.on_health_check();
@@ -367,17 +367,17 @@ impl Router {
 
     /// Starts timing a hop, and records it in the request's trace if there is one.
     fn enter(&self, trace: Option<&Trace<'_>>, hop: Hop, node: Option<NodeId>) -> std::time::Instant {
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         if let Some(trace) = trace {
-            trace.enter(hop, node, began);
+            trace.enter(hop, node, started);
         }
-        began
+        started
     }
 
     /// Finishes timing a hop and returns its duration.
-    fn leave(&self, trace: Option<&Trace<'_>>, hop: Hop, began: std::time::Instant) -> Duration {
+    fn leave(&self, trace: Option<&Trace<'_>>, hop: Hop, started: std::time::Instant) -> Duration {
         let ended = std::time::Instant::now();
-        let took = ended.saturating_duration_since(began);
+        let took = ended.saturating_duration_since(started);
         self.metrics.record_hop(hop, took);
         if let Some(trace) = trace {
             trace.leave(hop, ended);
@@ -400,25 +400,25 @@ impl Router {
     }
 
     /// Checks that a key is neither empty nor too long. `field` names it in the error.
-    pub(crate) fn check_key(&self, at: Arguments<'_>, key: &[u8]) -> Result<(), ApiError> {
+    pub(crate) fn check_key(&self, field: Arguments<'_>, key: &[u8]) -> Result<(), ApiError> {
         if key.is_empty() {
-            return Err(ApiError::bad_request(format!("{at} is empty")));
+            return Err(ApiError::bad_request(format!("{field} is empty")));
         }
-        check_length(at, key, self.config.limits.key_bytes_max)
+        check_length(field, key, self.config.limits.key_bytes_max)
     }
 
     /// Checks the size of a value. `field` names it in the error.
-    pub(crate) fn check_value(&self, at: Arguments<'_>, bytes: u64) -> Result<(), ApiError> {
+    pub(crate) fn check_value(&self, field: Arguments<'_>, bytes: u64) -> Result<(), ApiError> {
         let max = self.config.limits.value_bytes_max;
         if bytes > max {
-            return Err(ApiError::new(ErrorCode::ValueTooLarge, format!("{at} is {bytes} bytes long; the limit is {max}")));
+            return Err(ApiError::new(ErrorCode::ValueTooLarge, format!("{field} is {bytes} bytes long; the limit is {max}")));
         }
         Ok(())
     }
 
     /// Returns the page size for a requested `limit`. Zero selects the maximum.
     pub fn page_items(&self, limit: u64) -> u32 {
-        items_within(limit, self.config.limits.page_items_max)
+        page_size(limit, self.config.limits.page_items_max)
     }
 
     /// Returns the cluster id, or an empty string if there is none yet.

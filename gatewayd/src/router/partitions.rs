@@ -1,10 +1,10 @@
 //! Operations across partitions: finding the partitions of a range, querying each of them, and advancing their clocks
 //! to a common revision.
 
-use super::errors::refusal;
+use super::errors::outcome_error;
 use super::scan::merge;
-use super::{AttemptError, Authorized, Freshness, RETRY_DELAY, Router, unexpected_answer};
-use crate::auth::Fresh;
+use super::{AttemptError, Authorized, Freshness, RETRY_DELAY, Router, unexpected_response};
+use crate::auth::ReadConsistency;
 use crate::limits::admission::Kind;
 use bytes::Bytes;
 use futures::StreamExt;
@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::{Command, Order, Outcome, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadResponse, Sorted};
-use mareedb_ipc::wire::lasting::inquiry::{Answer, Question, ReplicaStatus};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQueryKind, ReplicaStatus};
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, Revision};
@@ -20,19 +20,19 @@ use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
 /// Maximum number of partitions that one request queries concurrently.
-const AT_ONCE: usize = 64;
-const SPLIT_MEANWHILE: &str = "the partition of the key is being split";
+const CONCURRENCY_MAX: usize = 64;
+const SPLIT_IN_PROGRESS: &str = "the partition of the key is being split";
 
 /// This node's view of a partition. If the partition has since been split, it rejects requests based on this view.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Part {
+pub(crate) struct PartitionRef {
     pub(crate) group: GroupId,
     pub(crate) range: KeyRange,
 }
 
-impl Part {
-    pub(crate) fn of(group: &GroupView) -> Part {
-        Part { group: group.id, range: group.range.clone() }
+impl PartitionRef {
+    pub(crate) fn of(group: &GroupView) -> PartitionRef {
+        PartitionRef { group: group.id, range: group.range.clone() }
     }
 
     /// Returns whether this is the first partition, which holds the leases.
@@ -43,11 +43,11 @@ impl Part {
 
 /// Returns the error for a step whose [`PartitionRef`] is outdated. The caller must look up the partitions again.
 pub(crate) fn outdated() -> ApiError {
-    ApiError::new(ErrorCode::NotReady, SPLIT_MEANWHILE)
+    ApiError::new(ErrorCode::NotReady, SPLIT_IN_PROGRESS)
 }
 
 pub(crate) fn is_outdated(error: &ApiError) -> bool {
-    error.message == SPLIT_MEANWHILE
+    error.message == SPLIT_IN_PROGRESS
 }
 
 impl Router {
@@ -58,45 +58,45 @@ impl Router {
 
     /// Returns the partitions of `[start, end)` in key order. If none are known yet, returns the first partition as if
     /// it held all keys.
-    pub(crate) fn parts(&self, start: &[u8], end: &[u8]) -> Vec<Part> {
+    pub(crate) fn partitions(&self, start: &[u8], end: &[u8]) -> Vec<PartitionRef> {
         let view = self.view();
-        let parts: Vec<Part> = view.iter().flat_map(|view| view.partitions_of(start, end)).map(Part::of).collect();
-        if parts.is_empty() { vec![Part { group: FIRST_DATA_GROUP, range: KeyRange::whole() }] } else { parts }
+        let partitions: Vec<PartitionRef> = view.iter().flat_map(|view| view.partitions_of(start, end)).map(PartitionRef::of).collect();
+        if partitions.is_empty() { vec![PartitionRef { group: FIRST_DATA_GROUP, range: KeyRange::full() }] } else { partitions }
     }
 
     /// The partition of a key.
-    pub(crate) fn part_of(&self, key: &[u8]) -> Part {
-        self.parts(key, &[key, &[0]].concat()).swap_remove(0)
+    pub(crate) fn partition_of(&self, key: &[u8]) -> PartitionRef {
+        self.partitions(key, &[key, &[0]].concat()).swap_remove(0)
     }
 
     /// Returns the partitions that overlap `ranges`, which must be sorted.
-    pub(crate) fn parts_of(&self, ranges: &[(Bytes, Bytes)]) -> Vec<Part> {
-        let mut parts: Vec<Part> = ranges.iter().flat_map(|(start, end)| self.parts(start, end)).collect();
-        parts.dedup_by_key(|part| part.group);
-        parts
+    pub(crate) fn partitions_of(&self, ranges: &[(Bytes, Bytes)]) -> Vec<PartitionRef> {
+        let mut partitions: Vec<PartitionRef> = ranges.iter().flat_map(|(start, end)| self.partitions(start, end)).collect();
+        partitions.dedup_by_key(|partition| partition.group);
+        partitions
     }
 
     /// Checks that the partitions of these ranges have leaders, unless a single local replica covers all of the ranges.
     pub(crate) fn check_leaders(&self, ranges: &[(Bytes, Bytes)]) -> Result<(), ApiError> {
-        match &self.parts_of(ranges)[..] {
-            [one] if !self.is_partitioned() || self.is_here(one.group) => Ok(()),
-            parts => parts
+        match &self.partitions_of(ranges)[..] {
+            [one] if !self.is_partitioned() || self.has_local_replica(one.group) => Ok(()),
+            partitions => partitions
                 .iter()
-                .try_for_each(|part| self.leader_of(part.group).map(drop).map_err(AttemptError::into_api_error)),
+                .try_for_each(|partition| self.leader_of(partition.group).map(drop).map_err(AttemptError::into_api_error)),
         }
     }
 
     /// Runs `step` in each partition of these ranges, and starts over if one of them is split concurrently.
-    pub(crate) async fn in_each<T, F: Future<Output = Result<T, ApiError>>>(
+    pub(crate) async fn for_each_partition<T, F: Future<Output = Result<T, ApiError>>>(
         &self,
         ranges: &[(Bytes, Bytes)],
         deadline: Instant,
-        step: impl Fn(Part) -> F,
+        step: impl Fn(PartitionRef) -> F,
     ) -> Result<Vec<T>, ApiError> {
         'retry: loop {
             let mut results = Vec::new();
-            for parts in self.parts_of(ranges).chunks(AT_ONCE) {
-                let steps: Vec<F> = parts.iter().cloned().map(&step).collect();
+            for partitions in self.partitions_of(ranges).chunks(CONCURRENCY_MAX) {
+                let steps: Vec<F> = partitions.iter().cloned().map(&step).collect();
                 match try_join_all(steps).await {
                     Ok(more) => results.extend(more),
                     Err(error) if is_outdated(&error) && Instant::now() < deadline => {
@@ -112,7 +112,7 @@ impl Router {
 
     /// PART-6: records a revision that a partition has issued. Later writes through this node get higher revisions in
     /// any partition.
-    pub(crate) fn see(&self, revision: Revision) {
+    pub(crate) fn observe_revision(&self, revision: Revision) {
         if revision > self.highest_seen() {
             self.highest_seen.fetch_max(revision.0, Ordering::Relaxed);
         }
@@ -125,16 +125,16 @@ impl Router {
     /// Returns the replica status of a partition.
     pub(crate) async fn status_of(
         &self,
-        part: &Part,
-        fresh: Fresh,
+        partition: &PartitionRef,
+        fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<ReplicaStatus, ApiError> {
-        match self.inquire_in(part, Question::Status, fresh, deadline).await? {
-            Answer::Status(status) => {
-                self.see(status.revision);
+        match self.query_partition(partition, LocalQueryKind::Status, fresh, deadline).await? {
+            LocalQueryResponse::Status(status) => {
+                self.observe_revision(status.revision);
                 Ok(status)
             }
-            _ => Err(unexpected_answer()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -142,10 +142,10 @@ impl Router {
     pub(crate) async fn clocks(
         &self,
         ranges: &[(Bytes, Bytes)],
-        fresh: Fresh,
+        fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<Vec<Revision>, ApiError> {
-        self.in_each(ranges, deadline, |part| async move { Ok(self.status_of(&part, fresh, deadline).await?.revision) })
+        self.for_each_partition(ranges, deadline, |partition| async move { Ok(self.status_of(&partition, fresh, deadline).await?.revision) })
             .await
     }
 
@@ -156,50 +156,50 @@ impl Router {
         ranges: &[(Bytes, Bytes)],
         deadline: Instant,
     ) -> Result<Revision, ApiError> {
-        let clocks = self.clocks(ranges, Fresh::Linearizable, deadline).await?;
+        let clocks = self.clocks(ranges, ReadConsistency::Linearizable, deadline).await?;
         // While this file exists, the oldest clock is used. This verifies that tests detect the resulting anomalies.
         #[cfg(feature = "faults")]
         if std::path::Path::new(&self.config.server.data_dir).join("scans-unsynchronized").exists() {
             return Ok(clocks.into_iter().min().unwrap_or_default());
         }
         let newest = clocks.into_iter().max().unwrap_or_default();
-        self.reach_all(ranges, newest, deadline).await?;
+        self.advance_all(ranges, newest, deadline).await?;
         Ok(newest)
     }
 
     /// Advances the clocks of the partitions of these ranges to a revision that has been issued.
-    pub(crate) async fn reach_all(
+    pub(crate) async fn advance_all(
         &self,
         ranges: &[(Bytes, Bytes)],
         revision: Revision,
         deadline: Instant,
     ) -> Result<(), ApiError> {
-        let reach = |part: Part| async move {
-            if self.status_of(&part, Fresh::Local, deadline).await?.revision < revision {
-                self.advance(part.group, revision, deadline).await?;
+        let reach = |partition: PartitionRef| async move {
+            if self.status_of(&partition, ReadConsistency::Local, deadline).await?.revision < revision {
+                self.advance(partition.group, revision, deadline).await?;
                 // Detect a split before the advance, which would have left its child with an earlier clock.
-                self.status_of(&part, Fresh::Linearizable, deadline).await?;
+                self.status_of(&partition, ReadConsistency::Linearizable, deadline).await?;
             }
             Ok(())
         };
-        self.in_each(ranges, deadline, reach).await.map(drop)
+        self.for_each_partition(ranges, deadline, reach).await.map(drop)
     }
 
     /// Returns whether any partition has reached a revision. Clocks must never be advanced to a revision that a client
     /// invented.
-    pub(crate) async fn is_given_out(&self, revision: Revision, deadline: Instant) -> Result<bool, ApiError> {
-        for fresh in [Fresh::Local, Fresh::Linearizable] {
+    pub(crate) async fn is_issued(&self, revision: Revision, deadline: Instant) -> Result<bool, ApiError> {
+        for fresh in [ReadConsistency::Local, ReadConsistency::Linearizable] {
             while revision > self.highest_seen() {
-                let ask = |part: Part| async move { self.status_of(&part, fresh, deadline).await };
-                let asked: Vec<_> = self.parts(b"", b"").into_iter().map(ask).collect();
-                let mut asked = futures::stream::iter(asked).buffer_unordered(AT_ONCE);
+                let query = |partition: PartitionRef| async move { self.status_of(&partition, fresh, deadline).await };
+                let queries: Vec<_> = self.partitions(b"", b"").into_iter().map(query).collect();
+                let mut queries = futures::stream::iter(queries).buffer_unordered(CONCURRENCY_MAX);
                 let mut failed = None;
-                while let Some(answer) = asked.next().await {
+                while let Some(response) = queries.next().await {
                     // A leaderless partition does not matter if another partition has reached the revision.
                     if revision <= self.highest_seen() {
                         return Ok(true);
                     }
-                    failed = answer.err().or(failed);
+                    failed = response.err().or(failed);
                 }
                 match failed {
                     Some(error) if is_outdated(&error) && Instant::now() < deadline => {
@@ -221,7 +221,7 @@ impl Router {
         let propose = || self.propose(None, group, command.clone(), connected_at, deadline);
         match self.retry(propose, timed_out, deadline).await? {
             Outcome::Ticked => Ok(()),
-            other => Err(refusal(other)),
+            other => Err(outcome_error(other)),
         }
     }
 
@@ -244,7 +244,7 @@ impl Router {
                 Err(error) if is_outdated(&error) && Instant::now() < deadline => {
                     self.wait_to_retry(RETRY_DELAY, deadline).await
                 }
-                done => return done,
+                result => return result,
             }
         }
     }
@@ -257,21 +257,21 @@ impl Router {
         revision: Revision,
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
-        let mut parts = self.parts(&scan.start, &scan.end);
+        let mut partitions = self.partitions(&scan.start, &scan.end);
         if scan.order == Order::KeyDescending {
-            parts.reverse();
+            partitions.reverse();
         }
         let is_by_key = matches!(scan.order, Order::Key | Order::KeyDescending);
         let mut all =
             ReadResponse { items: Vec::new(), elections: Vec::new(), more: false, revision, applied_index: 0 };
-        for part in parts {
+        for partition in partitions {
             // Reading one item beyond a full page reveals whether there are more.
             let taken = if is_by_key { u32::try_from(all.items.len()).unwrap_or(u32::MAX) } else { 0 };
-            let Some(query) = query.within(&part.range, revision, scan.limit.saturating_sub(taken).max(1)) else {
+            let Some(query) = query.within(&partition.range, revision, scan.limit.saturating_sub(taken).max(1)) else {
                 continue;
             };
-            let start = part.range.start.clone().max(scan.start.clone());
-            merge(scan, &mut all, self.read_in_one(kind, &start, &query, Freshness::Linearizable, deadline).await?);
+            let start = partition.range.start.clone().max(scan.start.clone());
+            merge(scan, &mut all, self.read_partition(kind, &start, &query, Freshness::Linearizable, deadline).await?);
             if is_by_key && all.more {
                 break;
             }

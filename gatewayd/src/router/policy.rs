@@ -3,13 +3,13 @@
 
 use super::errors::{consensus_error, read_error};
 use super::{AttemptError, BUSY_RETRY_DELAY, Leader, RETRY_DELAY, Router};
-use crate::auth::{Fresh, Policy};
+use crate::auth::{ReadConsistency, Policy};
 use crate::peer::frame::{Call, Reply};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::TlsMode;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::lasting::members::POLICY_ROW;
+use mareedb_ipc::wire::lasting::members::POLICY_RECORD_KEY;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, decode_first};
 use std::pin::pin;
 use std::sync::Arc;
@@ -18,69 +18,69 @@ use tokio::time::{Instant, sleep, sleep_until};
 
 /// Interval for polling the leader if the cluster may have users. The local metadata records are not enough, because a
 /// stalled disk freezes them.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Router {
-    async fn try_rows(&self, query: Query, deadline: Instant) -> Result<ReadResponse, AttemptError> {
+    async fn try_read_metadata(&self, query: Query, deadline: Instant) -> Result<ReadResponse, AttemptError> {
         let (leader, read) =
             (self.leader_of(META_GROUP)?, ReadRequest { group: META_GROUP, epoch: 0, min_index: 0, query });
-        let answer = pin!(async {
+        let response = pin!(async {
             match &leader {
-                Leader::Here => Ok(self.read_as_leader(read, deadline).await),
-                Leader::At(_, addr) => match self.forward(addr, deadline, Call::Read(read)).await? {
+                Leader::Local => Ok(self.read_as_leader(read, deadline).await),
+                Leader::Remote(_, addr) => match self.forward(addr, deadline, Call::Read(read)).await? {
                     Reply::Read(result) => Ok(result),
                     _ => Err(AttemptError::Uncertain),
                 },
             }
         });
-        let answer = self.unless_leader_changes(META_GROUP, &leader, answer).await?;
-        answer.map_err(consensus_error)?.map_err(|error| read_error(error, false))
+        let response = self.unless_leader_changes(META_GROUP, &leader, response).await?;
+        response.map_err(consensus_error)?.map_err(|error| read_error(error, false))
     }
 
     /// Reads metadata records linearizably.
-    pub(crate) async fn read_rows(&self, query: Query, deadline: Instant) -> Result<ReadResponse, ApiError> {
+    pub(crate) async fn read_metadata(&self, query: Query, deadline: Instant) -> Result<ReadResponse, ApiError> {
         let timed_out = ApiError::new(ErrorCode::NoQuorum, "the leader did not respond in time");
-        self.retry(|| self.try_rows(query.clone(), deadline), timed_out, deadline).await
+        self.retry(|| self.try_read_metadata(query.clone(), deadline), timed_out, deadline).await
     }
 
     /// Returns the encoded policy, including every previously acknowledged change.
     pub(crate) async fn newest_policy(&self, deadline: Instant) -> Result<Bytes, ApiError> {
         if self.is_bft() {
-            return Ok(self.await_policy(Fresh::Local, deadline).await?.encoded.clone());
+            return Ok(self.await_policy(ReadConsistency::Local, deadline).await?.encoded.clone());
         }
-        let query = Query::Get { key: POLICY_ROW.into(), revision: None };
-        let asked_at = Instant::now();
-        let row = self.read_rows(query, deadline).await?.items.pop();
+        let query = Query::Get { key: POLICY_RECORD_KEY.into(), revision: None };
+        let requested_at = Instant::now();
+        let record = self.read_metadata(query, deadline).await?.items.pop();
         // A malformed record is passed on as is, and yields an invalid policy.
         let policy =
-            row.map(|row| decode_first::<(u8, Bytes)>(&row.value).map_or(row.value.clone(), |((_, policy), _)| policy));
+            record.map(|record| decode_first::<(u8, Bytes)>(&record.value).map_or(record.value.clone(), |((_, policy), _)| policy));
         let policy = policy.unwrap_or_default();
         self.offer_policy(&policy);
-        self.access.confirm(asked_at);
+        self.access.confirm(requested_at);
         Ok(policy)
     }
 
     /// Waits until the policy is known, so that clients do not notice a gatewayd restart.
-    pub(crate) async fn await_policy(&self, fresh: Fresh, deadline: Instant) -> Result<Arc<Policy>, ApiError> {
+    pub(crate) async fn await_policy(&self, fresh: ReadConsistency, deadline: Instant) -> Result<Arc<Policy>, ApiError> {
         loop {
             if let Some(policy) = self.access.policy(fresh) {
                 return Ok(policy);
             }
             // Report the error that the request itself would have received.
-            let why = match (fresh, self.leader_of(if self.is_partitioned() { META_GROUP } else { FIRST_DATA_GROUP })) {
-                (Fresh::Local, _) if self.lacks_data() || self.is_refused() => {
+            let failure = match (fresh, self.leader_of(if self.is_partitioned() { META_GROUP } else { FIRST_DATA_GROUP })) {
+                (ReadConsistency::Local, _) if self.lacks_data() || self.is_rejected() => {
                     return Err(self.not_ready());
                 }
-                (Fresh::Local, _) => self.not_ready(),
+                (ReadConsistency::Local, _) => self.not_ready(),
                 (_, Err(AttemptError::Final(error))) => return Err(error),
-                (_, Err(why)) => why.into_api_error(),
+                (_, Err(failure)) => failure.into_api_error(),
                 (_, Ok(_)) => ApiError::new(ErrorCode::NoQuorum, "the leader did not respond in time"),
             };
             if Instant::now() >= deadline {
-                return Err(why);
+                return Err(failure);
             }
             tokio::select! {
-                () = self.access.known(fresh) => {}
+                () = self.access.wait_for_policy(fresh) => {}
                 () = self.wait_to_retry(BUSY_RETRY_DELAY, deadline) => {}
             }
         }
@@ -98,7 +98,7 @@ impl Router {
                 }
                 // Until the metadata records are read, the view lists only the initial members.
                 let (is_read, has_others) = (view.access.is_some(), view.members.len() > 1);
-                let has_users = self.access.policy(Fresh::Local).is_some_and(|policy| policy.is_used());
+                let has_users = self.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.is_used());
                 let mode = self.config.tls.mode;
                 self.access
                     .set_may_change_elsewhere(has_others && !self.is_bft() && (has_users || mode == TlsMode::Required));
@@ -106,7 +106,7 @@ impl Router {
                 // users.
                 let has_none =
                     mode == TlsMode::Off && !has_users && ((is_read && has_others) || view.forming.is_some());
-                if (if self.is_bft() { is_read } else { has_none }) && self.access.policy(Fresh::Linearizable).is_none()
+                if (if self.is_bft() { is_read } else { has_none }) && self.access.policy(ReadConsistency::Linearizable).is_none()
                 {
                     self.access.confirm(Instant::now());
                 }
@@ -120,12 +120,12 @@ impl Router {
     /// Polls the meta group's leader for the latest policy (ACCESS-2).
     async fn follow_leader(&self) {
         while !self.is_bft() {
-            let is_due = || self.access.policy(Fresh::Linearizable).is_none() || self.access.may_change_elsewhere();
+            let is_due = || self.access.policy(ReadConsistency::Linearizable).is_none() || self.access.may_change_elsewhere();
             if is_due() {
-                self.other_leader(META_GROUP, None).await;
+                self.wait_for_new_leader(META_GROUP, None).await;
             }
-            let next_at = Instant::now() + ASK_INTERVAL;
-            if is_due() && self.newest_policy(next_at + ASK_INTERVAL).await.is_err() {
+            let next_at = Instant::now() + POLL_INTERVAL;
+            if is_due() && self.newest_policy(next_at + POLL_INTERVAL).await.is_err() {
                 sleep(RETRY_DELAY).await;
             } else {
                 sleep_until(next_at).await;
@@ -140,7 +140,7 @@ impl Router {
 
     /// Installs an encoded policy if it is newer than the current one.
     pub fn offer_policy(&self, encoded: &bytes::Bytes) {
-        let before = self.access.policy(Fresh::Local);
+        let before = self.access.policy(ReadConsistency::Local);
         if before.as_ref().is_some_and(|before| before.encoded == *encoded) {
             return;
         }

@@ -5,7 +5,7 @@
 use super::errors::{consensus_error, read_error};
 use super::trace::Trace;
 use super::{AttemptError, Authorized, BUSY_RETRY_DELAY, Freshness, Leader, RETRY_DELAY, Router, about_to_stop};
-use crate::auth::{Fresh, Who};
+use crate::auth::{ReadConsistency, Caller};
 use crate::limits::admission::Kind;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
@@ -26,23 +26,23 @@ const AGE_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum duration of one call that waits for a future revision.
 const REVISION_WAIT: Duration = Duration::from_secs(1);
 /// The reader responds this long before a waiting call times out, reporting its newest applied revision.
-const ANSWER_MARGIN: Duration = Duration::from_millis(50);
+const RESPONSE_MARGIN: Duration = Duration::from_millis(50);
 
 /// Time allowed for this node to apply a new read index from the leader. Under load, the node learns of commits almost
 /// immediately.
 const APPLY_WAIT: Duration = Duration::from_millis(2);
 /// Timeout for a local read at a read index. It is generous because load slows all reads, including the leader's.
-const READ_LIMIT: Duration = Duration::from_millis(100);
+const READ_TIMEOUT: Duration = Duration::from_millis(100);
 /// Timeout for a local range read or historical read, which may be slow. A hung storaged is replaced within this time.
-const LONG_READ_LIMIT: Duration = Duration::from_secs(1);
+const LONG_READ_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns whether a read is so cheap that a timeout indicates a hung storaged.
 fn is_quick(query: &Query) -> bool {
     matches!(query, Query::Get { revision: None, .. })
 }
 
-fn read_limit(query: &Query) -> Duration {
-    if is_quick(query) { READ_LIMIT } else { LONG_READ_LIMIT }
+fn read_timeout(query: &Query) -> Duration {
+    if is_quick(query) { READ_TIMEOUT } else { LONG_READ_TIMEOUT }
 }
 
 impl Router {
@@ -65,13 +65,13 @@ impl Router {
         mut read: ReadRequest,
         until: Instant,
     ) -> Result<Result<ReadResponse, ReadError>, ConsensusError> {
-        let began = self.enter(trace, Hop::ReadIndex, None);
+        let started = self.enter(trace, Hop::ReadIndex, None);
         // LIN-1
         read.min_index = self.calls.read_index(read.group).await?;
-        self.leave(trace, Hop::ReadIndex, began);
-        let began = self.enter(trace, Hop::Read, None);
+        self.leave(trace, Hop::ReadIndex, started);
+        let started = self.enter(trace, Hop::Read, None);
         let result = self.calls.read(read, until).await;
-        self.leave(trace, Hop::Read, began);
+        self.leave(trace, Hop::Read, started);
         result
     }
 
@@ -85,7 +85,7 @@ impl Router {
             Ok(Ok(Ok(response))) => Ok(response),
             Ok(Ok(Err(error))) => Err(read_error(error, true).into_api_error()),
             Ok(Err(error)) => Err(consensus_error(error).into_api_error()),
-            Err(_) => Err(no_answer(true).into_api_error()),
+            Err(_) => Err(no_response(true).into_api_error()),
         }
     }
 
@@ -96,25 +96,25 @@ impl Router {
     /// Returns the reader's error or OVERLOADED, or NO_QUORUM or NOT_READY once `deadline` has passed.
     pub async fn read(
         &self,
-        who: &Who,
+        caller: &Caller,
         kind: Kind,
         key: &[u8],
         query: Query,
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
-        let fresh = if freshness == Freshness::Stale { Fresh::Local } else { Fresh::Linearizable };
-        let (query, permit) = self.authorize(who, operation(&query), query, fresh, deadline).await?;
-        let found = match self.read_in_one(kind, key, &query, freshness, deadline).await {
+        let fresh = if freshness == Freshness::Stale { ReadConsistency::Local } else { ReadConsistency::Linearizable };
+        let (query, permit) = self.authorize(caller, operation(&query), query, fresh, deadline).await?;
+        let found = match self.read_partition(kind, key, &query, freshness, deadline).await {
             // Boxed, because this path is rare and would dominate the size of every read's future.
             Err(error) if super::is_outdated(&error) => Box::pin(self.scan(kind, &query, deadline)).await,
             found => found,
         };
-        permit.end_read(&query, found, |found| found.revision.0, deadline).await
+        permit.finish_read(&query, found, |found| found.revision.0, deadline).await
     }
 
     /// Reads from the partition of `key`. A range that extends beyond it fails with [`super::outdated`].
-    pub(crate) async fn read_in_one(
+    pub(crate) async fn read_partition(
         &self,
         kind: Kind,
         key: &[u8],
@@ -122,7 +122,7 @@ impl Router {
         freshness: Freshness,
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
-        let trace = Trace::begin(self, operation(query), key);
+        let trace = Trace::start(self, operation(query), key);
         let mut slot = Some(self.admit(kind)?);
         let mut revision_slot = None;
         loop {
@@ -130,45 +130,45 @@ impl Router {
             let (until, reader_until) = match revision_slot {
                 Some(_) => {
                     let until = deadline.min(Instant::now() + REVISION_WAIT);
-                    (until, until.checked_sub(ANSWER_MARGIN).unwrap_or(until))
+                    (until, until.checked_sub(RESPONSE_MARGIN).unwrap_or(until))
                 }
                 None => (deadline, deadline),
             };
             let attempt =
                 self.try_read(&trace, key, Query::clone(query), freshness, revision_slot.is_some(), reader_until);
-            let why = match timeout_at(until, attempt).await {
+            let failure = match timeout_at(until, attempt).await {
                 Ok(Ok(mut response)) => {
                     query.confine(&mut response.items);
                     if let Some(slot) = slot {
                         slot.on_served();
                     }
                     // PART-6: record only revisions that a replica returned, never one that a client invented.
-                    self.see(response.revision);
+                    self.observe_revision(response.revision);
                     return Ok(response);
                 }
                 Ok(Err(AttemptError::Final(error))) => return Err(error),
                 Ok(Err(not_applied @ AttemptError::NotApplied { .. })) => {
-                    if Instant::now() + ANSWER_MARGIN >= deadline {
+                    if Instant::now() + RESPONSE_MARGIN >= deadline {
                         return Err(not_applied.into_api_error());
                     }
                     if self.shutdown.is_stopping() {
                         return Err(about_to_stop());
                     }
                     if revision_slot.is_none() {
-                        trace.awaits();
+                        trace.exclude();
                         slot = None;
                         revision_slot = Some(self.revision_waits.try_acquire().map_err(|_| self.overloaded())?);
                     }
                     continue;
                 }
-                Ok(Err(AttemptError::Uncertain)) | Err(_) => no_answer(freshness == Freshness::Stale),
+                Ok(Err(AttemptError::Uncertain)) | Err(_) => no_response(freshness == Freshness::Stale),
                 Ok(Err(not_proposed)) => not_proposed,
             };
             if Instant::now() >= deadline {
-                return Err(freshness.final_error(why.into_api_error()));
+                return Err(freshness.final_error(failure.into_api_error()));
             }
-            trace.waits();
-            self.wait_to_retry(retry_delay(&why), deadline).await;
+            trace.on_wait();
+            self.wait_to_retry(retry_delay(&failure), deadline).await;
         }
     }
 
@@ -182,17 +182,17 @@ impl Router {
         deadline: Instant,
     ) -> Result<ReadResponse, AttemptError> {
         if freshness == Freshness::Stale && self.lacks_data() {
-            return Err(AttemptError::Final(self.no_copy()));
+            return Err(AttemptError::Final(self.no_replica()));
         }
-        let (part, is_here) = self.group_of(key)?;
-        if super::scan::bounds(&query).is_some_and(|(start, end)| !part.range.covers(start, end)) {
+        let (partition, is_local) = self.group_of(key)?;
+        if super::scan::bounds(&query).is_some_and(|(start, end)| !partition.range.covers(start, end)) {
             return Err(AttemptError::Final(super::outdated()));
         }
-        let (group, epoch, revision) = (part.group, part.range.epoch, query.revision());
+        let (group, epoch, revision) = (partition.group, partition.range.epoch, query.revision());
         // Without a local replica, the leader serves the read.
-        let freshness = if is_here { freshness } else { Freshness::Linearizable };
-        let (stale, awaits_revision) = (freshness == Freshness::Stale, awaits_revision && is_here);
-        trace.routed(group, None);
+        let freshness = if is_local { freshness } else { Freshness::Linearizable };
+        let (stale, awaits_revision) = (freshness == Freshness::Stale, awaits_revision && is_local);
+        trace.set_route(group, None);
         let read = ReadRequest { group, epoch, min_index: 0, query };
         let result = if awaits_revision {
             self.calls.read_when_applied(read, deadline).await
@@ -203,28 +203,28 @@ impl Router {
             let max_age = freshness.max_age();
             if let Some(max_age) = max_age
                 && !self.read_indexes.has_failed()
-                && let Some(response) = self.read_if_new_enough(trace, &read, max_age, read_limit(&read.query)).await
+                && let Some(response) = self.read_if_fresh(trace, &read, max_age, read_timeout(&read.query)).await
             {
                 return Ok(response);
             }
-            let asked = self.leader_of(group).ok();
+            let tried_leader = self.leader_of(group).ok();
             let by_leader = async {
                 let leader = self.leader_of(group)?;
-                let asks = max_age.is_some();
-                let answer = self.read_linearizably(trace, read.clone(), &leader, asks, deadline);
-                self.unless_leader_changes(group, &leader, pin!(answer)).await
+                let wants_index = max_age.is_some();
+                let leader_result = self.read_linearizably(trace, read.clone(), &leader, wants_index, deadline);
+                self.unless_leader_changes(group, &leader, pin!(leader_result)).await
             };
             match (by_leader.await, max_age) {
                 // No other node can serve the read, so wait for a slow local read until a new leader appears.
-                (Err(why), Some(max_age)) => {
+                (Err(failure), Some(max_age)) => {
                     let left = deadline.saturating_duration_since(Instant::now());
                     return tokio::select! {
                         biased;
-                        response = self.read_if_new_enough(trace, &read, max_age, left) => response.ok_or(why),
-                        () = self.other_leader(group, asked.as_ref()) => Err(why),
+                        response = self.read_if_fresh(trace, &read, max_age, left) => response.ok_or(failure),
+                        () = self.wait_for_new_leader(group, tried_leader.as_ref()) => Err(failure),
                     };
                 }
-                (answer, _) => answer?,
+                (leader_result, _) => leader_result?,
             }
         };
         if let (Ok(Err(ReadError::FutureRevision { newest })), Some(revision), true) =
@@ -232,11 +232,11 @@ impl Router {
         {
             // PART-6: another partition may have issued the revision. Boxed, because this path is rare.
             let advance = async {
-                let is_given_out = self.is_given_out(revision, deadline).await?;
-                if is_given_out {
+                let is_issued = self.is_issued(revision, deadline).await?;
+                if is_issued {
                     self.advance(group, revision, deadline).await?;
                 }
-                Ok(is_given_out)
+                Ok(is_issued)
             };
             if Box::pin(advance)
                 .await
@@ -256,7 +256,7 @@ impl Router {
     }
 
     /// Returns the error for a stale read while this node has no readable replica.
-    fn no_copy(&self) -> ApiError {
+    fn no_replica(&self) -> ApiError {
         let error = self.not_ready();
         if self.view().is_some_and(|view| view.quarantine.is_some()) {
             return error;
@@ -271,24 +271,24 @@ impl Router {
         trace: &Trace<'_>,
         read: ReadRequest,
         leader: &Leader,
-        asks: bool,
+        wants_index: bool,
         deadline: Instant,
     ) -> Result<Result<Result<ReadResponse, ReadError>, ConsensusError>, AttemptError> {
         let counted = match leader {
-            Leader::Here => None,
-            Leader::At(..) => Some(self.read_indexes.begin()),
+            Leader::Local => None,
+            Leader::Remote(..) => Some(self.read_indexes.start_read()),
         };
-        let are_many = counted.as_ref().is_some_and(|(_, are_many)| *are_many);
-        if (asks || are_many)
+        let is_busy = counted.as_ref().is_some_and(|(_, is_busy)| *is_busy);
+        if (wants_index || is_busy)
             && !self.read_indexes.is_paused()
-            && self.can_ask(leader)
+            && self.supports_read_index(leader)
             && let Some(response) = self.read_by_new_index(trace, leader, &read).await?
         {
             return Ok(Ok(Ok(response)));
         }
         match leader {
-            Leader::Here => Ok(self.read_as_leader_for(Some(trace), read, deadline).await),
-            Leader::At(node, addr) => {
+            Leader::Local => Ok(self.read_as_leader_for(Some(trace), read, deadline).await),
+            Leader::Remote(node, addr) => {
                 let call = Call::Read(read);
                 let reply = self.forward_for(Some(trace), Some(*node), addr, deadline, call);
                 match reply.await? {
@@ -307,19 +307,19 @@ impl Router {
         leader: &Leader,
         read: &ReadRequest,
     ) -> Result<Option<ReadResponse>, AttemptError> {
-        if self.lacks_data() || !self.is_here(read.group) {
+        if self.lacks_data() || !self.has_local_replica(read.group) {
             return Ok(None);
         }
         let node = match leader {
-            Leader::Here => None,
-            Leader::At(node, _) => Some(*node),
+            Leader::Local => None,
+            Leader::Remote(node, _) => Some(*node),
         };
-        let began = self.enter(Some(trace), Hop::ReadIndex, node);
-        let index = self.read_indexes.ask(read.group, leader).await;
-        self.leave(Some(trace), Hop::ReadIndex, began);
+        let started = self.enter(Some(trace), Hop::ReadIndex, node);
+        let index = self.read_indexes.fetch(read.group, leader).await;
+        self.leave(Some(trace), Hop::ReadIndex, started);
         // LIN-1
         let min_index = index?.map_err(consensus_error)?;
-        let result = self.read_applied(trace, read, min_index, APPLY_WAIT, read_limit(&read.query)).await;
+        let result = self.read_applied(trace, read, min_index, APPLY_WAIT, read_timeout(&read.query)).await;
         if result == Err(ReadError::NotApplied) {
             self.read_indexes.on_behind();
         }
@@ -337,18 +337,18 @@ impl Router {
         limit: Duration,
     ) -> Result<ReadResponse, ReadError> {
         let read = ReadRequest { min_index, ..read.clone() };
-        let began = self.enter(Some(trace), Hop::Read, None);
+        let started = self.enter(Some(trace), Hop::Read, None);
         let result = self.calls.read(read.clone(), Instant::now() + wait);
         // This node's storaged may be hung or restarting.
         let result = timeout(limit, result).await;
-        self.leave(Some(trace), Hop::Read, began);
-        let is_late = result.is_err();
+        self.leave(Some(trace), Hop::Read, started);
+        let timed_out = result.is_err();
         let result = match result {
             Ok(Ok(result)) => result,
             Ok(Err(_)) | Err(_) => Err(ReadError::Storage("no response".into())),
         };
         let has_failed = matches!(result, Err(ReadError::Storage(_) | ReadError::NoReplica(_)));
-        if has_failed && (!is_late || is_quick(&read.query)) {
+        if has_failed && (!timed_out || is_quick(&read.query)) {
             self.read_indexes.on_failed();
         }
         result
@@ -356,7 +356,7 @@ impl Router {
 
     /// Reads locally within `limit` if the replica is known to be at most `max_age` old. Returns `None` if the leader
     /// must be contacted.
-    async fn read_if_new_enough(
+    async fn read_if_fresh(
         &self,
         trace: &Trace<'_>,
         read: &ReadRequest,
@@ -386,7 +386,7 @@ impl Router {
 
     fn refresh_index(&self, group: GroupId) {
         if let Ok(leader) = self.leader_of(group)
-            && self.can_ask(&leader)
+            && self.supports_read_index(&leader)
         {
             self.read_indexes.refresh(group, leader);
         }
@@ -397,12 +397,12 @@ impl Router {
     pub(crate) fn age(&self, group: GroupId, applied_index: u64) -> Option<Duration> {
         let now_us = self.pauses.check();
         // Other partitions are polled only on demand, so that they can sleep when idle.
-        let lately_us = now_us.saturating_sub(AGE_INTERVAL.as_secs() * 1_000_000);
-        if group != FIRST_DATA_GROUP && self.read_indexes.known.since(group, lately_us).is_none() {
+        let recent_us = now_us.saturating_sub(AGE_INTERVAL.as_secs() * 1_000_000);
+        if group != FIRST_DATA_GROUP && self.read_indexes.known.since(group, recent_us).is_none() {
             self.refresh_index(group);
         }
-        let began_us = self.read_indexes.known.last_upto(group, applied_index)?;
-        (began_us >= self.pauses.last_end_us()).then(|| Duration::from_micros(now_us.saturating_sub(began_us)))
+        let started_us = self.read_indexes.known.last_upto(group, applied_index)?;
+        (started_us >= self.pauses.last_end_us()).then(|| Duration::from_micros(now_us.saturating_sub(started_us)))
     }
 
     /// Returns a read index that was requested at most `max_age` ago.
@@ -429,15 +429,15 @@ fn operation(query: &Query) -> &'static str {
     }
 }
 
-fn retry_delay(why: &AttemptError) -> Duration {
-    match why {
+fn retry_delay(failure: &AttemptError) -> Duration {
+    match failure {
         AttemptError::NotProposed(ErrorCode::Overloaded, _) => BUSY_RETRY_DELAY,
         _ => RETRY_DELAY,
     }
 }
 
 /// Returns the error for a read that timed out. A read changes nothing, so its outcome is never uncertain.
-fn no_answer(stale: bool) -> AttemptError {
+fn no_response(stale: bool) -> AttemptError {
     if stale {
         AttemptError::NotProposed(ErrorCode::NotReady, "this node's reader did not respond in time".into())
     } else {
@@ -450,9 +450,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_overloaded_reader_is_asked_again_later_than_others() {
+    fn overload_uses_a_longer_retry_delay() {
         let busy = retry_delay(&consensus_error(ConsensusError::Overloaded));
         let not_ready = retry_delay(&consensus_error(ConsensusError::NotReady));
-        assert!(busy > not_ready && not_ready == retry_delay(&no_answer(false)));
+        assert!(busy > not_ready && not_ready == retry_delay(&no_response(false)));
     }
 }

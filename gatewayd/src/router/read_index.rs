@@ -15,7 +15,7 @@ use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::world::up_us;
+use mareedb_ipc::world::uptime_us;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -36,15 +36,15 @@ const FAILED_PAUSE: Duration = Duration::from_secs(1);
 /// wait for two round trips.
 const OVERLAP: Duration = Duration::from_micros(500);
 /// Maximum number of concurrent read index requests.
-const QUESTIONS_MAX: usize = 16;
+const REQUESTS_MAX: usize = 16;
 /// Timeout for a read index request.
-const ASK_LIMIT: Duration = Duration::from_secs(1);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The result of a read index request.
 pub(super) type Index = Result<Result<u64, ConsensusError>, CallError>;
 
 /// A function that requests a read index from a group's leader.
-type Ask = dyn Fn(GroupId, Leader) -> BoxFuture<'static, Index> + Send + Sync;
+type Fetch = dyn Fn(GroupId, Leader) -> BoxFuture<'static, Index> + Send + Sync;
 
 /// Reads that wait for the next request to a leader.
 #[derive(Default)]
@@ -56,7 +56,7 @@ struct Waiting {
 
 /// Batches read index requests to the leaders of groups.
 pub(super) struct ReadIndexes {
-    ask: Box<Ask>,
+    fetch: Box<Fetch>,
     /// Waiting reads by group and leader. An entry exists for as long as its task runs.
     waiting: Mutex<HashMap<(GroupId, Leader), Waiting>>,
     /// Number of linearizable reads in flight for groups that other nodes lead.
@@ -69,7 +69,7 @@ pub(super) struct ReadIndexes {
     pub(super) known: KnownIndexes,
 }
 
-fn is_ahead(until: &Mutex<Option<Instant>>) -> bool {
+fn is_in_future(until: &Mutex<Option<Instant>>) -> bool {
     let until = *until.lock();
     until.is_some_and(|until| Instant::now() < until)
 }
@@ -89,12 +89,12 @@ impl ReadIndexes {
         ReadIndexes::new(move |group, leader| {
             let (peers, calls) = (peers.clone(), calls.clone());
             Box::pin(async move {
-                let Leader::At(_, leader) = leader else {
+                let Leader::Remote(_, leader) = leader else {
                     return Ok(calls.read_index(group).await);
                 };
-                let deadline = Instant::now() + ASK_LIMIT;
-                let question = Call::ReadIndex { group };
-                match peers.call(&leader, deadline, ASK_LIMIT, question).await? {
+                let deadline = Instant::now() + REQUEST_TIMEOUT;
+                let request = Call::ReadIndex { group };
+                match peers.call(&leader, deadline, REQUEST_TIMEOUT, request).await? {
                     Reply::Index(index) => Ok(index),
                     _ => Err(CallError::Lost),
                 }
@@ -102,9 +102,9 @@ impl ReadIndexes {
         })
     }
 
-    fn new(ask: impl Fn(GroupId, Leader) -> BoxFuture<'static, Index> + Send + Sync + 'static) -> Arc<ReadIndexes> {
+    fn new(fetch: impl Fn(GroupId, Leader) -> BoxFuture<'static, Index> + Send + Sync + 'static) -> Arc<ReadIndexes> {
         Arc::new(ReadIndexes {
-            ask: Box::new(ask),
+            fetch: Box::new(fetch),
             waiting: Mutex::default(),
             reads: AtomicUsize::new(0),
             behind_until: Mutex::default(),
@@ -114,19 +114,19 @@ impl ReadIndexes {
     }
 
     /// Registers a read, and returns whether enough are in flight for this node to serve them itself.
-    pub(super) fn begin(&self) -> (ReadGuard<'_>, bool) {
+    pub(super) fn start_read(&self) -> (ReadGuard<'_>, bool) {
         let reads = self.reads.fetch_add(1, Ordering::Relaxed) + 1;
         (ReadGuard(self), reads >= READS_MIN)
     }
 
     /// Returns whether reads temporarily go to the leader because this node lagged or failed.
     pub(super) fn is_paused(&self) -> bool {
-        is_ahead(&self.behind_until) || self.has_failed()
+        is_in_future(&self.behind_until) || self.has_failed()
     }
 
     /// Returns whether this node's storaged recently failed to serve a read.
     pub(super) fn has_failed(&self) -> bool {
-        is_ahead(&self.failed_until)
+        is_in_future(&self.failed_until)
     }
 
     /// Records that this node lagged too far to serve a read.
@@ -140,53 +140,53 @@ impl ReadIndexes {
     }
 
     /// Fetches a group's read index from its leader, with a request that starts after this call.
-    pub(super) async fn ask(self: &Arc<Self>, group: GroupId, leader: &Leader) -> Index {
-        let (reply, answer) = oneshot::channel();
+    pub(super) async fn fetch(self: &Arc<Self>, group: GroupId, leader: &Leader) -> Index {
+        let (reply, response) = oneshot::channel();
         self.wait_for_next((group, leader.clone()), reply);
-        answer.await.unwrap_or(Err(CallError::Lost))
+        response.await.unwrap_or(Err(CallError::Lost))
     }
 
     /// Requests an index in the background, unless a request is already in flight.
     pub(super) fn refresh(self: &Arc<Self>, group: GroupId, leader: Leader) {
-        let of = (group, leader);
-        if !self.waiting.lock().contains_key(&of) {
-            self.wait_for_next(of, oneshot::channel().0);
+        let key = (group, leader);
+        if !self.waiting.lock().contains_key(&key) {
+            self.wait_for_next(key, oneshot::channel().0);
         }
     }
 
     /// Adds a waiter for the next request, and spawns the requesting task if it is not running.
-    fn wait_for_next(self: &Arc<Self>, of: (GroupId, Leader), reply: oneshot::Sender<Index>) {
+    fn wait_for_next(self: &Arc<Self>, key: (GroupId, Leader), reply: oneshot::Sender<Index>) {
         let mut waiting = self.waiting.lock();
-        let is_first = !waiting.contains_key(&of);
-        let entry = waiting.entry(of.clone()).or_default();
+        let is_first = !waiting.contains_key(&key);
+        let entry = waiting.entry(key.clone()).or_default();
         entry.reads.push(reply);
         if is_first {
             let (me, added) = (self.clone(), entry.added.clone());
-            tokio::spawn(async move { me.run(of, &added).await });
+            tokio::spawn(async move { me.run(key, &added).await });
         } else {
             entry.added.notify_one();
         }
     }
 
     /// Sends requests until no read is waiting.
-    async fn run(&self, of: (GroupId, Leader), added: &Notify) {
-        let mut questions = FuturesUnordered::new();
+    async fn run(&self, key: (GroupId, Leader), added: &Notify) {
+        let mut requests = FuturesUnordered::new();
         loop {
             let reads = {
                 let mut waiting = self.waiting.lock();
-                let entry = waiting.entry(of.clone()).or_default();
-                if entry.reads.is_empty() && questions.is_empty() {
-                    waiting.remove(&of);
+                let entry = waiting.entry(key.clone()).or_default();
+                if entry.reads.is_empty() && requests.is_empty() {
+                    waiting.remove(&key);
                     return;
                 }
                 std::mem::take(&mut entry.reads)
             };
             if !reads.is_empty() {
-                questions.push(self.question(&of, reads));
+                requests.push(self.request(&key, reads));
             }
             let next = Instant::now() + OVERLAP;
-            if questions.len() == QUESTIONS_MAX {
-                questions.next().await;
+            if requests.len() == REQUESTS_MAX {
+                requests.next().await;
                 continue;
             }
             let more = async {
@@ -194,20 +194,20 @@ impl ReadIndexes {
                 sleep_until(next).await;
             };
             tokio::select! {
-                _ = questions.next() => {}
+                _ = requests.next() => {}
                 () = more => {}
             }
         }
     }
 
     /// Sends one request on behalf of `reads`.
-    async fn question(&self, (group, leader): &(GroupId, Leader), reads: Vec<oneshot::Sender<Index>>) {
+    async fn request(&self, (group, leader): &(GroupId, Leader), reads: Vec<oneshot::Sender<Index>>) {
         // LIN-4: date the index from the start of the request, because it may miss writes acknowledged while the
         // request is in flight.
-        let began_us = up_us();
-        let index = (self.ask)(*group, leader.clone()).await;
+        let started_us = uptime_us();
+        let index = (self.fetch)(*group, leader.clone()).await;
         if let Ok(Ok(index)) = index {
-            self.known.add(*group, began_us, index);
+            self.known.add(*group, started_us, index);
         }
         for read in reads {
             let _ = read.send(index.clone());
@@ -222,70 +222,70 @@ mod tests {
     use tokio::sync::mpsc;
 
     /// Returns a `ReadIndexes` and a channel of its requests, to which the test responds.
-    fn with_questions() -> (Arc<ReadIndexes>, mpsc::UnboundedReceiver<oneshot::Sender<u64>>) {
-        let (questions, asked) = mpsc::unbounded_channel();
+    fn with_fake_leader() -> (Arc<ReadIndexes>, mpsc::UnboundedReceiver<oneshot::Sender<u64>>) {
+        let (requests, received) = mpsc::unbounded_channel();
         let indexes = ReadIndexes::new(move |_, _| {
-            let (answer, answered) = oneshot::channel();
-            questions.send(answer).unwrap();
-            Box::pin(async move { Ok(Ok(answered.await.unwrap())) })
+            let (response, receiver) = oneshot::channel();
+            requests.send(response).unwrap();
+            Box::pin(async move { Ok(Ok(receiver.await.unwrap())) })
         });
-        (indexes, asked)
+        (indexes, received)
     }
 
     /// LIN-1: a read must not use an index that was requested before the read started.
     #[tokio::test]
-    async fn lin_1_a_read_waits_for_a_question_that_begins_after_it() {
-        let (indexes, mut asked) = with_questions();
+    async fn lin_1_a_read_waits_for_a_request_that_starts_after_it() {
+        let (indexes, mut received) = with_fake_leader();
         let read = || {
             let indexes = indexes.clone();
-            tokio::spawn(async move { indexes.ask(FIRST_DATA_GROUP, &Leader::Here).await })
+            tokio::spawn(async move { indexes.fetch(FIRST_DATA_GROUP, &Leader::Local).await })
         };
         let first = read();
-        let question = asked.recv().await.unwrap();
+        let request = received.recv().await.unwrap();
         let later = [read(), read()];
         // The second request does not wait for the response to the first.
-        let second = asked.recv().await.unwrap();
-        question.send(5).unwrap();
+        let second = received.recv().await.unwrap();
+        request.send(5).unwrap();
         assert_eq!(first.await.unwrap(), Ok(Ok(5)));
         second.send(6).unwrap();
         for read in later {
             assert_eq!(read.await.unwrap(), Ok(Ok(6)), "one request serves both reads");
         }
         let last = read();
-        asked.recv().await.unwrap().send(7).unwrap();
+        received.recv().await.unwrap().send(7).unwrap();
         assert_eq!(last.await.unwrap(), Ok(Ok(7)));
     }
 
     /// LIN-4: an index may miss writes that are acknowledged while its request is in flight.
     #[tokio::test]
-    async fn lin_4_an_index_is_as_old_as_its_question() {
-        let (indexes, mut asked) = with_questions();
-        let before_us = up_us();
-        indexes.refresh(FIRST_DATA_GROUP, Leader::Here);
-        let question = asked.recv().await.unwrap();
-        indexes.refresh(FIRST_DATA_GROUP, Leader::Here);
-        let on_the_way_us = up_us() + 1;
-        while up_us() <= on_the_way_us {
+    async fn lin_4_an_index_is_as_old_as_its_request() {
+        let (indexes, mut received) = with_fake_leader();
+        let before_us = uptime_us();
+        indexes.refresh(FIRST_DATA_GROUP, Leader::Local);
+        let request = received.recv().await.unwrap();
+        indexes.refresh(FIRST_DATA_GROUP, Leader::Local);
+        let in_flight_us = uptime_us() + 1;
+        while uptime_us() <= in_flight_us {
             tokio::task::yield_now().await;
         }
-        question.send(5).unwrap();
+        request.send(5).unwrap();
         let known = |since_us| indexes.known.since(FIRST_DATA_GROUP, since_us);
         while known(before_us).is_none() {
             tokio::task::yield_now().await;
         }
-        assert_eq!(known(on_the_way_us), None);
-        assert!(asked.try_recv().is_err(), "only one refresh runs at a time");
+        assert_eq!(known(in_flight_us), None);
+        assert!(received.try_recv().is_err(), "only one refresh runs at a time");
     }
 
     #[tokio::test]
-    async fn the_leader_serves_few_reads_and_those_that_this_node_is_behind_for() {
+    async fn the_leader_serves_reads_under_light_load_or_while_this_node_lags() {
         let indexes = ReadIndexes::new(|_, _| Box::pin(async { Err(CallError::Lost) }));
-        let mut counted: Vec<_> = (1..READS_MIN).map(|_| indexes.begin()).collect();
-        assert!(counted.iter().all(|(_, are_many)| !are_many));
-        counted.push(indexes.begin());
+        let mut counted: Vec<_> = (1..READS_MIN).map(|_| indexes.start_read()).collect();
+        assert!(counted.iter().all(|(_, is_busy)| !is_busy));
+        counted.push(indexes.start_read());
         assert!(counted[READS_MIN - 1].1);
         drop(counted);
-        assert!(!indexes.begin().1);
+        assert!(!indexes.start_read().1);
         assert!(!indexes.is_paused());
         indexes.on_behind();
         assert!(indexes.is_paused() && !indexes.has_failed());

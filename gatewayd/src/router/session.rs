@@ -34,7 +34,7 @@ struct Session {
 
 impl Session {
     fn new(owner: Option<&NodeId>) -> Session {
-        let id = RandomId::draw();
+        let id = RandomId::generate();
         Session {
             id: owner.map_or(id, |node| id.owned_by(*node)),
             is_open: false,
@@ -103,7 +103,7 @@ impl Sessions {
     }
 
     /// Starts a request with the next sequence number. All requests below the lowest open number are complete.
-    pub fn begin(self: &Arc<Self>, group: GroupId) -> Request {
+    pub fn start_request(self: &Arc<Self>, group: GroupId) -> Request {
         let mut groups = self.groups.lock();
         let session = groups.entry(group).or_insert_with(|| Session::new(self.owner.get()));
         session.last += 1;
@@ -140,14 +140,14 @@ mod tests {
     #[test]
     fn the_low_water_mark_stays_below_every_open_request() {
         let sessions = Sessions::new();
-        let first = sessions.begin(FIRST_DATA_GROUP);
-        let second = sessions.begin(FIRST_DATA_GROUP);
+        let first = sessions.start_request(FIRST_DATA_GROUP);
+        let second = sessions.start_request(FIRST_DATA_GROUP);
         assert_eq!((first.origin.sequence, first.origin.low_water), (1, 1));
         assert_eq!((second.origin.sequence, second.origin.low_water), (2, 1));
         drop(first);
-        assert_eq!(sessions.begin(FIRST_DATA_GROUP).origin.low_water, 2);
+        assert_eq!(sessions.start_request(FIRST_DATA_GROUP).origin.low_water, 2);
         drop(second);
-        assert_eq!(sessions.begin(FIRST_DATA_GROUP).origin.low_water, 4);
+        assert_eq!(sessions.start_request(FIRST_DATA_GROUP).origin.low_water, 4);
     }
 
     #[test]
@@ -156,7 +156,7 @@ mod tests {
         let id = sessions.session_to_open(FIRST_DATA_GROUP).unwrap();
         sessions.on_opened(FIRST_DATA_GROUP, id);
         assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), None);
-        let request = sessions.begin(FIRST_DATA_GROUP);
+        let request = sessions.start_request(FIRST_DATA_GROUP);
         assert_eq!(request.origin.session, id);
         sessions.on_unknown(FIRST_DATA_GROUP, id);
         let next = sessions.session_to_open(FIRST_DATA_GROUP).unwrap();
@@ -165,10 +165,10 @@ mod tests {
         sessions.on_opened(FIRST_DATA_GROUP, id);
         sessions.on_unknown(FIRST_DATA_GROUP, id);
         assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), Some(next));
-        let other = sessions.begin(FIRST_DATA_GROUP);
+        let other = sessions.start_request(FIRST_DATA_GROUP);
         assert_eq!((other.origin.session, other.origin.sequence), (next, 1));
         drop(request);
-        assert_eq!(sessions.begin(FIRST_DATA_GROUP).origin.low_water, 1);
+        assert_eq!(sessions.start_request(FIRST_DATA_GROUP).origin.low_water, 1);
     }
 
     #[test]
@@ -177,11 +177,11 @@ mod tests {
         let before = sessions.session_to_open(FIRST_DATA_GROUP);
         sessions.renew_after(0);
         assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), before);
-        let open = sessions.begin(FIRST_DATA_GROUP);
+        let open = sessions.start_request(FIRST_DATA_GROUP);
         sessions.renew_after(7);
         assert_ne!(sessions.session_to_open(FIRST_DATA_GROUP), before);
         drop(open);
-        let next = sessions.begin(FIRST_DATA_GROUP).origin;
+        let next = sessions.start_request(FIRST_DATA_GROUP).origin;
         assert_eq!((next.sequence, next.low_water), (1, 1));
         sessions.renew_after(7);
         assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), Some(next.session));
@@ -192,19 +192,19 @@ mod tests {
         let sessions = Sessions::new();
         let first = sessions.session_to_open(FIRST_DATA_GROUP).unwrap();
         sessions.on_opened(FIRST_DATA_GROUP, first);
-        let stays = sessions.begin(FIRST_DATA_GROUP);
+        let long_running = sessions.start_request(FIRST_DATA_GROUP);
         for _ in 0..OPEN_NUMBERS_MAX {
             assert_eq!(sessions.session_to_open(FIRST_DATA_GROUP), None);
-            drop(sessions.begin(FIRST_DATA_GROUP));
+            drop(sessions.start_request(FIRST_DATA_GROUP));
         }
         let second = sessions.session_to_open(FIRST_DATA_GROUP).unwrap();
         assert_ne!(second, first);
         sessions.on_opened(FIRST_DATA_GROUP, second);
-        let next = sessions.begin(FIRST_DATA_GROUP);
+        let next = sessions.start_request(FIRST_DATA_GROUP);
         assert_eq!((next.origin.session, next.origin.low_water), (second, 1));
         // Finishing the old session's request does not affect the new session.
-        assert_eq!(stays.origin.session, first);
-        drop(stays);
-        assert_eq!(sessions.begin(FIRST_DATA_GROUP).origin.low_water, 1);
+        assert_eq!(long_running.origin.session, first);
+        drop(long_running);
+        assert_eq!(sessions.start_request(FIRST_DATA_GROUP).origin.low_water, 1);
     }
 }

@@ -34,11 +34,11 @@ impl Freshness {
         if self.max_age().is_none() || error.code != ErrorCode::NoQuorum {
             return error;
         }
-        let why = format!(
+        let reason = format!(
             "this node's data may be older than max_staleness_ms allows, and no leader is reachable: {}",
             error.message
         );
-        ApiError::new(ErrorCode::NotReady, why).with_remedy(
+        ApiError::new(ErrorCode::NotReady, reason).with_remedy(
             "Use another node, increase max_staleness_ms, or set consistency=stale to read whatever this node has.",
         )
     }
@@ -51,7 +51,7 @@ pub(super) struct KnownIndexes(Mutex<HashMap<GroupId, Vec<KnownIndex>>>);
 /// A read index and the time at which it was requested.
 #[derive(Clone, Copy, Debug)]
 struct KnownIndex {
-    began_us: u64,
+    started_us: u64,
     index: u64,
 }
 
@@ -66,16 +66,16 @@ pub(super) struct Known {
 
 impl KnownIndexes {
     /// Adds an index whose request started at `started_us`.
-    pub(super) fn add(&self, group: GroupId, began_us: u64, index: u64) {
+    pub(super) fn add(&self, group: GroupId, started_us: u64, index: u64) {
         let mut groups = self.0.lock();
         let known = groups.entry(group).or_default();
         // Requests to two leaders may overlap and complete out of order.
-        if known.last().is_some_and(|last| last.began_us >= began_us) {
+        if known.last().is_some_and(|last| last.started_us >= started_us) {
             return;
         }
-        known.push(KnownIndex { began_us, index });
+        known.push(KnownIndex { started_us, index });
         // Thin out old entries, keeping one for each doubling of the age.
-        let age = |known: &[KnownIndex], at: usize| began_us - known[at].began_us;
+        let age = |known: &[KnownIndex], at: usize| started_us - known[at].started_us;
         let mut at = 1;
         while at + 1 < known.len() {
             if age(known, at - 1) <= 2 * age(known, at + 1) {
@@ -90,7 +90,7 @@ impl KnownIndexes {
     pub(super) fn last_upto(&self, group: GroupId, index: u64) -> Option<u64> {
         let groups = self.0.lock();
         let last = groups.get(&group)?.iter().rfind(|known| known.index <= index)?;
-        Some(last.began_us)
+        Some(last.started_us)
     }
 
     /// Returns the index of the first request that started at or after `since_us`. Later indexes would also be correct,
@@ -98,8 +98,8 @@ impl KnownIndexes {
     pub(super) fn since(&self, group: GroupId, since_us: u64) -> Option<Known> {
         let groups = self.0.lock();
         let known = groups.get(&group)?;
-        let first = known.iter().find(|known| known.began_us >= since_us)?;
-        Some(Known { index: first.index, last_us: known.last()?.began_us })
+        let first = known.iter().find(|known| known.started_us >= since_us)?;
+        Some(Known { index: first.index, last_us: known.last()?.started_us })
     }
 }
 
@@ -110,12 +110,12 @@ mod tests {
     use mareedb_config::Config;
     use mareedb_ipc::wire::FIRST_DATA_GROUP as GROUP;
     use mareedb_ipc::wire::gateway::ToConsensus;
-    use mareedb_ipc::world::up_us;
+    use mareedb_ipc::world::uptime_us;
     use std::future::pending;
     use std::pin::pin;
 
     #[test]
-    fn lin_4_no_index_counts_whose_question_began_earlier() {
+    fn lin_4_an_index_requested_too_early_is_not_used() {
         let known = KnownIndexes::default();
         assert_eq!(known.since(GROUP, 0), None);
         known.add(GROUP, 100, 5);
@@ -129,23 +129,23 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_next_index_is_asked_for_before_the_last_one_is_too_old() {
+    async fn the_index_is_refreshed_before_it_becomes_too_old() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let router = node.router.clone();
-        let asked_us = up_us() - 10_000_000;
-        router.read_indexes.known.add(GROUP, asked_us, 5);
+        let requested_us = uptime_us() - 10_000_000;
+        router.read_indexes.known.add(GROUP, requested_us, 5);
         let index = |max_age_s| router.known_index(GROUP, Duration::from_secs(max_age_s));
         assert_eq!((index(5), index(60)), (None, Some(5)));
         tokio::task::yield_now().await;
         assert!(node.has_no_call(), "the index does not need a refresh yet");
         assert_eq!(index(15), Some(5));
-        let asked = node.next_call(pin!(pending::<()>())).await;
-        assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
+        let call = node.next_call(pin!(pending::<()>())).await;
+        assert!(matches!(call, ToConsensus::ReadIndex { .. }), "{call:?}");
     }
 
     #[test]
-    fn few_indexes_are_kept_and_one_for_each_age() {
+    fn few_indexes_are_cached_but_every_age_is_covered() {
         let known = KnownIndexes::default();
         for at in 1..=100_000 {
             known.add(GROUP, at * 1_000, at);
@@ -153,8 +153,8 @@ mod tests {
         let now = 100_000_000;
         for age in [1_000, 5_000, 70_000, 1_000_000, 60_000_000] {
             let index = known.since(GROUP, now - age).unwrap().index;
-            let shown = now - index * 1_000;
-            assert!((age / 2..=age).contains(&shown), "{age}: {shown}");
+            let index_age = now - index * 1_000;
+            assert!((age / 2..=age).contains(&index_age), "{age}: {index_age}");
         }
         assert!(known.0.lock()[&GROUP].len() < 40);
     }

@@ -1,11 +1,11 @@
 //! Tests requests over real rings, with the test acting as consensusd.
 
 use super::*;
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::daemons::tests::{Consensus, gateway, later};
-use crate::daemons::{Boards, Pump};
+use crate::daemons::{StatusPages, Pump};
 use crate::service::Services;
-use crate::stats::Vitals;
+use crate::stats::NodeStats;
 use bytes::Bytes;
 use mareedb_api::v1;
 use mareedb_ipc::testing::NodeInProcess;
@@ -17,8 +17,8 @@ use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::read::{ReadReply, SentReadCall};
 use mareedb_ipc::wire::view::{GroupView, MemberView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, NodeId, RandomId, decode, encode};
-use mareedb_ipc::world::up_us;
-use mareedb_ipc::{Lane, Role};
+use mareedb_ipc::world::uptime_us;
+use mareedb_ipc::{Channel, Role};
 use std::fmt::Debug;
 use std::pin::Pin;
 use tokio::time::sleep;
@@ -44,11 +44,11 @@ impl TestNode {
     }
 
     /// Creates the node statistics collector without starting its polling.
-    pub(crate) fn vitals(&self) -> Arc<Vitals> {
+    pub(crate) fn stats(&self) -> Arc<NodeStats> {
         let mut own = self._node.attach(Role::Gateway);
-        let boards = Boards { supervisor: own.peer_board(Role::Supervisor), storage: own.peer_board(Role::Storage) };
+        let status_pages = StatusPages { supervisor: own.peer_status_page(Role::Supervisor), storage: own.peer_status_page(Role::Storage) };
         let samples = own.samples().expect("gatewayd has shared memory for samples");
-        Vitals::new(self.router.clone(), Arc::new(boards), samples)
+        NodeStats::new(self.router.clone(), Arc::new(status_pages), samples)
     }
 
     /// Sends a view with the given leaders of the meta group and the data group.
@@ -66,8 +66,8 @@ impl TestNode {
     pub(crate) async fn next_call<T: Debug>(&mut self, mut request: Pin<&mut impl Future<Output = T>>) -> ToConsensus {
         let end = Instant::now() + Duration::from_secs(20);
         loop {
-            if let std::task::Poll::Ready(answer) = futures::poll!(request.as_mut()) {
-                panic!("the request completed unexpectedly: {answer:?}");
+            if let std::task::Poll::Ready(response) = futures::poll!(request.as_mut()) {
+                panic!("the request completed unexpectedly: {response:?}");
             }
             self.pump.turn().unwrap();
             if let Some(message) = self.consensus.receive() {
@@ -94,7 +94,7 @@ impl TestNode {
     }
 
     /// Responds to a proposal as consensusd.
-    pub(crate) fn answer_proposal(&mut self, call: u64, result: Result<&Outcome, ConsensusError>) {
+    pub(crate) fn respond_to_proposal(&mut self, call: u64, result: Result<&Outcome, ConsensusError>) {
         let result = result.map(|outcome| encode(outcome).into());
         self.consensus_sends(&FromConsensus::Proposed { call, result, steps: None });
     }
@@ -107,7 +107,7 @@ impl TestNode {
         let (call, command) = self.next_proposal(write.as_mut()).await;
         let command: Command = decode(&command).unwrap();
         assert!(matches!(command, Command::OpenSession { .. }), "{command:?}");
-        self.answer_proposal(call, Ok(&Outcome::SessionOpen));
+        self.respond_to_proposal(call, Ok(&Outcome::SessionOpen));
         self.next_proposal(write).await
     }
 }
@@ -134,7 +134,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
     };
     let group = |id, leader| GroupView {
         id,
-        range: KeyRange::whole(),
+        range: KeyRange::full(),
         replicas: Vec::new(),
         leader: Some(NodeId(leader)),
         quorum_ok: true,
@@ -154,13 +154,13 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         },
         ready: true,
         forming: None,
-        refused: None,
+        blocked: None,
         quarantine: None,
         members: vec![member(1), member(2), member(3)],
         groups: vec![group(META_GROUP, meta), group(FIRST_DATA_GROUP, data)],
         waiting: Vec::new(),
         moved: Vec::new(),
-        lacks_data: false,
+        is_missing_data: false,
         can_finalize: false,
         licence: String::new(),
         bft: None,
@@ -176,22 +176,22 @@ fn put() -> Txn {
 }
 
 #[tokio::test]
-async fn once_1_a_refusal_says_nothing_of_an_earlier_proposal() {
+async fn once_1_a_rejection_does_not_rule_out_an_earlier_proposal() {
     for (before, code) in
         [(None, ErrorCode::ValueTooLarge), (Some(ConsensusError::Uncertain), ErrorCode::OutcomeUnknown)]
     {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let router = node.router.clone();
-        let write = router.write(Who::itself(), "put", put(), None, None, later());
+        let write = router.write(Caller::internal(), "put", put(), None, None, later());
         tokio::pin!(write);
         let (mut call, _) = node.first_proposal(write.as_mut()).await;
         if let Some(before) = before {
-            node.answer_proposal(call, Err(before));
+            node.respond_to_proposal(call, Err(before));
             (call, _) = node.next_proposal(write.as_mut()).await;
         }
-        let no_ring = ConsensusError::TooLarge("no ring carries it".into());
-        node.answer_proposal(call, Err(no_ring));
+        let too_large = ConsensusError::TooLarge("no ring carries it".into());
+        node.respond_to_proposal(call, Err(too_large));
         let error = write.await.unwrap_err();
         assert_eq!(error.code, code, "{error}");
         assert!(error.message.contains("no ring carries it"), "{error}");
@@ -199,11 +199,11 @@ async fn once_1_a_refusal_says_nothing_of_an_earlier_proposal() {
 }
 
 #[tokio::test]
-async fn once_1_a_write_is_proposed_again_at_once_when_the_leader_changes() {
+async fn once_1_a_write_is_retried_immediately_when_the_leader_changes() {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
     let router = node.router.clone();
-    let write = router.write(Who::itself(), "put", put(), None, None, later());
+    let write = router.write(Caller::internal(), "put", put(), None, None, later());
     tokio::pin!(write);
     let (first, command) = node.first_proposal(write.as_mut()).await;
     // The proposal never gets a response. This node transfers leadership and then regains it.
@@ -217,11 +217,11 @@ async fn once_1_a_write_is_proposed_again_at_once_when_the_leader_changes() {
 
 /// The response is lost while the key moves to another partition. Proposing the write there would apply it twice.
 #[tokio::test]
-async fn part_4_a_write_stays_with_its_partition_until_that_has_refused_it() {
+async fn part_4_a_write_stays_with_its_partition_until_rejected() {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
     let router = node.router.clone();
-    let write = router.write(Who::itself(), "put", put(), None, None, later());
+    let write = router.write(Caller::internal(), "put", put(), None, None, later());
     tokio::pin!(write);
     let (call, first) = node.first_proposal(write.as_mut()).await;
     let mut split = view(1, 1);
@@ -229,12 +229,12 @@ async fn part_4_a_write_stays_with_its_partition_until_that_has_refused_it() {
     (split.groups[1].range.end, child.range.start) = ("b".into(), "b".into());
     split.groups.push(child);
     node.consensus_sends(&FromConsensus::View(Box::new(split)));
-    node.answer_proposal(call, Err(ConsensusError::Uncertain));
+    node.respond_to_proposal(call, Err(ConsensusError::Uncertain));
     let ToConsensus::Propose { call, group, command, .. } = node.next_call(write.as_mut()).await else {
         panic!("no proposal")
     };
     assert_eq!((group, command), (FIRST_DATA_GROUP, first));
-    node.answer_proposal(call, Ok(&Outcome::WrongEpoch { epoch: 2 }));
+    node.respond_to_proposal(call, Ok(&Outcome::WrongEpoch { epoch: 2 }));
     let next = node.next_call(write.as_mut()).await;
     assert!(matches!(next, ToConsensus::Propose { group: GroupId(2), .. }), "{next:?}");
 }
@@ -246,7 +246,7 @@ async fn traced_write(config: Config) -> v1::SlowPart {
     let router = node.router.clone();
     let mut txn = put();
     txn.success = vec![Op::Delete { key: Bytes::from_static(b"orders/17") }];
-    let write = router.write(Who::itself(), "delete", txn, None, None, later());
+    let write = router.write(Caller::internal(), "delete", txn, None, None, later());
     tokio::pin!(write);
     let (call, command) = node.first_proposal(write.as_mut()).await;
     let Ok(Command::Write { origin, .. }) = decode(&command) else {
@@ -270,7 +270,7 @@ async fn traced_write(config: Config) -> v1::SlowPart {
 }
 
 #[tokio::test]
-async fn the_part_of_a_slow_write_has_its_steps_in_order() {
+async fn the_trace_of_a_slow_write_lists_its_steps_in_order() {
     let part = traced_write(Config::default()).await;
     assert_eq!((&*part.operation, &*part.key), ("delete", "orders/"));
     let steps: Vec<(&str, u64)> = part.steps.iter().map(|step| (&*step.name, step.node)).collect();
@@ -286,19 +286,19 @@ async fn the_part_of_a_slow_write_has_its_steps_in_order() {
 }
 
 #[tokio::test]
-async fn keys_are_left_out_if_they_are_not_to_be_shown() {
+async fn traces_omit_keys_when_show_keys_is_off() {
     let mut config = Config::default();
     config.server.show_keys = false;
     assert_eq!(traced_write(config).await.key, "");
 }
 
 #[tokio::test]
-async fn a_read_is_sent_again_at_once_when_the_leader_changes() {
+async fn a_read_is_retried_immediately_when_the_leader_changes() {
     let mut node = TestNode::new(Config::default());
     node.set_leaders(1, 1);
     let router = node.router.clone();
     let query = Query::Get { key: Bytes::from_static(b"k"), revision: None };
-    let read = router.read(Who::itself(), Kind::Get, b"k", query, Freshness::Linearizable, later());
+    let read = router.read(Caller::internal(), Kind::Get, b"k", query, Freshness::Linearizable, later());
     tokio::pin!(read);
     let index = |call| match call {
         ToConsensus::ReadIndex { call, .. } => call,
@@ -316,11 +316,11 @@ async fn a_read_is_sent_again_at_once_when_the_leader_changes() {
 /// index of the response and the number of reader calls.
 async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiError>, usize) {
     let mut storage = node._node.attach(Role::Storage);
-    let mut replies = storage.sender(Role::Gateway, Lane::Read(0));
-    let mut calls = storage.receiver(Role::Gateway, Lane::Read(0));
+    let mut replies = storage.sender(Role::Gateway, Channel::Read(0));
+    let mut calls = storage.receiver(Role::Gateway, Channel::Read(0));
     let router = node.router.clone();
     let known = &router.read_indexes.known;
-    known.add(FIRST_DATA_GROUP, up_us() - 1_000_000, 5);
+    known.add(FIRST_DATA_GROUP, uptime_us() - 1_000_000, 5);
     let query = Query::Range {
         start: Bytes::new(),
         end: Bytes::new(),
@@ -331,18 +331,18 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
     };
     let freshness = Freshness::AtMost(Duration::from_secs(3600));
     let deadline = Instant::now() + Duration::from_secs(3);
-    let read = router.read(Who::itself(), Kind::Other, b"", query, freshness, deadline);
+    let read = router.read(Caller::internal(), Kind::Other, b"", query, freshness, deadline);
     tokio::pin!(read);
-    let (mut open, mut asked) = (Vec::new(), 0);
+    let (mut open, mut call_count) = (Vec::new(), 0);
     loop {
         if let std::task::Poll::Ready(response) = futures::poll!(read.as_mut()) {
-            return (response.map(|response| response.applied_index), asked);
+            return (response.map(|response| response.applied_index), call_count);
         }
         node.pump.turn().unwrap();
         while let Some((SentReadCall { call, .. }, end)) = calls.try_recv().unwrap() {
             calls.release(end);
             open.push((Instant::now() + needed, call));
-            asked += 1;
+            call_count += 1;
         }
         for (_, call) in open.extract_if(.., |(at, _)| *at <= Instant::now()) {
             let mareedb_ipc::wire::read::Read::Keys(read) = &call.read else { panic!("only keys are read") };
@@ -353,7 +353,7 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
                 revision: Revision(1),
                 applied_index: read.min_index,
             };
-            let reply = ReadReply::Reply { call: call.call, result: Ok(response) };
+            let reply = ReadReply::Keys { call: call.call, result: Ok(response) };
             replies.try_send(&reply).unwrap().expect("the ring has free space");
             replies.publish();
         }
@@ -364,13 +364,13 @@ async fn read_page(node: &mut TestNode, needed: Duration) -> (Result<u64, ApiErr
 /// A slow page does not indicate a hung storaged. The node keeps serving reads, and restarts the page only if it takes
 /// very long.
 #[tokio::test]
-async fn a_long_read_with_a_limit_is_served_also_by_a_node_that_is_alone() {
+async fn an_isolated_node_serves_a_slow_bounded_staleness_read() {
     // Node 2 is unreachable.
-    for (leader, ms, asked) in [(1, 150, 1), (2, 150, 1), (2, 1_150, 2)] {
+    for (leader, ms, call_count) in [(1, 150, 1), (2, 150, 1), (2, 1_150, 2)] {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, leader);
         let page = read_page(&mut node, Duration::from_millis(ms)).await;
-        assert_eq!(page, (Ok(5), asked));
+        assert_eq!(page, (Ok(5), call_count));
         assert!(!node.router.read_indexes.has_failed());
     }
 }

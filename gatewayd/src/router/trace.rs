@@ -2,7 +2,7 @@
 
 use super::Router;
 use crate::telemetry::metrics::Hop;
-use crate::telemetry::slow_log::{Part, Step, WriteId, shown_key};
+use crate::telemetry::slow_log::{Part, Step, WriteId, redacted_key};
 use mareedb_ipc::wire::gateway::WriteSteps;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use parking_lot::Mutex;
@@ -11,7 +11,7 @@ use std::time::{Duration, Instant};
 /// The time that a request spent in one hop. A retry extends the same span, which then includes the delay between
 /// attempts.
 #[derive(Clone, Copy)]
-struct Taken {
+struct HopSpan {
     hop: Hop,
     from: Duration,
     /// The end of the hop, or `None` while it is in progress.
@@ -25,12 +25,12 @@ struct Taken {
 const HOPS_MAX: usize = 3;
 
 #[derive(Default)]
-struct Way {
-    hops: [Option<Taken>; HOPS_MAX],
+struct TraceState {
+    hops: [Option<HopSpan>; HOPS_MAX],
     group: Option<GroupId>,
     write: Option<WriteId>,
     steps: Option<WriteSteps>,
-    awaits: bool,
+    is_excluded: bool,
     /// Whether an attempt found no node to send the request to.
     has_waited: bool,
 }
@@ -41,42 +41,42 @@ pub(super) struct Trace<'a> {
     router: &'a Router,
     operation: &'static str,
     key: &'a [u8],
-    began: Instant,
-    way: Mutex<Way>,
+    started: Instant,
+    state: Mutex<TraceState>,
 }
 
 impl<'a> Trace<'a> {
     /// Starts tracing a request that has been fully received.
-    pub(super) fn begin(router: &'a Router, operation: &'static str, key: &'a [u8]) -> Trace<'a> {
-        Trace { router, operation, key, began: Instant::now(), way: Mutex::default() }
+    pub(super) fn start(router: &'a Router, operation: &'static str, key: &'a [u8]) -> Trace<'a> {
+        Trace { router, operation, key, started: Instant::now(), state: Mutex::default() }
     }
 
     fn since(&self, at: Instant) -> Duration {
-        at.saturating_duration_since(self.began)
+        at.saturating_duration_since(self.started)
     }
 
     /// Records the request's group and, for a write, its id.
-    pub(super) fn routed(&self, group: GroupId, write: Option<WriteId>) {
-        let mut way = self.way.lock();
-        (way.group, way.write) = (Some(group), write);
+    pub(super) fn set_route(&self, group: GroupId, write: Option<WriteId>) {
+        let mut state = self.state.lock();
+        (state.group, state.write) = (Some(group), write);
     }
 
     /// Records the start of a hop. `node` is the remote node that executes it, if any.
     pub(super) fn enter(&self, hop: Hop, node: Option<NodeId>, at: Instant) {
         let from = self.since(at);
-        let mut way = self.way.lock();
+        let mut state = self.state.lock();
         // Time spent waiting for a leader does not count as a delay in this gateway.
-        let is_first = way.hops[0].is_none() && !way.has_waited;
+        let is_first = state.hops[0].is_none() && !state.has_waited;
         // Any unfinished hop was abandoned in favour of another leader.
-        for taken in way.hops.iter_mut().flatten() {
-            taken.until.get_or_insert(from);
+        for span in state.hops.iter_mut().flatten() {
+            span.until.get_or_insert(from);
         }
-        let place = way.hops.iter_mut().find(|taken| taken.is_none_or(|taken| taken.hop == hop));
-        if let Some(place) = place {
-            let before = place.map_or(from, |taken| taken.from);
-            *place = Some(Taken { hop, from: before, until: None, node });
+        let slot = state.hops.iter_mut().find(|span| span.is_none_or(|span| span.hop == hop));
+        if let Some(slot) = slot {
+            let before = slot.map_or(from, |span| span.from);
+            *slot = Some(HopSpan { hop, from: before, until: None, node });
         }
-        drop(way);
+        drop(state);
         if is_first && matches!(hop, Hop::Propose | Hop::Forward) {
             self.router.metrics.record_hop(Hop::Admit, from);
         }
@@ -85,62 +85,62 @@ impl<'a> Trace<'a> {
     /// Records the end of a hop.
     pub(super) fn leave(&self, hop: Hop, at: Instant) {
         let until = self.since(at);
-        let mut way = self.way.lock();
-        let mut taken = way.hops.iter_mut().flatten();
-        if let Some(taken) = taken.find(|taken| taken.hop == hop) {
-            taken.until = Some(until);
+        let mut state = self.state.lock();
+        let mut span = state.hops.iter_mut().flatten();
+        if let Some(span) = span.find(|span| span.hop == hop) {
+            span.until = Some(until);
         }
     }
 
     /// Records the step timings that consensusd reported for a write that this node led.
-    pub(super) fn led(&self, steps: WriteSteps) {
-        self.way.lock().steps = Some(steps);
+    pub(super) fn set_leader_steps(&self, steps: WriteSteps) {
+        self.state.lock().steps = Some(steps);
     }
 
     /// Records that the request could not be sent yet, because it is waiting for a leader or for this node to be ready.
-    pub(super) fn waits(&self) {
-        let mut way = self.way.lock();
-        way.has_waited |= way.hops[0].is_none();
+    pub(super) fn on_wait(&self) {
+        let mut state = self.state.lock();
+        state.has_waited |= state.hops[0].is_none();
     }
 
     /// Excludes the request from the log, because it deliberately waits for a future event.
-    pub(super) fn awaits(&self) {
-        self.way.lock().awaits = true;
+    pub(super) fn exclude(&self) {
+        self.state.lock().is_excluded = true;
     }
 
     fn part(&self, took: Duration) -> Part {
-        let mut way = self.way.lock();
-        let first = way.hops[0].map_or(took, |taken| taken.from);
-        let waited = way.has_waited || way.hops[0].is_none();
+        let mut state = self.state.lock();
+        let first = state.hops[0].map_or(took, |span| span.from);
+        let waited = state.has_waited || state.hops[0].is_none();
         let mut steps = vec![Step {
             name: if waited { "leader" } else { Hop::Admit.label() },
             node: None,
             from: Duration::ZERO,
             took: first,
         }];
-        let local = way.steps.take();
-        for taken in way.hops.iter().flatten() {
-            let whole = taken.until.unwrap_or(took).saturating_sub(taken.from);
+        let local = state.steps.take();
+        for span in state.hops.iter().flatten() {
+            let total = span.until.unwrap_or(took).saturating_sub(span.from);
             match &local {
-                Some(local) if taken.hop == Hop::Propose => {
-                    steps.extend(leader_steps(local, taken.from, whole));
+                Some(local) if span.hop == Hop::Propose => {
+                    steps.extend(leader_steps(local, span.from, total));
                 }
-                _ => steps.push(Step { name: taken.hop.label(), node: taken.node, from: taken.from, took: whole }),
+                _ => steps.push(Step { name: span.hop.label(), node: span.node, from: span.from, took: total }),
             }
         }
-        let key = if self.router.config.server.show_keys { shown_key(self.key) } else { Box::default() };
-        Part { write: way.write, operation: self.operation, key, group: way.group, steps }
+        let key = if self.router.config.server.show_keys { redacted_key(self.key) } else { Box::default() };
+        Part { write: state.write, operation: self.operation, key, group: state.group, steps }
     }
 }
 
 impl Drop for Trace<'_> {
     fn drop(&mut self) {
-        if self.way.get_mut().awaits {
+        if self.state.get_mut().is_excluded {
             return;
         }
         let ended = Instant::now();
         let took = self.since(ended);
-        self.router.metrics.slow.asked(ended, took, || self.part(took));
+        self.router.metrics.slow.record_received(ended, took, || self.part(took));
     }
 }
 

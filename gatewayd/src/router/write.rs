@@ -1,10 +1,10 @@
 //! The write path, which proposes a write and retries until its outcome is known.
 
-use super::errors::{consensus_error, refusal};
+use super::errors::{consensus_error, outcome_error};
 use super::session::Request;
 use super::trace::Trace;
-use super::{AttemptError, Authorized, FORWARD_LIMIT, Leader, Part, RETRY_DELAY, Router};
-use crate::auth::{Fresh, Need, Who};
+use super::{AttemptError, Authorized, FORWARD_TIMEOUT, Leader, PartitionRef, RETRY_DELAY, Router};
+use crate::auth::{ReadConsistency, Requirement, Caller};
 use crate::limits::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
@@ -21,7 +21,7 @@ use tokio::time::{Instant, timeout_at};
 
 /// A transaction and its caller.
 struct Write<'a> {
-    who: &'a Who,
+    caller: &'a Caller,
     /// The authorized user's name, or empty if there is no user.
     by: &'a str,
     /// The operation name used in metrics.
@@ -30,7 +30,7 @@ struct Write<'a> {
     idempotency: Option<IdempotencyKey>,
     signature: Option<Box<ClientSignature>>,
     /// The target partition, or `None` for the partition of the first key.
-    part: Option<&'a Part>,
+    partition: Option<&'a PartitionRef>,
 }
 
 impl Router {
@@ -41,24 +41,24 @@ impl Router {
     /// was definitely not proposed, and OUTCOME_UNKNOWN otherwise.
     pub async fn write(
         &self,
-        who: &Who,
+        caller: &Caller,
         operation: &'static str,
         txn: Txn,
         idempotency: Option<IdempotencyKey>,
         signature: Option<Box<ClientSignature>>,
         deadline: Instant,
     ) -> Result<TxnResult, ApiError> {
-        let (txn, permit) = self.authorize(who, operation, txn, Fresh::Linearizable, deadline).await?;
+        let (txn, permit) = self.authorize(caller, operation, txn, ReadConsistency::Linearizable, deadline).await?;
         // Boxed, because most writes have no lease.
         if txn.needs_watch_level()
-            && let Err(error) = Box::pin(self.allow_attaching(who, &permit.grant, &txn, deadline)).await
+            && let Err(error) = Box::pin(self.allow_attaching(caller, &permit.grant, &txn, deadline)).await
         {
-            permit.end_write(Err(&error));
+            permit.finish_write(Err(&error));
             return Err(error);
         }
-        let write = Write { who, by: &permit.grant.user, operation, txn: &txn, idempotency, signature, part: None };
+        let write = Write { caller, by: &permit.grant.user, operation, txn: &txn, idempotency, signature, partition: None };
         let mut may_adopt = true;
-        let done = loop {
+        let result = loop {
             match self.write_by(&write, deadline).await {
                 // The partition may not have adopted the lease yet. Boxed, because this path is rare.
                 Err(error) if error.code == ErrorCode::NotFound && std::mem::take(&mut may_adopt) => {
@@ -68,63 +68,63 @@ impl Router {
                         Err(error) => break Err(error),
                     }
                 }
-                done => break done,
+                result => break result,
             }
         };
-        permit.end_write(done.as_ref());
-        done
+        permit.finish_write(result.as_ref());
+        result
     }
 
     /// Executes an internal operation on a whole partition. Fails with [`super::outdated`] if the partition has been
     /// split.
     pub(crate) async fn write_in(
         &self,
-        part: &Part,
+        partition: &PartitionRef,
         operation: &'static str,
         op: Op,
         deadline: Instant,
     ) -> Result<Option<OpResult>, ApiError> {
-        self.write_in_for("", part, operation, op, deadline).await
+        self.write_in_for("", partition, operation, op, deadline).await
     }
 
     /// Like [`Router::write_in`], but records the changes under the name of a user whose request was authorized already.
     pub(crate) async fn write_in_for(
         &self,
         by: &str,
-        part: &Part,
+        partition: &PartitionRef,
         operation: &'static str,
         op: Op,
         deadline: Instant,
     ) -> Result<Option<OpResult>, ApiError> {
         let write = Write {
-            who: Who::itself(),
+            caller: Caller::internal(),
             by,
             operation,
             txn: &Authorized::internal(op.into()),
             idempotency: None,
             signature: None,
-            part: Some(part),
+            partition: Some(partition),
         };
         Ok(self.write_by(&write, deadline).await?.results.pop())
     }
 
     /// Selects the partition for a write. A write that spans partitions is rejected, unless the selected partition may
     /// hold the outcome of an earlier request.
-    fn route(&self, write: &Write<'_>, key: &[u8], rejected_by: Option<GroupId>) -> Result<Part, AttemptError> {
-        let part = match write.part {
+    fn route(&self, write: &Write<'_>, key: &[u8], rejected_by: Option<GroupId>) -> Result<PartitionRef, AttemptError> {
+        let partition = match write.partition {
             Some(_) if rejected_by.is_some() => return Err(AttemptError::Final(super::outdated())),
-            Some(part) => part.clone(),
+            Some(partition) => partition.clone(),
             None => self.group_of(key)?.0,
         };
-        if (write.idempotency.is_none() || rejected_by == Some(part.group)) && !write.txn.is_within(&part.range) {
-            let why = format!(
+        if (write.idempotency.is_none() || rejected_by == Some(partition.group)) && !write.txn.is_within(&partition.range) {
+            let reason = format!(
                 "the transaction was not executed because its keys are in more than one partition: {} is in partition {}, but some other keys are not",
                 display_key(key),
-                part.group.0
+                partition.group.0
             );
-            return Err(AttemptError::Final(ApiError::new(ErrorCode::TxnSpansPartitions, why)));
+            return Err(AttemptError::Final(ApiError::new(ErrorCode::TxnSpansPartitions, reason)));
         }
-        Ok(part)
+        Ok(partition)
     }
 
     fn command(&self, write: &Write<'_>, origin: SessionRef, epoch: u64) -> Command {
@@ -142,7 +142,7 @@ impl Router {
     }
 
     async fn write_by(&self, write: &Write<'_>, deadline: Instant) -> Result<TxnResult, ApiError> {
-        let Write { who, by, operation, txn, .. } = *write;
+        let Write { caller, by, operation, txn, .. } = *write;
         let (connected_at, policy_version) = (self.pauses.connection(), self.access.version());
         let needs_level = txn.needs_watch_level() || !by.is_empty();
         if needs_level {
@@ -156,18 +156,18 @@ impl Router {
             }
             error
         })?;
-        let trace = Trace::begin(self, operation, &key);
-        let (mut uncertain, mut is_repeat, mut rejected_by) = (false, false, None);
+        let trace = Trace::start(self, operation, &key);
+        let (mut uncertain, mut is_retry, mut rejected_by) = (false, false, None);
         let mut request: Option<(GroupId, Request, Bytes)> = None;
         loop {
             // ACCESS-2: the caller's permissions may have been revoked while the write waited.
-            let allowed = match std::mem::replace(&mut is_repeat, true) {
+            let allowed = match std::mem::replace(&mut is_retry, true) {
                 true => {
                     Box::pin(async {
-                        self.allow(who, operation, Need::Txn(txn), Fresh::Linearizable, deadline).await?;
+                        self.allow(caller, operation, Requirement::Txn(txn), ReadConsistency::Linearizable, deadline).await?;
                         match self.access.version() == policy_version {
                             true => Ok(()),
-                            false => self.allow_revoking(who, txn, deadline).await,
+                            false => self.allow_revoking(caller, txn, deadline).await,
                         }
                     })
                     .await
@@ -180,12 +180,12 @@ impl Router {
                 let (group, command) = match &request {
                     Some((group, _, command)) => (*group, command.clone()),
                     None => {
-                        let Part { group, range } = self.route(write, &key, rejected_by)?;
+                        let PartitionRef { group, range } = self.route(write, &key, rejected_by)?;
                         self.open_session(group, connected_at).await?;
-                        let open = self.sessions.begin(group);
+                        let open = self.sessions.start_request(group);
                         let command = encode_command(&self.command(write, open.origin, range.epoch));
                         self.check_command(&command)?;
-                        trace.routed(group, Some(open.origin.into()));
+                        trace.set_route(group, Some(open.origin.into()));
                         request = Some((group, open, command.clone()));
                         (group, command)
                     }
@@ -203,11 +203,11 @@ impl Router {
                     "the gateway's session was not opened in time".into(),
                 )),
             };
-            let why = match result {
+            let failure = match result {
                 Ok(outcome) => match outcome {
                     Outcome::Done(result) => {
-                        self.see(result.revision);
-                        if let (Some((group, ..)), None, true) = (&request, write.part, self.is_partitioned()) {
+                        self.observe_revision(result.revision);
+                        if let (Some((group, ..)), None, true) = (&request, write.partition, self.is_partitioned()) {
                             self.metrics.partition_writes.count(*group);
                         }
                         return Ok(result);
@@ -237,7 +237,7 @@ impl Router {
                         request = None;
                         rerouted("the partition has not enabled the required format level yet")
                     }
-                    other => return Err(refusal(other)),
+                    other => return Err(outcome_error(other)),
                 },
                 // This rejection does not rule out that an earlier attempt takes effect (ONCE-1).
                 Err(AttemptError::Final(error)) if uncertain => {
@@ -263,10 +263,10 @@ impl Router {
                         "no response within timeout_ms; the write may or may not take effect",
                     )
                 } else {
-                    why.into_api_error()
+                    failure.into_api_error()
                 });
             }
-            trace.waits();
+            trace.on_wait();
             self.wait_to_retry(RETRY_DELAY, deadline).await;
         }
     }
@@ -280,20 +280,20 @@ impl Router {
         if self.sessions.session_to_open(group).is_none() {
             return Ok(());
         }
-        let _one = self.sessions.opening(group).lock_owned().await;
+        let _guard = self.sessions.opening(group).lock_owned().await;
         let Some(session) = self.sessions.session_to_open(group) else {
             return Ok(());
         };
         let node = self.view().and_then(|view| view.me.id).ok_or_else(|| self.no_group())?;
         let command = encode_command(&Command::OpenSession { session, node });
-        let limit = Instant::now() + FORWARD_LIMIT;
+        let limit = Instant::now() + FORWARD_TIMEOUT;
         let outcome = self.propose(None, group, command, connected_at, limit).await;
         match outcome {
             Ok(Outcome::SessionOpen) => {
                 self.sessions.on_opened(group, session);
                 Ok(())
             }
-            Ok(other) => Err(AttemptError::Final(refusal(other))),
+            Ok(other) => Err(AttemptError::Final(outcome_error(other))),
             // The write itself was not proposed.
             Err(AttemptError::Uncertain) => {
                 Err(AttemptError::NotProposed(ErrorCode::NoQuorum, "the gateway's session could not be opened".into()))
@@ -327,22 +327,22 @@ impl Router {
         deadline: Instant,
     ) -> Result<Outcome, AttemptError> {
         let leader = self.leader_of(group)?;
-        let answer = pin!(async {
+        let response = pin!(async {
             let until = self.permit(connected_at, deadline)?;
             match &leader {
-                Leader::Here => {
-                    let began = self.enter(trace, Hop::Propose, None);
-                    let written = self.calls.propose(group, command, until).await;
-                    self.leave(trace, Hop::Propose, began);
-                    if let Some(steps) = written.steps {
+                Leader::Local => {
+                    let started = self.enter(trace, Hop::Propose, None);
+                    let proposal = self.calls.propose(group, command, until).await;
+                    self.leave(trace, Hop::Propose, started);
+                    if let Some(steps) = proposal.steps {
                         self.metrics.record_steps(&steps);
                         if let Some(trace) = trace {
-                            trace.led(steps);
+                            trace.set_leader_steps(steps);
                         }
                     }
-                    Ok(written.result)
+                    Ok(proposal.result)
                 }
-                Leader::At(node, addr) => {
+                Leader::Remote(node, addr) => {
                     let call = Call::Propose { group, command };
                     let reply = self.forward_for(trace, Some(*node), addr, deadline, call);
                     match reply.await? {
@@ -352,7 +352,7 @@ impl Router {
                 }
             }
         });
-        let result = self.unless_leader_changes(group, &leader, answer).await?;
+        let result = self.unless_leader_changes(group, &leader, response).await?;
         match result {
             Ok(outcome) => decode(&outcome)
                 .map_err(|error| AttemptError::Final(ApiError::new(ErrorCode::OutcomeUnknown, error.to_string()))),
@@ -362,8 +362,8 @@ impl Router {
 }
 
 /// Returns the error for an attempt that applied nothing and must be routed again.
-fn rerouted(why: &str) -> AttemptError {
-    AttemptError::NotProposed(ErrorCode::NotReady, why.into())
+fn rerouted(reason: &str) -> AttemptError {
+    AttemptError::NotProposed(ErrorCode::NotReady, reason.into())
 }
 
 fn first_key(txn: &Txn) -> Bytes {

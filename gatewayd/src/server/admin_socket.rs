@@ -3,7 +3,7 @@
 use super::middleware::Gate;
 use super::{Port, ServerContext, serve_admin};
 use crate::auth::{Client, Transport};
-use crate::daemons::Boards;
+use crate::daemons::StatusPages;
 use mareedb_ipc::posted::{ADMIN_FD, inherited};
 use mareedb_ipc::{Cell, DaemonStatus, Role};
 use nix::unistd::{Pid, getpgid};
@@ -21,15 +21,15 @@ const STOP_LIMIT: Duration = Duration::from_secs(3);
 /// storaged can access the socket's directory and could connect through io_uring. Daemons cannot fork, so checking the
 /// PID is sufficient. The order of the checks matters: a daemon that is no longer on the status page has already been
 /// reaped.
-fn is_daemon(pid: i32, boards: &Boards) -> bool {
-    let status = |role: &Role| boards.supervisor.read::<DaemonStatus>(Cell::Daemon(*role));
-    let is_on_board = Role::DAEMONS.iter().any(|role| status(role).is_none_or(|it| it.pid.cast_signed() == pid));
+fn is_daemon(pid: i32, status_pages: &StatusPages) -> bool {
+    let status = |role: &Role| status_pages.supervisor.read::<DaemonStatus>(Cell::Daemon(*role));
+    let is_on_status_page = Role::DAEMONS.iter().any(|role| status(role).is_none_or(|it| it.pid.cast_signed() == pid));
     // A PID of 0 means that the process is outside this node's container.
-    pid != 0 && (is_on_board || getpgid(Some(Pid::from_raw(pid))).is_err())
+    pid != 0 && (is_on_status_page || getpgid(Some(Pid::from_raw(pid))).is_err())
 }
 
 /// Serves the admin socket until shutdown.
-pub(crate) async fn serve(context: ServerContext, boards: Arc<Boards>, rest: axum::Router, grpc: axum::Router) {
+pub(crate) async fn serve(context: ServerContext, status_pages: Arc<StatusPages>, rest: axum::Router, grpc: axum::Router) {
     let listener = inherited(ADMIN_FD).map(std::os::unix::net::UnixListener::from);
     let listener = listener.and_then(|it| it.set_nonblocking(true).and_then(|()| UnixListener::from_std(it)).ok());
     let Some(listener) = listener else { return };
@@ -47,13 +47,13 @@ pub(crate) async fn serve(context: ServerContext, boards: Arc<Boards>, rest: axu
             sleep(Duration::from_millis(20)).await;
             continue;
         };
-        let Some(caller) = stream.peer_cred().ok().filter(|it| it.pid().is_some_and(|pid| !is_daemon(pid, &boards)))
+        let Some(caller) = stream.peer_cred().ok().filter(|it| it.pid().is_some_and(|pid| !is_daemon(pid, &status_pages)))
         else {
             continue;
         };
         let client = Arc::new(Client { uid: Some(caller.uid()), ..Client::local(Transport::Socket) });
         let connected_at = context.router.pauses.connected_now();
-        let gates = gates.each_ref().map(|gate| gate.for_connection(connected_at).of(client.clone()));
+        let gates = gates.each_ref().map(|gate| gate.for_connection(connected_at).with_client(client.clone()));
         connections.spawn(serve_admin(context.clone(), Box::new(stream), gates));
     }
     let _ = timeout(STOP_LIMIT, connections.join_all()).await;

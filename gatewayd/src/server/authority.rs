@@ -124,11 +124,11 @@ mod tests {
         frame(1, &[b"\x40\x05:path\x02/x", &field[..], b"\x83\x86"].concat())
     }
 
-    fn corrected(sent: &[u8], piece: usize) -> Vec<u8> {
+    fn corrected(sent: &[u8], chunk: usize) -> Vec<u8> {
         let mut authority = Authority::default();
         let mut out = sent.to_vec();
-        for piece in out.chunks_mut(piece) {
-            authority.correct(piece);
+        for chunk in out.chunks_mut(chunk) {
+            authority.correct(chunk);
         }
         out
     }
@@ -136,18 +136,18 @@ mod tests {
     #[test]
     fn several_addresses_become_one_valid_name_and_nothing_else_changes() {
         let long = ["[2001:db8::1]:7001"; 8].join(",");
-        for (named, becomes) in [
+        for (original, expected) in [
             ("10.0.0.1:7001,10.0.0.2:7001", "10.0.0.1.7001.10.0.0.2.7001"),
             ("%5B::1%5D:7001,b:1", ".5B..1.5D.7001.b.1"),
             (&long, &long.replace(['[', ':', ']', ','], ".")),
         ] {
-            let data = frame(0, &headers(named));
+            let data = frame(0, &headers(original));
             let of = |name| [frame(4, b""), headers(name), data.clone(), headers(name)].concat();
-            for piece in [1, 2, 13, usize::MAX] {
-                assert_eq!(corrected(&of(named), piece), of(becomes), "{named} {piece}");
+            for chunk in [1, 2, 13, usize::MAX] {
+                assert_eq!(corrected(&of(original), chunk), of(expected), "{original} {chunk}");
             }
-            let name: http::uri::Authority = becomes.parse().unwrap();
-            assert_eq!(name, becomes);
+            let name: http::uri::Authority = expected.parse().unwrap();
+            assert_eq!(name, expected);
         }
     }
 
@@ -163,9 +163,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_bytes_never_panic(bytes: Vec<u8>, piece in 1usize..50, headers_first: bool) {
+        fn hostile_bytes_never_panic(bytes: Vec<u8>, chunk in 1usize..50, headers_first: bool) {
             let bytes = if headers_first { frame(1, &[&b"\x0a:authority"[..], &bytes].concat()) } else { bytes };
-            let out = corrected(&bytes, piece);
+            let out = corrected(&bytes, chunk);
             prop_assert_eq!(out.len(), bytes.len());
         }
     }

@@ -22,8 +22,8 @@ const LINGER_MAX: Duration = Duration::from_secs(30);
 /// Counts requests with complete headers.
 #[derive(Debug, Default)]
 pub struct Requests {
-    begun: AtomicU64,
-    ended: AtomicU64,
+    started: AtomicU64,
+    finished: AtomicU64,
     /// Whether the last response was an error, which may have been sent before the request body was read.
     has_failed: AtomicBool,
 }
@@ -35,12 +35,12 @@ pub struct RequestGuard(Arc<Requests>);
 impl Requests {
     /// Records that a request's headers are complete.
     pub fn open(self: &Arc<Self>) -> RequestGuard {
-        self.begun.fetch_add(1, Ordering::Relaxed);
+        self.started.fetch_add(1, Ordering::Relaxed);
         RequestGuard(self.clone())
     }
 
     /// Records the status of a response.
-    pub fn answered(&self, status: http::StatusCode) {
+    pub fn record_response(&self, status: http::StatusCode) {
         self.has_failed.store(!status.is_success(), Ordering::Relaxed);
     }
 
@@ -48,18 +48,18 @@ impl Requests {
         self.has_failed.load(Ordering::Relaxed)
     }
 
-    fn begun(&self) -> u64 {
-        self.begun.load(Ordering::Relaxed)
+    fn started(&self) -> u64 {
+        self.started.load(Ordering::Relaxed)
     }
 
     fn are_open(&self) -> bool {
-        self.begun() != self.ended.load(Ordering::Relaxed)
+        self.started() != self.finished.load(Ordering::Relaxed)
     }
 }
 
 impl Drop for RequestGuard {
     fn drop(&mut self) {
-        self.0.ended.fetch_add(1, Ordering::Relaxed);
+        self.0.finished.fetch_add(1, Ordering::Relaxed);
     }
 }
 
@@ -81,15 +81,15 @@ enum Protocol {
 struct HeaderTimer {
     requests: Arc<Requests>,
     /// The time when the headers started to arrive, and the number of earlier requests.
-    began: Option<(Instant, u64)>,
+    started_at: Option<(Instant, u64)>,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl<S> ClientStream<S> {
     /// Wraps an HTTP/1 connection.
     pub fn http1(first_bytes: Vec<u8>, stream: S, requests: Arc<Requests>) -> ClientStream<S> {
-        let began = Some((Instant::now(), requests.begun()));
-        let protocol = Protocol::Http1(HeaderTimer { requests, began, timer: None });
+        let started_at = Some((Instant::now(), requests.started()));
+        let protocol = Protocol::Http1(HeaderTimer { requests, started_at, timer: None });
         ClientStream { first_bytes, stream, protocol, lingering: None }
     }
 
@@ -103,21 +103,21 @@ impl<S> ClientStream<S> {
 impl HeaderTimer {
     /// Starts the timeout when the first bytes of a new request arrive.
     fn on_bytes(&mut self) {
-        if self.began.is_none() && !self.requests.are_open() {
-            self.began = Some((Instant::now(), self.requests.begun()));
+        if self.started_at.is_none() && !self.requests.are_open() {
+            self.started_at = Some((Instant::now(), self.requests.started()));
         }
     }
 
     /// Returns `Ready` when the headers have timed out.
-    fn poll_late(&mut self, context: &mut Context<'_>) -> Poll<()> {
-        match self.began {
-            Some((at, begun)) if begun == self.requests.begun() => {
+    fn poll_timeouts(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        match self.started_at {
+            Some((at, started)) if started == self.requests.started() => {
                 let new = || Box::pin(sleep_until(at + HEADERS_LIMIT));
                 self.timer.get_or_insert_with(new).as_mut().poll(context)
             }
             // The headers are complete, so further bytes belong to a body or to the next request.
             _ => {
-                (self.began, self.timer) = (None, None);
+                (self.started_at, self.timer) = (None, None);
                 Poll::Pending
             }
         }
@@ -140,7 +140,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
         let read = Pin::new(&mut self.stream).poll_read(context, buffer);
         match &mut self.protocol {
             Protocol::Http1(headers) if read.is_pending() => {
-                ready!(headers.poll_late(context));
+                ready!(headers.poll_timeouts(context));
                 return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
             }
             Protocol::Http1(headers) => headers.on_bytes(),

@@ -3,8 +3,8 @@
 
 use super::client_stream::ClientStream;
 use super::middleware::{Gate, ReceivedBody};
-use super::{LATE_FRAMES_MAX, PING_INTERVAL, RESETS_AT_ONCE_MAX, STREAMS_MAX, Served};
-use crate::limits::responses::{AnswerBody, Watchdog};
+use super::{LATE_FRAMES_MAX, PING_INTERVAL, PENDING_RESETS_MAX, STREAMS_MAX, ServeResult};
+use crate::limits::responses::{ResponseBody, Watchdog};
 use crate::rest::expects_continue;
 use crate::tls::Socket;
 use bytes::Bytes;
@@ -31,13 +31,13 @@ const HEADER_BYTES_MAX: u32 = 16 << 10;
 const PONG_LIMIT: Duration = Duration::from_secs(60);
 
 /// Serves a connection until it ends. After `closing` is notified, the client may start no more requests.
-pub(super) async fn serve(stream: ClientStream<Socket>, gate: Gate, watchdog: &Watchdog, closing: &Notify) -> Served {
+pub(super) async fn serve(stream: ClientStream<Socket>, gate: Gate, watchdog: &Watchdog, closing: &Notify) -> ServeResult {
     let mut connection = h2::server::Builder::new()
         .initial_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)
         .max_header_list_size(HEADER_BYTES_MAX)
         .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(RESETS_AT_ONCE_MAX)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .max_local_error_reset_streams(Some(LATE_FRAMES_MAX))
         .handshake(stream)
         .await?;
@@ -69,11 +69,11 @@ async fn until_client_hangs(mut pings: PingPong) {
 
 /// Sends the response to one request, preceded by `100 Continue` if `body_wanted` is notified first.
 async fn respond(
-    response: impl Future<Output = Result<Response<AnswerBody>, Infallible>>,
+    response: impl Future<Output = Result<Response<ResponseBody>, Infallible>>,
     mut sender: SendResponse<Bytes>,
     body_wanted: Arc<Notify>,
     is_head: bool,
-) -> Served {
+) -> ServeResult {
     let mut response = pin!(response);
     let (mut head, body) = loop {
         tokio::select! {
@@ -95,7 +95,7 @@ async fn respond(
 }
 
 /// Sends a body no faster than the client reads it.
-async fn send_body(mut body: AnswerBody, mut stream: SendStream<Bytes>) -> Served {
+async fn send_body(mut body: ResponseBody, mut stream: SendStream<Bytes>) -> ServeResult {
     loop {
         let frame = tokio::select! {
             biased;

@@ -47,7 +47,7 @@ const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 const STREAMS_MAX: u32 = 256;
 /// The maximum number of streams that a client may reset before they are accepted. h2's default of 20 would disconnect
 /// a client whose deadlines expire together.
-const RESETS_AT_ONCE_MAX: usize = 1_000;
+const PENDING_RESETS_MAX: usize = 1_000;
 /// The maximum number of frames for closed streams over a connection's lifetime. Each upload rejected under overload
 /// may cause a few.
 const LATE_FRAMES_MAX: usize = 1 << 20;
@@ -148,7 +148,7 @@ pub async fn serve(context: ServerContext, listener: TcpListener, routes: axum::
     }
 }
 
-type Served = Result<(), Box<dyn std::error::Error + Send + Sync>>;
+type ServeResult = Result<(), Box<dyn std::error::Error + Send + Sync>>;
 
 /// Identifies the client and reads enough bytes to detect the protocol. Returns `None` if the connection closes first,
 /// as with a TCP health check.
@@ -159,8 +159,8 @@ async fn open(context: &ServerContext, stream: TcpStream) -> io::Result<Option<(
     let mut socket: Socket = if tls.mode() != TlsMode::Off && stream.peek(&mut first).await? > 0 && first == [HANDSHAKE]
     {
         let secured = tls.accept(stream, from).await.inspect_err(|error| {
-            if let Some(why) = mareedb_tls::failure(error) {
-                context.router.audit.handshake_failed(from, &mareedb_tls::explain(why));
+            if let Some(reason) = mareedb_tls::tls_error(error) {
+                context.router.audit.handshake_failed(from, &mareedb_tls::explain(reason));
             }
         })?;
         client.transport = if secured.is_node { Transport::Node } else { Transport::Tls };
@@ -173,23 +173,23 @@ async fn open(context: &ServerContext, stream: TcpStream) -> io::Result<Option<(
 }
 
 /// Awaits the setup of a connection. Returns `None` if it times out (SEC-6) or the node shuts down.
-async fn in_time<T>(context: &ServerContext, beginning: impl Future<Output = T>) -> Option<T> {
+async fn with_setup_timeout<T>(context: &ServerContext, setup: impl Future<Output = T>) -> Option<T> {
     let mut stop = context.stop.clone();
     let idle = async {
         let _ = stop.wait_for(|stop| *stop).await;
         sleep(IDLE_LIMIT).await;
     };
     tokio::select! {
-    begun = timeout(FIRST_BYTES_LIMIT, beginning) => begun.ok(),
+    result = timeout(FIRST_BYTES_LIMIT, setup) => result.ok(),
     () = idle => None,
     }
 }
 
 /// Serves an `admin.sock` connection through the REST or gRPC middleware. It needs no connection slot, so an operator
 /// can connect even when all are in use.
-pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [rest, grpc]: [Gate; 2]) -> Served {
+pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [rest, grpc]: [Gate; 2]) -> ServeResult {
     let _client = context.clients.subscribe();
-    let Some(Ok(first)) = in_time(&context, first_bytes(&mut stream)).await else {
+    let Some(Ok(first)) = with_setup_timeout(&context, first_bytes(&mut stream)).await else {
         return Ok(());
     };
     let watchdog = Watchdog::new(Duration::from_millis(context.router.config.limits.timeout_ms_max));
@@ -207,7 +207,7 @@ async fn serve_connection(
     gate: Gate,
     slots: Arc<Semaphore>,
     port: Port,
-) -> Served {
+) -> ServeResult {
     stream.set_nodelay(true)?;
     keep_alive(&stream)?;
     // On a peer stream this affects only replies, since nothing else is sent on an accepted connection.
@@ -215,7 +215,7 @@ async fn serve_connection(
     let (connected, renewals) = (context.clients.subscribe(), context.peers.tls.renewals());
     // The future is boxed because the handshake briefly needs several kilobytes.
     let Some((stream, client, first)) =
-        in_time(&context, Box::pin(open(&context, stream))).await.transpose()?.flatten()
+        with_setup_timeout(&context, Box::pin(open(&context, stream))).await.transpose()?.flatten()
     else {
         return Ok(());
     };
@@ -231,7 +231,7 @@ async fn serve_connection(
     let Ok(_slot) = slots.try_acquire_owned() else {
         return Ok(());
     };
-    let gate = gate.of(Arc::new(client));
+    let gate = gate.with_client(Arc::new(client));
     // The maximum request timeout also limits how long a client may take to read a response.
     let limit = Duration::from_millis(context.router.config.limits.timeout_ms_max);
     let watchdog = Watchdog::new(limit);
@@ -245,7 +245,7 @@ async fn serve_connection(
         return serve_http(&context, stream, gate, renewals, &watchdog, true).await;
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
-    let socket = ClientSocket::new(context.kv.clone(), gate.client().clone(), stream, near, watchdog.answers());
+    let socket = ClientSocket::new(context.kv.clone(), gate.client().clone(), stream, near, watchdog.responses());
     // Most requests do not involve hyper, so the fast path runs in a separate task, which is aborted with this one.
     let mut serving = JoinSet::new();
     serving.spawn(pauses::serve(gate.connected_at(), socket.run()));
@@ -264,7 +264,7 @@ async fn serve_connection(
 }
 
 /// Serves HTTP/1 or gRPC until the connection ends. After `closing` is notified, the client may start no more requests.
-async fn serve_with_hyper(stream: ClientStream<Socket>, gate: Gate, watchdog: &Watchdog, closing: &Notify) -> Served {
+async fn serve_with_hyper(stream: ClientStream<Socket>, gate: Gate, watchdog: &Watchdog, closing: &Notify) -> ServeResult {
     let mut builder = auto::Builder::new(watchdog.stream_executor());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_LIMIT);
     builder
@@ -272,7 +272,7 @@ async fn serve_with_hyper(stream: ClientStream<Socket>, gate: Gate, watchdog: &W
         .timer(TokioTimer::new())
         .keep_alive_interval(PING_INTERVAL)
         .max_concurrent_streams(STREAMS_MAX)
-        .max_pending_accept_reset_streams(RESETS_AT_ONCE_MAX)
+        .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .max_local_error_reset_streams(LATE_FRAMES_MAX);
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), gate));
     tokio::select! {
@@ -291,7 +291,7 @@ async fn serve_http(
     renewals: Renewals,
     watchdog: &Watchdog,
     is_http2: bool,
-) -> Served {
+) -> ServeResult {
     let client = gate.client().clone();
     let certificate = client.certificate.as_ref();
     let (pauses, connected_at) = (context.router.pauses.clone(), gate.connected_at());
@@ -335,7 +335,7 @@ async fn serve_http(
     let unread = "the client is not reading its responses";
     tokio::select! {
         served = watchdog.serve(served) => served.unwrap_or_else(|| Err(unread.into())),
-        () = watchdog.unread_answer() => Err(unread.into()),
+        () = watchdog.unread_response() => Err(unread.into()),
         // In-flight requests get a grace period, after which watches are terminated.
         () = outdated().then(|()| sleep(STOP_LIMIT)) => Err("the client certificate may no longer be valid".into()),
     }
@@ -455,7 +455,7 @@ mod tests {
 
     /// Simulates a client that sends the entire request before reading, as Python's does.
     #[tokio::test]
-    async fn an_upload_that_is_refused_before_its_body_gets_the_answer() {
+    async fn upload_rejected_before_its_body_still_gets_the_response() {
         let node = NodeInProcess::small("{}");
         let (addr, _stop, _serving) = serve_port(&node, axum::Router::new()).await;
         let mut connection = TcpStream::connect(addr).await.unwrap();
@@ -463,9 +463,9 @@ mod tests {
         connection.write_all(head).await.unwrap();
         connection.readable().await.unwrap();
         connection.write_all(&vec![0; 8_000_000]).await.unwrap();
-        let mut answer = String::new();
-        connection.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.starts_with("HTTP/1.1 415"), "{answer}");
+        let mut response = String::new();
+        connection.read_to_string(&mut response).await.unwrap();
+        assert!(response.starts_with("HTTP/1.1 415"), "{response}");
     }
 
     #[tokio::test]
@@ -504,9 +504,9 @@ mod tests {
         let ended = timeout(IDLE_LIMIT, peer.read(&mut end)).await;
         assert!(ended.is_err(), "peer streams must stay open during an upload: {ended:?}");
         upload.write_all(b"ole").await.unwrap();
-        let mut answer = String::new();
-        upload.read_to_string(&mut answer).await.unwrap();
-        assert!(answer.ends_with("\r\n\r\nwhole"), "{answer}");
+        let mut response = String::new();
+        upload.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with("\r\n\r\nwhole"), "{response}");
         serving.await.unwrap();
         // Expect EOF or a reset.
         assert!(matches!(peer.read(&mut end).await, Ok(0) | Err(_)));

@@ -1,23 +1,23 @@
 //! Serves inbound peer streams.
 
 use crate::auth::{Client, Transport};
-use crate::daemons::Written;
+use crate::daemons::ProposalResult;
 use crate::limits::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Codec, Frame, Reply};
-use crate::peer::{Peers, TLS, WAITING_BYTES_MAX, approximate_bytes, clock, rejection};
+use crate::peer::{Peers, TLS, QUEUED_BYTES_MAX, approximate_bytes, clock, rejection};
 use crate::router::Router;
 use crate::router::trace::leader_steps;
 use crate::telemetry::metrics::Metrics;
 use crate::telemetry::slow_log::{Part, WriteId};
-use crate::tls::{PlainKind, Renewals, Socket};
+use crate::tls::{PlaintextKind, Renewals, Socket};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
-use mareedb_ipc::wire::gateway::{AdminRequest, Until, WriteSteps};
+use mareedb_ipc::wire::gateway::{AdminRequest, Deadline, WriteSteps};
 use mareedb_ipc::wire::lasting::command::Command;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PeerHello};
-use mareedb_ipc::wire::lasting::members::{MembersAction, MembersError, MembersRequest, RefusalKind};
-use mareedb_ipc::wire::peer::{PeerIn, Way};
+use mareedb_ipc::wire::lasting::members::{MembersAction, MembersError, MembersRequest, MembersErrorKind};
+use mareedb_ipc::wire::peer::{PeerIn, PeerChannel};
 use mareedb_ipc::wire::tamperlock::ChainError;
 use mareedb_ipc::wire::{GroupId, NodeId, decode_record};
 use std::io;
@@ -55,42 +55,42 @@ pub(crate) async fn serve(
     let (purpose, hello) = *open;
     let certificate = client.certificate.as_ref();
     let tls_problem = match (client.transport, certificate) {
-        (Transport::Node, Some(certificate)) => peers.tls.why_not_of(certificate, &hello.identity.name),
+        (Transport::Node, Some(certificate)) => peers.tls.node_certificate_problem(certificate, &hello.identity.name),
         (Transport::Plain, _) => {
-            peers.tls.why_not_plain().map(|why| format!("the remote node does not accept plaintext peer connections: {why}"))
+            peers.tls.required_reason().map(|reason| format!("the remote node does not accept plaintext peer connections: {reason}"))
         }
         // SEC-4: only a node certificate identifies a peer.
         _ => Some("a peer connection requires a node certificate".into()),
     };
-    if let Some(why) = tls_problem {
-        router.audit.peer_refused(from, &format!("{}: {TLS}{why}", hello.identity.name));
+    if let Some(reason) = tls_problem {
+        router.audit.peer_rejected(from, &format!("{}: {TLS}{reason}", hello.identity.name));
         // Release 0.1 would interpret a rejection as a cluster mismatch.
-        return if hello.has_release(0, 2) { framed.send(Frame::Reject(format!("{TLS}{why}"))).await } else { Ok(()) };
+        return if hello.has_release(0, 2) { framed.send(Frame::Reject(format!("{TLS}{reason}"))).await } else { Ok(()) };
     }
-    let _plain = certificate.is_none().then(|| peers.tls.plain.open(PlainKind::Peer, from));
+    let _plain = certificate.is_none().then(|| peers.tls.plain.open(PlaintextKind::Peer, from));
     // The port was listening before this process started, and consensusd may not have reported this node's identity
     // yet. A rejection would look like a cluster mismatch and make the peer back off for longer.
     let _ = timeout(HELLO_LIMIT, peers.wait_for_identity()).await;
     let mut identities = peers.identities();
-    let Some(mine) = peers.hello(hello.identity.id) else {
+    let Some(own_hello) = peers.hello(hello.identity.id) else {
         return Err(io::Error::other("consensusd has not reported this node's identity yet"));
     };
     let recovered = peers.recovered_without(&hello);
-    if let Some(why) = recovered.or_else(|| rejection(&mine.identity, &hello)) {
-        if peers.is_news(&hello.identity.addr, &why) {
-            router.audit.peer_refused(from, &format!("{}: {why}", hello.identity.name));
+    if let Some(reason) = recovered.or_else(|| rejection(&own_hello.identity, &hello)) {
+        if peers.should_log_rejection(&hello.identity.addr, &reason) {
+            router.audit.peer_rejected(from, &format!("{}: {reason}", hello.identity.name));
             tracing::warn!(
                 peer = hello.identity.name,
                 addr = hello.identity.addr,
-                why,
+                reason,
                 "rejected a peer connection; its retries are not logged for an hour"
             );
         }
-        return framed.send(Frame::Reject(why)).await;
+        return framed.send(Frame::Reject(reason)).await;
     }
     // Take the timestamp before accepting the peer, so that all of its calls are newer.
     let connected_at = router.pauses.connected_now();
-    framed.send(Frame::Accept(Box::new(mine))).await?;
+    framed.send(Frame::Accept(Box::new(own_hello))).await?;
     let served = async {
         match purpose.way() {
             Some(way) => serve_frames(&peers, hello, way, framed).await,
@@ -107,7 +107,7 @@ pub(crate) async fn serve(
         }
 }
 
-async fn serve_frames(peers: &Peers, hello: PeerHello, way: Way, mut framed: Framed<Socket, Codec>) -> io::Result<()> {
+async fn serve_frames(peers: &Peers, hello: PeerHello, way: PeerChannel, mut framed: Framed<Socket, Codec>) -> io::Result<()> {
     *framed.codec_mut() = Codec::PEER_FRAMES;
     // The hello is moved into each message and back out to avoid cloning it.
     let mut from = Box::new(hello);
@@ -135,9 +135,9 @@ impl ReplyBacklog {
     fn add(&self, number: u64, reply: Reply) -> Frame {
         let read = matches!(reply, Reply::Read(_));
         let mut frame = Frame::Reply(number, Box::new(reply));
-        if read && self.0.load(Ordering::Relaxed) + approximate_bytes(&frame) > WAITING_BYTES_MAX {
-            let refused = Reply::Read(Err(ConsensusError::Overloaded));
-            frame = Frame::Reply(number, Box::new(refused));
+        if read && self.0.load(Ordering::Relaxed) + approximate_bytes(&frame) > QUEUED_BYTES_MAX {
+            let rejected = Reply::Read(Err(ConsensusError::Overloaded));
+            frame = Frame::Reply(number, Box::new(rejected));
         }
         self.0.fetch_add(approximate_bytes(&frame), Ordering::Relaxed);
         frame
@@ -145,7 +145,7 @@ impl ReplyBacklog {
 
     /// Returns whether the backlog has no capacity for another page.
     fn is_full(&self) -> bool {
-        self.0.load(Ordering::Relaxed) + PAGE_BYTES > WAITING_BYTES_MAX
+        self.0.load(Ordering::Relaxed) + PAGE_BYTES > QUEUED_BYTES_MAX
     }
 
     fn remove(&self, frame: &Frame) {
@@ -155,7 +155,7 @@ impl ReplyBacklog {
 
 /// Returns the rejection for a call that the peer may not make, or `None` if the call is allowed (SEC-4). Membership
 /// must be checked because a removed node still has its certificate.
-fn refusal(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -> Option<Reply> {
+fn deny_call(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &Call) -> Option<Reply> {
     let is_member = router.view().is_some_and(|view| {
         let member = caller.id.filter(|id| Some(*id) != view.me.id).and_then(|id| view.member(id));
         caller.cluster == view.me.cluster && member.is_some_and(|member| member.name == caller.name)
@@ -173,12 +173,12 @@ fn refusal(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &Cal
         }
         Call::Read(_) => Reply::Read(Err(ConsensusError::NotReady)),
         Call::ReadIndex { .. } => Reply::Index(Err(ConsensusError::NotReady)),
-        Call::Inquire { .. } => Reply::Answer(Err(ConsensusError::NotReady)),
+        Call::LocalQuery { .. } => Reply::LocalQuery(Err(ConsensusError::NotReady)),
         Call::Chain { .. } => Reply::Chain(Err(ChainError::NotReady("the remote node does not recognise this node as a member".into()))),
         Call::Chains(_) => Reply::Chains(Vec::new()),
         Call::Transfer { .. } | Call::Drain(_) => Reply::Transferred(Err(ConsensusError::NotReady)),
         Call::Members(_) => Reply::Members(Err(MembersError::new(
-            RefusalKind::NotReady,
+            MembersErrorKind::NotReady,
             "the leader does not recognise this node as a member",
             "Send the request to another node.",
         ))),
@@ -221,8 +221,8 @@ async fn serve_calls(
             let Ok(slot) = replies.clone().reserve_owned().await else {
                 return Ok(());
             };
-            if let Some(refusal) = refusal(&router, caller, &call) {
-                slot.send(backlog.add(number, refusal));
+            if let Some(denial) = deny_call(&router, caller, &call) {
+                slot.send(backlog.add(number, denial));
                 continue;
             }
             // ONCE-2: calls queued during a pause are dropped with their stream. The peer resends those whose clients
@@ -231,27 +231,27 @@ async fn serve_calls(
                 return Err(io::Error::other("this node was paused"));
             };
             let time = Duration::from_millis(u64::from(ms));
-            let propose_until = propose_until.min(Until::after(router.pauses.check(), time));
-            let began = Instant::now();
-            let until = began + time;
+            let propose_until = propose_until.min(Deadline::after(router.pauses.check(), time));
+            let started = Instant::now();
+            let until = started + time;
             let (router, backlog) = (router.clone(), backlog.clone());
             let call = match proposal(call, propose_until) {
                 Ok((group, command, propose_until)) => {
-                    let answer = move |result| {
+                    let respond = move |result| {
                         slot.send(backlog.add(number, Reply::Proposed(result)));
                     };
                     match check(&router, group, &command) {
                         Ok(write) => {
                             let calls = router.clone();
-                            let then = move |written: Written| {
+                            let then = move |written: ProposalResult| {
                                 if let Some(steps) = written.steps {
-                                    note_steps(&router.metrics, group, write, began, &steps);
+                                    record_steps(&router.metrics, group, write, started, &steps);
                                 }
-                                answer(written.result);
+                                respond(written.result);
                             };
                             calls.calls().propose_then(group, command, propose_until, until, then);
                         }
-                        Err(refused) => answer(Err(refused)),
+                        Err(rejected) => respond(Err(rejected)),
                     }
                     continue;
                 }
@@ -294,14 +294,14 @@ async fn serve_call(router: &Router, backlog: &ReplyBacklog, call: Call, until: 
     if matches!(call, Call::Read(_)) && backlog.is_full() {
         return Reply::Read(Err(ConsensusError::Overloaded));
     }
-    if matches!(call, Call::Inquire { .. }) && backlog.is_full() {
-        return Reply::Answer(Err(ConsensusError::Overloaded));
+    if matches!(call, Call::LocalQuery { .. }) && backlog.is_full() {
+        return Reply::LocalQuery(Err(ConsensusError::Overloaded));
     }
-    carry_out(router, call, until).await
+    execute(router, call, until).await
 }
 
 /// Extracts the group, command and deadline of a proposal. Any other call is returned as `Err`.
-fn proposal(call: Call, until: Until) -> Result<(GroupId, Bytes, Until), Call> {
+fn proposal(call: Call, until: Deadline) -> Result<(GroupId, Bytes, Deadline), Call> {
     match call {
         Call::Propose { group, command } => Ok((group, command, until)),
         Call::ProposeSoon { group, command, clock_us_min } => {
@@ -312,19 +312,19 @@ fn proposal(call: Call, until: Until) -> Result<(GroupId, Bytes, Until), Call> {
 }
 
 /// Executes a call that is not a proposal.
-async fn carry_out(router: &Router, call: Call, until: Instant) -> Reply {
+async fn execute(router: &Router, call: Call, until: Instant) -> Reply {
     match call {
         Call::Clock => Reply::Clock(router.pauses.check()),
         Call::Command(_) | Call::Propose { .. } | Call::ProposeSoon { .. } => {
-            let why = "received a command without its proposal";
-            Reply::Proposed(Err(ConsensusError::Refused(why.into())))
+            let reason = "received a command without its proposal";
+            Reply::Proposed(Err(ConsensusError::Rejected(reason.into())))
         }
-        Call::Read(read) => Reply::Read(router.read_as_leader(read, until).await).cut_to_frame(),
+        Call::Read(read) => Reply::Read(router.read_as_leader(read, until).await).truncate_to_frame(),
         Call::ReadIndex { group } => Reply::Index(router.calls().read_index(group).await),
-        Call::Inquire { inquiry, waits } => {
+        Call::LocalQuery { query, waits } => {
             // Stop waiting early, so that an empty result still reaches the caller before its deadline.
             let left = until.saturating_duration_since(Instant::now());
-            Reply::Answer(router.calls().inquire(*inquiry, until - left / 5, waits).await)
+            Reply::LocalQuery(router.calls().local_query(*query, until - left / 5, waits).await)
         }
         Call::Chain { group, call } => Reply::Chain(router.calls().chain(group, call).await.map(Box::new)),
         Call::Chains(groups) => {
@@ -346,14 +346,14 @@ async fn carry_out(router: &Router, call: Call, until: Instant) -> Reply {
 }
 
 /// Records the step timings of a forwarded write, and retains its trace if it is among the slowest.
-fn note_steps(metrics: &Metrics, group: GroupId, write: Option<WriteId>, began: Instant, steps: &WriteSteps) {
+fn record_steps(metrics: &Metrics, group: GroupId, write: Option<WriteId>, started: Instant, steps: &WriteSteps) {
     metrics.record_steps(steps);
     let ended = Instant::now();
-    let took = ended.saturating_duration_since(began);
-    metrics.slow.led(ended.into_std(), took, || Part {
+    let elapsed = ended.saturating_duration_since(started);
+    metrics.slow.record_forwarded(ended.into_std(), elapsed, || Part {
         write,
         group: Some(group),
-        steps: leader_steps(steps, Duration::ZERO, took),
+        steps: leader_steps(steps, Duration::ZERO, elapsed),
         ..Part::default()
     });
 }
@@ -366,16 +366,16 @@ fn check(router: &Router, group: GroupId, command: &Bytes) -> Result<Option<Writ
         Ok(Command::Seal) if !router.has_chain(group) => Err(ConsensusError::NotReady),
         Ok(Command::Seal) => Ok(None),
         _ if group.is_meta() => {
-            let why = "only the meta group's leader may write to it";
-            Err(ConsensusError::Refused(why.into()))
+            let reason = "only the meta group's leader may write to it";
+            Err(ConsensusError::Rejected(reason.into()))
         }
         // Every replica applies the log, so admit only commands that decode and that gateways are meant to send.
         Ok(Command::Write { origin, .. } | Command::WriteBy { origin, .. } | Command::WriteAfter { origin, .. }) => {
             Ok(Some(origin.into()))
         }
         Ok(Command::OpenSession { .. } | Command::Advance { .. }) => Ok(None),
-        Ok(_) => Err(ConsensusError::Refused("gateways may not send this command".into())),
-        Err(error) => Err(ConsensusError::Refused(error.to_string())),
+        Ok(_) => Err(ConsensusError::Rejected("gateways may not send this command".into())),
+        Err(error) => Err(ConsensusError::Rejected(error.to_string())),
     }
 }
 
@@ -384,7 +384,7 @@ mod tests {
     use super::*;
     use crate::daemons::tests::later;
     use crate::router::tests::TestNode;
-    use crate::service::tamperlock::tests::sound;
+    use crate::service::tamperlock::tests::healthy_chain;
     use futures::poll;
     use mareedb_config::Config;
     use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
@@ -413,34 +413,34 @@ mod tests {
         })))
     }
 
-    fn refused() -> Reply {
+    fn overloaded() -> Reply {
         Reply::Read(Err(ConsensusError::Overloaded))
     }
 
     /// Fills the backlog with pages, and returns them.
     fn fill(backlog: &ReplyBacklog) -> Vec<Frame> {
-        let mut kept = Vec::new();
+        let mut queued = Vec::new();
         loop {
             let frame = backlog.add(7, page());
-            if frame == Frame::Reply(7, Box::new(refused())) {
+            if frame == Frame::Reply(7, Box::new(overloaded())) {
                 backlog.remove(&frame);
-                return kept;
+                return queued;
             }
-            kept.push(frame);
-            assert!(kept.len() < 1_000, "the backlog is unbounded");
+            queued.push(frame);
+            assert!(queued.len() < 1_000, "the backlog is unbounded");
         }
     }
 
     #[test]
-    fn the_replies_that_wait_for_a_stream_are_limited_by_refusing_reads() {
+    fn reply_backlog_is_bounded_by_rejecting_reads() {
         let backlog = ReplyBacklog::default();
-        let mut kept = fill(&backlog);
-        assert!(kept.len() > 16);
+        let mut queued = fill(&backlog);
+        assert!(queued.len() > 16);
         let outcome = Reply::Proposed(Ok(Bytes::from(vec![0; 1 << 20])));
         let written = backlog.add(7, outcome.clone());
         assert_eq!(written, Frame::Reply(7, Box::new(outcome)));
-        kept.push(written);
-        for frame in &kept {
+        queued.push(written);
+        for frame in &queued {
             backlog.remove(frame);
         }
         assert_eq!(backlog.0.load(Ordering::Relaxed), 0);
@@ -461,17 +461,17 @@ mod tests {
     }
 
     #[test]
-    fn a_seal_of_another_node_is_taken_only_where_there_is_a_chain() {
+    fn forwarded_seal_is_accepted_only_for_a_group_with_a_chain() {
         let mut node = TestNode::new(Config::default());
-        node.consensus_sends(&FromConsensus::Chains(vec![sound(META_GROUP)]));
-        let taken = |group, command| check(&node.router, group, &encode_command(&command)).is_ok();
-        assert!(taken(META_GROUP, Command::Seal));
-        assert!(!taken(FIRST_DATA_GROUP, Command::Seal));
-        assert!(!taken(META_GROUP, Command::Tick));
+        node.consensus_sends(&FromConsensus::Chains(vec![healthy_chain(META_GROUP)]));
+        let is_accepted = |group, command| check(&node.router, group, &encode_command(&command)).is_ok();
+        assert!(is_accepted(META_GROUP, Command::Seal));
+        assert!(!is_accepted(FIRST_DATA_GROUP, Command::Seal));
+        assert!(!is_accepted(META_GROUP, Command::Tick));
     }
 
     #[tokio::test]
-    async fn no_read_is_carried_out_while_the_backlog_is_full() {
+    async fn no_read_is_executed_while_the_backlog_is_full() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let router = node.router.clone();
@@ -480,10 +480,10 @@ mod tests {
         let (full, free) = (ReplyBacklog::default(), ReplyBacklog::default());
         fill(&full);
         let served = poll!(pin!(serve_call(&router, &full, read(), later())));
-        assert_eq!(served, Poll::Ready(refused()));
+        assert_eq!(served, Poll::Ready(overloaded()));
         assert!(node.has_no_call());
         let mut served = pin!(serve_call(&router, &free, read(), later()));
-        let asked = node.next_call(served.as_mut()).await;
-        assert!(matches!(asked, ToConsensus::ReadIndex { .. }), "{asked:?}");
+        let request = node.next_call(served.as_mut()).await;
+        assert!(matches!(request, ToConsensus::ReadIndex { .. }), "{request:?}");
     }
 }

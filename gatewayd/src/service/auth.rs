@@ -3,11 +3,11 @@
 use crate::auth::caller::{TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
 use crate::auth::policy::{is_used, mode_of};
-use crate::auth::{Fresh, Need, Policy, Secrets, Transport, Who, apply};
+use crate::auth::{ReadConsistency, Requirement, Policy, Secrets, Transport, Caller, apply};
 use crate::router::Router;
 use crate::service::cluster::{ClusterAdmin, precondition};
-use crate::service::kv::left_ms;
-use crate::service::stats_client::ask_others;
+use crate::service::kv::remaining_ms;
+use crate::service::stats_client::query_other_members;
 use crate::text::hex;
 use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
@@ -15,7 +15,7 @@ use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::TlsMode;
 use mareedb_ipc::wire::decode_first;
 use mareedb_ipc::wire::lasting::forwarded::Query;
-use mareedb_ipc::wire::lasting::members::{ACT_ROWS, Act, MembersAction};
+use mareedb_ipc::wire::lasting::members::{AUDIT_RECORD_PREFIX, AuditRecord, MembersAction};
 use mareedb_ipc::world::wall_ms;
 use mareedb_trust::hash::sha256;
 use prost::Message;
@@ -24,7 +24,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout_at};
 
 /// The timeout and the polling interval for a policy change to reach the online members.
-const SPREAD: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(30));
+const PROPAGATION: (Duration, Duration) = (Duration::from_secs(2), Duration::from_millis(30));
 /// The placeholder for a redacted hash.
 const HIDDEN: &str = "hidden";
 
@@ -48,12 +48,12 @@ impl AuthService {
         let mut all = vec![(
             me.clone(),
             Some(crate::service::security::status(&self.router)),
-            self.router.access.anonymous.lately(&me),
+            self.router.access.anonymous.recent(&me),
         )];
         let request = v1::VitalsRequest { slow_since_unix_ms: u64::MAX, anonymous, ..v1::VitalsRequest::default() };
-        all.extend(ask_others(&self.router, request).await.into_iter().map(|(name, told)| {
-            let told = told.unwrap_or_default();
-            (name, told.status.and_then(|status| status.security), told.anonymous)
+        all.extend(query_other_members(&self.router, request).await.into_iter().map(|(name, report)| {
+            let report = report.unwrap_or_default();
+            (name, report.status.and_then(|status| status.security), report.anonymous)
         }));
         all.sort_by(|one, other| one.0.cmp(&other.0));
         all
@@ -73,13 +73,13 @@ impl AuthService {
         if is_alone || members.is_empty() {
             return Ok(());
         }
-        let says = |(name, security, _): &Member| match security {
+        let describe = |(name, security, _): &Member| match security {
             Some(security) => format!("{name} has {}", security.tls_mode),
             None => format!("{name} did not report its mode"),
         };
-        let which = members.iter().map(says).collect::<Vec<_>>().join(", ");
+        let details = members.iter().map(describe).collect::<Vec<_>>().join(", ");
         Err(precondition(
-            format!("authentication needs tls.mode = \"required\" on all members: {which}"),
+            format!("authentication needs tls.mode = \"required\" on all members: {details}"),
             "Nothing was changed. Follow docs/tls.md to require TLS.",
         ))
     }
@@ -109,10 +109,10 @@ impl AuthService {
     }
 
     /// Rejects a policy that would cut off a member by denying its current certificate.
-    async fn check_refusals(&self, next: &v1::Policy) -> Result<(), ApiError> {
+    async fn check_denied_certificates(&self, next: &v1::Policy) -> Result<(), ApiError> {
         let members = self.members_security(false).await;
-        let is_refused = |security: &v1::Security| next.refused_certificates.contains(&security.certificate);
-        match members.iter().find(|(_, security, _)| security.as_ref().is_some_and(is_refused)) {
+        let is_denied = |security: &v1::Security| next.refused_certificates.contains(&security.certificate);
+        match members.iter().find(|(_, security, _)| security.as_ref().is_some_and(is_denied)) {
             Some((name, ..)) => Err(precondition(
                 format!("the certificate is in use by member {name}"),
                 "Install a new certificate on that node first (maree-db-cli cert renew), or remove the node.",
@@ -124,7 +124,7 @@ impl AuthService {
     /// Commits a policy change and returns the resulting policy number.
     async fn write_policy(
         &self,
-        who: &Who,
+        caller: &Caller,
         change: &v1::AuthChange,
         secrets: &Secrets,
         deadline: Instant,
@@ -135,16 +135,16 @@ impl AuthService {
         }
         loop {
             let before = Policy::decode(self.router.newest_policy(deadline).await?);
-            if !matches!(who.client.transport, Transport::Socket | Transport::Itself) {
+            if !matches!(caller.client.transport, Transport::Socket | Transport::Internal) {
                 // SEC-10: the caller must be an admin under the exact policy that the change replaces.
                 self.router.require(
-                    who,
+                    caller,
                     "admin",
-                    Need::Power(Power::Admin),
-                    self.router.grant_of(who, &before, true).await,
+                    Requirement::Privilege(Power::Admin),
+                    self.router.grant_of(caller, &before, true).await,
                 )?;
             }
-            let (mut next, what) = apply(&before.document, change, secrets)?;
+            let (mut next, description) = apply(&before.document, change, secrets)?;
             if next == before.document {
                 return Ok(next.number);
             }
@@ -152,16 +152,16 @@ impl AuthService {
                 self.require_tls().await?;
             }
             if next.refused_certificates != before.document.refused_certificates && !self.router.is_bft() {
-                self.check_refusals(&next).await?;
+                self.check_denied_certificates(&next).await?;
             }
             next.number += 1;
             let policy = next.encode_to_vec();
             let action =
-                MembersAction::SetPolicy { replaces: sha256(&[&before.encoded]), policy: policy.clone(), what };
-            match self.cluster.change_members(who, action, deadline).await {
+                MembersAction::SetPolicy { replaces: sha256(&[&before.encoded]), policy: policy.clone(), description };
+            match self.cluster.change_members(caller, action, deadline).await {
                 // A concurrent change was committed first, so retry on top of it.
-                Err(error) if error.code == ErrorCode::PreconditionFailed && Instant::now() + SPREAD.1 < deadline => {
-                    sleep(SPREAD.1).await
+                Err(error) if error.code == ErrorCode::PreconditionFailed && Instant::now() + PROPAGATION.1 < deadline => {
+                    sleep(PROPAGATION.1).await
                 }
                 Err(error) if error.code == ErrorCode::OutcomeUnknown => {
                     return Err(error.with_remedy("To check whether the change was applied, run: maree-db-cli auth log"));
@@ -178,7 +178,7 @@ impl AuthService {
     /// Waits until the online members have the policy with this number. Returns the names of all members that do not
     /// have it.
     async fn await_members(&self, number: u64, deadline: Instant) -> Vec<String> {
-        let until = deadline.min(Instant::now() + SPREAD.0);
+        let until = deadline.min(Instant::now() + PROPAGATION.0);
         loop {
             let mut members = self.members_security(false).await;
             members.retain(|(_, security, _)| security.as_ref().is_none_or(|it| it.auth_number < number));
@@ -188,28 +188,28 @@ impl AuthService {
             if Instant::now() >= until || !members.iter().any(|(name, ..)| is_online(name)) {
                 return members.into_iter().map(|(name, ..)| name).collect();
             }
-            sleep(SPREAD.1).await;
+            sleep(PROPAGATION.1).await;
         }
     }
 
     /// Applies one change to users or permissions.
     pub(crate) async fn change_policy(
         &self,
-        who: &Who,
+        caller: &Caller,
         mut change: v1::AuthChange,
     ) -> Result<v1::AuthChanged, ApiError> {
         let deadline = self.router.deadline(change.timeout_ms)?;
-        let late =
+        let timed_out =
             |_| ApiError::new(ErrorCode::Overloaded, "too many passwords are waiting to be hashed; nothing was changed");
-        let (secrets, token) = timeout_at(deadline, self.secrets(&mut change)).await.map_err(late)??;
-        let number = self.write_policy(who, &change, &secrets, deadline).await?;
+        let (secrets, token) = timeout_at(deadline, self.secrets(&mut change)).await.map_err(timed_out)??;
+        let number = self.write_policy(caller, &change, &secrets, deadline).await?;
         let behind = if self.router.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
         Ok(v1::AuthChanged { number, token, behind, is_local: self.router.is_bft() })
     }
 
     /// Returns the policy and each member's enforcement status.
-    pub(crate) async fn auth_status(&self, who: &Who, request: v1::GetAuthRequest) -> Result<v1::AuthStatus, ApiError> {
-        who.does(if request.secrets { "export the users" } else { "list the users" });
+    pub(crate) async fn auth_status(&self, caller: &Caller, request: v1::GetAuthRequest) -> Result<v1::AuthStatus, ApiError> {
+        caller.record_action(if request.secrets { "export the users" } else { "list the users" });
         let mut policy =
             Policy::decode(self.router.newest_policy(self.router.deadline(request.timeout_ms)?).await?).document;
         for user in policy.users.iter_mut().filter(|_| !request.secrets) {
@@ -226,19 +226,19 @@ impl AuthService {
     }
 
     /// Returns the authenticated identity and the permissions of the caller.
-    pub(crate) async fn who_am_i(&self, who: &Who) -> Result<v1::Caller, ApiError> {
-        let grant = self.router.allow(who, "whoami", Need::Nothing, Fresh::Local, self.router.deadline(0)?).await?;
-        let mode = self.router.access.policy(Fresh::Local).map(|policy| policy.mode.into());
+    pub(crate) async fn who_am_i(&self, caller: &Caller) -> Result<v1::Caller, ApiError> {
+        let grant = self.router.allow(caller, "whoami", Requirement::Nothing, ReadConsistency::Local, self.router.deadline(0)?).await?;
+        let mode = self.router.access.policy(ReadConsistency::Local).map(|policy| policy.mode.into());
         Ok(v1::Caller {
             user: grant.user.clone(),
-            by: who.by(),
-            rights: Some(grant.rights()),
+            by: caller.describe_credentials(),
+            rights: Some(grant.permissions()),
             mode: mode.unwrap_or_default(),
         })
     }
 
     /// Returns the most recent audit events from this node's metadata records.
-    pub(crate) async fn acts(&self, request: v1::ActsRequest) -> Result<v1::Acts, ApiError> {
+    pub(crate) async fn audit_events(&self, request: v1::ActsRequest) -> Result<v1::Acts, ApiError> {
         if self.router.is_bft() {
             return Err(ApiError::new(
                 ErrorCode::Unsupported,
@@ -247,45 +247,45 @@ impl AuthService {
             .with_remedy("Read the audit log on each node. See docs/audit.md."));
         }
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let (mut start, mut acts) = (Bytes::from(ACT_ROWS), Vec::new());
+        let (mut start, mut events) = (Bytes::from(AUDIT_RECORD_PREFIX), Vec::new());
         loop {
-            let end = mareedb_api::keys::after_prefix(ACT_ROWS.as_bytes());
+            let end = mareedb_api::keys::after_prefix(AUDIT_RECORD_PREFIX.as_bytes());
             let query =
                 Query::Range { start, end, limit: u32::MAX, max_bytes: 256 << 10, revision: None, keys_only: false };
-            let page = self.router.read_rows(query, deadline).await?;
+            let page = self.router.read_metadata(query, deadline).await?;
             for item in &page.items {
-                let act = decode_first::<(u8, Act)>(&item.value).ok();
-                acts.extend(act.map(|((_, act), _)| (item.mod_revision, act)));
+                let event = decode_first::<(u8, AuditRecord)>(&item.value).ok();
+                events.extend(event.map(|((_, event), _)| (item.mod_revision, event)));
             }
             match page.items.last().filter(|_| page.more) {
                 Some(last) => start = mareedb_api::keys::next_key(&last.key),
                 None => break,
             }
         }
-        acts.sort_by_key(|(revision, _)| std::cmp::Reverse(*revision));
+        events.sort_by_key(|(revision, _)| std::cmp::Reverse(*revision));
         let limit = usize::try_from(request.limit).map_or(usize::MAX, |limit| if limit == 0 { 100 } else { limit });
-        let acts = acts.into_iter().take(limit).map(|(revision, Act { by, what })| v1::Act {
+        let events = events.into_iter().take(limit).map(|(revision, AuditRecord { by, description })| v1::Act {
             at_unix_ms: revision.unix_ms(),
             by,
-            what,
+            what: description,
         });
-        Ok(v1::Acts { acts: acts.collect() })
+        Ok(v1::Acts { acts: events.collect() })
     }
 
     /// Returns the policy to include in a backup. Anonymous callers of an open cluster get no password hashes, because
     /// those could be cracked offline.
-    pub(crate) async fn policy_to_back_up(&self, who: &Who, deadline: Instant) -> Result<Bytes, ApiError> {
-        let policy = self.router.policy_for(Need::AnyKey, Fresh::Linearizable, deadline).await?;
+    pub(crate) async fn policy_to_back_up(&self, caller: &Caller, deadline: Instant) -> Result<Bytes, ApiError> {
+        let policy = self.router.policy_for(Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
         if !policy.is_used() {
             return Ok(Bytes::new());
         }
         let mut document = policy.document.clone();
         let is_user = self
             .router
-            .grant_of(who, &policy, true)
+            .grant_of(caller, &policy, true)
             .await
-            .is_ok_and(|grant| grant.lacks(Need::Power(Power::Backup)).is_none() && !grant.user.is_empty());
-        if !is_user && who.client.transport != Transport::Socket && policy.mode != AuthMode::Closed {
+            .is_ok_and(|grant| grant.missing_permission(Requirement::Privilege(Power::Backup)).is_none() && !grant.user.is_empty());
+        if !is_user && caller.client.transport != Transport::Socket && policy.mode != AuthMode::Closed {
             document.users.iter_mut().for_each(|user| user.password_hash.clear());
         }
         Ok(document.encode_to_vec().into())
@@ -293,56 +293,56 @@ impl AuthService {
 
     /// Whether a backup's users, roles or auth mode differ from this cluster's. A resumed restore has already imported
     /// them.
-    pub(crate) async fn lacks_users_of(&self, theirs: Bytes, deadline: Instant) -> Result<bool, ApiError> {
-        let (theirs, own) = (Policy::decode(theirs), Policy::decode(self.router.newest_policy(deadline).await?));
+    pub(crate) async fn backup_users_differ(&self, backup_policy: Bytes, deadline: Instant) -> Result<bool, ApiError> {
+        let (backup_policy, current) = (Policy::decode(backup_policy), Policy::decode(self.router.newest_policy(deadline).await?));
         let users = |policy: &Policy| -> Vec<_> {
             policy.document.users.iter().map(|user| (user.name.clone(), user.rights.clone())).collect()
         };
-        Ok(theirs.is_used()
-            && (theirs.mode != own.mode
-                || theirs.document.roles != own.document.roles
-                || users(&theirs) != users(&own)))
+        Ok(backup_policy.is_used()
+            && (backup_policy.mode != current.mode
+                || backup_policy.document.roles != current.document.roles
+                || users(&backup_policy) != users(&current)))
     }
 
     /// Returns the policy change that must precede the restore of any key (ACCESS-4), or `None` if this cluster keeps
     /// its own policy.
     pub(crate) async fn policy_to_restore(
         &self,
-        who: &Who,
-        theirs: Bytes,
+        caller: &Caller,
+        backup_policy: Bytes,
         deadline: Instant,
     ) -> Result<Option<v1::AuthChange>, ApiError> {
-        let theirs = v1::Policy::decode(theirs)
+        let backup_policy = v1::Policy::decode(backup_policy)
             .map_err(|error| ApiError::bad_request(format!("cannot decode the users in the backup: {error}")))?;
-        if !is_used(&theirs) {
+        if !is_used(&backup_policy) {
             return Ok(None);
         }
-        if self.router.is_bft() && mode_of(&theirs) == AuthMode::Closed {
+        if self.router.is_bft() && mode_of(&backup_policy) == AuthMode::Closed {
             let mut open = self.members_security(false).await;
             open.retain(|(_, security, _)| {
                 security.as_ref().is_none_or(|it| it.auth_mode != AuthMode::Closed.as_str())
             });
             if let Some((name, ..)) = open.first() {
-                let why = format!(
+                let reason = format!(
                     "the backup is from a cluster that requires authentication, but {name} is not known to require it; in BFT mode each node has its own users"
                 );
                 return Err(precondition(
-                    why,
+                    reason,
                     "On each node, run: maree-db-cli backup users FILE | maree-db-cli auth import -",
                 ));
             }
         }
-        let own = Policy::decode(self.router.newest_policy(deadline).await?);
-        if own.is_used() {
-            let would_open = mode_of(&theirs) == AuthMode::Closed && own.mode != AuthMode::Closed;
-            let why = "the backup is from a cluster that requires authentication, but this cluster has its own users and allows anonymous access";
+        let current = Policy::decode(self.router.newest_policy(deadline).await?);
+        if current.is_used() {
+            let would_open = mode_of(&backup_policy) == AuthMode::Closed && current.mode != AuthMode::Closed;
+            let reason = "the backup is from a cluster that requires authentication, but this cluster has its own users and allows anonymous access";
             return if would_open {
-                Err(precondition(why, "Require authentication first (maree-db-cli auth close), or restore with --without-users."))
+                Err(precondition(reason, "Require authentication first (maree-db-cli auth close), or restore with --without-users."))
             } else {
                 Ok(None)
             };
         }
-        let allowed = self.router.allow(who, "restore", Need::Power(Power::Admin), Fresh::Linearizable, deadline).await;
+        let allowed = self.router.allow(caller, "restore", Requirement::Privilege(Power::Admin), ReadConsistency::Linearizable, deadline).await;
         allowed.map_err(|error| {
             ApiError::new(error.code, "the backup contains users, and restoring them requires the admin privilege")
                 .with_remedy("Run the restore as root on a node's machine, without --endpoint. Alternatively, use --without-users, which leaves the restored keys open to all clients.")
@@ -350,6 +350,6 @@ impl AuthService {
         self.require_tls().await.map_err(|error| {
             error.with_remedy("Follow docs/tls.md to require TLS. Alternatively, use --without-users, which leaves the restored keys open to all clients.")
         })?;
-        Ok(Some(v1::AuthChange { import: Some(theirs), timeout_ms: left_ms(deadline), ..v1::AuthChange::default() }))
+        Ok(Some(v1::AuthChange { import: Some(backup_policy), timeout_ms: remaining_ms(deadline), ..v1::AuthChange::default() }))
     }
 }

@@ -1,6 +1,6 @@
 //! The client API of BFT mode (docs/bft.md), shared by REST and gRPC: status, guards and attested reads.
 
-use crate::auth::{Fresh, Who};
+use crate::auth::{ReadConsistency, Caller};
 use crate::diagnostics;
 use crate::router::{ReadKey, Router};
 use crate::service::cluster::ClusterAdmin;
@@ -53,7 +53,7 @@ pub(crate) fn document(view: &ClusterView, chains: &[v1::Chain]) -> v1::BftStatu
         keys: keys.iter().map(|key| Bytes::copy_from_slice(key)).collect(),
     });
     let pending = bft.pending.iter().map(|change| v1::PendingChange {
-        text: crate::text::bounded(&change.text),
+        text: crate::text::sanitize(&change.text),
         approved_by: change.approved_by.iter().map(|node| node_name(view, *node)).collect(),
     });
     let votes = &bft.votes;
@@ -92,7 +92,7 @@ fn validator(view: &ClusterView, validator: &ValidatorView) -> v1::Validator {
         last_heights: votes.last_heights.clone(),
         votes_missed: votes.missed,
         faults: votes.faults,
-        is_passed_over: votes.is_passed_over,
+        is_passed_over: votes.is_skipped_as_proposer,
         evidence: votes.evidence.as_ref().map(|evidence| v1::Evidence {
             height: evidence.height,
             round: evidence.round,
@@ -106,7 +106,7 @@ fn validator(view: &ClusterView, validator: &ValidatorView) -> v1::Validator {
 /// Approves a guard on behalf of this node. Returns the status, which shows either the guard or its approvals so far.
 pub(crate) async fn set_guard(
     cluster: &ClusterAdmin,
-    who: &Who,
+    caller: &Caller,
     request: v1::GuardRequest,
 ) -> Result<v1::BftStatus, ApiError> {
     cluster.router.require_bft("guards")?;
@@ -116,7 +116,7 @@ pub(crate) async fn set_guard(
         keys.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("an Ed25519 public key must be 32 bytes long"))?;
     let guards = |view: &Option<Arc<ClusterView>>| Some(view.as_ref()?.bft.as_ref()?.guards.clone());
     let before = guards(&cluster.router.view());
-    cluster.change_members(who, MembersAction::Guard { prefix: request.prefix.into(), keys }, deadline).await?;
+    cluster.change_members(caller, MembersAction::Guard { prefix: request.prefix.into(), keys }, deadline).await?;
     let mut views = cluster.router.calls().watch_view();
     let _ = timeout_at(deadline.min(Instant::now() + BLOCK_WAIT), views.wait_for(|view| guards(view) != before)).await;
     status(&cluster.router)
@@ -125,7 +125,7 @@ pub(crate) async fn set_guard(
 /// Reads a key and returns it with the signatures of more validators than can be Byzantine.
 pub(crate) async fn attest(
     router: &Router,
-    who: &Who,
+    caller: &Caller,
     request: v1::AttestRequest,
 ) -> Result<v1::Attestation, ApiError> {
     router.require_bft("attested reads")?;
@@ -137,10 +137,10 @@ pub(crate) async fn attest(
         )));
     }
     let deadline = router.deadline(request.timeout_ms)?;
-    let (read, permit) = router.authorize(who, "get", ReadKey(request.key), Fresh::Linearizable, deadline).await?;
+    let (read, permit) = router.authorize(caller, "get", ReadKey(request.key), ReadConsistency::Linearizable, deadline).await?;
     let ReadKey(key) = &*read;
-    let attested = router.ask_attestation(key, &request.nonce, deadline).await;
-    let attested = permit.end_read(&read, attested, |_| 0, deadline).await?;
+    let attested = router.request_attestation(key, &request.nonce, deadline).await;
+    let attested = permit.finish_read(&read, attested, |_| 0, deadline).await?;
     let view = router.view().ok_or_else(|| router.not_ready())?;
     let validators = attested.signers.into_iter().map(|signer| v1::Attestor {
         key: key_text(&view, signer.node, &signer.public_key),

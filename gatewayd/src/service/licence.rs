@@ -3,38 +3,38 @@
 //! SEC-16: a node reads the licence only here, and nothing else depends on it. tests/system/repo/structure.rs enforces
 //! this.
 
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::service::cluster::ClusterAdmin;
 use mareedb_api::values::LicenceState;
 use mareedb_api::{ApiError, v1};
 use mareedb_ipc::wire::lasting::members::MembersAction;
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_licence::{Licence, Problem, as_text};
+use mareedb_licence::{Licence, LicenceError, as_text};
 use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::time::{Instant, timeout_at};
 
 /// Returns the licence status, or `None` if the node is standalone or still waiting for other members.
-pub fn shown(view: &ClusterView) -> Option<v1::Licence> {
+pub fn status(view: &ClusterView) -> Option<v1::Licence> {
     let nodes = view.members.len();
     (nodes > 1).then(|| describe(&view.licence, nodes, SystemTime::now()))
 }
 
-fn describe(text: &str, there: usize, now: SystemTime) -> v1::Licence {
-    let says =
+fn describe(text: &str, member_count: usize, now: SystemTime) -> v1::Licence {
+    let with_summary =
         |state: LicenceState, summary: String| v1::Licence { state: state.into(), summary, ..v1::Licence::default() };
     if text.is_empty() {
-        return says(LicenceState::Evaluation, "evaluation".into());
+        return with_summary(LicenceState::Evaluation, "evaluation".into());
     }
     let licence = match Licence::read(text.as_bytes()) {
         Ok(licence) => licence,
-        Err(problem) => return says(LicenceState::Unknown, problem.to_string()),
+        Err(problem) => return with_summary(LicenceState::Unknown, problem.to_string()),
     };
     let allowed = licence.nodes.and_then(|nodes| usize::try_from(nodes).ok());
     let (state, summary) = match (&licence.expires, allowed) {
         (Some(day), _) if licence.has_expired(now) => (LicenceState::Expired, format!("expired on {day}")),
-        (_, Some(allowed)) if there > allowed => {
-            let summary = format!("for {allowed} nodes, but the cluster has {there}");
+        (_, Some(allowed)) if member_count > allowed => {
+            let summary = format!("for {allowed} nodes, but the cluster has {member_count}");
             (LicenceState::Exceeded, summary)
         }
         (Some(day), _) => (LicenceState::Valid, format!("valid until {day}")),
@@ -58,19 +58,19 @@ fn describe(text: &str, there: usize, now: SystemTime) -> v1::Licence {
 /// Returns an error if the file is not a valid licence or the cluster cannot currently accept writes.
 pub(crate) async fn install(
     cluster: &ClusterAdmin,
-    who: &Who,
+    caller: &Caller,
     file: &[u8],
     deadline: Instant,
 ) -> Result<v1::Licence, ApiError> {
-    let refused = |problem: Problem| ApiError::bad_request(problem.to_string()).with_remedy("Nothing was changed.");
-    Licence::read(file).map_err(refused)?;
-    let text = as_text(file).map_err(refused)?;
+    let reject = |problem: LicenceError| ApiError::bad_request(problem.to_string()).with_remedy("Nothing was changed.");
+    Licence::read(file).map_err(reject)?;
+    let text = as_text(file).map_err(reject)?;
     let action = MembersAction::InstallLicence { text: text.clone() };
-    cluster.change_members(who, action, deadline).await?;
+    cluster.change_members(caller, action, deadline).await?;
     // Wait for the view, so that the next request to this node sees the new licence.
     let mut views = cluster.router.calls().watch_view();
-    let shows = |view: &Option<Arc<ClusterView>>| view.as_ref().is_some_and(|view| view.licence == text);
-    let _ = timeout_at(deadline, views.wait_for(shows)).await;
-    let there = cluster.router.view().map_or(0, |view| view.members.len());
-    Ok(describe(&text, there, SystemTime::now()))
+    let is_installed = |view: &Option<Arc<ClusterView>>| view.as_ref().is_some_and(|view| view.licence == text);
+    let _ = timeout_at(deadline, views.wait_for(is_installed)).await;
+    let member_count = cluster.router.view().map_or(0, |view| view.members.len());
+    Ok(describe(&text, member_count, SystemTime::now()))
 }

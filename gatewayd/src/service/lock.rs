@@ -4,10 +4,10 @@
 //! Nodes keep no lock state in memory. A client can resume waiting on another node, and could implement the whole
 //! protocol itself.
 
-use crate::auth::{Fresh, Keys, Need, Who};
+use crate::auth::{ReadConsistency, Keys, Requirement, Caller};
 use crate::limits::pauses;
-use crate::router::{Router, about_to_stop, unexpected_answer};
-use crate::service::kv::{KvService, continue_at, left_ms};
+use crate::router::{Router, about_to_stop, unexpected_response};
+use crate::service::kv::{KvService, continue_at, remaining_ms};
 use crate::service::lease::LeaseService;
 use crate::service::watch::{Watch, WatchService};
 use crate::text::display_key;
@@ -17,7 +17,7 @@ use mareedb_api::v1::compare::Target;
 use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX, v1};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
-use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQueryKind};
 use mareedb_trust::hash::sha256;
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +52,7 @@ fn is_detached(name: &[u8], item: &v1::Item) -> bool {
 ///
 /// LEASE-7: from level 4 on, a detached key gets a new fencing token. A key that predates that level may still have a
 /// holder's token, so it keeps its position until it is deleted.
-fn keeps_place(item: &v1::Item, level_since: Option<Revision>) -> bool {
+fn keeps_position(item: &v1::Item, level_since: Option<Revision>) -> bool {
     level_since.is_none_or(|since| item.create_revision < since.0)
 }
 
@@ -90,27 +90,27 @@ impl LockService {
     /// within one partition (LEASE-5).
     fn check_queue_in_one_partition(&self, name: &[u8]) -> Result<(), ApiError> {
         let [start, end] = queue_range(name);
-        if self.router.parts(&start, &end).len() == 1 {
+        if self.router.partitions(&start, &end).len() == 1 {
             return Ok(());
         }
-        let why = format!("{} cannot be used as a lock name: its queue would span a partition boundary", display_key(name));
-        Err(ApiError::new(ErrorCode::TxnSpansPartitions, why)
+        let reason = format!("{} cannot be used as a lock name: its queue would span a partition boundary", display_key(name));
+        Err(ApiError::new(ErrorCode::TxnSpansPartitions, reason)
             .with_remedy("Use another name for the lock. To see the boundaries, run: maree-db-cli partition list"))
     }
 
     /// Returns the holder of a lock, followed by its waiters.
     pub(crate) async fn holders(
         &self,
-        who: &Who,
+        caller: &Caller,
         request: v1::HoldersRequest,
     ) -> Result<v1::HoldersResponse, ApiError> {
         self.router.check_key(format_args!("the lock name"), &request.name)?;
-        self.queue_of(who, &request.name, false, self.router.deadline(request.timeout_ms)?).await
+        self.queue_of(caller, &request.name, false, self.router.deadline(request.timeout_ms)?).await
     }
 
     async fn queue_of(
         &self,
-        who: &Who,
+        caller: &Caller,
         name: &[u8],
         keys_only: bool,
         deadline: Instant,
@@ -119,15 +119,15 @@ impl LockService {
         let mut request = v1::RangeRequest { start, end, keys_only, ..v1::RangeRequest::default() };
         let mut items = Vec::new();
         loop {
-            let page = self.kv.page_by(who, &request, self.router.page_items(0), deadline).await?;
+            let page = self.kv.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await?;
             items.extend(page.items.into_iter().filter(|item| is_in_queue(name, item) || is_detached(name, item)));
             let Some(next) = page.next else {
                 let may_have_level = self.router.view().is_some_and(|view| view.level >= PARTITION_LEVEL);
                 if may_have_level && items.iter().any(|item| is_detached(name, item)) {
-                    let answer =
-                        self.router.inquire(Question::PartitionLevelSince, Fresh::Linearizable, deadline).await?;
-                    let Answer::PartitionLevelSince(since) = answer else { return Err(unexpected_answer()) };
-                    items.retain(|item| is_in_queue(name, item) || keeps_place(item, since));
+                    let response =
+                        self.router.query_first_partition(LocalQueryKind::PartitionLevelSince, ReadConsistency::Linearizable, deadline).await?;
+                    let LocalQueryResponse::PartitionLevelSince(since) = response else { return Err(unexpected_response()) };
+                    items.retain(|item| is_in_queue(name, item) || keeps_position(item, since));
                 }
                 items.sort_by_key(|item| item.create_revision);
                 return Ok(v1::HoldersResponse { items, revision: page.revision });
@@ -139,14 +139,14 @@ impl LockService {
     /// Acquires a lock, waiting for up to `wait_ms`.
     pub(crate) async fn lock(
         self: &Arc<Self>,
-        who: &Who,
+        caller: &Caller,
         request: v1::LockRequest,
     ) -> Result<v1::LockResponse, ApiError> {
         self.router.check_key(format_args!("the lock name"), &request.name)?;
         // Each step is also authorized. This early check names the missing permission and runs before a lease is
         // granted.
         let (queue, deadline) = ([&request.name[..], b"/"].concat(), self.router.deadline(request.timeout_ms)?);
-        self.router.allow(who, "lock", Need::Write(Keys::Prefix(&queue)), Fresh::Linearizable, deadline).await?;
+        self.router.allow(caller, "lock", Requirement::Write(Keys::Prefix(&queue)), ReadConsistency::Linearizable, deadline).await?;
         self.check_queue_in_one_partition(&request.name)?;
         let max = self.router.config.limits.timeout_ms_max;
         if request.wait_ms > max {
@@ -154,72 +154,72 @@ impl LockService {
                 .with_remedy("To wait longer, repeat the request with a lease and keep_place."));
         }
         match (request.lease, request.ttl_ms, request.keep_place) {
-            (1.., 0, true) => return self.lock_with_lease(who, &request).await,
+            (1.., 0, true) => return self.lock_with_lease(caller, &request).await,
             (1.., 0, false) | (0, 1.., false) => {}
             _ => {
                 return Err(ApiError::bad_request("a lock requires exactly one of ttl_ms and lease, and keep_place requires a lease"));
             }
         }
         // Use a separate task, which removes the key from the queue even if the client disconnects.
-        let (service, who, (answer, answered)) = (self.clone(), who.clone(), oneshot::channel());
+        let (service, caller, (sender, receiver)) = (self.clone(), caller.clone(), oneshot::channel());
         tokio::spawn(pauses::serve(self.router.pauses.connection(), async move {
             match request.lease {
-                0 => service.lock_with_ttl(&who, request, answer).await,
-                _ => drop(answer.send(service.lock_with_lease(&who, &request).await)),
+                0 => service.lock_with_ttl(&caller, request, sender).await,
+                _ => drop(sender.send(service.lock_with_lease(&caller, &request).await)),
             }
         }));
-        answered.await.unwrap_or_else(|_| Err(about_to_stop()))
+        receiver.await.unwrap_or_else(|_| Err(about_to_stop()))
     }
 
     /// Grants a lease, and waits for the lock with it.
     async fn lock_with_ttl(
         self: &Arc<Self>,
-        who: &Who,
+        caller: &Caller,
         mut request: v1::LockRequest,
-        mut answer: oneshot::Sender<Result<v1::LockResponse, ApiError>>,
+        mut sender: oneshot::Sender<Result<v1::LockResponse, ApiError>>,
     ) {
         // A retry with the same idempotency key shares the lease and may hold the lock, so such a lease is left to
         // expire.
-        let is_repeatable = !request.idempotency_key.is_empty();
+        let is_idempotent = !request.idempotency_key.is_empty();
         let (ttl_ms, timeout_ms, idempotency_key) = (request.ttl_ms, request.timeout_ms, grant_key(&request));
-        request.lease = match self.leases.grant(who, v1::GrantRequest { ttl_ms, idempotency_key, timeout_ms }).await {
+        request.lease = match self.leases.grant(caller, v1::GrantRequest { ttl_ms, idempotency_key, timeout_ms }).await {
             Ok(granted) => granted.lease,
-            Err(error) => return drop(answer.send(Err(error))),
+            Err(error) => return drop(sender.send(Err(error))),
         };
-        let about = v1::LeaseRequest { lease: request.lease, timeout_ms, ..v1::LeaseRequest::default() };
+        let lease_request = v1::LeaseRequest { lease: request.lease, timeout_ms, ..v1::LeaseRequest::default() };
         let renew = async {
-            if is_repeatable {
+            if is_idempotent {
                 // An earlier attempt may have granted the lease, so renew it immediately.
-                let _ = self.leases.renew(who, about.clone()).await;
+                let _ = self.leases.renew(caller, lease_request.clone()).await;
             }
             loop {
                 sleep(Duration::from_millis(ttl_ms / 3)).await;
                 // Errors are ignored, because the wait fails if the lease expires.
-                let _ = self.leases.renew(who, about.clone()).await;
+                let _ = self.leases.renew(caller, lease_request.clone()).await;
             }
         };
         let wait = async {
-            let held = self.lock_with_lease(who, &request).await?;
+            let held = self.lock_with_lease(caller, &request).await?;
             // Renew so that the client gets the full TTL from the moment it acquires the lock.
-            self.leases.renew(who, about.clone()).await.map(|_| held)
+            self.leases.renew(caller, lease_request.clone()).await.map(|_| held)
         };
         let is_held = tokio::select! {
-            held = wait => held.is_ok() & answer.send(held).is_ok(),
-            () = answer.closed(), if !is_repeatable => false,
+            held = wait => held.is_ok() & sender.send(held).is_ok(),
+            () = sender.closed(), if !is_idempotent => false,
             never = renew => never,
         };
-        if !is_held && !is_repeatable {
+        if !is_held && !is_idempotent {
             // The caller may have lost its permission, and its key must not become the holder.
-            let _ = self.leases.revoke(Who::itself(), about).await;
+            let _ = self.leases.revoke(Caller::internal(), lease_request).await;
         }
     }
 
     /// A planted fault that tests must detect. While the file `lock-keys-adopted` exists in the data directory, a
     /// request treats the holder's key as its own if their values match.
     #[cfg(feature = "faults")]
-    async fn adopted(&self, who: &Who, request: &v1::LockRequest) -> Option<v1::LockResponse> {
+    async fn adopted(&self, caller: &Caller, request: &v1::LockRequest) -> Option<v1::LockResponse> {
         std::fs::metadata(format!("{}/lock-keys-adopted", self.router.config.server.data_dir)).ok()?;
-        let queue = self.queue_of(who, &request.name, false, self.router.deadline(0).ok()?);
+        let queue = self.queue_of(caller, &request.name, false, self.router.deadline(0).ok()?);
         let holder = queue.await.ok()?.items.into_iter().next()?;
         (holder.value == request.value).then_some(v1::LockResponse {
             key: holder.key,
@@ -235,7 +235,7 @@ impl LockService {
     /// lock.
     async fn leave_queue(
         &self,
-        who: &Who,
+        caller: &Caller,
         (key, put_at): (&Bytes, u64),
         before: &v1::Item,
         timeout_ms: u64,
@@ -252,16 +252,16 @@ impl LockService {
             timeout_ms,
             ..v1::TxnRequest::default()
         };
-        Ok(self.kv.txn(who, request).await?.succeeded)
+        Ok(self.kv.txn(caller, request).await?.succeeded)
     }
 
     async fn lock_with_lease(
         self: &Arc<Self>,
-        who: &Who,
+        caller: &Caller,
         request: &v1::LockRequest,
     ) -> Result<v1::LockResponse, ApiError> {
         #[cfg(feature = "faults")]
-        if let Some(held) = self.adopted(who, request).await {
+        if let Some(held) = self.adopted(caller, request).await {
             return Ok(held);
         }
         let until = Instant::now() + Duration::from_millis(request.wait_ms);
@@ -276,37 +276,37 @@ impl LockService {
             timeout_ms,
             ..v1::PutRequest::default()
         };
-        let put_at = self.kv.put(who, put).await?.revision;
+        let put_at = self.kv.put(caller, put).await?.revision;
         loop {
             let deadline = self.router.deadline(timeout_ms)?;
             // LEASE-5: a single read shows both that this request's key still exists and that no key is older.
-            let queue = self.queue_of(who, &request.name, true, deadline).await?;
+            let queue = self.queue_of(caller, &request.name, true, deadline).await?;
             // The partition may have been split during the wait.
             self.check_queue_in_one_partition(&request.name)?;
-            let Some(place) = queue.items.iter().position(|item| item.key == key) else {
-                let why = format!("{} was deleted, or its lease expired or was revoked, while the request was waiting for the lock", display_key(&key));
-                return Err(ApiError::new(ErrorCode::NotFound, why)
+            let Some(position) = queue.items.iter().position(|item| item.key == key) else {
+                let reason = format!("{} was deleted, or its lease expired or was revoked, while the request was waiting for the lock", display_key(&key));
+                return Err(ApiError::new(ErrorCode::NotFound, reason)
                     .with_remedy("Request the lock again. Use a new lease if the old one no longer exists."));
             };
-            if place == 0 {
-                if !self.router.part_of(&key).is_first() {
+            if position == 0 {
+                if !self.router.partition_of(&key).is_first() {
                     // LEASE-6: outside the first partition, a key briefly outlives its lease.
-                    self.leases.living_lease(lease, deadline).await?;
+                    self.leases.live_lease(lease, deadline).await?;
                 }
                 return Ok(v1::LockResponse { key, lease, token: queue.items[0].create_revision });
             }
             if Instant::now() >= until {
-                let before = &queue.items[place - 1];
-                let leaves = !request.keep_place && queue.items[place].mod_revision == put_at;
-                if leaves && !self.leave_queue(who, (&key, put_at), before, timeout_ms).await? {
+                let before = &queue.items[position - 1];
+                let leaves = !request.keep_place && queue.items[position].mod_revision == put_at;
+                if leaves && !self.leave_queue(caller, (&key, put_at), before, timeout_ms).await? {
                     continue;
                 }
-                let why = format!(
+                let reason = format!(
                     "{} holds the lock (waiters ahead of this request: {})",
                     display_key(&queue.items[0].key),
-                    place - 1
+                    position - 1
                 );
-                return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(
+                return Err(ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(
                     match queue.items[0].lease {
                         0 => "That key was overwritten without its lease. Delete it when its holder is done.",
                         _ => "Retry, or use a longer wait time.",
@@ -314,14 +314,14 @@ impl LockService {
                 ));
             }
             let watched = v1::WatchRequest {
-                ranges: [&queue.items[place - 1].key, &key].map(v1::KeyRange::of_key).into(),
+                ranges: [&queue.items[position - 1].key, &key].map(v1::KeyRange::of_key).into(),
                 from_revision: queue.revision,
                 keys_only: true,
-                timeout_ms: left_ms(deadline),
+                timeout_ms: remaining_ms(deadline),
                 ..v1::WatchRequest::default()
             };
             let changed = async {
-                let mut watch = Watch::open(&self.watches, who, watched).await?;
+                let mut watch = Watch::open(&self.watches, caller, watched).await?;
                 loop {
                     match watch.next().await? {
                         message if message.stale => return Err(self.router.not_ready()),
@@ -347,11 +347,11 @@ mod tests {
         let lease = 1_800_000_000_000 << 18;
         let held = v1::Item { key: key_of(b"job", lease), lease, create_revision: lease + 1, ..v1::Item::default() };
         let overwritten = v1::Item { lease: 0, ..held.clone() };
-        let of_program = v1::Item { key: "job/17".into(), ..overwritten.clone() };
-        let items = [&held, &overwritten, &of_program];
+        let application_key = v1::Item { key: "job/17".into(), ..overwritten.clone() };
+        let items = [&held, &overwritten, &application_key];
         assert_eq!(items.map(|item| is_in_queue(b"job", item)), [true, false, false]);
         assert_eq!(items.map(|item| is_detached(b"job", item)), [false, true, false]);
         let levels = [None, Some(Revision(lease + 2)), Some(Revision(lease))];
-        assert_eq!(levels.map(|since| keeps_place(&overwritten, since)), [true, true, false]);
+        assert_eq!(levels.map(|since| keeps_position(&overwritten, since)), [true, true, false]);
     }
 }

@@ -1,51 +1,51 @@
 //! Partition administration (docs/partitions.md), shared by REST and gRPC: listing, splitting and moving.
 
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::router::Router;
 use crate::service::cluster::ClusterAdmin;
-use crate::view::{able_voters, node_name};
+use crate::view::{count_voters, node_name};
 use mareedb_api::{ApiError, SCHEMA_VERSION, v1};
 use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::members::MembersAction;
-use mareedb_ipc::wire::lasting::partition::{BORDER_BYTES_MAX, PartitionAction};
+use mareedb_ipc::wire::lasting::partition::{BOUNDARY_BYTES_MAX, PartitionAction};
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum time to wait for this node's view to reflect a completed change.
-const SHOWN_LIMIT: Duration = Duration::from_secs(1);
+const VIEW_TIMEOUT: Duration = Duration::from_secs(1);
 
 fn status(view: &ClusterView, group: &GroupView) -> v1::PartitionStatus {
     let name = |node: &NodeId| node_name(view, *node);
-    let names = |wanted: bool| {
-        group.replicas.iter().filter(|(.., votes)| *votes == wanted).map(|(_, node, _)| name(node)).collect()
+    let names = |is_voter: bool| {
+        group.replicas.iter().filter(|(.., votes)| *votes == is_voter).map(|(_, node, _)| name(node)).collect()
     };
-    let own = group.partition.clone().unwrap_or_default();
+    let partition = group.partition.clone().unwrap_or_default();
     let state = match () {
         () if group.leader.is_none() && view.bft.is_none() => "no_leader",
-        () if own.is_splitting => "splitting",
-        () if !own.arriving.is_empty() || !own.leaving.is_empty() => "moving",
-        () if own.is_sweeping => "sweeping",
-        () if own.is_asleep => "asleep",
+        () if partition.is_splitting => "splitting",
+        () if !partition.arriving.is_empty() || !partition.leaving.is_empty() => "moving",
+        () if partition.is_sweeping => "sweeping",
+        () if partition.is_asleep => "asleep",
         () => "serving",
     };
-    let (able, quorum) = able_voters(view, group, |member| member.online && !member.disk_stalled);
+    let (available, quorum) = count_voters(view, group, |member| member.online && !member.disk_stalled);
     v1::PartitionStatus {
         id: group.id.0.into(),
         start: group.range.start.clone(),
         end: group.range.end.clone(),
         leader: group.leader.as_ref().map(name),
-        preferred_leader: own.preferred_leader.as_ref().map(name),
-        bytes: own.bytes,
+        preferred_leader: partition.preferred_leader.as_ref().map(name),
+        bytes: partition.bytes,
         voters: names(true),
         learners: names(false),
-        arriving: own.arriving.iter().map(name).collect(),
-        leaving: own.leaving.iter().map(name).collect(),
+        arriving: partition.arriving.iter().map(name).collect(),
+        leaving: partition.leaving.iter().map(name).collect(),
         state: state.into(),
-        failures_tolerated: u32::try_from(able.saturating_sub(quorum)).unwrap_or(u32::MAX),
-        replicas_pinned: own.are_replicas_pinned,
-        leader_pinned: own.is_leader_pinned,
+        failures_tolerated: u32::try_from(available.saturating_sub(quorum)).unwrap_or(u32::MAX),
+        replicas_pinned: partition.are_replicas_pinned,
+        leader_pinned: partition.is_leader_pinned,
     }
 }
 
@@ -65,43 +65,43 @@ pub(crate) fn list(router: &Router) -> Result<v1::PartitionList, ApiError> {
 /// Sends an action to the coordinator and waits briefly until this node's view reflects it.
 async fn change(
     cluster: &ClusterAdmin,
-    who: &Who,
+    caller: &Caller,
     action: PartitionAction,
     timeout_ms: u64,
-    is_shown: impl Fn(&v1::PartitionStatus) -> bool,
+    is_visible: impl Fn(&v1::PartitionStatus) -> bool,
 ) -> Result<v1::PartitionList, ApiError> {
     let deadline = cluster.router.deadline(timeout_ms)?;
     if !cluster.router.is_bft() {
         // A leader at an earlier format level would not understand the request.
         cluster.router.await_level(PARTITION_LEVEL, deadline).await?;
     }
-    cluster.change_members(who, MembersAction::Partition(action), deadline).await?;
-    let until = deadline.min(Instant::now() + SHOWN_LIMIT);
+    cluster.change_members(caller, MembersAction::Partition(action), deadline).await?;
+    let until = deadline.min(Instant::now() + VIEW_TIMEOUT);
     loop {
         let list = list(&cluster.router)?;
-        if list.partitions.iter().any(&is_shown) || Instant::now() >= until {
+        if list.partitions.iter().any(&is_visible) || Instant::now() >= until {
             return Ok(list);
         }
-        cluster.router.wait_to_retry(SHOWN_LIMIT, until).await;
+        cluster.router.wait_to_retry(VIEW_TIMEOUT, until).await;
     }
 }
 
 pub(crate) async fn split(
     cluster: &ClusterAdmin,
-    who: &Who,
+    caller: &Caller,
     request: v1::SplitRequest,
 ) -> Result<v1::PartitionList, ApiError> {
     let at = request.key;
-    if !(1..=BORDER_BYTES_MAX).contains(&at.len()) {
-        let why = format!("the split key has {} bytes, but must have 1 to {BORDER_BYTES_MAX}", at.len());
-        return Err(ApiError::bad_request(why).with_remedy("The split key does not have to exist, so you can use a prefix of a longer key."));
+    if !(1..=BOUNDARY_BYTES_MAX).contains(&at.len()) {
+        let reason = format!("the split key has {} bytes, but must have 1 to {BOUNDARY_BYTES_MAX}", at.len());
+        return Err(ApiError::bad_request(reason).with_remedy("The split key does not have to exist, so you can use a prefix of a longer key."));
     }
-    change(cluster, who, PartitionAction::Split { at: at.clone() }, request.timeout_ms, |it| it.start == at).await
+    change(cluster, caller, PartitionAction::Split { at: at.clone() }, request.timeout_ms, |it| it.start == at).await
 }
 
-pub(crate) async fn move_one(
+pub(crate) async fn move_partition(
     cluster: &ClusterAdmin,
-    who: &Who,
+    caller: &Caller,
     request: v1::MoveRequest,
 ) -> Result<v1::PartitionList, ApiError> {
     let v1::MoveRequest { id, from, to, leader, unpin, timeout_ms } = request;
@@ -114,12 +114,12 @@ pub(crate) async fn move_one(
             return Err(ApiError::bad_request("a move requires exactly one of: `from` with `to`, `leader`, or `unpin`"));
         }
     };
-    let is_shown = |it: &v1::PartitionStatus| {
+    let is_visible = |it: &v1::PartitionStatus| {
         let has_replica = it.replicas_pinned && (it.arriving.contains(&to) || it.voters.contains(&to));
         it.id == id
             && (has_replica
                 || it.preferred_leader.as_ref() == Some(&leader)
                 || (unpin && !it.replicas_pinned && !it.leader_pinned))
     };
-    change(cluster, who, action, timeout_ms, is_shown).await
+    change(cluster, caller, action, timeout_ms, is_visible).await
 }

@@ -1,22 +1,22 @@
 //! Reports this node's security status, and polls the certificates and audit log status that the supervisor publishes.
 
-use crate::auth::Fresh;
+use crate::auth::ReadConsistency;
 use crate::router::Router;
-use crate::tls::PlainKind;
+use crate::tls::PlaintextKind;
 use mareedb_api::v1;
 use mareedb_config::{TlsMode, is_loopback};
-use mareedb_ipc::posted::{AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, Posted, inherited};
+use mareedb_ipc::posted::{AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, SharedValue, inherited};
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{DaemonError, ExitCode};
 use mareedb_tls::{Expiring, Validity};
 use std::sync::Arc;
 use std::time::Duration;
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The number of polls over which identical audit lines are aggregated.
-const SUM_LOOKS: u64 = 20;
+const AUDIT_FLUSH_POLLS: u64 = 20;
 /// The number of polls between warnings about expiring certificates, which amounts to one day.
-const WARNING_LOOKS: u64 = 2 * 86_400;
+const WARNING_POLLS: u64 = 2 * 86_400;
 
 fn needed_certificate((kind, validity): &(Expiring, Validity)) -> v1::NeededCertificate {
     let kind = match kind {
@@ -33,7 +33,7 @@ fn needed_certificate((kind, validity): &(Expiring, Validity)) -> v1::NeededCert
 
 /// Returns this node's security status, except for the sandbox status, which the supervisor reports.
 pub(crate) fn status(router: &Router) -> v1::Security {
-    let (tls, policy) = (&router.peers().tls, router.access.policy(Fresh::Local));
+    let (tls, policy) = (&router.peers().tls, router.access.policy(ReadConsistency::Local));
     let node = tls.node();
     v1::Security {
         tls_mode: tls.mode().as_str().into(),
@@ -42,14 +42,14 @@ pub(crate) fn status(router: &Router) -> v1::Security {
         certificate_expires_unix_ms: node.map_or(0, |node| node.expires_unix_s.saturating_mul(1_000)),
         certificate_problem: tls.problem().unwrap_or_default(),
         tls_problems: router.peers().tls_problems(),
-        plain_clients: tls.plain.count(PlainKind::Client).1,
-        plain_peers: tls.plain.count(PlainKind::Peer).1,
+        plain_clients: tls.plain.count(PlaintextKind::Client).1,
+        plain_peers: tls.plain.count(PlaintextKind::Peer).1,
         plain_callers: if tls.mode() == TlsMode::Permissive { tls.plain.callers() } else { Vec::new() },
         auth_mode: policy.as_ref().map(|policy| policy.mode.into()).unwrap_or_default(),
         auth_number: policy.as_ref().map_or(0, |policy| policy.document.number),
         // SEC-12
         is_open: policy.is_some_and(|policy| policy.is_open()) && !is_loopback(&router.config.server.listen_addr),
-        audit_problem: router.audit.trouble().unwrap_or_default(),
+        audit_problem: router.audit.current_problem().unwrap_or_default(),
         ..v1::Security::default()
     }
 }
@@ -59,21 +59,21 @@ pub(crate) fn status(router: &Router) -> v1::Security {
 /// # Errors
 /// Returns an error if TLS is enabled but no certificate is available.
 pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
-    let certificates = inherited(CERTIFICATES_FD).map(Posted::<Certificates>::from);
-    let problem = inherited(AUDIT_PROBLEM_FD).map(Posted::<AuditProblem>::from);
+    let certificates = inherited(CERTIFICATES_FD).map(SharedValue::<Certificates>::from);
+    let problem = inherited(AUDIT_PROBLEM_FD).map(SharedValue::<AuditProblem>::from);
     if let Some(pipe) = inherited(AUDIT_FD) {
         router.audit.pipe.get_or_init(|| pipe);
     }
-    let own = router.clone();
-    let look = move || {
-        if let Some(problem) = problem.as_ref().and_then(Posted::read) {
-            *own.audit.problem.lock() = problem;
+    let poll_router = router.clone();
+    let poll = move || {
+        if let Some(problem) = problem.as_ref().and_then(SharedValue::read) {
+            *poll_router.audit.problem.lock() = problem;
         }
-        if let Some(Err(why)) = certificates.as_ref().and_then(Posted::read).map(|files| own.peers().tls.take(files)) {
-            tracing::error!("the certificate provided by the supervisor {why}");
+        if let Some(Err(reason)) = certificates.as_ref().and_then(SharedValue::read).map(|files| poll_router.peers().tls.install(files)) {
+            tracing::error!("the certificate provided by the supervisor {reason}");
         }
     };
-    look();
+    poll();
     if router.config.tls.mode != TlsMode::Off && router.peers().tls.node().is_none() {
         // The supervisor was still writing the certificates. The next start will find them.
         return Err(DaemonError::Failed(ExitCode::Failed, "the supervisor has not provided a certificate".into()));
@@ -81,17 +81,17 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
     crate::auth::follow_users_marker(&router.access);
     tokio::spawn(warn_if_open(router.clone()));
     tokio::spawn(async move {
-        for looks in 0_u64.. {
-            if looks % WARNING_LOOKS == 0 {
-                for found in crate::diagnostics::expiries("this node", &status(&router), wall_ms()) {
-                    tracing::warn!("{} (docs/tls.md)", found.message);
+        for polls in 0_u64.. {
+            if polls % WARNING_POLLS == 0 {
+                for finding in crate::diagnostics::expiries("this node", &status(&router), wall_ms()) {
+                    tracing::warn!("{} (docs/tls.md)", finding.message);
                 }
             }
-            if looks % SUM_LOOKS == 0 {
-                router.audit.write_sums();
+            if polls % AUDIT_FLUSH_POLLS == 0 {
+                router.audit.flush_aggregates();
             }
-            tokio::time::sleep(LOOK_INTERVAL).await;
-            look();
+            tokio::time::sleep(POLL_INTERVAL).await;
+            poll();
         }
     });
     Ok(())
@@ -99,8 +99,8 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
 
 /// Logs a warning if remote clients can write all keys without credentials (SEC-12).
 async fn warn_if_open(router: Arc<Router>) {
-    router.access.known(Fresh::Linearizable).await;
-    router.access.known(Fresh::Local).await;
+    router.access.wait_for_policy(ReadConsistency::Linearizable).await;
+    router.access.wait_for_policy(ReadConsistency::Local).await;
     if status(&router).is_open {
         tracing::warn!(
             "anyone who can reach this node's ports can read and write all keys; see docs/users.md to require authentication"

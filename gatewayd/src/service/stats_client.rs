@@ -1,7 +1,7 @@
 //! Requests the statistics of other nodes over gRPC, and bounds the size of their responses.
 
-use crate::diagnostics::Told;
-use crate::limits::decoding::{Counted, Parts};
+use crate::diagnostics::NodeReport;
+use crate::limits::decoding::{LimitedCodec, ElementLimit};
 use crate::router::Router;
 use crate::tls::Socket;
 use hyper_util::rt::TokioIo;
@@ -19,38 +19,38 @@ use tonic::codegen::http::uri::PathAndQuery;
 use tonic::transport::{Channel, Endpoint};
 
 /// Maximum time to wait for a response.
-const ANSWER_LIMIT: Duration = Duration::from_millis(900);
+const RESPONSE_TIMEOUT: Duration = Duration::from_millis(900);
 /// Maximum response size, which fits all samples of a series plus the last hour's samples of many nodes.
-const ANSWER_BYTES_MAX: usize = 16 << 20;
-const _: () = assert!(2_160 * SAMPLE_BYTES_MAX * 4 < ANSWER_BYTES_MAX);
+const RESPONSE_BYTES_MAX: usize = 16 << 20;
+const _: () = assert!(2_160 * SAMPLE_BYTES_MAX * 4 < RESPONSE_BYTES_MAX);
 
 /// The limits on a response's size and number of parts in BFT mode, where a node is never asked for the statistics of
 /// other nodes (BFT-14).
-const BFT_ANSWER_BYTES_MAX: usize = 3 << 20;
+const BFT_RESPONSE_BYTES_MAX: usize = 3 << 20;
 const BFT_PARTS_MAX: usize = 100_000;
 /// A nesting depth that exceeds that of any valid response.
 const DEPTH: u32 = 6;
-const _: () = assert!(2_160 * SAMPLE_BYTES_MAX + REST_BYTES_MAX < BFT_ANSWER_BYTES_MAX);
+const _: () = assert!(2_160 * SAMPLE_BYTES_MAX + REMAINDER_BYTES_MAX < BFT_RESPONSE_BYTES_MAX);
 
 /// Maximum size of one part of a slow request's trace. Its key takes at most 400 bytes, and each step about 30.
 const SLOW_PART_BYTES_MAX: usize = 2 << 10;
 const SLOW_STEPS_MAX: usize = 64;
 /// Maximum size of the rest of a response, which describes daemons, rings and replicas.
-const REST_BYTES_MAX: usize = 256 << 10;
+const REMAINDER_BYTES_MAX: usize = 256 << 10;
 
 #[derive(Clone)]
 pub(crate) struct Client {
     grpc: Grpc<Channel>,
-    parts: Parts,
+    parts: ElementLimit,
 }
 
 /// Queries whether a node that is not yet a member requires authentication. Returns `None` if it does not report that.
-pub(crate) async fn is_newcomer_closed(router: &Router, addr: &str) -> Option<bool> {
+pub(crate) async fn new_node_requires_auth(router: &Router, addr: &str) -> Option<bool> {
     let request = v1::VitalsRequest { slow_since_unix_ms: u64::MAX, ..v1::VitalsRequest::default() };
-    match ask(&mut client(router, addr, None, false)?, request).await {
-        Ok(told) => Some(told.vitals.status?.security?.auth_mode == AuthMode::Closed.as_str()),
+    match query_stats(&mut client(router, addr, None, false)?, request).await {
+        Ok(report) => Some(report.stats.status?.security?.auth_mode == AuthMode::Closed.as_str()),
         // That node does not know this one as a member, so a denial means that it requires credentials.
-        Err(Silence::Denied) => Some(true),
+        Err(StatsError::Denied) => Some(true),
         Err(_) => None,
     }
 }
@@ -71,21 +71,21 @@ pub(crate) fn client(router: &Router, addr: &str, name: Option<&str>, is_plain: 
             }
             let (stream, certificate) = peers.tls.connect(stream).await?;
             name.as_ref()
-                .and_then(|name| peers.tls.why_not_of(&certificate, name))
-                .map_or(Ok(TokioIo::new(stream)), |why| Err(std::io::Error::other(why)))
+                .and_then(|name| peers.tls.node_certificate_problem(&certificate, name))
+                .map_or(Ok(TokioIo::new(stream)), |reason| Err(std::io::Error::other(reason)))
         }
     });
-    let channel = endpoint.connect_timeout(ANSWER_LIMIT).connect_with_connector_lazy(connect);
+    let channel = endpoint.connect_timeout(RESPONSE_TIMEOUT).connect_with_connector_lazy(connect);
     let (bytes_max, parts_max) =
-        if router.is_bft() { (BFT_ANSWER_BYTES_MAX, BFT_PARTS_MAX) } else { (ANSWER_BYTES_MAX, usize::MAX) };
+        if router.is_bft() { (BFT_RESPONSE_BYTES_MAX, BFT_PARTS_MAX) } else { (RESPONSE_BYTES_MAX, usize::MAX) };
     Some(Client {
         grpc: Grpc::new(channel).max_decoding_message_size(bytes_max),
-        parts: Parts { max: parts_max, depth: DEPTH },
+        parts: ElementLimit { max: parts_max, depth: DEPTH },
     })
 }
 
 /// Queries all other members concurrently. Returns each member's name and its response, if any.
-pub(crate) async fn ask_others(
+pub(crate) async fn query_other_members(
     router: &Router,
     request: v1::VitalsRequest,
 ) -> Vec<(String, Option<v1::VitalsResponse>)> {
@@ -93,73 +93,73 @@ pub(crate) async fn ask_others(
         return Vec::new();
     };
     let others = view.members.iter().filter(|member| Some(member.id) != view.me.id);
-    let answers = others.map(|member| {
+    let responses = others.map(|member| {
         let client = client(router, &member.addr, Some(&member.name), router.peers().is_plain(&member.addr))
             .filter(|_| member.online);
         let (name, request) = (member.name.clone(), request.clone());
         async move {
-            let told = match client {
-                Some(mut client) => ask(&mut client, request).await.ok(),
+            let report = match client {
+                Some(mut client) => query_stats(&mut client, request).await.ok(),
                 None => None,
             };
-            (name, told.map(|told| told.vitals))
+            (name, report.map(|report| report.stats))
         }
     });
-    futures::future::join_all(answers.collect::<Vec<_>>()).await
+    futures::future::join_all(responses.collect::<Vec<_>>()).await
 }
 
 /// The reason why a node returned no statistics.
-pub(crate) enum Silence {
+pub(crate) enum StatsError {
     /// The node does not implement the request.
-    Unknown,
+    Unsupported,
     /// The node requires credentials.
     Denied,
-    NoAnswer,
+    NoResponse,
 }
 
-pub(crate) async fn ask(client: &mut Client, request: v1::VitalsRequest) -> Result<Told, Silence> {
-    let began = Instant::now();
-    let takes_others = request.others;
+pub(crate) async fn query_stats(client: &mut Client, request: v1::VitalsRequest) -> Result<NodeReport, StatsError> {
+    let started = Instant::now();
+    let includes_others = request.others;
     let read = async {
         client.grpc.ready().await.map_err(|error| tonic::Status::unavailable(error.to_string()))?;
         let path = PathAndQuery::from_static("/mareedb.v1.Vitals/Read");
-        let mut answer: v1::VitalsResponse =
-            client.grpc.unary(tonic::Request::new(request), path, Counted::new(client.parts)).await?.into_inner();
-        answer.others.retain(|_| takes_others);
-        Ok::<_, tonic::Status>(answer)
+        let mut response: v1::VitalsResponse =
+            client.grpc.unary(tonic::Request::new(request), path, LimitedCodec::new(client.parts)).await?.into_inner();
+        response.others.retain(|_| includes_others);
+        Ok::<_, tonic::Status>(response)
     };
-    match timeout(ANSWER_LIMIT, read).await {
-        Ok(Ok(answer)) => Ok(Told {
-            vitals: bounded(answer).ok_or(Silence::NoAnswer)?,
+    match timeout(RESPONSE_TIMEOUT, read).await {
+        Ok(Ok(response)) => Ok(NodeReport {
+            stats: bounded(response).ok_or(StatsError::NoResponse)?,
             at_ms: wall_ms(),
-            round_trip_us: u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX),
+            round_trip_us: u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX),
         }),
-        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(Silence::Unknown),
+        Ok(Err(status)) if status.code() == tonic::Code::Unimplemented => Err(StatsError::Unsupported),
         Ok(Err(status)) if matches!(status.code(), tonic::Code::Unauthenticated | tonic::Code::PermissionDenied) => {
-            Err(Silence::Denied)
+            Err(StatsError::Denied)
         }
-        _ => Err(Silence::NoAnswer),
+        _ => Err(StatsError::NoResponse),
     }
 }
 
 /// Drops the parts of a response that no correct node would send, which bounds the memory used to store and process it.
 /// Returns `None` if the whole response is invalid.
-fn bounded(mut vitals: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
+fn bounded(mut stats: v1::VitalsResponse) -> Option<v1::VitalsResponse> {
     let (mut samples, mut slow, mut others) =
-        (std::mem::take(&mut vitals.samples), std::mem::take(&mut vitals.slow), std::mem::take(&mut vitals.others));
-    if vitals.encoded_len() > REST_BYTES_MAX {
+        (std::mem::take(&mut stats.samples), std::mem::take(&mut stats.slow), std::mem::take(&mut stats.others));
+    if stats.encoded_len() > REMAINDER_BYTES_MAX {
         return None;
     }
-    samples.retain(is_sound);
+    samples.retain(is_valid);
     slow.retain(|part| part.encoded_len() <= SLOW_PART_BYTES_MAX && part.steps.len() <= SLOW_STEPS_MAX);
     for node in &mut others {
-        node.samples.retain(is_sound);
+        node.samples.retain(is_valid);
     }
-    Some(v1::VitalsResponse { samples, slow, others, ..vitals })
+    Some(v1::VitalsResponse { samples, slow, others, ..stats })
 }
 
 /// Whether a correct node could have recorded this sample.
-fn is_sound(sample: &v1::Sample) -> bool {
+fn is_valid(sample: &v1::Sample) -> bool {
     let first = usize::try_from(sample.first_bucket).unwrap_or(usize::MAX);
     let end = first.saturating_add(sample.write_counts.len());
     // The last bucket has no upper bound.

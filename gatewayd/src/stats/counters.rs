@@ -1,10 +1,10 @@
 //! Converts monotonic counters into samples, each of which holds the difference between two readings.
 
-use crate::daemons::Boards;
+use crate::daemons::StatusPages;
 use crate::router::Router;
 use crate::telemetry::metrics::{DISK, STEPS};
 use mareedb_api::{ErrorCode, v1};
-use mareedb_ipc::{BOUNDS_US, Cell, Counted, SAMPLE_BYTES_MAX};
+use mareedb_ipc::{BOUNDS_US, Cell, HistogramSnapshot, SAMPLE_BYTES_MAX};
 use prost::Message;
 
 /// Operation labels that count as reads.
@@ -27,21 +27,21 @@ pub(crate) struct Counters {
     pub(crate) writes: u64,
     /// Failed requests by error code, in the order of [`FAILURES`].
     pub(crate) failed: [u64; FAILURES.len()],
-    pub(crate) write_times: Counted,
-    pub(crate) read_times: Counted,
-    pub(crate) steps: [Counted; STEPS],
+    pub(crate) write_times: HistogramSnapshot,
+    pub(crate) read_times: HistogramSnapshot,
+    pub(crate) steps: [HistogramSnapshot; STEPS],
 }
 
 impl Counters {
     /// Reads this node's current counters.
-    pub(crate) fn now(router: &Router, boards: &Boards) -> Counters {
+    pub(crate) fn now(router: &Router, status_pages: &StatusPages) -> Counters {
         let mut counters = Counters {
             write_times: router.metrics.writes(),
             read_times: router.metrics.reads(),
             steps: router.metrics.steps(router.is_bft()),
             ..Counters::default()
         };
-        counters.steps[DISK] = boards.storage.read(Cell::LogWrites).unwrap_or_default();
+        counters.steps[DISK] = status_pages.storage.read(Cell::LogWrites).unwrap_or_default();
         for ((operation, code), count) in router.metrics.requests() {
             if let Some(at) = FAILURES.iter().position(|one| one.as_str() == code) {
                 counters.failed[at] += count;
@@ -58,11 +58,11 @@ impl Counters {
 
     /// Returns the increase since `before`. A counter that has decreased was reset, so its whole value counts.
     pub(crate) fn since(&self, before: &Counters) -> Counters {
-        let failed = std::array::from_fn(|at| grown(self.failed[at], before.failed[at]));
+        let failed = std::array::from_fn(|at| increase(self.failed[at], before.failed[at]));
         let steps = std::array::from_fn(|at| counted_since(&self.steps[at], &before.steps[at]));
         Counters {
-            reads: grown(self.reads, before.reads),
-            writes: grown(self.writes, before.writes),
+            reads: increase(self.reads, before.reads),
+            writes: increase(self.writes, before.writes),
             failed,
             write_times: counted_since(&self.write_times, &before.write_times),
             read_times: counted_since(&self.read_times, &before.read_times),
@@ -98,8 +98,8 @@ impl Counters {
 
 /// Returns the upper bound, in microseconds, of the bucket that contains the `permille` quantile. Returns 0 for an
 /// empty histogram.
-pub(super) fn quantile_us(counted: &Counted, of_thousand: u64) -> u64 {
-    let wanted = counted.count().saturating_mul(of_thousand).div_ceil(1_000);
+pub(super) fn quantile_us(counted: &HistogramSnapshot, permille: u64) -> u64 {
+    let wanted = counted.count().saturating_mul(permille).div_ceil(1_000);
     let mut sum = 0;
     let reached = counted.buckets.iter().position(|count| {
         sum += count;
@@ -112,18 +112,18 @@ pub(super) fn quantile_us(counted: &Counted, of_thousand: u64) -> u64 {
     }
 }
 
-fn grown(now: u64, before: u64) -> u64 {
+fn increase(now: u64, before: u64) -> u64 {
     now.checked_sub(before).unwrap_or(now)
 }
 
-fn counted_since(now: &Counted, before: &Counted) -> Counted {
-    let is_anew = before.buckets.len() != now.buckets.len()
+fn counted_since(now: &HistogramSnapshot, before: &HistogramSnapshot) -> HistogramSnapshot {
+    let was_reset = before.buckets.len() != now.buckets.len()
         || now.buckets.iter().zip(&before.buckets).any(|(now, before)| now < before);
-    if is_anew {
+    if was_reset {
         return now.clone();
     }
     let buckets = now.buckets.iter().zip(&before.buckets);
-    Counted { buckets: buckets.map(|(now, before)| now - before).collect(), sum_us: grown(now.sum_us, before.sum_us) }
+    HistogramSnapshot { buckets: buckets.map(|(now, before)| now - before).collect(), sum_us: increase(now.sum_us, before.sum_us) }
 }
 
 /// Encodes a sample for storage. If it is too large for its slot, its histogram is coarsened to one bucket per
@@ -148,19 +148,19 @@ pub(crate) fn encode(mut sample: v1::Sample) -> Vec<u8> {
 mod tests {
     use super::*;
 
-    fn counted(buckets: &[u64]) -> Counted {
-        Counted { buckets: buckets.to_vec(), sum_us: 0 }
+    fn counted(buckets: &[u64]) -> HistogramSnapshot {
+        HistogramSnapshot { buckets: buckets.to_vec(), sum_us: 0 }
     }
 
     #[test]
-    fn a_quantile_is_the_end_of_its_bucket() {
+    fn quantile_is_the_upper_bound_of_its_bucket() {
         assert_eq!(quantile_us(&counted(&[]), 990), 0);
         assert_eq!(quantile_us(&counted(&[98, 0, 2]), 990), BOUNDS_US[2]);
         assert_eq!(quantile_us(&counted(&[99, 0, 1]), 990), BOUNDS_US[0]);
     }
 
     #[test]
-    fn a_counter_that_began_anew_counts_from_there() {
+    fn reset_counter_counts_from_zero() {
         let before = Counters { reads: 10, writes: 3, write_times: counted(&[5, 1]), ..Counters::default() };
         let now = Counters { reads: 4, writes: 7, write_times: counted(&[1, 2]), ..Counters::default() };
         let since = now.since(&before);
@@ -169,7 +169,7 @@ mod tests {
     }
 
     #[test]
-    fn a_sample_begins_with_its_first_bucket() {
+    fn sample_starts_at_the_first_non_empty_bucket() {
         let counters = Counters { write_times: counted(&[0, 0, 3, 0, 1, 0]), ..Counters::default() };
         let sample = counters.sample();
         assert_eq!((sample.first_bucket, &*sample.write_counts), (2, &[3, 0, 1][..]));
@@ -186,8 +186,8 @@ mod tests {
         };
         let bytes = encode(sample.clone());
         assert!(bytes.len() <= SAMPLE_BYTES_MAX, "{}", bytes.len());
-        let kept = v1::Sample::decode(&*bytes).unwrap();
+        let decoded = v1::Sample::decode(&*bytes).unwrap();
         let sum = |sample: &v1::Sample| sample.write_counts.iter().sum::<u64>();
-        assert_eq!(sum(&kept), sum(&sample));
+        assert_eq!(sum(&decoded), sum(&sample));
     }
 }

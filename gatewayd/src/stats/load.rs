@@ -1,24 +1,24 @@
 //! Measures a node's load as the utilisation of its busiest resource.
 
-use crate::daemons::Boards;
+use crate::daemons::StatusPages;
 use crate::router::Router;
 use mareedb_ipc::{Cell, DaemonStatus, LinkUsage, Role};
 
 /// A resource that can be the bottleneck. The discriminants are the values of `Sample.load_part`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u32)]
-pub(crate) enum Part {
+pub(crate) enum Resource {
     Gateway = 1,
     Consensus = 2,
     Storage = 3,
-    Processors = 4,
-    Places = 5,
+    Cpu = 4,
+    RequestSlots = 5,
     Ring = 6,
 }
 
 /// Returns the display text for a `Sample.load_part` value.
-pub(crate) fn part_text(part: u32, node: &str) -> String {
-    match part {
+pub(crate) fn resource_text(resource: u32, node: &str) -> String {
+    match resource {
         1 => format!("gatewayd on {node}"),
         2 => format!("consensusd on {node}"),
         3 => format!("storaged on {node}"),
@@ -31,19 +31,19 @@ pub(crate) fn part_text(part: u32, node: &str) -> String {
 
 /// Measures the host's CPU utilisation between consecutive readings.
 #[derive(Debug, Default)]
-pub(crate) struct Processors {
+pub(crate) struct CpuMeter {
     /// Total and idle jiffies at the previous reading.
     before: Option<(u64, u64)>,
 }
 
-impl Processors {
+impl CpuMeter {
     /// Returns the CPU utilisation since the previous call in thousandths, or 0 on the first call.
     fn busy(&mut self) -> u32 {
         let text = std::fs::read_to_string("/proc/stat").unwrap_or_default();
-        self.busy_by(&text)
+        self.busy_from_stat(&text)
     }
 
-    fn busy_by(&mut self, stat: &str) -> u32 {
+    fn busy_from_stat(&mut self, stat: &str) -> u32 {
         let line = stat.lines().next().unwrap_or_default();
         let numbers: Vec<u64> = line
             .split_whitespace()
@@ -66,24 +66,24 @@ fn permille(part: u64, whole: u64) -> u32 {
 }
 
 /// Returns the highest utilisation on this node in thousandths, and the resource that has it.
-pub(crate) fn busiest(router: &Router, boards: &Boards, processors: &mut Processors) -> (u32, Part) {
-    let daemon = |role: Role, part: Part| {
-        let status: Option<DaemonStatus> = boards.supervisor.read(Cell::Daemon(role));
-        (status.map_or(0, |status| status.busiest_thread), part)
+pub(crate) fn busiest(router: &Router, status_pages: &StatusPages, cpu: &mut CpuMeter) -> (u32, Resource) {
+    let daemon = |role: Role, resource: Resource| {
+        let status: Option<DaemonStatus> = status_pages.supervisor.read(Cell::Daemon(role));
+        (status.map_or(0, |status| status.busiest_thread), resource)
     };
-    let (taken, limit) = router.admission.places();
-    let links: Vec<LinkUsage> = boards.supervisor.read(Cell::Links).unwrap_or_default();
+    let (in_use, limit) = router.admission.usage();
+    let links: Vec<LinkUsage> = status_pages.supervisor.read(Cell::Links).unwrap_or_default();
     let rings = links.iter().map(|link| permille(link.used, link.capacity));
     let parts = [
-        daemon(Role::Gateway, Part::Gateway),
-        daemon(Role::Consensus, Part::Consensus),
-        daemon(Role::Storage, Part::Storage),
-        (processors.busy(), Part::Processors),
-        (permille(taken as u64, limit as u64), Part::Places),
-        (rings.max().unwrap_or(0), Part::Ring),
+        daemon(Role::Gateway, Resource::Gateway),
+        daemon(Role::Consensus, Resource::Consensus),
+        daemon(Role::Storage, Resource::Storage),
+        (cpu.busy(), Resource::Cpu),
+        (permille(in_use as u64, limit as u64), Resource::RequestSlots),
+        (rings.max().unwrap_or(0), Resource::Ring),
     ];
     let busiest = parts.into_iter().max_by_key(|(share, _)| *share);
-    busiest.unwrap_or((0, Part::Processors))
+    busiest.unwrap_or((0, Resource::Cpu))
 }
 
 #[cfg(test)]
@@ -92,11 +92,11 @@ mod tests {
 
     #[test]
     fn processors_are_busy_when_they_are_not_idle() {
-        let mut processors = Processors::default();
+        let mut cpu = CpuMeter::default();
         let line =
             |user: u64, idle: u64, waiting: u64| format!("cpu  {user} 0 10 {idle} {waiting} 0 0 0 5 0\ncpu0 1 2 3\n");
-        assert_eq!(processors.busy_by(&line(100, 100, 0)), 0);
-        assert_eq!(processors.busy_by(&line(130, 160, 10)), 300);
-        assert_eq!(processors.busy_by(""), 0);
+        assert_eq!(cpu.busy_from_stat(&line(100, 100, 0)), 0);
+        assert_eq!(cpu.busy_from_stat(&line(130, 160, 10)), 300);
+        assert_eq!(cpu.busy_from_stat(""), 0);
     }
 }

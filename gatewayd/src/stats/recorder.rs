@@ -1,8 +1,8 @@
 //! Records this node's activity at one-second, ten-second and five-minute resolution, in memory that outlives gatewayd.
 
 use super::counters::{Counters, encode};
-use super::load::{Processors, busiest};
-use crate::daemons::Boards;
+use super::load::{CpuMeter, busiest};
+use crate::daemons::StatusPages;
 use crate::router::Router;
 use crate::telemetry::metrics::STEPS;
 use mareedb_api::v1;
@@ -14,7 +14,7 @@ use std::time::Duration;
 
 const HOUR_MS: u64 = 3_600_000;
 /// Number of counter snapshots, ten seconds apart, that span one minute.
-const MINUTE_LOOKS: usize = 7;
+const MINUTE_SNAPSHOTS: usize = 7;
 
 /// Writes the samples of this node.
 pub(crate) struct Recorder {
@@ -23,12 +23,12 @@ pub(crate) struct Recorder {
     spans: [Span; Series::ALL.len()],
     /// Counter snapshots taken every ten seconds, newest last.
     minute: VecDeque<Counters>,
-    processors: Processors,
+    cpu: CpuMeter,
     /// One week of free disk space as (time, bytes), at five-minute intervals. It is cached because reading it from the
     /// store would delay clients by about 10 ms.
     free: Vec<(u64, u64)>,
     /// The baseline latency of each write step, or 0 if it is unknown.
-    usual_us: Vec<u64>,
+    baseline_us: Vec<u64>,
     /// Seconds until the disk is full at the recent growth rate, or `None` if it is not filling up.
     full_in_s: Option<u64>,
 }
@@ -42,8 +42,8 @@ struct Span {
 }
 
 impl Recorder {
-    pub(crate) fn new(store: SampleStore, router: &Router, boards: &Boards, now_ms: u64) -> Recorder {
-        let counters = Counters::now(router, boards);
+    pub(crate) fn new(store: SampleStore, router: &Router, status_pages: &StatusPages, now_ms: u64) -> Recorder {
+        let counters = Counters::now(router, status_pages);
         let mut recorder = Recorder {
             store,
             spans: Series::ALL.map(|series| Span {
@@ -52,9 +52,9 @@ impl Recorder {
                 load: (0, 0),
             }),
             minute: VecDeque::from([counters]),
-            processors: Processors::default(),
+            cpu: CpuMeter::default(),
             free: Vec::new(),
-            usual_us: Vec::new(),
+            baseline_us: Vec::new(),
             full_in_s: None,
         };
         let days = recorder.samples(Series::FiveMinutes, 0, now_ms);
@@ -64,9 +64,9 @@ impl Recorder {
     }
 
     /// Measures the load and stores a sample for each span that has ended. Called once per second.
-    pub(crate) fn look(&mut self, router: &Router, boards: &Boards, now_ms: u64) {
-        let (load, part) = busiest(router, boards, &mut self.processors);
-        let load = (load, part as u32);
+    pub(crate) fn record(&mut self, router: &Router, status_pages: &StatusPages, now_ms: u64) {
+        let (load, resource) = busiest(router, status_pages, &mut self.cpu);
+        let load = (load, resource as u32);
         let mut counters = None;
         let is_new_minute = now_ms / 60_000 != self.spans[0].number / 60;
         for (series, span) in Series::ALL.into_iter().zip(&mut self.spans) {
@@ -75,7 +75,7 @@ impl Recorder {
             if number == span.number {
                 continue;
             }
-            let counters = counters.get_or_insert_with(|| Counters::now(router, boards));
+            let counters = counters.get_or_insert_with(|| Counters::now(router, status_pages));
             let mut sample = counters.since(&span.counters).sample();
             // After a pause or a clock change, a span may be longer or shorter than the step of its series.
             let spans = number.checked_sub(span.number).unwrap_or(1);
@@ -83,7 +83,7 @@ impl Recorder {
             sample.span_ms = u32::try_from(span_ms).unwrap_or(u32::MAX);
             sample.at_unix_ms = number * series.step_ms();
             (sample.load, sample.load_part) = span.load;
-            describe(&mut sample, router, boards);
+            add_gauges(&mut sample, router, status_pages);
             if series == Series::FiveMinutes {
                 let week = now_ms.saturating_sub(series.step_ms() * series.slots())..=now_ms;
                 // The clock may have been set back.
@@ -96,7 +96,7 @@ impl Recorder {
             *span = Span { number, counters: counters.clone(), load };
             if series == Series::TenSeconds {
                 self.minute.push_back(counters.clone());
-                if self.minute.len() > MINUTE_LOOKS {
+                if self.minute.len() > MINUTE_SNAPSHOTS {
                     self.minute.pop_front();
                 }
             }
@@ -109,13 +109,13 @@ impl Recorder {
     /// Recomputes the latency baselines and the disk projection. This is expensive, so it runs once per minute.
     fn summarize(&mut self, now_ms: u64) {
         let hour = self.samples(Series::TenSeconds, now_ms.saturating_sub(HOUR_MS), now_ms);
-        self.usual_us = (0..STEPS).map(|step| usual(&hour, step)).collect();
+        self.baseline_us = (0..STEPS).map(|step| baseline(&hour, step)).collect();
         self.full_in_s = full_in_s(&self.free);
     }
 
     /// Returns the increase of the counters over the last minute.
-    pub(crate) fn last_minute(&self, router: &Router, boards: &Boards) -> Counters {
-        let now = Counters::now(router, boards);
+    pub(crate) fn last_minute(&self, router: &Router, status_pages: &StatusPages) -> Counters {
+        let now = Counters::now(router, status_pages);
         match self.minute.front() {
             Some(before) => now.since(before),
             None => now,
@@ -123,8 +123,8 @@ impl Recorder {
     }
 
     /// Returns the baseline latency of each write step, or 0 where it is unknown.
-    pub(crate) fn usual_us(&self) -> &[u64] {
-        &self.usual_us
+    pub(crate) fn baseline_us(&self) -> &[u64] {
+        &self.baseline_us
     }
 
     /// Returns the projected seconds until the disk is full, or `None` if it is not filling up.
@@ -144,7 +144,7 @@ impl Recorder {
     }
 
     /// Restores this node's samples from a peer's cache, after the node has lost its shared memory.
-    pub(crate) fn remember(&self, samples: &[v1::Sample]) {
+    pub(crate) fn restore(&self, samples: &[v1::Sample]) {
         let series = Series::TenSeconds;
         for sample in samples {
             let span = (sample.at_unix_ms / series.step_ms()).saturating_sub(1);
@@ -157,7 +157,7 @@ impl Recorder {
 }
 
 /// Returns a step's baseline latency: the median over the last hour, or 0 with less than a minute of data.
-fn usual(hour: &[v1::Sample], step: usize) -> u64 {
+fn baseline(hour: &[v1::Sample], step: usize) -> u64 {
     let times = hour.iter().filter_map(|sample| sample.step_us.get(step));
     let mut times: Vec<u64> = times.copied().filter(|us| *us > 0).collect();
     let middle = times.len() / 2;
@@ -202,8 +202,8 @@ fn full_in_s(free: &[(u64, u64)]) -> Option<u64> {
 }
 
 /// Fills in the sample's leader, restart counts and disk state.
-fn describe(sample: &mut v1::Sample, router: &Router, boards: &Boards) {
-    let gauge = |gauge| boards.storage.get(gauge);
+fn add_gauges(sample: &mut v1::Sample, router: &Router, status_pages: &StatusPages) {
+    let gauge = |gauge| status_pages.storage.get(gauge);
     let view = router.view();
     // Once partitions have metadata records, each has its own leader, so report the meta group's leader.
     let data = view.as_ref().and_then(|view| {
@@ -213,7 +213,7 @@ fn describe(sample: &mut v1::Sample, router: &Router, boards: &Boards) {
     });
     sample.leader = data.and_then(|group| group.leader).map_or(0, |id| id.0);
     let restarts = Role::DAEMONS.map(|role| {
-        let status: Option<DaemonStatus> = boards.supervisor.read(Cell::Daemon(role));
+        let status: Option<DaemonStatus> = status_pages.supervisor.read(Cell::Daemon(role));
         status.map_or(0, |status| u32::try_from(status.restarts).unwrap_or(u32::MAX))
     });
     sample.restarts = restarts.into();
@@ -235,7 +235,7 @@ mod tests {
     }
 
     #[test]
-    fn a_disk_that_fills_has_a_day_on_which_it_is_full() {
+    fn time_until_full_is_projected_from_growth() {
         let gigabyte = 1_000_000_000;
         let day: Vec<_> = (0..289).map(|at| disk(at * 5, 100 * gigabyte - at * gigabyte / 28)).collect();
         let hours = full_in_s(&day).unwrap() / 3_600;
@@ -246,12 +246,12 @@ mod tests {
     }
 
     #[test]
-    fn usual_is_the_middle_of_the_hour() {
+    fn baseline_is_the_median_of_the_hour() {
         let step = |us: u64| v1::Sample { step_us: vec![us], ..v1::Sample::default() };
         let hour: Vec<_> = [900, 1_100, 0, 1_000, 70_000, 80_000, 1_200].map(step).into();
-        assert_eq!(usual(&hour, 0), 1_200);
-        assert_eq!(usual(&hour[..5], 0), 0);
-        assert_eq!(usual(&hour, 1), 0);
+        assert_eq!(baseline(&hour, 0), 1_200);
+        assert_eq!(baseline(&hour[..5], 0), 0);
+        assert_eq!(baseline(&hour, 1), 0);
     }
 
     /// Reading a week of samples delays clients.
@@ -261,7 +261,7 @@ mod tests {
         let now_ms = wall_ms();
         let series = Series::FiveMinutes;
         let put = |free_bytes: u64| {
-            let before = node.vitals();
+            let before = node.stats();
             let recorder = before.recorder.lock();
             let newest = now_ms / series.step_ms();
             for ago in 0..100 {
@@ -275,8 +275,8 @@ mod tests {
             }
         };
         put(100_000_000);
-        let vitals = node.vitals();
-        let mut recorder = vitals.recorder.lock();
+        let stats = node.stats();
+        let mut recorder = stats.recorder.lock();
         let full_in_s = recorder.full_in_s();
         assert!(full_in_s.is_some());
         put(0);

@@ -24,9 +24,9 @@ pub async fn elections(router: &Router, deadline: Instant) -> Result<v1::Electio
     let view = view.ok_or_else(|| router.not_ready())?;
     let mut items = Vec::new();
     // BFT mode has no elections.
-    for group in view.groups.iter().filter(|group| !router.is_bft() && group.is_here()) {
-        let answer = router.read_local(group.id, Query::Elections, deadline).await?;
-        items.extend(answer.elections.into_iter().map(|(at, election)| v1::Election {
+    for group in view.groups.iter().filter(|group| !router.is_bft() && group.is_local()) {
+        let response = router.read_local(group.id, Query::Elections, deadline).await?;
+        items.extend(response.elections.into_iter().map(|(at, election)| v1::Election {
             at_unix_ms: at.unix_ms(),
             group: group.id.0.into(),
             term: election.term,

@@ -2,8 +2,8 @@
 
 pub mod elections;
 
-use crate::daemons::Boards;
-use crate::diagnostics::{Explain, Judgement, finding, level, member_status, votes};
+use crate::daemons::StatusPages;
+use crate::diagnostics::{Explain, Diagnosis, finding, level, member_status, is_voter};
 use crate::router::Router;
 use crate::text::sentence;
 use mareedb_api::values::{DaemonState, GroupKind, MemberRole, MemberStatus, NodeState, ReplicaKind, Verdict};
@@ -16,8 +16,8 @@ use mareedb_ipc::{Cell, DaemonState as State, DaemonStatus, Gauge, GroupDigest, 
 
 /// Builds the response to `GET /v1/cluster` before consensusd has reported a view.
 pub(crate) fn before_view(router: &Router) -> v1::ClusterStatusResponse {
-    let why = router.not_ready().message;
-    let starting = finding("CONSENSUS_STARTING", &why).level(level::BAD).says("This node is starting", sentence(&why));
+    let reason = router.not_ready().message;
+    let starting = finding("CONSENSUS_STARTING", &reason).level(level::BAD).with_summary("This node is starting", sentence(&reason));
     v1::ClusterStatusResponse {
         schema_version: SCHEMA_VERSION,
         verdict: Verdict::NoQuorum.into(),
@@ -28,7 +28,7 @@ pub(crate) fn before_view(router: &Router) -> v1::ClusterStatusResponse {
 }
 
 /// Builds the response to `GET /v1/cluster`.
-pub(crate) fn cluster(view: &ClusterView, judgement: Judgement, chains: &[v1::Chain]) -> v1::ClusterStatusResponse {
+pub(crate) fn cluster(view: &ClusterView, diagnosis: Diagnosis, chains: &[v1::Chain]) -> v1::ClusterStatusResponse {
     let meta = view.group(META_GROUP);
     let leader = meta.and_then(|meta| meta.leader);
     let online = view.members.iter().filter(|member| member.online).count();
@@ -38,22 +38,22 @@ pub(crate) fn cluster(view: &ClusterView, judgement: Judgement, chains: &[v1::Ch
     v1::ClusterStatusResponse {
         schema_version: SCHEMA_VERSION,
         cluster_id: view.me.cluster.map(|id| id.to_string()),
-        verdict: judgement.verdict.into(),
-        reasons: judgement.reasons,
+        verdict: diagnosis.verdict.into(),
+        reasons: diagnosis.reasons,
         leader: leader.and_then(|leader| view.member(leader)).map(|member| member.name.clone()),
         term: meta.map_or(0, |meta| meta.term),
         members_total: count(view.members.len()),
         members_online: count(online),
-        quorum: count(judgement.quorum),
-        failures_tolerated: count(judgement.to_spare),
+        quorum: count(diagnosis.quorum),
+        failures_tolerated: count(diagnosis.failures_tolerated),
         replication_lag_ms_max: joined.filter_map(|member| member.lag_ms).max(),
         bft_mode: view.bft.is_some(),
         bft: view.bft.is_some().then(|| crate::service::bft::document(view, chains)),
-        members: view.members.iter().map(|one| member(view, one, leader, &judgement.quarantined)).collect(),
+        members: view.members.iter().map(|one| member(view, one, leader, &diagnosis.quarantined)).collect(),
         groups: view.groups.iter().map(|group| group_status(view, group)).collect(),
         observed_by: view.me.name.clone(),
-        notices: judgement.notices,
-        licence: crate::service::licence::shown(view),
+        notices: diagnosis.notices,
+        licence: crate::service::licence::status(view),
     }
 }
 
@@ -62,7 +62,7 @@ fn member(view: &ClusterView, member: &MemberView, leader: Option<NodeId>, quara
         MemberRole::Leader
     } else if view.bft.is_some() && member.voter {
         MemberRole::Validator
-    } else if votes(view, member) {
+    } else if is_voter(view, member) {
         MemberRole::Follower
     } else {
         MemberRole::Learner
@@ -112,8 +112,8 @@ fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
 ///
 /// # Errors
 /// Returns `NOT_READY` if the supervisor's status page is still empty.
-pub fn node(router: &Router, boards: &Boards) -> Result<v1::NodeStatusResponse, ApiError> {
-    let node: NodeStatus = boards
+pub fn node(router: &Router, status_pages: &StatusPages) -> Result<v1::NodeStatusResponse, ApiError> {
+    let node: NodeStatus = status_pages
         .supervisor
         .read(Cell::Node)
         .ok_or_else(|| ApiError::new(ErrorCode::NotReady, "the supervisor has not reported the node's status yet; retry shortly"))?;
@@ -121,9 +121,9 @@ pub fn node(router: &Router, boards: &Boards) -> Result<v1::NodeStatusResponse, 
     let view = router.view();
     let view = view.as_deref();
     let daemons: Vec<DaemonStatus> =
-        Role::DAEMONS.iter().filter_map(|role| boards.supervisor.read(Cell::Daemon(*role))).collect();
-    let links: Vec<LinkUsage> = boards.supervisor.read(Cell::Links).unwrap_or_default();
-    let gauge = |gauge| boards.storage.get(gauge);
+        Role::DAEMONS.iter().filter_map(|role| status_pages.supervisor.read(Cell::Daemon(*role))).collect();
+    let links: Vec<LinkUsage> = status_pages.supervisor.read(Cell::Links).unwrap_or_default();
+    let gauge = |gauge| status_pages.storage.get(gauge);
     Ok(v1::NodeStatusResponse {
         schema_version: SCHEMA_VERSION,
         name: view
@@ -144,13 +144,13 @@ pub fn node(router: &Router, boards: &Boards) -> Result<v1::NodeStatusResponse, 
                 used_bytes: usage.used,
             })
             .collect(),
-        groups: view.map_or_else(Vec::new, |view| replicas(view, boards)),
+        groups: view.map_or_else(Vec::new, |view| replicas(view, status_pages)),
         disk: Some(v1::Disk {
             data_bytes: gauge(Gauge::DataBytes),
             free_bytes: gauge(Gauge::FreeBytes),
             fsync_us_p50: gauge(Gauge::FsyncUsP50),
             fsync_us_p99: gauge(Gauge::FsyncUsP99),
-            io: match gauge(Gauge::ByThreads) {
+            io: match gauge(Gauge::UsesIoThreads) {
                 1 => StorageIo::Threads.as_str().to_owned(),
                 _ => StorageIo::IoUring.as_str().to_owned(),
             },
@@ -171,7 +171,7 @@ fn node_state(view: Option<&ClusterView>, daemons: &[DaemonStatus]) -> NodeState
     let all_run = daemons.iter().all(|daemon| daemon.state == State::Running);
     match view {
         None => NodeState::Starting,
-        Some(view) if view.refused.is_some() => NodeState::Refused,
+        Some(view) if view.blocked.is_some() => NodeState::Refused,
         Some(view) if view.quarantine.is_some() => NodeState::Quarantined,
         Some(view) if view.forming.is_some() => NodeState::Forming,
         Some(view) if !view.ready => NodeState::Starting,
@@ -181,8 +181,8 @@ fn node_state(view: Option<&ClusterView>, daemons: &[DaemonStatus]) -> NodeState
 }
 
 /// Returns the status of the local replicas. The applied index comes from storaged, so that it matches the digest.
-fn replicas(view: &ClusterView, boards: &Boards) -> Vec<v1::LocalReplica> {
-    let digests: Vec<GroupDigest> = boards.storage.read(Cell::Digests).unwrap_or_default();
+fn replicas(view: &ClusterView, status_pages: &StatusPages) -> Vec<v1::LocalReplica> {
+    let digests: Vec<GroupDigest> = status_pages.storage.read(Cell::Digests).unwrap_or_default();
     let replica = |group: &GroupView| {
         let local = group.local.as_ref()?;
         let digest = digests.iter().find(|digest| digest.group == group.id);

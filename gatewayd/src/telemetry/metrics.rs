@@ -4,7 +4,7 @@ use super::partition_writes::PartitionWrites;
 use super::slow_log::SlowLog;
 use futures::FutureExt;
 use mareedb_ipc::wire::gateway::WriteSteps;
-use mareedb_ipc::{Counted, Histogram};
+use mareedb_ipc::{HistogramSnapshot, Histogram};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -99,7 +99,7 @@ impl Metrics {
     pub fn measure<T, E>(
         &self,
         operation: &'static str,
-        answer: impl Future<Output = Result<T, E>>,
+        response: impl Future<Output = Result<T, E>>,
         code: impl FnOnce(&E) -> &'static str,
     ) -> impl Future<Output = Result<T, E>> {
         let count = CountOnDrop {
@@ -107,11 +107,11 @@ impl Metrics {
             operation,
             // This code remains if the client disconnects.
             code: "CANCELLED",
-            began: Instant::now(),
+            started: Instant::now(),
         };
-        answer.map(|answer| {
-            count.end(answer.as_ref().map_or_else(code, |_| "OK"));
-            answer
+        response.map(|response| {
+            count.finish(response.as_ref().map_or_else(code, |_| "OK"));
+            response
         })
     }
 
@@ -137,33 +137,33 @@ impl Metrics {
     /// The disk histogram is empty here because it is in storaged's status page. The node that received a write records
     /// admit and forward, and the leader records order and apply. In BFT mode, order covers all time spent in
     /// consensusd.
-    pub fn steps(&self, is_bft: bool) -> [Counted; 5] {
-        let hop = |hop: Hop| self.hops[hop as usize].counted();
+    pub fn steps(&self, is_bft: bool) -> [HistogramSnapshot; 5] {
+        let hop = |hop: Hop| self.hops[hop as usize].snapshot();
         [
             hop(Hop::Admit),
-            self.forwarded_writes.counted(),
+            self.forwarded_writes.snapshot(),
             hop(if is_bft { Hop::Propose } else { Hop::Order }),
-            Counted::default(),
+            HistogramSnapshot::default(),
             hop(Hop::Apply),
         ]
     }
 
     /// Returns the end-to-end latency of the writes that clients sent to this node, including rejected ones.
-    pub fn writes(&self) -> Counted {
-        self.all_of(&WRITES)
+    pub fn writes(&self) -> HistogramSnapshot {
+        self.merged_durations(&WRITES)
     }
 
     /// Returns the end-to-end latency of the reads that clients sent to this node, including rejected ones.
-    pub fn reads(&self) -> Counted {
-        self.all_of(&READS)
+    pub fn reads(&self) -> HistogramSnapshot {
+        self.merged_durations(&READS)
     }
 
-    fn all_of(&self, operations: &[&str]) -> Counted {
+    fn merged_durations(&self, operations: &[&str]) -> HistogramSnapshot {
         let durations = self.durations.lock();
-        let mut sum = Counted::default();
+        let mut sum = HistogramSnapshot::default();
         for operation in operations {
             if let Some(durations) = durations.get(operation) {
-                sum.add(&durations.counted());
+                sum.add(&durations.snapshot());
             }
         }
         sum
@@ -175,15 +175,15 @@ impl Metrics {
     }
 
     /// Returns the request latency histograms by operation.
-    pub fn durations(&self) -> Vec<(&'static str, Counted)> {
+    pub fn durations(&self) -> Vec<(&'static str, HistogramSnapshot)> {
         let durations = self.durations.lock();
         let counted = durations.iter();
-        counted.map(|(operation, durations)| (*operation, durations.counted())).collect()
+        counted.map(|(operation, durations)| (*operation, durations.snapshot())).collect()
     }
 
     /// Returns the hop latency histograms by label.
-    pub fn hops(&self) -> [(&'static str, Counted); HOPS.len()] {
-        HOPS.map(|(hop, label)| (label, self.hops[hop as usize].counted()))
+    pub fn hops(&self) -> [(&'static str, HistogramSnapshot); HOPS.len()] {
+        HOPS.map(|(hop, label)| (label, self.hops[hop as usize].snapshot()))
     }
 }
 
@@ -191,18 +191,18 @@ struct CountOnDrop<'a> {
     metrics: &'a Metrics,
     operation: &'static str,
     code: &'static str,
-    began: Instant,
+    started: Instant,
 }
 
 impl CountOnDrop<'_> {
-    fn end(mut self, code: &'static str) {
+    fn finish(mut self, code: &'static str) {
         self.code = code;
     }
 }
 
 impl Drop for CountOnDrop<'_> {
     fn drop(&mut self) {
-        let took = self.began.elapsed();
+        let took = self.started.elapsed();
         self.metrics.count_request(self.operation, self.code, took);
     }
 }

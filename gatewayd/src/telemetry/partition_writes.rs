@@ -22,7 +22,7 @@ impl PartitionWrites {
     }
 
     /// Closes the current interval and computes its rates. Called about once per second.
-    pub(crate) fn turn(&self, now_ms: u64) {
+    pub(crate) fn rotate(&self, now_ms: u64) {
         let mut counts = self.0.lock();
         let since_ms = std::mem::replace(&mut counts.since_ms, now_ms);
         let span_ms = u32::try_from(now_ms.abs_diff(since_ms)).unwrap_or(u32::MAX).max(1);
@@ -44,14 +44,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_rate_is_that_of_the_last_span() {
+    fn rates_cover_the_last_interval() {
         let writes = PartitionWrites::default();
-        writes.turn(1_000);
+        writes.rotate(1_000);
         [2, 2, 2, 5].into_iter().for_each(|id| writes.count(GroupId(id)));
-        writes.turn(3_000);
+        writes.rotate(3_000);
         let rates = writes.rates().into_iter().map(|it| (it.id, it.writes_per_s));
         assert_eq!(Vec::from_iter(rates), [(2, 1.5), (5, 0.5)]);
-        writes.turn(4_000);
+        writes.rotate(4_000);
         assert_eq!(writes.rates(), []);
     }
 }

@@ -15,13 +15,13 @@ use std::time::{Duration, Instant};
 
 /// Maximum number of parts retained per minute. The limit applies separately to client requests and to writes that
 /// other nodes forwarded to this leader.
-pub const A_MINUTE_MAX: usize = 10;
+pub const PER_MINUTE_MAX: usize = 10;
 /// Number of minutes retained, including the current one.
 const MINUTES_MAX: u64 = 60;
 /// A request replaces another only if it is slower by more than `1 / MARGIN_DIVISOR`. Many requests wait for the same
 /// disk write and are about equally slow. The margin makes both nodes retain those that completed first, so that their
 /// parts match.
-const SAME: u64 = 8;
+const MARGIN_DIVISOR: u64 = 8;
 /// Maximum length of a recorded key prefix.
 const KEY_BYTES_MAX: usize = 100;
 
@@ -94,7 +94,7 @@ impl fmt::Display for Part {
 }
 
 /// Returns a key up to its last slash as text. The rest is dropped because it may identify a person's order or account.
-pub fn shown_key(key: &[u8]) -> Box<str> {
+pub fn redacted_key(key: &[u8]) -> Box<str> {
     let end = key.iter().rposition(|byte| *byte == b'/');
     let prefix = end.map_or(&b""[..], |end| &key[..=end]);
     let prefix = &prefix[..prefix.len().min(KEY_BYTES_MAX)];
@@ -105,14 +105,14 @@ fn micros(time: Duration) -> u64 {
     u64::try_from(time.as_micros()).unwrap_or(u64::MAX)
 }
 
-struct Kept {
+struct Entry {
     minute: u64,
     at_unix_ms: u64,
     took_us: u64,
     part: Part,
 }
 
-impl Kept {
+impl Entry {
     fn to_message(&self) -> v1::SlowPart {
         let part = &self.part;
         let write = part.write.unwrap_or_default();
@@ -139,44 +139,44 @@ impl Kept {
 #[derive(Default)]
 struct Slowest {
     /// Entries grouped by minute, oldest minute first.
-    kept: Mutex<VecDeque<Kept>>,
+    entries: Mutex<VecDeque<Entry>>,
     /// The minute to which `threshold_us` applies.
     minute: AtomicU64,
     /// The latency that a part must exceed to be retained. It may be briefly stale, and `entries` is authoritative.
-    bar_us: AtomicU64,
+    threshold_us: AtomicU64,
 }
 
 impl Slowest {
     /// Returns whether a part could be among the slowest. This check is lock-free because most parts are not.
-    fn may_take(&self, minute: u64, took_us: u64) -> bool {
-        took_us > self.bar_us.load(Ordering::Relaxed) || minute != self.minute.load(Ordering::Relaxed)
+    fn may_qualify(&self, minute: u64, took_us: u64) -> bool {
+        took_us > self.threshold_us.load(Ordering::Relaxed) || minute != self.minute.load(Ordering::Relaxed)
     }
 
-    fn add(&self, new: Kept) {
-        let mut kept = self.kept.lock();
+    fn add(&self, new: Entry) {
+        let mut retained = self.entries.lock();
         let minute = new.minute;
-        while kept.front().is_some_and(|oldest| oldest.minute + MINUTES_MAX <= minute) {
-            kept.pop_front();
+        while retained.front().is_some_and(|oldest| oldest.minute + MINUTES_MAX <= minute) {
+            retained.pop_front();
         }
-        let begin = kept.partition_point(|kept| kept.minute < minute);
-        let quickest = |kept: &VecDeque<Kept>| {
-            let of_minute = kept.iter().enumerate().skip(begin);
-            let of_minute = of_minute.filter(|(_, kept)| kept.minute == minute);
-            (of_minute.clone().count() >= A_MINUTE_MAX)
-                .then(|| of_minute.min_by_key(|(_, kept)| kept.took_us))
+        let start = retained.partition_point(|retained| retained.minute < minute);
+        let fastest = |retained: &VecDeque<Entry>| {
+            let of_minute = retained.iter().enumerate().skip(start);
+            let of_minute = of_minute.filter(|(_, retained)| retained.minute == minute);
+            (of_minute.clone().count() >= PER_MINUTE_MAX)
+                .then(|| of_minute.min_by_key(|(_, retained)| retained.took_us))
                 .flatten()
-                .map(|(at, kept)| (at, kept.took_us + kept.took_us / SAME))
+                .map(|(at, retained)| (at, retained.took_us + retained.took_us / MARGIN_DIVISOR))
         };
-        match quickest(&kept) {
-            Some((_, bar_us)) if new.took_us <= bar_us => {}
-            Some((at, _)) => kept[at] = new,
+        match fastest(&retained) {
+            Some((_, threshold_us)) if new.took_us <= threshold_us => {}
+            Some((at, _)) => retained[at] = new,
             None => {
-                let end = kept.partition_point(|kept| kept.minute <= minute);
-                kept.insert(end, new);
+                let end = retained.partition_point(|retained| retained.minute <= minute);
+                retained.insert(end, new);
             }
         }
-        let bar_us = quickest(&kept).map_or(0, |(_, bar_us)| bar_us);
-        self.bar_us.store(bar_us, Ordering::Relaxed);
+        let threshold_us = fastest(&retained).map_or(0, |(_, threshold_us)| threshold_us);
+        self.threshold_us.store(threshold_us, Ordering::Relaxed);
         self.minute.store(minute, Ordering::Relaxed);
     }
 }
@@ -184,36 +184,36 @@ impl Slowest {
 /// The slowest requests of each minute, retained for an hour.
 pub struct SlowLog {
     started: Instant,
-    asked: Slowest,
-    led: Slowest,
+    received: Slowest,
+    forwarded: Slowest,
 }
 
 impl Default for SlowLog {
     fn default() -> SlowLog {
-        SlowLog { started: Instant::now(), asked: Slowest::default(), led: Slowest::default() }
+        SlowLog { started: Instant::now(), received: Slowest::default(), forwarded: Slowest::default() }
     }
 }
 
 impl SlowLog {
     /// Records a client request that completed at `finished`, if it is among the slowest. `part` is called only in that
     /// case.
-    pub fn asked(&self, ended: Instant, took: Duration, part: impl FnOnce() -> Part) {
-        self.add(&self.asked, ended, took, part);
+    pub fn record_received(&self, finished: Instant, took: Duration, part: impl FnOnce() -> Part) {
+        self.add(&self.received, finished, took, part);
     }
 
     /// Records a write that another node forwarded to this leader, if it is among the slowest.
-    pub fn led(&self, ended: Instant, took: Duration, part: impl FnOnce() -> Part) {
-        self.add(&self.led, ended, took, part);
+    pub fn record_forwarded(&self, finished: Instant, took: Duration, part: impl FnOnce() -> Part) {
+        self.add(&self.forwarded, finished, took, part);
     }
 
     fn minute(&self, at: Instant) -> u64 {
         at.saturating_duration_since(self.started).as_secs() / 60
     }
 
-    fn add(&self, to: &Slowest, ended: Instant, took: Duration, part: impl FnOnce() -> Part) {
-        let (minute, took_us) = (self.minute(ended), micros(took));
-        if to.may_take(minute, took_us) {
-            let new = Kept { minute, at_unix_ms: world::wall_ms(), took_us, part: part() };
+    fn add(&self, to: &Slowest, finished: Instant, took: Duration, part: impl FnOnce() -> Part) {
+        let (minute, took_us) = (self.minute(finished), micros(took));
+        if to.may_qualify(minute, took_us) {
+            let new = Entry { minute, at_unix_ms: world::wall_ms(), took_us, part: part() };
             tracing::debug!(part = %new.part, took_us, "request is among the slowest of this minute");
             to.add(new);
         }
@@ -227,11 +227,11 @@ impl SlowLog {
     fn parts_at(&self, now: Instant, since_unix_ms: u64) -> Vec<v1::SlowPart> {
         let minute = self.minute(now);
         let mut parts = Vec::new();
-        for slowest in [&self.asked, &self.led] {
-            let kept = slowest.kept.lock();
+        for slowest in [&self.received, &self.forwarded] {
+            let retained = slowest.entries.lock();
             let wanted =
-                kept.iter().filter(|kept| kept.minute + MINUTES_MAX > minute && kept.at_unix_ms > since_unix_ms);
-            parts.extend(wanted.map(Kept::to_message));
+                retained.iter().filter(|retained| retained.minute + MINUTES_MAX > minute && retained.at_unix_ms > since_unix_ms);
+            parts.extend(wanted.map(Entry::to_message));
         }
         parts.sort_by_key(|part| part.at_unix_ms);
         parts
@@ -261,65 +261,65 @@ mod tests {
         for minute in 0..100 {
             for ms in 1..=1000 {
                 let ms = if minute % 2 == 0 { ms } else { 1001 - ms };
-                log.asked(at(minute), Duration::from_millis(ms), put);
+                log.record_received(at(minute), Duration::from_millis(ms), put);
             }
         }
-        let mut kept = took_ms(&log, at(99));
-        assert_eq!(kept.len(), 60 * A_MINUTE_MAX);
-        kept.sort_unstable();
+        let mut retained = took_ms(&log, at(99));
+        assert_eq!(retained.len(), 60 * PER_MINUTE_MAX);
+        retained.sort_unstable();
         // Allow for the replacement margin.
-        assert!(kept[0] >= 1000 - 1000 / SAME - 10, "{kept:?}");
-        assert_eq!(took_ms(&log, at(129)).len(), 30 * A_MINUTE_MAX);
+        assert!(retained[0] >= 1000 - 1000 / MARGIN_DIVISOR - 10, "{retained:?}");
+        assert_eq!(took_ms(&log, at(129)).len(), 30 * PER_MINUTE_MAX);
         assert!(took_ms(&log, at(159)).is_empty());
     }
 
     #[test]
-    fn a_quick_request_costs_no_part_once_there_are_slower_ones() {
+    fn part_is_not_built_below_the_threshold() {
         let log = SlowLog::default();
-        for _ in 0..A_MINUTE_MAX {
-            log.asked(log.started, Duration::from_millis(100), put);
+        for _ in 0..PER_MINUTE_MAX {
+            log.record_received(log.started, Duration::from_millis(100), put);
         }
         let never = || -> Part { panic!("the part should not be built for a fast request") };
-        log.asked(log.started, Duration::from_millis(100), never);
-        log.asked(log.started, Duration::from_millis(112), never);
+        log.record_received(log.started, Duration::from_millis(100), never);
+        log.record_received(log.started, Duration::from_millis(112), never);
         // Forwarded writes have their own limit.
-        log.led(log.started, Duration::from_millis(1), Part::default);
-        log.asked(log.started, Duration::from_millis(113), put);
-        let mut kept = took_ms(&log, log.started);
-        kept.sort_unstable();
-        assert_eq!((kept.len(), kept[0], kept[10]), (11, 1, 113));
+        log.record_forwarded(log.started, Duration::from_millis(1), Part::default);
+        log.record_received(log.started, Duration::from_millis(113), put);
+        let mut retained = took_ms(&log, log.started);
+        retained.sort_unstable();
+        assert_eq!((retained.len(), retained[0], retained[10]), (11, 1, 113));
     }
 
     #[test]
     fn both_parts_of_a_write_have_its_identity() {
         let origin = SessionRef { session: RandomId(u128::MAX - 1), sequence: 7, low_water: 3 };
-        let (asked, leader) = (SlowLog::default(), SlowLog::default());
+        let (received, leader) = (SlowLog::default(), SlowLog::default());
         let took = Duration::from_millis(5);
         let part = || Part { write: Some(origin.into()), ..Part::default() };
-        let asked_part = || Part { operation: "put", ..part() };
-        asked.asked(asked.started, took, asked_part);
-        leader.led(leader.started, took, part);
-        let (asked, leader) = (asked.parts(0), leader.parts(0));
+        let received_part = || Part { operation: "put", ..part() };
+        received.record_received(received.started, took, received_part);
+        leader.record_forwarded(leader.started, took, part);
+        let (received, leader) = (received.parts(0), leader.parts(0));
         let id = |part: &v1::SlowPart| (part.session, part.number);
-        assert_eq!(id(&asked[0]), (u64::MAX - 1, 7));
-        assert_eq!(id(&asked[0]), id(&leader[0]));
-        assert_eq!((&*asked[0].operation, &*leader[0].operation), ("put", ""));
+        assert_eq!(id(&received[0]), (u64::MAX - 1, 7));
+        assert_eq!(id(&received[0]), id(&leader[0]));
+        assert_eq!((&*received[0].operation, &*leader[0].operation), ("put", ""));
     }
 
     #[test]
     fn keys_are_cut_after_their_last_slash() {
-        for (key, shown) in
+        for (key, expected) in
             [(&b"orders/17/lines/4"[..], "orders/17/lines/"), (b"a/b\xff/c", "a/b\\xff/"), (b"secret", "")]
         {
-            assert_eq!(&*shown_key(key), shown);
+            assert_eq!(&*redacted_key(key), expected);
         }
-        assert_eq!(shown_key(&[b'/'; 1000]).len(), KEY_BYTES_MAX);
+        assert_eq!(redacted_key(&[b'/'; 1000]).len(), KEY_BYTES_MAX);
     }
 
     #[test]
-    fn only_newer_parts_are_given() {
+    fn only_newer_parts_are_returned() {
         let log = SlowLog::default();
-        log.asked(log.started, MINUTE, put);
+        log.record_received(log.started, MINUTE, put);
         let at = log.parts(0)[0].at_unix_ms;
         assert_eq!((log.parts(at - 1).len(), log.parts(at).len()), (1, 0));
     }

@@ -3,7 +3,7 @@
 
 mod plaintext;
 
-pub(crate) use plaintext::{Plain, PlainConnection, PlainKind};
+pub(crate) use plaintext::{PlaintextStats, PlaintextConnection, PlaintextKind};
 
 use crate::limits::rate::{RateLimit, network};
 use mareedb_api::ApiError;
@@ -11,7 +11,7 @@ use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::posted::Certificates;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::server::Acceptor;
-use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemFile, Unfit};
+use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemFile, PemError};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
@@ -58,13 +58,13 @@ struct State {
     /// Number of certificate reloads, and how many of them removed a CA.
     renewals: (u64, u64),
     /// Fingerprints of the certificates that the policy denies.
-    refused: BTreeSet<String>,
+    denied: BTreeSet<String>,
     has_users: bool,
 }
 
 impl State {
-    fn refuses(&self, certificate: &Certificate) -> bool {
-        certificate.fingerprints().any(|fingerprint| self.refused.contains(fingerprint))
+    fn denies(&self, certificate: &Certificate) -> bool {
+        certificate.fingerprints().any(|fingerprint| self.denied.contains(fingerprint))
     }
 }
 
@@ -77,7 +77,7 @@ pub struct Tls {
     state: watch::Sender<State>,
     handshakes: RateLimit<(IpAddr, bool)>,
     pub(crate) failed_handshakes: AtomicU64,
-    pub(crate) plain: Arc<Plain>,
+    pub(crate) plain: Arc<PlaintextStats>,
 }
 
 impl Default for Tls {
@@ -101,7 +101,7 @@ impl Tls {
     }
 
     /// Installs the certificates that the supervisor has published.
-    pub(crate) fn take(&self, files: Certificates) -> Result<(), Unfit> {
+    pub(crate) fn install(&self, files: Certificates) -> Result<(), PemError> {
         let node = match &*self.state.borrow() {
             state if state.files == files => return Ok(()),
             state if (&state.files.own, &state.files.public) == (&files.own, &files.public) => None,
@@ -117,17 +117,17 @@ impl Tls {
             let until = mareedb_api::time::show(node.expires_unix_s.saturating_mul(1_000));
             tracing::info!(certificate = node.certificate.fingerprint, until, "TLS is {}", state.mode.as_str());
             let mut before = state.node.iter().flat_map(|before| &before.authorities);
-            let lacks_one = before.any(|authority| !node.authorities.contains(authority));
-            state.renewals = (state.renewals.0 + 1, state.renewals.1 + u64::from(lacks_one));
+            let removed_ca = before.any(|authority| !node.authorities.contains(authority));
+            state.renewals = (state.renewals.0 + 1, state.renewals.1 + u64::from(removed_ca));
             state.node = Some(Arc::new(node));
         });
         Ok(())
     }
 
     /// Applies the parts of the access policy that affect TLS.
-    pub(crate) fn set_rules(&self, has_users: bool, refused: &[String]) {
+    pub(crate) fn set_rules(&self, has_users: bool, denied: &[String]) {
         self.state
-            .send_modify(|state| (state.has_users, state.refused) = (has_users, refused.iter().cloned().collect()));
+            .send_modify(|state| (state.has_users, state.denied) = (has_users, denied.iter().cloned().collect()));
     }
 
     pub(crate) fn mode(&self) -> TlsMode {
@@ -145,7 +145,7 @@ impl Tls {
     }
 
     /// Returns the reason why this node requires TLS on peer streams, or `None` if plaintext is allowed.
-    pub(crate) fn why_not_plain(&self) -> Option<&'static str> {
+    pub(crate) fn required_reason(&self) -> Option<&'static str> {
         match *self.state.borrow() {
             State { mode: TlsMode::Required, .. } => Some("tls.mode is required"),
             // ACCESS-3
@@ -155,10 +155,10 @@ impl Tls {
     }
 
     /// Returns a reason if a verified certificate is not valid for the named node.
-    pub(crate) fn why_not_of(&self, certificate: &Certificate, name: &str) -> Option<String> {
+    pub(crate) fn node_certificate_problem(&self, certificate: &Certificate, name: &str) -> Option<String> {
         let state = self.state.borrow();
         // SEC-7
-        if state.refuses(certificate) {
+        if state.denies(certificate) {
             return Some(format!("the certificate of {name} is on the cluster's list of refused certificates (see maree-db-cli auth show)"));
         }
         // SEC-4
@@ -175,10 +175,10 @@ impl Tls {
     /// CA. For a peer connection without a certificate, completes when plaintext becomes forbidden or TLS may now work.
     pub(crate) async fn outdated(&self, Renewals(since): Renewals, certificate: Option<&Certificate>) {
         // A client stays connected and gets an error on its next request instead.
-        let ends_if_refused =
+        let closes_if_denied =
             certificate.is_some_and(|it| it.identity.as_ref().is_some_and(|it| it.kind == Kind::Node));
         let is_outdated = |state: &State| match certificate {
-            Some(it) => state.renewals.1 != since.1 || (ends_if_refused && state.refuses(it)),
+            Some(it) => state.renewals.1 != since.1 || (closes_if_denied && state.denies(it)),
             None => state.renewals.0 != since.0 || state.has_users,
         };
         // The sender lives in `self`.
@@ -187,8 +187,8 @@ impl Tls {
 
     /// Performs the server side of a TLS handshake. The caller must enforce a timeout.
     pub(crate) async fn accept(&self, stream: TcpStream, from: IpAddr) -> io::Result<Secured> {
-        let begun = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
-        let protocols = begun.client_hello().alpn();
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let protocols = handshake.client_hello().alpn();
         let is_node = protocols.is_some_and(|mut all| all.any(|one| one == PEER_PROTOCOL));
         // SEC-6: up to this point, a silent client has cost nothing and holds no shared resource. Nodes are limited by
         // address, because they share their network with other hosts.
@@ -203,7 +203,7 @@ impl Tls {
         }
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
         let config = if is_node { &node.peers } else { &node.clients };
-        let stream = begun.into_stream(config.clone()).await.inspect_err(|_| {
+        let stream = handshake.into_stream(config.clone()).await.inspect_err(|_| {
             self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
         })?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| node.client_certificate(chain));
@@ -216,8 +216,8 @@ impl Tls {
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
         let address = ServerName::from(stream.peer_addr()?.ip());
         let stream = TlsConnector::from(node.dial.clone()).connect(address, stream).await?;
-        let shown = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
-        let certificate = shown.and_then(Certificate::read).ok_or(io::ErrorKind::InvalidData)?;
+        let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
+        let certificate = presented.and_then(Certificate::read).ok_or(io::ErrorKind::InvalidData)?;
         Ok((Box::new(stream), certificate))
     }
 }

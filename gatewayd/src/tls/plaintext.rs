@@ -13,13 +13,13 @@ const CALLERS_MAX: usize = 8;
 
 /// The origin of a plaintext connection.
 #[derive(Clone, Copy)]
-pub(crate) enum PlainKind {
+pub(crate) enum PlaintextKind {
     Client,
     Peer,
 }
 
 #[derive(Default)]
-pub(crate) struct Plain {
+pub(crate) struct PlaintextStats {
     /// Number of opened and closed connections of each kind.
     counts: [[AtomicU64; 2]; 2],
     /// Recent addresses with the time of their last connection, newest first.
@@ -27,20 +27,20 @@ pub(crate) struct Plain {
 }
 
 /// Counts a plaintext connection as open until dropped.
-pub(crate) struct PlainConnection(Arc<Plain>, PlainKind);
+pub(crate) struct PlaintextConnection(Arc<PlaintextStats>, PlaintextKind);
 
-impl Plain {
-    pub(crate) fn open(self: &Arc<Self>, kind: PlainKind, from: IpAddr) -> PlainConnection {
+impl PlaintextStats {
+    pub(crate) fn open(self: &Arc<Self>, kind: PlaintextKind, from: IpAddr) -> PlaintextConnection {
         self.counts[kind as usize][0].fetch_add(1, Ordering::Relaxed);
         let mut callers = self.callers.lock();
         callers.retain(|(address, _)| *address != from);
         callers.push_front((from, wall_ms()));
         callers.truncate(CALLERS_MAX);
-        PlainConnection(self.clone(), kind)
+        PlaintextConnection(self.clone(), kind)
     }
 
     /// Returns the total number of connections opened and the number still open.
-    pub(crate) fn count(&self, kind: PlainKind) -> (u64, u64) {
+    pub(crate) fn count(&self, kind: PlaintextKind) -> (u64, u64) {
         let [opened, closed] = self.counts[kind as usize].each_ref().map(|count| count.load(Ordering::Relaxed));
         (opened, opened.saturating_sub(closed))
     }
@@ -54,7 +54,7 @@ impl Plain {
     }
 }
 
-impl Drop for PlainConnection {
+impl Drop for PlaintextConnection {
     fn drop(&mut self) {
         self.0.counts[self.1 as usize][1].fetch_add(1, Ordering::Relaxed);
     }

@@ -5,7 +5,7 @@ use super::lasting::bft::Abstention;
 use super::lasting::command::Item;
 use super::lasting::tamperlock::Hash;
 use super::tamperlock::Signer;
-use crate::Counted;
+use crate::HistogramSnapshot;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 
@@ -53,7 +53,7 @@ pub struct ValidatorView {
     /// A recent protocol violation by the validator, as observed by this node.
     pub fault: Option<String>,
     /// Whether a block contains evidence against the validator.
-    pub has_lied: bool,
+    pub has_equivocated: bool,
     /// Voting activity, which changes with each block.
     pub votes: ValidatorVotes,
 }
@@ -74,7 +74,7 @@ pub struct ValidatorVotes {
     /// Number of messages that violated the protocol since this consensusd started.
     pub faults: u64,
     /// Whether the validator is skipped in proposer selection.
-    pub is_passed_over: bool,
+    pub is_skipped_as_proposer: bool,
     /// The most recent evidence of equivocation.
     pub evidence: Option<EvidenceView>,
 }
@@ -125,7 +125,7 @@ pub struct Votes {
     /// Number of commands in the decided blocks.
     pub commands: u64,
     /// Latency from the start of a height to its decision.
-    pub decisions: Counted,
+    pub decisions: HistogramSnapshot,
 }
 
 /// A read result that enough validators have signed to include at least one honest validator.

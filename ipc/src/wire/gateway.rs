@@ -11,8 +11,8 @@ use super::lasting::members::{MembersReply, MembersRequest};
 use super::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use super::view::ClusterView;
 use super::{GroupId, NodeId, RandomId};
-use crate::Counted;
-use crate::world::up_us;
+use crate::HistogramSnapshot;
+use crate::world::uptime_us;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
@@ -20,18 +20,18 @@ use std::time::Duration;
 /// The deadline of a proposal, on the [`uptime_us`] clock. After it, the client may have given up and issued another
 /// write (ONCE-2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub struct Until(pub u64);
+pub struct Deadline(pub u64);
 
-impl Until {
+impl Deadline {
     /// Returns the deadline that is `time` after `from_us`, which is a reading of [`uptime_us`].
-    pub fn after(from_us: u64, time: Duration) -> Until {
+    pub fn after(from_us: u64, time: Duration) -> Deadline {
         let time_us = u64::try_from(time.as_micros()).unwrap_or(u64::MAX);
-        Until(from_us.saturating_add(time_us))
+        Deadline(from_us.saturating_add(time_us))
     }
 
     /// Returns whether the deadline has passed.
-    pub fn is_over(self) -> bool {
-        up_us() > self.0
+    pub fn has_passed(self) -> bool {
+        uptime_us() > self.0
     }
 }
 
@@ -53,7 +53,7 @@ pub enum ToConsensus {
         #[serde(with = "crate::wire::large")]
         command: Bytes,
         /// After this deadline, the command is rejected with `NotReady` instead of being proposed.
-        until: Until,
+        deadline: Deadline,
     },
     /// Requests a read index from a group that this node is believed to lead. The response is
     /// [`FromConsensus::ReadIndex`].
@@ -78,11 +78,11 @@ pub enum ToConsensus {
         request: MembersRequest,
     },
     /// The current discovery results, which replace the previous ones.
-    Found {
+    Discovered {
         /// The peer address (`ip:port`) of each discovered node.
         addrs: Vec<String>,
         /// The peer addresses of nodes that announce a different cluster name.
-        elsewhere: Vec<String>,
+        other_clusters: Vec<String>,
     },
     /// Requests a proof or a checkpoint, or submits an operator's order. The response is [`FromConsensus::Chain`].
     Chain {
@@ -185,7 +185,7 @@ pub enum FromConsensus {
     View(Box<ClusterView>),
     /// Each follower's latency for durable appends, including the network round trip, since this consensusd started.
     /// Replaces the previous histograms.
-    Appends(Vec<(NodeId, Counted)>),
+    Appends(Vec<(NodeId, HistogramSnapshot)>),
     /// The peers to stay connected to. Replaces the previous list.
     Targets {
         /// This node's identity for the peer handshake.
@@ -205,7 +205,7 @@ pub enum FromConsensus {
     /// The chain views that have changed. Each replaces the previous view of its group.
     Chains(Vec<ChainView>),
     /// The groups for which this node still has a chain.
-    ChainsKept(Vec<GroupId>),
+    ChainsRetained(Vec<GroupId>),
     /// The response to [`ToConsensus::Attest`].
     Attested {
         /// The call id from the request.

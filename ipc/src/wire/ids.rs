@@ -68,9 +68,9 @@ impl RandomId {
     ///
     /// # Panics
     /// Panics if the random source fails, which does not happen on Linux after boot.
-    pub fn draw() -> Self {
+    pub fn generate() -> Self {
         let mut bytes = [0u8; 16];
-        crate::world::draw(&mut bytes);
+        crate::world::fill_random(&mut bytes);
         RandomId(u128::from_le_bytes(bytes))
     }
     /// Derives an id with `node` in its upper 32 bits. In BFT mode, a node may use only session ids that it owns in

@@ -173,15 +173,15 @@ impl Encoded {
     }
 
     /// Returns the message as a single slice, or `None` if it has separate large fields.
-    pub fn whole(&self) -> Option<&[u8]> {
+    pub fn as_contiguous(&self) -> Option<&[u8]> {
         self.large.is_empty().then_some(&self.small)
     }
 
     /// Returns the slices that make up the message, in order.
     pub fn parts(&self) -> impl Iterator<Item = &[u8]> + Clone {
         let ends = self.large.iter().map(|(at, _)| *at);
-        let begins = std::iter::once(0).chain(ends.clone());
-        let smalls = begins.zip(ends.chain([self.small.len()]));
+        let starts = std::iter::once(0).chain(ends.clone());
+        let smalls = starts.zip(ends.chain([self.small.len()]));
         let larges = self.large.iter().map(|(_, part)| &part[..]);
         let larges = larges.map(Some).chain([None]);
         let parts = smalls.map(|(from, to)| &self.small[from..to]).zip(larges);
@@ -266,7 +266,7 @@ mod tests {
     }
 
     #[test]
-    fn the_parts_are_the_encoding_and_large_fields_are_not_copied() {
+    fn parts_match_the_plain_encoding_and_large_fields_are_not_copied() {
         let large = LARGE_BYTES;
         for (first, plain, second, parts) in [
             (0, 0, 0, 1),
@@ -278,9 +278,9 @@ mod tests {
             let message = message(first, plain, second);
             let encoded = Encoded::of(&message);
             assert_eq!(encoded.parts().count(), parts);
-            let together: Vec<u8> = encoded.parts().flatten().copied().collect();
-            assert_eq!(together, encode(&message));
-            assert_eq!(encoded.len(), together.len());
+            let concatenated: Vec<u8> = encoded.parts().flatten().copied().collect();
+            assert_eq!(concatenated, encode(&message));
+            assert_eq!(encoded.len(), concatenated.len());
             for field in [&message.first, &message.second] {
                 let is_part = encoded.parts().any(|part| part.as_ptr() == field.as_ptr());
                 assert_eq!(is_part, field.len() >= large);
@@ -292,17 +292,17 @@ mod tests {
     fn a_message_in_the_last_field_is_encoded_like_its_bytes() {
         for inner in [0, 100, 200, LARGE_BYTES, 5 * LARGE_BYTES] {
             let inner = Encoded::of(&message(inner, inner, inner));
-            let together = |message: &Encoded| message.parts().flatten().copied().collect();
-            let bytes: Vec<u8> = together(&inner);
-            let whole = encode(&(5_u8, "text", Bytes::from(bytes)));
+            let concatenated = |message: &Encoded| message.parts().flatten().copied().collect();
+            let bytes: Vec<u8> = concatenated(&inner);
+            let expected = encode(&(5_u8, "text", Bytes::from(bytes)));
             let composed = Encoded::of(&(5_u8, "text", Bytes::new())).with_last(inner);
-            assert_eq!(together(&composed), whole);
-            assert_eq!(composed.len(), whole.len());
+            assert_eq!(concatenated(&composed), expected);
+            assert_eq!(composed.len(), expected.len());
         }
     }
 
     #[test]
-    fn large_fields_stay_parts_of_the_record() {
+    fn large_fields_share_the_record_buffer() {
         let message = message(10, LARGE_BYTES, LARGE_BYTES);
         let record = Bytes::from(encode(&message));
         let is_part = |field: &Bytes| record.as_ptr_range().contains(&field.as_ptr());

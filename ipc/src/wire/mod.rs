@@ -36,10 +36,10 @@ use serde::{Deserialize, Serialize};
 
 /// An error from decoding a message.
 #[derive(Debug, thiserror::Error)]
-#[error("cannot decode {what}: {source}")]
+#[error("cannot decode {expected}: {source}")]
 pub struct WireError {
     /// The type that was expected.
-    pub what: &'static str,
+    pub expected: &'static str,
     /// The decoder's error.
     pub source: postcard::Error,
 }
@@ -92,8 +92,8 @@ pub fn encode<T: Serialize>(message: &T) -> Vec<u8> {
 /// # Errors
 /// Returns an error if `bytes` does not start with a valid message.
 pub fn decode_first<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<(T, &'a [u8]), WireError> {
-    let what = std::any::type_name::<T>();
-    postcard::take_from_bytes::<T>(bytes).map_err(|source| WireError { what, source })
+    let expected = std::any::type_name::<T>();
+    postcard::take_from_bytes::<T>(bytes).map_err(|source| WireError { expected, source })
 }
 
 /// Decodes exactly one message.
@@ -105,7 +105,7 @@ pub fn decode<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, WireError> {
     if rest.is_empty() {
         Ok(message)
     } else {
-        Err(WireError { what: std::any::type_name::<T>(), source: postcard::Error::DeserializeBadEncoding })
+        Err(WireError { expected: std::any::type_name::<T>(), source: postcard::Error::DeserializeBadEncoding })
     }
 }
 
@@ -114,7 +114,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_message_comes_back_and_leftover_bytes_are_an_error() {
+    fn a_message_round_trips_and_trailing_bytes_are_an_error() {
         let message =
             storage::ToStorage::Truncate { group: FIRST_DATA_GROUP, last: Some(LogPosition { term: 3, index: 9 }) };
         let mut bytes = encode(&message);

@@ -1,7 +1,7 @@
 //! Partition status that the daemons of a node exchange.
 
 use super::lasting::log::KeyRange;
-use super::lasting::partition::SplitRefusal;
+use super::lasting::partition::SplitRejection;
 use super::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
@@ -17,13 +17,13 @@ pub struct PartitionState {
     /// Total size of the keys and values, including those not yet swept.
     pub bytes: u64,
     /// The child of the most recently decided split, with the reason if the split was rejected.
-    pub last_split: Option<(GroupId, Option<SplitRefusal>)>,
+    pub last_split: Option<(GroupId, Option<SplitRejection>)>,
     /// Whether writes are blocked until the child in `last_split` has a leader.
     pub is_splitting: bool,
     /// Whether the partition still holds keys outside its range.
     pub is_sweeping: bool,
     /// The children whose initial state this node can clone from this partition.
-    pub cuts: Vec<GroupId>,
+    pub cloneable_children: Vec<GroupId>,
 }
 
 /// The cluster-wide partition settings. They change once the configuration files of all members agree.
@@ -58,5 +58,5 @@ pub struct PartitionView {
     /// Whether the partition is asleep after a period of inactivity.
     pub is_asleep: bool,
     /// Whether this node has a readable replica.
-    pub is_here: bool,
+    pub is_local: bool,
 }

@@ -48,7 +48,7 @@ pub enum PeerIn {
         /// `ip:port` of the target.
         addr: String,
         /// The last attempt's error.
-        why: DownReason,
+        reason: DownReason,
     },
     /// A frame was dropped because its stream is down or full.
     Unsent {
@@ -59,7 +59,7 @@ pub enum PeerIn {
 
 /// Selects the peer stream and IPC channel that carry a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Way {
+pub enum PeerChannel {
     /// The peer channel, for latency-sensitive frames.
     Peer,
     /// The bulk channel, for snapshots and appends.

@@ -1,7 +1,7 @@
 //! State machine reads, which gatewayd sends to storaged's reader threads.
 
 use super::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
-use super::lasting::inquiry::{Answer, Inquiry, InquiryError};
+use super::lasting::inquiry::{LocalQueryResponse, LocalQuery, LocalQueryError};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -26,7 +26,7 @@ pub enum Read {
     /// A read of keys. The response is [`ReadReply::Keys`].
     Keys(ReadRequest),
     /// Any other query. The response is [`ReadReply::LocalQuery`].
-    Inquiry(Box<Inquiry>),
+    LocalQuery(Box<LocalQuery>),
 }
 
 /// A [`ReadCall`] with its send time, which lets a lagging or restarted reader drop calls that have already timed out.
@@ -41,20 +41,20 @@ pub struct SentReadCall {
 impl SentReadCall {
     /// Timestamps `call` with the current time.
     pub fn now(call: ReadCall) -> SentReadCall {
-        SentReadCall { sent_us: machine_us(), call }
+        SentReadCall { sent_us: monotonic_us(), call }
     }
 
     /// Returns the time remaining until the call times out.
-    pub fn left(&self) -> Duration {
+    pub fn remaining(&self) -> Duration {
         let wait = Duration::from_millis(u64::from(self.call.wait_ms));
-        let age = Duration::from_micros(machine_us().saturating_sub(self.sent_us));
+        let age = Duration::from_micros(monotonic_us().saturating_sub(self.sent_us));
         wait.saturating_sub(age)
     }
 }
 
 /// Returns the system's monotonic time in microseconds. This bypasses the simulated clock, because simulations have no
 /// reader threads.
-fn machine_us() -> u64 {
+fn monotonic_us() -> u64 {
     let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC).expect("CLOCK_MONOTONIC should be available");
     u64::try_from(Duration::from(now).as_micros()).unwrap_or(u64::MAX)
 }
@@ -68,17 +68,17 @@ pub enum ReadReply {
         attachment: u64,
     },
     /// The response to [`Read::Keys`].
-    Reply {
+    Keys {
         /// The call id from the request.
         call: u64,
         /// The result of the read.
         result: Result<ReadResponse, ReadError>,
     },
     /// The response to [`Read::LocalQuery`].
-    Answer {
+    LocalQuery {
         /// The call id from the request.
         call: u64,
         /// The result of the query.
-        result: Result<Answer, InquiryError>,
+        result: Result<LocalQueryResponse, LocalQueryError>,
     },
 }

@@ -10,7 +10,7 @@
 use super::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
 use super::lasting::log::{KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
 use super::lasting::tamperlock::Head;
-use super::tamperlock::{ChainAnswer, ChainError, ChainQuery, ChainStatus, StandingChange};
+use super::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, ChainStatus, IntegrityChange};
 use super::{GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
@@ -192,13 +192,13 @@ pub enum StorageRequest {
     },
     /// Updates a replica's integrity status. The change is durable before the response is sent, unless the disk is
     /// full.
-    ChangeStanding {
+    ChangeIntegrity {
         /// The replica's group.
         group: GroupId,
         /// The tree that was checked. The request has no effect if the tree has since been replaced.
         tree: u64,
         /// The update to apply.
-        change: StandingChange,
+        change: IntegrityChange,
     },
     /// Like `BeginInstall`, but for a quarantined replica. It can run alongside a snapshot transfer from the leader.
     BeginRebuild {
@@ -249,7 +249,7 @@ pub enum StorageRequest {
     Partitions,
     /// Initialises an empty child replica by cloning this node's replica of the parent. The change is durable before
     /// the response is sent. Send this only while the child group is stopped.
-    Cut {
+    CloneFromParent {
         /// The child group.
         group: GroupId,
         /// The group that was split.
@@ -290,17 +290,17 @@ pub enum FromStorage {
         records: Vec<NodeRecord>,
     },
     /// The response to a [`ToStorage::Request`].
-    Answer {
+    Response {
         /// The request id.
         request: u64,
         /// The result of the request.
-        body: StorageAnswer,
+        body: StorageResponse,
     },
     /// The result of [`StorageRequest::ChainStatus`] has changed for these groups: a chain started, a seal was
     /// computed, or a quarantine started or ended.
-    ChainNews(Vec<GroupId>),
+    ChainsChanged(Vec<GroupId>),
     /// The result of [`StorageRequest::Partitions`] has changed: a split started or finished, or a sweep finished.
-    PartitionNews,
+    PartitionsChanged,
 }
 
 /// A replica's durable state and apply progress.
@@ -328,7 +328,7 @@ pub struct ReplicaState {
 
 /// The result of a [`StorageRequest`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StorageAnswer {
+pub enum StorageResponse {
     /// The response to `Apply`.
     Applied {
         /// The last entry applied.
@@ -368,7 +368,7 @@ pub enum StorageAnswer {
     /// The response to `ChainStatus`.
     ChainStatus(Box<ChainStatus>),
     /// The response to `Chain`.
-    Chain(Result<ChainAnswer, ChainError>),
+    Chain(Result<ChainQueryResponse, ChainError>),
     /// The response to `ReceivedHead`.
     Head(Head),
     /// The response to `HashSnapshot`: the root and the number of bytes it covers, or `None` if more data remains to be

@@ -4,7 +4,7 @@
 //! Since level 4, [`ChainCall`], [`ChainReply`], [`ChainError`] and [`ChainView`] are also sent between nodes, so they
 //! follow the rules of [`stable`](super::stable).
 
-use super::lasting::tamperlock::{Hash, Head, Order, QuarantineCause, SealMark, SignedHead, Standing};
+use super::lasting::tamperlock::{Hash, Head, OperatorOrder, QuarantineCause, SealMark, SignedHead, IntegrityStatus};
 pub use super::lasting::tamperlock::{Healing, Mismatch};
 use super::{GroupId, NodeId, Revision};
 use bytes::Bytes;
@@ -75,7 +75,7 @@ pub struct Inclusion {
 
 /// The response to a [`ChainQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum ChainAnswer {
+pub enum ChainQueryResponse {
     /// A tree head.
     Head(Head),
     /// A leaf index.
@@ -160,7 +160,7 @@ pub enum ChainCall {
         /// The replica's node, which may be this node.
         node: NodeId,
         /// The order to execute.
-        order: Order,
+        order: OperatorOrder,
     },
 }
 
@@ -188,7 +188,7 @@ pub struct Cosigned {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum ChainReply {
     /// storaged's response to a query.
-    Answer(ChainAnswer),
+    Query(ChainQueryResponse),
     /// A checkpoint.
     Checkpoint(Cosigned),
     /// A write's inclusion proof and the checkpoint that it refers to.
@@ -222,18 +222,18 @@ pub struct ChainStatus {
     /// Whether the replica is computing a seal.
     pub is_sealing: bool,
     /// The replica's integrity status.
-    pub standing: Standing,
+    pub integrity: IntegrityStatus,
 }
 
 /// An update that consensusd makes to a replica's [`IntegrityStatus`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum StandingChange {
+pub enum IntegrityChange {
     /// Quarantines the replica, unless it is already in quarantine.
     Quarantine(QuarantineCause),
     /// Records that a seal has confirmed the replica's state.
     Confirm,
     /// Executes an operator's order.
-    Order(Order),
+    Order(OperatorOrder),
 }
 
 /// The result of this node's comparison of a replica's chain with the others.
@@ -269,14 +269,14 @@ pub struct ReplicaChain {
     /// Whether the replica is computing a seal.
     pub is_sealing: bool,
     /// The last reported integrity status, or the default if none was reported.
-    pub standing: Standing,
+    pub integrity: IntegrityStatus,
     /// The repair progress, while the replica is in quarantine.
     pub healing: Option<Healing>,
 }
 
 impl ReplicaChain {
     /// Creates the entry for a replica that has not reported anything.
-    pub fn unheard(node: NodeId, is_voter: bool) -> ReplicaChain {
+    pub fn unknown(node: NodeId, is_voter: bool) -> ReplicaChain {
         ReplicaChain {
             node,
             is_voter,
@@ -285,7 +285,7 @@ impl ReplicaChain {
             head: None,
             seal: None,
             is_sealing: false,
-            standing: Standing::default(),
+            integrity: IntegrityStatus::default(),
             healing: None,
         }
     }
@@ -306,8 +306,8 @@ pub struct ChainView {
 
 impl ChainView {
     /// Returns whether nothing is known about any replica.
-    pub fn is_unheard(&self) -> bool {
+    pub fn is_unknown(&self) -> bool {
         let mut replicas = self.replicas.iter();
-        self.chain.is_none() && replicas.all(|it| *it == ReplicaChain::unheard(it.node, it.is_voter))
+        self.chain.is_none() && replicas.all(|it| *it == ReplicaChain::unknown(it.node, it.is_voter))
     }
 }

@@ -17,11 +17,11 @@ pub struct ClusterView {
     /// The bootstrap status, or `None` once the cluster is formed.
     pub forming: Option<Forming>,
     /// The reason why this node will not participate until an operator intervenes, if any.
-    pub refused: Option<Reason>,
+    pub blocked: Option<Reason>,
     /// The members, ordered by id.
     pub members: Vec<MemberView>,
     /// Whether this node was added to the cluster and has not received all data yet.
-    pub lacks_data: bool,
+    pub is_missing_data: bool,
     /// The reason why a replica on this node is in quarantine, if one is. The node is not ready while this is set.
     pub quarantine: Option<String>,
     /// The replication groups known to this node: the meta group, followed by the data groups in key order.
@@ -168,7 +168,7 @@ pub struct LocalReplica {
 
 impl GroupView {
     /// Returns whether this node has a readable replica.
-    pub fn is_here(&self) -> bool {
-        self.partition.as_ref().is_none_or(|partition| partition.is_here)
+    pub fn is_local(&self) -> bool {
+        self.partition.as_ref().is_none_or(|partition| partition.is_local)
     }
 }

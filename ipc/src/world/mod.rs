@@ -8,7 +8,7 @@
 mod simulated;
 #[cfg(feature = "simulation")]
 pub use simulated::{
-    Timer, World, WorldGuard, clock, current, draw, enter, failpoint, is_simulated, now, plant, up_us, wall_ms,
+    Timer, World, WorldGuard, clock, current, fill_random, enter, failpoint, is_simulated, now, plant, uptime_us, wall_ms,
 };
 
 #[cfg(not(feature = "simulation"))]
@@ -240,7 +240,7 @@ mod machine {
     ///
     /// # Panics
     /// Panics if `CLOCK_BOOTTIME` is unavailable. Linux has provided it since 2.6.39.
-    pub fn up_us() -> u64 {
+    pub fn uptime_us() -> u64 {
         let up = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).expect("CLOCK_BOOTTIME should be available");
         u64::try_from(std::time::Duration::from(up).as_micros()).unwrap_or(u64::MAX)
     }
@@ -249,7 +249,7 @@ mod machine {
     ///
     /// # Panics
     /// Panics if the random source fails, which does not happen on Linux after boot.
-    pub fn draw(bytes: &mut [u8]) {
+    pub fn fill_random(bytes: &mut [u8]) {
         getrandom::fill(bytes).expect("getrandom(2)");
     }
 

@@ -16,9 +16,9 @@ pub trait World {
     /// Returns the wall clock time of the current process, in Unix milliseconds.
     fn wall_ms(&self) -> u64;
     /// Returns the microseconds since the current process's machine booted.
-    fn up_us(&self) -> u64;
+    fn uptime_us(&self) -> u64;
     /// Fills `bytes` with pseudorandom data derived from the seed.
-    fn draw(&self, bytes: &mut [u8]);
+    fn fill_random(&self, bytes: &mut [u8]);
     /// Spawns a task that runs until it completes or the current process exits.
     fn spawn(&self, task: Pin<Box<dyn Future<Output = ()> + Send>>);
     /// Wakes a task when the current process's clock reaches `at`. Returns a timer id for [`World::cancel`].
@@ -80,15 +80,15 @@ pub fn wall_ms() -> u64 {
 }
 
 /// Returns the microseconds since boot.
-pub fn up_us() -> u64 {
-    current().map_or_else(machine::up_us, |world| world.up_us())
+pub fn uptime_us() -> u64 {
+    current().map_or_else(machine::uptime_us, |world| world.uptime_us())
 }
 
 /// Fills `bytes` from the world's seeded generator, or from the kernel's random source outside a world.
-pub fn draw(bytes: &mut [u8]) {
+pub fn fill_random(bytes: &mut [u8]) {
     match current() {
-        Some(world) => world.draw(bytes),
-        None => machine::draw(bytes),
+        Some(world) => world.fill_random(bytes),
+        None => machine::fill_random(bytes),
     }
 }
 

@@ -3,7 +3,7 @@
 //! An unresponsive node consumes only its share of the timeout. [`Repeat`] determines whether the request may then be
 //! retried.
 
-use crate::tries::{Repeat, Tries};
+use crate::tries::{Repeat, Attempts};
 use crate::{Channel, Error, Security, TLS_FAILS, millis};
 use mareedb_api::ErrorCode;
 use mareedb_api::v1::auth_client::AuthClient;
@@ -25,25 +25,25 @@ use tonic::transport::Endpoint;
 /// Number of attempts beyond one per endpoint, to allow for broken connections.
 const EXTRA_ATTEMPTS: usize = 3;
 /// Maximum size of a response.
-const ANSWER_BYTES_MAX: usize = 64 << 20;
+const RESPONSE_BYTES_MAX: usize = 64 << 20;
 /// Upper bound on the time reserved for a response to arrive. The node's timeout is shorter than the client's by 10%,
 /// up to this bound.
-const RETURN_TIME_MAX: Duration = Duration::from_millis(500);
+const RESPONSE_MARGIN_MAX: Duration = Duration::from_millis(500);
 /// The longest timeout that a node accepts by default.
 const NODE_TIMEOUT_MAX: Duration = Duration::from_secs(60);
 /// Backoff after the first round of attempts. It doubles with each round.
-const PAUSE: Duration = Duration::from_millis(20);
-const PAUSE_MAX: Duration = Duration::from_millis(500);
+const BACKOFF_INITIAL: Duration = Duration::from_millis(20);
+const BACKOFF_MAX: Duration = Duration::from_millis(500);
 /// ONCE-1: Maximum time for which a write is retried, counted from the first attempt that may have taken effect. Nodes
 /// retain idempotency keys for five minutes by default.
-const KEY_KEPT: Duration = Duration::from_secs(120);
+const RETRY_WINDOW: Duration = Duration::from_secs(120);
 /// Maximum number of watches and lock waits per TCP connection. A node accepts 256 streams per connection.
 const STREAMS_MAX: usize = 250;
 /// Flow-control window of a long-lived stream. The connection's window covers all streams, so an unread stream cannot
 /// block the others.
 const STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// Keep-alive ping interval and timeout for connections with requests in flight.
-const PING: Duration = Duration::from_secs(3);
+const KEEP_ALIVE: Duration = Duration::from_secs(3);
 
 /// A TCP connection whose reference count tracks its users. A watch holds one reference for its lifetime.
 pub(crate) type SharedChannel = Arc<Channel>;
@@ -68,29 +68,29 @@ impl Node {
     }
 
     async fn channel(&self, security: &Security, is_long: bool, until: Instant) -> Result<SharedChannel, String> {
-        let known = match is_long {
+        let cached = match is_long {
             true => self.long.lock().iter().find(|shared| Arc::strong_count(shared) <= STREAMS_MAX).cloned(),
             false => self.short.lock().clone(),
         };
-        if let Some(shared) = known {
+        if let Some(shared) = cached {
             return Ok(shared);
         }
-        let pinged = |endpoint: Endpoint| endpoint.http2_keep_alive_interval(PING).keep_alive_timeout(PING);
+        let with_keep_alive = |endpoint: Endpoint| endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
         if is_long {
             let tune = |endpoint| {
-                pinged(endpoint)
+                with_keep_alive(endpoint)
                     .initial_stream_window_size(STREAM_WINDOW_BYTES)
                     .initial_connection_window_size(256 * STREAM_WINDOW_BYTES)
-                    .connect_timeout(PING)
+                    .connect_timeout(KEEP_ALIVE)
             };
             // Register the channel before it connects, so that watches that reconnect concurrently share it.
             let shared = Arc::new(security.channel(&self.endpoint, tune).map_err(|error| error.to_string())?);
             self.long.lock().push(shared.clone());
             return Ok(shared);
         }
-        match timeout_at(until, security.connect(&self.endpoint, pinged)).await {
+        match timeout_at(until, security.connect(&self.endpoint, with_keep_alive)).await {
             Ok(Ok(channel)) => Ok(self.short.lock().get_or_insert(Arc::new(channel)).clone()),
-            Ok(Err(error)) => Err(why_not_connected(&error)),
+            Ok(Err(error)) => Err(describe_connect_error(&error)),
             Err(_) => Err("connection timed out".into()),
         }
     }
@@ -117,7 +117,7 @@ impl Node {
     }
 
     /// Removes a channel from the pool, so that the next request reconnects.
-    fn forget(&self, shared: &SharedChannel) {
+    fn evict(&self, shared: &SharedChannel) {
         self.short.lock().take_if(|own| Arc::ptr_eq(own, shared));
         self.long.lock().retain(|own| !Arc::ptr_eq(own, shared));
     }
@@ -217,11 +217,11 @@ impl Connection {
 
     /// Makes later requests start at the next endpoint.
     pub fn next_endpoint(&self) {
-        self.leave(self.first.load(Ordering::Relaxed));
+        self.advance_past(self.first.load(Ordering::Relaxed));
     }
 
     /// Advances past endpoint `at` if it is still the preferred one, so that concurrent failures advance only once.
-    pub(crate) fn leave(&self, at: usize) {
+    pub(crate) fn advance_past(&self, at: usize) {
         let _ = self.first.compare_exchange(at, (at + 1) % self.nodes.len(), Ordering::Relaxed, Ordering::Relaxed);
     }
 
@@ -250,66 +250,66 @@ impl Connection {
         F: Future<Output = Result<T, tonic::Status>>,
     {
         let (mut deadline, count) = (Instant::now() + self.timeout, self.nodes.len());
-        let (mut tries, mut at, mut pause) = (Tries::new(repeat), self.first.load(Ordering::Relaxed), PAUSE);
-        for number in (0..).take_while(|number| self.is_persistent || *number < count + EXTRA_ATTEMPTS) {
-            if self.is_persistent && number > 0 && number % count == 0 {
-                sleep_until(deadline.min(Instant::now() + jitter(pause))).await;
-                pause = (pause * 2).min(PAUSE_MAX);
+        let (mut attempts, mut at, mut backoff) = (Attempts::new(repeat), self.first.load(Ordering::Relaxed), BACKOFF_INITIAL);
+        for attempt in (0..).take_while(|attempt| self.is_persistent || *attempt < count + EXTRA_ATTEMPTS) {
+            if self.is_persistent && attempt > 0 && attempt % count == 0 {
+                sleep_until(deadline.min(Instant::now() + jitter(backoff))).await;
+                backoff = (backoff * 2).min(BACKOFF_MAX);
             }
-            let (began, node) = (Instant::now(), &self.nodes[at]);
-            if began >= deadline {
+            let (started, node) = (Instant::now(), &self.nodes[at]);
+            if started >= deadline {
                 break;
             }
             // The endpoints that have not been tried in this round share the remaining time.
-            let mut until = began + (deadline - began) / u32::try_from(count - number % count).unwrap_or(1);
-            let goes_on = match node.channel(&self.security, wait.is_some(), until).await {
-                Err(why) => tries.refused(&node.endpoint, why) < count || self.is_persistent,
+            let mut until = started + (deadline - started) / u32::try_from(count - attempt % count).unwrap_or(1);
+            let should_retry = match node.channel(&self.security, wait.is_some(), until).await {
+                Err(reason) => attempts.record_connect_failure(&node.endpoint, reason) < count || self.is_persistent,
                 Ok(shared) => {
                     if !repeat.allowed() {
                         until = deadline;
                     }
-                    let answer = node.send(&mut request, &shared, until);
-                    let status = match timeout_at(until + wait.unwrap_or_default(), answer).await {
-                        Ok(Ok(answer)) => {
+                    let response = node.send(&mut request, &shared, until);
+                    let status = match timeout_at(until + wait.unwrap_or_default(), response).await {
+                        Ok(Ok(response)) => {
                             self.first.store(at, Ordering::Relaxed);
-                            return Ok((answer, shared, at));
+                            return Ok((response, shared, at));
                         }
                         Ok(Err(status)) => Some(status),
                         Err(_) => None,
                     };
                     let error = match &status {
                         Some(status) => Error::from_status(&node.endpoint, status),
-                        None => Error::no_answer(&node.endpoint, began.elapsed()),
+                        None => Error::no_answer(&node.endpoint, started.elapsed()),
                     };
                     // A node that was paused accepts writes only over a new connection.
                     if matches!(error.code(), None | Some(ErrorCode::NotReady)) {
-                        node.forget(&shared);
+                        node.evict(&shared);
                     }
                     let is_overloaded = error.code() == Some(ErrorCode::Overloaded);
-                    match status.as_ref().and_then(refusal) {
-                        Some(why) => tries.refused(&node.endpoint, why) < count || self.is_persistent,
+                    match status.as_ref().and_then(connect_failure) {
+                        Some(reason) => attempts.record_connect_failure(&node.endpoint, reason) < count || self.is_persistent,
                         None => {
-                            tries.record_failure(error, self.is_persistent || number + 1 < count)
+                            attempts.record_failure(error, self.is_persistent || attempt + 1 < count)
                                 || (is_overloaded && self.is_persistent)
                         }
                     }
                 }
             };
-            if !goes_on {
+            if !should_retry {
                 break;
             }
-            if tries.rests_on_key() {
-                deadline = deadline.min(began + KEY_KEPT);
+            if attempts.relies_on_idempotency_key() {
+                deadline = deadline.min(started + RETRY_WINDOW);
             }
-            self.leave(at);
+            self.advance_past(at);
             at = (at + 1) % count;
         }
-        Err(tries.into_failure())
+        Err(attempts.into_failure())
     }
 
     /// Creates a gRPC client for key-value operations.
     pub fn kv(channel: Channel) -> KvClient<Channel> {
-        KvClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+        KvClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Creates a gRPC client for leases.
@@ -319,12 +319,12 @@ impl Connection {
 
     /// Creates a gRPC client for locks.
     pub fn locks(channel: Channel) -> LocksClient<Channel> {
-        LocksClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+        LocksClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Creates a gRPC client for backups.
     pub fn backups(channel: Channel) -> BackupsClient<Channel> {
-        BackupsClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+        BackupsClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Creates a gRPC client for cluster status and leadership.
@@ -339,23 +339,23 @@ impl Connection {
 
     /// Creates a gRPC client for users and permissions.
     pub fn auth(channel: Channel) -> AuthClient<Channel> {
-        AuthClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+        AuthClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Creates a gRPC client for partitions.
     pub fn partitioning(channel: Channel) -> PartitioningClient<Channel> {
-        PartitioningClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+        PartitioningClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 
     /// Creates a gRPC client for TamperLock.
     pub fn trust(channel: Channel) -> TrustClient<Channel> {
-        TrustClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX)
+        TrustClient::new(channel).max_decoding_message_size(RESPONSE_BYTES_MAX)
     }
 }
 
 /// Returns a random duration between 50% and 100% of the given one, so that clients do not retry simultaneously.
-pub(crate) fn jitter(pause: Duration) -> Duration {
-    pause / 2 + pause / 2 * (getrandom::u32().unwrap_or(0) % 256) / 255
+pub(crate) fn jitter(backoff: Duration) -> Duration {
+    backoff / 2 + backoff / 2 * (getrandom::u32().unwrap_or(0) % 256) / 255
 }
 
 fn sources<'a>(
@@ -365,12 +365,12 @@ fn sources<'a>(
 }
 
 /// Returns the cause if the request was never sent because reconnecting failed.
-fn refusal(status: &tonic::Status) -> Option<String> {
+fn connect_failure(status: &tonic::Status) -> Option<String> {
     let failed = sources(status).find(|error| error.is::<tonic::ConnectError>());
-    failed.map(why_not_connected)
+    failed.map(describe_connect_error)
 }
 
-fn why_not_connected(error: &(dyn std::error::Error + 'static)) -> String {
+fn describe_connect_error(error: &(dyn std::error::Error + 'static)) -> String {
     let text = with_sources(error);
     match text.find(TLS_FAILS) {
         Some(at) => text[at..].to_owned(),
@@ -381,7 +381,7 @@ fn why_not_connected(error: &(dyn std::error::Error + 'static)) -> String {
 /// Returns the server-side timeout for a request whose client deadline is `until`.
 fn node_timeout_ms(until: Instant) -> u64 {
     let span = until.saturating_duration_since(Instant::now());
-    millis(span - (span / 10).min(RETURN_TIME_MAX)).max(1)
+    millis(span - (span / 10).min(RESPONSE_MARGIN_MAX)).max(1)
 }
 
 /// Extracts the node's limit from an error that rejects `timeout_ms`. All releases use the same wording.

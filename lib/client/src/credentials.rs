@@ -60,7 +60,7 @@ impl Credentials {
     fn read(file: &Path) -> Result<Credentials, Error> {
         let text = std::fs::read_to_string(file).map_err(|error| error.to_string());
         let parsed = text.and_then(|text| Credentials::parse(&text, file.parent().unwrap_or(file)));
-        parsed.map_err(|why| Error::Other(format!("{}: {why}", file.display())))
+        parsed.map_err(|reason| Error::Other(format!("{}: {reason}", file.display())))
     }
 
     /// Parses the contents of a credentials file. Relative paths are resolved against `dir`.
@@ -94,8 +94,8 @@ impl Credentials {
         if !self.name_a_user() {
             return Credentials { ca, password: self.password.or(others.password), ..others };
         }
-        let fits = others.user.is_none() || others.user == self.user;
-        Credentials { ca, password: self.password.or(others.password.filter(|_| fits)), ..self }
+        let same_user = others.user.is_none() || others.user == self.user;
+        Credentials { ca, password: self.password.or(others.password.filter(|_| same_user)), ..self }
     }
 }
 
@@ -108,12 +108,12 @@ mod tests {
     }
 
     #[test]
-    fn a_file_is_read_as_people_save_it_and_no_error_shows_a_secret() {
+    fn parse_accepts_bom_and_crlf_and_errors_hide_secrets() {
         let read = parse("\u{feff}ca = 'ca.pem'\r\ntoken = \"maree_1_2\"\r\n").unwrap();
         assert_eq!((read.ca, read.token), (Some("/home/ca.pem".into()), Some("maree_1_2".into())));
         for text in ["\ntoken = hunter22", "\nhunter22 = 'x'", "\npassword = 22"] {
-            let why = parse(text).err().unwrap();
-            assert!(why.starts_with("line 2") && !why.contains("22"), "{why}");
+            let reason = parse(text).err().unwrap();
+            assert!(reason.starts_with("line 2") && !reason.contains("22"), "{reason}");
         }
     }
 

@@ -10,7 +10,7 @@ pub enum Error {
     #[error(transparent)]
     Api(#[from] ApiError),
     /// No node responded. Contains each endpoint that was tried and the reason why it failed.
-    #[error("no node responded: {}", each(.0))]
+    #[error("no node responded: {}", format_failures(.0))]
     NoConnection(Vec<(String, String)>),
     /// A write may have taken effect, or may still do so.
     #[error("{error}")]
@@ -29,8 +29,8 @@ pub enum Error {
 }
 
 /// Formats endpoints and their failure reasons on one line.
-pub(crate) fn each(tried: &[(String, String)]) -> String {
-    let all: Vec<String> = tried.iter().map(|(endpoint, why)| format!("{endpoint}: {why}")).collect();
+pub(crate) fn format_failures(tried: &[(String, String)]) -> String {
+    let all: Vec<String> = tried.iter().map(|(endpoint, reason)| format!("{endpoint}: {reason}")).collect();
     all.join("; ")
 }
 
@@ -67,9 +67,9 @@ impl Error {
         let not_grpc = ["invalid compression flag", "mapped from HTTP status code"];
         if not_grpc.iter().any(|text| status.message().contains(text)) {
             // A proxy returns these statuses when it loses contact with the node, which may have received the request.
-            let is_of_proxy =
+            let has_http_status =
                 |code| ["code ", "status: "].iter().any(|before| status.message().contains(&format!("{before}{code}")));
-            if [408, 429, 502, 503, 504].into_iter().any(is_of_proxy) {
+            if [408, 429, 502, 503, 504].into_iter().any(has_http_status) {
                 return Error::NoConnection(vec![(endpoint.to_owned(), status.message().to_owned())]);
             }
             return Error::NotGrpc(endpoint.to_owned());

@@ -67,7 +67,7 @@ impl Put<'_> {
 }
 
 /// Generates a random idempotency key if `key` is empty.
-pub(crate) fn fill_key(key: &mut String) -> Result<(), Error> {
+pub(crate) fn ensure_idempotency_key(key: &mut String) -> Result<(), Error> {
     if key.is_empty() {
         *key = idempotency_key()?;
     }
@@ -81,7 +81,7 @@ impl<'a> IntoFuture for Put<'a> {
     fn into_future(self) -> Self::IntoFuture {
         let Put { client, mut request } = self;
         Box::pin(async move {
-            fill_key(&mut request.idempotency_key)?;
+            ensure_idempotency_key(&mut request.idempotency_key)?;
             Ok(call!(client.connection, Repeat::Keyed(&request.idempotency_key), kv.put(request)).await?.revision)
         })
     }

@@ -50,7 +50,7 @@ use std::time::Duration;
 /// Default timeout for a request, including all retries. [`Client::with_timeout`] overrides it.
 const TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for the status request that identifies a node.
-const STATUS_LIMIT: Duration = Duration::from_secs(1);
+const STATUS_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Returns the range of all keys that start with `prefix`.
 pub fn prefix(prefix: impl AsRef<[u8]>) -> v1::KeyRange {
@@ -131,8 +131,8 @@ impl Client {
         let cluster = &status.cluster_id;
         // From this machine, a member's peer address may be unreachable or belong to a different cluster.
         let members = status.members.iter().map(async |member| {
-            let there = status_of(&self.connection, &member.addr).await?;
-            (there.cluster_id == *cluster).then(|| member.addr.clone())
+            let member_status = status_of(&self.connection, &member.addr).await?;
+            (member_status.cluster_id == *cluster).then(|| member.addr.clone())
         });
         Ok(Client { connection: self.connection.with(join_all(members).await.into_iter().flatten()) })
     }
@@ -150,10 +150,10 @@ impl Client {
 }
 
 async fn status(connection: &Connection) -> Result<v1::ClusterStatusResponse, Error> {
-    let ask = async |channel, _| Connection::cluster(channel).status(v1::ClusterStatusRequest {}).await;
-    Ok(connection.call(Repeat::Read, ask).await?.into_inner())
+    let request = async |channel, _| Connection::cluster(channel).status(v1::ClusterStatusRequest {}).await;
+    Ok(connection.call(Repeat::Read, request).await?.into_inner())
 }
 
-async fn status_of(like: &Connection, endpoint: &str) -> Option<v1::ClusterStatusResponse> {
-    status(&like.to(endpoint, STATUS_LIMIT)).await.ok()
+async fn status_of(template: &Connection, endpoint: &str) -> Option<v1::ClusterStatusResponse> {
+    status(&template.to(endpoint, STATUS_TIMEOUT)).await.ok()
 }

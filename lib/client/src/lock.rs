@@ -47,22 +47,22 @@ impl Client {
                 .with_remedy("Grant a new lease.")
         };
         loop {
-            let left = || until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
-            let is_last = left() <= WAIT;
-            let asked = self.connection.call_with(Repeat::Harmless, Some(WAIT), |channel, timeout_ms| {
+            let remaining = || until.map_or(Duration::MAX, |until| until.saturating_duration_since(Instant::now()));
+            let is_last = remaining() <= WAIT;
+            let attempt = self.connection.call_with(Repeat::Harmless, Some(WAIT), |channel, timeout_ms| {
                 let request = v1::LockRequest {
-                    wait_ms: millis(left().min(WAIT)),
+                    wait_ms: millis(remaining().min(WAIT)),
                     keep_place: !is_last,
                     timeout_ms,
                     ..request.clone()
                 };
                 async move { Connection::locks(channel).lock(request).await }
             });
-            let answer = tokio::select! {
-                answer = asked => answer,
+            let response = tokio::select! {
+                response = attempt => response,
                 () = lease.lost() => return Err(lost().into()),
             };
-            match answer {
+            match response {
                 Ok(_) if lease.is_lost() => return Err(lost().into()),
                 Ok((held, ..)) => {
                     return Ok(Lock { client: self.clone(), held: held.into_inner() });

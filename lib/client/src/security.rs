@@ -30,7 +30,7 @@ use tower::util::BoxService;
 type Connector = BoxService<Uri, TokioIo<Box<dyn Io>>, io::Error>;
 
 /// Time to wait for the server to accept or reject the client certificate, in addition to two round trips.
-const VERDICT_WAIT: Duration = Duration::from_millis(500);
+const CLIENT_AUTH_WAIT: Duration = Duration::from_millis(500);
 
 /// A bidirectional byte stream.
 pub trait Io: AsyncRead + AsyncWrite + Send + Unpin {}
@@ -42,7 +42,7 @@ impl<S: AsyncRead + AsyncWrite + Send + Unpin> Io for S {}
 pub struct Security {
     tls: Option<Arc<ClientConfig>>,
     /// Whether to fall back to plaintext if the TLS handshake fails.
-    may_be_plain: bool,
+    allow_plaintext: bool,
     authorization: Option<HeaderValue>,
     /// An endpoint and the Unix socket through which it is reached.
     socket: Option<Arc<(String, PathBuf)>>,
@@ -80,34 +80,34 @@ pub fn read_pem_file(path: &Path) -> Result<(PemFile, Vec<u8>), Error> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     read.map_err(|error| Error::Other(format!("{}: {error}", path.display())))?;
-    let pem_file = PemFile::parse(&bytes).map_err(|why| Error::Other(format!("{} {why}", path.display())))?;
+    let pem_file = PemFile::parse(&bytes).map_err(|reason| Error::Other(format!("{} {reason}", path.display())))?;
     Ok((pem_file, bytes))
 }
 
-fn tls_of(credentials: &Credentials) -> Result<ClientConfig, Error> {
+fn tls_config(credentials: &Credentials) -> Result<ClientConfig, Error> {
     let read = |path: &Option<PathBuf>| path.as_deref().map(|path| Ok::<_, Error>(read_pem_file(path)?.0)).transpose();
-    let (ca, own) = (read(&credentials.ca)?, read(&credentials.cert)?);
+    let (ca, identity) = (read(&credentials.ca)?, read(&credentials.cert)?);
     let name = |path: &Option<PathBuf>| path.as_deref().map_or("this system".into(), |path| path.display().to_string());
-    if let Some(own) = &own {
-        let unfit = |why: &dyn std::fmt::Display| Error::Other(format!("{} {why}", name(&credentials.cert)));
-        let until_ms = own.certificate().map_err(|why| unfit(&why))?.expires_unix_s.saturating_mul(1_000);
+    if let Some(identity) = &identity {
+        let cert_error = |reason: &dyn std::fmt::Display| Error::Other(format!("{} {reason}", name(&credentials.cert)));
+        let until_ms = identity.certificate().map_err(|reason| cert_error(&reason))?.expires_unix_s.saturating_mul(1_000);
         if until_ms < crate::millis(std::time::UNIX_EPOCH.elapsed().unwrap_or_default()) {
-            return Err(unfit(&format_args!(
+            return Err(cert_error(&format_args!(
                 "has a certificate that expired at {}: renew it with maree-db-cli cert renew",
                 crate::time::show(until_ms)
             )));
         }
     }
-    let authorities = match (&ca, &own) {
+    let authorities = match (&ca, &identity) {
         (Some(ca), _) => ca.authorities.clone(),
-        (None, Some(own)) if !own.authorities.is_empty() => own.authorities.clone(),
+        (None, Some(identity)) if !identity.authorities.is_empty() => identity.authorities.clone(),
         _ => rustls_native_certs::load_native_certs().certs,
     };
-    mareedb_tls::client(&authorities, own.as_ref())
-        .map_err(|why| Error::Other(format!("{} {why}", name(&credentials.ca))))
+    mareedb_tls::client(&authorities, identity.as_ref())
+        .map_err(|reason| Error::Other(format!("{} {reason}", name(&credentials.ca))))
 }
 
-fn authorization_of(credentials: &Credentials) -> Result<Option<HeaderValue>, Error> {
+fn authorization_header(credentials: &Credentials) -> Result<Option<HeaderValue>, Error> {
     let text = match (&credentials.token, &credentials.user, &credentials.password) {
         (None, None, _) => return Ok(None),
         (Some(token), None, _) => {
@@ -153,11 +153,11 @@ async fn handshake(
     name: ServerName<'static>,
     stream: TcpStream,
 ) -> io::Result<TlsStream<TcpStream>> {
-    let (connector, began) = (TlsConnector::from(config.clone()), Instant::now());
+    let (connector, started) = (TlsConnector::from(config.clone()), Instant::now());
     let mut stream = connector.with_alpn(vec![protocol.to_vec()]).connect(name, stream).await?;
     let (tcp, tls) = stream.get_ref();
     if config.client_auth_cert_resolver.has_certs() && tls.protocol_version() == Some(ProtocolVersion::TLSv1_3) {
-        let _ = timeout(began.elapsed() * 2 + VERDICT_WAIT, tcp.peek(&mut [0])).await;
+        let _ = timeout(started.elapsed() * 2 + CLIENT_AUTH_WAIT, tcp.peek(&mut [0])).await;
         stream.fill_buf().now_or_never().transpose()?;
     }
     Ok(stream)
@@ -172,7 +172,7 @@ impl Security {
         if credentials.ca.is_some() || credentials.cert.is_some() {
             return Security::with_tls(credentials);
         }
-        Ok(Security { authorization: authorization_of(credentials)?, ..Security::default() })
+        Ok(Security { authorization: authorization_header(credentials)?, ..Security::default() })
     }
 
     /// Creates settings with TLS enabled. If `credentials` include no CA, the system's CAs are trusted.
@@ -181,8 +181,8 @@ impl Security {
     /// Returns the same errors as [`Security::new`].
     pub fn with_tls(credentials: &Credentials) -> Result<Security, Error> {
         Ok(Security {
-            tls: Some(Arc::new(tls_of(credentials)?)),
-            authorization: authorization_of(credentials)?,
+            tls: Some(Arc::new(tls_config(credentials)?)),
+            authorization: authorization_header(credentials)?,
             ..Security::default()
         })
     }
@@ -191,7 +191,7 @@ impl Security {
     /// TLS.
     #[must_use]
     pub fn or_plain(self) -> Security {
-        Security { may_be_plain: true, ..self }
+        Security { allow_plaintext: true, ..self }
     }
 
     /// Routes connections to `endpoint` through a node's `admin.sock`, provided that the socket can be opened now.
@@ -228,10 +228,10 @@ impl Security {
             let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
             match handshake(config, protocol, name, stream).await {
                 Ok(stream) => return Ok(Box::new(stream)),
-                Err(_) if self.may_be_plain => stream = connect_tcp(endpoint).await?,
+                Err(_) if self.allow_plaintext => stream = connect_tcp(endpoint).await?,
                 Err(error) => {
-                    let why = mareedb_tls::failure(&error).map_or_else(|| error.to_string(), mareedb_tls::explain);
-                    return Err(io::Error::other(format!("{TLS_FAILS}{why}")));
+                    let reason = mareedb_tls::tls_error(&error).map_or_else(|| error.to_string(), mareedb_tls::explain);
+                    return Err(io::Error::other(format!("{TLS_FAILS}{reason}")));
                 }
             }
         }

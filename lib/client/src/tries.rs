@@ -24,47 +24,47 @@ impl Repeat<'_> {
 }
 
 /// The attempts made so far for one request.
-pub(crate) struct Tries<'a> {
+pub(crate) struct Attempts<'a> {
     repeat: Repeat<'a>,
     /// Endpoints that did not respond, each with the reason.
-    unanswered: Vec<(String, String)>,
+    unresponsive: Vec<(String, String)>,
     /// The last error that a node returned.
     error: Option<ApiError>,
     /// Any other failure, which stops the retries.
     other: Option<Error>,
     /// Whether an attempt with an unknown outcome may have taken effect, or may still do so.
     may_take_effect: bool,
-    refused_in_a_row: usize,
+    connect_failures: usize,
 }
 
-impl<'a> Tries<'a> {
+impl<'a> Attempts<'a> {
     /// Creates an empty record of attempts.
-    pub fn new(repeat: Repeat<'a>) -> Tries<'a> {
-        Tries { repeat, unanswered: Vec::new(), error: None, other: None, may_take_effect: false, refused_in_a_row: 0 }
+    pub fn new(repeat: Repeat<'a>) -> Attempts<'a> {
+        Attempts { repeat, unresponsive: Vec::new(), error: None, other: None, may_take_effect: false, connect_failures: 0 }
     }
 
     /// Records a failure to connect. Returns the number of consecutive connection failures.
-    pub fn refused(&mut self, endpoint: &str, why: String) -> usize {
-        self.no_answer(endpoint.to_owned(), why);
-        self.refused_in_a_row += 1;
-        self.refused_in_a_row
+    pub fn record_connect_failure(&mut self, endpoint: &str, reason: String) -> usize {
+        self.record_no_response(endpoint.to_owned(), reason);
+        self.connect_failures += 1;
+        self.connect_failures
     }
 
-    fn no_answer(&mut self, endpoint: String, why: String) {
-        let tried = (endpoint, why);
-        if !self.unanswered.contains(&tried) {
-            self.unanswered.push(tried);
+    fn record_no_response(&mut self, endpoint: String, reason: String) {
+        let tried = (endpoint, reason);
+        if !self.unresponsive.contains(&tried) {
+            self.unresponsive.push(tried);
         }
     }
 
     /// Records an attempt that failed after it was sent, and returns whether to retry. `more` indicates that endpoints
     /// remain to be tried.
     pub fn record_failure(&mut self, failure: Error, more: bool) -> bool {
-        self.refused_in_a_row = 0;
+        self.connect_failures = 0;
         match failure {
             Error::NoConnection(tried) => {
-                for (endpoint, why) in tried {
-                    self.no_answer(endpoint, why);
+                for (endpoint, reason) in tried {
+                    self.record_no_response(endpoint, reason);
                 }
                 self.may_take_effect = true;
                 self.repeat.allowed()
@@ -72,9 +72,9 @@ impl<'a> Tries<'a> {
             Error::Api(error) => {
                 self.may_take_effect |= error.code == ErrorCode::OutcomeUnknown;
                 // Another node may know a leader, or be connected to it.
-                let lacks = matches!(error.code, ErrorCode::NoQuorum | ErrorCode::NotReady | ErrorCode::OutcomeUnknown);
+                let is_unavailable = matches!(error.code, ErrorCode::NoQuorum | ErrorCode::NotReady | ErrorCode::OutcomeUnknown);
                 self.error = Some(error);
-                lacks && more && self.repeat.allowed()
+                is_unavailable && more && self.repeat.allowed()
             }
             other => {
                 self.other = Some(other);
@@ -84,7 +84,7 @@ impl<'a> Tries<'a> {
     }
 
     /// Returns whether a write with an idempotency key may have taken effect.
-    pub fn rests_on_key(&self) -> bool {
+    pub fn relies_on_idempotency_key(&self) -> bool {
         self.may_take_effect && matches!(self.repeat, Repeat::Keyed(_))
     }
 
@@ -96,13 +96,13 @@ impl<'a> Tries<'a> {
             // idempotency key.
             Some(error) if !unknown || is_outcome(self.repeat, error.code) => {
                 if error.code == ErrorCode::OutcomeUnknown {
-                    let why = (String::from("a node"), error.message);
-                    return Error::NoConnection(vec![why]);
+                    let reason = (String::from("a node"), error.message);
+                    return Error::NoConnection(vec![reason]);
                 }
                 Error::Api(error)
             }
-            error if unknown => unknown_outcome(self.repeat, &self.unanswered, error),
-            _ => self.other.unwrap_or(Error::NoConnection(self.unanswered)),
+            error if unknown => unknown_outcome(self.repeat, &self.unresponsive, error),
+            _ => self.other.unwrap_or(Error::NoConnection(self.unresponsive)),
         }
     }
 }
@@ -116,8 +116,8 @@ fn is_outcome(repeat: Repeat<'_>, code: ErrorCode) -> bool {
     }
 }
 
-fn unknown_outcome(repeat: Repeat<'_>, unanswered: &[(String, String)], error: Option<ApiError>) -> Error {
-    let mut details: Vec<String> = unanswered.iter().map(|(endpoint, why)| format!("{endpoint}: {why}")).collect();
+fn unknown_outcome(repeat: Repeat<'_>, unresponsive: &[(String, String)], error: Option<ApiError>) -> Error {
+    let mut details: Vec<String> = unresponsive.iter().map(|(endpoint, reason)| format!("{endpoint}: {reason}")).collect();
     details.extend(error.map(|error| match error.code {
         ErrorCode::OutcomeUnknown => error.message,
         code => format!("{code}: {}", error.message),
@@ -149,14 +149,14 @@ mod tests {
         Error::NoConnection(vec![("n1:7001".into(), "no response within 10 ms".into())])
     }
 
-    fn answered_with(code: ErrorCode) -> Error {
+    fn api_error(code: ErrorCode) -> Error {
         ApiError::new(code, "as the node says").into()
     }
 
     /// Returns the error code reported after these attempts, or `None` for a connection error.
-    fn reported_code(repeat: Repeat<'_>, tries: Vec<Error>) -> Option<ErrorCode> {
-        let mut all = Tries::new(repeat);
-        for failure in tries {
+    fn reported_code(repeat: Repeat<'_>, attempts: Vec<Error>) -> Option<ErrorCode> {
+        let mut all = Attempts::new(repeat);
+        for failure in attempts {
             all.record_failure(failure, true);
         }
         match all.into_failure() {
@@ -167,36 +167,36 @@ mod tests {
     }
 
     #[test]
-    fn a_read_is_never_of_unknown_outcome() {
-        let read = |tries| reported_code(Repeat::Read, tries);
+    fn read_never_reports_an_unknown_outcome() {
+        let read = |attempts| reported_code(Repeat::Read, attempts);
         assert_eq!(read(vec![lost()]), None);
-        assert_eq!(read(vec![answered_with(ErrorCode::OutcomeUnknown)]), None);
-        let tries = vec![lost(), answered_with(ErrorCode::NoQuorum)];
-        assert_eq!(read(tries), Some(ErrorCode::NoQuorum));
+        assert_eq!(read(vec![api_error(ErrorCode::OutcomeUnknown)]), None);
+        let attempts = vec![lost(), api_error(ErrorCode::NoQuorum)];
+        assert_eq!(read(attempts), Some(ErrorCode::NoQuorum));
     }
 
     #[test]
-    fn a_refusal_after_an_unanswered_write_is_not_its_outcome() {
+    fn rejection_after_a_lost_response_is_not_final() {
         let unknown = Some(ErrorCode::OutcomeUnknown);
         for code in [ErrorCode::NoQuorum, ErrorCode::NotReady, ErrorCode::Overloaded, ErrorCode::QuotaExceeded] {
-            let alone = reported_code(Repeat::Keyed("k"), vec![answered_with(code)]);
+            let alone = reported_code(Repeat::Keyed("k"), vec![api_error(code)]);
             assert_eq!(alone, Some(code), "the error of a single attempt is final");
-            let after = reported_code(Repeat::Keyed("k"), vec![lost(), answered_with(code)]);
+            let after = reported_code(Repeat::Keyed("k"), vec![lost(), api_error(code)]);
             assert_eq!(after, unknown, "{code}");
         }
         // An idempotency key has one outcome, whichever attempt produced it.
         for code in [ErrorCode::PreconditionFailed, ErrorCode::IdempotencyKeyReused] {
-            let after = reported_code(Repeat::Keyed("k"), vec![lost(), answered_with(code)]);
+            let after = reported_code(Repeat::Keyed("k"), vec![lost(), api_error(code)]);
             assert_eq!(after, Some(code));
         }
-        let tries = vec![lost(), answered_with(ErrorCode::PreconditionFailed)];
-        assert_eq!(reported_code(Repeat::Harmless, tries), unknown, "the first attempt may still acquire the lock");
-        let nothing_sent = Tries::new(Repeat::Keyed("k")).into_failure();
+        let attempts = vec![lost(), api_error(ErrorCode::PreconditionFailed)];
+        assert_eq!(reported_code(Repeat::Harmless, attempts), unknown, "the first attempt may still acquire the lock");
+        let nothing_sent = Attempts::new(Repeat::Keyed("k")).into_failure();
         assert!(matches!(nothing_sent, Error::NoConnection(_)));
     }
 
     #[test]
-    fn a_proxy_that_has_lost_the_node_may_have_passed_the_write_on() {
+    fn proxy_error_leaves_the_write_outcome_unknown() {
         let error = |message: &str| Error::from_status("proxy", &tonic::Status::unavailable(message));
         for message in [
             "grpc-status header missing, mapped from HTTP status code 502",
@@ -211,11 +211,11 @@ mod tests {
     }
 
     #[test]
-    fn what_takes_effect_each_time_is_not_sent_again() {
-        for failure in [lost(), answered_with(ErrorCode::OutcomeUnknown)] {
-            let mut tries = Tries::new(Repeat::Never);
-            assert!(!tries.record_failure(failure, true));
-            let Error::OutcomeUnknown { error, .. } = tries.into_failure() else {
+    fn non_idempotent_request_is_not_retried() {
+        for failure in [lost(), api_error(ErrorCode::OutcomeUnknown)] {
+            let mut attempts = Attempts::new(Repeat::Never);
+            assert!(!attempts.record_failure(failure, true));
+            let Error::OutcomeUnknown { error, .. } = attempts.into_failure() else {
                 panic!("expected an unknown outcome");
             };
             assert_eq!(error.code, ErrorCode::OutcomeUnknown);
@@ -224,8 +224,8 @@ mod tests {
     }
 
     #[test]
-    fn only_what_another_node_may_have_is_asked_of_it() {
-        let record_failure = |code, more| Tries::new(Repeat::Read).record_failure(answered_with(code), more);
+    fn only_availability_errors_cause_failover() {
+        let record_failure = |code, more| Attempts::new(Repeat::Read).record_failure(api_error(code), more);
         assert!(record_failure(ErrorCode::NoQuorum, true));
         assert!(!record_failure(ErrorCode::NoQuorum, false));
         assert!(!record_failure(ErrorCode::BadRequest, true));

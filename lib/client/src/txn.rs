@@ -1,6 +1,6 @@
 //! Transactions.
 
-use crate::kv::fill_key;
+use crate::kv::ensure_idempotency_key;
 use crate::{Client, Error, Repeat, bytes, call, v1};
 use futures::future::BoxFuture;
 
@@ -95,7 +95,7 @@ impl<'a> IntoFuture for Txn<'a> {
     fn into_future(self) -> Self::IntoFuture {
         let Txn { client, mut request } = self;
         Box::pin(async move {
-            fill_key(&mut request.idempotency_key)?;
+            ensure_idempotency_key(&mut request.idempotency_key)?;
             call!(client.connection, Repeat::Keyed(&request.idempotency_key), kv.txn(request)).await
         })
     }

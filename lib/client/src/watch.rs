@@ -8,13 +8,13 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::Streaming;
 
 /// The progress interval that a node uses if `progress_ms` is 0.
-const PROGRESS: Duration = Duration::from_secs(10);
+const DEFAULT_PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 /// Grace period for an overdue progress notification, after which the watch switches nodes.
-const PROGRESS_LATE: Duration = Duration::from_secs(5);
+const PROGRESS_GRACE: Duration = Duration::from_secs(5);
 /// Time for which the watch keeps reading from a stale node before it switches to the next.
-const STALE_STAY: Duration = Duration::from_secs(1);
+const STALE_GRACE: Duration = Duration::from_secs(1);
 /// Delay before a closed stream is reopened.
-const PAUSE: Duration = Duration::from_millis(20);
+const RECONNECT_DELAY: Duration = Duration::from_millis(20);
 
 /// An event from a watch.
 #[derive(Clone, Debug, PartialEq)]
@@ -38,7 +38,7 @@ struct Stream {
     /// Index of the stream's endpoint.
     at: usize,
     /// Time at which the stream is abandoned if no message arrives.
-    until: Instant,
+    deadline: Instant,
     is_stale: bool,
 }
 
@@ -121,16 +121,16 @@ impl Watch {
         let ((mut first, messages), shared, at) = opened.await?;
         (self.request.cluster_id, self.request.from_unix_ms) = (std::mem::take(&mut first.cluster_id), 0);
         self.parts.clear();
-        self.stream = Some(Stream { messages, _channel: shared, at, until: Instant::now(), is_stale: false });
-        self.take(first, false);
+        self.stream = Some(Stream { messages, _channel: shared, at, deadline: Instant::now(), is_stale: false });
+        self.handle_message(first, false);
         Ok(())
     }
 
-    fn take(&mut self, message: v1::WatchResponse, tells_progress: bool) {
+    fn handle_message(&mut self, message: v1::WatchResponse, report_progress: bool) {
         self.request.from_revision = self.request.from_revision.max(message.revision);
         self.parts.extend(message.changes);
         if !message.more {
-            if self.parts.is_empty() && tells_progress && !message.stale {
+            if self.parts.is_empty() && report_progress && !message.stale {
                 self.ready.push_back(Event::Progress(message.revision));
             }
             for change in self.parts.drain(..) {
@@ -144,12 +144,12 @@ impl Watch {
             return;
         };
         let progress =
-            if self.request.progress_ms == 0 { PROGRESS } else { Duration::from_millis(self.request.progress_ms) };
+            if self.request.progress_ms == 0 { DEFAULT_PROGRESS_INTERVAL } else { Duration::from_millis(self.request.progress_ms) };
         let was_stale = std::mem::replace(&mut stream.is_stale, message.stale);
         if !message.stale || self.connection.endpoints().len() == 1 {
-            stream.until = Instant::now() + progress + PROGRESS_LATE;
+            stream.deadline = Instant::now() + progress + PROGRESS_GRACE;
         } else if !was_stale {
-            stream.until = Instant::now() + STALE_STAY;
+            stream.deadline = Instant::now() + STALE_GRACE;
         }
         if message.stale && !was_stale {
             let endpoint = self.connection.endpoints().nth(stream.at).unwrap_or_default();
@@ -168,7 +168,7 @@ impl Watch {
                 return Ok(event);
             }
             let Some(stream) = &mut self.stream else {
-                sleep(jitter(PAUSE)).await;
+                sleep(jitter(RECONNECT_DELAY)).await;
                 match self.open().await {
                     Err(error) if error.is_temporary() => {
                         return Ok(Event::Interrupted(error.to_string()));
@@ -177,9 +177,9 @@ impl Watch {
                 }
                 continue;
             };
-            match timeout_at(stream.until, stream.messages.message()).await {
+            match timeout_at(stream.deadline, stream.messages.message()).await {
                 Ok(Ok(Some(message))) => {
-                    self.take(message, true);
+                    self.handle_message(message, true);
                     continue;
                 }
                 Ok(Err(status)) => {
@@ -193,7 +193,7 @@ impl Watch {
                 }
                 Ok(Ok(None)) | Err(_) => {}
             }
-            self.connection.leave(stream.at);
+            self.connection.advance_past(stream.at);
             self.stream = None;
         }
     }

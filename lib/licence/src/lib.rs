@@ -21,7 +21,7 @@ const PURPOSE: &str = "maree-db licence 1";
 const NEVER: &str = "never";
 const UNLIMITED: &str = "unlimited";
 /// Length of a 64-byte signature in base64.
-const SIGNATURE_LETTERS: usize = 88;
+const SIGNATURE_CHARS: usize = 88;
 const DAY: Duration = Duration::from_secs(86_400);
 
 /// The terms of a licence.
@@ -43,23 +43,23 @@ pub struct Licence {
 
 /// The reason that a file is not a valid licence.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Problem {
+pub enum LicenceError {
     /// The file is not a licence, or is incomplete.
     Malformed(String),
     /// The licence was modified after it was signed.
-    Changed,
+    Modified,
     /// The signing key is not one of the vendor keys in this release.
     UnknownKey(String),
 }
 
-impl fmt::Display for Problem {
+impl fmt::Display for LicenceError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Problem::Malformed(why) => write!(f, "the file is not a valid licence: {why}"),
-            Problem::Changed => {
+            LicenceError::Malformed(reason) => write!(f, "the file is not a valid licence: {reason}"),
+            LicenceError::Modified => {
                 f.write_str("the licence was changed after it was issued: use the original, unmodified file")
             }
-            Problem::UnknownKey(key) => write!(
+            LicenceError::UnknownKey(key) => write!(
                 f,
                 "the licence was signed with the key {key}, which this release does not know: it requires another release, or was not issued by the vendor"
             ),
@@ -67,10 +67,10 @@ impl fmt::Display for Problem {
     }
 }
 
-impl std::error::Error for Problem {}
+impl std::error::Error for LicenceError {}
 
 /// Returns the midnight (UTC) that ends a day such as `2026-12-31`, or `None` if the date is invalid.
-fn end_of(day: &str) -> Option<SystemTime> {
+fn end_of_day(day: &str) -> Option<SystemTime> {
     let midnight = humantime::parse_rfc3339(&format!("{day}T00:00:00Z")).ok()?;
     Some(midnight + DAY)
 }
@@ -82,7 +82,7 @@ fn key_id(key: &VerifyingKey) -> String {
 }
 
 /// Formats the public half of `key` as a line of `public-keys.txt`.
-pub fn public_line(key: &SigningKey) -> String {
+pub fn public_key_line(key: &SigningKey) -> String {
     BASE64_STANDARD.encode(key.verifying_key().as_bytes())
 }
 
@@ -100,12 +100,12 @@ fn public_keys(text: &str) -> impl Iterator<Item = VerifyingKey> {
 ///
 /// # Errors
 /// Returns an error if the file is not text or is too long.
-pub fn as_text(bytes: &[u8]) -> Result<String, Problem> {
-    let lines = text::lines(bytes).map_err(Problem::Malformed)?;
+pub fn as_text(bytes: &[u8]) -> Result<String, LicenceError> {
+    let lines = text::lines(bytes).map_err(LicenceError::Malformed)?;
     Ok(lines.join("\n"))
 }
 
-fn signed(lines: &[String]) -> Vec<u8> {
+fn signed_message(lines: &[String]) -> Vec<u8> {
     format!("{PURPOSE}\n{}", lines.join("\n")).into_bytes()
 }
 
@@ -114,34 +114,34 @@ impl Licence {
     ///
     /// # Errors
     /// Returns an error if the licence is malformed, was modified or was not signed by the vendor.
-    pub fn read(bytes: &[u8]) -> Result<Licence, Problem> {
+    pub fn read(bytes: &[u8]) -> Result<Licence, LicenceError> {
         Licence::read_with(bytes, PUBLIC_KEYS)
     }
 
-    fn read_with(bytes: &[u8], keys: &str) -> Result<Licence, Problem> {
-        let lines = text::lines(bytes).map_err(Problem::Malformed)?;
-        let malformed = |what: &str| Problem::Malformed(what.to_owned());
+    fn read_with(bytes: &[u8], keys: &str) -> Result<Licence, LicenceError> {
+        let lines = text::lines(bytes).map_err(LicenceError::Malformed)?;
+        let malformed = |message: &str| LicenceError::Malformed(message.to_owned());
         if lines.first().map(String::as_str) != Some(TITLE) {
-            return Err(Problem::Malformed(format!("its first line is not '{TITLE}'")));
+            return Err(LicenceError::Malformed(format!("its first line is not '{TITLE}'")));
         }
         let at = lines.iter().position(|line| line.starts_with("signature:"));
         let at = at.ok_or_else(|| malformed("it has no signature and may be truncated"))?;
-        let (said, rest) = lines.split_at(at);
+        let (fields, rest) = lines.split_at(at);
         let value = |name: &str| {
-            let mut said = said.iter();
-            let value = said.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
-            value.ok_or_else(|| Problem::Malformed(format!("the line '{name}: ...' is missing")))
+            let mut fields = fields.iter();
+            let value = fields.find_map(|line| line.strip_prefix(name)?.strip_prefix(": "));
+            value.ok_or_else(|| LicenceError::Malformed(format!("the line '{name}: ...' is missing")))
         };
         // A mail client may have wrapped the line and appended a footer.
         let signature = rest.concat().replace(' ', "");
         let signature = signature.trim_start_matches("signature:").chars();
-        let signature = BASE64_STANDARD.decode(signature.take(SIGNATURE_LETTERS).collect::<String>());
+        let signature = BASE64_STANDARD.decode(signature.take(SIGNATURE_CHARS).collect::<String>());
         let signature = signature.ok().and_then(|it| Signature::from_slice(&it).ok());
         let signature = signature.ok_or_else(|| malformed("its signature is incomplete"))?;
         let id = value("key")?;
         let key = public_keys(keys).find(|key| key_id(key) == id);
-        let key = key.ok_or_else(|| Problem::UnknownKey(id.to_owned()))?;
-        key.verify_strict(&signed(said), &signature).map_err(|_| Problem::Changed)?;
+        let key = key.ok_or_else(|| LicenceError::UnknownKey(id.to_owned()))?;
+        key.verify_strict(&signed_message(fields), &signature).map_err(|_| LicenceError::Modified)?;
         let unless = |word: &str, text: &str| (text != word).then(|| text.to_owned());
         let nodes = unless(UNLIMITED, value("nodes")?).map(|nodes| nodes.parse());
         let licence = Licence {
@@ -153,8 +153,8 @@ impl Licence {
             expires: unless(NEVER, value("expires")?),
         };
         match &licence.expires {
-            Some(day) if end_of(day).is_none() => {
-                Err(Problem::Malformed(format!("its expiry date '{day}' is invalid")))
+            Some(day) if end_of_day(day).is_none() => {
+                Err(LicenceError::Malformed(format!("its expiry date '{day}' is invalid")))
             }
             _ => Ok(licence),
         }
@@ -162,7 +162,7 @@ impl Licence {
 
     /// Returns whether the last day of validity has passed.
     pub fn has_expired(&self, now: SystemTime) -> bool {
-        let end = self.expires.as_deref().and_then(end_of);
+        let end = self.expires.as_deref().and_then(end_of_day);
         end.is_some_and(|end| now >= end)
     }
 
@@ -188,13 +188,13 @@ impl Licence {
         }
         let mut lines = vec![TITLE.to_owned()];
         lines.extend(values.map(|(name, value)| format!("{name}: {value}")));
-        let signature = key.sign(&signed(&lines)).to_bytes();
+        let signature = key.sign(&signed_message(&lines)).to_bytes();
         lines.push(format!("signature: {}", BASE64_STANDARD.encode(signature)));
         let text = lines.join("\n") + "\n";
-        match Licence::read_with(text.as_bytes(), &public_line(key)) {
+        match Licence::read_with(text.as_bytes(), &public_key_line(key)) {
             Ok(read) if read == *self => Ok(text),
-            Ok(_) | Err(Problem::Changed) => Err("a value is empty, or contains a line break or extra spaces".to_owned()),
-            Err(problem) => Err(problem.to_string()),
+            Ok(_) | Err(LicenceError::Modified) => Err("a value is empty, or contains a line break or extra spaces".to_owned()),
+            Err(error) => Err(error.to_string()),
         }
     }
 }

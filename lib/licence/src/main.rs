@@ -3,7 +3,7 @@
 use base64::Engine;
 use base64::prelude::BASE64_STANDARD;
 use clap::{Parser, Subcommand};
-use mareedb_licence::{Licence, SigningKey, public_line};
+use mareedb_licence::{Licence, SigningKey, public_key_line};
 use std::fs::{self, File};
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
@@ -63,7 +63,7 @@ fn keygen(file: &Path) -> Result<String, String> {
     let new = new.write(true).create_new(true).mode(0o600).open(file);
     let mut new = new.map_err(failed)?;
     new.write_all(text.as_bytes()).and_then(|()| new.sync_all()).map_err(failed)?;
-    Ok(public_line(&SigningKey::from_bytes(&seed)) + "\n")
+    Ok(public_key_line(&SigningKey::from_bytes(&seed)) + "\n")
 }
 
 fn read_key(file: &Path) -> Result<SigningKey, String> {
@@ -97,12 +97,12 @@ fn run(command: Command) -> Result<String, String> {
 }
 
 fn main() -> ExitCode {
-    let done = run(Arguments::parse().command);
-    let (text, code) = match &done {
+    let result = run(Arguments::parse().command);
+    let (text, code) = match &result {
         Ok(text) => (text.clone(), ExitCode::SUCCESS),
-        Err(why) => (format!("error: {why}\n"), ExitCode::FAILURE),
+        Err(reason) => (format!("error: {reason}\n"), ExitCode::FAILURE),
     };
-    let written = match done {
+    let written = match result {
         Ok(_) => io::stdout().write_all(text.as_bytes()),
         Err(_) => io::stderr().write_all(text.as_bytes()),
     };
@@ -123,7 +123,7 @@ mod tests {
         let public = keygen(&file).unwrap();
         let mode = std::os::unix::fs::MetadataExt::mode(&fs::metadata(&file).unwrap());
         assert_eq!(mode & 0o777, 0o600);
-        assert_eq!(public_line(&read_key(&file).unwrap()) + "\n", public);
+        assert_eq!(public_key_line(&read_key(&file).unwrap()) + "\n", public);
         assert!(keygen(&file).is_err(), "an existing key must not be overwritten");
         assert!(read_key(Path::new("/dev/null")).is_err());
     }

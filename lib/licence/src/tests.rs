@@ -6,7 +6,7 @@ fn key() -> SigningKey {
 }
 
 fn keys() -> String {
-    format!("# a comment\n\n{}\n", public_line(&key()))
+    format!("# a comment\n\n{}\n", public_key_line(&key()))
 }
 
 fn licence() -> Licence {
@@ -21,7 +21,7 @@ fn licence() -> Licence {
 }
 
 #[test]
-fn the_file_is_what_it_always_was() {
+fn file_format_is_stable() {
     let text = licence().issue(&key()).unwrap();
     let (head, signature) = text.split_once("signature: ").unwrap();
     assert_eq!(
@@ -33,7 +33,7 @@ fn the_file_is_what_it_always_was() {
 }
 
 #[test]
-fn it_is_valid_however_people_save_it() {
+fn encoding_and_whitespace_changes_are_tolerated() {
     let text = licence().issue(&key()).unwrap();
     let utf16 = |bytes: fn(u16) -> [u8; 2]| -> Vec<u8> {
         let units = "\u{feff}".encode_utf16().chain(text.encode_utf16());
@@ -63,29 +63,29 @@ fn it_is_valid_however_people_save_it() {
 }
 
 #[test]
-fn a_changed_letter_is_named_as_such() {
+fn invalid_licence_reports_the_cause() {
     let text = licence().issue(&key()).unwrap();
     for (from, to) in [("nodes: 5", "nodes: 9"), ("2027", "2037"), ("Müller", "Muller")] {
         let changed = text.replace(from, to);
         let read = Licence::read_with(changed.as_bytes(), &keys());
-        assert_eq!(read, Err(Problem::Changed), "{to}");
+        assert_eq!(read, Err(LicenceError::Modified), "{to}");
     }
     let foreign = licence().issue(&SigningKey::from_bytes(&[8; 32])).unwrap();
     let read = Licence::read_with(foreign.as_bytes(), &keys());
-    assert!(matches!(read, Err(Problem::UnknownKey(_))), "{read:?}");
-    for (bytes, why) in [
+    assert!(matches!(read, Err(LicenceError::UnknownKey(_))), "{read:?}");
+    for (bytes, reason) in [
         (&b""[..], "first line"),
         (b"\x89PNG", "first line"),
         (&text.as_bytes()[..60], "signature"),
         (&[b'a'; BYTES_MAX + 1], "longer"),
     ] {
-        let problem = Licence::read_with(bytes, &keys()).unwrap_err();
-        assert!(problem.to_string().contains(why), "{problem}");
+        let error = Licence::read_with(bytes, &keys()).unwrap_err();
+        assert!(error.to_string().contains(reason), "{error}");
     }
 }
 
 #[test]
-fn it_is_valid_to_the_end_of_its_last_day() {
+fn licence_is_valid_through_its_last_day() {
     let at = |text: &str| humantime::parse_rfc3339(text).unwrap();
     let mut licence = licence();
     assert!(!licence.has_expired(at("2027-11-30T23:59:59Z")));
@@ -95,7 +95,7 @@ fn it_is_valid_to_the_end_of_its_last_day() {
 }
 
 #[test]
-fn what_would_not_come_back_is_not_issued() {
+fn invalid_terms_are_not_issued() {
     let changes: [fn(&mut Licence); 6] = [
         |licence| licence.holder = "A\nnodes: 9".into(),
         |licence| licence.holder = " A".into(),
@@ -112,7 +112,7 @@ fn what_would_not_come_back_is_not_issued() {
 }
 
 #[test]
-fn the_keys_of_this_release_are_whole() {
+fn all_embedded_public_keys_parse() {
     let lines = PUBLIC_KEYS.lines();
     let lines = lines.filter(|line| !line.starts_with('#') && !line.is_empty());
     assert_eq!(public_keys(PUBLIC_KEYS).count(), lines.count());
@@ -120,12 +120,12 @@ fn the_keys_of_this_release_are_whole() {
 
 proptest! {
     #[test]
-    fn any_bytes_are_a_licence_or_an_error(bytes: Vec<u8>) {
+    fn arbitrary_bytes_are_rejected(bytes: Vec<u8>) {
         prop_assert!(Licence::read(&bytes).is_err());
     }
 
     #[test]
-    fn a_changed_byte_changes_nothing_that_it_says(at in 0usize..300, to: u8) {
+    fn changing_a_byte_cannot_alter_the_terms(at in 0usize..300, to: u8) {
         let mut text = licence().issue(&key()).unwrap().into_bytes();
         let at = at % text.len();
         text[at] = to;

@@ -36,8 +36,8 @@ fn validity(der: &CertificateDer<'_>) -> Option<Validity> {
 impl Authorities {
     pub(crate) fn new(all: &[CertificateDer<'static>]) -> Authorities {
         let parsed: Vec<_> = all.iter().filter_map(|der| EndEntityCert::try_from(der).ok()).collect();
-        let has_issuer_here = |own: EndEntityCert<'_>| {
-            own.issuer() != own.subject() && parsed.iter().any(|other| other.subject() == own.issuer())
+        let has_issuer_here = |certificate: EndEntityCert<'_>| {
+            certificate.issuer() != certificate.subject() && parsed.iter().any(|other| other.subject() == certificate.issuer())
         };
         let authority = |der: &CertificateDer<'static>| Authority {
             der: der.clone(),
@@ -51,28 +51,28 @@ impl Authorities {
     /// certificate. If there are several paths to a CA, uses the longest-lived one. Returns `None` if no path is valid
     /// at any time.
     pub(crate) fn first_to_expire(&self, chain: &[CertificateDer<'_>], usage: KeyUsage) -> Option<Validity> {
-        let (own, shown) = chain.split_first()?;
-        let own_validity = validity(own)?;
-        let all = self.0.iter().filter_map(|it| it.validity).chain(shown.iter().filter_map(validity));
-        let mut ends: Vec<Validity> = all.filter(|it| it.until_unix_s < own_validity.until_unix_s).collect();
-        if ends.is_empty() {
-            return Some(own_validity);
+        let (own, presented) = chain.split_first()?;
+        let leaf_validity = validity(own)?;
+        let all = self.0.iter().filter_map(|it| it.validity).chain(presented.iter().filter_map(validity));
+        let mut expiries: Vec<Validity> = all.filter(|it| it.until_unix_s < leaf_validity.until_unix_s).collect();
+        if expiries.is_empty() {
+            return Some(leaf_validity);
         }
-        ends.push(own_validity);
-        ends.sort_by_key(|it| std::cmp::Reverse(it.until_unix_s));
+        expiries.push(leaf_validity);
+        expiries.sort_by_key(|it| std::cmp::Reverse(it.until_unix_s));
         let (own, algorithms) = (EndEntityCert::try_from(own).ok()?, provider().signature_verification_algorithms.all);
         let lower = self.0.iter().filter(|it| !it.is_top).map(|it| &it.der);
-        let between: Vec<CertificateDer<'_>> =
-            shown.iter().map(|der| &der[..]).chain(lower.map(|der| &der[..])).map(CertificateDer::from).collect();
+        let intermediates: Vec<CertificateDer<'_>> =
+            presented.iter().map(|der| &der[..]).chain(lower.map(|der| &der[..])).map(CertificateDer::from).collect();
         let last_valid = |only_top: bool| {
-            ends.iter().copied().find(|end| {
-                let is_valid = |it: &&Authority| it.validity.is_none_or(|own| own.until_unix_s >= end.until_unix_s);
+            expiries.iter().copied().find(|expiry| {
+                let is_valid = |it: &&Authority| it.validity.is_none_or(|own| own.until_unix_s >= expiry.until_unix_s);
                 let anchors = self.0.iter().filter(|it| it.is_top || !only_top).filter(is_valid);
                 let anchors: Vec<_> = anchors.filter_map(|it| anchor_from_trusted_cert(&it.der).ok()).collect();
                 // A CA may have issued the certificate after the CA itself expired.
                 let at =
-                    UnixTime::since_unix_epoch(Duration::from_secs(end.until_unix_s.max(own_validity.from_unix_s)));
-                own.verify_for_usage(algorithms, &anchors, &between, at, usage, None, None).is_ok()
+                    UnixTime::since_unix_epoch(Duration::from_secs(expiry.until_unix_s.max(leaf_validity.from_unix_s)));
+                own.verify_for_usage(algorithms, &anchors, &intermediates, at, usage, None, None).is_ok()
             })
         };
         // Fall back to all CAs as anchors: a CA in the file may have the name of an intermediate's issuer but a

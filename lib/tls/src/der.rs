@@ -19,27 +19,27 @@ const ORDERS: [&[u128]; 2] = [
 #[derive(Clone, Copy)]
 struct Element<'a> {
     /// The full encoding, including the tag and length.
-    whole: &'a [u8],
+    encoded: &'a [u8],
     content: &'a [u8],
 }
 
 /// Splits off the first element. Returns `None` if `bytes` does not start with one.
-fn first(bytes: &[u8]) -> Option<(Element<'_>, &[u8])> {
+fn split_element(bytes: &[u8]) -> Option<(Element<'_>, &[u8])> {
     let (length, header) = match *bytes.get(1)? {
         short @ ..=0x7f => (usize::from(short), 2),
         0x81 => (usize::from(*bytes.get(2)?), 3),
         0x82 => (usize::from(u16::from_be_bytes([*bytes.get(2)?, *bytes.get(3)?])), 4),
         _ => return None,
     };
-    let (whole, rest) = bytes.split_at_checked(header + length)?;
-    Some((Element { whole, content: &whole[header..] }, rest))
+    let (encoded, rest) = bytes.split_at_checked(header + length)?;
+    Some((Element { encoded, content: &encoded[header..] }, rest))
 }
 
 /// Returns the first `N` elements of a sequence.
 fn fields<const N: usize>(sequence: &[u8]) -> Option<[Element<'_>; N]> {
-    let mut rest = first(sequence).filter(|(element, _)| element.whole[0] == SEQUENCE)?.0.content;
+    let mut rest = split_element(sequence).filter(|(element, _)| element.encoded[0] == SEQUENCE)?.0.content;
     let all = std::iter::from_fn(|| {
-        let (element, after) = first(rest)?;
+        let (element, after) = split_element(rest)?;
         rest = after;
         Some(element)
     });
@@ -77,8 +77,8 @@ pub(crate) fn other_encodings(certificate: &[u8]) -> Vec<Vec<u8>> {
     let with_order = |order: &[u128]| {
         let [signed, algorithm, signature] = fields(certificate)?;
         let [r, s] = fields(signature.content.get(1..)?)?;
-        let pair = encode(SEQUENCE, &[r.whole, &encode(INTEGER, &[&negate(s.content, order)?])?])?;
-        encode(SEQUENCE, &[signed.whole, algorithm.whole, &encode(BIT_STRING, &[&[0], &pair])?])
+        let pair = encode(SEQUENCE, &[r.encoded, &encode(INTEGER, &[&negate(s.content, order)?])?])?;
+        encode(SEQUENCE, &[signed.encoded, algorithm.encoded, &encode(BIT_STRING, &[&[0], &pair])?])
     };
     ORDERS.into_iter().filter_map(with_order).collect()
 }
@@ -91,6 +91,6 @@ pub(crate) fn with_public_key(key: &PrivateKeyDer<'_>, public_key_info: &[u8]) -
         other => other.secret_der(),
     };
     let ([version, secret], [_, public]) = (fields(inner)?, fields(public_key_info)?);
-    let whole = encode(SEQUENCE, &[version.whole, secret.whole, &encode(PUBLIC_KEY, &[public.whole])?])?;
-    Some(PrivateSec1KeyDer::from(whole).into())
+    let encoded = encode(SEQUENCE, &[version.encoded, secret.encoded, &encode(PUBLIC_KEY, &[public.encoded])?])?;
+    Some(PrivateSec1KeyDer::from(encoded).into())
 }

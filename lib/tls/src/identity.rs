@@ -64,7 +64,7 @@ pub struct Certificate {
     pub fingerprint: String,
     /// SHA-256 of each alternative encoding that the holder can derive without the CA's key.
     other_fingerprints: Vec<String>,
-    begins_unix_s: u64,
+    not_before_unix_s: u64,
     /// Last second of validity, in Unix time.
     pub expires_unix_s: u64,
 }
@@ -93,7 +93,7 @@ impl Certificate {
         let Some(webpki::Error::CertExpired { not_after, .. }) = error_at(u64::MAX) else {
             return None;
         };
-        let begins_unix_s = match error_at(0) {
+        let not_before_unix_s = match error_at(0) {
             Some(webpki::Error::CertNotValidYet { not_before, .. }) => not_before.as_secs(),
             _ => 0,
         };
@@ -101,7 +101,7 @@ impl Certificate {
             identity,
             fingerprint: fingerprint(der),
             other_fingerprints: crate::der::other_encodings(der).iter().map(|other| fingerprint(other)).collect(),
-            begins_unix_s,
+            not_before_unix_s,
             expires_unix_s: not_after.as_secs(),
         })
     }
@@ -112,7 +112,7 @@ impl Certificate {
     }
 
     pub(crate) fn validity(&self) -> Validity {
-        Validity { from_unix_s: self.begins_unix_s, until_unix_s: self.expires_unix_s }
+        Validity { from_unix_s: self.not_before_unix_s, until_unix_s: self.expires_unix_s }
     }
 
     /// Returns the name in the certificate if its identity has the given kind and cluster.

@@ -14,7 +14,7 @@ mod verify;
 pub use chain::Validity;
 pub use identity::{Certificate, Identity, Kind};
 pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL};
-pub use pem_file::{FILE_BYTES_MAX, PemFile, Unfit};
+pub use pem_file::{FILE_BYTES_MAX, PemFile, PemError};
 pub use rustls;
 
 use rustls::ClientConnection;
@@ -34,7 +34,7 @@ fn provider() -> Arc<CryptoProvider> {
 ///
 /// # Errors
 /// Returns an error if none of the CAs can be parsed, or if `own` has no private key.
-pub fn client(authorities: &[CertificateDer<'static>], own: Option<&PemFile>) -> Result<ClientConfig, Unfit> {
+pub fn client(authorities: &[CertificateDer<'static>], own: Option<&PemFile>) -> Result<ClientConfig, PemError> {
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions()?;
     let builder = builder.with_root_certificates(roots(authorities)?);
     let mut config = match own {
@@ -50,35 +50,35 @@ pub fn client(authorities: &[CertificateDer<'static>], own: Option<&PemFile>) ->
 ///
 /// # Errors
 /// Returns an error if the server presents no certificate.
-pub fn shown_by(stream: &mut (impl Read + Write), host: &str) -> io::Result<Vec<CertificateDer<'static>>> {
-    let onlooker = Arc::new(verify::Onlooker::default());
+pub fn server_certificates(stream: &mut (impl Read + Write), host: &str) -> io::Result<Vec<CertificateDer<'static>>> {
+    let recorder = Arc::new(verify::ChainRecorder::default());
     let builder = ClientConfig::builder_with_provider(provider()).with_safe_default_protocol_versions();
     let config = builder
         .map_err(io::Error::other)?
         .dangerous()
-        .with_custom_certificate_verifier(onlooker.clone())
+        .with_custom_certificate_verifier(recorder.clone())
         .with_no_client_auth();
     let name = host.to_owned().try_into().map_err(io::Error::other)?;
-    let ended = ClientConnection::new(config.into(), name).map_err(io::Error::other)?.complete_io(stream);
-    onlooker.0.get().cloned().ok_or_else(|| ended.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()))
+    let result = ClientConnection::new(config.into(), name).map_err(io::Error::other)?.complete_io(stream);
+    recorder.0.get().cloned().ok_or_else(|| result.err().unwrap_or(io::ErrorKind::UnexpectedEof.into()))
 }
 
 /// Builds the root store. SEC-5: TLS always requires a CA.
-fn roots(authorities: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, Unfit> {
+fn roots(authorities: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, PemError> {
     let mut roots = RootCertStore::empty();
     match roots.add_parsable_certificates(authorities.iter().cloned()) {
-        (0, _) => Err(Unfit::NoAuthority),
+        (0, _) => Err(PemError::NoAuthority),
         _ => Ok(Arc::new(roots)),
     }
 }
 
 /// Returns the TLS error that an I/O error wraps, if any.
-pub fn failure(error: &io::Error) -> Option<&Error> {
+pub fn tls_error(error: &io::Error) -> Option<&Error> {
     error.get_ref()?.downcast_ref()
 }
 
 /// Returns whether the peer responded to the handshake with data that is not TLS.
-pub fn is_plain(error: &Error) -> bool {
+pub fn is_plaintext(error: &Error) -> bool {
     matches!(error, Error::InvalidMessage(_))
 }
 
@@ -91,14 +91,14 @@ pub fn explain(error: &Error) -> String {
         UnsupportedCertificate,
     };
     match error {
-        _ if is_plain(error) => "the peer does not use TLS".into(),
+        _ if is_plaintext(error) => "the peer does not use TLS".into(),
         Error::InvalidCertificate(CertificateError::UnknownIssuer | CertificateError::BadSignature) => {
             "the peer's certificate was issued by an untrusted CA".into()
         }
         Error::InvalidCertificate(CertificateError::ApplicationVerificationFailure) => {
             "the peer's certificate does not identify a node of this cluster".into()
         }
-        Error::InvalidCertificate(why) => format!("the peer's certificate is invalid: {why}"),
+        Error::InvalidCertificate(reason) => format!("the peer's certificate is invalid: {reason}"),
         Error::NoCertificatesPresented => "the peer presented no certificate".into(),
         Error::AlertReceived(UnknownCA | DecryptError) => {
             "the peer does not trust the CA of the certificate that it was shown".into()

@@ -1,9 +1,9 @@
 //! A node's TLS configurations for clients and peers. SEC-7: both ports use only these configurations.
 
 use crate::chain::Authorities;
-use crate::pem_file::unfit;
+use crate::pem_file::pem_error;
 use crate::verify::NodeVerifier;
-use crate::{Certificate, Kind, PemFile, Unfit, Validity, provider};
+use crate::{Certificate, Kind, PemFile, PemError, Validity, provider};
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -48,14 +48,14 @@ pub struct NodeTls {
     verifier: Arc<NodeVerifier>,
 }
 
-fn own_problem(error: Error) -> Unfit {
+fn own_certificate_error(error: Error) -> PemError {
     use CertificateError::{
         BadSignature, ExpiredContext, InvalidPurpose, InvalidPurposeContext, NotValidYetContext, UnknownIssuer,
     };
-    let Error::InvalidCertificate(why) = error else {
+    let Error::InvalidCertificate(reason) = error else {
         return error.into();
     };
-    unfit(match why {
+    pem_error(match reason {
         UnknownIssuer | BadSignature => {
             "has a certificate that was not issued by any CA in the file: append the issuer's full CA chain".into()
         }
@@ -68,7 +68,7 @@ fn own_problem(error: Error) -> Unfit {
         InvalidPurpose | InvalidPurposeContext { .. } => {
             "has a certificate that does not allow both serverAuth and clientAuth: nodes need both to connect to each other".into()
         }
-        why => format!("has an invalid certificate: {why}"),
+        reason => format!("has an invalid certificate: {reason}"),
     })
 }
 
@@ -84,25 +84,25 @@ impl NodeTls {
         cluster: &str,
         name: &str,
         now_unix_s: u64,
-    ) -> Result<NodeTls, Unfit> {
+    ) -> Result<NodeTls, PemError> {
         let (key, certificate) = own.own()?;
         let verifier = Arc::new(NodeVerifier::new(&own.authorities, cluster)?);
         if certificate.name_of(Kind::Node, cluster) != Some(name) {
             let named = certificate.identity.as_ref().map_or("no identity or multiple identities".into(), ToString::to_string);
-            return Err(unfit(format!(
+            return Err(pem_error(format!(
                 "has a certificate that names {named}, but this node is mareedb:node:{cluster}:{name} (cluster.name, cluster.node_id)"
             )));
         }
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now_unix_s));
-        let (first, between) = key.cert.split_first().expect("a certified key has at least one certificate");
-        verifier.server(first, between, now).map_err(own_problem)?;
-        verifier.verify_client_cert(first, between, now).map_err(own_problem)?;
+        let (first, intermediates) = key.cert.split_first().expect("a certified key has at least one certificate");
+        verifier.verify_server(first, intermediates, now).map_err(own_certificate_error)?;
+        verifier.verify_client_cert(first, intermediates, now).map_err(own_certificate_error)?;
 
-        let shown = public.unwrap_or(own);
+        let presented = public.unwrap_or(own);
         let mut clients = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()?
             .with_client_cert_verifier(verifier.clients.clone())
-            .with_cert_resolver(shown.resolver()?);
+            .with_cert_resolver(presented.resolver()?);
         clients.alpn_protocols = vec![b"h2".to_vec(), b"http/1.1".to_vec(), b"http/1.0".to_vec()];
         let mut peers = ServerConfig::builder_with_provider(provider())
             .with_protocol_versions(&[&TLS13])?

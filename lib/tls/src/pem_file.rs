@@ -13,7 +13,7 @@ pub const FILE_BYTES_MAX: usize = 1 << 20;
 
 /// The reason that a PEM file is unusable. The message is worded to follow the file name.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Unfit {
+pub enum PemError {
     /// The file contains no CA to verify peers with.
     #[error("has no CA to verify peers with: append the CA certificate to the file")]
     NoAuthority,
@@ -22,14 +22,14 @@ pub enum Unfit {
     Other(String),
 }
 
-impl From<rustls::Error> for Unfit {
-    fn from(error: rustls::Error) -> Unfit {
-        Unfit::Other(format!("cannot be used: {error}"))
+impl From<rustls::Error> for PemError {
+    fn from(error: rustls::Error) -> PemError {
+        PemError::Other(format!("cannot be used: {error}"))
     }
 }
 
-pub(crate) fn unfit(why: impl Into<String>) -> Unfit {
-    Unfit::Other(why.into())
+pub(crate) fn pem_error(reason: impl Into<String>) -> PemError {
+    PemError::Other(reason.into())
 }
 
 /// The parsed contents of a PEM file.
@@ -46,21 +46,21 @@ fn is_root(der: &CertificateDer<'_>) -> bool {
 
 /// Repairs common damage from editors and YAML: byte-order marks, indentation, and a missing newline between
 /// concatenated files.
-fn lines(bytes: &[u8]) -> Result<String, Unfit> {
+fn normalise(bytes: &[u8]) -> Result<String, PemError> {
     if bytes.len() > FILE_BYTES_MAX {
-        return Err(unfit(format!("is larger than {FILE_BYTES_MAX} bytes")));
+        return Err(pem_error(format!("is larger than {FILE_BYTES_MAX} bytes")));
     }
     if bytes.starts_with(b"\xff\xfe") || bytes.starts_with(b"\xfe\xff") {
-        return Err(unfit("is saved as UTF-16: save it as UTF-8"));
+        return Err(pem_error("is saved as UTF-16: save it as UTF-8"));
     }
     let text = String::from_utf8_lossy(bytes).replace('\u{feff}', "").replace("-----BEGIN", "\n-----BEGIN");
     if !text.contains("-----BEGIN") {
-        return Err(unfit(
+        return Err(pem_error(
             "is not a PEM file: no line starts with -----BEGIN. Convert it with openssl x509 or openssl pkcs12",
         ));
     }
     if text.contains("ENCRYPTED") {
-        return Err(unfit("has a passphrase-protected key: decrypt it with openssl pkey -in FILE"));
+        return Err(pem_error("has a passphrase-protected key: decrypt it with openssl pkey -in FILE"));
     }
     Ok(text.split(['\n', '\r']).map(str::trim).collect::<Vec<_>>().join("\n"))
 }
@@ -70,18 +70,18 @@ impl PemFile {
     ///
     /// # Errors
     /// Returns an error if the file is not PEM, is truncated, or contains a key without its certificate.
-    pub fn parse(bytes: &[u8]) -> Result<PemFile, Unfit> {
-        let text = lines(bytes)?;
+    pub fn parse(bytes: &[u8]) -> Result<PemFile, PemError> {
+        let text = normalise(bytes)?;
         // Discard the library's error message, because it may quote a line of the private key.
-        let broken = |_| unfit("is truncated or contains invalid base64");
+        let malformed = |_| pem_error("is truncated or contains invalid base64");
         let certificates: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(text.as_bytes()).collect();
         let keys: Result<Vec<_>, _> = PrivateKeyDer::pem_slice_iter(text.as_bytes()).collect();
-        let (mut authorities, mut keys) = (certificates.map_err(broken)?, keys.map_err(broken)?);
+        let (mut authorities, mut keys) = (certificates.map_err(malformed)?, keys.map_err(malformed)?);
         let Some(key) = keys.pop() else {
             return Ok(PemFile { own: None, authorities });
         };
         if !keys.is_empty() {
-            return Err(unfit("has multiple private keys: keep only one"));
+            return Err(pem_error("has multiple private keys: keep only one"));
         }
         let load = |key| provider().key_provider.load_private_key(key).ok();
         let completed = |der| {
@@ -89,31 +89,31 @@ impl PemFile {
             load(crate::der::with_public_key(&key, &public_key_info)?)
         };
         let key = load(key.clone_key()).or_else(|| authorities.iter().find_map(completed)).ok_or_else(|| {
-            unfit(
+            pem_error(
                 "has a key that is not P-256, P-384, Ed25519, or RSA of 2,048 to 4,096 bits, \
                  or one that lacks both its public part and its certificate",
             )
         })?;
-        let fits =
+        let matches_key =
             |der: &CertificateDer<'static>| CertifiedKey::new(vec![der.clone()], key.clone()).keys_match().is_ok();
-        let own: Vec<_> = authorities.extract_if(.., |der| fits(der)).collect();
+        let own: Vec<_> = authorities.extract_if(.., |der| matches_key(der)).collect();
         // The file may contain both the old and the renewed certificate. Use the one that expires last.
         let own = own.into_iter().filter_map(|der| Some((Certificate::read(&der)?, der)));
         let (certificate, der) = own
             .max_by_key(|(it, _)| it.expires_unix_s)
-            .ok_or_else(|| unfit("has no certificate that matches its private key: put both in one file. A CA bundle must not contain a key"))?;
-        let between = authorities.iter().filter(|der| !is_root(der)).cloned();
-        let chain = [der].into_iter().chain(between).collect();
+            .ok_or_else(|| pem_error("has no certificate that matches its private key: put both in one file. A CA bundle must not contain a key"))?;
+        let intermediates = authorities.iter().filter(|der| !is_root(der)).cloned();
+        let chain = [der].into_iter().chain(intermediates).collect();
         Ok(PemFile { own: Some((Arc::new(CertifiedKey::new(chain, key)), certificate)), authorities })
     }
 
-    pub(crate) fn own(&self) -> Result<&(Arc<CertifiedKey>, Certificate), Unfit> {
+    pub(crate) fn own(&self) -> Result<&(Arc<CertifiedKey>, Certificate), PemError> {
         self.own
             .as_ref()
-            .ok_or_else(|| unfit("has no private key: concatenate the key and the certificate into one file"))
+            .ok_or_else(|| pem_error("has no private key: concatenate the key and the certificate into one file"))
     }
 
-    pub(crate) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, Unfit> {
+    pub(crate) fn resolver(&self) -> Result<Arc<SingleCertAndKey>, PemError> {
         Ok(Arc::new(self.own()?.0.clone().into()))
     }
 
@@ -121,7 +121,7 @@ impl PemFile {
     ///
     /// # Errors
     /// Returns an error if the file has no private key.
-    pub fn certificate(&self) -> Result<&Certificate, Unfit> {
+    pub fn certificate(&self) -> Result<&Certificate, PemError> {
         Ok(&self.own()?.1)
     }
 
@@ -129,8 +129,8 @@ impl PemFile {
     ///
     /// # Errors
     /// Returns an error if the file is malformed (see [`PemFile::parse`]) or has no private key.
-    pub fn key_of(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, Unfit> {
-        PrivateKeyDer::from_pem_slice(lines(bytes)?.as_bytes()).map_err(|_| unfit("has no private key"))
+    pub fn private_key(bytes: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
+        PrivateKeyDer::from_pem_slice(normalise(bytes)?.as_bytes()).map_err(|_| pem_error("has no private key"))
     }
 
     /// Returns all certificates, starting with the one that matches the private key.

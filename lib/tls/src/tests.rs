@@ -30,29 +30,29 @@ fn authority(name: &str) -> Authority {
 }
 
 /// Returns a private key, its certificate and the CA certificate, each in PEM format.
-fn parts(by: &Authority, uris: &[&str], uses: &[ExtendedKeyUsagePurpose], until: u64) -> [String; 3] {
+fn parts(issuer: &Authority, uris: &[&str], uses: &[ExtendedKeyUsagePurpose], until: u64) -> [String; 3] {
     let (key, mut params) =
         (KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(), CertificateParams::default());
     params.subject_alt_names = uris.iter().map(|uri| SanType::URI((*uri).try_into().unwrap())).collect();
     params.extended_key_usages = uses.to_vec();
     params.not_after = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(until);
-    [key.serialize_pem(), params.signed_by(&key, by).unwrap().pem(), by.pem()]
+    [key.serialize_pem(), params.signed_by(&key, issuer).unwrap().pem(), issuer.pem()]
 }
 
-fn file(by: &Authority, uri: &str, until: u64) -> String {
-    parts(by, &[uri], &[ServerAuth, ClientAuth], until).concat()
+fn file(issuer: &Authority, uri: &str, until: u64) -> String {
+    parts(issuer, &[uri], &[ServerAuth, ClientAuth], until).concat()
 }
 
-fn node_at(text: &str, now: u64) -> Result<NodeTls, Unfit> {
+fn node_at(text: &str, now: u64) -> Result<NodeTls, PemError> {
     NodeTls::new(&PemFile::parse(text.as_bytes())?, None, "prod", "node1", now)
 }
 
-fn problem(text: &str) -> String {
+fn error_message(text: &str) -> String {
     node_at(text, now()).err().expect("the file should be rejected").to_string()
 }
 
 /// Runs a peer handshake with `server`, presenting the PEM file `text` without validating it first.
-fn takes(server: &NodeTls, text: &str) -> Result<(), Error> {
+fn handshake(server: &NodeTls, text: &str) -> Result<(), Error> {
     let mut dial = (*server.dial).clone();
     dial.client_auth_cert_resolver = PemFile::parse(text.as_bytes()).unwrap().resolver().unwrap();
     let mut ends: [Connection; 2] = [
@@ -75,7 +75,7 @@ fn takes(server: &NodeTls, text: &str) -> Result<(), Error> {
 }
 
 #[test]
-fn a_file_is_read_as_people_save_it() {
+fn pem_order_and_whitespace_are_tolerated() {
     let until = now() + DAY_S;
     let [key, own, ca] = parts(&authority("ca"), &[NODE1], &[ServerAuth, ClientAuth], until);
     let whole = format!("{key}{own}{ca}");
@@ -90,7 +90,7 @@ fn a_file_is_read_as_people_save_it() {
 }
 
 #[test]
-fn sec_5_half_a_file_is_refused_with_the_cause() {
+fn sec_5_unusable_file_is_rejected_with_the_cause() {
     let (ca, until) = (authority("ca"), now() + DAY_S);
     let [key, own, root] = parts(&ca, &[NODE1], &[ServerAuth, ClientAuth], until);
     let other_key = KeyPair::generate().unwrap().serialize_pem();
@@ -105,41 +105,41 @@ fn sec_5_half_a_file_is_refused_with_the_cause() {
         (parts(&ca, &[NODE1, "mareedb:user:prod:anna"], &[], until).concat(), "no identity or multiple identities"),
         (file(&ca, "mareedb:node:prod:node2", until), "names mareedb:node:prod:node2"),
     ] {
-        assert!(problem(&text).contains(cause), "{cause}: {}", problem(&text));
+        assert!(error_message(&text).contains(cause), "{cause}: {}", error_message(&text));
     }
 }
 
 #[test]
-fn sec_4_only_a_node_of_the_cluster_is_taken_for_one() {
+fn sec_4_only_nodes_of_the_cluster_are_accepted_as_peers() {
     let (ca, until) = (authority("ca"), now() + DAY_S);
     let server = node_at(&file(&ca, NODE1, until), now()).unwrap();
-    takes(&server, &file(&ca, "mareedb:node:prod:node2", until)).unwrap();
-    for (by, uri) in [
+    handshake(&server, &file(&ca, "mareedb:node:prod:node2", until)).unwrap();
+    for (issuer, uri) in [
         (&ca, "mareedb:user:prod:node2"),
         (&ca, "mareedb:node:staging:node2"),
         (&ca, "spiffe://prod/node2"),
         (&authority("ca"), "mareedb:node:prod:node2"),
     ] {
-        assert!(takes(&server, &file(by, uri, until)).is_err(), "{uri}");
+        assert!(handshake(&server, &file(issuer, uri, until)).is_err(), "{uri}");
     }
 }
 
 #[test]
-fn sec_8_between_nodes_a_certificate_holds_for_30_days_after_its_end() {
+fn sec_8_peers_accept_a_certificate_for_30_days_after_expiry() {
     let ca = authority("ca");
     let [late, too_late] = [29, 31].map(|days| file(&ca, NODE1, now() - days * DAY_S));
     let server = node_at(&late, now()).unwrap();
-    takes(&server, &late).unwrap();
-    assert!(takes(&server, &too_late).is_err());
-    assert!(problem(&too_late).contains("expired"));
+    handshake(&server, &late).unwrap();
+    assert!(handshake(&server, &too_late).is_err());
+    assert!(error_message(&too_late).contains("expired"));
 }
 
 #[test]
-fn a_ca_between_is_sent_along() {
+fn intermediate_ca_is_sent_in_the_chain() {
     let (root, until) = (authority("root"), now() + DAY_S);
-    let between = CertifiedIssuer::signed_by(authority_params("between"), KeyPair::generate().unwrap(), &root).unwrap();
+    let intermediate = CertifiedIssuer::signed_by(authority_params("between"), KeyPair::generate().unwrap(), &root).unwrap();
     let server = node_at(&file(&root, NODE1, until), now()).unwrap();
-    takes(&server, &(file(&between, NODE1, until) + &root.pem())).unwrap();
+    handshake(&server, &(file(&intermediate, NODE1, until) + &root.pem())).unwrap();
 }
 
 /// Creates a CA that expires at `until`. It is a root CA if there is no `issuer`.
@@ -157,18 +157,18 @@ fn certificates(text: &str) -> Vec<CertificateDer<'static>> {
 }
 
 #[test]
-fn sec_17_a_certificate_expires_with_the_first_ca_above_it() {
+fn sec_17_certificate_expiry_is_capped_by_its_ca_chain() {
     let [soon, year, later] = [3, 365, 3_000].map(|days| now() + days * DAY_S);
-    for (root_until, between_until) in [(later, soon), (soon, later)] {
+    for (root_until, intermediate_until) in [(later, soon), (soon, later)] {
         let root = authority_until("root", None, root_until);
-        let between = authority_until("between", Some(&root), between_until);
+        let intermediate = authority_until("between", Some(&root), intermediate_until);
         let unrelated = authority_until("unrelated", None, now() + DAY_S);
-        let text = [file(&between, NODE1, year), root.pem(), unrelated.pem()].concat();
+        let text = [file(&intermediate, NODE1, year), root.pem(), unrelated.pem()].concat();
         let node = node_at(&text, now()).unwrap();
-        let ends: Vec<_> = node.expiring.iter().map(|(kind, it)| (*kind, it.until_unix_s)).collect();
-        assert_eq!((node.expires_unix_s, ends), (soon, vec![(Expiring::Node, year), (Expiring::Authority, soon)]));
+        let expiries: Vec<_> = node.expiring.iter().map(|(kind, it)| (*kind, it.until_unix_s)).collect();
+        assert_eq!((node.expires_unix_s, expiries), (soon, vec![(Expiring::Node, year), (Expiring::Authority, soon)]));
         assert!(node_at(&text, soon + GRACE_S).is_ok() && node_at(&text, soon + GRACE_S + 1).is_err());
-        for (issuer, until) in [(&between, soon), (&unrelated, now() + DAY_S)] {
+        for (issuer, until) in [(&intermediate, soon), (&unrelated, now() + DAY_S)] {
             let user = certificates(&file(issuer, "mareedb:user:prod:anna", year));
             assert!(node.client_certificate(&user[..1]).unwrap().expires_unix_s.abs_diff(until) < 60);
         }
@@ -177,14 +177,14 @@ fn sec_17_a_certificate_expires_with_the_first_ca_above_it() {
 
 #[test]
 fn sec_17_a_ca_that_has_expired_issues_nothing_valid() {
-    let ended = now() - DAY_S;
-    let root = authority_until("root", None, ended);
+    let expired_at = now() - DAY_S;
+    let root = authority_until("root", None, expired_at);
     let (key, mut params) = (KeyPair::generate().unwrap(), CertificateParams::default());
     params.subject_alt_names = vec![SanType::URI(NODE1.try_into().unwrap())];
-    params.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(ended + 60);
+    params.not_before = rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(expired_at + 60);
     let text = [key.serialize_pem(), params.signed_by(&key, &root).unwrap().pem(), root.pem()].concat();
-    assert_eq!(node_at(&text, now()).unwrap().expires_unix_s, ended);
-    assert!(node_at(&text, ended + GRACE_S + 1).is_err());
+    assert_eq!(node_at(&text, now()).unwrap().expires_unix_s, expired_at);
+    assert!(node_at(&text, expired_at + GRACE_S + 1).is_err());
 }
 
 #[test]
@@ -196,7 +196,7 @@ fn sec_7_both_encodings_of_a_signature_are_one_certificate() {
         let (node, own) = (node_at(&text, now()).unwrap(), certificates(&text).remove(0));
         let verifier = verify::NodeVerifier::new(&node.authorities, "prod").unwrap();
         let mut others = der::other_encodings(&own).into_iter().map(CertificateDer::from);
-        let other = others.find(|other| verifier.server(other, &[], UnixTime::now()).is_ok()).expect("one alternative encoding should verify");
+        let other = others.find(|other| verifier.verify_server(other, &[], UnixTime::now()).is_ok()).expect("one alternative encoding should verify");
         let other = Certificate::read(&other).unwrap();
         assert_ne!(other.fingerprint, node.certificate.fingerprint);
         assert!(other.fingerprints().any(|it| *it == node.certificate.fingerprint));
@@ -204,12 +204,12 @@ fn sec_7_both_encodings_of_a_signature_are_one_certificate() {
 }
 
 #[test]
-fn an_ec_key_may_lack_its_public_part() {
+fn ec_key_without_public_part_is_accepted() {
     let [key, certificate, ca] = parts(&authority("ca"), &[NODE1], &[ServerAuth, ClientAuth], now() + DAY_S);
     let pkcs8 = KeyPair::from_pem(&key).unwrap().serialize_der();
     // Keep only the version and the private key fields of RFC 5915.
-    let begins = pkcs8.windows(5).position(|bytes| bytes == [2, 1, 1, 4, 32]).unwrap();
-    let bare = [&[0x30, 37], &pkcs8[begins..begins + 37]].concat();
+    let start = pkcs8.windows(5).position(|bytes| bytes == [2, 1, 1, 4, 32]).unwrap();
+    let bare = [&[0x30, 37], &pkcs8[start..start + 37]].concat();
     let base64 = |bits: &[u8]| {
         let digits = b"ABCDEFGHIJKLMNOPQRSTUVWXYZabcdefghijklmnopqrstuvwxyz0123456789+/";
         let group = usize::from(bits[0]) << 16 | usize::from(bits[1]) << 8 | usize::from(bits[2]);
@@ -218,5 +218,5 @@ fn an_ec_key_may_lack_its_public_part() {
     let bare: String = bare.chunks(3).flat_map(base64).collect();
     let key = format!("-----BEGIN EC PRIVATE KEY-----\n{bare}\n-----END EC PRIVATE KEY-----\n");
     assert!(node_at(&[&key[..], &ca, &certificate].concat(), now()).is_ok());
-    assert!(problem(&[key, ca].concat()).contains("public part"));
+    assert!(error_message(&[key, ca].concat()).contains("public part"));
 }

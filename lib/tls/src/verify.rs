@@ -1,7 +1,7 @@
 //! Verifies a peer on either side of a connection by the identity in its certificate, never by its address.
 
 use crate::chain::Authorities;
-use crate::{Certificate, GRACE_S, Kind, Unfit, provider};
+use crate::{Certificate, GRACE_S, Kind, PemError, provider};
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::client::verify_server_cert_signed_by_trust_anchor;
 use rustls::crypto::WebPkiSupportedAlgorithms;
@@ -24,11 +24,11 @@ pub(crate) struct NodeVerifier {
 }
 
 impl NodeVerifier {
-    pub(crate) fn new(authorities: &[CertificateDer<'static>], cluster: &str) -> Result<NodeVerifier, Unfit> {
+    pub(crate) fn new(authorities: &[CertificateDer<'static>], cluster: &str) -> Result<NodeVerifier, PemError> {
         let roots = crate::roots(authorities)?;
         let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
         Ok(NodeVerifier {
-            clients: clients.allow_unauthenticated().build().map_err(|_| Unfit::NoAuthority)?,
+            clients: clients.allow_unauthenticated().build().map_err(|_| PemError::NoAuthority)?,
             roots,
             authorities: Authorities::new(authorities),
             algorithms: provider().signature_verification_algorithms,
@@ -38,8 +38,8 @@ impl NodeVerifier {
 
     fn verify<T>(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
         usage: KeyUsage,
         verify_at: impl Fn(UnixTime) -> Result<T, Error>,
@@ -55,7 +55,7 @@ impl NodeVerifier {
             verified => verified,
         }?;
         // SEC-17: a CA that has expired has the same grace period.
-        let chain: Vec<_> = std::iter::once(own).chain(between).map(|der| CertificateDer::from(&der[..])).collect();
+        let chain: Vec<_> = std::iter::once(end_entity).chain(intermediates).map(|der| CertificateDer::from(&der[..])).collect();
         let until_unix_s =
             self.authorities.first_to_expire(&chain, usage).ok_or(CertificateError::Expired)?.until_unix_s;
         if now.as_secs().saturating_sub(until_unix_s) > GRACE_S {
@@ -63,22 +63,22 @@ impl NodeVerifier {
             return Err(CertificateError::ExpiredContext { time: now, not_after }.into());
         }
         // SEC-4: check the identity, because the CA also signs for users and possibly for other clusters.
-        match Certificate::read(own) {
+        match Certificate::read(end_entity) {
             Some(it) if it.name_of(Kind::Node, &self.cluster).is_some() => Ok(verified),
             _ => Err(CertificateError::ApplicationVerificationFailure.into()),
         }
     }
 
     /// Verifies the peer of an outgoing connection.
-    pub(crate) fn server(
+    pub(crate) fn verify_server(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<(), Error> {
-        let parsed = ParsedCertificate::try_from(own)?;
-        self.verify(own, between, now, KeyUsage::server_auth(), |at| {
-            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, between, at, self.algorithms.all)
+        let parsed = ParsedCertificate::try_from(end_entity)?;
+        self.verify(end_entity, intermediates, now, KeyUsage::server_auth(), |at| {
+            verify_server_cert_signed_by_trust_anchor(&parsed, &self.roots, intermediates, at, self.algorithms.all)
         })
     }
 }
@@ -89,19 +89,19 @@ macro_rules! handshake_signatures {
         fn verify_tls12_signature(
             &self,
             message: &[u8],
-            own: &CertificateDer<'_>,
+            end_entity: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.clients.verify_tls12_signature(message, own, signature)
+            self.clients.verify_tls12_signature(message, end_entity, signature)
         }
 
         fn verify_tls13_signature(
             &self,
             message: &[u8],
-            own: &CertificateDer<'_>,
+            end_entity: &CertificateDer<'_>,
             signature: &DigitallySignedStruct,
         ) -> Result<HandshakeSignatureValid, Error> {
-            self.clients.verify_tls13_signature(message, own, signature)
+            self.clients.verify_tls13_signature(message, end_entity, signature)
         }
 
         fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
@@ -113,13 +113,13 @@ macro_rules! handshake_signatures {
 impl ServerCertVerifier for NodeVerifier {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         _address: &ServerName<'_>,
         _ocsp: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.server(own, between, now).map(|()| ServerCertVerified::assertion())
+        self.verify_server(end_entity, intermediates, now).map(|()| ServerCertVerified::assertion())
     }
 
     handshake_signatures!();
@@ -132,11 +132,11 @@ impl ClientCertVerifier for NodeVerifier {
 
     fn verify_client_cert(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(own, between, now, KeyUsage::client_auth(), |at| self.clients.verify_client_cert(own, between, at))
+        self.verify(end_entity, intermediates, now, KeyUsage::client_auth(), |at| self.clients.verify_client_cert(end_entity, intermediates, at))
     }
 
     handshake_signatures!();
@@ -144,18 +144,18 @@ impl ClientCertVerifier for NodeVerifier {
 
 /// A verifier that records the server's certificate chain and then rejects it.
 #[derive(Debug, Default)]
-pub(crate) struct Onlooker(pub(crate) std::sync::OnceLock<Vec<CertificateDer<'static>>>);
+pub(crate) struct ChainRecorder(pub(crate) std::sync::OnceLock<Vec<CertificateDer<'static>>>);
 
-impl ServerCertVerifier for Onlooker {
+impl ServerCertVerifier for ChainRecorder {
     fn verify_server_cert(
         &self,
-        own: &CertificateDer<'_>,
-        between: &[CertificateDer<'_>],
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
         _address: &ServerName<'_>,
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.0.get_or_init(|| [own].into_iter().chain(between).map(|der| der.clone().into_owned()).collect());
+        self.0.get_or_init(|| [end_entity].into_iter().chain(intermediates).map(|der| der.clone().into_owned()).collect());
         Err(CertificateError::UnknownIssuer.into())
     }
 

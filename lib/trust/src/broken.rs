@@ -4,7 +4,7 @@ use crate::merkle::ProofError;
 
 /// The reason that a proof is invalid. A proof that is merely unavailable never causes this error.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Broken {
+pub enum VerifyError {
     /// A signature names a known key, but does not verify against that key and the checkpoint.
     #[error("the signature of {0} does not match the checkpoint")]
     BadSignature(String),
@@ -18,7 +18,7 @@ pub enum Broken {
     },
     /// The checkpoint belongs to a different tree.
     #[error("the checkpoint is for {found}, not for {expected}")]
-    OtherOrigin {
+    OriginMismatch {
         /// The saved or requested origin.
         expected: String,
         /// The checkpoint's origin.
@@ -39,29 +39,29 @@ pub enum Broken {
         size: u64,
     },
     /// A consistency proof is invalid.
-    #[error("the consistency proof from {from} to {to} entries is invalid: {why}")]
+    #[error("the consistency proof from {from} to {to} entries is invalid: {reason}")]
     Inconsistent {
         /// The older size.
         from: u64,
         /// The newer size.
         to: u64,
         /// The reason that the proof is invalid.
-        why: ProofError,
+        reason: ProofError,
     },
     /// An inclusion proof is invalid.
-    #[error("the inclusion proof for entry {leaf} is invalid: {why}")]
+    #[error("the inclusion proof for entry {leaf} is invalid: {reason}")]
     NotIncluded {
         /// The index of the leaf.
         leaf: u64,
         /// The reason that the proof is invalid.
-        why: ProofError,
+        reason: ProofError,
     },
     /// The receipt's leaf does not record a client write.
     #[error("the receipt's entry is not a write")]
-    NoWrite,
+    NotAWrite,
     /// The receipt's leaf records a different write.
     #[error("the receipt's entry has revision {found}, not {expected}")]
-    OtherRevision {
+    RevisionMismatch {
         /// The revision that the receipt claims.
         expected: u64,
         /// The leaf's revision.
@@ -69,7 +69,7 @@ pub enum Broken {
     },
     /// The receipt's keys and values do not hash to the root in its leaf.
     #[error("the entry at revision {revision} did not write exactly these keys and values")]
-    OtherWrites {
+    WritesMismatch {
         /// The leaf's revision.
         revision: u64,
     },

@@ -1,7 +1,7 @@
 //! Checkpoints: the size and root of a tree as a text that nodes sign (C2SP tlog-checkpoint).
 
 use crate::hash::Hash;
-use crate::signed_write::is_signature;
+use crate::signed_write::is_valid_signature;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use ed25519_dalek::{Signer, SigningKey};
@@ -37,7 +37,7 @@ impl Checkpoint {
     }
 
     /// Returns whether both checkpoints are for chains of the same cluster.
-    pub fn has_cluster_of(&self, other: &Checkpoint) -> bool {
+    pub fn is_same_cluster(&self, other: &Checkpoint) -> bool {
         let [own, other] = [self, other].map(|it| Some(it.origin.rsplit_once('/')?.0));
         own == other
     }
@@ -55,6 +55,6 @@ impl Checkpoint {
 
     /// Returns whether `signature` is a valid signature of the checkpoint by `public_key`.
     pub fn is_signed_by(&self, public_key: &[u8], signature: &[u8]) -> bool {
-        is_signature(public_key, self.text().as_bytes(), signature)
+        is_valid_signature(public_key, self.text().as_bytes(), signature)
     }
 }

@@ -1,6 +1,6 @@
 //! The evidence that a client stores: a signed checkpoint, the trusted keys and an optional receipt.
 
-use crate::broken::Broken;
+use crate::broken::VerifyError;
 use crate::checkpoint::Checkpoint;
 use crate::hash::Hash;
 use crate::keys::Keys;
@@ -25,12 +25,12 @@ impl Prefix {
     ///
     /// # Errors
     /// Returns [`VerifyError::Inconsistent`] if the proof is invalid.
-    pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), Broken> {
+    pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), VerifyError> {
         let (from, to) = (self.size, checkpoint.size);
-        verify_consistency((from, &self.root), (to, &checkpoint.root), &self.path).map_err(|why| Broken::Inconsistent {
+        verify_consistency((from, &self.root), (to, &checkpoint.root), &self.path).map_err(|reason| VerifyError::Inconsistent {
             from,
             to,
-            why,
+            reason,
         })
     }
 
@@ -39,10 +39,10 @@ impl Prefix {
     /// # Errors
     /// Fails like [`Prefix::verify`], or with [`VerifyError::Rewritten`] if the proof is valid for a different root,
     /// which means that the signers have signed two histories.
-    pub fn verify_root(&self, kept: &Hash, checkpoint: &Checkpoint) -> Result<(), Broken> {
+    pub fn verify_root(&self, saved: &Hash, checkpoint: &Checkpoint) -> Result<(), VerifyError> {
         self.verify(checkpoint)?;
-        if self.root != *kept {
-            return Err(Broken::Rewritten { size: self.size });
+        if self.root != *saved {
+            return Err(VerifyError::Rewritten { size: self.size });
         }
         Ok(())
     }
@@ -85,7 +85,7 @@ impl Evidence {
     ///
     /// # Errors
     /// Returns the error of the first check that fails.
-    pub fn verify(&self) -> Result<Vec<&VerifierKey>, Broken> {
+    pub fn verify(&self) -> Result<Vec<&VerifierKey>, VerifyError> {
         let signers = match &self.keys {
             Some(keys) => keys.verify(&self.note)?,
             None => Vec::new(),
@@ -109,18 +109,18 @@ impl Evidence {
     ///
     /// # Errors
     /// Returns an error if `later` cannot be a successor of this checkpoint.
-    pub fn admits(&self, later: &Checkpoint) -> Result<(), Broken> {
-        let kept = self.checkpoint();
-        if later.origin != kept.origin {
-            let (expected, found) = (kept.origin.clone(), later.origin.clone());
-            return Err(Broken::OtherOrigin { expected, found });
+    pub fn check_successor(&self, later: &Checkpoint) -> Result<(), VerifyError> {
+        let saved = self.checkpoint();
+        if later.origin != saved.origin {
+            let (expected, found) = (saved.origin.clone(), later.origin.clone());
+            return Err(VerifyError::OriginMismatch { expected, found });
         }
-        if later.size < kept.size {
-            let (before, now) = (kept.size, later.size);
-            return Err(Broken::RolledBack { before, now });
+        if later.size < saved.size {
+            let (before, now) = (saved.size, later.size);
+            return Err(VerifyError::RolledBack { before, now });
         }
-        if later.size == kept.size && later.root != kept.root {
-            return Err(Broken::Rewritten { size: kept.size });
+        if later.size == saved.size && later.root != saved.root {
+            return Err(VerifyError::Rewritten { size: saved.size });
         }
         Ok(())
     }

@@ -6,7 +6,7 @@ use crate::hash::Hash;
 use crate::keys::Keys;
 use crate::leaf::Leaf;
 use crate::note::Malformed;
-use crate::receipt::{Receipt, Written};
+use crate::receipt::{Receipt, OwnedWrite};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::{Error, IgnoredAny};
@@ -85,8 +85,8 @@ impl Evidence {
     /// Returns an error if the input is in none of these formats or has an unsupported version.
     pub fn from_file(bytes: &[u8]) -> Result<Evidence, Malformed> {
         if bytes.len() > FILE_BYTES_MAX {
-            let why = format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
-            return Err(Malformed::new(why));
+            let reason = format!("the file is larger than {} MiB", FILE_BYTES_MAX >> 20);
+            return Err(Malformed::new(reason));
         }
         let text = str::from_utf8(bytes).map_err(|_| Malformed::new("the file is not UTF-8 text"))?;
         let text = text.trim_start_matches('\u{feff}').trim_ascii();
@@ -98,7 +98,7 @@ impl Evidence {
         }
         let note = format!("{}\n", text.replace("\r\n", "\n")).parse();
         Ok(Evidence {
-            note: note.map_err(|why: Malformed| why.within("the file is neither JSON nor a signed note"))?,
+            note: note.map_err(|reason: Malformed| reason.within("the file is neither JSON nor a signed note"))?,
             keys: None,
             anchor: None,
             receipt: None,
@@ -108,11 +108,11 @@ impl Evidence {
 
     /// Serialises the evidence as JSON, or as a bare note if no keys are pinned.
     pub fn to_file(&self) -> String {
-        let Some(own) = Chain::of(self) else {
+        let Some(own) = Chain::from_evidence(self) else {
             return self.note.to_string();
         };
         let write =
-            |written: &Written| Write { key: Base64(written.key.clone()), value: written.value.clone().map(Base64) };
+            |written: &OwnedWrite| Write { key: Base64(written.key.clone()), value: written.value.clone().map(Base64) };
         let receipt = self.receipt.as_ref();
         let writes = receipt.and_then(|receipt| receipt.writes.as_ref());
         let document = Document {
@@ -126,7 +126,7 @@ impl Evidence {
             leaf: receipt.map(|receipt| receipt.leaf),
             data: receipt.map(|receipt| Base64(receipt.data.encode().into())),
             path: receipt.map(|receipt| encoded(&receipt.path)),
-            others: self.others.iter().filter_map(Chain::of).collect(),
+            others: self.others.iter().filter_map(Chain::from_evidence).collect(),
         };
         serde_json::to_string_pretty(&document).expect("the document is always serialisable") + "\n"
     }
@@ -139,11 +139,11 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
         return Err(Malformed::new("the file contains an error message from a node"));
     }
     if let Some(version) = header.version.filter(|&version| version != VERSION) {
-        let why = format!("the file has version {version}, but this program supports only version {VERSION}");
-        return Err(Malformed::new(why));
+        let reason = format!("the file has version {version}, but this program supports only version {VERSION}");
+        return Err(Malformed::new(reason));
     }
     let document: Document = serde_json::from_str(text).map_err(json_error)?;
-    let written = |write: Write| Written { key: write.key.0, value: write.value.map(|value| value.0) };
+    let written = |write: Write| OwnedWrite { key: write.key.0, value: write.value.map(|value| value.0) };
     let (revision, writes) = (document.revision, document.writes);
     let receipt = match (document.leaf, document.data, document.path) {
         (Some(leaf), Some(data), Some(path)) => {
@@ -169,13 +169,13 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
         voters: document.voters,
         anchor: document.anchor,
     };
-    let others = document.others.into_iter().map(|other| other.read().map_err(|why| why.within("others")));
-    Ok(Evidence { receipt, others: others.collect::<Result<_, _>>()?, ..own.read()? })
+    let others = document.others.into_iter().map(|other| other.into_evidence().map_err(|reason| reason.within("others")));
+    Ok(Evidence { receipt, others: others.collect::<Result<_, _>>()?, ..own.into_evidence()? })
 }
 
 impl Chain {
     /// Converts one chain's evidence. Returns `None` if it pins no keys.
-    fn of(evidence: &Evidence) -> Option<Chain> {
+    fn from_evidence(evidence: &Evidence) -> Option<Chain> {
         let keys = evidence.keys.as_ref()?;
         Some(Chain {
             checkpoint: evidence.note.to_string(),
@@ -189,12 +189,12 @@ impl Chain {
         })
     }
 
-    fn read(self) -> Result<Evidence, Malformed> {
+    fn into_evidence(self) -> Result<Evidence, Malformed> {
         let note = self.checkpoint.parse();
         let keys = Keys::parse(&self.keys, self.voters.into());
         Ok(Evidence {
-            note: note.map_err(|why: Malformed| why.within("checkpoint"))?,
-            keys: Some(keys.map_err(|why| why.within("keys"))?),
+            note: note.map_err(|reason: Malformed| reason.within("checkpoint"))?,
+            keys: Some(keys.map_err(|reason| reason.within("keys"))?),
             anchor: self.anchor.map(|anchor| Prefix {
                 size: anchor.size,
                 root: anchor.root.0,

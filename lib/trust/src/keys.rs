@@ -1,6 +1,6 @@
 //! The public keys of a group's voters, and the check that a majority of them signed a note.
 
-use crate::broken::Broken;
+use crate::broken::VerifyError;
 use crate::note::{Malformed, Note, SIGNATURES_MAX, VerifierKey};
 
 /// The public keys of a group's voters. There may be fewer keys than voters, because a node may not have received every
@@ -37,8 +37,8 @@ impl Keys {
     pub fn parse(keys: &[String], voters: u64) -> Result<Keys, Malformed> {
         let voters = usize::try_from(voters).unwrap_or(usize::MAX);
         if keys.is_empty() || keys.len().max(voters) > SIGNATURES_MAX {
-            let why = format!("there must be 1 to {SIGNATURES_MAX} keys and voters");
-            return Err(Malformed::new(why));
+            let reason = format!("there must be 1 to {SIGNATURES_MAX} keys and voters");
+            return Err(Malformed::new(reason));
         }
         let keys = keys.iter().map(|key| key.parse());
         Ok(Keys::new(keys.collect::<Result<_, _>>()?, voters))
@@ -62,19 +62,19 @@ impl Keys {
     /// # Errors
     /// Returns [`VerifyError::BadSignature`] if any signature by a known key is invalid, or [`VerifyError::NoMajority`]
     /// if there are too few signers.
-    pub fn verify(&self, note: &Note) -> Result<Vec<&VerifierKey>, Broken> {
+    pub fn verify(&self, note: &Note) -> Result<Vec<&VerifierKey>, VerifyError> {
         let mut signers = Vec::new();
         for key in &self.keys {
             for signature in note.signatures_of(key) {
                 if !note.checkpoint.is_signed_by(key.public_key(), signature) {
-                    return Err(Broken::BadSignature(key.name().to_owned()));
+                    return Err(VerifyError::BadSignature(key.name().to_owned()));
                 }
                 add_distinct(&mut signers, key);
             }
         }
         if !self.is_majority(signers.len()) {
             let (signed, voters) = (signers.len(), self.voters);
-            return Err(Broken::NoMajority { signed, voters });
+            return Err(VerifyError::NoMajority { signed, voters });
         }
         Ok(signers)
     }
@@ -82,12 +82,12 @@ impl Keys {
     /// Returns whether a majority of these voters may still be in `newer`, and so may still sign. A voter whose key is
     /// unknown counts as a match.
     pub fn has_majority_in(&self, newer: &Keys) -> bool {
-        let mut staying = Vec::new();
+        let mut remaining = Vec::new();
         for key in self.keys.iter().filter(|key| newer.keys.contains(key)) {
-            add_distinct(&mut staying, key);
+            add_distinct(&mut remaining, key);
         }
         let unknown = newer.voters - newer.keys.len();
-        self.is_majority(staying.len() + unknown)
+        self.is_majority(remaining.len() + unknown)
     }
 
     /// Returns the change from these keys to `newer`, or `None` if the voters are the same as far as their keys are
@@ -108,7 +108,7 @@ impl Keys {
 }
 
 pub(crate) fn add_distinct<'a>(keys: &mut Vec<&'a VerifierKey>, key: &'a VerifierKey) {
-    if keys.iter().all(|has| has.public_key() != key.public_key()) {
+    if keys.iter().all(|existing| existing.public_key() != key.public_key()) {
         keys.push(key);
     }
 }

@@ -19,7 +19,7 @@ pub mod signed_write;
 mod tests;
 pub mod tiles;
 
-pub use broken::Broken;
+pub use broken::VerifyError;
 pub use file::FILE_BYTES_MAX;
 pub use hash::Hash;
 pub use note::Malformed;

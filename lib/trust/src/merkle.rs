@@ -13,7 +13,7 @@ use std::ops::Range;
 pub enum ProofError {
     /// The leaf or the older tree lies outside the tree.
     #[error("it refers to more leaves than the tree has")]
-    Beyond,
+    OutOfRange,
     /// The proof has the wrong number of hashes.
     #[error("it has {found} hashes, but needs {expected}")]
     Length {
@@ -24,7 +24,7 @@ pub enum ProofError {
     },
     /// The hashes produce a different root.
     #[error("its hashes produce a different root")]
-    OtherRoot,
+    RootMismatch,
 }
 
 /// The right edge of a tree: the roots of its complete subtrees, largest first. This is all the state needed to append
@@ -92,9 +92,9 @@ fn children(node: &Range<u64>) -> (Range<u64>, Range<u64>) {
 
 /// Descends from the root towards `leaf` until `is_target` returns true. Returns that node and the siblings along the
 /// path, lowest first.
-fn descend(size: u64, leaf: u64, is_there: impl Fn(&Range<u64>) -> bool) -> (Range<u64>, Vec<Range<u64>>) {
+fn descend(size: u64, leaf: u64, is_target: impl Fn(&Range<u64>) -> bool) -> (Range<u64>, Vec<Range<u64>>) {
     let (mut node, mut siblings) = (0..size, Vec::new());
-    while !is_there(&node) {
+    while !is_target(&node) {
         let (left, right) = children(&node);
         let (next, sibling) = if leaf < left.end { (left, right) } else { (right, left) };
         siblings.push(sibling);
@@ -110,7 +110,7 @@ fn descend(size: u64, leaf: u64, is_there: impl Fn(&Range<u64>) -> bool) -> (Ran
 /// Returns an error if `leaf` is not less than `size`.
 pub fn inclusion_ranges(leaf: u64, size: u64) -> Result<Vec<Range<u64>>, ProofError> {
     if leaf >= size {
-        return Err(ProofError::Beyond);
+        return Err(ProofError::OutOfRange);
     }
     Ok(descend(size, leaf, |node| node.end - node.start == 1).1)
 }
@@ -121,7 +121,7 @@ pub fn inclusion_ranges(leaf: u64, size: u64) -> Result<Vec<Range<u64>>, ProofEr
 /// Returns an error if `from` is greater than `to`.
 pub fn consistency_ranges(from: u64, to: u64) -> Result<Vec<Range<u64>>, ProofError> {
     if from > to {
-        return Err(ProofError::Beyond);
+        return Err(ProofError::OutOfRange);
     }
     if from == 0 {
         return Ok(Vec::new());
@@ -140,7 +140,7 @@ fn check_length(ranges: &[Range<u64>], proof: &[Hash]) -> Result<(), ProofError>
 }
 
 fn check_roots(are_equal: bool) -> Result<(), ProofError> {
-    are_equal.then_some(()).ok_or(ProofError::OtherRoot)
+    are_equal.then_some(()).ok_or(ProofError::RootMismatch)
 }
 
 /// Verifies that `hash` is the leaf at index `leaf` in the tree with the given size and root.

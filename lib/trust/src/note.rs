@@ -21,8 +21,8 @@ pub const SIGNATURES_MAX: usize = 128;
 pub struct Malformed(String);
 
 impl Malformed {
-    pub(crate) fn new(why: impl Into<String>) -> Malformed {
-        Malformed(why.into())
+    pub(crate) fn new(reason: impl Into<String>) -> Malformed {
+        Malformed(reason.into())
     }
 
     /// Prefixes the message with the part of the input that failed to parse.
@@ -32,12 +32,12 @@ impl Malformed {
 }
 
 /// Returns whether `c` is forbidden in a key name.
-fn is_barred(c: char) -> bool {
+fn is_forbidden(c: char) -> bool {
     c.is_whitespace() || c.is_control() || c == '+'
 }
 
 fn is_name(text: &str) -> bool {
-    !text.is_empty() && !text.contains(is_barred)
+    !text.is_empty() && !text.contains(is_forbidden)
 }
 
 /// A node's public key, with the name under which it signs.
@@ -50,7 +50,7 @@ pub struct VerifierKey {
 impl VerifierKey {
     /// Creates a node's key. Whitespace, `+` and control characters in the name are replaced with `_`.
     pub fn new(node: &str, public_key: [u8; 32]) -> VerifierKey {
-        let name = node.replace(is_barred, "_");
+        let name = node.replace(is_forbidden, "_");
         VerifierKey { name, public_key }
     }
 
@@ -98,8 +98,8 @@ impl FromStr for VerifierKey {
         };
         let key = VerifierKey::new(name, public_key);
         if key.to_string() != text {
-            let why = format!("the key ID of {name} does not match its name and key");
-            return Err(Malformed(why));
+            let reason = format!("the key ID of {name} does not match its name and key");
+            return Err(Malformed(reason));
         }
         Ok(key)
     }
@@ -163,16 +163,16 @@ impl FromStr for Note {
         };
         let checkpoint = parse_checkpoint(text)?;
         if !lines.ends_with('\n') {
-            let why = "the note does not end with a signature and a newline";
-            return Err(Malformed::new(why));
+            let reason = "the note does not end with a signature and a newline";
+            return Err(Malformed::new(reason));
         }
         if lines.lines().count() > SIGNATURES_MAX {
-            let why = format!("the note has more than {SIGNATURES_MAX} signatures");
-            return Err(Malformed(why));
+            let reason = format!("the note has more than {SIGNATURES_MAX} signatures");
+            return Err(Malformed(reason));
         }
         let signatures = lines.lines().zip(1..).map(|(line, number)| {
-            let why = || format!("signature {number} does not have the form '{DASH}NAME BASE64'");
-            Signature::parse(line).ok_or_else(|| Malformed(why()))
+            let reason = || format!("signature {number} does not have the form '{DASH}NAME BASE64'");
+            Signature::parse(line).ok_or_else(|| Malformed(reason()))
         });
         Ok(Note { checkpoint, signatures: signatures.collect::<Result<_, _>>()? })
     }
@@ -182,8 +182,8 @@ impl FromStr for Note {
 fn parse_checkpoint(text: &str) -> Result<Checkpoint, Malformed> {
     let lines: Vec<&str> = text.splitn(4, '\n').collect();
     let [origin, size, root] = lines[..] else {
-        let why = "the checkpoint must have three lines: origin, size, root";
-        return Err(Malformed::new(why));
+        let reason = "the checkpoint must have three lines: origin, size, root";
+        return Err(Malformed::new(reason));
     };
     if origin.is_empty() {
         return Err(Malformed::new("the origin is empty"));

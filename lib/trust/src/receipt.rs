@@ -1,6 +1,6 @@
 //! Receipts, which prove that a write is included in a checkpoint's tree.
 
-use crate::broken::Broken;
+use crate::broken::VerifyError;
 use crate::checkpoint::Checkpoint;
 use crate::hash::Hash;
 use crate::leaf::{Kind, Leaf, Write, writes_root};
@@ -8,14 +8,14 @@ use crate::merkle::verify_inclusion;
 
 /// An owned [`Write`]: a put, or the deletion of an existing key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Written {
+pub struct OwnedWrite {
     /// The key.
     pub key: Vec<u8>,
     /// The value, or `None` for a deletion.
     pub value: Option<Vec<u8>>,
 }
 
-impl Written {
+impl OwnedWrite {
     /// Borrows the key and value as a [`Write`].
     pub fn as_write(&self) -> Write<'_> {
         Write { key: &self.key, value: self.value.as_deref() }
@@ -29,7 +29,7 @@ pub struct Receipt {
     pub revision: u64,
     /// All puts and deletions of the write. If `None`, the receipt proves that the write happened, but not its
     /// contents.
-    pub writes: Option<Vec<Written>>,
+    pub writes: Option<Vec<OwnedWrite>>,
     /// The zero-based index of the write's leaf.
     pub leaf: u64,
     /// The contents of the leaf.
@@ -44,21 +44,21 @@ impl Receipt {
     /// # Errors
     /// Returns an error if the leaf is not in the tree or does not match the write. [`VerifyError::WritesMismatch`] is
     /// returned only if all other checks pass.
-    pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), Broken> {
+    pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), VerifyError> {
         let (leaf, revision) = (self.leaf, self.revision);
         let tree = (checkpoint.size, &checkpoint.root);
         verify_inclusion((leaf, &self.data.hash()), tree, &self.path)
-            .map_err(|why| Broken::NotIncluded { leaf, why })?;
+            .map_err(|reason| VerifyError::NotIncluded { leaf, reason })?;
         if self.data.kind != Kind::Write {
-            return Err(Broken::NoWrite);
+            return Err(VerifyError::NotAWrite);
         }
         if self.data.revision != revision {
             let (expected, found) = (revision, self.data.revision);
-            return Err(Broken::OtherRevision { expected, found });
+            return Err(VerifyError::RevisionMismatch { expected, found });
         }
         match &self.writes {
-            Some(writes) if writes_root(writes.iter().map(Written::as_write)) != self.data.writes => {
-                Err(Broken::OtherWrites { revision })
+            Some(writes) if writes_root(writes.iter().map(OwnedWrite::as_write)) != self.data.writes => {
+                Err(VerifyError::WritesMismatch { revision })
             }
             _ => Ok(()),
         }

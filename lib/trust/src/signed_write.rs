@@ -125,7 +125,7 @@ impl SignedText {
 
     /// Returns whether `signature` is a valid signature of the message by `public_key`.
     pub fn is_signed_by(&self, public_key: &[u8], signature: &[u8]) -> bool {
-        is_signature(public_key, &self.0, signature)
+        is_valid_signature(public_key, &self.0, signature)
     }
 }
 
@@ -152,9 +152,9 @@ impl FromStr for WriteSignature {
     type Err = Malformed;
 
     fn from_str(text: &str) -> Result<WriteSignature, Malformed> {
-        fn bytes<const N: usize>(text: &str, what: &str) -> Result<[u8; N], Malformed> {
+        fn bytes<const N: usize>(text: &str, name: &str) -> Result<[u8; N], Malformed> {
             let bytes = STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
-            bytes.ok_or_else(|| Malformed::new(format!("{what} is not {N} bytes in base64")))
+            bytes.ok_or_else(|| Malformed::new(format!("{name} is not {N} bytes in base64")))
         }
         let [key, expires, signature] = text.split_ascii_whitespace().collect::<Vec<_>>()[..] else {
             return Err(Malformed::new(
@@ -172,7 +172,7 @@ impl FromStr for WriteSignature {
 }
 
 /// Returns whether `signature` is valid for `text` and `public_key` under strict Ed25519 verification.
-pub(crate) fn is_signature(public_key: &[u8], text: &[u8], signature: &[u8]) -> bool {
+pub(crate) fn is_valid_signature(public_key: &[u8], text: &[u8], signature: &[u8]) -> bool {
     let both = VerifyingKey::try_from(public_key).ok().zip(Signature::from_slice(signature).ok());
     both.is_some_and(|(key, signature)| key.verify_strict(text, &signature).is_ok())
 }

@@ -12,7 +12,7 @@ use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, RandomId, decode, encode};
 use mareedb_storaged::offline_recovery;
 use mareedb_tls::PemFile;
-use others::{Others, Quorum};
+use others::{OtherMembers, Quorum};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -86,12 +86,12 @@ struct Survivor {
 impl Survivor {
     /// Returns the last term and index in the log of the first data partition. Nodes are compared as in a Raft
     /// election: the higher term wins, then the longer log.
-    fn end(&self) -> (u64, u64) {
-        self.end_of(FIRST_DATA_GROUP.0)
+    fn log_end(&self) -> (u64, u64) {
+        self.log_end_of(FIRST_DATA_GROUP.0)
     }
 
     /// Returns the last term and index in the log of `partition`.
-    fn end_of(&self, partition: u32) -> (u64, u64) {
+    fn log_end_of(&self, partition: u32) -> (u64, u64) {
         let data = self.groups.iter().find(|group| group.group == partition);
         data.map_or((0, 0), |group| (group.last_term, group.last_index))
     }
@@ -106,7 +106,7 @@ fn tls_client(config: &Config) -> Option<Arc<mareedb_tls::rustls::ClientConfig>>
 }
 
 /// Reads this node's log. Returns a summary of it and the known addresses of the other members.
-fn read_log(config: &Config) -> Result<(Survivor, Others), String> {
+fn read_log(config: &Config) -> Result<(Survivor, OtherMembers), String> {
     let survey = offline_recovery::survey(config)?;
     if survey.groups.iter().any(|end| end.group.is_journal()) {
         return Err("recovery is not supported in BFT mode, where no single node is trusted: see docs/runbooks/validator.md".into());
@@ -122,10 +122,10 @@ fn read_log(config: &Config) -> Result<(Survivor, Others), String> {
         ));
     }
     // REC-3: Recovery requires a replica of every partition.
-    let all = survey.records.iter().find(|record| record.name == PARTITIONS);
-    let all: Vec<mareedb_ipc::wire::GroupId> = all.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
+    let partitions = survey.records.iter().find(|record| record.name == PARTITIONS);
+    let partitions: Vec<mareedb_ipc::wire::GroupId> = partitions.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
     if let Some(group) =
-        all.iter().find(|group| !survey.groups.iter().any(|end| end.group == **group && end.last.is_some()))
+        partitions.iter().find(|group| !survey.groups.iter().any(|end| end.group == **group && end.last.is_some()))
     {
         return Err(format!(
             "the node has no replica of partition {}, but recovery requires all partitions. Use a node that holds all of them, or restore a backup into a new cluster: docs/partitions.md",
@@ -142,15 +142,15 @@ fn read_log(config: &Config) -> Result<(Survivor, Others), String> {
     // The membership may have changed since the cluster formed.
     let members = survey.records.iter().find(|record| record.name == MEMBERS);
     let members: Vec<String> = members.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
-    let first = formed.members.iter();
-    let first = first.map(|member| member.facts.rest_addr.clone());
+    let initial = formed.members.iter();
+    let initial = initial.map(|member| member.info.rest_addr.clone());
     let port = config.server.rest_port;
     let configured = config.cluster.peers.iter();
     let configured = configured.filter_map(|peer| peer.rsplit_once(':'));
     let configured = configured.map(|(host, _)| format!("{host}:{port}"));
-    let peers = formed.members.iter().map(|member| &member.facts.addr).chain(&config.cluster.peers);
-    let others = Others {
-        rest: members.into_iter().chain(first).chain(configured).collect(),
+    let peers = formed.members.iter().map(|member| &member.info.addr).chain(&config.cluster.peers);
+    let others = OtherMembers {
+        rest: members.into_iter().chain(initial).chain(configured).collect(),
         peers: peers.cloned().collect(),
         tls: tls_client(config),
     };
@@ -168,15 +168,15 @@ fn damage(config: &Config) -> Option<String> {
 /// # Errors
 /// Returns an error if the other members have a quorum. No data is lost in that case, and a recovery would take the
 /// cluster away from them.
-fn ask_others(mine: &Survivor, others: &Others) -> Result<Option<String>, String> {
-    match others.quorum(&mine.cluster) {
+fn check_other_members(local: &Survivor, others: &OtherMembers) -> Result<Option<String>, String> {
+    match others.quorum(&local.cluster) {
         Quorum::Lost => Ok(None),
-        Quorum::Serves(name) => Err(format!(
+        Quorum::Serving(name) => Err(format!(
             "{name} and other members are still serving this cluster, so no recovery is needed and nothing was changed. Start this node, and it will catch up"
         )),
-        Quorum::Unknown(why) => Ok(Some(format!(
+        Quorum::Unknown(reason) => Ok(Some(format!(
             "cannot determine whether the other members are still serving:\n  {}\nStop any nodes that are running. If you are sure that the others are lost or switched off, add --assume-lost to recover apply",
-            why.join("\n  ")
+            reason.join("\n  ")
         ))),
     }
 }
@@ -197,15 +197,15 @@ fn table(survivor: &Survivor) -> String {
 }
 
 /// Recommends the node to recover from, and describes the writes that may be lost.
-fn advice(all: &[Survivor], program: &str) -> Result<String, String> {
-    let groups = all.iter().flat_map(|one| &one.groups).map(|end| end.group);
+fn advice(survivors: &[Survivor], program: &str) -> Result<String, String> {
+    let groups = survivors.iter().flat_map(|candidate| &candidate.groups).map(|end| end.group);
     let partitions: BTreeSet<u32> = groups.filter(|group| *group >= FIRST_DATA_GROUP.0).collect();
-    let ends = |one: &Survivor| -> Vec<_> { partitions.iter().map(|it| one.end_of(*it)).collect() };
-    let best = all
+    let ends = |candidate: &Survivor| -> Vec<_> { partitions.iter().map(|it| candidate.log_end_of(*it)).collect() };
+    let best = survivors
         .iter()
-        .max_by_key(|one| (one.damage.is_none(), ends(one), std::cmp::Reverse(&one.node)))
+        .max_by_key(|candidate| (candidate.damage.is_none(), ends(candidate), std::cmp::Reverse(&candidate.node)))
         .ok_or("there are no nodes to compare")?;
-    if let Some(other) = all.iter().find(|one| one.cluster != best.cluster) {
+    if let Some(other) = survivors.iter().find(|candidate| candidate.cluster != best.cluster) {
         return Err(format!(
             "{} belongs to cluster {}, but {} belongs to cluster {}; compare only nodes of the same cluster",
             other.node, other.cluster, best.node, best.cluster
@@ -217,24 +217,24 @@ fn advice(all: &[Survivor], program: &str) -> Result<String, String> {
             best.node, best.cluster
         ));
     }
-    for other in all.iter().filter(|one| one.damage.is_none()) {
-        if let Some(partition) = partitions.iter().find(|it| other.end_of(**it) > best.end_of(**it)) {
+    for other in survivors.iter().filter(|candidate| candidate.damage.is_none()) {
+        if let Some(partition) = partitions.iter().find(|it| other.log_end_of(**it) > best.log_end_of(**it)) {
             return Ok(format!(
                 "No node is ahead in all partitions: {} is ahead of {} in partition {partition}, but behind it in another. Whichever you recover, the other node's latest writes are lost.\nChoose a node from the tables above, and run this on that node only: {program} recover apply --cluster {}\n",
                 other.node, best.node, best.cluster
             ));
         }
     }
-    let (term, index) = best.end();
+    let (term, index) = best.log_end();
     if (term, index) == (0, 0) {
         return Ok(format!(
             "{} has no keys. Look for another surviving node or disk before you continue.\n",
             best.node
         ));
     }
-    let ahead = all.iter().filter(|one| ends(one) > ends(best));
+    let ahead = survivors.iter().filter(|candidate| ends(candidate) > ends(best));
     let ahead =
-        ahead.map(|one| format!("{} has later writes, but its replica cannot serve requests. Keep its data directory.\n", one.node));
+        ahead.map(|candidate| format!("{} has later writes, but its replica cannot serve requests. Keep its data directory.\n", candidate.node));
     let ahead = ahead.collect::<Vec<_>>().concat();
     Ok(format!(
         "{ahead}{} has most recent data: its log ends at entry {index} of term {term}. Any later writes that the lost nodes acknowledged are lost.\nRun this on that node only: {program} recover apply --cluster {}\n",
@@ -243,28 +243,28 @@ fn advice(all: &[Survivor], program: &str) -> Result<String, String> {
 }
 
 fn plan(config: &Config, plan: &Plan, program: &str) -> Result<String, String> {
-    let (mut mine, others) = read_log(config)?;
-    mine.damage = damage(config);
+    let (mut local, others) = read_log(config)?;
+    local.damage = damage(config);
     if plan.output == Format::Json {
-        let json = serde_json::to_string(&mine).map_err(|error| error.to_string())?;
+        let json = serde_json::to_string(&local).map_err(|error| error.to_string())?;
         return Ok(json + "\n");
     }
-    let unknown = ask_others(&mine, &others)?;
-    let mut text = table(&mine);
-    let mut all = vec![mine];
+    let unknown = check_other_members(&local, &others)?;
+    let mut text = table(&local);
+    let mut survivors = vec![local];
     for path in &plan.with {
         let failed = |error: &dyn std::fmt::Display| format!("{}: {error}", path.display());
         let other = std::fs::read(path).map_err(|error| failed(&error))?;
         let other: Survivor = serde_json::from_slice(&other).map_err(|error| failed(&error))?;
         text.push_str(&table(&other));
-        all.push(other);
+        survivors.push(other);
     }
     if plan.with.is_empty() {
         text.push_str(&format!(
             "Run this command with -o json on every other surviving node, then compare the files on one node: {program} recover plan --with FILE\n",
         ));
     }
-    text.push_str(&advice(&all, program)?);
+    text.push_str(&advice(&survivors, program)?);
     if let Some(unknown) = unknown {
         text.push_str(&format!("Warning: {unknown}.\n"));
     }
@@ -272,52 +272,52 @@ fn plan(config: &Config, plan: &Plan, program: &str) -> Result<String, String> {
 }
 
 fn apply(config: &Config, arguments: &Apply) -> Result<String, String> {
-    let ((mine, others), cluster) = (read_log(config)?, arguments.cluster.as_str());
-    if mine.cluster != cluster {
-        return Err(format!("{} belongs to cluster {}, not to {cluster}: nothing was changed. Use the ID that recover plan shows", mine.node, mine.cluster));
+    let ((local, others), cluster) = (read_log(config)?, arguments.cluster.as_str());
+    if local.cluster != cluster {
+        return Err(format!("{} belongs to cluster {}, not to {cluster}: nothing was changed. Use the ID that recover plan shows", local.node, local.cluster));
     }
-    if mine.end() == (0, 0) {
-        return Err(format!("{} has no data: nothing was changed. Recover another node, or restore a backup", mine.node));
+    if local.log_end() == (0, 0) {
+        return Err(format!("{} has no data: nothing was changed. Recover another node, or restore a backup", local.node));
     }
     // REC-4: A member that cannot be queried is not assumed to be lost.
-    if let Some(unknown) = ask_others(&mine, &others)?.filter(|_| !arguments.assume_lost) {
+    if let Some(unknown) = check_other_members(&local, &others)?.filter(|_| !arguments.assume_lost) {
         return Err(format!("{unknown}. Nothing was changed"));
     }
     if let Some(damage) = damage(config).filter(|_| !arguments.accept_damage) {
         return Err(format!(
             "the replica on {} is damaged or in quarantine, so a cluster recovered from it may be unable to serve requests: {damage}\nRecover another node, or restore a backup. To continue anyway, add --accept-damage. Nothing was changed",
-            mine.node
+            local.node
         ));
     }
     let before = RandomId::parse(cluster).ok_or("the cluster ID must have 32 hexadecimal digits")?;
-    let request = Request { before, cluster: RandomId::draw() };
+    let request = Request { before, cluster: RandomId::generate() };
     let dir = Path::new(&config.server.data_dir);
-    offline_recovery::leave_request(dir, &encode(&request)).map_err(|error| format!("{}: {error}", dir.display()))?;
+    offline_recovery::write_request(dir, &encode(&request)).map_err(|error| format!("{}: {error}", dir.display()))?;
     Ok(format!(
         "{} will form cluster {} from its data when it next starts.\nKeep the other nodes of the old cluster stopped, because they would serve clients.\nTo reuse one, back up and empty its data directory, start it, and run: maree-db-cli cluster add-node ADDR\n",
-        mine.node, request.cluster
+        local.node, request.cluster
     ))
 }
 
 /// Cancels a pending recovery if the other members are serving again, which means that the majority was only
 /// temporarily down.
-pub fn withdraw_needless(config: &Config) {
+pub fn cancel_if_unnecessary(config: &Config) {
     let dir = Path::new(&config.server.data_dir);
     let Some(request) = offline_recovery::read_request(dir).and_then(|value| decode::<Request>(&value).ok()) else {
         return;
     };
-    let Ok((mine, others)) = read_log(config) else {
+    let Ok((local, others)) = read_log(config) else {
         return;
     };
-    if mine.cluster != request.before.to_string() {
+    if local.cluster != request.before.to_string() {
         return;
     }
-    let name = match others.quorum(&mine.cluster) {
-        Quorum::Serves(name) => name,
+    let name = match others.quorum(&local.cluster) {
+        Quorum::Serving(name) => name,
         Quorum::Lost => return,
-        Quorum::Unknown(why) => {
+        Quorum::Unknown(reason) => {
             return tracing::warn!(
-                ?why,
+                ?reason,
                 "starting the requested recovery, although it is unknown whether the other members are serving"
             );
         }
@@ -338,21 +338,21 @@ pub fn run(step: &Recover, config: &Config, file: &Path) -> ExitCode {
         format!("maree-db-server --config {}", file.display())
     };
     // Hold the lock until the command finishes, so that the node cannot start in the meantime.
-    let done = super::verify::lock(Path::new(&config.server.data_dir)).map_err(|(code, why)| match code {
+    let result = super::verify::lock(Path::new(&config.server.data_dir)).map_err(|(code, reason)| match code {
         ExitCode::Locked => "the node is running: stop it first (systemctl stop mareedb)".to_owned(),
-        _ => why,
+        _ => reason,
     });
-    let done = done.and_then(|_lock| match step {
+    let result = result.and_then(|_lock| match step {
         Recover::Plan(arguments) => plan(config, arguments, &program),
         Recover::Apply(arguments) => apply(config, arguments),
     });
-    match done {
+    match result {
         Ok(text) => {
             let _ = std::io::stdout().write_all(text.as_bytes());
             ExitCode::Done
         }
-        Err(why) => {
-            let _ = writeln!(std::io::stderr(), "error: {why}");
+        Err(reason) => {
+            let _ = writeln!(std::io::stderr(), "error: {reason}");
             ExitCode::Failed
         }
     }
@@ -377,7 +377,7 @@ mod tests {
     }
 
     #[test]
-    fn the_node_that_would_win_an_election_has_most() {
+    fn the_node_that_would_win_an_election_is_recommended() {
         let all = [survivor("node1", "a", 3, 900), survivor("node2", "a", 4, 20), survivor("node3", "a", 4, 19)];
         let advice = advice(&all, "maree-db-server --config x").unwrap();
         assert!(advice.starts_with("node2 has most"), "{advice}");
@@ -386,7 +386,7 @@ mod tests {
 
     /// Each node lists its own summary first, but all nodes must make the same recommendation.
     #[test]
-    fn of_two_that_have_the_same_one_is_named_and_never_an_empty_one() {
+    fn ties_are_deterministic_and_empty_nodes_are_not_recommended() {
         let [a, b] = ["node1", "node2"].map(|node| survivor(node, "a", 4, 20));
         let one = advice(&[a.clone(), b.clone()], "").unwrap();
         assert_eq!(one, advice(&[b, a], "").unwrap());
@@ -401,18 +401,18 @@ mod tests {
             one.groups.push(GroupEnd { group: 2, last_index: second, ..one.groups[0] });
             one
         };
-        let said = |first| advice(&[with_two("node1", first, 5), with_two("node2", 20, 9)], "").unwrap();
-        assert!(said(20).starts_with("node2 has most"));
-        assert!(said(21).starts_with("No node is ahead in all partitions: node2 is ahead of node1 in partition 2"));
+        let advice_for = |first| advice(&[with_two("node1", first, 5), with_two("node2", 20, 9)], "").unwrap();
+        assert!(advice_for(20).starts_with("node2 has most"));
+        assert!(advice_for(21).starts_with("No node is ahead in all partitions: node2 is ahead of node1 in partition 2"));
     }
 
     #[test]
-    fn a_sound_copy_is_preferred_to_a_damaged_one() {
+    fn an_intact_replica_is_preferred_to_a_damaged_one() {
         let damaged =
             |index| Survivor { damage: Some("g1 is in quarantine".into()), ..survivor("node1", "a", 4, index) };
-        let said = |index| advice(&[damaged(index), survivor("node2", "a", 4, 20)], "").unwrap();
-        assert!(said(20).starts_with("node2 has most"), "{}", said(20));
-        assert!(said(21).starts_with("node1 has later writes") && said(21).contains("node2 has most"), "{}", said(21));
+        let advice_for = |index| advice(&[damaged(index), survivor("node2", "a", 4, 20)], "").unwrap();
+        assert!(advice_for(20).starts_with("node2 has most"), "{}", advice_for(20));
+        assert!(advice_for(21).starts_with("node1 has later writes") && advice_for(21).contains("node2 has most"), "{}", advice_for(21));
         assert!(advice(&[damaged(20)], "").unwrap().starts_with("No node has an intact replica"));
     }
 

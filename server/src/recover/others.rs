@@ -13,16 +13,16 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Timeout for each step of a request.
-const STEP_LIMIT: Duration = Duration::from_secs(2);
+const STEP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum time to keep polling members that may be electing a leader.
-const ELECTION_LIMIT: Duration = Duration::from_secs(10);
-const PAUSE: Duration = Duration::from_millis(200);
+const ELECTION_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Maximum number of bytes read from a response.
 const RESPONSE_BYTES_MAX: u64 = 16 << 20;
 
 /// The known addresses of the other members, and the TLS configuration for querying them.
 #[derive(Default)]
-pub struct Others {
+pub struct OtherMembers {
     /// The members' REST addresses.
     pub rest: BTreeSet<String>,
     /// The members' peer addresses.
@@ -37,7 +37,7 @@ pub enum Quorum {
     /// The other members have no quorum.
     Lost,
     /// The node with this name or address has a quorum.
-    Serves(String),
+    Serving(String),
     /// The other members may have a quorum. Each message names an address and explains why its state is unknown.
     Unknown(Vec<String>),
 }
@@ -48,7 +48,7 @@ enum Probe {
     Refused,
     /// The node is running but has no quorum in this cluster.
     NoQuorum,
-    Serves(String),
+    Serving(String),
     /// The node is running and may reach a quorum shortly.
     Undecided(&'static str),
     Failed(io::Error),
@@ -57,17 +57,17 @@ enum Probe {
 fn connect(addr: &str) -> io::Result<TcpStream> {
     let mut failure: Option<io::Error> = None;
     for resolved in addr.to_socket_addrs()? {
-        match TcpStream::connect_timeout(&resolved, STEP_LIMIT) {
-            Ok(stream) => return stream.set_read_timeout(Some(STEP_LIMIT)).map(|()| stream),
+        match TcpStream::connect_timeout(&resolved, STEP_TIMEOUT) {
+            Ok(stream) => return stream.set_read_timeout(Some(STEP_TIMEOUT)).map(|()| stream),
             // Report a refused connection only if every address of the host refuses it.
-            Err(error) if failure.as_ref().is_none_or(is_refusal) => failure = Some(error),
+            Err(error) if failure.as_ref().is_none_or(is_connection_refused) => failure = Some(error),
             Err(_) => {}
         }
     }
     Err(failure.unwrap_or_else(|| io::Error::other("the host name does not resolve to an address")))
 }
 
-fn is_refusal(error: &io::Error) -> bool {
+fn is_connection_refused(error: &io::Error) -> bool {
     error.kind() == ErrorKind::ConnectionRefused
 }
 
@@ -89,8 +89,8 @@ fn parse_status(body: &[u8]) -> Option<Value> {
     serde_json::from_slice(body).ok().filter(|status: &Value| status["verdict"].is_string())
 }
 
-fn judge(status: &Value, cluster: &str) -> Probe {
-    let unknown = |why| Probe::Failed(io::Error::other(why));
+fn classify_status(status: &Value, cluster: &str) -> Probe {
+    let unknown = |message| Probe::Failed(io::Error::other(message));
     for reason in status["reasons"].as_array().into_iter().flatten() {
         match reason["code"].as_str() {
             Some("CONSENSUS_STARTING" | "STARTING") => return Probe::Undecided("that node is starting"),
@@ -109,7 +109,7 @@ fn judge(status: &Value, cluster: &str) -> Probe {
         Some(_) => {}
     }
     if matches!(status["verdict"].as_str(), Some("healthy" | "degraded")) {
-        return Probe::Serves(status["observed_by"].as_str().unwrap_or("a member").to_owned());
+        return Probe::Serving(status["observed_by"].as_str().unwrap_or("a member").to_owned());
     }
     let count = |field: &str| status[field].as_u64().unwrap_or(0);
     if count("members_online") >= count("quorum").max(1) {
@@ -118,27 +118,27 @@ fn judge(status: &Value, cluster: &str) -> Probe {
     Probe::NoQuorum
 }
 
-impl Others {
+impl OtherMembers {
     fn status_over_tls(&self, addr: &str) -> Option<Value> {
         let name = ServerName::try_from(host(addr).to_owned()).ok()?;
         let connection = ClientConnection::new(self.tls.clone()?, name).ok()?;
         parse_status(&get(StreamOwned::new(connection, connect(addr).ok()?), addr, "/v1/cluster").ok()?)
     }
 
-    fn ask(&self, addr: &str, cluster: &str) -> io::Result<Probe> {
+    fn query(&self, addr: &str, cluster: &str) -> io::Result<Probe> {
         let plain = get(connect(addr)?, addr, "/v1/cluster")?;
         if let Some(status) = parse_status(&plain).or_else(|| self.status_over_tls(addr)) {
-            return Ok(judge(&status, cluster));
+            return Ok(classify_status(&status, cluster));
         }
         // The status requires credentials. `/readyz` does not, but it does not identify the cluster.
         Ok(match &get(connect(addr)?, addr, "/readyz")?[..] {
-            b"ready\n" => Probe::Serves(addr.to_owned()),
+            b"ready\n" => Probe::Serving(addr.to_owned()),
             _ => Probe::Undecided("a server is running but is not ready and does not report its status"),
         })
     }
 
     fn probe(&self, addr: &str, cluster: &str) -> Probe {
-        self.ask(addr, cluster).unwrap_or_else(|error| match error.kind() {
+        self.query(addr, cluster).unwrap_or_else(|error| match error.kind() {
             ErrorKind::ConnectionRefused => Probe::Refused,
             ErrorKind::WouldBlock | ErrorKind::TimedOut => Probe::Failed(io::Error::other("the request timed out")),
             _ => Probe::Failed(error),
@@ -147,7 +147,7 @@ impl Others {
 
     /// Describes the peers that are running although no REST port on their machine responded. They may use a different
     /// REST port.
-    fn unasked_peers(&self, probes: &[(&String, Probe)]) -> Vec<String> {
+    fn unqueried_peers(&self, probes: &[(&String, Probe)]) -> Vec<String> {
         let is_refused = |peer: &&String| {
             probes.iter().all(|(addr, probe)| host(addr) != host(peer) || matches!(probe, Probe::Refused))
         };
@@ -157,11 +157,11 @@ impl Others {
 
     /// Determines whether the other members have a quorum in this cluster. May block for the duration of an election.
     pub fn quorum(&self, cluster: &str) -> Quorum {
-        self.quorum_within(cluster, ELECTION_LIMIT)
+        self.quorum_within(cluster, ELECTION_TIMEOUT)
     }
 
-    fn quorum_within(&self, cluster: &str, limit: Duration) -> Quorum {
-        let until = Instant::now() + limit;
+    fn quorum_within(&self, cluster: &str, timeout: Duration) -> Quorum {
+        let deadline = Instant::now() + timeout;
         loop {
             // Probe concurrently, because each unreachable machine takes the full timeout.
             let probes: Vec<(&String, Probe)> = std::thread::scope(|scope| {
@@ -172,17 +172,17 @@ impl Others {
             let mut unknown = Vec::new();
             for (addr, probe) in &probes {
                 match probe {
-                    Probe::Serves(name) => return Quorum::Serves(name.clone()),
-                    Probe::Undecided(why) => unknown.push(format!("{addr}: {why}")),
+                    Probe::Serving(name) => return Quorum::Serving(name.clone()),
+                    Probe::Undecided(reason) => unknown.push(format!("{addr}: {reason}")),
                     Probe::Failed(error) => unknown.push(format!("{addr}: {error}")),
                     Probe::Refused | Probe::NoQuorum => {}
                 }
             }
-            if Instant::now() >= until || !probes.iter().any(|(_, probe)| matches!(probe, Probe::Undecided(_))) {
-                unknown.extend(self.unasked_peers(&probes));
+            if Instant::now() >= deadline || !probes.iter().any(|(_, probe)| matches!(probe, Probe::Undecided(_))) {
+                unknown.extend(self.unqueried_peers(&probes));
                 return if unknown.is_empty() { Quorum::Lost } else { Quorum::Unknown(unknown) };
             }
-            std::thread::sleep(PAUSE);
+            std::thread::sleep(POLL_INTERVAL);
         }
     }
 }
@@ -204,7 +204,7 @@ mod tests {
     }
 
     /// Starts a mock node that returns these responses in order, one per request.
-    fn node(responses: &'static [&'static str]) -> Others {
+    fn node(responses: &'static [&'static str]) -> OtherMembers {
         let (listener, addr) = listen();
         std::thread::spawn(move || {
             for response in responses {
@@ -213,27 +213,27 @@ mod tests {
                 write!(stream, "HTTP/1.0 200 OK\r\n\r\n{response}").unwrap();
             }
         });
-        Others { rest: [addr].into(), ..Others::default() }
+        OtherMembers { rest: [addr].into(), ..OtherMembers::default() }
     }
 
     #[test]
     fn only_a_quorum_of_the_same_cluster_counts() {
-        assert_eq!(node(&[SERVING]).quorum("a"), Quorum::Serves("node2".into()));
+        assert_eq!(node(&[SERVING]).quorum("a"), Quorum::Serving("node2".into()));
         assert_eq!(node(&[r#"{"verdict": "no_quorum", "cluster_id": ""}"#]).quorum("a"), Quorum::Lost);
         let alone = node(&[r#"{"verdict": "no_quorum", "cluster_id": "a", "members_online": 1, "quorum": 2}"#]);
         assert_eq!(alone.quorum("a"), Quorum::Lost);
-        assert_eq!(Others { rest: [CLOSED_PORT.into()].into(), ..Others::default() }.quorum("a"), Quorum::Lost);
+        assert_eq!(OtherMembers { rest: [CLOSED_PORT.into()].into(), ..OtherMembers::default() }.quorum("a"), Quorum::Lost);
     }
 
     #[test]
-    fn members_that_may_be_electing_are_asked_again() {
-        assert_eq!(node(&[ELECTING, SERVING]).quorum("a"), Quorum::Serves("node2".into()));
-        let closed = node(&[NEEDS_CREDENTIALS, "no leader", NEEDS_CREDENTIALS, "ready\n"]);
-        assert_eq!(closed.quorum("a"), Quorum::Serves(closed.rest.first().unwrap().clone()));
+    fn members_that_may_be_electing_are_queried_again() {
+        assert_eq!(node(&[ELECTING, SERVING]).quorum("a"), Quorum::Serving("node2".into()));
+        let with_auth = node(&[NEEDS_CREDENTIALS, "no leader", NEEDS_CREDENTIALS, "ready\n"]);
+        assert_eq!(with_auth.quorum("a"), Quorum::Serving(with_auth.rest.first().unwrap().clone()));
     }
 
     #[test]
-    fn rec_4_a_member_that_cannot_be_asked_does_not_count_as_gone() {
+    fn rec_4_a_member_that_cannot_be_queried_does_not_count_as_lost() {
         let (_silent, addr) = listen();
         for others in [
             node(&[ELECTING]),
@@ -242,11 +242,11 @@ mod tests {
             node(&[r#"{"verdict": "no_quorum", "cluster_id": "a", "reasons": [{"code": "REMOVED"}]}"#]),
             node(&[r#"{"verdict": "no_quorum", "cluster_id": "a", "reasons": [{"code": "RECOVERED"}]}"#]),
             node(&[r#"{"verdict": "healthy", "cluster_id": "b"}"#]),
-            Others { rest: [addr.clone()].into(), ..Others::default() },
-            Others { rest: [CLOSED_PORT.into()].into(), peers: [addr].into(), tls: None },
+            OtherMembers { rest: [addr.clone()].into(), ..OtherMembers::default() },
+            OtherMembers { rest: [CLOSED_PORT.into()].into(), peers: [addr].into(), tls: None },
         ] {
             let quorum = others.quorum_within("a", Duration::ZERO);
-            assert!(matches!(&quorum, Quorum::Unknown(why) if why.len() == 1), "{quorum:?}");
+            assert!(matches!(&quorum, Quorum::Unknown(reason) if reason.len() == 1), "{quorum:?}");
         }
     }
 }

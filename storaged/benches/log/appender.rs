@@ -1,13 +1,13 @@
 //! Runs storaged in a child process and appends to its log as consensusd does.
 
-use crate::report::{Figure, percentile};
+use crate::report::{Measurement, percentile};
 use bytes::Bytes;
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, ReplicaId};
-use mareedb_ipc::{Bell, BoardReader, Extras, Gauge, Lane, Receiver, RingSizes, Role, Sender, Topology, Waiter};
+use mareedb_ipc::{Doorbell, StatusPageReader, ExtraFds, Gauge, Channel, Receiver, RingSizes, Role, Sender, Topology, Waiter};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
@@ -19,19 +19,19 @@ use std::time::{Duration, Instant};
 const WARM_UP: Duration = Duration::from_millis(100);
 /// Size of the appended entries above which the log is truncated. Segments are then recycled, as on a long-running
 /// node, instead of being created during the measurement.
-const KEPT_BYTES: usize = 4 << 20;
+const RETAINED_BYTES_MAX: usize = 4 << 20;
 /// Interval at which storaged publishes its latencies.
-const SHOW_INTERVAL: Duration = Duration::from_millis(500);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
 pub struct Appender {
     _node: NodeInProcess,
     child: Child,
     sender: Sender,
     receiver: Receiver,
-    bell: Bell,
-    board: BoardReader,
+    doorbell: Doorbell,
+    status_page: StatusPageReader,
     next_index: u64,
-    kept: usize,
+    retained_bytes: usize,
 }
 
 impl Drop for Appender {
@@ -57,14 +57,14 @@ impl Appender {
                 peer: ipc.peer_ring_bytes,
                 bulk: ipc.bulk_ring_bytes,
                 read: ipc.read_ring_bytes,
-                may_keep: true,
+                may_retain_memory: true,
             },
         };
         let text = serde_json::to_string(&config).expect("the configuration is always serializable");
         let node = NodeInProcess::new(topology, &text);
         let mut inheritance = node.attach(Role::Consensus);
-        let plan = node.memory().plan(Role::Storage, &Extras::default());
-        let pass = |flags: FdFlag| {
+        let plan = node.memory().plan(Role::Storage, &ExtraFds::default());
+        let set_flags = |flags: FdFlag| {
             for fd in &plan.fds {
                 // SAFETY: `node` owns the descriptors of its plan and outlives this closure.
                 let fd = unsafe { BorrowedFd::borrow_raw(*fd) };
@@ -72,27 +72,27 @@ impl Appender {
             }
         };
         // No other process is spawned while the descriptors are inheritable.
-        pass(FdFlag::empty());
+        set_flags(FdFlag::empty());
         let child = Command::new(std::env::current_exe().expect("failed to locate the current executable"))
             .env(plan.env.0, plan.env.1)
             .spawn()
             .expect("failed to spawn storaged");
-        pass(FdFlag::FD_CLOEXEC);
+        set_flags(FdFlag::FD_CLOEXEC);
         let mut appender = Appender {
             child,
-            sender: inheritance.sender(Role::Storage, Lane::Log(0)),
-            receiver: inheritance.receiver(Role::Storage, Lane::Log(0)),
-            bell: inheritance.bell(Waiter::Consensus),
-            board: node.memory().read_board(Role::Storage),
+            sender: inheritance.sender(Role::Storage, Channel::Log(0)),
+            receiver: inheritance.receiver(Role::Storage, Channel::Log(0)),
+            doorbell: inheritance.doorbell(Waiter::Consensus),
+            status_page: node.memory().status_page_reader(Role::Storage),
             next_index: 0,
-            kept: 0,
+            retained_bytes: 0,
             _node: node,
         };
         appender.send(&ToStorage::Hello { attachment: 1, number: 1 });
         let end = appender.send(&ToStorage::CreateReplica {
             group: FIRST_DATA_GROUP,
             replica: ReplicaId(1),
-            range: KeyRange::whole(),
+            range: KeyRange::full(),
         });
         appender.sender.publish();
         appender.wait_for(end);
@@ -111,7 +111,7 @@ impl Appender {
                 break head;
             }
             if self.sender.arm_progress(head).expect("the ring should not be corrupt")
-                && !self.bell.wait(Some(Duration::from_secs(10)))
+                && !self.doorbell.wait(Some(Duration::from_secs(10)))
             {
                 panic!("storaged is not responding: {:?}", self.child.try_wait());
             }
@@ -125,65 +125,65 @@ impl Appender {
     /// Sends one append and returns the ring position at which its message ends.
     fn append(&mut self, body: &Bytes) -> u64 {
         let group = FIRST_DATA_GROUP;
-        if self.kept > KEPT_BYTES {
-            self.kept = 0;
+        if self.retained_bytes > RETAINED_BYTES_MAX {
+            self.retained_bytes = 0;
             self.next_index = 0;
             self.send(&ToStorage::Truncate { group, last: None });
         }
         let index = self.next_index;
         self.next_index += 1;
-        self.kept += body.len();
+        self.retained_bytes += body.len();
         let entry = LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(body.clone()) };
         self.send(&ToStorage::Append { group, entries: vec![entry] })
     }
 
     /// Keeps `concurrent` appends of `bytes` bytes in flight, and measures them for `time`.
-    pub fn run(&mut self, concurrent: usize, bytes: usize, time: Duration) -> Figure {
+    pub fn run(&mut self, concurrent: usize, bytes: usize, time: Duration) -> Measurement {
         let body = Bytes::from(vec![b'v'; bytes]);
-        let mut open: VecDeque<(u64, Instant)> = VecDeque::with_capacity(concurrent);
-        let mut took = Vec::new();
-        let began = Instant::now();
-        let (mut first, mut done) = (None, 0_u64);
+        let mut in_flight: VecDeque<(u64, Instant)> = VecDeque::with_capacity(concurrent);
+        let mut latencies = Vec::new();
+        let started = Instant::now();
+        let (mut first, mut completed) = (None, 0_u64);
         let mut flushes = 0;
         loop {
             let now = Instant::now();
-            if first.is_none() && now - began > WARM_UP {
+            if first.is_none() && now - started > WARM_UP {
                 first = Some(now);
-                flushes = self.board.get(Gauge::Flushes);
+                flushes = self.status_page.get(Gauge::Flushes);
             }
             if first.is_some_and(|first| now - first > time) {
                 break;
             }
-            while open.len() < concurrent {
+            while in_flight.len() < concurrent {
                 let end = self.append(&body);
-                open.push_back((end, now));
+                in_flight.push_back((end, now));
             }
             self.sender.publish();
-            let oldest = open.front().map_or(0, |(end, _)| *end);
+            let oldest = in_flight.front().map_or(0, |(end, _)| *end);
             let head = self.wait_for(oldest);
             let now = Instant::now();
-            while let Some((end, since)) = open.front().copied()
+            while let Some((end, since)) = in_flight.front().copied()
                 && end <= head
             {
-                open.pop_front();
+                in_flight.pop_front();
                 if first.is_some() {
-                    done += 1;
-                    took.push(u64::try_from((now - since).as_nanos()).unwrap_or(u64::MAX));
+                    completed += 1;
+                    latencies.push(u64::try_from((now - since).as_nanos()).unwrap_or(u64::MAX));
                 }
             }
         }
         let elapsed = first.map_or(time, |first| first.elapsed());
-        let flushes = self.board.get(Gauge::Flushes) - flushes;
-        let last = open.back().map_or(0, |(end, _)| *end);
+        let flushes = self.status_page.get(Gauge::Flushes) - flushes;
+        let last = in_flight.back().map_or(0, |(end, _)| *end);
         self.wait_for(last);
         // Wait until the status page shows the latencies of this run.
-        std::thread::sleep(SHOW_INTERVAL);
-        Figure {
-            rate: done as f64 / elapsed.as_secs_f64(),
-            p50_us: percentile(&mut took, 50),
-            p99_us: percentile(&mut took, 99),
-            per_write: done as f64 / flushes.max(1) as f64,
-            write_p50_us: self.board.get(Gauge::FsyncUsP50) as f64,
+        std::thread::sleep(PUBLISH_INTERVAL);
+        Measurement {
+            rate: completed as f64 / elapsed.as_secs_f64(),
+            p50_us: percentile(&mut latencies, 50),
+            p99_us: percentile(&mut latencies, 99),
+            per_write: completed as f64 / flushes.max(1) as f64,
+            write_p50_us: self.status_page.get(Gauge::FsyncUsP50) as f64,
         }
     }
 }

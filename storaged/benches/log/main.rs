@@ -15,7 +15,7 @@ mod report;
 use appender::Appender;
 use mareedb_ipc::Inheritance;
 use raw::Raw;
-use report::{Case, Figure};
+use report::{Case, Measurement};
 use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
@@ -67,9 +67,9 @@ fn main() -> ExitCode {
     }
     let text = match Arguments::parse() {
         Ok(arguments) => measure(&arguments),
-        Err(why) => {
+        Err(reason) => {
             // A failed write to standard error cannot be reported.
-            let _ = writeln!(std::io::stderr(), "{why}");
+            let _ = writeln!(std::io::stderr(), "{reason}");
             return ExitCode::FAILURE;
         }
     };
@@ -85,21 +85,21 @@ fn measure(arguments: &Arguments) -> String {
     for _ in 0..2 {
         appender.run(64, SIZES[0].0, arguments.time);
     }
-    let mut figures: Vec<(Case, Vec<Figure>)> = Vec::new();
+    let mut measurements: Vec<(Case, Vec<Measurement>)> = Vec::new();
     for _ in 0..arguments.repeat {
-        let mut note = |case: Case, figure: Figure| match figures.iter_mut().find(|(known, _)| *known == case) {
-            Some((_, figures)) => figures.push(figure),
-            None => figures.push((case, vec![figure])),
+        let mut record = |case: Case, measurement: Measurement| match measurements.iter_mut().find(|(known, _)| *known == case) {
+            Some((_, measurements)) => measurements.push(measurement),
+            None => measurements.push((case, vec![measurement])),
         };
         for ((bytes, blocks), raw) in SIZES.into_iter().zip(&mut raws) {
-            note(Case::Raw { bytes, blocks }, raw.run(arguments.time));
+            record(Case::Raw { bytes, blocks }, raw.run(arguments.time));
             for concurrent in CONCURRENT {
                 if arguments.only.is_none_or(|only| only == concurrent) {
-                    let figure = appender.run(concurrent, bytes, arguments.time);
-                    note(Case::Append { bytes, concurrent }, figure);
+                    let measurement = appender.run(concurrent, bytes, arguments.time);
+                    record(Case::Append { bytes, concurrent }, measurement);
                 }
             }
         }
     }
-    if arguments.json { report::json(&figures) } else { report::table(&figures) }
+    if arguments.json { report::json(&measurements) } else { report::table(&measurements) }
 }

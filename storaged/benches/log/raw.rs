@@ -1,6 +1,6 @@
 //! Measures raw disk writes as a baseline.
 
-use crate::report::{Figure, percentile};
+use crate::report::{Measurement, percentile};
 use std::fs::File;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 
 /// Size of the test file, which equals that of a segment.
 const FILE_BYTES: usize = 16 << 20;
-const ALIGNED: usize = 4096;
+const ALIGNMENT: usize = 4096;
 /// Warm-up time before a run starts measuring.
 const WARM_UP: Duration = Duration::from_millis(50);
 
@@ -24,29 +24,29 @@ impl Raw {
     /// Creates and fills a file for writes of `bytes` bytes each.
     pub fn create(prefix: &Path, bytes: usize) -> Raw {
         let path = prefix.with_extension(bytes.to_string());
-        let whole = File::create(&path).expect("failed to create the file");
+        let prefilled = File::create(&path).expect("failed to create the file");
         let zeros = vec![0; 1 << 20];
         for at in (0..FILE_BYTES).step_by(zeros.len()) {
-            whole.write_all_at(&zeros, at as u64).expect("failed to fill the file");
+            prefilled.write_all_at(&zeros, at as u64).expect("failed to fill the file");
         }
-        whole.sync_all().expect("failed to sync the file");
+        prefilled.sync_all().expect("failed to sync the file");
         let file = File::options()
             .write(true)
             .custom_flags(libc::O_DSYNC | libc::O_DIRECT)
             .open(&path)
             .expect("failed to open the file for direct I/O");
-        Raw { file, buffer: vec![b'r'; bytes + ALIGNED], bytes, next: 0 }
+        Raw { file, buffer: vec![b'r'; bytes + ALIGNMENT], bytes, next: 0 }
     }
 
     /// Writes blocks sequentially, and measures them for `time`.
-    pub fn run(&mut self, time: Duration) -> Figure {
-        let start = self.buffer.as_ptr().align_offset(ALIGNED);
-        let began = Instant::now();
+    pub fn run(&mut self, time: Duration) -> Measurement {
+        let start = self.buffer.as_ptr().align_offset(ALIGNMENT);
+        let started = Instant::now();
         let mut first = None;
-        let mut took = Vec::new();
+        let mut latencies = Vec::new();
         loop {
             let now = Instant::now();
-            if now - began > WARM_UP {
+            if now - started > WARM_UP {
                 first.get_or_insert(now);
             }
             if first.is_some_and(|first| now - first > time) {
@@ -61,15 +61,15 @@ impl Raw {
             self.file.write_all_at(block, self.next as u64).expect("failed to write a block");
             self.next += self.bytes;
             if first.is_some() {
-                took.push(u64::try_from(now.elapsed().as_nanos()).unwrap_or(u64::MAX));
+                latencies.push(u64::try_from(now.elapsed().as_nanos()).unwrap_or(u64::MAX));
             }
         }
         let elapsed = first.map_or(time, |first| first.elapsed());
-        let p50_us = percentile(&mut took, 50);
-        Figure {
-            rate: took.len() as f64 / elapsed.as_secs_f64(),
+        let p50_us = percentile(&mut latencies, 50);
+        Measurement {
+            rate: latencies.len() as f64 / elapsed.as_secs_f64(),
             p50_us,
-            p99_us: percentile(&mut took, 99),
+            p99_us: percentile(&mut latencies, 99),
             per_write: 1.0,
             write_p50_us: p50_us,
         }

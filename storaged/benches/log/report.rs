@@ -29,7 +29,7 @@ impl Case {
 
 /// The measurements of a run.
 #[derive(Clone, Copy, Debug)]
-pub struct Figure {
+pub struct Measurement {
     /// Appends or raw writes per second.
     pub rate: f64,
     /// Median latency of an append.
@@ -43,10 +43,10 @@ pub struct Figure {
 }
 
 /// Returns a percentile of nanosecond samples, in microseconds.
-pub fn percentile(took: &mut [u64], percent: usize) -> f64 {
-    took.sort_unstable();
-    let last = took.len().saturating_sub(1);
-    took.get(last * percent / 100).map_or(0.0, |ns| *ns as f64 / 1000.0)
+pub fn percentile(latencies: &mut [u64], percent: usize) -> f64 {
+    latencies.sort_unstable();
+    let last = latencies.len().saturating_sub(1);
+    latencies.get(last * percent / 100).map_or(0.0, |ns| *ns as f64 / 1000.0)
 }
 
 struct Spread {
@@ -55,40 +55,40 @@ struct Spread {
     max: f64,
 }
 
-fn spread(figures: &[Figure], of: impl Fn(&Figure) -> f64) -> Spread {
-    let mut values: Vec<f64> = figures.iter().map(of).collect();
+fn spread(measurements: &[Measurement], metric: impl Fn(&Measurement) -> f64) -> Spread {
+    let mut values: Vec<f64> = measurements.iter().map(metric).collect();
     values.sort_unstable_by(f64::total_cmp);
     Spread { median: values[(values.len() - 1) / 2], min: values[0], max: values[values.len() - 1] }
 }
 
 /// Returns the median of the per-repetition throughput ratios, which cancels out drift between repetitions.
-fn ratio(figures: &[(Case, Vec<Figure>)], of: &[Figure], to: impl Fn(Case) -> bool) -> Option<f64> {
-    let (_, base) = figures.iter().find(|(case, _)| to(*case))?;
-    let mut ratios: Vec<f64> = of.iter().zip(base).map(|(a, b)| a.rate / b.rate).collect();
+fn ratio(measurements: &[(Case, Vec<Measurement>)], runs: &[Measurement], is_baseline: impl Fn(Case) -> bool) -> Option<f64> {
+    let (_, base) = measurements.iter().find(|(case, _)| is_baseline(*case))?;
+    let mut ratios: Vec<f64> = runs.iter().zip(base).map(|(a, b)| a.rate / b.rate).collect();
     ratios.sort_unstable_by(f64::total_cmp);
     ratios.get((ratios.len() - 1) / 2).copied()
 }
 
-fn to_disk(figures: &[(Case, Vec<Figure>)], case: Case, of: &[Figure]) -> Option<f64> {
-    ratio(figures, of, |base| matches!(base, Case::Raw { bytes, .. } if bytes == case.bytes()))
+fn ratio_to_raw(measurements: &[(Case, Vec<Measurement>)], case: Case, runs: &[Measurement]) -> Option<f64> {
+    ratio(measurements, runs, |base| matches!(base, Case::Raw { bytes, .. } if bytes == case.bytes()))
 }
 
-fn to_one(figures: &[(Case, Vec<Figure>)], case: Case, of: &[Figure]) -> Option<f64> {
+fn ratio_to_serial(measurements: &[(Case, Vec<Measurement>)], case: Case, runs: &[Measurement]) -> Option<f64> {
     let Case::Append { bytes, .. } = case else {
         return None;
     };
     let one = Case::Append { bytes, concurrent: 1 };
-    ratio(figures, of, |base| base == one)
+    ratio(measurements, runs, |base| base == one)
 }
 
 /// Formats all cases as a Markdown table.
-pub fn table(figures: &[(Case, Vec<Figure>)]) -> String {
+pub fn table(measurements: &[(Case, Vec<Measurement>)]) -> String {
     let mut out = String::from(
         "| bytes | | ops/s | min to max | MB/s | p50 us | p99 us | write p50 us | appends per write | vs. raw disk | vs. one at a time |\n|---|---|---|---|---|---|---|---|---|---|---|\n",
     );
-    let shown = |ratio: Option<f64>| ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
-    for (case, of) in figures {
-        let rate = spread(of, |figure| figure.rate);
+    let format_ratio = |ratio: Option<f64>| ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
+    for (case, runs) in measurements {
+        let rate = spread(runs, |measurement| measurement.rate);
         let bytes = match case {
             Case::Raw { blocks, .. } => *blocks,
             Case::Append { bytes, .. } => *bytes,
@@ -102,33 +102,33 @@ pub fn table(figures: &[(Case, Vec<Figure>)]) -> String {
             rate.min,
             rate.max,
             rate.median * bytes as f64 / 1e6,
-            spread(of, |figure| figure.p50_us).median,
-            spread(of, |figure| figure.p99_us).median,
-            spread(of, |figure| figure.write_p50_us).median,
-            spread(of, |figure| figure.per_write).median,
-            shown(to_disk(figures, *case, of)),
-            shown(to_one(figures, *case, of)),
+            spread(runs, |measurement| measurement.p50_us).median,
+            spread(runs, |measurement| measurement.p99_us).median,
+            spread(runs, |measurement| measurement.write_p50_us).median,
+            spread(runs, |measurement| measurement.per_write).median,
+            format_ratio(ratio_to_raw(measurements, *case, runs)),
+            format_ratio(ratio_to_serial(measurements, *case, runs)),
         );
     }
     out
 }
 
 /// Formats all cases as JSON.
-pub fn json(figures: &[(Case, Vec<Figure>)]) -> String {
-    let rows: Vec<_> = figures
+pub fn json(measurements: &[(Case, Vec<Measurement>)]) -> String {
+    let rows: Vec<_> = measurements
         .iter()
-        .map(|(case, of)| {
-            let rate = spread(of, |figure| figure.rate);
+        .map(|(case, runs)| {
+            let rate = spread(runs, |measurement| measurement.rate);
             json!({
                 "name": case.name(),
                 "entry_bytes": case.bytes(),
                 "per_second": { "median": rate.median, "min": rate.min, "max": rate.max },
-                "p50_us": spread(of, |figure| figure.p50_us).median,
-                "p99_us": spread(of, |figure| figure.p99_us).median,
-                "write_p50_us": spread(of, |figure| figure.write_p50_us).median,
-                "appends_per_write": spread(of, |figure| figure.per_write).median,
-                "to_disk_alone": to_disk(figures, *case, of),
-                "to_one_at_a_time": to_one(figures, *case, of),
+                "p50_us": spread(runs, |measurement| measurement.p50_us).median,
+                "p99_us": spread(runs, |measurement| measurement.p99_us).median,
+                "write_p50_us": spread(runs, |measurement| measurement.write_p50_us).median,
+                "appends_per_write": spread(runs, |measurement| measurement.per_write).median,
+                "to_disk_alone": ratio_to_raw(measurements, *case, runs),
+                "to_one_at_a_time": ratio_to_serial(measurements, *case, runs),
             })
         })
         .collect();

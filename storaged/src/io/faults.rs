@@ -24,7 +24,7 @@ pub struct DiskFaults {
     /// Whether creating a segment fails with ENOSPC.
     pub fail_create: bool,
     /// Overrides the free space of the disk, in bytes.
-    pub room: Option<u64>,
+    pub free_bytes: Option<u64>,
     /// Whether the process dies halfway through a write.
     pub tear: bool,
     /// Whether the process dies just before a write.
@@ -40,7 +40,7 @@ pub fn injected(log_dir: &Path) -> DiskFaults {
             Some(("delay_ms", ms)) => {
                 faults.delay = Duration::from_millis(ms.trim().parse().unwrap_or(0));
             }
-            Some(("room", bytes)) => faults.room = bytes.trim().parse().ok(),
+            Some(("room", bytes)) => faults.free_bytes = bytes.trim().parse().ok(),
             Some(_) => {}
             None => match line.trim() {
                 "fail_write" => faults.fail_write = true,
@@ -92,7 +92,7 @@ mod tests {
         let expected = DiskFaults {
             delay: Duration::from_millis(1500),
             fail_create: true,
-            room: Some(4096),
+            free_bytes: Some(4096),
             ..DiskFaults::default()
         };
         assert_eq!(injected(&log), expected);

@@ -80,7 +80,7 @@ pub trait Disk {
     /// Returns an error if the file's metadata cannot be read.
     fn bytes(&self, segment: u64) -> io::Result<u64>;
     /// Asks the operating system to read ahead a segment that may be needed soon. Does not wait for the read.
-    fn expect_read(&self, segment: u64) {
+    fn prefetch(&self, segment: u64) {
         let _ = segment;
     }
     /// Durably records in the `end` file that `batch` was acknowledged (LOG-10). On a full disk, the file may keep an
@@ -88,12 +88,12 @@ pub trait Disk {
     ///
     /// # Errors
     /// Returns an error if the write fails for a reason other than a full disk.
-    fn remember(&mut self, batch: u64) -> io::Result<()>;
+    fn save_end(&mut self, batch: u64) -> io::Result<()>;
     /// Returns the batch recorded in the `end` file, or 0 if there is none.
     ///
     /// # Errors
     /// Returns an error if the file exists but cannot be read.
-    fn remembered(&self) -> io::Result<u64>;
+    fn load_end(&self) -> io::Result<u64>;
     /// Durably writes `bytes` to a segment.
     ///
     /// # Errors

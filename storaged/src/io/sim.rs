@@ -29,7 +29,7 @@ pub struct SimDisk {
     /// Maximum total size of all segments, in bytes.
     capacity: Option<u64>,
     /// Content of the `end` file.
-    remembered: u64,
+    saved_end: u64,
 }
 
 /// The outcome of a mutating call. A failed call may have taken partial effect.
@@ -86,12 +86,12 @@ impl SimDisk {
     }
 
     /// Returns the total size of all segments.
-    pub fn taken(&self) -> u64 {
+    pub fn used_bytes(&self) -> u64 {
         self.files.values().map(|file| file.len() as u64).sum()
     }
 
     /// Counts a mutating call and determines its outcome.
-    fn change(&mut self) -> io::Result<CallResult> {
+    fn next_call_result(&mut self) -> io::Result<CallResult> {
         if self.stopped {
             return Err(stopped());
         }
@@ -154,12 +154,12 @@ impl SimDisk {
     fn tear(&mut self, segment: u64, offset: u64, bytes: &[u8]) {
         let mode = self.random(4);
         for (at, sector) in bytes.chunks(SECTOR).enumerate() {
-            let lands = match mode {
+            let survives = match mode {
                 0 => false,
                 1 => true,
                 _ => self.random(2) == 0,
             };
-            if lands {
+            if survives {
                 self.put(segment, offset + (at * SECTOR) as u64, sector);
             }
         }
@@ -207,10 +207,10 @@ impl Disk for SimDisk {
             .ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))
     }
     fn create(&mut self, segment: u64, bytes: u64) -> io::Result<()> {
-        if self.capacity.is_some_and(|capacity| self.taken() + bytes > capacity) {
+        if self.capacity.is_some_and(|capacity| self.used_bytes() + bytes > capacity) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let result = self.change()?;
+        let result = self.next_call_result()?;
         if result.is_done() || self.random(2) == 0 {
             let bytes = usize::try_from(bytes).map_err(io::Error::other)?;
             self.files.insert(segment, vec![0; bytes]);
@@ -218,11 +218,11 @@ impl Disk for SimDisk {
         result.into_result()
     }
     fn rename(&mut self, segment: u64, to: u64) -> io::Result<()> {
-        if self.capacity.is_some_and(|capacity| self.taken() >= capacity) {
+        if self.capacity.is_some_and(|capacity| self.used_bytes() >= capacity) {
             // A copy-on-write file system needs free space even for a rename.
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let result = self.change()?;
+        let result = self.next_call_result()?;
         if result.is_done() || self.random(2) == 0 {
             let file = self.files.remove(&segment).ok_or(io::ErrorKind::NotFound)?;
             self.files.insert(to, file);
@@ -230,7 +230,7 @@ impl Disk for SimDisk {
         result.into_result()
     }
     fn delete(&mut self, segment: u64) -> io::Result<()> {
-        let result = self.change()?;
+        let result = self.next_call_result()?;
         if result.is_done() || self.random(2) == 0 {
             self.files.remove(&segment).ok_or(io::ErrorKind::NotFound)?;
         }
@@ -239,18 +239,18 @@ impl Disk for SimDisk {
     fn bytes(&self, segment: u64) -> io::Result<u64> {
         Ok(self.file(segment)?.len() as u64)
     }
-    fn remember(&mut self, batch: u64) -> io::Result<()> {
-        let result = self.change()?;
+    fn save_end(&mut self, batch: u64) -> io::Result<()> {
+        let result = self.next_call_result()?;
         if result.is_done() {
-            self.remembered = batch;
+            self.saved_end = batch;
         }
         result.into_result()
     }
-    fn remembered(&self) -> io::Result<u64> {
-        Ok(self.remembered)
+    fn load_end(&self) -> io::Result<u64> {
+        Ok(self.saved_end)
     }
     fn write(&mut self, segment: u64, offset: u64, bytes: &[u8]) -> io::Result<()> {
-        let result = self.change()?;
+        let result = self.next_call_result()?;
         if result.is_done() {
             self.put(segment, offset, bytes);
         } else {

@@ -72,7 +72,7 @@ const NUMBER_FILE_BYTES: usize = 20;
 const KEY_MAGIC: &[u8; 8] = b"MAREEKEY";
 const END_MAGIC: &[u8; 8] = b"MAREEEND";
 
-fn number_file(magic: &[u8; 8], number: u64) -> [u8; NUMBER_FILE_BYTES] {
+fn encode_number_file(magic: &[u8; 8], number: u64) -> [u8; NUMBER_FILE_BYTES] {
     let mut bytes = [0; NUMBER_FILE_BYTES];
     bytes[..8].copy_from_slice(magic);
     bytes[8..16].copy_from_slice(&number.to_le_bytes());
@@ -82,29 +82,29 @@ fn number_file(magic: &[u8; 8], number: u64) -> [u8; NUMBER_FILE_BYTES] {
 }
 
 /// Decodes the number in a `key` or `end` file. Returns `None` if the file is corrupt.
-fn number_in(bytes: &[u8], magic: &[u8; 8]) -> Option<u64> {
+fn decode_number_file(bytes: &[u8], magic: &[u8; 8]) -> Option<u64> {
     let number = u64::from_le_bytes(bytes.get(8..16)?.try_into().ok()?);
-    (bytes == number_file(magic, number)).then_some(number)
+    (bytes == encode_number_file(magic, number)).then_some(number)
 }
 
 impl Disk for StdDisk {
     fn key(&mut self) -> io::Result<u64> {
         let path = self.dir.join("key");
-        let damaged = |what: &str| {
-            let what = format!("{}: {what}", path.display());
-            io::Error::new(io::ErrorKind::InvalidData, what)
+        let damaged = |message: &str| {
+            let message = format!("{}: {message}", path.display());
+            io::Error::new(io::ErrorKind::InvalidData, message)
         };
         match fs::read(&path) {
             Ok(bytes) => {
-                number_in(&bytes, KEY_MAGIC).ok_or_else(|| damaged("the log's key file is corrupt"))
+                decode_number_file(&bytes, KEY_MAGIC).ok_or_else(|| damaged("the log's key file is corrupt"))
             }
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if !self.segments()?.is_empty() {
                     return Err(damaged("the log has segments, but its key file is missing"));
                 }
-                let key = u64::try_from(RandomId::draw().0 >> 64).map_err(io::Error::other)?;
+                let key = u64::try_from(RandomId::generate().0 >> 64).map_err(io::Error::other)?;
                 let new = self.dir.join("new-key");
-                fs::write(&new, number_file(KEY_MAGIC, key))?;
+                fs::write(&new, encode_number_file(KEY_MAGIC, key))?;
                 File::open(&new)?.sync_all()?;
                 fs::rename(&new, &path)?;
                 self.sync_dir()?;
@@ -144,7 +144,7 @@ impl Disk for StdDisk {
                 super::faults::report_effect(&self.dir);
                 0
             } else {
-                faults.room.unwrap_or(free)
+                faults.free_bytes.unwrap_or(free)
             }
         };
         if free < bytes.saturating_add(bytes / 2) {
@@ -175,14 +175,14 @@ impl Disk for StdDisk {
         Ok(fs::metadata(self.path(segment))?.len())
     }
 
-    fn expect_read(&self, segment: u64) {
+    fn prefetch(&self, segment: u64) {
         // If the file system does not support this advice, the segment is read on demand.
         if let Ok(file) = File::open(self.path(segment)) {
             let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
         }
     }
 
-    fn remember(&mut self, batch: u64) -> io::Result<()> {
+    fn save_end(&mut self, batch: u64) -> io::Result<()> {
         // Overwrite in place. A device writes these few bytes atomically, and an incomplete file is treated as missing.
         let file = File::options()
             .write(true)
@@ -190,16 +190,16 @@ impl Disk for StdDisk {
             .truncate(false)
             .custom_flags(libc::O_DSYNC)
             .open(self.dir.join("end"));
-        let written = file.and_then(|file| file.write_all_at(&number_file(END_MAGIC, batch), 0));
+        let written = file.and_then(|file| file.write_all_at(&encode_number_file(END_MAGIC, batch), 0));
         match written {
             Err(error) if is_full(&error) => Ok(()),
-            done => done,
+            result => result,
         }
     }
 
-    fn remembered(&self) -> io::Result<u64> {
+    fn load_end(&self) -> io::Result<u64> {
         match fs::read(self.dir.join("end")) {
-            Ok(bytes) => Ok(number_in(&bytes, END_MAGIC).unwrap_or(0)),
+            Ok(bytes) => Ok(decode_number_file(&bytes, END_MAGIC).unwrap_or(0)),
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(0),
             Err(error) => Err(error),
         }
@@ -232,7 +232,7 @@ mod tests {
 
     /// LOG-5
     #[test]
-    fn a_log_is_opened_when_a_predecessors_descriptors_are_gone() {
+    fn opening_waits_for_the_predecessors_descriptors_to_close() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().to_owned();
         let mut disk = StdDisk::open(&path).unwrap();
@@ -244,10 +244,10 @@ mod tests {
         let file = format!(":{} ", writes.metadata().unwrap().ino());
         let waits = |line: &str| line.contains("-> FLOCK") && line.contains(&file);
         let locks = || fs::read_to_string("/proc/locks").unwrap();
-        let began = std::time::Instant::now();
+        let started = std::time::Instant::now();
         while !locks().lines().any(waits) {
             assert!(!opening.is_finished(), "the log was opened while a write could still reach the disk");
-            assert!(began.elapsed().as_secs() < 60, "/proc/locks does not list the waiter");
+            assert!(started.elapsed().as_secs() < 60, "/proc/locks does not list the waiter");
             std::thread::yield_now();
         }
         drop(writes);
@@ -256,24 +256,24 @@ mod tests {
 
     /// LOG-10
     #[test]
-    fn the_end_is_remembered_and_an_incomplete_file_counts_as_none() {
+    fn the_end_file_round_trips_and_is_ignored_if_incomplete() {
         let dir = tempfile::tempdir().unwrap();
         let mut disk = StdDisk::open(dir.path()).unwrap();
-        assert_eq!(disk.remembered().unwrap(), 0);
+        assert_eq!(disk.load_end().unwrap(), 0);
         for batch in [7, 300] {
-            disk.remember(batch).unwrap();
-            assert_eq!(disk.remembered().unwrap(), batch);
+            disk.save_end(batch).unwrap();
+            assert_eq!(disk.load_end().unwrap(), batch);
         }
         let path = dir.path().join("end");
         let whole = fs::read(&path).unwrap();
         for bytes in 0..whole.len() {
             fs::write(&path, &whole[..bytes]).unwrap();
-            assert_eq!(disk.remembered().unwrap(), 0);
+            assert_eq!(disk.load_end().unwrap(), 0);
         }
     }
 
     #[test]
-    fn a_key_stays_and_segments_without_it_are_damage() {
+    fn the_key_persists_and_segments_without_it_are_corrupt() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("key");
         let key = StdDisk::open(dir.path()).unwrap().key().unwrap();

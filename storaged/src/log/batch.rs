@@ -56,7 +56,7 @@ pub enum Record {
         /// Last entry that the snapshot covers.
         upto: LogPosition,
         /// Whether later entries are removed too. This is stored because recovery may not have read those entries yet.
-        alone: bool,
+        discard_later: bool,
     },
     /// All dropped replicas. Follows each checkpoint, unless the list is empty. Added in format level 1.
     Dropped(Vec<(GroupId, ReplicaId)>),
@@ -124,7 +124,7 @@ pub enum Change {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Checkpoint {
     /// The metadata of each group.
-    pub groups: Vec<GroupMark>,
+    pub groups: Vec<GroupCheckpoint>,
     /// The node records that consensusd has stored.
     pub records: Vec<NodeRecord>,
     /// The last operation in the log (LOG-6).
@@ -133,7 +133,7 @@ pub struct Checkpoint {
 
 /// The metadata of one group's log.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct GroupMark {
+pub struct GroupCheckpoint {
     /// The group's id.
     pub group: GroupId,
     /// Id of the local replica.
@@ -173,7 +173,7 @@ fn checksum(header: &[u8], key: &[u8], payload: &[u8]) -> u32 {
 }
 
 /// Estimates the encoded size of a record.
-fn bytes_of(record: &Record) -> usize {
+fn estimated_size(record: &Record) -> usize {
     let entries: &[LogEntry] = match record {
         Record::Operation { change: Change::Append { entries, .. }, .. } | Record::Moved { entries, .. } => entries,
         _ => &[],
@@ -185,7 +185,7 @@ fn bytes_of(record: &Record) -> usize {
 impl LogBatch {
     /// Encodes the batch, padded to whole blocks.
     pub fn encode(&self) -> Vec<u8> {
-        let records: usize = self.records.iter().map(bytes_of).sum();
+        let records: usize = self.records.iter().map(estimated_size).sum();
         let mut out = Vec::with_capacity((HEADER_BYTES + records).next_multiple_of(BLOCK));
         out.resize(HEADER_BYTES, 0);
         // Encode in place to avoid copying a large batch.
@@ -207,7 +207,7 @@ impl LogBatch {
     }
 
     /// Returns the segment and the unpadded batch length from a header, without verifying the checksum.
-    pub fn claim(header: &[u8], key: u64) -> Option<(u64, u64)> {
+    pub fn peek_header(header: &[u8], key: u64) -> Option<(u64, u64)> {
         let header = header.get(..HEADER_BYTES)?;
         if &header[..8] != MAGIC || header[KEY_AT..KEY_AT + 8] != key.to_le_bytes() {
             return None;
@@ -218,11 +218,11 @@ impl LogBatch {
     }
 
     /// Decodes the batch at the start of `bytes`.
-    pub fn decode(bytes: &[u8], key: u64) -> Found {
-        Self::parse(bytes, key).unwrap_or(Found::Nothing)
+    pub fn decode(bytes: &[u8], key: u64) -> Decoded {
+        Self::parse(bytes, key).unwrap_or(Decoded::Nothing)
     }
 
-    fn parse(bytes: &[u8], key: u64) -> Option<Found> {
+    fn parse(bytes: &[u8], key: u64) -> Option<Decoded> {
         let header = bytes.get(..HEADER_BYTES)?;
         if &header[..8] != MAGIC || header[KEY_AT..KEY_AT + 8] != key.to_le_bytes() {
             return None;
@@ -239,20 +239,20 @@ impl LogBatch {
         // The checksum matches, so a decoding failure means that another version wrote the batch.
         let records = if half(44) == VERSION { decode(payload).ok() } else { None };
         let Some(records) = records else {
-            return Some(Found::Foreign { segment, lsn });
+            return Some(Decoded::Unsupported { segment, lsn });
         };
         let batch = LogBatch { segment, lsn, durable: word(24), writer: word(32), key, records };
-        Some(Found::Batch(batch, end.next_multiple_of(BLOCK)))
+        Some(Decoded::Batch(batch, end.next_multiple_of(BLOCK)))
     }
 }
 
 /// Result of [`LogBatch::decode`].
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Found {
+pub enum Decoded {
     /// A valid batch and its size on disk.
     Batch(LogBatch, usize),
     /// An intact batch that this version cannot decode. It must never be treated as the end of the log.
-    Foreign {
+    Unsupported {
         /// The segment that the batch was written to.
         segment: u64,
         /// Log sequence number.
@@ -293,7 +293,7 @@ mod tests {
             (group(), any::<u64>()).prop_map(|(group, id)| Change::Create {
                 group,
                 replica: ReplicaId(id),
-                range: KeyRange::whole(),
+                range: KeyRange::full(),
             }),
             (group(), any::<u64>(), any::<bool>()).prop_map(|(group, term, committed)| {
                 let vote = Vote { term, voted_for: Some(ReplicaId(term)), committed };
@@ -317,8 +317,8 @@ mod tests {
             }),
             1 => (any::<u32>(), entries())
                 .prop_map(|(group, entries)| Record::Moved { group: GroupId(group), entries }),
-            1 => (any::<u32>(), position(), any::<bool>()).prop_map(|(group, upto, alone)| {
-                Record::Installed { group: GroupId(group), upto, alone }
+            1 => (any::<u32>(), position(), any::<bool>()).prop_map(|(group, upto, discard_later)| {
+                Record::Installed { group: GroupId(group), upto, discard_later }
             }),
             1 => Just(Record::Mark),
         ]
@@ -342,26 +342,26 @@ mod tests {
 
     proptest! {
         #[test]
-        fn hostile_bytes_are_nothing(
+        fn arbitrary_bytes_do_not_decode(
             mut bytes in prop::collection::vec(any::<u8>(), 0..200),
             magic: bool,
         ) {
             if magic && bytes.len() > 8 {
                 bytes[..8].copy_from_slice(MAGIC);
             }
-            prop_assert_eq!(LogBatch::decode(&bytes, KEY), Found::Nothing);
+            prop_assert_eq!(LogBatch::decode(&bytes, KEY), Decoded::Nothing);
         }
 
         #[test]
-        fn a_batch_is_decoded_as_it_was_encoded_in_whole_blocks(batch in batch()) {
+        fn a_batch_round_trips_in_whole_blocks(batch in batch()) {
             let bytes = batch.encode();
             prop_assert!(bytes.len().is_multiple_of(BLOCK));
             let whole = bytes.len();
-            prop_assert_eq!(LogBatch::decode(&bytes, KEY), Found::Batch(batch, whole));
+            prop_assert_eq!(LogBatch::decode(&bytes, KEY), Decoded::Batch(batch, whole));
         }
 
         #[test]
-        fn a_damaged_or_torn_batch_is_nothing(batch in batch(), at: prop::sample::Index, flip in 1..=255u8) {
+        fn a_corrupt_or_torn_batch_does_not_decode(batch in batch(), at: prop::sample::Index, flip in 1..=255u8) {
             let bytes = batch.encode();
             let end = covered(&bytes);
             let mut bad = bytes.clone();
@@ -369,16 +369,16 @@ mod tests {
             bad[byte] ^= flip;
             // The checksum does not cover the last bytes of the header.
             if !(52..HEADER_BYTES).contains(&byte) {
-                prop_assert_eq!(LogBatch::decode(&bad, KEY), Found::Nothing, "byte {}", byte);
+                prop_assert_eq!(LogBatch::decode(&bad, KEY), Decoded::Nothing, "byte {}", byte);
             }
-            prop_assert_eq!(LogBatch::decode(&bytes[..at.index(end)], KEY), Found::Nothing);
+            prop_assert_eq!(LogBatch::decode(&bytes[..at.index(end)], KEY), Decoded::Nothing);
         }
     }
 
     #[test]
-    fn a_whole_batch_of_another_version_is_never_nothing() {
+    fn an_intact_batch_of_another_version_is_unsupported() {
         let batch = LogBatch { segment: 3, lsn: 9, durable: 8, writer: 1, key: KEY, records: vec![Record::Mark] };
-        let foreign = Found::Foreign { segment: 3, lsn: 9 };
+        let unsupported = Decoded::Unsupported { segment: 3, lsn: 9 };
         let seal = |bytes: &mut Vec<u8>| {
             let end = covered(bytes);
             let crc = checksum(&bytes[..CRC_AT], &KEY.to_le_bytes(), &bytes[HEADER_BYTES..end]);
@@ -386,23 +386,23 @@ mod tests {
         };
         let mut newer = batch.encode();
         newer[44] = 1;
-        assert_eq!(LogBatch::decode(&newer, KEY), Found::Nothing, "the checksum should not match");
+        assert_eq!(LogBatch::decode(&newer, KEY), Decoded::Nothing, "the checksum should not match");
         seal(&mut newer);
-        assert_eq!(LogBatch::decode(&newer, KEY), foreign);
+        assert_eq!(LogBatch::decode(&newer, KEY), unsupported);
         // A record that this version does not know.
         let mut unknown = batch.encode();
         unknown[HEADER_BYTES + 1] = 99;
         seal(&mut unknown);
-        assert_eq!(LogBatch::decode(&unknown, KEY), foreign);
+        assert_eq!(LogBatch::decode(&unknown, KEY), unsupported);
     }
 
     #[test]
-    fn what_a_client_writes_is_never_a_batch() {
+    fn client_data_is_never_mistaken_for_a_batch() {
         let forged =
             LogBatch { segment: 3, lsn: u64::MAX, durable: u64::MAX, writer: 0, key: 0, records: vec![Record::Mark] }
                 .encode();
-        assert_eq!(LogBatch::decode(&forged, KEY), Found::Nothing);
-        assert_eq!(LogBatch::claim(&forged, KEY), None);
-        assert!(matches!(LogBatch::decode(&forged, 0), Found::Batch(..)));
+        assert_eq!(LogBatch::decode(&forged, KEY), Decoded::Nothing);
+        assert_eq!(LogBatch::peek_header(&forged, KEY), None);
+        assert!(matches!(LogBatch::decode(&forged, 0), Decoded::Batch(..)));
     }
 }

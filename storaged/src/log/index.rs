@@ -1,6 +1,6 @@
 //! The log's in-memory index, which holds each group's metadata and each entry's location on disk.
 
-use super::batch::{Change, Checkpoint, GroupMark, Record};
+use super::batch::{Change, Checkpoint, GroupCheckpoint, Record};
 use super::failpoint::{Failpoint, failpoint};
 use super::live_bytes::LiveBytes;
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, NodeRecord};
@@ -88,7 +88,7 @@ pub struct Index {
 
 /// Returns the index that follows `position`. Fails on overflow, which only a corrupt disk or a faulty process can
 /// cause.
-fn after(position: Option<LogPosition>) -> Result<u64, String> {
+fn next_index(position: Option<LogPosition>) -> Result<u64, String> {
     position.map_or(Ok(0), |position| {
         let next = position.index.checked_add(1);
         next.ok_or_else(|| format!("the log index overflows after {position}"))
@@ -123,7 +123,7 @@ impl Index {
     /// # Errors
     /// Returns an error if the record contradicts earlier ones, which indicates a bug in the writer or corruption
     /// (DUR-2).
-    pub fn take(&mut self, record: Record, location: Location) -> Result<(), String> {
+    pub fn apply(&mut self, record: Record, location: Location) -> Result<(), String> {
         match record {
             Record::Operation { id, change } => {
                 self.change(id, change, location)?;
@@ -135,7 +135,7 @@ impl Index {
             }
             Record::Checkpoint(checkpoint) => self.restore(checkpoint)?,
             Record::Moved { group, entries } => self.moved(group, entries, location)?,
-            Record::Installed { group, upto, alone } => self.installed(group, upto, alone)?,
+            Record::Installed { group, upto, discard_later } => self.installed(group, upto, discard_later)?,
             Record::Mark => {}
             Record::Dropped(dropped) => self.dropped.extend(dropped),
         }
@@ -192,9 +192,9 @@ impl Index {
         {
             return Err(format!("{group}: cannot truncate to {last:?}, which is before the last purged entry {purged}"));
         }
-        let keep = after(last)?;
+        let keep = next_index(last)?;
         // RAFT-2: there would be a hole before the next entry.
-        if keep > after(state.last)? {
+        if keep > next_index(state.last)? {
             return Err(format!("RAFT-2: {group}: cannot truncate to {last:?}, which is after the last entry {:?}", state.last));
         }
         let removed = state.entries.split_off(&keep);
@@ -208,7 +208,7 @@ impl Index {
         if state.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
-        let from = after(Some(upto))?;
+        let from = next_index(Some(upto))?;
         state.purged = Some(upto);
         let kept = state.entries.split_off(&from);
         let removed = std::mem::replace(&mut state.entries, kept);
@@ -219,13 +219,13 @@ impl Index {
         Ok(())
     }
 
-    fn installed(&mut self, group: GroupId, upto: LogPosition, alone: bool) -> Result<(), String> {
+    fn installed(&mut self, group: GroupId, upto: LogPosition, discard_later: bool) -> Result<(), String> {
         let state = self.group(group)?;
         // The end of the log must never move before the last purged entry.
         if state.purged.is_some_and(|purged| purged.index >= upto.index) {
             return Ok(());
         }
-        if alone {
+        if discard_later {
             state.last = Some(upto);
             let removed = std::mem::take(&mut state.entries);
             self.live.remove_all(removed);
@@ -273,12 +273,12 @@ impl Index {
             let bytes = entry_bytes(&entry);
             let index = entry.position.index;
             let state = self.group(group)?;
-            let expected = after(state.last)?;
+            let expected = next_index(state.last)?;
             // RAFT-2
             if index != expected {
                 return Err(format!("RAFT-2: {group}: got entry {index}, expected entry {expected}"));
             }
-            after(Some(entry.position))?;
+            next_index(Some(entry.position))?;
             state.last = Some(entry.position);
             let slot = Slot { position: entry.position, location, cached: Some(entry), bytes };
             state.entries.insert(index, slot);
@@ -311,7 +311,7 @@ impl Index {
 
     /// Applies a checkpoint. It must contain all metadata, because earlier segments may be gone at the next startup.
     fn restore(&mut self, checkpoint: Checkpoint) -> Result<(), String> {
-        let lists = |group: &GroupId| checkpoint.groups.iter().any(|mark| mark.group == *group);
+        let lists = |group: &GroupId| checkpoint.groups.iter().any(|saved| saved.group == *group);
         if let Some(group) = self.groups.keys().find(|group| !lists(group)) {
             return Err(format!("the checkpoint omits the existing group {group}"));
         }
@@ -319,26 +319,26 @@ impl Index {
         if let Some(name) = self.records.keys().find(|name| !lists(name)) {
             return Err(format!("the checkpoint omits the existing node record '{name}'"));
         }
-        for mark in checkpoint.groups {
-            let (from, to) = (after(mark.purged)?, after(mark.last)?);
+        for saved in checkpoint.groups {
+            let (from, to) = (next_index(saved.purged)?, next_index(saved.last)?);
             // Otherwise indexes that were purged would be appended again.
             if from > to {
                 return Err(format!(
                     "{}: the checkpoint's last entry {:?} is before its last purged entry {:?}",
-                    mark.group, mark.last, mark.purged
+                    saved.group, saved.last, saved.purged
                 ));
             }
-            let state = self.groups.entry(mark.group).or_insert_with(|| Group::new(mark.replica, mark.range.clone()));
-            if state.replica != mark.replica || state.range != mark.range {
+            let state = self.groups.entry(saved.group).or_insert_with(|| Group::new(saved.replica, saved.range.clone()));
+            if state.replica != saved.replica || state.range != saved.range {
                 return Err(format!(
                     "RAFT-5: {}: the checkpoint has replica {} with range {:?}, but the log has replica {} with range {:?}",
-                    mark.group, mark.replica, mark.range, state.replica, state.range
+                    saved.group, saved.replica, saved.range, state.replica, state.range
                 ));
             }
-            state.vote = mark.vote;
-            state.committed = mark.committed;
-            state.purged = mark.purged;
-            state.last = mark.last;
+            state.vote = saved.vote;
+            state.committed = saved.committed;
+            state.purged = saved.purged;
+            state.last = saved.last;
             let mut kept = state.entries.split_off(&from);
             let beyond = kept.split_off(&to);
             let below = std::mem::replace(&mut state.entries, kept);
@@ -354,19 +354,19 @@ impl Index {
 
     /// Returns the records that start the next segment. They contain all metadata.
     pub fn checkpoint(&self) -> Vec<Record> {
-        let mut records = vec![Record::Checkpoint(self.marks())];
+        let mut records = vec![Record::Checkpoint(self.build_checkpoint())];
         if !self.dropped.is_empty() {
             records.push(Record::Dropped(self.dropped.iter().copied().collect()));
         }
         records
     }
 
-    fn marks(&self) -> Checkpoint {
+    fn build_checkpoint(&self) -> Checkpoint {
         Checkpoint {
             groups: self
                 .groups
                 .iter()
-                .map(|(group, state)| GroupMark {
+                .map(|(group, state)| GroupCheckpoint {
                     group: *group,
                     replica: state.replica,
                     range: state.range.clone(),
@@ -382,7 +382,7 @@ impl Index {
     }
 
     /// Returns whether the group's log ends before `applied`, or has a different entry at that index.
-    pub fn lacks(&self, group: GroupId, applied: LogPosition) -> bool {
+    pub fn is_missing(&self, group: GroupId, applied: LogPosition) -> bool {
         self.groups.get(&group).is_some_and(|state| {
             let slot = state.entries.get(&applied.index);
             state.last.is_none_or(|last| last.index < applied.index)
@@ -391,7 +391,7 @@ impl Index {
     }
 
     /// Returns the group and index of the first missing entry, if any (DUR-2).
-    pub fn hole(&self) -> Option<(GroupId, u64)> {
+    pub fn first_hole(&self) -> Option<(GroupId, u64)> {
         self.groups.iter().find_map(|(group, state)| {
             let from = state.purged.map_or(0, |purged| purged.index + 1);
             let to = state.last.map_or(0, |last| last.index + 1);

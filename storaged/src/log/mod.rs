@@ -102,9 +102,9 @@ impl FileWork {
             FileWork::Delete { number } => disk.delete(number),
             FileWork::Begun { before, batch } => {
                 if let Some(before) = before {
-                    disk.expect_read(before);
+                    disk.prefetch(before);
                 }
-                disk.remember(batch)
+                disk.save_end(batch)
             }
         }
     }
@@ -139,7 +139,7 @@ pub struct Log {
     spare: VecDeque<u64>,
     /// Spare files whose size differs from the segment size. They are deleted early, because on a full disk they would
     /// block the usable files behind them.
-    misfits: BTreeSet<u64>,
+    wrong_size: BTreeSet<u64>,
     next: NextSegment,
     next_bytes: u64,
     next_number: u64,
@@ -154,10 +154,10 @@ pub struct Log {
     /// LSN of the checkpoint that starts the open segment.
     first: u64,
     /// The oldest segment, once it has no live entries, and the last LSN that was issued at that time.
-    unneeded: Option<(u64, u64)>,
+    obsolete: Option<(u64, u64)>,
     pins: Arc<Pins>,
     /// The last segment for which [`Log::segment_start_work`] has returned work.
-    begun: Option<u64>,
+    last_started: Option<u64>,
 }
 
 /// Options for opening a log.
@@ -239,7 +239,7 @@ impl Log {
         let number = self.next_number;
         self.next_number += 1;
         // LOG-7: a pinned file must not be recycled. Only the oldest file is eligible, so that the rest have no gap.
-        let usable = self.spare.front().is_some_and(|oldest| !self.pins.holds(*oldest) || failpoint(Failpoint::Pinned));
+        let usable = self.spare.front().is_some_and(|oldest| !self.pins.is_pinned(*oldest) || failpoint(Failpoint::Pinned));
         let from = if usable { self.spare.pop_front() } else { None };
         self.next = NextSegment::Requested(number, from);
         self.next_bytes = bytes;
@@ -254,13 +254,13 @@ impl Log {
     }
 
     /// Returns the work that is due, once per segment, when a durable batch follows the open segment's checkpoint.
-    pub fn begun(&mut self) -> Option<FileWork> {
+    pub fn segment_start_work(&mut self) -> Option<FileWork> {
         let mut newest = self.segments.iter().rev().copied();
         let open = newest.next()?;
-        if self.begun == Some(open) || self.durable <= self.first {
+        if self.last_started == Some(open) || self.durable <= self.first {
             return None;
         }
-        self.begun = Some(open);
+        self.last_started = Some(open);
         Some(FileWork::Begun { before: newest.next(), batch: self.first + 1 })
     }
 
@@ -276,15 +276,15 @@ impl Log {
     }
 
     /// Returns work that deletes the oldest spare file, if there are too many spares or it has the wrong size.
-    pub fn surplus(&mut self) -> Option<FileWork> {
+    pub fn delete_surplus(&mut self) -> Option<FileWork> {
         let oldest = *self.spare.front()?;
         // An older file that is being recycled returns to the queue if that work fails.
         let in_use = matches!(self.next, NextSegment::Requested(_, Some(_)));
-        let is_wanted = self.spare.len() <= SPARES_MAX && !self.misfits.contains(&oldest);
-        if in_use || is_wanted || self.pins.holds(oldest) {
+        let is_wanted = self.spare.len() <= SPARES_MAX && !self.wrong_size.contains(&oldest);
+        if in_use || is_wanted || self.pins.is_pinned(oldest) {
             return None;
         }
-        self.misfits.retain(|misfit| *misfit > oldest);
+        self.wrong_size.retain(|segment| *segment > oldest);
         self.spare.pop_front();
         Some(FileWork::Delete { number: oldest })
     }
@@ -310,14 +310,14 @@ impl Log {
 
     /// Returns whether the open segment's checkpoint is still in flight. No other batch may be written until it is
     /// durable.
-    pub fn is_beginning(&self) -> bool {
+    pub fn is_checkpoint_in_flight(&self) -> bool {
         self.first > self.durable
     }
 
     /// Encodes the next batch, and returns the write together with the records.
     fn batch(&mut self, records: Vec<Record>) -> (Write, Vec<Record>) {
         assert!(
-            self.first == self.next_lsn || !self.is_beginning(),
+            self.first == self.next_lsn || !self.is_checkpoint_in_flight(),
             "LOG-4: a batch was issued before the segment's checkpoint was durable"
         );
         let segment = *self.segments.last().expect("a segment should be open");
@@ -337,17 +337,17 @@ impl Log {
     ///
     /// # Errors
     /// Returns an error if a record contradicts the log, which means that consensusd violated an invariant.
-    pub fn take(&mut self, records: Vec<Record>) -> Result<Write, String> {
+    pub fn append(&mut self, records: Vec<Record>) -> Result<Write, String> {
         let (write, records) = self.batch(records);
         for record in records {
-            self.index.take(record, write.location)?;
+            self.index.apply(record, write.location)?;
         }
         Ok(write)
     }
 
     /// Returns a batch that records how far the log is durable, unless the last batch already does (LOG-3). It is a
     /// mark, or the next segment's checkpoint if the open segment is full and the next file is ready.
-    pub fn closing(&mut self) -> Option<Write> {
+    pub fn closing_batch(&mut self) -> Option<Write> {
         if self.in_flight() > 0 || self.closed {
             None
         } else if self.fits(batch::RECORD_EXTRA_BYTES) {
@@ -379,24 +379,24 @@ impl Log {
         let kept = 1 + usize::from(self.durable <= self.first);
         while self.segments.len() > kept && self.index.live_in(self.segments[0]) == 0 {
             let oldest = self.segments[0];
-            let since = match self.unneeded {
+            let since = match self.obsolete {
                 Some((segment, since)) if segment == oldest => since,
                 _ => self.issued(),
             };
-            self.unneeded = Some((oldest, since));
+            self.obsolete = Some((oldest, since));
             if self.durable < since && !failpoint(Failpoint::Unneeded) {
                 return;
             }
             self.segments.remove(0);
             if self.sizes.remove(&oldest) != Some(self.segment_bytes) {
-                self.misfits.insert(oldest);
+                self.wrong_size.insert(oldest);
             }
             self.spare.push_back(oldest);
         }
     }
 
     /// Plans to read some entries of the oldest segment for [`Log::moved`], if much of the log's disk space is garbage.
-    pub fn cold(&self) -> Vec<Plan> {
+    pub fn plan_cold_moves(&self) -> Vec<Plan> {
         let live = self.index.live_bytes() as u64;
         // Allow for the segment being written, one that is filling with moved entries, and the space that this rule
         // bounds.
@@ -421,7 +421,7 @@ impl Log {
         }
         // RAFT-2: if the snapshot conflicts with an entry, all later entries belong to a divergent history.
         let known = state.entries.get(&upto.index).map(|slot| slot.position);
-        Some(Record::Installed { group, upto, alone: known.is_some_and(|known| known != upto) })
+        Some(Record::Installed { group, upto, discard_later: known.is_some_and(|known| known != upto) })
     }
 
     /// Returns the record that moves entries forward so that their segment can be recycled, or `None` if all were

@@ -23,7 +23,7 @@ const SMALL_SEGMENT_DIVISOR: u64 = 16;
 pub struct Unsealed {
     log: Log,
     /// Old segments that are deleted once the end is sealed (LOG-11).
-    left_over: Vec<u64>,
+    leftover: Vec<u64>,
     end: (u64, u64),
 }
 
@@ -37,7 +37,7 @@ impl Log {
         Unsealed::read(disk, options, beat)?.seal(disk, beat, &|_| false)
     }
 
-    fn make_next(&mut self, disk: &mut dyn Disk, bytes: u64) -> io::Result<()> {
+    fn prepare_next(&mut self, disk: &mut dyn Disk, bytes: u64) -> io::Result<()> {
         if let Some(work) = self.prepare_sized(bytes) {
             if let Err(error) = work.run(disk) {
                 self.prepare_failed();
@@ -50,17 +50,17 @@ impl Log {
 
     /// Prepares the file for the segment that seals the log. On a full disk, falls back to recycling an old file, and
     /// then to a small segment.
-    fn make_sealing_segment(&mut self, disk: &mut dyn Disk) -> io::Result<()> {
-        match self.make_next(disk, self.segment_bytes) {
+    fn prepare_sealing_segment(&mut self, disk: &mut dyn Disk) -> io::Result<()> {
+        match self.prepare_next(disk, self.segment_bytes) {
             Err(error) if is_full(&error) => {}
-            done => return done,
+            result => return result,
         }
         // Briefly relying on a single checkpoint is better than failing to open the log (LOG-7).
         self.first = 0;
         self.recycle();
-        match self.make_next(disk, self.segment_bytes) {
+        match self.prepare_next(disk, self.segment_bytes) {
             Err(error) if is_full(&error) => {}
-            done => return done,
+            result => return result,
         }
         let small = self.checkpoint_bytes() + self.segment_bytes / SMALL_SEGMENT_DIVISOR;
         let mut bytes = small.next_multiple_of(BLOCK as u64);
@@ -74,7 +74,7 @@ impl Log {
             disk.delete(oldest)?;
             self.spare.pop_front();
         }
-        self.make_next(disk, bytes)
+        self.prepare_next(disk, bytes)
     }
 }
 
@@ -84,10 +84,10 @@ impl Unsealed {
     /// # Errors
     /// Returns an error if the log is corrupt, or on an I/O error.
     pub fn read(disk: &mut dyn Disk, options: LogOptions, beat: &dyn Fn()) -> Result<Unsealed, LogError> {
-        let key = disk.key().map_err(LogError::of_key)?;
+        let key = disk.key().map_err(LogError::from_key_error)?;
         // LOG-3: detect missing data before any write can hide it.
         let recovered =
-            recover(disk, key, options.cache_bytes_max, options.acknowledged.max(disk.remembered()?), beat)?;
+            recover(disk, key, options.cache_bytes_max, options.acknowledged.max(disk.load_end()?), beat)?;
         if recovered.discarded > 0 {
             tracing::info!(bytes = recovered.discarded, "discarded the end of the log, which was never acknowledged");
         }
@@ -96,9 +96,9 @@ impl Unsealed {
         for segment in &recovered.segments {
             sizes.insert(*segment, disk.bytes(*segment)?);
         }
-        let mut misfits = BTreeSet::new();
+        let mut wrong_size = BTreeSet::new();
         for spare in &recovered.spare {
-            misfits.extend((disk.bytes(*spare)? != options.segment_bytes).then_some(*spare));
+            wrong_size.extend((disk.bytes(*spare)? != options.segment_bytes).then_some(*spare));
         }
         let mut log = Log {
             next_number: numbers.into_iter().max().map_or(1, |last| last + 1),
@@ -109,7 +109,7 @@ impl Unsealed {
             segments: recovered.segments,
             sizes,
             spare: recovered.spare.into(),
-            misfits,
+            wrong_size,
             next: NextSegment::Missing,
             next_bytes: 0,
             offset: 0,
@@ -118,12 +118,12 @@ impl Unsealed {
             written: BTreeSet::new(),
             closed: true,
             first: recovered.first,
-            unneeded: None,
+            obsolete: None,
             pins: Arc::default(),
-            begun: None,
+            last_started: None,
         };
         log.index.set_durable(log.durable);
-        Ok(Unsealed { log, left_over: recovered.left_over, end: recovered.end })
+        Ok(Unsealed { log, leftover: recovered.leftover, end: recovered.end })
     }
 
     /// Returns the log's index.
@@ -150,15 +150,15 @@ impl Unsealed {
         self,
         disk: &mut dyn Disk,
         beat: &dyn Fn(),
-        await_room: &dyn Fn(&io::Error) -> bool,
+        wait_for_space: &dyn Fn(&io::Error) -> bool,
     ) -> Result<Log, LogError> {
-        let Unsealed { mut log, left_over, .. } = self;
+        let Unsealed { mut log, leftover, .. } = self;
         // Recycle first, so that the next segment can reuse an old file on a full disk.
         log.recycle();
         beat();
         // LOG-4: seal in a new segment, so that a predecessor's late write to an old one can never extend the log.
-        while let Err(error) = log.make_sealing_segment(disk) {
-            if !is_full(&error) || !await_room(&error) {
+        while let Err(error) = log.prepare_sealing_segment(disk) {
+            if !is_full(&error) || !wait_for_space(&error) {
                 return Err(error.into());
             }
         }
@@ -168,7 +168,7 @@ impl Unsealed {
             }
             log.written(write.lsn);
         }
-        for segment in left_over {
+        for segment in leftover {
             beat();
             // Release 0.1 would treat leftover segments as corruption. On a full disk, one of them may have become the
             // new segment.

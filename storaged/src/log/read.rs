@@ -4,7 +4,7 @@
 //! have since been purged or moved.
 
 use super::Log;
-use super::batch::{Change, Found, LogBatch, Record};
+use super::batch::{Change, Decoded, LogBatch, Record};
 use super::index::Location;
 use super::recover::LogError;
 use crate::io::Disk;
@@ -20,7 +20,7 @@ use std::sync::Arc;
 pub(super) struct Pins(Mutex<BTreeMap<u64, usize>>);
 
 impl Pins {
-    pub(super) fn holds(&self, segment: u64) -> bool {
+    pub(super) fn is_pinned(&self, segment: u64) -> bool {
         self.0.lock().contains_key(&segment)
     }
 
@@ -151,7 +151,7 @@ impl Plan {
             let entry = found.cloned().ok_or_else(|| LogError::Damaged {
                 segment: location.segment,
                 offset: location.offset,
-                what: format!("entry {position} of {} is not in its batch", self.group),
+                message: format!("entry {position} of {} is not in its batch", self.group),
             })?;
             out.push(entry);
         }
@@ -167,12 +167,12 @@ fn entries_at(disk: &dyn Disk, key: u64, group: GroupId, location: Location) -> 
         read => read?,
     };
     let batch = match LogBatch::decode(&bytes, key) {
-        Found::Batch(batch, _) if batch.segment == location.segment && batch.lsn == location.lsn => batch,
+        Decoded::Batch(batch, _) if batch.segment == location.segment && batch.lsn == location.lsn => batch,
         _ => {
             return Err(LogError::Damaged {
                 segment: location.segment,
                 offset: location.offset,
-                what: "the batch cannot be read".into(),
+                message: "the batch cannot be read".into(),
             });
         }
     };

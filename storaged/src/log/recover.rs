@@ -11,7 +11,7 @@
 //! entries. At a gap between segments, recovery therefore restarts. It treats the earlier segments as leftovers,
 //! provided that no entry is missing at the end (LOG-11).
 
-use super::batch::{self, BLOCK, Found, LogBatch};
+use super::batch::{self, BLOCK, Decoded, LogBatch};
 use super::failpoint::{Failpoint, failpoint};
 use super::index::{Index, Location};
 use crate::io::Disk;
@@ -33,14 +33,14 @@ pub enum LogError {
     #[error("log damaged: {0}")]
     Key(io::Error),
     /// Acknowledged data is corrupt or missing.
-    #[error("log damaged: segment {segment}, offset {offset}: {what}")]
+    #[error("log damaged: segment {segment}, offset {offset}: {message}")]
     Damaged {
         /// Number of the segment file.
         segment: u64,
         /// Byte offset at which the corruption starts.
         offset: u64,
         /// A human-readable description of the corruption.
-        what: String,
+        message: String,
     },
     /// The log was written by a newer version.
     #[error("log written by a newer version: segment {segment}, offset {offset}, batch {lsn}")]
@@ -66,7 +66,7 @@ pub struct Recovered {
     /// Files that hold no live data.
     pub spare: Vec<u64>,
     /// The subset of `spare` that consists of old segments that are not contiguous with the log (LOG-11).
-    pub left_over: Vec<u64>,
+    pub leftover: Vec<u64>,
     /// The next LSN.
     pub next_lsn: u64,
     /// Segment and offset where the log ends.
@@ -77,15 +77,15 @@ pub struct Recovered {
 
 impl LogError {
     /// Converts an error of [`Disk::key`].
-    pub(super) fn of_key(error: io::Error) -> LogError {
+    pub(super) fn from_key_error(error: io::Error) -> LogError {
         match error.kind() {
             io::ErrorKind::InvalidData => LogError::Key(error),
             _ => LogError::Io(error),
         }
     }
 
-    fn damaged(segment: u64, offset: u64, what: String) -> LogError {
-        LogError::Damaged { segment, offset, what }
+    fn damaged(segment: u64, offset: u64, message: String) -> LogError {
+        LogError::Damaged { segment, offset, message }
     }
 }
 
@@ -99,7 +99,7 @@ struct Scanned {
 
 /// Valid batches after the end of the run.
 #[derive(Default)]
-struct Beyond {
+struct TrailingBatches {
     /// The highest durable-up-to LSN of these batches.
     durable: Option<u64>,
     /// Offset at which the last of these batches ends.
@@ -125,7 +125,7 @@ pub fn recover(
         segments: Vec::new(),
         first: 0,
         spare: Vec::new(),
-        left_over: Vec::new(),
+        leftover: Vec::new(),
         next_lsn: 1,
         end: (0, 0),
         discarded: 0,
@@ -133,42 +133,42 @@ pub fn recover(
     for number in &numbers {
         // Prefetch, so that later segments are read while the first ones are processed.
         let header = batch::HEADER_BYTES.min(usize::try_from(disk.bytes(*number)?).unwrap_or(0));
-        let claim = LogBatch::claim(&disk.read_at(*number, 0, header)?, key);
-        if claim.is_some_and(|(segment, _)| segment == *number) {
-            disk.expect_read(*number);
+        let peeked = LogBatch::peek_header(&disk.read_at(*number, 0, header)?, key);
+        if peeked.is_some_and(|(segment, _)| segment == *number) {
+            disk.prefetch(*number);
         }
     }
-    let mut run = Run::new(cache_bytes_max);
+    let mut replay = Replay::new(cache_bytes_max);
     for number in numbers {
         beat();
-        let mut source = Source::new(disk, key, number, beat)?;
+        let mut source = SegmentReader::new(disk, key, number, beat)?;
         let scanned = scan(&mut source)?;
-        let is_spare = scanned.batches.is_empty() && beyond(&mut source, 0, SPARE_SEARCH_BYTES, 0)?.durable.is_none();
+        let is_spare = scanned.batches.is_empty() && trailing_batches(&mut source, 0, SPARE_SEARCH_BYTES, 0)?.durable.is_none();
         if is_spare {
             recovered.spare.push(number);
         } else {
-            run.add(scanned, &mut recovered)?;
+            replay.add(scanned, &mut recovered)?;
         }
     }
     beat();
-    let broken = run.end(disk, key, beat, &mut recovered)?;
+    let gap_error = replay.finish(disk, key, beat, &mut recovered)?;
     let (segment, end) = recovered.end;
     if recovered.next_lsn <= acknowledged {
-        let due = recovered.next_lsn;
+        let expected_lsn = recovered.next_lsn;
         // LOG-10
-        let what =
-            format!("the end of the log is missing: the log ends before batch {due}, but batch {acknowledged} was acknowledged");
-        return Err(LogError::damaged(segment, end, what));
+        let message =
+            format!("the end of the log is missing: the log ends before batch {expected_lsn}, but batch {acknowledged} was acknowledged");
+        return Err(LogError::damaged(segment, end, message));
     }
     // Check for missing entries last, because an unreadable end of the log may have purged them.
-    if let Some((group, index)) = recovered.index.hole()
+    if let Some((group, index)) = recovered.index.first_hole()
         && !failpoint(Failpoint::Hole)
     {
         let first = recovered.segments.first().copied().unwrap_or(segment);
-        let what = format!("entry {index} of {group} is missing");
-        return Err(broken.unwrap_or_else(|| LogError::damaged(first, 0, what)));
+        let message = format!("entry {index} of {group} is missing");
+        return Err(gap_error.unwrap_or_else(|| LogError::damaged(first, 0, message)));
     }
-    if let Some(error) = broken {
+    if let Some(error) = gap_error {
         tracing::warn!(
             "removing unneeded leftover log segments, which can result from copying the data directory over an older copy ({error})"
         );
@@ -184,17 +184,17 @@ fn empty(cache_bytes_max: usize) -> Index {
 }
 
 /// The state of a recovery in progress. A segment's batches are applied once the next segment shows where they end.
-struct Run {
+struct Replay {
     waiting: Option<Scanned>,
     durable: u64,
     cache_bytes_max: usize,
     /// The error for the most recent gap between segments, if any.
-    broken: Option<LogError>,
+    gap_error: Option<LogError>,
 }
 
-impl Run {
-    fn new(cache_bytes_max: usize) -> Run {
-        Run { waiting: None, durable: 0, cache_bytes_max, broken: None }
+impl Replay {
+    fn new(cache_bytes_max: usize) -> Replay {
+        Replay { waiting: None, durable: 0, cache_bytes_max, gap_error: None }
     }
 
     fn add(&mut self, scanned: Scanned, recovered: &mut Recovered) -> Result<(), LogError> {
@@ -204,22 +204,22 @@ impl Run {
             let segments = before.iter().map(|before| before.segment);
             recovered.segments.extend(segments);
             recovered.segments.push(scanned.segment);
-            let what = "the segment contains batches, but its first batch cannot be read".to_owned();
-            return self.begin_anew(LogError::damaged(scanned.segment, 0, what), recovered);
+            let message = "the segment contains batches, but its first batch cannot be read".to_owned();
+            return self.restart_after_gap(LogError::damaged(scanned.segment, 0, message), recovered);
         };
         if let Some(before) = before {
             // Ignore a sealed segment's batches from the next segment's first LSN onwards (LOG-4).
             let (segment, end) = (before.segment, before.end);
-            self.take(before, first, recovered)?;
-            let due = recovered.next_lsn;
-            if first < due {
-                let what = format!("the segment starts with batch {first}, expected batch {due}");
-                return Err(LogError::damaged(scanned.segment, 0, what));
+            self.apply(before, first, recovered)?;
+            let expected_lsn = recovered.next_lsn;
+            if first < expected_lsn {
+                let message = format!("the segment starts with batch {first}, expected batch {expected_lsn}");
+                return Err(LogError::damaged(scanned.segment, 0, message));
             }
-            if first > due {
+            if first > expected_lsn {
                 // A segment is started only when all earlier batches are durable.
-                let what = format!("batch {due} was durable but cannot be read");
-                self.begin_anew(LogError::damaged(segment, end, what), recovered)?;
+                let message = format!("batch {expected_lsn} was durable but cannot be read");
+                self.restart_after_gap(LogError::damaged(segment, end, message), recovered)?;
             }
         }
         recovered.next_lsn = first;
@@ -229,21 +229,21 @@ impl Run {
 
     /// Discards everything that was read before a gap. Whether the gap means leftover segments (LOG-11) or corruption
     /// is known only after the whole log has been read.
-    fn begin_anew(&mut self, error: LogError, recovered: &mut Recovered) -> Result<(), LogError> {
+    fn restart_after_gap(&mut self, error: LogError, recovered: &mut Recovered) -> Result<(), LogError> {
         if failpoint(Failpoint::LeftOver) {
             return Err(error);
         }
         recovered.index = empty(self.cache_bytes_max);
-        recovered.left_over.extend(&recovered.segments);
+        recovered.leftover.extend(&recovered.segments);
         recovered.spare.append(&mut recovered.segments);
         recovered.spare.sort_unstable();
         self.durable = 0;
-        self.broken = Some(error);
+        self.gap_error = Some(error);
         Ok(())
     }
 
     /// Applies a segment's batches with LSNs below `limit`.
-    fn take(&mut self, scanned: Scanned, limit: u64, recovered: &mut Recovered) -> Result<(), LogError> {
+    fn apply(&mut self, scanned: Scanned, limit: u64, recovered: &mut Recovered) -> Result<(), LogError> {
         recovered.segments.push(scanned.segment);
         for (batch, location) in scanned.batches {
             if batch.lsn >= limit {
@@ -253,8 +253,8 @@ impl Run {
             for record in batch.records {
                 recovered
                     .index
-                    .take(record, location)
-                    .map_err(|what| LogError::damaged(location.segment, location.offset, what))?;
+                    .apply(record, location)
+                    .map_err(|message| LogError::damaged(location.segment, location.offset, message))?;
             }
             recovered.next_lsn = batch.lsn + 1;
         }
@@ -263,7 +263,7 @@ impl Run {
 
     /// Applies the last segment. If the log does not start at the oldest segment, returns the error that describes the
     /// gap.
-    fn end(
+    fn finish(
         mut self,
         disk: &dyn Disk,
         key: u64,
@@ -271,28 +271,28 @@ impl Run {
         recovered: &mut Recovered,
     ) -> Result<Option<LogError>, LogError> {
         let Some(last) = self.waiting.take() else {
-            return self.broken.map_or(Ok(None), Err);
+            return self.gap_error.map_or(Ok(None), Err);
         };
         let (segment, end) = (last.segment, last.end);
         let next = last.batches.last().map_or(0, |(batch, _)| batch.lsn + 1);
         recovered.first = last.batches.first().map_or(0, |(batch, _)| batch.lsn);
-        let beyond = beyond(&mut Source::new(disk, key, segment, beat)?, end, u64::MAX, next)?;
+        let trailing_batches = trailing_batches(&mut SegmentReader::new(disk, key, segment, beat)?, end, u64::MAX, next)?;
         recovered.end = (segment, end);
-        recovered.discarded = beyond.end.saturating_sub(end);
-        self.take(last, u64::MAX, recovered)?;
-        let due = recovered.next_lsn;
+        recovered.discarded = trailing_batches.end.saturating_sub(end);
+        self.apply(last, u64::MAX, recovered)?;
+        let expected_lsn = recovered.next_lsn;
         // LOG-3
-        let durable = self.durable.max(beyond.durable.unwrap_or(0));
-        if durable >= due && !failpoint(Failpoint::Confirmed) {
-            let what = format!("batch {due} cannot be read, but the log was durable up to batch {durable}");
-            return Err(LogError::damaged(segment, end, what));
+        let durable = self.durable.max(trailing_batches.durable.unwrap_or(0));
+        if durable >= expected_lsn && !failpoint(Failpoint::Confirmed) {
+            let message = format!("batch {expected_lsn} cannot be read, but the log was durable up to batch {durable}");
+            return Err(LogError::damaged(segment, end, message));
         }
-        Ok(self.broken)
+        Ok(self.gap_error)
     }
 }
 
 /// Reads a segment one window at a time, because most of a file is often not needed.
-struct Source<'a> {
+struct SegmentReader<'a> {
     disk: &'a dyn Disk,
     key: u64,
     segment: u64,
@@ -302,9 +302,9 @@ struct Source<'a> {
     window: Vec<u8>,
 }
 
-impl<'a> Source<'a> {
-    fn new(disk: &'a dyn Disk, key: u64, segment: u64, beat: &'a dyn Fn()) -> io::Result<Source<'a>> {
-        Ok(Source { disk, key, segment, beat, bytes: disk.bytes(segment)?, start: 0, window: Vec::new() })
+impl<'a> SegmentReader<'a> {
+    fn new(disk: &'a dyn Disk, key: u64, segment: u64, beat: &'a dyn Fn()) -> io::Result<SegmentReader<'a>> {
+        Ok(SegmentReader { disk, key, segment, beat, bytes: disk.bytes(segment)?, start: 0, window: Vec::new() })
     }
 
     /// Returns at least `wanted` bytes starting at `offset`, or fewer at the end of the file.
@@ -323,39 +323,39 @@ impl<'a> Source<'a> {
         Ok(&self.window[from..])
     }
 
-    /// Decodes the batch at an offset. Batches of other segments count as [`Found::Nothing`].
-    fn batch(&mut self, offset: u64) -> io::Result<Found> {
+    /// Decodes the batch at an offset. Batches of other segments count as [`Decoded::Nothing`].
+    fn batch(&mut self, offset: u64) -> io::Result<Decoded> {
         let key = self.key;
-        let claim = LogBatch::claim(self.at(offset, batch::HEADER_BYTES as u64)?, key);
-        match claim {
+        let peeked = LogBatch::peek_header(self.at(offset, batch::HEADER_BYTES as u64)?, key);
+        match peeked {
             Some((segment, bytes)) if segment == self.segment || failpoint(Failpoint::Segment) => {
                 Ok(LogBatch::decode(self.at(offset, bytes)?, key))
             }
-            _ => Ok(Found::Nothing),
+            _ => Ok(Decoded::Nothing),
         }
     }
 }
 
-fn scan(source: &mut Source) -> Result<Scanned, LogError> {
+fn scan(source: &mut SegmentReader) -> Result<Scanned, LogError> {
     let segment = source.segment;
     let mut batches: Vec<(LogBatch, Location)> = Vec::new();
     let mut at = 0;
     loop {
-        let due = batches.last().map(|(batch, _)| batch.lsn + 1);
+        let expected_lsn = batches.last().map(|(batch, _)| batch.lsn + 1);
         match source.batch(at)? {
-            Found::Batch(batch, len)
+            Decoded::Batch(batch, len)
                 if (batch.segment == segment || failpoint(Failpoint::Segment))
-                    && due.is_none_or(|due| batch.lsn == due) =>
+                    && expected_lsn.is_none_or(|expected_lsn| batch.lsn == expected_lsn) =>
             {
                 if batch.lsn == u64::MAX {
-                    let what = "the batch sequence number overflows".to_owned();
-                    return Err(LogError::damaged(segment, at, what));
+                    let message = "the batch sequence number overflows".to_owned();
+                    return Err(LogError::damaged(segment, at, message));
                 }
                 let location = Location { segment, offset: at, bytes: len, lsn: batch.lsn };
                 batches.push((batch, location));
                 at = (at + len as u64).min(source.bytes);
             }
-            Found::Foreign { segment: of, lsn } if of == segment && due.is_none_or(|due| lsn == due) => {
+            Decoded::Unsupported { segment: of, lsn } if of == segment && expected_lsn.is_none_or(|expected_lsn| lsn == expected_lsn) => {
                 return Err(LogError::Newer { segment, offset: at, lsn });
             }
             _ => break,
@@ -365,13 +365,13 @@ fn scan(source: &mut Source) -> Result<Scanned, LogError> {
 }
 
 /// Searches `bytes` bytes, starting at `from`, for valid batches with an LSN of at least `next`.
-fn beyond(source: &mut Source, from: u64, bytes: u64, next: u64) -> Result<Beyond, LogError> {
-    let mut found = Beyond::default();
+fn trailing_batches(source: &mut SegmentReader, from: u64, bytes: u64, next: u64) -> Result<TrailingBatches, LogError> {
+    let mut found = TrailingBatches::default();
     let mut at = from;
     let end = from.saturating_add(bytes).min(source.bytes);
     while at + BLOCK as u64 <= end {
         match source.batch(at)? {
-            Found::Batch(batch, len) if batch.segment == source.segment && batch.lsn >= next => {
+            Decoded::Batch(batch, len) if batch.segment == source.segment && batch.lsn >= next => {
                 found.durable = found.durable.max(Some(batch.durable));
                 at += len as u64;
                 found.end = at;

@@ -5,7 +5,7 @@
 
 use crate::state::Store;
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadResponse};
-use mareedb_ipc::wire::lasting::inquiry::{Answer, InquiryError, Question};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQueryError, LocalQueryKind};
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::{Encoded, GroupId, Revision};
 use mareedb_ipc::{Backlog, Receiver, RingError, Sender};
@@ -15,15 +15,15 @@ use std::sync::atomic::{AtomicBool, Ordering, fence};
 use std::time::{Duration, Instant};
 
 /// Size of the reply backlog at which the reader stops accepting calls.
-const WAITING_BYTES_MAX: usize = 8 << 20;
+const BACKLOG_BYTES_MAX: usize = 8 << 20;
 
 /// A call with its deadline.
 pub(super) type Call = (Instant, ReadCall);
 
 /// The store's result for a call.
-pub(super) enum Found {
+pub(super) enum CallResult {
     Keys(Result<ReadResponse, ReadError>),
-    Answer(Result<Answer, InquiryError>),
+    LocalQuery(Result<LocalQueryResponse, LocalQueryError>),
 }
 
 pub(super) struct Calls {
@@ -57,13 +57,13 @@ impl Calls {
         calls
     }
 
-    fn has_room(&self) -> bool {
-        self.replies.bytes() < WAITING_BYTES_MAX
+    fn has_capacity(&self) -> bool {
+        self.replies.bytes() < BACKLOG_BYTES_MAX
     }
 
     /// Receives the next call from the ring, unless the reply backlog is full.
     pub(super) fn receive(&mut self) -> Result<Option<Call>, RingError> {
-        if !self.has_room() {
+        if !self.has_capacity() {
             return Ok(None);
         }
         let Some((sent, end)) = self.receiver.try_recv::<SentReadCall>()? else {
@@ -72,11 +72,11 @@ impl Calls {
         // Release the call before serving it, so that a call that crashes this process does not also crash its
         // successor. gatewayd resends outstanding calls.
         self.receiver.release(end);
-        Ok(Some((Instant::now() + sent.left(), sent.call)))
+        Ok(Some((Instant::now() + sent.remaining(), sent.call)))
     }
 
     /// Queues the parked calls that should be retried.
-    pub(super) fn look_at_parked(&mut self, store: &Store) {
+    pub(super) fn check_parked(&mut self, store: &Store) {
         // `due` may still hold calls from another thread's check, and they may be parked again.
         self.due.extend(self.awaiting_index.drain(..));
         let has_parked = !self.due.is_empty() || !self.awaiting_revision.is_empty();
@@ -84,11 +84,11 @@ impl Calls {
         // Pairs with the fence in the store's listener. Either the listener sees `has_parked`, or this check sees the
         // applied entries.
         fence(Ordering::SeqCst);
-        self.take_due(store);
+        self.queue_due(store);
     }
 
     /// Queues the calls whose revision has been applied or whose deadline has passed.
-    fn take_due(&mut self, store: &Store) {
+    fn queue_due(&mut self, store: &Store) {
         let now = Instant::now();
         let mut newest: Option<(GroupId, Option<Revision>)> = None;
         self.awaiting_revision.retain(|(group, revision), calls| {
@@ -107,21 +107,21 @@ impl Calls {
 
     /// Returns the next call that [`Calls::check_parked`] has queued.
     pub(super) fn next_due(&mut self) -> Option<Call> {
-        if self.has_room() { self.due.pop_front() } else { None }
+        if self.has_capacity() { self.due.pop_front() } else { None }
     }
 
     /// Sends the queued replies. Returns how long the caller may sleep on the doorbell, or `None` if there is more
     /// work.
     pub(super) fn send(&mut self) -> Result<Option<Duration>, RingError> {
-        let rung = self.replies.flush(&mut self.sender)?;
-        if !rung || (self.has_room() && (!self.due.is_empty() || !self.receiver.arm()?)) {
+        let may_sleep = self.replies.flush(&mut self.sender)?;
+        if !may_sleep || (self.has_capacity() && (!self.due.is_empty() || !self.receiver.arm()?)) {
             return Ok(None);
         }
         let now = Instant::now();
         let parked = self.awaiting_revision.values().flatten();
         let sleep =
             parked.chain(&self.awaiting_index).map(|(deadline, _)| deadline.saturating_duration_since(now)).min();
-        let longest = if self.sender.keeps_memory() { Duration::from_secs(1) } else { Duration::from_secs(60) };
+        let longest = if self.sender.retains_memory() { Duration::from_secs(1) } else { Duration::from_secs(60) };
         Ok(Some(sleep.unwrap_or(longest).min(longest)))
     }
 
@@ -131,28 +131,28 @@ impl Calls {
     }
 
     /// Replies to a call, or parks it.
-    pub(super) fn finish(&mut self, (deadline, call): Call, found: Found) {
-        let is_open = || Instant::now() < deadline;
+    pub(super) fn finish(&mut self, (deadline, call): Call, outcome: CallResult) {
+        let is_before_deadline = || Instant::now() < deadline;
         let is_behind = matches!(
-            found,
-            Found::Keys(Err(ReadError::NotApplied)) | Found::Answer(Err(InquiryError::Read(ReadError::NotApplied)))
+            outcome,
+            CallResult::Keys(Err(ReadError::NotApplied)) | CallResult::LocalQuery(Err(LocalQueryError::Read(ReadError::NotApplied)))
         );
-        if is_behind && is_open() {
+        if is_behind && is_before_deadline() {
             return self.awaiting_index.push((deadline, call));
         }
-        if let Some(awaited) = awaited(&call, &found).filter(|_| is_open()) {
+        if let Some(awaited) = awaited(&call, &outcome).filter(|_| is_before_deadline()) {
             return self.awaiting_revision.entry(awaited).or_default().push((deadline, call));
         }
         let call = call.call;
-        let reply = match found {
-            Found::Keys(result) => ReadReply::Reply { call, result: truncate(result, self.message_bytes()) },
-            Found::Answer(result) => ReadReply::Answer { call, result },
+        let reply = match outcome {
+            CallResult::Keys(result) => ReadReply::Keys { call, result: truncate(result, self.message_bytes()) },
+            CallResult::LocalQuery(result) => ReadReply::LocalQuery { call, result },
         };
         let encoded = Encoded::of(&reply);
         if encoded.len() > self.message_bytes() {
             // The data was written under larger limits than the current ones.
             let result = Err(too_large().into());
-            return self.reply(&ReadReply::Answer { call, result });
+            return self.reply(&ReadReply::LocalQuery { call, result });
         }
         self.replies.push(encoded);
     }
@@ -163,15 +163,15 @@ impl Calls {
 }
 
 /// Returns the revision that a call must still wait for, if any.
-fn awaited(call: &ReadCall, found: &Found) -> Option<(GroupId, Revision)> {
-    match (&call.read, found) {
+fn awaited(call: &ReadCall, outcome: &CallResult) -> Option<(GroupId, Revision)> {
+    match (&call.read, outcome) {
         _ if !call.awaits_revision => None,
-        (Read::Keys(read), Found::Keys(Err(ReadError::FutureRevision { .. }))) => {
+        (Read::Keys(read), CallResult::Keys(Err(ReadError::FutureRevision { .. }))) => {
             Some((read.group, read.query.revision()?))
         }
-        (Read::Inquiry(inquiry), Found::Answer(Ok(Answer::Changes(page)))) => match &inquiry.question {
-            Question::Changes(question) if question.after == page.upto && page.upto.whole() < question.until => {
-                Some((inquiry.group, page.upto.whole().next()))
+        (Read::LocalQuery(local_query), CallResult::LocalQuery(Ok(LocalQueryResponse::Changes(page)))) => match &local_query.kind {
+            LocalQueryKind::Changes(query) if query.after == page.upto && page.upto.last_complete_revision() < query.until => {
+                Some((local_query.group, page.upto.last_complete_revision().next()))
             }
             _ => None,
         },

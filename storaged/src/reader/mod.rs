@@ -11,11 +11,11 @@
 mod calls;
 
 use crate::state::Store;
-use calls::{Call, Calls, Found};
+use calls::{Call, Calls, CallResult};
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError};
-use mareedb_ipc::wire::lasting::inquiry::{ChangesQuestion, Detail, Question};
+use mareedb_ipc::wire::lasting::inquiry::{ChangesQuery, Detail, LocalQueryKind};
 use mareedb_ipc::wire::read::Read;
-use mareedb_ipc::{Bell, Receiver, RingError, Sender};
+use mareedb_ipc::{Doorbell, Receiver, RingError, Sender};
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 use parking_lot::{Mutex, MutexGuard};
@@ -28,7 +28,7 @@ use std::time::{Duration, Instant};
 /// Number of threads per reader. All but one may be executing long reads.
 const THREADS: usize = 4;
 /// Duration after which a read counts as long.
-const SHORT: Duration = Duration::from_millis(1);
+const LONG_READ_THRESHOLD: Duration = Duration::from_millis(1);
 
 /// The resources that a reader is started with.
 pub struct Parts {
@@ -39,9 +39,9 @@ pub struct Parts {
     /// Calls from gatewayd.
     pub receiver: Receiver,
     /// The doorbell on which the reader sleeps.
-    pub bell: Bell,
+    pub doorbell: Doorbell,
     /// The ringing end of the reader's doorbell.
-    pub ringer: Arc<Bell>,
+    pub ringer: Arc<Doorbell>,
 }
 
 /// Starts a reader's threads, which exit only if its ring is corrupt.
@@ -60,7 +60,7 @@ pub fn spawn(parts: Parts, name: &str) -> io::Result<Vec<JoinHandle<RingError>>>
     }));
     let reader = Arc::new(Reader {
         store: parts.store,
-        bell: parts.bell,
+        doorbell: parts.doorbell,
         ringer: parts.ringer,
         timer: TimerFd::new(ClockId::CLOCK_MONOTONIC, TimerFlags::TFD_CLOEXEC)?,
         next: Mutex::new(()),
@@ -81,8 +81,8 @@ pub fn spawn(parts: Parts, name: &str) -> io::Result<Vec<JoinHandle<RingError>>>
 struct Reader {
     store: Store,
     /// The doorbell on which the serving thread sleeps.
-    bell: Bell,
-    ringer: Arc<Bell>,
+    doorbell: Doorbell,
+    ringer: Arc<Doorbell>,
     /// Expires when a read has run for [`LONG_READ_THRESHOLD`].
     timer: TimerFd,
     /// Locked by the spare thread that waits for the timer. The others wait for the lock.
@@ -135,56 +135,56 @@ impl Reader {
         let mut serving = self.serving.lock();
         loop {
             while let Some(call) = serving.calls.receive()? {
-                if !self.carry_out(&mut serving, call) {
+                if !self.execute(&mut serving, call) {
                     return Ok(());
                 }
             }
-            serving.calls.look_at_parked(&self.store);
+            serving.calls.check_parked(&self.store);
             while let Some(call) = serving.calls.next_due() {
-                if !self.carry_out(&mut serving, call) {
+                if !self.execute(&mut serving, call) {
                     return Ok(());
                 }
             }
             if let Some(sleep) = serving.calls.send()? {
-                MutexGuard::unlocked(&mut serving, || self.bell.wait(Some(sleep)));
+                MutexGuard::unlocked(&mut serving, || self.doorbell.wait(Some(sleep)));
             }
         }
     }
 
     /// Executes or parks a call. Returns `false` if another thread took over in the meantime.
-    fn carry_out(&self, serving: &mut MutexGuard<'_, Serving>, (deadline, call): Call) -> bool {
+    fn execute(&self, serving: &mut MutexGuard<'_, Serving>, (deadline, call): Call) -> bool {
         // Getting a key's newest version or a page of the change index is cheap. Other reads may scan many entries.
         let may_be_long = match &call.read {
             Read::Keys(read) => !matches!(read.query, Query::Get { revision: None, .. }),
-            Read::Inquiry(inquiry) => !matches!(
-                &inquiry.question,
-                Question::Status | Question::Changes(ChangesQuestion { detail: Detail::Index, .. })
+            Read::LocalQuery(local_query) => !matches!(
+                &local_query.kind,
+                LocalQueryKind::Status | LocalQueryKind::Changes(ChangesQuery { detail: Detail::Index, .. })
             ),
         };
         let is_possible = !may_be_long || serving.spares > 0;
         // A call that timed out waiting for a revision is still executed, so that it reports the newest revision.
         let is_wanted = Instant::now() < deadline || call.awaits_revision;
         if !is_possible || !is_wanted {
-            let found = match call.read {
-                Read::Keys(_) => Found::Keys(Err(ReadError::NotApplied)),
-                Read::Inquiry(_) => Found::Answer(Err(ReadError::NotApplied.into())),
+            let outcome = match call.read {
+                Read::Keys(_) => CallResult::Keys(Err(ReadError::NotApplied)),
+                Read::LocalQuery(_) => CallResult::LocalQuery(Err(ReadError::NotApplied.into())),
             };
-            serving.calls.finish((deadline, call), found);
+            serving.calls.finish((deadline, call), outcome);
             return true;
         }
         if may_be_long {
             serving.may_be_long = true;
-            let end = Expiration::OneShot(TimeSpec::from(SHORT));
+            let end = Expiration::OneShot(TimeSpec::from(LONG_READ_THRESHOLD));
             let set = self.timer.set(end, TimerSetTimeFlags::empty());
             set.expect("setting the timer cannot fail");
         }
         let takeovers = serving.takeovers;
         let message_bytes = serving.calls.message_bytes();
-        let found = MutexGuard::unlocked(serving, || match &call.read {
-            Read::Keys(read) => Found::Keys(self.store.read(read)),
-            Read::Inquiry(inquiry) => Found::Answer(self.store.inquire(inquiry, message_bytes)),
+        let outcome = MutexGuard::unlocked(serving, || match &call.read {
+            Read::Keys(read) => CallResult::Keys(self.store.read(read)),
+            Read::LocalQuery(local_query) => CallResult::LocalQuery(self.store.local_query(local_query, message_bytes)),
         });
-        serving.calls.finish((deadline, call), found);
+        serving.calls.finish((deadline, call), outcome);
         if serving.takeovers == takeovers {
             serving.may_be_long = false;
             return true;

@@ -8,60 +8,60 @@ use mareedb_ipc::wire::lasting::command::{
     Command, Op, Outcome, Rules, SessionRef, Stamp, Txn, WATCH_LEVEL, encode_command,
 };
 use mareedb_ipc::wire::lasting::forwarded::{ReadRequest, ReadResponse};
-use mareedb_ipc::wire::lasting::inquiry::{Answer, ChangesPage, Filter, Inquiry, Position};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, ChangesPage, Filter, LocalQuery, Position};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
-use mareedb_ipc::{Lane, Role, Waiter};
+use mareedb_ipc::{Channel, Role, Waiter};
 use tempfile::TempDir;
 
-const LANE: Lane = Lane::Read(0);
-const LONG: Duration = Duration::from_secs(60);
+const CHANNEL: Channel = Channel::Read(0);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
-struct Scene {
+struct Fixture {
     store: Store,
     node: NodeInProcess,
     sender: Sender,
     receiver: Receiver,
-    bell: Bell,
+    doorbell: Doorbell,
     next: u64,
     _dir: TempDir,
 }
 
-impl Scene {
-    fn new() -> Scene {
+impl Fixture {
+    fn new() -> Fixture {
         let dir = TempDir::new().unwrap();
         let store = Store::open(StoreOptions {
             dir: dir.path().join("state"),
             cache_bytes: 1 << 20,
             unflushed_bytes_max: 1 << 20,
             proofs_bytes: 1 << 20,
-            first_rules: Rules { history_ms: 1000, ..Rules::default() },
+            initial_rules: Rules { history_ms: 1000, ..Rules::default() },
         })
         .unwrap();
-        store.create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
+        store.create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::full()).unwrap();
         let node = NodeInProcess::small("");
         let mut gateway = node.attach(Role::Gateway);
-        let mut scene = Scene {
+        let mut fixture = Fixture {
             store,
             node,
-            sender: gateway.sender(Role::Storage, LANE),
-            receiver: gateway.receiver(Role::Storage, LANE),
-            bell: gateway.bell(Waiter::Gateway),
+            sender: gateway.sender(Role::Storage, CHANNEL),
+            receiver: gateway.receiver(Role::Storage, CHANNEL),
+            doorbell: gateway.doorbell(Waiter::Gateway),
             next: 0,
             _dir: dir,
         };
-        scene.apply(&Command::OpenSession { session: RandomId(1), node: NodeId(1) });
-        scene
+        fixture.apply(&Command::OpenSession { session: RandomId(1), node: NodeId(1) });
+        fixture
     }
 
     fn start(&self) -> Vec<JoinHandle<RingError>> {
         let mut storage = self.node.attach(Role::Storage);
         let parts = Parts {
             store: self.store.clone(),
-            sender: storage.sender(Role::Gateway, LANE),
-            receiver: storage.receiver(Role::Gateway, LANE),
-            bell: storage.bell(Waiter::Reader(0)),
+            sender: storage.sender(Role::Gateway, CHANNEL),
+            receiver: storage.receiver(Role::Gateway, CHANNEL),
+            doorbell: storage.doorbell(Waiter::Reader(0)),
             ringer: storage.ringer(Waiter::Reader(0)),
         };
         spawn(parts, "reader-test").unwrap()
@@ -70,7 +70,7 @@ impl Scene {
     fn apply(&mut self, command: &Command) -> Outcome {
         let position = LogPosition { term: 1, index: self.next };
         self.next += 1;
-        let payload = Stamp::at(Revision::from_unix_ms(self.next)).on(&encode_command(command));
+        let payload = Stamp::at(Revision::from_unix_ms(self.next)).prepend_to(&encode_command(command));
         let entry = LogEntry { position, body: EntryBody::Normal(payload) };
         let outcomes = self.store.apply(FIRST_DATA_GROUP, &[entry], 0).unwrap();
         decode(&outcomes[0].1).unwrap()
@@ -120,7 +120,7 @@ impl Scene {
                 return reply;
             }
             if self.receiver.arm().unwrap() {
-                assert!(self.bell.wait(Some(LONG)), "no reply");
+                assert!(self.doorbell.wait(Some(TIMEOUT)), "no reply");
             }
         }
     }
@@ -132,60 +132,60 @@ impl Scene {
         }
     }
 
-    fn answer(&mut self) -> (u64, Result<ReadResponse, ReadError>) {
+    fn response(&mut self) -> (u64, Result<ReadResponse, ReadError>) {
         match self.reply() {
-            ReadReply::Reply { call, result } => (call, result),
+            ReadReply::Keys { call, result } => (call, result),
             other => panic!("{other:?}"),
         }
     }
 }
 
 #[test]
-fn a_reader_sends_up_and_then_answers() {
-    let mut scene = Scene::new();
-    let index = scene.put(b"k", b"v");
-    let _reader = scene.start();
-    assert!(scene.up() > 0);
-    scene.call(7, index, LONG);
-    let (call, result) = scene.answer();
+fn a_reader_sends_up_and_then_responds() {
+    let mut fixture = Fixture::new();
+    let index = fixture.put(b"k", b"v");
+    let _reader = fixture.start();
+    assert!(fixture.up() > 0);
+    fixture.call(7, index, TIMEOUT);
+    let (call, result) = fixture.response();
     let response = result.unwrap();
     assert_eq!((call, response.applied_index), (7, index));
     assert_eq!(response.items[0].value, Bytes::from_static(b"v"));
-    scene.call(8, index + 1, Duration::ZERO);
-    assert_eq!(scene.answer(), (8, Err(ReadError::NotApplied)));
+    fixture.call(8, index + 1, Duration::ZERO);
+    assert_eq!(fixture.response(), (8, Err(ReadError::NotApplied)));
 }
 
 /// Simulates a takeover while one thread is executing the first call.
 #[test]
-fn the_store_rings_for_calls_that_a_thread_has_left_to_the_next() {
-    let scene = Scene::new();
-    let mut storage = scene.node.attach(Role::Storage);
+fn the_store_wakes_the_reader_for_calls_parked_after_a_takeover() {
+    let fixture = Fixture::new();
+    let mut storage = fixture.node.attach(Role::Storage);
     let has_parked = Arc::new(AtomicBool::new(false));
-    let (sender, receiver) = (storage.sender(Role::Gateway, LANE), storage.receiver(Role::Gateway, LANE));
+    let (sender, receiver) = (storage.sender(Role::Gateway, CHANNEL), storage.receiver(Role::Gateway, CHANNEL));
     let mut calls = Calls::new(sender, receiver, has_parked.clone());
     for number in [1, 2] {
-        let call = scene.range_call(number, scene.next, LONG);
-        calls.finish((Instant::now() + LONG, call), Found::Keys(Err(ReadError::NotApplied)));
+        let call = fixture.range_call(number, fixture.next, TIMEOUT);
+        calls.finish((Instant::now() + TIMEOUT, call), CallResult::Keys(Err(ReadError::NotApplied)));
     }
-    calls.look_at_parked(&scene.store);
+    calls.check_parked(&fixture.store);
     let first = calls.next_due();
-    calls.look_at_parked(&scene.store);
+    calls.check_parked(&fixture.store);
     let second = calls.next_due().unwrap();
     assert_eq!(first.map(|(_, call)| call.call), Some(1));
-    calls.finish(second, Found::Keys(Err(ReadError::NotApplied)));
+    calls.finish(second, CallResult::Keys(Err(ReadError::NotApplied)));
     assert!(has_parked.load(Ordering::Relaxed));
 }
 
 #[test]
-fn a_call_for_a_future_revision_waits_if_it_awaits_it() {
-    let mut scene = Scene::new();
-    scene.put(b"k", b"old");
-    let _reader = scene.start();
-    scene.up();
+fn a_call_waits_for_a_future_revision_if_requested() {
+    let mut fixture = Fixture::new();
+    fixture.put(b"k", b"old");
+    let _reader = fixture.start();
+    fixture.up();
     // In these tests, revisions are derived from log indexes.
-    let next = Revision::from_unix_ms(scene.next + 1);
-    let call_at_next = |scene: &Scene, call, awaits_revision, wait| {
-        let mut call = scene.range_call(call, 0, wait);
+    let next = Revision::from_unix_ms(fixture.next + 1);
+    let call_at_next = |fixture: &Fixture, call, awaits_revision, wait| {
+        let mut call = fixture.range_call(call, 0, wait);
         call.awaits_revision = awaits_revision;
         if let Read::Keys(read) = &mut call.read
             && let Query::Range { revision, .. } = &mut read.query
@@ -194,240 +194,240 @@ fn a_call_for_a_future_revision_waits_if_it_awaits_it() {
         }
         SentReadCall::now(call)
     };
-    for (call, awaits, wait) in [(1, true, LONG), (2, false, LONG), (3, true, Duration::from_millis(20))] {
-        let call = call_at_next(&scene, call, awaits, wait);
-        scene.send(&call);
+    for (call, awaits, wait) in [(1, true, TIMEOUT), (2, false, TIMEOUT), (3, true, Duration::from_millis(20))] {
+        let call = call_at_next(&fixture, call, awaits, wait);
+        fixture.send(&call);
     }
-    let mut answered = Vec::new();
+    let mut completed = Vec::new();
     for _ in 0..2 {
-        let (call, result) = scene.answer();
-        answered.push(call);
+        let (call, result) = fixture.response();
+        completed.push(call);
         let is_future = matches!(result, Err(ReadError::FutureRevision { .. } | ReadError::NotApplied));
         assert!(is_future, "{result:?}");
     }
-    answered.sort_unstable();
-    assert_eq!(answered, [2, 3]);
-    scene.put(b"k", b"new");
-    let (call, result) = scene.answer();
+    completed.sort_unstable();
+    assert_eq!(completed, [2, 3]);
+    fixture.put(b"k", b"new");
+    let (call, result) = fixture.response();
     assert_eq!(call, 1);
     assert_eq!(result.unwrap().items[0].value, Bytes::from_static(b"new"));
 }
 
 #[test]
-fn an_inquiry_for_changes_waits_until_an_entry_is_applied() {
-    let mut scene = Scene::new();
-    scene.apply(&Command::Raise { level: WATCH_LEVEL });
-    scene.put(b"old", b"v");
-    let _reader = scene.start();
-    scene.up();
-    let after = Position::after(Revision::from_unix_ms(scene.next));
+fn a_changes_query_waits_until_an_entry_is_applied() {
+    let mut fixture = Fixture::new();
+    fixture.apply(&Command::Raise { level: WATCH_LEVEL });
+    fixture.put(b"old", b"v");
+    let _reader = fixture.start();
+    fixture.up();
+    let after = Position::after(Revision::from_unix_ms(fixture.next));
     for (call, awaits_revision) in [(1, true), (2, false)] {
-        let question = Question::Changes(ChangesQuestion {
+        let query = LocalQueryKind::Changes(ChangesQuery {
             after: after.clone(),
             until: Revision(u64::MAX),
             filter: Filter::all(),
             detail: Detail::Index,
-            enough_bytes: u32::MAX,
+            target_bytes: u32::MAX,
         });
-        let inquiry = Inquiry { group: FIRST_DATA_GROUP, min_index: 0, question, epoch: 0 };
+        let local_query = LocalQuery { group: FIRST_DATA_GROUP, min_index: 0, kind: query, epoch: 0 };
         let call =
-            ReadCall { awaits_revision, read: Read::Inquiry(Box::new(inquiry)), ..scene.range_call(call, 0, 2 * LONG) };
-        scene.send(&SentReadCall::now(call));
+            ReadCall { awaits_revision, read: Read::LocalQuery(Box::new(local_query)), ..fixture.range_call(call, 0, 2 * TIMEOUT) };
+        fixture.send(&SentReadCall::now(call));
     }
-    let page = |scene: &mut Scene| -> (u64, ChangesPage) {
-        match scene.reply() {
-            ReadReply::Answer { call, result: Ok(Answer::Changes(page)) } => (call, page),
+    let page = |fixture: &mut Fixture| -> (u64, ChangesPage) {
+        match fixture.reply() {
+            ReadReply::LocalQuery { call, result: Ok(LocalQueryResponse::Changes(page)) } => (call, page),
             other => panic!("{other:?}"),
         }
     };
     // Calls are received in order, so the first one is parked by now.
-    let (call, empty) = page(&mut scene);
+    let (call, empty) = page(&mut fixture);
     assert_eq!((call, empty.changes, empty.upto), (2, Vec::new(), after));
-    scene.put(b"new", b"v");
-    let (call, found) = page(&mut scene);
-    let revision = Revision::from_unix_ms(scene.next);
-    assert_eq!((call, found.upto), (1, Position::after(revision)));
-    let changes: Vec<_> = found.changes.iter().map(|it| (it.revision, &it.key[..])).collect();
+    fixture.put(b"new", b"v");
+    let (call, outcome) = page(&mut fixture);
+    let revision = Revision::from_unix_ms(fixture.next);
+    assert_eq!((call, outcome.upto), (1, Position::after(revision)));
+    let changes: Vec<_> = outcome.changes.iter().map(|it| (it.revision, &it.key[..])).collect();
     assert_eq!(changes, [(revision, &b"new"[..])]);
 }
 
 #[test]
-fn a_call_waits_for_its_index_and_holds_up_no_other() {
+fn a_call_waits_for_its_index_without_blocking_others() {
     // LIN-1
-    let mut scene = Scene::new();
-    let _reader = scene.start();
-    scene.up();
-    let index = scene.next;
-    scene.call(1, index + 1, LONG);
-    scene.call(2, index, LONG);
-    scene.call(3, 0, LONG);
-    assert_eq!(scene.answer().0, 3);
-    scene.put(b"k", b"1");
-    let (call, result) = scene.answer();
+    let mut fixture = Fixture::new();
+    let _reader = fixture.start();
+    fixture.up();
+    let index = fixture.next;
+    fixture.call(1, index + 1, TIMEOUT);
+    fixture.call(2, index, TIMEOUT);
+    fixture.call(3, 0, TIMEOUT);
+    assert_eq!(fixture.response().0, 3);
+    fixture.put(b"k", b"1");
+    let (call, result) = fixture.response();
     assert_eq!((call, result.unwrap().applied_index), (2, index));
-    scene.put(b"k", b"2");
-    let (call, result) = scene.answer();
+    fixture.put(b"k", b"2");
+    let (call, result) = fixture.response();
     assert_eq!((call, result.unwrap().items[0].value.clone()), (1, Bytes::from_static(b"2")));
 }
 
 #[test]
-fn a_call_whose_index_is_not_applied_in_time_is_answered_so() {
-    let mut scene = Scene::new();
-    let _reader = scene.start();
-    scene.up();
-    scene.call(1, 1_000_000, Duration::from_millis(20));
-    assert_eq!(scene.answer(), (1, Err(ReadError::NotApplied)));
+fn a_call_fails_if_its_index_is_not_applied_in_time() {
+    let mut fixture = Fixture::new();
+    let _reader = fixture.start();
+    fixture.up();
+    fixture.call(1, 1_000_000, Duration::from_millis(20));
+    assert_eq!(fixture.response(), (1, Err(ReadError::NotApplied)));
 }
 
 #[test]
-fn a_call_whose_deadline_has_passed_is_not_carried_out() {
-    let mut scene = Scene::new();
-    let index = scene.put(b"k", b"v");
+fn an_expired_call_is_not_executed() {
+    let mut fixture = Fixture::new();
+    let index = fixture.put(b"k", b"v");
     // Simulate a call that waited in the ring while the reader was busy or down.
-    let mut late = SentReadCall::now(scene.range_call(1, index, Duration::from_millis(5)));
+    let mut late = SentReadCall::now(fixture.range_call(1, index, Duration::from_millis(5)));
     late.sent_us -= 6_000;
-    scene.send(&late);
-    let mut long = SentReadCall::now(scene.range_call(2, index, LONG));
+    fixture.send(&late);
+    let mut long = SentReadCall::now(fixture.range_call(2, index, TIMEOUT));
     long.sent_us -= 6_000;
-    scene.send(&long);
-    let _reader = scene.start();
-    scene.up();
-    assert_eq!(scene.answer(), (1, Err(ReadError::NotApplied)));
-    let (call, result) = scene.answer();
+    fixture.send(&long);
+    let _reader = fixture.start();
+    fixture.up();
+    assert_eq!(fixture.response(), (1, Err(ReadError::NotApplied)));
+    let (call, result) = fixture.response();
     assert_eq!((call, result.unwrap().applied_index), (2, index));
 }
 
 /// If a call that crashes the process stayed in the ring, it would also crash every successor.
 #[test]
-fn a_call_has_left_the_ring_when_it_is_carried_out() {
-    let mut scene = Scene::new();
-    let index = scene.put(b"k", b"v");
-    let _reader = scene.start();
-    scene.up();
-    let store = scene.store.clone();
-    let held = store.hold_replicas();
-    scene.call(1, index, LONG);
+fn a_call_is_released_from_the_ring_before_it_is_executed() {
+    let mut fixture = Fixture::new();
+    let index = fixture.put(b"k", b"v");
+    let _reader = fixture.start();
+    fixture.up();
+    let store = fixture.store.clone();
+    let held = store.block_replicas();
+    fixture.call(1, index, TIMEOUT);
     loop {
-        let head = scene.sender.head().unwrap();
-        if head == scene.sender.tail() {
+        let head = fixture.sender.head().unwrap();
+        if head == fixture.sender.tail() {
             break;
         }
-        if scene.sender.arm_progress(head).unwrap() {
-            assert!(scene.bell.wait(Some(LONG)), "the call is still in the ring");
+        if fixture.sender.arm_progress(head).unwrap() {
+            assert!(fixture.doorbell.wait(Some(TIMEOUT)), "the call is still in the ring");
         }
     }
     drop(held);
-    let (call, result) = scene.answer();
+    let (call, result) = fixture.response();
     assert_eq!((call, result.unwrap().applied_index), (1, index));
 }
 
 #[test]
 fn no_wake_up_is_lost_between_parking_and_applying() {
-    let mut scene = Scene::new();
-    let _reader = scene.start();
-    scene.up();
+    let mut fixture = Fixture::new();
+    let _reader = fixture.start();
+    fixture.up();
     for _ in 0..2000 {
-        let index = scene.next;
-        scene.call(index, index, LONG);
+        let index = fixture.next;
+        fixture.call(index, index, TIMEOUT);
         // At this point, the reader may be anywhere between receiving the call and sleeping.
-        scene.put(b"k", b"v");
-        let (call, result) = scene.answer();
+        fixture.put(b"k", b"v");
+        let (call, result) = fixture.response();
         assert_eq!(call, index);
         assert!(result.unwrap().applied_index >= index);
     }
 }
 
 #[test]
-fn answers_wait_for_room_and_large_ones_are_cut() {
-    let mut scene = Scene::new();
+fn responses_wait_for_ring_space_and_large_ones_are_truncated() {
+    let mut fixture = Fixture::new();
     for number in 0..4u8 {
-        scene.put(&[number], &vec![number; 100 << 10]);
+        fixture.put(&[number], &vec![number; 100 << 10]);
     }
-    let _reader = scene.start();
-    scene.up();
+    let _reader = fixture.start();
+    fixture.up();
     // A 1 MiB ring carries messages of up to 256 KiB, so a response holds two values and the ring holds five responses.
     for call in 0..40 {
-        scene.call(call, 0, LONG);
+        fixture.call(call, 0, TIMEOUT);
     }
-    let mut answered = Vec::new();
+    let mut completed = Vec::new();
     for _ in 0..40 {
-        let (call, result) = scene.answer();
+        let (call, result) = fixture.response();
         let response = result.unwrap();
-        answered.push(call);
+        completed.push(call);
         assert_eq!((response.items.len(), response.more), (2, true));
     }
-    answered.sort_unstable();
-    assert!(answered.into_iter().eq(0..40));
+    completed.sort_unstable();
+    assert!(completed.into_iter().eq(0..40));
 }
 
 #[test]
-fn an_answer_that_no_message_holds_is_refused_and_the_reader_goes_on() {
-    let mut scene = Scene::new();
-    scene.apply(&Command::Raise { level: WATCH_LEVEL });
-    scene.put(b"small", b"v");
-    let after = Position::after(Revision::from_unix_ms(scene.next));
-    scene.put(b"large", &vec![0; 300 << 10]);
-    let _reader = scene.start();
-    scene.up();
-    let question = Question::Changes(ChangesQuestion {
+fn an_oversized_response_fails_and_the_reader_continues() {
+    let mut fixture = Fixture::new();
+    fixture.apply(&Command::Raise { level: WATCH_LEVEL });
+    fixture.put(b"small", b"v");
+    let after = Position::after(Revision::from_unix_ms(fixture.next));
+    fixture.put(b"large", &vec![0; 300 << 10]);
+    let _reader = fixture.start();
+    fixture.up();
+    let query = LocalQueryKind::Changes(ChangesQuery {
         after,
         until: Revision(u64::MAX),
         filter: Filter::all(),
         detail: Detail::Items { values: true, previous: false },
-        enough_bytes: 0,
+        target_bytes: 0,
     });
-    let read = Read::Inquiry(Box::new(Inquiry { group: FIRST_DATA_GROUP, min_index: 0, question, epoch: 0 }));
-    scene.send(&SentReadCall::now(ReadCall { read, ..scene.range_call(1, 0, LONG) }));
-    assert!(matches!(scene.reply(), ReadReply::Answer { call: 1, result: Err(_) }));
-    scene.call(2, 0, LONG);
-    assert_eq!(scene.answer().0, 2);
+    let read = Read::LocalQuery(Box::new(LocalQuery { group: FIRST_DATA_GROUP, min_index: 0, kind: query, epoch: 0 }));
+    fixture.send(&SentReadCall::now(ReadCall { read, ..fixture.range_call(1, 0, TIMEOUT) }));
+    assert!(matches!(fixture.reply(), ReadReply::LocalQuery { call: 1, result: Err(_) }));
+    fixture.call(2, 0, TIMEOUT);
+    assert_eq!(fixture.response().0, 2);
 }
 
 #[test]
 fn a_key_is_read_while_others_scan() {
-    let mut scene = Scene::new();
-    let index = scene.put(b"k", b"v");
-    let _reader = scene.start();
-    scene.up();
-    let store = scene.store.clone();
+    let mut fixture = Fixture::new();
+    let index = fixture.put(b"k", b"v");
+    let _reader = fixture.start();
+    fixture.up();
+    let store = fixture.store.clone();
     // Each round sends more scans than there are threads.
     let scans = 0..2 * THREADS as u64;
     for round in 0..3 {
-        store.hold_ranges(FIRST_DATA_GROUP, || {
+        store.block_range_reads(FIRST_DATA_GROUP, || {
             for call in scans.clone() {
-                scene.call(call, index, LONG);
+                fixture.call(call, index, TIMEOUT);
             }
             for call in 100..110 {
-                let mut get = scene.range_call(call, index, LONG);
+                let mut get = fixture.range_call(call, index, TIMEOUT);
                 let Read::Keys(read) = &mut get.read else { unreachable!() };
                 read.query = Query::Get { key: Bytes::from_static(b"k"), revision: None };
-                scene.send(&SentReadCall::now(get));
-                let (answered, result) = scene.answer();
-                assert_eq!((answered, result.unwrap().items.len()), (call, 1));
+                fixture.send(&SentReadCall::now(get));
+                let (completed, result) = fixture.response();
+                assert_eq!((completed, result.unwrap().items.len()), (call, 1));
             }
         });
-        let answers = scans.clone().map(|_| scene.answer());
-        let mut answered: Vec<u64> = answers
+        let responses = scans.clone().map(|_| fixture.response());
+        let mut completed: Vec<u64> = responses
             .map(|(call, result)| {
                 assert_eq!(result.unwrap().items.len(), 1, "round {round}");
                 call
             })
             .collect();
-        answered.sort_unstable();
-        assert!(answered.into_iter().eq(scans.clone()));
+        completed.sort_unstable();
+        assert!(completed.into_iter().eq(scans.clone()));
     }
 }
 
 #[test]
 fn a_restarted_reader_sends_up_and_serves_the_calls_that_are_left() {
-    let mut scene = Scene::new();
+    let mut fixture = Fixture::new();
     // An earlier attachment is enough to simulate a reader that has exited.
     let first = {
-        let mut storage = scene.node.attach(Role::Storage);
-        storage.sender(Role::Gateway, LANE).attachment()
+        let mut storage = fixture.node.attach(Role::Storage);
+        storage.sender(Role::Gateway, CHANNEL).attachment()
     };
-    scene.call(1, 0, LONG);
-    let _reader = scene.start();
-    assert!(scene.up() > first);
-    assert_eq!(scene.answer().0, 1);
+    fixture.call(1, 0, TIMEOUT);
+    let _reader = fixture.start();
+    assert!(fixture.up() > first);
+    assert_eq!(fixture.response().0, 1);
 }

@@ -1,6 +1,6 @@
 //! Tracks the last acknowledged batch of each log.
 
-use mareedb_ipc::{BoardWriter, Cell, LogEnd};
+use mareedb_ipc::{StatusPageWriter, Cell, LogEnd};
 use parking_lot::Mutex;
 use std::sync::Arc;
 
@@ -8,15 +8,15 @@ use std::sync::Arc;
 /// successor that recovers fewer batches detects the loss (LOG-3).
 #[derive(Clone)]
 pub struct Acknowledged {
-    board: BoardWriter,
+    status_page: StatusPageWriter,
     batches: Arc<Mutex<Vec<LogEnd>>>,
 }
 
 impl Acknowledged {
     /// Loads the values that a predecessor left on the status page.
-    pub fn new(board: BoardWriter) -> Acknowledged {
-        let batches = board.reader().read(Cell::LogEnds).unwrap_or_default();
-        Acknowledged { board, batches: Arc::new(Mutex::new(batches)) }
+    pub fn new(status_page: StatusPageWriter) -> Acknowledged {
+        let batches = status_page.reader().read(Cell::LogEnds).unwrap_or_default();
+        Acknowledged { status_page, batches: Arc::new(Mutex::new(batches)) }
     }
 
     /// Returns a shard's last acknowledged batch, or 0 if unknown.
@@ -33,6 +33,6 @@ impl Acknowledged {
             Some(end) => end.batch = batch,
             None => batches.push(LogEnd { shard, batch }),
         }
-        self.board.put(Cell::LogEnds, &*batches);
+        self.status_page.put(Cell::LogEnds, &*batches);
     }
 }

@@ -1,29 +1,29 @@
 //! The thread that applies entries to the state machines, and installs received snapshots.
 
 use super::threads::{ApplyJob, Installed, Request, Shared};
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use crate::state::StoreError;
 use flume::Receiver;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
 
 /// Multiple of `storage.unflushed_bytes_max` above which the apply thread blocks on a flush.
 const UNFLUSHED_FACTOR: u64 = 4;
 /// Maximum size of a response, excluding its outcomes.
-const ANSWER_EXTRA_BYTES: usize = 256;
+const RESPONSE_EXTRA_BYTES: usize = 256;
 /// Maximum encoding overhead of an outcome.
 const OUTCOME_EXTRA_BYTES: usize = 20;
 /// Maximum size of the entries that are applied in one batch.
 const APPLY_BYTES_MAX: usize = 1 << 20;
 
-pub(super) fn serve(shared: &Shared, jobs: &Receiver<ApplyJob>) -> Result<(), Ended> {
+pub(super) fn serve(shared: &Shared, jobs: &Receiver<ApplyJob>) -> Result<(), ExitReason> {
     jobs.iter().try_for_each(|job| serve_one(shared, job))
 }
 
-pub(super) fn serve_one(shared: &Shared, job: ApplyJob) -> Result<(), Ended> {
+pub(super) fn serve_one(shared: &Shared, job: ApplyJob) -> Result<(), ExitReason> {
     match job {
         ApplyJob::Request(request) => serve_request(shared, request),
         ApplyJob::Drop(group, replica) => {
@@ -35,25 +35,25 @@ pub(super) fn serve_one(shared: &Shared, job: ApplyJob) -> Result<(), Ended> {
     }
 }
 
-fn serve_request(shared: &Shared, request: Request) -> Result<(), Ended> {
-    carry_out(shared, request)?;
+fn serve_request(shared: &Shared, request: Request) -> Result<(), ExitReason> {
+    execute(shared, request)?;
     let is_awaited = {
         let mut reports = shared.reports.lock();
         reports.applies_done += 1;
         std::mem::take(&mut reports.ring_after_apply)
     };
     if is_awaited {
-        shared.bell.ring();
+        shared.doorbell.ring();
     }
     Ok(())
 }
 
-fn carry_out(shared: &Shared, request: Request) -> Result<(), Ended> {
+fn execute(shared: &Shared, request: Request) -> Result<(), ExitReason> {
     let Request { number: request, body } = request;
     match body {
         StorageRequest::Apply { group, results_from, upto } => {
             let body = apply_entries(shared, group, results_from, upto)?;
-            shared.answers.answer(request, body);
+            shared.responder.respond(request, body);
         }
         StorageRequest::FinishInstall { group, install, meta } => {
             let installed = shared.store.finish_install(group, install, &meta);
@@ -64,10 +64,10 @@ fn carry_out(shared: &Shared, request: Request) -> Result<(), Ended> {
                 .and_then(|()| shared.store.finish_rebuild(group, install, &meta, from));
             report_install(shared, request, group, rebuilt.map(|()| meta))?;
         }
-        StorageRequest::Cut { group, parent } => {
-            report_install(shared, request, group, shared.store.cut(group, parent))?
+        StorageRequest::CloneFromParent { group, parent } => {
+            report_install(shared, request, group, shared.store.clone_from_parent(group, parent))?
         }
-        _ => return Err(Ended::broken("the apply thread received an unexpected request")),
+        _ => return Err(ExitReason::internal("the apply thread received an unexpected request")),
     }
     Ok(())
 }
@@ -77,7 +77,7 @@ fn report_install(
     request: u64,
     group: GroupId,
     installed: Result<SnapshotMeta, StoreError>,
-) -> Result<(), Ended> {
+) -> Result<(), ExitReason> {
     match installed {
         // The response is sent once the installation is recorded in the log.
         Ok(meta) => shared.report(|reports| {
@@ -85,8 +85,8 @@ fn report_install(
         }),
         // Exit without responding. It is unknown which state is in effect, and a wrong response would violate RAFT-2.
         // consensusd retries with the next storaged, which can determine the state.
-        Err(error @ StoreError::Unsettled(_)) => return Err(error.into()),
-        Err(error) => shared.answer(request, Err(error)),
+        Err(error @ StoreError::DurabilityUnknown(_)) => return Err(error.into()),
+        Err(error) => shared.respond(request, Err(error)),
     }
     Ok(())
 }
@@ -97,8 +97,8 @@ fn check_log_follows(shared: &Shared, group: GroupId, meta: &SnapshotMeta) -> Re
     let log = shared.log.lock();
     let purged = log.index.groups.get(&group).and_then(|state| state.purged);
     match meta.last_applied {
-        Some(end) if Some(end) >= purged && !log.index.lacks(group, end) => Ok(()),
-        end => Err(StoreError::Refused(format!(
+        Some(end) if Some(end) >= purged && !log.index.is_missing(group, end) => Ok(()),
+        end => Err(StoreError::Rejected(format!(
             "the log does not continue from entry {}, at which the snapshot ends",
             end.map_or(0, |end| end.index)
         ))),
@@ -114,7 +114,7 @@ fn apply_entries(
     group: GroupId,
     results_from: u64,
     upto: LogPosition,
-) -> Result<StorageAnswer, Ended> {
+) -> Result<StorageResponse, ExitReason> {
     let disk = shared.disk();
     let applied = shared.store.applied(group);
     let applied = applied.and_then(|meta| meta.last_applied);
@@ -125,19 +125,19 @@ fn apply_entries(
     };
     let mut from = next.min(results_from);
     let mut outcomes = Vec::new();
-    let (mut bytes, room) = (ANSWER_EXTRA_BYTES, shared.answers.message_max());
+    let (mut bytes, max_bytes) = (RESPONSE_EXTRA_BYTES, shared.responder.message_max());
     while from <= upto.index && !shared.store.is_quarantined(group) {
         let plan = shared.log.lock().plan(group, from, upto.index + 1, APPLY_BYTES_MAX);
         if plan.is_empty() {
             let message = format!("{group}: entry {from} is not in the log; cannot apply up to {upto}");
-            return Ok(StorageAnswer::Failed { message });
+            return Ok(StorageResponse::Failed { message });
         }
         let entries = plan.fetch(&*disk)?;
         if let Some(last) = entries.last()
             && last.position.index == upto.index
             && last.position != upto
         {
-            return Err(Ended::broken(format!(
+            return Err(ExitReason::internal(format!(
                 "RAFT-2: {group}: cannot apply up to {upto}, because the log has entry {} at that index",
                 last.position
             )));
@@ -146,15 +146,15 @@ fn apply_entries(
         for outcome in shared.store.apply(group, &entries, results_from)? {
             // consensusd requests the outcomes that do not fit again.
             bytes += outcome.1.len() + OUTCOME_EXTRA_BYTES;
-            if bytes > room {
+            if bytes > max_bytes {
                 break;
             }
             outcomes.push(outcome);
         }
         let unflushed = shared.store.unflushed_bytes();
-        if shared.store.has_space_news(unflushed) && !is_simulated() {
+        if shared.store.take_space_changed(unflushed) && !is_simulated() {
             // Fast writes could use up the reserve between two periodic updates.
-            crate::status_page::update_space(&shared.board, &shared.store, shared.store.dir());
+            crate::status_page::update_space(&shared.status_page, &shared.store, shared.store.dir());
         }
         if unflushed > UNFLUSHED_FACTOR * shared.unflushed_bytes_max {
             // Apply backpressure, because the flush thread is falling behind. Waiting for space on a full disk would
@@ -166,11 +166,11 @@ fn apply_entries(
                 return Err(error.into());
             }
         }
-        if shared.store.has_partition_news() {
-            shared.bell.ring();
+        if shared.store.partitions_changed() {
+            shared.doorbell.ring();
         }
         let new = from.saturating_sub(next).min(entries.len() as u64);
-        shared.board.add(Gauge::Applied, new);
+        shared.status_page.add(Gauge::Applied, new);
     }
-    Ok(StorageAnswer::Applied { applied: upto, outcomes })
+    Ok(StorageResponse::Applied { applied: upto, outcomes })
 }

@@ -9,14 +9,14 @@ pub(crate) struct FullDisk(bool);
 
 impl FullDisk {
     /// Records the result of an attempt. `message` describes the operation and its error.
-    pub(crate) fn report(&mut self, full: bool, what: Arguments<'_>) {
+    pub(crate) fn report(&mut self, full: bool, message: Arguments<'_>) {
         if std::mem::replace(&mut self.0, full) == full {
             return;
         }
         if full {
-            tracing::error!("{what}; retrying until disk space is available");
+            tracing::error!("{message}; retrying until disk space is available");
         } else {
-            tracing::info!("{what}: disk space is available again");
+            tracing::info!("{message}: disk space is available again");
         }
     }
 }

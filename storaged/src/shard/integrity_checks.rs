@@ -4,7 +4,7 @@
 use super::full_disk::FullDisk;
 use super::maintenance::yield_to_writes;
 use super::threads::{Never, Shared};
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use crate::state::Store;
 use flume::{Receiver, RecvTimeoutError};
 use mareedb_ipc::world::now;
@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 /// Interval at which the thread checks for pending seals and scrubs files.
 const INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn run(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), Ended> {
+pub(super) fn run(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), ExitReason> {
     yield_to_writes();
-    let mut auditor = Auditor::new();
+    let mut integrity_checker = IntegrityChecker::new();
     let mut pause = INTERVAL;
     loop {
         match jobs.recv_timeout(pause) {
@@ -23,23 +23,23 @@ pub(super) fn run(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), Ended> 
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
-        let has_more = auditor.turn(&shared.store)?;
+        let has_more = integrity_checker.turn(&shared.store)?;
         pause = if has_more { Duration::ZERO } else { INTERVAL };
     }
 }
 
-pub(super) struct Auditor {
+pub(super) struct IntegrityChecker {
     last_scrub: Instant,
     full: FullDisk,
 }
 
-impl Auditor {
-    pub(super) fn new() -> Auditor {
-        Auditor { last_scrub: now(), full: FullDisk::default() }
+impl IntegrityChecker {
+    pub(super) fn new() -> IntegrityChecker {
+        IntegrityChecker { last_scrub: now(), full: FullDisk::default() }
     }
 
     /// Runs the scrub and seal steps that are due. Returns whether a seal has more steps.
-    pub(super) fn turn(&mut self, store: &Store) -> Result<bool, Ended> {
+    pub(super) fn turn(&mut self, store: &Store) -> Result<bool, ExitReason> {
         let mut scrubbed = Ok(());
         if now().saturating_duration_since(self.last_scrub) >= INTERVAL {
             self.last_scrub = now();
@@ -52,8 +52,8 @@ impl Auditor {
             Err(error) if error.is_disk_full() => {
                 self.full.report(true, format_args!("manifest: {error}"));
             }
-            done => {
-                done?;
+            result => {
+                result?;
                 self.full.report(false, format_args!("manifest"));
             }
         }

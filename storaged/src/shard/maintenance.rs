@@ -3,9 +3,9 @@
 
 use super::full_disk::FullDisk;
 use super::threads::{Installed, MaintenanceJob, Never, Request, Shared};
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use flume::{Receiver, RecvTimeoutError};
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::world::now;
 use nix::libc;
 use std::time::{Duration, Instant};
@@ -17,9 +17,9 @@ const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between rounds of garbage collection and compaction. There is no pause while work remains, because flushes
 /// keep pace with writes.
-const MERGE_INTERVAL: Duration = Duration::from_secs(1);
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
 
-pub(super) fn run(shared: &Shared, jobs: &Receiver<MaintenanceJob>) -> Result<(), Ended> {
+pub(super) fn run(shared: &Shared, jobs: &Receiver<MaintenanceJob>) -> Result<(), ExitReason> {
     let mut maintainer = Maintainer::new();
     loop {
         match jobs.recv_timeout(CHECK_INTERVAL) {
@@ -50,15 +50,15 @@ impl Maintainer {
         }
     }
 
-    pub(super) fn serve(&mut self, shared: &Shared, job: MaintenanceJob) -> Result<(), Ended> {
+    pub(super) fn serve(&mut self, shared: &Shared, job: MaintenanceJob) -> Result<(), ExitReason> {
         match job {
             MaintenanceJob::BuildSnapshot(request) => self.requests.push(request),
             MaintenanceJob::Installed(Installed { request, group, meta }) => {
                 // SM-9: record this before the installation, or anything after it, is acknowledged.
                 shared.store.snapshot_logged(group, &meta)?;
                 if let Some(request) = request {
-                    let body = StorageAnswer::Snapshot(meta);
-                    shared.answers.answer(request, body);
+                    let body = StorageResponse::Snapshot(meta);
+                    shared.responder.respond(request, body);
                 }
             }
             MaintenanceJob::Finish => {
@@ -67,7 +67,7 @@ impl Maintainer {
                     Err(error) if error.is_disk_full() => {
                         self.flush_full.report(true, format_args!("final flush: {error}"));
                     }
-                    done => done?,
+                    result => result?,
                 }
                 shared.report(|reports| reports.finished = true);
             }
@@ -77,10 +77,10 @@ impl Maintainer {
 
     /// Runs the flushes that are requested or due. Call this every [`CHECK_INTERVAL`], and after each
     /// [`Maintainer::serve`].
-    pub(super) fn flush_due(&mut self, shared: &Shared) -> Result<(), Ended> {
+    pub(super) fn flush_due(&mut self, shared: &Shared) -> Result<(), ExitReason> {
         for request in std::mem::take(&mut self.requests) {
             let StorageRequest::BuildSnapshot { group } = request.body else {
-                return Err(Ended::broken("the flush thread received an unexpected request"));
+                return Err(ExitReason::internal("the flush thread received an unexpected request"));
             };
             match shared.store.flush(group) {
                 // Delay the response until there is space, because an error would stop the group repeatedly. The log is
@@ -89,15 +89,15 @@ impl Maintainer {
                     self.requests_full.report(true, format_args!("snapshot of {group}: {error}"));
                     self.requests.push(request);
                 }
-                done => shared.answer(request.number, done.map(StorageAnswer::Snapshot)),
+                result => shared.respond(request.number, result.map(StorageResponse::Snapshot)),
             }
         }
         if self.requests.is_empty() {
             self.requests_full.report(false, format_args!("snapshots"));
         }
         let unflushed = shared.store.unflushed_bytes();
-        let passed = now().saturating_duration_since(self.last_flush);
-        let due = passed > FLUSH_INTERVAL && unflushed > shared.unflushed_bytes_max / 8;
+        let elapsed = now().saturating_duration_since(self.last_flush);
+        let due = elapsed > FLUSH_INTERVAL && unflushed > shared.unflushed_bytes_max / 8;
         if due || unflushed > shared.unflushed_bytes_max {
             self.last_flush = now();
             match shared.store.flush_all() {
@@ -105,8 +105,8 @@ impl Maintainer {
                 Err(error) if error.is_disk_full() => {
                     self.flush_full.report(true, format_args!("flush: {error}"));
                 }
-                done => {
-                    done?;
+                result => {
+                    result?;
                     self.flush_full.report(false, format_args!("flush"));
                 }
             }
@@ -128,33 +128,33 @@ pub(super) fn yield_to_writes() {
 
 /// Garbage-collects old versions and compacts files. This has its own thread, so that flushes never wait for a large
 /// compaction.
-pub(super) fn merge(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), Ended> {
+pub(super) fn compact(shared: &Shared, jobs: &Receiver<Never>) -> Result<(), ExitReason> {
     yield_to_writes();
     let mut full = FullDisk::default();
-    let mut pause = MERGE_INTERVAL;
+    let mut pause = COMPACTION_INTERVAL;
     loop {
         match jobs.recv_timeout(pause) {
             Ok(never) => match never {},
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
         }
-        pause = if merge_once(shared, &mut full)? { Duration::ZERO } else { MERGE_INTERVAL };
+        pause = if compact_once(shared, &mut full)? { Duration::ZERO } else { COMPACTION_INTERVAL };
     }
 }
 
 /// Runs one round of compaction, and returns whether there was any work.
-pub(super) fn merge_once(shared: &Shared, full: &mut FullDisk) -> Result<bool, Ended> {
+pub(super) fn compact_once(shared: &Shared, full: &mut FullDisk) -> Result<bool, ExitReason> {
     match shared.store.maintain() {
         Err(error) if error.is_disk_full() => {
             full.report(true, format_args!("maintenance: {error}"));
             Ok(false)
         }
-        done => {
+        result => {
             // A cleanup that pauses between its attempts has not recovered.
             if !shared.store.is_cleanup_short_of_space() {
                 full.report(false, format_args!("maintenance"));
             }
-            Ok(done?)
+            Ok(result?)
         }
     }
 }

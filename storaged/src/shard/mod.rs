@@ -23,9 +23,9 @@ pub mod simulated;
 mod threads;
 mod writer;
 
-pub use crate::exit::Ended;
+pub use crate::exit::ExitReason;
 pub use acknowledged::Acknowledged;
-pub use responses::Answers;
+pub use responses::Responder;
 
 use crate::io::StdDisk;
 use crate::log::Log;
@@ -35,7 +35,7 @@ use glommio::net::UnixStream;
 use glommio::{LocalExecutorBuilder, Placement};
 use main_loop::run::{Executor, Runtime, Thread};
 use mareedb_config::{Config, StorageIo};
-use mareedb_ipc::{Bell, BoardWriter, ExitCode, Gauge, Receiver};
+use mareedb_ipc::{Doorbell, StatusPageWriter, ExitCode, Gauge, Receiver};
 use parking_lot::Mutex;
 use std::io::ErrorKind;
 use std::os::fd::{FromRawFd, IntoRawFd};
@@ -55,9 +55,9 @@ pub struct Parts {
     /// The ring from consensusd.
     pub receiver: Receiver,
     /// Sends responses to consensusd.
-    pub answers: Arc<Answers>,
+    pub responder: Arc<Responder>,
     /// The ringing end of the shard's doorbell, for the threads.
-    pub ringer: Arc<Bell>,
+    pub ringer: Arc<Doorbell>,
     /// State machines, shared by all shards.
     pub store: Store,
     /// The opened log.
@@ -67,7 +67,7 @@ pub struct Parts {
     /// The node's settings.
     pub config: Config,
     /// The status page of this process.
-    pub board: BoardWriter,
+    pub status_page: StatusPageWriter,
     /// The last acknowledged batch of each log.
     pub acknowledged: Acknowledged,
     /// Number of main loop iterations, which serves as proof of liveness.
@@ -77,14 +77,14 @@ pub struct Parts {
 }
 
 /// Runs the shard on this thread until it exits. The shard sleeps on `doorbell` when idle.
-pub fn run(parts: Parts, bell: Bell) -> Ended {
+pub fn run(parts: Parts, doorbell: Doorbell) -> ExitReason {
     match parts.config.storage.io {
-        StorageIo::Threads => on_threads(parts, bell),
-        StorageIo::Auto | StorageIo::IoUring => on_io_uring(parts, bell),
+        StorageIo::Threads => on_threads(parts, doorbell),
+        StorageIo::Auto | StorageIo::IoUring => on_io_uring(parts, doorbell),
     }
 }
 
-fn on_io_uring(parts: Parts, bell: Bell) -> Ended {
+fn on_io_uring(parts: Parts, doorbell: Doorbell) -> ExitReason {
     let executor = LocalExecutorBuilder::new(Placement::Unbound).io_memory(1 << 20).ring_depth(128).make();
     let executor = match executor {
         Ok(executor) => executor,
@@ -93,47 +93,47 @@ fn on_io_uring(parts: Parts, bell: Bell) -> Ended {
                 && exit_code_without_executor(error.raw_os_error()) == ExitCode::OsUnfit =>
         {
             tracing::warn!(%error, "io_uring has become unavailable since the node started; falling back to threads for log writes");
-            return on_threads(parts, bell);
+            return on_threads(parts, doorbell);
         }
         Err(error) => {
-            return Ended::Failed(
+            return ExitReason::Failed(
                 exit_code_without_executor(error.raw_os_error()),
                 format!("cannot create an io_uring executor: {error}; see docs/install.md"),
             );
         }
     };
-    parts.board.set(Gauge::ByThreads, 0);
+    parts.status_page.set(Gauge::UsesIoThreads, 0);
     executor.run(async move {
         // Multiple wake-ups are coalesced.
         let (wake, woken) = mpsc::channel(1);
         // SAFETY: the doorbell was the sole owner of this stream socket, and transfers ownership here.
-        let stream = unsafe { UnixStream::from_raw_fd(bell.into_fd().into_raw_fd()) };
+        let stream = unsafe { UnixStream::from_raw_fd(doorbell.into_fd().into_raw_fd()) };
         let listener = glommio::spawn_local(listen(stream, wake.clone())).detach();
         let writer = writer::uring::Writer::new(StdDisk::unlocked(&parts.log_dir), wake);
-        let ended = run_on(parts, writer, Executor(woken)).await;
+        let exit_reason = run_on(parts, writer, Executor(woken)).await;
         // The supervisor may close the doorbell during shutdown, which would make the listener panic.
         listener.cancel();
-        ended
+        exit_reason
     })
 }
 
-fn on_threads(parts: Parts, bell: Bell) -> Ended {
-    parts.board.set(Gauge::ByThreads, 1);
+fn on_threads(parts: Parts, doorbell: Doorbell) -> ExitReason {
+    parts.status_page.set(Gauge::UsesIoThreads, 1);
     let disk = StdDisk::unlocked(&parts.log_dir);
     match writer::threads::Writer::new(disk, &parts.ringer) {
         // The future never waits for another task, so `block_on` is sufficient.
-        Ok(writer) => futures::executor::block_on(run_on(parts, writer, Thread(bell))),
-        Err(error) => Ended::no_thread(&error),
+        Ok(writer) => futures::executor::block_on(run_on(parts, writer, Thread(doorbell))),
+        Err(error) => ExitReason::spawn_failed(&error),
     }
 }
 
-async fn run_on(parts: Parts, writer: impl BatchWriter, runtime: impl Runtime) -> Ended {
+async fn run_on(parts: Parts, writer: impl BatchWriter, runtime: impl Runtime) -> ExitReason {
     let shared = threads::Shared {
         store: parts.store,
         log: Arc::new(Mutex::new(parts.log)),
-        answers: parts.answers,
-        bell: parts.ringer,
-        board: parts.board,
+        responder: parts.responder,
+        doorbell: parts.ringer,
+        status_page: parts.status_page,
         unflushed_bytes_max: parts.config.storage.unflushed_bytes_max,
         disk: disk_at(&parts.log_dir),
         log_dir: parts.log_dir,
@@ -141,7 +141,7 @@ async fn run_on(parts: Parts, writer: impl BatchWriter, runtime: impl Runtime) -
     };
     let threads = match threads::start(&shared) {
         Ok(threads) => threads,
-        Err(error) => return Ended::no_thread(&error),
+        Err(error) => return ExitReason::spawn_failed(&error),
     };
     let loop_parts = main_loop::ShardLoopParts {
         number: parts.number,
@@ -198,12 +198,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_passing_shortage_makes_no_machine_unfit() {
-        for short in [libc::ENOMEM, libc::EMFILE, libc::ENFILE, libc::EAGAIN] {
-            assert_eq!(exit_code_without_executor(Some(short)), ExitCode::Failed);
+    fn a_transient_shortage_does_not_mark_the_system_unsupported() {
+        for transient in [libc::ENOMEM, libc::EMFILE, libc::ENFILE, libc::EAGAIN] {
+            assert_eq!(exit_code_without_executor(Some(transient)), ExitCode::Failed);
         }
-        for lasting in [Some(libc::ENOSYS), Some(libc::EPERM), None] {
-            assert_eq!(exit_code_without_executor(lasting), ExitCode::OsUnfit);
+        for permanent in [Some(libc::ENOSYS), Some(libc::EPERM), None] {
+            assert_eq!(exit_code_without_executor(permanent), ExitCode::OsUnfit);
         }
     }
 }

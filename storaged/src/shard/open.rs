@@ -1,16 +1,16 @@
 //! Opens a shard's log at startup.
 
-use super::Answers;
+use super::Responder;
 use super::full_disk::FullDisk;
 use crate::consistency;
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use crate::io::{Disk, StdDisk};
 use crate::log::recover::LogError;
 use crate::log::{Log, LogOptions, Unsealed};
 use crate::state::{Store, StoreOptions};
 use mareedb_config::Config;
 use mareedb_ipc::wire::lasting::command::Rules;
-use mareedb_ipc::{BoardWriter, ExitCode, Gauge};
+use mareedb_ipc::{StatusPageWriter, ExitCode, Gauge};
 use nix::sys::signalfd::SignalFd;
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -26,15 +26,15 @@ pub(crate) fn store_options(config: &Config) -> StoreOptions {
         cache_bytes: config.storage.cache_bytes,
         unflushed_bytes_max: config.storage.unflushed_bytes_max,
         proofs_bytes: config.storage.proofs_bytes,
-        first_rules: Rules::default(),
+        initial_rules: Rules::default(),
     }
 }
 
-pub(crate) fn log_options(config: &Config, answers: &Answers, acknowledged: u64) -> LogOptions {
+pub(crate) fn log_options(config: &Config, responder: &Responder, acknowledged: u64) -> LogOptions {
     LogOptions {
         segment_bytes: config.storage.segment_bytes,
         cache_bytes_max: usize::try_from(config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX),
-        writer: answers.attachment(),
+        writer: responder.attachment(),
         acknowledged,
     }
 }
@@ -45,35 +45,35 @@ pub(crate) fn open_shard_log(
     log_dir: &Path,
     options: LogOptions,
     store: &Store,
-    board: &BoardWriter,
+    status_page: &StatusPageWriter,
     signals: &SignalFd,
-) -> Result<Log, Ended> {
-    let mut disk = StdDisk::open(log_dir).map_err(|error| ended_by(log_dir, LogError::Io(error)))?;
-    let beat = || board.beat();
+) -> Result<Log, ExitReason> {
+    let mut disk = StdDisk::open(log_dir).map_err(|error| log_exit_reason(log_dir, LogError::Io(error)))?;
+    let beat = || status_page.heartbeat();
     beat();
     let (full, stopped) = (RefCell::new(FullDisk::default()), Cell::new(false));
-    let await_room = |error: &io::Error| {
-        let what = format_args!("{}: cannot create a log segment: {error}", log_dir.display());
-        full.borrow_mut().report(true, what);
-        board.set(Gauge::LogFull, 1);
+    let wait_for_space = |error: &io::Error| {
+        let message = format_args!("{}: cannot create a log segment: {error}", log_dir.display());
+        full.borrow_mut().report(true, message);
+        status_page.set(Gauge::LogFull, 1);
         std::thread::sleep(FULL_DISK_RETRY);
         beat();
         stopped.set(matches!(signals.read_signal(), Ok(Some(_))));
         !stopped.get()
     };
-    let began = Instant::now();
-    let log = open_log(&mut disk, options, store, log_dir, &beat, &await_room);
-    let log = log.map_err(|ended| if stopped.get() { Ended::Stopped } else { ended })?;
+    let started = Instant::now();
+    let log = open_log(&mut disk, options, store, log_dir, &beat, &wait_for_space);
+    let log = log.map_err(|exit_reason| if stopped.get() { ExitReason::Stopped } else { exit_reason })?;
     full.borrow_mut().report(false, format_args!("{}", log_dir.display()));
-    tracing::info!(took_ms = began.elapsed().as_millis(), batches = log.durable(), "recovered the log");
+    tracing::info!(took_ms = started.elapsed().as_millis(), batches = log.durable(), "recovered the log");
     Ok(log)
 }
 
 /// Converts a log error into an exit reason that names the log directory.
-fn ended_by(log_dir: &Path, error: LogError) -> Ended {
-    match Ended::from(error) {
-        Ended::Failed(ExitCode::LogDamaged, why) => consistency::incomplete(ExitCode::LogDamaged, log_dir, &why),
-        Ended::Failed(exit, why) => Ended::Failed(exit, format!("{}: {why}", log_dir.display())),
+fn log_exit_reason(log_dir: &Path, error: LogError) -> ExitReason {
+    match ExitReason::from(error) {
+        ExitReason::Failed(ExitCode::LogDamaged, reason) => consistency::incomplete(ExitCode::LogDamaged, log_dir, &reason),
+        ExitReason::Failed(exit, reason) => ExitReason::Failed(exit, format!("{}: {reason}", log_dir.display())),
         other => other,
     }
 }
@@ -86,15 +86,15 @@ pub(crate) fn open_log(
     store: &Store,
     log_dir: &Path,
     beat: &dyn Fn(),
-    await_room: &dyn Fn(&io::Error) -> bool,
-) -> Result<Log, Ended> {
-    let ended = |error| ended_by(log_dir, error);
-    let unsealed = Unsealed::read(disk, options, beat).map_err(ended)?;
+    wait_for_space: &dyn Fn(&io::Error) -> bool,
+) -> Result<Log, ExitReason> {
+    let to_exit_reason = |error| log_exit_reason(log_dir, error);
+    let unsealed = Unsealed::read(disk, options, beat).map_err(to_exit_reason)?;
     for (group, state) in &unsealed.index().groups {
         store.resume(*group, state.purged)?;
     }
     consistency::check(store, unsealed.index(), log_dir)?;
-    let log = unsealed.seal(disk, beat, await_room).map_err(ended)?;
+    let log = unsealed.seal(disk, beat, wait_for_space).map_err(to_exit_reason)?;
     // Complete drops that a crash interrupted just after they were logged.
     for (group, replica) in &log.index.dropped {
         store.drop_replica(*group, *replica)?;
@@ -107,7 +107,7 @@ pub(crate) fn open_log(
         // Complete a snapshot installation that a crash interrupted just after it was logged.
         if let Some(meta) = store.persisted(*group)
             && let Some(applied) = meta.last_applied
-            && !log.index.lacks(*group, applied)
+            && !log.index.is_missing(*group, applied)
             && store.is_received_snapshot(*group)?
         {
             store.snapshot_logged(*group, &meta)?;

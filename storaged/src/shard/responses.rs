@@ -1,13 +1,13 @@
 //! Sends messages to consensusd from any thread of the shard.
 
 use mareedb_ipc::wire::Encoded;
-use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer};
+use mareedb_ipc::wire::storage::{FromStorage, StorageResponse};
 use mareedb_ipc::{Backlog, RingError, Sender};
 use parking_lot::Mutex;
 
 /// The sending end of the ring to consensusd, with a backlog of messages that wait for space. The number of outstanding
 /// consensusd requests bounds the backlog.
-pub struct Answers(Mutex<Inner>);
+pub struct Responder(Mutex<Inner>);
 
 struct Inner {
     sender: Sender,
@@ -15,10 +15,10 @@ struct Inner {
     error: Option<RingError>,
 }
 
-impl Answers {
+impl Responder {
     /// Wraps the sending end of the ring.
-    pub fn new(sender: Sender) -> Answers {
-        Answers(Mutex::new(Inner { sender, waiting: Backlog::default(), error: None }))
+    pub fn new(sender: Sender) -> Responder {
+        Responder(Mutex::new(Inner { sender, waiting: Backlog::default(), error: None }))
     }
 
     /// Returns the attachment number, which identifies this run of storaged.
@@ -49,15 +49,15 @@ impl Answers {
     }
 
     /// Sends the response to the given request.
-    pub fn answer(&self, request: u64, body: StorageAnswer) {
-        let mut encoded = Encoded::of(&FromStorage::Answer { request, body });
+    pub fn respond(&self, request: u64, body: StorageResponse) {
+        let mut encoded = Encoded::of(&FromStorage::Response { request, body });
         let max = self.message_max();
         if encoded.len() > max {
             // The response can never fit into the ring, and a retry would not make it smaller.
             let message = format!("a response of {} bytes exceeds the ring's message limit of {max} bytes", encoded.len());
             tracing::error!(request, message);
-            let body = StorageAnswer::Failed { message };
-            encoded = Encoded::of(&FromStorage::Answer { request, body });
+            let body = StorageResponse::Failed { message };
+            encoded = Encoded::of(&FromStorage::Response { request, body });
         }
         self.push(encoded);
     }

@@ -3,7 +3,7 @@
 use super::full_disk::FullDisk;
 use super::threads::Shared;
 use crate::disk_error::is_full;
-use crate::exit::{Ended, exit_code_of};
+use crate::exit::{ExitReason, exit_code_of};
 use crate::io::Disk;
 use crate::log::FileWork;
 use flume::Receiver;
@@ -13,10 +13,10 @@ use std::time::Duration;
 /// Delay between retries on a full disk.
 pub(super) const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
 
-pub(super) fn serve(shared: &Shared, works: &Receiver<FileWork>) -> Result<(), Ended> {
+pub(super) fn serve(shared: &Shared, jobs: &Receiver<FileWork>) -> Result<(), ExitReason> {
     let mut disk = shared.disk();
     let mut full = FullDisk::default();
-    for work in works {
+    for work in jobs {
         if serve_one(shared, &mut *disk, work, &mut full)? {
             std::thread::sleep(FULL_DISK_RETRY);
             retry(shared);
@@ -32,28 +32,28 @@ pub(super) fn serve_one(
     disk: &mut dyn Disk,
     work: FileWork,
     full: &mut FullDisk,
-) -> Result<bool, Ended> {
-    let done = work.run(disk);
+) -> Result<bool, ExitReason> {
+    let result = work.run(disk);
     let at = shared.log_dir.display();
     let prepares = matches!(work, FileWork::Prepare { .. });
-    match done {
+    match result {
         Ok(()) if prepares => {
             full.report(false, format_args!("{at}"));
-            shared.board.set(Gauge::LogFull, 0);
+            shared.status_page.set(Gauge::LogFull, 0);
             shared.log.lock().prepared();
-            shared.bell.ring();
+            shared.doorbell.ring();
         }
         Ok(()) => {}
         Err(error) if prepares && is_full(&error) => {
             // No data is lost, because records that wait for the segment are not acknowledged. The status page reports
             // a stalled disk. The log later prepares the segment again, from a spare file if there is one by then.
             full.report(true, format_args!("{at}: {work:?}: {error}"));
-            shared.board.set(Gauge::LogFull, 1);
+            shared.status_page.set(Gauge::LogFull, 1);
             return Ok(true);
         }
         Err(error) => {
-            let what = format!("{at}: {work:?}: {error}");
-            return Err(Ended::Failed(exit_code_of(&error), what));
+            let message = format!("{at}: {work:?}: {error}");
+            return Err(ExitReason::Failed(exit_code_of(&error), message));
         }
     }
     Ok(false)
@@ -61,5 +61,5 @@ pub(super) fn serve_one(
 
 pub(super) fn retry(shared: &Shared) {
     shared.log.lock().prepare_failed();
-    shared.bell.ring();
+    shared.doorbell.ring();
 }

@@ -15,17 +15,17 @@
 //! first, which cost a sixth of a put's CPU time.
 
 use super::full_disk::FullDisk;
-use super::responses::Answers;
+use super::responses::Responder;
 use super::{apply, integrity_checks, maintenance, segment_files};
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use crate::io::Disk;
 use crate::log::{FileWork, Log, Plan};
 use crate::state::{Store, StoreError};
 use flume::{Receiver, Sender, unbounded};
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{GroupId, ReplicaId};
-use mareedb_ipc::{Bell, BoardWriter};
+use mareedb_ipc::{Doorbell, StatusPageWriter};
 use parking_lot::Mutex;
 use std::io;
 use std::path::PathBuf;
@@ -91,7 +91,7 @@ pub(super) struct Reports {
     /// Whether to wake the main loop when the apply thread completes its next request.
     pub(super) ring_after_apply: bool,
     /// The exit reason of the first thread that failed.
-    pub(super) failed: Option<Ended>,
+    pub(super) failed: Option<ExitReason>,
 }
 
 /// The worker threads' job queues. The number of outstanding consensusd requests bounds their length.
@@ -115,10 +115,10 @@ pub(super) type Disks = Arc<dyn Fn() -> Box<dyn Disk> + Send + Sync>;
 pub(super) struct Shared {
     pub(super) store: Store,
     pub(super) log: Arc<Mutex<Log>>,
-    pub(super) answers: Arc<Answers>,
+    pub(super) responder: Arc<Responder>,
     /// Wakes the main loop.
-    pub(super) bell: Arc<Bell>,
-    pub(super) board: BoardWriter,
+    pub(super) doorbell: Arc<Doorbell>,
+    pub(super) status_page: StatusPageWriter,
     pub(super) unflushed_bytes_max: u64,
     pub(super) disk: Disks,
     pub(super) log_dir: PathBuf,
@@ -128,16 +128,16 @@ pub(super) struct Shared {
 impl Shared {
     pub(super) fn report(&self, change: impl FnOnce(&mut Reports)) {
         change(&mut self.reports.lock());
-        self.bell.ring();
+        self.doorbell.ring();
     }
 
     pub(super) fn disk(&self) -> Box<dyn Disk> {
         (self.disk)()
     }
 
-    pub(super) fn answer(&self, request: u64, done: Result<StorageAnswer, StoreError>) {
-        let body = done.unwrap_or_else(|error| StorageAnswer::Failed { message: error.to_string() });
-        self.answers.answer(request, body);
+    pub(super) fn respond(&self, request: u64, result: Result<StorageResponse, StoreError>) {
+        let body = result.unwrap_or_else(|error| StorageResponse::Failed { message: error.to_string() });
+        self.responder.respond(request, body);
     }
 }
 
@@ -149,16 +149,16 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
     fn spawn<T: Send + 'static>(
         name: &'static str,
         shared: &Shared,
-        serve: fn(&Shared, &Receiver<T>) -> Result<(), Ended>,
+        serve: fn(&Shared, &Receiver<T>) -> Result<(), ExitReason>,
     ) -> io::Result<Sender<T>> {
         let (queue, jobs) = unbounded();
         let shared = shared.clone();
         std::thread::Builder::new().name(name.into()).spawn(move || {
             let run = std::panic::AssertUnwindSafe(|| serve(&shared, &jobs));
-            let ended = std::panic::catch_unwind(run).unwrap_or_else(|payload| Err(Ended::panicked(name, &*payload)));
-            if let Err(why) = ended {
+            let exit_reason = std::panic::catch_unwind(run).unwrap_or_else(|payload| Err(ExitReason::panicked(name, &*payload)));
+            if let Err(reason) = exit_reason {
                 shared.report(|reports| {
-                    reports.failed.get_or_insert(why);
+                    reports.failed.get_or_insert(reason);
                 });
             }
         })?;
@@ -169,13 +169,13 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
         read: spawn("read", shared, read)?,
         snapshots: spawn("snapshots", shared, snapshots)?,
         maintenance: spawn("maintenance", shared, maintenance::run)?,
-        periodic: vec![spawn("merge", shared, maintenance::merge)?, spawn("audit", shared, integrity_checks::run)?],
+        periodic: vec![spawn("merge", shared, maintenance::compact)?, spawn("audit", shared, integrity_checks::run)?],
         create: spawn("make", shared, create)?,
         files: spawn("files", shared, segment_files::serve)?,
     })
 }
 
-fn create(shared: &Shared, jobs: &Receiver<CreateReplica>) -> Result<(), Ended> {
+fn create(shared: &Shared, jobs: &Receiver<CreateReplica>) -> Result<(), ExitReason> {
     let mut full = FullDisk::default();
     for job in jobs {
         // Meanwhile, later messages wait and the status page reports a stalled disk.
@@ -187,11 +187,11 @@ fn create(shared: &Shared, jobs: &Receiver<CreateReplica>) -> Result<(), Ended> 
 }
 
 /// Creates a replica. Returns `false` if the disk is full.
-pub(super) fn create_one(shared: &Shared, job: &CreateReplica, full: &mut FullDisk) -> Result<bool, Ended> {
+pub(super) fn create_one(shared: &Shared, job: &CreateReplica, full: &mut FullDisk) -> Result<bool, ExitReason> {
     let created = shared.store.create_replica(job.group, job.replica, job.range.clone());
-    let has_no_room = created.as_ref().is_err_and(StoreError::is_disk_full);
-    full.report(has_no_room, format_args!("creating a replica of {}", job.group));
-    if has_no_room {
+    let is_disk_full = created.as_ref().is_err_and(StoreError::is_disk_full);
+    full.report(is_disk_full, format_args!("creating a replica of {}", job.group));
+    if is_disk_full {
         return Ok(false);
     }
     created?;
@@ -199,12 +199,12 @@ pub(super) fn create_one(shared: &Shared, job: &CreateReplica, full: &mut FullDi
     Ok(true)
 }
 
-fn read(shared: &Shared, jobs: &Receiver<ReadJob>) -> Result<(), Ended> {
+fn read(shared: &Shared, jobs: &Receiver<ReadJob>) -> Result<(), ExitReason> {
     let disk = shared.disk();
     jobs.iter().try_for_each(|job| read_one(shared, &*disk, job))
 }
 
-pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result<(), Ended> {
+pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result<(), ExitReason> {
     match job {
         ReadJob::Cold(plans) => {
             let mut moved = Vec::new();
@@ -218,25 +218,25 @@ pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result
                 StorageRequest::ReadLog { group, from, to, max_bytes } => {
                     let plan = shared.log.lock().plan(group, from, to, max_bytes as usize);
                     let entries = plan.fetch(disk)?;
-                    StorageAnswer::Log { entries }
+                    StorageResponse::Log { entries }
                 }
-                StorageRequest::Read(request) => StorageAnswer::Read(shared.store.read(&request)),
-                StorageRequest::Partitions => StorageAnswer::Partitions(shared.store.partitions()),
-                StorageRequest::Chain { group, query } => StorageAnswer::Chain(shared.store.ask_chain(group, query)),
+                StorageRequest::Read(request) => StorageResponse::Read(shared.store.read(&request)),
+                StorageRequest::Partitions => StorageResponse::Partitions(shared.store.partitions()),
+                StorageRequest::Chain { group, query } => StorageResponse::Chain(shared.store.query_chain(group, query)),
                 StorageRequest::ChainStatus { group, has_peers } => {
                     let status = shared.store.chain_status(group, has_peers).map(Box::new);
-                    shared.answer(number, status.map(StorageAnswer::ChainStatus));
+                    shared.respond(number, status.map(StorageResponse::ChainStatus));
                     return Ok(());
                 }
-                _ => return Err(Ended::broken("the read thread received an unexpected request")),
+                _ => return Err(ExitReason::internal("the read thread received an unexpected request")),
             };
-            shared.answers.answer(number, body);
+            shared.responder.respond(number, body);
         }
     }
     Ok(())
 }
 
-fn snapshots(shared: &Shared, requests: &Receiver<Request>) -> Result<(), Ended> {
+fn snapshots(shared: &Shared, requests: &Receiver<Request>) -> Result<(), ExitReason> {
     for request in requests {
         snapshot_one(shared, request);
     }
@@ -244,55 +244,55 @@ fn snapshots(shared: &Shared, requests: &Receiver<Request>) -> Result<(), Ended>
 }
 
 pub(super) fn snapshot_one(shared: &Shared, request: Request) {
-    shared.answer(request.number, snapshot(&shared.store, request.body));
+    shared.respond(request.number, snapshot(&shared.store, request.body));
 }
 
-fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageAnswer, StoreError> {
+fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageResponse, StoreError> {
     Ok(match body {
         StorageRequest::CurrentSnapshot { group } => {
-            StorageAnswer::MaybeSnapshot(store.persisted(group).filter(|meta| meta.last_applied.is_some()))
+            StorageResponse::MaybeSnapshot(store.persisted(group).filter(|meta| meta.last_applied.is_some()))
         }
         StorageRequest::OpenSnapshot { group } => {
             let (snapshot, meta) = store.open_snapshot(group)?;
-            StorageAnswer::Opened { snapshot, meta }
+            StorageResponse::Opened { snapshot, meta }
         }
         StorageRequest::ReadSnapshot { snapshot, cursor, max_bytes } => {
-            StorageAnswer::Chunk(store.read_snapshot(snapshot, &cursor, max_bytes)?)
+            StorageResponse::Chunk(store.read_snapshot(snapshot, &cursor, max_bytes)?)
         }
         StorageRequest::CloseSnapshot { snapshot } => {
             store.close_snapshot(snapshot);
-            StorageAnswer::Done
+            StorageResponse::Done
         }
         StorageRequest::BeginInstall { group, install } => {
             store.begin_install(group, install)?;
-            StorageAnswer::Done
+            StorageResponse::Done
         }
         StorageRequest::InstallChunk { install, number, chunk } => {
             store.install_chunk(install, number, &chunk)?;
-            StorageAnswer::Done
+            StorageResponse::Done
         }
         StorageRequest::BeginRebuild { group, install } => {
             store.begin_rebuild(group, install)?;
-            StorageAnswer::Done
+            StorageResponse::Done
         }
         StorageRequest::OpenSealed { group } => {
             let (snapshot, meta) = store.open_sealed(group)?;
-            StorageAnswer::Opened { snapshot, meta }
+            StorageResponse::Opened { snapshot, meta }
         }
-        StorageRequest::HashSnapshot { snapshot } => StorageAnswer::Hashed(store.hash_snapshot(snapshot)?),
+        StorageRequest::HashSnapshot { snapshot } => StorageResponse::Hashed(store.hash_snapshot(snapshot)?),
         StorageRequest::BeginSealed { group, install, seal } => {
             store.begin_sealed(group, install, seal)?;
-            StorageAnswer::Done
+            StorageResponse::Done
         }
-        StorageRequest::ReceivedHead { install } => StorageAnswer::Head(store.received_head(install)?),
-        StorageRequest::ChangeStanding { group, tree, change } => {
-            store.change_standing(group, tree, change)?;
-            StorageAnswer::Done
+        StorageRequest::ReceivedHead { install } => StorageResponse::Head(store.received_head(install)?),
+        StorageRequest::ChangeIntegrity { group, tree, change } => {
+            store.change_integrity(group, tree, change)?;
+            StorageResponse::Done
         }
-        StorageRequest::Measure { group, from, bytes } => StorageAnswer::Measured(store.measure(group, &from, bytes)?),
+        StorageRequest::Measure { group, from, bytes } => StorageResponse::Measured(store.measure(group, &from, bytes)?),
         StorageRequest::Apply { .. }
         | StorageRequest::Partitions
-        | StorageRequest::Cut { .. }
+        | StorageRequest::CloneFromParent { .. }
         | StorageRequest::ChainStatus { .. }
         | StorageRequest::Chain { .. }
         | StorageRequest::FinishRebuild { .. }
@@ -300,7 +300,7 @@ fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageAnswer, StoreE
         | StorageRequest::Read(_)
         | StorageRequest::BuildSnapshot { .. }
         | StorageRequest::FinishInstall { .. } => {
-            return Err(StoreError::Refused("the snapshot thread received an unexpected request".into()));
+            return Err(StoreError::Rejected("the snapshot thread received an unexpected request".into()));
         }
     })
 }

@@ -18,7 +18,7 @@ pub enum StoreError {
     /// A change was made, but it is unknown whether it is durable. Callers must not rely on either outcome until the
     /// store is reopened.
     #[error("a disk error left the durable state unknown: {0}")]
-    Unsettled(String),
+    DurabilityUnknown(String),
     /// The replica is in quarantine for the given reason.
     #[error("this node's replica is in quarantine: {0}")]
     Quarantined(String),
@@ -27,7 +27,7 @@ pub enum StoreError {
     NoReplica(GroupId),
     /// The entries do not directly follow the last applied entry.
     #[error("SM-3: {group}: expected entry {expected}, got entry {found}")]
-    Hole {
+    LogGap {
         /// The group that the entries belong to.
         group: GroupId,
         /// The next index to apply.
@@ -37,7 +37,7 @@ pub enum StoreError {
     },
     /// The operation was rejected for the given reason.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
 }
 
 impl StoreError {

@@ -70,7 +70,7 @@ fn escaped(key: &[u8]) -> Vec<u8> {
 }
 
 /// Returns the prefix of a user key's history, in which the newest version sorts first.
-pub(super) fn history_of(key: &[u8]) -> Vec<u8> {
+pub(super) fn history_prefix(key: &[u8]) -> Vec<u8> {
     let mut out = escaped(key);
     out.extend_from_slice(&[0, 1]);
     out
@@ -78,7 +78,7 @@ pub(super) fn history_of(key: &[u8]) -> Vec<u8> {
 
 /// Returns the history key of a version that has a garbage pair.
 pub(super) fn history(key: &[u8], revision: Revision) -> Vec<u8> {
-    let mut out = history_of(key);
+    let mut out = history_prefix(key);
     out.extend_from_slice(&(!revision.0).to_be_bytes());
     out
 }
@@ -97,7 +97,7 @@ pub(super) fn history_from(key: &[u8]) -> Vec<u8> {
 
 /// A decoded history key.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Older {
+pub(super) struct HistoryKey {
     pub(super) key: Vec<u8>,
     pub(super) revision: Revision,
     /// The superseding revision, or `None` if a garbage pair records it instead.
@@ -106,11 +106,11 @@ pub(super) struct Older {
 
 /// Returns the superseding revision, if `bytes` is a history key that includes one.
 pub(super) fn superseded_at(bytes: &[u8]) -> Option<Revision> {
-    end_of(bytes.strip_prefix(b"h")?)
+    parse_superseded_at(bytes.strip_prefix(b"h")?)
 }
 
 /// Like [`superseded_at`], for a key without its keyspace byte.
-fn end_of(bytes: &[u8]) -> Option<Revision> {
+fn parse_superseded_at(bytes: &[u8]) -> Option<Revision> {
     let (rest, at) = bytes.split_last_chunk::<8>()?;
     let (key, _) = rest.split_last_chunk::<8>()?;
     // In the shorter key form these two bytes belong to the escaped user key, where 0x01 never follows 0x00.
@@ -118,21 +118,21 @@ fn end_of(bytes: &[u8]) -> Option<Revision> {
 }
 
 /// Decodes an `h` key, or returns `None` if it is invalid.
-pub(super) fn parse_history(bytes: &[u8]) -> Option<Older> {
-    Past::Recent.parse(bytes)
+pub(super) fn parse_history(bytes: &[u8]) -> Option<HistoryKey> {
+    HistorySpace::Recent.parse(bytes)
 }
 
 /// A keyspace that stores old versions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[repr(u8)]
-pub(super) enum Past {
+pub(super) enum HistorySpace {
     /// The history of all keys, retained for `storage.history_ms`.
     Recent = b'h',
     /// The history of retained prefixes.
     Retained = b'a',
 }
 
-impl Past {
+impl HistorySpace {
     /// Moves a history key or bound into this keyspace.
     pub(super) fn key(self, mut history: Vec<u8>) -> Vec<u8> {
         history[0] = self as u8;
@@ -140,13 +140,13 @@ impl Past {
     }
 
     /// Decodes a history key, or returns `None` if it is not a valid key of this keyspace.
-    pub(super) fn parse(self, bytes: &[u8]) -> Option<Older> {
-        parse_older(bytes.strip_prefix(&[self as u8])?)
+    pub(super) fn parse(self, bytes: &[u8]) -> Option<HistoryKey> {
+        parse_history_body(bytes.strip_prefix(&[self as u8])?)
     }
 }
 
-fn parse_older(bytes: &[u8]) -> Option<Older> {
-    let superseded = end_of(bytes);
+fn parse_history_body(bytes: &[u8]) -> Option<HistoryKey> {
+    let superseded = parse_superseded_at(bytes);
     let end = if superseded.is_some() { 8 } else { 0 };
     let (body, revision) = bytes[..bytes.len() - end].split_last_chunk::<8>()?;
     let mut body = body.strip_suffix(&[0, 1])?.iter();
@@ -157,7 +157,7 @@ fn parse_older(bytes: &[u8]) -> Option<Older> {
             return None;
         }
     }
-    Some(Older { key, revision: Revision(!u64::from_be_bytes(*revision)), superseded })
+    Some(HistoryKey { key, revision: Revision(!u64::from_be_bytes(*revision)), superseded })
 }
 
 pub(super) fn garbage(superseded: Revision, history: &[u8]) -> Vec<u8> {
@@ -227,21 +227,21 @@ pub(super) fn due_from(at_ms: u64) -> Vec<u8> {
     joined(b'x', &at_ms.to_be_bytes(), &[])
 }
 
-pub(super) fn due(at_ms: u64, what: Due<'_>) -> Vec<u8> {
-    match what {
+pub(super) fn due(at_ms: u64, target: Due<'_>) -> Vec<u8> {
+    match target {
         Due::Key(key) => [&due_from(at_ms), &[0][..], key].concat(),
         Due::Lease(id) => [&due_from(at_ms), &[1][..], &id.to_be_bytes()].concat(),
     }
 }
 
 pub(super) fn parse_due(bytes: &[u8]) -> Option<(u64, Due<'_>)> {
-    let (at_ms, what) = bytes.strip_prefix(b"x")?.split_first_chunk::<8>()?;
-    let what = match what.split_first()? {
+    let (at_ms, target) = bytes.strip_prefix(b"x")?.split_first_chunk::<8>()?;
+    let target = match target.split_first()? {
         (0, key) if is_user_key(key) => Due::Key(key),
         (1, id) => Due::Lease(u64::from_be_bytes(id.try_into().ok()?)),
         _ => return None,
     };
-    Some((u64::from_be_bytes(*at_ms), what))
+    Some((u64::from_be_bytes(*at_ms), target))
 }
 
 pub(super) fn idempotency(key: &str) -> Vec<u8> {
@@ -305,7 +305,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn history_keeps_the_order_of_keys_and_comes_back(
+        fn history_keys_preserve_order_and_round_trip(
             a in prop::collection::vec(0u8..3, 0..6), b in prop::collection::vec(0u8..3, 0..6), x: u64, y: u64, end: u64,
         ) {
             let expected = a.cmp(&b).then(y.cmp(&x));
@@ -313,9 +313,9 @@ mod tests {
                 [history(key, revision), superseded(key, revision, Revision(end))]
             };
             for ha in both(&a, Revision(x)) {
-                let says = superseded_at(&ha);
-                prop_assert!(says.is_none_or(|at| at == Revision(end)));
-                let older = Older { key: a.clone(), revision: Revision(x), superseded: says };
+                let parsed_end = superseded_at(&ha);
+                prop_assert!(parsed_end.is_none_or(|at| at == Revision(end)));
+                let older = HistoryKey { key: a.clone(), revision: Revision(x), superseded: parsed_end };
                 prop_assert_eq!(parse_history(&ha), Some(older));
                 prop_assert!(history_from(&a) <= ha && history(&a, Revision(x)) <= ha);
                 for hb in both(&b, Revision(y)) {

@@ -7,7 +7,7 @@ use super::error::StoreError;
 use crate::disk_error;
 use crate::io::sync_dir;
 use mareedb_ipc::wire::lasting::log::KeyRange;
-use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use mareedb_ipc::wire::lasting::tamperlock::IntegrityStatus;
 use mareedb_ipc::wire::{GroupId, ReplicaId, decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
@@ -17,7 +17,7 @@ use std::path::Path;
 
 const MAGIC: &[u8; 8] = b"MAREEMAN";
 const VERSION: u32 = 1;
-const VERSION_WITH_STANDINGS: u32 = 2;
+const VERSION_WITH_INTEGRITY: u32 = 2;
 const HEADER_BYTES: usize = 20;
 
 /// The content of the file `manifest`.
@@ -36,7 +36,7 @@ pub(super) struct ListedReplica {
     pub(super) range: KeyRange,
     pub(super) tree: u64,
     #[serde(skip)]
-    pub(super) standing: Standing,
+    pub(super) integrity: IntegrityStatus,
 }
 
 impl Manifest {
@@ -47,12 +47,12 @@ impl Manifest {
     /// would be mistaken for leftovers (SM-2).
     pub(super) fn load(dir: &Path) -> Result<Manifest, StoreError> {
         let path = dir.join("manifest");
-        let damaged = |what: &str| StoreError::Damaged(format!("{} {what}", path.display()));
+        let damaged = |message: &str| StoreError::Damaged(format!("{} {message}", path.display()));
         match std::fs::read(&path) {
             Ok(bytes) => match Self::parse(&bytes) {
                 Some((_, Some(manifest))) => Ok(manifest),
-                Some((version, _)) if version > VERSION_WITH_STANDINGS => Err(StoreError::Newer(format!(
-                    "{} has format version {version}, but this release supports up to {VERSION_WITH_STANDINGS}",
+                Some((version, _)) if version > VERSION_WITH_INTEGRITY => Err(StoreError::Newer(format!(
+                    "{} has format version {version}, but this release supports up to {VERSION_WITH_INTEGRITY}",
                     path.display()
                 ))),
                 _ => Err(damaged("is not a valid manifest")),
@@ -82,13 +82,13 @@ impl Manifest {
         }
         let manifest: Manifest = match version {
             VERSION => decode(body).ok()?,
-            VERSION_WITH_STANDINGS => {
-                let (mut manifest, standings): (Manifest, Vec<Standing>) = decode(body).ok()?;
-                if standings.len() != manifest.replicas.len() {
+            VERSION_WITH_INTEGRITY => {
+                let (mut manifest, statuses): (Manifest, Vec<IntegrityStatus>) = decode(body).ok()?;
+                if statuses.len() != manifest.replicas.len() {
                     return None;
                 }
-                for (listed, standing) in manifest.replicas.iter_mut().zip(standings) {
-                    listed.standing = standing;
+                for (listed, integrity) in manifest.replicas.iter_mut().zip(statuses) {
+                    listed.integrity = integrity;
                 }
                 manifest
             }
@@ -97,17 +97,17 @@ impl Manifest {
         // Each group must have one replica, each replica its own tree, and each tree an already allocated number.
         let groups: BTreeSet<_> = manifest.replicas.iter().map(|listed| listed.group).collect();
         let trees: BTreeSet<_> = manifest.replicas.iter().map(|listed| listed.tree).collect();
-        let whole = groups.len() == manifest.replicas.len()
+        let is_consistent = groups.len() == manifest.replicas.len()
             && trees.len() == manifest.replicas.len()
             && trees.last().is_none_or(|last| *last < manifest.next_tree);
-        whole.then_some((version, Some(manifest)))
+        is_consistent.then_some((version, Some(manifest)))
     }
 
     /// Allocates the number of a new tree.
     ///
     /// # Errors
     /// Returns an error if the numbers are exhausted.
-    pub(super) fn take_number(&mut self) -> Result<u64, StoreError> {
+    pub(super) fn allocate_tree_number(&mut self) -> Result<u64, StoreError> {
         let number = self.next_tree;
         let next = number.checked_add(1);
         self.next_tree = next.ok_or_else(|| StoreError::Damaged("tree numbers are exhausted".into()))?;
@@ -116,11 +116,11 @@ impl Manifest {
 
     /// Replaces the file durably.
     pub(super) fn store(&self, dir: &Path) -> Result<(), StoreError> {
-        let standings: Vec<&Standing> = self.replicas.iter().map(|it| &it.standing).collect();
-        let (version, body) = if standings.iter().all(|it| **it == Standing::default()) {
+        let statuses: Vec<&IntegrityStatus> = self.replicas.iter().map(|it| &it.integrity).collect();
+        let (version, body) = if statuses.iter().all(|it| **it == IntegrityStatus::default()) {
             (VERSION, encode(self))
         } else {
-            (VERSION_WITH_STANDINGS, encode(&(self, standings)))
+            (VERSION_WITH_INTEGRITY, encode(&(self, statuses)))
         };
         let len = u32::try_from(body.len()).map_err(|_| StoreError::Damaged("manifest too large".into()))?;
         let new = dir.join("manifest.new");
@@ -135,7 +135,7 @@ impl Manifest {
         // The new manifest is now visible, but a crash before this sync could bring back the old one.
         sync_dir(dir).map_err(|error| {
             disk_error::record_fault(&error);
-            StoreError::Unsettled(format!("{}: {error}", dir.display()))
+            StoreError::DurabilityUnknown(format!("{}: {error}", dir.display()))
         })
     }
 }
@@ -151,9 +151,9 @@ mod tests {
             replicas: vec![ListedReplica {
                 group: GroupId(1),
                 replica: ReplicaId(9),
-                range: KeyRange::whole(),
+                range: KeyRange::full(),
                 tree: 3,
-                standing: Standing::default(),
+                integrity: IntegrityStatus::default(),
             }],
             next_tree: 4,
         }
@@ -161,7 +161,7 @@ mod tests {
 
     /// Every version since commit 5eb6252 reads and writes these bytes.
     #[test]
-    fn it_has_the_bytes_that_it_always_had() {
+    fn encoding_is_stable() {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("manifest");
         let bytes = hex("4d4152 45454d41 4e  01000000 08000000 9b3d1d74  01 01 09 00 00 01 03 04");
@@ -176,11 +176,11 @@ mod tests {
     }
 
     #[test]
-    fn standings_are_behind_it_in_version_2() {
+    fn version_2_appends_integrity_statuses() {
         let dir = tempfile::tempdir().unwrap();
         let mut manifest = manifest();
-        manifest.replicas[0].standing =
-            Standing { has_peers: true, version: "1".into(), version_since: 5, ..Standing::default() };
+        manifest.replicas[0].integrity =
+            IntegrityStatus { has_peers: true, version: "1".into(), version_since: 5, ..IntegrityStatus::default() };
         manifest.store(dir.path()).unwrap();
         let bytes = std::fs::read(dir.path().join("manifest")).unwrap();
         assert_eq!(bytes[8..12], [2, 0, 0, 0]);
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn it_comes_back_and_every_flipped_bit_is_noticed() {
+    fn round_trips_and_detects_every_flipped_bit() {
         let dir = tempfile::tempdir().unwrap();
         let manifest = manifest();
         assert_eq!(Manifest::load(dir.path()).unwrap(), Manifest::default());
@@ -207,7 +207,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_file_of_any_bytes_is_no_manifest(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
+        fn arbitrary_bytes_are_rejected(bytes in prop::collection::vec(any::<u8>(), 0..100)) {
             prop_assert_eq!(Manifest::parse(&bytes), None);
         }
     }

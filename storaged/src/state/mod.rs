@@ -37,7 +37,7 @@ mod values;
 pub use error::StoreError;
 pub use options::StoreOptions;
 #[cfg(any(feature = "faults", feature = "simulation"))]
-pub use replica::tampering::OddOutcome;
+pub use replica::tampering::Divergence;
 pub use store::verify::verify_tables;
 pub use store::{Listener, Store};
 

@@ -15,5 +15,5 @@ pub struct StoreOptions {
     /// Size of the leaves that each chain retains.
     pub proofs_bytes: u64,
     /// The settings that determine outcomes until a leader has logged its own. They must be equal on all nodes.
-    pub first_rules: Rules,
+    pub initial_rules: Rules,
 }

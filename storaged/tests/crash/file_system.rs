@@ -37,7 +37,7 @@ pub enum Op {
 
 impl Op {
     /// Returns a short description for the step journal.
-    pub fn brief(&self) -> String {
+    pub fn describe(&self) -> String {
         match self {
             Op::Write(id, at, bytes) => format!("write {id} at {at}, {} bytes", bytes.len()),
             other => format!("{other:?}"),
@@ -53,16 +53,16 @@ enum Node {
 
 /// A seeded pseudo-random number generator (xorshift64*).
 #[derive(Clone, Debug)]
-pub struct Dice(u64);
+pub struct Rng(u64);
 
-impl Dice {
+impl Rng {
     /// Creates a generator from a seed.
-    pub fn new(seed: u64) -> Dice {
-        Dice(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
+    pub fn new(seed: u64) -> Rng {
+        Rng(seed.wrapping_mul(0x9E37_79B9_7F4A_7C15) | 1)
     }
 
     /// Returns a random number below `bound`.
-    pub fn roll(&mut self, bound: u64) -> u64 {
+    pub fn below(&mut self, bound: u64) -> u64 {
         self.0 ^= self.0 >> 12;
         self.0 ^= self.0 << 25;
         self.0 ^= self.0 >> 27;
@@ -123,8 +123,8 @@ impl Files {
     }
 
     /// Applies a change.
-    pub fn take(&mut self, op: &Op) {
-        let (of, made) = match op {
+    pub fn apply(&mut self, op: &Op) {
+        let (of, created) = match op {
             Op::MakeDir(dir, _, id) => {
                 let node = Node::Dir { durable: BTreeMap::new(), pending: Vec::new() };
                 (*dir, Some((*id, node)))
@@ -136,7 +136,7 @@ impl Files {
             Op::Write(id, ..) | Op::Truncate(id, _) | Op::Rename(id, ..) | Op::Remove(id, _) => (*id, None),
             Op::Sync(id) => return self.sync(*id),
         };
-        self.nodes.extend(made);
+        self.nodes.extend(created);
         match self.nodes.get_mut(&of).expect("the file or directory should exist") {
             Node::File { pending, .. } | Node::Dir { pending, .. } => pending.push(op.clone()),
         }
@@ -169,14 +169,14 @@ impl Files {
         let Some(Node::Dir { durable, pending }) = self.nodes.get(&id) else {
             return BTreeMap::new();
         };
-        self.named(durable, pending, |_| true)
+        self.replay_names(durable, pending, |_| true)
     }
 
-    fn named(
+    fn replay_names(
         &self,
         durable: &BTreeMap<String, Id>,
         pending: &[Op],
-        mut lands: impl FnMut(usize) -> bool,
+        mut survives: impl FnMut(usize) -> bool,
     ) -> BTreeMap<String, Id> {
         // The file that a rename refers to does not depend on which operations survive.
         let mut live = durable.clone();
@@ -187,7 +187,7 @@ impl Files {
                 _ => ROOT,
             };
             change_dir(&mut live, op, moved);
-            if lands(at) {
+            if survives(at) {
                 change_dir(&mut names, op, moved);
             }
         }
@@ -200,25 +200,25 @@ impl Files {
     }
 
     /// Returns a possible crash image, with all durable data and a random subset of the rest.
-    pub fn crash(&self, dice: &mut Dice) -> Files {
+    pub fn crash(&self, rng: &mut Rng) -> Files {
         let mut image = Files { nodes: BTreeMap::new() };
         for (id, node) in &self.nodes {
             let node = match node {
                 Node::File { durable, pending } => {
-                    Node::File { durable: torn(durable, pending, dice), pending: Vec::new() }
+                    Node::File { durable: torn(durable, pending, rng), pending: Vec::new() }
                 }
                 Node::Dir { durable, pending } => {
-                    let mode = dice.roll(4);
-                    let upto = dice.roll(pending.len() as u64 + 1);
-                    let landed: Vec<bool> = (0..pending.len() as u64)
+                    let mode = rng.below(4);
+                    let upto = rng.below(pending.len() as u64 + 1);
+                    let survived: Vec<bool> = (0..pending.len() as u64)
                         .map(|at| match mode {
                             0 => false,
                             1 => true,
                             2 => at < upto,
-                            _ => dice.roll(2) == 0,
+                            _ => rng.below(2) == 0,
                         })
                         .collect();
-                    Node::Dir { durable: self.named(durable, pending, |at| landed[at]), pending: Vec::new() }
+                    Node::Dir { durable: self.replay_names(durable, pending, |at| survived[at]), pending: Vec::new() }
                 }
             };
             image.nodes.insert(*id, node);
@@ -245,16 +245,16 @@ impl Files {
     }
 
     /// Writes the model's files to a real, empty directory.
-    pub fn make(&self, dir: &Path) {
-        self.make_dir(ROOT, dir);
+    pub fn materialize(&self, dir: &Path) {
+        self.materialize_dir(ROOT, dir);
     }
 
-    fn make_dir(&self, id: Id, dir: &Path) {
+    fn materialize_dir(&self, id: Id, dir: &Path) {
         for (name, id) in self.names(id) {
             let path = dir.join(name);
             if self.is_dir(id) {
                 fs::create_dir(&path).expect("failed to create the directory");
-                self.make_dir(id, &path);
+                self.materialize_dir(id, &path);
             } else {
                 fs::write(&path, self.content(id)).expect("failed to create the file");
             }
@@ -286,9 +286,9 @@ impl Files {
 }
 
 /// Returns a file's content with a random subset of its unsynced sectors written.
-fn torn(durable: &[u8], pending: &[Op], dice: &mut Dice) -> Vec<u8> {
-    let mode = dice.roll(4);
-    let upto = dice.roll(pending.len() as u64 + 1);
+fn torn(durable: &[u8], pending: &[Op], rng: &mut Rng) -> Vec<u8> {
+    let mode = rng.below(4);
+    let upto = rng.below(pending.len() as u64 + 1);
     let mut content = durable.to_vec();
     let mut longest = durable.len();
     for (number, op) in pending.iter().enumerate() {
@@ -299,7 +299,7 @@ fn torn(durable: &[u8], pending: &[Op], dice: &mut Dice) -> Vec<u8> {
             _ => None,
         };
         let Op::Write(_, at, bytes) = op else {
-            if whole.unwrap_or_else(|| dice.roll(2) == 0) {
+            if whole.unwrap_or_else(|| rng.below(2) == 0) {
                 change_file(&mut content, op);
             }
             continue;
@@ -310,13 +310,13 @@ fn torn(durable: &[u8], pending: &[Op], dice: &mut Dice) -> Vec<u8> {
         while from < bytes.len() {
             let offset = usize::try_from(*at).expect("files are small") + from;
             let len = (SECTOR - offset % SECTOR).min(bytes.len() - from);
-            if whole.unwrap_or_else(|| dice.roll(2) == 0) {
+            if whole.unwrap_or_else(|| rng.below(2) == 0) {
                 write(&mut content, offset as u64, &bytes[from..from + len]);
             }
             from += len;
         }
     }
-    if mode == 3 && content.len() < longest && dice.roll(2) == 0 {
+    if mode == 3 && content.len() < longest && rng.below(2) == 0 {
         // The new size became durable before the data did.
         content.resize(longest, 0);
     }

@@ -1,6 +1,6 @@
 //! A random log of entries, and the expected state after each of them.
 
-use crate::file_system::Dice;
+use crate::file_system::Rng;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{
     Command, IdempotencyKey, LEVEL, Op, Rules, SessionRef, Stamp, Txn, encode_command,
@@ -44,7 +44,7 @@ pub fn options(dir: &Path, history_ms: u64) -> StoreOptions {
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 20,
         proofs_bytes: 1 << 20,
-        first_rules: Rules {
+        initial_rules: Rules {
             history_ms,
             quota_bytes: 0,
             idempotency_ttl_ms: 200,
@@ -57,7 +57,7 @@ pub fn options(dir: &Path, history_ms: u64) -> StoreOptions {
 /// Opens a store and creates the log's replica, as storaged does.
 pub fn open(options: StoreOptions) -> Result<Store, StoreError> {
     let store = Store::open(options)?;
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole())?;
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::full())?;
     Ok(store)
 }
 
@@ -72,21 +72,21 @@ pub enum Verdict {
     Wrong(String),
 }
 
-fn a_txn(dice: &mut Dice, state: &mut State) -> Txn {
+fn random_txn(rng: &mut Rng, state: &mut State) -> Txn {
     let mut success = Vec::new();
     let mut keys: Vec<u64> = (0..12).collect();
-    for _ in 0..1 + dice.roll(4) {
-        let at = dice.roll(keys.len() as u64);
+    for _ in 0..1 + rng.below(4) {
+        let at = rng.below(keys.len() as u64);
         let number = keys.remove(usize::try_from(at).expect("the index fits in usize"));
         let key = Bytes::from(format!("key-{number}"));
-        if dice.roll(4) == 0 {
+        if rng.below(4) == 0 {
             state.remove(&key);
             success.push(Op::Delete { key });
         } else {
             // Some values are large enough to be stored in value files.
-            let len = dice.roll(1200) + if dice.roll(4) == 0 { 4096 } else { 0 };
+            let len = rng.below(1200) + if rng.below(4) == 0 { 4096 } else { 0 };
             let len = usize::try_from(len).expect("the length fits in usize");
-            let value = Bytes::from(vec![u8::try_from(dice.roll(256)).expect("the value fits in a byte"); len]);
+            let value = Bytes::from(vec![u8::try_from(rng.below(256)).expect("the value fits in a byte"); len]);
             state.insert(key.clone(), value.clone());
             success.push(Op::Put { key, value });
         }
@@ -96,9 +96,9 @@ fn a_txn(dice: &mut Dice, state: &mut State) -> Txn {
 
 impl Leader {
     /// Generates a log of `entries` random entries.
-    pub fn new(dice: &mut Dice, entries: u64) -> Leader {
-        let dir = crate::scratch();
-        let history_ms = if dice.roll(2) == 0 { 1 << 40 } else { 150 };
+    pub fn new(rng: &mut Rng, entries: u64) -> Leader {
+        let dir = crate::temp_dir();
+        let history_ms = if rng.below(2) == 0 { 1 << 40 } else { 150 };
         let store = open(options(dir.path(), history_ms)).expect("failed to open the store");
         let mut leader = Leader {
             store,
@@ -107,20 +107,20 @@ impl Leader {
             states: vec![State::new()],
             revisions: Vec::new(),
             history_ms,
-            raises: dice.roll(4) > 0,
+            raises: rng.below(4) > 0,
             _dir: dir,
         };
         for index in 0..entries {
-            leader.add(index, dice);
+            leader.add(index, rng);
         }
         leader
     }
 
-    fn add(&mut self, index: u64, dice: &mut Dice) {
+    fn add(&mut self, index: u64, rng: &mut Rng) {
         let mut state = self.states.last().expect("the initial state always exists").clone();
         let position = LogPosition { term: 1, index };
         let stamp = Stamp { revision: Revision::from_unix_ms(1 + index * 10), elapsed_ms: 10 };
-        let command = match dice.roll(12) {
+        let command = match rng.below(12) {
             _ if index == 0 => Some(Command::OpenSession { session: SESSION, node: NodeId(1) }),
             _ if index == 1 && self.raises => Some(Command::Raise { level: LEVEL }),
             0 => None,
@@ -128,14 +128,14 @@ impl Leader {
             _ => Some(Command::Write {
                 origin: SessionRef { session: SESSION, sequence: index, low_water: index.saturating_sub(3) },
                 epoch: 1,
-                idempotency: (dice.roll(3) == 0)
+                idempotency: (rng.below(3) == 0)
                     .then(|| IdempotencyKey { key: format!("once-{index}"), fingerprint: 1 }),
-                txn: a_txn(dice, &mut state),
+                txn: random_txn(rng, &mut state),
             }),
         };
         let body = match command {
-            Some(command) => EntryBody::Normal(stamp.on(&encode_command(&command))),
-            None if dice.roll(2) == 0 => EntryBody::Blank,
+            Some(command) => EntryBody::Normal(stamp.prepend_to(&encode_command(&command))),
+            None if rng.below(2) == 0 => EntryBody::Blank,
             None => EntryBody::Membership(Bytes::from(index.to_be_bytes().to_vec())),
         };
         self.log.push(LogEntry { position, body });
@@ -174,7 +174,7 @@ impl Leader {
     }
 
     /// Compares a store with the expected state after its last applied entry, and with an earlier one.
-    pub fn compare(&self, store: &Store, dice: &mut Dice) -> Verdict {
+    pub fn compare(&self, store: &Store, rng: &mut Rng) -> Verdict {
         let count = Leader::count(store);
         if store.persisted(GROUP) != store.applied(GROUP) && count == 0 {
             return Verdict::Wrong("the store has persisted entries but has applied none".into());
@@ -192,7 +192,7 @@ impl Leader {
         if count == 0 || self.history_ms < 1 << 40 {
             return Verdict::Correct;
         }
-        let past = usize::try_from(dice.roll(count as u64)).expect("the index fits in usize");
+        let past = usize::try_from(rng.below(count as u64)).expect("the index fits in usize");
         match self.read(store, Some(self.revisions[past])) {
             Err(error) => Verdict::Error(error),
             Ok((state, _)) if state != self.states[past + 1] => {

@@ -16,10 +16,10 @@ mod syscalls;
 use std::ops::RangeInclusive;
 
 /// Creates a temporary directory, in memory if possible.
-fn scratch() -> tempfile::TempDir {
+fn temp_dir() -> tempfile::TempDir {
     let memory = std::path::Path::new("/dev/shm");
-    let place = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
-    tempfile::TempDir::new_in(place).expect("failed to create a temporary directory")
+    let location = if memory.is_dir() { memory.to_owned() } else { std::env::temp_dir() };
+    tempfile::TempDir::new_in(location).expect("failed to create a temporary directory")
 }
 
 /// Returns the seeds to run: `1..=default`, unless `CRASH_SEED` or `CRASH_SEEDS` is set.

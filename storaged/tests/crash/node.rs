@@ -1,8 +1,8 @@
 //! Repeatedly crashes a node's state machine, and checks the resulting disk images.
 
-use crate::file_system::{Dice, Files, Op};
+use crate::file_system::{Rng, Files, Op};
 use crate::leader::{GROUP, Leader, Verdict, open};
-use crate::recorder::{History, Recorder, Skips, Trouble};
+use crate::recorder::{History, Recorder, SkipSync, FaultPlan};
 use crate::syscalls;
 use bytes::Bytes;
 use mareedb_ipc::wire::RandomId;
@@ -18,14 +18,14 @@ const IMAGES: u64 = 3;
 struct Bounds {
     at: usize,
     /// Number of entries reported as durable, up to which the log may be purged (STO-PURGE).
-    least: usize,
+    min_applied: usize,
     /// Number of entries that the store had started to apply.
-    most: usize,
+    max_applied: usize,
 }
 
 /// Event counts, used to check the test's coverage.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Tally {
+pub struct Stats {
     /// Images that were opened.
     pub images: u64,
     /// Images that lost unsynced data.
@@ -42,15 +42,15 @@ pub struct Tally {
 
 /// The node and its files.
 pub struct Node {
-    pub(crate) dice: Dice,
+    pub(crate) rng: Rng,
     pub(crate) leader: Leader,
     history: History,
     bounds: Vec<Bounds>,
     /// Entry counts at batch boundaries. A recovered store must be at one of them (SM-1).
     pub(crate) ends: BTreeSet<usize>,
     journal: Vec<String>,
-    pub(crate) tally: Tally,
-    skips: Option<Skips>,
+    pub(crate) stats: Stats,
+    skip_sync: Option<SkipSync>,
 }
 
 fn changes_so_far() -> usize {
@@ -59,87 +59,87 @@ fn changes_so_far() -> usize {
 
 impl Node {
     /// Creates a node with no files.
-    pub fn new(seed: u64, skips: Option<Skips>) -> Node {
-        let mut dice = Dice::new(seed);
-        let entries = 20 + dice.roll(30);
-        let leader = Leader::new(&mut dice, entries);
+    pub fn new(seed: u64, skip_sync: Option<SkipSync>) -> Node {
+        let mut rng = Rng::new(seed);
+        let entries = 20 + rng.below(30);
+        let leader = Leader::new(&mut rng, entries);
         Node {
-            dice,
+            rng,
             leader,
             history: History::new(),
             bounds: Vec::new(),
             ends: BTreeSet::from([0]),
             journal: Vec::new(),
-            tally: Tally::default(),
-            skips,
+            stats: Stats::default(),
+            skip_sync,
         }
     }
 
-    fn note(&mut self, what: String) {
-        self.journal.push(what);
+    fn note(&mut self, message: String) {
+        self.journal.push(message);
     }
 
-    fn least(&self, at: usize) -> usize {
+    fn min_applied(&self, at: usize) -> usize {
         let bounds = self.bounds.iter().filter(|bound| bound.at <= at);
-        bounds.map(|bound| bound.least).max().unwrap_or(0)
+        bounds.map(|bound| bound.min_applied).max().unwrap_or(0)
     }
 
-    fn most(&self, at: usize) -> usize {
+    fn max_applied(&self, at: usize) -> usize {
         let bounds = self.bounds.iter().filter(|bound| bound.at <= at);
-        bounds.map(|bound| bound.most).max().unwrap_or(0)
+        bounds.map(|bound| bound.max_applied).max().unwrap_or(0)
     }
 
-    fn add_bounds(&mut self, least: usize, most: usize) {
+    fn add_bounds(&mut self, min_applied: usize, max_applied: usize) {
         let at = changes_so_far();
-        self.bounds.push(Bounds { at, least, most });
+        self.bounds.push(Bounds { at, min_applied, max_applied });
     }
 
     /// Runs the store on the files of the previous run, checks several crash images, and then simulates a kill or
     /// crash.
     pub fn run_and_crash(&mut self) {
-        let dir = crate::scratch();
+        let dir = crate::temp_dir();
         let mut recorder = Recorder::new(dir.path(), self.history.clone());
-        recorder.skips = self.skips;
-        if self.dice.roll(3) == 0 {
-            let trouble = Trouble {
-                after: self.dice.roll(80),
-                calls: 1 + self.dice.roll(6),
-                errno: [libc::ENOSPC, libc::EIO][usize::from(self.dice.roll(2) == 0)],
+        recorder.skip_sync = self.skip_sync;
+        if self.rng.below(3) == 0 {
+            let fault_plan = FaultPlan {
+                after: self.rng.below(80),
+                calls: 1 + self.rng.below(6),
+                errno: [libc::ENOSPC, libc::EIO][usize::from(self.rng.below(2) == 0)],
             };
-            self.note(format!("{trouble:?}"));
-            recorder.trouble = Some(trouble);
+            self.note(format!("{fault_plan:?}"));
+            recorder.fault_plan = Some(fault_plan);
         }
         let before = self.history.ops.len();
         let (recorder, ()) = syscalls::record(recorder, || self.work(dir.path()));
-        self.tally.failed += recorder.failed;
-        self.history = recorder.done();
+        self.stats.failed += recorder.failed;
+        self.history = recorder.finish();
         let calls = self.history.ops.len() - before;
         for _ in 0..IMAGES {
-            let at = self.moment(before, calls);
+            let at = self.random_crash_point(before, calls);
             let image = self.image(at);
             self.check_image(&image, at);
-            if self.skips.is_none() && self.dice.roll(2) == 0 {
-                self.rot(&image, at);
+            if self.skip_sync.is_none() && self.rng.below(2) == 0 {
+                self.check_bit_rot(&image, at);
             }
         }
-        let at = self.moment(before, calls);
-        let (least, most) = (self.least(at), self.most(at));
+        let at = self.random_crash_point(before, calls);
+        let (min_applied, max_applied) = (self.min_applied(at), self.max_applied(at));
         self.bounds.clear();
-        if self.dice.roll(3) == 0 {
+        if self.rng.below(3) == 0 {
             self.note(format!("killed after {at} changes"));
             self.history.ops.truncate(at);
-            self.bounds.push(Bounds { at, least, most });
+            self.bounds.push(Bounds { at, min_applied, max_applied });
         } else {
             self.note(format!("crash after {at} changes"));
-            self.history = History::over(self.history.at(at).crash(&mut self.dice));
-            self.bounds.push(Bounds { at: 0, least, most });
+            self.history = History::from_image(self.history.at(at).crash(&mut self.rng));
+            self.bounds.push(Bounds { at: 0, min_applied, max_applied });
         }
     }
 
     /// Picks a random point in the last run, often just before a sync, when a crash loses the most.
-    fn moment(&mut self, from: usize, calls: usize) -> usize {
-        let at = from + usize::try_from(self.dice.roll(calls as u64 + 1)).expect("the value fits in usize");
-        let syncs = self.dice.roll(4);
+    fn random_crash_point(&mut self, from: usize, calls: usize) -> usize {
+        let at = from + usize::try_from(self.rng.below(calls as u64 + 1)).expect("the value fits in usize");
+        let syncs = self.rng.below(4);
         let later = self.history.ops[at..].iter().enumerate();
         let mut later = later.filter(|(_, op)| matches!(op, Op::Sync(_)));
         match syncs.checked_sub(1) {
@@ -153,10 +153,10 @@ impl Node {
 
     fn image(&mut self, at: usize) -> Files {
         let files = self.history.at(at);
-        let image = files.crash(&mut self.dice);
+        let image = files.crash(&mut self.rng);
         let differs = files.paths().iter().any(|(_, id)| files.content(*id) != image.content(*id));
-        self.tally.images += 1;
-        self.tally.lost += u64::from(differs || files.paths() != image.paths());
+        self.stats.images += 1;
+        self.stats.lost += u64::from(differs || files.paths() != image.paths());
         image
     }
 
@@ -164,7 +164,7 @@ impl Node {
     fn work(&mut self, dir: &Path) {
         let store = match open(self.leader.options(dir)) {
             Ok(store) => store,
-            Err(error @ (StoreError::Io(_) | StoreError::Unsettled(_))) => {
+            Err(error @ (StoreError::Io(_) | StoreError::DurabilityUnknown(_))) => {
                 self.note(format!("open: {error}"));
                 return;
             }
@@ -173,15 +173,15 @@ impl Node {
         let count = self.check(&store, self.history.ops.len());
         self.note(format!("opened with {count} entries applied"));
         self.add_bounds(count, count);
-        for _ in 0..self.dice.roll(16) {
+        for _ in 0..self.rng.below(16) {
             if let Err(error) = self.step(&store) {
                 self.note(format!("{error}"));
-                if !error.is_disk_full() && self.dice.roll(2) == 0 {
+                if !error.is_disk_full() && self.rng.below(2) == 0 {
                     return;
                 }
                 // No data is lost, because it is in the log and the operation is retried. Other errors make the process
                 // exit anyway.
-                match self.leader.compare(&store, &mut self.dice) {
+                match self.leader.compare(&store, &mut self.rng) {
                     Verdict::Correct => {}
                     other => panic!("{}", self.report(&format!("on a full disk: {other:?}"))),
                 }
@@ -190,7 +190,7 @@ impl Node {
     }
 
     fn step(&mut self, store: &Store) -> Result<(), StoreError> {
-        match self.dice.roll(8) {
+        match self.rng.below(8) {
             0..=3 => self.apply(store),
             4 | 5 => {
                 let meta = store.flush(GROUP)?;
@@ -210,8 +210,8 @@ impl Node {
 
     fn apply(&mut self, store: &Store) -> Result<(), StoreError> {
         let from = Leader::count(store);
-        let room = self.leader.log.len() - from;
-        let upto = from + usize::try_from(self.dice.roll(6)).expect("the value fits in usize").min(room);
+        let remaining = self.leader.log.len() - from;
+        let upto = from + usize::try_from(self.rng.below(6)).expect("the value fits in usize").min(remaining);
         self.ends.insert(upto);
         self.add_bounds(0, upto);
         self.note(format!("apply {from} to {upto}"));
@@ -223,18 +223,18 @@ impl Node {
     fn install(&mut self, store: &Store) -> Result<(), StoreError> {
         let end = self.leader.log.len();
         let (snapshot, meta) = self.leader.store.open_snapshot(GROUP)?;
-        let install = RandomId(u128::from(self.dice.roll(u64::MAX)));
+        let install = RandomId(u128::from(self.rng.below(u64::MAX)));
         self.note("start receiving a snapshot".into());
         store.begin_install(GROUP, install)?;
         let mut cursor = Bytes::new();
         for number in 0.. {
             let chunk = self.leader.store.read_snapshot(snapshot, &cursor, 4000)?;
             store.install_chunk(install, number, &chunk)?;
-            if self.dice.roll(40) == 0 {
+            if self.rng.below(40) == 0 {
                 // Simulate a crash of the sender. The next snapshot replaces this one, or the next startup removes it.
                 return Ok(());
             }
-            if self.dice.roll(8) == 0 {
+            if self.rng.below(8) == 0 {
                 self.apply(store)?;
             }
             match chunk.next {
@@ -249,7 +249,7 @@ impl Node {
         let durable = store.finish_install(GROUP, install, &meta)?;
         assert!(durable.last_applied >= meta.last_applied);
         self.add_bounds(end, end);
-        self.tally.installed += 1;
+        self.stats.installed += 1;
         Ok(())
     }
 
@@ -257,17 +257,17 @@ impl Node {
     /// the number of applied entries.
     fn check(&mut self, store: &Store, at: usize) -> usize {
         let count = Leader::count(store);
-        let (least, most) = (self.least(at), self.most(at));
-        if count < least || count > most {
+        let (min_applied, max_applied) = (self.min_applied(at), self.max_applied(at));
+        if count < min_applied || count > max_applied {
             panic!(
                 "{}",
-                self.report(&format!("DUR-2: {count} entries are applied, but {least} were durable and {most} were started"))
+                self.report(&format!("DUR-2: {count} entries are applied, but {min_applied} were durable and {max_applied} were started"))
             );
         }
         if !self.ends.contains(&count) {
             panic!("{}", self.report(&format!("SM-1: entry count {count} is not at a batch boundary")));
         }
-        match self.leader.compare(store, &mut self.dice) {
+        match self.leader.compare(store, &mut self.rng) {
             Verdict::Correct => count,
             other => panic!("{}", self.report(&format!("{other:?}"))),
         }
@@ -275,8 +275,8 @@ impl Node {
 
     /// Checks the store in a crash image, and that replaying the rest of the log produces the final state.
     fn check_image(&mut self, image: &Files, at: usize) {
-        let dir = crate::scratch();
-        image.make(dir.path());
+        let dir = crate::temp_dir();
+        image.materialize(dir.path());
         let store = match open(self.leader.options(dir.path())) {
             Ok(store) => store,
             Err(error) => panic!("{}", self.report(&format!("SM-2: image after {at} changes: {error}"))),
@@ -285,7 +285,7 @@ impl Node {
         let count = self.check(&store, at);
         store.apply(GROUP, &self.leader.log[count..], u64::MAX).expect("failed to replay the log");
         store.flush(GROUP).and_then(|_| store.maintain()).expect("failed to flush and compact");
-        match self.leader.compare(&store, &mut self.dice) {
+        match self.leader.compare(&store, &mut self.rng) {
             Verdict::Correct => {}
             other => panic!("{}", self.report(&format!("image after {at} changes, after replaying the log: {other:?}"))),
         }
@@ -294,12 +294,12 @@ impl Node {
     }
 
     /// Formats a failure message that includes all steps.
-    pub(crate) fn report(&self, what: &str) -> String {
-        let ops = self.history.ops.iter().map(crate::file_system::Op::brief);
+    pub(crate) fn report(&self, message: &str) -> String {
+        let ops = self.history.ops.iter().map(crate::file_system::Op::describe);
         let from = self.history.ops.len().saturating_sub(60);
         let ops: Vec<String> = ops.skip(from).collect();
         format!(
-            "{what}\nsteps:\n  {}\nbounds: {:?}\nlast changes, starting at {from}:\n  {}",
+            "{message}\nsteps:\n  {}\nbounds: {:?}\nlast changes, starting at {from}:\n  {}",
             self.journal.join("\n  "),
             self.bounds,
             ops.join("\n  ")

@@ -28,18 +28,18 @@ pub struct History {
 impl History {
     /// Creates a history that starts from an empty directory.
     pub fn new() -> History {
-        History::over(Files::new())
+        History::from_image(Files::new())
     }
 
     /// Creates a history that starts from a crash image.
-    pub fn over(base: Files) -> History {
+    pub fn from_image(base: Files) -> History {
         History { base, ops: Vec::new() }
     }
 
     /// Returns the files after the first `ops` changes.
     pub fn at(&self, ops: usize) -> Files {
         let mut files = self.base.clone();
-        self.ops[..ops].iter().for_each(|op| files.take(op));
+        self.ops[..ops].iter().for_each(|op| files.apply(op));
         files
     }
 
@@ -51,7 +51,7 @@ impl History {
 
 /// A scheduled series of failing calls.
 #[derive(Clone, Copy, Debug)]
-pub struct Trouble {
+pub struct FaultPlan {
     /// Number of mutating calls that succeed first.
     pub after: u64,
     /// Number of consecutive calls that then fail.
@@ -61,7 +61,7 @@ pub struct Trouble {
 }
 
 /// A planted fault: selects the paths whose syncs report success but have no effect.
-pub type Skips = fn(&str) -> bool;
+pub type SkipSync = fn(&str) -> bool;
 
 struct Opened {
     id: Id,
@@ -81,13 +81,13 @@ pub struct Recorder {
     /// Device and inode of the files that tempfile will rename without being intercepted.
     temporary: BTreeMap<(Id, String), (u64, u64)>,
     /// The scheduled failures, if any.
-    pub trouble: Option<Trouble>,
+    pub fault_plan: Option<FaultPlan>,
     /// Number of calls that have failed.
     pub failed: u64,
     /// Whether the last write was partial because the disk is full.
-    half: bool,
+    partial: bool,
     /// Selects the syncs to skip.
-    pub skips: Option<Skips>,
+    pub skip_sync: Option<SkipSync>,
 }
 
 fn inode_of(path: &Path) -> Option<(u64, u64)> {
@@ -104,7 +104,7 @@ impl Recorder {
     /// Writes a history's files to `root`, and creates a recorder for further changes.
     pub fn new(root: &Path, history: History) -> Recorder {
         let live = history.now();
-        live.make(root);
+        live.materialize(root);
         let next = live.last_id() + 1;
         Recorder {
             root: root.to_owned(),
@@ -113,28 +113,28 @@ impl Recorder {
             next,
             fds: BTreeMap::new(),
             temporary: BTreeMap::new(),
-            trouble: None,
+            fault_plan: None,
             failed: 0,
-            half: false,
-            skips: None,
+            partial: false,
+            skip_sync: None,
         }
     }
 
     /// Finishes recording, and checks that no change was missed.
-    pub fn done(mut self) -> History {
+    pub fn finish(mut self) -> History {
         self.find_renames();
         self.live.check(&self.root);
         self.history
     }
 
-    fn take(&mut self, op: Op) {
-        self.live.take(&op);
+    fn apply(&mut self, op: Op) {
+        self.live.apply(&op);
         self.history.ops.push(op);
     }
 
     /// Resolves a path to its parent directory and name. The root has no name. Returns `None` for a path outside the
     /// root.
-    fn place(&self, at: c_int, path: &Path) -> Option<(Id, Option<String>)> {
+    fn resolve(&self, at: c_int, path: &Path) -> Option<(Id, Option<String>)> {
         let mut dir = ROOT;
         let below = if path.is_absolute() || at == AT_FDCWD {
             path.strip_prefix(&self.root).ok()?
@@ -154,7 +154,7 @@ impl Recorder {
     }
 
     fn find(&self, at: c_int, path: &Path) -> Option<Id> {
-        let (dir, name) = self.place(at, path)?;
+        let (dir, name) = self.resolve(at, path)?;
         match name {
             None => Some(ROOT),
             Some(name) => self.live.names(dir).get(&name).copied(),
@@ -198,47 +198,47 @@ impl Recorder {
                 .find(|entry| inode_of(&entry.path()) == Some(inode))
                 .map(|entry| entry.file_name().to_string_lossy().into_owned());
             if let Some(to) = to {
-                self.take(Op::Rename(dir, name, to));
+                self.apply(Op::Rename(dir, name, to));
             }
         }
     }
 
     /// Counts a mutating call, and returns an error if the call is scheduled to fail.
-    fn trouble(&mut self) -> Result<(), c_int> {
-        let Some(trouble) = &mut self.trouble else {
+    fn inject_fault(&mut self) -> Result<(), c_int> {
+        let Some(fault_plan) = &mut self.fault_plan else {
             return Ok(());
         };
-        if trouble.after > 0 {
-            trouble.after -= 1;
+        if fault_plan.after > 0 {
+            fault_plan.after -= 1;
             return Ok(());
         }
-        let errno = trouble.errno;
-        trouble.calls -= 1;
-        if trouble.calls == 0 {
-            self.trouble = None;
+        let errno = fault_plan.errno;
+        fault_plan.calls -= 1;
+        if fault_plan.calls == 0 {
+            self.fault_plan = None;
         }
         self.failed += 1;
         Err(errno)
     }
 
-    pub(crate) fn opens(&mut self, at: c_int, path: &Path, flags: c_int) -> Result<(), c_int> {
+    pub(crate) fn before_open(&mut self, at: c_int, path: &Path, flags: c_int) -> Result<(), c_int> {
         self.find_renames();
-        if flags & O_CREAT != 0 && self.place(at, path).is_some() && self.find(at, path).is_none() {
-            return self.trouble();
+        if flags & O_CREAT != 0 && self.resolve(at, path).is_some() && self.find(at, path).is_none() {
+            return self.inject_fault();
         }
         Ok(())
     }
 
-    pub(crate) fn opened(&mut self, at: c_int, path: &Path, flags: c_int, fd: c_int) {
+    pub(crate) fn after_open(&mut self, at: c_int, path: &Path, flags: c_int, fd: c_int) {
         self.fds.remove(&fd);
-        let Some((dir, name)) = self.place(at, path) else {
+        let Some((dir, name)) = self.resolve(at, path) else {
             return;
         };
         let known = self.find(at, path);
         let id = match (known, name) {
             (Some(id), _) => {
                 if flags & O_TRUNC != 0 {
-                    self.take(Op::Truncate(id, 0));
+                    self.apply(Op::Truncate(id, 0));
                 }
                 id
             }
@@ -250,7 +250,7 @@ impl Recorder {
                 {
                     self.temporary.insert((dir, name.clone()), inode);
                 }
-                self.take(Op::Create(dir, name, id));
+                self.apply(Op::Create(dir, name, id));
                 id
             }
             _ => return,
@@ -261,11 +261,11 @@ impl Recorder {
         }
     }
 
-    pub(crate) fn closed(&mut self, fd: c_int) {
+    pub(crate) fn on_close(&mut self, fd: c_int) {
         self.fds.remove(&fd);
     }
 
-    pub(crate) fn knows(&mut self, fd: c_int) -> bool {
+    pub(crate) fn is_tracked(&mut self, fd: c_int) -> bool {
         let known = self.fds.get(&fd).map(|opened| opened.inode);
         if known.is_some() && known != inode_of_fd(fd) {
             self.fds.remove(&fd);
@@ -274,95 +274,95 @@ impl Recorder {
     }
 
     /// Returns the number of bytes to write, which is less than `len` when the disk fills up.
-    pub(crate) fn writes(&mut self, fd: c_int, len: usize) -> Result<usize, c_int> {
-        if !self.knows(fd) {
+    pub(crate) fn before_write(&mut self, fd: c_int, len: usize) -> Result<usize, c_int> {
+        if !self.is_tracked(fd) {
             return Ok(len);
         }
         self.find_renames();
-        match self.trouble() {
-            Err(libc::ENOSPC) if len > 1 && !self.half => {
+        match self.inject_fault() {
+            Err(libc::ENOSPC) if len > 1 && !self.partial => {
                 // Write half of the data, and fail the call for the rest.
-                self.half = true;
-                let calls = self.trouble.map_or(0, |left| left.calls) + 1;
-                self.trouble = Some(Trouble { after: 0, calls, errno: libc::ENOSPC });
+                self.partial = true;
+                let calls = self.fault_plan.map_or(0, |left| left.calls) + 1;
+                self.fault_plan = Some(FaultPlan { after: 0, calls, errno: libc::ENOSPC });
                 Ok(len / 2)
             }
             other => {
-                self.half = false;
+                self.partial = false;
                 other.map(|()| len)
             }
         }
     }
 
-    pub(crate) fn wrote(&mut self, fd: c_int, at: u64, bytes: &[u8]) {
+    pub(crate) fn after_write(&mut self, fd: c_int, at: u64, bytes: &[u8]) {
         if let Some(Opened { id, durable, .. }) = self.fds.get(&fd) {
             let (id, durable) = (*id, *durable);
-            self.take(Op::Write(id, at, bytes.to_vec()));
+            self.apply(Op::Write(id, at, bytes.to_vec()));
             if durable {
-                self.take(Op::Sync(id));
+                self.apply(Op::Sync(id));
             }
         }
     }
 
-    pub(crate) fn truncated(&mut self, fd: c_int, len: u64) {
-        if self.knows(fd)
+    pub(crate) fn after_truncate(&mut self, fd: c_int, len: u64) {
+        if self.is_tracked(fd)
             && let Some(opened) = self.fds.get(&fd)
         {
             let id = opened.id;
-            self.take(Op::Truncate(id, len));
+            self.apply(Op::Truncate(id, len));
         }
     }
 
-    pub(crate) fn syncs(&mut self, fd: c_int) -> Result<(), c_int> {
-        if !self.knows(fd) {
+    pub(crate) fn on_sync(&mut self, fd: c_int) -> Result<(), c_int> {
+        if !self.is_tracked(fd) {
             return Ok(());
         }
         self.find_renames();
-        self.trouble()?;
+        self.inject_fault()?;
         let id = self.fds[&fd].id;
-        let skipped = self.skips.is_some_and(|skips| {
+        let skipped = self.skip_sync.is_some_and(|skip_sync| {
             let path = self.path_of(id).unwrap_or_default();
             let below = path.strip_prefix(&self.root).unwrap_or(&path);
-            skips(&below.to_string_lossy())
+            skip_sync(&below.to_string_lossy())
         });
         if !skipped {
-            self.take(Op::Sync(id));
+            self.apply(Op::Sync(id));
         }
         Ok(())
     }
 
-    pub(crate) fn changes(&mut self, call: &Call) -> Result<(), c_int> {
+    pub(crate) fn before_change(&mut self, call: &Call) -> Result<(), c_int> {
         self.find_renames();
         let watched = match call {
             Call::Rename(from, _) => self.find(AT_FDCWD, from).is_some(),
             Call::Remove(..) => false,
-            Call::MakeDir(path) => self.place(AT_FDCWD, path).is_some() && self.find(AT_FDCWD, path).is_none(),
+            Call::MakeDir(path) => self.resolve(AT_FDCWD, path).is_some() && self.find(AT_FDCWD, path).is_none(),
         };
-        if watched { self.trouble() } else { Ok(()) }
+        if watched { self.inject_fault() } else { Ok(()) }
     }
 
-    pub(crate) fn changed(&mut self, call: &Call) {
+    pub(crate) fn after_change(&mut self, call: &Call) {
         match call {
             Call::Rename(from, to) => {
                 let (Some((dir, Some(from))), Some((into, Some(to)))) =
-                    (self.place(AT_FDCWD, from), self.place(AT_FDCWD, to))
+                    (self.resolve(AT_FDCWD, from), self.resolve(AT_FDCWD, to))
                 else {
                     return;
                 };
                 assert_eq!(dir, into, "renames across directories are not supported");
-                self.take(Op::Rename(dir, from, to));
+                self.apply(Op::Rename(dir, from, to));
             }
             Call::Remove(at, path) => {
-                if let Some((dir, Some(name))) = self.place(*at, path) {
+                if let Some((dir, Some(name))) = self.resolve(*at, path) {
                     self.temporary.remove(&(dir, name.clone()));
-                    self.take(Op::Remove(dir, name));
+                    self.apply(Op::Remove(dir, name));
                 }
             }
             Call::MakeDir(path) => {
-                if let Some((dir, Some(name))) = self.place(AT_FDCWD, path) {
+                if let Some((dir, Some(name))) = self.resolve(AT_FDCWD, path) {
                     let id = self.next;
                     self.next += 1;
-                    self.take(Op::MakeDir(dir, name, id));
+                    self.apply(Op::MakeDir(dir, name, id));
                 }
             }
         }

@@ -1,19 +1,19 @@
 //! DUR-2, SM-1, SM-2, SM-7: replaying the log restores the state from any crash image of the state machine's files.
 
-use crate::node::{Node, Tally};
-use crate::recorder::Skips;
+use crate::node::{Node, Stats};
+use crate::recorder::SkipSync;
 use crate::seeds;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 const SEEDS: u64 = 200;
 
 /// Runs and crashes a node four times with one seed.
-fn run(seed: u64, skips: Option<Skips>) -> Tally {
-    let mut node = Node::new(seed, skips);
+fn run(seed: u64, skip_sync: Option<SkipSync>) -> Stats {
+    let mut node = Node::new(seed, skip_sync);
     for _ in 0..4 {
         node.run_and_crash();
     }
-    node.tally
+    node.stats
 }
 
 /// Extracts the message from a panic payload.
@@ -23,18 +23,18 @@ fn message(payload: &(dyn std::any::Any + Send)) -> String {
 }
 
 #[test]
-fn the_log_brings_every_state_back() {
-    let mut all = Tally::default();
+fn log_replay_restores_every_state() {
+    let mut all = Stats::default();
     for seed in seeds(SEEDS) {
-        let ran = catch_unwind(|| run(seed, None));
-        match ran {
-            Ok(tally) => {
-                all.images += tally.images;
-                all.lost += tally.lost;
-                all.failed += tally.failed;
-                all.installed += tally.installed;
-                all.reported += tally.reported;
-                all.harmless += tally.harmless;
+        let result = catch_unwind(|| run(seed, None));
+        match result {
+            Ok(stats) => {
+                all.images += stats.images;
+                all.lost += stats.lost;
+                all.failed += stats.failed;
+                all.installed += stats.installed;
+                all.reported += stats.reported;
+                all.harmless += stats.harmless;
             }
             Err(payload) => panic!(
                 "seed {seed}: {}\nto reproduce: CRASH_SEED={seed} ./test log_replay_restores_every_state",
@@ -49,59 +49,59 @@ fn the_log_brings_every_state_back() {
     }
 }
 
-fn must_find(what: &str, skips: Skips) {
+fn assert_detected(target: &str, skip_sync: SkipSync) {
     for seed in 1..=SEEDS {
-        let ran = catch_unwind(AssertUnwindSafe(|| run(seed, Some(skips))));
-        if let Err(payload) = ran {
+        let result = catch_unwind(AssertUnwindSafe(|| run(seed, Some(skip_sync))));
+        if let Err(payload) = result {
             let message = message(&*payload);
-            eprintln!("skipped sync of {what} was detected by seed {seed}: {}", message.lines().next().unwrap_or(""));
+            eprintln!("skipped sync of {target} was detected by seed {seed}: {}", message.lines().next().unwrap_or(""));
             return;
         }
     }
-    panic!("skipped sync of {what} was not detected");
+    panic!("skipped sync of {target} was not detected");
 }
 
 #[test]
-fn a_table_that_is_not_synced_is_found() {
-    must_find("tables", |path| path.contains("/tables/"));
+fn detects_an_unsynced_table() {
+    assert_detected("tables", |path| path.contains("/tables/"));
 }
 
 #[test]
-fn a_file_of_values_that_is_not_synced_is_found() {
-    must_find("value files", |path| path.contains("/values/"));
+fn detects_an_unsynced_value_file() {
+    assert_detected("value files", |path| path.contains("/values/"));
 }
 
 #[test]
-fn a_directory_of_values_that_is_not_synced_is_found() {
-    must_find("the values directory", |path| path.ends_with("/values"));
+fn detects_an_unsynced_values_directory() {
+    assert_detected("the values directory", |path| path.ends_with("/values"));
 }
 
 #[test]
-fn a_directory_of_tables_that_is_not_synced_is_found() {
-    must_find("the tables directory", |path| path.ends_with("/tables"));
+fn detects_an_unsynced_tables_directory() {
+    assert_detected("the tables directory", |path| path.ends_with("/tables"));
 }
 
 #[test]
-fn a_file_list_that_is_not_synced_is_found() {
-    must_find("file lists", |path| path.rsplit('/').next().is_some_and(|name| name.starts_with('v')));
+fn detects_an_unsynced_file_list() {
+    assert_detected("file lists", |path| path.rsplit('/').next().is_some_and(|name| name.starts_with('v')));
 }
 
 #[test]
-fn a_current_that_is_not_synced_is_found() {
-    must_find("current", |path| path.ends_with("/current") || path.contains("/.tmp"));
+fn detects_an_unsynced_current_file() {
+    assert_detected("current", |path| path.ends_with("/current") || path.contains("/.tmp"));
 }
 
 #[test]
-fn a_tree_directory_that_is_not_synced_is_found() {
-    must_find("tree directories", |path| path.rsplit('/').next().is_some_and(|name| name.starts_with("tree-")));
+fn detects_an_unsynced_tree_directory() {
+    assert_detected("tree directories", |path| path.rsplit('/').next().is_some_and(|name| name.starts_with("tree-")));
 }
 
 #[test]
-fn a_manifest_that_is_not_synced_is_found() {
-    must_find("the manifest", |path| path.ends_with("manifest.new"));
+fn detects_an_unsynced_manifest() {
+    assert_detected("the manifest", |path| path.ends_with("manifest.new"));
 }
 
 #[test]
-fn a_store_directory_that_is_not_synced_is_found() {
-    must_find("the store's directory", |path| path == "state");
+fn detects_an_unsynced_store_directory() {
+    assert_detected("the store's directory", |path| path == "state");
 }

@@ -20,18 +20,18 @@ thread_local! {
 /// Records the calls of this thread while `run` runs.
 pub fn record<R>(recorder: Recorder, run: impl FnOnce() -> R) -> (Recorder, R) {
     RECORDER.with(|active| *active.borrow_mut() = Some(recorder));
-    let done = run();
+    let result = run();
     let recorder = RECORDER.with(|active| active.borrow_mut().take());
-    (recorder.expect("the recorder was installed above"), done)
+    (recorder.expect("the recorder was installed above"), result)
 }
 
 /// Calls `action` with this thread's recorder. Returns `None` outside [`record`], and for calls that the recorder
 /// itself makes.
-pub fn with<R>(act: impl FnOnce(&mut Recorder) -> R) -> Option<R> {
-    RECORDER.try_with(|active| Some(act(active.try_borrow_mut().ok()?.as_mut()?))).ok()?
+pub fn with<R>(action: impl FnOnce(&mut Recorder) -> R) -> Option<R> {
+    RECORDER.try_with(|active| Some(action(active.try_borrow_mut().ok()?.as_mut()?))).ok()?
 }
 
-fn fails(errno: c_int) -> c_int {
+fn fail_with(errno: c_int) -> c_int {
     // SAFETY: `__errno_location` returns a valid pointer to this thread's `errno`.
     unsafe { *libc::__errno_location() = errno };
     -1
@@ -65,13 +65,13 @@ pub unsafe extern "C" fn open64(path: *const c_char, flags: c_int, mode: c_uint)
 pub unsafe extern "C" fn openat64(dir: c_int, path: *const c_char, flags: c_int, mode: c_uint) -> c_int {
     // SAFETY: the caller guarantees that `path` is a valid C string.
     let name = unsafe { path_of(path) };
-    if let Some(Err(errno)) = with(|recorder| recorder.opens(dir, &name, flags)) {
-        return fails(errno);
+    if let Some(Err(errno)) = with(|recorder| recorder.before_open(dir, &name, flags)) {
+        return fail_with(errno);
     }
     // SAFETY: the caller's arguments are forwarded unchanged.
     let fd = narrow(unsafe { libc::syscall(libc::SYS_openat, dir, path, flags, mode) });
     if fd >= 0 {
-        with(|recorder| recorder.opened(dir, &name, flags, fd));
+        with(|recorder| recorder.after_open(dir, &name, flags, fd));
     }
     fd
 }
@@ -80,7 +80,7 @@ pub unsafe extern "C" fn openat64(dir: c_int, path: *const c_char, flags: c_int,
 /// The requirements of close(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn close(fd: c_int) -> c_int {
-    with(|recorder| recorder.closed(fd));
+    with(|recorder| recorder.on_close(fd));
     // SAFETY: the caller's argument is forwarded unchanged.
     narrow(unsafe { libc::syscall(libc::SYS_close, fd) })
 }
@@ -89,7 +89,7 @@ pub unsafe extern "C" fn close(fd: c_int) -> c_int {
 /// The requirements of write(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, len: size_t) -> ssize_t {
-    let at = with(|recorder| recorder.knows(fd)).unwrap_or(false).then(|| {
+    let at = with(|recorder| recorder.is_tracked(fd)).unwrap_or(false).then(|| {
         // SAFETY: `lseek` accesses no memory.
         unsafe { libc::lseek(fd, 0, libc::SEEK_CUR) }
     });
@@ -101,7 +101,7 @@ pub unsafe extern "C" fn write(fd: c_int, bytes: *const c_void, len: size_t) -> 
 /// The requirements of pwrite(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn pwrite64(fd: c_int, bytes: *const c_void, len: size_t, at: off64_t) -> ssize_t {
-    let known = with(|recorder| recorder.knows(fd)).unwrap_or(false).then_some(at);
+    let known = with(|recorder| recorder.is_tracked(fd)).unwrap_or(false).then_some(at);
     // SAFETY: the caller guarantees that `bytes` is valid for `len` bytes.
     unsafe { put(fd, bytes, len, known, |len| libc::syscall(libc::SYS_pwrite64, fd, bytes, len, at)) }
 }
@@ -115,16 +115,16 @@ unsafe fn put(
     at: Option<i64>,
     system_call: impl FnOnce(size_t) -> c_long,
 ) -> ssize_t {
-    let room = match at.and_then(|_| with(|recorder| recorder.writes(fd, len))) {
-        Some(Err(errno)) => return fails(errno) as ssize_t,
-        Some(Ok(room)) => room,
+    let allowed = match at.and_then(|_| with(|recorder| recorder.before_write(fd, len))) {
+        Some(Err(errno)) => return fail_with(errno) as ssize_t,
+        Some(Ok(allowed)) => allowed,
         None => len,
     };
-    let written = system_call(room);
+    let written = system_call(allowed);
     if let (Some(at), Ok(count)) = (at, usize::try_from(written)) {
         // SAFETY: the caller guarantees that `bytes` is valid for `len` bytes, and `count` is at most `len`.
         let bytes = unsafe { std::slice::from_raw_parts(bytes.cast::<u8>(), count) };
-        with(|recorder| recorder.wrote(fd, at.unsigned_abs(), bytes));
+        with(|recorder| recorder.after_write(fd, at.unsigned_abs(), bytes));
     }
     ssize_t::try_from(written).unwrap_or(-1)
 }
@@ -133,8 +133,8 @@ unsafe fn put(
 /// The requirements of fsync(2) apply.
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn fsync(fd: c_int) -> c_int {
-    match with(|recorder| recorder.syncs(fd)) {
-        Some(Err(errno)) => fails(errno),
+    match with(|recorder| recorder.on_sync(fd)) {
+        Some(Err(errno)) => fail_with(errno),
         _ => 0,
     }
 }
@@ -152,22 +152,22 @@ pub unsafe extern "C" fn fdatasync(fd: c_int) -> c_int {
 #[unsafe(no_mangle)]
 pub unsafe extern "C" fn ftruncate64(fd: c_int, len: off64_t) -> c_int {
     // SAFETY: the caller's arguments are forwarded unchanged.
-    let done = narrow(unsafe { libc::syscall(libc::SYS_ftruncate, fd, len) });
-    if done == 0 {
-        with(|recorder| recorder.truncated(fd, len.unsigned_abs()));
+    let result = narrow(unsafe { libc::syscall(libc::SYS_ftruncate, fd, len) });
+    if result == 0 {
+        with(|recorder| recorder.after_truncate(fd, len.unsigned_abs()));
     }
-    done
+    result
 }
 
-fn changing(call: Call, system_call: impl FnOnce() -> c_long) -> c_int {
-    if let Some(Err(errno)) = with(|recorder| recorder.changes(&call)) {
-        return fails(errno);
+fn record_change(call: Call, system_call: impl FnOnce() -> c_long) -> c_int {
+    if let Some(Err(errno)) = with(|recorder| recorder.before_change(&call)) {
+        return fail_with(errno);
     }
-    let done = narrow(system_call());
-    if done == 0 {
-        with(|recorder| recorder.changed(&call));
+    let result = narrow(system_call());
+    if result == 0 {
+        with(|recorder| recorder.after_change(&call));
     }
-    done
+    result
 }
 
 /// # Safety
@@ -177,7 +177,7 @@ pub unsafe extern "C" fn rename(from: *const c_char, to: *const c_char) -> c_int
     // SAFETY: the caller guarantees that both paths are valid C strings.
     let call = unsafe { Call::Rename(path_of(from), path_of(to)) };
     // SAFETY: the caller's arguments are forwarded unchanged.
-    changing(call, || unsafe { libc::syscall(libc::SYS_rename, from, to) })
+    record_change(call, || unsafe { libc::syscall(libc::SYS_rename, from, to) })
 }
 
 /// # Safety
@@ -203,7 +203,7 @@ pub unsafe extern "C" fn unlinkat(dir: c_int, path: *const c_char, flags: c_int)
     // SAFETY: the caller guarantees that `path` is a valid C string.
     let call = Call::Remove(dir, unsafe { path_of(path) });
     // SAFETY: the caller's arguments are forwarded unchanged.
-    changing(call, || unsafe { libc::syscall(libc::SYS_unlinkat, dir, path, flags) })
+    record_change(call, || unsafe { libc::syscall(libc::SYS_unlinkat, dir, path, flags) })
 }
 
 /// # Safety
@@ -213,5 +213,5 @@ pub unsafe extern "C" fn mkdir(path: *const c_char, mode: c_uint) -> c_int {
     // SAFETY: the caller guarantees that `path` is a valid C string.
     let call = Call::MakeDir(unsafe { path_of(path) });
     // SAFETY: the caller's arguments are forwarded unchanged.
-    changing(call, || unsafe { libc::syscall(libc::SYS_mkdir, path, mode) })
+    record_change(call, || unsafe { libc::syscall(libc::SYS_mkdir, path, mode) })
 }

@@ -3,8 +3,8 @@
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
-use mareedb_ipc::{Bell, BoardReader, Cell, Extras, Gauge, Lane, Receiver, Role, Sender, Waiter};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::{Doorbell, StatusPageReader, Cell, ExtraFds, Gauge, Channel, Receiver, Role, Sender, Waiter};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -16,7 +16,7 @@ use std::process::{Child, Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 /// Time without progress after which a test fails.
-const STALL: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The state that storaged sends after a Hello.
 pub struct Recovered {
@@ -27,17 +27,17 @@ pub struct Recovered {
 pub struct Host {
     pub node: NodeInProcess,
     pub dir: tempfile::TempDir,
-    pub board: BoardReader,
+    pub status_page: StatusPageReader,
     sender: Sender,
     receiver: Receiver,
-    bell: Bell,
+    doorbell: Doorbell,
     child: Option<Child>,
     /// Outstanding requests, by number.
-    open: BTreeMap<u64, StorageRequest>,
+    outstanding: BTreeMap<u64, StorageRequest>,
     next_request: u64,
     next_attachment: u64,
     /// Received responses, each with its request.
-    pub answers: Vec<(u64, StorageRequest, StorageAnswer)>,
+    pub responses: Vec<(u64, StorageRequest, StorageResponse)>,
     up: bool,
     recovered: Option<(u64, Recovered)>,
 }
@@ -58,17 +58,17 @@ impl Host {
         let node = NodeInProcess::small(&serde_json::to_string(&config).unwrap());
         let mut inheritance = node.attach(Role::Consensus);
         Host {
-            board: node.memory().read_board(Role::Storage),
-            sender: inheritance.sender(Role::Storage, Lane::Log(0)),
-            receiver: inheritance.receiver(Role::Storage, Lane::Log(0)),
-            bell: inheritance.bell(Waiter::Consensus),
+            status_page: node.memory().status_page_reader(Role::Storage),
+            sender: inheritance.sender(Role::Storage, Channel::Log(0)),
+            receiver: inheritance.receiver(Role::Storage, Channel::Log(0)),
+            doorbell: inheritance.doorbell(Waiter::Consensus),
             node,
             dir,
             child: None,
-            open: BTreeMap::new(),
+            outstanding: BTreeMap::new(),
             next_request: 1,
             next_attachment: 1,
-            answers: Vec::new(),
+            responses: Vec::new(),
             up: false,
             recovered: None,
         }
@@ -76,7 +76,7 @@ impl Host {
 
     pub fn start(&mut self) {
         assert!(self.child.is_none());
-        let plan = self.node.memory().plan(Role::Storage, &Extras::default());
+        let plan = self.node.memory().plan(Role::Storage, &ExtraFds::default());
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.env(plan.env.0, plan.env.1);
         let fds = plan.fds;
@@ -98,10 +98,10 @@ impl Host {
 
     /// Waits until the status page shows that storaged is ready.
     pub fn await_ready(&mut self) {
-        let begin = Instant::now();
-        while self.board.get(Gauge::Ready) == 0 {
+        let started = Instant::now();
+        while self.status_page.get(Gauge::Ready) == 0 {
             self.check_alive();
-            assert!(begin.elapsed() < STALL, "timed out waiting for storaged to become ready");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for storaged to become ready");
             self.pump(true);
         }
     }
@@ -118,39 +118,39 @@ impl Host {
     pub fn stop(&mut self) -> ExitStatus {
         let child = self.child.as_mut().unwrap();
         kill(Pid::from_raw(child.id().try_into().unwrap()), Signal::SIGTERM).unwrap();
-        self.ended()
+        self.wait_for_exit()
     }
 
     /// Waits for storaged to exit.
-    pub fn ended(&mut self) -> ExitStatus {
-        let begin = Instant::now();
+    pub fn wait_for_exit(&mut self) -> ExitStatus {
+        let started = Instant::now();
         loop {
             if let Some(status) = self.child.as_mut().unwrap().try_wait().unwrap() {
                 self.child = None;
                 return status;
             }
-            assert!(begin.elapsed() < STALL, "timed out waiting for storaged to exit");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for storaged to exit");
             self.pump(true);
         }
     }
 
     pub fn exit_reason(&self) -> String {
-        self.board.read(Cell::ExitReason).unwrap_or_default()
+        self.status_page.read(Cell::ExitReason).unwrap_or_default()
     }
 
     /// Processes incoming messages. If there are none and `wait` is set, waits briefly.
     pub fn pump(&mut self, wait: bool) {
-        let mut some = false;
+        let mut received = false;
         while let Some((message, end)) = self.receiver.try_recv::<FromStorage>().unwrap() {
-            some = true;
+            received = true;
             self.receiver.release(end);
             match message {
-                FromStorage::ChainNews(_) | FromStorage::PartitionNews => {}
+                FromStorage::ChainsChanged(_) | FromStorage::PartitionsChanged => {}
                 FromStorage::Up { .. } => {
                     self.up = true;
-                    let again: Vec<(u64, StorageRequest)> =
-                        self.open.iter().map(|(n, body)| (*n, body.clone())).collect();
-                    for (request, body) in again {
+                    let resend: Vec<(u64, StorageRequest)> =
+                        self.outstanding.iter().map(|(n, body)| (*n, body.clone())).collect();
+                    for (request, body) in resend {
                         self.send(&ToStorage::Request { request, body });
                     }
                     self.sender.publish();
@@ -158,19 +158,19 @@ impl Host {
                 FromStorage::Recovered { attachment, replicas, records, .. } => {
                     self.recovered = Some((attachment, Recovered { replicas, records }))
                 }
-                FromStorage::Answer { request, body } => {
-                    if let Some(asked) = self.open.remove(&request) {
-                        self.answers.push((request, asked, body));
+                FromStorage::Response { request, body } => {
+                    if let Some(original) = self.outstanding.remove(&request) {
+                        self.responses.push((request, original, body));
                     }
                 }
             }
         }
-        if !some && wait {
+        if !received && wait {
             let head = self.sender.head().unwrap();
             // The doorbell rings for new messages and for free ring space. The timeout covers a process that has
             // exited.
             if self.receiver.arm().unwrap() && self.sender.arm_progress(head).unwrap() {
-                self.bell.wait(Some(Duration::from_millis(10)));
+                self.doorbell.wait(Some(Duration::from_millis(10)));
             }
         }
     }
@@ -190,11 +190,11 @@ impl Host {
 
     /// Sends a message without publishing it, waiting for ring space if necessary.
     pub fn send(&mut self, message: &ToStorage) {
-        let begin = Instant::now();
+        let started = Instant::now();
         while !self.try_send(message) {
             self.sender.publish();
             self.check_alive();
-            assert!(begin.elapsed() < STALL, "timed out waiting for ring space");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for ring space");
             self.pump(true);
         }
     }
@@ -209,55 +209,55 @@ impl Host {
     }
 
     /// Sends a request whose response will be added to `responses`. Returns `false` if the ring is full.
-    pub fn try_ask(&mut self, body: StorageRequest) -> bool {
+    pub fn try_request(&mut self, body: StorageRequest) -> bool {
         let request = self.next_request;
         let message = ToStorage::Request { request, body };
         let sent = self.try_send(&message);
         if let (true, ToStorage::Request { body, .. }) = (sent, message) {
-            self.open.insert(request, body);
+            self.outstanding.insert(request, body);
             self.next_request += 1;
         }
         sent
     }
 
     /// Sends a request and waits for the response.
-    pub fn ask(&mut self, body: StorageRequest) -> StorageAnswer {
+    pub fn request(&mut self, body: StorageRequest) -> StorageResponse {
         let request = self.next_request;
-        let begin = Instant::now();
-        while !self.try_ask(body.clone()) {
+        let started = Instant::now();
+        while !self.try_request(body.clone()) {
             self.publish();
             self.check_alive();
-            assert!(begin.elapsed() < STALL, "timed out waiting for ring space");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for ring space");
             self.pump(true);
         }
         self.publish();
         loop {
-            if let Some(at) = self.answers.iter().position(|(n, ..)| *n == request) {
-                return self.answers.remove(at).2;
+            if let Some(at) = self.responses.iter().position(|(n, ..)| *n == request) {
+                return self.responses.remove(at).2;
             }
             self.check_alive();
-            assert!(begin.elapsed() < STALL, "timed out waiting for a response");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for a response");
             self.pump(true);
         }
     }
 
     /// Waits until everything that was sent is acknowledged.
     pub fn settle(&mut self) {
-        let begin = Instant::now();
+        let started = Instant::now();
         self.publish();
         while self.unacknowledged() > 0 {
             self.check_alive();
-            assert!(begin.elapsed() < STALL, "timed out waiting for an acknowledgement");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for an acknowledgement");
             self.pump(true);
         }
     }
 
     /// Sends Hello to a storaged that was started, and waits for its state.
     pub fn hello(&mut self) -> Recovered {
-        let begin = Instant::now();
+        let started = Instant::now();
         let wait = |host: &mut Host| {
             host.check_alive();
-            assert!(begin.elapsed() < STALL, "timed out waiting for storaged to start");
+            assert!(started.elapsed() < TIMEOUT, "timed out waiting for storaged to start");
             host.pump(true);
         };
         while !self.up {

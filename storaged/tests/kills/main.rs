@@ -9,10 +9,10 @@ mod model;
 use host::Host;
 use libtest_mimic::{Arguments, Trial};
 use mareedb_ipc::wire::lasting::log::KeyRange;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, RandomId, ReplicaId};
 use mareedb_ipc::{Cell, ExitCode, Gauge, Inheritance, LogEnd};
-use model::{Dice, Model, entry};
+use model::{Rng, Model, entry};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
@@ -29,11 +29,11 @@ fn main() {
     }
     let tests: [(&str, fn()); 9] = [
         ("nothing_is_lost_in_kills_under_load", nothing_is_lost_in_kills_under_load),
-        ("a_graceful_stop_exits_cleanly", a_graceful_stop_ends_in_order),
-        ("corruption_is_reported_with_file_and_offset", damage_is_reported_with_file_and_offset),
-        ("a_missing_tail_is_detected", a_missing_end_is_noticed),
+        ("a_graceful_stop_exits_cleanly", a_graceful_stop_exits_cleanly),
+        ("corruption_is_reported_with_file_and_offset", corruption_is_reported_with_file_and_offset),
+        ("a_missing_tail_is_detected", a_missing_tail_is_detected),
         ("a_commit_position_costs_no_write_of_its_own", a_commit_position_costs_no_write_of_its_own),
-        ("a_purge_beyond_the_persisted_state_is_rejected", a_purge_beyond_what_is_persisted_is_refused),
+        ("a_purge_beyond_the_persisted_state_is_rejected", a_purge_beyond_the_persisted_state_is_rejected),
         ("an_installed_snapshot_empties_the_log", an_installed_snapshot_empties_the_log),
         ("a_dropped_replica_leaves_nothing_behind", a_dropped_replica_leaves_nothing_behind),
         ("a_full_disk_stalls_the_log_and_nothing_else", a_full_disk_stalls_the_log_and_nothing_else),
@@ -59,14 +59,14 @@ fn nothing_is_lost_in_kills_under_load() {
     eprintln!("KILLS_SEED={seed}");
     let mut host = Host::new();
     let mut model = Model::new(seed);
-    let (mut cut, mut early) = (0, 0);
+    let (mut interrupted, mut early) = (0, 0);
     host.start();
     model.create(&mut host);
     for round in 0..number("KILLS", KILLS) {
-        if model.dice.roll(5) == 0 {
+        if model.rng.below(5) == 0 {
             // Kill storaged during recovery or shortly after it.
-            let moment = Instant::now() + Duration::from_micros(model.dice.roll(60_000));
-            while Instant::now() < moment {
+            let deadline = Instant::now() + Duration::from_micros(model.rng.below(60_000));
+            while Instant::now() < deadline {
                 host.pump(true);
             }
             early += 1;
@@ -76,34 +76,34 @@ fn nothing_is_lost_in_kills_under_load() {
             if round % 4 == 3 {
                 model.check_entries(&mut host);
             }
-            let moment = Instant::now() + Duration::from_micros(20_000 + model.dice.roll(150_000));
-            while Instant::now() < moment {
-                let some = model.step(&mut host);
-                if model.dice.roll(6) == 0 || !some {
+            let deadline = Instant::now() + Duration::from_micros(20_000 + model.rng.below(150_000));
+            while Instant::now() < deadline {
+                let sent = model.step(&mut host);
+                if model.rng.below(6) == 0 || !sent {
                     host.publish();
                     // Occasionally wait until everything is acknowledged.
-                    if model.dice.roll(30) == 0 {
+                    if model.rng.below(30) == 0 {
                         host.settle();
                     }
-                    if !some {
+                    if !sent {
                         host.pump(true);
                     }
                 }
             }
         }
         // Kill storaged in the middle of a burst.
-        for _ in 0..model.dice.roll(60) {
+        for _ in 0..model.rng.below(60) {
             if !model.step(&mut host) {
                 break;
             }
         }
         host.publish();
-        let moment = Instant::now() + Duration::from_micros(model.dice.roll(1500));
-        while Instant::now() < moment {
+        let deadline = Instant::now() + Duration::from_micros(model.rng.below(1500));
+        while Instant::now() < deadline {
             std::hint::spin_loop();
         }
         host.kill();
-        cut += u64::from(host.unacknowledged() > 0);
+        interrupted += u64::from(host.unacknowledged() > 0);
         host.start();
     }
     let found = host.hello();
@@ -111,15 +111,15 @@ fn nothing_is_lost_in_kills_under_load() {
     model.check_entries(&mut host);
     let segments = host.segments();
     let last = segments.last().unwrap().to_str().unwrap();
-    let begun: usize = last.rsplit('-').next().unwrap().parse().unwrap();
+    let segments_started: usize = last.rsplit('-').next().unwrap().parse().unwrap();
     eprintln!(
-        "{} operations, {cut} kills with operations in flight, {early} during startup, {begun} segments, {} files",
+        "{} operations, {interrupted} kills with operations in flight, {early} during startup, {segments_started} segments, {} files",
         model.sent,
         segments.len()
     );
-    assert!(cut > 15, "only {cut} kills interrupted an operation");
-    assert!(begun > 2 * segments.len(), "segments were not recycled");
-    assert_eq!(host.board.get(Gauge::IoErrors), 0);
+    assert!(interrupted > 15, "only {interrupted} kills interrupted an operation");
+    assert!(segments_started > 2 * segments.len(), "segments were not recycled");
+    assert_eq!(host.status_page.get(Gauge::IoErrors), 0);
     assert!(host.stop().success());
 }
 
@@ -141,26 +141,26 @@ fn loaded(seed: u64) -> (Host, Model) {
 
 /// Repeatedly creates and drops a group's replica while killing storaged at random times.
 fn a_dropped_replica_leaves_nothing_behind() {
-    let mut dice = Dice(number("KILLS_SEED", u64::from(std::process::id())));
+    let mut rng = Rng(number("KILLS_SEED", u64::from(std::process::id())));
     let group = FIRST_DATA_GROUP;
     let mut host = Host::new();
     host.start();
     for number in 1..=30 {
         let replica = ReplicaId(number);
-        let range = KeyRange::whole();
+        let range = KeyRange::full();
         host.send(&ToStorage::CreateReplica { group, replica, range });
         let at = |index| LogPosition { term: number, index };
         let entries = (0..9).map(|index| entry(at(index))).collect();
         host.send(&ToStorage::Append { group, entries });
-        host.ask(StorageRequest::Apply { group, results_from: u64::MAX, upto: at(8) });
-        if dice.roll(2) == 0 {
-            host.ask(StorageRequest::BuildSnapshot { group });
+        host.request(StorageRequest::Apply { group, results_from: u64::MAX, upto: at(8) });
+        if rng.below(2) == 0 {
+            host.request(StorageRequest::BuildSnapshot { group });
         }
         host.send(&ToStorage::DropReplica { group, replica });
         host.publish();
-        if dice.roll(2) == 0 {
-            let moment = Instant::now() + Duration::from_micros(dice.roll(6_000));
-            while Instant::now() < moment {
+        if rng.below(2) == 0 {
+            let deadline = Instant::now() + Duration::from_micros(rng.below(6_000));
+            while Instant::now() < deadline {
                 host.pump(false);
             }
             host.kill();
@@ -178,7 +178,7 @@ fn a_dropped_replica_leaves_nothing_behind() {
     assert!(host.stop().success());
 }
 
-fn a_graceful_stop_ends_in_order() {
+fn a_graceful_stop_exits_cleanly() {
     let (mut host, mut model) = loaded(1);
     host.await_ready();
     // storaged must stop even while operations keep arriving in the ring.
@@ -188,7 +188,7 @@ fn a_graceful_stop_ends_in_order() {
     host.publish();
     let status = host.stop();
     assert_eq!(status.code(), Some(i32::from(ExitCode::Done.code())), "{}", host.exit_reason());
-    assert!(host.board.get(Gauge::FsyncUsP99) > 0, "no latency was published");
+    assert!(host.status_page.get(Gauge::FsyncUsP99) > 0, "no latency was published");
     host.start();
     let found = host.hello();
     model.check(&found);
@@ -215,7 +215,7 @@ fn last_batches(host: &Host) -> (std::path::PathBuf, usize, usize) {
 
 fn assert_damaged(host: &mut Host, file: &std::path::Path) {
     host.start();
-    let status = host.ended();
+    let status = host.wait_for_exit();
     let exit_reason = host.exit_reason();
     assert_eq!(status.code(), Some(i32::from(ExitCode::LogDamaged.code())), "{exit_reason}");
     let segment = file.to_str().unwrap().rsplit('-').next().unwrap();
@@ -224,7 +224,7 @@ fn assert_damaged(host: &mut Host, file: &std::path::Path) {
     assert!(exit_reason.contains("shard-0"), "{exit_reason}");
 }
 
-fn damage_is_reported_with_file_and_offset() {
+fn corruption_is_reported_with_file_and_offset() {
     let (mut host, _) = loaded(2);
     assert!(host.stop().success());
     let (path, at, _) = last_batches(&host);
@@ -243,7 +243,7 @@ fn damage_is_reported_with_file_and_offset() {
     host.hello();
 }
 
-fn a_missing_end_is_noticed() {
+fn a_missing_tail_is_detected() {
     let (mut host, mut model) = loaded(3);
     while !model.append(&mut host, FIRST_DATA_GROUP) {
         host.pump(true);
@@ -251,7 +251,7 @@ fn a_missing_end_is_noticed() {
     host.settle();
     // No later batch records that the last one was acknowledged. Only the status page does, which outlives the process.
     host.kill();
-    let ends: Vec<LogEnd> = host.board.read(Cell::LogEnds).unwrap();
+    let ends: Vec<LogEnd> = host.status_page.read(Cell::LogEnds).unwrap();
     assert!(ends[0].batch > 0);
     let (path, _, last) = last_batches(&host);
     let file = std::fs::File::options().read(true).write(true).open(&path).unwrap();
@@ -278,16 +278,16 @@ fn a_commit_position_costs_no_write_of_its_own() {
         let state = found.iter().find(|state| state.group == group).unwrap();
         state.committed
     };
-    let before = host.board.get(Gauge::Flushes);
-    let began = Instant::now();
+    let before = host.status_page.get(Gauge::Flushes);
+    let started = Instant::now();
     for index in last.index.saturating_sub(COMMITS)..=last.index {
         let committed = Some(LogPosition { index, ..last });
         host.send(&ToStorage::SaveCommitted { group, committed });
         host.settle();
     }
     // Commit positions are also written after 200 ms without a batch.
-    let idle = u64::try_from(began.elapsed().as_millis()).unwrap() / 200;
-    let writes = host.board.get(Gauge::Flushes) - before;
+    let idle = u64::try_from(started.elapsed().as_millis()).unwrap() / 200;
+    let writes = host.status_page.get(Gauge::Flushes) - before;
     assert!(writes <= 2 * idle + 2, "{writes} writes, but the log was idle at most {idle} times");
     assert_eq!(committed(&mut host), Some(last), "the commit position should be reported immediately");
     // The commit position becomes durable with the next operation.
@@ -300,10 +300,10 @@ fn a_commit_position_costs_no_write_of_its_own() {
     assert_eq!(committed(&mut host), Some(last));
     // It also becomes durable once the log is idle, and is then followed by a mark.
     let upto = model.groups[&group].last;
-    let before = host.board.get(Gauge::Flushes);
+    let before = host.status_page.get(Gauge::Flushes);
     host.send(&ToStorage::SaveCommitted { group, committed: upto });
     host.settle();
-    while host.board.get(Gauge::Flushes) < before + 2 {
+    while host.status_page.get(Gauge::Flushes) < before + 2 {
         host.pump(true);
     }
     host.kill();
@@ -311,13 +311,13 @@ fn a_commit_position_costs_no_write_of_its_own() {
     assert_eq!(committed(&mut host), upto);
 }
 
-fn a_purge_beyond_what_is_persisted_is_refused() {
+fn a_purge_beyond_the_persisted_state_is_rejected() {
     let (mut host, model) = loaded(4);
     let upto = model.groups[&FIRST_DATA_GROUP].last.unwrap();
     let upto = LogPosition { index: upto.index + 1, ..upto };
     host.send(&ToStorage::Purge { group: FIRST_DATA_GROUP, upto });
     host.publish();
-    let status = host.ended();
+    let status = host.wait_for_exit();
     assert_eq!(status.code(), Some(i32::from(ExitCode::Internal.code())));
     assert!(host.exit_reason().contains("STO-PURGE"), "{}", host.exit_reason());
 }
@@ -327,8 +327,8 @@ fn an_installed_snapshot_empties_the_log() {
     let group = FIRST_DATA_GROUP;
     let upto = source.groups[&group].last.unwrap();
     let apply = StorageRequest::Apply { group, results_from: u64::MAX, upto };
-    assert!(matches!(from.ask(apply), StorageAnswer::Applied { .. }));
-    let StorageAnswer::Opened { snapshot, meta } = from.ask(StorageRequest::OpenSnapshot { group }) else {
+    assert!(matches!(from.request(apply), StorageResponse::Applied { .. }));
+    let StorageResponse::Opened { snapshot, meta } = from.request(StorageRequest::OpenSnapshot { group }) else {
         panic!("expected an opened snapshot");
     };
     assert_eq!(meta.last_applied, Some(upto));
@@ -340,25 +340,25 @@ fn an_installed_snapshot_empties_the_log() {
     for _ in 0..3 {
         assert!(model.append(&mut to, group));
     }
-    let install = RandomId::draw();
-    let begun = to.ask(StorageRequest::BeginInstall { group, install });
-    assert_eq!(begun, StorageAnswer::Done);
+    let install = RandomId::generate();
+    let response = to.request(StorageRequest::BeginInstall { group, install });
+    assert_eq!(response, StorageResponse::Done);
     let mut cursor = bytes::Bytes::new();
     for number in 0.. {
         let read = StorageRequest::ReadSnapshot { snapshot, cursor, max_bytes: 64 << 10 };
-        let StorageAnswer::Chunk(chunk) = from.ask(read) else {
+        let StorageResponse::Chunk(chunk) = from.request(read) else {
             panic!("expected a chunk");
         };
         let next = chunk.next.clone();
         let put = StorageRequest::InstallChunk { install, number, chunk };
-        assert_eq!(to.ask(put), StorageAnswer::Done);
+        assert_eq!(to.request(put), StorageResponse::Done);
         match next {
             Some(next) => cursor = next,
             None => break,
         }
     }
-    let done = to.ask(StorageRequest::FinishInstall { group, install, meta: meta.clone() });
-    assert_eq!(done, StorageAnswer::Snapshot(meta.clone()));
+    let result = to.request(StorageRequest::FinishInstall { group, install, meta: meta.clone() });
+    assert_eq!(result, StorageResponse::Snapshot(meta.clone()));
     // After the response, the installation must be durable in both the state and the log.
     to.kill();
     to.start();
@@ -394,20 +394,20 @@ fn a_full_disk_stalls_the_log_and_nothing_else() {
     while std::io::Write::write_all(&mut file, &block).is_ok() {}
     drop(file);
     // Nothing is purged, so that segments run out.
-    let begin = Instant::now();
-    while host.board.get(Gauge::DiskStalled) == 0 {
-        assert!(begin.elapsed() < Duration::from_secs(60), "timed out waiting for the disk to be reported as stalled");
+    let started = Instant::now();
+    while host.status_page.get(Gauge::DiskStalled) == 0 {
+        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting for the disk to be reported as stalled");
         if !model.append(&mut host, FIRST_DATA_GROUP) {
             host.publish();
             host.pump(true);
         }
     }
     assert!(host.unacknowledged() > 0);
-    assert_eq!(host.board.get(Gauge::IoErrors), 0);
+    assert_eq!(host.status_page.get(Gauge::IoErrors), 0);
     // The log resumes automatically when space is available.
     std::fs::remove_file(&ballast).unwrap();
     host.settle();
-    assert_eq!(host.board.get(Gauge::IoErrors), 0);
+    assert_eq!(host.status_page.get(Gauge::IoErrors), 0);
     let found = host.hello();
     model.check(&found);
     model.check_entries(&mut host);

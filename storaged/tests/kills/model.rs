@@ -3,16 +3,16 @@
 use super::host::{Host, Recovered};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, META_GROUP, ReplicaId, Vote};
 use std::collections::BTreeMap;
 
 pub const GROUPS: [GroupId; 2] = [META_GROUP, FIRST_DATA_GROUP];
 
 /// A pseudo-random number generator (splitmix64).
-pub struct Dice(pub u64);
-impl Dice {
-    pub fn roll(&mut self, bound: u64) -> u64 {
+pub struct Rng(pub u64);
+impl Rng {
+    pub fn below(&mut self, bound: u64) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut x = self.0;
         x = (x ^ (x >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -50,7 +50,7 @@ impl Group {
 }
 
 pub struct Model {
-    pub dice: Dice,
+    pub rng: Rng,
     pub groups: BTreeMap<GroupId, Group>,
     pub records: BTreeMap<String, Bytes>,
     term: u64,
@@ -61,7 +61,7 @@ pub struct Model {
 impl Model {
     pub fn new(seed: u64) -> Model {
         Model {
-            dice: Dice(seed),
+            rng: Rng(seed),
             groups: BTreeMap::new(),
             records: BTreeMap::new(),
             term: 1,
@@ -72,7 +72,7 @@ impl Model {
 
     pub fn create(&mut self, host: &mut Host) {
         for group in GROUPS {
-            host.send(&ToStorage::CreateReplica { group, replica: ReplicaId(7), range: KeyRange::whole() });
+            host.send(&ToStorage::CreateReplica { group, replica: ReplicaId(7), range: KeyRange::full() });
             self.groups.insert(group, Group::default());
         }
         host.publish();
@@ -80,7 +80,7 @@ impl Model {
 
     /// Appends entries. Returns `false` if the ring is full.
     pub fn append(&mut self, host: &mut Host, group: GroupId) -> bool {
-        let count = 1 + self.dice.roll(8);
+        let count = 1 + self.rng.below(8);
         let from = self.groups[&group].last.map_or(0, |last| last.index + 1);
         let positions: Vec<LogPosition> =
             (from..from + count).map(|index| LogPosition { term: self.term, index }).collect();
@@ -98,15 +98,15 @@ impl Model {
 
     /// Sends one random operation or request. Returns `false` if the ring is full.
     pub fn step(&mut self, host: &mut Host) -> bool {
-        self.take_answers(host);
-        let group = GROUPS[usize::from(self.dice.roll(6) != 0)];
-        let dice = self.dice.roll(40);
-        let sent = match dice {
+        self.process_responses(host);
+        let group = GROUPS[usize::from(self.rng.below(6) != 0)];
+        let choice = self.rng.below(40);
+        let sent = match choice {
             0 => self.vote(host, group),
             1 => self.truncate(host, group),
             2 => {
-                let name = format!("record-{}", self.dice.roll(3));
-                let value = Bytes::from(self.dice.roll(u64::MAX).to_le_bytes().to_vec());
+                let name = format!("record-{}", self.rng.below(3));
+                let value = Bytes::from(self.rng.below(u64::MAX).to_le_bytes().to_vec());
                 let record = NodeRecord { name: name.clone(), value: value.clone() };
                 let sent = host.try_send(&ToStorage::SaveNodeRecord { record });
                 if sent {
@@ -116,7 +116,7 @@ impl Model {
             }
             3..=6 => self.apply(host, group),
             7 if !self.building.get(&group).copied().unwrap_or(false) => {
-                let sent = host.try_ask(StorageRequest::BuildSnapshot { group });
+                let sent = host.try_request(StorageRequest::BuildSnapshot { group });
                 self.building.insert(group, sent);
                 sent
             }
@@ -139,14 +139,14 @@ impl Model {
 
     fn truncate(&mut self, host: &mut Host, group: GroupId) -> bool {
         let state = &self.groups[&group];
-        let least = state.applying.or(state.purged);
-        let (Some(least), Some(end)) = (least, state.last) else {
+        let min = state.applying.or(state.purged);
+        let (Some(min), Some(end)) = (min, state.last) else {
             return true;
         };
-        if end.index <= least.index {
+        if end.index <= min.index {
             return true;
         }
-        let to = least.index + 1 + self.dice.roll(end.index - least.index);
+        let to = min.index + 1 + self.rng.below(end.index - min.index);
         let last = self.groups[&group].at(to);
         let sent = host.try_send(&ToStorage::Truncate { group, last });
         if sent {
@@ -168,7 +168,7 @@ impl Model {
         }
         let state = self.groups.get_mut(&group).unwrap();
         state.committed = committed;
-        let sent = host.try_ask(StorageRequest::Apply { group, results_from: u64::MAX, upto });
+        let sent = host.try_request(StorageRequest::Apply { group, results_from: u64::MAX, upto });
         if sent {
             state.applying = committed;
         }
@@ -194,20 +194,20 @@ impl Model {
     }
 
     /// Updates the model from the received responses.
-    pub fn take_answers(&mut self, host: &mut Host) {
+    pub fn process_responses(&mut self, host: &mut Host) {
         host.pump(false);
-        for (_, asked, answer) in std::mem::take(&mut host.answers) {
-            match (asked, answer) {
-                (StorageRequest::Apply { upto, .. }, StorageAnswer::Applied { applied, .. }) => {
+        for (_, request, response) in std::mem::take(&mut host.responses) {
+            match (request, response) {
+                (StorageRequest::Apply { upto, .. }, StorageResponse::Applied { applied, .. }) => {
                     assert_eq!(applied, upto);
                 }
-                (StorageRequest::BuildSnapshot { group }, StorageAnswer::Snapshot(meta)) => {
+                (StorageRequest::BuildSnapshot { group }, StorageResponse::Snapshot(meta)) => {
                     self.building.insert(group, false);
                     let state = self.groups.get_mut(&group).unwrap();
                     assert!(meta.last_applied >= state.persisted);
                     state.persisted = meta.last_applied;
                 }
-                (asked, answer) => panic!("unexpected response to {asked:?}: {answer:?}"),
+                (request, response) => panic!("unexpected response to {request:?}: {response:?}"),
             }
         }
     }
@@ -239,9 +239,9 @@ impl Model {
             let to = state.last.map_or(0, |last| last.index + 1);
             while from < to {
                 // Responses to the workload's requests may arrive in between.
-                let answer = host.ask(StorageRequest::ReadLog { group: *group, from, to, max_bytes: 100 << 10 });
-                let StorageAnswer::Log { entries } = answer else {
-                    panic!("{group}: entry {from}: {answer:?}");
+                let response = host.request(StorageRequest::ReadLog { group: *group, from, to, max_bytes: 100 << 10 });
+                let StorageResponse::Log { entries } = response else {
+                    panic!("{group}: entry {from}: {response:?}");
                 };
                 assert!(!entries.is_empty(), "{group}: entry {from} is missing");
                 for found in entries {
@@ -251,6 +251,6 @@ impl Model {
                 }
             }
         }
-        self.take_answers(host);
+        self.process_responses(host);
     }
 }

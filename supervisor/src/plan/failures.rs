@@ -11,8 +11,8 @@ use mareedb_ipc::{ExitCode, Role};
 pub(super) fn start_failed(state: &mut State, role: Role, now: Millis) {
     let daemon = state.daemon(role);
     daemon.failed_starts += 1;
-    let in_a_row = daemon.failed_starts + 1;
-    let due = now + backoff(&state.policy, in_a_row);
+    let consecutive = daemon.failed_starts + 1;
+    let due = now + backoff(&state.policy, consecutive);
     state.daemon(role).phase = Phase::Down { due };
 }
 
@@ -23,47 +23,47 @@ pub(super) fn exited(state: &mut State, role: Role, cause: ExitCause, now: Milli
         // This applies even if the process was being stopped or killed, and overrides any other shutdown reason
         // (STO-FAULT).
         state.daemon(role).phase = Phase::Down { due: now };
-        shutdown::begin_with(state, ExitCode::DiskFault, now);
+        shutdown::start_or_override(state, ExitCode::DiskFault, now);
         return;
     }
     match state.daemon(role).phase {
         // The supervisor terminated the process and has already counted a crash against the responsible daemon, so a
         // backoff may apply.
         Phase::Killed { .. } | Phase::Stopping { .. } => mark_down(state, role, now),
-        Phase::Up { .. } => died(state, role, cause, now, actions),
+        Phase::Up { .. } => crashed(state, role, cause, now, actions),
         Phase::Down { .. } => {}
     }
 }
 
 /// Handles an exit that the supervisor did not cause.
-fn died(state: &mut State, role: Role, cause: ExitCause, now: Millis, actions: &mut Vec<Action>) {
+fn crashed(state: &mut State, role: Role, cause: ExitCause, now: Millis, actions: &mut Vec<Action>) {
     if state.shutdown.is_some() {
         state.daemon(role).phase = Phase::Down { due: now };
         return;
     }
     reset_if_stable(state, role, now);
     match cause {
-        ExitCause::Crash => count_death(state, role, now, now, actions),
+        ExitCause::Crash => count_crash(state, role, now, now, actions),
         ExitCause::NeedsOperator(code) => {
             let daemon = state.daemon(role);
             let repeated = daemon.needs_operator.replace(code) == Some(code);
             let damage = matches!(code, ExitCode::LogDamaged | ExitCode::StateDamaged | ExitCode::NewerData);
             if repeated || damage && std::mem::replace(&mut daemon.reported_damage, true) {
                 state.daemon(role).phase = Phase::Down { due: now };
-                shutdown::begin(state, code, now);
+                shutdown::start(state, code, now);
                 return;
             }
-            count_death(state, role, now, now, actions);
+            count_crash(state, role, now, now, actions);
         }
         ExitCause::CorruptLink { blamed, other } => {
             schedule_renewal(state, (blamed, other), KillReason::LinkReplaced);
-            count_death(state, blamed, now, now, actions);
+            count_crash(state, blamed, now, now, actions);
         }
         ExitCause::CorruptAttach => {
             for peer in START_ORDER.into_iter().filter(|peer| *peer != role) {
                 schedule_renewal(state, (role, peer), KillReason::LinkReplaced);
             }
-            count_death(state, role, now, now, actions);
+            count_crash(state, role, now, now, actions);
         }
     }
     if !state.is_down(role) {
@@ -72,7 +72,7 @@ fn died(state: &mut State, role: Role, cause: ExitCause, now: Millis, actions: &
 }
 
 /// Handles a daemon that is considered hung after `for_ms` without a heartbeat.
-pub(super) fn went_silent(state: &mut State, role: Role, for_ms: Millis, now: Millis, actions: &mut Vec<Action>) {
+pub(super) fn hung(state: &mut State, role: Role, for_ms: Millis, now: Millis, actions: &mut Vec<Action>) {
     if !matches!(state.daemon(role).phase, Phase::Up { .. }) {
         return;
     }
@@ -84,7 +84,7 @@ pub(super) fn went_silent(state: &mut State, role: Role, for_ms: Millis, now: Mi
     } else {
         // Count the crash now, because the exit that follows is not counted. Time without heartbeats does not count as
         // uptime.
-        count_death(state, role, now.saturating_sub(for_ms), now, actions);
+        count_crash(state, role, now.saturating_sub(for_ms), now, actions);
         kill(state, role, KillReason::Hung, now, actions);
     }
 }
@@ -100,27 +100,27 @@ fn mark_down(state: &mut State, role: Role, now: Millis) {
 pub(super) fn reset_if_stable(state: &mut State, role: Role, until: Millis) -> bool {
     let stable_ms = state.policy.stable_ms;
     let daemon = state.daemon(role);
-    let long = matches!(
+    let is_stable = matches!(
         daemon.phase,
         Phase::Up { serving: Some(since) } if until.saturating_sub(since) >= stable_ms
     );
-    if long {
+    if is_stable {
         daemon.short_runs = 0;
         daemon.needs_operator = None;
         daemon.stable_since_escalation = true;
     }
-    long
+    is_stable
 }
 
 /// Counts a crash against a daemon that stopped serving at `until`, and escalates if its restart budget is exhausted.
-fn count_death(state: &mut State, role: Role, until: Millis, now: Millis, actions: &mut Vec<Action>) {
-    let long = reset_if_stable(state, role, until);
+fn count_crash(state: &mut State, role: Role, until: Millis, now: Millis, actions: &mut Vec<Action>) {
+    let is_stable = reset_if_stable(state, role, until);
     let policy = state.policy.clone();
     let daemon = state.daemon(role);
-    daemon.short_runs += usize::from(!long);
-    daemon.deaths.retain(|at| now.saturating_sub(*at) < policy.window_ms);
-    daemon.deaths.push(now);
-    if daemon.deaths.len().max(daemon.short_runs) < policy.budget {
+    daemon.short_runs += usize::from(!is_stable);
+    daemon.crashes.retain(|at| now.saturating_sub(*at) < policy.window_ms);
+    daemon.crashes.push(now);
+    if daemon.crashes.len().max(daemon.short_runs) < policy.budget {
         return;
     }
     let stable_since_escalation = daemon.stable_since_escalation;
@@ -128,13 +128,13 @@ fn count_death(state: &mut State, role: Role, until: Millis, now: Millis, action
         .escalated_at
         .is_some_and(|at| now.saturating_sub(at) < policy.escalation_window_ms || !stable_since_escalation);
     if is_repeated {
-        shutdown::begin(state, ExitCode::CrashLoop, now);
+        shutdown::start(state, ExitCode::CrashLoop, now);
         return;
     }
     state.escalated_at = Some(now);
     actions.push(Action::Escalate(role));
     for daemon in &mut state.daemons {
-        daemon.deaths.clear();
+        daemon.crashes.clear();
         daemon.short_runs = 0;
         daemon.stable_since_escalation = false;
     }
@@ -143,20 +143,20 @@ fn count_death(state: &mut State, role: Role, until: Millis, now: Millis, action
     }
 }
 
-fn schedule_renewal(state: &mut State, ends: (Role, Role), why: KillReason) {
+fn schedule_renewal(state: &mut State, ends: (Role, Role), reason: KillReason) {
     let known = state.renewals.iter_mut().find(|known| known.ends == ends || known.ends == (ends.1, ends.0));
     match known {
         // An escalation is the more general reason.
-        Some(known) if why == KillReason::Escalation => known.why = why,
+        Some(known) if reason == KillReason::Escalation => known.reason = reason,
         Some(_) => {}
-        None => state.renewals.push(Renewal { ends, why }),
+        None => state.renewals.push(Renewal { ends, reason }),
     }
 }
 
 /// Returns the reason to kill a running daemon whose links are being replaced, or `None` if it may keep running.
 pub(super) fn kill_reason(state: &State, role: Role) -> Option<KillReason> {
     let up = matches!(state.daemons[index_of(role)].phase, Phase::Up { .. });
-    state.renewals.iter().find(|renewal| up && renewal.concerns(role)).map(|renewal| renewal.why)
+    state.renewals.iter().find(|renewal| up && renewal.concerns(role)).map(|renewal| renewal.reason)
 }
 
 /// Returns the delay before a restart. The first restart is immediate, and later delays double.

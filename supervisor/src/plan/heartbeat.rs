@@ -20,37 +20,37 @@ pub struct Limits {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Heartbeats {
     beats: u64,
-    has_beaten: bool,
+    has_heartbeat: bool,
     silent_ticks: u64,
 }
 
 impl Heartbeats {
     /// Creates a tracker for a process that is about to start. `beats` is the counter value left by the previous run.
     pub fn new(beats: u64) -> Self {
-        Heartbeats { beats, has_beaten: false, silent_ticks: 0 }
+        Heartbeats { beats, has_heartbeat: false, silent_ticks: 0 }
     }
 
     /// Records the heartbeat counter and returns whether the daemon has timed out. Call this once per tick.
     pub fn tick(&mut self, beats: u64, serving: bool, limits: &Limits) -> bool {
         if beats != self.beats {
             self.beats = beats;
-            self.has_beaten = true;
+            self.has_heartbeat = true;
             self.silent_ticks = 0;
             return false;
         }
         self.silent_ticks += 1;
-        let limit_ms = if self.has_beaten && serving { limits.serving_ms } else { limits.starting_ms };
+        let limit_ms = if self.has_heartbeat && serving { limits.serving_ms } else { limits.starting_ms };
         self.silent_for_ms(limits.tick_ms) >= limit_ms
     }
 
     /// Returns whether any tick has observed a heartbeat from this run.
     pub fn is_alive(&self) -> bool {
-        self.has_beaten
+        self.has_heartbeat
     }
 
     /// Returns whether this run has sent a heartbeat, given a counter value read after the last tick.
-    pub fn has_beaten(&self, beats: u64) -> bool {
-        self.has_beaten || beats != self.beats
+    pub fn has_heartbeat(&self, beats: u64) -> bool {
+        self.has_heartbeat || beats != self.beats
     }
 
     /// Returns the time since the last heartbeat, derived from the number of ticks.

@@ -116,7 +116,7 @@ pub enum Event {
     /// The daemon's process could not be spawned.
     SpawnFailed(Role),
     /// The daemon has sent no heartbeat for the given time and is considered hung.
-    Silent(Role, Millis),
+    Hung(Role, Millis),
     /// The daemon has completed its handover: consensusd has transferred all leaderships, or gatewayd has served long
     /// enough for load balancers to notice the shutdown.
     HandedOver(Role),
@@ -153,7 +153,7 @@ pub enum KillReason {
     /// All three daemons are being restarted.
     Escalation,
     /// The daemon did not stop in time, or a stop was requested twice.
-    StopLimit,
+    StopTimeout,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -172,7 +172,7 @@ enum Phase {
 struct Daemon {
     phase: Phase,
     /// Times of the crashes within the window.
-    deaths: Vec<Millis>,
+    crashes: Vec<Millis>,
     /// Number of consecutive runs that served for less than `stable_ms`.
     short_runs: usize,
     /// The last exit code that needs an operator. A run that serves for `stable_ms` clears it.
@@ -190,7 +190,7 @@ struct Daemon {
 struct Renewal {
     ends: (Role, Role),
     /// The reason to report when killing an end that is still running.
-    why: KillReason,
+    reason: KillReason,
 }
 
 impl Renewal {
@@ -223,7 +223,7 @@ impl State {
     pub fn new(policy: RestartPolicy) -> Self {
         let down = Daemon {
             phase: Phase::Down { due: 0 },
-            deaths: Vec::new(),
+            crashes: Vec::new(),
             short_runs: 0,
             needs_operator: None,
             reported_damage: false,
@@ -287,8 +287,8 @@ pub fn decide(mut state: State, event: Event, now: Millis) -> (State, Vec<Action
         }
         Event::SpawnFailed(role) => failures::start_failed(&mut state, role, now),
         Event::Exited(role, cause) => failures::exited(&mut state, role, cause, now, &mut actions),
-        Event::Silent(role, for_ms) => {
-            failures::went_silent(&mut state, role, for_ms, now, &mut actions);
+        Event::Hung(role, for_ms) => {
+            failures::hung(&mut state, role, for_ms, now, &mut actions);
         }
         Event::HandedOver(role) => shutdown::handed_over(&mut state, role),
         Event::Stop => shutdown::request(&mut state, now, &mut actions),
@@ -297,8 +297,8 @@ pub fn decide(mut state: State, event: Event, now: Millis) -> (State, Vec<Action
     (state, actions)
 }
 
-fn kill(state: &mut State, role: Role, why: KillReason, now: Millis, actions: &mut Vec<Action>) {
-    actions.push(Action::Kill(role, why));
+fn kill(state: &mut State, role: Role, reason: KillReason, now: Millis, actions: &mut Vec<Action>) {
+    actions.push(Action::Kill(role, reason));
     state.daemon(role).phase = Phase::Killed { since: now };
 }
 
@@ -310,9 +310,9 @@ fn take_due_steps(state: &mut State, now: Millis, actions: &mut Vec<Action>) {
     }
     // Kill the daemons that still use links that are being replaced.
     for role in START_ORDER {
-        if let Some(why) = failures::kill_reason(state, role) {
+        if let Some(reason) = failures::kill_reason(state, role) {
             failures::reset_if_stable(state, role, now);
-            kill(state, role, why, now, actions);
+            kill(state, role, reason, now, actions);
         }
     }
     let (ready, waiting): (Vec<_>, Vec<_>) = std::mem::take(&mut state.renewals)

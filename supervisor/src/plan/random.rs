@@ -1,6 +1,6 @@
 //! A property test that checks the policy's rules against random event sequences.
 
-use super::tests::Trial;
+use super::tests::Fixture;
 use super::*;
 use proptest::prelude::*;
 use std::collections::HashMap;
@@ -12,7 +12,7 @@ enum Step {
     Corrupt(usize, usize),
     NeedsOperator(usize),
     DiskFault(usize),
-    Silent(usize),
+    Hung(usize),
     Serve(usize),
     HandedOver(usize),
     SpawnFails(usize),
@@ -27,7 +27,7 @@ fn steps() -> impl Strategy<Value = Vec<Step>> {
         2 => (role.clone(), role.clone()).prop_map(|(a, b)| Step::Corrupt(a, b)),
         1 => role.clone().prop_map(Step::NeedsOperator),
         1 => role.clone().prop_map(Step::DiskFault),
-        3 => role.clone().prop_map(Step::Silent),
+        3 => role.clone().prop_map(Step::Hung),
         4 => role.clone().prop_map(Step::Serve),
         2 => role.clone().prop_map(Step::HandedOver),
         1 => role.prop_map(Step::SpawnFails),
@@ -81,8 +81,8 @@ impl Processes {
                 Action::Escalate(_) => {}
                 Action::Finish(code) => {
                     self.finished = Some(code);
-                    let said = code == ExitCode::DiskFault;
-                    prop_assert_eq!(said, self.has_disk_fault, "STO-FAULT");
+                    let reports_disk_fault = code == ExitCode::DiskFault;
+                    prop_assert_eq!(reports_disk_fault, self.has_disk_fault, "STO-FAULT");
                     // Only processes that did not exit in time after SIGKILL may remain.
                     let healthy = self.running.values().any(|killed| !killed);
                     prop_assert!(!healthy, "processes were left running: {:?}", self.running);
@@ -98,17 +98,17 @@ proptest! {
     #[test]
     fn no_sequence_of_events_breaks_a_rule(steps in steps(), drains in any::<bool>()) {
         let policy = RestartPolicy { drain_ms: if drains { 5000 } else { 0 }, ..RestartPolicy::default() };
-        let mut trial = Trial { state: State::new(policy), now: 0 };
+        let mut fixture = Fixture { state: State::new(policy), now: 0 };
         let mut processes = Processes::default();
-        let actions = trial.event(Event::Tick);
+        let actions = fixture.event(Event::Tick);
         processes.perform(&actions)?;
         for step in steps {
             let event = match step {
-                Step::Pass(ms) => { trial.now += ms; Event::Tick }
+                Step::Pass(ms) => { fixture.now += ms; Event::Tick }
                 Step::Stop => { processes.stopped = true; Event::Stop }
                 Step::Serve(i) => Event::Serving(START_ORDER[i]),
                 Step::HandedOver(i) => Event::HandedOver(START_ORDER[i]),
-                Step::Silent(i) => Event::Silent(START_ORDER[i], 1000),
+                Step::Hung(i) => Event::Hung(START_ORDER[i], 1000),
                 Step::Crash(i) => Event::Exited(START_ORDER[i], ExitCause::Crash),
                 Step::NeedsOperator(i) => Event::Exited(START_ORDER[i], ExitCause::NeedsOperator(ExitCode::LogDamaged)),
                 Step::DiskFault(i) => Event::Exited(START_ORDER[i], ExitCause::NeedsOperator(ExitCode::DiskFault)),
@@ -125,7 +125,7 @@ proptest! {
             if matches!(step, Step::DiskFault(_)) && processes.finished.is_none() {
                 processes.has_disk_fault = true;
             }
-            let actions = trial.event(event);
+            let actions = fixture.event(event);
             processes.perform(&actions)?;
         }
         // Stop injecting failures, let killed processes exit, and advance time. Eventually all three daemons must be
@@ -134,17 +134,17 @@ proptest! {
             if processes.finished.is_some() {
                 break;
             }
-            let killed: Vec<usize> = processes.running.iter().filter(|(_, d)| **d || trial.state.is_shutting_down()).map(|(i, _)| *i).collect();
+            let killed: Vec<usize> = processes.running.iter().filter(|(_, d)| **d || fixture.state.is_shutting_down()).map(|(i, _)| *i).collect();
             for index in killed {
                 processes.running.remove(&index);
-                let actions = trial.event(Event::Exited(START_ORDER[index], ExitCause::Crash));
+                let actions = fixture.event(Event::Exited(START_ORDER[index], ExitCause::Crash));
                 processes.perform(&actions)?;
             }
-            trial.now += 1000;
-            let actions = trial.event(Event::Tick);
+            fixture.now += 1000;
+            let actions = fixture.event(Event::Tick);
             processes.perform(&actions)?;
         }
-        prop_assert!(processes.finished.is_some() || processes.running.len() == 3, "stuck: {:?}", trial.state);
+        prop_assert!(processes.finished.is_some() || processes.running.len() == 3, "stuck: {:?}", fixture.state);
         prop_assert!(!processes.stopped || processes.finished.is_some(), "the shutdown did not finish");
     }
 }

@@ -36,7 +36,7 @@ impl Shutdown {
 
     /// Returns the earliest handover deadline.
     pub(super) fn next_deadline(&self) -> Option<Millis> {
-        self.handing_over.iter().map(|(_, until)| *until).min()
+        self.handing_over.iter().map(|(_, expires_at)| *expires_at).min()
     }
 }
 
@@ -49,18 +49,18 @@ pub(super) fn handed_over(state: &mut State, daemon: Role) {
 
 /// Handles a daemon that starts serving during shutdown. Any leaderships that it resumes must also be transferred.
 pub(super) fn started_serving(state: &mut State, daemon: Role, now: Millis, actions: &mut Vec<Action>) {
-    let until = now + state.policy.stop_limit_ms / 10;
+    let expires_at = now + state.policy.stop_limit_ms / 10;
     if let Some(shutdown) = &mut state.shutdown
         && shutdown.is_handing_over()
         && daemon == Role::Consensus
     {
-        shutdown.handing_over.push((daemon, until));
+        shutdown.handing_over.push((daemon, expires_at));
         actions.push(Action::HandOver(daemon));
     }
 }
 
 /// Starts the shutdown with the given exit code. A shutdown that is already in progress keeps its code.
-pub(super) fn begin(state: &mut State, code: ExitCode, now: Millis) -> &mut Shutdown {
+pub(super) fn start(state: &mut State, code: ExitCode, now: Millis) -> &mut Shutdown {
     state.renewals.clear();
     state.shutdown.get_or_insert(Shutdown {
         code,
@@ -73,8 +73,8 @@ pub(super) fn begin(state: &mut State, code: ExitCode, now: Millis) -> &mut Shut
 }
 
 /// Starts the shutdown, or overrides the exit code of a shutdown that is already in progress.
-pub(super) fn begin_with(state: &mut State, code: ExitCode, now: Millis) {
-    begin(state, code, now).code = code;
+pub(super) fn start_or_override(state: &mut State, code: ExitCode, now: Millis) {
+    start(state, code, now).code = code;
 }
 
 /// Handles an operator's stop request. A second request kills all daemons.
@@ -90,14 +90,14 @@ pub(super) fn request(state: &mut State, now: Millis, actions: &mut Vec<Action>)
         first && matches!(phase, Phase::Up { serving: Some(_) })
     });
     actions.extend(handing_over.iter().map(|(role, _)| Action::HandOver(*role)));
-    let shutdown = begin(state, ExitCode::Done, now);
+    let shutdown = start(state, ExitCode::Done, now);
     shutdown.handing_over.extend(handing_over);
     if !std::mem::replace(&mut shutdown.requested, true) {
         return;
     }
     for (role, _) in STOP_ORDER {
         if matches!(state.daemon(role).phase, Phase::Up { .. } | Phase::Stopping { .. }) {
-            kill(state, role, KillReason::StopLimit, now, actions);
+            kill(state, role, KillReason::StopTimeout, now, actions);
         }
     }
 }
@@ -115,7 +115,7 @@ pub(super) fn advance(state: &mut State, shutdown: &Shutdown, now: Millis, actio
         // gatewayd drains only while both other daemons are up. Otherwise it would accept requests that cannot be
         // served.
         let can_hand_over = |role| up[index_of(role)] && (role != Role::Gateway || up == [true; 3]);
-        shutdown.handing_over.retain(|(role, until)| can_hand_over(*role) && now < *until);
+        shutdown.handing_over.retain(|(role, expires_at)| can_hand_over(*role) && now < *expires_at);
         if shutdown.is_handing_over() {
             return;
         }
@@ -137,7 +137,7 @@ pub(super) fn advance(state: &mut State, shutdown: &Shutdown, now: Millis, actio
             }
             Phase::Stopping { deadline } if now < deadline => return,
             Phase::Stopping { .. } => {
-                kill(state, role, KillReason::StopLimit, now, actions);
+                kill(state, role, KillReason::StopTimeout, now, actions);
                 return;
             }
             Phase::Killed { since } if now < since + UNKILLABLE_MS => return,

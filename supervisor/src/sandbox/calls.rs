@@ -12,7 +12,7 @@ use std::error::Error;
 /// If this environment variable is set, an unlisted system call kills the daemon. Tests use it to check the allowlists.
 const STRICT: &str = "MAREEDB_SANDBOX_STRICT";
 
-const ALL: &[i64] = &[
+const COMMON: &[i64] = &[
     libc::SYS_read,
     libc::SYS_write,
     libc::SYS_readv,
@@ -123,7 +123,7 @@ const GATEWAY: &[i64] = &[
 /// Legacy system calls that newer architectures provide only in another form. The first list is for all daemons, and
 /// the second for storaged.
 #[cfg(target_arch = "x86_64")]
-const OLD: [&[i64]; 2] = [
+const LEGACY: [&[i64]; 2] = [
     &[
         libc::SYS_poll,
         libc::SYS_epoll_wait,
@@ -137,10 +137,10 @@ const OLD: [&[i64]; 2] = [
     &[libc::SYS_mkdir, libc::SYS_rename, libc::SYS_unlink, libc::SYS_rmdir],
 ];
 #[cfg(not(target_arch = "x86_64"))]
-const OLD: [&[i64]; 2] = [&[], &[]];
+const LEGACY: [&[i64]; 2] = [&[], &[]];
 
 /// System calls that only a compromised daemon would make. They kill the process.
-const DEADLY: &[i64] = &[
+const FORBIDDEN: &[i64] = &[
     libc::SYS_execve,
     libc::SYS_execveat,
     libc::SYS_ptrace,
@@ -156,14 +156,14 @@ const DEADLY: &[i64] = &[
 /// Maps system calls to rules for their arguments. An empty list matches any arguments.
 type Rules = BTreeMap<i64, Vec<SeccompRule>>;
 
-fn argument(at: u8, is: SeccompCmpOp, value: u64) -> Result<SeccompRule, Box<dyn Error>> {
-    let condition = SeccompCondition::new(at, SeccompCmpArgLen::Dword, is, value)?;
+fn argument(index: u8, op: SeccompCmpOp, value: u64) -> Result<SeccompRule, Box<dyn Error>> {
+    let condition = SeccompCondition::new(index, SeccompCmpArgLen::Dword, op, value)?;
     Ok(SeccompRule::new(vec![condition])?)
 }
 
-fn one_of<const N: usize>(at: u8, values: [impl TryInto<u64>; N]) -> Result<Vec<SeccompRule>, Box<dyn Error>> {
+fn one_of<const N: usize>(index: u8, values: [impl TryInto<u64>; N]) -> Result<Vec<SeccompRule>, Box<dyn Error>> {
     let values = values.into_iter().filter_map(|value| value.try_into().ok());
-    values.map(|value| argument(at, SeccompCmpOp::Eq, value)).collect()
+    values.map(|value| argument(index, SeccompCmpOp::Eq, value)).collect()
 }
 
 fn any_arguments(lists: &[&[i64]]) -> Rules {
@@ -172,9 +172,9 @@ fn any_arguments(lists: &[&[i64]]) -> Rules {
 
 fn allowed(role: Role) -> Result<Rules, Box<dyn Error>> {
     let mut rules = match role {
-        Role::Storage => any_arguments(&[ALL, OLD[0], STORAGE, OLD[1]]),
-        Role::Gateway => any_arguments(&[ALL, OLD[0], GATEWAY]),
-        _ => any_arguments(&[ALL, OLD[0]]),
+        Role::Storage => any_arguments(&[COMMON, LEGACY[0], STORAGE, LEGACY[1]]),
+        Role::Gateway => any_arguments(&[COMMON, LEGACY[0], GATEWAY]),
+        _ => any_arguments(&[COMMON, LEGACY[0]]),
     };
     // BOX-2: Allow new threads but not new processes. A filter cannot inspect the flags of `clone3`, but glibc works
     // without that call.
@@ -196,8 +196,8 @@ fn allowed(role: Role) -> Result<Rules, Box<dyn Error>> {
 }
 
 fn program(rules: Rules, otherwise: SeccompAction, then: SeccompAction) -> Result<BpfProgram, Box<dyn Error>> {
-    let processor = std::env::consts::ARCH.try_into()?;
-    Ok(SeccompFilter::new(rules, otherwise, then, processor)?.try_into()?)
+    let arch = std::env::consts::ARCH.try_into()?;
+    Ok(SeccompFilter::new(rules, otherwise, then, arch)?.try_into()?)
 }
 
 /// Returns whether this process can install a seccomp filter.
@@ -209,17 +209,17 @@ pub(super) fn has_seccomp() -> bool {
 
 /// Permanently restricts the system calls of all threads in this process. Does nothing if the kernel does not support
 /// seccomp.
-pub fn filter_calls(role: Role) -> Result<(), Box<dyn Error>> {
+pub fn filter_syscalls(role: Role) -> Result<(), Box<dyn Error>> {
     if !has_seccomp() {
         return Ok(());
     }
     // BOX-2: Only gatewayd may call `socket`.
     let sockets: &[i64] = if role == Role::Gateway { &[] } else { &[libc::SYS_socket] };
-    let deadly = program(any_arguments(&[DEADLY, sockets]), SeccompAction::Allow, SeccompAction::KillProcess)?;
+    let forbidden = program(any_arguments(&[FORBIDDEN, sockets]), SeccompAction::Allow, SeccompAction::KillProcess)?;
     let mut allowed = allowed(role)?;
     // SEC-15: Return ENOSYS as an older kernel would, so that a newer C library falls back to an older system call.
     let unknown = SeccompAction::Errno(libc::ENOSYS.cast_unsigned());
-    apply_filter_all_threads(&deadly)?;
+    apply_filter_all_threads(&forbidden)?;
     let mut otherwise = unknown.clone();
     if std::env::var_os(STRICT).is_some() {
         apply_filter_all_threads(&program(any_arguments(&[&[libc::SYS_clone3]]), SeccompAction::Allow, unknown)?)?;

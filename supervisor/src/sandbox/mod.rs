@@ -8,7 +8,7 @@
 mod calls;
 mod paths;
 
-pub use calls::filter_calls;
+pub use calls::filter_syscalls;
 
 use mareedb_config::Config;
 use mareedb_ipc::{Role, SandboxStatus};
@@ -49,7 +49,7 @@ pub fn status(config: &Config) -> SandboxStatus {
 
 impl Sandboxes {
     /// Returns the sandbox settings, or `None` if sandboxing is disabled.
-    pub fn of(config: &Config) -> Option<Sandboxes> {
+    pub fn from_config(config: &Config) -> Option<Sandboxes> {
         let server = &config.server;
         server.sandbox.then(|| Sandboxes {
             data_dir: PathBuf::from(&server.data_dir),
@@ -79,8 +79,8 @@ impl Sandbox {
         let is_known = unsafe { libc::syscall(libc::SYS_capget, header.as_ptr(), sets.as_mut_ptr()) } == 0;
         // A systemd unit that grants no capabilities may forbid the call.
         if is_known && sets != [0; 6] {
-            let kept = sets[1] & self.capabilities;
-            let sets = [kept, kept, sets[2] & kept, 0, 0, 0];
+            let retained = sets[1] & self.capabilities;
+            let sets = [retained, retained, sets[2] & retained, 0, 0, 0];
             // SAFETY: Both arrays have the sizes that this version of the capability API requires.
             Errno::result(unsafe { libc::syscall(libc::SYS_capset, header.as_ptr(), sets.as_ptr()) })?;
         }

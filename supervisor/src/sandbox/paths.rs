@@ -26,9 +26,9 @@ const RESOLVER_FILES: [&str; 5] = ["hosts", "nsswitch.conf", "resolv.conf", "hos
 /// Returns the kernel's Landlock ABI version, or 0 if Landlock is unsupported.
 pub(super) fn landlock_version() -> u32 {
     /// `LANDLOCK_CREATE_RULESET_VERSION`
-    const ASK: u32 = 1;
+    const QUERY_VERSION: u32 = 1;
     // SAFETY: With this flag, the call reads no memory.
-    let version = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, std::ptr::null::<u8>(), 0, ASK) };
+    let version = unsafe { libc::syscall(libc::SYS_landlock_create_ruleset, std::ptr::null::<u8>(), 0, QUERY_VERSION) };
     u32::try_from(version).unwrap_or(0)
 }
 
@@ -49,9 +49,9 @@ fn paths(node: &Sandboxes, role: Role) -> io::Result<Vec<(PathBuf, BitFlags<Acce
     if role == Role::Gateway {
         let files = RESOLVER_FILES.iter().map(|name| Path::new("/etc").join(name));
         paths.extend(files.map(|file| (file, read)));
-        let elsewhere = std::fs::canonicalize("/etc/resolv.conf").ok();
-        let elsewhere = elsewhere.as_deref().and_then(Path::parent);
-        let dirs = RESOLVER.iter().map(Path::new).chain(elsewhere);
+        let resolv_target = std::fs::canonicalize("/etc/resolv.conf").ok();
+        let resolv_target = resolv_target.as_deref().and_then(Path::parent);
+        let dirs = RESOLVER.iter().map(Path::new).chain(resolv_target);
         paths.extend(dirs.map(|dir| (dir.to_owned(), read)));
     }
     // BOX-1: Rules apply recursively, so exclude every ancestor of the data directory.
@@ -63,10 +63,10 @@ fn paths(node: &Sandboxes, role: Role) -> io::Result<Vec<(PathBuf, BitFlags<Acce
         let write = read | make | AccessFs::WriteFile | AccessFs::Truncate;
         // The log and state directories, or their entries, may be symlinks to another disk. storaged cannot create
         // symlinks itself.
-        let below = crate::lock::NODE_DIRS.map(|name| node.data_dir.join(name));
-        let entries = below.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
+        let subdirs = crate::lock::NODE_DIRS.map(|name| node.data_dir.join(name));
+        let entries = subdirs.iter().filter_map(|dir| std::fs::read_dir(dir).ok()).flatten().flatten();
         let links: Vec<PathBuf> = entries.map(|entry| entry.path()).filter(|path| path.is_symlink()).collect();
-        paths.extend(below.into_iter().chain(links).chain([node.data_dir.clone()]).map(|dir| (dir, write)));
+        paths.extend(subdirs.into_iter().chain(links).chain([node.data_dir.clone()]).map(|dir| (dir, write)));
     }
     Ok(paths)
 }

@@ -8,7 +8,7 @@
 //! on the `<role>` socket.
 
 use mareedb_config::Config;
-use mareedb_ipc::{Cell, CorruptLink, ExitCode, Gauge, Inheritance, Lane, Role};
+use mareedb_ipc::{Cell, CorruptLink, ExitCode, Gauge, Inheritance, Channel, Role};
 use mareedb_supervisor::Options;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
@@ -68,19 +68,19 @@ impl Daemon {
         Daemon::signals().thread_block().expect("failed to block signals");
         let mut inheritance = Inheritance::from_env().expect("the daemon should be started by the supervisor");
         let role = inheritance.role();
-        let board = inheritance.board();
-        board.set(Gauge::Ready, 0);
-        board.put(Cell::ExitReason, &String::new());
+        let status_page = inheritance.status_page();
+        status_page.set(Gauge::Ready, 0);
+        status_page.put(Cell::ExitReason, &String::new());
         let dir = PathBuf::from(std::env::var_os("MAREEDB_TEST_DIR").expect("the test should set MAREEDB_TEST_DIR"));
         let events = UnixDatagram::unbound().expect("failed to create a socket");
         events.connect(dir.join("events")).expect("the test should be listening");
         // The generation shows whether links were replaced.
         let generation = match role {
-            Role::Storage => inheritance.receiver(Role::Consensus, Lane::Log(0)).generation(),
-            Role::Consensus => inheritance.sender(Role::Storage, Lane::Log(0)).generation(),
-            _ => inheritance.sender(Role::Consensus, Lane::Client).generation(),
+            Role::Storage => inheritance.receiver(Role::Consensus, Channel::Log(0)).generation(),
+            Role::Consensus => inheritance.sender(Role::Storage, Channel::Log(0)).generation(),
+            _ => inheritance.sender(Role::Consensus, Channel::Client).generation(),
         };
-        inheritance.ring_all_bells();
+        inheritance.ring_all_doorbells();
         let listener = inheritance.listeners().map(|listeners| TcpListener::from(listeners.rest));
         let port = listener.as_ref().map_or(0, |l| l.local_addr().expect("the socket should be bound").port());
         let daemon = Daemon {
@@ -120,20 +120,20 @@ impl Daemon {
         }
         loop {
             if self.beats {
-                self.inheritance.board().beat();
+                self.inheritance.status_page().heartbeat();
             }
             self.sleep(&commands, &signals);
             while let Ok(Some(info)) = signals.read_signal() {
                 let number = i32::try_from(info.ssi_signo).expect("the signal number should fit in an i32");
                 let signal = Signal::try_from(number).expect("the signal should be in the mask");
-                let what = match signal {
+                let event = match signal {
                     Signal::SIGHUP => "hup",
                     Signal::SIGUSR1 => "handover",
                     _ => "term",
                 };
-                self.report(&format!("{what} {} {}", self.role, std::process::id()));
+                self.report(&format!("{event} {} {}", self.role, std::process::id()));
                 match signal {
-                    Signal::SIGUSR1 => self.inheritance.board().set(Gauge::Ready, 0),
+                    Signal::SIGUSR1 => self.inheritance.status_page().set(Gauge::Ready, 0),
                     Signal::SIGTERM if self.stops_at_sigterm => return self.stops_with.into(),
                     _ => {}
                 }
@@ -162,37 +162,37 @@ impl Daemon {
 
     fn run_command(&mut self, command: &str) {
         let (verb, argument) = command.split_once(' ').unwrap_or((command, ""));
-        let board = self.inheritance.board();
+        let status_page = self.inheritance.status_page();
         match verb {
-            "serve" => board.set(Gauge::Ready, 1),
+            "serve" => status_page.set(Gauge::Ready, 1),
             "wait" => {}
             "hang" => self.beats = false,
             "ignore-sigterm" => self.stops_at_sigterm = false,
             "stop-with" => self.stops_with = argument.parse().expect("the argument should be an exit code"),
             "fault" => {
                 // At this point, the real storaged would mark the data directory, which can be slow.
-                board.set(Gauge::DiskFault, 1);
+                status_page.set(Gauge::DiskFault, 1);
                 self.report("fault");
             }
             "exit" => {
                 let code: i32 = argument.parse().expect("the argument should be an exit code");
-                board.put(Cell::ExitReason, &format!("asked to exit {code}"));
-                board.beat();
+                status_page.put(Cell::ExitReason, &format!("asked to exit {code}"));
+                status_page.heartbeat();
                 std::process::exit(code);
             }
             "corrupt" => {
                 // Pretend that the other end wrote an invalid word.
-                let link = mareedb_ipc::LinkId { from: Role::Consensus, to: Role::Storage, lane: Lane::Log(0) };
-                let report = CorruptLink { link, blame: Role::Consensus, what: "a test".to_owned() };
-                board.put(Cell::CorruptLink, &report);
+                let link = mareedb_ipc::LinkId { from: Role::Consensus, to: Role::Storage, channel: Channel::Log(0) };
+                let report = CorruptLink { link, blame: Role::Consensus, message: "a test".to_owned() };
+                status_page.put(Cell::CorruptLink, &report);
                 std::process::exit(ExitCode::LinkCorrupt.code().into());
             }
             "ready" => {
-                let node = self.inheritance.peer_board(Role::Supervisor);
+                let node = self.inheritance.peer_status_page(Role::Supervisor);
                 self.report(&format!("ready {}", node.get(Gauge::Ready)));
             }
             "status" => {
-                let node = self.inheritance.peer_board(Role::Supervisor);
+                let node = self.inheritance.peer_status_page(Role::Supervisor);
                 for role in Role::DAEMONS {
                     let status: Option<mareedb_ipc::DaemonStatus> = node.read(Cell::Daemon(role));
                     let json = serde_json::to_string(&status).expect("the status should serialize");

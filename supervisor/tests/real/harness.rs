@@ -12,7 +12,7 @@ use std::time::Duration;
 use tempfile::TempDir;
 
 /// Timeout for an event, long enough for a busy machine. Passing tests never wait this long.
-const EVENT_LIMIT: Duration = Duration::from_secs(30);
+const EVENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub const EXECUTABLE: &str = env!("CARGO_BIN_EXE_mareedb-testnode");
 
@@ -71,7 +71,7 @@ impl Setup {
     pub fn start(self) -> Node {
         let path = self.dir.path().join("events");
         let events = UnixDatagram::bind(path).expect("failed to bind the event socket");
-        events.set_read_timeout(Some(EVENT_LIMIT)).unwrap();
+        events.set_read_timeout(Some(EVENT_TIMEOUT)).unwrap();
         let supervisor = self.supervisor();
         Node { setup: self, events, supervisor }
     }
@@ -150,10 +150,10 @@ impl Node {
     }
 
     /// Polls until the status satisfies `predicate`, because changes are published with a short delay.
-    pub fn status_when(&self, from: Role, of: Role, wanted: impl Fn(&DaemonStatus) -> bool) -> DaemonStatus {
+    pub fn status_when(&self, from: Role, of: Role, predicate: impl Fn(&DaemonStatus) -> bool) -> DaemonStatus {
         for _ in 0..3000 {
             let status = self.status(from, of);
-            if wanted(&status) {
+            if predicate(&status) {
                 return status;
             }
             std::thread::sleep(Duration::from_millis(10));

@@ -19,12 +19,12 @@ impl Manager {
 
     /// Receives messages until one satisfies `predicate`. Panics if a message that starts with `forbidden` arrives
     /// first.
-    fn until(&self, wanted: impl Fn(&str) -> bool, forbidden: &str) -> String {
+    fn until(&self, predicate: impl Fn(&str) -> bool, forbidden: &str) -> String {
         loop {
             let mut buffer = [0u8; 4096];
             let length = self.0.recv(&mut buffer).expect("timed out waiting for a message");
             let text = String::from_utf8_lossy(&buffer[..length]).into_owned();
-            if wanted(&text) {
+            if predicate(&text) {
                 return text;
             }
             assert!(!text.starts_with(forbidden), "message arrived too early: {text}");
@@ -33,7 +33,7 @@ impl Manager {
 }
 
 #[test]
-fn systemd_hears_ready_only_when_all_serve_then_watchdog_reload_and_stop() {
+fn systemd_is_notified_of_readiness_watchdog_reload_and_stop() {
     let mut setup = Setup::new().script(Role::Gateway, "wait");
     let path = setup.dir.path().join("manager");
     let manager = Manager::bind(&path);
@@ -71,14 +71,14 @@ fn systemd_hears_ready_only_when_all_serve_then_watchdog_reload_and_stop() {
 }
 
 /// Sets the file descriptor limit of a process and returns the previous limit.
-fn limit_descriptors(pid: u32, most: u64) -> u64 {
+fn limit_descriptors(pid: u32, max: u64) -> u64 {
     let pid = i32::try_from(pid).unwrap();
     let mut before = libc::rlimit { rlim_cur: 0, rlim_max: 0 };
     // SAFETY: Each pointer is null or refers to a valid `rlimit`. The process is a child that has not been reaped.
     let failed = unsafe {
         let none = std::ptr::null();
         let read = libc::prlimit(pid, libc::RLIMIT_NOFILE, none, &raw mut before);
-        let limit = libc::rlimit { rlim_cur: most, ..before };
+        let limit = libc::rlimit { rlim_cur: max, ..before };
         let none = std::ptr::null_mut();
         read | libc::prlimit(pid, libc::RLIMIT_NOFILE, &raw const limit, none)
     };
@@ -87,7 +87,7 @@ fn limit_descriptors(pid: u32, most: u64) -> u64 {
 }
 
 #[test]
-fn a_supervisor_without_descriptors_says_so_and_starts_the_daemon_once_it_has_some() {
+fn descriptor_exhaustion_is_reported_and_the_spawn_is_retried() {
     // If failed spawns counted as crashes, they would exhaust this budget immediately.
     let mut setup = Setup::new().option("budget=2").option("backoff_max_ms=50");
     let path = setup.dir.path().join("manager");

@@ -8,7 +8,7 @@ use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
 
 #[test]
-fn a_killed_daemon_is_restarted_alone_and_its_end_is_shown() {
+fn only_the_killed_daemon_restarts_and_its_exit_is_reported() {
     let node = Setup::new().start();
     let before = node.all_started();
     for (index, role) in Role::DAEMONS.into_iter().enumerate() {
@@ -28,7 +28,7 @@ fn a_killed_daemon_is_restarted_alone_and_its_end_is_shown() {
 }
 
 #[test]
-fn a_real_time_signal_ends_one_daemon_alone() {
+fn a_real_time_signal_kills_only_one_daemon() {
     let node = Setup::new().start();
     let [_, storage, _] = node.all_started();
     let pid = i32::try_from(storage.pid).unwrap();
@@ -44,7 +44,7 @@ fn a_real_time_signal_ends_one_daemon_alone() {
 }
 
 #[test]
-fn exit_reason_and_code_are_kept() {
+fn exit_reason_and_code_are_recorded() {
     let node = Setup::new().start();
     node.all_started();
     node.command(Role::Consensus, "exit 70");
@@ -78,7 +78,7 @@ fn a_daemon_without_heartbeats_is_killed_and_restarted() {
 
 /// Simulates a paused virtual machine or a suspended laptop, where all processes stop while the clock advances.
 #[test]
-fn a_pause_of_the_whole_node_kills_nobody() {
+fn pausing_the_whole_node_kills_no_daemon() {
     let mut setup = Setup::new();
     setup.config.server.hang_limit_ms = 2000;
     let node = setup.start();
@@ -118,7 +118,7 @@ fn a_corrupt_link_restarts_both_ends_over_new_memory() {
 }
 
 #[test]
-fn a_crash_loop_escalates_and_then_ends_the_node_with_its_own_code() {
+fn a_crash_loop_escalates_and_then_exits_with_the_crash_loop_code() {
     let mut node = Setup::new()
         .option("budget=4")
         .option("backoff_min_ms=1")
@@ -151,7 +151,7 @@ fn a_crash_loop_escalates_and_then_ends_the_node_with_its_own_code() {
 }
 
 #[test]
-fn damage_that_is_found_twice_ends_the_node_with_the_daemons_code() {
+fn repeated_damage_stops_the_node_with_the_daemons_exit_code() {
     let mut node = Setup::new().script(Role::Storage, "exit 81").start();
     let code = i32::from(ExitCode::LogDamaged.code());
     assert_eq!(node.exit_code(), Some(code));
@@ -197,7 +197,7 @@ fn no_connection_is_refused_while_the_gateway_is_down() {
 }
 
 #[test]
-fn each_daemon_holds_only_what_is_its_own() {
+fn each_daemon_inherits_only_its_own_descriptors() {
     let node = Setup::new().start();
     let [consensus, storage, gateway] = node.all_started();
     let lock = format!("{}/LOCK", node.setup.config.server.data_dir);

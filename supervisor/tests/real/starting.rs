@@ -6,7 +6,7 @@ use nix::sys::signal::Signal;
 use std::net::TcpListener;
 
 #[test]
-fn a_second_node_on_the_same_directory_is_refused() {
+fn a_second_node_on_the_same_directory_is_rejected() {
     let node = Setup::new().start();
     node.all_started();
     let mut neighbour = Setup::new().option("wait_limit_ms=50");
@@ -17,7 +17,7 @@ fn a_second_node_on_the_same_directory_is_refused() {
 }
 
 #[test]
-fn a_taken_port_is_refused() {
+fn startup_fails_if_a_port_is_in_use() {
     let taken = TcpListener::bind("127.0.0.1:0").unwrap();
     let mut setup = Setup::new().option("wait_limit_ms=50");
     setup.config.cluster.consensus_port = taken.local_addr().unwrap().port();

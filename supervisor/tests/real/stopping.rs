@@ -8,16 +8,16 @@ use nix::unistd::Pid;
 use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 
 /// Asserts that consensusd and gatewayd receive a handover request. They may report it in either order.
-fn assert_asked_to_hand_over(node: &Node) {
-    let mut asked = [node.event(), node.event()];
-    asked.sort();
-    for (event, role) in asked.iter().zip(["consensusd", "gatewayd"]) {
+fn assert_handover_requested(node: &Node) {
+    let mut events = [node.event(), node.event()];
+    events.sort();
+    for (event, role) in events.iter().zip(["consensusd", "gatewayd"]) {
         assert!(event.starts_with(&format!("handover {role} ")), "{event}");
     }
 }
 
 fn assert_terminated_in_order(node: &Node) {
-    assert_asked_to_hand_over(node);
+    assert_handover_requested(node);
     for role in ["gatewayd", "consensusd", "storaged"] {
         let event = node.event();
         assert!(event.starts_with(&format!("term {role} ")), "{event}");
@@ -25,7 +25,7 @@ fn assert_terminated_in_order(node: &Node) {
 }
 
 #[test]
-fn a_stop_goes_from_the_network_to_the_disk() {
+fn daemons_stop_in_order_from_gateway_to_storage() {
     let mut node = Setup::new().start();
     node.all_started();
     node.wait_until_serving();
@@ -72,7 +72,7 @@ fn a_daemon_that_does_not_stop_is_killed_after_its_share() {
 }
 
 #[test]
-fn asking_twice_does_not_wait() {
+fn a_second_stop_request_skips_the_timeout() {
     let mut setup = Setup::new().script(Role::Gateway, "ignore-sigterm\nserve");
     // The timeout is so long that the test would fail if the shutdown waited for it.
     setup.config.server.stop_limit_ms = 3_600_000;
@@ -80,7 +80,7 @@ fn asking_twice_does_not_wait() {
     node.all_started();
     node.wait_until_serving();
     node.signal_supervisor(Signal::SIGINT);
-    assert_asked_to_hand_over(&node);
+    assert_handover_requested(&node);
     assert!(node.event().starts_with("term gatewayd "));
     node.signal_supervisor(Signal::SIGINT);
     assert_eq!(node.exit_code(), Some(0));

@@ -60,9 +60,9 @@ async fn fill(args: &Args, api: Api, addr: SocketAddr) -> Result<(), String> {
 fn read_time(path: &Path) -> std::io::Result<Duration> {
     let file = std::fs::File::open(path)?;
     posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_DONTNEED)?;
-    let began = Instant::now();
+    let started = Instant::now();
     std::io::copy(&mut std::io::BufReader::with_capacity(1 << 20, file), &mut std::io::sink())?;
-    Ok(began.elapsed())
+    Ok(started.elapsed())
 }
 
 /// Runs the benchmark and prints the results.
@@ -86,10 +86,10 @@ async fn measure(args: &Args) -> Result<(), String> {
     let old = LocalCluster::start(3, &args.dir.join("old"), "").await?;
     let (client, path) = (client_of(&old).await?, args.dir.join("backup"));
     fill(args, Api::MareeGrpc, old.cluster.nodes[0].grpc().parse().map_err(text)?).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     let counts = client.backup(&path, None, |_, _| {}).await.map_err(text)?.counts;
-    let speed = |took: Duration| counts.file_bytes as f64 / 1e6 / took.as_secs_f64();
-    let (seconds, backup) = (began.elapsed().as_secs_f64(), speed(began.elapsed()));
+    let speed = |elapsed: Duration| counts.file_bytes as f64 / 1e6 / elapsed.as_secs_f64();
+    let (seconds, backup) = (started.elapsed().as_secs_f64(), speed(started.elapsed()));
     drop(old);
     let disk = speed(read_time(&path).map_err(text)?);
     println!(
@@ -98,9 +98,9 @@ async fn measure(args: &Args) -> Result<(), String> {
         counts.file_bytes / 1_000_000
     );
     let new = LocalCluster::start(3, &args.dir.join("new"), "").await?;
-    let (client, began) = (client_of(&new).await?, Instant::now());
+    let (client, started) = (client_of(&new).await?, Instant::now());
     client.restore(&path, None, mareedb_client::backup::Users::Restore, |_, _| {}).await.map_err(text)?;
-    println!("  restore into three nodes: {:.0} MB/s", speed(began.elapsed()));
+    println!("  restore into three nodes: {:.0} MB/s", speed(started.elapsed()));
     std::fs::remove_file(&path).map_err(text)
 }
 
@@ -110,7 +110,7 @@ async fn measure_etcd(args: &Args) -> Result<(), String> {
     let dir = lock_and_empty(&args.dir.join("old"))?;
     let servers = Servers::start(&Plan::new(Api::Etcd, ""), &dir).await?;
     fill(args, Api::Etcd, servers.addrs[0]).await?;
-    let (path, began) = (args.dir.join("snapshot"), Instant::now());
+    let (path, started) = (args.dir.join("snapshot"), Instant::now());
     let mut client = MaintenanceClient::connect(format!("http://{}", servers.addrs[0])).await.map_err(text)?;
     let mut parts = client.snapshot(SnapshotRequest {}).await.map_err(text)?.into_inner();
     let (mut file, mut bytes) = (std::fs::File::create(&path).map_err(text)?, 0);
@@ -119,7 +119,7 @@ async fn measure_etcd(args: &Args) -> Result<(), String> {
         bytes += part.blob.len();
     }
     file.sync_all().map_err(text)?;
-    let seconds = began.elapsed().as_secs_f64();
+    let seconds = started.elapsed().as_secs_f64();
     println!("etcd\n  snapshot, {} MB: {seconds:.2} s, {:.0} MB/s", bytes / 1_000_000, bytes as f64 / 1e6 / seconds);
     std::fs::remove_file(&path).map_err(text)
 }

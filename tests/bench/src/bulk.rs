@@ -32,7 +32,7 @@ pub struct Plan<F> {
 }
 
 /// A running bulk load. Dropping it cancels the remaining writes.
-pub struct Writing {
+pub struct BulkLoad {
     writers: JoinSet<Result<(), String>>,
     numbers: Range<u64>,
     shared: Arc<Shared>,
@@ -42,15 +42,15 @@ pub struct Writing {
 struct Shared {
     /// The first key number that no client has claimed yet.
     next: AtomicU64,
-    tried_again: AtomicU64,
+    retries: AtomicU64,
 }
 
-impl Writing {
+impl BulkLoad {
     /// Connects the clients and starts writing.
     ///
     /// # Errors
     /// Returns an error if a client cannot connect.
-    pub async fn start<F>(servers: &Servers, plan: Plan<F>) -> Result<Writing, String>
+    pub async fn start<F>(servers: &Servers, plan: Plan<F>) -> Result<BulkLoad, String>
     where
         F: Fn(u64) -> (String, Bytes) + Clone + Send + 'static,
     {
@@ -59,27 +59,27 @@ impl Writing {
         let mut writers = JoinSet::new();
         for client in 0..plan.clients {
             let addr = servers.addrs[client % servers.addrs.len()];
-            let client = Client::connect_by(plan.grpc, servers.api, addr).await?;
+            let client = Client::connect_with(plan.grpc, servers.api, addr).await?;
             let (end, pair) = (plan.numbers.end, plan.pair.clone());
             writers.spawn(write(client, shared.clone(), end, plan.txn_puts, pair));
         }
-        Ok(Writing { writers, numbers: plan.numbers, shared })
+        Ok(BulkLoad { writers, numbers: plan.numbers, shared })
     }
 
     /// Waits until all keys are written, calling `on_progress` once per `interval`.
     ///
     /// # Errors
     /// Returns an error if a transaction fails ten times.
-    pub async fn finish(&mut self, interval: Duration, mut look: impl FnMut(&Writing)) -> Result<(), String> {
-        let mut looking = tokio::time::interval(interval);
-        looking.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
+    pub async fn finish(&mut self, interval: Duration, mut on_progress: impl FnMut(&BulkLoad)) -> Result<(), String> {
+        let mut ticker = tokio::time::interval(interval);
+        ticker.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Skip);
         loop {
             tokio::select! {
-                ended = self.writers.join_next() => match ended {
-                    Some(ended) => ended.map_err(|error| error.to_string())??,
+                joined = self.writers.join_next() => match joined {
+                    Some(joined) => joined.map_err(|error| error.to_string())??,
                     None => return Ok(()),
                 },
-                _ = looking.tick() => look(self),
+                _ = ticker.tick() => on_progress(self),
             }
         }
     }
@@ -98,8 +98,8 @@ impl Writing {
     }
 
     /// Returns the total number of transaction retries.
-    pub fn tried_again(&self) -> u64 {
-        self.shared.tried_again.load(Ordering::Relaxed)
+    pub fn retries(&self) -> u64 {
+        self.shared.retries.load(Ordering::Relaxed)
     }
 }
 
@@ -118,12 +118,12 @@ async fn write(
         let to = (from + txn_puts).min(end);
         let pairs: Vec<_> = (from..to).map(&pair).collect();
         let mut attempts = 0;
-        while let Err(why) = put(&mut client, &pairs).await {
+        while let Err(reason) = put(&mut client, &pairs).await {
             attempts += 1;
             if attempts == ATTEMPTS {
-                return Err(why);
+                return Err(reason);
             }
-            shared.tried_again.fetch_add(1, Ordering::Relaxed);
+            shared.retries.fetch_add(1, Ordering::Relaxed);
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
     }
@@ -170,17 +170,17 @@ fn splitmix64(number: u64) -> u64 {
 /// time taken in microseconds, or `None` if it exceeds `limit`.
 pub async fn await_settled(servers: &Servers, limit: Duration) -> Option<u64> {
     let sizes = || -> Vec<u64> { (0..servers.count()).map(|node| disk_bytes(&servers.data_and_log(node).0)).collect() };
-    let began = Instant::now();
+    let started = Instant::now();
     let mut last = sizes();
     let mut since = Instant::now();
-    while began.elapsed() < limit {
+    while started.elapsed() < limit {
         tokio::time::sleep(SAMPLE_INTERVAL).await;
         let now = sizes();
         if now != last {
             last = now;
             since = Instant::now();
         } else if since.elapsed() >= SETTLED_AFTER {
-            return Some(micros(since - began));
+            return Some(micros(since - started));
         }
     }
     None
@@ -191,7 +191,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn pairs_have_the_wanted_size_and_differ() {
+    fn generated_pairs_are_distinct_and_have_the_requested_size() {
         let (key, value) = scattered(7, 84);
         assert_eq!((key.len(), value.len()), (KEY_BYTES, 84));
         assert_eq!(key, scattered_key(7));

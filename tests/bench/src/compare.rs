@@ -5,7 +5,7 @@
 //! load at the same time. This halves their throughput, but reveals CPU time differences of 1 %.
 
 use crate::system::{
-    Api, Figures, GrpcClient, Operation, Plan, Servers, Workload, check_value_bytes, connect, fill, key, measure_with,
+    Api, Stats, GrpcClient, Operation, Plan, Servers, Workload, check_value_bytes, connect, fill, key, measure_with,
     median,
 };
 use clap::builder::RangedU64ValueParser;
@@ -98,11 +98,11 @@ pub async fn run(args: &Args) -> Result<(), String> {
                 key,
             };
             let mut connected = [connect(&other, &workload).await?, connect(&this, &workload).await?];
-            let mut pairs: Vec<(Figures, Figures)> = Vec::new();
+            let mut pairs: Vec<(Stats, Stats)> = Vec::new();
             for pair in 0..=args.pairs {
-                let [of_other, of_this] = &mut connected;
-                let before = measure_with(of_other, &other, &workload, WARM_UP);
-                let now = measure_with(of_this, &this, &workload, WARM_UP);
+                let [other_clients, this_clients] = &mut connected;
+                let before = measure_with(other_clients, &other, &workload, WARM_UP);
+                let now = measure_with(this_clients, &this, &workload, WARM_UP);
                 let (before, now) = if args.together {
                     tokio::try_join!(before, now)?
                 } else if pair % 2 == 0 {
@@ -135,8 +135,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
 }
 
 /// Formats the medians of both servers and the quartiles of their CPU time ratio.
-fn summary(pairs: &[(Figures, Figures)]) -> String {
-    let both = |get: fn(&Figures) -> f64| {
+fn summary(pairs: &[(Stats, Stats)]) -> String {
+    let both = |get: fn(&Stats) -> f64| {
         (median(pairs.iter().map(|(other, _)| get(other))), median(pairs.iter().map(|(_, this)| get(this))))
     };
     let (rate, p50, cpu) = (both(|row| row.ops_per_s), both(|row| row.p50_ms), both(|row| row.cpu_us_per_op));
@@ -160,7 +160,7 @@ fn summary(pairs: &[(Figures, Figures)]) -> String {
 
 /// Returns the mean CPU time per operation over equally long windows. Unlike the median, the mean includes infrequent
 /// compactions.
-fn mean_cpu<'a>(windows: impl Iterator<Item = &'a Figures> + Clone) -> f64 {
+fn mean_cpu<'a>(windows: impl Iterator<Item = &'a Stats> + Clone) -> f64 {
     let cpu = windows.clone().map(|row| row.cpu_us_per_op * row.ops_per_s);
     cpu.sum::<f64>() / windows.map(|row| row.ops_per_s).sum::<f64>()
 }
@@ -171,7 +171,7 @@ mod tests {
 
     #[test]
     fn pairs_are_compared_by_their_ratios() {
-        let figures = |cpu_us_per_op| Figures {
+        let figures = |cpu_us_per_op| Stats {
             ops_per_s: 1000.0,
             p50_ms: 1.0,
             p99_ms: 1.0,

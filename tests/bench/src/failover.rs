@@ -58,17 +58,17 @@ async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: F
     println!("{}", table(&rounds));
     for daemon in DAEMONS.into_iter().chain(["the node"]) {
         for role in [Role::Leader, Role::Follower] {
-            let some: Vec<&Round> =
+            let matching: Vec<&Round> =
                 rounds.iter().filter(|round| round.daemon == daemon && round.role == role).collect();
-            if some.is_empty() {
+            if matching.is_empty() {
                 continue;
             }
-            let (median, maximum) = median_and_max_stall_ms(&some);
-            let unchanged = some.iter().filter(|round| round.kept_leader()).count();
+            let (median, maximum) = median_and_max_stall_ms(&matching);
+            let unchanged = matching.iter().filter(|round| round.kept_leader()).count();
             println!(
                 "{daemon:<11} {:<9} longest delay per client: median {median:.1} ms, maximum {maximum:.1} ms; term and leader unchanged {unchanged}/{}",
                 format!("{role:?}").to_lowercase(),
-                some.len()
+                matching.len()
             );
         }
     }

@@ -61,9 +61,9 @@ fn main() -> ExitCode {
         mareedb_testbed::tls::require_for_new_nodes();
     }
     if cli.build
-        && let Err(why) = mareedb_testbed::process::build_executables()
+        && let Err(reason) = mareedb_testbed::process::build_executables()
     {
-        eprintln!("error: {why}");
+        eprintln!("error: {reason}");
         return ExitCode::FAILURE;
     }
     let runtime = match tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build() {
@@ -77,14 +77,14 @@ fn main() -> ExitCode {
     let outcome = runtime.block_on(async {
         tokio::select! {
 
-            done = run(&cli.command) => done,
+            result = run(&cli.command) => result,
             () = interrupted() => Err("interrupted".to_owned()),
         }
     });
     match outcome {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("error: {why}");
+        Err(reason) => {
+            eprintln!("error: {reason}");
             ExitCode::FAILURE
         }
     }

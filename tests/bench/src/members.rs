@@ -24,8 +24,8 @@ const STAYING: usize = 2;
 const CLIENTS: usize = 8;
 const FILLERS: usize = 8;
 /// Number of 8-byte words in a 64 KiB value.
-const VALUE_NUMBERS: usize = 8 << 10;
-const VALUES_A_MIB: u64 = 16;
+const VALUE_WORDS: usize = 8 << 10;
+const VALUES_PER_MIB: u64 = 16;
 const DISK_MIB: usize = 1024;
 /// Minimum duration of a step, so that its p99 is based on several thousand writes.
 const STEP_MIN: Duration = Duration::from_secs(10);
@@ -33,7 +33,7 @@ const STEP_LIMIT: Duration = Duration::from_secs(600);
 /// The nodes count as idle when they write fewer bytes than this within [`QUIET_FOR`].
 const QUIET_BYTES: u64 = 4 << 20;
 const QUIET_FOR: Duration = Duration::from_secs(5);
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
@@ -69,7 +69,7 @@ struct Step {
 }
 
 #[derive(Debug, Serialize)]
-struct Figures {
+struct Results {
     /// Sequential write throughput of the disk in MiB/s, including a final sync.
     disk_mib_s: f64,
     /// Rate at which the new node received the data, in MiB/s.
@@ -97,9 +97,9 @@ pub async fn run(args: &Args) -> Result<(), String> {
     })
     .map_err(to_text)?;
     let mut new = cluster.nodes.pop().ok_or("there is no spare node to add")?;
-    let founders = &addresses.hosts[..cluster.nodes.len()];
+    let initial_members = &addresses.hosts[..cluster.nodes.len()];
     for node in cluster.nodes.iter().chain([&new]) {
-        node.set_peers(founders).map_err(to_text)?;
+        node.set_peers(initial_members).map_err(to_text)?;
     }
     cluster.start_all().map_err(to_text)?;
     cluster.await_healthy(Duration::from_secs(60)).await?;
@@ -119,7 +119,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     steps.push(step(&cluster, rate, "the leader is drained", drained).await?);
     let leaves = leave(&cluster);
     steps.push(step(&cluster, rate, "the leader leaves", leaves).await?);
-    let figures = Figures { disk_mib_s, sync_mib_s: args.mib as f64 / sync_s, steps };
+    let figures = Results { disk_mib_s, sync_mib_s: args.mib as f64 / sync_s, steps };
     print(&figures);
     if let Some(path) = &args.json {
         let text = serde_json::to_string_pretty(&figures).map_err(to_text)?;
@@ -127,8 +127,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
     cluster.nodes.push(new);
     cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
-    let is_right = |step: &Step| step.failed == 0 && step.wrong == 0;
-    if figures.steps.iter().all(is_right) { Ok(()) } else { Err("writes were lost, applied twice, or failed".into()) }
+    let is_correct = |step: &Step| step.failed == 0 && step.wrong == 0;
+    if figures.steps.iter().all(is_correct) { Ok(()) } else { Err("writes were lost, applied twice, or failed".into()) }
 }
 
 /// Measures the sequential write throughput of the disk in MiB/s, including a final sync.
@@ -136,14 +136,14 @@ fn disk_speed(dir: &Path) -> std::io::Result<f64> {
     let path = dir.join("disk-speed");
     let mut file = File::create(&path)?;
     let block = vec![0x5a; 1 << 20];
-    let began = Instant::now();
+    let started = Instant::now();
     for _ in 0..DISK_MIB {
         file.write_all(&block)?;
     }
     file.sync_all()?;
-    let took = began.elapsed();
+    let elapsed = started.elapsed();
     std::fs::remove_file(&path)?;
-    Ok(DISK_MIB as f64 / took.as_secs_f64())
+    Ok(DISK_MIB as f64 / elapsed.as_secs_f64())
 }
 
 /// Writes `mib` MiB of values.
@@ -153,7 +153,7 @@ async fn fill(cluster: &Cluster, mib: u64) -> Result<(), String> {
         let node = &cluster.nodes[client % cluster.nodes.len()];
         let mut connection = node.client();
         clients.spawn(async move {
-            let values = mib * VALUES_A_MIB / FILLERS as u64;
+            let values = mib * VALUES_PER_MIB / FILLERS as u64;
             for number in 0..values {
                 // Generate an incompressible value.
                 let seed = (client as u64) << 32 | number;
@@ -164,7 +164,7 @@ async fn fill(cluster: &Cluster, mib: u64) -> Result<(), String> {
                     state ^= state << 17;
                     state.to_le_bytes()
                 })
-                .take(VALUE_NUMBERS)
+                .take(VALUE_WORDS)
                 .flatten()
                 .collect();
                 let key = format!("data-{client}-{number:06}");
@@ -176,8 +176,8 @@ async fn fill(cluster: &Cluster, mib: u64) -> Result<(), String> {
             Ok(())
         });
     }
-    while let Some(ended) = clients.join_next().await {
-        ended.map_err(to_text)??;
+    while let Some(joined) = clients.join_next().await {
+        joined.map_err(to_text)??;
     }
     Ok(())
 }
@@ -195,9 +195,9 @@ fn written_bytes(cluster: &Cluster) -> u64 {
 
 /// Waits until the nodes have finished compacting.
 async fn settle(cluster: &Cluster) -> Result<(), String> {
-    let end = Instant::now() + STEP_LIMIT;
+    let deadline = Instant::now() + STEP_LIMIT;
     let mut before = u64::MAX;
-    while Instant::now() < end {
+    while Instant::now() < deadline {
         let now = written_bytes(cluster);
         if now >= before && now - before < QUIET_BYTES {
             return Ok(());
@@ -223,20 +223,20 @@ async fn step(
         value_bytes: 256,
         prefix: format!("{}-", name.replace(' ', "-")),
     });
-    let began = Instant::now();
+    let started = Instant::now();
     tokio::time::timeout(STEP_LIMIT, change)
         .await
         .unwrap_or_else(|_| Err(format!("timed out after {STEP_LIMIT:?}")))
-        .map_err(|why| format!("{name}: {why}"))?;
-    let took = began.elapsed();
-    tokio::time::sleep(STEP_MIN.saturating_sub(took)).await;
+        .map_err(|reason| format!("{name}: {reason}"))?;
+    let elapsed = started.elapsed();
+    tokio::time::sleep(STEP_MIN.saturating_sub(elapsed)).await;
     let plan = load.plan().clone();
     let summary = load.stop().await;
     let verdict = check(&plan, &summary, stay[0].rest()).await?;
     let ms = |us: u64| us as f64 / 1_000.0;
     Ok(Step {
         name,
-        took_ms: u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
+        took_ms: u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
         acknowledged: summary.acknowledged,
         failed: summary.failures.len(),
         wrong: verdict.lost.len() + verdict.twice.len(),
@@ -247,10 +247,10 @@ async fn step(
 }
 
 /// Sends a request to the first node.
-async fn ask(cluster: &Cluster, method: Method, path: &str) -> Result<(), String> {
+async fn send_request(cluster: &Cluster, method: Method, path: &str) -> Result<(), String> {
     let mut client = cluster.nodes[0].client();
-    let answer = client.request(method, path, &[], Bytes::new(), STEP_LIMIT).await.map_err(to_text)?;
-    if answer.status == 200 { Ok(()) } else { Err(String::from_utf8_lossy(&answer.body).into_owned()) }
+    let response = client.request(method, path, &[], Bytes::new(), STEP_LIMIT).await.map_err(to_text)?;
+    if response.status == 200 { Ok(()) } else { Err(String::from_utf8_lossy(&response.body).into_owned()) }
 }
 
 /// Waits until the cluster status on the first node satisfies `accept`.
@@ -261,13 +261,13 @@ async fn await_status(cluster: &Cluster, accept: impl Fn(&Value) -> bool) {
             return;
         }
         // Poll as an operator would, because nodes send no notification.
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
 async fn join(cluster: &Cluster, new: &Node) -> Result<(), String> {
     let path = format!("/v1/cluster/nodes?addr={}&timeout_ms=20000", new.peer_addr());
-    ask(cluster, Method::POST, &path).await?;
+    send_request(cluster, Method::POST, &path).await?;
     await_status(cluster, |status| {
         let mut members = status["members"].as_array().into_iter().flatten();
         members.any(|member| member["name"] == new.name.as_str() && member["status"] == "ok")
@@ -279,8 +279,8 @@ async fn join(cluster: &Cluster, new: &Node) -> Result<(), String> {
 async fn drain(cluster: &Cluster) -> Result<(), String> {
     let leader = cluster.leader().await.ok_or("no node reports a leader")?;
     let node = format!("/v1/cluster/nodes/{}", cluster.nodes[leader].name);
-    ask(cluster, Method::POST, &format!("{node}/drain")).await?;
-    ask(cluster, Method::POST, &format!("{node}/undrain")).await
+    send_request(cluster, Method::POST, &format!("{node}/drain")).await?;
+    send_request(cluster, Method::POST, &format!("{node}/undrain")).await
 }
 
 /// Transfers leadership to the last initial member, then removes that node.
@@ -288,9 +288,9 @@ async fn leave(cluster: &Cluster) -> Result<(), String> {
     let leaving = &cluster.nodes[STAYING].name;
     if cluster.leader().await != Some(STAYING) {
         let path = format!("/v1/cluster/transfer-leadership?to={leaving}");
-        ask(cluster, Method::POST, &path).await?;
+        send_request(cluster, Method::POST, &path).await?;
     }
-    ask(cluster, Method::DELETE, &format!("/v1/cluster/nodes/{leaving}")).await?;
+    send_request(cluster, Method::DELETE, &format!("/v1/cluster/nodes/{leaving}")).await?;
     await_status(cluster, |status| {
         let mut members = status["members"].as_array().into_iter().flatten();
         !members.any(|member| member["name"] == leaving.as_str())
@@ -300,7 +300,7 @@ async fn leave(cluster: &Cluster) -> Result<(), String> {
 }
 
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
-fn print(figures: &Figures) {
+fn print(figures: &Results) {
     println!(
         "{:<22} {:>9} {:>8} {:>9} {:>9} {:>11} {:>7} {:>6}",
         "", "took ms", "writes", "p50 ms", "p99 ms", "max ms", "failed", "wrong"

@@ -16,7 +16,7 @@ use tokio::task::JoinSet;
 const WRITERS: u64 = 64;
 /// A prime stride that spreads the selected leaves over the whole chain.
 const STRIDE: u64 = 7_368_787;
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
@@ -50,14 +50,14 @@ async fn chain(node: &Node) -> Result<Value, String> {
 
 /// Requests a seal and returns the time until all nodes agree on it.
 async fn seal(node: &Node) -> Result<Duration, String> {
-    let (began, before) = (Instant::now(), chain(node).await?["seal"]["size"].take());
+    let (started, before) = (Instant::now(), chain(node).await?["seal"]["size"].take());
     let mut client = node.client();
-    let asked = client.request(Method::POST, "/v1/tamperlock/seal", &[], Bytes::new(), PATIENCE);
-    asked.await.map_err(|error| error.to_string())?;
-    while began.elapsed() < PATIENCE {
+    let request = client.request(Method::POST, "/v1/tamperlock/seal", &[], Bytes::new(), TIMEOUT);
+    request.await.map_err(|error| error.to_string())?;
+    while started.elapsed() < TIMEOUT {
         let seal = chain(node).await?["seal"].take();
         if seal["size"] != before && json_u64(&seal["agreeing"]) == Some(3) {
-            return Ok(began.elapsed());
+            return Ok(started.elapsed());
         }
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -99,15 +99,15 @@ pub async fn run(args: &Args) -> Result<(), String> {
         let mut times = histogram();
         for number in 0..args.requests {
             let path = format!("/v1/tamperlock/1/{kind}?{}", query(number * STRIDE));
-            let began = Instant::now();
+            let started = Instant::now();
             match client.get(&path).await {
-                Ok(answer) if answer.status == 200 => {}
+                Ok(response) if response.status == 200 => {}
                 other => return Err(format!("{path}: {other:?}")),
             }
-            times.saturating_record(micros(began.elapsed()));
+            times.saturating_record(micros(started.elapsed()));
         }
         let ms = |quantile| times.value_at_quantile(quantile) as f64 / 1000.0;
         println!("{kind:<12} p50 {:.2} ms, p99 {:.2} ms", ms(0.5), ms(0.99));
     }
-    cluster.stop_all(PATIENCE).map_err(to_text)
+    cluster.stop_all(TIMEOUT).map_err(to_text)
 }

@@ -79,12 +79,12 @@ async fn measure(args: &Args, api: Api, value_bytes: usize) -> Result<String, St
     let written = megabytes();
     fill(&servers, QUARTERS[1], keys, value_bytes).await?;
     delete(&servers).await?;
-    let (began, mut last) = (Instant::now(), (megabytes(), 0));
-    while began.elapsed().as_secs() < args.seconds {
+    let (started, mut last) = (Instant::now(), (megabytes(), 0));
+    while started.elapsed().as_secs() < args.seconds {
         tokio::time::sleep(Duration::from_millis(500)).await;
         let now = megabytes();
         if now != last.0 {
-            last = (now, began.elapsed().as_secs());
+            last = (now, started.elapsed().as_secs());
         }
     }
     servers.stop().await?;

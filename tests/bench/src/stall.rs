@@ -76,21 +76,21 @@ pub async fn run(args: &Args) -> Result<(), String> {
     run_dir.empty()?;
     std::fs::create_dir(&images).map_err(|error| format!("{}: {error}", images.display()))?;
     let mut rounds = Vec::new();
-    let mut done = Ok(());
+    let mut result = Ok(());
     for system in &args.systems {
-        done = measure(args, &run_dir, &images, *system, &mut rounds).await;
-        if done.is_err() {
+        result = measure(args, &run_dir, &images, *system, &mut rounds).await;
+        if result.is_err() {
             break;
         }
     }
-    if done.is_ok() || !rounds.is_empty() {
+    if result.is_ok() || !rounds.is_empty() {
         print(&rounds);
         if let Some(path) = &args.json {
             let text = serde_json::to_string_pretty(&rounds).map_err(|error| error.to_string())?;
             std::fs::write(path, text).map_err(|error| error.to_string())?;
         }
     }
-    done
+    result
 }
 
 async fn measure(
@@ -123,18 +123,18 @@ async fn round(servers: &Servers, leader: usize, disk: &Disk, number: usize, tim
     let load = Load::start(servers, leader, number).await?;
     tokio::time::sleep(CATCH_UP).await;
     load.take();
-    let began = Instant::now();
+    let started = Instant::now();
     let frozen = Frozen(disk);
     disk.freeze().map_err(|error| error.to_string())?;
     let mut moved_ms = None;
-    while began.elapsed() < time {
+    while started.elapsed() < time {
         // Poll as an operator would, because nodes send no notification.
         tokio::time::sleep(Duration::from_millis(50)).await;
         // Skip the frozen node, which may still report itself as leader or may not respond.
         let other = servers.leader(Some(leader));
         let other = tokio::time::timeout(Duration::from_millis(500), other).await;
         if moved_ms.is_none() && matches!(other, Ok(Some(_))) {
-            moved_ms = Some(millis(began.elapsed()));
+            moved_ms = Some(millis(started.elapsed()));
         }
     }
     let during = load.take();
@@ -144,12 +144,12 @@ async fn round(servers: &Servers, leader: usize, disk: &Disk, number: usize, tim
     Ok(Round {
         system: servers.api,
         gap_ms: millis(during.gap),
-        gap_began_ms: millis(during.gap_began.saturating_duration_since(began)),
+        gap_began_ms: millis(during.gap_start.saturating_duration_since(started)),
         moved_ms,
         gap_after_ms: millis(after.gap),
         acknowledged: during.acknowledged + after.acknowledged,
         failed: during.failed + after.failed,
-        p99_ms: during.took_us.value_at_quantile(0.99) as f64 / 1000.0,
+        p99_ms: during.latency_us.value_at_quantile(0.99) as f64 / 1000.0,
     })
 }
 
@@ -162,22 +162,22 @@ struct Window {
     /// When the last write was acknowledged.
     last: Instant,
     gap: Duration,
-    gap_began: Instant,
+    gap_start: Instant,
     acknowledged: u64,
     failed: u64,
-    took_us: Histogram<u64>,
+    latency_us: Histogram<u64>,
 }
 
 impl Window {
     fn from(now: Instant) -> Window {
-        Window { last: now, gap: Duration::ZERO, gap_began: now, acknowledged: 0, failed: 0, took_us: histogram() }
+        Window { last: now, gap: Duration::ZERO, gap_start: now, acknowledged: 0, failed: 0, latency_us: histogram() }
     }
 
     /// Counts the time from the last acknowledgement to `now` as a gap.
     fn extend_gap(&mut self, now: Instant) {
         let gap = now.saturating_duration_since(self.last);
         if gap > self.gap {
-            (self.gap, self.gap_began) = (gap, self.last);
+            (self.gap, self.gap_start) = (gap, self.last);
         }
     }
 }
@@ -206,16 +206,16 @@ impl Load {
                 while !stop.load(Ordering::Relaxed) {
                     due.tick().await;
                     let key = format!("stall-{round}-{}", number.fetch_add(1, Ordering::Relaxed));
-                    let began = Instant::now();
-                    let done = client.put(key, Bytes::from_static(&[b'v'; 256])).await;
+                    let started = Instant::now();
+                    let result = client.put(key, Bytes::from_static(&[b'v'; 256])).await;
                     let now = Instant::now();
                     let mut window = window.lock().expect("not poisoned");
-                    if done.is_ok() {
+                    if result.is_ok() {
                         window.extend_gap(now);
                         window.last = now;
                         window.acknowledged += 1;
-                        let us = u64::try_from((now - began).as_micros()).unwrap_or(u64::MAX);
-                        window.took_us.saturating_record(us);
+                        let us = u64::try_from((now - started).as_micros()).unwrap_or(u64::MAX);
+                        window.latency_us.saturating_record(us);
                     } else {
                         window.failed += 1;
                     }
@@ -276,16 +276,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_longest_gap_counts_from_its_beginning_even_while_it_is_open() {
-        let began = Instant::now();
-        let at = |ms| began + Duration::from_millis(ms);
-        let mut window = Window::from(began);
+    fn longest_gap_includes_a_gap_that_is_still_open() {
+        let started = Instant::now();
+        let at = |ms| started + Duration::from_millis(ms);
+        let mut window = Window::from(started);
         for ms in [10, 20, 500, 510] {
             window.extend_gap(at(ms));
             window.last = at(ms);
         }
-        assert_eq!((window.gap, window.gap_began), (Duration::from_millis(480), at(20)));
+        assert_eq!((window.gap, window.gap_start), (Duration::from_millis(480), at(20)));
         window.extend_gap(at(2_000));
-        assert_eq!((window.gap, window.gap_began), (Duration::from_millis(1_490), at(510)));
+        assert_eq!((window.gap, window.gap_start), (Duration::from_millis(1_490), at(510)));
     }
 }

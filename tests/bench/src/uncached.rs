@@ -31,12 +31,12 @@ impl Uncached {
         let data: Vec<PathBuf> = nodes.map(|node| servers.data_and_log(node).0).collect();
         let pids = servers.all_processes().into_iter().flatten();
         let pids: Vec<u32> = pids.map(|(_, pid)| pid).collect();
-        forget_all(&data, &pids)?;
+        evict_all(&data, &pids)?;
         let (stop, stopped) = mpsc::channel();
         let work = move || {
             while stopped.recv_timeout(INTERVAL) == Err(RecvTimeoutError::Timeout) {
                 // Ignore errors: eviction has succeeded once, and the benchmark itself detects processes that exit.
-                let _ = forget_all(&data, &pids);
+                let _ = evict_all(&data, &pids);
             }
         };
         let thread = std::thread::Builder::new().name("uncached".into());
@@ -53,20 +53,20 @@ impl Drop for Uncached {
     }
 }
 
-fn forget_all(data: &[PathBuf], pids: &[u32]) -> Result<(), String> {
+fn evict_all(data: &[PathBuf], pids: &[u32]) -> Result<(), String> {
     // Page out mappings first, because the kernel does not evict mapped pages.
     for pid in pids {
-        unmap(*pid, data)?;
+        page_out(*pid, data)?;
     }
-    data.iter().for_each(|path| forget(path));
+    data.iter().for_each(|path| evict(path));
     Ok(())
 }
 
 /// Evicts the clean pages of a file, or of all files under a directory.
-fn forget(path: &Path) {
+fn evict(path: &Path) {
     if path.is_dir() {
         let entries = std::fs::read_dir(path).into_iter().flatten().flatten();
-        entries.for_each(|entry| forget(&entry.path()));
+        entries.for_each(|entry| evict(&entry.path()));
     } else if let Ok(file) = File::open(path) {
         // SAFETY: the descriptor is open, and the call takes no pointers.
         unsafe { libc::posix_fadvise(file.as_raw_fd(), 0, 0, libc::POSIX_FADV_DONTNEED) };
@@ -74,14 +74,14 @@ fn forget(path: &Path) {
 }
 
 /// Pages out a process's mappings of data files. The process reads them from disk on the next access.
-fn unmap(pid: u32, data: &[PathBuf]) -> Result<(), String> {
+fn page_out(pid: u32, data: &[PathBuf]) -> Result<(), String> {
     let maps = std::fs::read_to_string(format!("/proc/{pid}/maps")).unwrap_or_default();
     let mapped = maps.lines().filter_map(|line| mapping(line, data));
     let mapped: Vec<libc::iovec> = mapped.collect();
     if mapped.is_empty() {
         return Ok(());
     }
-    let failed = |what| format!("{what}: {}", std::io::Error::last_os_error());
+    let failed = |syscall_name| format!("{syscall_name}: {}", std::io::Error::last_os_error());
     // SAFETY: the call takes only integers and returns a new descriptor or -1.
     let fd = unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) };
     let Some(fd) = i32::try_from(fd).ok().filter(|fd| *fd >= 0) else {

@@ -42,8 +42,8 @@ impl Memory {
     /// Returns the total memory usage of several processes, skipping those that have exited.
     pub fn sum(pids: impl IntoIterator<Item = u32>) -> Memory {
         let mut all = Memory::default();
-        for some in pids.into_iter().filter_map(Memory::of) {
-            all += some;
+        for memory in pids.into_iter().filter_map(Memory::of) {
+            all += memory;
         }
         all
     }
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_parts_of_a_process_memory_are_no_more_than_the_whole() {
+    fn memory_components_do_not_exceed_the_total() {
         let memory = Memory::of(std::process::id()).unwrap();
         assert!(memory.pss_kib > 0 && memory.anon_kib > 0);
         assert!(memory.anon_kib + memory.file_kib + memory.shmem_kib <= memory.pss_kib + 3);
@@ -102,7 +102,7 @@ mod tests {
     }
 
     #[test]
-    fn files_count_with_their_blocks_on_disk() {
+    fn disk_usage_counts_allocated_blocks() {
         let dir = tempfile::tempdir().unwrap();
         std::fs::create_dir(dir.path().join("below")).unwrap();
         std::fs::write(dir.path().join("below/file"), vec![1; 10_000]).unwrap();

@@ -57,8 +57,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
             viewers.spawn(view(cluster.nodes[0].rest(), received.clone()));
         }
         let with = cores(cluster, time).await;
-        if let Some(ended) = viewers.try_join_next() {
-            return Err(format!("a viewer's event stream closed: {ended:?}"));
+        if let Some(joined) = viewers.try_join_next() {
+            return Err(format!("a viewer's event stream closed: {joined:?}"));
         }
         viewers.shutdown().await;
         let kilobytes = received.load(Ordering::Relaxed) as f64 / 1000.0 / time.as_secs_f64();
@@ -84,9 +84,9 @@ async fn cores(cluster: &Cluster, time: Duration) -> f64 {
         let gateways = nodes.filter_map(|node| node.daemon_pid("gatewayd"));
         gateways.filter_map(usage::cpu).sum::<Duration>()
     };
-    let (before, began) = (used(), Instant::now());
+    let (before, started) = (used(), Instant::now());
     tokio::time::sleep(time).await;
-    used().saturating_sub(before).as_secs_f64() / began.elapsed().as_secs_f64()
+    used().saturating_sub(before).as_secs_f64() / started.elapsed().as_secs_f64()
 }
 
 /// Reads the event stream as a console page does.

@@ -1,12 +1,12 @@
 //! Runs rounds until the time limit, records their results, and saves the evidence for violations.
 
 use crate::cluster::{BackgroundTasks, Setup, TestCluster, copy_dir};
-use crate::contents::KeptKeys;
+use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
 use crate::judge::{Finding, LogCursors};
 use crate::partitions;
 use crate::results::{append, read};
-use crate::round::{Plan, Round, recheck_kept, run};
+use crate::round::{Plan, Round, recheck_retained, run};
 use crate::workload::PlantedFault;
 use clap::ValueEnum;
 use mareedb_history::Random;
@@ -96,7 +96,7 @@ struct Session {
     cluster: Arc<TestCluster>,
     cursors: LogCursors,
     /// The retained keys of an earlier round, and the number of rounds since then.
-    kept: Option<(KeptKeys, u64)>,
+    retained: Option<(RetainedKeys, u64)>,
     _tasks: BackgroundTasks,
 }
 
@@ -141,11 +141,11 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         let last = read(path)?.iter().map(|line| line.seed).max();
         seed = last.map_or(seed, |last| last + 1);
     }
-    let end = Instant::now() + Duration::from_secs_f64(args.minutes * 60.0);
+    let deadline = Instant::now() + Duration::from_secs_f64(args.minutes * 60.0);
     let mut running: Option<Session> = None;
-    let mut broken = Vec::new();
+    let mut failed_seeds = Vec::new();
     for _ in 0..args.rounds.unwrap_or(u64::MAX) {
-        if Instant::now() >= end {
+        if Instant::now() >= deadline {
             break;
         }
         let mut session = match running.take() {
@@ -155,7 +155,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
                 setup.protection = args.protection.unwrap_or(chosen);
                 println!("starting a new cluster with --protection {}", name_of(setup.protection));
                 let (cluster, tasks) = TestCluster::start(&setup).await?;
-                Session { cluster, cursors: LogCursors::default(), kept: None, _tasks: tasks }
+                Session { cluster, cursors: LogCursors::default(), retained: None, _tasks: tasks }
             }
         };
         let plan = Plan {
@@ -165,18 +165,18 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             clients: args.clients,
             faults: faults.clone(),
             planted_fault: args.plant,
-            keep_keys: session.kept.is_none(),
+            keep_keys: session.retained.is_none(),
         };
         let mut round = run(&session.cluster, &plan, &mut session.cursors).await?;
-        if let Some((kept, rounds)) = &mut session.kept {
+        if let Some((retained, rounds)) = &mut session.retained {
             *rounds += 1;
             if *rounds >= RECHECK_AFTER && round.findings.is_empty() {
-                round.add_finding(recheck_kept(&session.cluster, kept).await.err());
-                session.kept = None;
+                round.add_finding(recheck_retained(&session.cluster, retained).await.err());
+                session.retained = None;
             }
         }
-        if let Some(kept) = round.kept.take() {
-            session.kept = Some((kept, 0));
+        if let Some(retained) = round.retained.take() {
+            session.retained = Some((retained, 0));
         }
         if let Some(path) = &args.results {
             append(path, &round.line).map_err(to_text)?;
@@ -188,16 +188,16 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         if round.findings.is_empty() && args.partitions && seed.is_multiple_of(partitions::ROUNDS) {
             session.cluster.stop()?;
         } else if round.findings.is_empty() {
-            session.cursors.empty_large(&session.cluster, LOG_BYTES_MAX);
+            session.cursors.truncate_large(&session.cluster, LOG_BYTES_MAX);
             running = Some(session);
         } else {
             let saved = dir.join(format!("failed-{seed}-{}", std::process::id()));
-            session.cluster.stop().unwrap_or_else(|why| println!("{why}"));
+            session.cluster.stop().unwrap_or_else(|reason| println!("{reason}"));
             save(&round, &saved).map_err(to_text)?;
             copy_dir(&session.cluster.dir, &saved.join("nodes")).map_err(to_text)?;
             let text = failure_report(&round, args, setup.protection, &saved);
             println!("{text}");
-            broken.push(seed);
+            failed_seeds.push(seed);
             if !args.keep_going {
                 return Err(format!("a guarantee was violated with seed {seed}"));
             }
@@ -207,16 +207,16 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     if let Some(session) = running {
         session.cluster.stop()?;
     }
-    if broken.is_empty() { Ok(()) } else { Err(format!("guarantees were violated with seeds {broken:?}")) }
+    if failed_seeds.is_empty() { Ok(()) } else { Err(format!("guarantees were violated with seeds {failed_seeds:?}")) }
 }
 
 fn summary_line(round: &Round) -> String {
     let line = &round.line;
     let faults: u64 = line.faults.values().sum();
     let worst = line.gaps_ms.values().flatten().max();
-    let liars = round.lie.map(|lie| format!("Byzantine behaviour {lie}, ")).unwrap_or_default();
+    let byzantine = round.byzantine_behaviour.map(|byzantine_behaviour| format!("Byzantine behaviour {byzantine_behaviour}, ")).unwrap_or_default();
     format!(
-        "seed {}: {liars}{} {faults} faults, {:?}, worst gap {} ms, healed in {} ms, undecided {}: {}",
+        "seed {}: {byzantine}{} {faults} faults, {:?}, worst gap {} ms, healed in {} ms, undecided {}: {}",
         line.seed,
         line.manner,
         line.ops,
@@ -233,7 +233,7 @@ fn save(round: &Round, to: &Path) -> std::io::Result<()> {
     let schedule = serde_json::to_string_pretty(&round.schedule)?;
     std::fs::write(to.join("schedule.json"), schedule)?;
     let findings: Vec<String> =
-        round.findings.iter().map(|finding| format!("{}: {}\n", finding.promise, finding.evidence)).collect();
+        round.findings.iter().map(|finding| format!("{}: {}\n", finding.invariant, finding.evidence)).collect();
     std::fs::write(to.join("findings.txt"), findings.concat())?;
     let mut file = BufWriter::new(File::create(to.join("history.jsonl"))?);
     for operation in round.history.operations() {
@@ -248,9 +248,9 @@ fn failure_report(round: &Round, args: &Args, protection: Protection, saved: &Pa
         .findings
         .iter()
         .take(5)
-        .map(|Finding { promise, evidence }| {
+        .map(|Finding { invariant, evidence }| {
             let evidence: String = evidence.chars().take(600).collect();
-            format!("  {promise}: {evidence}")
+            format!("  {invariant}: {evidence}")
         })
         .collect();
     let schedule = serde_json::to_string(&round.schedule).unwrap_or_else(|error| error.to_string());

@@ -4,14 +4,14 @@
 use crate::cluster::TestCluster;
 use crate::fault::{self, Action};
 use crate::gaps::InjectedFault;
-use crate::judge::{Finding, HEAL_LIMIT};
+use crate::judge::{Finding, HEAL_TIMEOUT};
 use mareedb_testbed::http::json_u64;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
-const LOOK_PAUSE: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Part of the message that storaged logs when it quarantines a replica.
 pub(crate) const QUARANTINE: &str = "goes into quarantine: ";
 
@@ -31,15 +31,15 @@ impl Heads {
     /// Samples each node's chain heads once a second for the given time. Samples are discarded while a fault has made a
     /// state machine diverge.
     pub async fn watch(cluster: &TestCluster, time: Duration) -> Heads {
-        let (mut heads, end) = (Heads::default(), Instant::now() + time);
-        while Instant::now() < end {
+        let (mut heads, deadline) = (Heads::default(), Instant::now() + time);
+        while Instant::now() < deadline {
             for at in 0..cluster.count() {
-                let is_odd = || cluster.has_odd_outcome.load(Ordering::Relaxed);
-                let was_odd = is_odd();
+                let is_diverged = || cluster.has_diverged.load(Ordering::Relaxed);
+                let was_diverged = is_diverged();
                 let status = cluster.get_json(at, "/v1/tamperlock").await;
-                heads.add(&status.filter(|_| !was_odd && !is_odd()).unwrap_or_default());
+                heads.add(&status.filter(|_| !was_diverged && !is_diverged()).unwrap_or_default());
             }
-            tokio::time::sleep(LOOK_PAUSE.min(end.saturating_duration_since(Instant::now()))).await;
+            tokio::time::sleep(POLL_INTERVAL.min(deadline.saturating_duration_since(Instant::now()))).await;
         }
         heads
     }
@@ -66,8 +66,8 @@ impl Heads {
             for at in 0..cluster.count() {
                 let root = await_root(cluster, at, &path).await?;
                 if root != head.root {
-                    let why = format!("observed {head:?}, but node{} has root {root} at that size", at + 1);
-                    return Err(Finding::new("TL-1", why));
+                    let reason = format!("observed {head:?}, but node{} has root {root} at that size", at + 1);
+                    return Err(Finding::new("TL-1", reason));
                 }
             }
         }
@@ -76,24 +76,24 @@ impl Heads {
 }
 
 async fn await_root(cluster: &TestCluster, at: usize, path: &str) -> Result<String, Finding> {
-    let end = Instant::now() + HEAL_LIMIT;
-    while Instant::now() < end {
+    let deadline = Instant::now() + HEAL_TIMEOUT;
+    while Instant::now() < deadline {
         let proof = cluster.get_json(at, path).await.unwrap_or_default();
         if let Some(root) = proof["from_root"].as_str() {
             return Ok(root.to_owned());
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let why = format!("node{} did not respond to {path} after the cluster was healed", at + 1);
-    Err(Finding::new("LIVE-4", why))
+    let reason = format!("node{} did not respond to {path} after the cluster was healed", at + 1);
+    Err(Finding::new("LIVE-4", reason))
 }
 
 /// Returns a finding for each quarantine in a node's log, unless a fault tampered with that node. Unlike polling, the
 /// log also reveals short quarantines.
-pub(crate) fn false_alarms(text: &str, node: usize, happened: &[InjectedFault]) -> Vec<Finding> {
-    let is_explained = happened.iter().any(|injected| {
+pub(crate) fn false_alarms(text: &str, node: usize, injected_faults: &[InjectedFault]) -> Vec<Finding> {
+    let is_explained = injected_faults.iter().any(|injected| {
         let action = fault::by_name(injected.kind).map(|fault| fault.action);
-        matches!(action, Some(Action::EditTree | Action::OddOutcome)) && injected.victims & (1 << node) != 0
+        matches!(action, Some(Action::EditTree | Action::Diverge)) && injected.victims & (1 << node) != 0
     });
     let alarms = text.lines().filter(|line| !is_explained && line.contains(QUARANTINE));
     let finding = |line| Finding::new("ALARM", format!("node{}: {line}", node + 1));
@@ -108,7 +108,7 @@ mod tests {
     fn a_quarantine_is_a_finding_unless_that_node_was_tampered_with() {
         let text = "a line\nERROR this node's replica goes into quarantine: its files are damaged\n";
         let found = |kind, node| {
-            let injected = InjectedFault { kind, node, victims: 1 << node, began_ms: 0, ended_ms: 1 };
+            let injected = InjectedFault { kind, node, victims: 1 << node, started_ms: 0, ended_ms: 1 };
             false_alarms(text, 1, &[injected]).len()
         };
         assert_eq!((found("tree-edited", 1), found("odd-outcome", 1)), (0, 0));

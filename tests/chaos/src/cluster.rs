@@ -17,12 +17,12 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinHandle;
 
 /// Maximum wait for a new cluster to become healthy.
-const START_LIMIT: Duration = Duration::from_secs(60);
+const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for locking a node. No operation holds the lock this long.
-const LOCK_LIMIT: Duration = Duration::from_secs(60);
+const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 const EXIT_POLL: Duration = Duration::from_millis(20);
 /// Delay before restarting a node that exited unexpectedly, as under systemd.
-const RESTART_PAUSE: Duration = Duration::from_millis(200);
+const RESTART_DELAY: Duration = Duration::from_millis(200);
 const LEADER_POLL: Duration = Duration::from_millis(150);
 /// Timeout for a status request, which is needed because a stopped node never responds.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(400);
@@ -37,7 +37,7 @@ const SETTINGS: &str = "[storage]\nsegment_bytes = 8388608\nlog_retain_bytes = 1
 /// The executable with injectable faults; see the feature `faults` in server/Cargo.toml.
 pub const SERVER_WITH_FAULTS: &str = "maree-db-server-faults";
 /// Minimum cluster size for faults that change the membership.
-const CHANGING_MIN: u8 = 3;
+const MEMBERSHIP_CHANGE_NODES_MIN: u8 = 3;
 /// File name of a node's disk image, which is stored next to its configuration.
 const IMAGE: &str = "disk.image";
 
@@ -98,7 +98,7 @@ struct NodeSlot {
     /// The number of faults that currently keep the node down.
     holds: AtomicU32,
     /// Set while a fault is stopping the node, so that its exit is not reported as a violation.
-    end_expected: AtomicBool,
+    exit_expected: AtomicBool,
     files: FilesLock,
 }
 
@@ -128,7 +128,7 @@ pub struct TestCluster {
     /// spare node, which clusters of fewer than three nodes do not have.
     pub(crate) operator: tokio::sync::Mutex<Option<Spare>>,
     /// Whether a fault has made a state machine diverge and the replica has not been repaired yet.
-    pub(crate) has_odd_outcome: AtomicBool,
+    pub(crate) has_diverged: AtomicBool,
     slots: Vec<NodeSlot>,
     leader: AtomicUsize,
     exits: Mutex<Vec<Exit>>,
@@ -166,10 +166,10 @@ impl TestCluster {
         let run_dir = directory::lock(&setup.dir)?;
         unmount_stale(&setup.dir);
         run_dir.empty()?;
-        let has_spare = setup.nodes >= CHANGING_MIN && !setup.is_bft;
-        let places = setup.nodes + if has_spare { 2 } else { 0 };
-        let network = setup.network.then(|| Network::new(places)).transpose().map_err(to_text)?;
-        let addresses = network.is_none().then(|| Addresses::claim(places));
+        let has_spare = setup.nodes >= MEMBERSHIP_CHANGE_NODES_MIN && !setup.is_bft;
+        let host_count = setup.nodes + if has_spare { 2 } else { 0 };
+        let network = setup.network.then(|| Network::new(host_count)).transpose().map_err(to_text)?;
+        let addresses = network.is_none().then(|| Addresses::claim(host_count));
         let mut placements: Vec<Placement> = match (&network, &addresses) {
             (Some(network), _) => network.placements().to_vec(),
             (None, Some(addresses)) => addresses.hosts.iter().copied().map(Placement::on).collect(),
@@ -223,7 +223,7 @@ impl TestCluster {
             slots.push(NodeSlot {
                 node: parking_lot::Mutex::new(node),
                 holds: AtomicU32::new(0),
-                end_expected: AtomicBool::new(false),
+                exit_expected: AtomicBool::new(false),
                 files: FilesLock::default(),
             });
         }
@@ -235,7 +235,7 @@ impl TestCluster {
             is_bft: setup.is_bft,
             has_partitions: setup.has_partitions,
             operator: tokio::sync::Mutex::new(spare),
-            has_odd_outcome: AtomicBool::new(false),
+            has_diverged: AtomicBool::new(false),
             slots,
             leader: AtomicUsize::new(0),
             exits: Mutex::default(),
@@ -249,15 +249,15 @@ impl TestCluster {
             cluster.node(at).start().map_err(to_text)?;
         }
         let tasks = BackgroundTasks(vec![
-            tokio::spawn(restart_ended_nodes(cluster.clone())),
+            tokio::spawn(restart_exited_nodes(cluster.clone())),
             tokio::spawn(watch_leaders(cluster.clone())),
         ]);
-        cluster.await_healthy(START_LIMIT).await?;
+        cluster.await_healthy(START_TIMEOUT).await?;
         if has_spare {
-            let end = Instant::now() + START_LIMIT;
+            let deadline = Instant::now() + START_TIMEOUT;
             let mut client = cluster.node(0).client();
             while !client.finalize().await {
-                if Instant::now() > end {
+                if Instant::now() > deadline {
                     return Err("timed out finalizing the new cluster, so its membership cannot change".into());
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
@@ -267,9 +267,9 @@ impl TestCluster {
             let spare = cluster.operator.lock().await;
             let nodes: Vec<_> = (0..cluster.count()).map(|at| cluster.node(at)).collect();
             let all = nodes.iter().map(|node| &**node).chain(spare.as_ref().map(|spare| &spare.node));
-            tls::close(&nodes[0], all, &cli).map_err(to_text)?;
+            tls::require_authentication(&nodes[0], all, &cli).map_err(to_text)?;
         }
-        cluster.await_partitions_at_rest().await.map_err(|finding| finding.evidence)?;
+        cluster.await_partitions_settled().await.map_err(|finding| finding.evidence)?;
         Ok((cluster, tasks))
     }
 
@@ -289,7 +289,7 @@ impl TestCluster {
     /// Panics if the node stays locked for a minute, which means that the runner has deadlocked.
     #[track_caller]
     pub fn node(&self, at: usize) -> parking_lot::MutexGuard<'_, Node> {
-        self.slots[at].node.try_lock_for(LOCK_LIMIT).expect("deadlock: the node is already locked")
+        self.slots[at].node.try_lock_for(LOCK_TIMEOUT).expect("deadlock: the node is already locked")
     }
 
     /// Returns the index of the leader as of the last poll.
@@ -307,7 +307,7 @@ impl TestCluster {
         // Lock the node to avoid a race with `restart_exited_nodes`.
         let _node = self.node(at);
         self.slots[at].holds.fetch_add(1, Ordering::Relaxed);
-        self.slots[at].end_expected.store(true, Ordering::Relaxed);
+        self.slots[at].exit_expected.store(true, Ordering::Relaxed);
     }
 
     /// Undoes one [`TestCluster::hold_down`]. The node restarts when no holds remain.
@@ -327,8 +327,8 @@ impl TestCluster {
     }
 
     /// Records a violation detected by a fault.
-    pub fn report_violation(&self, promise: &str, evidence: String) {
-        let finding = Finding { promise: promise.to_owned(), evidence };
+    pub fn report_violation(&self, invariant: &str, evidence: String) {
+        let finding = Finding { invariant: invariant.to_owned(), evidence };
         self.findings.lock().expect("the mutex is not poisoned").push(finding);
     }
 
@@ -357,13 +357,13 @@ impl TestCluster {
     /// # Errors
     /// Returns the last status of the unhealthy nodes if `limit` elapses.
     pub async fn await_healthy(&self, limit: Duration) -> Result<(), String> {
-        let end = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         loop {
             let mut unhealthy = Vec::new();
             for at in 0..self.count() {
                 match self.get_json(at, "/v1/cluster").await {
                     Some(status)
-                        if (status["verdict"] == "healthy" || liars::explain(self, &status))
+                        if (status["verdict"] == "healthy" || liars::explains_status(self, &status))
                             && status["members_online"] == self.count() => {}
                     Some(status) => {
                         unhealthy.push(format!("node{}: {} {}", at + 1, status["verdict"], status["reasons"]))
@@ -374,7 +374,7 @@ impl TestCluster {
             if unhealthy.is_empty() {
                 return Ok(());
             }
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 return Err(format!("not healthy within {limit:?}: {}", unhealthy.join("; ")));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;
@@ -443,7 +443,7 @@ impl Drop for TestCluster {
 }
 
 /// Restarts nodes that have exited, as systemd does.
-async fn restart_ended_nodes(cluster: Arc<TestCluster>) {
+async fn restart_exited_nodes(cluster: Arc<TestCluster>) {
     let mut not_before = vec![Instant::now(); cluster.count()];
     loop {
         tokio::time::sleep(EXIT_POLL).await;
@@ -457,15 +457,15 @@ async fn restart_ended_nodes(cluster: Arc<TestCluster>) {
                 let Ok(code) = node.await_exit(Duration::ZERO) else {
                     continue;
                 };
-                let expected = slot.end_expected.swap(false, Ordering::Relaxed);
+                let expected = slot.exit_expected.swap(false, Ordering::Relaxed);
                 if !expected {
-                    not_before[at] = Instant::now() + RESTART_PAUSE;
+                    not_before[at] = Instant::now() + RESTART_DELAY;
                 }
                 cluster.exits.lock().expect("the mutex is not poisoned").push(Exit { node: at, code, expected });
             }
             let holds = slot.holds.load(Ordering::Relaxed) > 0;
             if !holds && Instant::now() >= not_before[at] {
-                slot.end_expected.store(false, Ordering::Relaxed);
+                slot.exit_expected.store(false, Ordering::Relaxed);
                 if let Err(error) = node.start() {
                     eprintln!("cannot start {}: {error}", node.name);
                 }
@@ -493,7 +493,7 @@ async fn watch_leaders(cluster: Arc<TestCluster>) {
                 continue;
             };
             for finding in leaders.add_all(&status["groups"], "id") {
-                cluster.report_violation(&finding.promise, finding.evidence);
+                cluster.report_violation(&finding.invariant, finding.evidence);
             }
             // Group 1 is the data group.
             let group = &status["groups"][1];

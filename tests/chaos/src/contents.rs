@@ -5,7 +5,7 @@
 
 use crate::client::{Client, Item, Reply, Request};
 use crate::cluster::TestCluster;
-use crate::judge::{Finding, HEAL_LIMIT, await_equal_replicas};
+use crate::judge::{Finding, HEAL_TIMEOUT, await_equal_replicas};
 use mareedb_history::Consistency;
 
 /// Number of comparisons before a difference counts as a violation. A restarted storaged briefly serves only its
@@ -14,7 +14,7 @@ const ATTEMPTS: usize = 4;
 
 /// The keys of a round, to be compared again later.
 #[derive(Debug)]
-pub struct KeptKeys {
+pub struct RetainedKeys {
     /// Prefix of the round's keys.
     pub label: String,
     items: Vec<Item>,
@@ -25,7 +25,7 @@ pub struct KeptKeys {
 ///
 /// # Errors
 /// Returns a finding if two nodes still differ after `ATTEMPTS` comparisons, or if a node does not respond.
-pub async fn check_equal(cluster: &TestCluster, clients: &mut [Client], label: &str) -> Result<KeptKeys, Finding> {
+pub async fn check_equal(cluster: &TestCluster, clients: &mut [Client], label: &str) -> Result<RetainedKeys, Finding> {
     retry(ATTEMPTS, async || {
         await_equal_replicas(cluster).await?;
         Ok(compare_all(clients, label).await)
@@ -46,42 +46,42 @@ async fn retry<T>(
     attempt().await?
 }
 
-async fn compare_all(clients: &mut [Client], label: &str) -> Result<KeptKeys, Finding> {
+async fn compare_all(clients: &mut [Client], label: &str) -> Result<RetainedKeys, Finding> {
     let mut first: Option<(usize, Vec<Item>)> = None;
     for client in clients {
         let items = read_keys(client, label).await?;
         match &first {
             None => first = Some((client.home(), items)),
-            Some((other, known)) => compare(known, &items).map_err(|what| {
+            Some((other, known)) => compare(known, &items).map_err(|message| {
                 let (here, there) = (client.home() + 1, *other + 1);
-                Finding::new("DET-1", format!("node{there} and node{here}: {what}"))
+                Finding::new("DET-1", format!("node{there} and node{here}: {message}"))
             })?,
         }
     }
-    Ok(KeptKeys { label: label.to_owned(), items: first.map_or_else(Vec::new, |(_, items)| items) })
+    Ok(RetainedKeys { label: label.to_owned(), items: first.map_or_else(Vec::new, |(_, items)| items) })
 }
 
 /// Checks that the retained keys are unchanged on all nodes (DUR-1).
 ///
 /// # Errors
 /// Returns a finding if the keys have changed or two nodes differ.
-pub async fn check_kept(cluster: &TestCluster, clients: &mut [Client], kept: &KeptKeys) -> Result<(), Finding> {
-    let now = check_equal(cluster, clients, &kept.label).await?;
-    compare(&kept.items, &now.items)
-        .map_err(|what| Finding::new("DUR-1", format!("keys changed without a write (before and after): {what}")))
+pub async fn check_retained(cluster: &TestCluster, clients: &mut [Client], retained: &RetainedKeys) -> Result<(), Finding> {
+    let now = check_equal(cluster, clients, &retained.label).await?;
+    compare(&retained.items, &now.items)
+        .map_err(|message| Finding::new("DUR-1", format!("keys changed without a write (before and after): {message}")))
 }
 
 async fn read_keys(client: &mut Client, label: &str) -> Result<Vec<Item>, Finding> {
     let request = Request::Range { prefix: format!("{label}/"), consistency: Consistency::Stale };
     let at = client.home() + 1;
-    let no_answer = |why: String| {
-        let why = format!("cannot list the keys on node{at}: {why}");
-        Finding::new("LIVE-4", why)
+    let unavailable = |reason: String| {
+        let reason = format!("cannot list the keys on node{at}: {reason}");
+        Finding::new("LIVE-4", reason)
     };
-    match client.send_home(&request, HEAL_LIMIT).await {
+    match client.send_home(&request, HEAL_TIMEOUT).await {
         Ok(Reply::Items(items)) => Ok(items),
-        Ok(other) => Err(no_answer(format!("{other:?}"))),
-        Err(failure) => Err(no_answer(format!("{failure:?}"))),
+        Ok(other) => Err(unavailable(format!("{other:?}"))),
+        Err(failure) => Err(unavailable(format!("{failure:?}"))),
     }
 }
 
@@ -110,7 +110,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_difference_is_a_finding_after_the_last_attempt() {
-        let found = |what: &str| Finding::new("DET-1", what);
+        let found = |message: &str| Finding::new("DET-1", message);
         for (differences, succeeds) in [(0, true), (1, true), (ATTEMPTS - 1, true), (ATTEMPTS, false)] {
             let mut count = 0;
             let result = retry(ATTEMPTS, async || {
@@ -131,7 +131,7 @@ mod tests {
     }
 
     #[test]
-    fn a_lost_key_and_another_version_are_differences() {
+    fn compare_detects_lost_key_and_version_mismatch() {
         let all = [item("a", 1), item("b", 1), item("c", 2)];
         assert_eq!(compare(&all, &all), Ok(()));
         let lost = [item("a", 1), item("c", 2)];

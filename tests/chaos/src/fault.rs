@@ -48,7 +48,7 @@ pub enum Action {
     /// Drops the packets of connections that peers open to the leader, like a firewall that has lost its state.
     DeafLeader,
     /// Gives all links high latency and low bandwidth.
-    Far,
+    Wan,
     /// Temporarily freezes a node's file system.
     StallDisk,
     /// Repeatedly freezes and thaws a node's file system.
@@ -80,7 +80,7 @@ pub enum Action {
     /// Corrupts one byte of a table. The replica must be rebuilt.
     EditTree,
     /// Makes a state machine diverge at one entry. The replica must be rebuilt.
-    OddOutcome,
+    Diverge,
     /// Kills a member of a separate cluster during bootstrap.
     KillForming,
     /// Stops a member of a separate cluster during bootstrap.
@@ -94,7 +94,7 @@ pub enum Action {
     /// Erases a member's disk and replaces the member with an empty node.
     Replace,
     /// Upgrades a separate cluster from release 0.1.0, and kills a member during finalization.
-    Raise,
+    Upgrade,
     /// Splits a partition among the clients' keys. Half of the time, also kills a daemon or a node.
     SplitPartition,
     /// Moves a replica to another node. Half of the time, also kills a daemon or a node.
@@ -167,7 +167,7 @@ pub struct Fault {
     /// The action to perform.
     pub action: Action,
     /// The fault's prerequisite. The fault is skipped if this is not met.
-    pub need: Requirement,
+    pub requirement: Requirement,
     /// The part of the cluster that the fault can make unavailable.
     pub scope: Scope,
     /// The minimum and maximum duration in ms, or `(0, 0)` if the fault has no duration.
@@ -177,7 +177,7 @@ pub struct Fault {
 }
 
 const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u64, u64), weight: u64) -> Fault {
-    let need = match action {
+    let requirement = match action {
         Action::Halves
         | Action::IsolateLeader
         | Action::OneWay
@@ -189,7 +189,7 @@ const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u
         | Action::Reset
         | Action::Refuse
         | Action::DeafLeader
-        | Action::Far
+        | Action::Wan
 | Action::KillDiscovering
 // A node on an incomplete copy must not reach the cluster.
         | Action::CopyData => Requirement::Network,
@@ -200,12 +200,12 @@ const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u
         | Action::FailCreate
         | Action::TearWrite
         | Action::LoseWrite
-        | Action::OddOutcome
+        | Action::Diverge
         | Action::JumpClock => Requirement::InjectableFaults,
-        Action::Raise => Requirement::FirstRelease,
+        Action::Upgrade => Requirement::FirstRelease,
         Action::SplitPartition | Action::MoveReplica | Action::MoveLeader => Requirement::Partitions, _ => Requirement::Nothing,
     };
-    Fault { name, action, need, scope, duration_ms, weight }
+    Fault { name, action, requirement, scope, duration_ms, weight }
 }
 
 /// All faults.
@@ -239,7 +239,7 @@ pub const FAULTS: &[Fault] = &[
     fault("net-refuse", Action::Refuse, Scope::Node, (200, 2000), 2),
     // The duration is long enough to expose a cluster that does not recover.
     fault("net-deaf", Action::DeafLeader, Scope::Node, (3000, 8000), 2),
-    fault("net-far", Action::Far, Scope::Node, (1000, 6000), 2),
+    fault("net-far", Action::Wan, Scope::Node, (1000, 6000), 2),
     fault("disk-stall", Action::StallDisk, Scope::Node, (50, 4000), 4),
     fault("disk-stutter", Action::StutterDisk, Scope::Node, (300, 3000), 2),
     fault("disk-full", Action::FillDisk, Scope::Node, (200, 2500), 3),
@@ -255,7 +255,7 @@ pub const FAULTS: &[Fault] = &[
     fault("data-removed", Action::RemoveData, Scope::Node, (0, 500), 1),
     fault("data-copied", Action::CopyData, Scope::Node, (200, 2000), 1),
     fault("tree-edited", Action::EditTree, Scope::Node, (0, 0), 2),
-    fault("odd-outcome", Action::OddOutcome, Scope::Node, (0, 0), 2),
+    fault("odd-outcome", Action::Diverge, Scope::Node, (0, 0), 2),
     // These have scope `Cluster` because write pauses are not meaningful while three extra nodes start.
     fault("form-kill", Action::KillForming, Scope::Cluster, (0, 1500), 1),
     fault("form-stop", Action::StopForming, Scope::Cluster, (0, 1500), 1),
@@ -263,7 +263,7 @@ pub const FAULTS: &[Fault] = &[
     fault("member-join", Action::Join, Scope::Node, (0, 1500), 2),
     fault("member-move", Action::Move, Scope::Cluster, (0, 1500), 1),
     fault("member-replace", Action::Replace, Scope::Node, (0, 1000), 2),
-    fault("member-raise", Action::Raise, Scope::Cluster, (0, 500), 1),
+    fault("member-raise", Action::Upgrade, Scope::Cluster, (0, 500), 1),
     fault("partition-split", Action::SplitPartition, Scope::Node, (0, 150), 50),
     fault("partition-move", Action::MoveReplica, Scope::Node, (0, 400), 25),
     fault("partition-lead", Action::MoveLeader, Scope::Node, (0, 0), 10),

@@ -18,7 +18,7 @@ pub struct AckLog {
     /// The node index and time of each refused connection.
     refused: Mutex<Vec<(usize, u64)>>,
     /// Descriptions of malformed responses.
-    unreadable: Mutex<Vec<String>>,
+    malformed: Mutex<Vec<String>>,
 }
 
 fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -35,7 +35,7 @@ pub struct InjectedFault {
     /// Bit set of the nodes that may be unavailable to clients during the fault.
     pub victims: u64,
     /// The time at which the fault started, in ms since the start of the load.
-    pub began_ms: u64,
+    pub started_ms: u64,
     /// The time at which the fault was undone, in ms since the start of the load.
     pub ended_ms: u64,
 }
@@ -47,7 +47,7 @@ impl AckLog {
             started: Instant::now(),
             nodes: (0..nodes).map(|_| Mutex::default()).collect(),
             refused: Mutex::default(),
-            unreadable: Mutex::default(),
+            malformed: Mutex::default(),
         }
     }
 
@@ -77,13 +77,13 @@ impl AckLog {
     }
 
     /// Records a malformed response.
-    pub fn record_unreadable(&self, what: String) {
-        lock(&self.unreadable).push(what);
+    pub fn record_malformed(&self, message: String) {
+        lock(&self.malformed).push(message);
     }
 
     /// Returns all refused connections and malformed responses.
-    pub fn refusals_and_unreadable(&self) -> (Vec<(usize, u64)>, Vec<String>) {
-        (lock(&self.refused).clone(), lock(&self.unreadable).clone())
+    pub fn refused_and_malformed(&self) -> (Vec<(usize, u64)>, Vec<String>) {
+        (lock(&self.refused).clone(), lock(&self.malformed).clone())
     }
 
     /// Returns the longest interval between `from_ms` and `to_ms` in which a node acknowledged no write.
@@ -115,17 +115,17 @@ impl AckLog {
             let others = || faults.iter().enumerate().filter(move |(other, _)| *other != at).map(|(_, other)| other);
             let disturbed = others().any(|other| {
                 let settled = if other.node == fault.node { BACKOFF_MS } else { SETTLED_MS };
-                other.began_ms <= fault.ended_ms && other.ended_ms + settled > fault.began_ms
+                other.started_ms <= fault.ended_ms && other.ended_ms + settled > fault.started_ms
             });
-            let next = others().map(|other| other.began_ms).filter(|started| *started > fault.ended_ms).min();
+            let next = others().map(|other| other.started_ms).filter(|started| *started > fault.ended_ms).min();
             let until = (fault.ended_ms + AFTERMATH_MS).min(next.unwrap_or(u64::MAX)).min(end_ms);
             // Also skip the fault if the clients stopped too early to observe its effect.
-            if disturbed || until < fault.ended_ms.max(fault.began_ms + 200) {
+            if disturbed || until < fault.ended_ms.max(fault.started_ms + 200) {
                 continue;
             }
             let worst = (0..self.nodes.len())
                 .filter(|node| fault.victims & (1 << node) == 0)
-                .map(|node| self.longest_pause(node, fault.began_ms, until))
+                .map(|node| self.longest_pause(node, fault.started_ms, until))
                 .max();
             gaps.extend(worst.map(|worst| (at, worst)));
         }
@@ -145,16 +145,16 @@ mod tests {
         acks
     }
 
-    fn fault(victims: u64, began_ms: u64, ended_ms: u64) -> InjectedFault {
-        at_node(0, victims, began_ms, ended_ms)
+    fn fault(victims: u64, started_ms: u64, ended_ms: u64) -> InjectedFault {
+        at_node(0, victims, started_ms, ended_ms)
     }
 
-    fn at_node(node: usize, victims: u64, began_ms: u64, ended_ms: u64) -> InjectedFault {
-        InjectedFault { kind: "x", node, victims, began_ms, ended_ms }
+    fn at_node(node: usize, victims: u64, started_ms: u64, ended_ms: u64) -> InjectedFault {
+        InjectedFault { kind: "x", node, victims, started_ms, ended_ms }
     }
 
     #[test]
-    fn the_gap_is_that_of_the_worst_healthy_node() {
+    fn gap_is_longest_pause_of_any_healthy_node() {
         let acks = acks(&[&[900, 1000, 1010, 1600, 9000], &[1000, 1005], &[990, 8000]]);
         // Node 1 acknowledges nothing more until the clients stop. That pause counts only if it is not a victim.
         let gaps = acks.gaps(&[fault(0b110, 1000, 1200)], 3000);
@@ -164,7 +164,7 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_is_watched_until_the_next_one_begins() {
+    fn gap_is_measured_until_next_fault_starts() {
         let times: Vec<u64> = (0..200).map(|n| n * 10).chain([4000]).collect();
         let acks = acks(&[&times]);
         let faults = [at_node(0, 0, 500, 600), at_node(1, 0, 1200, 1990)];
@@ -174,8 +174,8 @@ mod tests {
     #[test]
     fn a_second_fault_of_a_node_within_the_backoff_has_no_gap() {
         let acks = acks(&[&[10, 20]]);
-        let count = |node, began_ms| {
-            let faults = [at_node(0, 0, 10, 20), at_node(node, 0, began_ms, began_ms + 10)];
+        let count = |node, started_ms| {
+            let faults = [at_node(0, 0, 10, 20), at_node(node, 0, started_ms, started_ms + 10)];
             acks.gaps(&faults, 9000).len()
         };
         assert_eq!((count(0, 1020), count(0, 2020)), (1, 2));

@@ -5,7 +5,7 @@ use crate::chains::false_alarms;
 use crate::cluster::{Exit, TestCluster};
 use crate::gaps::InjectedFault;
 use crate::{fault, partitions};
-use mareedb_history::check::{Options, Within, all};
+use mareedb_history::check::{Options, RevisionScope, all};
 use mareedb_history::{History, Report};
 use mareedb_testbed::http::json_u64;
 use serde_json::Value;
@@ -17,13 +17,13 @@ use std::time::{Duration, Instant};
 
 /// Maximum wait for a healed cluster to become healthy, serve requests on every node and have equal replicas. Allows
 /// for busy machines.
-pub const HEAL_LIMIT: Duration = Duration::from_secs(60);
+pub const HEAL_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// Tolerance for the recorded start and end times of a network fault.
 const TOLERANCE_MS: u64 = 500;
 
 /// Exit codes after which a node is not restarted without operator intervention.
-const FINAL: [i32; 6] = [64, 71, 77, 78, 81, 82];
+const FATAL: [i32; 6] = [64, 71, 77, 78, 81, 82];
 const LINK_CORRUPT: i32 = 76;
 /// Daemon exit codes that no fault explains: a violated invariant, invalid usage or configuration, or damaged data.
 const UNEXPLAINED: [i32; 6] = [64, 70, 77, 78, 81, 82];
@@ -32,20 +32,20 @@ const UNEXPLAINED: [i32; 6] = [64, 70, 77, 78, 81, 82];
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
     /// An id from docs/invariants.md or docs/chaos.md, or the name of a checker.
-    pub promise: String,
+    pub invariant: String,
     /// A human-readable description of what was observed.
     pub evidence: String,
 }
 
 impl Finding {
     /// Creates a finding for a violation of `invariant`.
-    pub fn new(promise: impl Into<String>, evidence: impl Into<String>) -> Finding {
-        Finding { promise: promise.into(), evidence: evidence.into() }
+    pub fn new(invariant: impl Into<String>, evidence: impl Into<String>) -> Finding {
+        Finding { invariant: invariant.into(), evidence: evidence.into() }
     }
 
     /// Creates a finding for a failure of the runner itself while injecting a fault.
-    pub fn runner(why: impl std::fmt::Display) -> Finding {
-        Finding::new("RUNNER", why.to_string())
+    pub fn runner(reason: impl std::fmt::Display) -> Finding {
+        Finding::new("RUNNER", reason.to_string())
     }
 }
 
@@ -54,10 +54,10 @@ impl Finding {
 /// # Errors
 /// Returns a finding if recovery takes longer than [`HEAL_TIMEOUT`].
 pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Duration, Finding> {
-    let began = Instant::now();
-    let finding = |why: String| Finding::new("LIVE-4", why);
-    cluster.await_healthy(HEAL_LIMIT).await.map_err(finding)?;
-    cluster.await_partitions_at_rest().await?;
+    let started = Instant::now();
+    let finding = |reason: String| Finding::new("LIVE-4", reason);
+    cluster.await_healthy(HEAL_TIMEOUT).await.map_err(finding)?;
+    cluster.await_partitions_settled().await?;
     for at in 0..cluster.honest() {
         let mut client = cluster.node(at).client();
         let key = format!("{label}%2Falive{at}");
@@ -67,14 +67,14 @@ pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Durati
                 Ok(response) => String::from_utf8_lossy(&response.body).into_owned(),
                 Err(error) => error.to_string(),
             };
-            if began.elapsed() > HEAL_LIMIT {
-                let why = format!("node{} does not accept writes after the cluster was healed: {last}", at + 1);
-                return Err(finding(why));
+            if started.elapsed() > HEAL_TIMEOUT {
+                let reason = format!("node{} does not accept writes after the cluster was healed: {last}", at + 1);
+                return Err(finding(reason));
             }
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     }
-    Ok(began.elapsed())
+    Ok(started.elapsed())
 }
 
 /// Waits until all replicas have the same applied index. Replicas at the same index must have the same digest (DET-1).
@@ -82,7 +82,7 @@ pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Durati
 /// # Errors
 /// Returns a finding if two digests differ, or if the applied indexes do not converge within [`HEAL_TIMEOUT`].
 pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> {
-    let end = Instant::now() + HEAL_LIMIT;
+    let deadline = Instant::now() + HEAL_TIMEOUT;
     let mut known: BTreeMap<(u64, u64), (String, usize)> = BTreeMap::new();
     loop {
         let mut indexes: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
@@ -99,14 +99,14 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
                     indexes.entry(id).or_default().push(index);
                 }
                 let Some(digest) = digest else { continue };
-                let (other, of) = known.entry((id, index)).or_insert_with(|| (digest.to_owned(), at));
+                let (other, other_node) = known.entry((id, index)).or_insert_with(|| (digest.to_owned(), at));
                 if other != digest {
-                    let why = format!(
+                    let reason = format!(
                         "group {id} at applied index {index}: {other} on node{}, {digest} on node{}",
-                        *of + 1,
+                        *other_node + 1,
                         at + 1
                     );
-                    return Err(Finding::new("DET-1", why));
+                    return Err(Finding::new("DET-1", reason));
                 }
             }
         }
@@ -119,9 +119,9 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
         if indexes.len() >= groups && indexes.iter().all(all_equal) {
             return Ok(());
         }
-        if Instant::now() > end {
-            let why = format!("applied indexes did not converge: {indexes:?}");
-            return Err(Finding::new("LIVE-4", why));
+        if Instant::now() > deadline {
+            let reason = format!("applied indexes did not converge: {indexes:?}");
+            return Err(Finding::new("LIVE-4", reason));
         }
         tokio::time::sleep(Duration::from_millis(30)).await;
     }
@@ -146,8 +146,8 @@ impl Leaders {
         }
         let known = self.0.entry((group, term)).or_insert_with(|| leader.to_owned());
         (known != leader).then(|| {
-            let why = format!("group {group}, term {term}: both {known} and {leader} were reported as leader");
-            Finding::new("RAFT-1", why)
+            let reason = format!("group {group}, term {term}: both {known} and {leader} were reported as leader");
+            Finding::new("RAFT-1", reason)
         })
     }
 
@@ -178,11 +178,11 @@ pub async fn check_leaders(cluster: &TestCluster) -> Vec<Finding> {
 /// Returns a finding if the write pause after a fault is too long even for a busy machine (LIVE-1, LIVE-2).
 pub fn check_gap(after: &InjectedFault, gap_ms: u64) -> Option<Finding> {
     let kind = after.kind;
-    let (promise, most_ms) = fault::by_name(kind)?.scope.gap_alarm_ms()?;
-    (gap_ms > most_ms).then(|| {
-        let began_ms = after.began_ms;
-        let why = format!("{kind} at {began_ms} ms: writes stalled for {gap_ms} ms");
-        Finding::new(promise, why)
+    let (invariant, max_ms) = fault::by_name(kind)?.scope.gap_alarm_ms()?;
+    (gap_ms > max_ms).then(|| {
+        let started_ms = after.started_ms;
+        let reason = format!("{kind} at {started_ms} ms: writes stalled for {gap_ms} ms");
+        Finding::new(invariant, reason)
     })
 }
 
@@ -191,7 +191,7 @@ pub fn check_exits(exits: &[Exit]) -> Vec<Finding> {
     exits
         .iter()
         .filter(|exit| match exit.code {
-            Some(code) if FINAL.contains(&code) => true,
+            Some(code) if FATAL.contains(&code) => true,
             // A just-killed process still holds a port or the directory, or several faults added up to a crash loop.
             // systemd restarts the node in these cases.
             Some(69 | 75 | 80) => false,
@@ -210,11 +210,11 @@ pub fn check_exits(exits: &[Exit]) -> Vec<Finding> {
 
 /// Returns a finding for each connection that was refused while the supervisor was running, unless a fault refused it
 /// (SUP-1).
-pub fn check_refusals(refused: &[(usize, u64)], ended: &[Exit], happened: &[InjectedFault]) -> Vec<Finding> {
+pub fn check_refusals(refused: &[(usize, u64)], exits: &[Exit], injected_faults: &[InjectedFault]) -> Vec<Finding> {
     let excused = |node: usize, at_ms: u64| {
-        ended.iter().any(|exit| exit.node == node)
-            || happened.iter().any(|fault| {
-                let from = fault.began_ms.saturating_sub(TOLERANCE_MS);
+        exits.iter().any(|exit| exit.node == node)
+            || injected_faults.iter().any(|fault| {
+                let from = fault.started_ms.saturating_sub(TOLERANCE_MS);
                 let until = fault.ended_ms + TOLERANCE_MS;
                 fault.kind == "net-refuse" && (from..until).contains(&at_ms)
             })
@@ -223,8 +223,8 @@ pub fn check_refusals(refused: &[(usize, u64)], ended: &[Exit], happened: &[Inje
         .iter()
         .filter(|(node, at_ms)| !excused(*node, *at_ms))
         .map(|(node, at_ms)| {
-            let why = format!("node{} refused a connection at {at_ms} ms", node + 1);
-            Finding::new("SUP-1", why)
+            let reason = format!("node{} refused a connection at {at_ms} ms", node + 1);
+            Finding::new("SUP-1", reason)
         })
         .collect()
 }
@@ -247,7 +247,7 @@ fn exits_in_log(text: &str, node: &str, corrupted: bool) -> (Vec<Finding>, Vec<(
         LINK_CORRUPT => corrupted,
         code => !UNEXPLAINED.contains(&code),
     };
-    let (mut findings, mut ends) = (Vec::new(), Vec::new());
+    let (mut findings, mut daemon_exits) = (Vec::new(), Vec::new());
     for line in text.lines() {
         if line.contains("panicked at") {
             findings.push(Finding::new("PANIC", format!("{node}: {line}")));
@@ -256,10 +256,10 @@ fn exits_in_log(text: &str, node: &str, corrupted: bool) -> (Vec<Finding>, Vec<(
             if !explained(code) {
                 findings.push(Finding::new("ENDS", format!("{node}: {line}")));
             }
-            ends.push((daemon, code));
+            daemon_exits.push((daemon, code));
         }
     }
-    (findings, ends)
+    (findings, daemon_exits)
 }
 
 /// The position up to which each node's log has been checked.
@@ -274,14 +274,14 @@ pub struct LogCursors {
 impl LogCursors {
     /// Scans the log lines written since the last call. Returns findings for panics, unexplained quarantines and
     /// unexplained daemon exits, and the list of all exits.
-    pub fn check_logs(&mut self, cluster: &TestCluster, happened: &[InjectedFault]) -> (Vec<Finding>, DaemonExits) {
-        self.check_files(&cluster.logs(), happened)
+    pub fn check_logs(&mut self, cluster: &TestCluster, injected_faults: &[InjectedFault]) -> (Vec<Finding>, DaemonExits) {
+        self.check_files(&cluster.logs(), injected_faults)
     }
 
-    fn check_files(&mut self, logs: &[(String, PathBuf)], happened: &[InjectedFault]) -> (Vec<Finding>, DaemonExits) {
+    fn check_files(&mut self, logs: &[(String, PathBuf)], injected_faults: &[InjectedFault]) -> (Vec<Finding>, DaemonExits) {
         let mut findings = Vec::new();
-        let mut ends = DaemonExits::new();
-        let corrupted = happened
+        let mut daemon_exits = DaemonExits::new();
+        let corrupted = injected_faults
             .iter()
             .filter(|fault| fault.kind == "ring-corrupt")
             .fold(0, |corrupted, fault| corrupted | fault.victims);
@@ -299,16 +299,16 @@ impl LogCursors {
             let corrupted_here = (corrupted | self.corrupted) & (1 << node) != 0;
             let text = String::from_utf8_lossy(&text);
             let (found, exits) = exits_in_log(&text, name, corrupted_here);
-            findings.extend(false_alarms(&text, node, happened));
+            findings.extend(false_alarms(&text, node, injected_faults));
             findings.extend(found);
-            ends.extend(exits.into_iter().map(|(daemon, code)| (node, daemon, code)));
+            daemon_exits.extend(exits.into_iter().map(|(daemon, code)| (node, daemon, code)));
         }
         self.corrupted = corrupted;
-        (findings, ends)
+        (findings, daemon_exits)
     }
 
     /// Truncates logs that are larger than `bytes`. Called after a round without violations.
-    pub fn empty_large(&mut self, cluster: &TestCluster, bytes: u64) {
+    pub fn truncate_large(&mut self, cluster: &TestCluster, bytes: u64) {
         for (name, path) in cluster.logs() {
             let file = File::options().write(true).open(path);
             // Nodes write in append mode, so their next line goes to the start of the file.
@@ -324,8 +324,8 @@ impl LogCursors {
 
 /// Runs all checkers on a history. With partitions, revisions are monotonic per key but not globally.
 pub fn check_history(history: &History, has_partitions: bool) -> Vec<Report> {
-    let revisions_grow = if has_partitions { Within::Key } else { Within::Group };
-    all(history, &Options { revisions_grow, ..Options::default() })
+    let revisions_grow = if has_partitions { RevisionScope::Key } else { RevisionScope::Group };
+    all(history, &Options { revision_scope: revisions_grow, ..Options::default() })
 }
 
 /// Converts the violations and undecided objects in checker reports to findings.
@@ -338,8 +338,8 @@ pub fn violations(reports: &[Report]) -> Vec<Finding> {
     });
     // Undecided objects count as findings, because an invalid history is more likely to exceed a checker's limits.
     let undecided = reports.iter().filter(|report| report.undecided_total > 0).map(|report| {
-        let why = format!("{} objects left undecided by the {} checker", report.undecided_total, report.checker);
-        Finding::new("UNDECIDED", why)
+        let reason = format!("{} objects left undecided by the {} checker", report.undecided_total, report.checker);
+        Finding::new("UNDECIDED", reason)
     });
     broken.chain(undecided).collect()
 }
@@ -351,11 +351,11 @@ mod tests {
     use std::io::Write;
 
     fn injected(kind: &'static str, node: usize) -> InjectedFault {
-        InjectedFault { kind, node, victims: 1 << node, began_ms: 5_000, ended_ms: 6_000 }
+        InjectedFault { kind, node, victims: 1 << node, started_ms: 5_000, ended_ms: 6_000 }
     }
 
     #[test]
-    fn raft_1_whoever_names_another_leader_of_a_term_is_found() {
+    fn raft_1_two_leaders_in_one_term_are_detected() {
         let mut leaders = Leaders::default();
         assert_eq!(leaders.add(1, 7, "node1"), None);
         assert_eq!(leaders.add(1, 7, "node1"), None);
@@ -368,30 +368,30 @@ mod tests {
         ]);
         let found = leaders.add_all(&items, "group");
         assert_eq!(found.len(), 1, "{found:?}");
-        assert_eq!(found[0].promise, "RAFT-1");
+        assert_eq!(found[0].invariant, "RAFT-1");
         assert!(found[0].evidence.contains("node1 and node3"), "{}", found[0].evidence);
     }
 
     #[test]
     fn the_limit_of_a_gap_depends_on_the_scope_of_the_fault() {
-        for (kind, gap_ms, promise) in [
+        for (kind, gap_ms, invariant) in [
             ("kill-storaged", 2_000, None),
             ("kill-storaged", 2_001, Some("LIVE-1")),
             ("node-kill", 5_000, None),
             ("node-kill", 5_001, Some("LIVE-2")),
             ("all-kill", 60_000, None),
         ] {
-            let found = check_gap(&injected(kind, 0), gap_ms).map(|finding| finding.promise);
-            assert_eq!(found.as_deref(), promise, "{kind}: {gap_ms} ms");
+            let found = check_gap(&injected(kind, 0), gap_ms).map(|finding| finding.invariant);
+            assert_eq!(found.as_deref(), invariant, "{kind}: {gap_ms} ms");
         }
     }
 
     #[test]
-    fn a_daemons_end_is_a_finding_unless_it_is_explained() {
+    fn unexplained_daemon_exit_is_a_finding() {
         let found = |code: i32, corrupted: bool| {
             let text = format!("a line\nstoraged ended: exit code {code} (why): x\n");
-            let (findings, ends) = exits_in_log(&text, "node1", corrupted);
-            assert_eq!(ends, [("storaged".to_owned(), code)]);
+            let (findings, daemon_exits) = exits_in_log(&text, "node1", corrupted);
+            assert_eq!(daemon_exits, [("storaged".to_owned(), code)]);
             findings.len()
         };
         for code in UNEXPLAINED {
@@ -399,38 +399,38 @@ mod tests {
         }
         assert_eq!((found(76, false), found(76, true)), (1, 0));
         assert_eq!((found(74, false), found(83, false)), (0, 0));
-        let (panics, ends) = exits_in_log("thread 'shard-0' panicked at x.rs:1:2:\n", "node1", false);
-        assert_eq!(panics[0].promise, "PANIC");
-        assert!(ends.is_empty());
+        let (panics, daemon_exits) = exits_in_log("thread 'shard-0' panicked at x.rs:1:2:\n", "node1", false);
+        assert_eq!(panics[0].invariant, "PANIC");
+        assert!(daemon_exits.is_empty());
     }
 
     #[test]
     fn each_log_line_is_checked_once_and_a_corrupted_ring_explains_two_rounds() {
         let dir = tempfile::tempdir().unwrap();
         let logs = ["node1", "node2"].map(|name| (name.to_owned(), dir.path().join(name)));
-        let end = |node: usize, code: i32| {
+        let log_exit = |node: usize, code: i32| {
             let mut file = File::options().create(true).append(true).open(&logs[node].1).unwrap();
             writeln!(file, "storaged ended: exit code {code} (why): x").unwrap();
         };
         let mut cursors = LogCursors::default();
-        let mut count = |happened: &[InjectedFault]| {
-            let (found, ends) = cursors.check_files(&logs, happened);
-            (found.len(), ends.len())
+        let mut count = |injected_faults: &[InjectedFault]| {
+            let (found, daemon_exits) = cursors.check_files(&logs, injected_faults);
+            (found.len(), daemon_exits.len())
         };
-        end(0, 70);
+        log_exit(0, 70);
         assert_eq!(count(&[]), (1, 1));
         assert_eq!(count(&[]), (0, 0), "an exit should be reported only once");
-        end(0, 76);
-        end(1, 76);
+        log_exit(0, 76);
+        log_exit(1, 76);
         assert_eq!(count(&[injected("ring-corrupt", 1)]), (1, 2), "only the exit on node2 is explained");
-        end(1, 76);
+        log_exit(1, 76);
         assert_eq!(count(&[]), (0, 1), "the fault also explains an exit in the next round");
-        end(1, 76);
+        log_exit(1, 76);
         assert_eq!(count(&[]), (1, 1));
     }
 
     #[test]
-    fn a_nodes_end_is_a_finding_unless_it_is_explained() {
+    fn unexplained_node_exit_is_a_finding() {
         for (code, expected, found) in [
             (None, true, 0),
             (None, false, 1),

@@ -7,21 +7,21 @@ use crate::judge::Finding;
 use serde_json::Value;
 
 /// The names of the Byzantine behaviours that consensusd can simulate.
-pub const LIES: [&str; 12] = [
+pub const BEHAVIOURS: [&str; 12] = [
     "silent", "twice", "withhold", "forge", "future", "garbage", "hijack", "squat", "replay", "flood", "behind",
     "ahead",
 ];
 /// The file in a node's data directory that selects its Byzantine behaviour.
 pub const FILE: &str = "liar";
 /// The key that Byzantine nodes write while impersonating other nodes.
-pub const INVENTED: &str = "invented";
+pub const FORGED_KEY: &str = "invented";
 /// The number of Byzantine nodes.
 pub(crate) const COUNT: usize = 2;
 
 /// Returns whether a fault applies to BFT mode. The excluded faults rely on operator procedures for Raft mode.
-pub(crate) fn fits(fault: &Fault) -> bool {
+pub(crate) fn supports(fault: &Fault) -> bool {
     use Action::{
-        CopyData, EditTree, Join, KillDiscovering, KillForming, Move, OddOutcome, Raise, RemoveData, Replace,
+        CopyData, EditTree, Join, KillDiscovering, KillForming, Move, Diverge, Upgrade, RemoveData, Replace,
         StopForming,
     };
     !matches!(
@@ -32,8 +32,8 @@ pub(crate) fn fits(fault: &Fault) -> bool {
             | KillDiscovering
             | KillForming
             | Move
-            | OddOutcome
-            | Raise
+            | Diverge
+            | Upgrade
             | RemoveData
             | Replace
             | StopForming
@@ -42,33 +42,33 @@ pub(crate) fn fits(fault: &Fault) -> bool {
 
 /// Makes the Byzantine nodes misbehave until the cluster is healed. Returns the behaviour, or `None` if there are no
 /// Byzantine nodes.
-pub(crate) fn begin(cluster: &TestCluster, seed: u64) -> std::io::Result<Option<&'static str>> {
-    let lie = LIES[usize::try_from(seed % LIES.len() as u64).expect("the index fits in usize")];
+pub(crate) fn start(cluster: &TestCluster, seed: u64) -> std::io::Result<Option<&'static str>> {
+    let behaviour = BEHAVIOURS[usize::try_from(seed % BEHAVIOURS.len() as u64).expect("the index fits in usize")];
     for at in cluster.honest()..cluster.count() {
-        std::fs::write(cluster.node(at).data.join(FILE), lie)?;
+        std::fs::write(cluster.node(at).data.join(FILE), behaviour)?;
     }
-    Ok(cluster.is_bft.then_some(lie))
+    Ok(cluster.is_bft.then_some(behaviour))
 }
 
 /// Returns whether a status is degraded only because of the Byzantine nodes. Their misbehaviour is reported long after
 /// it has stopped.
-pub(crate) fn explain(cluster: &TestCluster, status: &Value) -> bool {
-    let liars = cluster.names().split_off(cluster.honest());
-    let is_of_liar = |reason: &Value| {
+pub(crate) fn explains_status(cluster: &TestCluster, status: &Value) -> bool {
+    let byzantine_nodes = cluster.names().split_off(cluster.honest());
+    let is_byzantine = |reason: &Value| {
         let codes = ["VALIDATOR_LIED", "VALIDATOR_FAULTY", "CLONED"];
-        codes.iter().any(|code| reason["code"] == *code) && liars.iter().any(|name| reason["node"] == **name)
+        codes.iter().any(|code| reason["code"] == *code) && byzantine_nodes.iter().any(|name| reason["node"] == **name)
     };
     status["verdict"] == "degraded"
-        && status["reasons"].as_array().is_some_and(|reasons| reasons.iter().all(is_of_liar))
+        && status["reasons"].as_array().is_some_and(|reasons| reasons.iter().all(is_byzantine))
 }
 
 /// Checks that no node has applied a write forged by a Byzantine node (BFT-10).
-pub(crate) async fn check_invented(cluster: &TestCluster) -> Vec<Finding> {
+pub(crate) async fn check_no_forged_writes(cluster: &TestCluster) -> Vec<Finding> {
     let mut findings = Vec::new();
     for at in (0..cluster.count()).filter(|_| cluster.is_bft) {
-        let page = cluster.get_json(at, &format!("/v1/kv?prefix={INVENTED}&consistency=stale")).await;
+        let page = cluster.get_json(at, &format!("/v1/kv?prefix={FORGED_KEY}&consistency=stale")).await;
         if page.is_some_and(|page| !page["items"][0].is_null()) {
-            findings.push(Finding::new("BFT-10", format!("node{} has the forged key '{INVENTED}'", at + 1)));
+            findings.push(Finding::new("BFT-10", format!("node{} has the forged key '{FORGED_KEY}'", at + 1)));
         }
     }
     findings

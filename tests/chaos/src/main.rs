@@ -23,8 +23,8 @@ fn main() -> ExitCode {
     let Cli { args } = Cli::parse();
     match run(&args) {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("error: {why}");
+        Err(reason) => {
+            eprintln!("error: {reason}");
             ExitCode::FAILURE
         }
     }
@@ -47,7 +47,7 @@ fn run(args: &Args) -> Result<(), String> {
         .map_err(|error| format!("cannot start the async runtime: {error}"))?
         .block_on(async {
             tokio::select! {
-                done = campaign(args, &server) => done,
+                result = campaign(args, &server) => result,
                 () = interrupted() => Err("interrupted".to_owned()),
             }
         })

@@ -1,7 +1,7 @@
 //! Support for `cargo chaos --partitions`, which splits and moves partitions with three replicas each.
 
 use crate::cluster::TestCluster;
-use crate::judge::{Finding, HEAL_LIMIT};
+use crate::judge::{Finding, HEAL_TIMEOUT};
 use mareedb_api::v1::PartitionStatus;
 use std::time::{Duration, Instant};
 
@@ -23,9 +23,9 @@ impl TestCluster {
     }
 
     /// Waits until no partition is being split or moved, and each has all its replicas on current members (LIVE-4).
-    pub(crate) async fn await_partitions_at_rest(&self) -> Result<(), Finding> {
-        let (end, names) = (Instant::now() + HEAL_LIMIT, self.names());
-        let is_at_rest = |it: &PartitionStatus| {
+    pub(crate) async fn await_partitions_settled(&self) -> Result<(), Finding> {
+        let (deadline, names) = (Instant::now() + HEAL_TIMEOUT, self.names());
+        let is_settled = |it: &PartitionStatus| {
             ["serving", "asleep"].contains(&&*it.state)
                 && it.voters.len() == REPLICAS
                 && it.failures_tolerated == 1
@@ -36,11 +36,11 @@ impl TestCluster {
         }
         loop {
             let all = self.partitions(0).await;
-            let busy = all.as_ref().map(|all| all.iter().find(|it| !is_at_rest(it)));
+            let busy = all.as_ref().map(|all| all.iter().find(|it| !is_settled(it)));
             if busy == Some(None) {
                 return Ok(());
             }
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 return Err(Finding::new("LIVE-4", format!("timed out waiting for a partition to settle: {busy:?}")));
             }
             tokio::time::sleep(Duration::from_millis(50)).await;

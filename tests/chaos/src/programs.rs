@@ -4,7 +4,7 @@
 //! The `events` and `locks` checkers validate their observations. A backup must match the state that a watch observed
 //! at the backup's revision.
 
-use crate::judge::{Finding, HEAL_LIMIT, violations};
+use crate::judge::{Finding, HEAL_TIMEOUT, violations};
 use mareedb_client::{Client, Connection, Error, ErrorCode, Event, backup, prefix, v1};
 
 use mareedb_history::check::{events, locks};
@@ -19,21 +19,21 @@ const TIMEOUT: Duration = Duration::from_secs(3);
 const LEASE_TTL: Duration = Duration::from_secs(1);
 const KEY_TTL: Duration = Duration::from_millis(700);
 /// Delay between two steps of a program.
-const PACE: Duration = Duration::from_millis(100);
-const BACKUP_PACE: Duration = Duration::from_secs(2);
+const STEP_INTERVAL: Duration = Duration::from_millis(100);
+const BACKUP_INTERVAL: Duration = Duration::from_secs(2);
 const HOLDERS: usize = 3;
 
 /// Maps each key to the revision of its last write and its value.
 type Contents = BTreeMap<Vec<u8>, (u64, Vec<u8>)>;
 
 #[derive(Default)]
-struct Seen {
+struct Observations {
     watches: BTreeMap<usize, events::Watch>,
     writes: Vec<events::Change>,
     holds: Vec<locks::Hold>,
     /// The earliest time at which each key may expire, in ns since the start.
-    lives: BTreeMap<Vec<u8>, u64>,
-    ends: Vec<locks::End>,
+    earliest_expiry_ns: BTreeMap<Vec<u8>, u64>,
+    expirations: Vec<locks::Expiry>,
     backups: Vec<(u64, Contents)>,
     findings: Vec<Finding>,
 }
@@ -41,10 +41,10 @@ struct Seen {
 struct Shared {
     /// The key prefixes of the round's workload and of the programs.
     prefixes: [String; 2],
-    began: Instant,
-    seen: Mutex<Seen>,
+    started: Instant,
+    seen: Mutex<Observations>,
     /// Notified when a watch receives a message or terminates.
-    told: watch::Sender<()>,
+    progress: watch::Sender<()>,
 }
 
 /// The programs of a round.
@@ -65,18 +65,18 @@ fn to_change(change: v1::Change) -> events::Change {
 }
 
 impl Shared {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
+    fn seen(&self) -> MutexGuard<'_, Observations> {
         self.seen.lock().expect("the mutex is not poisoned")
     }
 
     fn now_ns(&self) -> u64 {
-        u64::try_from(self.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// Records a finding unless a fault can explain the error.
-    fn failed(&self, doing: &str, error: &Error) {
+    fn record_error(&self, context: &str, error: &Error) {
         if !error.is_temporary() && !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::RevisionCompacted)) {
-            self.seen().findings.push(Finding::new("ANSWER", format!("{doing}: {error}")));
+            self.seen().findings.push(Finding::new("ANSWER", format!("{context}: {error}")));
         }
     }
 
@@ -87,16 +87,16 @@ impl Shared {
                 Ok(Event::Progress(revision)) => (revision, Vec::new()),
                 Ok(Event::Interrupted(_)) => continue,
                 Err(error) => {
-                    self.failed("watch failed", &error);
+                    self.record_error("watch failed", &error);
                     // Discard the watch's events, which may have been incorrect (WATCH-6).
                     self.seen().watches.remove(&number);
-                    return self.told.send_replace(());
+                    return self.progress.send_replace(());
                 }
             };
             let (seen_ns, mut seen) = (self.now_ns(), self.seen());
             for change in changes.iter().filter(|change| change.expired) {
-                if let Some(not_before_ns) = seen.lives.remove(&change.key[..]) {
-                    seen.ends.push(locks::End { key: change.key.escape_ascii().to_string(), not_before_ns, seen_ns });
+                if let Some(not_before_ns) = seen.earliest_expiry_ns.remove(&change.key[..]) {
+                    seen.expirations.push(locks::Expiry { key: change.key.escape_ascii().to_string(), not_before_ns, seen_ns });
                 }
             }
             seen.watches
@@ -104,7 +104,7 @@ impl Shared {
                 .or_default()
                 .messages
                 .push((revision, changes.into_iter().map(to_change).collect()));
-            self.told.send_replace(());
+            self.progress.send_replace(());
         }
     }
 
@@ -115,29 +115,29 @@ impl Shared {
         let lock = client.lock(format!("{}lock", self.prefixes[1]), &lease).await?;
         let at = {
             let holds = &mut self.seen().holds;
-            holds.push(locks::Hold { token: lock.token(), from_ns: self.now_ns(), sure_ns: None, writes: Vec::new() });
+            holds.push(locks::Hold { token: lock.token(), from_ns: self.now_ns(), held_until_ns: None, writes: Vec::new() });
             holds.len() - 1
         };
         let write = async || {
             let key = format!("{}fenced", self.prefixes[1]);
-            let done = client.txn().when(lock.is_held()).put(&key, lock.token().to_string()).await?;
-            self.seen().holds[at].writes.extend(done.succeeded.then_some(done.revision));
-            Ok::<_, Error>(done.succeeded)
+            let result = client.txn().when(lock.is_held()).put(&key, lock.token().to_string()).await?;
+            self.seen().holds[at].writes.extend(result.succeeded.then_some(result.revision));
+            Ok::<_, Error>(result.succeeded)
         };
         for _ in 0..3 {
             write().await?;
             let now_ns = self.now_ns();
             if !lease.is_lost() {
-                self.seen().holds[at].sure_ns = Some(now_ns);
+                self.seen().holds[at].held_until_ns = Some(now_ns);
             }
-            sleep(PACE).await;
+            sleep(STEP_INTERVAL).await;
         }
         if turn % 3 != 2 {
             return lease.revoke().await;
         }
         drop(lease);
         while write().await? {
-            sleep(PACE).await;
+            sleep(STEP_INTERVAL).await;
         }
         Ok(())
     }
@@ -145,7 +145,7 @@ impl Shared {
     async fn put_expiring(&self, client: &Client, number: u64) -> Result<(), Error> {
         let key = format!("{}ttl/{number}", self.prefixes[1]).into_bytes();
         let not_before_ns = self.now_ns() + u64::try_from(KEY_TTL.as_nanos()).unwrap_or(0);
-        self.seen().lives.insert(key.clone(), not_before_ns);
+        self.seen().earliest_expiry_ns.insert(key.clone(), not_before_ns);
         let revision = client.put(&key, "v").ttl(KEY_TTL).await?;
         self.seen().writes.push(events::Change { revision, key, value: Some("v".into()), previous: None });
         Ok(())
@@ -177,7 +177,7 @@ impl Programs {
     pub async fn start(endpoints: &[String], label: &str) -> Result<Programs, String> {
         let prefixes = [format!("{label}/"), format!("programs-{label}/")];
         let shared =
-            Arc::new(Shared { prefixes, began: Instant::now(), seen: Mutex::default(), told: watch::Sender::new(()) });
+            Arc::new(Shared { prefixes, started: Instant::now(), seen: Mutex::default(), progress: watch::Sender::new(()) });
         let client = |number: usize| {
             Client::from(
                 Connection::secured(
@@ -195,7 +195,7 @@ impl Programs {
             // Retry, because on a busy machine a newly split partition may not be ready within one request timeout.
             let watch = loop {
                 match client(number).watch_by(request.clone()).await {
-                    Err(error) if error.is_temporary() && shared.began.elapsed() < crate::judge::HEAL_LIMIT => {
+                    Err(error) if error.is_temporary() && shared.started.elapsed() < crate::judge::HEAL_TIMEOUT => {
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
                     opened => break opened.map_err(|error| format!("cannot open a watch: {error}"))?,
@@ -212,9 +212,9 @@ impl Programs {
             working.spawn(async move {
                 for turn in number.. {
                     if let Err(error) = shared.hold(&client, turn).await {
-                        shared.failed("lock holder failed", &error);
+                        shared.record_error("lock holder failed", &error);
                     }
-                    sleep(PACE).await;
+                    sleep(STEP_INTERVAL).await;
                 }
             });
         }
@@ -222,23 +222,23 @@ impl Programs {
         working.spawn(async move {
             for number in 0.. {
                 if let Err(error) = own.put_expiring(&writer, number).await {
-                    own.failed("put with a TTL failed", &error);
+                    own.record_error("put with a TTL failed", &error);
                 }
-                sleep(PACE).await;
+                sleep(STEP_INTERVAL).await;
             }
         });
         let (own, reader, dir) = (shared.clone(), client(2), tempfile::tempdir().map_err(|error| error.to_string())?);
         working.spawn(async move {
             loop {
-                sleep(BACKUP_PACE).await;
+                sleep(BACKUP_INTERVAL).await;
                 match own.back_up(&reader, &dir.path().join("backup")).await {
-                    Err(backup::BackupError::Cluster(error)) => own.failed("backup failed", &error),
+                    Err(backup::BackupError::Cluster(error)) => own.record_error("backup failed", &error),
                     Err(error) => own.seen().findings.push(Finding::new("BACKUP", error.to_string())),
                     Ok(()) => {}
                 }
             }
         });
-        Ok(Programs { shared, client: client(0).with_timeout(HEAL_LIMIT), watching, working })
+        Ok(Programs { shared, client: client(0).with_timeout(HEAL_TIMEOUT), watching, working })
     }
 
     /// Stops all programs except the watches.
@@ -250,15 +250,15 @@ impl Programs {
     /// remaining keys.
     async fn settle(&self) -> Result<Vec<v1::Item>, Error> {
         let [round, own] = &self.shared.prefixes;
-        let mut told = self.shared.told.subscribe();
+        let mut progress = self.shared.progress.subscribe();
         // LEASE-2
         while self.client.list(prefix(own)).await?.items.iter().any(|item| item.expires_unix_ms != 0 || item.lease != 0)
         {
-            sleep(PACE).await;
+            sleep(STEP_INTERVAL).await;
         }
         let list = self.client.list(prefix(round)).await?;
-        while self.shared.seen().watches.values().any(|watch| watch.told() < list.revision) {
-            let _ = told.changed().await;
+        while self.shared.seen().watches.values().any(|watch| watch.progress() < list.revision) {
+            let _ = progress.changed().await;
         }
         self.client.delete_range(prefix(own)).await?;
         Ok(list.items)
@@ -267,7 +267,7 @@ impl Programs {
     /// Checks the programs' observations on a healed cluster. Returns the findings and the number of items checked of
     /// each kind. `is_tampered` means that a replica was deliberately corrupted and may have returned arbitrary data.
     pub async fn check(mut self, is_tampered: bool) -> (Vec<Finding>, BTreeMap<String, u64>) {
-        let settled = timeout(HEAL_LIMIT, self.settle()).await;
+        let settled = timeout(HEAL_TIMEOUT, self.settle()).await;
         self.watching.shutdown().await;
         let mut seen = std::mem::take(&mut *self.shared.seen());
         match settled {
@@ -287,18 +287,18 @@ impl Programs {
         let watches: Vec<events::Watch> = seen.watches.into_values().filter(|_| !is_tampered).collect();
         let mut backups = 0;
         for (revision, contents) in &seen.backups {
-            let Some(watch) = watches.iter().find(|watch| watch.told() >= *revision) else {
+            let Some(watch) = watches.iter().find(|watch| watch.progress() >= *revision) else {
                 continue;
             };
             backups += 1;
-            if let Some(key) = differs(contents, watch, *revision) {
+            if let Some(key) = find_mismatch(contents, watch, *revision) {
                 seen.findings.push(Finding::new(
                     "BACKUP",
                     format!("'{}' in the backup does not match its state at revision {revision}", key.escape_ascii()),
                 ));
             }
         }
-        let reports = vec![events::check(&watches, &seen.writes), locks::check(&seen.holds, &seen.ends)];
+        let reports = vec![events::check(&watches, &seen.writes), locks::check(&seen.holds, &seen.expirations)];
         seen.findings.extend(violations(&reports));
         let checked = reports.iter().map(|it| (it.checker.into(), it.operations));
         (seen.findings, checked.chain([("backups".into(), backups)]).collect())
@@ -306,7 +306,7 @@ impl Programs {
 }
 
 /// Returns a key whose state in the backup differs from what the watch observed at `revision`.
-fn differs(backup: &Contents, watch: &events::Watch, revision: u64) -> Option<Vec<u8>> {
+fn find_mismatch(backup: &Contents, watch: &events::Watch, revision: u64) -> Option<Vec<u8>> {
     let mut expected: Contents =
         backup.iter().filter(|(_, (at, _))| *at <= watch.from).map(|(key, it)| (key.clone(), it.clone())).collect();
     for change in watch.changes().take_while(|change| change.revision <= revision) {

@@ -4,7 +4,7 @@ use crate::fault;
 use crate::gaps::InjectedFault;
 use crate::judge::Finding;
 use crate::round::Plan;
-use crate::schedule::{Manner, Schedule};
+use crate::schedule::{Pattern, Schedule};
 use mareedb_history::Report;
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeMap;
@@ -57,15 +57,15 @@ const fn default_clients() -> u8 {
 
 impl RoundResult {
     /// Creates the result of a round that has not been checked yet.
-    pub fn new(plan: &Plan, nodes: usize, schedule: &Schedule, happened: &[InjectedFault]) -> RoundResult {
+    pub fn new(plan: &Plan, nodes: usize, schedule: &Schedule, injected_faults: &[InjectedFault]) -> RoundResult {
         let mut faults = BTreeMap::new();
-        for fault in happened {
+        for fault in injected_faults {
             *faults.entry(fault.kind.to_owned()).or_insert(0) += 1;
         }
         let manner = match schedule.manner {
-            Manner::Alone => "alone",
-            Manner::Pairs => "pairs",
-            Manner::Storm => "storm",
+            Pattern::Alone => "alone",
+            Pattern::Pairs => "pairs",
+            Pattern::Storm => "storm",
         };
         RoundResult {
             seed: plan.seed,
@@ -106,7 +106,7 @@ impl RoundResult {
         self.checked = self.ops.values().sum();
         self.undecided = reports.iter().map(|report| report.undecided_total).sum();
         self.heal_ms = heal_ms;
-        self.violations = findings.iter().map(|finding| finding.promise.clone()).collect();
+        self.violations = findings.iter().map(|finding| finding.invariant.clone()).collect();
         self.violations.sort_unstable();
         self.violations.dedup();
     }
@@ -164,18 +164,18 @@ pub fn summary(lines: &[RoundResult]) -> String {
     names.sort_unstable();
     names.dedup();
     for name in names {
-        let with: Vec<&RoundResult> = lines.iter().filter(|line| line.faults.contains_key(name)).collect();
-        let times: u64 = with.iter().filter_map(|line| line.faults.get(name)).sum();
-        let mut gaps: Vec<u64> = with.iter().filter_map(|line| line.gaps_ms.get(name)).flatten().copied().collect();
+        let rounds: Vec<&RoundResult> = lines.iter().filter(|line| line.faults.contains_key(name)).collect();
+        let times: u64 = rounds.iter().filter_map(|line| line.faults.get(name)).sum();
+        let mut gaps: Vec<u64> = rounds.iter().filter_map(|line| line.gaps_ms.get(name)).flatten().copied().collect();
         gaps.sort_unstable();
-        let quantile = |of: usize| match gaps.len() {
+        let quantile = |permille: usize| match gaps.len() {
             0 => "-".to_owned(),
-            count => gaps[(count * of).div_ceil(1000).saturating_sub(1)].to_string(),
+            count => gaps[(count * permille).div_ceil(1000).saturating_sub(1)].to_string(),
         };
         let limit = fault::by_name(name).and_then(|fault| fault.scope.gap_limit_ms());
-        let beyond = limit.map(|limit| gaps.iter().filter(|gap| **gap > limit).count());
+        let over_limit = limit.map(|limit| gaps.iter().filter(|gap| **gap > limit).count());
         let or_none = |number: Option<u64>| number.map_or("-".to_owned(), |number| number.to_string());
-        let bad = with.iter().filter(|line| !line.violations.is_empty());
+        let bad = rounds.iter().filter(|line| !line.violations.is_empty());
         let _ = writeln!(
             text,
             "| `{name}` | {times} | {} | {} | {} | {} | {} | {} | {} | {} |",
@@ -184,19 +184,19 @@ pub fn summary(lines: &[RoundResult]) -> String {
             quantile(990),
             quantile(1000),
             or_none(limit),
-            or_none(beyond.map(|count| count as u64)),
-            with.len(),
+            or_none(over_limit.map(|count| count as u64)),
+            rounds.len(),
             bad.count()
         );
     }
     let sums = |key: &str| -> u64 { lines.iter().filter_map(|line| line.ops.get(key)).sum() };
-    let mut ends: BTreeMap<&str, u64> = BTreeMap::new();
-    for (end, times) in lines.iter().flat_map(|line| &line.ends) {
-        *ends.entry(end).or_default() += times;
+    let mut exits: BTreeMap<&str, u64> = BTreeMap::new();
+    for (exit, times) in lines.iter().flat_map(|line| &line.ends) {
+        *exits.entry(exit).or_default() += times;
     }
-    if !ends.is_empty() {
-        let ends: Vec<String> = ends.iter().map(|(end, times)| format!("{end}: {times}")).collect();
-        let _ = writeln!(text, "\nDaemon exits by exit code: {}.", ends.join(", "));
+    if !exits.is_empty() {
+        let exits: Vec<String> = exits.iter().map(|(exit, times)| format!("{exit}: {times}")).collect();
+        let _ = writeln!(text, "\nDaemon exits by exit code: {}.", exits.join(", "));
     }
     let _ = writeln!(
         text,

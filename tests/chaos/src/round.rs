@@ -3,7 +3,7 @@
 use crate::chains::Heads;
 use crate::client::{Api, Client, Reply, Request, Step, Target};
 use crate::cluster::TestCluster;
-use crate::contents::{self, KeptKeys};
+use crate::contents::{self, RetainedKeys};
 use crate::fault::{Fault, Requirement};
 use crate::gaps::{AckLog, InjectedFault};
 use crate::inject;
@@ -47,20 +47,20 @@ pub struct Round {
     /// The planned faults.
     pub schedule: Schedule,
     /// The behaviour of the Byzantine nodes, if there were any.
-    pub lie: Option<&'static str>,
+    pub byzantine_behaviour: Option<&'static str>,
     /// The clients' operations.
     pub history: History,
     /// The violations.
     pub findings: Vec<Finding>,
     /// The retained keys, if [`Plan::keep_keys`] was set.
-    pub kept: Option<KeptKeys>,
+    pub retained: Option<RetainedKeys>,
 }
 
 impl Round {
     /// Adds a violation that was found after the round.
     pub fn add_finding(&mut self, finding: Option<Finding>) {
         if let Some(finding) = finding {
-            self.line.violations.push(finding.promise.clone());
+            self.line.violations.push(finding.invariant.clone());
             self.findings.push(finding);
         }
     }
@@ -74,10 +74,10 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let load_ms = u64::try_from(plan.load.as_millis()).unwrap_or(u64::MAX);
     // Remove inapplicable partition faults before scheduling. Their high weights would crowd out the other faults.
     let mut faults = plan.faults.clone();
-    faults.retain(|fault| cluster.has_partitions || fault.need != Requirement::Partitions);
+    faults.retain(|fault| cluster.has_partitions || fault.requirement != Requirement::Partitions);
     let mut schedule = Schedule::new(plan.seed, cluster.count(), load_ms, &faults);
     schedule.injections.retain(|injection| inject::is_possible(cluster, injection));
-    let lie = liars::begin(cluster, plan.seed).map_err(|error| error.to_string())?;
+    let byzantine_behaviour = liars::start(cluster, plan.seed).map_err(|error| error.to_string())?;
     if plan.planted_fault == PlantedFault::ScanAtOldestClock {
         for at in 0..cluster.count() {
             std::fs::write(cluster.node(at).data.join("scans-unsynchronized"), "")
@@ -95,8 +95,8 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         cluster.has_partitions,
     );
     if cluster.has_partitions {
-        for border in workload.first_borders(plan.load) {
-            inject::split_at(cluster, &border).await?;
+        for boundary in workload.initial_boundaries(plan.load) {
+            inject::split_at(cluster, &boundary).await?;
         }
     }
     let endpoints: Vec<String> = (0..cluster.honest()).map(|at| cluster.node(at).grpc()).collect();
@@ -131,9 +131,9 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         workload.stop();
     };
     let ((), heads) = tokio::join!(load, Heads::watch(cluster, plan.load));
-    let mut happened: Vec<InjectedFault> = Vec::new();
+    let mut injected_faults: Vec<InjectedFault> = Vec::new();
     for injection_task in injecting {
-        happened.extend(injection_task.await.map_err(|error| error.to_string())?);
+        injected_faults.extend(injection_task.await.map_err(|error| error.to_string())?);
     }
     let end_ms = acks.now_ms().min(load_ms);
     programs.stop().await;
@@ -142,30 +142,30 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         client.await.map_err(|error| error.to_string())?;
     }
     let mut findings = Vec::new();
-    let mut kept = None;
-    let mut of_programs = std::collections::BTreeMap::new();
+    let mut retained = None;
+    let mut program_counts = std::collections::BTreeMap::new();
     let healed = judge::await_recovery(cluster, &label).await;
     let random = root.fork("client", clients as u64);
     if healed.is_ok() {
-        let unread = read_all(workload, new_client(clients), random, judge::HEAL_LIMIT).await;
-        findings.extend(unread.into_iter().map(|what| {
-            let why = format!("cannot read {what} after the cluster was healed");
-            Finding::new("LIVE-4", why)
+        let unread = read_all(workload, new_client(clients), random, judge::HEAL_TIMEOUT).await;
+        findings.extend(unread.into_iter().map(|message| {
+            let reason = format!("cannot read {message} after the cluster was healed");
+            Finding::new("LIVE-4", reason)
         }));
-        let is_tampered = happened.iter().any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
+        let is_tampered = injected_faults.iter().any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
         let found;
-        (found, of_programs) = programs.check(is_tampered).await;
+        (found, program_counts) = programs.check(is_tampered).await;
         findings.extend(found);
         findings.extend(heads.check(cluster).await.err());
         findings.extend(judge::check_leaders(cluster).await);
-        findings.extend(liars::check_invented(cluster).await);
+        findings.extend(liars::check_no_forged_writes(cluster).await);
         match contents::check_equal(cluster, &mut readers(cluster, &label), &label).await {
-            Ok(keys) => kept = Some(keys),
+            Ok(keys) => retained = Some(keys),
             Err(finding) => findings.push(finding),
         }
     }
     let heal_ms = match healed {
-        Ok(took) => u64::try_from(took.as_millis()).unwrap_or(u64::MAX),
+        Ok(elapsed) => u64::try_from(elapsed.as_millis()).unwrap_or(u64::MAX),
         Err(finding) => {
             findings.push(finding);
             0
@@ -174,12 +174,12 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     findings.extend(cluster.take_findings());
     let exits = cluster.take_exits();
     findings.extend(judge::check_exits(&exits));
-    happened.sort_by_key(|fault| fault.began_ms);
-    let (broken, ends) = cursors.check_logs(cluster, &happened);
-    findings.extend(broken);
-    let (refused, unreadable) = acks.refusals_and_unreadable();
-    findings.extend(judge::check_refusals(&refused, &exits, &happened));
-    findings.extend(unreadable.into_iter().map(|what| Finding::new("ANSWER", what)));
+    injected_faults.sort_by_key(|fault| fault.started_ms);
+    let (log_findings, daemon_exits) = cursors.check_logs(cluster, &injected_faults);
+    findings.extend(log_findings);
+    let (refused, malformed) = acks.refused_and_malformed();
+    findings.extend(judge::check_refusals(&refused, &exits, &injected_faults));
+    findings.extend(malformed.into_iter().map(|message| Finding::new("ANSWER", message)));
     let history = recorder.take().map_err(|error| error.to_string())?;
     // Use a blocking thread, so that the cluster's background tasks keep running.
     let (copy, has_partitions) = (history.clone(), cluster.has_partitions);
@@ -188,13 +188,13 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         .map_err(|error| error.to_string())?;
     findings.extend(judge::violations(&reports));
 
-    let mut line = RoundResult::new(plan, cluster.count(), &schedule, &happened);
-    for (at, gap_ms) in acks.gaps(&happened, end_ms) {
-        line.add_gap(happened[at].kind, gap_ms);
+    let mut line = RoundResult::new(plan, cluster.count(), &schedule, &injected_faults);
+    for (at, gap_ms) in acks.gaps(&injected_faults, end_ms) {
+        line.add_gap(injected_faults[at].kind, gap_ms);
         // With two Byzantine nodes, any further fault exceeds what the cluster tolerates, so pauses are expected.
-        findings.extend(judge::check_gap(&happened[at], gap_ms).filter(|_| lie.is_none()));
+        findings.extend(judge::check_gap(&injected_faults[at], gap_ms).filter(|_| byzantine_behaviour.is_none()));
     }
-    for (_, daemon, code) in ends {
+    for (_, daemon, code) in daemon_exits {
         line.count_exit(&daemon, code);
     }
     for operation in history.operations() {
@@ -204,12 +204,12 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
             Outcome::Unknown(_) => "unknown",
         });
     }
-    line.programs = of_programs;
+    line.programs = program_counts;
     line.add_reports(&reports, heal_ms, &findings);
     if findings.is_empty() && !plan.keep_keys {
         delete_keys(new_client(clients), &label).await;
     }
-    Ok(Round { kept: kept.filter(|_| plan.keep_keys), line, schedule, lie, history, findings })
+    Ok(Round { retained: retained.filter(|_| plan.keep_keys), line, schedule, byzantine_behaviour, history, findings })
 }
 
 fn targets(cluster: &TestCluster) -> Vec<Target> {
@@ -237,10 +237,10 @@ fn readers(cluster: &TestCluster, label: &str) -> Vec<Client> {
 ///
 /// # Errors
 /// Returns a finding if the keys have changed.
-pub async fn recheck_kept(cluster: &TestCluster, kept: &KeptKeys) -> Result<(), Finding> {
-    let mut clients = readers(cluster, &kept.label);
-    contents::check_kept(cluster, &mut clients, kept).await?;
-    delete_keys(clients.swap_remove(0), &kept.label).await;
+pub async fn recheck_retained(cluster: &TestCluster, retained: &RetainedKeys) -> Result<(), Finding> {
+    let mut clients = readers(cluster, &retained.label);
+    contents::check_retained(cluster, &mut clients, retained).await?;
+    delete_keys(clients.swap_remove(0), &retained.label).await;
     Ok(())
 }
 
@@ -250,8 +250,8 @@ async fn delete_keys(mut client: Client, label: &str) {
     let Ok(Reply::Items(items)) = client.send(&request, false).await else {
         return;
     };
-    for some in items.chunks(DELETE_BATCH) {
-        let steps = some.iter().map(|item| Step::Delete(item.key.clone()));
+    for batch in items.chunks(DELETE_BATCH) {
+        let steps = batch.iter().map(|item| Step::Delete(item.key.clone()));
         let request = Request::Txn(Vec::new(), steps.collect());
         // Leftover keys are harmless, because later rounds use different prefixes.
         let _ = client.send(&request, true).await;

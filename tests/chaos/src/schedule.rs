@@ -12,7 +12,7 @@ const FIRST_MS: u64 = 300;
 /// Selects the target node of a fault.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Place {
+pub enum NodeSelector {
     /// The leader at the time of injection.
     Leader,
     /// The follower with this number, counted from the leader.
@@ -32,7 +32,7 @@ pub struct Injection {
     #[serde(serialize_with = "name")]
     pub fault: &'static Fault,
     /// The target node.
-    pub place: Place,
+    pub place: NodeSelector,
     /// Seed of the fault's own random choices.
     pub salt: u64,
 }
@@ -44,7 +44,7 @@ fn name<S: Serializer>(fault: &&'static Fault, to: S) -> Result<S::Ok, S::Error>
 /// The way in which a round's faults are spaced in time.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Manner {
+pub enum Pattern {
     /// One fault at a time, with time to recover in between.
     Alone,
     /// Two faults at a time.
@@ -59,7 +59,7 @@ pub struct Schedule {
     /// The seed from which the schedule was generated.
     pub seed: u64,
     /// The spacing of the faults.
-    pub manner: Manner,
+    pub manner: Pattern,
     /// The time at which the clients stop, in ms.
     pub load_ms: u64,
     /// The faults in chronological order.
@@ -70,32 +70,32 @@ impl Schedule {
     /// Generates the schedule for a seed.
     pub fn new(seed: u64, nodes: usize, load_ms: u64, faults: &[&'static Fault]) -> Schedule {
         let mut random = Random::new(seed).fork("schedule", 0);
-        let manner = *random.pick(&[Manner::Alone, Manner::Alone, Manner::Pairs, Manner::Storm, Manner::Storm]);
+        let manner = *random.pick(&[Pattern::Alone, Pattern::Alone, Pattern::Pairs, Pattern::Storm, Pattern::Storm]);
         let mut injections = Vec::new();
         let mut at_ms = FIRST_MS;
         while !faults.is_empty() {
-            let first = draw_fault(&mut random, faults, nodes, at_ms);
+            let first = pick_fault(&mut random, faults, nodes, at_ms);
             if first.at_ms + first.for_ms + 200 > load_ms {
                 // The schedule ends at the first fault that no longer fits.
                 break;
             }
             let ends_ms = first.at_ms + first.for_ms;
             let pause_ms = match (manner, first.fault.scope) {
-                (Manner::Storm, _) => random.between((20, 600)),
+                (Pattern::Storm, _) => random.between((20, 600)),
                 (_, Scope::Daemon) => random.between((550, 800)),
                 (_, Scope::Node) => random.between((900, 2000)),
                 (_, Scope::Cluster) => random.between((1500, 2500)),
             };
-            if manner == Manner::Pairs {
-                let meets_ms = at_ms + random.below(first.for_ms.max(60));
-                let second = draw_fault(&mut random, faults, nodes, meets_ms);
+            if manner == Pattern::Pairs {
+                let overlap_ms = at_ms + random.below(first.for_ms.max(60));
+                let second = pick_fault(&mut random, faults, nodes, overlap_ms);
                 if second.at_ms + second.for_ms + 200 <= load_ms {
                     injections.push(second);
                 }
             }
             at_ms = match manner {
-                Manner::Storm => at_ms + pause_ms,
-                Manner::Alone | Manner::Pairs => {
+                Pattern::Storm => at_ms + pause_ms,
+                Pattern::Alone | Pattern::Pairs => {
                     let second = injections.last().map_or(0, |last| last.at_ms + last.for_ms);
                     ends_ms.max(second) + pause_ms
                 }
@@ -107,7 +107,7 @@ impl Schedule {
     }
 }
 
-fn draw_fault(random: &mut Random, faults: &[&'static Fault], nodes: usize, at_ms: u64) -> Injection {
+fn pick_fault(random: &mut Random, faults: &[&'static Fault], nodes: usize, at_ms: u64) -> Injection {
     let total: u64 = faults.iter().map(|fault| fault.weight).sum();
     let mut left = random.below(total);
     let fault = faults
@@ -121,14 +121,14 @@ fn draw_fault(random: &mut Random, faults: &[&'static Fault], nodes: usize, at_m
     let others = nodes.saturating_sub(1).max(1) as u64;
     let number = |bound: u64, random: &mut Random| usize::try_from(random.below(bound)).expect("a node index fits in usize");
     let place = match random.below(5) {
-        0 | 1 => Place::Leader,
-        2 | 3 => Place::Follower(number(others, random)),
-        _ => Place::Node(number(nodes as u64, random)),
+        0 | 1 => NodeSelector::Leader,
+        2 | 3 => NodeSelector::Follower(number(others, random)),
+        _ => NodeSelector::Node(number(nodes as u64, random)),
     };
     // Prefer short faults: they find as many bugs and leave time for more faults.
     let (low, high) = fault.duration_ms;
     let high = if random.percent(60) { low + (high - low) / 4 } else { high };
-    Injection { at_ms, for_ms: random.between((low, high)), fault, place, salt: random.draw() }
+    Injection { at_ms, for_ms: random.between((low, high)), fault, place, salt: random.next_u64() }
 }
 
 #[cfg(test)]
@@ -148,25 +148,25 @@ mod tests {
     }
 
     #[test]
-    fn every_fault_is_over_before_clients_stop_and_every_kind_is_drawn() {
-        let mut drawn = std::collections::BTreeSet::new();
+    fn every_fault_ends_before_clients_stop_and_every_kind_is_scheduled() {
+        let mut scheduled = std::collections::BTreeSet::new();
         for seed in 0..400 {
             let schedule = Schedule::new(seed, 5, 10_000, &parse_list("all").unwrap());
             assert!(!schedule.injections.is_empty(), "seed {seed}");
             for injection in &schedule.injections {
-                drawn.insert(injection.fault.name);
+                scheduled.insert(injection.fault.name);
                 assert!(injection.at_ms + injection.for_ms < schedule.load_ms);
             }
             assert!(schedule.injections.is_sorted_by_key(|injection| injection.at_ms));
         }
-        assert_eq!(drawn.len(), crate::fault::FAULTS.len());
+        assert_eq!(scheduled.len(), crate::fault::FAULTS.len());
     }
 
     #[test]
-    fn alone_means_that_one_is_over_before_the_next_begins() {
+    fn isolated_faults_do_not_overlap() {
         let alone = (0..50)
             .map(|seed| Schedule::new(seed, 3, 10_000, &parse_list("all").unwrap()))
-            .find(|schedule| schedule.manner == Manner::Alone)
+            .find(|schedule| schedule.manner == Pattern::Alone)
             .unwrap();
         for pair in alone.injections.windows(2) {
             assert!(pair[0].at_ms + pair[0].for_ms + 500 < pair[1].at_ms);

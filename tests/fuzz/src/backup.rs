@@ -7,7 +7,7 @@ use mareedb_client::backup::{FileError, Reader, Writer};
 use prost::Message;
 
 /// Size of the file header, including its trailing four-byte checksum.
-const HEAD_BYTES: usize = 36;
+const HEADER_BYTES: usize = 36;
 
 fn write(moment: &v1::BackupMoment, pages: &[v1::BackupPage]) -> Vec<u8> {
     let mut writer = Writer::new(Vec::new(), moment, None).expect("writing to memory cannot fail");
@@ -34,10 +34,10 @@ fn read(
 /// Runs the target. The input encodes whether a key is supplied, the header, and the frame contents, to which valid
 /// checksums are added. Any remaining bytes are appended unchanged.
 pub fn run(mut bytes: &[u8]) {
-    let Some((has_key, head, frames)) = next::<(bool, Bytes, Vec<Bytes>)>(&mut bytes) else {
+    let Some((has_key, header, frames)) = next::<(bool, Bytes, Vec<Bytes>)>(&mut bytes) else {
         return;
     };
-    let mut file = [&head[..], &crc32c::crc32c(&head).to_le_bytes()].concat();
+    let mut file = [&header[..], &crc32c::crc32c(&header).to_le_bytes()].concat();
     for frame in frames {
         let len = u32::try_from(frame.len()).expect("inputs are small").to_le_bytes();
         let sum = crc32c::crc32c_append(crc32c::crc32c(&len), &frame);
@@ -67,11 +67,11 @@ pub fn seeds() -> Vec<Vec<u8>> {
     // The last byte of a frame is its kind.
     let frames = [(moment.encode_to_vec(), 1), (page.encode_to_vec(), 2)]
         .map(|(content, kind)| Bytes::from([content, vec![kind]].concat()));
-    let end = HEAD_BYTES + frames.iter().map(|frame| 8 + frame.len()).sum::<usize>();
+    let end = HEADER_BYTES + frames.iter().map(|frame| 8 + frame.len()).sum::<usize>();
     let seed = |rounds: u8| {
-        let mut head = file[..HEAD_BYTES - 4].to_vec();
-        head[12] = rounds;
-        [&stream(&[(rounds > 0, Bytes::from(head), frames.to_vec())]), &file[end..]].concat()
+        let mut header = file[..HEADER_BYTES - 4].to_vec();
+        header[12] = rounds;
+        [&stream(&[(rounds > 0, Bytes::from(header), frames.to_vec())]), &file[end..]].concat()
     };
     vec![seed(0), seed(1)]
 }

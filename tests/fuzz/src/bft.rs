@@ -12,9 +12,9 @@ use mareedb_consensusd::bft::core::{Core, Input, Signer, Wait};
 use mareedb_consensusd::bft_types::keys::{Keys, Signature};
 use mareedb_consensusd::bft_types::messages::Message;
 use mareedb_consensusd::bft_types::tip::{blocks_of, first_block};
-use mareedb_consensusd::bft::validation::Judge;
+use mareedb_consensusd::bft::validation::ValidationContext;
 use mareedb_consensusd::bft_types::vote::{Certificate, SignedVote, Slot, Step, Vote};
-use mareedb_consensusd::members::{Facts, NodeRow, NodeState};
+use mareedb_consensusd::members::{NodeInfo, MemberRecord, NodeState};
 use mareedb_ipc::wire::lasting::command::{Command, Op, Rules, SessionRef, Txn, encode_command, unstamp};
 use mareedb_ipc::wire::lasting::log::EntryBody;
 use mareedb_ipc::wire::{NodeId, RandomId, decode, encode};
@@ -29,14 +29,14 @@ const ME: NodeId = NodeId(3);
 /// The configuration, and the keys of [`AUTHOR`].
 static CLUSTER: LazyLock<(ClusterConfig, Keys)> = LazyLock::new(|| {
     let row = |node: u8| {
-        let facts = Facts {
+        let facts = NodeInfo {
             name: format!("node{node}"),
             incarnation: RandomId(node.into()),
             addr: format!("10.0.0.{node}:7001"),
             rest_addr: String::new(),
         };
         let public_key = SigningKey::from_bytes(&[node; 32]).verifying_key().to_bytes().to_vec().into();
-        (NodeId(node.into()), NodeRow { public_key, ..NodeRow::new(facts, NodeState::Member) })
+        (NodeId(node.into()), MemberRecord { public_key, ..MemberRecord::new(facts, NodeState::Member) })
     };
     let rules = Rules {
         quota_bytes: 0,
@@ -61,10 +61,10 @@ static CLUSTER: LazyLock<(ClusterConfig, Keys)> = LazyLock::new(|| {
 /// Runs the target. The first byte selects how the rest is interpreted: as a message, a block header with a bundle
 /// body, engine inputs, or a client signature.
 pub fn run(bytes: &[u8]) {
-    let Some((which, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
-    match which % 4 {
+    match selector % 4 {
         0 => {
             if let Ok(message) = decode::<Message>(bytes) {
                 assert_eq!(decode::<Message>(&encode(&message)).ok(), Some(message));
@@ -74,7 +74,7 @@ pub fn run(bytes: &[u8]) {
         2 => vote(bytes),
         _ => match String::from_utf8_lossy(bytes).parse::<WriteSignature>() {
             Ok(signature) => assert_eq!(signature.to_string().parse().ok(), Some(signature)),
-            Err(why) => assert!(!why.to_string().is_empty()),
+            Err(reason) => assert!(!reason.to_string().is_empty()),
         },
     }
 }
@@ -94,9 +94,9 @@ fn propose(mut bytes: &[u8]) {
         body: body.hash(),
     };
     let header = Header { height: 2, parent: tip.hash(), bundles: vec![head.signed(keys)], ..header };
-    let (block, judge) =
-        (Block { header, bodies: vec![body] }, Judge { cluster: RandomId(1), config, keys, tip: &tip });
-    if judge.block(&block, |_, _| false).is_err() || judge.is_early(&block.header, 1 << 41) {
+    let (block, validation) =
+        (Block { header, bodies: vec![body] }, ValidationContext { cluster: RandomId(1), config, keys, tip: &tip });
+    if validation.check_block(&block, |_, _| false).is_err() || validation.is_early(&block.header, 1 << 41) {
         return;
     }
     let entries = tip.log(config, block.clone(), Certificate::default()).entries;
@@ -110,9 +110,9 @@ fn propose(mut bytes: &[u8]) {
 
 /// A signer that accepts every signature, except for votes attributed to [`ME`] that it did not sign.
 #[derive(Default)]
-struct Credulous(BTreeMap<Slot, Vote>);
+struct TrustingSigner(BTreeMap<Slot, Vote>);
 
-impl Signer for Credulous {
+impl Signer for TrustingSigner {
     fn sign(&mut self, vote: Vote) -> SignedVote {
         assert_eq!(*self.0.entry(vote.slot).or_insert(vote), vote, "BFT-1");
         SignedVote { vote, signature: Signature::default() }
@@ -124,7 +124,7 @@ impl Signer for Credulous {
 }
 
 fn vote(mut bytes: &[u8]) {
-    let (proposers, mut signer) = (CLUSTER.0.validators().collect::<Vec<_>>(), Credulous::default());
+    let (proposers, mut signer) = (CLUSTER.0.validators().collect::<Vec<_>>(), TrustingSigner::default());
     let mut core = Core::start((2, ME), &proposers, 250, Vec::new(), &mut signer, 0);
     let mut now = 0;
     while let Some(input) = next::<Input>(&mut bytes) {
@@ -138,7 +138,7 @@ fn vote(mut bytes: &[u8]) {
         if let Some(input) = input {
             core.feed(input, &mut signer, now);
         }
-        if core.take_turn().is_some() {
+        if core.take_proposal_round().is_some() {
             core.propose([3; 32], &mut signer, now);
         }
         core.take_outputs();

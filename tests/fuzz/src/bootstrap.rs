@@ -3,7 +3,7 @@
 use super::next;
 use mareedb_config::Config;
 use mareedb_consensusd::bootstrap::{Action, Bootstrap, Message};
-use mareedb_consensusd::members::{Facts, InitialCluster, Member};
+use mareedb_consensusd::members::{NodeInfo, InitialCluster, Member};
 use mareedb_ipc::wire::lasting::hello::Reason;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{NodeId, RandomId};
@@ -27,17 +27,17 @@ pub(crate) enum Step {
 }
 
 /// Creates the bootstrap state machine of `node1` from the given stored records.
-pub(crate) fn begin(records: &[NodeRecord]) -> Result<Bootstrap, Reason> {
+pub(crate) fn start(records: &[NodeRecord]) -> Result<Bootstrap, Reason> {
     let mut config = Config::default();
     config.cluster.enabled = true;
     config.cluster.replication_factor = 2;
     config.cluster.peers = vec![addr(1), addr(2)];
-    let mut drawn = ME.0;
-    let draw = Box::new(move || {
-        drawn += 1;
-        RandomId(drawn - 1)
+    let mut next_id = ME.0;
+    let generate_id = Box::new(move || {
+        next_id += 1;
+        RandomId(next_id - 1)
     });
-    Bootstrap::new(&config, "node1", &addr(0), "127.0.0.1:8080", records, draw)
+    Bootstrap::new(&config, "node1", &addr(0), "127.0.0.1:8080", records, generate_id)
 }
 
 fn addr(number: u8) -> String {
@@ -52,7 +52,7 @@ pub(crate) fn drive(bootstrap: &mut Bootstrap, mut bytes: &[u8]) {
     let mut accepted: Option<RandomId> = None;
     let mut rejected: BTreeSet<RandomId> = BTreeSet::new();
     // Track the clusters that a peer has rejected, and whether any peer already belongs to a cluster.
-    let (mut given_up, mut formed_elsewhere) = (BTreeSet::new(), false);
+    let (mut rejected_by_peers, mut formed_elsewhere) = (BTreeSet::new(), false);
     while let Some(step) = next::<Step>(&mut bytes) {
         let actions = match step {
             Step::Tick(ms) => {
@@ -62,7 +62,7 @@ pub(crate) fn drive(bootstrap: &mut Bootstrap, mut bytes: &[u8]) {
             Step::Message(from, message) => {
                 let incarnation = RandomId(u128::from(from % 16));
                 match &message {
-                    Message::Rejected(cluster) => drop(given_up.insert(*cluster)),
+                    Message::Rejected(cluster) => drop(rejected_by_peers.insert(*cluster)),
                     Message::Hello { cluster, .. } => formed_elsewhere |= cluster.is_some(),
                     _ => {}
                 }
@@ -80,8 +80,8 @@ pub(crate) fn drive(bootstrap: &mut Bootstrap, mut bytes: &[u8]) {
                 Action::Save(record) => unsaved.push(record),
                 Action::Send(_, Message::Accepted(cluster)) => {
                     let before = accepted.replace(cluster).unwrap_or(cluster);
-                    let free = before == cluster || formed_elsewhere || given_up.contains(&before);
-                    assert!(free && !rejected.contains(&cluster), "FORM-1");
+                    let may_accept = before == cluster || formed_elsewhere || rejected_by_peers.contains(&before);
+                    assert!(may_accept && !rejected.contains(&cluster), "FORM-1");
                 }
                 Action::Send(_, Message::Rejected(cluster)) => {
                     rejected.insert(cluster);
@@ -90,12 +90,12 @@ pub(crate) fn drive(bootstrap: &mut Bootstrap, mut bytes: &[u8]) {
             }
         }
         let _ = (bootstrap.forming(), bootstrap.targets(), bootstrap.my_id());
-        let _ = (bootstrap.is_founder(), bootstrap.refused().is_some());
+        let _ = (bootstrap.is_founder(), bootstrap.rejection().is_some());
     }
 }
 
-pub(crate) fn facts(number: u8) -> Facts {
-    Facts {
+pub(crate) fn node_info(number: u8) -> NodeInfo {
+    NodeInfo {
         name: format!("node{}", number + 1),
         incarnation: RandomId(u128::from(number) + ME.0),
         addr: addr(number),
@@ -106,25 +106,25 @@ pub(crate) fn facts(number: u8) -> Facts {
 pub(crate) fn proposal() -> InitialCluster {
     InitialCluster {
         cluster: RandomId(9),
-        members: [0, 1].map(|number| Member { id: NodeId(u64::from(number) + 1), facts: facts(number) }).to_vec(),
+        members: [0, 1].map(|number| Member { id: NodeId(u64::from(number) + 1), info: node_info(number) }).to_vec(),
     }
 }
 
 /// Returns the steps of a bootstrap in which this node proposes the cluster.
 pub(crate) fn steps() -> Vec<Step> {
     let hello = Message::Hello {
-        facts: facts(1),
-        met: [facts(0).incarnation, facts(1).incarnation].into(),
+        info: node_info(1),
+        met: [node_info(0).incarnation, node_info(1).incarnation].into(),
         peers: vec![addr(0)],
         cluster: None,
-        at_least: 2,
+        min_members: 2,
     };
     let third = Message::Hello {
-        facts: facts(2),
-        met: [0, 1, 2].map(|number| facts(number).incarnation).into(),
+        info: node_info(2),
+        met: [0, 1, 2].map(|number| node_info(number).incarnation).into(),
         peers: vec![addr(0), addr(1)],
         cluster: None,
-        at_least: 2,
+        min_members: 2,
     };
     vec![
         Step::Tick(100),

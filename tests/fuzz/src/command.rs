@@ -7,9 +7,9 @@ use mareedb_ipc::wire::lasting::command::{
     Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, LEVEL, Move, Op, Order, Rules, SessionRef,
     Stamp, Take, Txn, WATCH_LEVEL, encode_command,
 };
-use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
+use mareedb_ipc::wire::lasting::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::lasting::inquiry::{ChangesQuestion, Detail, Filter, Inquiry, Position, Question};
+use mareedb_ipc::wire::lasting::inquiry::{ChangesQuery, Detail, Filter, LocalQuery, Position, LocalQueryKind};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
@@ -38,11 +38,11 @@ pub(crate) enum Step {
     /// A read that runs on both replicas at the end.
     Read(Query),
     /// A chain query that runs on both replicas at the end.
-    Ask(ChainQuery),
+    QueryChain(ChainQuery),
     /// Appends this many blank entries, to fill tiles of the chain.
     Blanks(u8),
     /// A local query that runs on both replicas at the end.
-    Inquire(Question),
+    QueryLocal(LocalQueryKind),
 }
 
 pub(crate) fn open(dir: &Path) -> Store {
@@ -51,18 +51,18 @@ pub(crate) fn open(dir: &Path) -> Store {
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 10,
         proofs_bytes: 1 << 20,
-        first_rules: Rules::default(),
+        initial_rules: Rules::default(),
     })
     .expect("failed to open the store")
 }
 
 pub(crate) fn create(store: &Store) {
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).expect("failed to create the replica");
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::full()).expect("failed to create the replica");
 }
 
 /// Restricts a command to a few sessions and usually to the current epoch. Otherwise almost every command would be
 /// rejected before its transaction runs.
-pub(crate) fn make_likely(mut command: Command) -> Command {
+pub(crate) fn make_plausible(mut command: Command) -> Command {
     match &mut command {
         Command::OpenSession { session, .. } => session.0 %= 4,
         Command::Write { origin, epoch, .. } | Command::WriteBy { origin, epoch, .. } => {
@@ -89,9 +89,9 @@ fn seal(store: &Store) -> Option<Head> {
     let status = || store.chain_status(GROUP, Some(true)).expect("the replica should exist");
     status();
     while store.compute_seals().expect("failed to compute the seals") {}
-    let standing = status().standing;
-    assert_eq!(standing.quarantine, None);
-    standing.seal
+    let integrity = status().integrity;
+    assert_eq!(integrity.quarantine, None);
+    integrity.seal
 }
 
 pub fn run(mut bytes: &[u8]) {
@@ -102,8 +102,8 @@ pub fn run(mut bytes: &[u8]) {
     let mut log: Vec<LogEntry> = Vec::new();
     let mut outcomes = Vec::new();
     let mut reads = Vec::new();
-    let mut inquiries = vec![Question::Status];
-    let mut questions = vec![ChainQuery::Newest { min_index: 0 }];
+    let mut local_queries = vec![LocalQueryKind::Status];
+    let mut chain_queries = vec![ChainQuery::Newest { min_index: 0 }];
     let (mut ms, mut term) = (1u64, 1u64);
     while let Some(step) = next::<Step>(&mut bytes) {
         let count = match step {
@@ -111,16 +111,16 @@ pub fn run(mut bytes: &[u8]) {
             _ => 1,
         };
         let body = match step {
-            Step::Apply(later, command) => {
-                ms += u64::from(later);
-                let command = encode_command(&make_likely(command));
-                let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms: later };
-                EntryBody::Normal(stamp.on(&command))
+            Step::Apply(delay_ms, command) => {
+                ms += u64::from(delay_ms);
+                let command = encode_command(&make_plausible(command));
+                let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms: delay_ms };
+                EntryBody::Normal(stamp.prepend_to(&command))
             }
             // Avoid the highest revisions, because a group stops when its revisions are exhausted.
             Step::At(revision, command) => {
-                let command = encode_command(&make_likely(command));
-                EntryBody::Normal(Stamp::at(Revision(revision >> 1)).on(&command))
+                let command = encode_command(&make_plausible(command));
+                EntryBody::Normal(Stamp::at(Revision(revision >> 1)).prepend_to(&command))
             }
             Step::Blank | Step::Blanks(_) => EntryBody::Blank,
             Step::Membership(bytes) => EntryBody::Membership(bytes),
@@ -151,13 +151,13 @@ pub fn run(mut bytes: &[u8]) {
                 continue;
             }
             // The responses would differ, because each replica generates a random id for its pin.
-            Step::Inquire(Question::BeginBackup) => continue,
-            Step::Inquire(question) => {
-                inquiries.push(question);
+            Step::QueryLocal(LocalQueryKind::BeginBackup) => continue,
+            Step::QueryLocal(kind) => {
+                local_queries.push(kind);
                 continue;
             }
-            Step::Ask(query) => {
-                questions.push(query);
+            Step::QueryChain(query) => {
+                chain_queries.push(query);
                 continue;
             }
         };
@@ -183,14 +183,14 @@ pub fn run(mut bytes: &[u8]) {
     assert_eq!(one.digest(GROUP), digest, "ONCE-1");
     one.maintain().expect("maintenance failed");
     assert_eq!(seal(&one), seal(&other), "TL-1");
-    for query in questions {
-        let (here, there) = (one.ask_chain(GROUP, query), other.ask_chain(GROUP, query));
+    for query in chain_queries {
+        let (here, there) = (one.query_chain(GROUP, query), other.query_chain(GROUP, query));
         assert_eq!(here, there, "TL-1: {query:?}");
     }
-    for question in inquiries {
-        let inquiry = Inquiry { group: GROUP, min_index: 0, epoch: 0, question };
-        let (here, there) = (one.inquire(&inquiry, 1 << 10), other.inquire(&inquiry, 1 << 10));
-        assert_eq!(here, there, "WATCH-2: {inquiry:?}");
+    for kind in local_queries {
+        let local_query = LocalQuery { group: GROUP, min_index: 0, epoch: 0, kind };
+        let (here, there) = (one.local_query(&local_query, 1 << 10), other.local_query(&local_query, 1 << 10));
+        assert_eq!(here, there, "WATCH-2: {local_query:?}");
     }
     reads.push(Query::Range {
         start: Bytes::new(),
@@ -260,30 +260,30 @@ fn ops_of_level_3() -> Vec<Op> {
         expiry: None,
         by: String::new(),
     };
-    let records = vec![Record::Lease { id: lease, ttl_ms, left_ms: 50, by: String::new() }, Record::Item(item)];
+    let records = vec![Record::Lease { id: lease, ttl_ms, remaining_ms: 50, by: String::new() }, Record::Item(item)];
     let step = RestoreStep { backup: 1, above_unix_ms: 0, first: 0, records, is_last: true };
     let expiring = |text, life| Op::PutExpiring {
         key: key(text),
         value: key("v"),
-        life,
+        lifetime: life,
         on_expiry: Some(Box::new(OnExpiry { key: key("a"), value: None })),
     };
     let (start, end, order) = (|| key("a"), Bytes::new, Order::Newest);
-    let to = Some(Move { prefix: key("t"), life: Some(Life::Ttl(ttl_ms)), puts_back: true });
+    let to = Some(Move { prefix: key("t"), lifetime: Some(KeyLifetime::Ttl(ttl_ms)), puts_back: true });
     vec![
         Op::Restore(Box::new(step)),
         Op::AbandonRestore,
         Op::Retain { prefix: key("a"), history_ms: 1_000 },
         Op::Put { key: key("a"), value: key("2") },
         Op::Grant { ttl_ms },
-        expiring("ab", Life::Lease(lease)),
-        expiring("b", Life::Ttl(ttl_ms)),
+        expiring("ab", KeyLifetime::Lease(lease)),
+        expiring("b", KeyLifetime::Ttl(ttl_ms)),
         Op::Renew { leases: vec![lease] },
         Op::Sorted { start: start(), end: end(), limit: 2, order },
         Op::Take(Box::new(Take { start: start(), end: end(), order, to })),
         Op::Revoke { lease },
         Op::Count { start: start(), end: end() },
-        Op::EndDue,
+        Op::ExpireDue,
         Op::DeleteRange { start: start(), end: end(), in_parts: true },
     ]
 }
@@ -293,7 +293,7 @@ pub(crate) fn lead(rules: Rules) -> Command {
 }
 
 /// Returns one query of each kind, for a chain that is longer than one tile.
-pub(crate) fn questions() -> [ChainQuery; 7] {
+pub(crate) fn chain_queries() -> [ChainQuery; 7] {
     [
         ChainQuery::Newest { min_index: 9 },
         ChainQuery::Head { size: 256 },
@@ -314,27 +314,27 @@ pub(crate) fn commands_of_level_3() -> impl Iterator<Item = Command> {
 
 /// Returns steps that apply [`commands_of_level_3`] and then run local queries.
 pub(crate) fn steps_of_level_3() -> Vec<Step> {
-    let later = [0, 1].into_iter().chain(std::iter::repeat(200));
+    let delay_ms = [0, 1].into_iter().chain(std::iter::repeat(200));
     let mut watched: Vec<Step> =
-        later.zip(commands_of_level_3()).map(|(ms, command)| Step::Apply(ms, command)).collect();
-    let changes = ChangesQuestion {
+        delay_ms.zip(commands_of_level_3()).map(|(ms, command)| Step::Apply(ms, command)).collect();
+    let changes = ChangesQuery {
         // The restore advanced the clock by a minute.
         after: Position::after(Revision::from_unix_ms(60_202)),
         until: Revision(u64::MAX),
         filter: Filter::all(),
         detail: Detail::Items { values: true, previous: true },
-        enough_bytes: 500,
+        target_bytes: 500,
     };
-    let versions = Question::Versions { key: key("a"), before: Revision(u64::MAX), limit: 9 };
+    let versions = LocalQueryKind::Versions { key: key("a"), before: Revision(u64::MAX), limit: 9 };
     watched.extend([Step::Flush, Step::Maintain]);
-    watched.extend([Question::Changes(changes), versions].map(Step::Inquire));
+    watched.extend([LocalQueryKind::Changes(changes), versions].map(Step::QueryLocal));
     watched
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let session = || Command::OpenSession { session: RandomId(1), node: NodeId(1) };
-    let writes = |idempotency: Option<&'static str>, later: u32| {
-        txns().into_iter().zip(1..).map(move |(txn, number)| Step::Apply(later, write(number, idempotency, txn)))
+    let writes = |idempotency: Option<&'static str>, delay_ms: u32| {
+        txns().into_iter().zip(1..).map(move |(txn, number)| Step::Apply(delay_ms, write(number, idempotency, txn)))
     };
     let tight = Rules {
         quota_bytes: 5,
@@ -366,6 +366,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
     chained.extend(writes(Some("k"), 1));
     chained.extend([Step::Apply(1, Command::Seal), Step::Blanks(255)]);
     chained.extend([Step::Reopen, Step::Apply(1, Command::Seal)]);
-    chained.extend(questions().map(Step::Ask));
+    chained.extend(chain_queries().map(Step::QueryChain));
     [plain, ruled, short, chained, steps_of_level_3()].map(|it| stream(&it)).into()
 }

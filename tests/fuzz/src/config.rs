@@ -5,7 +5,7 @@ pub fn run(bytes: &[u8]) {
         return;
     };
     match mareedb_config::parse(text, "maree-db.toml") {
-        Err(faults) => assert!(!faults.to_string().is_empty()),
+        Err(errors) => assert!(!errors.to_string().is_empty()),
         Ok(config) => {
             let json = serde_json::to_string(&config).expect("the configuration should serialise to JSON");
             assert_eq!(serde_json::from_str::<mareedb_config::Config>(&json).ok(), Some(config));

@@ -2,28 +2,28 @@
 //! decompression.
 
 use mareedb_gatewayd::server::authority::Authority;
-use mareedb_gatewayd::server::middleware::decompression::{Encoding, plain};
+use mareedb_gatewayd::server::middleware::decompression::{Encoding, decompress};
 
 const MAX: usize = 64 << 10;
 
 /// Runs the target. If the first byte is 0 or 1, the rest is a compressed message. Otherwise that byte is the chunk
 /// size in which the rest is fed to the `:authority` correction.
 pub fn run(bytes: &[u8]) {
-    let Some((which, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
-    match which {
+    match selector {
         0 | 1 => {
-            let encoding = [Encoding::Gzip, Encoding::Deflate][usize::from(*which)];
-            if let Ok(message) = plain(encoding, bytes, MAX) {
+            let encoding = [Encoding::Gzip, Encoding::Deflate][usize::from(*selector)];
+            if let Ok(message) = decompress(encoding, bytes, MAX) {
                 assert!(message.len() <= MAX);
             }
         }
-        piece => {
+        chunk_size => {
             let (mut whole, mut parts) = (bytes.to_vec(), bytes.to_vec());
             Authority::default().correct(&mut whole);
             let mut authority = Authority::default();
-            for part in parts.chunks_mut(usize::from(*piece)) {
+            for part in parts.chunks_mut(usize::from(*chunk_size)) {
                 authority.correct(part);
             }
             assert_eq!(whole, parts, "the result should not depend on the chunk size");

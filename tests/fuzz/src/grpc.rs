@@ -3,7 +3,7 @@
 
 use mareedb_api::{ApiError, v1};
 use mareedb_config::Config;
-use mareedb_gatewayd::auth::Who;
+use mareedb_gatewayd::auth::Caller;
 use mareedb_gatewayd::daemons::Calls;
 use mareedb_gatewayd::peer::Peers;
 use mareedb_gatewayd::router::Router;
@@ -11,7 +11,7 @@ use mareedb_gatewayd::router::session::Sessions;
 use mareedb_gatewayd::service::kv::KvService;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::{Lane, Outbox, Role};
+use mareedb_ipc::{Channel, Outbox, Role};
 use prost::Message;
 use std::sync::{Arc, OnceLock};
 
@@ -21,11 +21,11 @@ fn kv() -> &'static (Arc<KvService>, tokio::runtime::Runtime) {
     KV.get_or_init(|| {
         let node = NodeInProcess::small("{}");
         let mut own = node.attach(Role::Gateway);
-        let outbox = |sender: &mareedb_ipc::Sender| Outbox::before(sender, || {});
-        let client = outbox(&own.sender(Role::Consensus, Lane::Client));
-        let peer = outbox(&own.sender(Role::Consensus, Lane::Peer));
-        let bulk = outbox(&own.sender(Role::Consensus, Lane::Bulk));
-        let reader = outbox(&own.sender(Role::Storage, Lane::Read(0)));
+        let outbox = |sender: &mareedb_ipc::Sender| Outbox::for_sender(sender, || {});
+        let client = outbox(&own.sender(Role::Consensus, Channel::Client));
+        let peer = outbox(&own.sender(Role::Consensus, Channel::Peer));
+        let bulk = outbox(&own.sender(Role::Consensus, Channel::Bulk));
+        let reader = outbox(&own.sender(Role::Storage, Channel::Read(0)));
         let mut config = Config::default();
         config.limits.key_bytes_max = 64;
         config.limits.value_bytes_max = 128;
@@ -42,10 +42,10 @@ fn kv() -> &'static (Arc<KvService>, tokio::runtime::Runtime) {
 pub(crate) fn run_request(send: impl AsyncFnOnce(&KvService) -> Result<(), ApiError>) {
     let (kv, runtime) = kv();
     runtime.block_on(async {
-        let answer = send(kv.as_ref());
-        tokio::pin!(answer);
-        if let std::task::Poll::Ready(answer) = futures::poll!(answer.as_mut()) {
-            let error = answer.expect_err("a request cannot succeed without a group");
+        let response = send(kv.as_ref());
+        tokio::pin!(response);
+        if let std::task::Poll::Ready(response) = futures::poll!(response.as_mut()) {
+            let error = response.expect_err("a request cannot succeed without a group");
             assert!(!error.to_string().is_empty());
         }
     });
@@ -61,36 +61,36 @@ fn decoded<M: Message + Default + PartialEq>(bytes: &[u8]) -> Option<M> {
 
 /// Runs the target. The first byte selects the message type.
 pub fn run(bytes: &[u8]) {
-    let Some((which, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
-    match which % 6 {
+    match selector % 6 {
         0 => {
             if let Some(request) = decoded::<v1::PutRequest>(bytes) {
-                run_request(async |kv| kv.put(Who::itself(), request).await.map(drop));
+                run_request(async |kv| kv.put(Caller::internal(), request).await.map(drop));
             }
         }
         1 => {
             if let Some(request) = decoded::<v1::GetRequest>(bytes) {
-                run_request(async |kv| kv.get(Who::itself(), request).await.map(drop));
+                run_request(async |kv| kv.get(Caller::internal(), request).await.map(drop));
             }
         }
         2 => {
             if let Some(request) = decoded::<v1::DeleteRequest>(bytes) {
-                run_request(async |kv| kv.delete(Who::itself(), request).await.map(drop));
+                run_request(async |kv| kv.delete(Caller::internal(), request).await.map(drop));
             }
         }
         3 => {
             if let Some(request) = decoded::<v1::RangeRequest>(bytes) {
                 run_request(async |kv| {
                     let limit = kv.router.page_items(request.limit);
-                    kv.page(Who::itself(), &request, limit).await.map(drop)
+                    kv.page(Caller::internal(), &request, limit).await.map(drop)
                 });
             }
         }
         4 => {
             if let Some(request) = decoded::<v1::TxnRequest>(bytes) {
-                run_request(async |kv| kv.txn(Who::itself(), request).await.map(drop));
+                run_request(async |kv| kv.txn(Caller::internal(), request).await.map(drop));
             }
         }
         _ => drop(decoded::<v1::TransferLeadershipRequest>(bytes)),
@@ -131,6 +131,6 @@ pub fn seeds() -> Vec<Vec<u8>> {
             seeds.push((4, request.encode_to_vec()));
         }
     }
-    let of = |(which, message)| [vec![which], message].concat();
+    let of = |(selector, message)| [vec![selector], message].concat();
     seeds.into_iter().map(of).collect()
 }

@@ -13,13 +13,13 @@ fn pairs(file: &[u8]) -> Result<Vec<(Bytes, Bytes)>, (u64, String)> {
 }
 
 pub fn run(bytes: &[u8]) {
-    let mut all = pairs(bytes).unwrap_or_else(|(line, why)| {
-        assert!(line > 0 && !why.is_empty());
+    let mut all = pairs(bytes).unwrap_or_else(|(line, reason)| {
+        assert!(line > 0 && !reason.is_empty());
         Vec::new()
     });
     // Also round-trip the raw input as a value.
     all.push(("k".into(), Bytes::copy_from_slice(bytes)));
-    let (mut json, mut csv) = (Vec::new(), file::csv::HEAD.as_bytes().to_vec());
+    let (mut json, mut csv) = (Vec::new(), file::csv::HEADER.as_bytes().to_vec());
     for (key, value) in all.clone() {
         let item = v1::Item { key, value, ..v1::Item::default() };
         file::json::write(&mut json, &item).expect("failed to export the item as JSON");

@@ -19,7 +19,7 @@ enum Step {
     /// Appends entries, given their count and the size of each.
     Entries(u8, u16),
     /// Writes records as one batch.
-    Take(Vec<Record>),
+    Append(Vec<Record>),
     /// Writes a mark that records the durable position.
     Close,
     /// Recycles unneeded segments, and relocates the entries that prevent recycling.
@@ -32,7 +32,7 @@ enum Step {
     /// newest LSN.
     Forge(u8, u8, i8, i8, Vec<Record>),
     /// Forges a batch with a valid checksum, an arbitrary LSN and an arbitrary durable mark.
-    Far(u8, u8, u64, u64, Vec<Record>),
+    ForgeAbsolute(u8, u8, u64, u64, Vec<Record>),
     /// Copies a block, given the source segment and block and the destination segment and block.
     Copy(u8, u8, u8, u8),
 }
@@ -69,7 +69,7 @@ impl Run {
         }
     }
 
-    fn file(&mut self, work: Option<FileWork>) {
+    fn run_file_work(&mut self, work: Option<FileWork>) {
         if let Some(work) = work {
             work.run(&mut self.disk).expect("file operation failed");
         }
@@ -84,7 +84,7 @@ impl Run {
             return None;
         }
         let work = self.log.as_mut()?.prepare();
-        self.file(work);
+        self.run_file_work(work);
         let log = self.log.as_mut()?;
         log.prepared();
         let begin = log.begin_segment()?;
@@ -92,9 +92,9 @@ impl Run {
         Some(())
     }
 
-    fn take(&mut self, records: Vec<Record>) -> Option<()> {
+    fn append(&mut self, records: Vec<Record>) -> Option<()> {
         self.ensure_space(mareedb_ipc::wire::encode(&records).len())?;
-        match self.log.as_mut()?.take(records) {
+        match self.log.as_mut()?.append(records) {
             Ok(write) => self.write(&write),
             // The records violate the caller's contract, so storaged would exit.
             Err(_) => self.log = None,
@@ -105,7 +105,7 @@ impl Run {
     fn change(&mut self, change: Change) {
         self.position += 64;
         let id = OperationId { generation: RandomId(1), position: self.position };
-        self.take(vec![Record::Operation { id, change }]);
+        self.append(vec![Record::Operation { id, change }]);
     }
 
     fn entries(&mut self, count: u8, bytes: u16) -> Option<()> {
@@ -121,35 +121,35 @@ impl Run {
     }
 
     fn recycle(&mut self) -> Option<()> {
-        let closing = self.log.as_mut()?.closing();
+        let closing = self.log.as_mut()?.closing_batch();
         if let Some(closing) = closing {
             self.write(&closing);
         }
         let log = self.log.as_mut()?;
         log.recycle();
-        let (surplus, begun) = (log.surplus(), log.begun());
-        self.file(surplus);
-        self.file(begun);
-        for plan in self.log.as_ref()?.cold() {
+        let (surplus, begun) = (log.delete_surplus(), log.segment_start_work());
+        self.run_file_work(surplus);
+        self.run_file_work(begun);
+        for plan in self.log.as_ref()?.plan_cold_moves() {
             let group = plan.group();
             let entries = plan.fetch(&self.disk);
             if let Ok(entries) = entries
                 && let Some(moved) = self.log.as_ref()?.moved(group, entries)
             {
-                self.take(vec![moved]);
+                self.append(vec![moved]);
             }
         }
         Some(())
     }
 
-    fn place(&self, segment: u8) -> Option<u64> {
+    fn pick_segment(&self, segment: u8) -> Option<u64> {
         let segments = self.disk.segments().expect("failed to list the segments");
         let number = usize::from(segment).checked_rem(segments.len())?;
         Some(segments[number])
     }
 
     fn overwrite(&mut self, segment: u8, offset: u64, bytes: &[u8]) {
-        if let Some(segment) = self.place(segment)
+        if let Some(segment) = self.pick_segment(segment)
             && offset + bytes.len() as u64 <= SEGMENT_BYTES
         {
             self.disk.write(segment, offset, bytes).expect("disk write failed");
@@ -157,7 +157,7 @@ impl Run {
     }
 
     fn forge(&mut self, segment: u8, block: u8, lsn: u64, durable: u64, records: Vec<Record>) {
-        let Some(number) = self.place(segment) else {
+        let Some(number) = self.pick_segment(segment) else {
             return;
         };
         let batch =
@@ -184,9 +184,9 @@ impl Run {
         match step {
             Step::Change(change) => self.change(change),
             Step::Entries(count, bytes) => drop(self.entries(count, bytes)),
-            Step::Take(records) => drop(self.take(records)),
+            Step::Append(records) => drop(self.append(records)),
             Step::Close => {
-                if let Some(write) = self.log.as_mut().and_then(Log::closing) {
+                if let Some(write) = self.log.as_mut().and_then(Log::closing_batch) {
                     self.write(&write);
                 }
             }
@@ -199,13 +199,13 @@ impl Run {
                 let from = |by: i8| newest.saturating_add_signed(by.into());
                 self.forge(segment, block, from(lsn), from(durable), records);
             }
-            Step::Far(segment, block, lsn, durable, records) => {
+            Step::ForgeAbsolute(segment, block, lsn, durable, records) => {
                 self.forge(segment, block, lsn, durable, records);
             }
             Step::Copy(from, at, to, onto) => {
                 let blocks = SEGMENT_BYTES / BLOCK as u64;
                 let offset = |block: u8| u64::from(block) % blocks * BLOCK as u64;
-                if let Some(source) = self.place(from) {
+                if let Some(source) = self.pick_segment(from) {
                     let block = self.disk.read_at(source, offset(at), BLOCK).expect("disk read failed");
                     self.overwrite(to, offset(onto), &block);
                 }
@@ -260,14 +260,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
         many(vec![Step::Bytes(0, 5000, vec![1, 2, 3]), Step::Reopen]),
         many(vec![Step::Forge(1, 12, 1, 0, forged()), Step::Reopen]),
         many(vec![Step::Forge(9, 15, 1, -1, vec![Record::Mark]), Step::Reopen]),
-        many(vec![Step::Far(0, 9, u64::MAX, 0, vec![Record::Mark]), Step::Reopen]),
+        many(vec![Step::ForgeAbsolute(0, 9, u64::MAX, 0, vec![Record::Mark]), Step::Reopen]),
         many(vec![Step::Copy(0, 0, 1, 3), Step::Copy(1, 0, 0, 0), Step::Reopen]),
-        stream(&[create(), Step::Take(forged()), Step::Reopen]),
+        stream(&[create(), Step::Append(forged()), Step::Reopen]),
         // An installed snapshot below the purged index.
-        many(vec![purge(60), Step::Take(log_unit::records().split_off(10)), Step::Entries(3, 1), Step::Reopen]),
+        many(vec![purge(60), Step::Append(log_unit::records().split_off(10)), Step::Entries(3, 1), Step::Reopen]),
         // Indexes at or near `u64::MAX`.
-        stream(&[create(), Step::Take(checkpoint(None, Some(last))), Step::Entries(1, 1)]),
-        stream(&[create(), Step::Take(checkpoint(Some(last), None)), Step::Entries(1, 1)]),
+        stream(&[create(), Step::Append(checkpoint(None, Some(last))), Step::Entries(1, 1)]),
+        stream(&[create(), Step::Append(checkpoint(Some(last), None)), Step::Entries(1, 1)]),
         stream(&[create(), Step::Change(truncate), Step::Entries(1, 1)]),
         stream(&[create(), purge(u64::MAX), Step::Entries(1, 1)]),
         stream(&[create(), purge(u64::MAX - 1), Step::Entries(1, 1), Step::Reopen]),

@@ -4,12 +4,12 @@
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, OperationId, RandomId, ReplicaId, Vote, encode};
-use mareedb_storaged::log::batch::{Change, Checkpoint, Found, GroupMark, LogBatch, Record};
+use mareedb_storaged::log::batch::{Change, Checkpoint, Decoded, GroupCheckpoint, LogBatch, Record};
 
 const KEY: u64 = 7;
 
 /// Encodes a batch with the given payload and a valid checksum.
-fn sealed(words: [u64; 4], version: u32, payload: &[u8]) -> Vec<u8> {
+fn with_checksum(words: [u64; 4], version: u32, payload: &[u8]) -> Vec<u8> {
     let mut out = b"MAREEUNT".to_vec();
     for word in words {
         out.extend_from_slice(&word.to_le_bytes());
@@ -34,25 +34,25 @@ pub fn run(bytes: &[u8]) {
     };
     let block = match kind % 3 {
         0 => bytes.to_vec(),
-        kind => sealed([1, 2, 1, u64::MAX], u32::from(kind - 1), bytes),
+        kind => with_checksum([1, 2, 1, u64::MAX], u32::from(kind - 1), bytes),
     };
-    let _ = LogBatch::claim(&block, KEY);
+    let _ = LogBatch::peek_header(&block, KEY);
     match LogBatch::decode(&block, KEY) {
-        Found::Batch(batch, _) => {
+        Decoded::Batch(batch, _) => {
             let encoded = batch.encode();
             let len = encoded.len();
-            assert_eq!(LogBatch::decode(&encoded, KEY), Found::Batch(batch, len));
+            assert_eq!(LogBatch::decode(&encoded, KEY), Decoded::Batch(batch, len));
         }
-        Found::Foreign { .. } => {}
+        Decoded::Unsupported { .. } => {}
         // A batch with a valid checksum is never ignored (LOG-3).
-        Found::Nothing => assert_eq!(kind % 3, 0),
+        Decoded::Nothing => assert_eq!(kind % 3, 0),
     }
 }
 
 pub(crate) fn changes() -> Vec<Change> {
     let group = FIRST_DATA_GROUP;
     let replica = ReplicaId(1);
-    let range = KeyRange::whole();
+    let range = KeyRange::full();
     let entry = |index, body| {
         let position = LogPosition { term: 1, index };
         LogEntry { position, body }
@@ -81,10 +81,10 @@ pub(crate) fn records() -> Vec<Record> {
     let at = LogPosition { term: 1, index: 1 };
     let id = OperationId { generation: RandomId(1), position: 64 };
     let operation = |change| Record::Operation { id, change };
-    let mark = GroupMark {
+    let mark = GroupCheckpoint {
         group,
         replica: ReplicaId(1),
-        range: KeyRange::whole(),
+        range: KeyRange::full(),
         vote: None,
         purged: None,
         last: Some(at),
@@ -95,17 +95,17 @@ pub(crate) fn records() -> Vec<Record> {
         Record::Checkpoint(Checkpoint { groups: vec![mark], records: Vec::new(), last: Some(id) }),
         Record::Moved { group, entries: vec![LogEntry { position: at, body: EntryBody::Blank }] },
         Record::Mark,
-        Record::Installed { group, upto: at, alone: true },
+        Record::Installed { group, upto: at, discard_later: true },
     ]);
     records
 }
 
 pub fn seeds() -> Vec<Vec<u8>> {
-    let of = |kind: u8, records: &[Record]| [vec![kind], encode(&records.to_vec())].concat();
+    let seed = |kind: u8, records: &[Record]| [vec![kind], encode(&records.to_vec())].concat();
     let all = records();
-    let mut seeds: Vec<_> = all.chunks(1).map(|one| of(1, one)).collect();
-    seeds.push(of(1, &all));
-    seeds.push(of(2, &all[..1]));
+    let mut seeds: Vec<_> = all.chunks(1).map(|one| seed(1, one)).collect();
+    seeds.push(seed(1, &all));
+    seeds.push(seed(2, &all[..1]));
     let batch = LogBatch { segment: 1, lsn: 2, durable: 1, writer: 1, key: KEY, records: vec![Record::Mark] };
     seeds.push([vec![0], batch.encode()[..80].to_vec()].concat());
     seeds

@@ -5,9 +5,9 @@ use super::bootstrap::{self, Step};
 use super::{stream, wire};
 use bytes::Bytes;
 use mareedb_consensusd::bootstrap::Message;
-use mareedb_consensusd::messages::partition_report::Leads;
+use mareedb_consensusd::messages::partition_report::PartitionReports;
 use mareedb_consensusd::messages::raft::{
-    AppendRequest, AppendResponse, Body, Entry, Membership, Place, VoteRequest, VoteResponse,
+    AppendRequest, AppendResponse, Body, Entry, Membership, ReplicaLocation, VoteRequest, VoteResponse,
 };
 use mareedb_consensusd::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
 use mareedb_consensusd::rpc::frame::{Frame, LeaderReport, Request, Response, Route};
@@ -20,20 +20,20 @@ use std::collections::BTreeMap;
 /// Runs the target. The first byte selects how the rest is interpreted: as a frame, a bootstrap message, or bootstrap
 /// steps.
 pub fn run(bytes: &[u8]) {
-    let Some((which, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
-    match which % 3 {
+    match selector % 3 {
         0 => {
             if let Ok(frame) = decode::<Frame>(bytes) {
                 let again = encode(&frame);
                 let twice = decode::<Frame>(&again).expect("a re-encoded frame should decode");
                 assert_eq!(encode(&twice), again);
                 let _ = format!("{frame:?}");
-                if let Frame::Leads(leads) = &frame
-                    && let Ok(leads) = Leads::decode(leads)
+                if let Frame::PartitionReports(leads) = &frame
+                    && let Ok(leads) = PartitionReports::decode(leads)
                 {
-                    assert_eq!(Leads::decode(&leads.encode()).ok(), Some(leads));
+                    assert_eq!(PartitionReports::decode(&leads.encode()).ok(), Some(leads));
                 }
                 if let Frame::Chain(report) = &frame
                     && let Ok(report) = ChainReport::decode(report)
@@ -53,7 +53,7 @@ pub fn run(bytes: &[u8]) {
             }
         }
         _ => {
-            let mut bootstrap = bootstrap::begin(&[]).expect("bootstrap should start without records");
+            let mut bootstrap = bootstrap::start(&[]).expect("bootstrap should start without records");
             bootstrap::drive(&mut bootstrap, bytes);
         }
     }
@@ -64,7 +64,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let at = LogPosition { term: 1, index: 2 };
     let vote = Vote { term: 3, voted_for: Some(ReplicaId(2)), committed: true };
     let entry = |body| Entry { position: at, body };
-    let members = Membership::of_voters(BTreeMap::from([(ReplicaId(2), Place::default())]));
+    let members = Membership::from_voters(BTreeMap::from([(ReplicaId(2), ReplicaLocation::default())]));
     let append = AppendRequest {
         vote,
         previous: Some(at),
@@ -86,18 +86,18 @@ pub fn seeds() -> Vec<Vec<u8>> {
         head: Some(signed.clone()),
         seal: Some(signed.clone()),
         is_sealing: true,
-        standing: wire::standing(),
+        integrity: wire::integrity_status(),
         healing: Some(Healing::Waiting("why".into())),
         mismatch: Some(wire::mismatch()),
     };
     let frames = [
         Frame::Chain(report.encode()),
         request(Request::Chain(ChainRequest::Root { size: 300 })),
-        request(Request::Chain(ChainRequest::ReadCopy { copy: RandomId(1), cursor: Bytes::from_static(b"dk") })),
+        request(Request::Chain(ChainRequest::ReadSnapshot { snapshot: RandomId(1), cursor: Bytes::from_static(b"dk") })),
         request(Request::Chain(ChainRequest::Order(wire::ORDER))),
         response(Response::Chain(ChainResponse::Root { signed, is_unconfirmed: true })),
-        response(Response::Chain(ChainResponse::Opened { copy: RandomId(1), meta: meta.clone(), size: 300 })),
-        response(Response::Chain(ChainResponse::Part(chunk.clone()))),
+        response(Response::Chain(ChainResponse::Opened { snapshot: RandomId(1), meta: meta.clone(), size: 300 })),
+        response(Response::Chain(ChainResponse::Chunk(chunk.clone()))),
         Frame::Ping { run: 1, report: Some(LeaderReport { term: 1, lags: vec![(NodeId(1), 5)] }) },
         Frame::Bootstrap(Bytes::from_static(b"\x02\x07")),
         request(Request::Append(append.clone())),
@@ -105,12 +105,12 @@ pub fn seeds() -> Vec<Vec<u8>> {
         request(Request::Vote(VoteRequest::campaign(3, ReplicaId(2), Some(at)))),
         request(Request::Transfer { from: vote, to: ReplicaId(3), last: Some(at) }),
         request(Request::Snapshot { install: RandomId(1), number: 0, chunk, finish: Some((vote, meta)) }),
-        request(Request::LeaderGone { leader: ReplicaId(1), term: 2 }),
+        request(Request::LeaderDown { leader: ReplicaId(1), term: 2 }),
         response(Response::Append(AppendResponse::Success)),
         response(Response::Vote(VoteResponse { vote, granted: true, last: Some(at) })),
         response(Response::Stream(Ok(Some(at)))),
-        response(Response::Refused("no".into())),
-        response(Response::LeaderGone { confirmed: true, last: Some(at), fit: true, name: "node2".into() }),
+        response(Response::Rejected("no".into())),
+        response(Response::LeaderDown { confirmed: true, last: Some(at), fit: true, name: "node2".into() }),
     ];
     let mut seeds: Vec<_> = frames.iter().map(|frame| [vec![0], encode(frame)].concat()).collect();
     for steps in [bootstrap::steps(), bootstrap::proposal_steps()] {

@@ -12,7 +12,7 @@ use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest};
 use tokio_util::codec::{Decoder, Encoder};
 
 pub fn run(mut bytes: &[u8]) {
-    let Some(piece) = next::<u8>(&mut bytes) else {
+    let Some(chunk) = next::<u8>(&mut bytes) else {
         return;
     };
     let mut whole = Vec::new();
@@ -27,8 +27,8 @@ pub fn run(mut bytes: &[u8]) {
     whole.extend_from_slice(bytes);
     let mut codec = Codec::default();
     let mut arrived = BytesMut::new();
-    for piece in whole.chunks(usize::from(piece).max(1)) {
-        arrived.extend_from_slice(piece);
+    for chunk in whole.chunks(usize::from(chunk).max(1)) {
+        arrived.extend_from_slice(chunk);
         loop {
             match codec.decode(&mut arrived) {
                 Ok(Some(frame)) => {
@@ -76,8 +76,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
         Codec::default().encode(frame, &mut out).expect("failed to encode the frame");
         (out[4], out[5..].to_vec())
     });
-    let of = |piece: u8, parts: &[(u8, Vec<u8>)]| [vec![piece], stream(parts)].concat();
-    let mut seeds: Vec<_> = parts.chunks(1).map(|part| of(200, part)).collect();
-    seeds.push(of(7, &parts));
+    let seed = |chunk: u8, parts: &[(u8, Vec<u8>)]| [vec![chunk], stream(parts)].concat();
+    let mut seeds: Vec<_> = parts.chunks(1).map(|part| seed(200, part)).collect();
+    seeds.push(seed(7, &parts));
     seeds
 }

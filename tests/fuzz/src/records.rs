@@ -4,7 +4,7 @@
 use super::{bootstrap, next, stream, wire};
 use bytes::Bytes;
 use mareedb_consensusd::bootstrap::{ACCEPTED, IDENTITY, Identity};
-use mareedb_consensusd::members::{InitialCluster, Rows};
+use mareedb_consensusd::members::{InitialCluster, Metadata};
 use mareedb_ipc::wire::lasting::command::{Op, Rules};
 use mareedb_ipc::wire::lasting::log::{KeyRange, NodeRecord};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, ReplicaId, encode};
@@ -22,23 +22,23 @@ enum Disk {
     /// Node records with arbitrary bytes. Bootstrap steps follow in the input.
     Bytes { identity: Option<Bytes>, accepted: Option<Bytes> },
     /// A manifest with a valid checksum, next to a replica's tree.
-    Manifest { version: u8, replicas: Vec<(GroupId, ReplicaId, KeyRange, u64)>, next_tree: u64, more: Vec<u8> },
+    Manifest { version: u8, replicas: Vec<(GroupId, ReplicaId, KeyRange, u64)>, next_tree: u64, suffix: Vec<u8> },
     /// A manifest with arbitrary bytes.
     Raw(Vec<u8>),
     /// A tree's `current` file, which points to its file list. `flips` has (offset, bit mask) pairs to apply. Then
     /// `trim` bytes are removed from the end, and `suffix` is appended.
-    Current { flips: Vec<(u8, u8)>, without: u8, more: Vec<u8> },
+    Current { flips: Vec<(u8, u8)>, trim: u8, suffix: Vec<u8> },
     /// A `current` file with arbitrary bytes.
     RawCurrent(Vec<u8>),
     /// A log key file with a valid checksum, followed by `suffix`.
-    Key { key: u64, more: Vec<u8> },
+    Key { key: u64, suffix: Vec<u8> },
     /// A log key file with arbitrary bytes.
     RawKey(Vec<u8>),
     /// Keys and values of the meta group.
-    Rows(Vec<(Bytes, Bytes)>),
+    Metadata(Vec<(Bytes, Bytes)>),
     /// A value file whose index has a valid checksum. The index lists versions with their offsets and lengths, followed
     /// by `suffix`.
-    Values { index: Vec<(Bytes, u64, u32)>, more: Vec<u8> },
+    Values { index: Vec<(Bytes, u64, u32)>, suffix: Vec<u8> },
     /// A value file with arbitrary bytes.
     RawValues(Vec<u8>),
 }
@@ -49,7 +49,7 @@ fn record(name: &str, value: Option<Bytes>) -> Option<NodeRecord> {
 
 fn check_bootstrap(identity: Option<Bytes>, accepted: Option<Bytes>, steps: &[u8]) {
     let records: Vec<_> = [record(IDENTITY, identity), record(ACCEPTED, accepted)].into_iter().flatten().collect();
-    if let Ok(mut bootstrap) = bootstrap::begin(&records) {
+    if let Ok(mut bootstrap) = bootstrap::start(&records) {
         bootstrap::drive(&mut bootstrap, steps);
     }
 }
@@ -60,7 +60,7 @@ fn try_open(dir: &Path) -> Result<Store, StoreError> {
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 20,
         proofs_bytes: 1 << 20,
-        first_rules: Rules::default(),
+        initial_rules: Rules::default(),
     })
 }
 
@@ -70,7 +70,7 @@ fn open(dir: &Path) -> Option<Store> {
 
 /// Creates a store with one replica, which uses `tree-0`.
 fn make_tree(dir: &Path) {
-    open(dir).expect("failed to open the store").create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::whole()).expect("failed to create the replica");
+    open(dir).expect("failed to open the store").create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::full()).expect("failed to create the replica");
 }
 
 fn check_manifest(manifest: &[u8], tree: bool) {
@@ -81,11 +81,11 @@ fn check_manifest(manifest: &[u8], tree: bool) {
     std::fs::write(dir.path().join("manifest"), manifest).expect("failed to write the manifest");
     if let Some(store) = open(dir.path()) {
         let group = GroupId(2);
-        let made = store.create_replica(group, ReplicaId(1), KeyRange::whole());
+        let created = store.create_replica(group, ReplicaId(1), KeyRange::full());
         let _ = (store.replicas(), store.flush(FIRST_DATA_GROUP));
         drop(store);
         let again = open(dir.path()).expect("a store that opened once should open again");
-        assert!(made.is_err() || again.applied(group).is_some());
+        assert!(created.is_err() || again.applied(group).is_some());
     }
 }
 
@@ -143,24 +143,24 @@ fn check_key(file: &[u8]) {
     let dir = tempfile::tempdir().expect("failed to create a directory");
     let mut disk = StdDisk::open(dir.path()).expect("failed to open the log directory");
     std::fs::write(dir.path().join("key"), file).expect("failed to write the key file");
-    let whole = |key: &[u8]| key_file(u64::from_le_bytes(key.try_into().expect("the key has eight bytes")));
-    let written = file.get(8..16).is_some_and(|key| whole(key) == file);
+    let valid_file = |key: &[u8]| key_file(u64::from_le_bytes(key.try_into().expect("the key has eight bytes")));
+    let is_valid = file.get(8..16).is_some_and(|key| valid_file(key) == file);
     match disk.key() {
         Ok(key) => assert_eq!(file, key_file(key)),
         Err(error) => {
             assert_eq!(error.kind(), ErrorKind::InvalidData, "{error}");
-            assert!(!written, "{error}");
+            assert!(!is_valid, "{error}");
         }
     }
 }
 
-fn read_rows(items: &[(Bytes, Bytes)]) -> Option<Rows> {
+fn read_metadata(items: &[(Bytes, Bytes)]) -> Option<Metadata> {
     let pairs = items.iter().map(|(key, value)| (key, value));
-    Rows::read(pairs).ok()?
+    Metadata::read(pairs).ok()?
 }
 
-fn written(rows: &Rows) -> Vec<(Bytes, Bytes)> {
-    let puts = rows.first_write().success.into_iter();
+fn to_pairs(metadata: &Metadata) -> Vec<(Bytes, Bytes)> {
+    let puts = metadata.initial_write().success.into_iter();
     puts.filter_map(|op| match op {
         Op::Put { key, value } => Some((key, value)),
         _ => None,
@@ -168,9 +168,9 @@ fn written(rows: &Rows) -> Vec<(Bytes, Bytes)> {
     .collect()
 }
 
-fn check_rows(items: &[(Bytes, Bytes)]) {
-    if let Some(rows) = read_rows(items) {
-        assert_eq!(read_rows(&written(&rows)), Some(rows));
+fn check_metadata(items: &[(Bytes, Bytes)]) {
+    if let Some(metadata) = read_metadata(items) {
+        assert_eq!(read_metadata(&to_pairs(&metadata)), Some(metadata));
     }
 }
 
@@ -185,9 +185,9 @@ pub fn run(mut bytes: &[u8]) {
             bytes,
         ),
         Some(Disk::Bytes { identity, accepted }) => check_bootstrap(identity, accepted, bytes),
-        Some(Disk::Manifest { version, replicas, next_tree, more }) => {
+        Some(Disk::Manifest { version, replicas, next_tree, suffix }) => {
             let mut body = encode(&(replicas, next_tree));
-            body.extend_from_slice(&more);
+            body.extend_from_slice(&suffix);
             let mut file = b"MAREEMAN".to_vec();
             let len = u32::try_from(body.len()).expect("inputs are small");
             for word in [u32::from(version), len, crc32c::crc32c(&body)] {
@@ -197,21 +197,21 @@ pub fn run(mut bytes: &[u8]) {
             check_manifest(&file, true);
         }
         Some(Disk::Raw(manifest)) => check_manifest(&manifest, false),
-        Some(Disk::Current { flips, without, more }) => check_current(|mut file| {
+        Some(Disk::Current { flips, trim, suffix }) => check_current(|mut file| {
             for (at, bits) in flips {
                 let at = usize::from(at) % file.len();
                 file[at] ^= bits;
             }
-            file.truncate(file.len().saturating_sub(without.into()));
-            file.extend_from_slice(&more);
+            file.truncate(file.len().saturating_sub(trim.into()));
+            file.extend_from_slice(&suffix);
             file
         }),
         Some(Disk::RawCurrent(file)) => check_current(|_| file),
-        Some(Disk::Key { key, more }) => check_key(&[key_file(key), more].concat()),
+        Some(Disk::Key { key, suffix }) => check_key(&[key_file(key), suffix].concat()),
         Some(Disk::RawKey(file)) => check_key(&file),
-        Some(Disk::Rows(items)) => check_rows(&items),
-        Some(Disk::Values { index, more }) => {
-            check_values(&values_file(&[encode(&index), more].concat()));
+        Some(Disk::Metadata(items)) => check_metadata(&items),
+        Some(Disk::Values { index, suffix }) => {
+            check_values(&values_file(&[encode(&index), suffix].concat()));
         }
         Some(Disk::RawValues(file)) => check_values(&file),
         None => {}
@@ -247,38 +247,38 @@ pub fn seeds() -> Vec<Vec<u8>> {
     }
     let versions: [&'static [u8]; 3] = [b"hkey\0\x01\xff\xff\xff\xff\xff\xff\xff\xfe", b"hkey", b""];
     for version in versions {
-        seeds.push(encode(&Disk::Values { index: vec![(Bytes::from_static(version), 12, 100)], more: Vec::new() }));
+        seeds.push(encode(&Disk::Values { index: vec![(Bytes::from_static(version), 12, 100)], suffix: Vec::new() }));
     }
     seeds.push(encode(&Disk::RawValues(values_file(&[0]))));
-    seeds.push(encode(&Disk::Manifest { version: 1, replicas: Vec::new(), next_tree: u64::MAX, more: Vec::new() }));
+    seeds.push(encode(&Disk::Manifest { version: 1, replicas: Vec::new(), next_tree: u64::MAX, suffix: Vec::new() }));
     seeds.push(encode(&Disk::Bytes {
         identity: Some(encode(&formed).into()),
         accepted: Some(encode(&bootstrap::proposal()).into()),
     }));
     let listed = |number: u32| {
         let group = GroupId(number);
-        (group, ReplicaId(1), KeyRange::whole(), u64::from(number) - 1)
+        (group, ReplicaId(1), KeyRange::full(), u64::from(number) - 1)
     };
     for replicas in [vec![], vec![listed(1)], vec![listed(1), listed(3)]] {
         seeds.push(encode(&Disk::Manifest {
             version: 1,
             next_tree: replicas.len() as u64,
             replicas,
-            more: Vec::new(),
+            suffix: Vec::new(),
         }));
     }
     // Version 2 stores an integrity status for each replica. The second replica's tree is missing.
-    for (replicas, standings) in [(1, 1), (2, 2), (2, 1)] {
+    for (replicas, statuses) in [(1, 1), (2, 2), (2, 1)] {
         seeds.push(encode(&Disk::Manifest {
             version: 2,
             replicas: [1, 3].map(listed)[..replicas].to_vec(),
             next_tree: 3,
-            more: encode(&vec![wire::standing(); standings]),
+            suffix: encode(&vec![wire::integrity_status(); statuses]),
         }));
     }
     seeds.push(encode(&Disk::Raw(b"MAREEMAN\x01\0\0\0".to_vec())));
     // A `current` file contains the file list's number (8 bytes), its checksum (16) and the checksum type (1).
-    for (flips, without, more) in [
+    for (flips, trim, suffix) in [
         (vec![], 0, vec![]),
         (vec![(0, 1)], 0, vec![]),
         (vec![(8, 1)], 0, vec![]),
@@ -286,14 +286,14 @@ pub fn seeds() -> Vec<Vec<u8>> {
         (vec![], 1, vec![]),
         (vec![], 0, vec![0]),
     ] {
-        seeds.push(encode(&Disk::Current { flips, without, more }));
+        seeds.push(encode(&Disk::Current { flips, trim, suffix }));
     }
     seeds.push(encode(&Disk::RawCurrent(vec![0; 25])));
-    for more in [vec![], vec![0]] {
-        seeds.push(encode(&Disk::Key { key: 7, more }));
+    for suffix in [vec![], vec![0]] {
+        seeds.push(encode(&Disk::Key { key: 7, suffix }));
     }
     seeds.push(encode(&Disk::RawKey(b"MAREEKEY".to_vec())));
     seeds.push(encode(&Disk::RawKey(key_file(7)[..16].to_vec())));
-    seeds.push(encode(&Disk::Rows(written(&Rows::of(&bootstrap::proposal())))));
+    seeds.push(encode(&Disk::Metadata(to_pairs(&Metadata::initial(&bootstrap::proposal())))));
     seeds
 }

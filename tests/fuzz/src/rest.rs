@@ -4,7 +4,7 @@
 use super::grpc;
 use mareedb_api::rest::{Encoding, TxnBody, decode_key, encode_key};
 use mareedb_api::time;
-use mareedb_gatewayd::auth::Who;
+use mareedb_gatewayd::auth::Caller;
 use mareedb_gatewayd::rest::query::Params;
 use mareedb_gatewayd::rest::token;
 
@@ -47,7 +47,7 @@ pub fn run(bytes: &[u8]) {
         assert_eq!(serde_json::from_str::<TxnBody>(&json).ok(), Some(txn.clone()));
         for encoding in [Encoding::Base64, Encoding::Utf8] {
             if let Ok(request) = txn.to_proto(encoding) {
-                grpc::run_request(async |kv| kv.txn(Who::itself(), request).await.map(drop));
+                grpc::run_request(async |kv| kv.txn(Caller::internal(), request).await.map(drop));
             }
         }
     }

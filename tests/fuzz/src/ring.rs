@@ -28,8 +28,8 @@ enum Input {
 /// Writes `bytes` to a ring image at `position`, wrapping around at the end.
 fn put(image: &mut [u8], position: u64, bytes: &[u8]) {
     for (at, byte) in (position..).zip(bytes) {
-        let place = usize::try_from(at % CAPACITY as u64).expect("a ring offset fits in usize");
-        image[place] = *byte;
+        let offset = usize::try_from(at % CAPACITY as u64).expect("a ring offset fits in usize");
+        image[offset] = *byte;
     }
 }
 
@@ -37,7 +37,7 @@ fn records(head: u64, records: &[(Vec<u8>, u8)]) {
     let head = head & !7 & ((1 << 62) - 1);
     let mut image = vec![0xA5; CAPACITY];
     let mut tail = head;
-    let mut whole = head < (1 << 62) - CAPACITY as u64;
+    let mut intact = head < (1 << 62) - CAPACITY as u64;
     for (payload, fault) in records {
         let mut position = tail;
         let mut len = u32::try_from(payload.len()).expect("inputs are small");
@@ -60,13 +60,13 @@ fn records(head: u64, records: &[(Vec<u8>, u8)]) {
         put(&mut image, tail, &covered);
         put(&mut image, tail.wrapping_add(12), &crc.to_le_bytes());
         put(&mut image, tail.wrapping_add(16), &bytes);
-        let takes = (16 + payload.len()).next_multiple_of(8) as u64;
-        whole &= matches!(fault, 0 | 6..) && payload.len() <= CAPACITY / 4 - 16;
-        tail = tail.wrapping_add(if *fault == 5 { takes - 8 } else { takes });
+        let size = (16 + payload.len()).next_multiple_of(8) as u64;
+        intact &= matches!(fault, 0 | 6..) && payload.len() <= CAPACITY / 4 - 16;
+        tail = tail.wrapping_add(if *fault == 5 { size - 8 } else { size });
     }
-    whole &= tail.wrapping_sub(head) <= CAPACITY as u64;
+    intact &= tail.wrapping_sub(head) <= CAPACITY as u64;
     let received = receive_from_image(tail, head, &image);
-    if whole {
+    if intact {
         let received = received.expect("an intact ring should be readable");
         assert_eq!(received.len(), records.len());
         for (got, (put, _)) in received.iter().zip(records) {
@@ -86,17 +86,17 @@ fn cell(slots: &[(u64, Vec<u8>, u8); 2]) {
         }
         [&len.to_le_bytes()[..], &crc.to_le_bytes(), &payload[..]].concat()
     });
-    let whole = |(sequence, payload, fault): &&(u64, Vec<u8>, u8)| {
+    let intact = |(sequence, payload, fault): &&(u64, Vec<u8>, u8)| {
         *sequence != 0 && !matches!(fault, 1 | 2) && payload.len() <= CELL_BYTES_MAX
     };
     let mut newest: Vec<_> = slots.iter().collect();
     newest.sort_by_key(|(sequence, ..)| Reverse(*sequence));
-    let newest = newest.into_iter().find(whole);
+    let newest = newest.into_iter().find(intact);
     let expected = newest.and_then(|(_, payload, _)| decode::<String>(payload).ok());
-    let shown = read_from_slots([(slots[0].0, &images[0]), (slots[1].0, &images[1])]);
+    let actual = read_from_slots([(slots[0].0, &images[0]), (slots[1].0, &images[1])]);
     // A daemon never writes the same sequence number to both slots.
     if slots[0].0 != slots[1].0 {
-        assert_eq!(shown, expected);
+        assert_eq!(actual, expected);
     }
 }
 

@@ -21,11 +21,11 @@ fn changes(text: &[u8]) {
 
 /// Runs the target. The first byte selects the decoder.
 pub fn run(bytes: &[u8]) {
-    let Some((which, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
     let text = String::from_utf8_lossy(bytes);
-    match which % 7 {
+    match selector % 7 {
         0 => drop(PemFile::parse(bytes).and_then(|own| NodeTls::new(&own, None, "mareedb", "node1", 1_800_000_000))),
         1 => drop(Certificate::read(&bytes.into())),
         2 => assert!(Identity::parse(&text).is_none_or(|it| it.to_string() == text)),

@@ -8,7 +8,7 @@ use super::{command, next, stream};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Command, Election, Outcome, Rules, Stamp, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::Query;
-use mareedb_ipc::wire::lasting::inquiry::Inquiry;
+use mareedb_ipc::wire::lasting::inquiry::LocalQuery;
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, Revision, encode};
@@ -24,7 +24,7 @@ const GROUP: mareedb_ipc::wire::GroupId = FIRST_DATA_GROUP;
 
 /// The first part of the input, from which the state record is built.
 #[derive(Serialize, Deserialize)]
-struct Head {
+struct Header {
     meta: SnapshotMeta,
     clock: u64,
     expired: u64,
@@ -40,7 +40,7 @@ struct Head {
 
 /// An input element that describes key-value pairs of the tree (docs/formats/state.md).
 #[derive(Serialize, Deserialize)]
-enum Piece {
+enum Element {
     Current(Bytes, (u64, u64, u64, Option<Bytes>)),
     History(Bytes, u64, (u64, u64, u64, Option<Bytes>)),
     Garbage(u64, Bytes, u64),
@@ -59,7 +59,7 @@ enum Piece {
     /// All pairs of a chain. Later elements may overwrite them.
     Chain(Chain),
     /// All pairs, including the state record, of a prebuilt store with leases, TTLs, changes and a retained prefix.
-    Made,
+    Prebuilt,
     /// Sets the byte at offset `at` in the concatenated key and value of a pair. Removes the pair if the offset is out
     /// of range.
     Edit {
@@ -120,27 +120,27 @@ fn session(number: u8) -> [u8; 16] {
     u128::from(number % 4).to_be_bytes()
 }
 
-impl Piece {
+impl Element {
     fn pair(self) -> Option<(Vec<u8>, Vec<u8>)> {
         Some(match self {
-            Piece::Current(key, version) => ([&b"d"[..], &key[..]].concat(), encode(&version)),
-            Piece::History(key, revision, version) => (history(&key, revision), encode(&version)),
-            Piece::Garbage(at, key, revision) => {
+            Element::Current(key, version) => ([&b"d"[..], &key[..]].concat(), encode(&version)),
+            Element::History(key, revision, version) => (history(&key, revision), encode(&version)),
+            Element::Garbage(at, key, revision) => {
                 ([&b"g"[..], &at.to_be_bytes()[..], &history(&key, revision)].concat(), Vec::new())
             }
-            Piece::Idempotent(key, (fingerprint, at, outcome)) => {
+            Element::Idempotent(key, (fingerprint, at, outcome)) => {
                 ([&b"i"[..], key.as_bytes()].concat(), encode(&(fingerprint, at, Bytes::from(encode(&outcome)))))
             }
-            Piece::Expiry(at, key) => ([&b"e"[..], &at.to_be_bytes()[..], key.as_bytes()].concat(), Vec::new()),
-            Piece::Session(number, value) => ([&b"o"[..], &session(number)[..]].concat(), encode(&value)),
-            Piece::Result(number, sequence, outcome) => {
+            Element::Expiry(at, key) => ([&b"e"[..], &at.to_be_bytes()[..], key.as_bytes()].concat(), Vec::new()),
+            Element::Session(number, value) => ([&b"o"[..], &session(number)[..]].concat(), encode(&value)),
+            Element::Result(number, sequence, outcome) => {
                 ([&b"r"[..], &session(number)[..], &sequence.to_be_bytes()].concat(), encode(&outcome))
             }
-            Piece::Election(at, election) => ([&b"v"[..], &at.to_be_bytes()[..]].concat(), encode(&election)),
-            Piece::Raw(key, value) => (key.to_vec(), value.to_vec()),
-            Piece::Tile(level, number, value) => (tile(level, number), value.to_vec()),
-            Piece::End | Piece::Chain(_) | Piece::Made | Piece::Edit { .. } => return None,
-            Piece::Superseded(key, revision, at, version) => {
+            Element::Election(at, election) => ([&b"v"[..], &at.to_be_bytes()[..]].concat(), encode(&election)),
+            Element::Raw(key, value) => (key.to_vec(), value.to_vec()),
+            Element::Tile(level, number, value) => (tile(level, number), value.to_vec()),
+            Element::End | Element::Chain(_) | Element::Prebuilt | Element::Edit { .. } => return None,
+            Element::Superseded(key, revision, at, version) => {
                 ([&history(&key, revision)[..], &at.to_be_bytes()].concat(), encode(&version))
             }
         })
@@ -161,9 +161,9 @@ fn digest_of(pairs: &Pairs) -> u128 {
 }
 
 /// Returns the snapshot for [`Element::Prebuilt`].
-fn made() -> &'static (SnapshotMeta, Pairs) {
-    static MADE: OnceLock<(SnapshotMeta, Pairs)> = OnceLock::new();
-    MADE.get_or_init(|| {
+fn prebuilt() -> &'static (SnapshotMeta, Pairs) {
+    static PREBUILT: OnceLock<(SnapshotMeta, Pairs)> = OnceLock::new();
+    PREBUILT.get_or_init(|| {
         let dir = tempfile::tempdir().expect("failed to create a directory");
         let store = command::open(dir.path());
         command::create(&store);
@@ -172,7 +172,7 @@ fn made() -> &'static (SnapshotMeta, Pairs) {
             let stamp = Stamp::at(Revision::from_unix_ms(1 + index));
             let entry = LogEntry {
                 position: LogPosition { term: 1, index },
-                body: EntryBody::Normal(stamp.on(&encode_command(&given))),
+                body: EntryBody::Normal(stamp.prepend_to(&encode_command(&given))),
             };
             store.apply(GROUP, &[entry], 0).expect("apply failed");
         }
@@ -195,8 +195,8 @@ fn edit(pairs: &mut Pairs, pair: u8, at: u16, byte: u8) {
 }
 
 /// Updates the digest and checksum in the state record of [`prebuilt`] to match the current pairs.
-fn mend_record(pairs: &mut Pairs) {
-    let (old, new) = (encode(&digest_of(&made().1)), encode(&digest_of(pairs)));
+fn fix_state_record(pairs: &mut Pairs) {
+    let (old, new) = (encode(&digest_of(&prebuilt().1)), encode(&digest_of(pairs)));
     if let Some(record) = pairs.get_mut(&b"s-state"[..])
         && let Some(at) = record.windows(old.len()).position(|bytes| bytes == old)
     {
@@ -207,7 +207,7 @@ fn mend_record(pairs: &mut Pairs) {
 }
 
 /// Encodes the state record for the given pairs.
-fn system(head: &Head, pairs: &Pairs, chain: Option<(Chain, Frontier)>) -> Vec<u8> {
+fn state_record(header: &Header, pairs: &Pairs, chain: Option<(Chain, Frontier)>) -> Vec<u8> {
     let (digest, mut data, mut idempotent, mut elections) = (digest_of(pairs), 0u64, 0u64, 0u64);
     for (key, value) in pairs {
         match key.first() {
@@ -222,26 +222,26 @@ fn system(head: &Head, pairs: &Pairs, chain: Option<(Chain, Frontier)>) -> Vec<u
             _ => {}
         }
     }
-    let [a, b, c, d] = head.wrong.map(|by| if by < 0xf0 { 0 } else { u64::from(by) });
+    let [a, b, c, d] = header.wrong.map(|by| if by < 0xf0 { 0 } else { u64::from(by) });
     let mut body = encode(&(
-        &head.meta,
-        head.clock,
+        &header.meta,
+        header.clock,
         // Logged time.
-        head.clock,
+        header.clock,
         data.wrapping_add(a),
         idempotent.wrapping_add(b),
-        head.expired,
-        head.next_expiry,
+        header.expired,
+        header.next_expiry,
         digest.wrapping_add(c.into()),
-        &head.rules,
-        head.oldest,
-        vec![(head.clock / 2, head.oldest / 2), (head.clock, head.oldest)],
-        head.elected_term,
+        &header.rules,
+        header.oldest,
+        vec![(header.clock / 2, header.oldest / 2), (header.clock, header.oldest)],
+        header.elected_term,
         elections.wrapping_add(d),
     ));
     let mut out = vec![if chain.is_some() { 6 } else { 4 }];
     if let Some((chain, tree)) = chain {
-        let last = head.meta.last_applied.map_or(0, |at| at.index);
+        let last = header.meta.last_applied.map_or(0, |at| at.index);
         let first = last.wrapping_add(1).wrapping_sub(tree.size());
         body.extend(encode(&(CHAIN_LEVEL, first, Revision(0), tree, chain.seal)));
     }
@@ -251,30 +251,30 @@ fn system(head: &Head, pairs: &Pairs, chain: Option<(Chain, Frontier)>) -> Vec<u
 }
 
 pub fn run(mut bytes: &[u8]) {
-    let Some(mut head) = next::<Head>(&mut bytes) else {
+    let Some(mut header) = next::<Header>(&mut bytes) else {
         return;
     };
     let mut pairs = BTreeMap::new();
 
     let mut chain = None;
-    while let Some(piece) = next::<Piece>(&mut bytes) {
-        match piece {
-            Piece::Chain(given) => chain = Some((given, given.add_to(&mut pairs))),
-            Piece::Made => (head.meta, pairs) = made().clone(),
-            Piece::Edit { pair, at, byte } => edit(&mut pairs, pair, at, byte),
-            piece => match piece.pair() {
+    while let Some(element) = next::<Element>(&mut bytes) {
+        match element {
+            Element::Chain(given) => chain = Some((given, given.add_to(&mut pairs))),
+            Element::Prebuilt => (header.meta, pairs) = prebuilt().clone(),
+            Element::Edit { pair, at, byte } => edit(&mut pairs, pair, at, byte),
+            element => match element.pair() {
                 Some((key, value)) => drop(pairs.insert(key, value)),
                 None => break,
             },
         }
     }
     if pairs.contains_key(&b"s-state"[..]) {
-        mend_record(&mut pairs);
+        fix_state_record(&mut pairs);
     } else {
         if chain.is_some() {
             pairs.insert(b"L".to_vec(), encode(&CHAIN_LEVEL));
         }
-        pairs.insert(b"s-state".to_vec(), system(&head, &pairs, chain));
+        pairs.insert(b"s-state".to_vec(), state_record(&header, &pairs, chain));
     }
     let dir = tempfile::tempdir().expect("failed to create a directory");
     let store = command::open(dir.path());
@@ -283,23 +283,23 @@ pub fn run(mut bytes: &[u8]) {
     let install = RandomId(1);
     store.begin_install(GROUP, install).expect("failed to start the installation");
     let mut pairs: Vec<_> = pairs.into_iter().map(|(key, value)| (Bytes::from(key), Bytes::from(value))).collect();
-    let mut taken = 0;
-    for (number, entries) in (0..).zip(pairs.chunks(usize::from(head.chunk).max(1))) {
-        let after = pairs.get(taken + entries.len());
+    let mut accepted = 0;
+    for (number, entries) in (0..).zip(pairs.chunks(usize::from(header.chunk).max(1))) {
+        let after = pairs.get(accepted + entries.len());
         let chunk = SnapshotChunk { entries: entries.to_vec(), next: after.map(|(key, _)| key.clone()) };
         if store.install_chunk(install, number, &chunk).is_err() {
             break;
         }
-        taken += entries.len();
+        accepted += entries.len();
     }
     // The chunks before a rejected chunk may form a complete snapshot.
-    pairs.truncate(taken);
-    let Ok(installed) = store.finish_install(GROUP, install, &head.meta) else {
+    pairs.truncate(accepted);
+    let Ok(installed) = store.finish_install(GROUP, install, &header.meta) else {
         assert_eq!(store.digest(GROUP), before);
         return;
     };
     // A snapshot that is not ahead of the state does not replace it.
-    if installed != head.meta || head.meta.last_applied.is_none() {
+    if installed != header.meta || header.meta.last_applied.is_none() {
         assert_eq!(store.digest(GROUP), before);
         return;
     }
@@ -311,30 +311,30 @@ pub fn run(mut bytes: &[u8]) {
     assert_eq!(Some(&meta), store.persisted(GROUP).as_ref());
     // Apply further log entries. Some may fail, as they would on every replica.
     let mut at = meta.last_applied;
-    let mut ms = Revision(head.clock).unix_ms();
+    let mut ms = Revision(header.clock).unix_ms();
     let mut failed = false;
     while let Some(step) = next::<command::Step>(&mut bytes) {
         let body = match step {
-            command::Step::Apply(later, given) => {
-                ms += u64::from(later);
-                let given = encode_command(&command::make_likely(given));
-                let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms: later };
-                EntryBody::Normal(stamp.on(&given))
+            command::Step::Apply(delay_ms, given) => {
+                ms += u64::from(delay_ms);
+                let given = encode_command(&command::make_plausible(given));
+                let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms: delay_ms };
+                EntryBody::Normal(stamp.prepend_to(&given))
             }
             command::Step::At(revision, given) => {
-                let given = encode_command(&command::make_likely(given));
-                EntryBody::Normal(Stamp::at(Revision(revision)).on(&given))
+                let given = encode_command(&command::make_plausible(given));
+                EntryBody::Normal(Stamp::at(Revision(revision)).prepend_to(&given))
             }
             command::Step::Read(query) => {
                 let _ = command::read(&store, query);
                 continue;
             }
-            command::Step::Ask(query) => {
-                let _ = store.ask_chain(GROUP, query);
+            command::Step::QueryChain(query) => {
+                let _ = store.query_chain(GROUP, query);
                 continue;
             }
-            command::Step::Inquire(question) => {
-                let _ = store.inquire(&Inquiry { group: GROUP, min_index: 0, epoch: 0, question }, 1 << 10);
+            command::Step::QueryLocal(kind) => {
+                let _ = store.local_query(&LocalQuery { group: GROUP, min_index: 0, epoch: 0, kind }, 1 << 10);
                 continue;
             }
             command::Step::Flush => {
@@ -365,7 +365,7 @@ pub fn run(mut bytes: &[u8]) {
             end: Bytes::new(),
             limit: u32::MAX,
             max_bytes: u32::MAX,
-            revision: Some(Revision(head.clock)),
+            revision: Some(Revision(header.clock)),
             keys_only: false,
         },
     ] {
@@ -377,7 +377,7 @@ pub fn run(mut bytes: &[u8]) {
 
 pub fn seeds() -> Vec<Vec<u8>> {
     let at = LogPosition { term: 2, index: 9 };
-    let head = |index: u64, wrong: u8| Head {
+    let header = |index: u64, wrong: u8| Header {
         meta: SnapshotMeta {
             last_applied: Some(LogPosition { index, ..at }),
             membership: Some((at, Bytes::from_static(b"m"))),
@@ -392,23 +392,23 @@ pub fn seeds() -> Vec<Vec<u8>> {
         chunk: 3,
     };
     let key = |text: &'static str| Bytes::from_static(text.as_bytes());
-    let pieces = || {
+    let elements = || {
         let value = Some(key("v"));
         vec![
-            Piece::Current(key("a"), (1 << 18, 4 << 18, 2, value.clone())),
-            Piece::Current(key("b"), (2 << 18, 2 << 18, 1, value.clone())),
-            Piece::History(key("a"), 1 << 18, (1 << 18, 1 << 18, 1, value.clone())),
-            Piece::Garbage(4 << 18, key("a"), 1 << 18),
-            Piece::Superseded(key("a"), 2 << 18, 3 << 18, (1 << 18, 2 << 18, 2, value)),
-            Piece::Idempotent("k".into(), (5, 3 << 18, Outcome::Ticked)),
-            Piece::Expiry(3 << 18, "k".into()),
-            Piece::Session(1, (1, 2, 3 << 18)),
-            Piece::Result(1, 2, Outcome::SessionOpen),
-            Piece::Election(
+            Element::Current(key("a"), (1 << 18, 4 << 18, 2, value.clone())),
+            Element::Current(key("b"), (2 << 18, 2 << 18, 1, value.clone())),
+            Element::History(key("a"), 1 << 18, (1 << 18, 1 << 18, 1, value.clone())),
+            Element::Garbage(4 << 18, key("a"), 1 << 18),
+            Element::Superseded(key("a"), 2 << 18, 3 << 18, (1 << 18, 2 << 18, 2, value)),
+            Element::Idempotent("k".into(), (5, 3 << 18, Outcome::Ticked)),
+            Element::Expiry(3 << 18, "k".into()),
+            Element::Session(1, (1, 2, 3 << 18)),
+            Element::Result(1, 2, Outcome::SessionOpen),
+            Element::Election(
                 1 << 18,
                 Election { term: 2, node: NodeId(1), cause: mareedb_ipc::wire::lasting::command::Cause::NoLeader },
             ),
-            Piece::End,
+            Element::End,
         ]
     };
     let steps = || {
@@ -422,33 +422,33 @@ pub fn seeds() -> Vec<Vec<u8>> {
         steps.push(command::Step::Apply(700_000, Command::Tick));
         steps.push(command::Step::Maintain);
         steps.push(command::Step::Apply(1, Command::Seal));
-        steps.extend(command::questions().map(command::Step::Ask));
+        steps.extend(command::chain_queries().map(command::Step::QueryChain));
         steps
     };
-    let of = |head: Head, pieces: Vec<Piece>| [encode(&head), stream(&pieces), stream(&steps())].concat();
-    let worn = Piece::Current(key("a"), (1 << 18, 4 << 18, u64::MAX, Some(key("v"))));
-    let raw = Piece::Raw(key("xk"), key("v"));
-    let chained = |pruned_tiles: u8, wrong: Option<Piece>| {
-        let chain = Piece::Chain(Chain { leaves: 600, pruned_tiles, seal: None });
-        let all = [chain].into_iter().chain(wrong).chain(pieces());
-        of(head(999, 0), all.collect())
+    let seed = |header: Header, elements: Vec<Element>| [encode(&header), stream(&elements), stream(&steps())].concat();
+    let max_version = Element::Current(key("a"), (1 << 18, 4 << 18, u64::MAX, Some(key("v"))));
+    let raw = Element::Raw(key("xk"), key("v"));
+    let chained = |pruned_tiles: u8, wrong: Option<Element>| {
+        let chain = Element::Chain(Chain { leaves: 600, pruned_tiles, seal: None });
+        let all = [chain].into_iter().chain(wrong).chain(elements());
+        seed(header(999, 0), all.collect())
     };
     vec![
-        of(head(9, 0), pieces()),
-        of(head(0, 0), vec![Piece::End]),
-        of(head(9, 0xff), pieces()),
-        of(head(9, 0), vec![raw, Piece::End]),
+        seed(header(9, 0), elements()),
+        seed(header(0, 0), vec![Element::End]),
+        seed(header(9, 0xff), elements()),
+        seed(header(9, 0), vec![raw, Element::End]),
         // An index and a version at `u64::MAX`.
-        of(head(u64::MAX, 0), pieces()),
-        of(head(9, 0), vec![worn, Piece::End]),
+        seed(header(u64::MAX, 0), elements()),
+        seed(header(9, 0), vec![max_version, Element::End]),
         [
-            encode(&head(0, 0)),
-            stream(&[Piece::Made, Piece::Edit { pair: 99, at: 0, byte: 0 }, Piece::End]),
+            encode(&header(0, 0)),
+            stream(&[Element::Prebuilt, Element::Edit { pair: 99, at: 0, byte: 0 }, Element::End]),
             stream(&command::steps_of_level_3()[10..]),
         ]
         .concat(),
         chained(0, None),
         chained(1, None),
-        chained(0, Some(Piece::Tile(1, 0, vec![0; 32].into()))),
+        chained(0, Some(Element::Tile(1, 0, vec![0; 32].into()))),
     ]
 }

@@ -10,24 +10,24 @@ use std::str::FromStr;
 const RECEIPT: &[u8] = include_bytes!("../../../lib/trust/src/tests/receipt-v1.json");
 
 /// Checks that a value has only one text form, because signatures are verified against the re-encoded text.
-fn has_one_text<T: FromStr<Err: Display> + Display>(text: &str) {
+fn assert_canonical<T: FromStr<Err: Display> + Display>(text: &str) {
     match text.parse::<T>() {
         Ok(value) => assert_eq!(value.to_string(), text),
-        Err(why) => assert!(!why.to_string().is_empty()),
+        Err(reason) => assert!(!reason.to_string().is_empty()),
     }
 }
 
 pub fn run(bytes: &[u8]) {
     if let Ok(text) = str::from_utf8(bytes) {
-        has_one_text::<Note>(text);
-        has_one_text::<VerifierKey>(text);
+        assert_canonical::<Note>(text);
+        assert_canonical::<VerifierKey>(text);
     }
     if let Some(leaf) = Leaf::decode(bytes) {
         assert_eq!(leaf.encode(), bytes);
     }
     let mut evidence = match Evidence::from_file(bytes) {
         Ok(evidence) => evidence,
-        Err(why) => return assert!(!why.to_string().is_empty()),
+        Err(reason) => return assert!(!reason.to_string().is_empty()),
     };
     if let Some(keys) = &evidence.keys {
         let again = Evidence::from_file(evidence.to_file().as_bytes());

@@ -15,28 +15,28 @@ const END_HEADERS: u8 = 4;
 pub fn run(mut bytes: &[u8]) {
     let mut connection = Connection::default();
     let mut window: i64 = 65_535;
-    while let [who, kind, flags, stream, len, rest @ ..] = bytes {
+    while let [sender, kind, flags, stream, len, rest @ ..] = bytes {
         let (payload, rest) = rest.split_at(usize::from(*len).min(rest.len()));
         bytes = rest;
         let stream = u32::from(*stream);
         let frame = match *kind {
             PUT => frame(HEADERS, END_HEADERS, stream, &put()),
             // hyper always sends complete header blocks.
-            kind if *who == 0 => frame(kind, flags | END_HEADERS, stream, payload),
+            kind if *sender == 0 => frame(kind, flags | END_HEADERS, stream, payload),
             kind => frame(kind, *flags, stream, payload),
         };
-        if *who == 0 {
+        if *sender == 0 {
             connection.from_hyper.unsplit(frame);
-            connection.pass_on();
+            connection.forward_to_client();
         } else {
             if let (WINDOW_UPDATE, 0, [a, b, c, d]) = (*kind, stream, payload) {
                 window += i64::from(u32::from_be_bytes([*a, *b, *c, *d]) & u32::MAX >> 1);
             }
             connection.from_client.unsplit(frame);
             while let Ok(Some(event)) = connection.next_event() {
-                if let Event::Begun { stream, .. } = event {
+                if let Event::Started { stream, .. } = event {
                     let len = usize::try_from(stream * stream).expect("the square of a byte fits in usize");
-                    connection.answer(stream, len, |out| out.put_bytes(7, len));
+                    connection.respond(stream, len, |out| out.put_bytes(7, len));
                 }
             }
         }

@@ -3,7 +3,7 @@
 use super::stream;
 use bytes::Bytes;
 use mareedb_gatewayd::service::backup::partitions::Progress;
-use mareedb_ipc::wire::gateway::{AdminRequest, DiskTime, FromConsensus, Target, ToConsensus, Until, WriteSteps};
+use mareedb_ipc::wire::gateway::{AdminRequest, DiskTime, FromConsensus, Target, ToConsensus, Deadline, WriteSteps};
 use mareedb_ipc::wire::lasting::command::{Cause, Command, Election, Item, OpResult, Outcome, Rules, TxnResult};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
@@ -12,13 +12,13 @@ use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersRequest};
 use mareedb_ipc::wire::lasting::tamperlock::{
-    Difference, Head, Order, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, Standing,
+    Difference, Head, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, IntegrityStatus,
 };
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply};
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::tamperlock::{
-    ChainAnswer, ChainCall, ChainError, ChainQuery, ChainState, ChainStatus, ChainView, Mismatch, StandingChange,
+    ChainQueryResponse, ChainCall, ChainError, ChainQuery, ChainState, ChainStatus, ChainView, Mismatch, IntegrityChange,
 };
 use mareedb_ipc::wire::view::{ClusterView, Forming, GroupView, LocalReplica, MemberView};
 use mareedb_ipc::wire::{
@@ -26,7 +26,7 @@ use mareedb_ipc::wire::{
 };
 use std::fmt::Debug;
 
-fn decodes<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
+fn check_round_trip<T: serde::Serialize + serde::de::DeserializeOwned + PartialEq + Debug>(bytes: &[u8]) {
     if let Ok(message) = decode::<T>(bytes) {
         assert_eq!(decode::<T>(&encode(&message)).ok(), Some(message));
     }
@@ -47,20 +47,20 @@ fn backup_progress(bytes: &[u8]) {
 
 /// Runs the target. The first byte selects the message type.
 pub fn run(bytes: &[u8]) {
-    let Some((which, bytes)) = bytes.split_first() else {
+    let Some((selector, bytes)) = bytes.split_first() else {
         return;
     };
-    match which % 11 {
-        0 => decodes::<ToStorage>(bytes),
-        1 => decodes::<FromStorage>(bytes),
-        2 => decodes::<ToConsensus>(bytes),
-        3 => decodes::<FromConsensus>(bytes),
-        4 => decodes::<PeerIn>(bytes),
-        5 => decodes::<PeerOut>(bytes),
-        6 => decodes::<ReadCall>(bytes),
-        7 => decodes::<ReadReply>(bytes),
-        8 => decodes::<Command>(bytes),
-        9 => decodes::<Outcome>(bytes),
+    match selector % 11 {
+        0 => check_round_trip::<ToStorage>(bytes),
+        1 => check_round_trip::<FromStorage>(bytes),
+        2 => check_round_trip::<ToConsensus>(bytes),
+        3 => check_round_trip::<FromConsensus>(bytes),
+        4 => check_round_trip::<PeerIn>(bytes),
+        5 => check_round_trip::<PeerOut>(bytes),
+        6 => check_round_trip::<ReadCall>(bytes),
+        7 => check_round_trip::<ReadReply>(bytes),
+        8 => check_round_trip::<Command>(bytes),
+        9 => check_round_trip::<Outcome>(bytes),
         _ => backup_progress(bytes),
     }
 }
@@ -128,12 +128,12 @@ pub(crate) fn read_response() -> ReadResponse {
 
 pub(crate) const HEAD: Head = Head { size: 300, root: [7; 32] };
 const SEAL: SealMark = SealMark { size: 300, revision: Revision(9), previous: 2 };
-pub(crate) const ORDER: Order = Order::Rebuild(RebuildOrder { from: Some(NodeId(2)) });
+pub(crate) const ORDER: OperatorOrder = OperatorOrder::Rebuild(RebuildOrder { from: Some(NodeId(2)) });
 
 /// Returns the integrity status of a replica that is quarantined for the second time.
-pub(crate) fn standing() -> Standing {
+pub(crate) fn integrity_status() -> IntegrityStatus {
     let quarantine = |cause| Quarantine { cause, since_unix_ms: 5, order: Some(RebuildOrder { from: None }) };
-    Standing {
+    IntegrityStatus {
         has_peers: true,
         is_unconfirmed: true,
         version: "0.2.0".into(),
@@ -158,9 +158,9 @@ pub(crate) fn mismatch() -> Mismatch {
 }
 
 /// Encodes messages of one type as seeds, each prefixed with the selector byte.
-fn each<T: serde::Serialize>(which: u8, messages: &[T]) -> Vec<Vec<u8>> {
-    let sealed = |message| [vec![which], stream(std::slice::from_ref(message))].concat();
-    messages.iter().map(sealed).collect()
+fn seeds_for<T: serde::Serialize>(selector: u8, messages: &[T]) -> Vec<Vec<u8>> {
+    let to_seed = |message| [vec![selector], stream(std::slice::from_ref(message))].concat();
+    messages.iter().map(to_seed).collect()
 }
 
 fn chain_seeds() -> Vec<Vec<u8>> {
@@ -168,11 +168,11 @@ fn chain_seeds() -> Vec<Vec<u8>> {
     let chain = Some(ChainState { first_index: 2, since: Revision(1), head: HEAD, oldest_leaf: 256, seal: Some(SEAL) });
     let requests = [
         StorageRequest::Chain { group, query: ChainQuery::Inclusion { leaf: 2, size: 9 } },
-        StorageRequest::ChangeStanding { group, tree: 1, change: StandingChange::Order(ORDER) },
+        StorageRequest::ChangeIntegrity { group, tree: 1, change: IntegrityChange::Order(ORDER) },
     ];
-    let answers = [
-        StorageAnswer::ChainStatus(Box::new(ChainStatus { tree: 1, chain, is_sealing: true, standing: standing() })),
-        StorageAnswer::Chain(Ok(ChainAnswer::Consistency { from: HEAD, to: HEAD, path: vec![HEAD.root] })),
+    let responses = [
+        StorageResponse::ChainStatus(Box::new(ChainStatus { tree: 1, chain, is_sealing: true, integrity: integrity_status() })),
+        StorageResponse::Chain(Ok(ChainQueryResponse::Consistency { from: HEAD, to: HEAD, path: vec![HEAD.root] })),
     ];
     let request = ChainCall::Order { node: NodeId(1), order: ORDER };
     let from_consensus = [
@@ -180,12 +180,12 @@ fn chain_seeds() -> Vec<Vec<u8>> {
         FromConsensus::Chains(vec![ChainView { group, chain, replicas: Vec::new(), mismatch: Some(mismatch()) }]),
     ];
     [
-        each(0, &requests.map(|body| ToStorage::Request { request: 1, body })),
-        each(1, &answers.map(|body| FromStorage::Answer { request: 1, body })),
-        each(2, &[ToConsensus::Chain { call, group, request }]),
-        each(3, &from_consensus),
-        each(8, &[Command::Seal]),
-        each(9, &[Outcome::Sealed { size: 300 }]),
+        seeds_for(0, &requests.map(|body| ToStorage::Request { request: 1, body })),
+        seeds_for(1, &responses.map(|body| FromStorage::Response { request: 1, body })),
+        seeds_for(2, &[ToConsensus::Chain { call, group, request }]),
+        seeds_for(3, &from_consensus),
+        seeds_for(8, &[Command::Seal]),
+        seeds_for(9, &[Outcome::Sealed { size: 300 }]),
     ]
     .concat()
 }
@@ -195,7 +195,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let at = LogPosition { term: 1, index: 2 };
     let meta = SnapshotMeta { last_applied: Some(at), membership: Some((at, Bytes::from_static(b"m"))) };
     let replica = ReplicaId(1);
-    let range = KeyRange::whole();
+    let range = KeyRange::full();
     let vote = Vote { term: 1, voted_for: Some(replica), committed: true };
     let entries = vec![
         LogEntry { position: at, body: EntryBody::Normal(Bytes::from_static(b"command")) },
@@ -238,7 +238,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         applied: meta.clone(),
         persisted: meta.clone(),
     };
-    let answer = |body| FromStorage::Answer { request: 1, body };
+    let response = |body| FromStorage::Response { request: 1, body };
     let from_storage = [
         FromStorage::Recovered {
             attachment: 1,
@@ -248,13 +248,13 @@ pub fn seeds() -> Vec<Vec<u8>> {
             records: Vec::new(),
             dropped: Vec::new(),
         },
-        answer(StorageAnswer::Log { entries }),
-        answer(StorageAnswer::Applied { applied: at, outcomes: vec![(2, Bytes::from_static(b"\0"))] }),
-        answer(StorageAnswer::Chunk(chunk)),
-        answer(StorageAnswer::Opened { snapshot: install, meta }),
+        response(StorageResponse::Log { entries }),
+        response(StorageResponse::Applied { applied: at, outcomes: vec![(2, Bytes::from_static(b"\0"))] }),
+        response(StorageResponse::Chunk(chunk)),
+        response(StorageResponse::Opened { snapshot: install, meta }),
     ];
     let to_consensus = [
-        ToConsensus::Propose { call: 1, group, command: Bytes::from_static(b"c"), until: Until(3) },
+        ToConsensus::Propose { call: 1, group, command: Bytes::from_static(b"c"), deadline: Deadline(3) },
         ToConsensus::Admin { call: 2, request: AdminRequest::TransferLeadership { to: Some(NodeId(2)) } },
         ToConsensus::Members { call: 3, request: members_request() },
     ];
@@ -263,7 +263,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         bft: None,
         ready: true,
         forming: Some(Forming { message: "m".into(), awaited: vec!["n2".into()] }),
-        refused: Some(Reason { code: "CODE".into(), message: "why".into() }),
+        blocked: Some(Reason { code: "CODE".into(), message: "why".into() }),
         members: vec![MemberView {
             id: NodeId(1),
             name: "n1".into(),
@@ -302,7 +302,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         }],
         waiting: vec![("n4".into(), "a:4".into())],
         moved: Vec::new(),
-        lacks_data: false,
+        is_missing_data: false,
         quarantine: Some("why".into()),
         can_finalize: true,
         level: 3,
@@ -335,13 +335,13 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ];
     let peer_in = [
         PeerIn::Frame { from: Box::new(hello()), frame: Bytes::from_static(b"f") },
-        PeerIn::Down { addr: "a:1".into(), why: DownReason::Refused },
+        PeerIn::Down { addr: "a:1".into(), reason: DownReason::Refused },
     ];
     let peer_out = [PeerOut::Frame { addr: "a:1".into(), frame: Bytes::from_static(b"f") }];
     let read_call = [ReadCall { call: 1, wait_ms: 10, awaits_revision: true, read: Read::Keys(read) }];
     let read_reply = [
-        ReadReply::Reply { call: 1, result: Ok(read_response()) },
-        ReadReply::Reply { call: 1, result: Err(ReadError::Storage("disk".into())) },
+        ReadReply::Keys { call: 1, result: Ok(read_response()) },
+        ReadReply::Keys { call: 1, result: Err(ReadError::Storage("disk".into())) },
     ];
     let commands = [Command::Lead { node: NodeId(1), cause: Cause::Silence(NodeId(2)), rules: Rules::default() }];
     let outcomes = [Outcome::Done(TxnResult {
@@ -354,18 +354,18 @@ pub fn seeds() -> Vec<Vec<u8>> {
         ],
     })];
     [
-        each(0, &to_storage),
-        each(1, &from_storage),
-        each(2, &to_consensus),
-        each(3, &from_consensus),
-        each(4, &peer_in),
-        each(5, &peer_out),
-        each(6, &read_call),
-        each(7, &read_reply),
-        each(8, &commands),
-        each(9, &outcomes),
+        seeds_for(0, &to_storage),
+        seeds_for(1, &from_storage),
+        seeds_for(2, &to_consensus),
+        seeds_for(3, &from_consensus),
+        seeds_for(4, &peer_in),
+        seeds_for(5, &peer_out),
+        seeds_for(6, &read_call),
+        seeds_for(7, &read_reply),
+        seeds_for(8, &commands),
+        seeds_for(9, &outcomes),
         // Two parts, and a cursor in the second.
-        each(
+        seeds_for(
             10,
             &[(
                 Bytes::from_static(b"\x02\x01\x02\x01\x08\x05\0\x07\x02\x01\x01\x08\x05\0\x07"),

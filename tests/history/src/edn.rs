@@ -19,7 +19,7 @@
 //! `:f` is `:stale-read` for stale reads, `:recent-read` for bounded-staleness reads, and `:past-read` for reads at a
 //! revision. [`Scope::One`] omits these reads, because external checkers have no model for them.
 
-use crate::{Answer, Call, Consistency, History, Micro, Object, Operation, Outcome};
+use crate::{Response, Call, Consistency, History, MicroOp, Object, Operation, Outcome};
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -37,7 +37,7 @@ pub enum Scope<'a> {
 struct Event<'a> {
     at_ns: u64,
     /// Breaks ties between events with the same timestamp.
-    place: u64,
+    rank: u64,
     is_start: bool,
     process: u64,
     operation: &'a Operation,
@@ -83,15 +83,15 @@ fn events<'a>(history: &'a History, scope: Scope<'_>) -> Vec<Event<'a>> {
         let start = (operation.start_ns, client.start_rank(operation.start_ns));
         let end_ns = operation.end_ns.unwrap_or(operation.start_ns);
         let end = (end_ns, if end_ns == start.0 { start.1 + 1 } else { 1 });
-        for ((at_ns, place), is_start) in [(start, true), (end, false)] {
-            events.push(Event { at_ns, place, is_start, process: client.number, operation });
+        for ((at_ns, rank), is_start) in [(start, true), (end, false)] {
+            events.push(Event { at_ns, rank, is_start, process: client.number, operation });
         }
         client.last = Some(end);
         if outcome(operation) == "info" {
             client.number += stride;
         }
     }
-    events.sort_by_key(|event| (event.at_ns, event.place));
+    events.sort_by_key(|event| (event.at_ns, event.rank));
     events
 }
 
@@ -108,7 +108,7 @@ impl Client {
     /// operations count as concurrent, unless they belong to the same client.
     fn start_rank(&self, at_ns: u64) -> u64 {
         match self.last {
-            Some((last_ns, place)) if last_ns == at_ns => place + 1,
+            Some((last_ns, rank)) if last_ns == at_ns => rank + 1,
             _ => 0,
         }
     }
@@ -116,7 +116,7 @@ impl Client {
 
 fn outcome(operation: &Operation) -> &'static str {
     match &operation.outcome {
-        Outcome::Ok(Answer::Swapped { succeeded: false, .. }) | Outcome::Failed(_) => "fail",
+        Outcome::Ok(Response::Swapped { succeeded: false, .. }) | Outcome::Failed(_) => "fail",
         Outcome::Ok(_) => "ok",
         Outcome::Unknown(_) => "info",
     }
@@ -155,12 +155,12 @@ fn is_standard(call: &Call) -> bool {
 }
 
 fn render(to: &mut String, operation: &Operation, known: bool) {
-    let answer = match &operation.outcome {
-        Outcome::Ok(answer) if known => Some(answer),
+    let response = match &operation.outcome {
+        Outcome::Ok(response) if known => Some(response),
         _ => None,
     };
     // Writing into a String cannot fail.
-    let _ = match (&operation.call, answer) {
+    let _ = match (&operation.call, response) {
         (Call::Put { value, .. }, _) => write!(to, "{}", quoted(value)),
         (Call::CompareAndSwap { expected, new, .. }, _) => {
             let expected = expected.as_deref().map_or("nil".to_owned(), quoted);
@@ -172,30 +172,30 @@ fn render(to: &mut String, operation: &Operation, known: bool) {
             write!(to, "{{:from {}, :to {}, :amount {amount}}}", quoted(from), quoted(payee))
         }
         (Call::BankOpen { accounts, .. }, _) => balances(to, accounts),
-        (Call::Lists(steps), answer) => {
-            let results = match answer {
-                Some(Answer::Lists { results, .. }) => Some(results),
+        (Call::Lists(steps), response) => {
+            let results = match response {
+                Some(Response::Lists { results, .. }) => Some(results),
                 _ => None,
             };
             transaction(to, steps, results.map(Vec::as_slice))
         }
-        (_, Some(Answer::Value { value: Some(value), .. })) => write!(to, "{}", quoted(value)),
-        (_, Some(Answer::Set { elements })) => write!(to, "#{{{}}}", joined(elements)),
-        (_, Some(Answer::Count { value })) => write!(to, "{value}"),
-        (_, Some(Answer::Accounts { balances: shown })) => balances(to, shown),
+        (_, Some(Response::Value { value: Some(value), .. })) => write!(to, "{}", quoted(value)),
+        (_, Some(Response::Set { elements })) => write!(to, "#{{{}}}", joined(elements)),
+        (_, Some(Response::Count { value })) => write!(to, "{value}"),
+        (_, Some(Response::Accounts { balances: observed })) => balances(to, observed),
         _ => write!(to, "nil"),
     };
 }
 
-fn transaction(to: &mut String, steps: &[Micro], results: Option<&[Option<Vec<u64>>]>) -> std::fmt::Result {
+fn transaction(to: &mut String, steps: &[MicroOp], results: Option<&[Option<Vec<u64>>]>) -> std::fmt::Result {
     to.push('[');
     for (at, step) in steps.iter().enumerate() {
         if at > 0 {
             to.push(' ');
         }
         match step {
-            Micro::Append { key, element } => write!(to, "[:append {} {element}]", quoted(key))?,
-            Micro::Read { key } => {
+            MicroOp::Append { key, element } => write!(to, "[:append {} {element}]", quoted(key))?,
+            MicroOp::Read { key } => {
                 let read = results.and_then(|results| results.get(at)).and_then(Option::as_ref);
                 match read {
                     Some(elements) => write!(to, "[:r {} [{}]]", quoted(key), joined(elements))?,
@@ -271,27 +271,27 @@ mod tests {
                 40,
                 Some(50),
                 Call::Get { key: key(), consistency: Consistency::Linearizable },
-                Outcome::Ok(Answer::Value { value: Some("a\"b".to_owned()), revision: Some(7) }),
+                Outcome::Ok(Response::Value { value: Some("a\"b".to_owned()), revision: Some(7) }),
             ),
             at(
                 1,
                 20,
                 Some(45),
                 Call::CompareAndSwap { key: key(), expected: None, new: "c".to_owned() },
-                Outcome::Ok(Answer::Swapped { succeeded: false, revision: None }),
+                Outcome::Ok(Response::Swapped { succeeded: false, revision: None }),
             ),
             at(
                 1,
                 60,
                 Some(70),
                 Call::Get { key: key(), consistency: Consistency::Stale },
-                Outcome::Ok(Answer::Value { value: None, revision: None }),
+                Outcome::Ok(Response::Value { value: None, revision: None }),
             ),
         ]
     }
 
     #[test]
-    fn a_register_has_the_form_that_knossos_reads() {
+    fn register_output_matches_knossos_format() {
         let expected = r#"{:index 0, :type :invoke, :process 0, :f :write, :value "a\"b", :time 10, :node "a"}
 {:index 1, :type :invoke, :process 1, :f :cas, :value [nil "c"], :time 20, :node "a"}
 {:index 2, :type :info, :process 0, :f :write, :value "a\"b", :time 30, :node "a"}
@@ -303,17 +303,17 @@ mod tests {
     }
 
     #[test]
-    fn all_objects_together_have_their_names() {
+    fn scope_all_includes_object_names() {
         let all = text(sample(), Scope::All);
         assert!(all.contains(r#":f :stale-read, :value ["x" nil], :time 70"#), "{all}");
         assert_eq!(all.lines().count(), 8);
     }
 
     #[test]
-    fn transactions_have_the_form_that_elle_reads() {
+    fn transaction_output_matches_elle_format() {
         let call =
-            Call::Lists(vec![Micro::Append { key: "x".to_owned(), element: 2 }, Micro::Read { key: "x".to_owned() }]);
-        let outcome = Outcome::Ok(Answer::Lists { results: vec![None, Some(vec![1, 2])], revision: None });
+            Call::Lists(vec![MicroOp::Append { key: "x".to_owned(), element: 2 }, MicroOp::Read { key: "x".to_owned() }]);
+        let outcome = Outcome::Ok(Response::Lists { results: vec![None, Some(vec![1, 2])], revision: None });
         let text = text(vec![at(3, 0, Some(5), call, outcome)], Scope::One(Object::Lists));
         let expected = r#"{:index 0, :type :invoke, :process 3, :f :txn, :value [[:append "x" 2] [:r "x" nil]], :time 0, :node "a"}
 {:index 1, :type :ok, :process 3, :f :txn, :value [[:append "x" 2] [:r "x" [1 2]]], :time 5, :node "a"}

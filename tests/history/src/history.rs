@@ -14,10 +14,10 @@ pub struct History {
 pub enum HistoryError {
     /// An operation ends before it starts, has an outcome but no end time, or has a response that does not match its
     /// call.
-    #[error("invalid operation: {why}: {operation:?}")]
-    Impossible {
+    #[error("invalid operation: {reason}: {operation:?}")]
+    InvalidOperation {
         /// The reason why the operation is invalid.
-        why: &'static str,
+        reason: &'static str,
         /// The operation.
         operation: Box<Operation>,
     },
@@ -75,19 +75,19 @@ impl History {
 }
 
 fn check(operation: &Operation) -> Result<(), HistoryError> {
-    let why = match (&operation.outcome, operation.end_ns) {
+    let reason = match (&operation.outcome, operation.end_ns) {
         (_, Some(end_ns)) if end_ns < operation.start_ns => "it ends before it starts",
         (Outcome::Ok(_) | Outcome::Failed(_), None) => "it has an outcome but no end time",
-        (Outcome::Ok(answer), _) if !operation.call.takes(answer) => "its response does not match its call",
+        (Outcome::Ok(response), _) if !operation.call.accepts(response) => "its response does not match its call",
         _ => return Ok(()),
     };
-    Err(HistoryError::Impossible { why, operation: Box::new(operation.clone()) })
+    Err(HistoryError::InvalidOperation { reason, operation: Box::new(operation.clone()) })
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Answer, Call};
+    use crate::{Response, Call};
 
     fn operation(process: u64, start_ns: u64, end_ns: Option<u64>) -> Operation {
         Operation {
@@ -111,13 +111,13 @@ mod tests {
     }
 
     #[test]
-    fn inconsistent_operations_are_refused() {
+    fn inconsistent_operations_are_rejected() {
         assert!(History::new(vec![operation(1, 2, Some(1))]).is_err());
-        let mut endless = operation(1, 0, None);
-        endless.outcome = Outcome::Failed("NO_QUORUM".to_owned());
-        assert!(History::new(vec![endless]).is_err());
-        let mut foreign = operation(1, 0, Some(1));
-        foreign.outcome = Outcome::Ok(Answer::Count { value: 1 });
-        assert!(History::new(vec![foreign]).is_err());
+        let mut unfinished = operation(1, 0, None);
+        unfinished.outcome = Outcome::Failed("NO_QUORUM".to_owned());
+        assert!(History::new(vec![unfinished]).is_err());
+        let mut mismatched = operation(1, 0, Some(1));
+        mismatched.outcome = Outcome::Ok(Response::Count { value: 1 });
+        assert!(History::new(vec![mismatched]).is_err());
     }
 }

@@ -106,7 +106,7 @@ pub fn read(path: &Path) -> Result<History, ReadError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Answer, Call, Consistency, Micro, Outcome};
+    use crate::{Response, Call, Consistency, MicroOp, Outcome};
     use std::collections::BTreeMap;
 
     fn sample() -> Vec<Operation> {
@@ -114,15 +114,15 @@ mod tests {
         let pairs = [
             (
                 get(Consistency::At(u64::MAX)),
-                Outcome::Ok(Answer::Value { value: Some("ä".to_owned()), revision: Some(u64::MAX - 1) }),
+                Outcome::Ok(Response::Value { value: Some("ä".to_owned()), revision: Some(u64::MAX - 1) }),
             ),
-            (get(Consistency::Stale), Outcome::Ok(Answer::Value { value: None, revision: None })),
+            (get(Consistency::Stale), Outcome::Ok(Response::Value { value: None, revision: None })),
             (
                 Call::Lists(vec![
-                    Micro::Append { key: "x".to_owned(), element: 1 },
-                    Micro::Read { key: "x".to_owned() },
+                    MicroOp::Append { key: "x".to_owned(), element: 1 },
+                    MicroOp::Read { key: "x".to_owned() },
                 ]),
-                Outcome::Ok(Answer::Lists { results: vec![None, Some(vec![1])], revision: Some(1 << 60) }),
+                Outcome::Ok(Response::Lists { results: vec![None, Some(vec![1])], revision: Some(1 << 60) }),
             ),
             (
                 Call::BankOpen { bank: "b".to_owned(), accounts: BTreeMap::from([("a".to_owned(), 10)]) },
@@ -141,9 +141,9 @@ mod tests {
     }
 
     #[test]
-    fn what_is_written_is_read_back() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        let path = folder.path().join("h.jsonl");
+    fn operations_round_trip() {
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let path = dir.path().join("h.jsonl");
         let mut bytes = Vec::new();
         for operation in sample() {
             write(&mut bytes, &operation).expect("write failed");
@@ -156,8 +156,8 @@ mod tests {
 
     #[test]
     fn a_malformed_line_is_reported_with_file_and_number() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        let path = folder.path().join("h.jsonl");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let path = dir.path().join("h.jsonl");
         let mut bytes = Vec::new();
         write(&mut bytes, &sample()[0]).expect("write failed");
         bytes.extend_from_slice(b"\n{\"process\":1,\n");

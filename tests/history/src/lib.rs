@@ -30,7 +30,7 @@ mod recorder;
 mod report;
 
 pub use history::{History, HistoryError};
-pub use operation::{Answer, Call, Consistency, Micro, Object, Operation, Outcome};
+pub use operation::{Response, Call, Consistency, MicroOp, Object, Operation, Outcome};
 pub use random::Random;
 pub use recorder::{Pending, Recorder};
 pub use report::{KEPT_MAX, Report, SHOWN_MAX, Undecided, Verdict, Violation};

@@ -4,7 +4,7 @@
 #![allow(clippy::print_stdout)]
 
 use clap::{Parser, Subcommand, ValueEnum};
-use mareedb_history::check::{self, Options, Within};
+use mareedb_history::check::{self, Options, RevisionScope};
 use mareedb_history::generate::{Generator, Plan};
 use mareedb_history::{Object, Report, Verdict, edn, json, pieces};
 use serde::Serialize;
@@ -107,7 +107,7 @@ fn run(command: Command) -> Result<ExitCode, Box<dyn std::error::Error>> {
         Command::Check { file, output, pieces: count, positions, many_groups } => {
             let options = Options {
                 positions_max: positions,
-                revisions_grow: if many_groups { Within::Key } else { Within::Group },
+                revision_scope: if many_groups { RevisionScope::Key } else { RevisionScope::Group },
             };
             let count = match count {
                 Some(count) => usize::from(count),

@@ -60,7 +60,7 @@ pub enum Call {
         new: String,
     },
     /// Appends to lists and reads lists atomically. Returns [`Response::Lists`].
-    Lists(Vec<Micro>),
+    Lists(Vec<MicroOp>),
     /// Adds an element to a set. Returns [`Response::Written`].
     SetAdd {
         /// The set.
@@ -120,7 +120,7 @@ pub enum Call {
 /// One step of [`Call::Lists`]. Later steps see the effects of earlier ones.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Micro {
+pub enum MicroOp {
     /// Appends an element to the end of a list.
     Append {
         /// The list. An absent list counts as empty.
@@ -153,7 +153,7 @@ pub enum Consistency {
 impl Consistency {
     /// Returns the time, in ns, of the oldest state that a read starting at `start_ns` may return, or `None` if there
     /// is no such bound.
-    pub(crate) fn shown_until(self, start_ns: u64) -> Option<u64> {
+    pub(crate) fn freshness_cutoff(self, start_ns: u64) -> Option<u64> {
         match self {
             Consistency::Linearizable => Some(start_ns),
             Consistency::MaxStalenessMs(ms) => Some(start_ns.saturating_sub(ms.saturating_mul(1_000_000))),
@@ -167,7 +167,7 @@ impl Consistency {
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Outcome {
     /// The operation succeeded.
-    Ok(Answer),
+    Ok(Response),
     /// The operation failed with this error code and will never take effect. Failed reads are not checked.
     Failed(String),
     /// The operation may have taken effect, or may still do so. Holds an error code such as `OUTCOME_UNKNOWN`, or a
@@ -178,7 +178,7 @@ pub enum Outcome {
 /// The response to a successful operation. A revision is `None` if the API did not return one.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
-pub enum Answer {
+pub enum Response {
     /// The result of reading a key.
     Value {
         /// The value, or `None` if the key was absent.
@@ -290,7 +290,7 @@ impl Call {
     pub fn is_read(&self) -> bool {
         match self {
             Call::Get { .. } | Call::SetRead { .. } | Call::CounterRead { .. } | Call::BankRead { .. } => true,
-            Call::Lists(steps) => steps.iter().all(|step| matches!(step, Micro::Read { .. })),
+            Call::Lists(steps) => steps.iter().all(|step| matches!(step, MicroOp::Read { .. })),
             Call::Put { .. }
             | Call::Delete { .. }
             | Call::CompareAndSwap { .. }
@@ -302,25 +302,25 @@ impl Call {
     }
 
     /// Returns whether `response` has the right shape for this call.
-    pub fn takes(&self, answer: &Answer) -> bool {
-        match (self, answer) {
-            (Call::Get { .. }, Answer::Value { value, revision }) => value.is_some() || revision.is_none(),
+    pub fn accepts(&self, response: &Response) -> bool {
+        match (self, response) {
+            (Call::Get { .. }, Response::Value { value, revision }) => value.is_some() || revision.is_none(),
             (
                 Call::Put { .. } | Call::SetAdd { .. } | Call::BankOpen { .. } | Call::Transfer { .. },
-                Answer::Written { .. },
+                Response::Written { .. },
             )
-            | (Call::Delete { .. }, Answer::Deleted { .. })
-            | (Call::CompareAndSwap { .. }, Answer::Swapped { .. })
-            | (Call::SetRead { .. }, Answer::Set { .. })
-            | (Call::Increment { .. }, Answer::Incremented { .. })
-            | (Call::CounterRead { .. }, Answer::Count { .. })
-            | (Call::BankRead { .. }, Answer::Accounts { .. }) => true,
-            (Call::Lists(steps), Answer::Lists { results, .. }) => {
+            | (Call::Delete { .. }, Response::Deleted { .. })
+            | (Call::CompareAndSwap { .. }, Response::Swapped { .. })
+            | (Call::SetRead { .. }, Response::Set { .. })
+            | (Call::Increment { .. }, Response::Incremented { .. })
+            | (Call::CounterRead { .. }, Response::Count { .. })
+            | (Call::BankRead { .. }, Response::Accounts { .. }) => true,
+            (Call::Lists(steps), Response::Lists { results, .. }) => {
                 steps.len() == results.len()
                     && steps
                         .iter()
                         .zip(results)
-                        .all(|(step, result)| matches!(step, Micro::Read { .. }) == result.is_some())
+                        .all(|(step, result)| matches!(step, MicroOp::Read { .. }) == result.is_some())
             }
             _ => false,
         }
@@ -341,12 +341,12 @@ impl Operation {
     pub fn write_revision(&self) -> Option<u64> {
         match &self.outcome {
             Outcome::Ok(
-                Answer::Written { revision }
-                | Answer::Deleted { revision, .. }
-                | Answer::Swapped { revision, .. }
-                | Answer::Incremented { revision, .. },
+                Response::Written { revision }
+                | Response::Deleted { revision, .. }
+                | Response::Swapped { revision, .. }
+                | Response::Incremented { revision, .. },
             ) => *revision,
-            Outcome::Ok(Answer::Lists { revision, .. }) if !self.call.is_read() => *revision,
+            Outcome::Ok(Response::Lists { revision, .. }) if !self.call.is_read() => *revision,
             Outcome::Ok(_) | Outcome::Failed(_) | Outcome::Unknown(_) => None,
         }
     }

@@ -6,9 +6,9 @@
 //!
 //! Overlapping operations of a process are detected only if they are in the same chunk.
 
-use crate::check::{self, Options, Within, revisions};
+use crate::check::{self, Options, RevisionScope, revisions};
 use crate::json::{self, ReadError};
-use crate::{Call, History, Micro, Operation, Report};
+use crate::{Call, History, MicroOp, Operation, Report};
 use std::collections::HashMap;
 use std::collections::hash_map::DefaultHasher;
 use std::fs::File;
@@ -17,15 +17,15 @@ use std::io::{self, BufWriter, Write};
 use std::path::Path;
 
 /// The default chunk size. In memory, an operation takes about twice the size of its line.
-const PIECE_BYTES: u64 = 256 << 20;
+const CHUNK_BYTES: u64 = 256 << 20;
 
 /// Returns the default number of chunks for a file.
 ///
 /// # Errors
 /// Returns an error if the file does not exist or cannot be accessed.
 pub fn default_count(path: &Path) -> io::Result<usize> {
-    let pieces = std::fs::metadata(path)?.len() / PIECE_BYTES + 1;
-    Ok(usize::try_from(pieces).unwrap_or(usize::MAX).min(512))
+    let chunks = std::fs::metadata(path)?.len() / CHUNK_BYTES + 1;
+    Ok(usize::try_from(chunks).unwrap_or(usize::MAX).min(512))
 }
 
 /// Runs all checkers on a file, split into `chunks` chunks (at least 1). The chunks are temporary files, which together
@@ -34,20 +34,20 @@ pub fn default_count(path: &Path) -> io::Result<usize> {
 /// # Errors
 /// Returns an error if the file cannot be read, a line is malformed, the operations do not form a valid history, or a
 /// chunk cannot be written.
-pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report>, ReadError> {
-    if pieces <= 1 {
+pub fn check(path: &Path, chunks: usize, options: &Options) -> Result<Vec<Report>, ReadError> {
+    if chunks <= 1 {
         return Ok(check::all(&json::read(path)?, options));
     }
     let failed = |source| ReadError::Io { path: path.to_owned(), source };
-    let folder = tempfile::tempdir().map_err(failed)?;
-    let names: Vec<_> = (0..pieces).map(|piece| folder.path().join(piece.to_string())).collect();
+    let dir = tempfile::tempdir().map_err(failed)?;
+    let names: Vec<_> = (0..chunks).map(|chunk_index| dir.path().join(chunk_index.to_string())).collect();
     let mut seen = Vec::new();
     let mut files = names
         .iter()
         .map(|name| File::create(name).map(BufWriter::new))
         .collect::<io::Result<Vec<_>>>()
         .map_err(failed)?;
-    let lists = folder.path().join("lists");
+    let lists = dir.path().join("lists");
     let mut unplaced = BufWriter::new(File::create(&lists).map_err(failed)?);
     let mut connected = Connected::default();
     for operation in json::Lines::open(path)? {
@@ -56,10 +56,10 @@ pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report
             connected.join(steps);
             json::write(&mut unplaced, &operation).map_err(failed)?;
         } else {
-            let file = &mut files[piece(&operation, pieces)];
+            let file = &mut files[chunk_index(&operation, chunks)];
             json::write(file, &operation).map_err(failed)?;
         }
-        if options.revisions_grow == Within::Group {
+        if options.revision_scope == RevisionScope::Group {
             seen.extend(revisions::Observation::of(&operation));
         }
     }
@@ -69,7 +69,7 @@ pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report
     for operation in json::Lines::open(&lists)? {
         let operation = operation?;
         if let Call::Lists(steps) = &operation.call {
-            let file = &mut files[connected.group(steps) % pieces];
+            let file = &mut files[connected.group(steps) % chunks];
             json::write(file, &operation).map_err(failed)?;
         }
     }
@@ -79,21 +79,21 @@ pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report
     }
     drop(files);
     // The order of revisions is checked below, across all chunks.
-    let piece_options = match options.revisions_grow {
-        Within::Group => Options { revisions_grow: Within::Nothing, ..*options },
-        Within::Key | Within::Nothing => *options,
+    let chunk_options = match options.revision_scope {
+        RevisionScope::Group => Options { revision_scope: RevisionScope::Nothing, ..*options },
+        RevisionScope::Key | RevisionScope::Nothing => *options,
     };
-    let mut reports: Vec<Report> = check::all(&History::default(), &piece_options);
+    let mut reports: Vec<Report> = check::all(&History::default(), &chunk_options);
     for name in &names {
         let history = json::read(name).map_err(|error| match error {
             ReadError::History { source, .. } => ReadError::History { path: path.to_owned(), source },
             other => other,
         })?;
-        for (report, more) in reports.iter_mut().zip(check::all(&history, &piece_options)) {
+        for (report, more) in reports.iter_mut().zip(check::all(&history, &chunk_options)) {
             report.merge(more);
         }
     }
-    if options.revisions_grow == Within::Group
+    if options.revision_scope == RevisionScope::Group
         && let Some(report) = reports.iter_mut().find(|report| report.checker == revisions::NAME)
     {
         revisions::check_order("the group", seen, report);
@@ -102,10 +102,10 @@ pub fn check(path: &Path, pieces: usize, options: &Options) -> Result<Vec<Report
 }
 
 /// Returns the index of the chunk that an operation belongs to.
-fn piece(operation: &Operation, pieces: usize) -> usize {
+fn chunk_index(operation: &Operation, chunks: usize) -> usize {
     let mut hasher = DefaultHasher::new();
     operation.call.object().hash(&mut hasher);
-    usize::try_from(hasher.finish() % pieces as u64).unwrap_or(0)
+    usize::try_from(hasher.finish() % chunks as u64).unwrap_or(0)
 }
 
 /// A union-find structure that groups the lists connected by transactions.
@@ -137,10 +137,10 @@ impl Connected {
     }
 
     /// Joins the groups of all lists that a transaction uses.
-    fn join(&mut self, steps: &[Micro]) {
+    fn join(&mut self, steps: &[MicroOp]) {
         let mut first = None;
         for step in steps {
-            let (Micro::Append { key, .. } | Micro::Read { key }) = step;
+            let (MicroOp::Append { key, .. } | MicroOp::Read { key }) = step;
             let number = self.number(key);
             let root = self.root(number);
             let first = *first.get_or_insert(root);
@@ -150,8 +150,8 @@ impl Connected {
     }
 
     /// Returns the group of a transaction, or 0 if it has no steps. Call this after joining all transactions.
-    fn group(&mut self, steps: &[Micro]) -> usize {
-        let Some(Micro::Append { key, .. } | Micro::Read { key }) = steps.first() else {
+    fn group(&mut self, steps: &[MicroOp]) -> usize {
+        let Some(MicroOp::Append { key, .. } | MicroOp::Read { key }) = steps.first() else {
             return 0;
         };
         let number = self.number(key);
@@ -164,9 +164,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn lists_are_connected_through_others() {
+    fn lists_are_connected_transitively() {
         let steps =
-            |keys: &[&str]| -> Vec<Micro> { keys.iter().map(|key| Micro::Read { key: (*key).to_owned() }).collect() };
+            |keys: &[&str]| -> Vec<MicroOp> { keys.iter().map(|key| MicroOp::Read { key: (*key).to_owned() }).collect() };
         let mut connected = Connected::default();
         for keys in [&["a", "b"][..], &["c", "d"], &["e"], &["d", "f", "b"], &[]] {
             connected.join(&steps(keys));

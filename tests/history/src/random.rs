@@ -17,7 +17,7 @@ impl Random {
     pub fn fork(&self, purpose: &str, number: u64) -> Random {
         let mut state = self.0 ^ number.wrapping_mul(0xD6E8_FEB8_6659_FD93);
         for byte in purpose.bytes() {
-            state = Random(state ^ u64::from(byte)).draw();
+            state = Random(state ^ u64::from(byte)).next_u64();
         }
         Random(state)
     }
@@ -25,12 +25,12 @@ impl Random {
     /// Creates one of several streams for a seed, selected by `purpose`.
     pub fn of(seed: u64, purpose: u64) -> Random {
         let mut random = Random(seed ^ purpose.wrapping_mul(0xA076_1D64_78BD_642F));
-        random.draw();
-        Random(random.draw())
+        random.next_u64();
+        Random(random.next_u64())
     }
 
     /// Returns the next number.
-    pub fn draw(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);
         let mut mixed = self.0;
         mixed = (mixed ^ (mixed >> 30)).wrapping_mul(0xBF58_476D_1CE4_E5B9);
@@ -41,7 +41,7 @@ impl Random {
     /// Returns a number below `bound`, or 0 if `bound` is 0.
     pub fn below(&mut self, bound: u64) -> u64 {
         // The modulo bias is negligible for tests.
-        self.draw() % bound.max(1)
+        self.next_u64() % bound.max(1)
     }
 
     /// Returns a number in the half-open `range`.
@@ -94,21 +94,21 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_numbers_of_a_purpose_do_not_depend_on_other_draws() {
+    fn forks_are_independent() {
         let mut root = Random::new(7);
-        let before = root.fork("client", 1).draw();
-        root.clone().draw();
-        assert_eq!(root.fork("client", 1).draw(), before);
-        assert_ne!(root.fork("client", 2).draw(), before);
-        assert_ne!(root.fork("faults", 1).draw(), before);
+        let before = root.fork("client", 1).next_u64();
+        root.clone().next_u64();
+        assert_eq!(root.fork("client", 1).next_u64(), before);
+        assert_ne!(root.fork("client", 2).next_u64(), before);
+        assert_ne!(root.fork("faults", 1).next_u64(), before);
         assert!((0..1000).all(|_| (3..=5).contains(&root.between((3, 5)))));
     }
 
     #[test]
-    fn streams_follow_from_seed_and_purpose() {
+    fn seed_and_purpose_determine_the_stream() {
         let take = |seed, purpose| {
             let mut random = Random::of(seed, purpose);
-            [random.draw(), random.draw(), random.draw()]
+            [random.next_u64(), random.next_u64(), random.next_u64()]
         };
         assert_eq!(take(1, 0), take(1, 0));
         assert_ne!(take(1, 0), take(2, 0));
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn times_are_seldom_much_longer_than_most() {
+    fn around_has_the_documented_average() {
         let mut random = Random::of(7, 0);
         let sum: u64 = (0..100_000).map(|_| random.around(1000)).sum();
         let mean = sum / 100_000;

@@ -18,13 +18,13 @@ pub struct Recorder {
 }
 
 struct Shared {
-    began: Instant,
+    started: Instant,
     sink: Mutex<Sink>,
 }
 
 struct Sink {
     /// The operations held in memory, or `None` if they are only written to a file.
-    kept: Option<Vec<Operation>>,
+    operations: Option<Vec<Operation>>,
     file: Option<BufWriter<File>>,
     /// The first write error. Clients cannot handle it, so [`Recorder::flush`] returns it.
     error: Option<io::Error>,
@@ -47,18 +47,18 @@ impl Recorder {
         Ok(Recorder::new(None, Some(file)))
     }
 
-    fn new(kept: Option<Vec<Operation>>, file: Option<BufWriter<File>>) -> Recorder {
+    fn new(operations: Option<Vec<Operation>>, file: Option<BufWriter<File>>) -> Recorder {
         Recorder {
             shared: Arc::new(Shared {
-                began: Instant::now(),
-                sink: Mutex::new(Sink { kept, file, error: None, written: 0 }),
+                started: Instant::now(),
+                sink: Mutex::new(Sink { operations, file, error: None, written: 0 }),
             }),
         }
     }
 
     /// Returns the current time, in ns on the history's clock.
     pub fn now_ns(&self) -> u64 {
-        u64::try_from(self.shared.began.elapsed().as_nanos()).unwrap_or(u64::MAX)
+        u64::try_from(self.shared.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
     }
 
     /// Records the start of an operation. Call this before sending the request. Each process may have only one pending
@@ -103,22 +103,22 @@ impl Recorder {
     /// # Errors
     /// Returns an error if the operations do not form a valid history. See [`History::new`].
     pub fn take(&self) -> Result<History, HistoryError> {
-        let kept = self.sink().kept.as_mut().map(std::mem::take);
-        History::new(kept.unwrap_or_default())
+        let operations = self.sink().operations.as_mut().map(std::mem::take);
+        History::new(operations.unwrap_or_default())
     }
 
     fn write(&self, operation: Operation) {
         let mut sink = self.sink();
         sink.written += 1;
-        let Sink { kept, file, error, .. } = &mut *sink;
+        let Sink { operations, file, error, .. } = &mut *sink;
         if let Some(file) = file
             && error.is_none()
-            && let Err(why) = json::write(file, &operation)
+            && let Err(write_error) = json::write(file, &operation)
         {
-            *error = Some(why);
+            *error = Some(write_error);
         }
-        if let Some(kept) = kept {
-            kept.push(operation);
+        if let Some(operations) = operations {
+            operations.push(operation);
         }
     }
 
@@ -143,8 +143,8 @@ impl Pending {
     pub fn finish(mut self, outcome: Outcome) {
         let end_ns = self.recorder.now_ns();
         if let Some(mut operation) = self.operation.take() {
-            if let Outcome::Ok(answer) = &outcome {
-                assert!(operation.call.takes(answer), "{answer:?} is not a valid response to {:?}", operation.call);
+            if let Outcome::Ok(response) = &outcome {
+                assert!(operation.call.accepts(response), "{response:?} is not a valid response to {:?}", operation.call);
             }
             operation.end_ns = Some(end_ns);
             operation.outcome = outcome;
@@ -169,18 +169,18 @@ impl Drop for Pending {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Answer, Consistency};
+    use crate::{Response, Consistency};
 
     fn put(key: &str, value: &str) -> Call {
         Call::Put { key: key.to_owned(), value: value.to_owned() }
     }
 
     #[test]
-    fn a_dropped_operation_is_recorded_as_never_answered() {
+    fn a_dropped_operation_has_an_unknown_outcome() {
         let recorder = Recorder::in_memory();
         let first = recorder.start(1, "a", put("k", "1"));
         drop(recorder.start(2, "b", put("k", "2")));
-        first.finish(Outcome::Ok(Answer::Written { revision: Some(7) }));
+        first.finish(Outcome::Ok(Response::Written { revision: Some(7) }));
         let history = recorder.take().expect("the history should be valid");
         let operations = history.operations();
         assert_eq!(operations.len(), 2);
@@ -193,8 +193,8 @@ mod tests {
 
     #[test]
     fn clients_on_many_threads_share_a_clock_and_a_file() {
-        let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-        let path = folder.path().join("history.jsonl");
+        let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+        let path = dir.path().join("history.jsonl");
         let recorder = Recorder::to_file(&path).expect("failed to create the history file");
         std::thread::scope(|scope| {
             for process in 0..8 {
@@ -215,8 +215,8 @@ mod tests {
 
     #[test]
     #[should_panic(expected = "is not a valid response to")]
-    fn an_answer_to_another_call_is_a_fault_of_the_recording_program() {
+    fn a_mismatched_response_panics() {
         let call = Call::Get { key: "k".to_owned(), consistency: Consistency::Linearizable };
-        Recorder::in_memory().start(1, "a", call).finish(Outcome::Ok(Answer::Written { revision: None }));
+        Recorder::in_memory().start(1, "a", call).finish(Outcome::Ok(Response::Written { revision: None }));
     }
 }

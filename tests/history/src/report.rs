@@ -104,7 +104,7 @@ impl Report {
         self.undecided.truncate(KEPT_MAX);
     }
 
-    pub(crate) fn violate(
+    pub(crate) fn add_violation(
         &mut self,
         anomaly: impl Into<String>,
         object: impl ToString,
@@ -122,10 +122,10 @@ impl Report {
         }
     }
 
-    pub(crate) fn undecided(&mut self, object: impl ToString, why: impl Into<String>) {
+    pub(crate) fn undecided(&mut self, object: impl ToString, reason: impl Into<String>) {
         self.undecided_total += 1;
         if self.undecided.len() < KEPT_MAX {
-            self.undecided.push(Undecided { object: object.to_string(), why: why.into() });
+            self.undecided.push(Undecided { object: object.to_string(), why: reason.into() });
         }
     }
 }

@@ -10,7 +10,7 @@ use crate::tamper::Tampered;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest};
 use mareedb_ipc::wire::lasting::tamperlock::{Hash, Head, QuarantineCause};
-use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainQuery, ChainStatus};
+use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainQuery, ChainStatus};
 use mareedb_storaged::state::Store;
 use std::collections::BTreeMap;
 
@@ -55,18 +55,18 @@ pub struct Chains {
 
 /// Returns whether a replica is neither quarantined nor affected by an injected divergence.
 pub fn is_honest(store: &Store, group: GroupId) -> bool {
-    !store.is_quarantined(group) && matches!(store.odd_since(group), Ok(None))
+    !store.is_quarantined(group) && matches!(store.diverged_since(group), Ok(None))
 }
 
 fn applied(store: &Store, group: GroupId) -> Option<u64> {
     Some(store.applied(group)?.last_applied?.index)
 }
 
-fn violation(id: &'static str, node: &Node, group: GroupId, what: &str) -> Violation {
+fn violation(id: &'static str, node: &Node, group: GroupId, message: &str) -> Violation {
     // Hide the data directory, whose path differs between runs.
-    let what = what.replace(&node.first_config.server.data_dir, "data");
-    let what = format!("{group}: node{} {what}", node.number + 1);
-    Violation { id, what }
+    let message = message.replace(&node.initial_config.server.data_dir, "data");
+    let message = format!("{group}: node{} {message}", node.number + 1);
+    Violation { id, message }
 }
 
 impl Chains {
@@ -85,11 +85,11 @@ impl Chains {
         let now = Checked {
             tree: status.tree,
             applied: applied(store, group),
-            is_quarantined: status.standing.quarantine.is_some(),
+            is_quarantined: status.integrity.quarantine.is_some(),
         };
         let before = self.checked.insert((node.number, group), now);
         let before = before.filter(|before| before.tree == now.tree);
-        let Some(quarantine) = &status.standing.quarantine else {
+        let Some(quarantine) = &status.integrity.quarantine else {
             return self.check_roots(node, store, (group, &status), before.is_none());
         };
         // The empty tree that replaces an unreadable one is treated as having applied everything that the log purges.
@@ -103,8 +103,8 @@ impl Chains {
         }
         let cause = &quarantine.cause;
         if !is_explained(cause, &node.tampered.borrow(), (group, now.tree)) {
-            let what = format!("is honest but quarantined: {cause}");
-            return Err(violation("ALARM", node, group, &what));
+            let message = format!("is honest but quarantined: {cause}");
+            return Err(violation("ALARM", node, group, &message));
         }
         if serves(store, group) {
             return Err(violation("TL-4", node, group, "serves requests while quarantined"));
@@ -122,17 +122,17 @@ impl Chains {
         is_new: bool,
     ) -> Result<(), Violation> {
         let (mut tampered, tree) = (node.tampered.borrow_mut(), (group, status.tree));
-        let (Some(chain), Ok(odd_since)) = (status.chain, store.odd_since(group)) else {
+        let (Some(chain), Ok(diverged_since)) = (status.chain, store.diverged_since(group)) else {
             return Ok(());
         };
-        if odd_since.is_some() {
-            tampered.odd.insert(tree);
+        if diverged_since.is_some() {
+            tampered.diverged.insert(tree);
             return Ok(());
         }
         let known = self.groups.entry(group).or_default();
-        let differs = |what: &str, head: Head| {
-            let what = format!("differs from another node in the {what} at size {}", head.size);
-            Err(violation("TL-1", node, group, &what))
+        let differs = |message: &str, head: Head| {
+            let message = format!("differs from another node in the {message} at size {}", head.size);
+            Err(violation("TL-1", node, group, &message))
         };
         if !known.heads.add(chain.head) {
             return differs("head", chain.head);
@@ -142,14 +142,14 @@ impl Chains {
         if is_new
             && !tampered.edited.contains_key(&tree)
             && let Some(size) = known.heads.size_up_to(chain.head.size * 3 / 4)
-            && let Ok(ChainAnswer::Head(head)) = store.ask_chain(group, ChainQuery::Head { size })
+            && let Ok(ChainQueryResponse::Head(head)) = store.query_chain(group, ChainQuery::Head { size })
             && !known.heads.add(head)
         {
             return differs("earlier head", head);
         }
         // A crash may lose an injected divergence but preserve its seal.
-        match status.standing.seal {
-            Some(seal) if !tampered.odd.contains(&tree) && !known.seals.add(seal) => differs("seal", seal),
+        match status.integrity.seal {
+            Some(seal) if !tampered.diverged.contains(&tree) && !known.seals.add(seal) => differs("seal", seal),
             _ => Ok(()),
         }
     }
@@ -164,7 +164,7 @@ impl Chains {
 fn is_explained(cause: &QuarantineCause, tampered: &Tampered, tree: (GroupId, u64)) -> bool {
     match cause {
         QuarantineCause::Damaged(_) => tampered.edited.contains_key(&tree),
-        QuarantineCause::Outvoted(_) => tampered.odd.contains(&tree),
+        QuarantineCause::Outvoted(_) => tampered.diverged.contains(&tree),
         QuarantineCause::Ordered => tampered.has_order,
     }
 }
@@ -191,11 +191,11 @@ mod tests {
     }
 
     #[test]
-    fn a_fault_explains_only_its_own_kind_of_quarantine_of_its_own_tree() {
-        let (edited, odd) = ((FIRST_DATA_GROUP, 1), (FIRST_DATA_GROUP, 2));
-        let tampered = Tampered { edited: [(edited, "table".into())].into(), odd: [odd].into(), has_order: false };
+    fn a_fault_explains_only_the_matching_cause_and_tree() {
+        let (edited, diverged) = ((FIRST_DATA_GROUP, 1), (FIRST_DATA_GROUP, 2));
+        let tampered = Tampered { edited: [(edited, "table".into())].into(), diverged: [diverged].into(), has_order: false };
         let outvoted = QuarantineCause::Outvoted(Difference::Chain { leaf: 0, index: 0, revision: None });
-        let explained = |cause| [edited, odd].map(|tree| is_explained(&cause, &tampered, tree));
+        let explained = |cause| [edited, diverged].map(|tree| is_explained(&cause, &tampered, tree));
         let damaged = QuarantineCause::Damaged("table".into());
         assert_eq!(explained(damaged), [true, false]);
         assert_eq!(explained(outvoted), [false, true]);

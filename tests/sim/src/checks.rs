@@ -15,7 +15,7 @@ pub struct Violation {
     /// The id of the invariant. See docs/simulation.md.
     pub id: &'static str,
     /// A description of the violation.
-    pub what: String,
+    pub message: String,
 }
 
 /// An entry that was observed in some node's log.
@@ -23,7 +23,7 @@ pub struct Violation {
 struct Entry {
     body: u64,
     /// The term of the preceding entry, if known.
-    before: Option<u64>,
+    prev_term: Option<u64>,
 }
 
 /// The history of a group.
@@ -63,8 +63,8 @@ pub struct Checks {
 
 impl Checks {
     /// Adds a violation.
-    pub fn violated(&mut self, id: &'static str, what: String) {
-        self.violations.push(Violation { id, what });
+    pub fn report_violation(&mut self, id: &'static str, message: String) {
+        self.violations.push(Violation { id, message });
     }
 
     /// Returns the first violation, if any.
@@ -78,8 +78,8 @@ impl Checks {
         match group.leaders.get(&term) {
             Some(known) if *known == replica => return false,
             Some(known) => {
-                let what = format!("{id}: both {known} and {replica} lead term {term}");
-                self.violated("RAFT-1", what);
+                let message = format!("{id}: both {known} and {replica} lead term {term}");
+                self.report_violation("RAFT-1", message);
                 return false;
             }
             None => {}
@@ -91,9 +91,9 @@ impl Checks {
             && *of < term
             && last.is_none_or(|last| last.index < *index)
         {
-            let what =
+            let message =
                 format!("{id}: {replica} leads term {term} with a log that ends at {last:?}, but entry {index} was committed");
-            self.violated("RAFT-7", what);
+            self.report_violation("RAFT-7", message);
         }
         true
     }
@@ -102,11 +102,11 @@ impl Checks {
     pub fn check_log(&mut self, node: usize, log: &Log, disk: &dyn Disk) {
         for (id, state) in log.index.replicas() {
             let checked = self.checked.entry((node, *id)).or_default();
-            let ends = |terms: &BTreeMap<u64, u64>| {
+            let last_position = |terms: &BTreeMap<u64, u64>| {
                 let (index, term) = terms.last_key_value()?;
                 Some(LogPosition { term: *term, index: *index })
             };
-            if ends(&checked.terms) == state.last {
+            if last_position(&checked.terms) == state.last {
                 continue;
             }
             let first = state.purged.map_or(0, |purged| purged.index + 1);
@@ -138,13 +138,13 @@ impl Checks {
                 };
                 let before = position.index.checked_sub(1).and_then(|before| checked.terms.get(&before).copied());
                 checked.terms.insert(position.index, position.term);
-                let entry = Entry { body, before };
+                let entry = Entry { body, prev_term: before };
                 let known = group.entries.entry((position.index, position.term)).or_insert(entry);
-                known.before = known.before.or(before);
-                let same = known.body == body && (before.is_none() || known.before == before);
+                known.prev_term = known.prev_term.or(before);
+                let same = known.body == body && (before.is_none() || known.prev_term == before);
                 if !same {
-                    let what = format!("{id}: two logs differ at or before entry {position}");
-                    self.violations.push(Violation { id: "RAFT-2", what });
+                    let message = format!("{id}: two logs differ at or before entry {position}");
+                    self.violations.push(Violation { id: "RAFT-2", message });
                 }
             }
         }
@@ -165,8 +165,8 @@ impl Checks {
             let group = self.groups.entry(id).or_default();
             let known = group.digests.entry(index);
             if is_honest(store, id) && *known.or_insert_with(|| digest.clone()) != digest {
-                let what = format!("{id}: the state of node{} differs from another node's after entry {index}", node + 1);
-                self.violations.push(Violation { id: "DET-1", what });
+                let message = format!("{id}: the state of node{} differs from another node's after entry {index}", node + 1);
+                self.violations.push(Violation { id: "DET-1", message });
             }
             let Some(state) = log.index.groups.get(&id) else {
                 continue;
@@ -179,13 +179,13 @@ impl Checks {
                 match group.committed.get(at) {
                     Some(known) if *known == term => {}
                     Some(known) => {
-                        let what = format!(
+                        let message = format!(
                             "{id}: node{} applied {}, but another node applied an entry of term {known} at that index",
                             node + 1,
                             slot.position
                         );
                         // RAFT-7: a committed entry was replaced.
-                        self.violations.push(Violation { id: "RAFT-7", what });
+                        self.violations.push(Violation { id: "RAFT-7", message });
                     }
                     None => {
                         group.committed.insert(*at, term);
@@ -203,7 +203,7 @@ impl Checks {
                 continue;
             };
             let child = self.groups.entry(id).or_default();
-            let (rule, what) = match parent.is_splitting {
+            let (rule, message) = match parent.is_splitting {
                 true if *child.parent_bytes.get_or_insert(parent.bytes) != parent.bytes => {
                     ("PART-2", "modified the partition during")
                 }
@@ -211,7 +211,7 @@ impl Checks {
                 false if child.leaders.is_empty() => ("PART-3", "has no leader for the child at the end of"),
                 _ => continue,
             };
-            self.violated(rule, format!("{}: node{} {what} the split into {id}", parent.group, node + 1));
+            self.report_violation(rule, format!("{}: node{} {message} the split into {id}", parent.group, node + 1));
         }
     }
 

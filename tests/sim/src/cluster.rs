@@ -1,6 +1,6 @@
 //! The simulated cluster: starts, kills and checks daemons.
 
-use crate::bft::Watch;
+use crate::bft::BftChecks;
 use crate::chains::Chains;
 use crate::checks::{Checks, Violation};
 use crate::executor::{Executor, Process};
@@ -17,7 +17,7 @@ use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::view::MemberView;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_ipc::{ExitCode, Inheritance, Role};
-use mareedb_storaged::shard::Ended;
+use mareedb_storaged::shard::ExitReason;
 use mareedb_storaged::shard::simulated::SimShard;
 use mareedb_storaged::state::Store;
 use std::cell::{Cell, RefCell};
@@ -39,9 +39,9 @@ pub struct Cluster {
     /// The checks of the TamperLock invariants.
     pub chains: RefCell<Chains>,
     /// The checks of the BFT invariants.
-    pub watch: RefCell<Watch>,
+    pub bft_checks: RefCell<BftChecks>,
     /// Whether the Byzantine nodes are currently misbehaving.
-    pub are_lying: Cell<bool>,
+    pub misbehaving: Cell<bool>,
     /// The operations that clients have recorded.
     pub history: RefCell<Vec<Operation>>,
     /// Number of faults that took effect.
@@ -85,8 +85,8 @@ impl Cluster {
             nodes,
             checks: RefCell::default(),
             chains: RefCell::default(),
-            watch: RefCell::default(),
-            are_lying: Cell::new(false),
+            bft_checks: RefCell::default(),
+            misbehaving: Cell::new(false),
             history: RefCell::default(),
             faults: Cell::new(0),
             kill_after_election: Cell::new(false),
@@ -99,15 +99,15 @@ impl Cluster {
     }
 
     /// Reports a violation.
-    pub fn violated(&self, id: &'static str, what: String) {
-        self.world.note(|| format!("{id}: {what}"));
-        self.checks.borrow_mut().violated(id, what);
+    pub fn report_violation(&self, id: &'static str, message: String) {
+        self.world.note(|| format!("{id}: {message}"));
+        self.checks.borrow_mut().report_violation(id, message);
     }
 
     /// Reports the violation that a check has found, if any.
     pub fn report(&self, checked: Result<(), Violation>) {
-        if let Err(Violation { id, what }) = checked {
-            self.violated(id, what);
+        if let Err(Violation { id, message }) = checked {
+            self.report_violation(id, message);
         }
     }
 
@@ -129,7 +129,7 @@ impl Cluster {
     /// Returns the number of the node with this id, or `None` if the node is gone or has not reported its id since it
     /// started.
     pub fn node_of(&self, id: NodeId) -> Option<usize> {
-        let has_id = |node: &Node| node.copy_of.get().is_none() && node.gateway.borrow().id() == Some(id);
+        let has_id = |node: &Node| node.clone_of.get().is_none() && node.gateway.borrow().id() == Some(id);
         self.nodes.iter().position(has_id)
     }
 
@@ -153,23 +153,23 @@ impl Cluster {
     }
 
     /// Returns whether the leader lists a member at the node's address.
-    pub fn is_shown(&self, number: usize) -> bool {
+    pub fn is_listed(&self, number: usize) -> bool {
         self.member_at(number).is_some()
     }
 
     /// Returns the member that the leader lists at the node's address.
     pub fn member_at(&self, number: usize) -> Option<NodeId> {
         // The metadata record of a node that has moved may still contain its old address.
-        let places = [number, self.second_place(number)].map(addr);
+        let addrs = [number, self.alternate_addr_index(number)].map(addr);
         let leader = nemesis::leader(self)?;
         let gateway = self.nodes[leader].gateway.borrow();
         let mut members = gateway.view.iter().flat_map(|view| &view.members);
-        let member = members.find(|member| places.contains(&member.addr));
+        let member = members.find(|member| addrs.contains(&member.addr));
         member.map(|member| member.id)
     }
 
     /// Clears `wiped` once the member that lost its disk has been removed.
-    pub fn look_at_wiped(&self) {
+    pub fn update_wiped(&self) {
         let Some((_, member)) = self.wiped.get() else {
             return;
         };
@@ -187,7 +187,7 @@ impl Cluster {
     pub fn is_changing(&self) -> bool {
         let leader = nemesis::leader(self);
         let spare = self.nodes.last().filter(|_| self.plan.bft.is_some() && self.plan.spares > 0);
-        spare.is_some_and(|spare| !self.is_shown(spare.number))
+        spare.is_some_and(|spare| !self.is_listed(spare.number))
             || leader.is_none_or(|leader| {
                 let gateway = self.nodes[leader].gateway.borrow();
                 gateway.view.as_ref().is_none_or(|view| {
@@ -198,17 +198,17 @@ impl Cluster {
     }
 
     /// Stops `member`, copies its data directory to node `number`, and starts both.
-    pub fn start_copy(self: &Rc<Self>, member: usize, number: usize) {
+    pub fn start_clone(self: &Rc<Self>, member: usize, number: usize) {
         for stopped in [member, number] {
             self.kill_node(stopped, false);
         }
         let (of, to) = (&self.nodes[member], &self.nodes[number]);
         to.disk.copy_from(&of.disk);
         to.tampered.replace(of.tampered.borrow().clone());
-        let (of, to_dir) = (&of.first_config.server.data_dir, &to.first_config.server.data_dir);
+        let (of, to_dir) = (&of.initial_config.server.data_dir, &to.initial_config.server.data_dir);
         let _ = std::fs::remove_dir_all(to_dir);
         copy_dir(Path::new(of), Path::new(to_dir));
-        to.copy_of.set(Some(member));
+        to.clone_of.set(Some(member));
         self.move_to(number, number);
         for stopped in [member, number] {
             self.power_on(stopped);
@@ -216,14 +216,14 @@ impl Cluster {
     }
 
     /// Returns the index of the address to which a node can move.
-    fn second_place(&self, number: usize) -> usize {
+    fn alternate_addr_index(&self, number: usize) -> usize {
         number + self.nodes.len()
     }
 
-    fn move_to(&self, number: usize, place: usize) {
-        if self.nodes[number].place.get() != place {
+    fn move_to(&self, number: usize, addr_index: usize) {
+        if self.nodes[number].addr_index.get() != addr_index {
             gateway::leave_address(self, number);
-            self.nodes[number].place.set(place);
+            self.nodes[number].addr_index.set(addr_index);
         }
     }
 
@@ -231,9 +231,9 @@ impl Cluster {
     /// the old configuration.
     pub fn change_address(self: &Rc<Self>, number: usize) {
         self.kill_node(number, false);
-        let is_moved = self.nodes[number].place.get() != number;
-        let place = if is_moved { number } else { self.second_place(number) };
-        self.move_to(number, place);
+        let is_moved = self.nodes[number].addr_index.get() != number;
+        let addr_index = if is_moved { number } else { self.alternate_addr_index(number) };
+        self.move_to(number, addr_index);
         self.nodes[number].has_moved.set(true);
         self.power_on(number);
     }
@@ -254,11 +254,11 @@ impl Cluster {
     pub fn wipe(self: &Rc<Self>, number: usize) {
         self.kill_node(number, false);
         let node = &self.nodes[number];
-        node.copy_of.set(None);
+        node.clone_of.set(None);
         node.tampered.take();
         self.move_to(number, number);
-        node.disk.wipe(self.rng.borrow_mut().draw());
-        let _ = std::fs::remove_dir_all(&node.first_config.server.data_dir);
+        node.disk.wipe(self.rng.borrow_mut().next_u64());
+        let _ = std::fs::remove_dir_all(&node.initial_config.server.data_dir);
         self.power_on(number);
     }
 
@@ -337,7 +337,7 @@ impl Cluster {
             }
             Role::Gateway => {
                 *node.gateway.borrow_mut() = gateway::Gateway::default();
-                self.end_connections(number);
+                self.close_connections(number);
             }
             _ => {}
         }
@@ -346,7 +346,7 @@ impl Cluster {
 
     /// Closes a gatewayd's connections. Peers notice immediately, or after a timeout if the machine is down or the
     /// network is partitioned.
-    fn end_connections(self: &Rc<Self>, number: usize) {
+    fn close_connections(self: &Rc<Self>, number: usize) {
         let connections = |from: bool| {
             let of = |key: &ConnectionKey| number == if from { key.from } else { key.to };
             self.network.borrow().connections(of)
@@ -380,11 +380,11 @@ impl Cluster {
 
     /// Kills a daemon and schedules its restart. Returns `false` if it was not running.
     pub fn kill_and_restart(self: &Rc<Self>, number: usize, role: Role) -> bool {
-        let ran = self.kill(number, role);
-        if ran {
+        let was_running = self.kill(number, role);
+        if was_running {
             self.restart_later(number, role);
         }
-        ran
+        was_running
     }
 
     /// Schedules the restart of a daemon by its supervisor.
@@ -412,13 +412,13 @@ impl Cluster {
     /// Kills a node, including its supervisor and rings. If `machine` is set, the machine also goes down. Returns
     /// `false` if the node was not running.
     pub fn kill_node(self: &Rc<Self>, number: usize, machine: bool) -> bool {
-        let ran = self.nodes[number].is_up();
+        let was_running = self.nodes[number].is_up();
         self.nodes[number].machine.set(!machine);
         for role in Role::DAEMONS {
             self.kill(number, role);
         }
         *self.nodes[number].memory.borrow_mut() = None;
-        ran
+        was_running
     }
 
     /// Replaces the rings between consensusd and storaged, and restarts both.
@@ -435,23 +435,23 @@ impl Cluster {
     }
 
     /// Handles a storaged that exited on its own. This is a violation unless an injected fault explains it.
-    pub fn storage_ended(self: &Rc<Self>, process: Process, ended: &Ended) {
+    pub fn storage_exited(self: &Rc<Self>, process: Process, exit: &ExitReason) {
         let number = process.node;
         let node = &self.nodes[number];
         // Hide the data directory, whose path differs between runs.
-        let dir = &node.first_config.server.data_dir;
-        let what = format!("storaged of node{}: {ended:?}", number + 1).replace(dir, "data");
-        self.world.note(|| what.clone());
-        let excused = match ended {
-            Ended::Failed(ExitCode::Io, _) => node.full.get(),
-            Ended::Failed(ExitCode::DiskFault, _) => node.broken.get(),
-            Ended::Failed(ExitCode::LogDamaged | ExitCode::StateDamaged, _) => node.rotten.get(),
+        let dir = &node.initial_config.server.data_dir;
+        let message = format!("storaged of node{}: {exit:?}", number + 1).replace(dir, "data");
+        self.world.note(|| message.clone());
+        let expected = match exit {
+            ExitReason::Failed(ExitCode::Io, _) => node.full.get(),
+            ExitReason::Failed(ExitCode::DiskFault, _) => node.broken.get(),
+            ExitReason::Failed(ExitCode::LogDamaged | ExitCode::StateDamaged, _) => node.has_bit_rot.get(),
             _ => false,
         };
-        if !excused {
-            self.violated("ENDS", what);
+        if !expected {
+            self.report_violation("ENDS", message);
         }
-        if storage::is_final(ended) {
+        if storage::is_fatal(exit) {
             // The supervisor does not restart storaged after this error.
             node.lost.set(true);
             let cluster = self.clone();
@@ -473,9 +473,9 @@ impl Cluster {
     /// Cuts the network in the given directions, and breaks the affected connections when they time out.
     pub fn cut(self: &Rc<Self>, directions: Vec<(usize, usize)>) {
         let limits = self.network.borrow_mut().cut(directions);
-        for (key, connection, patience) in limits {
+        for (key, connection, timeout) in limits {
             let cluster = self.clone();
-            self.world.after(patience, move || {
+            self.world.after(timeout, move || {
                 let network = &cluster.network;
                 let is_same = network.borrow_mut().connection(key).is_some_and(|open| open.number == connection);
                 if is_same && !network.borrow().passes_both(key.from, key.to) {
@@ -505,8 +505,8 @@ impl Cluster {
     /// Checks the state of a node's consensusd, and applies its Byzantine behaviour, if any.
     pub fn observe_host(self: &Rc<Self>, number: usize, host: &mut Host) {
         if let Some(validator) = host.validator_mut() {
-            validator.set_lie(self.plan.lie(number).filter(|_| self.are_lying.get()));
-            let checked = self.watch.borrow_mut().check_validator(number, validator, self.world.now_ms());
+            validator.set_misbehaviour(self.plan.misbehaviour(number).filter(|_| self.misbehaving.get()));
+            let checked = self.bft_checks.borrow_mut().check_validator(number, validator, self.world.now_ms());
             self.report(checked);
         }
         for replica in host.replicas() {
@@ -527,8 +527,8 @@ impl Cluster {
     /// Checks the state of a node's storaged.
     pub fn observe_storage(&self, number: usize, shard: &SimShard) {
         if self.nodes[number].old.get() && shard.store().level() > 0 {
-            let what = format!("node{} does not support the cluster's format level", number + 1);
-            self.violated("MEM-6", what);
+            let message = format!("node{} does not support the cluster's format level", number + 1);
+            self.report_violation("MEM-6", message);
         }
         let (log, store) = (shard.log(), shard.store());
         let mut checks = self.checks.borrow_mut();

@@ -3,9 +3,9 @@
 use crate::cluster::Cluster;
 use crate::executor::yield_now;
 use futures::future::select;
-use mareedb_consensusd::host::{Host, Lanes};
+use mareedb_consensusd::host::{Host, Channels};
 use mareedb_ipc::world::Timer;
-use mareedb_ipc::{Lane, Role, Waiter};
+use mareedb_ipc::{Channel, Role, Waiter};
 use std::pin::pin;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -20,23 +20,23 @@ pub async fn run(cluster: Rc<Cluster>, number: usize) {
     let node = &cluster.nodes[number];
     let mut inheritance = cluster.attach(number, Role::Consensus);
     let wake = Arc::new(Notify::new());
-    let lanes = Lanes::take(&mut inheritance);
+    let channels = Channels::take(&mut inheritance);
     let mut host = Host::new(
         node.config(cluster.known_addrs()),
         node.name(),
-        inheritance.board(),
-        inheritance.peer_board(Role::Storage),
-        lanes,
-        inheritance.sender(Role::Storage, Lane::Log(0)),
+        inheritance.status_page(),
+        inheritance.peer_status_page(Role::Storage),
+        channels,
+        inheritance.sender(Role::Storage, Channel::Log(0)),
         wake.clone(),
     );
-    inheritance.ring_all_bells();
+    inheritance.ring_all_doorbells();
     host.hello();
     loop {
         let quiet = match host.turn() {
             Ok(quiet) => quiet,
             Err(error) => {
-                cluster.violated("RING", format!("consensusd of node{}: {error}", number + 1));
+                cluster.report_violation("RING", format!("consensusd of node{}: {error}", number + 1));
                 return;
             }
         };
@@ -49,7 +49,7 @@ pub async fn run(cluster: Rc<Cluster>, number: usize) {
             yield_now().await;
             continue;
         }
-        let rung = pin!(cluster.world.wait_for_bell(number, Waiter::Consensus));
+        let rung = pin!(cluster.world.wait_for_doorbell(number, Waiter::Consensus));
         let woken = pin!(wake.notified());
         select(select(rung, woken), Timer::after(TICK)).await;
     }

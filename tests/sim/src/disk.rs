@@ -30,8 +30,8 @@ impl LogDisk {
     }
 
     /// Calls `f` with the simulated disk.
-    pub fn with<T>(&self, act: impl FnOnce(&mut SimDisk) -> T) -> T {
-        act(&mut self.0.lock())
+    pub fn with<T>(&self, f: impl FnOnce(&mut SimDisk) -> T) -> T {
+        f(&mut self.0.lock())
     }
 
     /// Flips a random bit in a segment. Returns `false` if there are no segments.
@@ -76,11 +76,11 @@ impl Disk for LogDisk {
     fn bytes(&self, segment: u64) -> io::Result<u64> {
         self.0.lock().bytes(segment)
     }
-    fn remember(&mut self, batch: u64) -> io::Result<()> {
-        self.0.lock().remember(batch)
+    fn save_end(&mut self, batch: u64) -> io::Result<()> {
+        self.0.lock().save_end(batch)
     }
-    fn remembered(&self) -> io::Result<u64> {
-        self.0.lock().remembered()
+    fn load_end(&self) -> io::Result<u64> {
+        self.0.lock().load_end()
     }
     fn write(&mut self, segment: u64, offset: u64, bytes: &[u8]) -> io::Result<()> {
         self.0.lock().write(segment, offset, bytes)

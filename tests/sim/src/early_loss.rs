@@ -34,7 +34,7 @@ impl EarlyLoss {
     }
 
     /// Kills or isolates the nodes.
-    pub fn strike(&self, cluster: &Rc<Cluster>) {
+    pub fn inject(&self, cluster: &Rc<Cluster>) {
         let (nodes, cut) = (&self.nodes, self.cut);
         cluster.world.note(|| format!("nodes lost during cluster formation: {nodes:?}, isolated: {cut}"));
         if !cut {

@@ -26,9 +26,9 @@ use std::time::{Duration, Instant};
 /// Nanoseconds of virtual time that a step takes.
 const STEP_NS: u64 = 1_000;
 /// The initial virtual time. It is nonzero so that clocks can lag behind it.
-const BEGIN_NS: u64 = 1_000_000_000;
+const START_NS: u64 = 1_000_000_000;
 /// The initial wall-clock time, in milliseconds since the Unix epoch.
-const WALL_BEGIN_MS: u64 = 1_750_000_000_000;
+const WALL_START_MS: u64 = 1_750_000_000_000;
 
 /// One run of a daemon.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -118,7 +118,7 @@ impl Clocks {
 
 /// A doorbell.
 #[derive(Default)]
-struct Bell {
+struct Doorbell {
     rung: Cell<bool>,
     waiting: RefCell<Option<Waker>>,
 }
@@ -142,7 +142,7 @@ pub struct Executor {
     alive: RefCell<BTreeSet<Process>>,
     stopped: RefCell<BTreeSet<Process>>,
     clocks: RefCell<Vec<Clocks>>,
-    bells: RefCell<BTreeMap<(usize, Waiter), Rc<Bell>>>,
+    doorbells: RefCell<BTreeMap<(usize, Waiter), Rc<Doorbell>>>,
     steps: Cell<u64>,
     cancelled: OnceCell<Arc<AtomicBool>>,
     /// The trace of this run.
@@ -154,7 +154,7 @@ impl Executor {
     pub fn new(seed: u64, nodes: usize) -> Rc<Executor> {
         Rc::new(Executor {
             base: Instant::now(),
-            now: Cell::new(BEGIN_NS),
+            now: Cell::new(START_NS),
             order: RefCell::new(Random::of(seed, 1)),
             entropy: RefCell::new(Random::of(seed, 2)),
             tasks: RefCell::default(),
@@ -168,7 +168,7 @@ impl Executor {
             alive: RefCell::default(),
             stopped: RefCell::default(),
             clocks: RefCell::new(vec![Clocks::default(); nodes]),
-            bells: RefCell::default(),
+            doorbells: RefCell::default(),
             steps: Cell::new(0),
             cancelled: OnceCell::new(),
             trace: Trace::new(),
@@ -182,7 +182,7 @@ impl Executor {
 
     /// Returns the virtual time since the start of the simulation, in nanoseconds.
     pub fn now_ns(&self) -> u64 {
-        self.now.get() - BEGIN_NS
+        self.now.get() - START_NS
     }
 
     /// Returns the virtual time since the start of the simulation, in milliseconds.
@@ -201,8 +201,8 @@ impl Executor {
     }
 
     /// Adds an event to the trace.
-    pub fn note(&self, what: impl FnOnce() -> String) {
-        self.trace.note(self.now_ns(), what);
+    pub fn note(&self, message: impl FnOnce() -> String) {
+        self.trace.note(self.now_ns(), message);
     }
 
     /// Sets the drift of a node's monotonic clock, in parts per million.
@@ -290,27 +290,27 @@ impl Executor {
     }
 
     /// Rings a doorbell.
-    pub fn ring_bell(&self, node: usize, waiter: Waiter) {
-        let bell = self.bell(node, waiter);
-        bell.rung.set(true);
-        if let Some(waker) = bell.waiting.take() {
+    pub fn ring_doorbell(&self, node: usize, waiter: Waiter) {
+        let doorbell = self.doorbell(node, waiter);
+        doorbell.rung.set(true);
+        if let Some(waker) = doorbell.waiting.take() {
             waker.wake();
         }
     }
 
-    fn bell(&self, node: usize, waiter: Waiter) -> Rc<Bell> {
-        let mut bells = self.bells.borrow_mut();
-        bells.entry((node, waiter)).or_default().clone()
+    fn doorbell(&self, node: usize, waiter: Waiter) -> Rc<Doorbell> {
+        let mut doorbells = self.doorbells.borrow_mut();
+        doorbells.entry((node, waiter)).or_default().clone()
     }
 
     /// Waits until a doorbell rings. Completes immediately if it has rung since the last wait.
-    pub fn wait_for_bell(&self, node: usize, waiter: Waiter) -> impl Future<Output = ()> + use<> {
-        let bell = self.bell(node, waiter);
+    pub fn wait_for_doorbell(&self, node: usize, waiter: Waiter) -> impl Future<Output = ()> + use<> {
+        let doorbell = self.doorbell(node, waiter);
         std::future::poll_fn(move |context| {
-            if bell.rung.replace(false) {
+            if doorbell.rung.replace(false) {
                 return Poll::Ready(());
             }
-            bell.waiting.replace(Some(context.waker().clone()));
+            doorbell.waiting.replace(Some(context.waker().clone()));
             Poll::Pending
         })
     }
@@ -327,7 +327,7 @@ impl Executor {
                 return Err(Panicked { process: None, message: "cancelled".to_owned() });
             }
             self.take_woken();
-            if let Some(number) = self.draw_ready() {
+            if let Some(number) = self.pick_ready() {
                 self.step(number)?;
                 self.now.set(self.now.get() + STEP_NS);
                 self.run_due();
@@ -360,7 +360,7 @@ impl Executor {
         }
     }
 
-    fn draw_ready(&self) -> Option<u64> {
+    fn pick_ready(&self) -> Option<u64> {
         loop {
             let number = {
                 let mut ready = self.ready.borrow_mut();
@@ -395,7 +395,7 @@ impl Executor {
         self.running.set(process);
         let mut context = Context::from_waker(&waker);
         let polled = catch_unwind(AssertUnwindSafe(|| body.as_mut().poll(&mut context)));
-        let ended = match polled {
+        let finished = match polled {
             Ok(Poll::Pending) => {
                 let mut tasks = self.tasks.borrow_mut();
                 match tasks.get_mut(&number) {
@@ -420,7 +420,7 @@ impl Executor {
                 return Err(Panicked { process, message });
             }
         };
-        drop(ended);
+        drop(finished);
         self.running.set(None);
         Ok(())
     }
@@ -464,19 +464,19 @@ impl World for Executor {
         self.base + Duration::from_nanos(local)
     }
 
-    fn up_us(&self) -> u64 {
+    fn uptime_us(&self) -> u64 {
         self.clocks_of(self.running.get()).local(self.now.get()) / 1_000
     }
 
     fn wall_ms(&self) -> u64 {
         let ahead = self.clocks_of(self.running.get()).wall_ms;
-        (WALL_BEGIN_MS + self.now_ms()).saturating_add_signed(ahead)
+        (WALL_START_MS + self.now_ms()).saturating_add_signed(ahead)
     }
 
-    fn draw(&self, bytes: &mut [u8]) {
+    fn fill_random(&self, bytes: &mut [u8]) {
         let mut entropy = self.entropy.borrow_mut();
         for part in bytes.chunks_mut(8) {
-            let number = entropy.draw().to_le_bytes();
+            let number = entropy.next_u64().to_le_bytes();
             part.copy_from_slice(&number[..part.len()]);
         }
     }
@@ -498,7 +498,7 @@ impl World for Executor {
 
     fn ring(&self, waiter: Waiter) {
         if let Some(process) = self.running.get() {
-            self.ring_bell(process.node, waiter);
+            self.ring_doorbell(process.node, waiter);
         }
     }
 }

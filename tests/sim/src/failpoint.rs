@@ -3,12 +3,12 @@
 
 use crate::checks::Violation;
 use crate::plan::{Kind, Plan};
-use mareedb_consensusd::bft::byzantine::Lie;
+use mareedb_consensusd::bft::byzantine::Misbehaviour;
 use mareedb_ipc::world::Failpoint;
 
 /// Returns the ids of the invariants that a failpoint breaks, and substrings of the exit or alarm messages that it
 /// causes. The table in docs/simulation.md must match.
-pub fn signs(fault: Failpoint) -> &'static [&'static str] {
+pub fn symptoms(fault: Failpoint) -> &'static [&'static str] {
     match fault {
         Failpoint::RestoreAlways | Failpoint::AppendNotAwaited => &["RAFT-2", "RAFT-7"],
         Failpoint::TruncationIgnored => &["RAFT-2"],
@@ -85,28 +85,28 @@ pub fn signs(fault: Failpoint) -> &'static [&'static str] {
 }
 
 /// Returns the Byzantine behaviour that exploits a failpoint.
-fn exploited_by(fault: Failpoint) -> Option<Lie> {
+fn exploited_by(fault: Failpoint) -> Option<Misbehaviour> {
     Some(match fault {
-        Failpoint::SnapshotBelieved | Failpoint::CertificateBelieved | Failpoint::BundlesUnsigned => Lie::Forge,
-        Failpoint::TimeBelieved | Failpoint::ElapsedUnchecked => Lie::Future,
-        Failpoint::CommandsUnread => Lie::Garbage,
-        Failpoint::SessionsShared => Lie::Hijack,
-        Failpoint::FingerprintBelieved => Lie::Squat,
-        Failpoint::BundlesRepeated => Lie::Replay,
-        Failpoint::FloodKept => Lie::Flood,
-        Failpoint::ReadsAskFew => Lie::Behind,
+        Failpoint::SnapshotBelieved | Failpoint::CertificateBelieved | Failpoint::BundlesUnsigned => Misbehaviour::Forge,
+        Failpoint::TimeBelieved | Failpoint::ElapsedUnchecked => Misbehaviour::Future,
+        Failpoint::CommandsUnread => Misbehaviour::Garbage,
+        Failpoint::SessionsShared => Misbehaviour::Hijack,
+        Failpoint::FingerprintBelieved => Misbehaviour::Squat,
+        Failpoint::BundlesRepeated => Misbehaviour::Replay,
+        Failpoint::FloodKept => Misbehaviour::Flood,
+        Failpoint::ReadsAskFew => Misbehaviour::Behind,
         _ => return None,
     })
 }
 
 /// Returns whether a failpoint is in the BFT code.
-pub fn is_of_bft(fault: Failpoint) -> bool {
-    let of_disks = [Failpoint::JournalForgotten, Failpoint::SentBeforeDurable, Failpoint::NotAsked];
-    of_disks.contains(&fault) || exploited_by(fault).is_some()
+pub fn requires_bft(fault: Failpoint) -> bool {
+    let disk_failpoints = [Failpoint::JournalForgotten, Failpoint::SentBeforeDurable, Failpoint::NotAsked];
+    disk_failpoints.contains(&fault) || exploited_by(fault).is_some()
 }
 
 /// Returns whether a failpoint is in the partitioning code.
-pub fn is_of_partitions(fault: Failpoint) -> bool {
+pub fn requires_partitions(fault: Failpoint) -> bool {
     matches!(
         fault,
         Failpoint::ForeignKeysRead
@@ -121,7 +121,7 @@ pub fn is_of_partitions(fault: Failpoint) -> bool {
 
 /// Returns whether a run with this plan can detect a failpoint. For example, some failpoints need membership changes or
 /// tampered replicas.
-pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
+pub fn can_detect(fault: Failpoint, plan: &Plan) -> bool {
     match fault {
         Failpoint::CopyCounts
         | Failpoint::StrangersRefused
@@ -135,13 +135,13 @@ pub fn can_show(fault: Failpoint, plan: &Plan) -> bool {
         // The height must still be undecided when the node restarts.
         Failpoint::SentBeforeDurable => plan.kinds.contains(&Kind::Nodes) && plan.write_us > 10_000,
         Failpoint::ReadsAskFew => plan.kinds.contains(&Kind::Eclipse),
-        _ => exploited_by(fault).is_none_or(|lie| plan.bft.as_ref().is_some_and(|it| it.has_lie(lie))),
+        _ => exploited_by(fault).is_none_or(|misbehaviour| plan.bft.as_ref().is_some_and(|it| it.has_misbehaviour(misbehaviour))),
     }
 }
 
 /// Returns whether a run with this plan is likely to detect a failpoint. Only one run in hundreds detects the rare
 /// ones, so a search tries only the plans that provoke them.
-pub fn is_likely_to_show(fault: Failpoint, plan: &Plan) -> bool {
+pub fn is_likely_to_detect(fault: Failpoint, plan: &Plan) -> bool {
     let is_busy = plan.nodes == 3 && plan.spares == 0 && plan.gap_ms <= 1_000 && plan.think_ms <= 150;
     let has_slow_disks = plan.write_us > 10_000;
     let provokes = match fault {
@@ -163,15 +163,15 @@ pub fn is_likely_to_show(fault: Failpoint, plan: &Plan) -> bool {
         Failpoint::StrangersRefused => plan.ends_with_unknown_leader && plan.gap_ms >= 3_000,
         _ => true,
     };
-    provokes && can_show(fault, plan)
+    provokes && can_detect(fault, plan)
 }
 
 /// Returns whether a violation counts as detecting this failpoint.
-pub fn shows(fault: Failpoint, violation: &Violation) -> bool {
-    let mut signs = signs(fault).iter();
+pub fn is_detected_by(fault: Failpoint, violation: &Violation) -> bool {
+    let mut symptoms = symptoms(fault).iter();
     match violation.id {
-        "PANIC" | "ENDS" | "ALARM" => signs.any(|sign| violation.what.contains(sign)),
-        id => signs.any(|sign| *sign == id),
+        "PANIC" | "ENDS" | "ALARM" => symptoms.any(|symptom| violation.message.contains(symptom)),
+        id => symptoms.any(|symptom| *symptom == id),
     }
 }
 
@@ -179,26 +179,26 @@ pub fn shows(fault: Failpoint, violation: &Violation) -> bool {
 mod tests {
     use super::*;
 
-    fn violation(id: &'static str, what: &str) -> Violation {
-        Violation { id, what: what.to_owned() }
+    fn violation(id: &'static str, message: &str) -> Violation {
+        Violation { id, message: message.to_owned() }
     }
 
     #[test]
-    fn the_table_in_the_docs_has_the_signs_of_each_failpoint() {
+    fn docs_list_the_symptoms_of_each_failpoint() {
         let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/simulation.md");
         let page = std::fs::read_to_string(page).expect("failed to read docs/simulation.md");
         for fault in Failpoint::ALL {
             let name = format!("| `{fault:?}` |");
             let row = page.lines().find(|line| line.starts_with(&name));
-            let shown = row.and_then(|row| row.trim_end_matches(" |").split(" | ").nth(2));
-            assert_eq!(shown, Some(signs(fault).join(", ").as_str()), "{fault:?}");
+            let documented = row.and_then(|row| row.trim_end_matches(" |").split(" | ").nth(2));
+            assert_eq!(documented, Some(symptoms(fault).join(", ").as_str()), "{fault:?}");
         }
     }
 
     #[test]
-    fn another_violation_is_no_sign() {
+    fn unrelated_violations_do_not_count() {
         let fault = Failpoint::TruncationIgnored;
-        for (id, what, sign) in [
+        for (id, message, symptom) in [
             ("RAFT-2", "g1: two entries at 6@2", true),
             ("LIVE", "replicas are not equal, says RAFT-2", false),
             ("DET-1", "g1: node1 and another differ", false),
@@ -207,7 +207,7 @@ mod tests {
             ("ENDS", "storaged of node1: RAFT-2: g1: entry 18 where 20 is due", true),
             ("ENDS", "storaged of node1: the log is damaged", false),
         ] {
-            assert_eq!(shows(fault, &violation(id, what)), sign, "{id}: {what}");
+            assert_eq!(is_detected_by(fault, &violation(id, message)), symptom, "{id}: {message}");
         }
     }
 }

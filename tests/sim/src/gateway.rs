@@ -4,9 +4,9 @@
 //! sessions with numbered requests (ONCE-1), retries, and the distinction between a rejected command and one with an
 //! unknown outcome.
 
-use crate::bft::Watch;
+use crate::bft::BftChecks;
 use crate::cluster::Cluster;
-use crate::discovery::Found;
+use crate::discovery::Discovered;
 use crate::executor::yield_now;
 use crate::network::{ConnectionKey, Sent, down_reason};
 use crate::node::Node;
@@ -21,7 +21,7 @@ use mareedb_ipc::wire::tamperlock::ChainView;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_ipc::world::Timer;
-use mareedb_ipc::{Lane, Receiver, RingError, Role, Sender, Waiter};
+use mareedb_ipc::{Channel, Receiver, RingError, Role, Sender, Waiter};
 use serde::Serialize;
 use std::collections::{BTreeMap, VecDeque};
 use std::pin::pin;
@@ -42,13 +42,13 @@ pub struct Gateway {
     me: Option<NodeIdentity>,
     targets: Vec<Target>,
     /// Incremented for each `Targets` message from consensusd, which cancels earlier connection attempts.
-    dialling: u64,
+    dial_generation: u64,
     to_client: VecDeque<ToConsensus>,
     to_peer: VecDeque<PeerIn>,
     to_bulk: VecDeque<PeerIn>,
     calls: BTreeMap<u64, oneshot::Sender<FromConsensus>>,
     next_call: u64,
-    found: Found,
+    found: Discovered,
     /// The state of each connection as reported to consensusd, where `None` means that it is up.
     reported: BTreeMap<ConnectionKey, Option<DownReason>>,
     /// The last view that consensusd has sent.
@@ -107,24 +107,24 @@ fn flush<T: Serialize>(sender: &mut Sender, queue: &mut VecDeque<T>) -> Result<b
 /// Runs gatewayd until it is killed.
 pub async fn run(cluster: Rc<Cluster>, number: usize) {
     let mut inheritance = cluster.attach(number, Role::Gateway);
-    let mut lane = |lane| (inheritance.sender(Role::Consensus, lane), inheritance.receiver(Role::Consensus, lane));
-    let mut rings = Rings { client: lane(Lane::Client), peer: lane(Lane::Peer), bulk: lane(Lane::Bulk) };
+    let mut channel = |channel| (inheritance.sender(Role::Consensus, channel), inheritance.receiver(Role::Consensus, channel));
+    let mut rings = Rings { client: channel(Channel::Client), peer: channel(Channel::Peer), bulk: channel(Channel::Bulk) };
     {
         let mut gateway = cluster.nodes[number].gateway.borrow_mut();
         gateway.start = Some(inheritance.start());
         let attachment = rings.client.0.attachment();
         gateway.to_client.push_back(ToConsensus::Hello { attachment });
     }
-    inheritance.ring_all_bells();
+    inheritance.ring_all_doorbells();
     loop {
         match turn(&cluster, number, &mut rings) {
             Ok(true) => {
-                let rung = cluster.world.wait_for_bell(number, Waiter::Gateway);
+                let rung = cluster.world.wait_for_doorbell(number, Waiter::Gateway);
                 select(pin!(rung), Timer::after(TICK)).await;
             }
             Ok(false) => yield_now().await,
             Err(error) => {
-                cluster.violated("RING", format!("gatewayd of node{}: {error}", number + 1));
+                cluster.report_violation("RING", format!("gatewayd of node{}: {error}", number + 1));
                 return;
             }
         }
@@ -134,12 +134,12 @@ pub async fn run(cluster: Rc<Cluster>, number: usize) {
 fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool, RingError> {
     while let Some((message, end)) = rings.client.1.try_recv::<FromConsensus>()? {
         rings.client.1.release(end);
-        take(cluster, number, message);
+        handle_message(cluster, number, message);
     }
     for bulk in [false, true] {
-        let lane = if bulk { &mut rings.bulk } else { &mut rings.peer };
-        while let Some((message, end)) = lane.1.try_recv::<PeerOut>()? {
-            lane.1.release(end);
+        let channel = if bulk { &mut rings.bulk } else { &mut rings.peer };
+        while let Some((message, end)) = channel.1.try_recv::<PeerOut>()? {
+            channel.1.release(end);
             let PeerOut::Frame { addr, frame } = message;
             send_or_report(cluster, number, addr, bulk, frame);
         }
@@ -148,7 +148,7 @@ fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool,
     if cluster.plan.joins_ns.is_some()
         && let Some(addrs) = gateway.found.listen(cluster, number)
     {
-        gateway.to_client.push_back(ToConsensus::Found { addrs, elsewhere: Vec::new() });
+        gateway.to_client.push_back(ToConsensus::Discovered { addrs, other_clusters: Vec::new() });
     }
     let mut quiet = flush(&mut rings.client.0, &mut gateway.to_client)?;
     quiet &= flush(&mut rings.peer.0, &mut gateway.to_peer)?;
@@ -159,7 +159,7 @@ fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool,
     Ok(quiet)
 }
 
-fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
+fn handle_message(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
     let gateway = &mut *cluster.nodes[number].gateway.borrow_mut();
     let call = match &message {
         FromConsensus::Hello { .. } => {
@@ -167,11 +167,11 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
             gateway.calls.clear();
             gateway.found.forget_sent();
             let reported = std::mem::take(&mut gateway.reported);
-            for (key, why) in reported {
-                gateway.reported.insert(key, why);
+            for (key, reason) in reported {
+                gateway.reported.insert(key, reason);
                 let addr = cluster.nodes[key.to].addr();
-                let message = match why {
-                    Some(why) => PeerIn::Down { addr, why },
+                let message = match reason {
+                    Some(reason) => PeerIn::Down { addr, reason },
                     None => match hello(cluster, key.to, key.from) {
                         Some(peer) => PeerIn::Up { addr, peer },
                         None => continue,
@@ -183,7 +183,7 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
         }
         FromConsensus::View(view) => {
             if let Some(bft) = &view.bft {
-                cluster.report(Watch::check_view(&cluster.plan, number, bft));
+                cluster.report(BftChecks::check_view(&cluster.plan, number, bft));
             }
             gateway.view = Some((**view).clone());
             return;
@@ -217,8 +217,8 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
                     cluster.network.borrow_mut().disconnect(key);
                 });
             }
-            gateway.dialling += 1;
-            let dialling = gateway.dialling;
+            gateway.dial_generation += 1;
+            let dial_generation = gateway.dial_generation;
             for target in targets {
                 let Some(to) = cluster.node_at(&target.addr) else {
                     continue;
@@ -227,7 +227,7 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
                     let key = ConnectionKey { from: number, to, bulk };
                     let cluster = cluster.clone();
                     cluster.world.clone().after(1, move || {
-                        dial(&cluster, key, dialling, BACKOFF_NS.0);
+                        dial(&cluster, key, dial_generation, BACKOFF_NS.0);
                     });
                 }
             }
@@ -239,7 +239,7 @@ fn take(cluster: &Rc<Cluster>, number: usize, message: FromConsensus) {
             gateway.chains.sort_by_key(|chain| chain.group);
             return;
         }
-        FromConsensus::ChainsKept(groups) => {
+        FromConsensus::ChainsRetained(groups) => {
             return gateway.chains.retain(|chain| groups.contains(&chain.group));
         }
         FromConsensus::Appends(_) => return,
@@ -266,9 +266,9 @@ fn hello(cluster: &Cluster, of: usize, to: usize) -> Option<Box<PeerHello>> {
 }
 
 /// Dials a peer, retrying until the connection is up.
-fn dial(cluster: &Rc<Cluster>, key: ConnectionKey, dialling: u64, backoff: u64) {
+fn dial(cluster: &Rc<Cluster>, key: ConnectionKey, dial_generation: u64, backoff: u64) {
     let node = &cluster.nodes[key.from];
-    if node.gateway.borrow().dialling != dialling || node.daemon(Role::Gateway).is_none() {
+    if node.gateway.borrow().dial_generation != dial_generation || node.daemon(Role::Gateway).is_none() {
         return;
     }
     if cluster.network.borrow_mut().connection(key).is_some() {
@@ -281,57 +281,57 @@ fn dial(cluster: &Rc<Cluster>, key: ConnectionKey, dialling: u64, backoff: u64) 
         return;
     }
     let can_connect = cluster.network.borrow().can_connect(key.from, key.to);
-    let again = |after: u64, backoff: u64| {
+    let retry = |after: u64, backoff: u64| {
         let cluster = cluster.clone();
-        cluster.world.clone().after(after, move || dial(&cluster, key, dialling, backoff));
+        cluster.world.clone().after(after, move || dial(&cluster, key, dial_generation, backoff));
     };
-    let grown = (backoff * 2).min(BACKOFF_NS.1);
+    let next_backoff = (backoff * 2).min(BACKOFF_NS.1);
     match down_reason(target.is_up(), target.machine.get(), can_connect) {
         Some(DownReason::Refused) => {
             report_down(cluster, key, DownReason::Refused);
-            again(backoff, grown);
+            retry(backoff, next_backoff);
         }
-        Some(why) => {
+        Some(reason) => {
             // This failure is detected only when the attempt times out.
             let cluster = cluster.clone();
             cluster.world.clone().after(CONNECT_NS, move || {
                 let node = &cluster.nodes[key.from];
                 // Another attempt may have succeeded.
                 let made = cluster.network.borrow_mut().connection(key).is_some();
-                if node.gateway.borrow().dialling == dialling && node.is_up() && !made {
-                    report_down(&cluster, key, why);
-                    dial(&cluster, key, dialling, grown);
+                if node.gateway.borrow().dial_generation == dial_generation && node.is_up() && !made {
+                    report_down(&cluster, key, reason);
+                    dial(&cluster, key, dial_generation, next_backoff);
                 }
             });
         }
         None => {
-            let answers = target.daemon(Role::Gateway).filter(|gateway| !cluster.world.is_stopped(*gateway));
-            let there = answers.and_then(|_| hello(cluster, key.to, key.from));
-            let here = hello(cluster, key.from, key.to);
-            match (here, there) {
-                (Some(here), Some(there)) => {
-                    cluster.network.borrow_mut().connect(key, here);
+            let listener = target.daemon(Role::Gateway).filter(|gateway| !cluster.world.is_stopped(*gateway));
+            let remote = listener.and_then(|_| hello(cluster, key.to, key.from));
+            let local = hello(cluster, key.from, key.to);
+            match (local, remote) {
+                (Some(local), Some(remote)) => {
+                    cluster.network.borrow_mut().connect(key, local);
                     let gateway = &mut *node.gateway.borrow_mut();
                     gateway.reported.insert(key, None);
-                    gateway.queue(key.bulk, PeerIn::Up { addr, peer: there });
-                    cluster.world.ring_bell(key.from, Waiter::Gateway);
+                    gateway.queue(key.bulk, PeerIn::Up { addr, peer: remote });
+                    cluster.world.ring_doorbell(key.from, Waiter::Gateway);
                     cluster.world.note(|| format!("{key} up"));
                 }
                 // The peer's gatewayd is not ready to accept the connection yet.
-                _ => again(20_000_000, backoff),
+                _ => retry(20_000_000, backoff),
             }
         }
     }
 }
 
 /// Reports that a connection is down, unless that was already reported with the same reason.
-fn report_down(cluster: &Cluster, key: ConnectionKey, why: DownReason) {
+fn report_down(cluster: &Cluster, key: ConnectionKey, reason: DownReason) {
     let gateway = &mut *cluster.nodes[key.from].gateway.borrow_mut();
-    if gateway.reported.insert(key, Some(why)) != Some(Some(why)) {
+    if gateway.reported.insert(key, Some(reason)) != Some(Some(reason)) {
         let addr = cluster.nodes[key.to].addr();
-        gateway.queue(key.bulk, PeerIn::Down { addr, why });
-        cluster.world.ring_bell(key.from, Waiter::Gateway);
-        cluster.world.note(|| format!("{key} down: {why:?}"));
+        gateway.queue(key.bulk, PeerIn::Down { addr, reason });
+        cluster.world.ring_doorbell(key.from, Waiter::Gateway);
+        cluster.world.note(|| format!("{key} down: {reason:?}"));
     }
 }
 
@@ -361,10 +361,10 @@ pub fn connection_broke(cluster: &Rc<Cluster>, key: ConnectionKey) {
         return;
     }
     report_down(cluster, key, DownReason::Closed);
-    let dialling = node.gateway.borrow().dialling;
+    let dial_generation = node.gateway.borrow().dial_generation;
     let cluster = cluster.clone();
     cluster.world.clone().after(BACKOFF_NS.0, move || {
-        dial(&cluster, key, dialling, BACKOFF_NS.0);
+        dial(&cluster, key, dial_generation, BACKOFF_NS.0);
     });
 }
 
@@ -402,7 +402,7 @@ fn arrive(cluster: &Rc<Cluster>, key: ConnectionKey, connection: u64, number: u6
 }
 
 /// Returns whether a frame contains the path of a damaged file. Such a path differs between runs.
-fn names_file(sender: &Node, frame: &[u8]) -> bool {
+fn contains_path(sender: &Node, frame: &[u8]) -> bool {
     let mark = crate::run::DIR_PREFIX.as_bytes();
     !sender.tampered.borrow().edited.is_empty() && frame.windows(mark.len()).any(|it| it == mark)
 }
@@ -411,16 +411,16 @@ fn names_file(sender: &Node, frame: &[u8]) -> bool {
 pub fn deliver(cluster: &Cluster, key: ConnectionKey, from: Box<PeerHello>, frame: Bytes) {
     let target = &cluster.nodes[key.to];
     if target.daemon(Role::Gateway).is_some() {
-        if !names_file(&cluster.nodes[key.from], &frame) {
+        if !contains_path(&cluster.nodes[key.from], &frame) {
             cluster.world.trace.mix_bytes(&frame);
         }
         if cluster.plan.bft.is_some() {
-            let checked = cluster.watch.borrow_mut().check_frame(&cluster.plan, (key.from, key.to), &frame);
+            let checked = cluster.bft_checks.borrow_mut().check_frame(&cluster.plan, (key.from, key.to), &frame);
             cluster.report(checked);
         }
         let gateway = &mut *target.gateway.borrow_mut();
         gateway.queue(key.bulk, PeerIn::Frame { from, frame });
-        cluster.world.ring_bell(key.to, Waiter::Gateway);
+        cluster.world.ring_doorbell(key.to, Waiter::Gateway);
     }
 }
 
@@ -438,6 +438,6 @@ pub fn call(
     let call = gateway.next_call;
     gateway.calls.insert(call, sender);
     gateway.to_client.push_back(make(call));
-    cluster.world.ring_bell(node, Waiter::Gateway);
+    cluster.world.ring_doorbell(node, Waiter::Gateway);
     Some(reply)
 }

@@ -1,30 +1,30 @@
 //! Checks the client history with the same checkers that are used for real clusters.
 
 use crate::cluster::Cluster;
-use mareedb_history::check::{Options, Within, all, bank, committed, counter, late, revisions};
+use mareedb_history::check::{Options, RevisionScope, all, bank, committed, counter, late, revisions};
 use mareedb_history::{History, Operation};
 
 /// The limit of the linearization search for one key, beyond which the key is undecided. It is rarely reached, because
 /// clients write unique values.
 const POSITIONS_MAX: usize = 3_000_000;
 /// Maximum number of operations printed with a violation.
-const SHOWN: usize = 6;
+const PRINTED_MAX: usize = 6;
 
 /// Checks the whole history. Returns the undecided objects, each with a reason.
-pub fn judge(cluster: &Cluster) -> Vec<String> {
+pub fn check_history(cluster: &Cluster) -> Vec<String> {
     let operations = cluster.history.borrow().clone();
     let history = match History::new(operations) {
         Ok(history) => history,
         Err(error) => {
-            cluster.violated("HISTORY", error.to_string());
+            cluster.report_violation("HISTORY", error.to_string());
             return Vec::new();
         }
     };
     let options = Options {
         positions_max: POSITIONS_MAX,
-        revisions_grow: match cluster.plan.partitions {
-            Some(_) => Within::Key,
-            None => Within::Group,
+        revision_scope: match cluster.plan.partitions {
+            Some(_) => RevisionScope::Key,
+            None => RevisionScope::Group,
         },
     };
     let mut undecided = Vec::new();
@@ -33,15 +33,15 @@ pub fn judge(cluster: &Cluster) -> Vec<String> {
             undecided.push(format!("{}: {}", open.object, open.why));
         }
         for violation in report.violations {
-            let shown: Vec<String> = violation.operations.iter().take(SHOWN).map(show).collect();
-            let what = format!(
+            let printed: Vec<String> = violation.operations.iter().take(PRINTED_MAX).map(describe).collect();
+            let message = format!(
                 "{}, {}: {}\n  {}",
                 violation.anomaly,
                 violation.object,
                 violation.explanation,
-                shown.join("\n  ")
+                printed.join("\n  ")
             );
-            cluster.violated(id(report.checker, &violation.anomaly), what);
+            cluster.report_violation(id(report.checker, &violation.anomaly), message);
         }
     }
     undecided
@@ -60,7 +60,7 @@ fn id(checker: &str, anomaly: &str) -> &'static str {
     }
 }
 
-fn show(operation: &Operation) -> String {
+fn describe(operation: &Operation) -> String {
     let seconds = |ns: u64| format!("{:.6}", ns as f64 / 1e9);
     let end = operation.end_ns.map_or("never".into(), seconds);
     format!(

@@ -38,7 +38,7 @@ mod summary;
 mod tamper;
 mod trace;
 
-use crate::failpoint::{is_of_bft, is_of_partitions};
+use crate::failpoint::{requires_bft, requires_partitions};
 use crate::plan::Plan;
 use crate::run::{Options, Report, run};
 use crate::summary::Summary;
@@ -100,8 +100,8 @@ impl Arguments {
     fn options(&self, planted: Option<Failpoint>) -> Options {
         Options {
             planted,
-            bft: self.bft || planted.is_some_and(is_of_bft),
-            partitions: self.partitions || planted.is_some_and(is_of_partitions),
+            bft: self.bft || planted.is_some_and(requires_bft),
+            partitions: self.partitions || planted.is_some_and(requires_partitions),
             verbose: self.verbose,
             dir: self.dir.clone(),
             cancelled: Arc::default(),
@@ -161,7 +161,7 @@ fn run_all(
     seeds: Range<u64>,
     planted: Option<Failpoint>,
     wanted: &(dyn Fn(&Plan) -> bool + Sync),
-    each: &(dyn Fn(&Report, &mut Summary) -> bool + Sync),
+    on_report: &(dyn Fn(&Report, &mut Summary) -> bool + Sync),
 ) -> Summary {
     let shared = Shared {
         next: AtomicU64::new(seeds.start),
@@ -189,8 +189,8 @@ fn run_all(
                         return;
                     }
                     summary.add(&report);
-                    let over = limit.is_some_and(|limit| summary.elapsed() > limit);
-                    if !each(&report, &mut summary) || over {
+                    let timed_out = limit.is_some_and(|limit| summary.elapsed() > limit);
+                    if !on_report(&report, &mut summary) || timed_out {
                         shared.stop.store(true, Ordering::Relaxed);
                         // Cancel the other runs. They are no longer needed, and a planted fault can keep a cluster busy
                         // for minutes.
@@ -211,9 +211,9 @@ fn simulate(arguments: &Arguments) -> ExitCode {
             let Report { seed, digest, steps, virtual_ns, committed, .. } = report;
             println!("seed {seed}: digest {digest:016x}, {steps} steps, {virtual_ns} ns, {committed} entries");
         }
-        if let Some(why) = unsuccessful(report, arguments.tail, arguments.options(None).mode_argument()) {
+        if let Some(reason) = unsuccessful(report, arguments.tail, arguments.options(None).mode_argument()) {
             failed.store(true, Ordering::Relaxed);
-            println!("{why}");
+            println!("{reason}");
             return arguments.keep_going;
         }
         if summary.seeds % 500 == 0 {
@@ -240,14 +240,14 @@ fn unsuccessful(report: &Report, tail: usize, options: &str) -> Option<String> {
 /// Describes a violation and how to reproduce it.
 fn failure(report: &Report, tail: usize, options: &str) -> String {
     let lines: Vec<&str> = report.tail.lines().collect();
-    let shown = &lines[lines.len().saturating_sub(tail)..];
-    let what =
-        report.violation.as_ref().map_or_else(String::new, |violation| format!("{}: {}", violation.id, violation.what));
+    let printed = &lines[lines.len().saturating_sub(tail)..];
+    let message =
+        report.violation.as_ref().map_or_else(String::new, |violation| format!("{}: {}", violation.id, violation.message));
     format!(
-        "seed {} fails: {what}\n  digest {:016x}; last events (virtual time in seconds):\n{}\n  to reproduce: cargo sim --seeds {}{options} --verbose\n",
+        "seed {} fails: {message}\n  digest {:016x}; last events (virtual time in seconds):\n{}\n  to reproduce: cargo sim --seeds {}{options} --verbose\n",
         report.seed,
         report.digest,
-        shown.join("\n"),
+        printed.join("\n"),
         report.seed,
     )
 }

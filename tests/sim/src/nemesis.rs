@@ -20,7 +20,7 @@ const MS: u64 = 1_000_000;
 /// Injects faults for the duration given by the plan.
 pub async fn run(cluster: Rc<Cluster>, clients: Rc<client::Clients>, seed: u64) {
     let mut nemesis = Nemesis { rng: Random::of(seed, 5), cluster, clients };
-    if nemesis.cluster.plan.calm {
+    if nemesis.cluster.plan.fault_free {
         return;
     }
     let end = nemesis.cluster.world.now_ns() + nemesis.cluster.plan.faulty_s * 1_000 * MS;
@@ -32,7 +32,7 @@ pub async fn run(cluster: Rc<Cluster>, clients: Rc<client::Clients>, seed: u64) 
         }
         let kinds = nemesis.cluster.plan.kinds.clone();
         let kind = *nemesis.rng.pick(&kinds);
-        nemesis.strike(kind);
+        nemesis.inject(kind);
     }
 }
 
@@ -54,8 +54,8 @@ impl FaultCount {
         FaultCount { cluster: cluster.clone(), counted: Rc::default() }
     }
 
-    fn part(&self, took_place: bool) {
-        if took_place && !self.counted.replace(true) {
+    fn part(&self, took_effect: bool) {
+        if took_effect && !self.counted.replace(true) {
             self.cluster.count_fault();
         }
     }
@@ -86,17 +86,17 @@ impl Nemesis {
         *self.rng.pick(&Role::DAEMONS)
     }
 
-    fn later(&mut self, mean_ms: u64, act: impl FnOnce(&Rc<Cluster>) + 'static) {
+    fn later(&mut self, mean_ms: u64, action: impl FnOnce(&Rc<Cluster>) + 'static) {
         let ns = self.rng.around(mean_ms * MS) + MS;
         let cluster = self.cluster.clone();
-        self.cluster.world.after(ns, move || act(&cluster));
+        self.cluster.world.after(ns, move || action(&cluster));
     }
 
     /// Injects a fault, and counts it once if any part of it takes effect.
-    fn strike(&mut self, kind: Kind) {
-        let is_lasting = matches!(kind, Kind::Clock | Kind::DiskFailure | Kind::BitRot | Kind::OldDisk);
+    fn inject(&mut self, kind: Kind) {
+        let is_permanent = matches!(kind, Kind::Clock | Kind::DiskFailure | Kind::BitRot | Kind::OldDisk);
         let node = match &self.cluster.plan.bft {
-            Some(faulty) if is_lasting => faulty.any(&mut self.rng),
+            Some(faulty) if is_permanent => faulty.any(&mut self.rng),
             _ => self.victim(),
         };
         self.cluster.world.note(|| format!("fault: {kind:?} at node{}", node + 1));
@@ -153,7 +153,7 @@ impl Nemesis {
                 count.part(!self.cluster.nodes[node].lost.get());
             }
             Kind::Transfer => self.transfer(node, count),
-            Kind::Eclipse => count.part(bft::eclipse(&self.cluster, &self.clients, node, self.rng.draw())),
+            Kind::Eclipse => count.part(bft::eclipse(&self.cluster, &self.clients, node, self.rng.next_u64())),
             Kind::OldDisk => count.part(bft::put_disk_back(&self.cluster, node, &mut self.rng)),
             Kind::DiskStall | Kind::DiskFailure | Kind::BitRot | Kind::DiskFull => {
                 count.part(self.disk_fault(kind, node));
@@ -206,27 +206,27 @@ impl Nemesis {
     fn disk_fault(&mut self, kind: Kind, number: usize) -> bool {
         let cluster = self.cluster.clone();
         let node = &cluster.nodes[number];
-        let bears = self.may_lose(number);
+        let tolerated = self.may_lose(number);
         match kind {
             Kind::DiskStall => {
                 let ms = self.rng.within(20..6_000);
                 node.stalled_until.set(cluster.world.now_ns() + ms * MS);
                 !node.lost.get() && !node.broken.get()
             }
-            Kind::DiskFailure => bears && !node.lost.get() && !node.broken.replace(true),
-            Kind::BitRot if bears && node.is_up() => {
+            Kind::DiskFailure => tolerated && !node.lost.get() && !node.broken.replace(true),
+            Kind::BitRot if tolerated && node.is_up() => {
                 cluster.kill_node(number, false);
                 let rotted = node.disk.rot(&mut self.rng);
-                node.rotten.set(rotted);
+                node.has_bit_rot.set(rotted);
                 self.later(300, move |cluster| cluster.power_on(number));
                 rotted
             }
             Kind::BitRot => false,
             _ => {
-                let takes_place = !node.lost.get() && !node.full.get();
+                let takes_effect = !node.lost.get() && !node.full.get();
                 node.set_full(true);
                 self.later(8_000, move |cluster| cluster.nodes[number].set_full(false));
-                takes_place
+                takes_effect
             }
         }
     }
@@ -253,10 +253,10 @@ impl Nemesis {
 
     fn kill_node(&mut self, node: usize) -> bool {
         let machine = self.rng.chance(300);
-        let ran = self.cluster.kill_node(node, machine);
+        let was_running = self.cluster.kill_node(node, machine);
         let mean = *self.rng.pick(&[50, 500, 3_000]);
         self.later(mean, move |cluster| cluster.power_on(node));
-        ran
+        was_running
     }
 
     fn stop(&mut self, node: usize, count: &FaultCount) {
@@ -319,17 +319,17 @@ impl Nemesis {
         let first = self.rng.index(count);
         let others = (0..count).map(|number| (first + number) % count);
         let others: Vec<usize> = others.filter(|other| *other != leader).collect();
-        let there: Vec<(usize, usize)> = others.iter().map(|other| (leader, *other)).collect();
-        let back: Vec<(usize, usize)> = others.iter().map(|other| (*other, leader)).collect();
+        let outbound: Vec<(usize, usize)> = others.iter().map(|other| (leader, *other)).collect();
+        let inbound: Vec<(usize, usize)> = others.iter().map(|other| (*other, leader)).collect();
         let network = cluster.network.borrow();
-        let cuts = back.iter().any(|(from, to)| network.passes(*from, *to));
+        let cuts = inbound.iter().any(|(from, to)| network.passes(*from, *to));
         drop(network);
-        cluster.cut(back.clone());
-        let seed = self.rng.draw();
+        cluster.cut(inbound.clone());
+        let seed = self.rng.next_u64();
         let body = client::write_twice(cluster.clone(), clients.clone(), seed, leader);
         cluster.world.spawn(None, body);
         // The followers still receive the entry, but nothing after it.
-        let (cutter, cut) = (cluster.clone(), there.clone());
+        let (cutter, cut) = (cluster.clone(), outbound.clone());
         let cut_ns = self.rng.within(20..100) * MS;
         cluster.world.after(cut_ns, move || cutter.cut(cut));
         // Deliver the responses after a lease and an election timeout, but before the append streams close, which
@@ -357,7 +357,7 @@ impl Nemesis {
         }
         let healer = cluster.clone();
         cluster.world.after(end_ns + 500 * MS, move || {
-            let directions = there.into_iter().chain(back);
+            let directions = outbound.into_iter().chain(inbound);
             let held = healer.network.borrow_mut().heal(directions);
             healer.send_held(held);
         });
@@ -393,11 +393,11 @@ impl Nemesis {
 
     /// Returns whether the cluster would survive the loss of this node's disk.
     fn may_lose(&self, node: usize) -> bool {
-        let doubtful = |node: &crate::node::Node| node.lost.get() || node.broken.get() || node.rotten.get();
-        let lost = self.cluster.nodes.iter().filter(|node| doubtful(node)).count();
-        let bears = (self.cluster.nodes.len() - 1) / 2;
+        let is_damaged = |node: &crate::node::Node| node.lost.get() || node.broken.get() || node.has_bit_rot.get();
+        let lost = self.cluster.nodes.iter().filter(|node| is_damaged(node)).count();
+        let tolerated = (self.cluster.nodes.len() - 1) / 2;
         let is_needed = self.cluster.plan.honest == Some(node);
-        !is_needed && (doubtful(&self.cluster.nodes[node]) || lost < bears)
+        !is_needed && (is_damaged(&self.cluster.nodes[node]) || lost < tolerated)
     }
 }
 
@@ -407,7 +407,7 @@ pub fn leader(cluster: &Cluster) -> Option<usize> {
     if cluster.plan.bft.is_some() {
         let is_ready =
             |number: &usize| cluster.nodes[*number].gateway.borrow().view.as_ref().is_some_and(|view| view.ready);
-        return (0..cluster.plan.nodes).filter(|number| cluster.plan.lie(*number).is_none()).find(is_ready);
+        return (0..cluster.plan.nodes).filter(|number| cluster.plan.misbehaviour(*number).is_none()).find(is_ready);
     }
     let mut named = vec![0; cluster.nodes.len()];
     for node in &cluster.nodes {
@@ -454,7 +454,7 @@ pub fn heal(cluster: &Rc<Cluster>) {
         }
         node.stalled_until.set(0);
         node.set_full(false);
-        if node.copy_of.get().is_some() {
+        if node.clone_of.get().is_some() {
             // Assume that an operator has noticed the clone and stops it.
             cluster.kill_node(node.number, false);
             continue;
@@ -506,13 +506,13 @@ mod tests {
             rng: Random::of(1, 5),
         };
         for kind in kinds {
-            nemesis.strike(*kind);
+            nemesis.inject(*kind);
         }
         nemesis.cluster.faults.get()
     }
 
     #[test]
-    fn only_faults_that_take_place_are_counted_and_only_once() {
+    fn only_effective_faults_are_counted_and_only_once() {
         let without_effect = [
             Kind::Daemon,
             Kind::Daemons,

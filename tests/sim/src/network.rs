@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 
 /// The timeout after which an unresponsive connection is closed, in nanoseconds, as in gatewayd.
-const GIVE_UP_NS: u64 = 1_500_000_000;
+const TIMEOUT_NS: u64 = 1_500_000_000;
 /// Maximum number of frames that a connection queues. Further frames are dropped.
 const HELD_MAX: usize = 4096;
 
@@ -29,8 +29,8 @@ pub struct ConnectionKey {
 
 impl fmt::Display for ConnectionKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let lane = if self.bulk { ", bulk" } else { "" };
-        write!(f, "node{} -> node{}{lane}:", self.from + 1, self.to + 1)
+        let channel = if self.bulk { ", bulk" } else { "" };
+        write!(f, "node{} -> node{}{channel}:", self.from + 1, self.to + 1)
     }
 }
 
@@ -130,8 +130,8 @@ impl Network {
         let mut limits = Vec::new();
         for (key, connection) in &self.connections {
             if needs(key) {
-                let patience = GIVE_UP_NS + self.rng.below(500_000_000);
-                limits.push((*key, connection.number, patience));
+                let timeout = TIMEOUT_NS + self.rng.below(500_000_000);
+                limits.push((*key, connection.number, timeout));
             }
         }
         limits
@@ -239,8 +239,8 @@ impl Network {
     }
 
     /// Returns the established connections that satisfy `predicate`.
-    pub fn connections(&self, which: impl Fn(&ConnectionKey) -> bool) -> Vec<ConnectionKey> {
-        self.connections.keys().filter(|key| which(key)).copied().collect()
+    pub fn connections(&self, predicate: impl Fn(&ConnectionKey) -> bool) -> Vec<ConnectionKey> {
+        self.connections.keys().filter(|key| predicate(key)).copied().collect()
     }
 }
 

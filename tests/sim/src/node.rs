@@ -20,9 +20,9 @@ pub struct Node {
     /// The zero-based index of the node. Messages number nodes from 1.
     pub number: usize,
     /// The initial configuration. [`Node::config`] returns the current one.
-    pub first_config: Config,
+    pub initial_config: Config,
     /// The index of the node's current address.
-    pub place: Cell<usize>,
+    pub addr_index: Cell<usize>,
     /// Whether the node has ever changed its address. If so, the other nodes' configuration files list it.
     pub has_moved: Cell<bool>,
     /// Whether the node emulates release 0.1. See the hellos in [`crate::gateway`].
@@ -45,12 +45,12 @@ pub struct Node {
     /// Whether the node is lost for the rest of the run.
     pub lost: Cell<bool>,
     /// Whether a bit of the disk has flipped.
-    pub rotten: Cell<bool>,
+    pub has_bit_rot: Cell<bool>,
     /// The tampering that was applied to the node's trees.
     pub tampered: RefCell<Tampered>,
     /// The member that this node is a clone of. A clone has that member's data and configuration, except for the
     /// address.
-    pub copy_of: Cell<Option<usize>>,
+    pub clone_of: Cell<Option<usize>>,
     /// The time until which the disk stalls, in nanoseconds.
     pub stalled_until: Cell<u64>,
     /// Whether the disk is full.
@@ -70,8 +70,8 @@ impl Node {
         Node {
             number,
             json: serde_json::to_string(&config).expect("failed to serialize the configuration"),
-            first_config: config,
-            place: Cell::new(number),
+            initial_config: config,
+            addr_index: Cell::new(number),
             has_moved: Cell::new(false),
             old: Cell::new(plan.old[number]),
             plan: plan.clone(),
@@ -83,9 +83,9 @@ impl Node {
             shard: RefCell::default(),
             machine: Cell::new(true),
             lost: Cell::new(false),
-            rotten: Cell::new(false),
+            has_bit_rot: Cell::new(false),
             tampered: RefCell::default(),
-            copy_of: Cell::new(None),
+            clone_of: Cell::new(None),
             stalled_until: Cell::new(0),
             full: Cell::new(false),
             broken: Cell::new(false),
@@ -96,13 +96,13 @@ impl Node {
 
     /// Returns the `ip:port` that peers dial.
     pub fn addr(&self) -> String {
-        addr(self.place.get())
+        addr(self.addr_index.get())
     }
 
     /// Returns the node's current configuration, with the given peer addresses.
     pub fn config(&self, peers: Vec<String>) -> Config {
-        let mut config = self.first_config.clone();
-        config.server.advertise_addr = Some(host(self.place.get()));
+        let mut config = self.initial_config.clone();
+        config.server.advertise_addr = Some(host(self.addr_index.get()));
         config.cluster.node_id = Some(self.name());
         config.cluster.auto_discover = self.plan.joins_ns.is_some();
         config.cluster.peers = if config.cluster.auto_discover { Vec::new() } else { peers };
@@ -111,7 +111,7 @@ impl Node {
 
     /// Returns the node's configured name.
     pub fn name(&self) -> String {
-        let number = self.copy_of.get().unwrap_or(self.number);
+        let number = self.clone_of.get().unwrap_or(self.number);
         format!("node{}", number + 1)
     }
 
@@ -141,7 +141,7 @@ impl Node {
     pub fn set_full(&self, full: bool) {
         self.full.set(full);
         self.disk.with(|disk| {
-            let taken = disk.taken();
+            let taken = disk.used_bytes();
             disk.limit(full.then_some(taken));
         });
     }

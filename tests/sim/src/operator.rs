@@ -12,20 +12,20 @@ use crate::partitions;
 use mareedb_history::Random;
 use mareedb_ipc::Role;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus};
-use mareedb_ipc::wire::lasting::members::{MembersAction, MembersReply, MembersRequest, RefusalKind};
+use mareedb_ipc::wire::lasting::members::{MembersAction, MembersReply, MembersRequest, MembersErrorKind};
 use mareedb_ipc::world::Timer;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 use std::time::Duration;
 
 /// Mean time between actions.
-const GAP_MS: u64 = 4_000;
+const INTERVAL_MS: u64 = 4_000;
 /// Mean time between restarts after a node has moved.
 const RESTART_MS: u64 = 300;
 /// Mean time for which a member is isolated while its clone runs.
 const CUT_MS: u64 = 4_000;
 /// How long a request is retried.
-const PATIENCE_MS: u64 = 8_000;
+const TIMEOUT_MS: u64 = 8_000;
 /// The minimum number of members, which lets the cluster tolerate the loss of a node.
 const MEMBERS_MIN: usize = 3;
 
@@ -38,15 +38,15 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     let mut operator = Operator::new(cluster, Random::of(seed, 13));
     operator.upgrade().await;
     loop {
-        operator.pause(GAP_MS).await;
+        operator.pause(INTERVAL_MS).await;
         if operator.cluster.world.now_ns() > end {
             return;
         }
-        let is_last = operator.cluster.world.now_ns() + 2 * GAP_MS * 1_000_000 > end;
+        let is_last = operator.cluster.world.now_ns() + 2 * INTERVAL_MS * 1_000_000 > end;
         if is_last && operator.cluster.plan.ends_with_unknown_leader {
             return operator.add_unknown_leader().await;
         }
-        operator.act().await;
+        operator.random_action().await;
     }
 }
 
@@ -76,7 +76,7 @@ impl Operator {
         let cluster = self.cluster.clone();
         let old: Vec<&Node> = cluster.nodes.iter().filter(|node| node.old.get()).collect();
         for node in &old {
-            self.pause(GAP_MS / 2).await;
+            self.pause(INTERVAL_MS / 2).await;
             self.note(format!("{} is upgraded", node.name()));
             cluster.kill_node(node.number, false);
             node.old.set(false);
@@ -84,7 +84,7 @@ impl Operator {
             cluster.count_fault();
         }
         if !old.is_empty() {
-            self.ask(MembersAction::Finalize).await;
+            self.submit(MembersAction::Finalize).await;
         }
     }
 
@@ -100,8 +100,8 @@ impl Operator {
         }
     }
 
-    async fn act(&mut self) {
-        self.cluster.look_at_wiped();
+    async fn random_action(&mut self) {
+        self.cluster.update_wiped();
         let members = self.cluster.members();
         if members.len() < MEMBERS_MIN {
             return;
@@ -110,29 +110,29 @@ impl Operator {
         let others: Vec<usize> = nodes.filter(|node| !members.contains(node)).collect();
         let member = *self.rng.pick(&members);
         let name = |node: usize| format!("node{}", node + 1);
-        let may_go = self.cluster.plan.honest != Some(member);
+        let is_removable = self.cluster.plan.honest != Some(member);
         match self.rng.below(11) {
             0..5 if !others.is_empty() => {
                 let node = *self.rng.pick(&others);
                 // After a disk wipe, the old member is still listed and must be replaced.
                 let wiped = self.cluster.wiped.get().map(|(wiped, _)| wiped);
                 let replaces = wiped.filter(|wiped| *wiped == node);
-                if self.cluster.is_shown(node) {
+                if self.cluster.is_listed(node) {
                     self.maybe_added.remove(&node);
                 } else if replaces.is_none() && !self.maybe_added.contains(&node) {
                     self.cluster.wipe(node);
                 }
                 self.add(node, replaces.map(name)).await;
             }
-            5..7 if may_go && members.len() > MEMBERS_MIN => {
+            5..7 if is_removable && members.len() > MEMBERS_MIN => {
                 let (name, force) = (name(member), false);
                 self.note(format!("{name} is removed"));
-                self.ask(MembersAction::Remove { name, force }).await;
+                self.submit(MembersAction::Remove { name, force }).await;
             }
-            7 if may_go
+            7 if is_removable
                 && self.cluster.wiped.get().is_none()
                 && self.cluster.voters() >= MEMBERS_MIN
-                && partitions::bear_a_loss(&self.cluster) =>
+                && partitions::tolerate_disk_loss(&self.cluster) =>
             {
                 if let Some(id) = self.cluster.member_at(member) {
                     self.note(format!("the disk of {} is lost", name(member)));
@@ -143,21 +143,21 @@ impl Operator {
             }
             8 if self.rng.chance(500) => {
                 let name = name(member);
-                self.ask(MembersAction::Cancel { name }).await;
+                self.submit(MembersAction::Cancel { name }).await;
             }
             // MEM-1: clone the member, including its configuration, and run both. Avoid addresses that the other nodes
             // have configured. There, the clone would be accepted as the relocated member whenever the member is
             // unreachable.
             8 => {
                 let is_known = |node: usize| self.cluster.is_known(&self.cluster.nodes[node]);
-                let is_unused = |node: &&usize| !is_known(**node) && !self.cluster.is_shown(**node);
+                let is_unused = |node: &&usize| !is_known(**node) && !self.cluster.is_listed(**node);
                 let unused = others.iter().find(is_unused);
                 if let Some(node) = unused {
                     self.note(format!("node{} starts as a clone of {}", node + 1, name(member)));
-                    self.cluster.start_copy(member, *node);
+                    self.cluster.start_clone(member, *node);
                     // For a while, the other nodes can reach only the clone.
                     if self.rng.chance(500) {
-                        self.cut_off(member);
+                        self.isolate(member);
                     }
                     self.cluster.count_fault();
                 }
@@ -178,7 +178,7 @@ impl Operator {
         let members = cluster.members();
         let is_unused = |node: &usize| {
             let is_wiped = cluster.wiped.get().is_some_and(|(wiped, _)| wiped == *node);
-            !cluster.is_shown(*node) && !self.maybe_added.contains(node) && !is_wiped
+            !cluster.is_listed(*node) && !self.maybe_added.contains(node) && !is_wiped
         };
         let follower = members.iter().find(|member| Some(**member) != nemesis::leader(&cluster));
         let (Some(&absent), Some(added)) = (follower, (cluster.plan.nodes..cluster.nodes.len()).find(is_unused)) else {
@@ -198,7 +198,7 @@ impl Operator {
         }
     }
 
-    fn cut_off(&mut self, member: usize) {
+    fn isolate(&mut self, member: usize) {
         let others = (0..self.cluster.nodes.len()).filter(|other| *other != member);
         let directions: Vec<(usize, usize)> = others.flat_map(|other| [(member, other), (other, member)]).collect();
         self.cluster.cut(directions.clone());
@@ -210,8 +210,8 @@ impl Operator {
         });
     }
 
-    fn note(&self, what: String) {
-        self.cluster.world.note(|| what);
+    fn note(&self, message: String) {
+        self.cluster.world.note(|| message);
     }
 
     async fn add(&mut self, node: usize, replaces: Option<String>) {
@@ -221,27 +221,27 @@ impl Operator {
             replaces: replaces.unwrap_or_default(),
             reads_only: self.rng.chance(100),
         };
-        if !self.ask(action).await {
+        if !self.submit(action).await {
             self.maybe_added.insert(node);
         }
     }
 
     /// Sends the request to random nodes until one gives a final response. Returns `true` if the change has started.
-    pub async fn ask(&mut self, action: MembersAction) -> bool {
+    pub async fn submit(&mut self, action: MembersAction) -> bool {
         let world = self.cluster.world.clone();
-        let end = world.now_ns() + PATIENCE_MS * 1_000_000;
+        let end = world.now_ns() + TIMEOUT_MS * 1_000_000;
         while world.now_ns() < end {
             let node = self.rng.index(self.cluster.nodes.len());
             let request = MembersRequest { by: "operator".into(), wait_ms: 2_000, action: action.clone() };
             let reply = gateway::call(&self.cluster, node, |call| ToConsensus::Members { call, request });
             if let Some(reply) = reply {
-                let late = Timer::after(Duration::from_secs(3));
+                let timeout = Timer::after(Duration::from_secs(3));
                 if let futures::future::Either::Left((Ok(reply), _)) =
-                    futures::future::select(reply, std::pin::pin!(late)).await
+                    futures::future::select(reply, std::pin::pin!(timeout)).await
                     && let FromConsensus::Members { reply, .. } = reply
-                    && let Some(begun) = self.is_final(&reply)
+                    && let Some(started) = self.is_final(&reply)
                 {
-                    return begun;
+                    return started;
                 }
             }
             Timer::after(Duration::from_millis(100)).await;
@@ -258,8 +258,8 @@ impl Operator {
             }
             Err(error) => {
                 self.note(format!("rejected: {}", error.message));
-                let again = [RefusalKind::NotLeader, RefusalKind::NotReady];
-                (!again.contains(&error.kind)).then_some(false)
+                let retryable = [MembersErrorKind::NotLeader, MembersErrorKind::NotReady];
+                (!retryable.contains(&error.kind)).then_some(false)
             }
         }
     }

@@ -13,24 +13,24 @@ thread_local! {
 pub fn install() {
     let print = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |info| {
-        if !keep(info) {
+        if !capture(info) {
             print(info);
         }
     }));
 }
 
-fn keep(info: &PanicHookInfo<'_>) -> bool {
+fn capture(info: &PanicHookInfo<'_>) -> bool {
     LAST.try_with(|last| {
         let mut last = last.borrow_mut();
-        let Some(kept) = last.as_mut() else {
+        let Some(captured) = last.as_mut() else {
             return false;
         };
-        let place = info.location().map_or_else(String::new, |place| format!("{}:{}", place.file(), place.line()));
-        *kept = place;
+        let location = info.location().map_or_else(String::new, |location| format!("{}:{}", location.file(), location.line()));
+        *captured = location;
         if std::env::var_os("RUST_BACKTRACE").is_some() {
             let trace = std::backtrace::Backtrace::force_capture();
-            kept.push('\n');
-            kept.push_str(&trace.to_string());
+            captured.push('\n');
+            captured.push_str(&trace.to_string());
         }
         true
     })
@@ -38,12 +38,12 @@ fn keep(info: &PanicHookInfo<'_>) -> bool {
 }
 
 /// Captures this thread's panics from now on.
-pub fn watch() {
+pub fn enable_capture() {
     LAST.set(Some(String::new()));
 }
 
 /// Returns the message and location of a panic on this thread.
 pub fn message(payload: &(dyn Any + Send)) -> String {
-    let place = LAST.with_borrow(|last| last.clone().unwrap_or_default());
-    format!("{} ({place})", crate::executor::text(payload))
+    let location = LAST.with_borrow(|last| last.clone().unwrap_or_default());
+    format!("{} ({location})", crate::executor::text(payload))
 }

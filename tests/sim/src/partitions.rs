@@ -16,9 +16,9 @@ use mareedb_ipc::wire::{GroupId, NodeId};
 use std::rc::Rc;
 
 /// Mean time between actions.
-const GAP_MS: u64 = 3_000;
+const INTERVAL_MS: u64 = 3_000;
 /// Split points before, between and within the clients' keys. `bank.c` spreads the bank over two partitions.
-const BORDERS: [&str; 9] = ["bank.c", "bank.c", "counter", "k0", "k1", "k3", "once.", "once.1", "probe"];
+const BOUNDARIES: [&str; 9] = ["bank.c", "bank.c", "counter", "k0", "k1", "k3", "once.", "once.1", "probe"];
 /// Number of replicas per partition with `spread` placement.
 const REPLICAS: usize = 3;
 
@@ -83,7 +83,7 @@ fn voters(group: &GroupView) -> impl Iterator<Item = NodeId> {
 }
 
 /// Generates a random operator request, which may or may not be feasible.
-fn draw_action(view: &ClusterView, rng: &mut Random) -> Option<PartitionAction> {
+fn random_action(view: &ClusterView, rng: &mut Random) -> Option<PartitionAction> {
     let name = |node: NodeId| Some(view.member(node)?.name.clone());
     let all = view.partitions();
     let partition = all.get(rng.index(all.len().max(1)))?;
@@ -97,7 +97,7 @@ fn draw_action(view: &ClusterView, rng: &mut Random) -> Option<PartitionAction> 
         }
         3 => PartitionAction::Lead { group, node: name(voter)? },
         4 => PartitionAction::Unpin { group },
-        _ => PartitionAction::Split { at: Bytes::from_static(rng.pick(&BORDERS).as_bytes()) },
+        _ => PartitionAction::Split { at: Bytes::from_static(rng.pick(&BOUNDARIES).as_bytes()) },
     })
 }
 
@@ -110,37 +110,37 @@ pub async fn operate(cluster: Rc<Cluster>, seed: u64) {
     let mut rng = Random::of(seed, 22);
     let mut operator = Operator::new(cluster.clone(), Random::of(seed, 23));
     loop {
-        operator.pause(GAP_MS).await;
+        operator.pause(INTERVAL_MS).await;
         if cluster.world.now_ns() > end {
             return;
         }
-        let Some(action) = view(&cluster).and_then(|view| draw_action(&view, &mut rng)) else {
+        let Some(action) = view(&cluster).and_then(|view| random_action(&view, &mut rng)) else {
             continue;
         };
         cluster.world.note(|| format!("the operator asks to {action}"));
-        if !cluster.plan.calm && rng.chance(300) {
+        if !cluster.plan.fault_free && rng.chance(300) {
             // A split lasts only a few round trips and writes, so other faults rarely hit it.
             let step_ns = (cluster.plan.delay_us + cluster.plan.write_us) * 1_000;
             let after = rng.below(15 * step_ns + 50_000_000);
-            let (cluster, mut rng) = (cluster.clone(), Random::of(rng.draw(), 24));
+            let (cluster, mut rng) = (cluster.clone(), Random::of(rng.next_u64(), 24));
             cluster.world.clone().after(after, move || {
                 if cluster.world.now_ns() < end {
                     nemesis::kill_most(&cluster, &mut rng);
                 }
             });
         }
-        operator.ask(MembersAction::Partition(action)).await;
+        operator.submit(MembersAction::Partition(action)).await;
     }
 }
 
 /// Returns whether every partition would keep a majority if one more disk were lost.
-pub fn bear_a_loss(cluster: &Cluster) -> bool {
-    let bears = |view: &ClusterView, group: &GroupView| {
+pub fn tolerate_disk_loss(cluster: &Cluster) -> bool {
+    let tolerates = |view: &ClusterView, group: &GroupView| {
         let is_member = |node: &NodeId| view.member(*node).is_some_and(|it| !it.leaving);
         voters(group).count() >= REPLICAS && voters(group).all(|node| is_member(&node))
     };
     cluster.plan.partitions.is_none()
-        || view(cluster).is_some_and(|view| view.partitions().iter().all(|it| bears(&view, it)))
+        || view(cluster).is_some_and(|view| view.partitions().iter().all(|it| tolerates(&view, it)))
 }
 
 /// Returns a sleeping partition whose voters are all online, and its leader. A voter can be offline if it lost its disk
@@ -155,7 +155,7 @@ pub fn sleeping(cluster: &Cluster) -> Option<(GroupId, NodeId)> {
 }
 
 /// Returns whether a node should have a replica of the group.
-pub fn is_on(cluster: &Cluster, group: GroupId, node: &Node) -> bool {
+pub fn is_assigned(cluster: &Cluster, group: GroupId, node: &Node) -> bool {
     if cluster.plan.partitions.is_none() || group.is_meta() {
         return true;
     }
@@ -171,15 +171,15 @@ pub fn unfinished(cluster: &Cluster) -> Option<String> {
         return Some("the first partition has no leader".into());
     };
     // A replica move may be blocked by a node that has lost its disk.
-    let are_all_there = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
-    let is_at_rest = |group: &&GroupView| {
+    let all_disks_work = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
+    let is_settled = |group: &&GroupView| {
         group.leader.is_some()
             && group.partition.as_ref().is_none_or(|it| {
                 let moves = !it.arriving.is_empty() || !it.leaving.is_empty();
-                !(it.is_splitting || it.is_sweeping || moves && are_all_there)
+                !(it.is_splitting || it.is_sweeping || moves && all_disks_work)
             })
     };
     let gateway = cluster.nodes[leader].gateway.borrow();
-    let busy = gateway.view.as_ref()?.partitions().iter().find(|it| !is_at_rest(it))?;
+    let busy = gateway.view.as_ref()?.partitions().iter().find(|it| !is_settled(it))?;
     Some(format!("a partition did not settle: {busy:?}"))
 }

@@ -6,7 +6,7 @@ use crate::discovery;
 use crate::early_loss::EarlyLoss;
 use crate::partitions::Partitioned;
 use mareedb_config::Config;
-use mareedb_consensusd::bft::byzantine::Lie;
+use mareedb_consensusd::bft::byzantine::Misbehaviour;
 use mareedb_history::Random;
 use mareedb_ipc::{RingSizes, Topology};
 use std::path::Path;
@@ -103,27 +103,27 @@ const RETAIN_BYTES_MIN: u64 = 48 << 10;
 
 /// The characteristics of the links between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Line {
+enum NetworkProfile {
     /// Low latency.
-    Short,
+    LowLatency,
     /// High latency, as across half a continent.
-    Long,
+    HighLatency,
     /// Low bandwidth.
-    Narrow,
+    LowBandwidth,
 }
 
-impl Line {
-    fn of(rng: &mut Random) -> Line {
+impl NetworkProfile {
+    fn of(rng: &mut Random) -> NetworkProfile {
         match rng.below(100) {
-            0..10 => Line::Long,
-            10..16 => Line::Narrow,
-            _ => Line::Short,
+            0..10 => NetworkProfile::HighLatency,
+            10..16 => NetworkProfile::LowBandwidth,
+            _ => NetworkProfile::LowLatency,
         }
     }
 
     /// Returns `narrow` for low-bandwidth links, and `other` otherwise.
     fn narrow_or<T>(self, narrow: T, other: T) -> T {
-        if self == Line::Narrow { narrow } else { other }
+        if self == NetworkProfile::LowBandwidth { narrow } else { other }
     }
 }
 
@@ -176,7 +176,7 @@ pub struct Plan {
     /// Whether old versions are garbage-collected during the run.
     pub collects: bool,
     /// Whether there are no faults at all.
-    pub calm: bool,
+    pub fault_free: bool,
     /// Nodes that are lost while the cluster forms.
     pub loss: Option<EarlyLoss>,
     /// The start time of each node in nanoseconds, if the nodes use discovery. Otherwise they start together, with
@@ -214,20 +214,20 @@ impl Plan {
         if kinds.is_empty() {
             kinds = vec![Kind::Daemon, Kind::Node];
         }
-        let line = Line::of(&mut rng);
-        if line == Line::Narrow {
+        let network = NetworkProfile::of(&mut rng);
+        if network == NetworkProfile::LowBandwidth {
             kinds = vec![Kind::Daemon, Kind::Reset, Kind::Transfer];
         }
         // Late responses rarely expose a bug when mixed with other faults, and never with longer election timeouts.
-        let late = line == Line::Short && rng.chance(150);
+        let late = network == NetworkProfile::LowLatency && rng.chance(150);
         if late {
             kinds = vec![Kind::LateResponses];
         }
         // Use a separate random stream, so that existing plans do not change.
-        let spares = 2 * usize::from(line == Line::Short && Random::of(seed, 12).chance(300));
+        let spares = 2 * usize::from(network == NetworkProfile::LowLatency && Random::of(seed, 12).chance(300));
         let mut chains = Random::of(seed, 15);
-        let wild = rng.chance(300);
-        let drift = if wild { 50_000 } else { 200 };
+        let large_drift = rng.chance(300);
+        let drift = if large_drift { 50_000 } else { 200 };
         let mut plan = Plan {
             nodes,
             bft: None,
@@ -240,45 +240,45 @@ impl Plan {
             faulty_s: rng.within(20..90),
             gap_ms: match *rng.pick(&[300, 1_000, 3_000, 6_000]) {
                 _ if late => 2_000,
-                any => line.narrow_or(6_000, any),
+                any => network.narrow_or(6_000, any),
             },
             kinds,
-            clients: line.narrow_or(2, rng.index(4) + 2),
-            think_ms: line.narrow_or(2_000, *rng.pick(&[40, 150, 500, 1_500])),
+            clients: network.narrow_or(2, rng.index(4) + 2),
+            think_ms: network.narrow_or(2_000, *rng.pick(&[40, 150, 500, 1_500])),
             keys: rng.index(5) + 2,
             // On a low-bandwidth link, sending a value of this size takes longer than an election timeout.
-            value_bytes: line.narrow_or(25_000, *rng.pick(&[0, 0, 100, 2_000])),
+            value_bytes: network.narrow_or(25_000, *rng.pick(&[0, 0, 100, 2_000])),
             // Choose between the default, quick elections, and a lease that outlasts most elections.
-            timing_ms: match line {
-                Line::Short if late => QUICK_MS,
-                Line::Short => *rng.pick(&[(0, 500, 1000), QUICK_MS, (100, 300, 2000)]),
+            timing_ms: match network {
+                NetworkProfile::LowLatency if late => QUICK_MS,
+                NetworkProfile::LowLatency => *rng.pick(&[(0, 500, 1000), QUICK_MS, (100, 300, 2000)]),
                 _ => (0, 500, 1000),
             },
-            delay_us: match line {
-                Line::Long => LONG_DELAY_US,
+            delay_us: match network {
+                NetworkProfile::HighLatency => LONG_DELAY_US,
                 _ => *rng.pick(&[50, 200, 1_000, 10_000]),
             },
-            byte_ns: line.narrow_or(30_000, 0),
+            byte_ns: network.narrow_or(30_000, 0),
             old: {
                 let mixed = rng.chance(150);
                 (0..nodes).map(|_| mixed && rng.chance(500)).collect()
             },
             write_us: *rng.pick(&[50, 300, 2_000, 15_000]),
             drift_ppm: (0..nodes).map(|_| rng.below(2 * drift + 1).cast_signed() - drift.cast_signed()).collect(),
-            ring_bytes: line.narrow_or(256 << 10, *rng.pick(&[32 << 10, 64 << 10, 256 << 10])),
+            ring_bytes: network.narrow_or(256 << 10, *rng.pick(&[32 << 10, 64 << 10, 256 << 10])),
             log_bytes: *rng.pick(&[512 << 10, 1 << 20]),
             bulk_bytes: *rng.pick(&[512 << 10, 1 << 20]),
             segment_bytes: *rng.pick(&[512 << 10, 1 << 20]),
             retain_bytes: *rng.pick(&[RETAIN_BYTES_MIN, 256 << 10, 8 << 20]),
             cache_bytes: *rng.pick(&[2 << 10, 64 << 10, 4 << 20]),
             collects: Random::of(seed, 14).chance(500),
-            calm: rng.chance(20),
+            fault_free: rng.chance(20),
             loss: EarlyLoss::of(seed, nodes),
             // On low-bandwidth links, a minority may be isolated for so long that the others form a cluster without it.
-            joins_ns: discovery::joining(seed, nodes).filter(|_| line != Line::Narrow),
+            joins_ns: discovery::start_times(seed, nodes).filter(|_| network != NetworkProfile::LowBandwidth),
             clients_per_session: *rng.pick(&[1, 1, 2, 3]),
         };
-        plan.honest = plan.honest.filter(|_| !plan.calm);
+        plan.honest = plan.honest.filter(|_| !plan.fault_free);
         if plan.honest.is_some() {
             // Use short logs, so that snapshots propagate divergences and rebuilds must finish within the retained log.
             plan.retain_bytes = RETAIN_BYTES_MIN;
@@ -299,8 +299,8 @@ impl Plan {
     }
 
     /// Returns a node's Byzantine behaviour, if it has one.
-    pub fn lie(&self, node: usize) -> Option<Lie> {
-        self.bft.as_ref()?.lie(node)
+    pub fn misbehaviour(&self, node: usize) -> Option<Misbehaviour> {
+        self.bft.as_ref()?.misbehaviour(node)
     }
 
     /// Returns the total number of nodes, including spares.
@@ -310,7 +310,7 @@ impl Plan {
 
     /// Returns the multiplier for all timeouts. Everything is slower on low-bandwidth links, and the three BFT voting
     /// steps are slow on high-latency links.
-    pub fn patience(&self) -> u64 {
+    pub fn timeout_factor(&self) -> u64 {
         let is_far = self.bft.is_some() && self.delay_us >= LONG_DELAY_US;
         if self.byte_ns > 0 || is_far { 4 } else { 1 }
     }
@@ -328,7 +328,7 @@ impl Plan {
                 // The bulk channel also carries appends.
                 bulk: self.bulk_bytes.max(ring),
                 read: 4096,
-                may_keep: true,
+                may_retain_memory: true,
             },
         }
     }
@@ -366,11 +366,11 @@ impl Plan {
 }
 
 /// Returns the IP address for an address index.
-pub fn host(place: usize) -> String {
-    format!("127.0.0.{}", place + 1)
+pub fn host(addr_index: usize) -> String {
+    format!("127.0.0.{}", addr_index + 1)
 }
 
 /// Returns the `ip:port` for an address index.
-pub fn addr(place: usize) -> String {
-    format!("{}:7001", host(place))
+pub fn addr(addr_index: usize) -> String {
+    format!("{}:7001", host(addr_index))
 }

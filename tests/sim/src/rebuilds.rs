@@ -6,12 +6,12 @@
 
 use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::tamper::{is_intact, odd_since};
+use crate::tamper::{is_intact, diverged_since};
 use crate::{gateway, nemesis};
 use mareedb_history::Random;
-use mareedb_ipc::wire::gateway::{AdminRequest, ToConsensus, Until};
+use mareedb_ipc::wire::gateway::{AdminRequest, ToConsensus, Deadline};
 use mareedb_ipc::wire::lasting::command::{Command, encode_command};
-use mareedb_ipc::wire::lasting::tamperlock::{Healing, Order, RebuildOrder};
+use mareedb_ipc::wire::lasting::tamperlock::{Healing, OperatorOrder, RebuildOrder};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
 use mareedb_ipc::world::Timer;
@@ -20,7 +20,7 @@ use std::rc::Rc;
 use std::time::Duration;
 
 /// Mean interval between polls of the cluster.
-const GAP_MS: u64 = 2_000;
+const INTERVAL_MS: u64 = 2_000;
 
 /// Monitors the replicas and orders repairs until the run ends.
 pub async fn run(cluster: Rc<Cluster>, seed: u64) {
@@ -30,9 +30,9 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     let mut rng = Random::of(seed, 17);
     let mut waiting = BTreeSet::new();
     loop {
-        Timer::after(Duration::from_millis(rng.around(GAP_MS))).await;
+        Timer::after(Duration::from_millis(rng.around(INTERVAL_MS))).await;
         let waited = std::mem::take(&mut waiting);
-        for node in cluster.nodes.iter().filter(|node| is_there(node)) {
+        for node in cluster.nodes.iter().filter(|node| is_usable(node)) {
             let views = node.gateway.borrow().chains.clone();
             for view in views {
                 let rebuild = needed_rebuild(&cluster, node, &view);
@@ -46,7 +46,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
                 } else if let Some(rebuild) = rebuild {
                     order(&cluster, node, view.group, rebuild);
                 } else if let Some(source) = source {
-                    hand_leadership_to(&cluster, source);
+                    transfer_leadership_to(&cluster, source);
                 }
             }
         }
@@ -55,14 +55,14 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
 }
 
 /// Returns whether a node is not a clone and has a working disk.
-fn is_there(node: &Node) -> bool {
-    node.copy_of.get().is_none() && !node.lost.get() && !node.broken.get()
+fn is_usable(node: &Node) -> bool {
+    node.clone_of.get().is_none() && !node.lost.get() && !node.broken.get()
 }
 
 /// Returns the node with this id, if it is running and has a working disk.
 fn running(cluster: &Cluster, id: NodeId) -> Option<&Node> {
     let node = &cluster.nodes[cluster.node_of(id)?];
-    is_there(node).then_some(node)
+    is_usable(node).then_some(node)
 }
 
 /// A replica to rebuild, and its source.
@@ -78,21 +78,21 @@ fn needed_rebuild(cluster: &Cluster, node: &Node, view: &ChainView) -> Option<Re
     let own = view.replicas.iter().find(|replica| replica.node == id)?;
     let (from, source) = source(cluster, view).filter(|(from, _)| *from != id)?;
     let mut replicas = view.replicas.iter();
-    let is_anybody_away = replicas.any(|replica| running(cluster, replica.node).is_none());
+    let is_any_down = replicas.any(|replica| running(cluster, replica.node).is_none());
     // Wait for a node that is down, unless it may never return.
-    let may_stay_away = cluster.wiped.get().is_some() || !cluster.nodes.iter().all(is_there);
-    let is_due = match (&own.standing.quarantine, &own.healing) {
+    let may_stay_down = cluster.wiped.get().is_some() || !cluster.nodes.iter().all(is_usable);
+    let is_due = match (&own.integrity.quarantine, &own.healing) {
         (Some(_), Some(Healing::NeedsOperator(_))) => true,
         (Some(quarantine), Some(Healing::Waiting(_))) => match quarantine.order.and_then(|order| order.from) {
             Some(named) => !running(cluster, named).is_some_and(is_intact),
-            None => is_anybody_away && may_stay_away,
+            None => is_any_down && may_stay_down,
         },
         (Some(_), _) => false,
         (None, _) => {
             view.mismatch.as_ref().is_some_and(|it| !it.has_majority)
-                && (!is_anybody_away || may_stay_away)
+                && (!is_any_down || may_stay_down)
                 && view.group == FIRST_DATA_GROUP
-                && odd_since(node)? != odd_since(source)?
+                && diverged_since(node)? != diverged_since(source)?
         }
     };
     is_due.then_some(Rebuild { id, from })
@@ -104,11 +104,11 @@ fn source<'a>(cluster: &'a Cluster, view: &ChainView) -> Option<(NodeId, &'a Nod
     let nodes = ids.filter_map(|id| Some((id, running(cluster, id)?)));
     let serves = |node: &Node| node.store().is_some_and(|it| !it.is_quarantined(view.group));
     let serving = nodes.filter(|(_, node)| serves(node));
-    let is_kept = |node: &Node| cluster.plan.honest == Some(node.number);
-    let best = serving.max_by_key(|(_, node)| (odd_since(node) == Some(None), is_kept(node)))?;
+    let is_spared = |node: &Node| cluster.plan.honest == Some(node.number);
+    let best = serving.max_by_key(|(_, node)| (diverged_since(node) == Some(None), is_spared(node)))?;
     // Wait while the untampered node is down, because it may hold the only correct replica.
     let honest = &cluster.nodes[cluster.plan.honest?];
-    (odd_since(best.1) == Some(None) || honest.store().is_some()).then_some(best)
+    (diverged_since(best.1) == Some(None) || honest.store().is_some()).then_some(best)
 }
 
 /// Orders a rebuild. If the order is lost, the next poll detects that.
@@ -117,7 +117,7 @@ fn order(cluster: &Cluster, node: &Node, group: GroupId, Rebuild { id, from }: R
     let note = || format!("{group}: the operator orders a rebuild of {name} from {from}");
     cluster.world.note(note);
     node.tampered.borrow_mut().has_order = true;
-    let order = Order::Rebuild(RebuildOrder { from: cluster.plan.bft.is_none().then_some(from) });
+    let order = OperatorOrder::Rebuild(RebuildOrder { from: cluster.plan.bft.is_none().then_some(from) });
     let _ = gateway::call(cluster, node.number, |call| ToConsensus::Chain {
         call,
         group,
@@ -129,12 +129,12 @@ fn order(cluster: &Cluster, node: &Node, group: GroupId, Rebuild { id, from }: R
 fn named_source(node: &Node, view: &ChainView) -> Option<NodeId> {
     let id = node.gateway.borrow().id()?;
     let own = view.replicas.iter().find(|replica| replica.node == id)?;
-    own.standing.quarantine.as_ref()?.order?.from
+    own.integrity.quarantine.as_ref()?.order?.from
 }
 
 /// Transfers leadership to the source of a rebuild. TL-5: a replica whose log is too far behind needs a snapshot from
 /// the leader, and accepts one only from the named source.
-fn hand_leadership_to(cluster: &Cluster, source: NodeId) {
+fn transfer_leadership_to(cluster: &Cluster, source: NodeId) {
     cluster.world.note(|| format!("the operator transfers leadership to {source}"));
     for node in 0..cluster.nodes.len() {
         let _ = gateway::call(cluster, node, |call| ToConsensus::Admin {
@@ -149,19 +149,19 @@ fn hand_leadership_to(cluster: &Cluster, source: NodeId) {
 fn seal_if_needed(cluster: &Cluster) -> Option<()> {
     let leader = nemesis::leader(cluster).filter(|_| cluster.needs_seal.get())?;
     let members = cluster.members().into_iter().map(|it| &cluster.nodes[it]);
-    let states: Vec<_> = members.filter(|it| is_intact(it)).filter_map(odd_since).collect();
+    let states: Vec<_> = members.filter(|it| is_intact(it)).filter_map(diverged_since).collect();
     let mut views = cluster.nodes[leader].gateway.borrow().chains.clone();
     views.retain(|view| view.mismatch.is_some());
     if states.iter().all(|state| *state == states[0]) || !views.is_empty() {
         return None;
     }
     cluster.world.note(|| "the operator requests a seal".into());
-    let until = Until::after(cluster.world.up_us_of(leader), Duration::from_secs(1));
-    let asked = gateway::call(cluster, leader, |call| ToConsensus::Propose {
+    let until = Deadline::after(cluster.world.up_us_of(leader), Duration::from_secs(1));
+    let reply = gateway::call(cluster, leader, |call| ToConsensus::Propose {
         call,
         group: FIRST_DATA_GROUP,
         command: encode_command(&Command::Seal),
-        until,
+        deadline: until,
     });
-    asked.map(drop)
+    reply.map(drop)
 }

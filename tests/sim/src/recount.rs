@@ -16,7 +16,7 @@ fn open(dir: &Path) -> Store {
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 20,
         proofs_bytes: 1 << 20,
-        first_rules: Rules::default(),
+        initial_rules: Rules::default(),
     });
     let store = store.expect("failed to open the store");
     let range = KeyRange { start: Bytes::new(), end: Bytes::new(), epoch: 1 };
@@ -27,7 +27,7 @@ fn open(dir: &Path) -> Store {
 
 fn entry(index: u64, command: &Command) -> LogEntry {
     let stamp = Stamp::at(Revision(index + 1));
-    LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(stamp.on(&encode_command(command))) }
+    LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(stamp.prepend_to(&encode_command(command))) }
 }
 
 /// Copies a store that holds a session, an outcome and a key through a snapshot. Returns the result of recounting the

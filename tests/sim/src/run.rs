@@ -19,26 +19,26 @@ use std::sync::atomic::AtomicBool;
 
 const SECOND: u64 = 1_000_000_000;
 /// Time limit for a cluster to form without faults.
-const FORMS_NS: u64 = 30 * SECOND;
+const FORM_TIMEOUT_NS: u64 = 30 * SECOND;
 /// Time limit for a formed cluster to become ready without some nodes. It covers a lease, an election timeout and a
 /// connection timeout.
-const SERVES_NS: u64 = 10 * SECOND;
+const READY_TIMEOUT_NS: u64 = 10 * SECOND;
 /// The time after which lost nodes return in runs with discovery. It must be below 10 s, because the others form a
 /// cluster once no new node has appeared for that long.
-const BACK_NS: u64 = 5 * SECOND;
+const RETURN_DELAY_NS: u64 = 5 * SECOND;
 /// Time limit for the first write after the faults. It covers a lease, an election timeout, and the time that nodes
 /// need to start and connect.
-const HEALS_NS: u64 = 10 * SECOND;
+const RECOVERY_TIMEOUT_NS: u64 = 10 * SECOND;
 /// Time limit for all replicas to converge and all clients to finish, which may take several round trips.
-const EQUAL_NS: u64 = 40 * SECOND;
+const CONVERGE_TIMEOUT_NS: u64 = 40 * SECOND;
 /// Time allowed for a node to detect an edited file. The node may have to start first, and checks once per second.
-const FINDS_NS: u64 = 4 * SECOND;
+const DETECTION_DELAY_NS: u64 = 4 * SECOND;
 /// Time limit for rebuilding all tampered replicas. After failed attempts, a rebuild backs off for up to a minute.
-const REBUILDS_NS: u64 = 90 * SECOND;
+const REBUILD_TIMEOUT_NS: u64 = 90 * SECOND;
 /// Time allowed for an idle partition to go to sleep.
-const SLEEPS_NS: u64 = 4 * SECOND;
+const SLEEP_DELAY_NS: u64 = 4 * SECOND;
 /// Time limit for the final reads.
-const READ_NS: u64 = 40 * SECOND;
+const READ_TIMEOUT_NS: u64 = 40 * SECOND;
 
 /// The name prefix of a run's temporary directory.
 pub const DIR_PREFIX: &str = "mareedb-sim-";
@@ -100,7 +100,7 @@ pub struct Report {
     /// Number of client operations.
     pub operations: usize,
     /// Number of operations with a known outcome.
-    pub answered: usize,
+    pub completed: usize,
     /// Number of faults that took effect.
     pub faults: u64,
     /// Number of elections that were won.
@@ -127,7 +127,7 @@ fn scratch(options: &Options) -> PathBuf {
 /// # Panics
 /// Panics if the temporary directory for the trees cannot be created.
 pub fn run(seed: u64, options: &Options) -> Report {
-    panics::watch();
+    panics::enable_capture();
     let plan = options.plan(seed);
     let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir_in(scratch(options)).expect("failed to create a temporary directory for the trees");
     world::plant(options.planted);
@@ -143,10 +143,10 @@ pub fn run(seed: u64, options: &Options) -> Report {
     let run = Run { seed, cluster: cluster.clone(), clients };
     let mut healed_ns = None;
     if let Err(panicked) = run.run(&mut healed_ns) {
-        let who = panicked.process.map_or_else(|| "the simulation".to_owned(), |process| process.to_string());
-        cluster.violated("PANIC", format!("{who}: {}", panicked.message));
+        let origin = panicked.process.map_or_else(|| "the simulation".to_owned(), |process| process.to_string());
+        cluster.report_violation("PANIC", format!("{origin}: {}", panicked.message));
     }
-    let undecided = if cluster.violation().is_none() { crate::judge::judge(&cluster) } else { Vec::new() };
+    let undecided = if cluster.violation().is_none() { crate::judge::check_history(&cluster) } else { Vec::new() };
     let report = {
         let history = cluster.history.borrow();
         let checks = cluster.checks.borrow();
@@ -158,7 +158,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
             virtual_ns: executor.now_ns(),
             steps: executor.steps(),
             operations: history.len(),
-            answered: history.iter().filter(|one| one.done_ns().is_some()).count(),
+            completed: history.iter().filter(|one| one.done_ns().is_some()).count(),
             faults: cluster.faults.get(),
             elections: checks.elections,
             quarantines: cluster.chains.borrow().quarantines,
@@ -200,17 +200,17 @@ impl Run {
                 }
             }
         }
-        if let (false, Some(loss)) = (cluster.plan.calm, &cluster.plan.loss) {
+        if let (false, Some(loss)) = (cluster.plan.fault_free, &cluster.plan.loss) {
             self.form_without(loss)?;
         }
-        world.run(FORMS_NS, &|| self.is_violated() || self.has_formed())?;
+        world.run(FORM_TIMEOUT_NS, &|| self.is_violated() || self.has_formed())?;
         if !self.has_formed() && !self.is_violated() {
-            cluster.violated("LIVE", "the cluster did not form".into());
+            cluster.report_violation("LIVE", "the cluster did not form".into());
         }
         if self.is_violated() {
             return Ok(());
         }
-        cluster.are_lying.set(true);
+        cluster.misbehaving.set(true);
         for number in 0..cluster.plan.clients {
             let body = client::run(cluster.clone(), self.clients.clone(), self.seed, number);
             world.spawn(None, body);
@@ -234,7 +234,7 @@ impl Run {
             return Ok(());
         }
         // Stop the Byzantine behaviour so that silent nodes, which have fetched no blocks, can catch up.
-        cluster.are_lying.set(false);
+        cluster.misbehaving.set(false);
         self.await_rebuilds()?;
         if self.is_violated() {
             return Ok(());
@@ -243,9 +243,9 @@ impl Run {
         if self.is_violated() {
             return Ok(());
         }
-        self.clients.over.set(true);
-        let equal_ns = EQUAL_NS * cluster.plan.patience();
-        world.run(equal_ns, &|| {
+        self.clients.stopping.set(true);
+        let timeout_ns = CONVERGE_TIMEOUT_NS * cluster.plan.timeout_factor();
+        world.run(timeout_ns, &|| {
             let is_quiet = self.clients.busy.get() == 0
                 && !self.cluster.is_changing()
                 && partitions::unfinished(cluster).is_none();
@@ -255,23 +255,23 @@ impl Run {
             return Ok(());
         }
         if !self.are_replicas_equal() {
-            let what = format!("replicas did not converge: {:?}", self.states());
-            cluster.violated("LIVE", what);
+            let message = format!("replicas did not converge: {:?}", self.states());
+            cluster.report_violation("LIVE", message);
             return Ok(());
         }
-        if let Some(what) = partitions::unfinished(cluster) {
-            cluster.violated("LIVE", what);
+        if let Some(message) = partitions::unfinished(cluster) {
+            cluster.report_violation("LIVE", message);
             return Ok(());
         }
         if cluster.is_changing() {
-            let what = format!("a membership change did not finish: {:?}", cluster.members());
-            cluster.violated("LIVE", what);
+            let message = format!("a membership change did not finish: {:?}", cluster.members());
+            cluster.report_violation("LIVE", message);
             return Ok(());
         }
         let busy = self.clients.busy.get();
         if busy > 0 {
-            let what = format!("{busy} clients are still waiting {} s after the faults ended", equal_ns / SECOND);
-            cluster.violated("LIVE", what);
+            let message = format!("{busy} clients are still waiting {} s after the faults ended", timeout_ns / SECOND);
+            cluster.report_violation("LIVE", message);
             return Ok(());
         }
         self.check_final_state()?;
@@ -282,15 +282,15 @@ impl Run {
     /// connections.
     fn check_sleeping_leader(&self) -> Result<(), Panicked> {
         let (cluster, world) = (&self.cluster, &self.cluster.world);
-        let are_all_there = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
+        let all_disks_work = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
         if cluster.plan.partitions.is_none()
             || self.is_violated()
-            || !are_all_there
-            || !partitions::bear_a_loss(cluster)
+            || !all_disks_work
+            || !partitions::tolerate_disk_loss(cluster)
         {
             return Ok(());
         }
-        world.run(SLEEPS_NS, &|| self.is_violated())?;
+        world.run(SLEEP_DELAY_NS, &|| self.is_violated())?;
         let Some((group, id)) = partitions::sleeping(cluster) else {
             return Ok(());
         };
@@ -306,9 +306,9 @@ impl Run {
                 leader.is_some_and(|leader| leader != id)
             })
         };
-        world.run(HEALS_NS * cluster.plan.patience(), &|| self.is_violated() || is_replaced())?;
+        world.run(RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor(), &|| self.is_violated() || is_replaced())?;
         if !is_replaced() {
-            cluster.violated("LIVE-8", format!("{group} did not elect a new leader"));
+            cluster.report_violation("LIVE-8", format!("{group} did not elect a new leader"));
         }
         Ok(())
     }
@@ -320,12 +320,12 @@ impl Run {
         self.clients.probed_ns.set(None);
         let body = client::probe(cluster.clone(), self.clients.clone(), self.seed, number);
         world.spawn(None, body);
-        let limit = HEALS_NS * cluster.plan.patience();
+        let limit = RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor();
         let probed = || self.clients.probed_ns.get();
         world.run(limit, &|| self.is_violated() || probed().is_some())?;
         if probed().is_none() && !self.is_violated() {
-            let what = format!("no write succeeded within {} s {when}", limit / SECOND);
-            cluster.violated("LIVE", what);
+            let message = format!("no write succeeded within {} s {when}", limit / SECOND);
+            cluster.report_violation("LIVE", message);
         }
         Ok(probed().map(|at| at - from))
     }
@@ -337,11 +337,11 @@ impl Run {
             return Ok(());
         }
         let states = || -> Vec<_> {
-            let state = |node: &Node| (tamper::is_intact(node), tamper::odd_since(node));
+            let state = |node: &Node| (tamper::is_intact(node), tamper::diverged_since(node));
             self.usable_nodes().map(state).collect()
         };
-        world.run(FINDS_NS, &|| self.is_violated())?;
-        let end = world.now_ns() + REBUILDS_NS * cluster.plan.patience();
+        world.run(DETECTION_DELAY_NS, &|| self.is_violated())?;
+        let end = world.now_ns() + REBUILD_TIMEOUT_NS * cluster.plan.timeout_factor();
         while !self.is_violated() {
             let states = states();
             if let Some(first @ (true, _)) = states.first()
@@ -350,8 +350,8 @@ impl Run {
                 break;
             }
             if world.now_ns() > end {
-                let what = format!("replicas were not repaired; (intact, diverged since) per node: {states:?}");
-                cluster.violated("LIVE", what);
+                let message = format!("replicas were not repaired; (intact, diverged since) per node: {states:?}");
+                cluster.report_violation("LIVE", message);
             }
             world.run(SECOND / 2, &|| self.is_violated())?;
         }
@@ -368,7 +368,7 @@ impl Run {
             return Ok(());
         };
         cluster.block_connections_to(leader);
-        self.probe(client::PROBE_PAST, "after connections to the leader were blocked")?;
+        self.probe(client::PROBE_UNREACHABLE, "after connections to the leader were blocked")?;
         cluster.network.borrow_mut().open_to(leader);
         Ok(())
     }
@@ -378,26 +378,26 @@ impl Run {
     fn form_without(&self, loss: &EarlyLoss) -> Result<(), Panicked> {
         let (cluster, world) = (&self.cluster, &self.cluster.world);
         world.run(loss.at_ns, &|| self.is_violated())?;
-        loss.strike(cluster);
+        loss.inject(cluster);
         let left = || {
             let nodes = cluster.nodes.iter().take(cluster.plan.nodes);
             nodes.filter(|node| !loss.nodes.contains(&node.number))
         };
-        let shows = |node: &Node, predicate: fn(&ClusterView) -> bool| {
+        let view_matches = |node: &Node, predicate: fn(&ClusterView) -> bool| {
             let gateway = node.gateway.borrow();
             gateway.view.as_ref().is_some_and(predicate)
         };
-        let serve = || left().all(|node| shows(node, |view| view.ready));
+        let serve = || left().all(|node| view_matches(node, |view| view.ready));
         let limit = match cluster.plan.joins_ns {
             // After a longer absence, the others would form a cluster without the lost nodes.
-            Some(_) => BACK_NS,
-            None => SERVES_NS * cluster.plan.patience(),
+            Some(_) => RETURN_DELAY_NS,
+            None => READY_TIMEOUT_NS * cluster.plan.timeout_factor(),
         };
         world.run(limit, &|| self.is_violated() || serve())?;
-        let formed = left().any(|node| shows(node, |view| view.me.cluster.is_some()));
+        let formed = left().any(|node| view_matches(node, |view| view.me.cluster.is_some()));
         if !self.is_violated() && formed && !serve() {
-            let what = format!("the cluster formed but did not become ready without nodes {:?}", loss.nodes);
-            cluster.violated("FORM-3", what);
+            let message = format!("the cluster formed but did not become ready without nodes {:?}", loss.nodes);
+            cluster.report_violation("FORM-3", message);
         }
         loss.heal(cluster);
         Ok(())
@@ -408,10 +408,10 @@ impl Run {
         let (cluster, world) = (&self.cluster, &self.cluster.world);
         let body = client::read_all(cluster.clone(), self.clients.clone(), self.seed);
         world.spawn(None, body);
-        world.run(READ_NS, &|| self.is_violated() || self.clients.read.get())?;
-        if !self.is_violated() && !self.clients.read.get() {
-            let what = "the final reads timed out although no fault is active".to_owned();
-            cluster.violated("LIVE", what);
+        world.run(READ_TIMEOUT_NS, &|| self.is_violated() || self.clients.final_reads_done.get())?;
+        if !self.is_violated() && !self.clients.final_reads_done.get() {
+            let message = "the final reads timed out although no fault is active".to_owned();
+            cluster.report_violation("LIVE", message);
         }
         for node in self.usable_nodes() {
             let Some(shard) = node.shard.borrow().clone() else {
@@ -420,11 +420,11 @@ impl Run {
             let shard = shard.borrow();
             for (group, ..) in shard.store().replicas() {
                 if shard.store().is_quarantined(group) {
-                    let what = format!("{group}: node{} is still quarantined", node.number + 1);
-                    cluster.violated("LIVE", what);
+                    let message = format!("{group}: node{} is still quarantined", node.number + 1);
+                    cluster.report_violation("LIVE", message);
                 } else if let Err(error) = shard.store().recount(group) {
-                    let what = format!("{group}: the recount failed on node{}: {error}", node.number + 1);
-                    cluster.violated("DET-1", what);
+                    let message = format!("{group}: the recount failed on node{}: {error}", node.number + 1);
+                    cluster.report_violation("DET-1", message);
                 }
             }
         }
@@ -479,7 +479,7 @@ impl Run {
             first.entry(*group).or_insert((*index, digest));
         }
         let has_its_groups = |(node, own): (&Node, &Vec<(GroupId, u64, String)>)| {
-            let wanted = first.iter().filter(|(group, _)| partitions::is_on(&self.cluster, **group, node));
+            let wanted = first.iter().filter(|(group, _)| partitions::is_assigned(&self.cluster, **group, node));
             let own = own.iter().map(|(group, index, digest)| (*group, (*index, digest)));
             own.eq(wanted.map(|(group, state)| (*group, *state)))
         };

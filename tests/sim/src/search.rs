@@ -1,6 +1,6 @@
 //! Searches for seeds that detect planted faults.
 
-use crate::failpoint::{can_show, is_likely_to_show, shows, signs};
+use crate::failpoint::{can_detect, is_likely_to_detect, is_detected_by, symptoms};
 use crate::plan::Plan;
 use crate::recorded;
 use crate::run::{Options, Report, run};
@@ -31,10 +31,10 @@ impl Search {
     /// Adds the report of a run. Returns whether the search should continue.
     fn add(&mut self, fault: Failpoint, report: &Report) -> bool {
         if let Some(violation) = &report.violation {
-            if shows(fault, violation) {
+            if is_detected_by(fault, violation) {
                 // Keep only the first line, because a backtrace may follow a panic message.
-                let what = violation.what.lines().next().unwrap_or_default();
-                self.found.get_or_insert((report.seed, format!("{}: {what}", violation.id)));
+                let message = violation.message.lines().next().unwrap_or_default();
+                self.found.get_or_insert((report.seed, format!("{}: {message}", violation.id)));
             } else {
                 *self.others.entry(violation.id).or_default() += 1;
             }
@@ -49,7 +49,7 @@ fn search(arguments: &Arguments, fault: Failpoint, seeds: Option<Range<u64>>) ->
     let is_single = seeds.as_ref().is_some_and(|seeds| seeds.end == seeds.start + 1);
     let prints_events = arguments.verbose || (!arguments.record && is_single);
     let is_open = seeds.is_none();
-    let wanted = |plan: &Plan| if is_open { is_likely_to_show(fault, plan) } else { can_show(fault, plan) };
+    let wanted = |plan: &Plan| if is_open { is_likely_to_detect(fault, plan) } else { can_detect(fault, plan) };
     let search = Mutex::new(Search::default());
     let summary = run_all(arguments, seeds.unwrap_or(0..PLANS_MAX), Some(fault), &wanted, &|report, summary| {
         if report.violation.is_some() && prints_events {
@@ -68,7 +68,7 @@ fn passes_unplanted(arguments: &Arguments, fault: Failpoint, seed: u64) -> Resul
     let options = Options { planted: None, ..arguments.options(Some(fault)) };
     match unsuccessful(&run(seed, &options), arguments.tail, options.mode_argument()) {
         None => Ok(()),
-        Some(why) => Err(format!("seed {seed} also fails without {fault:?}, which is a bug:\n{why}")),
+        Some(reason) => Err(format!("seed {seed} also fails without {fault:?}, which is a bug:\n{reason}")),
     }
 }
 
@@ -84,7 +84,7 @@ fn find_one(arguments: &Arguments, fault: Failpoint) -> Result<bool, String> {
     let (Search { found, others }, summary) = search(arguments, fault, arguments.seeds.clone());
     let others = if others.is_empty() { String::new() } else { format!("; other violations: {others:?}") };
     let Some((seed, violation)) = found else {
-        println!("{fault:?}: NOT found, expected one of {:?}; {summary}{others}", signs(fault));
+        println!("{fault:?}: NOT found, expected one of {:?}; {summary}{others}", symptoms(fault));
         return Ok(false);
     };
     println!("{fault:?}: found within {} seeds; seed {seed}: {violation}{others}", summary.seeds);
@@ -117,17 +117,17 @@ mod tests {
     use crate::checks::Violation;
 
     #[test]
-    fn a_failpoint_is_found_by_its_signs_only() {
+    fn a_failpoint_is_detected_only_by_its_symptoms() {
         let report =
-            |seed, id| Report { seed, violation: Some(Violation { id, what: String::new() }), ..Report::default() };
+            |seed, id| Report { seed, violation: Some(Violation { id, message: String::new() }), ..Report::default() };
         let mut search = Search::default();
-        let mut goes_on = |report: &Report| search.add(Failpoint::ClockInApply, report);
-        assert!(goes_on(&Report::default()));
-        assert!(goes_on(&report(1, "PANIC")));
-        assert!(goes_on(&report(2, "LIVE")));
-        assert!(!goes_on(&report(3, "DET-1")));
+        let mut continues = |report: &Report| search.add(Failpoint::ClockInApply, report);
+        assert!(continues(&Report::default()));
+        assert!(continues(&report(1, "PANIC")));
+        assert!(continues(&report(2, "LIVE")));
+        assert!(!continues(&report(3, "DET-1")));
         // Another thread may also detect the failpoint.
-        assert!(!goes_on(&report(4, "DET-1")));
+        assert!(!continues(&report(4, "DET-1")));
         assert_eq!(search.found, Some((3, "DET-1: ".to_owned())));
         assert_eq!(search.others, BTreeMap::from([("LIVE", 1), ("PANIC", 1)]));
     }

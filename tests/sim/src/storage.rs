@@ -4,10 +4,10 @@ use crate::cluster::Cluster;
 use crate::executor::{Process, yield_now};
 use futures::future::select;
 use mareedb_ipc::world::Timer;
-use mareedb_ipc::{BoardWriter, ExitCode, Gauge, Role, Waiter};
+use mareedb_ipc::{StatusPageWriter, ExitCode, Gauge, Role, Waiter};
 use mareedb_storaged::log::Write;
-use mareedb_storaged::shard::Ended;
-use mareedb_storaged::shard::simulated::{AGAIN, Did, SimShard, Thread};
+use mareedb_storaged::shard::ExitReason;
+use mareedb_storaged::shard::simulated::{RETRY_DELAY, WorkOutcome, SimShard, Thread};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -16,11 +16,11 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// The maximum interval between iterations of the shard's main loop, as in storaged.
-const TURN: Duration = Duration::from_millis(40);
+const TICK: Duration = Duration::from_millis(40);
 /// The polling interval of the flush thread. It is longer than in storaged, which makes the simulation much faster.
-const FLUSH: Duration = Duration::from_millis(500);
+const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval between compactions. It is longer than in storaged.
-const MERGE: Duration = Duration::from_secs(10);
+const COMPACTION_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The errno that a failed disk returns.
 const EIO: i32 = 5;
@@ -31,7 +31,7 @@ struct Storaged {
     process: Process,
     shard: Rc<RefCell<SimShard>>,
     /// The status page through which consensusd sees that storaged is alive.
-    board: BoardWriter,
+    status_page: StatusPageWriter,
     busy: RefCell<BTreeSet<Thread>>,
 }
 
@@ -40,33 +40,33 @@ pub async fn run(cluster: Rc<Cluster>, process: Process) {
     let node = &cluster.nodes[process.node];
     let mut inheritance = cluster.attach(process.node, Role::Storage);
     let disk = node.disk.clone();
-    let opened = SimShard::open(&mut inheritance, &node.first_config, Arc::new(move || Box::new(disk.clone())));
+    let opened = SimShard::open(&mut inheritance, &node.initial_config, Arc::new(move || Box::new(disk.clone())));
     let shard = match opened {
         Ok(shard) => Rc::new(RefCell::new(shard)),
-        Err(ended) => {
-            cluster.storage_ended(process, &ended);
+        Err(reason) => {
+            cluster.storage_exited(process, &reason);
             return;
         }
     };
     *node.shard.borrow_mut() = Some(shard.clone());
-    let board = inheritance.board();
-    board.set(Gauge::Ready, 1);
-    let storaged = Rc::new(Storaged { cluster: cluster.clone(), process, shard, board, busy: RefCell::default() });
-    let flusher = flush_and_merge(storaged.clone());
+    let status_page = inheritance.status_page();
+    status_page.set(Gauge::Ready, 1);
+    let storaged = Rc::new(Storaged { cluster: cluster.clone(), process, shard, status_page, busy: RefCell::default() });
+    let flusher = flush_and_compact(storaged.clone());
     cluster.world.spawn(Some(process), flusher);
-    if let Err(ended) = storaged.main_loop().await {
-        storaged.end(&ended);
+    if let Err(reason) = storaged.main_loop().await {
+        storaged.exit(&reason);
     }
 }
 
 impl Storaged {
-    async fn main_loop(self: &Rc<Self>) -> Result<(), Ended> {
+    async fn main_loop(self: &Rc<Self>) -> Result<(), ExitReason> {
         loop {
-            self.board.beat();
+            self.status_page.heartbeat();
             let (quiet, writes) = {
                 let mut shard = self.shard.borrow_mut();
                 let quiet = shard.turn()?;
-                (quiet, shard.begun())
+                (quiet, shard.take_started_writes())
             };
             for write in writes {
                 self.write(write);
@@ -78,8 +78,8 @@ impl Storaged {
                 continue;
             }
             let world = &self.cluster.world;
-            let rung = world.wait_for_bell(self.process.node, Waiter::Shard(0));
-            select(pin!(rung), Timer::after(TURN)).await;
+            let rung = world.wait_for_doorbell(self.process.node, Waiter::Shard(0));
+            select(pin!(rung), Timer::after(TICK)).await;
         }
     }
 
@@ -89,9 +89,9 @@ impl Storaged {
         let node = &cluster.nodes[self.process.node];
         let flight = node.disk.with(|disk| disk.start(write.location.segment, write.location.offset, &write.bytes));
         let stall = node.stalled_until.get().saturating_sub(cluster.world.now_ns());
-        let takes = stall + cluster.write_ns();
+        let latency = stall + cluster.write_ns();
         let (storaged, lsn) = (Rc::downgrade(self), write.lsn);
-        cluster.world.after(takes, move || {
+        cluster.world.after(latency, move || {
             if let Some(storaged) = storaged.upgrade() {
                 storaged.finish_write(flight, lsn);
             }
@@ -122,8 +122,8 @@ impl Storaged {
             node.disk.with(|disk| disk.finish(flight));
             Ok(())
         };
-        self.shard.borrow_mut().ended(lsn, result);
-        cluster.world.ring_bell(self.process.node, Waiter::Shard(0));
+        self.shard.borrow_mut().complete_write(lsn, result);
+        cluster.world.ring_doorbell(self.process.node, Waiter::Shard(0));
     }
 
     fn wake_threads(self: &Rc<Self>) {
@@ -140,16 +140,16 @@ impl Storaged {
     async fn run_thread(self: Rc<Self>, thread: Thread) {
         loop {
             Timer::after(Duration::from_nanos(self.cluster.work_ns())).await;
-            let did = self.shard.borrow_mut().work(thread);
-            match did {
-                Ok(Did::Nothing) => break,
-                Ok(Did::Work) => {}
-                Ok(Did::Full) => {
-                    Timer::after(AGAIN).await;
-                    self.shard.borrow().again();
+            let progress = self.shard.borrow_mut().work(thread);
+            match progress {
+                Ok(WorkOutcome::Idle) => break,
+                Ok(WorkOutcome::Worked) => {}
+                Ok(WorkOutcome::DiskFull) => {
+                    Timer::after(RETRY_DELAY).await;
+                    self.shard.borrow().retry_prepare();
                 }
-                Err(ended) => {
-                    self.end(&ended);
+                Err(reason) => {
+                    self.exit(&reason);
                     return;
                 }
             }
@@ -158,9 +158,9 @@ impl Storaged {
     }
 
     /// Lets the shard audit its own state, then checks the results.
-    fn audit(&self) -> Result<(), Ended> {
+    fn audit(&self) -> Result<(), ExitReason> {
         let mut shard = self.shard.borrow_mut();
-        while shard.audit()? {}
+        while shard.check_integrity()? {}
         let (node, store) = (self.process.node, shard.store());
         for (group, ..) in store.replicas() {
             self.cluster.observe_chain(node, store, group);
@@ -168,34 +168,34 @@ impl Storaged {
         Ok(())
     }
 
-    fn end(&self, ended: &Ended) {
-        self.shard.borrow().tell(ended);
-        self.cluster.storage_ended(self.process, ended);
+    fn exit(&self, reason: &ExitReason) {
+        self.shard.borrow().record_exit(reason);
+        self.cluster.storage_exited(self.process, reason);
     }
 }
 
 /// Simulates the threads that flush memtables, audit the state and compact tables.
-async fn flush_and_merge(storaged: Rc<Storaged>) {
-    let mut since_merge = Duration::ZERO;
+async fn flush_and_compact(storaged: Rc<Storaged>) {
+    let mut since_compaction = Duration::ZERO;
     loop {
-        Timer::after(FLUSH).await;
-        since_merge += FLUSH;
-        let mut done = storaged.shard.borrow_mut().look();
-        if done.is_ok() {
-            done = storaged.audit();
+        Timer::after(FLUSH_INTERVAL).await;
+        since_compaction += FLUSH_INTERVAL;
+        let mut result = storaged.shard.borrow_mut().flush_due();
+        if result.is_ok() {
+            result = storaged.audit();
         }
-        if done.is_ok() && since_merge >= MERGE {
-            since_merge = Duration::ZERO;
-            done = storaged.shard.borrow_mut().merge();
+        if result.is_ok() && since_compaction >= COMPACTION_INTERVAL {
+            since_compaction = Duration::ZERO;
+            result = storaged.shard.borrow_mut().compact();
         }
-        if let Err(ended) = done {
-            storaged.end(&ended);
+        if let Err(reason) = result {
+            storaged.exit(&reason);
             return;
         }
     }
 }
 
 /// Returns whether this exit is fatal, so that the supervisor does not restart the node.
-pub fn is_final(ended: &Ended) -> bool {
-    matches!(ended, Ended::Failed(ExitCode::DiskFault | ExitCode::LogDamaged | ExitCode::StateDamaged, _))
+pub fn is_fatal(reason: &ExitReason) -> bool {
+    matches!(reason, ExitReason::Failed(ExitCode::DiskFault | ExitCode::LogDamaged | ExitCode::StateDamaged, _))
 }

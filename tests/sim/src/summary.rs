@@ -7,14 +7,14 @@ use std::time::{Duration, Instant};
 /// Totals over the reports of many runs.
 #[derive(Clone, Debug)]
 pub struct Summary {
-    began: Instant,
+    started: Instant,
     /// Number of seeds run.
     pub seeds: u64,
     failures: u64,
     virtual_ns: u128,
     steps: u64,
     operations: usize,
-    answered: usize,
+    completed: usize,
     faults: u64,
     elections: u64,
     quarantines: u64,
@@ -27,13 +27,13 @@ impl Summary {
     /// Creates an empty summary and starts its timer.
     pub fn new() -> Summary {
         Summary {
-            began: Instant::now(),
+            started: Instant::now(),
             seeds: 0,
             failures: 0,
             virtual_ns: 0,
             steps: 0,
             operations: 0,
-            answered: 0,
+            completed: 0,
             faults: 0,
             elections: 0,
             quarantines: 0,
@@ -50,7 +50,7 @@ impl Summary {
         self.virtual_ns += u128::from(report.virtual_ns);
         self.steps += report.steps;
         self.operations += report.operations;
-        self.answered += report.answered;
+        self.completed += report.completed;
         self.faults += report.faults;
         self.elections += report.elections;
         self.quarantines += report.quarantines;
@@ -61,7 +61,7 @@ impl Summary {
 
     /// Returns the real time since the start.
     pub fn elapsed(&self) -> Duration {
-        self.began.elapsed()
+        self.started.elapsed()
     }
 }
 
@@ -86,7 +86,7 @@ impl fmt::Display for Summary {
             self.elections,
             self.quarantines,
             self.operations,
-            self.answered,
+            self.completed,
             self.undecided,
             self.committed,
             self.steps,

@@ -10,7 +10,7 @@ use mareedb_history::Random;
 use mareedb_ipc::Role;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition};
 use mareedb_ipc::world::Timer;
-use mareedb_storaged::state::OddOutcome;
+use mareedb_storaged::state::Divergence;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
@@ -21,11 +21,11 @@ use std::time::Duration;
 
 const MS: u64 = 1_000_000;
 /// Mean time between faults.
-const GAP_MS: u64 = 5_000;
+const INTERVAL_MS: u64 = 5_000;
 /// Mean time limit for keeping followers down while their leader has diverged.
 const DOWN_MS: u64 = 12_000;
 /// The polling interval for the diverged leader's log.
-const LOOK: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// Maximum number of members that are damaged or diverged at the same time. With three members, this is more than the
 /// cluster can repair automatically.
 const UNSOUND_MAX: usize = 2;
@@ -36,7 +36,7 @@ pub struct Tampered {
     /// The edited trees, each with the edited file.
     pub edited: BTreeMap<(GroupId, u64), PathBuf>,
     /// The trees that have diverged or are set to diverge.
-    pub odd: BTreeSet<(GroupId, u64)>,
+    pub diverged: BTreeSet<(GroupId, u64)>,
     /// Whether the operator has ordered a rebuild.
     pub has_order: bool,
 }
@@ -58,12 +58,12 @@ pub fn is_intact(node: &Node) -> bool {
 
 /// Returns the index of the entry at which a node's data diverged, `Some(None)` if it has not diverged, or `None` if
 /// that cannot be determined now.
-pub fn odd_since(node: &Node) -> Option<Option<u64>> {
-    node.store()?.odd_since(FIRST_DATA_GROUP).ok()
+pub fn diverged_since(node: &Node) -> Option<Option<u64>> {
+    node.store()?.diverged_since(FIRST_DATA_GROUP).ok()
 }
 
 fn is_sound(node: &Node) -> bool {
-    is_intact(node) && odd_since(node) == Some(None)
+    is_intact(node) && diverged_since(node) == Some(None)
 }
 
 /// Returns the last entry that a node has purged from the data group's log.
@@ -81,12 +81,12 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     let end = cluster.world.now_ns() + cluster.plan.faulty_s * 1_000 * MS;
     let mut tamperer = Tamperer { cluster, honest, rng: Random::of(seed, 16) };
     loop {
-        let gap = tamperer.rng.around(GAP_MS * MS);
+        let gap = tamperer.rng.around(INTERVAL_MS * MS);
         Timer::after(Duration::from_nanos(gap)).await;
         if tamperer.cluster.world.now_ns() > end {
             return;
         }
-        if tamperer.strike().is_some() {
+        if tamperer.inject().is_some() {
             tamperer.cluster.count_fault();
         }
     }
@@ -100,7 +100,7 @@ struct Tamperer {
 
 impl Tamperer {
     /// Injects one fault. Returns `None` if that was not possible.
-    fn strike(&mut self) -> Option<()> {
+    fn inject(&mut self) -> Option<()> {
         let cluster = self.cluster.clone();
         let members = cluster.members();
         let (mut sound, unsound): (Vec<usize>, Vec<usize>) =
@@ -112,35 +112,35 @@ impl Tamperer {
         let leader = nemesis::leader(&cluster).filter(|leader| sound.contains(leader));
         let any = *sound.get(self.rng.index(sound.len()))?;
         let node = leader.filter(|_| self.rng.chance(500)).unwrap_or(any);
-        let odd = *self.rng.pick(&[OddOutcome::Leaf, OddOutcome::Pair]);
+        let divergence = *self.rng.pick(&[Divergence::Leaf, Divergence::Pair]);
         // Two replicas that diverge in the same way would legitimately outvote a third.
-        let is_right = |node: &usize| odd_since(&cluster.nodes[*node]) == Some(None);
+        let is_correct = |node: &usize| diverged_since(&cluster.nodes[*node]) == Some(None);
         match self.rng.below(4) {
-            0 if members.iter().all(is_right) => self.make_odd(node, odd),
-            1 if members.iter().all(is_right) => self.spread(leader?, odd, &members),
+            0 if members.iter().all(is_correct) => self.inject_divergence(node, divergence),
+            1 if members.iter().all(is_correct) => self.spread(leader?, divergence, &members),
             _ => self.edit(node),
         }
     }
 
-    fn make_odd(&mut self, number: usize, odd: OddOutcome) -> Option<()> {
+    fn inject_divergence(&mut self, number: usize, divergence: Divergence) -> Option<()> {
         let (cluster, group) = (&self.cluster, FIRST_DATA_GROUP);
         let node = &cluster.nodes[number];
         let store = node.store()?;
         let status = store.inspect(group).filter(|it| it.chain.is_some())?;
-        let note = || format!("fault: divergence ({odd:?}) at node{}", number + 1);
+        let note = || format!("fault: divergence ({divergence:?}) at node{}", number + 1);
         cluster.world.note(note);
-        node.tampered.borrow_mut().odd.insert((group, status.tree));
-        cluster.needs_seal.set(odd == OddOutcome::Pair);
-        store.make_odd(group, odd);
+        node.tampered.borrow_mut().diverged.insert((group, status.tree));
+        cluster.needs_seal.set(divergence == Divergence::Pair);
+        store.inject_divergence(group, divergence);
         Some(())
     }
 
     /// TL-3: makes the leader diverge, and keeps a minority down until it needs the leader's snapshot. Together they
     /// then form a diverged majority.
-    fn spread(&mut self, leader: usize, odd: OddOutcome, members: &[usize]) -> Option<()> {
+    fn spread(&mut self, leader: usize, divergence: Divergence, members: &[usize]) -> Option<()> {
         let cluster = self.cluster.clone();
         let applied = cluster.nodes[leader].store()?.applied(FIRST_DATA_GROUP)?;
-        self.make_odd(leader, odd)?;
+        self.inject_divergence(leader, divergence)?;
         let mut down = members.to_vec();
         down.retain(|node| ![leader, self.honest].contains(node));
         down.truncate((members.len() - 1) / 2);
@@ -151,7 +151,7 @@ impl Tamperer {
         self.cluster.world.spawn(None, async move {
             let is_purged = || purged(&cluster.nodes[leader]) > applied.last_applied;
             while !is_purged() && cluster.world.now_ns() < end {
-                Timer::after(LOOK).await;
+                Timer::after(POLL_INTERVAL).await;
             }
             for node in down {
                 cluster.power_on(node);
@@ -178,7 +178,7 @@ impl Tamperer {
         let is_down = self.rng.chance(500) && cluster.kill_and_restart(number, Role::Storage);
         let at = flip_bit(&file, &mut self.rng).expect("failed to edit a file of the tree");
         cluster.world.note(|| {
-            let name = file.strip_prefix(&node.first_config.server.data_dir);
+            let name = file.strip_prefix(&node.initial_config.server.data_dir);
             let name = name.unwrap_or(&file).display();
             let when = if is_down { "is down" } else { "is running" };
             let node = number + 1;

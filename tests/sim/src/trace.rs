@@ -36,18 +36,18 @@ impl Trace {
     }
 
     /// Adds an event to the digest and the tail.
-    pub fn note(&self, ns: u64, what: impl FnOnce() -> String) {
-        let what = what();
+    pub fn note(&self, ns: u64, message: impl FnOnce() -> String) {
+        let message = message();
         self.mix(ns);
-        self.mix_bytes(what.as_bytes());
+        self.mix_bytes(message.as_bytes());
         if self.is_printed.get() {
-            print(ns, &what);
+            print(ns, &message);
         }
         let mut tail = self.tail.borrow_mut();
         if tail.len() == TAIL {
             tail.pop_front();
         }
-        tail.push_back((ns, what));
+        tail.push_back((ns, message));
     }
 
     /// Returns the current digest.
@@ -59,7 +59,7 @@ impl Trace {
     pub fn tail(&self, count: usize) -> String {
         let tail = self.tail.borrow();
         let skip = tail.len().saturating_sub(count);
-        tail.iter().skip(skip).map(|(ns, what)| line(*ns, what) + "\n").collect()
+        tail.iter().skip(skip).map(|(ns, message)| line(*ns, message) + "\n").collect()
     }
 }
 
@@ -84,13 +84,13 @@ impl tracing_subscriber::fmt::time::FormatTime for VirtualTime {
     }
 }
 
-fn line(ns: u64, what: &str) -> String {
+fn line(ns: u64, message: &str) -> String {
     let us = ns / 1000;
-    format!("{:>5}.{:06} {what}", us / 1_000_000, us % 1_000_000)
+    format!("{:>5}.{:06} {message}", us / 1_000_000, us % 1_000_000)
 }
 
 /// Prints an event immediately.
 #[expect(clippy::print_stdout, reason = "the output was requested on the command line")]
-pub fn print(ns: u64, what: &str) {
-    println!("{}", line(ns, what));
+pub fn print(ns: u64, message: &str) {
+    println!("{}", line(ns, message));
 }

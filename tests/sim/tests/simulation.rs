@@ -46,7 +46,7 @@ fn no_seed_breaks_a_promise() -> Result<(), Failed> {
 }
 
 /// Seven nodes run in BFT mode, and two of them are Byzantine.
-fn no_liar_breaks_a_promise() -> Result<(), Failed> {
+fn no_byzantine_node_breaks_a_promise() -> Result<(), Failed> {
     simulate(&["--bft", "--seeds", "0..12"])
 }
 
@@ -59,14 +59,14 @@ fn planted_fault_is_detected(fault: &str, seed: &str) -> Result<(), Failed> {
     eprintln!("Any change to a daemon can change what a seed does. To search for a new one, run:");
     eprintln!("    ./test --sim --planted {fault} --record");
     simulate(&["--planted", fault, "--seeds", seed])
-        .map_err(|why| format!("seed {seed} no longer detects {fault}:\n{}", why.message().unwrap_or_default()).into())
+        .map_err(|error| format!("seed {seed} no longer detects {fault}:\n{}", error.message().unwrap_or_default()).into())
 }
 
 fn main() {
     let mut trials = vec![
         Trial::test("a_run_depends_on_its_seed_alone", a_run_depends_on_its_seed_alone),
         Trial::test("no_seed_breaks_a_promise", no_seed_breaks_a_promise),
-        Trial::test("no_byzantine_node_breaks_a_promise", no_liar_breaks_a_promise),
+        Trial::test("no_byzantine_node_breaks_a_promise", no_byzantine_node_breaks_a_promise),
         Trial::test("no_split_or_move_breaks_a_promise", no_split_or_move_breaks_a_promise),
     ];
     for line in include_str!("../planted-seeds.txt").lines() {

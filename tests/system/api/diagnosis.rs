@@ -1,6 +1,6 @@
 //! Tests the CLI's troubleshooting output: `doctor`, the debug bundle, and the remedy below each status reason.
 
-use crate::support::{PATIENCE, cli, healthy_three, says};
+use crate::support::{TIMEOUT, cli, healthy_three, is_degraded_by};
 use flate2::read::GzDecoder;
 use mareedb_testbed::cluster::Node;
 use serde_json::Value;
@@ -28,7 +28,7 @@ fn doctor(node: &Node) -> (Output, Vec<String>) {
 }
 
 /// Returns the name and contents of each file in a debug bundle.
-fn unpacked(path: &Path) -> Vec<(String, String)> {
+fn unpack_bundle(path: &Path) -> Vec<(String, String)> {
     let file = std::fs::File::open(path).expect("failed to open the bundle");
     let mut archive = tar::Archive::new(GzDecoder::new(file));
     let entries = archive.entries().expect("failed to read the archive");
@@ -45,33 +45,33 @@ fn unpacked(path: &Path) -> Vec<(String, String)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_down_is_found_with_what_to_do() {
-    let mut bed = healthy_three().await;
-    let first = &bed.cluster.nodes[0];
+async fn down_node_is_reported_with_a_remedy() {
+    let mut testbed = healthy_three().await;
+    let first = &testbed.cluster.nodes[0];
     let put = cli(&first.grpc(), &["put", KEY, VALUE]);
     assert!(put.status.success(), "{put:?}");
 
-    let (_, found) = doctor(first);
-    let has = |found: &[String], start: &str, end: &str| {
-        let is_it = |finding: &String| finding.starts_with(start) && finding.ends_with(end);
-        assert!(found.iter().any(is_it), "{start} ... {end}: {found:#?}");
+    let (_, findings) = doctor(first);
+    let assert_finding = |findings: &[String], prefix: &str, suffix: &str| {
+        let is_match = |finding: &String| finding.starts_with(prefix) && finding.ends_with(suffix);
+        assert!(findings.iter().any(is_match), "{prefix} ... {suffix}: {findings:#?}");
     };
-    has(&found, "ports: ok: ", ":8080 is held by this node");
-    has(&found, "ports: ok: ", ":7001 is held by this node");
-    has(&found, "clock: ok: differs from ", " ms");
-    has(&found, "versions: ok: node1, node2, node3 run ", "");
-    has(&found, "cluster: ok: node1 reports the status healthy", "");
+    assert_finding(&findings, "ports: ok: ", ":8080 is held by this node");
+    assert_finding(&findings, "ports: ok: ", ":7001 is held by this node");
+    assert_finding(&findings, "clock: ok: differs from ", " ms");
+    assert_finding(&findings, "versions: ok: node1, node2, node3 run ", "");
+    assert_finding(&findings, "cluster: ok: node1 reports the status healthy", "");
 
-    bed.cluster.nodes[2].kill9().expect("failed to kill node3");
-    let is_down = |status: &Value| says(status, "MEMBER_DOWN", "node3");
-    let down = bed.cluster.await_status(PATIENCE, is_down).await;
-    down.unwrap_or_else(|why| panic!("{why}"));
-    let (output, found) = doctor(&bed.cluster.nodes[0]);
+    testbed.cluster.nodes[2].kill9().expect("failed to kill node3");
+    let is_down = |status: &Value| is_degraded_by(status, "MEMBER_DOWN", "node3");
+    let down = testbed.cluster.await_status(TIMEOUT, is_down).await;
+    down.unwrap_or_else(|reason| panic!("{reason}"));
+    let (output, findings) = doctor(&testbed.cluster.nodes[0]);
     assert_eq!(output.status.code(), Some(12));
-    has(&found, "other nodes: warn: ", "refused the connection: the host is up, but no node is listening");
-    has(&found, "cluster: warn: ", "");
+    assert_finding(&findings, "other nodes: warn: ", "refused the connection: the host is up, but no node is listening");
+    assert_finding(&findings, "cluster: warn: ", "");
 
-    let first = &bed.cluster.nodes[0];
+    let first = &testbed.cluster.nodes[0];
     let status = cli(&first.grpc(), &["cluster", "status"]);
     let text = String::from_utf8(status.stdout).expect("the output should be UTF-8");
     let (_, below) = text.split_once("\nMEMBER_DOWN: ").expect("the status should report MEMBER_DOWN");
@@ -82,7 +82,7 @@ async fn a_node_that_is_down_is_found_with_what_to_do() {
     let bundle = ["debug", "bundle", path.to_str().expect("the path should be UTF-8")];
     let output = cli(&first.grpc(), &bundle);
     assert!(output.status.success(), "{output:?}");
-    let files = unpacked(&path);
+    let files = unpack_bundle(&path);
     for name in [
         "cluster/status.json",
         "cluster/overview.json",
@@ -99,8 +99,8 @@ async fn a_node_that_is_down_is_found_with_what_to_do() {
     assert_eq!(first_name, "missing.json");
     assert!(missing.contains("nodes/node3/"), "{missing}");
     for (name, text) in &files {
-        let shown = HIDDEN.iter().find(|hidden| text.contains(*hidden));
-        assert_eq!(shown, None, "{name}");
+        let leaked = HIDDEN.iter().find(|hidden| text.contains(*hidden));
+        assert_eq!(leaked, None, "{name}");
     }
 
     let wait = |limit: &str| {
@@ -108,8 +108,8 @@ async fn a_node_that_is_down_is_found_with_what_to_do() {
         cli(&first.grpc(), &wait).status.code()
     };
     assert_eq!(wait("300ms"), Some(10), "the exit code should match that of cluster status");
-    bed.cluster.start_all().expect("failed to restart node3");
-    let first = &bed.cluster.nodes[0];
+    testbed.cluster.start_all().expect("failed to restart node3");
+    let first = &testbed.cluster.nodes[0];
     let wait = ["cluster", "wait", "--healthy", "--timeout", "60s"];
     let output = cli(&first.grpc(), &wait);
     assert_eq!(output.status.code(), Some(0), "{output:?}");

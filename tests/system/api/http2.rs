@@ -1,6 +1,6 @@
 //! Tests REST over HTTP/2, as proxies use it.
 
-use crate::support::{PATIENCE, bed, healthy};
+use crate::support::{TIMEOUT, test_cluster, healthy};
 use bytes::Bytes;
 use http::{Request, StatusCode};
 use mareedb_testbed::tls::Protection;
@@ -10,21 +10,21 @@ use tokio::time::timeout;
 
 /// BODY-1
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_upload_gets_100_continue_unless_it_is_rejected_and_counts_only_when_it_is_whole() {
-    let bed = healthy(bed(1, "")).await;
-    let addr = bed.cluster.nodes[0].rest();
+async fn upload_gets_100_continue_unless_rejected_and_is_applied_only_if_complete() {
+    let testbed = healthy(test_cluster(1, "")).await;
+    let addr = testbed.cluster.nodes[0].rest();
     let (mut client, connection) = h2::client::handshake(TcpStream::connect(addr).await.unwrap()).await.unwrap();
     tokio::spawn(connection);
     let uri = format!("http://{addr}/v1/kv/large");
     let put = || Request::put(&uri).header("expect", "100-continue");
     // The value is larger than the flow-control windows in both directions.
-    let value: Bytes = (0..1_200_000_u32).map(|at| (at % 251) as u8).collect();
+    let value: Bytes = (0..1_200_000_u32).map(|index| (index % 251) as u8).collect();
 
-    for is_whole in [true, false] {
+    for is_complete in [true, false] {
         let (mut response, mut body) = client.send_request(put().body(()).unwrap(), false).unwrap();
-        let interim = timeout(PATIENCE, poll_fn(|context| response.poll_informational(context))).await;
+        let interim = timeout(TIMEOUT, poll_fn(|context| response.poll_informational(context))).await;
         assert_eq!(interim.unwrap().unwrap().unwrap().status(), StatusCode::CONTINUE);
-        if is_whole {
+        if is_complete {
             body.send_data(value.clone(), true).unwrap();
             assert_eq!(response.await.unwrap().status(), StatusCode::OK);
         } else {
@@ -51,8 +51,8 @@ async fn an_upload_gets_100_continue_unless_it_is_rejected_and_counts_only_when_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_head_request_that_is_rejected_before_its_route_gets_no_body() {
-    let bed = healthy(bed(1, "").protected_by(Protection::Tls)).await;
-    let addr = bed.cluster.nodes[0].rest();
+    let testbed = healthy(test_cluster(1, "").protected_by(Protection::Tls)).await;
+    let addr = testbed.cluster.nodes[0].rest();
     let (mut client, connection) = h2::client::handshake(TcpStream::connect(addr).await.unwrap()).await.unwrap();
     tokio::spawn(connection);
     let without_tls = Request::head(format!("http://{addr}/v1/kv/k")).body(()).unwrap();

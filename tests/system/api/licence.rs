@@ -1,6 +1,6 @@
 //! Tests that the licence is displayed and does not affect the cluster's operation.
 
-use crate::support::{PATIENCE, block_on, cli, healthy_three, licence_tool};
+use crate::support::{TIMEOUT, block_on, cli, healthy_three, licence_tool};
 use mareedb_testbed::cluster::Node;
 use std::fs;
 use std::path::Path;
@@ -9,10 +9,10 @@ use std::process::Command;
 /// The development key, which signs test licences until the vendor has its own key.
 const KEY: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../lib/licence/development.key");
 
-fn issue(more: &[&str]) -> String {
+fn issue(extra_args: &[&str]) -> String {
     let issued = Command::new(licence_tool())
         .args(["issue", "--key", KEY, "--id", "17", "--holder", "Somebody"])
-        .args(more)
+        .args(extra_args)
         .output()
         .expect("failed to run the licence tool");
     assert!(issued.status.success(), "{issued:?}");
@@ -29,14 +29,14 @@ fn last_line(node: &Node) -> String {
 }
 
 #[test]
-fn a_licence_is_shown_by_all_nodes_and_stops_none() {
+fn licence_is_shown_by_all_nodes_and_never_blocks_writes() {
     if !Path::new(KEY).exists() {
         eprintln!("SKIPPED: there is no key to issue licences with");
         return;
     }
     block_on(async {
-        let bed = healthy_three().await;
-        let nodes = &bed.cluster.nodes;
+        let testbed = healthy_three().await;
+        let nodes = &testbed.cluster.nodes;
         assert_eq!(last_line(&nodes[0]), "Licence: evaluation");
         let dir = tempfile::tempdir().expect("failed to create a temporary directory");
         let file = dir.path().join("licence.txt");
@@ -59,16 +59,16 @@ fn a_licence_is_shown_by_all_nodes_and_stops_none() {
             let summary = shown.strip_prefix("Licence: ").expect("the line should start with its label");
             let shows =
                 |status: &serde_json::Value| status["licence"]["summary"] == summary && status["verdict"] == "healthy";
-            let shown_by_all = bed.cluster.await_status(PATIENCE, shows).await;
-            shown_by_all.unwrap_or_else(|why| panic!("{why}"));
+            let shown_by_all = testbed.cluster.await_status(TIMEOUT, shows).await;
+            shown_by_all.unwrap_or_else(|reason| panic!("{reason}"));
             assert_eq!(last_line(&nodes[2]), shown);
             let written = nodes[0].client().put("key", b"value").await;
             assert_eq!(written.expect("the request failed").status, 200);
         }
         let changed = install(&valid.replace("Somebody", "Somebodv"));
-        let why = String::from_utf8_lossy(&changed.stderr);
+        let reason = String::from_utf8_lossy(&changed.stderr);
         assert!(!changed.status.success());
-        assert!(why.contains("was changed after it was issued"), "{why}");
+        assert!(reason.contains("was changed after it was issued"), "{reason}");
         assert!(last_line(&nodes[0]).contains("2001"), "the previous licence should remain installed");
     });
 }

@@ -1,6 +1,6 @@
 //! Tests receipts and checkpoints on real nodes, through the CLI (see docs/receipts.md).
 
-use crate::support::{Bed, PATIENCE, bed, cli_path, healthy};
+use crate::support::{TestCluster, TIMEOUT, test_cluster, cli_path, healthy};
 use mareedb_testbed::cluster::{DAEMONS, Node};
 use mareedb_testbed::http::json_u64;
 use nix::sys::signal::Signal;
@@ -37,29 +37,29 @@ impl Auditor {
 }
 
 /// Starts the nodes and waits until each has the data group's chain. A new cluster becomes healthy slightly earlier.
-async fn chained(bed: Bed) -> Bed {
-    let bed = healthy(bed).await;
+async fn start_with_chains(testbed: TestCluster) -> TestCluster {
+    let testbed = healthy(testbed).await;
     let all_sign = async {
-        for node in &bed.cluster.nodes {
+        for node in &testbed.cluster.nodes {
             let checkpoint = "/v1/tamperlock/1/checkpoint?format=json";
             while !node
                 .get_json(checkpoint)
                 .await
-                .is_ok_and(|answer| answer["keys"][bed.cluster.nodes.len() - 1].is_string())
+                .is_ok_and(|response| response["keys"][testbed.cluster.nodes.len() - 1].is_string())
             {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }
     };
-    let signed = tokio::time::timeout(PATIENCE, all_sign).await;
+    let signed = tokio::time::timeout(TIMEOUT, all_sign).await;
     signed.expect("all nodes should have a chain");
-    bed
+    testbed
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn receipts_and_checkpoints_hold_after_each_daemon_was_killed() {
-    let (bed, auditor) = (chained(bed(3, "")).await, Auditor::new());
-    let nodes = &bed.cluster.nodes;
+async fn receipts_and_checkpoints_verify_after_each_daemon_is_killed() {
+    let (testbed, auditor) = (start_with_chains(test_cluster(3, "")).await, Auditor::new());
+    let nodes = &testbed.cluster.nodes;
     let put = |key| json!({"put": {"key": key, "value": "2"}});
     let delete = |key| json!({"delete": {"key": key}});
     let ops = [put("c"), delete("absent"), delete("a"), put("b")];
@@ -74,18 +74,18 @@ async fn receipts_and_checkpoints_hold_after_each_daemon_was_killed() {
     let earlier = format!("tamperlock receipt earlier --key a --revision {revision}");
     auditor.run(&nodes[2], &earlier, 0);
 
-    for (daemon, asked) in DAEMONS.into_iter().zip(nodes) {
+    for (daemon, contacted) in DAEMONS.into_iter().zip(nodes) {
         for node in nodes {
             let old = node.signal_daemon(daemon, Signal::SIGKILL).unwrap();
-            node.await_restart(daemon, old, PATIENCE).await.unwrap();
+            node.await_restart(daemon, old, TIMEOUT).await.unwrap();
         }
-        bed.cluster.await_healthy(PATIENCE).await.unwrap();
-        auditor.run(asked, &format!("put {daemon} killed --receipt {daemon}"), 0);
-        let moved = auditor.run(asked, "tamperlock verify --since pinned --save pinned", 0);
+        testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
+        auditor.run(contacted, &format!("put {daemon} killed --receipt {daemon}"), 0);
+        let moved = auditor.run(contacted, "tamperlock verify --since pinned --save pinned", 0);
         assert_eq!(moved["members"], Value::Null, "the signing keys have changed");
         assert!(moved["checkpoint"]["size"].as_u64() > moved["files"][0]["size"].as_u64());
         for receipt in ["put", "txn", "del", "rest", "earlier", daemon] {
-            auditor.run(asked, &format!("tamperlock verify --receipt {receipt}"), 0);
+            auditor.run(contacted, &format!("tamperlock verify --receipt {receipt}"), 0);
         }
     }
     let sealed = auditor.run(&nodes[0], "tamperlock seal", 0);
@@ -93,29 +93,29 @@ async fn receipts_and_checkpoints_hold_after_each_daemon_was_killed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_put_back_to_a_copy_of_its_files_is_found_out() {
-    let (mut bed, auditor) = (chained(bed(1, "")).await, Auditor::new());
-    let (data, copy) = (bed.cluster.nodes[0].data.clone(), auditor.0.path().join("copy"));
-    auditor.run(&bed.cluster.nodes[0], "put a 1 --receipt before", 0);
-    bed.cluster.stop_all(PATIENCE).unwrap();
+async fn rollback_of_a_data_directory_is_detected() {
+    let (mut testbed, auditor) = (start_with_chains(test_cluster(1, "")).await, Auditor::new());
+    let (data, copy) = (testbed.cluster.nodes[0].data.clone(), auditor.0.path().join("copy"));
+    auditor.run(&testbed.cluster.nodes[0], "put a 1 --receipt before", 0);
+    testbed.cluster.stop_all(TIMEOUT).unwrap();
     let copied = Command::new("cp").arg("-a").args([&data, &copy]).status();
     assert!(copied.unwrap().success());
 
-    bed = chained(bed).await;
+    testbed = start_with_chains(testbed).await;
     for _ in 0..10 {
-        auditor.run(&bed.cluster.nodes[0], "put other 1", 0);
+        auditor.run(&testbed.cluster.nodes[0], "put other 1", 0);
     }
-    auditor.run(&bed.cluster.nodes[0], "put debt 100 --receipt debt", 0);
-    bed.cluster.stop_all(PATIENCE).unwrap();
+    auditor.run(&testbed.cluster.nodes[0], "put debt 100 --receipt debt", 0);
+    testbed.cluster.stop_all(TIMEOUT).unwrap();
     fs::remove_dir_all(&data).unwrap();
     fs::rename(&copy, &data).unwrap();
 
-    bed = chained(bed).await;
-    let node = &bed.cluster.nodes[0];
+    testbed = start_with_chains(testbed).await;
+    let node = &testbed.cluster.nodes[0];
     for expected in ["history was rolled back", "history was rewritten"] {
         auditor.run(node, "tamperlock verify --receipt before", 0);
-        let found = auditor.run(node, "tamperlock verify --receipt debt", 12);
-        assert!(found["problem"].to_string().contains(expected), "{found}");
+        let report = auditor.run(node, "tamperlock verify --receipt debt", 12);
+        assert!(report["problem"].to_string().contains(expected), "{report}");
         for _ in 0..20 {
             auditor.run(node, "put other 2", 0);
         }
@@ -125,8 +125,8 @@ async fn a_node_that_is_put_back_to_a_copy_of_its_files_is_found_out() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_receipt_is_checked_up_to_its_anchor_when_the_leaves_are_pruned() {
     let config = "[storage]\nproofs_bytes = 65536\n";
-    let (bed, auditor) = (chained(bed(1, config)).await, Auditor::new());
-    let node = &bed.cluster.nodes[0];
+    let (testbed, auditor) = (start_with_chains(test_cluster(1, config)).await, Auditor::new());
+    let node = &testbed.cluster.nodes[0];
     grow(node, 300).await;
     auditor.run(node, "put a 1 --receipt old", 0);
     // Write twice as many leaves as the node retains.
@@ -138,12 +138,12 @@ async fn a_receipt_is_checked_up_to_its_anchor_when_the_leaves_are_pruned() {
             tokio::time::sleep(Duration::from_millis(20)).await;
         }
     };
-    let pruned = tokio::time::timeout(PATIENCE, pruned).await;
+    let pruned = tokio::time::timeout(TIMEOUT, pruned).await;
     pruned.expect("the receipt's tile should be pruned");
-    let found = auditor.run(node, "tamperlock verify --receipt old", 10);
-    let file = &found["files"][0];
+    let report = auditor.run(node, "tamperlock verify --receipt old", 10);
+    let file = &report["files"][0];
     let size = file["size"].as_u64().unwrap();
-    assert_eq!(file["unchecked_entries"], size - 256, "{found}");
+    assert_eq!(file["unchecked_entries"], size - 256, "{report}");
 }
 
 /// Grows the chain by performing at least `writes` writes.

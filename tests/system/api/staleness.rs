@@ -1,6 +1,6 @@
 //! Tests reads with `max_staleness_ms` on a node that has lost its peers, its network or a daemon.
 
-use crate::support::{PATIENCE, bed_at, block_on, cli, healthy, healthy_three};
+use crate::support::{TIMEOUT, test_cluster_at, block_on, cli, healthy, healthy_three};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::Response;
 use mareedb_testbed::net::Network;
@@ -10,8 +10,8 @@ use std::time::{Duration, Instant};
 const HOUR_MS: u64 = 3_600_000;
 
 /// Reads the key `k` with a staleness limit.
-async fn read(node: &Node, max_staleness_ms: u64, more: &str) -> Response {
-    let path = format!("/v1/kv/k?max_staleness_ms={max_staleness_ms}{more}");
+async fn read(node: &Node, max_staleness_ms: u64, extra_query: &str) -> Response {
+    let path = format!("/v1/kv/k?max_staleness_ms={max_staleness_ms}{extra_query}");
     node.client().get(&path).await.expect("the request failed")
 }
 
@@ -48,53 +48,53 @@ fn value(read: &Response) -> &str {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_left_alone_serves_what_is_new_enough() {
-    let mut bed = healthy_three().await;
-    let leader = bed.cluster.leader().await.unwrap();
-    let alone = (leader + 1) % 3;
-    let nodes = &bed.cluster.nodes;
-    let revision = prepare(&nodes[alone], HOUR_MS, &nodes[leader], "v").await;
-    let before = forwarded(&nodes[alone]).await;
+async fn last_surviving_node_serves_reads_within_the_staleness_limit() {
+    let mut testbed = healthy_three().await;
+    let leader = testbed.cluster.leader().await.unwrap();
+    let survivor = (leader + 1) % 3;
+    let nodes = &testbed.cluster.nodes;
+    let revision = prepare(&nodes[survivor], HOUR_MS, &nodes[leader], "v").await;
+    let before = forwarded(&nodes[survivor]).await;
     for _ in 0..100 {
-        assert_eq!(value(&read(&nodes[alone], HOUR_MS, "").await), "v");
+        assert_eq!(value(&read(&nodes[survivor], HOUR_MS, "").await), "v");
     }
-    let after = forwarded(&nodes[alone]).await;
+    let after = forwarded(&nodes[survivor]).await;
     assert!(after - before < 50, "the number of forwarded requests grew from {before} to {after}");
-    for at in (0..3).filter(|at| *at != alone) {
-        bed.cluster.nodes[at].kill9().unwrap();
+    for index in (0..3).filter(|index| *index != survivor) {
+        testbed.cluster.nodes[index].kill9().unwrap();
     }
-    let node = &bed.cluster.nodes[alone];
+    let node = &testbed.cluster.nodes[survivor];
     assert_eq!(value(&read(node, HOUR_MS, "").await), "v");
     let past = format!("&revision={revision}");
     assert_eq!(value(&read(node, 1, &past).await), "v");
     let from_cli = cli(&node.grpc(), &["get", "k", "--max-staleness", "1h"]);
     assert_eq!(from_cli.stdout, b"v", "{from_cli:?}");
-    let refused = read(node, 1, "&timeout_ms=300").await;
-    assert_eq!(refused.status, 503, "{refused:?}");
-    let refused = refused.json();
-    assert_eq!(refused["code"], "NOT_READY", "{refused}");
-    let message = refused["message"].as_str().unwrap();
-    assert!(message.contains("max_staleness_ms"), "{refused}");
+    let rejected = read(node, 1, "&timeout_ms=300").await;
+    assert_eq!(rejected.status, 503, "{rejected:?}");
+    let rejected = rejected.json();
+    assert_eq!(rejected["code"], "NOT_READY", "{rejected}");
+    let message = rejected["message"].as_str().unwrap();
+    assert!(message.contains("max_staleness_ms"), "{rejected}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leader_serves_for_a_node_whose_storaged_hangs() {
-    let bed = healthy_three().await;
-    let leader = &bed.cluster.nodes[bed.cluster.leader().await.unwrap()];
-    let mut others = bed.cluster.nodes.iter();
-    let hangs = others.find(|node| node.name != leader.name).unwrap();
-    prepare(hangs, HOUR_MS, leader, "1").await;
-    hangs.signal_daemon("storaged", Signal::SIGSTOP).unwrap();
+    let testbed = healthy_three().await;
+    let leader = &testbed.cluster.nodes[testbed.cluster.leader().await.unwrap()];
+    let mut others = testbed.cluster.nodes.iter();
+    let hung_node = others.find(|node| node.name != leader.name).unwrap();
+    prepare(hung_node, HOUR_MS, leader, "1").await;
+    hung_node.signal_daemon("storaged", Signal::SIGSTOP).unwrap();
     write(leader, "2").await;
-    assert_eq!(value(&read(hangs, HOUR_MS, "").await), "2");
-    hangs.signal_daemon("storaged", Signal::SIGKILL).unwrap();
-    assert!(["1", "2"].contains(&value(&read(hangs, HOUR_MS, "").await)));
+    assert_eq!(value(&read(hung_node, HOUR_MS, "").await), "2");
+    hung_node.signal_daemon("storaged", Signal::SIGKILL).unwrap();
+    assert!(["1", "2"].contains(&value(&read(hung_node, HOUR_MS, "").await)));
 }
 
 /// LIN-4: a follower without a leader serves reads only within the staleness limit. It measures the limit with its own
 /// clock, which this process shares.
 #[test]
-fn lin_4_a_node_that_is_cut_off_shows_nothing_older_than_allowed() {
+fn lin_4_isolated_node_never_exceeds_the_staleness_limit() {
     if !Network::is_available() {
         eprintln!("SKIPPED: network namespaces need root, ip and nsenter");
         return;
@@ -102,36 +102,36 @@ fn lin_4_a_node_that_is_cut_off_shows_nothing_older_than_allowed() {
     const LIMIT: Duration = Duration::from_secs(3);
     let network = Network::new(3).expect("failed to create the network namespaces");
     block_on(async {
-        let bed = healthy(bed_at(network.placements())).await;
-        let leader = bed.cluster.leader().await.unwrap();
-        let cut_off = (leader + 1) % 3;
-        let (leader, node) = (&bed.cluster.nodes[leader], &bed.cluster.nodes[cut_off]);
+        let testbed = healthy(test_cluster_at(network.placements())).await;
+        let leader = testbed.cluster.leader().await.unwrap();
+        let isolated = (leader + 1) % 3;
+        let (leader, node) = (&testbed.cluster.nodes[leader], &testbed.cluster.nodes[isolated]);
         let limit_ms = u64::try_from(LIMIT.as_millis()).unwrap();
         prepare(node, limit_ms, leader, "old").await;
-        for other in (0..3).filter(|other| *other != cut_off) {
-            network.switch.change(cut_off, other, |link| link.cut = true);
-            network.switch.change(other, cut_off, |link| link.cut = true);
+        for other in (0..3).filter(|other| *other != isolated) {
+            network.switch.change(isolated, other, |link| link.cut = true);
+            network.switch.change(other, isolated, |link| link.cut = true);
         }
         write(leader, "new").await;
         let written = Instant::now();
         let mut served = 0;
-        let refused = loop {
-            let began = Instant::now();
+        let rejected = loop {
+            let start = Instant::now();
             let read = read(node, limit_ms, "&timeout_ms=200").await;
             if read.status != 200 {
                 break read.json();
             }
             // The isolated node cannot have received the new value.
             assert_eq!(value(&read), "old");
-            assert!(began < written + LIMIT, "{:?}", began - written);
+            assert!(start < written + LIMIT, "{:?}", start - written);
             served += 1;
         };
-        assert_eq!(refused["code"], "NOT_READY", "{refused}");
+        assert_eq!(rejected["code"], "NOT_READY", "{rejected}");
         assert!(served > 0, "the isolated node should serve reads within the limit");
         network.switch.heal();
-        let end = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         while read(node, limit_ms, "").await.body != "new" {
-            assert!(Instant::now() < end, "the node did not serve the new value after reconnecting");
+            assert!(Instant::now() < deadline, "the node did not serve the new value after reconnecting");
         }
     });
 }

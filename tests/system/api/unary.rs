@@ -1,7 +1,7 @@
 //! Tests that the custom path for unary gRPC calls behaves like hyper, tonic and prost. Padding the HEADERS frame sends
 //! a request through those libraries.
 
-use crate::support::{PATIENCE, bed, healthy};
+use crate::support::{TIMEOUT, test_cluster, healthy};
 use mareedb_client::v1;
 use mareedb_history::Random;
 use mareedb_testbed::cluster::Node;
@@ -45,9 +45,9 @@ const FIELDS: [(&str, &str); 22] = [
 /// Entries of the HPACK static table, and a value with an invalid Huffman code.
 const RAW_FIELDS: [&[u8]; 6] = [b"\x81", b"\x83", b"\x88", b"\x90", b"\x9c", b"\0\x01x\x84\xff\xff\xff\xff"];
 /// Suffixes for the message: an unknown field, and several kinds of invalid protobuf.
-const MESSAGE_ENDS: [&[u8]; 5] = [b"\xf8\x07\x01", b"\x2a\x05ab", b"\0\0", b"\x2a\x02\xff\xfe", b"\x7c"];
+const MESSAGE_SUFFIXES: [&[u8]; 5] = [b"\xf8\x07\x01", b"\x2a\x05ab", b"\0\0", b"\x2a\x02\xff\xfe", b"\x7c"];
 /// Suffixes for the body: a second message, and several malformed ones.
-const BODY_ENDS: [&[u8]; 5] = [b"\0\0\0\0\0", b"\0\0\0\0\x01\x7c", b"\0\0\0\0\x09ab", b"\x07garbage", b"\0"];
+const BODY_SUFFIXES: [&[u8]; 5] = [b"\0\0\0\0\0", b"\0\0\0\0\x01\x7c", b"\0\0\0\0\x09ab", b"\x07garbage", b"\0"];
 
 fn field((name, value): (&str, &str)) -> Vec<u8> {
     let len = |text: &str| u8::try_from(text.len()).unwrap();
@@ -62,8 +62,8 @@ fn frame(kind: u8, flags: u8, stream: u8, payload: &[u8]) -> Vec<u8> {
 #[derive(Debug)]
 struct Request {
     fields: Vec<Vec<u8>>,
-    message_end: &'static [u8],
-    body_end: &'static [u8],
+    message_suffix: &'static [u8],
+    body_suffix: &'static [u8],
 }
 
 impl Request {
@@ -75,17 +75,17 @@ impl Request {
             (":authority", "node"),
             ("content-type", "application/grpc"),
         ];
-        let mut request = Request { fields: valid.map(field).into(), message_end: b"", body_end: b"" };
+        let mut request = Request { fields: valid.map(field).into(), message_suffix: b"", body_suffix: b"" };
         for _ in 0..*random.pick(&[0, 1, 1, 1, 2]) {
-            let at = *random.pick(&Vec::from_iter(0..request.fields.len()));
+            let index = *random.pick(&Vec::from_iter(0..request.fields.len()));
             match random.pick(&[0, 1, 2, 3, 3, 4, 5, 6]) {
-                0 => drop(request.fields.remove(at)),
-                1 => request.fields.swap(0, at),
-                2 => request.fields[at] = field(*random.pick(&FIELDS)),
+                0 => drop(request.fields.remove(index)),
+                1 => request.fields.swap(0, index),
+                2 => request.fields[index] = field(*random.pick(&FIELDS)),
                 3 => request.fields.push(field(*random.pick(&FIELDS))),
-                4 => request.fields.insert(at + 1, random.pick(&RAW_FIELDS).to_vec()),
-                5 => request.message_end = *random.pick(&MESSAGE_ENDS),
-                _ => request.body_end = *random.pick(&BODY_ENDS),
+                4 => request.fields.insert(index + 1, random.pick(&RAW_FIELDS).to_vec()),
+                5 => request.message_suffix = *random.pick(&MESSAGE_SUFFIXES),
+                _ => request.body_suffix = *random.pick(&BODY_SUFFIXES),
             }
         }
         request
@@ -94,8 +94,8 @@ impl Request {
     /// Sends the request. Returns whether the response has a message, and whether the key was written.
     async fn send(&self, node: &Node, key: String, is_padded: bool) -> (bool, bool) {
         let put = v1::PutRequest { key: key.clone().into(), value: "v".into(), ..v1::PutRequest::default() };
-        let message = [&put.encode_to_vec(), self.message_end].concat();
-        let body = [&[0], &u32::try_from(message.len()).unwrap().to_be_bytes()[..], &message, self.body_end].concat();
+        let message = [&put.encode_to_vec(), self.message_suffix].concat();
+        let body = [&[0], &u32::try_from(message.len()).unwrap().to_be_bytes()[..], &message, self.body_suffix].concat();
         let headers = match is_padded {
             true => frame(HEADERS, END_HEADERS | PADDED, 1, &[vec![0], self.fields.concat()].concat()),
             false => frame(HEADERS, END_HEADERS, 1, &self.fields.concat()),
@@ -120,19 +120,19 @@ impl Request {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_paths_accept_and_reject_the_same_requests() {
     const REQUESTS: usize = 400;
-    let bed = healthy(bed(1, "")).await;
-    let (node, mut random, mut written) = (&bed.cluster.nodes[0], Random::new(1), 0);
+    let testbed = healthy(test_cluster(1, "")).await;
+    let (node, mut random, mut written) = (&testbed.cluster.nodes[0], Random::new(1), 0);
     for number in 0..REQUESTS {
         let request = Request::random(&mut random);
         let send =
-            |is_padded| tokio::time::timeout(PATIENCE, request.send(node, format!("{number}/{is_padded}"), is_padded));
-        let (own, hypers) = (send(false).await.unwrap(), send(true).await.unwrap());
+            |is_padded| tokio::time::timeout(TIMEOUT, request.send(node, format!("{number}/{is_padded}"), is_padded));
+        let (custom, via_hyper) = (send(false).await.unwrap(), send(true).await.unwrap());
         assert!(
-            own == hypers && own.0 == own.1,
-            "{own:?} and {hypers:?}: {}, {request:?}",
+            custom == via_hyper && custom.0 == custom.1,
+            "{custom:?} and {via_hyper:?}: {}, {request:?}",
             request.fields.concat().escape_ascii()
         );
-        written += usize::from(own.1);
+        written += usize::from(custom.1);
     }
     assert!((REQUESTS / 4..REQUESTS * 3 / 4).contains(&written), "{written}");
 }

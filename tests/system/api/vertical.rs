@@ -1,6 +1,6 @@
 //! End-to-end tests of the main request paths in a three-node cluster, over REST and the CLI.
 
-use crate::support::{await_one_leader, bed, cli, healthy, healthy_three};
+use crate::support::{await_one_leader, test_cluster, cli, healthy, healthy_three};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::http::json_u64;
@@ -11,10 +11,10 @@ const SECONDS_10: Duration = Duration::from_secs(10);
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_write_through_one_node_is_read_through_every_other() {
-    let bed = healthy_three().await;
-    let nodes = &bed.cluster.nodes;
-    for (at, node) in nodes.iter().enumerate() {
-        let key = format!("k{at}");
+    let testbed = healthy_three().await;
+    let nodes = &testbed.cluster.nodes;
+    for (index, node) in nodes.iter().enumerate() {
+        let key = format!("k{index}");
         let written = node.client().put(&key, b"value").await.unwrap();
         assert_eq!(written.status, 200, "{written:?}");
         let revision = json_u64(&written.json()["revision"]).expect("the response should have a revision");
@@ -32,9 +32,9 @@ async fn a_write_through_one_node_is_read_through_every_other() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_repeat_with_the_same_idempotency_key_gets_the_first_response_through_any_node() {
-    let bed = healthy_three().await;
-    let nodes = &bed.cluster.nodes;
+async fn retry_with_the_same_idempotency_key_gets_the_original_response_from_any_node() {
+    let testbed = healthy_three().await;
+    let nodes = &testbed.cluster.nodes;
     let mut revisions = Vec::new();
     for node in nodes {
         // ONCE-1
@@ -71,8 +71,8 @@ async fn a_repeat_with_the_same_idempotency_key_gets_the_first_response_through_
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn preconditions_transactions_and_scans_hold_through_followers() {
-    let bed = healthy_three().await;
-    let nodes = &bed.cluster.nodes;
+    let testbed = healthy_three().await;
+    let nodes = &testbed.cluster.nodes;
     let first = nodes[1].client().put("a", b"1").await.unwrap();
     let revision = first.json()["revision"].as_str().unwrap().to_owned();
     let stale = nodes[2]
@@ -89,7 +89,7 @@ async fn preconditions_transactions_and_scans_hold_through_followers() {
     assert_eq!(matched.status, 200, "{matched:?}");
     let txn = br#"{"compare":[{"key":"a","target":"version","op":"==","value":"2"}],
             "success":[{"put":{"key":"b","value":"3"}},{"range":{"prefix":"","limit":10}}],"failure":[]}"#;
-    let done = nodes[0]
+    let response = nodes[0]
         .client()
         .request(
             Method::POST,
@@ -100,13 +100,13 @@ async fn preconditions_transactions_and_scans_hold_through_followers() {
         )
         .await
         .unwrap();
-    assert_eq!(done.status, 200, "{done:?}");
-    let done = done.json();
-    assert_eq!(done["succeeded"], true, "{done}");
+    assert_eq!(response.status, 200, "{response:?}");
+    let response = response.json();
+    assert_eq!(response["succeeded"], true, "{response}");
     assert_eq!(
-        done["results"][1]["range"]["items"].as_array().unwrap().len(),
+        response["results"][1]["range"]["items"].as_array().unwrap().len(),
         2,
-        "a later operation should see the earlier write: {done}"
+        "a later operation should see the earlier write: {response}"
     );
     let page = nodes[2].client().get("/v1/kv?prefix=&limit=1&encoding=utf8").await.unwrap();
     let page = page.json();
@@ -114,24 +114,24 @@ async fn preconditions_transactions_and_scans_hold_through_followers() {
     assert!(page["next_page_token"].is_string(), "{page}");
     let deleted = nodes[1].client().request(Method::DELETE, "/v1/kv/a", &[], Bytes::new(), SECONDS_10).await.unwrap();
     assert_eq!(deleted.json()["deleted"], true, "{deleted:?}");
-    let then = nodes[0].client().get(&format!("/v1/kv/a?revision={revision}")).await.unwrap();
-    assert_eq!(&then.body[..], b"1", "the old version should still be readable: {then:?}");
+    let historical = nodes[0].client().get(&format!("/v1/kv/a?revision={revision}")).await.unwrap();
+    assert_eq!(&historical.body[..], b"1", "the old version should still be readable: {historical:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_long_scan_goes_on_at_the_leader() {
-    let bed = healthy(bed(3, "[limits]\npage_items_max = 10\n")).await;
-    await_one_leader(&bed).await;
-    let leader = bed.cluster.leader().await.unwrap();
-    let (leader, follower) = (&bed.cluster.nodes[leader], &bed.cluster.nodes[(leader + 1) % 3]);
-    let keys: Vec<String> = (0..5_000).map(|at| format!("k{at:04}")).collect();
+async fn long_scan_continues_on_the_leader() {
+    let testbed = healthy(test_cluster(3, "[limits]\npage_items_max = 10\n")).await;
+    await_one_leader(&testbed).await;
+    let leader = testbed.cluster.leader().await.unwrap();
+    let (leader, follower) = (&testbed.cluster.nodes[leader], &testbed.cluster.nodes[(leader + 1) % 3]);
+    let keys: Vec<String> = (0..5_000).map(|index| format!("k{index:04}")).collect();
     for keys in keys.chunks(100) {
         let puts: Vec<_> = keys.iter().map(|key| json!({"put": {"key": key, "value": ""}})).collect();
         let body = json!({"success": puts}).to_string();
         let path = "/v1/txn?encoding=utf8";
         let mut client = leader.client();
-        let done = client.request(Method::POST, path, &[], body.into(), SECONDS_10);
-        assert_eq!(done.await.unwrap().status, 200);
+        let response = client.request(Method::POST, path, &[], body.into(), SECONDS_10);
+        assert_eq!(response.await.unwrap().status, 200);
     }
     let output = cli(&follower.grpc(), &["scan", "k", "--keys-only"]);
     let scanned = String::from_utf8_lossy(&output.stdout);
@@ -144,17 +144,17 @@ async fn a_long_scan_goes_on_at_the_leader() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_command_line_shows_the_status_as_in_the_guide() {
-    let bed = healthy_three().await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = healthy_three().await;
+    let node = &testbed.cluster.nodes[0];
     // Wait until the leader has measured the replication lag.
-    bed.cluster
-        .await_status(crate::support::PATIENCE, |status| status["replication_lag_ms_max"].is_u64())
+    testbed.cluster
+        .await_status(crate::support::TIMEOUT, |status| status["replication_lag_ms_max"].is_u64())
         .await
-        .unwrap_or_else(|why| panic!("{why}"));
+        .unwrap_or_else(|reason| panic!("{reason}"));
     let output = cli(&node.grpc(), &["cluster", "status"]);
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(output.status.code(), Some(0), "{output:?}");
-    let leader = &bed.cluster.nodes[bed.cluster.leader().await.unwrap()];
+    let leader = &testbed.cluster.nodes[testbed.cluster.leader().await.unwrap()];
     let lines: Vec<&str> = text.lines().collect();
     assert_eq!(lines[0], "Cluster: HEALTHY", "{text}");
     assert_eq!(lines[1], format!("Leader: {} ({})", leader.name, leader.host), "{text}");
@@ -180,8 +180,8 @@ async fn the_command_line_shows_the_status_as_in_the_guide() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_do_not_interrupt_a_stream_of_appends() {
-    let bed = healthy_three().await;
-    let cluster = &bed.cluster;
+    let testbed = healthy_three().await;
+    let cluster = &testbed.cluster;
     let leader = cluster.leader().await.unwrap();
     let streams_opened = || -> usize {
         let logs = cluster.nodes.iter().map(|node| {
@@ -206,17 +206,17 @@ async fn heartbeats_do_not_interrupt_a_stream_of_appends() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_single_node_forms_a_cluster_and_keeps_its_data() {
-    let mut bed = crate::support::bed(1, "");
-    bed.cluster.start_all().unwrap();
-    bed.cluster.await_healthy(crate::support::PATIENCE).await.unwrap();
-    let node = &bed.cluster.nodes[0];
+    let mut testbed = crate::support::test_cluster(1, "");
+    testbed.cluster.start_all().unwrap();
+    testbed.cluster.await_healthy(crate::support::TIMEOUT).await.unwrap();
+    let node = &testbed.cluster.nodes[0];
     let written = node.client().put("k", b"v").await.unwrap();
     assert_eq!(written.status, 200, "{written:?}");
     let read = node.client().get("/v1/kv/k").await.unwrap();
     assert_eq!(&read.body[..], b"v");
-    bed.cluster.stop_all(crate::support::PATIENCE).unwrap();
-    bed.cluster.start_all().unwrap();
-    bed.cluster.await_healthy(crate::support::PATIENCE).await.unwrap();
-    let read = bed.cluster.nodes[0].client().get("/v1/kv/k").await.unwrap();
+    testbed.cluster.stop_all(crate::support::TIMEOUT).unwrap();
+    testbed.cluster.start_all().unwrap();
+    testbed.cluster.await_healthy(crate::support::TIMEOUT).await.unwrap();
+    let read = testbed.cluster.nodes[0].client().get("/v1/kv/k").await.unwrap();
     assert_eq!(&read.body[..], b"v", "the value should survive a graceful restart");
 }

@@ -4,13 +4,13 @@
 mod timing;
 mod upgrade;
 
-use crate::support::description::Description;
+use crate::support::description::ApiSpec;
 use crate::support::{
-    Bed, PATIENCE, bed, bed_at, bed_of, block_on, cli, cli_path, healthy, put_file, says, server_with_faults, settle,
+    TestCluster, TIMEOUT, test_cluster, test_cluster_at, test_cluster_of, block_on, cli, cli_path, healthy, put_file, is_degraded_by, server_with_faults, stop_and_verify,
 };
-use crate::support::{run, shown, until};
+use crate::support::{run, await_json, poll_until};
 use http::Method;
-use mareedb_chaos::liars::{FILE, INVENTED, LIES};
+use mareedb_chaos::liars::{FILE, FORGED_KEY, BEHAVIOURS};
 use mareedb_testbed::cluster::{DAEMONS, Node, Placement};
 use mareedb_testbed::http::{Response, json_u64};
 use mareedb_testbed::load::{Load, Plan, check};
@@ -22,16 +22,16 @@ use std::fs;
 use std::process::{Command, Output};
 
 /// The configuration shown in the clustering guide.
-const GUIDES_FILE: &str = "[cluster]\nenabled = true\nbft_mode = true\npeers = [\n\"192.168.1.11:7001\", \"192.168.1.12:7001\",\n\
+const GUIDE_CONFIG: &str = "[cluster]\nenabled = true\nbft_mode = true\npeers = [\n\"192.168.1.11:7001\", \"192.168.1.12:7001\",\n\
     \"192.168.1.13:7001\", \"192.168.1.14:7001\",\n\"192.168.1.15:7001\", \"192.168.1.16:7001\"\n]\n";
-const GUIDES_SCREEN: &str = "Cluster: HEALTHY (BFT mode active)\nMembers: 7/7 online\nBFT tolerance: 2 Byzantine faults\nAll safety properties guaranteed.\n";
+const GUIDE_STATUS: &str = "Cluster: HEALTHY (BFT mode active)\nMembers: 7/7 online\nBFT tolerance: 2 Byzantine faults\nAll safety properties guaranteed.\n";
 const QUORUM: usize = 5;
 
 /// Waits until `blocks` more blocks have been decided.
 async fn await_blocks(nodes: &[Node], blocks: u64) {
     let height = |status: &Value| json_u64(&status["height"]).expect("the status should have a height");
-    let first = height(&shown(&nodes[0], "/v1/bft", |_| true).await);
-    shown(&nodes[0], "/v1/bft", |status| height(status) >= first + blocks).await;
+    let first = height(&await_json(&nodes[0], "/v1/bft", |_| true).await);
+    await_json(&nodes[0], "/v1/bft", |status| height(status) >= first + blocks).await;
 }
 
 fn text(output: &Output) -> String {
@@ -48,19 +48,19 @@ fn load_on(nodes: &[Node]) -> Load {
     })
 }
 
-async fn seven(bed: Bed) -> Bed {
-    bed.cluster.set_bft_mode().expect("the configuration files should be writable");
-    healthy(bed).await
+async fn start_bft(testbed: TestCluster) -> TestCluster {
+    testbed.cluster.set_bft_mode().expect("the configuration files should be writable");
+    healthy(testbed).await
 }
 
 /// Configures eight nodes with the first seven as their peers, then removes the eighth from the test cluster and
 /// returns it.
-fn first_seven(bed: &mut Bed) -> Node {
-    let hosts: Vec<_> = bed.cluster.nodes[..7].iter().map(|node| node.advertised).collect();
-    for node in &bed.cluster.nodes {
+fn take_spare_node(testbed: &mut TestCluster) -> Node {
+    let hosts: Vec<_> = testbed.cluster.nodes[..7].iter().map(|node| node.advertised).collect();
+    for node in &testbed.cluster.nodes {
         node.set_peers(&hosts).expect("the configuration file should be accessible");
     }
-    bed.cluster.nodes.pop().expect("there should be eight nodes")
+    testbed.cluster.nodes.pop().expect("there should be eight nodes")
 }
 
 /// Runs the CLI in a host's network namespace, with the default endpoint.
@@ -72,35 +72,35 @@ fn on_host(host: &Placement, arguments: &[&str]) -> Output {
 
 /// BFT-17
 #[test]
-fn the_guides_files_form_a_cluster_that_halts_without_three_and_goes_on_with_one_of_them() {
+fn the_guide_cluster_halts_with_three_nodes_down_and_resumes_when_one_returns() {
     if !Network::is_available() {
         eprintln!("SKIPPED: network namespaces need root, ip and nsenter");
         return;
     }
-    let segment = Segment::apart([192, 168, 1], 11..=17).expect("the namespaces should be created");
+    let segment = Segment::isolated([192, 168, 1], 11..=17).expect("the namespaces should be created");
     let hosts = segment.placements();
-    let mut bed = bed_at(&hosts);
-    for node in &bed.cluster.nodes {
-        let file = format!("[server]\ndata_dir = \"{}\"\n{GUIDES_FILE}", node.data.display());
+    let mut testbed = test_cluster_at(&hosts);
+    for node in &testbed.cluster.nodes {
+        let file = format!("[server]\ndata_dir = \"{}\"\n{GUIDE_CONFIG}", node.data.display());
         fs::write(&node.config, file).expect("the configuration file should be accessible");
     }
-    let status = async |at: usize, wanted: &str| {
-        until(async || {
-            let output = on_host(&hosts[at], &["cluster", "status"]);
-            if text(&output).contains(wanted) { Ok(output) } else { Err(text(&output)) }
+    let status = async |index: usize, expected: &str| {
+        poll_until(async || {
+            let output = on_host(&hosts[index], &["cluster", "status"]);
+            if text(&output).contains(expected) { Ok(output) } else { Err(text(&output)) }
         })
         .await
     };
     block_on(async {
-        let nodes = &mut bed.cluster.nodes;
+        let nodes = &mut testbed.cluster.nodes;
         for node in &mut nodes[..6] {
             node.start().expect("the node should start");
         }
         status(0, "6 nodes are present, but cluster.bft_mode").await;
         nodes[6].start().expect("the node should start");
-        for at in 0..7 {
-            let output = status(at, GUIDES_SCREEN).await;
-            assert!(output.status.success() && text(&output).starts_with(GUIDES_SCREEN), "{output:?}");
+        for index in 0..7 {
+            let output = status(index, GUIDE_STATUS).await;
+            assert!(output.status.success() && text(&output).starts_with(GUIDE_STATUS), "{output:?}");
         }
         assert!(on_host(&hosts[6], &["put", "kept", "1"]).status.success());
 
@@ -110,8 +110,8 @@ fn the_guides_files_form_a_cluster_that_halts_without_three_and_goes_on_with_one
         let halted = status(0, "4 of 7 validators are voting, 5 are needed; missing: host15, host16, host17").await;
         assert!(!halted.status.success() && !text(&halted).contains("guaranteed"), "{halted:?}");
         for arguments in [&["--timeout", "1s", "put", "kept", "2"][..], &["--timeout", "1s", "get", "kept"]] {
-            let refused = on_host(&hosts[0], arguments);
-            assert!(text(&refused).contains("NO_QUORUM"), "{refused:?}");
+            let rejected = on_host(&hosts[0], arguments);
+            assert!(text(&rejected).contains("NO_QUORUM"), "{rejected:?}");
         }
 
         nodes[6].start().expect("the node should start");
@@ -123,8 +123,8 @@ fn the_guides_files_form_a_cluster_that_halts_without_three_and_goes_on_with_one
 
 /// Returns whether a validator's status shows the expected effect of a Byzantine behaviour. Behaviours that cannot be
 /// distinguished from benign faults always count as detected.
-fn is_noticed(lie: &str, validator: &Value) -> bool {
-    match lie {
+fn is_detected(behaviour: &str, validator: &Value) -> bool {
+    match behaviour {
         "silent" => validator["state"] == "silent",
         "twice" => validator["state"] == "lied",
         "forge" | "garbage" | "hijack" | "replay" => validator["state"] == "faulty",
@@ -135,31 +135,31 @@ fn is_noticed(lie: &str, validator: &Value) -> bool {
 
 /// BFT-1, BFT-5, BFT-8 to BFT-12, BFT-14, BFT-15
 #[test]
-fn two_liars_of_each_kind_fork_nothing_invent_nothing_and_stop_no_write() {
+fn two_byzantine_nodes_cannot_fork_the_chain_forge_data_or_block_writes() {
     let server = server_with_faults();
-    for lie in LIES {
-        eprintln!("two nodes are Byzantine: {lie}");
+    for behaviour in BEHAVIOURS {
+        eprintln!("two nodes are Byzantine: {behaviour}");
         block_on(async {
-            let bed = seven(bed_of(server.clone(), 7, "")).await;
-            let (nodes, (honest, liars)) = (&bed.cluster.nodes, bed.cluster.nodes.split_at(QUORUM));
-            for liar in liars {
-                put_file(liar, FILE, lie);
+            let testbed = start_bft(test_cluster_of(server.clone(), 7, "")).await;
+            let (nodes, (honest, byzantine)) = (&testbed.cluster.nodes, testbed.cluster.nodes.split_at(QUORUM));
+            for byzantine_node in byzantine {
+                put_file(byzantine_node, FILE, behaviour);
             }
             let load = load_on(honest);
-            until(async || {
+            poll_until(async || {
                 // Some behaviours are triggered only by a read request.
                 let _ = honest[0].client().get("/v1/kv/any").await;
-                let has_lied =
-                    |liar: &Node| fs::read_to_string(&liar.log).is_ok_and(|log| log.contains("has sent its first Byzantine message"));
-                liars.iter().all(has_lied).then_some(()).ok_or("a Byzantine node has not misbehaved yet".into())
+                let has_misbehaved =
+                    |byzantine_node: &Node| fs::read_to_string(&byzantine_node.log).is_ok_and(|log| log.contains("has sent its first Byzantine message"));
+                byzantine.iter().all(has_misbehaved).then_some(()).ok_or("a Byzantine node has not misbehaved yet".into())
             })
             .await;
             await_blocks(nodes, 21).await;
             let status =
-                shown(&nodes[0], "/v1/bft", |status| (QUORUM..7).all(|at| is_noticed(lie, &status["validators"][at])))
+                await_json(&nodes[0], "/v1/bft", |status| (QUORUM..7).all(|index| is_detected(behaviour, &status["validators"][index])))
                     .await;
-            for at in 0..QUORUM {
-                let validator = &status["validators"][at];
+            for index in 0..QUORUM {
+                let validator = &status["validators"][index];
                 assert!(
                     validator["faults"] == 0 && validator["evidence"].is_null(),
                     "an honest validator is accused: {validator}"
@@ -170,12 +170,12 @@ fn two_liars_of_each_kind_fork_nothing_invent_nothing_and_stop_no_write() {
             let summary = load.stop().await;
             assert!(summary.failures.is_empty() && summary.acknowledged > 0, "{:?}", summary.failures);
             let chain = &nodes[0].get_json("/v1/tamperlock").await.expect("the node should return its status")["groups"][0];
-            let root_there = format!("/v1/tamperlock/1/consistency?from={0}&to={0}", chain["size"]);
-            for (at, node) in honest.iter().enumerate() {
+            let proof_path = format!("/v1/tamperlock/1/consistency?from={0}&to={0}", chain["size"]);
+            for (index, node) in honest.iter().enumerate() {
                 let verdict = check(&plan, &summary, node.rest()).await.expect("the keys should be readable");
                 assert_eq!((verdict.found, verdict.twice), (summary.acknowledged, Vec::new()));
-                assert_eq!(node.client().get(&format!("/v1/kv/{INVENTED}")).await.expect("the node should respond").status, 404);
-                assert_eq!(shown(&nodes[at], &root_there, |_| true).await["from_root"], chain["root"], "the chain has forked");
+                assert_eq!(node.client().get(&format!("/v1/kv/{FORGED_KEY}")).await.expect("the node should respond").status, 404);
+                assert_eq!(await_json(&nodes[index], &proof_path, |_| true).await["from_root"], chain["root"], "the chain has forked");
             }
         });
     }
@@ -183,33 +183,33 @@ fn two_liars_of_each_kind_fork_nothing_invent_nothing_and_stop_no_write() {
 
 /// BFT-2, BFT-16
 #[test]
-fn killed_daemons_a_late_clock_and_a_copy_that_differs_cost_no_write() {
+fn writes_survive_killed_daemons_a_slow_clock_and_a_divergent_replica() {
     let server = server_with_faults();
     block_on(async {
-        let mut bed = seven(bed_of(server, 7, "")).await;
-        let nodes = &bed.cluster.nodes;
+        let mut testbed = start_bft(test_cluster_of(server, 7, "")).await;
+        let nodes = &testbed.cluster.nodes;
         let load = load_on(&nodes[..6]);
         for (daemon, node) in DAEMONS.into_iter().zip(nodes) {
             await_blocks(nodes, 7).await;
             let killed = node.signal_daemon(daemon, Signal::SIGKILL).expect("the process should be running");
-            node.await_restart(daemon, killed, PATIENCE).await.expect("the daemon should restart");
+            node.await_restart(daemon, killed, TIMEOUT).await.expect("the daemon should restart");
         }
         put_file(&nodes[6], "clock", "-30000");
-        shown(&nodes[0], "/v1/cluster", |status| {
-            says(status, "VALIDATOR_ABSTAINS", "node7 is not voting: its clock is behind")
+        await_json(&nodes[0], "/v1/cluster", |status| {
+            is_degraded_by(status, "VALIDATOR_ABSTAINS", "node7 is not voting: its clock is behind")
         })
         .await;
         fs::remove_file(nodes[6].data.join("clock")).expect("the file should exist");
         put_file(&nodes[6], "odd-outcome", "leaf");
-        shown(&nodes[0], "/v1/tamperlock", |status| !status["groups"][0]["nodes"][6]["last_rebuild"].is_null()).await;
-        settle(&bed, load).await;
+        await_json(&nodes[0], "/v1/tamperlock", |status| !status["groups"][0]["nodes"][6]["last_rebuild"].is_null()).await;
+        stop_and_verify(&testbed, load).await;
 
         assert_eq!(nodes[0].client().put("last", b"1").await.expect("the node should respond").status, 200);
-        for node in &mut bed.cluster.nodes {
+        for node in &mut testbed.cluster.nodes {
             node.kill9().expect("the node should be killed");
         }
-        let bed = healthy(bed).await;
-        assert_eq!(run(&bed.cluster.nodes[6], &["get", "last"], 0).trim_end(), "1");
+        let testbed = healthy(testbed).await;
+        assert_eq!(run(&testbed.cluster.nodes[6], &["get", "last"], 0).trim_end(), "1");
     });
 }
 
@@ -217,11 +217,11 @@ fn killed_daemons_a_late_clock_and_a_copy_that_differs_cost_no_write() {
 #[test]
 fn a_second_node_on_a_copy_of_a_validators_directory_does_not_vote() {
     block_on(async {
-        let mut bed = bed(8, "");
-        bed.cluster.set_bft_mode().expect("the configuration files should be writable");
-        let mut clone = first_seven(&mut bed);
-        let mut bed = healthy(bed).await;
-        let original = &mut bed.cluster.nodes[6];
+        let mut testbed = test_cluster(8, "");
+        testbed.cluster.set_bft_mode().expect("the configuration files should be writable");
+        let mut clone = take_spare_node(&mut testbed);
+        let mut testbed = healthy(testbed).await;
+        let original = &mut testbed.cluster.nodes[6];
         original.kill9().expect("the node should be killed");
         let _ = fs::remove_dir(&clone.data);
         let copied = Command::new("cp").arg("-a").args([&original.data, &clone.data]).status();
@@ -230,25 +230,25 @@ fn a_second_node_on_a_copy_of_a_validators_directory_does_not_vote() {
         fs::write(&clone.config, file.replace("node_id = \"node8\"", "node_id = \"node7\"")).expect("the configuration file should be accessible");
         original.start().expect("the node should start");
         clone.start().expect("the node should start");
-        let bed = healthy(bed).await;
-        let load = load_on(&bed.cluster.nodes);
-        shown(&clone, "/v1/bft", |status| status["validators"][6]["state"] == "abstains").await;
-        await_blocks(&bed.cluster.nodes, 21).await;
-        let refused = text(&cli(&clone.grpc(), &["--timeout", "1s", "put", "cloned", "1"]));
-        assert!(refused.contains("NO_QUORUM") || refused.contains("NOT_READY"), "{refused}");
+        let testbed = healthy(testbed).await;
+        let load = load_on(&testbed.cluster.nodes);
+        await_json(&clone, "/v1/bft", |status| status["validators"][6]["state"] == "abstains").await;
+        await_blocks(&testbed.cluster.nodes, 21).await;
+        let rejected = text(&cli(&clone.grpc(), &["--timeout", "1s", "put", "cloned", "1"]));
+        assert!(rejected.contains("NO_QUORUM") || rejected.contains("NOT_READY"), "{rejected}");
         let status =
-            shown(&bed.cluster.nodes[0], "/v1/bft", |status| status["validators"][6]["state"] == "voting").await;
+            await_json(&testbed.cluster.nodes[0], "/v1/bft", |status| status["validators"][6]["state"] == "voting").await;
         assert!(status["validators"][6]["evidence"].is_null(), "{status}");
-        settle(&bed, load).await;
+        stop_and_verify(&testbed, load).await;
     });
 }
 
 /// BFT-19, BFT-20, BFT-21
 #[test]
-fn a_guard_takes_signed_writes_only_and_reads_are_attested() {
+fn a_guard_accepts_only_signed_writes_and_reads_are_attested() {
     block_on(async {
-        let bed = seven(bed(7, "")).await;
-        let (nodes, dir) = (&bed.cluster.nodes, tempfile::tempdir().expect("the directory should be created"));
+        let testbed = start_bft(test_cluster(7, "")).await;
+        let (nodes, dir) = (&testbed.cluster.nodes, tempfile::tempdir().expect("the directory should be created"));
         let [key, other, trust] = ["key", "other", "trust"].map(|name| dir.path().join(name).display().to_string());
         let public_key = run(&nodes[0], &["key", "create", &key], 0);
         run(&nodes[0], &["key", "create", &other], 0);
@@ -256,26 +256,26 @@ fn a_guard_takes_signed_writes_only_and_reads_are_attested() {
         for node in &nodes[..QUORUM - 1] {
             assert!(run(node, &guard, 0).contains("run the same command on the others"));
         }
-        let status = shown(&nodes[0], "/v1/bft", |status| status["pending"][0]["approved_by"][3] == "node4").await;
+        let status = await_json(&nodes[0], "/v1/bft", |status| status["pending"][0]["approved_by"][3] == "node4").await;
         assert_eq!((&status["quorum"], &status["tolerance"], &status["guards"]), (&json!(5), &json!(2), &json!([])));
         run(&nodes[6], &["put", "bank/a", "free"], 0);
         // Writes that are in flight when the guard takes effect are rejected, and no validator is blamed for them.
-        let write_until_refused = |node: &Node| {
+        let write_until_rejected = |node: &Node| {
             let mut client = node.client();
             tokio::spawn(
                 async move { while client.put("bank/free", b"1").await.is_ok_and(|it| it.status.is_success()) {} },
             )
         };
-        let writers: Vec<_> = nodes.iter().map(write_until_refused).collect();
+        let writers: Vec<_> = nodes.iter().map(write_until_rejected).collect();
         run(&nodes[4], &guard, 0);
         futures::future::try_join_all(writers).await.unwrap();
-        let status = shown(&nodes[6], "/v1/bft", |status| !status["guards"][0].is_null()).await;
+        let status = await_json(&nodes[6], "/v1/bft", |status| !status["guards"][0].is_null()).await;
         assert!(status["validators"].as_array().unwrap().iter().all(|it| it["faults"] == 0), "{status}");
 
-        let description = Description::of(&nodes[6]).await;
-        let refused: Response = nodes[6].client().put("bank/a", b"stolen").await.expect("the node should respond");
-        assert_eq!(refused.status, 403);
-        description.check(&Method::PUT, "/v1/kv/{key}", &refused);
+        let spec = ApiSpec::fetch(&nodes[6]).await;
+        let rejected: Response = nodes[6].client().put("bank/a", b"stolen").await.expect("the node should respond");
+        assert_eq!(rejected.status, 403);
+        spec.check(&Method::PUT, "/v1/kv/{key}", &rejected);
         assert!(
             text(&cli(&nodes[6].grpc(), &["put", "bank/a", "stolen", "--sign-key", &other])).contains("are guarded")
         );
@@ -298,10 +298,10 @@ fn a_guard_takes_signed_writes_only_and_reads_are_attested() {
         }
         writing.abort();
 
-        for (path, described) in
+        for (path, route) in
             [("/v1/bft", "/v1/bft"), ("/v1/cluster", "/v1/cluster"), ("/v1/kv/hot?attest=nonce", "/v1/kv/{key}")]
         {
-            description.check(&Method::GET, described, &nodes[0].client().get(path).await.expect("the node should respond"));
+            spec.check(&Method::GET, route, &nodes[0].client().get(path).await.expect("the node should respond"));
         }
         let metrics = nodes[0].client().get("/metrics").await.expect("the node should respond");
         let metrics = String::from_utf8_lossy(&metrics.body);
@@ -319,59 +319,59 @@ fn a_guard_takes_signed_writes_only_and_reads_are_attested() {
             path["steps"][1]["title"] == "Commit and apply"
                 && path["nodes"][1]["steps"].as_array().is_some_and(|steps| steps.iter().all(has_time))
         };
-        shown(&nodes[1], "/v1/cluster/overview", has_all_steps).await;
-        let screen = text(&cli(&nodes[0].grpc(), &["cluster", "bft"]));
+        await_json(&nodes[1], "/v1/cluster/overview", has_all_steps).await;
+        let output = text(&cli(&nodes[0].grpc(), &["cluster", "bft"]));
         assert!(
-            screen.starts_with("BFT mode. On: 5 of 7 validators must agree on each block, and up to 2 may be Byzantine.")
-                && screen.contains("Guard on 'bank/'"),
-            "{screen}"
+            output.starts_with("BFT mode. On: 5 of 7 validators must agree on each block, and up to 2 may be Byzantine.")
+                && output.contains("Guard on 'bank/'"),
+            "{output}"
         );
     });
 }
 
 /// BFT-6, BFT-7, BFT-20
 #[test]
-fn a_node_joins_by_a_snapshot_beside_a_forger_and_another_one_leaves() {
+fn a_node_joins_despite_a_forged_snapshot_and_another_leaves() {
     let server = server_with_faults();
     block_on(async {
-        let mut bed = bed_of(server, 8, "");
-        bed.cluster.set_bft_mode().expect("the configuration files should be writable");
-        let mut new = first_seven(&mut bed);
-        let mut bed = healthy(bed).await;
+        let mut testbed = test_cluster_of(server, 8, "");
+        testbed.cluster.set_bft_mode().expect("the configuration files should be writable");
+        let mut new = take_spare_node(&mut testbed);
+        let mut testbed = healthy(testbed).await;
         let file = fs::read_to_string(&new.config).expect("the configuration file should be accessible");
-        for (mode, code, wanted) in [
+        for (mode, code, expected) in [
             (false, "MODE_DIFFERS", "the same value on all nodes"),
             (true, "WAITING_FOR_ADD_NODE", "run on a quorum of the members"),
         ] {
             fs::write(&new.config, file.replace("bft_mode = true", &format!("bft_mode = {mode}")))
                 .expect("the configuration file should be accessible");
             new.start().expect("the node should start");
-            shown(&new, "/v1/cluster", |status| {
+            await_json(&new, "/v1/cluster", |status| {
                 let reason = &status["reasons"][0];
-                reason["code"] == code && reason["message"].as_str().is_some_and(|text| text.contains(wanted))
+                reason["code"] == code && reason["message"].as_str().is_some_and(|text| text.contains(expected))
             })
             .await;
             new.kill9().expect("the node should be killed");
         }
-        let load = load_on(&bed.cluster.nodes[1..6]);
+        let load = load_on(&testbed.cluster.nodes[1..6]);
         assert!(
-            text(&cli(&bed.cluster.nodes[1].grpc(), &["cluster", "remove-node", "node1"]))
+            text(&cli(&testbed.cluster.nodes[1].grpc(), &["cluster", "remove-node", "node1"]))
                 .contains("needs 7 validators")
         );
-        await_blocks(&bed.cluster.nodes, 7).await;
-        let trust = bed.cluster.nodes[1].config.with_extension("trust").display().to_string();
-        run(&bed.cluster.nodes[1], &["tamperlock", "checkpoint", &trust], 0);
+        await_blocks(&testbed.cluster.nodes, 7).await;
+        let trust = testbed.cluster.nodes[1].config.with_extension("trust").display().to_string();
+        run(&testbed.cluster.nodes[1], &["tamperlock", "checkpoint", &trust], 0);
         // The new node requests the snapshot from this node first.
-        put_file(&bed.cluster.nodes[0], FILE, "forge");
-        bed.cluster.nodes.push(new);
-        bed.cluster.start_all().expect("the node should start");
+        put_file(&testbed.cluster.nodes[0], FILE, "forge");
+        testbed.cluster.nodes.push(new);
+        testbed.cluster.start_all().expect("the node should start");
 
-        let nodes = &bed.cluster.nodes;
+        let nodes = &testbed.cluster.nodes;
         let validators = |status: &Value| status["validators"].as_array().map_or(0, Vec::len);
         for node in &nodes[1..=QUORUM] {
             run(node, &["cluster", "add-node", &nodes[7].peer_addr()], 0);
         }
-        let status = shown(&nodes[1], "/v1/bft", |status| status["validators"][7]["state"] == "voting").await;
+        let status = await_json(&nodes[1], "/v1/bft", |status| status["validators"][7]["state"] == "voting").await;
         assert_eq!(status["quorum"], 6);
         for node in &nodes[1..] {
             run(node, &["get", "load-000-00000000", "--verify", "--trust", &trust], 0);
@@ -379,57 +379,57 @@ fn a_node_joins_by_a_snapshot_beside_a_forger_and_another_one_leaves() {
         for node in &nodes[1..=QUORUM + 1] {
             run(node, &["cluster", "remove-node", "node1"], 0);
         }
-        shown(&nodes[1], "/v1/bft", |status| validators(status) == 7).await;
-        let mut removed = bed.cluster.nodes.remove(0);
+        await_json(&nodes[1], "/v1/bft", |status| validators(status) == 7).await;
+        let mut removed = testbed.cluster.nodes.remove(0);
         fs::remove_file(removed.data.join(FILE)).expect("the file should exist");
-        until(async || removed.log_tail().contains("was removed").then_some(()).ok_or_else(|| removed.log_tail()))
+        poll_until(async || removed.log_tail().contains("was removed").then_some(()).ok_or_else(|| removed.log_tail()))
             .await;
         removed.kill9().expect("the node should be killed");
-        settle(&bed, load).await;
-        healthy(bed).await;
+        stop_and_verify(&testbed, load).await;
+        healthy(testbed).await;
     });
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_closed_node_approves_only_a_new_node_that_is_closed() {
-    let mut bed = bed(8, "").protected_by(Protection::Tls);
-    bed.cluster.set_bft_mode().unwrap();
-    let mut new = first_seven(&mut bed);
-    let bed = healthy(bed).await;
+async fn a_node_that_requires_auth_approves_only_nodes_that_also_require_it() {
+    let mut testbed = test_cluster(8, "").protected_by(Protection::Tls);
+    testbed.cluster.set_bft_mode().unwrap();
+    let mut new = take_spare_node(&mut testbed);
+    let testbed = healthy(testbed).await;
     new.start().unwrap();
     let as_root = |node: &Node, line: &str| {
         let output = Command::new(cli_path()).arg("--config").arg(&node.config).args(line.split(' ')).output().unwrap();
         if output.status.success() { Ok(text(&output)) } else { Err(text(&output)) }
     };
-    let close = async |node| {
-        until(async || as_root(node, "user add anna --no-password --power admin")).await;
+    let enable_auth = async |node| {
+        poll_until(async || as_root(node, "user add anna --no-password --power admin")).await;
         as_root(node, "auth close").unwrap();
     };
-    let (member, add) = (&bed.cluster.nodes[0], format!("cluster add-node {}", new.peer_addr()));
-    close(member).await;
-    until(async || match as_root(member, &add).unwrap_err() {
-        said if said.contains("would serve all keys without credentials") => Ok(()),
-        said => Err(said),
+    let (member, add) = (&testbed.cluster.nodes[0], format!("cluster add-node {}", new.peer_addr()));
+    enable_auth(member).await;
+    poll_until(async || match as_root(member, &add).unwrap_err() {
+        message if message.contains("would serve all keys without credentials") => Ok(()),
+        message => Err(message),
     })
     .await;
-    close(&new).await;
+    enable_auth(&new).await;
     let approved = as_root(member, &add).unwrap();
     assert!(approved.contains("1 of 5"), "{approved}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn blocks_shrink_when_more_nodes_than_may_fail_come_back_with_smaller_rings() {
+async fn blocks_shrink_when_more_than_f_nodes_restart_with_smaller_rings() {
     const LARGE_RINGS: &str = "log_ring_bytes = 33554432\npeer_ring_bytes = 33554432\n";
-    let mut bed = seven(bed(7, &format!("[ipc]\n{LARGE_RINGS}"))).await;
-    for node in &mut bed.cluster.nodes[..3] {
+    let mut testbed = start_bft(test_cluster(7, &format!("[ipc]\n{LARGE_RINGS}"))).await;
+    for node in &mut testbed.cluster.nodes[..3] {
         node.kill9().unwrap();
     }
-    for node in &mut bed.cluster.nodes[..3] {
+    for node in &mut testbed.cluster.nodes[..3] {
         let file = fs::read_to_string(&node.config).unwrap();
         assert!(file.contains(LARGE_RINGS));
         fs::write(&node.config, file.replace(LARGE_RINGS, "")).unwrap();
         node.start().unwrap();
     }
-    crate::support::await_healthy(&bed).await;
-    run(&bed.cluster.nodes[0], &["put", "k", "v"], 0);
+    crate::support::await_healthy(&testbed).await;
+    run(&testbed.cluster.nodes[0], &["put", "k", "v"], 0);
 }

@@ -1,15 +1,15 @@
 //! Tests cluster formation. Nodes form exactly one cluster regardless of the order in which they start and crash, and a
 //! node that must not join reports the reason in its status.
 
-use crate::support::{Bed, PATIENCE, bed, healthy_three};
+use crate::support::{TestCluster, TIMEOUT, test_cluster, healthy_three};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::time::Duration;
 
-async fn await_one_cluster(bed: &Bed) -> String {
-    crate::support::await_healthy(bed).await;
+async fn await_one_cluster(testbed: &TestCluster) -> String {
+    crate::support::await_healthy(testbed).await;
     let mut ids = Vec::new();
-    for node in &bed.cluster.nodes {
+    for node in &testbed.cluster.nodes {
         let status = node.get_json("/v1/cluster").await.unwrap();
         ids.push(status["cluster_id"].as_str().expect("the cluster id should be present").to_owned());
     }
@@ -24,124 +24,124 @@ fn has_reason(status: &Value, code: &str) -> bool {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_started_one_after_the_other_form_one_cluster() {
-    let mut bed = bed(3, "");
-    for at in [2, 0] {
-        bed.cluster.nodes[at].start().unwrap();
-        bed.cluster.await_status(PATIENCE, |status| status["verdict"] == "forming").await.unwrap();
+    let mut testbed = test_cluster(3, "");
+    for index in [2, 0] {
+        testbed.cluster.nodes[index].start().unwrap();
+        testbed.cluster.await_status(TIMEOUT, |status| status["verdict"] == "forming").await.unwrap();
     }
-    bed.cluster.nodes[1].start().unwrap();
-    await_one_cluster(&bed).await;
+    testbed.cluster.nodes[1].start().unwrap();
+    await_one_cluster(&testbed).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn nodes_killed_in_the_middle_of_formation_form_one_cluster() {
-    let mut bed = bed(3, "");
+    let mut testbed = test_cluster(3, "");
     for round in 0..4u64 {
-        bed.cluster.start_all().unwrap();
+        testbed.cluster.start_all().unwrap();
         tokio::time::sleep(Duration::from_millis(120 + 90 * round)).await;
         let victim = usize::try_from(round % 3).unwrap();
-        bed.cluster.nodes[victim].kill9().unwrap();
+        testbed.cluster.nodes[victim].kill9().unwrap();
     }
-    bed.cluster.start_all().unwrap();
-    let id = await_one_cluster(&bed).await;
-    for node in &mut bed.cluster.nodes {
+    testbed.cluster.start_all().unwrap();
+    let id = await_one_cluster(&testbed).await;
+    for node in &mut testbed.cluster.nodes {
         node.kill9().unwrap();
     }
-    bed.cluster.start_all().unwrap();
-    assert_eq!(await_one_cluster(&bed).await, id, "the cluster id should survive a restart of all nodes");
+    testbed.cluster.start_all().unwrap();
+    assert_eq!(await_one_cluster(&testbed).await, id, "the cluster id should survive a restart of all nodes");
 }
 
 /// FORM-3
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_cluster_that_has_just_formed_serves_without_any_of_its_nodes() {
+async fn a_newly_formed_cluster_survives_the_loss_of_any_one_node() {
     for lost in 0..3 {
-        let mut bed = bed(3, "");
-        bed.cluster.start_all().unwrap();
-        let end = std::time::Instant::now() + PATIENCE;
+        let mut testbed = test_cluster(3, "");
+        testbed.cluster.start_all().unwrap();
+        let deadline = std::time::Instant::now() + TIMEOUT;
         let other = (lost + 1) % 3;
         loop {
-            let status = bed.cluster.nodes[other].get_json("/v1/cluster").await;
+            let status = testbed.cluster.nodes[other].get_json("/v1/cluster").await;
             if status.is_ok_and(|status| status["cluster_id"].is_string()) {
                 break;
             }
-            assert!(std::time::Instant::now() < end, "{}", bed.cluster.nodes[other].log_tail());
+            assert!(std::time::Instant::now() < deadline, "{}", testbed.cluster.nodes[other].log_tail());
             tokio::time::sleep(Duration::from_millis(2)).await;
         }
-        bed.cluster.nodes[lost].kill9().unwrap();
-        let written = bed.cluster.nodes[other].client().put("k", b"v").await;
-        let written = written.unwrap();
-        assert_eq!(written.status, 200, "without node{}: {written:?}", lost + 1);
-        bed.cluster.start_all().unwrap();
-        await_one_cluster(&bed).await;
+        testbed.cluster.nodes[lost].kill9().unwrap();
+        let response = testbed.cluster.nodes[other].client().put("k", b"v").await;
+        let response = response.unwrap();
+        assert_eq!(response.status, 200, "without node{}: {response:?}", lost + 1);
+        testbed.cluster.start_all().unwrap();
+        await_one_cluster(&testbed).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_empty_directory_under_a_known_name_is_refused_with_the_remedy() {
-    let mut bed = healthy_three().await;
-    bed.cluster.nodes[2].kill9().unwrap();
-    std::fs::remove_dir_all(&bed.cluster.nodes[2].data).unwrap();
-    bed.cluster.nodes[2].start().unwrap();
-    let end = std::time::Instant::now() + PATIENCE;
+async fn a_member_with_an_empty_directory_is_rejected_with_a_remedy() {
+    let mut testbed = healthy_three().await;
+    testbed.cluster.nodes[2].kill9().unwrap();
+    std::fs::remove_dir_all(&testbed.cluster.nodes[2].data).unwrap();
+    testbed.cluster.nodes[2].start().unwrap();
+    let deadline = std::time::Instant::now() + TIMEOUT;
     let status = loop {
-        if let Ok(status) = bed.cluster.nodes[2].get_json("/v1/cluster").await
+        if let Ok(status) = testbed.cluster.nodes[2].get_json("/v1/cluster").await
             && has_reason(&status, "EMPTY_DIRECTORY")
         {
             break status;
         }
-        assert!(std::time::Instant::now() < end, "{}", bed.cluster.nodes[2].log_tail());
+        assert!(std::time::Instant::now() < deadline, "{}", testbed.cluster.nodes[2].log_tail());
         tokio::time::sleep(Duration::from_millis(50)).await;
     };
     let text = status.to_string();
     assert!(text.contains("put the original directory back") && text.contains("--replace node3"), "{text}");
-    let written = bed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
-    assert_eq!(written.status, 200, "the other two nodes should accept writes: {written:?}");
+    let response = testbed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
+    assert_eq!(response.status, 200, "the other two nodes should accept writes: {response:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_of_a_foreign_cluster_is_refused() {
+async fn a_node_of_a_foreign_cluster_is_rejected() {
     let mut home = healthy_three().await;
-    let mut foreign = bed(1, "");
+    let mut foreign = test_cluster(1, "");
     foreign.cluster.start_all().unwrap();
-    foreign.cluster.await_healthy(PATIENCE).await.unwrap();
-    foreign.cluster.stop_all(PATIENCE).unwrap();
+    foreign.cluster.await_healthy(TIMEOUT).await.unwrap();
+    foreign.cluster.stop_all(TIMEOUT).unwrap();
     // Start node3 with the foreign node's data directory.
     home.cluster.nodes[2].signal(Signal::SIGTERM);
-    home.cluster.nodes[2].await_exit(PATIENCE).unwrap();
+    home.cluster.nodes[2].await_exit(TIMEOUT).unwrap();
     std::fs::remove_dir_all(&home.cluster.nodes[2].data).unwrap();
     std::fs::rename(&foreign.cluster.nodes[0].data, &home.cluster.nodes[2].data).unwrap();
     home.cluster.nodes[2].start().unwrap();
-    let end = std::time::Instant::now() + PATIENCE;
+    let deadline = std::time::Instant::now() + TIMEOUT;
     loop {
         // FORM-2: the node's status reports that the directory belongs to another cluster or another node.
-        let is_refused = match home.cluster.nodes[2].get_json("/v1/cluster").await {
+        let is_rejected = match home.cluster.nodes[2].get_json("/v1/cluster").await {
             Ok(status) => has_reason(&status, "FOREIGN_CLUSTER") || has_reason(&status, "NAME_CHANGED"),
             Err(_) => false,
         };
-        if is_refused {
+        if is_rejected {
             break;
         }
-        assert!(std::time::Instant::now() < end, "{}", home.cluster.nodes[2].log_tail());
+        assert!(std::time::Instant::now() < deadline, "{}", home.cluster.nodes[2].log_tail());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let written = home.cluster.nodes[0].client().put("k", b"v").await.unwrap();
-    assert_eq!(written.status, 200, "{written:?}");
+    let response = home.cluster.nodes[0].client().put("k", b"v").await.unwrap();
+    assert_eq!(response.status, 200, "{response:?}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_nodes_with_the_same_name_do_not_form_a_cluster_and_report_it() {
-    let mut bed = bed(3, "");
-    let config = &bed.cluster.nodes[1].config;
+    let mut testbed = test_cluster(3, "");
+    let config = &testbed.cluster.nodes[1].config;
     let text = std::fs::read_to_string(config).unwrap();
     std::fs::write(config, text.replace("node_id = \"node2\"", "node_id = \"node1\"")).unwrap();
-    bed.cluster.start_all().unwrap();
-    bed.cluster
-        .await_status(PATIENCE, |status| status["verdict"] == "forming" && status.to_string().contains("node1"))
+    testbed.cluster.start_all().unwrap();
+    testbed.cluster
+        .await_status(TIMEOUT, |status| status["verdict"] == "forming" && status.to_string().contains("node1"))
         .await
         .unwrap();
-    let end = std::time::Instant::now() + PATIENCE;
-    while !has_reason(&bed.cluster.nodes[0].get_json("/v1/cluster").await.unwrap(), "NAME_TAKEN") {
-        assert!(std::time::Instant::now() < end, "{}", bed.cluster.nodes[0].log_tail());
+    let deadline = std::time::Instant::now() + TIMEOUT;
+    while !has_reason(&testbed.cluster.nodes[0].get_json("/v1/cluster").await.unwrap(), "NAME_TAKEN") {
+        assert!(std::time::Instant::now() < deadline, "{}", testbed.cluster.nodes[0].log_tail());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }

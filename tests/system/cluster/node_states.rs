@@ -1,7 +1,7 @@
 //! Tests membership changes and recoveries that involve drained, removed, quarantined or outdated nodes.
 
-use super::members::{await_members, found, restart_empty, with_spares};
-use crate::support::{await_reason, bed, done, healthy, healthy_three, recover, run, run_recover, shown, stop, until};
+use super::members::{await_members, form_cluster, restart_empty, with_spares};
+use crate::support::{await_reason, test_cluster, run_ok, healthy, healthy_three, recover, run, run_recover, await_json, stop, poll_until};
 use mareedb_testbed::cluster::{Node, Placement};
 use nix::sys::signal::Signal;
 use std::process::Command;
@@ -13,14 +13,14 @@ fn try_recover(node: &Node, arguments: &[&str]) -> (bool, String) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rec_4_a_recovery_stops_at_a_member_that_cannot_be_asked_and_at_a_removed_node() {
-    let mut bed = healthy_three().await;
-    let [first, second, third] = &mut bed.cluster.nodes[..] else { unreachable!() };
+async fn rec_4_recovery_is_rejected_with_an_unresponsive_member_or_on_a_removed_node() {
+    let mut testbed = healthy_three().await;
+    let [first, second, third] = &mut testbed.cluster.nodes[..] else { unreachable!() };
     let id = first.get_json("/v1/cluster").await.unwrap()["cluster_id"].as_str().unwrap().to_owned();
-    done(first, &["cluster", "drain", "node2"]);
+    run_ok(first, &["cluster", "drain", "node2"]);
     assert!(run(first, &["cluster", "remove-node", "node3"], 1).contains("node2 is drained"));
-    done(first, &["cluster", "undrain", "node2"]);
-    done(first, &["cluster", "remove-node", "node3"]);
+    run_ok(first, &["cluster", "undrain", "node2"]);
+    run_ok(first, &["cluster", "remove-node", "node3"]);
     await_reason(third, "REMOVED").await;
     assert!(run(third, &["cluster", "status"], 11).starts_with("Cluster: UNKNOWN"));
     stop(third);
@@ -38,37 +38,37 @@ async fn rec_4_a_recovery_stops_at_a_member_that_cannot_be_asked_and_at_a_remove
 
 /// REC-1
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn lost_members_are_told_of_the_recovery_also_when_the_survivor_was_replaced() {
-    let mut bed = with_spares(4);
-    found(&mut bed).await;
-    let [first, second, third, fourth] = &mut bed.cluster.nodes[..] else { unreachable!() };
+async fn lost_members_learn_of_the_recovery_even_if_the_survivor_was_replaced() {
+    let mut testbed = with_spares(4);
+    form_cluster(&mut testbed).await;
+    let [first, second, third, fourth] = &mut testbed.cluster.nodes[..] else { unreachable!() };
     [&mut *first, second, third].into_iter().for_each(|node| node.kill9().unwrap());
     recover(first);
-    shown(first, "/v1/cluster", |status| status["verdict"] == "healthy").await;
+    await_json(first, "/v1/cluster", |status| status["verdict"] == "healthy").await;
     fourth.start().unwrap();
-    done(first, &["cluster", "add-node", &fourth.peer_addr(), "--replace", "node1"]);
+    run_ok(first, &["cluster", "add-node", &fourth.peer_addr(), "--replace", "node1"]);
     await_reason(first, "REMOVED").await;
     restart_empty(first);
-    done(fourth, &["cluster", "add-node", &first.peer_addr()]);
-    await_members(&bed, 0, &["node4", "node1"]).await;
-    bed.cluster.start_all().unwrap();
-    for lost in &bed.cluster.nodes[1..3] {
+    run_ok(fourth, &["cluster", "add-node", &first.peer_addr()]);
+    await_members(&testbed, 0, &["node4", "node1"]).await;
+    testbed.cluster.start_all().unwrap();
+    for lost in &testbed.cluster.nodes[1..3] {
         await_reason(lost, "RECOVERED").await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn mem_9_a_member_on_an_older_copy_of_its_directory_catches_up() {
-    let mut bed = healthy_three().await;
-    let [first, second, third] = &mut bed.cluster.nodes[..] else { unreachable!() };
-    done(first, &["cluster", "transfer-leadership", "--to", "node1"]);
+    let mut testbed = healthy_three().await;
+    let [first, second, third] = &mut testbed.cluster.nodes[..] else { unreachable!() };
+    run_ok(first, &["cluster", "transfer-leadership", "--to", "node1"]);
     stop(third);
     let old = third.data.with_extension("old");
     assert!(Command::new("cp").arg("-a").args([&third.data, &old]).status().unwrap().success());
     third.start().unwrap();
-    done(first, &["put", "k", "acknowledged"]);
+    run_ok(first, &["put", "k", "acknowledged"]);
     let has_key = async |node: &Node| {
-        until(async || match node.client().get("/v1/kv/k?consistency=stale").await {
+        poll_until(async || match node.client().get("/v1/kv/k?consistency=stale").await {
             Ok(response) if response.status == 200 => Ok(()),
             other => Err(format!("{other:?}")),
         })
@@ -82,26 +82,26 @@ async fn mem_9_a_member_on_an_older_copy_of_its_directory_catches_up() {
     has_key(third).await;
     assert!(first.log_tail().contains("older copy of its directory"), "{}", first.log_tail());
     stop(second);
-    done(first, &["put", "k", "with the third node"]);
+    run_ok(first, &["put", "k", "with the third node"]);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nodes_that_are_alone_may_swap_their_addresses() {
-    let mut beds = [healthy(bed(1, "")).await, healthy(bed(1, "")).await];
-    let [one, other] = beds.each_mut().map(|bed| &mut bed.cluster.nodes[0]);
-    let places = [Placement::on(other.host), Placement::on(one.host)];
+async fn single_node_clusters_can_swap_their_addresses() {
+    let mut testbeds = [healthy(test_cluster(1, "")).await, healthy(test_cluster(1, "")).await];
+    let [one, other] = testbeds.each_mut().map(|testbed| &mut testbed.cluster.nodes[0]);
+    let placements = [Placement::on(other.host), Placement::on(one.host)];
     [&mut *one, &mut *other].into_iter().for_each(stop);
-    for (node, place) in [&mut *one, &mut *other].into_iter().zip(&places) {
-        node.move_to(place).unwrap();
+    for (node, placement) in [&mut *one, &mut *other].into_iter().zip(&placements) {
+        node.move_to(placement).unwrap();
         node.start().unwrap();
     }
     // Each node dials its former address to check whether a clone of itself is running there.
     for node in [&*one, &*other] {
-        until(async || node.log_tail().contains("rejected a peer connection").then_some(()).ok_or(node.log_tail())).await;
+        poll_until(async || node.log_tail().contains("rejected a peer connection").then_some(()).ok_or(node.log_tail())).await;
     }
     for node in [one, other] {
-        shown(node, "/v1/cluster", |status| status["verdict"] == "healthy").await;
-        done(node, &["put", "k", "v"]);
-        done(node, &["cluster", "status"]);
+        await_json(node, "/v1/cluster", |status| status["verdict"] == "healthy").await;
+        run_ok(node, &["put", "k", "v"]);
+        run_ok(node, &["cluster", "status"]);
     }
 }

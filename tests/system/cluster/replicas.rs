@@ -1,6 +1,6 @@
 //! Tests that replicas converge to the same state, even if their settings differ or one was down for a long time.
 
-use crate::support::{PATIENCE, bed};
+use crate::support::{TIMEOUT, test_cluster};
 use http::Method;
 use mareedb_testbed::cluster::Cluster;
 use mareedb_testbed::http::json_u64;
@@ -25,14 +25,14 @@ async fn digests(cluster: &Cluster) -> Vec<(u64, String)> {
 
 /// DET-1: waits until all nodes have the same applied index and digest.
 async fn await_same_state(cluster: &Cluster) {
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let digests = digests(cluster).await;
         if digests.iter().all(|digest| *digest == digests[0]) {
             return;
         }
         let index = digests[0].0;
-        assert!(Instant::now() < end, "DET-1 at {index}: {digests:?}\n{}", cluster.nodes[0].log_tail());
+        assert!(Instant::now() < deadline, "DET-1 at {index}: {digests:?}\n{}", cluster.nodes[0].log_tail());
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
@@ -40,7 +40,7 @@ async fn await_same_state(cluster: &Cluster) {
 /// Waits until all nodes have the same election history and `leader` won the latest election of both groups. Returns
 /// that history.
 async fn elections(cluster: &Cluster, leader: &str) -> serde_json::Value {
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let mut lists = Vec::new();
         for node in &cluster.nodes {
@@ -54,14 +54,14 @@ async fn elections(cluster: &Cluster, leader: &str) -> serde_json::Value {
         if known && lists.iter().all(|list| *list == lists[0]) {
             return lists.swap_remove(0);
         }
-        assert!(Instant::now() < end, "{lists:#?}");
+        assert!(Instant::now() < deadline, "{lists:#?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 /// Transfers the leadership of all groups to a node.
 async fn make_leader(cluster: &Cluster, name: &str) {
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let response = cluster.nodes[0]
             .client()
@@ -70,7 +70,7 @@ async fn make_leader(cluster: &Cluster, name: &str) {
                 &format!("/v1/cluster/transfer-leadership?to={name}"),
                 &[],
                 bytes::Bytes::new(),
-                PATIENCE,
+                TIMEOUT,
             )
             .await
             .unwrap();
@@ -79,62 +79,62 @@ async fn make_leader(cluster: &Cluster, name: &str) {
         if groups.iter().all(|group| group["leader"] == name) {
             return;
         }
-        assert!(Instant::now() < end, "{name} did not become leader: {response:?}");
+        assert!(Instant::now() < deadline, "{name} did not become leader: {response:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_leaders_settings_apply_on_all_nodes_until_another_leads() {
-    let mut bed = bed(3, "");
+    let mut testbed = test_cluster(3, "");
     // Only the second node has a small quota.
-    bed.cluster.nodes[1].add_setting("storage", "quota_bytes = 1000").unwrap();
-    bed.cluster.start_all().unwrap();
-    bed.cluster.await_healthy(PATIENCE).await.unwrap();
+    testbed.cluster.nodes[1].add_setting("storage", "quota_bytes = 1000").unwrap();
+    testbed.cluster.start_all().unwrap();
+    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
     let large = vec![b'v'; 2000];
     for (leader, status) in [("node1", 200), ("node2", 507), ("node3", 200)] {
-        make_leader(&bed.cluster, leader).await;
-        for (at, node) in bed.cluster.nodes.iter().enumerate() {
-            let key = format!("{leader}-{at}");
-            let written = node.client().put(&key, &large).await.unwrap();
-            assert_eq!(written.status, status, "with {leader} as leader: {written:?}");
+        make_leader(&testbed.cluster, leader).await;
+        for (index, node) in testbed.cluster.nodes.iter().enumerate() {
+            let key = format!("{leader}-{index}");
+            let response = node.client().put(&key, &large).await.unwrap();
+            assert_eq!(response.status, status, "with {leader} as leader: {response:?}");
         }
-        await_same_state(&bed.cluster).await;
+        await_same_state(&testbed.cluster).await;
     }
     // The election history includes these transfers.
-    let elections_before = elections(&bed.cluster, "node3").await;
+    let elections_before = elections(&testbed.cluster, "node3").await;
     let items = elections_before["items"].as_array().unwrap();
     for group in ["0", "1"] {
-        let of: Vec<_> = items.iter().filter(|item| item["group"] == group).collect();
-        assert_eq!(of[0]["leader"], "node3", "{elections_before:#}");
-        assert_eq!(of[0]["reason"], "node2 transferred leadership", "{elections_before:#}");
-        assert_eq!(of[1]["leader"], "node2", "{elections_before:#}");
-        let first = of.last().unwrap();
+        let history: Vec<_> = items.iter().filter(|item| item["group"] == group).collect();
+        assert_eq!(history[0]["leader"], "node3", "{elections_before:#}");
+        assert_eq!(history[0]["reason"], "node2 transferred leadership", "{elections_before:#}");
+        assert_eq!(history[1]["leader"], "node2", "{elections_before:#}");
+        let first = history.last().unwrap();
         assert_eq!(first["reason"], "no leader was known", "{elections_before:#}");
     }
     // A leader that resumes after a restart of its consensusd does not add an election.
-    let leader = &bed.cluster.nodes[2];
+    let leader = &testbed.cluster.nodes[2];
     let before = leader.signal_daemon("consensusd", nix::sys::signal::Signal::SIGKILL).unwrap();
-    leader.await_restart("consensusd", before, PATIENCE).await.unwrap();
-    let written = leader.client().put("after", b"v").await.unwrap();
-    assert_eq!(written.status, 200, "{written:?}");
-    assert_eq!(elections(&bed.cluster, "node3").await, elections_before);
+    leader.await_restart("consensusd", before, TIMEOUT).await.unwrap();
+    let response = leader.client().put("after", b"v").await.unwrap();
+    assert_eq!(response.status, 200, "{response:?}");
+    assert_eq!(elections(&testbed.cluster, "node3").await, elections_before);
 }
 
 /// A follower does not accept leadership until it has appended an entry since it started.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn leadership_is_handed_to_a_node_that_has_just_started() {
-    let mut bed = bed(3, "");
-    bed.cluster.start_all().unwrap();
-    bed.cluster.await_healthy(PATIENCE).await.unwrap();
-    make_leader(&bed.cluster, "node1").await;
-    let node = &mut bed.cluster.nodes[1];
+async fn leadership_is_transferred_to_a_node_that_has_just_started() {
+    let mut testbed = test_cluster(3, "");
+    testbed.cluster.start_all().unwrap();
+    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
+    make_leader(&testbed.cluster, "node1").await;
+    let node = &mut testbed.cluster.nodes[1];
     node.signal(nix::sys::signal::Signal::SIGTERM);
-    node.await_exit(PATIENCE).unwrap();
+    node.await_exit(TIMEOUT).unwrap();
     node.start().unwrap();
-    bed.cluster.await_healthy(PATIENCE).await.unwrap();
-    make_leader(&bed.cluster, "node2").await;
-    let elections = elections(&bed.cluster, "node2").await;
+    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
+    make_leader(&testbed.cluster, "node2").await;
+    let elections = elections(&testbed.cluster, "node2").await;
     let items = elections["items"].as_array().unwrap();
     for group in ["0", "1"] {
         let newest = items.iter().find(|item| item["group"] == group).unwrap();
@@ -144,18 +144,18 @@ async fn leadership_is_handed_to_a_node_that_has_just_started() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_data_directory_without_its_log_is_damaged_not_new() {
-    let mut bed = bed(1, "");
-    bed.cluster.start_all().unwrap();
-    bed.cluster.await_healthy(PATIENCE).await.unwrap();
-    let written = bed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
-    assert_eq!(written.status, 200, "{written:?}");
+    let mut testbed = test_cluster(1, "");
+    testbed.cluster.start_all().unwrap();
+    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
+    let response = testbed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
+    assert_eq!(response.status, 200, "{response:?}");
     // A graceful stop flushes the state to disk.
-    bed.cluster.stop_all(PATIENCE).unwrap();
-    let node = &mut bed.cluster.nodes[0];
+    testbed.cluster.stop_all(TIMEOUT).unwrap();
+    let node = &mut testbed.cluster.nodes[0];
     std::fs::remove_dir_all(node.data.join("log")).unwrap();
     node.start().unwrap();
     // DUR-2
-    let code = node.await_exit(PATIENCE).unwrap();
+    let code = node.await_exit(TIMEOUT).unwrap();
     let log = node.log_tail();
     assert_eq!(code, Some(81), "{log}");
     assert!(log.contains("but its log is missing"), "{log}");
@@ -165,25 +165,25 @@ async fn a_data_directory_without_its_log_is_damaged_not_new() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_was_down_for_too_long_catches_up_by_a_snapshot() {
-    let mut bed = bed(3, SMALL_LOG);
-    bed.cluster.start_all().unwrap();
-    bed.cluster.await_healthy(PATIENCE).await.unwrap();
-    let leader = bed.cluster.leader().await.unwrap();
-    let (down, writer) = ((leader + 1) % 3, &bed.cluster.nodes[leader]);
+    let mut testbed = test_cluster(3, SMALL_LOG);
+    testbed.cluster.start_all().unwrap();
+    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
+    let leader = testbed.cluster.leader().await.unwrap();
+    let (down, writer) = ((leader + 1) % 3, &testbed.cluster.nodes[leader]);
     let addr = writer.rest();
-    bed.cluster.nodes[down].kill9().unwrap();
+    testbed.cluster.nodes[down].kill9().unwrap();
     let mut client = mareedb_testbed::http::Client::new(addr);
     let value = vec![b'v'; 512 << 10];
     for round in 0..120u32 {
         // Overwrite ten keys, so that the log grows but the state does not.
-        let written = client.put(&format!("large-{}", round % 10), &value).await.unwrap();
-        assert_eq!(written.status, 200, "{written:?}");
+        let response = client.put(&format!("large-{}", round % 10), &value).await.unwrap();
+        assert_eq!(response.status, 200, "{response:?}");
     }
-    bed.cluster.nodes[down].start().unwrap();
-    crate::support::await_healthy(&bed).await;
-    await_same_state(&bed.cluster).await;
-    let log = std::fs::read_to_string(&bed.cluster.nodes[down].log).unwrap();
-    assert!(log.contains("snapshot installed"), "the node caught up without a snapshot:\n{}", bed.cluster.nodes[down].log_tail());
-    let read = bed.cluster.nodes[down].client().get("/v1/kv/large-9?consistency=stale").await.unwrap();
+    testbed.cluster.nodes[down].start().unwrap();
+    crate::support::await_healthy(&testbed).await;
+    await_same_state(&testbed.cluster).await;
+    let log = std::fs::read_to_string(&testbed.cluster.nodes[down].log).unwrap();
+    assert!(log.contains("snapshot installed"), "the node caught up without a snapshot:\n{}", testbed.cluster.nodes[down].log_tail());
+    let read = testbed.cluster.nodes[down].client().get("/v1/kv/large-9?consistency=stale").await.unwrap();
     assert_eq!(read.body.len(), value.len());
 }

@@ -1,7 +1,7 @@
 //! Tests backup and restore.
 
-use super::{Protection, cli, cluster, cluster_with, done};
-use crate::support::{PATIENCE, cli_path};
+use super::{Protection, cli, cluster, cluster_with, run_ok};
+use crate::support::{TIMEOUT, cli_path};
 use futures::FutureExt;
 use mareedb_client::{Client, ErrorCode, backup, prefix, v1};
 use mareedb_testbed::cluster::Node;
@@ -40,7 +40,7 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
     let cluster_id = db.watch(prefix("")).await.unwrap().cluster_id().to_owned();
     let leader = old.cluster.nodes[old.cluster.leader().await.unwrap()].name.clone();
     // Interrupt the backup and kill its source node. The backup must then resume from another node.
-    let (half, source) = (Notify::new(), Cell::new(String::new()));
+    let (halfway, source) = (Notify::new(), Cell::new(String::new()));
     let load = async {
         for number in 0_u32.. {
             db.txn().put("a", number.to_be_bytes()).put("z", number.to_be_bytes()).await.unwrap();
@@ -49,12 +49,12 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
     let progress = |moment: &v1::BackupMoment, counts: backup::Counts| {
         source.set(moment.node.clone());
         if counts.keys > 300 {
-            half.notify_one();
+            halfway.notify_one();
         }
     };
     tokio::select! {
         biased;
-        () = half.notified() => {}
+        () = halfway.notified() => {}
         () = load => {}
         _ = db.backup(&path, secret, progress) => panic!("the backup finished before it could be interrupted"),
     }
@@ -62,30 +62,30 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
     assert!(source != leader && !path.exists());
     old.cluster.nodes.iter_mut().find(|node| node.name == source).unwrap().kill9().unwrap();
     let last = db.delete_range(prefix("k/7/")).then(async |_| db.put("after", "").await).await.unwrap();
-    let taken = db.backup(&path, secret, |_, _| {}).await.unwrap();
-    assert!(taken.resumed_at > 0, "{taken:?}");
-    let expected = items(&db, taken.moment.revision).await;
+    let summary = db.backup(&path, secret, |_, _| {}).await.unwrap();
+    assert!(summary.resumed_at > 0, "{summary:?}");
+    let expected = items(&db, summary.moment.revision).await;
     drop(old);
 
     let (new, db) = cluster(5, "").await;
     let (node, file, key_file) = (&new.cluster.nodes[0], path.to_str().unwrap(), key_file.to_str().unwrap());
-    let half = Notify::new();
+    let halfway = Notify::new();
     tokio::select! {
         biased;
-        () = half.notified() => {}
-        _ = db.restore(&path, secret, mareedb_client::backup::Users::Restore, |_, _| half.notify_one()) => panic!("the restore finished before it could be interrupted"),
+        () = halfway.notified() => {}
+        _ = db.restore(&path, secret, mareedb_client::backup::Users::Restore, |_, _| halfway.notify_one()) => panic!("the restore finished before it could be interrupted"),
     }
     assert!(cli(node, &["get", "a"]).1.contains("a restore is in progress"));
-    let patience = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while !cli(node, &["cluster", "status"]).1.contains("RESTORING") {
-        assert!(Instant::now() < patience);
+        assert!(Instant::now() < deadline);
     }
-    assert!(done(node, &["restore", file, "--key-file", key_file]).contains("from an earlier run"));
+    assert!(run_ok(node, &["restore", file, "--key-file", key_file]).contains("from an earlier run"));
     assert_eq!(items(&db, 0).await, expected);
     let (code, text) = cli(node, &["restore", file, "--key-file", key_file]);
     assert!(code == 1 && text.contains("already been restored into this cluster; nothing was written"), "{text}");
     // A leased key is printed with an expiry time, so that it still expires if it is imported.
-    let lines = done(node, &["backup", "cat", file, "--key-file", key_file]);
+    let lines = run_ok(node, &["backup", "cat", file, "--key-file", key_file]);
     let leased = lines.lines().find(|line| line.contains("\"leased\""));
     assert!(leased.unwrap().contains("expires_unix_ms"));
     assert_eq!(db.put("once", "").idempotency_key("order 17").await, Ok(once));
@@ -93,7 +93,7 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
     db.keep_alive(lease.id()).await.unwrap().revoke().await.unwrap();
     assert!(db.get("back").await.unwrap().is_some());
     for (from_revision, cluster_id) in
-        [(last, String::new()), (taken.moment.revision, String::new()), (last, cluster_id)]
+        [(last, String::new()), (summary.moment.revision, String::new()), (last, cluster_id)]
     {
         let request =
             v1::WatchRequest { ranges: vec![prefix("")], from_revision, cluster_id, ..v1::WatchRequest::default() };
@@ -102,16 +102,16 @@ async fn three_nodes_are_backed_up_under_load_and_restored_into_five() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_no_whole_backup_is_named_and_changes_nothing() {
-    let (dir, (bed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "").await);
-    let (node, folder) = (&bed.cluster.nodes[0], dir.path().to_str().unwrap());
+async fn invalid_backup_is_rejected_with_a_reason_and_changes_nothing() {
+    let (dir, (testbed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "").await);
+    let (node, folder) = (&testbed.cluster.nodes[0], dir.path().to_str().unwrap());
     fill(&db).await;
     for _ in 0..3 {
-        done(node, &["backup", folder, "--keep", "2"]);
+        run_ok(node, &["backup", folder, "--keep", "2"]);
     }
     let files = || Vec::from_iter(std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()));
-    let (kept, bad) = (files(), format!("{folder}/bad"));
-    assert_eq!(kept.len(), 2);
+    let (retained, bad) = (files(), format!("{folder}/bad"));
+    assert_eq!(retained.len(), 2);
     // Simulate a disk that fills up during the backup.
     let limited = Command::new("sh")
         .args(["-c", "trap '' XFSZ; ulimit -f 3000; exec \"$@\"", "sh"])
@@ -120,46 +120,46 @@ async fn what_is_no_whole_backup_is_named_and_changes_nothing() {
         .output()
         .unwrap();
     assert!(String::from_utf8_lossy(&limited.stderr).contains("no backup was created"), "{limited:?}");
-    assert_eq!(files(), kept);
-    let whole = std::fs::read(&kept[0]).unwrap();
-    let with = |at: usize, byte| [&whole[..at], &[byte], &whole[at + 1..]].concat();
+    assert_eq!(files(), retained);
+    let intact = std::fs::read(&retained[0]).unwrap();
+    let with_byte = |offset: usize, byte| [&intact[..offset], &[byte], &intact[offset + 1..]].concat();
     for (file, cause) in [
-        (whole[..whole.len() / 2].to_vec(), "is truncated"),
-        (with(2_000_000, 0xff), "damaged or edited at byte"),
-        (with(8, 2), "format 2"),
+        (intact[..intact.len() / 2].to_vec(), "is truncated"),
+        (with_byte(2_000_000, 0xff), "damaged or edited at byte"),
+        (with_byte(8, 2), "format 2"),
         (b"SQLite format 3\0".to_vec(), "not a Maree-DB backup"),
-        (whole.clone(), "the cluster is not empty"),
+        (intact.clone(), "the cluster is not empty"),
     ] {
         std::fs::write(&bad, &file).unwrap();
         let (code, text) = cli(node, &["restore", &bad]);
         assert!(code == 1 && text.contains(cause), "{text}");
-        assert_eq!(cli(node, &["backup", "verify", &bad]).0, i32::from(file != whole));
+        assert_eq!(cli(node, &["backup", "verify", &bad]).0, i32::from(file != intact));
     }
     assert_eq!(db.count(prefix("")).await, Ok(800));
     std::fs::write(&bad, "notes").unwrap();
     assert_eq!(cli(node, &["backup", &bad]).0, 64);
-    let first = kept[0].to_str().unwrap();
-    assert_eq!(done(node, &["backup", "cat", first, "--prefix", "k/1/"]).lines().count(), 100);
+    let first = retained[0].to_str().unwrap();
+    assert_eq!(run_ok(node, &["backup", "cat", first, "--prefix", "k/1/"]).lines().count(), 100);
 
     // Use a second cluster whose quota is too small for the backup.
     let (mut small, db) = cluster(1, "[storage]\nquota_bytes = 2000000\n").await;
     let node = &small.cluster.nodes[0];
-    done(node, &["backup", folder, "--keep", "1"]);
-    assert!(kept.iter().all(|file| file.exists()));
+    run_ok(node, &["backup", folder, "--keep", "1"]);
+    assert!(retained.iter().all(|file| file.exists()));
     let rejected = cli(node, &["restore", first]).1;
     let quota = rejected.split_once("storage.quota_bytes = ").expect(&rejected).1.split(' ').next().unwrap();
     assert_eq!(db.count(prefix("")).await, Ok(0), "the restore should not have started");
     for command in ["backup", "export"] {
         assert_eq!(cli(node, &[command, first]).0, 64);
     }
-    assert_eq!(std::fs::read(first).unwrap(), whole);
+    assert_eq!(std::fs::read(first).unwrap(), intact);
     // The client library leaves the quota check to its caller.
-    assert!(db.restore(&kept[0], None, backup::Users::Restore, |_, _| {}).await.is_err());
-    let other = db.restore(&kept[1], None, backup::Users::Restore, |_, _| {}).await;
+    assert!(db.restore(&retained[0], None, backup::Users::Restore, |_, _| {}).await.is_err());
+    let other = db.restore(&retained[1], None, backup::Users::Restore, |_, _| {}).await;
     assert!(other.unwrap_err().to_string().contains("another backup"));
-    let told = done(node, &["restore", "--abandon"]);
+    let output = run_ok(node, &["restore", "--abandon"]);
     let keys = db.count(prefix("")).await.unwrap();
-    assert!(told.contains(&format!("only {keys} keys")), "{told}");
+    assert!(output.contains(&format!("only {keys} keys")), "{output}");
     // With exactly the quota that the error suggested, a new restore replaces the abandoned one.
     let node = &mut small.cluster.nodes[0];
     crate::support::stop(node);
@@ -167,21 +167,21 @@ async fn what_is_no_whole_backup_is_named_and_changes_nothing() {
     std::fs::write(&node.config, config.replace("2000000", quota)).unwrap();
     let small = crate::support::healthy(small).await;
     let node = &small.cluster.nodes[0];
-    done(node, &["restore", kept[1].to_str().unwrap()]);
+    run_ok(node, &["restore", retained[1].to_str().unwrap()]);
     assert_eq!(db.count(prefix("")).await, Ok(800));
-    let other = backup::kept_name(&kept[0]).unwrap();
-    assert!(done(node, &["backup", first]).contains("was kept as"));
-    assert_eq!(std::fs::read(other).unwrap(), whole);
+    let other = backup::kept_name(&retained[0]).unwrap();
+    assert!(run_ok(node, &["backup", first]).contains("was kept as"));
+    assert_eq!(std::fs::read(other).unwrap(), intact);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_goes_through_pipes_and_a_restore_names_what_it_leaves_out() {
+async fn backup_works_through_pipes_and_restore_reports_what_it_skips() {
     let ((old, db), (new, new_db)) =
         (cluster_with(Protection::Users, 1, "").await, cluster_with(Protection::Users, 1, "").await);
     let (strict, _) = cluster(1, "[limits]\nvalue_bytes_max = 10000\n").await;
-    let [old, new, strict] = [&old, &new, &strict].map(|bed| &bed.cluster.nodes[0]);
+    let [old, new, strict] = [&old, &new, &strict].map(|testbed| &testbed.cluster.nodes[0]);
     db.put("large", vec![7; 20_000]).await.unwrap();
-    done(old, &["user", "add", "anna", "--no-password", "--read", "a/"]);
+    run_ok(old, &["user", "add", "anna", "--no-password", "--read", "a/"]);
     let command = |node: &Node, line: &str| {
         let mut command = Command::new(cli_path());
         command.envs(tls::variables(node)).args(["--endpoint", &node.grpc()]).args(line.split(' '));
@@ -193,14 +193,14 @@ async fn a_backup_goes_through_pipes_and_a_restore_names_what_it_leaves_out() {
         assert!(writer.wait().unwrap().success());
         (read.status.success(), String::from_utf8_lossy(&read.stderr).into_owned())
     };
-    let (is_done, said) = pipe("backup -", strict, "restore --without-users -");
+    let (succeeded, output) = pipe("backup -", strict, "restore --without-users -");
     assert!(
-        !is_done && said.contains("limits.value_bytes_max = 20000,") && said.contains("Nothing was restored"),
-        "{said}"
+        !succeeded && output.contains("limits.value_bytes_max = 20000,") && output.contains("Nothing was restored"),
+        "{output}"
     );
-    done(strict, &["scan"]);
-    let (is_done, said) = pipe("backup /dev/stdout", new, "restore /dev/stdin");
-    assert!(is_done && said.contains("the users in the backup were not restored"), "{said}");
+    run_ok(strict, &["scan"]);
+    let (succeeded, output) = pipe("backup /dev/stdout", new, "restore /dev/stdin");
+    assert!(succeeded && output.contains("the users in the backup were not restored"), "{output}");
     db.put("later", "v").await.unwrap();
     assert!(pipe("export /dev/stdout", new, "import /dev/stdin").0);
     assert_eq!(new_db.count(prefix("")).await, Ok(2));

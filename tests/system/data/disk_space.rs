@@ -1,7 +1,7 @@
 //! Tests that disk usage tracks the amount of live data.
 
-use super::{client_at, cluster, done};
-use crate::support::{Bed, bed, healthy, until};
+use super::{client_at, cluster, run_ok};
+use crate::support::{TestCluster, test_cluster, healthy, poll_until};
 use mareedb_client::{Client, Error, ErrorCode, prefix};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::disk::Disk;
@@ -15,15 +15,15 @@ const MIB: u64 = 1 << 20;
 fn stored_bytes(dir: &Path) -> u64 {
     let is_stored = dir.ends_with("tables") || dir.ends_with("values");
     let bytes = |entry: std::fs::DirEntry| match entry.metadata() {
-        Ok(found) if found.is_dir() => stored_bytes(&entry.path()),
-        Ok(found) if is_stored => found.len(),
+        Ok(metadata) if metadata.is_dir() => stored_bytes(&entry.path()),
+        Ok(metadata) if is_stored => metadata.len(),
         _ => 0,
     };
     std::fs::read_dir(dir).into_iter().flatten().flatten().map(bytes).sum()
 }
 
 async fn await_stored(node: &Node, range: Range<u64>) {
-    until(async || match stored_bytes(&node.data) {
+    poll_until(async || match stored_bytes(&node.data) {
         bytes if range.contains(&bytes) => Ok(()),
         bytes => Err(format!("{bytes} bytes are stored, expected {range:?}")),
     })
@@ -39,69 +39,69 @@ async fn fill(db: &Client, prefix: &str, batches: u32) -> Result<(), Error> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn idle_partitions_give_back_the_space_of_deleted_keys_and_of_retained_history() {
-    let (bed, db) = cluster(1, SHORT_HISTORY).await;
-    let node = &bed.cluster.nodes[0];
+async fn idle_partitions_reclaim_the_space_of_deleted_keys_and_retained_history() {
+    let (testbed, db) = cluster(1, SHORT_HISTORY).await;
+    let node = &testbed.cluster.nodes[0];
     // This prefix's history expires after the cleanup that the deletes trigger.
-    done(node, &["retention", "old/retained/", "7s"]);
+    run_ok(node, &["retention", "old/retained/", "7s"]);
     for (prefix, batches) in [("live/", 1), ("old/plain/", 16), ("old/retained/", 16)] {
         fill(&db, prefix, batches).await.unwrap();
     }
-    done(node, &["partition", "split", "old/r"]);
+    run_ok(node, &["partition", "split", "old/r"]);
     await_stored(node, 8 * MIB..u64::MAX).await;
-    done(node, &["del", "--prefix", "old/"]);
+    run_ok(node, &["del", "--prefix", "old/"]);
     await_stored(node, 0..2 * MIB).await;
     assert_eq!(db.count(prefix("")).await, Ok(128));
 }
 
 /// Starts a node on a new file system in `dir` that has `free_bytes` of free space. Returns `None` if file systems
 /// cannot be mounted. The caller must drop the cluster before the disk.
-async fn node_on_small_disk(dir: &Path, free_bytes: u64) -> Option<(Disk, Bed)> {
+async fn node_on_small_disk(dir: &Path, free_bytes: u64) -> Option<(Disk, TestCluster)> {
     if !Disk::is_available(dir) {
         eprintln!("SKIPPED: mounting a file system needs root");
         return None;
     }
     let disk = Disk::new(&dir.join("image"), &dir.join("disk")).unwrap();
-    let mut bed = bed(1, SHORT_HISTORY);
-    let (node, data) = (&mut bed.cluster.nodes[0], dir.join("disk/data"));
+    let mut testbed = test_cluster(1, SHORT_HISTORY);
+    let (node, data) = (&mut testbed.cluster.nodes[0], dir.join("disk/data"));
     let config = std::fs::read_to_string(&node.config).unwrap();
     std::fs::write(&node.config, config.replace(node.data.to_str().unwrap(), data.to_str().unwrap())).unwrap();
     node.data = data;
     disk.fill(free_bytes).unwrap();
-    let bed = healthy(bed).await;
-    Some((disk, bed))
+    let testbed = healthy(testbed).await;
+    Some((disk, testbed))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletes_free_space_after_another_program_has_filled_the_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let Some((disk, bed)) = node_on_small_disk(dir.path(), u64::MAX / 2).await else { return };
-    let (node, db) = (&bed.cluster.nodes[0], client_at(&bed, 0));
+    let Some((disk, testbed)) = node_on_small_disk(dir.path(), u64::MAX / 2).await else { return };
+    let (node, db) = (&testbed.cluster.nodes[0], client_at(&testbed, 0));
     fill(&db, "live/", 1).await.unwrap();
     fill(&db, "old/", 72).await.unwrap();
     let ballast = node.data.join("state/ballast");
-    until(async || ballast.metadata().map_err(|error| format!("{}: {error}", ballast.display()))).await;
+    poll_until(async || ballast.metadata().map_err(|error| format!("{}: {error}", ballast.display()))).await;
     disk.fill(0).unwrap();
 
     // Deletes pause while a cleanup is pending.
-    until(async || db.delete_range(prefix("old/")).await.map_err(|error| error.to_string())).await;
+    poll_until(async || db.delete_range(prefix("old/")).await.map_err(|error| error.to_string())).await;
     await_stored(node, 0..4 * MIB).await;
     assert_eq!(db.count(prefix("")).await, Ok(128));
-    until(async || db.put("first", "").await.map_err(|error| error.to_string())).await;
+    poll_until(async || db.put("first", "").await.map_err(|error| error.to_string())).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_filled_its_disk_accepts_deletes_and_then_puts_again() {
     let dir = tempfile::tempdir().unwrap();
-    let Some((_disk, bed)) = node_on_small_disk(dir.path(), 200 * MIB).await else { return };
-    let (node, db) = (&bed.cluster.nodes[0], client_at(&bed, 0));
+    let Some((_disk, testbed)) = node_on_small_disk(dir.path(), 200 * MIB).await else { return };
+    let (node, db) = (&testbed.cluster.nodes[0], client_at(&testbed, 0));
 
     let error = fill(&db, "old/", 600).await.unwrap_err();
     assert_eq!(error.code(), Some(ErrorCode::QuotaExceeded), "{error}");
     assert!(error.to_string().contains("the disk is nearly full on node1"), "{error}");
     await_stored(node, 16 * MIB..u64::MAX).await;
-    done(node, &["del", "--prefix", "old/"]);
+    run_ok(node, &["del", "--prefix", "old/"]);
     await_stored(node, 0..2 * MIB).await;
-    until(async || db.put("first", "").await.map_err(|error| error.to_string())).await;
+    poll_until(async || db.put("first", "").await.map_err(|error| error.to_string())).await;
     fill(&db, "new/", 24).await.unwrap();
 }

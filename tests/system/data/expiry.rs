@@ -1,50 +1,50 @@
 //! Tests TTLs and leases.
 
 use super::watch::next;
-use super::{cli, cluster, done, rest};
+use super::{cli, cluster, run_ok, rest};
 use http::Method;
 use mareedb_client::{ErrorCode, prefix};
 use std::time::{Duration, Instant};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn nothing_ends_early_or_never_while_leaders_change() {
-    let (mut bed, db) = cluster(3, "").await;
+async fn keys_and_leases_expire_but_never_early_across_a_leader_change() {
+    let (mut testbed, db) = cluster(3, "").await;
     let (ttl, mut watch) = (Duration::from_secs(3), db.watch(prefix("")).await.unwrap());
-    let (kept, dropped) = (db.lease(ttl * 3).await.unwrap(), db.lease(ttl).await.unwrap());
-    let began = Instant::now();
-    db.put("kept", "").lease(&kept).await.unwrap();
+    let (kept_alive, dropped) = (db.lease(ttl * 3).await.unwrap(), db.lease(ttl).await.unwrap());
+    let start = Instant::now();
+    db.put("kept", "").lease(&kept_alive).await.unwrap();
     db.put("leased", "job").lease(&dropped).on_expiry("back", None).await.unwrap();
     db.put("timed", "").ttl(ttl).await.unwrap();
     let id = dropped.id();
     drop(dropped);
     let renewed = Instant::now();
     drop(db.keep_alive(id).await.unwrap());
-    let leader = bed.cluster.leader().await.unwrap();
-    bed.cluster.nodes[leader].kill9().unwrap();
-    let mut ended = Vec::new();
-    while ended.len() < 3 {
+    let leader = testbed.cluster.leader().await.unwrap();
+    testbed.cluster.nodes[leader].kill9().unwrap();
+    let mut expired = Vec::new();
+    while expired.len() < 3 {
         for change in next(&mut watch).await.into_iter().filter(|change| change.expired) {
-            let since = if change.key == "timed" { began } else { renewed };
+            let since = if change.key == "timed" { start } else { renewed };
             assert!(since.elapsed() >= ttl, "LEASE-1: {change:?}");
-            ended.push((change.key, change.item.map(|item| item.value)));
+            expired.push((change.key, change.item.map(|item| item.value)));
         }
     }
-    ended.sort();
+    expired.sort();
     assert_eq!(
-        ended,
+        expired,
         [("back".into(), Some("job".into())), ("leased".into(), None), ("timed".into(), None)],
         "LEASE-2"
     );
-    assert!(!kept.is_lost() && db.get("kept").await.unwrap().is_some(), "LEASE-4");
+    assert!(!kept_alive.is_lost() && db.get("kept").await.unwrap().is_some(), "LEASE-4");
     assert_eq!(db.keep_alive(id).await.err().unwrap().code(), Some(ErrorCode::NotFound), "LEASE-3");
-    kept.revoke().await.unwrap();
+    kept_alive.revoke().await.unwrap();
     assert!(matches!(&next(&mut watch).await[..], [change] if change.key == "kept" && !change.expired));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leases_and_ttls_over_rest_and_the_command_line() {
-    let (bed, _) = cluster(1, "").await;
-    let node = &bed.cluster.nodes[0];
+    let (testbed, _) = cluster(1, "").await;
+    let node = &testbed.cluster.nodes[0];
     let lease = rest(node, Method::POST, "/v1/leases", r#"{"ttl_ms": 60000}"#).await.json()["lease"]
         .as_str()
         .unwrap()
@@ -56,18 +56,18 @@ async fn leases_and_ttls_over_rest_and_the_command_line() {
         "{read:?}"
     );
     assert_eq!(rest(node, Method::POST, &format!("/v1/leases/{lease}/keep-alive"), "").await.json()["ttl_ms"], 60_000);
-    assert!(done(node, &["lease", "show", &lease]).ends_with("\n  a\n"));
-    assert!(done(node, &["lease", "list"]).starts_with(&lease));
+    assert!(run_ok(node, &["lease", "show", &lease]).ends_with("\n  a\n"));
+    assert!(run_ok(node, &["lease", "list"]).starts_with(&lease));
     let txn = format!(
         r#"{{"success": [{{"put": {{"key": "b", "value": "", "lease": "{lease}"}}}}, {{"put": {{"key": "c", "value": "", "ttl_ms": 100}}}}]}}"#
     );
     assert_eq!(rest(node, Method::POST, "/v1/txn?encoding=utf8", &txn).await.status, 200);
-    assert!(done(node, &["watch", "--since", "1ms", "--only", "expired", "--count", "1"]).contains("\texpire\tc"));
-    done(node, &["lease", "revoke", &lease]);
-    assert_eq!(done(node, &["scan", "--count"]), "0\n");
+    assert!(run_ok(node, &["watch", "--since", "1ms", "--only", "expired", "--count", "1"]).contains("\texpire\tc"));
+    run_ok(node, &["lease", "revoke", &lease]);
+    assert_eq!(run_ok(node, &["scan", "--count"]), "0\n");
     assert_eq!(rest(node, Method::POST, "/v1/txn?encoding=utf8", &txn).await.status, 404);
     assert_eq!(cli(node, &["lease", "renew", &lease]).0, 1);
-    for wrong in ["ttl_ms=0", "ttl_ms=5", "ttl_ms=1000&lease=1", "on_expiry_value=x"] {
-        assert_eq!(rest(node, Method::PUT, &format!("/v1/kv/a?{wrong}"), "").await.status, 400, "{wrong}");
+    for invalid in ["ttl_ms=0", "ttl_ms=5", "ttl_ms=1000&lease=1", "on_expiry_value=x"] {
+        assert_eq!(rest(node, Method::PUT, &format!("/v1/kv/a?{invalid}"), "").await.status, 400, "{invalid}");
     }
 }

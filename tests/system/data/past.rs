@@ -1,48 +1,48 @@
 //! Tests reads at a past time, per-prefix retention, and counting, sorting and deleting ranges.
 
-use super::{cluster, done, rest};
+use super::{cluster, run_ok, rest};
 use http::Method;
 use mareedb_client::{prefix, time};
 use serde_json::{Value, json};
 
-fn keys(answer: &Value) -> Vec<&str> {
-    answer["items"].as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap()).collect()
+fn keys(response: &Value) -> Vec<&str> {
+    response["items"].as_array().unwrap().iter().map(|item| item["key"].as_str().unwrap()).collect()
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_past_is_read_by_the_clock_and_kept_longer_by_prefix() {
-    let (bed, db) = cluster(1, "[storage]\nhistory_ms = 1000\n").await;
-    let node = &bed.cluster.nodes[0];
-    done(node, &["retention", "kept/", "30d"]);
+async fn history_is_readable_by_time_and_retained_per_prefix() {
+    let (testbed, db) = cluster(1, "[storage]\nhistory_ms = 1000\n").await;
+    let node = &testbed.cluster.nodes[0];
+    run_ok(node, &["retention", "kept/", "30d"]);
     let first = db.txn().put("kept/a", "old").put("other", "old").await.unwrap().revision;
-    let then = time::show(time::of_revision(first));
+    let timestamp = time::show(time::of_revision(first));
     // Nothing has been written since that time, but the result must still be repeatable.
-    assert_eq!(done(node, &["get", "other", "--at", &then]), "old");
+    assert_eq!(run_ok(node, &["get", "other", "--at", &timestamp]), "old");
     db.txn().put("kept/a", "new").put("other", "new").await.unwrap();
-    let txn = json!({"success": [{"get": {"key": "other", "at": then}}, {"delete": {"key": "kept/a"}}, {"get": {"key": "other"}}]});
+    let txn = json!({"success": [{"get": {"key": "other", "at": timestamp}}, {"delete": {"key": "kept/a"}}, {"get": {"key": "other"}}]});
     let results = rest(node, Method::POST, "/v1/txn?encoding=utf8", &txn.to_string()).await.json()["results"].clone();
     assert_eq!([&results[0]["get"]["item"]["value"], &results[2]["get"]["item"]["value"]], ["old", "new"], "{results}");
-    while rest(node, Method::GET, &format!("/v1/kv/other?at={then}"), "").await.status != 410 {
+    while rest(node, Method::GET, &format!("/v1/kv/other?at={timestamp}"), "").await.status != 410 {
         db.put("clock", "").await.unwrap();
     }
-    assert_eq!(done(node, &["scan", "kept/", "--at", &then]), "kept/a\told\n");
-    let ends = |text: String| {
+    assert_eq!(run_ok(node, &["scan", "kept/", "--at", &timestamp]), "kept/a\told\n");
+    let change_columns = |text: String| {
         text.lines().filter_map(|line| Some(line.splitn(3, '\t').nth(2)?.to_owned())).collect::<Vec<_>>()
     };
-    assert_eq!(ends(done(node, &["history", "kept/a"])), ["delete\tkept/a", "put\tkept/a\tnew", "put\tkept/a\told"]);
+    assert_eq!(change_columns(run_ok(node, &["history", "kept/a"])), ["delete\tkept/a", "put\tkept/a\tnew", "put\tkept/a\told"]);
     assert_eq!(
-        ends(done(node, &["watch", "kept/", "--since", &then, "--count", "2"])),
+        change_columns(run_ok(node, &["watch", "kept/", "--since", &timestamp, "--count", "2"])),
         ["put\tkept/a\tnew", "delete\tkept/a"]
     );
-    for wrong in ["2999-01-01T00:00Z", "2026-12-18T10:00"] {
-        assert_eq!(rest(node, Method::GET, &format!("/v1/kv/other?at={wrong}"), "").await.status, 400, "{wrong}");
+    for invalid in ["2999-01-01T00:00Z", "2026-12-18T10:00"] {
+        assert_eq!(rest(node, Method::GET, &format!("/v1/kv/other?at={invalid}"), "").await.status, 400, "{invalid}");
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn ranges_are_counted_sorted_and_deleted() {
-    let (bed, db) = cluster(1, "").await;
-    let node = &bed.cluster.nodes[0];
+    let (testbed, db) = cluster(1, "").await;
+    let node = &testbed.cluster.nodes[0];
     for key in ["r/b", "r/c", "r/a", "r/b"] {
         db.put(key, "").await.unwrap();
     }
@@ -61,13 +61,13 @@ async fn ranges_are_counted_sorted_and_deleted() {
         "compare": [{"key": "none", "target": "value", "op": "==", "value": "x", "or_absent": true}],
         "success": [{"delete_range": {"prefix": "r/"}}, {"put": {"key": "r/a", "value": "only"}}, {"count": {"prefix": "r/"}}],
     });
-    let answer = rest(node, Method::POST, "/v1/txn?encoding=utf8", &txn.to_string()).await.json();
-    assert_eq!(answer["results"][2]["count"]["count"], 1, "{answer}");
+    let response = rest(node, Method::POST, "/v1/txn?encoding=utf8", &txn.to_string()).await.json();
+    assert_eq!(response["results"][2]["count"]["count"], 1, "{response}");
     for hundred in 0..110 {
         (0..100).fold(db.txn(), |txn, number| txn.put(format!("many/{hundred}/{number}"), "")).await.unwrap();
     }
     assert_eq!(db.count(prefix("many/")).await, Ok(11_000));
     assert_eq!(rest(node, Method::DELETE, "/v1/kv?prefix=", "").await.status, 400);
-    assert_eq!(done(node, &["del", "--prefix", "many/"]), "deleted: 11000\n");
+    assert_eq!(run_ok(node, &["del", "--prefix", "many/"]), "deleted: 11000\n");
     assert_eq!(node.get_json("/v1/kv?count=true").await.unwrap()["count"], 1);
 }

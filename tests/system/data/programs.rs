@@ -2,14 +2,14 @@
 //! killed.
 
 use super::watch::next;
-use super::{Running, cluster, kill_all_of};
-use crate::support::{Bed, block_on, example};
+use super::{ChildProcess, cluster, kill_daemons_then_node};
+use crate::support::{TestCluster, block_on, example};
 use mareedb_client::{prefix, time};
 use std::path::Path;
 use std::process::Command;
 
-fn start(program: &Path, arguments: &str, bed: &Bed) -> Running {
-    Running::start(Command::new(program).args(arguments.split(' ')), bed)
+fn start(program: &Path, arguments: &str, testbed: &TestCluster) -> ChildProcess {
+    ChildProcess::start(Command::new(program).args(arguments.split(' ')), testbed)
 }
 
 /// Runs a program to completion and returns its single line of output.
@@ -19,29 +19,29 @@ fn run(program: &Path, arguments: &str, endpoints: &str) -> String {
     String::from_utf8_lossy(&output.stdout).trim_end().into()
 }
 
-fn endpoints(bed: &Bed) -> String {
-    Vec::from_iter(bed.cluster.nodes.iter().map(|node| node.grpc())).join(",")
+fn endpoints(testbed: &TestCluster) -> String {
+    Vec::from_iter(testbed.cluster.nodes.iter().map(|node| node.grpc())).join(",")
 }
 
 #[test]
-fn each_job_is_done_once_and_that_of_a_dead_worker_comes_back() {
+fn each_job_completes_once_and_a_dead_workers_job_is_requeued() {
     let jobs = example("jobs");
     block_on(async {
-        let (mut bed, db) = cluster(3, "").await;
-        let all = endpoints(&bed);
+        let (mut testbed, db) = cluster(3, "").await;
+        let all = endpoints(&testbed);
         let mut watch = db.watch(prefix("jobs/done/")).await.unwrap();
         assert_eq!(run(&jobs, "add 0 text", &all), "added");
         assert_eq!(run(&jobs, "add 0 again", &all), "known");
-        assert_eq!(start(&jobs, "work dies 600000", &bed).line(), "took 0");
-        let _workers = ["work a 20", "work b 20"].map(|arguments| start(&jobs, arguments, &bed));
-        let (leader, mut count) = (bed.cluster.leader().await.unwrap(), 1);
+        assert_eq!(start(&jobs, "work dies 600000", &testbed).next_line(), "took 0");
+        let _workers = ["work a 20", "work b 20"].map(|arguments| start(&jobs, arguments, &testbed));
+        let (leader, mut count) = (testbed.cluster.leader().await.unwrap(), 1);
         let add = async || {
             for _ in 0..5 {
                 run(&jobs, &format!("add {count} text"), &all);
                 count += 1;
             }
         };
-        kill_all_of(&mut bed.cluster, leader, add).await;
+        kill_daemons_then_node(&mut testbed.cluster, leader, add).await;
         for _ in 0..count {
             assert_eq!(next(&mut watch).await[0].item.as_ref().unwrap().version, 1, "a job was completed twice");
         }
@@ -50,22 +50,22 @@ fn each_job_is_done_once_and_that_of_a_dead_worker_comes_back() {
 }
 
 #[test]
-fn services_see_each_change_of_their_settings_whole() {
+fn services_see_each_settings_change_atomically() {
     let settings = example("settings");
     block_on(async {
-        let (mut bed, _) = cluster(3, "").await;
-        let all = endpoints(&bed);
+        let (mut testbed, _) = cluster(3, "").await;
+        let all = endpoints(&testbed);
         let first: u64 = run(&settings, "set common/n=0 web/n=0", &all).parse().unwrap();
-        let web = start(&settings, "follow web", &bed);
-        assert!(web.line().ends_with(" common/n=0 web/n=0"));
+        let web = start(&settings, "follow web", &testbed);
+        assert!(web.next_line().ends_with(" common/n=0 web/n=0"));
         let mut number = 0;
         let set = async || {
             number += 1;
             let revision = run(&settings, &format!("set common/n={number} web/n={number} mail/n={number}"), &all);
-            assert_eq!(web.line(), format!("{revision} common/n={number} web/n={number}"));
+            assert_eq!(web.next_line(), format!("{revision} common/n={number} web/n={number}"));
         };
         // The service connects to node 0 first.
-        kill_all_of(&mut bed.cluster, 0, set).await;
+        kill_daemons_then_node(&mut testbed.cluster, 0, set).await;
         assert!(
             run(&settings, &format!("at {}", time::show(time::of_revision(first))), &all)
                 .ends_with(" common/n=0 web/n=0")
@@ -74,27 +74,27 @@ fn services_see_each_change_of_their_settings_whole() {
 }
 
 #[test]
-fn no_seat_is_sold_twice_and_a_hold_ends() {
+fn no_seat_is_sold_twice_and_holds_expire() {
     let seats = example("seats");
     block_on(async {
-        let (mut bed, db) = cluster(3, "").await;
-        let (all, leader, mut row) = (endpoints(&bed), bed.cluster.leader().await.unwrap(), 0);
+        let (mut testbed, db) = cluster(3, "").await;
+        let (all, leader, mut row) = (endpoints(&testbed), testbed.cluster.leader().await.unwrap(), 0);
         let mut watch = db.watch(prefix("seats/late")).await.unwrap();
         assert_eq!(run(&seats, "hold carol 1 late", &all), "held");
         let book = async || {
             row += 1;
-            let wishes = [("ann", format!("{row}a {row}b")), ("bob", format!("{row}b {row}c"))];
+            let bookings = [("ann", format!("{row}a {row}b")), ("bob", format!("{row}b {row}c"))];
             let buy = |(name, wanted): &(&str, String)| {
                 run(&seats, &format!("hold {name} 60 {wanted}"), &all);
                 run(&seats, &format!("pay {name} {wanted}"), &all)
             };
-            let mut answers = std::thread::scope(|scope| {
-                wishes.each_ref().map(|wish| scope.spawn(|| buy(wish))).map(|it| it.join().unwrap())
+            let mut outcomes = std::thread::scope(|scope| {
+                bookings.each_ref().map(|booking| scope.spawn(|| buy(booking))).map(|it| it.join().unwrap())
             });
-            answers.sort();
-            assert_eq!(answers, ["sold", "too late"]);
+            outcomes.sort();
+            assert_eq!(outcomes, ["sold", "too late"]);
         };
-        kill_all_of(&mut bed.cluster, leader, book).await;
+        kill_daemons_then_node(&mut testbed.cluster, leader, book).await;
         while !next(&mut watch).await[0].expired {}
         assert_eq!(run(&seats, "pay carol late", &all), "too late");
         assert_eq!(run(&seats, "count", &all), format!("{} held or sold", 2 * row));
@@ -103,7 +103,7 @@ fn no_seat_is_sold_twice_and_a_hold_ends() {
 
 /// Returns a command that runs the `language` example from docs/clients.md, or `None` if its toolchain is not
 /// installed.
-fn from_the_manual(language: &str, dir: &Path) -> Option<Command> {
+fn documented_example(language: &str, dir: &Path) -> Option<Command> {
     let page = std::fs::read_to_string(concat!(env!("CARGO_MANIFEST_DIR"), "/../docs/clients.md")).unwrap();
     let code = page.split(&format!("```{language}\n")).nth(1).and_then(|rest| rest.split("```").next()).unwrap();
     let source = dir.join(format!("main.{language}"));
@@ -120,27 +120,27 @@ fn from_the_manual(language: &str, dir: &Path) -> Option<Command> {
 }
 
 #[test]
-fn the_programs_of_the_manual_miss_no_change() {
+fn documented_examples_miss_no_change() {
     let dir = tempfile::tempdir().unwrap();
     block_on(async {
-        let (mut bed, db) = cluster(3, "").await;
+        let (mut testbed, db) = cluster(3, "").await;
         for language in ["python", "go"] {
-            let Some(mut command) = from_the_manual(language, dir.path()) else {
+            let Some(mut command) = documented_example(language, dir.path()) else {
                 eprintln!("SKIPPED the {language} example: the toolchain is not installed");
                 continue;
             };
-            let mut program = Running::start(
-                command.args(bed.cluster.nodes.iter().map(|node| format!("http://{}", node.rest()))),
-                &bed,
+            let mut program = ChildProcess::start(
+                command.args(testbed.cluster.nodes.iter().map(|node| format!("http://{}", node.rest()))),
+                &testbed,
             );
-            assert_eq!([program.line(), program.line()], ["listed 0".into(), format!("put demo/{language}")]);
-            bed.cluster.nodes[0].kill9().unwrap();
+            assert_eq!([program.next_line(), program.next_line()], ["listed 0".into(), format!("put demo/{language}")]);
+            testbed.cluster.nodes[0].kill9().unwrap();
             db.delete(format!("demo/{language}")).await.unwrap();
             db.put("demo/end", "").await.unwrap();
-            assert_eq!(program.end(), (vec![format!("delete demo/{language}"), "put demo/end".into()], Some(0)));
+            assert_eq!(program.wait(), (vec![format!("delete demo/{language}"), "put demo/end".into()], Some(0)));
             db.delete("demo/end").await.unwrap();
-            bed.cluster.start_all().unwrap();
-            bed.cluster.await_healthy(crate::support::PATIENCE).await.unwrap();
+            testbed.cluster.start_all().unwrap();
+            testbed.cluster.await_healthy(crate::support::TIMEOUT).await.unwrap();
         }
     });
 }

@@ -2,7 +2,7 @@
 
 use super::watch::next;
 use super::{cluster, rest};
-use crate::support::{PATIENCE, until};
+use crate::support::{TIMEOUT, poll_until};
 use http::Method;
 use mareedb_client::{Client, Connection, ErrorCode, Event, key, v1};
 use mareedb_testbed::cluster::Node;
@@ -23,12 +23,12 @@ async fn unread_watch(node: &Node, key: &str) -> TcpStream {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watch_8_watches_that_are_not_read_give_way_to_others_and_never_hold_up_requests() {
+async fn watch_8_unread_watches_are_evicted_and_never_block_requests() {
     // These limits keep the memory budgets small. The timeout is long enough that no client is disconnected during the
     // test merely for being slow.
     let limits = "[limits]\nvalue_bytes_max = 262144\nrequest_bytes_max = 300000\ntimeout_ms_max = 140000\n";
-    let (bed, db) = cluster(1, limits).await;
-    let (node, value) = (&bed.cluster.nodes[0], vec![b'x'; 250_000]);
+    let (testbed, db) = cluster(1, limits).await;
+    let (node, value) = (&testbed.cluster.nodes[0], vec![b'x'; 250_000]);
     let mut unread = Vec::new();
     for _ in 0..70 {
         unread.push(unread_watch(node, "large").await);
@@ -38,14 +38,14 @@ async fn watch_8_watches_that_are_not_read_give_way_to_others_and_never_hold_up_
     for _ in 0..10 {
         paused.push(db.watch(key("large")).await.unwrap());
     }
-    let mut prompt = db.watch(key("other")).await.unwrap();
+    let mut active = db.watch(key("other")).await.unwrap();
     for _ in 0..6 {
         db.put("large", &value).await.unwrap();
         let revision = db.put("other", &value).await.unwrap();
-        assert_eq!(next(&mut prompt).await[0].revision, revision);
+        assert_eq!(next(&mut active).await[0].revision, revision);
         assert_eq!(rest(node, Method::GET, "/v1/kv?prefix=other", "").await.status, 200);
     }
-    until(async || {
+    poll_until(async || {
         let metrics = rest(node, Method::GET, "/metrics", "").await.body;
         let watches = String::from_utf8_lossy(&metrics)
             .lines()
@@ -60,25 +60,25 @@ async fn watch_8_watches_that_are_not_read_give_way_to_others_and_never_hold_up_
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_without_a_quorum_begins_a_watch_as_stale_and_takes_no_revision_that_it_lacks() {
-    let (mut bed, db) = cluster(3, "").await;
+async fn node_without_a_quorum_starts_watches_as_stale_and_rejects_future_revisions() {
+    let (mut testbed, db) = cluster(3, "").await;
     let revision = db.put("k", "v").await.unwrap();
-    let alone = Client::from(Connection::new(vec![bed.cluster.nodes[0].grpc()], Duration::from_secs(3)));
+    let survivor = Client::from(Connection::new(vec![testbed.cluster.nodes[0].grpc()], Duration::from_secs(3)));
     let from = |from_revision| v1::WatchRequest { ranges: vec![key("k")], from_revision, ..Default::default() };
-    let mut before = alone.watch_by(from(revision)).await.unwrap();
-    bed.cluster.nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
-    let future = alone.watch_by(from(revision * 2)).await.err().expect("a watch from a future revision should be rejected");
+    let mut before = survivor.watch_by(from(revision)).await.unwrap();
+    testbed.cluster.nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
+    let future = survivor.watch_by(from(revision * 2)).await.err().expect("a watch from a future revision should be rejected");
     assert!(future.is_temporary(), "{future}");
     assert!(matches!(before.next().await, Ok(Event::Interrupted(_))));
     drop(before);
-    until(async || {
-        let metrics = rest(&bed.cluster.nodes[0], Method::GET, "/metrics", "").await.body;
+    poll_until(async || {
+        let metrics = rest(&testbed.cluster.nodes[0], Method::GET, "/metrics", "").await.body;
         String::from_utf8_lossy(&metrics).contains("mareedb_watches 0").then_some(()).ok_or("a watch is still open".into())
     })
     .await;
-    let mut new = alone.watch_by(from(revision)).await.unwrap();
+    let mut new = survivor.watch_by(from(revision)).await.unwrap();
     assert!(matches!(futures::FutureExt::now_or_never(new.next()), Some(Ok(Event::Interrupted(_)))));
-    bed.cluster.start_all().unwrap();
-    let future = alone.with_timeout(PATIENCE).watch_by(from(revision * 2)).await.err();
+    testbed.cluster.start_all().unwrap();
+    let future = survivor.with_timeout(TIMEOUT).watch_by(from(revision * 2)).await.err();
     assert_eq!(future.and_then(|error| error.code()), Some(ErrorCode::RevisionCompacted));
 }

@@ -1,7 +1,7 @@
 //! Tests export and import.
 
-use super::{Running, cli, cluster, done};
-use crate::support::{PATIENCE, await_healthy, block_on, stop};
+use super::{ChildProcess, cli, cluster, run_ok};
+use crate::support::{TIMEOUT, await_healthy, block_on, stop};
 use http::Method;
 use mareedb_client::{Client, prefix, time};
 use std::process::{Command, Stdio};
@@ -13,9 +13,9 @@ async fn contents(db: &Client) -> Vec<(bytes::Bytes, bytes::Bytes, bool)> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_is_exported_is_imported_and_a_broken_line_imports_nothing() {
-    let (dir, (bed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "[limits]\ntxn_operations_max = 3\n").await);
-    let node = &bed.cluster.nodes[0];
+async fn export_round_trips_and_an_invalid_line_prevents_the_import() {
+    let (dir, (testbed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "[limits]\ntxn_operations_max = 3\n").await);
+    let node = &testbed.cluster.nodes[0];
     for (number, value) in
         [&b"007"[..], b"=1+1", b"a,\"b\"\r\n", b"\xff\0", b"", "grün".as_bytes()].into_iter().enumerate()
     {
@@ -26,26 +26,26 @@ async fn what_is_exported_is_imported_and_a_broken_line_imports_nothing() {
     for name in ["keys.jsonl", "keys.csv"] {
         let path = dir.path().join(name);
         let file = path.to_str().unwrap();
-        done(node, &["export", file]);
-        done(node, &["del", "--prefix", "--all", ""]);
-        let whole = std::fs::read(&path).unwrap();
-        std::fs::write(&path, [&whole[..], b"broken\n"].concat()).unwrap();
+        run_ok(node, &["export", file]);
+        run_ok(node, &["del", "--prefix", "--all", ""]);
+        let intact = std::fs::read(&path).unwrap();
+        std::fs::write(&path, [&intact[..], b"broken\n"].concat()).unwrap();
         let (code, text) = cli(node, &["import", file]);
         let line = if name == "keys.csv" { 9 } else { 8 };
         assert!(code == 1 && text.contains(&format!("{name}:{line}: ")), "{text}");
         assert_eq!(contents(&db).await, []);
-        std::fs::write(&path, whole).unwrap();
-        assert_eq!(done(node, &["import", file]), "imported 7 keys\n");
+        std::fs::write(&path, intact).unwrap();
+        assert_eq!(run_ok(node, &["import", file]), "imported 7 keys\n");
         assert_eq!(contents(&db).await, expected, "{name}");
     }
     // Importing a historical export must not permanently restore a key whose lease has been revoked.
-    let lease = db.lease(PATIENCE).await.unwrap();
+    let lease = db.lease(TIMEOUT).await.unwrap();
     let at = time::of_revision(db.put("leased", "").lease(&lease).await.unwrap());
-    while time::of_revision(db.put("timed", "").ttl(PATIENCE).await.unwrap()) == at {}
+    while time::of_revision(db.put("timed", "").ttl(TIMEOUT).await.unwrap()) == at {}
     lease.revoke().await.unwrap();
     let path = dir.path().join("past.csv");
-    done(node, &["export", path.to_str().unwrap(), "--prefix", "leased", "--at", &time::show(at)]);
-    assert!(done(node, &["import", path.to_str().unwrap()]).contains("skipped 1 that had expired"));
+    run_ok(node, &["export", path.to_str().unwrap(), "--prefix", "leased", "--at", &time::show(at)]);
+    assert!(run_ok(node, &["import", path.to_str().unwrap()]).contains("skipped 1 that had expired"));
     // A line that violates only the cluster's limits is also detected before anything is imported.
     let path = dir.path().join("long.csv");
     std::fs::write(&path, format!("key,value\nnew,1\n{},2\n", "k".repeat(5_000))).unwrap();
@@ -55,50 +55,50 @@ async fn what_is_exported_is_imported_and_a_broken_line_imports_nothing() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_export_has_the_time_that_is_left_after_a_stop() {
-    const STOP: Duration = Duration::from_secs(2);
-    let (mut bed, db) = cluster(1, "").await;
-    db.put("session", "").ttl(PATIENCE * 10).await.unwrap();
-    let end = |node: &_| {
-        let exported = done(node, &["export"]);
+async fn exported_expiry_time_accounts_for_downtime() {
+    const DOWNTIME: Duration = Duration::from_secs(2);
+    let (mut testbed, db) = cluster(1, "").await;
+    db.put("session", "").ttl(TIMEOUT * 10).await.unwrap();
+    let exported_expiry = |node: &_| {
+        let exported = run_ok(node, &["export"]);
         let item: serde_json::Value = serde_json::from_str(exported.lines().next().unwrap()).unwrap();
         item["expires_unix_ms"].to_string().trim_matches('"').parse::<u64>().unwrap()
     };
-    let node = &mut bed.cluster.nodes[0];
-    let before = end(node);
+    let node = &mut testbed.cluster.nodes[0];
+    let before = exported_expiry(node);
     assert_eq!(before, db.get("session").await.unwrap().unwrap().expires_unix_ms);
     stop(node);
-    tokio::time::sleep(STOP).await;
+    tokio::time::sleep(DOWNTIME).await;
     node.start().unwrap();
-    await_healthy(&bed).await;
-    assert!(end(&bed.cluster.nodes[0]) >= before + STOP.as_secs() * 1_000);
+    await_healthy(&testbed).await;
+    assert!(exported_expiry(&testbed.cluster.nodes[0]) >= before + DOWNTIME.as_secs() * 1_000);
 }
 
 #[test]
-fn the_keys_of_an_etcd_are_imported() {
+fn keys_are_imported_from_etcd() {
     if Command::new("etcd").arg("--version").output().is_err() {
         return eprintln!("SKIPPED keys_are_imported_from_etcd: etcd is not installed");
     }
     block_on(async {
-        let (dir, (bed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "").await);
-        let node = &bed.cluster.nodes[0];
+        let (dir, (testbed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "").await);
+        let node = &testbed.cluster.nodes[0];
         let (url, peer) = (format!("http://{}:2379", node.host), format!("http://{}:2380", node.host));
         let mut etcd = Command::new("etcd");
         etcd.args(["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer]);
         etcd.args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")]);
-        let _etcd = Running::start(etcd.arg("--data-dir").arg(dir.path().join("etcd")).stderr(Stdio::null()), &bed);
-        let (mut http, end) = (mareedb_testbed::http::Client::new((node.host, 2379).into()), Instant::now() + PATIENCE);
+        let _etcd = ChildProcess::start(etcd.arg("--data-dir").arg(dir.path().join("etcd")).stderr(Stdio::null()), &testbed);
+        let (mut http, deadline) = (mareedb_testbed::http::Client::new((node.host, 2379).into()), Instant::now() + TIMEOUT);
         for (path, body) in [
             ("/v3/lease/grant", r#"{"ID": 7, "TTL": 600}"#),
             ("/v3/kv/put", r#"{"key": "YQ==", "value": "/wA="}"#),
             ("/v3/kv/put", r#"{"key": "Yg==", "value": "dg==", "lease": 7}"#),
         ] {
-            while !http.request(Method::POST, path, &[], body.into(), PATIENCE).await.is_ok_and(|it| it.status == 200) {
-                assert!(Instant::now() < end, "the etcd request {path} did not succeed in time");
+            while !http.request(Method::POST, path, &[], body.into(), TIMEOUT).await.is_ok_and(|it| it.status == 200) {
+                assert!(Instant::now() < deadline, "the etcd request {path} did not succeed in time");
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
-        assert!(done(node, &["import", "--etcd", &url]).starts_with("imported 2 keys"));
+        assert!(run_ok(node, &["import", "--etcd", &url]).starts_with("imported 2 keys"));
         assert_eq!(contents(&db).await, [("a".into(), vec![255, 0].into(), false), ("b".into(), "v".into(), true)]);
     });
 }

@@ -1,7 +1,7 @@
 //! Tests watches over gRPC, REST and the CLI.
 
-use super::{Running, client_at, cluster, kill_all_of, rest};
-use crate::support::{PATIENCE, cli_path};
+use super::{ChildProcess, client_at, cluster, kill_daemons_then_node, rest};
+use crate::support::{TIMEOUT, cli_path};
 use http::Method;
 use mareedb_client::{Connection, ErrorCode, Event, Repeat, Watch, key, prefix, v1};
 use mareedb_testbed::cluster::Node;
@@ -12,7 +12,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 pub async fn next(watch: &mut Watch) -> Vec<v1::Change> {
-    timeout(PATIENCE, watch.changes()).await.expect("timed out waiting for a change").unwrap()
+    timeout(TIMEOUT, watch.changes()).await.expect("timed out waiting for a change").unwrap()
 }
 
 /// A stream of server-sent events. It uses HTTP/1.0 to avoid chunked encoding.
@@ -33,7 +33,7 @@ impl Events {
         let (mut name, mut id) = (String::new(), String::new());
         loop {
             let mut line = String::new();
-            assert!(timeout(PATIENCE, self.0.read_line(&mut line)).await.unwrap().unwrap() > 0);
+            assert!(timeout(TIMEOUT, self.0.read_line(&mut line)).await.unwrap().unwrap() > 0);
             match line.trim_end().split_once(": ") {
                 Some(("event", text)) => name = text.into(),
                 Some(("id", text)) => id = text.into(),
@@ -46,57 +46,57 @@ impl Events {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_change_is_missed_when_daemons_nodes_and_leaders_die() {
-    let (mut bed, writer) = cluster(3, "").await;
+    let (mut testbed, writer) = cluster(3, "").await;
     let from = writer.put("other", "").await.unwrap();
     let mut command =
-        Running::start(Command::new(cli_path()).args(["watch", "--key", "a/1", "--from", &from.to_string()]), &bed);
+        ChildProcess::start(Command::new(cli_path()).args(["watch", "--key", "a/1", "--from", &from.to_string()]), &testbed);
     let mut watches = Vec::new();
-    for at in 0..3 {
+    for index in 0..3 {
         let request =
             v1::WatchRequest { ranges: vec![prefix("a/"), key("b")], previous: true, ..v1::WatchRequest::default() };
-        watches.push(client_at(&bed, at).watch_by(request).await.unwrap());
+        watches.push(client_at(&testbed, index).watch_by(request).await.unwrap());
     }
     let mut revisions = Vec::new();
     for _ in 0..2 {
-        let leader = bed.cluster.leader().await.unwrap();
+        let leader = testbed.cluster.leader().await.unwrap();
         let write = async || {
             for _ in 0..10 {
                 let value = revisions.len().to_string();
                 revisions.push(writer.txn().put("b", &value).put("c", "").put("a/1", &value).await.unwrap().revision);
             }
         };
-        kill_all_of(&mut bed.cluster, leader, write).await;
+        kill_daemons_then_node(&mut testbed.cluster, leader, write).await;
     }
     for watch in &mut watches {
         for (number, revision) in revisions.iter().enumerate() {
             let changes = next(watch).await;
-            let told: Vec<_> = changes
+            let received: Vec<_> = changes
                 .iter()
                 .map(|it| (it.revision, &it.key[..], it.previous.as_ref().map(|it| it.value.to_vec())))
                 .collect();
             let before = number.checked_sub(1).map(|before| before.to_string().into_bytes());
-            assert_eq!(told, [(*revision, &b"a/1"[..], before.clone()), (*revision, b"b", before)]);
+            assert_eq!(received, [(*revision, &b"a/1"[..], before.clone()), (*revision, b"b", before)]);
         }
     }
     for (number, revision) in revisions.iter().enumerate() {
-        assert!(command.line().ends_with(&format!("\t{revision}\tput\ta/1\t{number}")));
+        assert!(command.next_line().ends_with(&format!("\t{revision}\tput\ta/1\t{number}")));
     }
     assert_eq!(command.child.try_wait().unwrap(), None);
     // A node that loses its quorum notifies its watchers.
-    let mut alone = mareedb_client::Client::from(Connection::new(vec![bed.cluster.nodes[0].grpc()], PATIENCE))
+    let mut survivor_watch = mareedb_client::Client::from(Connection::new(vec![testbed.cluster.nodes[0].grpc()], TIMEOUT))
         .watch(key("b"))
         .await
         .unwrap();
-    bed.cluster.nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
-    while !matches!(timeout(PATIENCE, alone.next()).await.unwrap().unwrap(), Event::Interrupted(_)) {}
-    let stale = rest(&bed.cluster.nodes[0], Method::GET, "/v1/kv/b?consistency=stale", "").await;
+    testbed.cluster.nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
+    while !matches!(timeout(TIMEOUT, survivor_watch.next()).await.unwrap().unwrap(), Event::Interrupted(_)) {}
+    let stale = rest(&testbed.cluster.nodes[0], Method::GET, "/v1/kv/b?consistency=stale", "").await;
     assert!(stale.headers["mareedb-age-ms"].to_str().unwrap().parse::<u64>().unwrap() >= 5_000);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn events_go_on_from_their_id_and_who_is_too_late_is_told() {
-    let (bed, db) = cluster(1, "[storage]\nhistory_ms = 1000\n").await;
-    let node = &bed.cluster.nodes[0];
+async fn events_resume_from_their_id_and_compacted_revisions_are_rejected() {
+    let (testbed, db) = cluster(1, "[storage]\nhistory_ms = 1000\n").await;
+    let node = &testbed.cluster.nodes[0];
     let from = rest(node, Method::GET, "/v1/kv?prefix=a", "").await.json()["revision"].as_str().unwrap().to_owned();
     db.put("a1", "x").await.unwrap();
     db.delete("a1").await.unwrap();
@@ -105,18 +105,18 @@ async fn events_go_on_from_their_id_and_who_is_too_late_is_told() {
     assert_eq!(events.next().await.0, "progress");
     let (name, id, put) = events.next().await;
     assert_eq!((&*name, &put["changes"][0]["item"]["value"]), ("change", &"x".into()));
-    let mut again = Events::open(node, &query, &format!("last-event-id: {id}\r\n")).await;
-    assert_eq!(again.next().await.1, id);
-    let deletion = again.next().await.2["changes"][0].clone();
+    let mut resumed = Events::open(node, &query, &format!("last-event-id: {id}\r\n")).await;
+    assert_eq!(resumed.next().await.1, id);
+    let deletion = resumed.next().await.2["changes"][0].clone();
     assert_eq!((&deletion["kind"], &deletion["previous"]["value"]), (&"delete".into(), &"x".into()));
     // WATCH-1: an idle watch stays within the retained history, while an old revision is compacted.
     let late = format!("/v1/kv/a1?revision={from}");
     while rest(node, Method::GET, &late, "").await.status != 410 {
         db.put("other", "").await.unwrap();
-        assert_eq!(again.next().await.0, "progress");
+        assert_eq!(resumed.next().await.0, "progress");
     }
     db.put("z", "").await.unwrap();
-    while again.next().await.0 != "change" {}
+    while resumed.next().await.0 != "change" {}
     for (query, status) in [
         (format!("from={from}"), 410),
         (format!("from={}", u64::MAX), 410),
@@ -130,8 +130,8 @@ async fn events_go_on_from_their_id_and_who_is_too_late_is_told() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn large_transactions_come_whole_and_a_reader_that_stops_holds_up_nobody() {
-    let (_bed, db) = cluster(1, "").await;
+async fn large_transactions_arrive_complete_and_a_stalled_watcher_blocks_no_others() {
+    let (_testbed, db) = cluster(1, "").await;
     let request = v1::WatchRequest { ranges: vec![prefix("")], previous: true, ..v1::WatchRequest::default() };
     let (mut slow, mut quick) =
         (db.watch_by(request.clone()).await.unwrap(), db.watch_by(request.clone()).await.unwrap());
@@ -148,17 +148,17 @@ async fn large_transactions_come_whole_and_a_reader_that_stops_holds_up_nobody()
     assert!(raw.message().await.unwrap().unwrap().more);
     for version in 1..=8 {
         let changes = next(&mut slow).await;
-        let told: Vec<_> = changes
+        let received: Vec<_> = changes
             .iter()
             .map(|it| (it.item.as_ref().unwrap().version, it.previous.as_ref().map(|it| it.value.len())))
             .collect();
-        assert_eq!(told, [(version, (version > 1).then_some(value.len())); 2]);
+        assert_eq!(received, [(version, (version > 1).then_some(value.len())); 2]);
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn watches_that_stop_reading_far_behind_hold_up_no_other_one_there() {
-    let (bed, db) = cluster(1, "").await;
+async fn stalled_lagging_watches_do_not_block_other_lagging_watches() {
+    let (testbed, db) = cluster(1, "").await;
     let from_revision = db.put("first", "").await.unwrap();
     // Write more than a client's flow-control window holds, in messages so small that the server polls for the next one
     // before it sends any.
@@ -169,17 +169,17 @@ async fn watches_that_stop_reading_far_behind_hold_up_no_other_one_there() {
     let request = v1::WatchRequest { ranges: vec![prefix("k/")], from_revision, ..v1::WatchRequest::default() };
     let mut stopped = Vec::new();
     for _ in 0..4 {
-        let mut watch = client_at(&bed, 0).watch_by(request.clone()).await.unwrap();
+        let mut watch = client_at(&testbed, 0).watch_by(request.clone()).await.unwrap();
         for _ in 0..writes {
             next(&mut watch).await;
         }
-        stopped.push(client_at(&bed, 0).watch_by(request.clone()).await.unwrap());
+        stopped.push(client_at(&testbed, 0).watch_by(request.clone()).await.unwrap());
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_watches_that_are_behind_at_once_get_each_its_own_changes() {
-    let (_bed, db) = cluster(1, "").await;
+async fn concurrent_lagging_watches_each_receive_their_own_changes() {
+    let (_testbed, db) = cluster(1, "").await;
     let mut revisions = Vec::new();
     for number in 0..60 {
         // One revision is larger than a page.
@@ -208,8 +208,8 @@ async fn many_watches_that_are_behind_at_once_get_each_its_own_changes() {
             ..v1::WatchRequest::default()
         };
         let mut watch = db.watch_by(request).await.unwrap();
-        for (at, revision) in revisions.iter().enumerate().skip(from + 1) {
-            let count = keys - usize::from(at % 3 != own);
+        for (index, revision) in revisions.iter().enumerate().skip(from + 1) {
+            let count = keys - usize::from(index % 3 != own);
             if count > 0 {
                 let changes = next(&mut watch).await;
                 assert_eq!((changes[0].revision, changes.len()), (*revision, count), "WATCH-4");

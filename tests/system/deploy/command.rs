@@ -32,14 +32,14 @@ fn version_and_help_go_to_stdout() {
 }
 
 #[test]
-fn wrong_arguments_have_their_own_code() {
+fn invalid_arguments_exit_with_the_usage_code() {
     let output = server(&["--confg", "x"]);
     assert_eq!(output.status.code(), code(ExitCode::Usage));
     assert!(String::from_utf8_lossy(&output.stderr).contains("--confg"));
 }
 
 #[test]
-fn a_good_file_is_ok() {
+fn a_valid_config_passes_the_check() {
     let (output, _dir) = check("[cluster]\nenabled = false\n");
     let text = String::from_utf8_lossy(&output.stdout).into_owned();
     assert_eq!(output.status.code(), code(ExitCode::Done), "{output:?}");
@@ -47,14 +47,14 @@ fn a_good_file_is_ok() {
 }
 
 #[test]
-fn the_example_of_the_package_is_ok() {
+fn the_packaged_example_passes_the_check() {
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../packaging/maree-db.toml");
     let output = server(&["--config", path.to_str().unwrap(), "--check"]);
     assert_eq!(output.status.code(), code(ExitCode::Done), "{output:?}");
 }
 
 #[test]
-fn a_wrong_file_gives_its_problems() {
+fn an_invalid_config_is_reported_with_its_problems() {
     let (output, _dir) = check("[server]\nrest_prt = 1\n");
     assert_eq!(output.status.code(), code(ExitCode::Config));
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -66,7 +66,7 @@ fn a_wrong_file_gives_its_problems() {
 }
 
 #[test]
-fn a_missing_file_is_named() {
+fn a_missing_config_is_reported_with_its_path() {
     let output = server(&["--config", "/nonexistent/maree-db.toml", "--check"]);
     assert_eq!(output.status.code(), code(ExitCode::Config));
     let text = String::from_utf8_lossy(&output.stderr).into_owned();
@@ -76,7 +76,7 @@ fn a_missing_file_is_named() {
 /// A failed start prints the problem, its location, its cause and the remedy in every log format, even if `log.level`
 /// is off.
 #[test]
-fn a_refused_start_explains_itself() {
+fn a_failed_start_prints_the_cause_and_a_remedy() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("data");
     std::fs::write(&file, b"in the way").unwrap();
@@ -101,7 +101,7 @@ fn a_refused_start_explains_itself() {
 
 /// The executable does not run as a daemon if its inherited environment did not come from a supervisor.
 #[test]
-fn a_forged_inheritance_is_refused() {
+fn a_forged_daemon_environment_is_rejected() {
     let output = Command::new(env!("CARGO_BIN_EXE_maree-db-server")).env(mareedb_ipc::ENV, "00ff").output().unwrap();
     assert_eq!(output.status.code(), code(ExitCode::Internal));
 }

@@ -63,26 +63,26 @@ fn deny_io_uring() -> io::Result<()> {
     const JUMP_IF_EQUAL: u16 = 0x15;
     const RETURN: u16 = 0x06;
     // io_uring_setup, io_uring_enter and io_uring_register have the same numbers on every architecture.
-    const CALLS: [u32; 3] = [425, 426, 427];
+    const SYSCALLS: [u32; 3] = [425, 426, 427];
     let deny = libc::SECCOMP_RET_ERRNO | libc::EPERM.unsigned_abs();
     // SAFETY: these functions only build the instructions.
     let mut filter = unsafe {
         [
             libc::BPF_STMT(LOAD, 0),
-            libc::BPF_JUMP(JUMP_IF_EQUAL, CALLS[0], 3, 0),
-            libc::BPF_JUMP(JUMP_IF_EQUAL, CALLS[1], 2, 0),
-            libc::BPF_JUMP(JUMP_IF_EQUAL, CALLS[2], 1, 0),
+            libc::BPF_JUMP(JUMP_IF_EQUAL, SYSCALLS[0], 3, 0),
+            libc::BPF_JUMP(JUMP_IF_EQUAL, SYSCALLS[1], 2, 0),
+            libc::BPF_JUMP(JUMP_IF_EQUAL, SYSCALLS[2], 1, 0),
             libc::BPF_STMT(RETURN, libc::SECCOMP_RET_ALLOW),
             libc::BPF_STMT(RETURN, deny),
         ]
     };
     let program = libc::sock_fprog { len: 6, filter: filter.as_mut_ptr() };
     // SAFETY: the kernel copies the filter during the call.
-    let done = unsafe {
+    let is_installed = unsafe {
         libc::prctl(libc::PR_SET_NO_NEW_PRIVS, 1, 0, 0, 0) == 0
             && libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program) == 0
     };
-    if done { Ok(()) } else { Err(io::Error::last_os_error()) }
+    if is_installed { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 
 #[test]
@@ -108,8 +108,8 @@ fn the_image_runs_under_a_default_container_profile() {
             }
         }
     }
-    for own in ["proc", "sys", "dev"] {
-        fs::create_dir_all(root.join(own)).unwrap();
+    for mount_point in ["proc", "sys", "dev"] {
+        fs::create_dir_all(root.join(mount_point)).unwrap();
     }
     let data = dir.path().join("volume");
     fs::create_dir(&data).unwrap();

@@ -48,7 +48,7 @@ fn the_unit_has_the_settings_that_the_supervisor_relies_on() {
 
 /// The unit and docs/exit-codes.md list the same exit codes as the supervisor.
 #[test]
-fn systemd_does_not_restart_what_needs_an_operator() {
+fn systemd_does_not_restart_after_exits_that_need_an_operator() {
     let final_exits: Vec<ExitCode> = ExitCode::ALL.into_iter().filter(|exit| exit.needs_operator()).collect();
     let numbers: Vec<String> = final_exits.iter().map(|exit| exit.code().to_string()).collect();
     assert_eq!(unit()["RestartPreventExitStatus"], numbers.join(" "));
@@ -68,7 +68,7 @@ fn systemd_does_not_restart_what_needs_an_operator() {
 /// before its address is available (exit 69) or before the previous process has released the lock (exit 75). A later
 /// start succeeds in both cases.
 #[test]
-fn systemd_never_gives_up_by_counting_starts() {
+fn the_unit_has_no_start_limit() {
     let unit = unit();
     assert_eq!(unit["StartLimitIntervalSec"], "0");
     assert!(!unit.contains_key("StartLimitBurst"));
@@ -83,10 +83,10 @@ fn systemd_never_gives_up_by_counting_starts() {
 fn systemd_accepts_the_unit() {
     let dir = tempfile::tempdir().unwrap();
     // systemd-analyze requires the executable to exist, so point the unit at the one under test.
-    let here = read("packaging/mareedb.service")
+    let local_unit = read("packaging/mareedb.service")
         .replace("=maree-db-server ", concat!("=", env!("CARGO_BIN_EXE_maree-db-server"), " "));
     let path = dir.path().join("mareedb.service");
-    std::fs::write(&path, here).unwrap();
+    std::fs::write(&path, local_unit).unwrap();
     let output = match Command::new("systemd-analyze").arg("verify").arg(&path).output() {
         Ok(output) => output,
         Err(error) => {
@@ -100,7 +100,7 @@ fn systemd_accepts_the_unit() {
 }
 
 #[test]
-fn the_files_of_the_debian_package_are_there() {
+fn the_files_of_the_debian_package_exist() {
     let manifest = read("server/Cargo.toml");
     let (_, metadata) = manifest.split_once("[package.metadata.deb]").unwrap();
     let (metadata, _) = metadata.split_once("\n[").unwrap();
@@ -117,10 +117,10 @@ fn the_files_of_the_debian_package_are_there() {
 
 /// A machine that reboots between installation and configuration must not form its own cluster.
 #[test]
-fn the_node_of_the_package_does_not_start_before_it_is_configured() {
+fn a_packaged_node_does_not_start_before_it_is_configured() {
     let text = read("packaging/debian/maree-db.toml");
     let config = mareedb_config::parse(&text, "maree-db.toml").unwrap();
-    let (key, _) = mareedb_config::why_never_found(&config.cluster).expect("the configuration should be rejected");
+    let (key, _) = mareedb_config::missing_peers_problem(&config.cluster).expect("the configuration should be rejected");
     assert_eq!(key, "cluster.peers");
     let all = text.replace("\n#", "\n").replace("\n ", "\n# ");
     mareedb_config::parse(&all, "maree-db.toml").unwrap_or_else(|problems| panic!("{problems}"));

@@ -1,7 +1,7 @@
 //! Tests of a whole node: real processes with real daemons.
 
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::{Cell, ExitCode, Extras, NodeMemory, NodeStatus, RingSizes, Role, Topology};
+use mareedb_ipc::{Cell, ExitCode, ExtraFds, NodeMemory, NodeStatus, RingSizes, Role, Topology};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -103,7 +103,7 @@ fn send(pid: u32, signal: Signal) {
 }
 
 #[test]
-fn daemons_are_named_children_that_come_back_follow_a_reload_and_stop() {
+fn daemons_are_named_children_that_restart_reload_and_stop() {
     let mut node = Node::start();
     node.line(&["supervisor[", "the node is serving"]);
     for name in DAEMONS {
@@ -136,11 +136,11 @@ fn daemons_are_named_children_that_come_back_follow_a_reload_and_stop() {
 /// SUP-2: exec clears the parent-death signal if the executable has capabilities, and the supervisor may exit before
 /// the daemon sets the signal again.
 #[test]
-fn sup_2_a_daemon_whose_supervisor_is_gone_ends_at_its_start() {
-    let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(1 << 16) };
-    let start = RandomId::draw();
+fn sup_2_an_orphaned_daemon_exits_at_startup() {
+    let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(1 << 16) };
+    let start = RandomId::generate();
     let memory = NodeMemory::create(topology, "{}", start).unwrap();
-    let ended_with = |supervisor| {
+    let exit_code_with = |supervisor| {
         let node = NodeStatus {
             start,
             pid: supervisor,
@@ -150,8 +150,8 @@ fn sup_2_a_daemon_whose_supervisor_is_gone_ends_at_its_start() {
             sandbox: Default::default(),
             is_encrypted: false,
         };
-        memory.board().put(Cell::Node, &node);
-        let plan = memory.plan(Role::Gateway, &Extras::default());
+        memory.status_page().put(Cell::Node, &node);
+        let plan = memory.plan(Role::Gateway, &ExtraFds::default());
         let mut daemon = Command::new(env!("CARGO_BIN_EXE_maree-db-server"));
         daemon.env(plan.env.0, plan.env.1);
         // SAFETY: the closure makes only system calls between fork and exec, on descriptors that `memory` keeps open.
@@ -168,6 +168,6 @@ fn sup_2_a_daemon_whose_supervisor_is_gone_ends_at_its_start() {
     };
     let code = |exit: ExitCode| Some(i32::from(exit.code()));
     // With a live supervisor, the daemon continues until it finds that its listening sockets are missing.
-    assert_eq!(ended_with(std::process::id()), code(ExitCode::Internal));
-    assert_eq!(ended_with(std::process::id() + 1), code(ExitCode::Failed));
+    assert_eq!(exit_code_with(std::process::id()), code(ExitCode::Internal));
+    assert_eq!(exit_code_with(std::process::id() + 1), code(ExitCode::Failed));
 }

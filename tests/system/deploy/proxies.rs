@@ -1,7 +1,7 @@
 //! Tests HAProxy and nginx with the settings in docs/proxies.md. No request fails during a rolling restart of three
 //! nodes, although the clients do not retry.
 
-use crate::support::{Bed, PATIENCE, block_on, healthy_three};
+use crate::support::{TestCluster, TIMEOUT, block_on, healthy_three};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::http::Client;
@@ -29,13 +29,13 @@ impl Drop for Proxy {
 
 /// Returns the proxy configuration from `section` of docs/proxies.md, with the nodes' addresses and the proxy's
 /// `listen` address filled in.
-fn settings(section: &str, bed: &Bed, listen: SocketAddr) -> String {
+fn settings(section: &str, testbed: &TestCluster, listen: SocketAddr) -> String {
     let page = include_str!("../../../docs/proxies.md");
     let (_, rest) = page.split_once(&format!("\n## {section}\n")).expect(section);
     let lines = rest.lines().skip_while(|line| line.is_empty());
     let lines = lines.take_while(|line| line.starts_with("    ") || line.is_empty());
     let mut text: String = lines.map(|line| format!("{}\n", line.strip_prefix("    ").unwrap_or(line))).collect();
-    for node in &bed.cluster.nodes {
+    for node in &testbed.cluster.nodes {
         text = text.replace(&format!("{}:", node.name), &format!("{}:", node.rest().ip()));
     }
     text.replace("bind :80", &format!("bind {listen}")).replace("listen 80", &format!("listen {listen}"))
@@ -56,14 +56,14 @@ fn start(program: &str, arguments: &[&str], dir: &Path) -> Option<Proxy> {
 
 /// Reads and writes through the proxy until `stop` is set. Returns the number of successful requests and a description
 /// of each failure.
-async fn run_client(at: usize, proxy: SocketAddr, stop: Arc<AtomicBool>) -> (u32, Vec<String>) {
+async fn run_client(index: usize, proxy: SocketAddr, stop: Arc<AtomicBool>) -> (u32, Vec<String>) {
     let mut client = Client::new(proxy);
     let (mut succeeded, mut failures) = (0, Vec::new());
-    let path = format!("/v1/kv/k{at}");
+    let path = format!("/v1/kv/k{index}");
     while !stop.load(Ordering::Relaxed) {
         for method in [Method::PUT, Method::GET] {
             let body = Bytes::from_static(if method == Method::PUT { b"v" } else { b"" });
-            match client.request(method.clone(), &path, &[], body, PATIENCE).await {
+            match client.request(method.clone(), &path, &[], body, TIMEOUT).await {
                 Ok(response) if response.status == 200 => succeeded += 1,
                 Ok(response) => failures.push(format!("{method}: {response:?}")),
                 Err(error) => failures.push(format!("{method}: {error}")),
@@ -74,39 +74,39 @@ async fn run_client(at: usize, proxy: SocketAddr, stop: Arc<AtomicBool>) -> (u32
     (succeeded, failures)
 }
 
-async fn rolling_restart_behind(start: impl FnOnce(&Bed, SocketAddr, &Path) -> Option<Proxy>) {
-    let mut bed = healthy_three().await;
+async fn rolling_restart_behind(start: impl FnOnce(&TestCluster, SocketAddr, &Path) -> Option<Proxy>) {
+    let mut testbed = healthy_three().await;
     let dir = tempfile::tempdir().unwrap();
-    let listen = SocketAddr::new(bed.cluster.nodes[0].rest().ip(), 8088);
-    let Some(_proxy) = start(&bed, listen, dir.path()) else {
+    let listen = SocketAddr::new(testbed.cluster.nodes[0].rest().ip(), 8088);
+    let Some(_proxy) = start(&testbed, listen, dir.path()) else {
         eprintln!("SKIPPED: the proxy is not installed");
         return;
     };
     let log = || std::fs::read_to_string(dir.path().join("proxy.log")).unwrap_or_default();
     let mut first = Client::new(listen);
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while !matches!(first.get("/readyz").await, Ok(response) if response.status == 200) {
-        assert!(began.elapsed() < PATIENCE, "{}", log());
+        assert!(started.elapsed() < TIMEOUT, "{}", log());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     let stop = Arc::new(AtomicBool::new(false));
-    let clients = (0..CLIENTS).map(|at| tokio::spawn(run_client(at, listen, stop.clone())));
+    let clients = (0..CLIENTS).map(|index| tokio::spawn(run_client(index, listen, stop.clone())));
     let clients: Vec<_> = clients.collect();
-    for at in 0..bed.cluster.nodes.len() {
+    for index in 0..testbed.cluster.nodes.len() {
         // Proxies check health once a second. A node whose health has not been checked would stop immediately, without
         // draining.
         tokio::time::sleep(Duration::from_secs(2)).await;
-        let node = &mut bed.cluster.nodes[at];
+        let node = &mut testbed.cluster.nodes[index];
         node.signal(Signal::SIGTERM);
-        assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(0), "{}", node.log_tail());
+        assert_eq!(node.await_exit(TIMEOUT).unwrap(), Some(0), "{}", node.log_tail());
         node.start().unwrap();
-        crate::support::await_healthy(&bed).await;
+        crate::support::await_healthy(&testbed).await;
     }
     stop.store(true, Ordering::Relaxed);
     let (mut succeeded, mut failures) = (0, Vec::new());
     for client in clients {
-        let (of_client, failed) = client.await.unwrap();
-        succeeded += of_client;
+        let (count, failed) = client.await.unwrap();
+        succeeded += count;
         failures.extend(failed);
     }
     assert_eq!(failures, Vec::<String>::new(), "{succeeded} other requests succeeded\n{}", log());
@@ -115,23 +115,23 @@ async fn rolling_restart_behind(start: impl FnOnce(&Bed, SocketAddr, &Path) -> O
 
 #[test]
 fn a_rolling_restart_behind_haproxy_fails_no_request() {
-    block_on(rolling_restart_behind(|bed, listen, dir| {
+    block_on(rolling_restart_behind(|testbed, listen, dir| {
         let file = dir.join("haproxy.cfg");
-        std::fs::write(&file, settings("HAProxy", bed, listen)).unwrap();
+        std::fs::write(&file, settings("HAProxy", testbed, listen)).unwrap();
         start("haproxy", &["-db", "-f", file.to_str().unwrap()], dir)
     }));
 }
 
 #[test]
 fn a_rolling_restart_behind_nginx_fails_no_request() {
-    block_on(rolling_restart_behind(|bed, listen, dir| {
+    block_on(rolling_restart_behind(|testbed, listen, dir| {
         let file = dir.join("nginx.conf");
         // Keep nginx's temporary files in the test directory.
         let dir_path = dir.display();
-        let own = format!(
+        let http_block = format!(
             "http {{\n  access_log off; client_body_temp_path {dir_path}/body; proxy_temp_path {dir_path}/proxy;"
         );
-        std::fs::write(&file, settings("nginx", bed, listen).replace("http {", &own)).unwrap();
+        std::fs::write(&file, settings("nginx", testbed, listen).replace("http {", &http_block)).unwrap();
         let global = format!("daemon off; user root; pid {dir_path}/pid; error_log stderr;");
         start("nginx", &["-c", file.to_str().unwrap(), "-g", &global], dir)
     }));

@@ -31,7 +31,7 @@ fn console_units() {
 }
 
 #[test]
-fn console_looks() {
+fn console_appearance() {
     check_console("looks");
 }
 

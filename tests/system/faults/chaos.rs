@@ -61,16 +61,16 @@ async fn rounds_on(has_partitions: bool, before: impl FnOnce(&TestCluster), plan
     let (cluster, _tasks): (Arc<TestCluster>, _) = TestCluster::start(&setup).await.expect("the cluster should start");
     before(&cluster);
     let mut cursors = LogCursors::default();
-    let mut done = Vec::new();
+    let mut results = Vec::new();
     for plan in plans {
-        done.push(run(&cluster, plan, &mut cursors).await.expect("the history should be recorded"));
+        results.push(run(&cluster, plan, &mut cursors).await.expect("the history should be recorded"));
     }
     cluster.stop().expect("the nodes should stop");
-    done
+    results
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn promises_hold_under_seeded_faults() {
+async fn invariants_hold_under_seeded_faults() {
     // These seeds cover every kind of schedule and most faults.
     let plans: Vec<Plan> = [11, 12, 13, 14].map(|seed| plan(seed, "all", PlantedFault::None)).into();
     let rounds = rounds(&plans).await;
@@ -88,14 +88,14 @@ async fn promises_hold_under_seeded_faults() {
     }
     let faults: u64 = rounds.iter().flat_map(|round| round.line.faults.values()).sum();
     assert!(faults >= 8, "{faults} faults in four rounds");
-    for what in ["events", "locks", "backups"] {
-        assert!(rounds.iter().any(|round| round.line.programs[what] > 0), "{what}");
+    for kind in ["events", "locks", "backups"] {
+        assert!(rounds.iter().any(|round| round.line.programs[kind] > 0), "{kind}");
     }
 }
 
 /// PART-6: in the second round, a planted fault makes the nodes read ranges at a revision that is too old.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn promises_hold_while_partitions_are_split_and_moved_and_a_stale_scan_would_be_noticed() {
+async fn invariants_hold_during_splits_and_moves_and_a_stale_scan_is_detected() {
     let plans = [plan(3, "partition", PlantedFault::None), plan(4, "partition-split", PlantedFault::ScanAtOldestClock)];
     let rounds = rounds_on(true, |_| (), &plans).await;
     assert!(rounds[0].findings.is_empty(), "{:#?}", rounds[0].findings);
@@ -105,7 +105,7 @@ async fn promises_hold_while_partitions_are_split_and_moved_and_a_stale_scan_wou
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn copies_that_are_tampered_with_are_found_named_and_healed() {
+async fn tampered_replicas_are_detected_reported_and_healed() {
     let faults = [(3, "odd-outcome"), (4, "tree-edited")];
     let plans = faults.map(|(seed, fault)| plan(seed, fault, PlantedFault::None));
     for (round, (_, fault)) in rounds(&plans).await.iter().zip(faults) {
@@ -115,7 +115,7 @@ async fn copies_that_are_tampered_with_are_found_named_and_healed() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_lost_write_would_be_noticed() {
+async fn a_lost_write_is_detected() {
     let plan = Plan {
         // The checker tries every ordering to prove that none explains the history, so keep the history small.
         load: Duration::from_secs(3),
@@ -124,26 +124,26 @@ async fn a_lost_write_would_be_noticed() {
     };
     let rounds = rounds(&[plan]).await;
     let findings = &rounds[0].findings;
-    assert!(findings.iter().any(|finding| finding.promise == "register"), "{findings:?}");
+    assert!(findings.iter().any(|finding| finding.invariant == "register"), "{findings:?}");
     // All findings must result from the lost write.
     assert!(
-        findings.iter().all(|finding| ["register", "committed", "revisions"].contains(&finding.promise.as_str())),
+        findings.iter().all(|finding| ["register", "committed", "revisions"].contains(&finding.invariant.as_str())),
         "{findings:?}"
     );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn who_ends_that_nobody_has_ended_would_be_noticed() {
+async fn unexpected_process_exits_are_detected() {
     let plan = Plan { load: Duration::from_secs(2), ..plan(2, "none", PlantedFault::None) };
-    let plant = |cluster: &TestCluster| {
+    let inject = |cluster: &TestCluster| {
         let (_, log) = cluster.logs().swap_remove(0);
         let mut log = File::options().append(true).open(log).expect("the log file should exist");
         writeln!(log, "storaged ended: exit code 70 (why): it was planted").expect("the log should be writable");
         cluster.node(1).signal(Signal::SIGKILL);
     };
-    let rounds = rounds_after(plant, &[plan]).await;
+    let rounds = rounds_after(inject, &[plan]).await;
     let findings = &rounds[0].findings;
-    let promises: BTreeSet<&str> = findings.iter().map(|finding| finding.promise.as_str()).collect();
+    let promises: BTreeSet<&str> = findings.iter().map(|finding| finding.invariant.as_str()).collect();
     assert_eq!(promises, BTreeSet::from(["ENDS", "EXIT"]), "{findings:?}");
     assert!(findings.iter().any(|finding| finding.evidence.contains("it was planted")), "{findings:?}");
 }

@@ -1,6 +1,6 @@
 //! Tests wall clock jumps on real nodes.
 
-use crate::support::{Bed, PATIENCE, bed_of, healthy, leads_nothing, put_file, says, server_with_faults};
+use crate::support::{TestCluster, TIMEOUT, test_cluster_of, healthy, leads_nothing, put_file, is_degraded_by, server_with_faults};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::cluster::Node;
@@ -29,13 +29,13 @@ async fn put(node: &Node, key: &str) -> u64 {
 }
 
 /// Transfers leadership of all groups to the node at `index`, retrying until that node is the leader.
-async fn make_leader(bed: &Bed, at: usize) {
-    let name = &bed.cluster.nodes[at].name;
+async fn make_leader(testbed: &TestCluster, index: usize) {
+    let name = &testbed.cluster.nodes[index].name;
     let path = format!("/v1/cluster/transfer-leadership?to={name}");
-    let began = std::time::Instant::now();
-    while bed.cluster.leader().await != Some(at) {
-        assert!(began.elapsed() < PATIENCE, "{name} did not become leader");
-        let mut client = bed.cluster.nodes[at].client();
+    let started = std::time::Instant::now();
+    while testbed.cluster.leader().await != Some(index) {
+        assert!(started.elapsed() < TIMEOUT, "{name} did not become leader");
+        let mut client = testbed.cluster.nodes[index].client();
         // The request may be rejected temporarily. The loop checks the resulting leader instead.
         let _ = client.request(Method::POST, &path, &[], Bytes::new(), Duration::from_secs(5)).await;
         tokio::time::sleep(Duration::from_millis(50)).await;
@@ -45,15 +45,15 @@ async fn make_leader(bed: &Bed, at: usize) {
 /// Waits until a node's `mareedb_clock_ahead` metric equals `ahead`.
 async fn await_clock_metric(node: &Node, ahead: u8) {
     let line = format!("\nmareedb_clock_ahead {ahead}\n");
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     loop {
         let mut client = node.client();
-        let response = client.request(Method::GET, "/metrics", &[], Bytes::new(), PATIENCE).await;
+        let response = client.request(Method::GET, "/metrics", &[], Bytes::new(), TIMEOUT).await;
         let text = response.map(|response| String::from_utf8_lossy(&response.body).into_owned());
         if text.is_ok_and(|text| text.contains(&line)) {
             return;
         }
-        assert!(began.elapsed() < PATIENCE, "{}: mareedb_clock_ahead did not become {ahead}", node.name);
+        assert!(started.elapsed() < TIMEOUT, "{}: mareedb_clock_ahead did not become {ahead}", node.name);
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -62,24 +62,24 @@ async fn await_clock_metric(node: &Node, ahead: u8) {
 /// after the period in which the node distrusts a jump, and also when its consensusd has just started and has seen no
 /// other clock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_that_is_known_to_be_ahead_leads_by_the_others_time() {
-    let bed = healthy(bed_of(server_with_faults(), 3, "")).await;
-    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
+async fn a_leader_whose_clock_is_known_to_be_ahead_uses_its_peers_time() {
+    let testbed = healthy(test_cluster_of(server_with_faults(), 3, "")).await;
+    let leader = testbed.cluster.leader().await.expect("the cluster should have a leader");
     let victim = (leader + 1) % 3;
-    let node = &bed.cluster.nodes[victim];
+    let node = &testbed.cluster.nodes[victim];
     let name = node.name.as_str();
     let first = put(node, "first").await;
     put_file(node, "clock", &DAY_MS.to_string());
-    let ahead = |status: &Value| says(status, "CLOCK_AHEAD", name);
+    let ahead = |status: &Value| is_degraded_by(status, "CLOCK_AHEAD", name);
     for round in ["patience", "restart"] {
         if round == "restart" {
             node.signal_daemon("consensusd", Signal::SIGKILL);
         }
-        bed.cluster.await_status(PATIENCE, ahead).await.unwrap_or_else(|why| panic!("{why}"));
+        testbed.cluster.await_status(TIMEOUT, ahead).await.unwrap_or_else(|error| panic!("{error}"));
         // After this delay the node would follow a jump that it did not know to be wrong. Nothing should happen, so
         // there is no event to wait for.
         tokio::time::sleep(Duration::from_secs(11)).await;
-        make_leader(&bed, victim).await;
+        make_leader(&testbed, victim).await;
         let revision = put(node, round).await;
         let hour = (DAY_MS / 24) << 18;
         assert!(revision < first + hour, "{round}: {first}, {revision}");
@@ -89,37 +89,37 @@ async fn a_node_that_is_known_to_be_ahead_leads_by_the_others_time() {
 /// ONCE-1, LIN-3: a leader whose clock jumps a day ahead transfers its leadership. Neither revisions nor expiry follow
 /// its clock.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_clock_jumps_ahead_hands_over_and_nothing_expires() {
+async fn a_leader_whose_clock_jumps_ahead_transfers_leadership_and_nothing_expires() {
     let config = "[limits]\nidempotency_ttl_ms = 600000\n";
-    let bed = healthy(bed_of(server_with_faults(), 3, config)).await;
-    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
-    let node = &bed.cluster.nodes[leader];
+    let testbed = healthy(test_cluster_of(server_with_faults(), 3, config)).await;
+    let leader = testbed.cluster.leader().await.expect("the cluster should have a leader");
+    let node = &testbed.cluster.nodes[leader];
     let name = node.name.as_str();
     let first = put(node, "before").await;
     put_file(node, "clock", &DAY_MS.to_string());
     // The node may still be the leader here. The request is repeated below, after the transfer.
     assert_eq!(put(node, "before").await, first);
-    bed.cluster
-        .await_status(PATIENCE, |status| says(status, "CLOCK_AHEAD", name) && leads_nothing(status, name))
+    testbed.cluster
+        .await_status(TIMEOUT, |status| is_degraded_by(status, "CLOCK_AHEAD", name) && leads_nothing(status, name))
         .await
-        .unwrap_or_else(|why| panic!("{why}"));
+        .unwrap_or_else(|error| panic!("{error}"));
     await_clock_metric(node, 1).await;
     assert_eq!(put(node, "before").await, first, "the write was applied twice");
     let later = put(node, "after").await;
     let hour = (DAY_MS / 24) << 18;
     assert!(later > first && later < first + hour, "{first}, {later}");
     put_file(node, "clock", "0");
-    crate::support::await_healthy(&bed).await;
+    crate::support::await_healthy(&testbed).await;
     await_clock_metric(node, 0).await;
     // When all clocks jump, no clock is ahead of the majority, so revisions follow the jump.
-    for node in &bed.cluster.nodes {
+    for node in &testbed.cluster.nodes {
         put_file(node, "clock", &DAY_MS.to_string());
     }
     let mut number = 0;
-    let began = std::time::Instant::now();
+    let started = std::time::Instant::now();
     while put(node, &format!("all-{number}")).await < first + hour {
         number += 1;
-        assert!(began.elapsed() < PATIENCE, "revisions did not follow the clocks");
+        assert!(started.elapsed() < TIMEOUT, "revisions did not follow the clocks");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     assert_eq!(put(node, "before").await, first, "the write was applied twice");

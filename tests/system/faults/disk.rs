@@ -1,6 +1,6 @@
 //! Tests stalled, failed and full disks on real nodes.
 
-use crate::support::{Bed, PATIENCE, bed, bed_of, healthy, leads_nothing, put_file, says, server_with_faults, settle};
+use crate::support::{TestCluster, TIMEOUT, test_cluster, test_cluster_of, healthy, leads_nothing, put_file, is_degraded_by, server_with_faults, stop_and_verify};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::load::{Load, Plan};
 use nix::sys::signal::Signal;
@@ -14,10 +14,10 @@ fn set_faults(node: &Node, faults: &str) {
 }
 
 /// Starts a write load on all nodes except `excluded`.
-fn load(bed: &Bed, excluded: usize, prefix: &str) -> Load {
-    let nodes = bed.cluster.nodes.iter().enumerate();
+fn load(testbed: &TestCluster, excluded: usize, prefix: &str) -> Load {
+    let nodes = testbed.cluster.nodes.iter().enumerate();
     Load::start(Plan {
-        targets: nodes.filter(|(at, _)| *at != excluded).map(|(_, node)| node.rest()).collect(),
+        targets: nodes.filter(|(index, _)| *index != excluded).map(|(_, node)| node.rest()).collect(),
         clients: 4,
         rate: 100,
         value_bytes: 100,
@@ -28,69 +28,69 @@ fn load(bed: &Bed, excluded: usize, prefix: &str) -> Load {
 /// LIVE-3: leadership moves away, every node's status reports the stall, and the cluster becomes healthy when the disk
 /// recovers. The invariant allows two seconds, but the test allows ten because the machine may be busy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leader_whose_disk_stalls_hands_over_until_it_writes_again() {
+async fn a_leader_whose_disk_stalls_transfers_leadership_and_later_recovers() {
     let config = "[storage]\nstall_limit_ms = 300\n";
-    let bed = healthy(bed_of(server_with_faults(), 3, config)).await;
-    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
-    let load = load(&bed, leader, "stall-");
-    let node = &bed.cluster.nodes[leader];
+    let testbed = healthy(test_cluster_of(server_with_faults(), 3, config)).await;
+    let leader = testbed.cluster.leader().await.expect("the cluster should have a leader");
+    let load = load(&testbed, leader, "stall-");
+    let node = &testbed.cluster.nodes[leader];
     set_faults(node, "delay_ms=4000");
     let name = node.name.as_str();
     let moved = |status: &Value| {
-        says(status, "DISK_STALL", name) && status["failures_tolerated"] == 0 && leads_nothing(status, name)
+        is_degraded_by(status, "DISK_STALL", name) && status["failures_tolerated"] == 0 && leads_nothing(status, name)
     };
-    bed.cluster.await_status(Duration::from_secs(10), moved).await.unwrap_or_else(|why| panic!("{why}"));
+    testbed.cluster.await_status(Duration::from_secs(10), moved).await.unwrap_or_else(|error| panic!("{error}"));
     // The node still forwards requests, although its replicas cannot append.
     let put = node.client().put("forwarded", b"v").await.unwrap();
     assert_eq!(put.status, 200, "{put:?}");
     let (before, since) = (load.acknowledged(), std::time::Instant::now());
     while load.acknowledged() < before + 50 {
-        assert!(since.elapsed() < PATIENCE, "writes made no progress during the disk stall");
+        assert!(since.elapsed() < TIMEOUT, "writes made no progress during the disk stall");
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
     set_faults(node, "");
-    crate::support::await_healthy(&bed).await;
-    settle(&bed, load).await;
+    crate::support::await_healthy(&testbed).await;
+    stop_and_verify(&testbed, load).await;
 }
 
 /// STO-FAULT: a leader or follower whose disk fails exits with code 83, and does so on every restart until the operator
 /// removes `DISK_FAULT`. The node then catches up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_disk_fails_does_not_start_until_the_operator_has_removed_the_mark() {
-    let mut bed = healthy(bed_of(server_with_faults(), 3, "")).await;
-    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
+async fn a_node_whose_disk_fails_does_not_start_until_the_marker_is_removed() {
+    let mut testbed = healthy(test_cluster_of(server_with_faults(), 3, "")).await;
+    let leader = testbed.cluster.leader().await.expect("the cluster should have a leader");
     for (victim, prefix) in [(leader, "fault-a-"), ((leader + 1) % 3, "fault-b-")] {
-        let load = load(&bed, victim, prefix);
-        set_faults(&bed.cluster.nodes[victim], "fail_write");
-        let node = &mut bed.cluster.nodes[victim];
-        assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(83));
+        let load = load(&testbed, victim, prefix);
+        set_faults(&testbed.cluster.nodes[victim], "fail_write");
+        let node = &mut testbed.cluster.nodes[victim];
+        assert_eq!(node.await_exit(TIMEOUT).unwrap(), Some(83));
         let log = node.log_tail();
         assert!(log.contains("cannot write batch") && log.contains("error 5"), "{log}");
         set_faults(node, "");
-        let mark = node.data.join("DISK_FAULT");
+        let marker = node.data.join("DISK_FAULT");
         node.start().unwrap();
-        assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(83), "{}", node.log_tail());
+        assert_eq!(node.await_exit(TIMEOUT).unwrap(), Some(83), "{}", node.log_tail());
         let log = node.log_tail();
-        assert!(log.contains(mark.to_str().unwrap()), "{log}");
-        fs::remove_file(mark).unwrap();
+        assert!(log.contains(marker.to_str().unwrap()), "{log}");
+        fs::remove_file(marker).unwrap();
         node.start().unwrap();
-        crate::support::await_healthy(&bed).await;
-        settle(&bed, load).await;
+        crate::support::await_healthy(&testbed).await;
+        stop_and_verify(&testbed, load).await;
     }
 }
 
 /// The node reports `DISK_FULL`, and serves reads as long as a few MiB are free. It starts even with no free space.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_on_a_full_disk_restarts_and_reports_it() {
-    let mut bed = healthy(bed_of(server_with_faults(), 1, "")).await;
-    let written = bed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
-    assert_eq!(written.status, 200, "{written:?}");
+    let mut testbed = healthy(test_cluster_of(server_with_faults(), 1, "")).await;
+    let response = testbed.cluster.nodes[0].client().put("k", b"v").await.unwrap();
+    assert_eq!(response.status, 200, "{response:?}");
     for free_bytes in [4 << 20, 0, 0] {
-        set_faults(&bed.cluster.nodes[0], &format!("room={free_bytes}"));
-        let node = &mut bed.cluster.nodes[0];
+        set_faults(&testbed.cluster.nodes[0], &format!("room={free_bytes}"));
+        let node = &mut testbed.cluster.nodes[0];
         node.signal(Signal::SIGTERM);
-        let ended = node.await_exit(PATIENCE).unwrap();
-        assert_eq!(ended, Some(0), "the node should stop cleanly even while it waits for free space");
+        let exit_code = node.await_exit(TIMEOUT).unwrap();
+        assert_eq!(exit_code, Some(0), "the node should stop cleanly even while it waits for free space");
         node.start().unwrap();
         let full = |status: &Value| {
             let reasons = status["reasons"].as_array().into_iter().flatten();
@@ -98,29 +98,29 @@ async fn a_node_on_a_full_disk_restarts_and_reports_it() {
             full.any(|reason| reason["message"].as_str().unwrap().contains("node1"))
                 && (free_bytes == 0 || status["verdict"] == "degraded")
         };
-        bed.cluster.await_status(PATIENCE, full).await.unwrap_or_else(|why| panic!("{why}"));
+        testbed.cluster.await_status(TIMEOUT, full).await.unwrap_or_else(|error| panic!("{error}"));
         if free_bytes > 0 {
-            let read = bed.cluster.nodes[0].client().get("/v1/kv/k").await.unwrap();
+            let read = testbed.cluster.nodes[0].client().get("/v1/kv/k").await.unwrap();
             assert_eq!((read.status.as_u16(), &*read.body), (200, &b"v"[..]));
         }
     }
-    set_faults(&bed.cluster.nodes[0], "");
-    crate::support::await_healthy(&bed).await;
-    let written = bed.cluster.nodes[0].client().put("k", b"w").await.unwrap();
-    assert_eq!(written.status, 200, "{written:?}");
+    set_faults(&testbed.cluster.nodes[0], "");
+    crate::support::await_healthy(&testbed).await;
+    let response = testbed.cluster.nodes[0].client().put("k", b"w").await.unwrap();
+    assert_eq!(response.status, 200, "{response:?}");
 }
 
 /// Otherwise the node would keep writing to its open files, and the writes that it acknowledged would be lost.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_whose_data_directory_is_deleted_ends() {
-    let mut bed = healthy(bed(1, "")).await;
-    let node = &mut bed.cluster.nodes[0];
+async fn a_node_exits_when_its_data_directory_is_deleted() {
+    let mut testbed = healthy(test_cluster(1, "")).await;
+    let node = &mut testbed.cluster.nodes[0];
     // Rename first so that the directory disappears atomically. A partly deleted directory counts as corruption, which
     // has a different exit code.
     let aside = node.data.with_extension("deleted");
     fs::rename(&node.data, &aside).expect("the directory should exist");
     fs::remove_dir_all(aside).expect("the directory should exist");
-    let code = node.await_exit(PATIENCE).expect("the node should exit");
+    let code = node.await_exit(TIMEOUT).expect("the node should exit");
     assert_eq!(code, Some(83), "{}", node.log_tail());
     assert!(node.log_tail().contains("was deleted while the node was running"));
 }

@@ -1,10 +1,10 @@
 //! Tests nodes that are paused (SIGSTOP) and resumed while requests are waiting.
 
-use crate::support::{PATIENCE, bed_of, healthy, healthy_three, put_file, server_with_faults};
+use crate::support::{TIMEOUT, test_cluster_of, healthy, healthy_three, put_file, server_with_faults};
 use mareedb_api::v1::PutRequest;
 use mareedb_api::v1::kv_client::KvClient;
 use mareedb_history::check::late;
-use mareedb_history::{Answer, Call, Consistency, Outcome, Recorder, Verdict};
+use mareedb_history::{Response, Call, Consistency, Outcome, Recorder, Verdict};
 use mareedb_testbed::cluster::{DAEMONS, Node};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -28,7 +28,7 @@ fn signal_all(node: &Node, signal: Signal) {
 
 fn connect(node: &Node) -> TcpStream {
     let stream = TcpStream::connect(node.rest()).expect("the node should accept the connection");
-    stream.set_read_timeout(Some(PATIENCE)).expect("the read timeout should be set");
+    stream.set_read_timeout(Some(TIMEOUT)).expect("the read timeout should be set");
     stream
 }
 
@@ -48,11 +48,11 @@ async fn put(node: &Node, key: &str, value: &str) {
 /// connections are served.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn writes_that_waited_while_their_node_was_paused_are_not_applied() {
-    let bed = healthy_three().await;
-    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
+    let testbed = healthy_three().await;
+    let leader = testbed.cluster.leader().await.expect("the cluster should have a leader");
     for frozen in [(leader + 1) % 3, leader] {
-        let node = &bed.cluster.nodes[frozen];
-        let other = &bed.cluster.nodes[(leader + 2) % 3];
+        let node = &testbed.cluster.nodes[frozen];
+        let other = &testbed.cluster.nodes[(leader + 2) % 3];
         // One connection is in use before the pause, and the kernel accepts the other during the pause.
         let before = connect(node);
         send_put(&before, "before", "first");
@@ -86,9 +86,9 @@ async fn writes_that_waited_while_their_node_was_paused_are_not_applied() {
 
 /// The gateway asks the client to reconnect immediately.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_client_over_grpc_gets_few_refusals_after_a_pause() {
-    let bed = healthy_three().await;
-    let node = &bed.cluster.nodes[0];
+async fn a_grpc_client_gets_few_rejections_after_a_pause() {
+    let testbed = healthy_three().await;
+    let node = &testbed.cluster.nodes[0];
     let url = format!("http://{}", node.grpc());
     let mut client = KvClient::connect(url).await.expect("the node should accept the connection");
     let request = || PutRequest { key: b"key".to_vec().into(), ..PutRequest::default() };
@@ -99,14 +99,14 @@ async fn a_client_over_grpc_gets_few_refusals_after_a_pause() {
         signal_all(node, Signal::SIGCONT);
     };
     let (waited, ()) = tokio::join!(client.put(request()), pause);
-    let refusal = waited.expect_err("a write that waited through the pause should be rejected");
-    assert!(refusal.message().contains("this node was paused"), "{refusal}");
+    let rejection = waited.expect_err("a write that waited through the pause should be rejected");
+    assert!(rejection.message().contains("this node was paused"), "{rejection}");
     // No further write is rejected if the client has already reconnected.
-    let mut refused = 0;
+    let mut rejected = 0;
     while let Err(status) = client.put(request()).await {
-        refused += u32::from(status.message().contains("this node was paused"));
+        rejected += u32::from(status.message().contains("this node was paused"));
     }
-    assert!(refused < 10, "{refused} writes were rejected");
+    assert!(rejected < 10, "{rejected} writes were rejected");
 }
 
 /// Sends writes to a paused node, abandons them, and overwrites the keys through another node before the paused node
@@ -121,11 +121,11 @@ async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) ->
     // The connections stay open, so that the node cannot see that the clients have given up.
     let mut connections = Vec::new();
     for (process, key) in (0..).zip(keys) {
-        let given_up = recorder.start(process, "frozen", call(key, "old"));
+        let abandoned = recorder.start(process, "frozen", call(key, "old"));
         let connection = connect(frozen);
         send_put(&connection, key, "old");
         connections.push(connection);
-        given_up.finish(Outcome::Unknown("given up".into()));
+        abandoned.finish(Outcome::Unknown("given up".into()));
     }
     tokio::time::sleep(Duration::from_nanos(late::ALLOWED_NS) + PAUSE).await;
     let revision = |text: Option<&str>| text.and_then(|text| text.parse().ok());
@@ -133,7 +133,7 @@ async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) ->
         let newer = recorder.start(process, "other", call(key, "new"));
         let response = other.client().put(key, b"new").await.expect("the node should respond");
         let revision = revision(response.json()["revision"].as_str());
-        newer.finish(Outcome::Ok(Answer::Written { revision }));
+        newer.finish(Outcome::Ok(Response::Written { revision }));
     }
     signal_all(frozen, Signal::SIGCONT);
     // Give the node time to apply or reject the waiting writes.
@@ -144,7 +144,7 @@ async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) ->
         let path = format!("/v1/kv/{key}");
         let response = other.client().get(&path).await.expect("the node should respond");
         let header = response.headers.get("mareedb-revision");
-        read.finish(Outcome::Ok(Answer::Value {
+        read.finish(Outcome::Ok(Response::Value {
             value: Some(String::from_utf8_lossy(&response.body).into_owned()),
             revision: revision(header.and_then(|value| value.to_str().ok())),
         }));
@@ -154,11 +154,11 @@ async fn overwrite_during_pause(frozen: &Node, other: &Node, keys: &[String]) ->
 
 /// ONCE-2: the `late` checker finds late writes when pause detection is disabled, and none when it is enabled.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_write_that_is_applied_late_is_found() {
-    let bed = healthy(bed_of(server_with_faults(), 3, "")).await;
-    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
-    let frozen = &bed.cluster.nodes[(leader + 1) % 3];
-    let other = &bed.cluster.nodes[(leader + 2) % 3];
+async fn a_write_that_is_applied_late_is_detected() {
+    let testbed = healthy(test_cluster_of(server_with_faults(), 3, "")).await;
+    let leader = testbed.cluster.leader().await.expect("the cluster should have a leader");
+    let frozen = &testbed.cluster.nodes[(leader + 1) % 3];
+    let other = &testbed.cluster.nodes[(leader + 2) % 3];
     let keys = |round: usize| (0..20).map(|n| format!("k{round}.{n}")).collect::<Vec<_>>();
     assert_eq!(overwrite_during_pause(frozen, other, &keys(0)).await, Verdict::Holds);
     put_file(frozen, "pauses-overlooked", "");

@@ -1,8 +1,8 @@
 //! Tests that scans, watches, idempotency keys, leases, backups and TamperLock keep their guarantees across partition
 //! boundaries.
 
-use super::{are_at_rest, await_partitions, cli, client_at, done};
-use crate::support::{PATIENCE, bed, healthy, healthy_three};
+use super::{are_stable, await_partitions, cli, client_at, run_ok};
+use crate::support::{TIMEOUT, test_cluster, healthy, healthy_three};
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::{Client, Watch, prefix};
 use std::collections::BTreeSet;
@@ -24,16 +24,16 @@ async fn keys(client: &Client, request: v1::RangeRequest) -> Vec<String> {
 async fn changes(watch: &mut Watch, count: usize) -> Vec<(u64, String)> {
     let mut all = Vec::new();
     while all.len() < count {
-        let next = tokio::time::timeout(PATIENCE, watch.changes()).await.expect("a change should arrive").unwrap();
+        let next = tokio::time::timeout(TIMEOUT, watch.changes()).await.expect("a change should arrive").unwrap();
         all.extend(next.iter().map(|change| (change.revision, String::from_utf8_lossy(&change.key).into_owned())));
     }
     all
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() {
-    let mut bed = healthy_three().await;
-    let nodes = &bed.cluster.nodes;
+async fn a_split_is_transparent_except_for_cross_partition_transactions() {
+    let mut testbed = healthy_three().await;
+    let nodes = &testbed.cluster.nodes;
     let (client, other) = (client_at(&nodes[0]), client_at(&nodes[1]));
     let mut watch = other.watch(prefix("k/")).await.unwrap();
     let mut written = Vec::new();
@@ -44,12 +44,12 @@ async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() 
     client.put("z/before", "1").lease(&lease).await.unwrap();
 
     assert_eq!(
-        done(&nodes[2], &["partition", "split", "k/m", "k/t"]),
+        run_ok(&nodes[2], &["partition", "split", "k/m", "k/t"]),
         "Partition 2 begins at k/m.\nPartition 3 begins at k/t.\n"
     );
-    assert_eq!(done(&nodes[0], &["partition", "split", "k/m"]), "Partition 2 begins at k/m.\n");
+    assert_eq!(run_ok(&nodes[0], &["partition", "split", "k/m"]), "Partition 2 begins at k/m.\n");
     let leaders = |all: &[v1::PartitionStatus]| all.iter().map(|it| it.leader.clone()).collect::<BTreeSet<_>>().len();
-    await_partitions(&nodes[0], "a leader on each node", |all| are_at_rest(all) && leaders(all) == 3).await;
+    await_partitions(&nodes[0], "a leader on each node", |all| are_stable(all) && leaders(all) == 3).await;
 
     // ONCE-1: the child partition inherits the idempotency keys.
     assert_eq!(other.put("k/z", "1").idempotency_key("k/z").await.unwrap(), written[0].0);
@@ -65,13 +65,13 @@ async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() 
 
     // A watch's progress reaches a revision written in one partition, although no watched key has changed.
     let request = v1::WatchRequest { ranges: vec![prefix("k/")], progress_ms: 100, ..Default::default() };
-    let mut calm = client.watch_by(request).await.unwrap();
+    let mut idle_watch = client.watch_by(request).await.unwrap();
     let elsewhere = client.put("a/0", "1").await.unwrap();
     let reached = async {
-        while !matches!(calm.next().await.unwrap(), mareedb_client::Event::Progress(at) if at >= elsewhere) {}
+        while !matches!(idle_watch.next().await.unwrap(), mareedb_client::Event::Progress(index) if index >= elsewhere) {}
     };
-    tokio::time::timeout(PATIENCE, reached).await.expect("the watch should report progress");
-    drop(calm);
+    tokio::time::timeout(TIMEOUT, reached).await.expect("the watch should report progress");
+    drop(idle_watch);
 
     let in_order =
         |order: v1::Order| keys(&other, v1::RangeRequest { limit: 2, order: order.into(), ..Default::default() });
@@ -96,24 +96,24 @@ async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() 
     let hour = 3_600_000 << 18;
     assert!(client.put("a/0", "1").await.unwrap() < written[5].0 + hour);
 
-    let refused = client.txn().put("k/a", "2").put("k/z", "2").await.unwrap_err();
-    assert_eq!(refused.code(), Some(ErrorCode::TxnSpansPartitions), "{refused}");
+    let rejected = client.txn().put("k/a", "2").put("k/z", "2").await.unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::TxnSpansPartitions), "{rejected}");
     assert_eq!(client.get("k/a").await.unwrap().unwrap().value, "1");
     assert!(cli(&nodes[0], &["partition", "merge", "2"]).1.contains("cannot be merged"));
 
     // LEASE-6: a lease can have keys in any partition. They are deleted when the lease is revoked or expires.
     other.put("k/o", "1").lease(&lease).await.unwrap();
-    let exported = done(&nodes[0], &["export", "--prefix", "k/o"]);
+    let exported = run_ok(&nodes[0], &["export", "--prefix", "k/o"]);
     let exported: serde_json::Value = serde_json::from_str(exported.lines().next().unwrap()).unwrap();
     assert!(mareedb_testbed::http::json_u64(&exported["expires_unix_ms"]) > Some(1), "{exported}");
     lease.revoke().await.unwrap();
     assert_eq!((other.get("k/o").await.unwrap(), other.get("z/before").await.unwrap()), (None, None));
-    let short = done(&nodes[0], &["lease", "grant", "2s"]);
+    let short = run_ok(&nodes[0], &["lease", "grant", "2s"]);
     let short = short.split_whitespace().find(|word| word.len() > 12).unwrap();
-    let mut ends = other.watch(prefix("y/")).await.unwrap();
-    done(&nodes[0], &["put", "y/lease", "1", "--lease", short]);
+    let mut expiry_watch = other.watch(prefix("y/")).await.unwrap();
+    run_ok(&nodes[0], &["put", "y/lease", "1", "--lease", short]);
     client.put("y/ttl", "1").ttl(Duration::from_secs(1)).await.unwrap();
-    changes(&mut ends, 4).await;
+    changes(&mut expiry_watch, 4).await;
     assert_eq!(client.count(prefix("y/")).await.unwrap(), 0);
 
     // A split is rejected if a key's expiry would write across the new boundary.
@@ -121,48 +121,48 @@ async fn a_split_changes_nothing_for_clients_but_transactions_over_its_border() 
     let (code, text) = cli(&nodes[0], &["partition", "split", "a/5"]);
     assert!(code != 0 && text.contains("on_expiry"), "{text}");
 
-    done(&nodes[0], &["tamperlock", "verify"]);
+    run_ok(&nodes[0], &["tamperlock", "verify"]);
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("backup").to_string_lossy().into_owned();
-    done(&nodes[1], &["backup", &file]);
+    run_ok(&nodes[1], &["backup", &file]);
     let all = client.list(prefix("k/")).await.unwrap().items;
 
     // LIVE-8: a sleeping partition also gets a new leader. Close the watches first, because they keep partitions awake.
-    drop((watch, ends));
-    let asleep = await_partitions(&nodes[0], "sleep", |all| all[1].state == "asleep" && are_at_rest(all)).await;
-    let at = nodes.iter().position(|node| Some(&node.name) == asleep[1].leader.as_ref()).unwrap();
-    bed.cluster.nodes[at].kill9().unwrap();
-    assert_eq!(client_at(&bed.cluster.nodes[(at + 1) % 3]).delete_range(prefix("k/")).await.unwrap(), 6);
+    drop((watch, expiry_watch));
+    let asleep = await_partitions(&nodes[0], "sleep", |all| all[1].state == "asleep" && are_stable(all)).await;
+    let index = nodes.iter().position(|node| Some(&node.name) == asleep[1].leader.as_ref()).unwrap();
+    testbed.cluster.nodes[index].kill9().unwrap();
+    assert_eq!(client_at(&testbed.cluster.nodes[(index + 1) % 3]).delete_range(prefix("k/")).await.unwrap(), 6);
 
-    let new = healthy(crate::support::bed(1, "")).await;
-    done(&new.cluster.nodes[0], &["restore", &file]);
+    let new = healthy(crate::support::test_cluster(1, "")).await;
+    run_ok(&new.cluster.nodes[0], &["restore", &file]);
     assert_eq!(client_at(&new.cluster.nodes[0]).list(prefix("k/")).await.unwrap().items, all);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn partitions_split_by_size_where_that_is_switched_on_and_an_import_crosses_their_borders() {
-    let bed = bed(1, "");
-    bed.cluster.nodes[0].add_setting("cluster", "split_bytes = 100000").unwrap();
-    let mut bed = healthy(bed).await;
-    let node = &mut bed.cluster.nodes[0];
+async fn partitions_split_by_size_when_enabled_and_an_import_spans_them() {
+    let testbed = test_cluster(1, "");
+    testbed.cluster.nodes[0].add_setting("cluster", "split_bytes = 100000").unwrap();
+    let mut testbed = healthy(testbed).await;
+    let node = &mut testbed.cluster.nodes[0];
     let lines: String = (0..100)
-        .map(|at| format!("{{\"key\":\"k/{at:03}\",\"value\":\"{}\"}}\n", "v".repeat(3_000 + at * 20)))
+        .map(|index| format!("{{\"key\":\"k/{index:03}\",\"value\":\"{}\"}}\n", "v".repeat(3_000 + index * 20)))
         .collect();
     let file = tempfile::NamedTempFile::new().unwrap();
     std::fs::write(&file, lines).unwrap();
     let import = ["import", file.path().to_str().unwrap()];
-    done(node, &import);
+    run_ok(node, &import);
     let are_small = |all: &[v1::PartitionStatus]| {
-        are_at_rest(all) && all.iter().all(|it| it.bytes.is_some_and(|bytes| bytes <= 100_000))
+        are_stable(all) && all.iter().all(|it| it.bytes.is_some_and(|bytes| bytes <= 100_000))
     };
     let all = await_partitions(node, "splits by size", |all| all.len() > 1 && are_small(all)).await;
     assert!((4..=8).contains(&all.len()), "{all:?}");
     // SM-5: each partition has removed the keys outside its range.
-    assert_eq!(all.iter().filter_map(|it| it.bytes).sum::<u64>(), (0..100).map(|at| 5 + 3_000 + at * 20).sum::<u64>());
-    done(node, &import);
+    assert_eq!(all.iter().filter_map(|it| it.bytes).sum::<u64>(), (0..100).map(|index| 5 + 3_000 + index * 20).sum::<u64>());
+    run_ok(node, &import);
     node.kill9().unwrap();
     node.start().unwrap();
     let items = client_at(node).list(prefix("k/")).await.unwrap().items;
     assert_eq!(items.len(), 100);
-    assert!(items.iter().enumerate().all(|(at, item)| item.value.len() == 3_000 + at * 20 && item.version == 2));
+    assert!(items.iter().enumerate().all(|(index, item)| item.value.len() == 3_000 + index * 20 && item.version == 2));
 }

@@ -1,8 +1,8 @@
 //! Tests that locks work in any partition, and are rejected if a partition boundary would let two holders get the same
 //! token.
 
-use super::{are_at_rest, await_partitions, client_at, done};
-use crate::support::{PATIENCE, bed, healthy, healthy_three};
+use super::{are_stable, await_partitions, client_at, run_ok};
+use crate::support::{TIMEOUT, test_cluster, healthy, healthy_three};
 use mareedb_api::ErrorCode;
 use mareedb_client::prefix;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use tokio::time::timeout;
 /// LEASE-5
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_lock_whose_queue_spans_partitions_is_rejected() {
-    let bed = healthy_three().await;
-    let nodes = &bed.cluster.nodes;
+    let testbed = healthy_three().await;
+    let nodes = &testbed.cluster.nodes;
     let (client, other) = (client_at(&nodes[0]), client_at(&nodes[1]));
     let first = client.lease(Duration::from_secs(60)).await.unwrap();
     let second = other.lease(Duration::from_secs(60)).await.unwrap();
@@ -21,11 +21,11 @@ async fn a_lock_whose_queue_spans_partitions_is_rejected() {
 
     let split_during_the_wait = async {
         queue.changes().await.unwrap();
-        done(&nodes[1], &["partition", "split", "job/5"]);
+        run_ok(&nodes[1], &["partition", "split", "job/5"]);
         assert!(held.release().await.unwrap());
     };
     let both = async { tokio::join!(other.lock("job", &second), split_during_the_wait) };
-    let (waited, ()) = timeout(PATIENCE, both).await.expect("the lock request should return");
+    let (waited, ()) = timeout(TIMEOUT, both).await.expect("the lock request should return");
     let rejected = waited.map(|lock| lock.token()).unwrap_err();
     assert_eq!(rejected.code(), Some(ErrorCode::TxnSpansPartitions), "{rejected}");
     second.revoke().await.unwrap();
@@ -45,10 +45,10 @@ async fn a_lock_whose_queue_spans_partitions_is_rejected() {
 /// LEASE-5
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_split_by_size_keeps_the_queue_of_a_lock_together() {
-    let bed = bed(1, "");
-    bed.cluster.nodes[0].add_setting("cluster", "split_bytes = 100000").unwrap();
-    let bed = healthy(bed).await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = test_cluster(1, "");
+    testbed.cluster.nodes[0].add_setting("cluster", "split_bytes = 100000").unwrap();
+    let testbed = healthy(testbed).await;
+    let node = &testbed.cluster.nodes[0];
     assert!(crate::support::run(node, &["partition", "split", "g", ""], 1).contains("nothing was split"));
     let (client, mut leases) = (client_at(node), Vec::new());
     // The middle of the data lies between the second and the third key of the queue.
@@ -59,7 +59,7 @@ async fn a_split_by_size_keeps_the_queue_of_a_lock_together() {
         leases.push(lease);
     }
     client.put("later", vec![7; 20_000]).await.unwrap();
-    await_partitions(node, "a split", |all| all.len() == 2 && are_at_rest(all)).await;
+    await_partitions(node, "a split", |all| all.len() == 2 && are_stable(all)).await;
     // The last key can also be split off if it holds most of the bytes.
     client.put("z", vec![7; 90_000]).await.unwrap();
     await_partitions(node, "another split", |all| all.len() == 3 && all[2].start == "z").await;

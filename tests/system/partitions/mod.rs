@@ -7,8 +7,8 @@ mod recovery;
 mod spread;
 mod tamperlock;
 
-use crate::support::PATIENCE;
-use crate::support::{cli_at as cli, done};
+use crate::support::TIMEOUT;
+use crate::support::{cli_at as cli, run_ok};
 use mareedb_api::v1::PartitionStatus;
 use mareedb_client::{Client, Connection};
 use mareedb_testbed::cluster::Node;
@@ -17,27 +17,27 @@ use std::time::{Duration, Instant};
 
 /// Returns a client that connects only to `node`.
 fn client_at(node: &Node) -> Client {
-    Client::from(Connection::secured(vec![node.grpc()], PATIENCE / 4, tls::security(node.rest())))
+    Client::from(Connection::secured(vec![node.grpc()], TIMEOUT / 4, tls::security(node.rest())))
 }
 
 /// Polls a node until its partition list satisfies `predicate`, and returns the list. Nodes send no event for these
 /// changes.
-async fn await_partitions(node: &Node, what: &str, is_so: impl Fn(&[PartitionStatus]) -> bool) -> Vec<PartitionStatus> {
-    let end = Instant::now() + PATIENCE;
+async fn await_partitions(node: &Node, description: &str, predicate: impl Fn(&[PartitionStatus]) -> bool) -> Vec<PartitionStatus> {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let list = node
             .get_json("/v1/cluster/partitions")
             .await
             .map(|list| serde_json::from_value::<Vec<PartitionStatus>>(list["partitions"].clone()));
         match list {
-            Ok(Ok(list)) if is_so(&list) => return list,
-            list => assert!(Instant::now() < end, "{what}: {list:?}\n{}", node.log_tail()),
+            Ok(Ok(list)) if predicate(&list) => return list,
+            list => assert!(Instant::now() < deadline, "{description}: {list:?}\n{}", node.log_tail()),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 /// Returns whether no change is in progress and every partition is led by its preferred leader.
-fn are_at_rest(all: &[PartitionStatus]) -> bool {
+fn are_stable(all: &[PartitionStatus]) -> bool {
     all.iter().all(|it| ["serving", "asleep"].contains(&&*it.state) && it.leader == it.preferred_leader)
 }

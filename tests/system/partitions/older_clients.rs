@@ -1,29 +1,29 @@
 //! Tests the requests that 0.2.0 clients send. Those clients are unaware of partitions.
 
-use super::{await_partitions, client_at, done};
-use crate::support::{Bed, PATIENCE, bed, cli_at, healthy};
+use super::{await_partitions, client_at, run_ok};
+use crate::support::{TestCluster, TIMEOUT, test_cluster, cli_at, healthy};
 use mareedb_api::v1::{self, backup_record::Record};
 use mareedb_client::{Connection, Repeat};
 use std::time::Instant;
 
-async fn split_at_m(nodes: u8) -> Bed {
-    let bed = healthy(bed(nodes, "")).await;
-    done(&bed.cluster.nodes[0], &["put", "early", "1"]);
-    done(&bed.cluster.nodes[0], &["partition", "split", "m"]);
-    bed
+async fn split_at_m(nodes: u8) -> TestCluster {
+    let testbed = healthy(test_cluster(nodes, "")).await;
+    run_ok(&testbed.cluster.nodes[0], &["put", "early", "1"]);
+    run_ok(&testbed.cluster.nodes[0], &["partition", "split", "m"]);
+    testbed
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_backup_is_complete_for_a_client_that_drops_the_parts_of_its_moment() {
-    let bed = split_at_m(1).await;
-    let node = &bed.cluster.nodes[0];
-    done(node, &["put", "z", "2"]);
-    let connection = Connection::new(vec![node.grpc()], PATIENCE);
+async fn a_backup_is_complete_for_a_client_that_drops_the_parts_field() {
+    let testbed = split_at_m(1).await;
+    let node = &testbed.cluster.nodes[0];
+    run_ok(node, &["put", "z", "2"]);
+    let connection = Connection::new(vec![node.grpc()], TIMEOUT);
     let begin = connection.call(Repeat::Read, async |channel, timeout_ms| {
         Connection::backups(channel).begin(v1::BeginBackupRequest { timeout_ms }).await
     });
     let moment = v1::BackupMoment { parts: Default::default(), ..begin.await.unwrap().into_inner() };
-    done(node, &["put", "z-after", "3"]);
+    run_ok(node, &["put", "z-after", "3"]);
 
     let (mut keys, mut next) = (Vec::new(), Some(bytes::Bytes::new()));
     while let Some(cursor) = next {
@@ -44,8 +44,8 @@ async fn a_backup_is_complete_for_a_client_that_drops_the_parts_of_its_moment() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revision_alone_finds_its_receipt_unless_two_partitions_have_it() {
-    let bed = split_at_m(3).await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = split_at_m(3).await;
+    let node = &testbed.cluster.nodes[0];
     let (client, dir) = (client_at(node), tempfile::tempdir().unwrap());
     let revision_of = async |key| client.get(key).await.unwrap().unwrap().mod_revision.to_string();
     let receipt = |name: &str, option: &str, value: &str| {
@@ -55,7 +55,7 @@ async fn a_revision_alone_finds_its_receipt_unless_two_partitions_have_it() {
         file.map(|file| file["data"].as_str().unwrap().to_owned()).map_err(|_| (code, text))
     };
 
-    done(node, &["put", "z", "2"]);
+    run_ok(node, &["put", "z", "2"]);
     // Both partitions' chains contain the write from before the split.
     for key in ["early", "z"] {
         let by_revision = receipt(&format!("{key}-revision"), "--revision", &revision_of(key).await).unwrap();
@@ -63,15 +63,15 @@ async fn a_revision_alone_finds_its_receipt_unless_two_partitions_have_it() {
     }
 
     // The partitions that one node leads share a clock, so equal revisions need two leaders.
-    let second = &bed.cluster.nodes[1];
-    done(node, &["partition", "move", "1", "--leader", &node.name]);
-    done(node, &["partition", "move", "2", "--leader", &second.name]);
+    let second = &testbed.cluster.nodes[1];
+    run_ok(node, &["partition", "move", "1", "--leader", &node.name]);
+    run_ok(node, &["partition", "move", "2", "--leader", &second.name]);
     let leaders = [&node.name, &second.name].map(Some);
     await_partitions(node, "two leaders", |all| all.iter().map(|it| it.leader.as_ref()).eq(leaders)).await;
     let other = client_at(second);
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while revision_of("early").await != revision_of("z").await {
-        assert!(Instant::now() < end, "no two concurrent writes got the same revision");
+        assert!(Instant::now() < deadline, "no two concurrent writes got the same revision");
         tokio::try_join!(client.put("early", "3"), other.put("z", "4")).unwrap();
     }
     let (code, text) = receipt("both", "--revision", &revision_of("z").await).unwrap_err();

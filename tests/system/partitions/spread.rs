@@ -1,8 +1,8 @@
 //! Tests `placement = "spread"` under load. No write is lost, applied twice or rejected while partitions are split,
 //! moved and healed.
 
-use super::{are_at_rest, await_partitions, client_at, done};
-use crate::support::{Bed, PATIENCE, bed};
+use super::{are_stable, await_partitions, client_at, run_ok};
+use crate::support::{TestCluster, TIMEOUT, test_cluster};
 use mareedb_api::v1::PartitionStatus;
 use mareedb_client::prefix;
 use mareedb_testbed::load::{Load, Plan, check};
@@ -12,32 +12,32 @@ fn held_by(all: &[PartitionStatus], node: &str) -> usize {
     all.iter().filter(|it| it.voters.iter().any(|voter| voter == node)).count()
 }
 
-pub fn are_whole(all: &[PartitionStatus]) -> bool {
-    are_at_rest(all)
+pub fn are_fully_replicated(all: &[PartitionStatus]) -> bool {
+    are_stable(all)
         && all.iter().all(|it| it.voters.len() == 3 && it.learners.is_empty() && it.failures_tolerated == 1)
 }
 
 /// Prepares five nodes, and forms a cluster with TLS and users from the first four.
-async fn four_of_five() -> Bed {
-    let mut bed = bed(5, "").protected_by(Protection::Users);
-    let hosts: Vec<_> = bed.cluster.nodes[..4].iter().map(|node| node.host).collect();
-    for node in &bed.cluster.nodes {
+async fn four_of_five() -> TestCluster {
+    let mut testbed = test_cluster(5, "").protected_by(Protection::Users);
+    let hosts: Vec<_> = testbed.cluster.nodes[..4].iter().map(|node| node.host).collect();
+    for node in &testbed.cluster.nodes {
         node.set_peers(&hosts).unwrap();
         node.add_setting("cluster", "placement = \"spread\"").unwrap();
         node.add_setting("cluster", "heal_after_ms = 3000").unwrap();
     }
-    for node in &mut bed.cluster.nodes[..4] {
+    for node in &mut testbed.cluster.nodes[..4] {
         node.start().unwrap();
     }
-    await_partitions(&bed.cluster.nodes[0], "three replicas among four nodes", are_whole).await;
-    bed.close();
-    bed
+    await_partitions(&testbed.cluster.nodes[0], "three replicas among four nodes", are_fully_replicated).await;
+    testbed.enable_auth();
+    testbed
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn partitions_follow_the_nodes_that_come_and_go() {
-    let mut bed = four_of_five().await;
-    let nodes = &mut bed.cluster.nodes;
+async fn partitions_are_rebalanced_as_nodes_join_and_leave() {
+    let mut testbed = four_of_five().await;
+    let nodes = &mut testbed.cluster.nodes;
     let plan = Plan {
         targets: vec![nodes[0].rest(), nodes[1].rest()],
         clients: 6,
@@ -47,17 +47,17 @@ async fn partitions_follow_the_nodes_that_come_and_go() {
     };
     let load = Load::start(plan.clone());
     let mut watch = client_at(&nodes[0]).watch(prefix("mark/")).await.unwrap();
-    done(
+    run_ok(
         &nodes[0],
         &["partition", "split", "load/003", "load/001", "load/002", "load/004", "load/005", "mark/", "mark/m"],
     );
     let is_even = |all: &[PartitionStatus], names: &[&str]| {
-        are_whole(all) && names.iter().all(|name| held_by(all, name).abs_diff(24 / names.len()) <= 1)
+        are_fully_replicated(all) && names.iter().all(|name| held_by(all, name).abs_diff(24 / names.len()) <= 1)
     };
     await_partitions(&nodes[0], "an even spread over four nodes", |all| is_even(all, &["node1", "node2", "node3", "node4"])).await;
 
     nodes[4].start().unwrap();
-    done(&nodes[0], &["cluster", "add-node", &nodes[4].peer_addr()]);
+    run_ok(&nodes[0], &["cluster", "add-node", &nodes[4].peer_addr()]);
     let all = await_partitions(&nodes[0], "an even spread over five nodes", |all| {
         is_even(all, &["node1", "node2", "node3", "node4", "node5"])
     })
@@ -66,26 +66,26 @@ async fn partitions_follow_the_nodes_that_come_and_go() {
     let (id, voters) = (all[1].id.to_string(), &all[1].voters);
     let to = &nodes.iter().find(|node| !voters.contains(&node.name)).unwrap().name;
     assert_eq!(
-        done(&nodes[1], &["partition", "move", &id, "--from", &voters[0], "--to", to]),
+        run_ok(&nodes[1], &["partition", "move", &id, "--from", &voters[0], "--to", to]),
         format!("Partition {id} has moved from {} to {to}.\n", voters[0])
     );
-    assert_eq!(done(&nodes[1], &["partition", "move", &id, "--leader", to]), format!("{to} leads partition {id}.\n"));
+    assert_eq!(run_ok(&nodes[1], &["partition", "move", &id, "--leader", to]), format!("{to} leads partition {id}.\n"));
 
-    done(&nodes[0], &["cluster", "drain", "node3"]);
+    run_ok(&nodes[0], &["cluster", "drain", "node3"]);
     assert_eq!(held_by(&await_partitions(&nodes[0], "any response", |_| true).await, "node3"), 0);
-    assert!(done(&nodes[0], &["cluster", "remove-node", "node3"]).contains("node3 removed"));
+    assert!(run_ok(&nodes[0], &["cluster", "remove-node", "node3"]).contains("node3 removed"));
 
     // PART-7: the replicas of a dead node are recreated on other nodes.
     nodes[3].kill9().unwrap();
-    await_partitions(&nodes[0], "healed", |all| are_whole(all) && held_by(all, "node4") == 0).await;
+    await_partitions(&nodes[0], "healed", |all| are_fully_replicated(all) && held_by(all, "node4") == 0).await;
 
     for key in ["mark/z", "mark/a"] {
         client_at(&nodes[4]).put(key, "1").await.unwrap();
-        assert_eq!(tokio::time::timeout(PATIENCE, watch.changes()).await.unwrap().unwrap()[0].key, key);
+        assert_eq!(tokio::time::timeout(TIMEOUT, watch.changes()).await.unwrap().unwrap()[0].key, key);
     }
     // LEASE-6: deletions caused by a revocation are attributed to the revoking user, even in other partitions.
     let client = client_at(&nodes[4]);
-    let lease = client.lease(PATIENCE).await.unwrap();
+    let lease = client.lease(TIMEOUT).await.unwrap();
     client.put("mark/z", "2").lease(&lease).await.unwrap();
     let put = watch.changes().await.unwrap().remove(0);
     lease.revoke().await.unwrap();
@@ -94,9 +94,9 @@ async fn partitions_follow_the_nodes_that_come_and_go() {
 
     let summary = load.stop().await;
     assert_eq!(summary.failures, Vec::<String>::new(), "failed requests");
-    for at in [0, 1, 4] {
+    for index in [0, 1, 4] {
         // PART-1, PART-4
-        let verdict = check(&plan, &summary, nodes[at].rest()).await.unwrap();
+        let verdict = check(&plan, &summary, nodes[index].rest()).await.unwrap();
         assert_eq!((verdict.lost, verdict.twice, verdict.found), (Vec::new(), Vec::new(), summary.acknowledged));
     }
 

@@ -65,7 +65,7 @@ impl Source {
     fn parts(&self) -> (&str, &str) {
         let text = self.text.as_str();
         let names: Vec<&str> = self.path.split('/').map(|name| name.trim_end_matches(".rs")).collect();
-        let any = |of: &[&str]| names.iter().any(|name| of.contains(name));
+        let any = |candidates: &[&str]| names.iter().any(|name| candidates.contains(name));
         if any(&TEST_NAMES) {
             return ("", text);
         }
@@ -102,7 +102,7 @@ fn ids<'a>(text: &'a str, families: &BTreeSet<&str>) -> BTreeSet<&'a str> {
 }
 
 #[test]
-fn each_id_stands_at_its_rule_and_in_a_test() {
+fn each_invariant_id_appears_in_the_code_and_in_a_test() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let table = |page: &str| rows(&std::fs::read_to_string(root.join(page)).unwrap());
     let page = table(PAGE);
@@ -113,10 +113,10 @@ fn each_id_stands_at_its_rule_and_in_a_test() {
     let mut files = Vec::new();
     sources(&root, &root, &mut files);
     let mut errors = Vec::new();
-    let (mut ruled, mut tested) = (BTreeSet::<&str>::new(), BTreeSet::<&str>::new());
+    let (mut enforced, mut tested) = (BTreeSet::<&str>::new(), BTreeSet::<&str>::new());
     for file in &files {
         let (rules, tests) = file.parts();
-        ruled.extend(ids(rules, &families));
+        enforced.extend(ids(rules, &families));
         tested.extend(ids(tests, &families));
         // A test may have an id at the start of its name.
         for name in tests.lines().filter_map(|line| Some(line.split_once("fn ")?.1)) {
@@ -132,7 +132,7 @@ fn each_id_stands_at_its_rule_and_in_a_test() {
     }
     for id in &on_page {
         // No assertion can check that a cluster is live.
-        if !id.starts_with("LIVE-") && !ruled.contains(id.as_str()) {
+        if !id.starts_with("LIVE-") && !enforced.contains(id.as_str()) {
             errors.push(format!("{id} does not appear in production code"));
         }
         if !tested.contains(id.as_str()) {
@@ -146,10 +146,10 @@ fn each_id_stands_at_its_rule_and_in_a_test() {
             }
         }
         for name in row.line.split('`').filter(|word| word.ends_with(".rs")) {
-            let of: Vec<&Source> = files.iter().filter(|file| file.is(name)).collect();
-            let stands = |id: &str| of.iter().any(|file| ids(&file.text, &families).contains(id));
+            let candidates: Vec<&Source> = files.iter().filter(|file| file.is(name)).collect();
+            let appears = |id: &str| candidates.iter().any(|file| ids(&file.text, &families).contains(id));
             for id in &row.ids {
-                if of.is_empty() || (row.enforced_by.contains(name) && !stands(id)) {
+                if candidates.is_empty() || (row.enforced_by.contains(name) && !appears(id)) {
                     errors.push(format!("{id} does not appear in {name}, or the file does not exist"));
                 }
             }
@@ -173,7 +173,7 @@ fn each_test_of_the_threat_model_exists() {
 }
 
 #[test]
-fn each_promise_names_tests_that_are_there() {
+fn each_promise_refers_to_existing_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let page = std::fs::read_to_string(root.join("docs/promises.md")).unwrap();
     for row in page.lines().filter(|line| line.starts_with("| **")) {

@@ -16,26 +16,26 @@ fn root() -> &'static Path {
 }
 
 /// Returns whether a folder holds build output or installed packages.
-fn built(name: &str) -> bool {
+fn is_generated(name: &str) -> bool {
     name == "target" || name == "node_modules"
 }
 
 /// Returns all files whose names end with `suffix`, skipping generated and hidden folders.
-fn files(ending: &str) -> Vec<PathBuf> {
+fn files(suffix: &str) -> Vec<PathBuf> {
     let mut found = Vec::new();
     let mut folders = vec![root().to_owned()];
     while let Some(folder) = folders.pop() {
         for entry in std::fs::read_dir(&folder).expect("the folder should be readable") {
             let path = entry.expect("the directory entry should be readable").path();
             let name = path.file_name().unwrap_or_default().to_string_lossy();
-            if path.is_dir() && !built(&name) && !name.starts_with('.') {
+            if path.is_dir() && !is_generated(&name) && !name.starts_with('.') {
                 folders.push(path);
-            } else if name.ends_with(ending) {
+            } else if name.ends_with(suffix) {
                 found.push(path);
             }
         }
     }
-    assert!(found.len() > 10, "{ending}: {found:?}");
+    assert!(found.len() > 10, "{suffix}: {found:?}");
     found
 }
 
@@ -62,10 +62,10 @@ fn libraries_are_used_only_in_their_folders() {
 
 /// SEC-16: no behaviour depends on the licence. Nodes store its text, and one file parses it for the status.
 #[test]
-fn the_licence_is_only_shown() {
+fn the_licence_is_only_displayed() {
     // Apart from the licence crate, the client and tests, only the metadata record, the request, the view and the
     // request handlers may mention the licence.
-    let carriers = [
+    let allowed = [
         "consensusd/src/host/admin.rs",
         "consensusd/src/host/bft/approvals.rs",
         "consensusd/src/host/bft/mod.rs",
@@ -83,14 +83,14 @@ fn the_licence_is_only_shown() {
         "ipc/src/wire/lasting/members.rs",
         "ipc/src/wire/view.rs",
     ];
-    let of_a_node = ["config/", "ipc/", "supervisor/", "consensusd/", "storaged/", "gatewayd/", "server/src/"];
+    let server_folders = ["config/", "ipc/", "supervisor/", "consensusd/", "storaged/", "gatewayd/", "server/src/"];
     let mut readers = Vec::new();
     let mut named = BTreeSet::new();
     for path in files(".rs") {
         let name = relative(&path);
         let text = std::fs::read_to_string(&path).expect("the source file should be readable");
         let is_test = name.contains("/tests");
-        if is_test || !of_a_node.iter().any(|folder| name.starts_with(folder)) {
+        if is_test || !server_folders.iter().any(|folder| name.starts_with(folder)) {
             continue;
         }
         if text.to_lowercase().contains("licence") {
@@ -101,18 +101,18 @@ fn the_licence_is_only_shown() {
         }
     }
     assert_eq!(readers, ["gatewayd/src/service/licence.rs"]);
-    assert_eq!(named, carriers.map(str::to_owned).into());
+    assert_eq!(named, allowed.map(str::to_owned).into());
 }
 
 #[test]
-fn the_map_names_what_is_there() {
+fn the_paths_in_the_architecture_overview_exist() {
     let map = std::fs::read_to_string(root().join("ARCHITECTURE.md")).expect("ARCHITECTURE.md should be readable");
     let is_folder = |name: &str| !name.is_empty() && root().join(name).is_dir();
     let named = map.split('`').skip(1).step_by(2);
     let paths = named.filter(|name| name.split_once('/').is_some_and(|(top, _)| is_folder(top)));
-    let (there, gone): (Vec<_>, Vec<_>) = paths.partition(|path| root().join(path).exists());
-    assert!(there.len() > 20, "{there:?}");
-    assert!(gone.is_empty(), "{gone:?}");
+    let (existing, missing): (Vec<_>, Vec<_>) = paths.partition(|path| root().join(path).exists());
+    assert!(existing.len() > 20, "{existing:?}");
+    assert!(missing.is_empty(), "{missing:?}");
 }
 
 /// Returns the anchors that code hosting sites generate for a page's headings.
@@ -137,7 +137,7 @@ fn links(page: &str) -> Vec<&str> {
 }
 
 #[test]
-fn links_between_pages_lead_somewhere() {
+fn links_between_pages_are_valid() {
     let mut dead = Vec::new();
     for path in files(".md") {
         let page = std::fs::read_to_string(&path).expect("the page should be readable");
@@ -147,13 +147,13 @@ fn links_between_pages_lead_somewhere() {
             }
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
             let target = if file.is_empty() { path.clone() } else { path.parent().expect("the page should have a parent folder").join(file) };
-            let is_there = if anchor.is_empty() {
+            let exists = if anchor.is_empty() {
                 target.exists()
             } else {
-                let there = std::fs::read_to_string(&target).unwrap_or_default();
-                anchors(&there).contains(anchor)
+                let target_page = std::fs::read_to_string(&target).unwrap_or_default();
+                anchors(&target_page).contains(anchor)
             };
-            if !is_there {
+            if !exists {
                 dead.push(format!("{}: {link}", relative(&path)));
             }
         }

@@ -1,36 +1,36 @@
 //! Tests the audit log.
 
 use super::*;
-use crate::support::{bed, healthy};
+use crate::support::{test_cluster, healthy};
 use mareedb_client::compare;
 use serde_json::Value;
 use std::fs;
 use std::path::Path;
 
 /// Waits for an audit log line whose fields contain the `expected` values, and returns all lines.
-async fn await_line(file: &Path, wanted: &[(&str, &str)]) -> Vec<Value> {
-    until(async || {
+async fn await_line(file: &Path, expected: &[(&str, &str)]) -> Vec<Value> {
+    poll_until(async || {
         let text = fs::read_to_string(file).unwrap_or_default();
         let lines: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-        let is_it =
-            |line: &Value| wanted.iter().all(|(name, value)| line[*name].as_str().is_some_and(|it| it.contains(value)));
-        lines.iter().any(is_it).then_some(lines).ok_or(format!("no {wanted:?} in {text}"))
+        let is_match =
+            |line: &Value| expected.iter().all(|(name, value)| line[*name].as_str().is_some_and(|it| it.contains(value)));
+        lines.iter().any(is_match).then_some(lines).ok_or(format!("no {expected:?} in {text}"))
     })
     .await
 }
 
 /// SEC-13
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn acts_refusals_and_chosen_keys_are_logged_and_strict_nodes_do_nothing_unlogged() {
+async fn admin_events_denials_and_audited_keys_are_logged_and_strict_mode_blocks_unlogged_writes() {
     let dir = tempfile::tempdir().unwrap();
     let (logs, moved) = (dir.path().join("logs"), dir.path().join("moved"));
     fs::create_dir(&logs).unwrap();
     let file = logs.join("audit.jsonl");
-    let bed =
-        healthy(bed(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\nstrict = true\n", file.display()))).await;
-    let node = &bed.cluster.nodes[0];
-    let secret = user(node, "anna", "--write pay/ --write other/");
-    root(node, "auth close");
+    let testbed =
+        healthy(test_cluster(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\nstrict = true\n", file.display()))).await;
+    let node = &testbed.cluster.nodes[0];
+    let secret = add_user(node, "anna", "--write pay/ --write other/");
+    run_as_root(node, "auth close");
     let anna = client(node, Security::new(&token(&secret)).unwrap());
     anna.put("other/k", "v").await.unwrap();
     for _ in 0..200 {
@@ -50,9 +50,9 @@ async fn acts_refusals_and_chosen_keys_are_logged_and_strict_nodes_do_nothing_un
 
     fs::rename(&logs, &moved).unwrap();
     anna.put("pay/waits", "v").await.unwrap();
-    until_says(node, "node status", "The audit log is not being written").await;
-    let refused = anna.with_timeout(Duration::from_secs(1)).put("pay/refused", "v").await.unwrap_err();
-    assert_eq!(refused.code(), Some(ErrorCode::NotReady), "{refused}");
+    await_cli_output(node, "node status", "The audit log is not being written").await;
+    let rejected = anna.with_timeout(Duration::from_secs(1)).put("pay/refused", "v").await.unwrap_err();
+    assert_eq!(rejected.code(), Some(ErrorCode::NotReady), "{rejected}");
     anna.put("other/k", "v").await.unwrap();
     fs::create_dir(&logs).unwrap();
     await_line(&file, &[("what", "pay/waits")]).await;
@@ -63,11 +63,11 @@ async fn acts_refusals_and_chosen_keys_are_logged_and_strict_nodes_do_nothing_un
 async fn access_6_each_line_has_the_real_outcome_and_nothing_is_left_out() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("audit.jsonl");
-    let (bed, _) = closed(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\n", file.display())).await;
-    let node = &bed.cluster.nodes[0];
+    let (testbed, _) = cluster_with_auth(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\n", file.display())).await;
+    let node = &testbed.cluster.nodes[0];
     let reads: Vec<String> = (0..60).map(|number| format!("--read team-{number}/")).collect();
     let anna = client(node, secured_user(node, "anna", &format!("{} --write pay/", reads.join(" "))));
-    assert!(root(node, "auth log").contains("write 'pay/'"));
+    assert!(run_as_root(node, "auth log").contains("write 'pay/'"));
     let put = |key: &'static str| {
         mareedb_client::v1::op::Op::Put(mareedb_client::v1::op::Put { key: key.into(), ..Default::default() })
     };
@@ -78,13 +78,13 @@ async fn access_6_each_line_has_the_real_outcome_and_nothing_is_left_out() {
         .await
         .unwrap();
     anna.delete("pay/never").await.unwrap();
-    let lease = anna.lease(PATIENCE).await.unwrap();
+    let lease = anna.lease(TIMEOUT).await.unwrap();
     anna.put("pay/leased", "v").lease(&lease).on_expiry("pay/later", None).await.unwrap();
     lease.revoke().await.unwrap();
     for key in ["first", "second"] {
         anna.get(key).await.unwrap_err();
     }
-    for (call, what, outcome) in [
+    for (call, detail, outcome) in [
         ("Auth/Change", "write 'pay/'", "OK"),
         ("txn", "pay/skipped", "NOT_RUN"),
         ("txn", "pay/written", "OK"),
@@ -93,14 +93,14 @@ async fn access_6_each_line_has_the_real_outcome_and_nothing_is_left_out() {
         ("revoke", "pay/later", "OK"),
         ("get", "second", "PERMISSION_DENIED"),
     ] {
-        await_line(&file, &[("call", call), ("what", what), ("outcome", outcome)]).await;
+        await_line(&file, &[("call", call), ("what", detail), ("outcome", outcome)]).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn no_log_level_silences_the_audit_log() {
-    let bed = healthy(bed(1, "[log]\nlevel = 'error,audit=off'\n[audit]\nprefixes = ['pay/']\n")).await;
-    let node = &bed.cluster.nodes[0];
-    root(node, "put pay/1 v");
-    until(async || node.log_tail().contains("pay/1").then_some(()).ok_or(node.log_tail())).await;
+    let testbed = healthy(test_cluster(1, "[log]\nlevel = 'error,audit=off'\n[audit]\nprefixes = ['pay/']\n")).await;
+    let node = &testbed.cluster.nodes[0];
+    run_as_root(node, "put pay/1 v");
+    poll_until(async || node.log_tail().contains("pay/1").then_some(()).ok_or(node.log_tail())).await;
 }

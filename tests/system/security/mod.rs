@@ -10,8 +10,8 @@ mod sandbox;
 mod tls;
 mod users;
 
-use crate::support::{Bed, PATIENCE};
-use crate::support::{await_healthy, stop, until};
+use crate::support::{TestCluster, TIMEOUT};
+use crate::support::{await_healthy, stop, poll_until};
 use mareedb_client::{Client, Connection, Credentials, Error, ErrorCode, Security};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::load::{Load, Plan};
@@ -40,22 +40,22 @@ fn command(node: &Node, line: &str) -> Command {
 
 /// Runs a CLI command on a node's machine, asserts that it succeeds, and returns its output.
 #[track_caller]
-fn root(node: &Node, line: &str) -> String {
+fn run_as_root(node: &Node, line: &str) -> String {
     let (code, text) = run(&mut command(node, line), "");
     assert_eq!(code, 0, "{line}: {text}\n{}", node.log_tail());
     text
 }
 
 #[track_caller]
-fn fails(command: &mut Command, why: &str) {
+fn assert_fails(command: &mut Command, reason: &str) {
     let (code, text) = run(command, "");
-    assert!(code != 0 && text.contains(why), "{command:?}: {code}: {text}");
+    assert!(code != 0 && text.contains(reason), "{command:?}: {code}: {text}");
 }
 
 /// Adds a user and returns a token for that user.
-fn user(node: &Node, name: &str, rights: &str) -> String {
-    root(node, format!("user add {name} --no-password {rights}").trim_end());
-    root(node, &format!("user token {name}")).lines().next().unwrap().into()
+fn add_user(node: &Node, name: &str, permissions: &str) -> String {
+    run_as_root(node, format!("user add {name} --no-password {permissions}").trim_end());
+    run_as_root(node, &format!("user token {name}")).lines().next().unwrap().into()
 }
 
 fn token(token: &str) -> Credentials {
@@ -64,52 +64,52 @@ fn token(token: &str) -> Credentials {
 
 /// Returns a client that connects only to `node`.
 fn client(node: &Node, security: Security) -> Client {
-    Connection::secured(vec![node.grpc()], PATIENCE / 2, security).into()
+    Connection::secured(vec![node.grpc()], TIMEOUT / 2, security).into()
 }
 
-fn authority(bed: &Bed, name: &str) -> Authority {
-    Authority::new(crate::support::cli_path(), &bed.cluster.nodes[0].config.with_file_name(name)).unwrap()
+fn authority(testbed: &TestCluster, name: &str) -> Authority {
+    Authority::new(crate::support::cli_path(), &testbed.cluster.nodes[0].config.with_file_name(name)).unwrap()
 }
 
 /// Configures all nodes to require TLS from their next start, and returns the certificate authority.
-fn secure(bed: &Bed) -> Authority {
-    for node in &bed.cluster.nodes {
+fn require_tls(testbed: &TestCluster) -> Authority {
+    for node in &testbed.cluster.nodes {
         mareedb_testbed::tls::require(node, &crate::support::cli_path()).unwrap();
     }
-    authority(bed, "../ca")
+    authority(testbed, "../ca")
 }
 
 /// Makes the cluster require authentication. The testbed's clients continue as a user with all permissions.
-fn close(bed: &Bed) -> Security {
-    let nodes = &bed.cluster.nodes;
-    mareedb_testbed::tls::close(&nodes[0], nodes, &crate::support::cli_path()).unwrap();
+fn require_auth(testbed: &TestCluster) -> Security {
+    let nodes = &testbed.cluster.nodes;
+    mareedb_testbed::tls::require_authentication(&nodes[0], nodes, &crate::support::cli_path()).unwrap();
     mareedb_testbed::tls::security(nodes[0].rest())
 }
 
 /// Starts a cluster that requires TLS and authentication. Also returns a client with all permissions for its first
 /// node.
-async fn closed(nodes: u8, config: &str) -> (Bed, Client) {
-    let bed = crate::support::healthy(crate::support::bed(nodes, config).protected_by(Protection::Users)).await;
-    let all = client(&bed.cluster.nodes[0], mareedb_testbed::tls::security(bed.cluster.nodes[0].rest()));
-    (bed, all)
+async fn cluster_with_auth(nodes: u8, config: &str) -> (TestCluster, Client) {
+    let testbed = crate::support::healthy(crate::support::test_cluster(nodes, config).protected_by(Protection::Users)).await;
+    let superuser = client(&testbed.cluster.nodes[0], mareedb_testbed::tls::security(testbed.cluster.nodes[0].rest()));
+    (testbed, superuser)
 }
 
 /// Adds a user, and returns the TLS settings and credentials with which that user connects.
-fn secured_user(node: &Node, name: &str, rights: &str) -> Security {
-    let token = Some(user(node, name, rights));
+fn secured_user(node: &Node, name: &str, permissions: &str) -> Security {
+    let token = Some(add_user(node, name, permissions));
     Security::new(&Credentials { token, ..mareedb_testbed::tls::credentials(node) }).unwrap()
 }
 
-fn code<T>(answer: Result<T, Error>) -> Option<ErrorCode> {
-    answer.err().map(|error| error.code().unwrap_or_else(|| panic!("{error}")))
+fn error_code<T>(result: Result<T, Error>) -> Option<ErrorCode> {
+    result.err().map(|error| error.code().unwrap_or_else(|| panic!("{error}")))
 }
 
 const DENIED: Option<ErrorCode> = Some(ErrorCode::PermissionDenied);
-const UNKNOWN: Option<ErrorCode> = Some(ErrorCode::Unauthenticated);
+const UNAUTHENTICATED: Option<ErrorCode> = Some(ErrorCode::Unauthenticated);
 
-fn load(bed: &Bed) -> Load {
+fn load(testbed: &TestCluster) -> Load {
     Load::start(Plan {
-        targets: bed.cluster.nodes.iter().map(Node::rest).collect(),
+        targets: testbed.cluster.nodes.iter().map(Node::rest).collect(),
         clients: 6,
         rate: 60,
         value_bytes: 200,
@@ -118,10 +118,10 @@ fn load(bed: &Bed) -> Load {
 }
 
 /// Reruns a CLI command until its output contains `expected`.
-async fn until_says(node: &Node, line: &str, wanted: &str) {
-    until(async || {
+async fn await_cli_output(node: &Node, line: &str, expected: &str) {
+    poll_until(async || {
         let (_, text) = run(&mut command(node, line), "");
-        text.contains(wanted).then_some(()).ok_or_else(|| format!("{line}: no '{wanted}' in {text}"))
+        text.contains(expected).then_some(()).ok_or_else(|| format!("{line}: no '{expected}' in {text}"))
     })
     .await;
 }

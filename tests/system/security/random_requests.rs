@@ -6,7 +6,7 @@ use http::Method;
 use mareedb_api::rest::encode_key;
 use mareedb_client::{Repeat, prefix, v1};
 use mareedb_history::Random;
-use mareedb_testbed::tls::reach_by;
+use mareedb_testbed::tls::set_security;
 use v1::op::{self, Op};
 
 const SEED: u64 = 53;
@@ -21,7 +21,7 @@ fn is_readable(key: &[u8]) -> bool {
     key.starts_with(b"r/") || key.starts_with(b"w/")
 }
 
-struct Requests {
+struct RequestGenerator {
     random: Random,
     /// Revisions that can be read.
     revisions: [u64; 2],
@@ -31,7 +31,7 @@ struct Requests {
     tokens: Vec<String>,
 }
 
-impl Requests {
+impl RequestGenerator {
     /// Picks a random key. Most keys are permitted, so that many requests pass the permission check.
     fn key(&mut self) -> Bytes {
         let others = ["", "\0", "\u{10ffff}", "w/new", "r/2\0"];
@@ -116,7 +116,7 @@ impl Requests {
         if !self.tokens.is_empty() && self.random.percent(60) {
             path += &format!("&page_token={}", self.random.pick(&self.tokens));
         }
-        let response = node.client().request(Method::GET, &path, &[], "".into(), PATIENCE).await.unwrap();
+        let response = node.client().request(Method::GET, &path, &[], "".into(), TIMEOUT).await.unwrap();
         let page = response.status.is_success().then(|| response.json())?;
         self.tokens.extend(page["next_page_token"].as_str().map(str::to_owned));
         Some(format!("{path}: {page}"))
@@ -200,33 +200,33 @@ impl Requests {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn access_5_no_request_returns_or_changes_a_key_beyond_the_permitted_range() {
-    let (bed, all) = closed(1, "").await;
-    let node = &bed.cluster.nodes[0];
+    let (testbed, superuser) = cluster_with_auth(1, "").await;
+    let node = &testbed.cluster.nodes[0];
     let (security, foreign) =
-        (secured_user(node, "anna", "--read r/ --write w/"), all.lease(PATIENCE * 10).await.unwrap());
+        (secured_user(node, "anna", "--read r/ --write w/"), superuser.lease(TIMEOUT * 10).await.unwrap());
     let anna = client(node, security.clone());
-    let own = anna.lease(PATIENCE * 10).await.unwrap();
+    let own = anna.lease(TIMEOUT * 10).await.unwrap();
     let mut revisions = [0; 2];
     for revision in &mut revisions {
         for key in KEYS {
-            *revision = all.put(key, if is_readable(key.as_bytes()) { "v" } else { SECRET }).await.unwrap();
+            *revision = superuser.put(key, if is_readable(key.as_bytes()) { "v" } else { SECRET }).await.unwrap();
         }
     }
-    all.put(format!("z/{SECRET}"), SECRET).lease(&foreign).await.unwrap();
-    let beyond = async || {
-        let items = all.list(prefix("")).await.unwrap().items.into_iter().filter(|item| !item.key.starts_with(b"w/"));
+    superuser.put(format!("z/{SECRET}"), SECRET).lease(&foreign).await.unwrap();
+    let unwritable_keys = async || {
+        let items = superuser.list(prefix("")).await.unwrap().items.into_iter().filter(|item| !item.key.starts_with(b"w/"));
         items.map(|item| (item.key, item.mod_revision)).collect::<Vec<_>>()
     };
-    let before = beyond().await;
-    reach_by(node, &security);
+    let before = unwritable_keys().await;
+    set_security(node, &security);
     let mut requests =
-        Requests { random: Random::new(SEED), revisions, leases: [own.id(), foreign.id()], tokens: Vec::new() };
+        RequestGenerator { random: Random::new(SEED), revisions, leases: [own.id(), foreign.id()], tokens: Vec::new() };
     let mut served = std::collections::BTreeSet::new();
     for number in 0..REQUESTS {
         if number == REQUESTS / 2 {
             // From here on, a list request may span several partitions.
-            root(node, "partition split r/2");
-            root(node, "partition split s");
+            run_as_root(node, "partition split r/2");
+            run_as_root(node, "partition split s");
         }
         if let (kind, Some(response)) = requests.send(node, &anna).await {
             assert!(!response.contains(SECRET), "request {number} of seed {SEED}: {response}");
@@ -234,6 +234,6 @@ async fn access_5_no_request_returns_or_changes_a_key_beyond_the_permitted_range
         }
     }
     own.revoke().await.unwrap();
-    assert_eq!(beyond().await, before);
+    assert_eq!(unwritable_keys().await, before);
     assert_eq!(served.len(), 12, "some kind of request was never served: {served:?}");
 }

@@ -15,10 +15,10 @@ use std::time::{Duration, Instant};
 use tempfile::TempDir;
 
 /// The timeout for every wait. It is long enough for a busy machine, so only a hang should exceed it.
-pub const PATIENCE: Duration = Duration::from_secs(60);
+pub const TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A test cluster, together with its temporary directory and its reserved addresses.
-pub struct Bed {
+pub struct TestCluster {
     /// The nodes.
     pub cluster: Cluster,
     protection: Protection,
@@ -28,15 +28,15 @@ pub struct Bed {
     _addresses: Option<Addresses>,
 }
 
-impl Bed {
+impl TestCluster {
     /// Wraps a cluster whose files and addresses the caller has set up.
-    pub fn over(cluster: Cluster, dir: TempDir) -> Bed {
-        Bed { cluster, protection: Protection::Open, _dir: dir, _addresses: None }
+    pub fn from_parts(cluster: Cluster, dir: TempDir) -> TestCluster {
+        TestCluster { cluster, protection: Protection::Open, _dir: dir, _addresses: None }
     }
 
     /// Makes the nodes require TLS unless `protection` is `Open`. With `Users`, [`healthy`] also enables
     /// authentication, and this module's helpers then act as a user with all permissions.
-    pub fn protected_by(mut self, protection: Protection) -> Bed {
+    pub fn protected_by(mut self, protection: Protection) -> TestCluster {
         for node in self.cluster.nodes.iter().filter(|_| protection != Protection::Open) {
             tls::require(node, &cli_path()).expect("the certificate should be issued");
         }
@@ -45,33 +45,33 @@ impl Bed {
     }
 
     /// Enables authentication if the cluster's protection includes users. The first node must be serving.
-    pub fn close(&self) {
+    pub fn enable_auth(&self) {
         let nodes = &self.cluster.nodes;
         if self.protection == Protection::Users {
-            tls::close(&nodes[0], nodes, &cli_path()).expect("authentication should be enabled");
+            tls::require_authentication(&nodes[0], nodes, &cli_path()).expect("authentication should be enabled");
         }
     }
 }
 
 /// Prepares `count` nodes without starting them.
-pub fn bed(count: u8, config: &str) -> Bed {
-    bed_of(env!("CARGO_BIN_EXE_maree-db-server").into(), count, config)
+pub fn test_cluster(count: u8, config: &str) -> TestCluster {
+    test_cluster_of(env!("CARGO_BIN_EXE_maree-db-server").into(), count, config)
 }
 
 /// Prepares `count` nodes that run `server`, without starting them. The executable must be of the current version.
-pub fn bed_of(server: PathBuf, count: u8, config: &str) -> Bed {
+pub fn test_cluster_of(server: PathBuf, count: u8, config: &str) -> TestCluster {
     let has_faults = server.ends_with("maree-db-server-faults");
-    let bed = plain_bed_of(server, count, config);
-    let mixed = bed.cluster.mix_io();
+    let testbed = plain_test_cluster_of(server, count, config);
+    let mixed = testbed.cluster.mix_io();
     mixed.expect("the configuration files should be writable");
     if has_faults {
-        bed.cluster.allow_faults().expect("the configuration files should be writable");
+        testbed.cluster.allow_faults().expect("the configuration files should be writable");
     }
-    bed
+    testbed
 }
 
 /// Prepares `count` nodes without the I/O and fault injection settings, so that `server` can be of any release.
-pub fn plain_bed_of(server: PathBuf, count: u8, config: &str) -> Bed {
+pub fn plain_test_cluster_of(server: PathBuf, count: u8, config: &str) -> TestCluster {
     let addresses = Addresses::claim(count);
     let dir = tempfile::tempdir().expect("the temporary directory should be created");
     let cluster = Cluster::prepare(&Options {
@@ -81,11 +81,11 @@ pub fn plain_bed_of(server: PathBuf, count: u8, config: &str) -> Bed {
         config: config.to_owned(),
     })
     .expect("the configuration files should be writable");
-    Bed { cluster, protection: Protection::Open, _dir: dir, _addresses: Some(addresses) }
+    TestCluster { cluster, protection: Protection::Open, _dir: dir, _addresses: Some(addresses) }
 }
 
 /// Prepares nodes at addresses that the caller has reserved, such as in network namespaces, without starting them.
-pub fn bed_at(placements: &[Placement]) -> Bed {
+pub fn test_cluster_at(placements: &[Placement]) -> TestCluster {
     let dir = tempfile::tempdir().expect("the temporary directory should be created");
     let options = Options {
         server: env!("CARGO_BIN_EXE_maree-db-server").into(),
@@ -94,36 +94,36 @@ pub fn bed_at(placements: &[Placement]) -> Bed {
         config: String::new(),
     };
     let cluster = Cluster::prepare_at(&options, placements);
-    Bed::over(cluster.expect("the configuration files should be writable"), dir)
+    TestCluster::from_parts(cluster.expect("the configuration files should be writable"), dir)
 }
 
 /// Starts three nodes and waits until they have formed a healthy cluster.
-pub async fn healthy_three() -> Bed {
-    healthy(bed(3, "")).await
+pub async fn healthy_three() -> TestCluster {
+    healthy(test_cluster(3, "")).await
 }
 
 /// Starts all nodes and waits until they have formed a healthy cluster.
-pub async fn healthy(mut bed: Bed) -> Bed {
-    bed.cluster.start_all().expect("the nodes should start");
-    await_healthy(&bed).await;
-    bed.close();
-    bed
+pub async fn healthy(mut testbed: TestCluster) -> TestCluster {
+    testbed.cluster.start_all().expect("the nodes should start");
+    await_healthy(&testbed).await;
+    testbed.enable_auth();
+    testbed
 }
 
 /// Waits until all nodes report a healthy cluster.
-pub async fn await_healthy(bed: &Bed) {
-    let is_healthy = bed.cluster.await_healthy(PATIENCE).await;
-    is_healthy.unwrap_or_else(|why| panic!("{why}"));
+pub async fn await_healthy(testbed: &TestCluster) {
+    let is_healthy = testbed.cluster.await_healthy(TIMEOUT).await;
+    is_healthy.unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// Calls `poll` until it succeeds, for state changes that nodes send no event for. Panics with the last error after
 /// [`TIMEOUT`].
-pub async fn until<T>(mut ask: impl AsyncFnMut() -> Result<T, String>) -> T {
-    let end = Instant::now() + PATIENCE;
+pub async fn poll_until<T>(mut poll: impl AsyncFnMut() -> Result<T, String>) -> T {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
-        match ask().await {
-            Ok(answer) => return answer,
-            Err(last) => assert!(Instant::now() < end, "{last}"),
+        match poll().await {
+            Ok(value) => return value,
+            Err(error) => assert!(Instant::now() < deadline, "{error}"),
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
@@ -131,16 +131,16 @@ pub async fn until<T>(mut ask: impl AsyncFnMut() -> Result<T, String>) -> T {
 
 /// Waits until a node's cluster status has a reason with `code`.
 pub async fn await_reason(node: &Node, code: &str) {
-    shown(node, "/v1/cluster", |status| {
+    await_json(node, "/v1/cluster", |status| {
         status["reasons"].as_array().into_iter().flatten().any(|reason| reason["code"] == code)
     })
     .await;
 }
 
 /// Polls `path` on a node until the JSON response satisfies `predicate`, and returns that response.
-pub async fn shown(node: &Node, path: &str, is_wanted: impl Fn(&Value) -> bool) -> Value {
-    until(async || match node.get_json(path).await {
-        Ok(document) if is_wanted(&document) => Ok(document),
+pub async fn await_json(node: &Node, path: &str, predicate: impl Fn(&Value) -> bool) -> Value {
+    poll_until(async || match node.get_json(path).await {
+        Ok(document) if predicate(&document) => Ok(document),
         other => Err(format!("{path}: {other:?}\n{}", node.log_tail())),
     })
     .await
@@ -149,27 +149,27 @@ pub async fn shown(node: &Node, path: &str, is_wanted: impl Fn(&Value) -> bool) 
 /// Stops a node gracefully.
 pub fn stop(node: &mut Node) {
     node.signal(nix::sys::signal::Signal::SIGTERM);
-    assert_eq!(node.await_exit(PATIENCE).expect("the node should exit"), Some(0));
+    assert_eq!(node.await_exit(TIMEOUT).expect("the node should exit"), Some(0));
 }
 
 /// Waits until one node leads all groups. If two nodes were elected, one transfers its leadership a few seconds later.
-pub async fn await_one_leader(bed: &Bed) {
+pub async fn await_one_leader(testbed: &TestCluster) {
     let has_one_leader = |status: &Value| {
         let groups = status["groups"].as_array().expect("the status should list the groups");
         groups.iter().all(|group| group["leader"] == groups[0]["leader"])
     };
-    let agreed = bed.cluster.await_status(PATIENCE, has_one_leader).await;
-    agreed.unwrap_or_else(|why| panic!("{why}"));
+    let agreed = testbed.cluster.await_status(TIMEOUT, has_one_leader).await;
+    agreed.unwrap_or_else(|error| panic!("{error}"));
 }
 
 /// Stops a load, and asserts that no request failed and that every node has applied each acknowledged write exactly
 /// once (DUR-1, ONCE-1).
-pub async fn settle(bed: &Bed, load: Load) {
+pub async fn stop_and_verify(testbed: &TestCluster, load: Load) {
     let plan = load.plan().clone();
     let summary = load.stop().await;
     assert_eq!(summary.failures, Vec::<String>::new(), "failed requests");
     assert!(summary.acknowledged > 0);
-    for node in &bed.cluster.nodes {
+    for node in &testbed.cluster.nodes {
         let verdict = check(&plan, &summary, node.rest()).await.unwrap();
         assert_eq!(verdict.lost, Vec::<String>::new(), "writes lost on {}", node.name);
         assert_eq!(verdict.twice, Vec::<String>::new(), "writes applied twice on {}", node.name);
@@ -200,7 +200,7 @@ pub fn put_file(node: &Node, name: &str, text: &str) {
 }
 
 /// Returns whether a cluster status is degraded and has a reason with `code` whose message contains `name`.
-pub fn says(status: &Value, code: &str, name: &str) -> bool {
+pub fn is_degraded_by(status: &Value, code: &str, name: &str) -> bool {
     let reasons = status["reasons"].as_array();
     status["verdict"] == "degraded"
         && reasons.into_iter().flatten().any(|reason| {
@@ -265,20 +265,20 @@ pub fn cli_at(node: &Node, arguments: &[&str]) -> (i32, String) {
 /// Runs a CLI command against `node`, asserts that it exits with `code`, and returns its output.
 #[track_caller]
 pub fn run(node: &Node, arguments: &[&str], code: i32) -> String {
-    let (ended, text) = cli_at(node, arguments);
-    assert_eq!(ended, code, "{arguments:?}: {text}\n{}", node.log_tail());
+    let (exit_code, text) = cli_at(node, arguments);
+    assert_eq!(exit_code, code, "{arguments:?}: {text}\n{}", node.log_tail());
     text
 }
 
 /// Runs a CLI command against `node`, asserts that it succeeds, and returns its output.
 #[track_caller]
-pub fn done(node: &Node, arguments: &[&str]) -> String {
+pub fn run_ok(node: &Node, arguments: &[&str]) -> String {
     run(node, arguments, 0)
 }
 
 /// Runs `maree-db-server recover` on a node that was killed.
 pub fn run_recover(node: &Node, arguments: &[&str]) -> Output {
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let output = Command::new(env!("CARGO_BIN_EXE_maree-db-server"))
             .arg("recover")
@@ -288,8 +288,8 @@ pub fn run_recover(node: &Node, arguments: &[&str]) -> Output {
             .output()
             .expect("the server should run");
         // The daemons briefly outlive a killed supervisor.
-        let still_runs = String::from_utf8_lossy(&output.stderr).contains("the node is running");
-        if !still_runs || Instant::now() >= end {
+        let is_running = String::from_utf8_lossy(&output.stderr).contains("the node is running");
+        if !is_running || Instant::now() >= deadline {
             return output;
         }
         std::thread::sleep(Duration::from_millis(20));

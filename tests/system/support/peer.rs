@@ -8,7 +8,7 @@ use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::codec::Framed;
 
 /// Returns the identity of a node that belongs to no cluster.
-pub fn stranger(name: &str) -> NodeIdentity {
+pub fn non_member(name: &str) -> NodeIdentity {
     NodeIdentity {
         name: name.into(),
         id: None,

@@ -1,6 +1,6 @@
 //! The executables of earlier releases, which `./test` gets from `scripts/released`.
 
-use super::{Bed, await_healthy, stop, until};
+use super::{TestCluster, await_healthy, stop, poll_until};
 use mareedb_testbed::load::Load;
 use std::path::{Path, PathBuf};
 
@@ -43,13 +43,13 @@ pub fn this_server() -> PathBuf {
 }
 
 /// Restarts a node with another executable, and waits until the cluster is healthy and has acknowledged more writes.
-pub async fn replace(bed: &mut Bed, at: usize, server: &Path, load: &Load) {
-    let (before, node) = (load.acknowledged(), &mut bed.cluster.nodes[at]);
+pub async fn replace(testbed: &mut TestCluster, index: usize, server: &Path, load: &Load) {
+    let (before, node) = (load.acknowledged(), &mut testbed.cluster.nodes[index]);
     stop(node);
-    node.runs(server.to_owned());
+    node.set_executable(server.to_owned());
     node.start().expect("the node should start");
-    await_healthy(bed).await;
-    until(async || {
+    await_healthy(testbed).await;
+    poll_until(async || {
         assert_eq!(load.failed(), 0);
         (load.acknowledged() >= before + 100).then_some(()).ok_or("the load makes no progress".into())
     })

@@ -1,7 +1,7 @@
 //! Checks that the API, metrics and settings recorded in `0.1.0/` still exist. Additions are allowed.
 
 use crate::support::releases::this_server;
-use crate::support::{PATIENCE, healthy, plain_bed_of};
+use crate::support::{TIMEOUT, healthy, plain_test_cluster_of};
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,52 +15,52 @@ fn released(name: &str) -> String {
 
 /// Normalizes part of an OpenAPI document by inlining references and removing documentation. Required fields and
 /// patterns are also removed, because constraints on requests may be relaxed.
-fn bare(document: &Value, part: &Value) -> Value {
-    const LEFT_OUT: [&str; 7] = ["description", "example", "examples", "pattern", "required", "summary", "tags"];
-    let referred = part["$ref"].as_str().and_then(|path| path.strip_prefix('#'));
-    match referred.and_then(|path| document.pointer(path)).unwrap_or(part) {
+fn normalize(document: &Value, part: &Value) -> Value {
+    const IGNORED: [&str; 7] = ["description", "example", "examples", "pattern", "required", "summary", "tags"];
+    let reference = part["$ref"].as_str().and_then(|path| path.strip_prefix('#'));
+    match reference.and_then(|path| document.pointer(path)).unwrap_or(part) {
         Value::Object(fields) => {
             let fields = fields.iter().filter(|(name, value)| {
                 // A schema property may have the same name as an ignored keyword.
                 let is_property = value.is_object() && !name.starts_with("example");
-                is_property || !LEFT_OUT.contains(&name.as_str())
+                is_property || !IGNORED.contains(&name.as_str())
             });
-            let fields = fields.map(|(name, value)| (name.clone(), bare(document, value)));
+            let fields = fields.map(|(name, value)| (name.clone(), normalize(document, value)));
             Value::Object(fields.collect())
         }
-        Value::Array(items) => items.iter().map(|item| bare(document, item)).collect(),
+        Value::Array(items) => items.iter().map(|item| normalize(document, item)).collect(),
         other => other.clone(),
     }
 }
 
 /// Appends to `differences` everything in `old` that is missing or different in `new`.
-fn compare(at: &str, old: &Value, new: &Value, lacks: &mut Vec<String>) {
+fn compare(path: &str, old: &Value, new: &Value, differences: &mut Vec<String>) {
     match (old, new) {
         (Value::Object(old), Value::Object(new)) => {
             for (name, value) in old {
                 let found = new.get(name).unwrap_or(&Value::Null);
-                compare(&format!("{at}/{name}"), value, found, lacks);
+                compare(&format!("{path}/{name}"), value, found, differences);
             }
         }
         (Value::Array(old), Value::Array(new)) => {
             for value in old {
                 let same = |other: &&Value| value["name"].is_string() && other["name"] == value["name"];
                 match new.iter().find(same) {
-                    Some(found) => compare(&format!("{at}/{}", value["name"]), value, found, lacks),
+                    Some(found) => compare(&format!("{path}/{}", value["name"]), value, found, differences),
                     // An alternative may have gained fields.
                     None if new.iter().any(|found| {
-                        let mut lacks = Vec::new();
-                        compare(at, value, found, &mut lacks);
-                        lacks.is_empty()
+                        let mut differences = Vec::new();
+                        compare(path, value, found, &mut differences);
+                        differences.is_empty()
                     }) => {}
-                    None => lacks.push(format!("{at}: {value}")),
+                    None => differences.push(format!("{path}: {value}")),
                 }
             }
         }
         (old, new) if old == new => {}
         // The only value that a condition used to accept is now one of several.
-        (_, Value::Null) if at.ends_with("/schema/const") => {}
-        (old, new) => lacks.push(format!("{at}: {old}, now {new}")),
+        (_, Value::Null) if path.ends_with("/schema/const") => {}
+        (old, new) => differences.push(format!("{path}: {old}, now {new}")),
     }
 }
 
@@ -71,29 +71,29 @@ fn metrics(page: &str) -> BTreeSet<&str> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_released_api_and_metrics_are_all_there() {
-    let bed = healthy(plain_bed_of(this_server(), 3, "")).await;
-    let node = &bed.cluster.nodes[0];
+async fn the_released_api_and_metrics_still_exist() {
+    let testbed = healthy(plain_test_cluster_of(this_server(), 3, "")).await;
+    let node = &testbed.cluster.nodes[0];
     let new = node.get_json("/openapi.json").await.expect("the node should serve the OpenAPI document");
     let old: Value = serde_json::from_str(&released("openapi.json")).expect("the released document should be JSON");
-    let mut lacks = Vec::new();
+    let mut differences = Vec::new();
     for part in ["/paths", "/components/schemas"] {
-        let [old, new] = [&old, &new].map(|all| bare(all, all.pointer(part).expect(part)));
-        compare(part, &old, &new, &mut lacks);
+        let [old, new] = [&old, &new].map(|all| normalize(all, all.pointer(part).expect(part)));
+        compare(part, &old, &new, &mut differences);
     }
-    assert_eq!(lacks, Vec::<String>::new());
+    assert_eq!(differences, Vec::<String>::new());
     let old = released("metrics.txt");
     // storaged reports its applied index shortly after it starts.
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let page = node.client().get("/metrics").await.expect("the node should serve its metrics");
         let page = String::from_utf8_lossy(&page.body).into_owned();
-        let there = metrics(&page);
-        let missing: Vec<&str> = old.lines().filter(|name| !there.contains(name)).collect();
+        let present = metrics(&page);
+        let missing: Vec<&str> = old.lines().filter(|name| !present.contains(name)).collect();
         if missing.is_empty() {
             break;
         }
-        assert!(Instant::now() < end, "{missing:?}");
+        assert!(Instant::now() < deadline, "{missing:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -117,7 +117,7 @@ fn settings(page: &str) -> BTreeSet<(String, String, String)> {
 }
 
 #[test]
-fn the_released_settings_mean_what_they_did() {
+fn the_released_settings_keep_their_defaults() {
     let (old, new) = (released("config.md"), mareedb_config::reference::page());
     let (old, new) = (settings(&old), settings(&new));
     assert!(old.len() > 40, "{old:?}");

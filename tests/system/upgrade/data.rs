@@ -1,6 +1,6 @@
 //! Fills a cluster with data before an upgrade, and verifies the data afterwards.
 
-use crate::support::{Bed, PATIENCE};
+use crate::support::{TestCluster, TIMEOUT};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
@@ -42,15 +42,15 @@ fn hash(value: &str) -> String {
 
 async fn put(client: &mut Client, key: &str, value: Vec<u8>, headers: &[(&str, &str)]) -> Response {
     let path = format!("/v1/kv/{}", percent_encode(key));
-    let answer = client.request(Method::PUT, &path, headers, value.into(), PATIENCE).await;
-    let answer = answer.expect("the node should respond");
-    assert_eq!(answer.status, 200, "{key}: {answer:?}");
-    answer
+    let response = client.request(Method::PUT, &path, headers, value.into(), TIMEOUT).await;
+    let response = response.expect("the node should respond");
+    assert_eq!(response.status, 200, "{key}: {response:?}");
+    response
 }
 
 /// Performs a variety of writes, and returns the resulting contents of the cluster.
-pub async fn fill(bed: &Bed) -> Content {
-    let node = &bed.cluster.nodes[0];
+pub async fn fill(testbed: &TestCluster) -> Content {
+    let node = &testbed.cluster.nodes[0];
     let mut client = node.client();
     for number in 0..60 {
         let value = format!("value {number}").repeat(number);
@@ -63,16 +63,16 @@ pub async fn fill(bed: &Bed) -> Content {
     }
     put(&mut client, "large", vec![7; 300_000], &[]).await;
     put(&mut client, "deleted", b"soon".to_vec(), &[]).await;
-    let delete = client.request(Method::DELETE, "/v1/kv/deleted", &[], Bytes::new(), PATIENCE);
+    let delete = client.request(Method::DELETE, "/v1/kv/deleted", &[], Bytes::new(), TIMEOUT);
     assert_eq!(delete.await.expect("the node should respond").status, 200);
     let txn = json!({"success": [{"put": {"key": "txn/1", "value": "x"}}, {"put": {"key": "txn/2", "value": "y"}}]});
     let headers = [("content-type", "application/json")];
-    let txn = client.request(Method::POST, "/v1/txn?encoding=utf8", &headers, txn.to_string().into(), PATIENCE);
+    let txn = client.request(Method::POST, "/v1/txn?encoding=utf8", &headers, txn.to_string().into(), TIMEOUT);
     let txn = txn.await.expect("the node should respond");
     assert_eq!(txn.status, 200, "{txn:?}");
     let key = "once".to_owned();
-    let written = put(&mut client, &key, b"once".to_vec(), &[("idempotency-key", "the only one")]).await;
-    let revision = written.json()["revision"].as_str().expect("the response should have a revision").to_owned();
+    let response = put(&mut client, &key, b"once".to_vec(), &[("idempotency-key", "the only one")]).await;
+    let revision = response.json()["revision"].as_str().expect("the response should have a revision").to_owned();
     let mut content = read(node).await;
     content.idempotent = Some(Idempotent { key, revision });
     content
@@ -103,13 +103,13 @@ pub async fn read(node: &Node) -> Content {
 }
 
 /// Asserts that retrying the idempotent write has no effect, and that every node returns exactly `expected`.
-pub async fn expect(bed: &Bed, expected: &Content) {
+pub async fn assert_content(testbed: &TestCluster, expected: &Content) {
     if let Some(Idempotent { key, revision }) = &expected.idempotent {
-        let mut client = bed.cluster.nodes[1].client();
-        let again = put(&mut client, key, b"once".to_vec(), &[("idempotency-key", "the only one")]).await;
-        assert_eq!(again.json()["revision"], revision.as_str(), "the write was applied twice");
+        let mut client = testbed.cluster.nodes[1].client();
+        let retry = put(&mut client, key, b"once".to_vec(), &[("idempotency-key", "the only one")]).await;
+        assert_eq!(retry.json()["revision"], revision.as_str(), "the write was applied twice");
     }
-    for node in &bed.cluster.nodes {
+    for node in &testbed.cluster.nodes {
         let found = read(node).await;
         assert_eq!(found.cluster_id, expected.cluster_id, "{}", node.name);
         let missing: Vec<&String> = expected

@@ -38,17 +38,17 @@ impl ControlGroup {
     /// # Errors
     /// Returns an error if permission is denied or a required controller is unavailable.
     pub fn new(limits: &Limits) -> io::Result<ControlGroup> {
-        static MADE: AtomicU32 = AtomicU32::new(0);
-        let number = MADE.fetch_add(1, Ordering::Relaxed);
+        static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+        let number = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let name = format!("{PREFIX}-{}-{number}", std::process::id());
         let mount = Path::new(MOUNT);
         let own = fs::read_to_string("/proc/self/cgroup")?;
         let mut group = ControlGroup(Vec::new());
         for (controller, settings) in settings(limits) {
             let (parent, settings) = match parent(mount, &own, controller) {
-                Some(parent) => (parent, settings.first),
+                Some(parent) => (parent, settings.v1),
                 // cgroup v2 cannot set limits under a cgroup that contains processes, except under the root.
-                None => (mount.to_owned(), settings.second),
+                None => (mount.to_owned(), settings.v2),
             };
             remove_stale(&parent);
             let dir = parent.join(&name);
@@ -59,8 +59,8 @@ impl ControlGroup {
             for (file, text) in settings {
                 let file = dir.join(file);
                 if !file.exists() {
-                    let why = format!("{} has no controller `{controller}`", parent.display());
-                    return Err(io::Error::new(io::ErrorKind::Unsupported, why));
+                    let reason = format!("{} has no controller `{controller}`", parent.display());
+                    return Err(io::Error::new(io::ErrorKind::Unsupported, reason));
                 }
                 fs::write(&file, text).map_err(|error| with_path(&file, &error))?;
             }
@@ -89,7 +89,7 @@ impl ControlGroup {
 
 impl Drop for ControlGroup {
     fn drop(&mut self) {
-        let end = Instant::now() + LEAVE_LIMIT;
+        let deadline = Instant::now() + LEAVE_LIMIT;
         for dir in &self.0 {
             let inside = fs::read_to_string(dir.join("cgroup.procs")).unwrap_or_default();
             for pid in inside.lines() {
@@ -98,7 +98,7 @@ impl Drop for ControlGroup {
             }
             // Killed processes remain in the cgroup until the kernel has cleaned them up.
             while fs::remove_dir(dir).is_err_and(|error| error.kind() == io::ErrorKind::ResourceBusy)
-                && Instant::now() < end
+                && Instant::now() < deadline
             {
                 std::thread::sleep(Duration::from_millis(5));
             }
@@ -108,22 +108,22 @@ impl Drop for ControlGroup {
 
 /// Control files and their values, for cgroup v1 and v2.
 struct Settings {
-    first: Vec<(&'static str, String)>,
-    second: Vec<(&'static str, String)>,
+    v1: Vec<(&'static str, String)>,
+    v2: Vec<(&'static str, String)>,
 }
 
 /// Returns the controllers and settings that enforce `limits`.
 fn settings(limits: &Limits) -> Vec<(&'static str, Settings)> {
     let cpu = limits.cores.map(|cores| {
         let quota = (cores * f64::from(PERIOD_US)).round();
-        let first = vec![("cpu.cfs_period_us", PERIOD_US.to_string()), ("cpu.cfs_quota_us", quota.to_string())];
-        let second = vec![("cpu.max", format!("{quota} {PERIOD_US}"))];
-        ("cpu", Settings { first, second })
+        let v1 = vec![("cpu.cfs_period_us", PERIOD_US.to_string()), ("cpu.cfs_quota_us", quota.to_string())];
+        let v2 = vec![("cpu.max", format!("{quota} {PERIOD_US}"))];
+        ("cpu", Settings { v1, v2 })
     });
     let memory = limits.memory_bytes.map(|bytes| {
-        let first = vec![("memory.limit_in_bytes", bytes.to_string())];
-        let second = vec![("memory.max", bytes.to_string())];
-        ("memory", Settings { first, second })
+        let v1 = vec![("memory.limit_in_bytes", bytes.to_string())];
+        let v2 = vec![("memory.max", bytes.to_string())];
+        ("memory", Settings { v1, v2 })
     });
     cpu.into_iter().chain(memory).collect()
 }
@@ -168,7 +168,7 @@ mod tests {
         let limits = Limits { cores: Some(0.5), memory_bytes: Some(64 << 20) };
         let group = match ControlGroup::new(&limits) {
             Ok(group) => group,
-            Err(why) => return eprintln!("SKIPPED: {why}"),
+            Err(reason) => return eprintln!("SKIPPED: {reason}"),
         };
         let line = group.launcher();
         let mut command = Command::new(&line[0]);
@@ -184,10 +184,10 @@ mod tests {
         };
         let was_inside = dirs.iter().all(is_inside);
         drop(group);
-        let lives = child.try_wait().unwrap().is_none();
+        let is_alive = child.try_wait().unwrap().is_none();
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(was_inside && lives);
+        assert!(was_inside && is_alive);
         assert!(!dirs.is_empty() && !dirs.iter().any(|dir| dir.exists()));
     }
 

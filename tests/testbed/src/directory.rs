@@ -66,7 +66,7 @@ pub fn lock(dir: &Path) -> Result<RunDirectory, String> {
 fn lock_within(dir: &Path, limit: Duration) -> Result<RunDirectory, String> {
     let dir = std::path::absolute(dir).map_err(|error| with_path(dir, &error))?;
     fs::create_dir_all(&dir).map_err(|error| with_path(&dir, &error))?;
-    if !is_of_runs(&dir).map_err(|error| with_path(&dir, &error))? {
+    if !is_marked_or_empty(&dir).map_err(|error| with_path(&dir, &error))? {
         return Err(format!(
             "{} contains files that this program did not create, so it was not emptied; choose another directory with --dir, or remove this one yourself",
             dir.display()
@@ -87,18 +87,18 @@ fn lock_within(dir: &Path, limit: Duration) -> Result<RunDirectory, String> {
 }
 
 /// Returns whether `dir` is empty or was created by an earlier run.
-fn is_of_runs(dir: &Path) -> io::Result<bool> {
+fn is_marked_or_empty(dir: &Path) -> io::Result<bool> {
     let marked = [MARKER, OLD_MARKER].iter().any(|marker| dir.join(marker).is_file());
     Ok(marked || fs::read_dir(dir)?.next().is_none())
 }
 
 fn lock_file_within(lock: &mut File, dir: &Path, limit: Duration) -> Result<(), String> {
-    let end = Instant::now() + limit;
+    let deadline = Instant::now() + limit;
     loop {
         match lock.try_lock() {
             Ok(()) => return Ok(()),
             Err(TryLockError::Error(error)) => return Err(with_path(dir, &error)),
-            Err(TryLockError::WouldBlock) if Instant::now() >= end => {
+            Err(TryLockError::WouldBlock) if Instant::now() >= deadline => {
                 return Err(format!(
                     "another run is using {}{}; wait for it to finish, or choose another directory with --dir",
                     dir.display(),
@@ -137,14 +137,14 @@ mod tests {
     fn a_directory_that_no_run_has_created_is_not_emptied() {
         let dir = tempfile::tempdir().unwrap();
         fs::write(dir.path().join("precious"), "x").unwrap();
-        let why = lock_and_empty(dir.path()).unwrap_err();
-        assert!(why.contains("--dir"), "{why}");
+        let reason = lock_and_empty(dir.path()).unwrap_err();
+        assert!(reason.contains("--dir"), "{reason}");
         let left: Vec<_> = fs::read_dir(dir.path()).unwrap().collect();
         assert_eq!(left.len(), 1, "{left:?}");
     }
 
     #[test]
-    fn the_directory_of_a_run_is_emptied_but_not_what_links_lead_to() {
+    fn emptying_a_run_directory_preserves_symlink_targets() {
         let all = tempfile::tempdir().unwrap();
         let (own, other) = (all.path().join("a/own"), all.path().join("other"));
         drop(lock_and_empty(&own).unwrap());
@@ -174,9 +174,9 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let first = lock_and_empty(dir.path()).unwrap();
         fs::write(first.path().join("live"), "x").unwrap();
-        let why = lock_within(dir.path(), Duration::ZERO).unwrap_err();
+        let reason = lock_within(dir.path(), Duration::ZERO).unwrap_err();
         let pid = format!("(pid {})", std::process::id());
-        assert!(why.contains(&pid) && why.contains("--dir"), "{why}");
+        assert!(reason.contains(&pid) && reason.contains("--dir"), "{reason}");
         assert!(dir.path().join("live").exists());
         drop(first);
         let second = lock(dir.path()).unwrap();

@@ -18,19 +18,19 @@ const BALLAST: &str = "ballast";
 /// A mounted file system.
 #[derive(Debug)]
 pub struct Disk {
-    at: PathBuf,
+    mount_path: PathBuf,
 }
 
-fn tool(name: &str, arguments: &[&dyn AsRef<std::ffi::OsStr>]) -> io::Result<()> {
+fn run_tool(name: &str, arguments: &[&dyn AsRef<std::ffi::OsStr>]) -> io::Result<()> {
     let mut command = Command::new(name);
     for argument in arguments {
         command.arg(argument.as_ref());
     }
-    let done = command.stdin(Stdio::null()).output()?;
-    if done.status.success() {
+    let output = command.stdin(Stdio::null()).output()?;
+    if output.status.success() {
         return Ok(());
     }
-    Err(io::Error::other(format!("{name}: {}", String::from_utf8_lossy(&done.stderr).trim())))
+    Err(io::Error::other(format!("{name}: {}", String::from_utf8_lossy(&output.stderr).trim())))
 }
 
 impl Disk {
@@ -49,17 +49,17 @@ impl Disk {
     ///
     /// # Errors
     /// Returns an error if permission is denied or a tool is missing.
-    pub fn new(image: &Path, at: &Path) -> io::Result<Disk> {
-        Disk::sized(image, at, IMAGE_BYTES)
+    pub fn new(image: &Path, mount_path: &Path) -> io::Result<Disk> {
+        Disk::sized(image, mount_path, IMAGE_BYTES)
     }
 
-    fn sized(image: &Path, at: &Path, bytes: u64) -> io::Result<Disk> {
-        fs::create_dir_all(at)?;
+    fn sized(image: &Path, mount_path: &Path, bytes: u64) -> io::Result<Disk> {
+        fs::create_dir_all(mount_path)?;
         File::create(image)?.set_len(bytes)?;
         // Reserve no blocks, because the nodes run as root and could use them.
-        tool("mkfs.ext4", &[&"-q", &"-m", &"0", &image])?;
-        tool("mount", &[&"-o", &"loop", &image, &at])?;
-        Ok(Disk { at: at.to_owned() })
+        run_tool("mkfs.ext4", &[&"-q", &"-m", &"0", &image])?;
+        run_tool("mount", &[&"-o", &"loop", &image, &mount_path])?;
+        Ok(Disk { mount_path: mount_path.to_owned() })
     }
 
     /// Freezes the file system. All writes block until it is thawed.
@@ -67,7 +67,7 @@ impl Disk {
     /// # Errors
     /// Returns an error if it is already frozen.
     pub fn freeze(&self) -> io::Result<()> {
-        tool("fsfreeze", &[&"-f", &self.at])
+        run_tool("fsfreeze", &[&"-f", &self.mount_path])
     }
 
     /// Thaws the file system, so that writes resume.
@@ -75,7 +75,7 @@ impl Disk {
     /// # Errors
     /// Returns an error if it is not frozen.
     pub fn thaw(&self) -> io::Result<()> {
-        tool("fsfreeze", &[&"-u", &self.at])
+        run_tool("fsfreeze", &[&"-u", &self.mount_path])
     }
 
     /// Fills the disk until `left` bytes are free.
@@ -83,8 +83,8 @@ impl Disk {
     /// # Errors
     /// Returns an error if a write fails for any reason other than a full disk.
     pub fn fill(&self, left: u64) -> io::Result<()> {
-        let mut ballast = File::options().create(true).append(true).open(self.at.join(BALLAST))?;
-        let state = statvfs(&self.at)?;
+        let mut ballast = File::options().create(true).append(true).open(self.mount_path.join(BALLAST))?;
+        let state = statvfs(&self.mount_path)?;
         let free = state.blocks_free() * state.fragment_size();
         let most = i64::try_from(free.saturating_sub(left + (4 << 20))).unwrap_or(0);
         if most > 0 {
@@ -93,13 +93,13 @@ impl Disk {
             let _ = fallocate(&ballast, FallocateFlags::FALLOC_FL_KEEP_SIZE, 0, most);
             ballast.set_len(u64::try_from(most).unwrap_or(0))?;
         }
-        let piece = vec![0xffu8; 64 << 10];
+        let chunk = vec![0xffu8; 64 << 10];
         loop {
-            let state = statvfs(&self.at)?;
+            let state = statvfs(&self.mount_path)?;
             if state.blocks_free() * state.fragment_size() <= left {
                 return Ok(());
             }
-            if let Err(error) = ballast.write_all(&piece).and_then(|()| ballast.sync_data()) {
+            if let Err(error) = ballast.write_all(&chunk).and_then(|()| ballast.sync_data()) {
                 return match error.kind() {
                     io::ErrorKind::StorageFull => Ok(()),
                     _ => Err(error),
@@ -111,7 +111,7 @@ impl Disk {
     /// Frees the space that [`Disk::fill`] allocated.
     pub fn free(&self) {
         // The ballast file may not exist.
-        let _ = fs::remove_file(self.at.join(BALLAST));
+        let _ = fs::remove_file(self.mount_path.join(BALLAST));
     }
 
     /// Thaws and frees the disk.
@@ -124,14 +124,14 @@ impl Disk {
 
 impl Drop for Disk {
     fn drop(&mut self) {
-        unmount(&self.at);
+        unmount(&self.mount_path);
     }
 }
 
 /// Thaws and lazily unmounts a file system. Processes that still use it keep it alive until they exit.
-fn unmount(at: &Path) {
-    let _ = tool("fsfreeze", &[&"-u", &at]);
-    let _ = tool("umount", &[&"-l", &at]);
+fn unmount(mount_path: &Path) {
+    let _ = run_tool("fsfreeze", &[&"-u", &mount_path]);
+    let _ = run_tool("umount", &[&"-l", &mount_path]);
 }
 
 /// Unmounts the images under `dir` that an earlier run left mounted. Other file systems stay mounted.
@@ -139,8 +139,8 @@ pub fn unmount_stale(dir: &Path) {
     // If the directory does not exist, there was no earlier run.
     let Ok(dir) = dir.canonicalize() else { return };
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    for at in mounted_images(&mounts, &dir, backing_file) {
-        unmount(&at);
+    for mount_path in mounted_images(&mounts, &dir, backing_file) {
+        unmount(&mount_path);
     }
 }
 
@@ -154,8 +154,8 @@ fn backing_file(device: &str) -> Option<PathBuf> {
 fn mounted_images(mounts: &str, dir: &Path, backing_file: impl Fn(&str) -> Option<PathBuf>) -> Vec<PathBuf> {
     let mount_point = |line: &str| {
         let mut fields = line.split(' ');
-        let (device, at) = (fields.next()?, fields.next()?);
-        backing_file(device)?.starts_with(dir).then(|| at.replace("\\040", " ").into())
+        let (device, mount_path) = (fields.next()?, fields.next()?);
+        backing_file(device)?.starts_with(dir).then(|| mount_path.replace("\\040", " ").into())
     };
     mounts.lines().filter_map(mount_point).collect()
 }
@@ -179,21 +179,21 @@ mod tests {
     }
 
     #[test]
-    fn a_full_disk_takes_no_write_until_it_is_freed() {
+    fn full_disk_rejects_writes_until_freed() {
         let dir = tempfile::tempdir().unwrap();
         if !Disk::is_available(dir.path()) {
             eprintln!("SKIPPED: no permission to mount file systems");
             return;
         }
-        let at = dir.path().join("data");
-        let disk = Disk::sized(&dir.path().join("image"), &at, 32 << 20).unwrap();
+        let mount_path = dir.path().join("data");
+        let disk = Disk::sized(&dir.path().join("image"), &mount_path, 32 << 20).unwrap();
 
         disk.fill(0).unwrap();
-        let wrote = fs::write(at.join("more"), vec![1u8; 1 << 20]);
+        let wrote = fs::write(mount_path.join("more"), vec![1u8; 1 << 20]);
         assert_eq!(wrote.unwrap_err().kind(), io::ErrorKind::StorageFull);
         disk.free();
-        fs::write(at.join("more"), vec![1u8; 1 << 20]).unwrap();
+        fs::write(mount_path.join("more"), vec![1u8; 1 << 20]).unwrap();
         drop(disk);
-        assert!(!at.join("more").exists());
+        assert!(!mount_path.join("more").exists());
     }
 }

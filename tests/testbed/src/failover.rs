@@ -75,14 +75,14 @@ async fn await_steady_state(cluster: &Cluster, load: &Load, limit: Duration) -> 
 
 async fn await_quick_writes(load: &Load, limit: Duration) -> Result<(), String> {
     let caught_up = Duration::from_millis(200);
-    let began = Instant::now();
+    let started = Instant::now();
     loop {
         load.take_longest_delays();
         tokio::time::sleep(Duration::from_millis(300)).await;
         if load.take_longest_delays().into_iter().all(|delay| delay < caught_up) {
             return Ok(());
         }
-        if began.elapsed() > limit {
+        if started.elapsed() > limit {
             return Err(format!(
                 "writes still take longer than {caught_up:?} after waiting {limit:?}: this machine or its disk is busy; try a lower --rate"
             ));
@@ -99,10 +99,10 @@ fn writes_per_client(plan: &Plan) -> u64 {
 /// Waits until each `counted` client has [`writes_per_client`] more acknowledged writes, so that no write from the time
 /// of the failure is still pending. Skips clients that stopped with an error. Returns `false` if `deadline` passes
 /// first.
-async fn writes_resume(load: &Load, end: Instant, counted: impl Fn(usize) -> bool) -> bool {
+async fn writes_resume(load: &Load, deadline: Instant, counted: impl Fn(usize) -> bool) -> bool {
     let (before, more) = (load.acknowledged_by_client(), writes_per_client(load.plan()));
     while !all_advanced(&before, &load.acknowledged_by_client(), more, &counted) {
-        if Instant::now() > end {
+        if Instant::now() > deadline {
             return false;
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
@@ -122,7 +122,7 @@ fn all_advanced(before: &[Option<u64>], now: &[Option<u64>], more: u64, counted:
 
 /// Injects a daemon failure, and waits until the daemon has restarted and writes have resumed. Returns the restart time
 /// in milliseconds and each client's longest delay.
-async fn strike(
+async fn inject_failure(
     node: &Node,
     load: &Load,
     daemon: DaemonName,
@@ -172,11 +172,11 @@ pub async fn fail_validator(
     cluster: &Cluster,
     load: &Load,
     daemon: DaemonName,
-    at: usize,
+    index: usize,
     failure: Failure,
 ) -> Result<BftRound, String> {
     let limit = Duration::from_secs(30);
-    let (node, watcher) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % cluster.nodes.len()]);
+    let (node, watcher) = (&cluster.nodes[index], &cluster.nodes[(index + 1) % cluster.nodes.len()]);
     let rounds_failed = async || {
         cluster.await_healthy(limit).await?;
         await_quick_writes(load, limit).await?;
@@ -185,7 +185,7 @@ pub async fn fail_validator(
             .ok_or_else(|| format!("{}: no rounds_failed in /v1/bft: {status}", watcher.name))
     };
     let before = rounds_failed().await?;
-    let (_, stalls_us) = strike(node, load, daemon, failure, limit).await?;
+    let (_, stalls_us) = inject_failure(node, load, daemon, failure, limit).await?;
     Ok(BftRound {
         daemon,
         node: node.name.clone(),
@@ -209,15 +209,15 @@ pub async fn fail_daemon(
     cluster.await_healthy(limit).await?;
     await_steady_state(cluster, load, limit).await?;
     let leader = cluster.leader().await.ok_or("no node reports a leader")?;
-    let at = match role {
+    let index = match role {
         Role::Leader => leader,
         Role::Follower => (leader + 1) % cluster.nodes.len(),
     };
-    let node = &cluster.nodes[at];
-    let watcher = &cluster.nodes[(at + 1) % cluster.nodes.len()];
+    let node = &cluster.nodes[index];
+    let watcher = &cluster.nodes[(index + 1) % cluster.nodes.len()];
     let before = watcher.get_json("/v1/cluster").await?;
     let failed_before = load.failed();
-    let (restart_ms, stalls_us) = strike(node, load, daemon, failure, limit).await?;
+    let (restart_ms, stalls_us) = inject_failure(node, load, daemon, failure, limit).await?;
     cluster.await_healthy(limit).await?;
     let after = watcher.get_json("/v1/cluster").await?;
     let status = node.get_json("/v1/node").await?;
@@ -250,20 +250,20 @@ pub async fn kill_leader_node(cluster: &mut Cluster, load: &Load) -> Result<Roun
     let limit = Duration::from_secs(30);
     cluster.await_healthy(limit).await?;
     await_steady_state(cluster, load, limit).await?;
-    let at = cluster.leader().await.ok_or("no node reports a leader")?;
+    let index = cluster.leader().await.ok_or("no node reports a leader")?;
     let count = cluster.nodes.len();
-    let watcher = (at + 1) % count;
+    let watcher = (index + 1) % count;
     let before = cluster.nodes[watcher].get_json("/v1/cluster").await?;
     let failed_before = load.failed();
     load.take_longest_delays();
     let failed_at = Instant::now();
-    cluster.nodes[at].kill9().map_err(|error| error.to_string())?;
+    cluster.nodes[index].kill9().map_err(|error| error.to_string())?;
     // Client `n` uses node `n % count`. Clients of the killed node cannot write.
-    let counted = |client: usize| client % count != at;
+    let counted = |client: usize| client % count != index;
     if !writes_resume(load, failed_at + limit, counted).await {
         return Err(format!(
             "clients of the other nodes did not resume writing within {limit:?} after {} was killed",
-            cluster.nodes[at].name
+            cluster.nodes[index].name
         ));
     }
     let stalls_us = load
@@ -274,7 +274,7 @@ pub async fn kill_leader_node(cluster: &mut Cluster, load: &Load) -> Result<Roun
         .map(|(_, stall)| micros(stall))
         .collect();
     let after = cluster.nodes[watcher].get_json("/v1/cluster").await?;
-    cluster.nodes[at].start().map_err(|error| error.to_string())?;
+    cluster.nodes[index].start().map_err(|error| error.to_string())?;
     cluster.await_healthy(limit).await?;
     let restart_ms = u64::try_from(failed_at.elapsed().as_millis()).unwrap_or(u64::MAX);
     let name = |status: &serde_json::Value| status["leader"].as_str().unwrap_or("none").to_owned();
@@ -282,7 +282,7 @@ pub async fn kill_leader_node(cluster: &mut Cluster, load: &Load) -> Result<Roun
     Ok(Round {
         daemon: "the node",
         role: Role::Leader,
-        node: cluster.nodes[at].name.clone(),
+        node: cluster.nodes[index].name.clone(),
         stalls_us,
         failed: load.failed() - failed_before,
         term: (term(&before), term(&after)),
@@ -332,7 +332,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_client_has_to_advance_but_those_that_ended_or_lost_their_node() {
+    fn every_client_must_advance_unless_it_stopped_or_lost_its_node() {
         let before = [Some(10), Some(20), None, Some(5)];
         let all = |_| true;
         let now = [Some(18), Some(100), None, Some(5)];

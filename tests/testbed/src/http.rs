@@ -48,7 +48,7 @@ impl std::fmt::Display for RequestError {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         match self {
             RequestError::Connect(error) => write!(f, "cannot connect: {error}"),
-            RequestError::ConnectionLost(why) => write!(f, "connection lost: {why}"),
+            RequestError::ConnectionLost(reason) => write!(f, "connection lost: {reason}"),
             RequestError::TimedOut => write!(f, "request timed out"),
         }
     }
@@ -127,9 +127,9 @@ impl Client {
     pub async fn finalize(&mut self) -> bool {
         let path = "/v1/cluster/finalize";
         let limit = Duration::from_secs(5);
-        let answer = self.request(Method::POST, path, &[], Bytes::new(), limit);
-        let answer = answer.await;
-        answer.is_ok_and(|answer| answer.json() == serde_json::json!({"jobs": []}))
+        let response = self.request(Method::POST, path, &[], Bytes::new(), limit);
+        let response = response.await;
+        response.is_ok_and(|response| response.json() == serde_json::json!({"jobs": []}))
     }
 
     /// Sends `PUT /v1/kv/{key}` with a timeout of ten seconds. `key` must be percent-encoded.

@@ -48,7 +48,7 @@ struct Shared {
 }
 
 /// Value of [`Progress::due_us`] for a client that has stopped writing.
-const ENDED: u64 = u64::MAX;
+const STOPPED: u64 = u64::MAX;
 
 /// Progress of one client. Times are relative to the start of the load.
 #[derive(Default)]
@@ -73,8 +73,8 @@ impl Progress {
     }
 
     /// Marks the client as having stopped writing.
-    fn end(&self) {
-        self.due_us.store(ENDED, Ordering::Release);
+    fn mark_stopped(&self) {
+        self.due_us.store(STOPPED, Ordering::Release);
     }
 
     /// Returns the longest delay since the last call. A pending write counts with its delay so far.
@@ -86,8 +86,8 @@ impl Progress {
 
     /// Returns the number of acknowledged writes, or `None` if the client has stopped.
     fn acknowledged(&self) -> Option<u64> {
-        let ended = self.due_us.load(Ordering::Acquire) == ENDED;
-        (!ended).then(|| self.acknowledged.load(Ordering::Relaxed))
+        let stopped = self.due_us.load(Ordering::Acquire) == STOPPED;
+        (!stopped).then(|| self.acknowledged.load(Ordering::Relaxed))
     }
 }
 
@@ -227,10 +227,10 @@ async fn run(plan: Plan, client: usize, started: Instant, shared: Arc<Shared>) -
                 progress.acknowledged.fetch_add(1, Ordering::Relaxed);
                 number += 1;
             }
-            Err(why) => {
-                shared.failures.lock().expect("not poisoned").push(why);
+            Err(reason) => {
+                shared.failures.lock().expect("not poisoned").push(reason);
                 // This must follow the push, because readers that see a stopped client expect its error in `failures`.
-                progress.end();
+                progress.mark_stopped();
                 // The outcome of this write is unknown, so its key does not count as acknowledged.
                 return number;
             }
@@ -248,7 +248,7 @@ async fn write(
     let key = key(plan, client, number);
     let path = format!("/v1/kv/{key}?timeout_ms=20000");
     let headers = [("idempotency-key", key.as_str())];
-    let end = Instant::now() + Duration::from_secs(30);
+    let deadline = Instant::now() + Duration::from_secs(30);
     loop {
         let response = connection
             .request(Method::PUT, &path, &headers, value(plan, client, number), Duration::from_secs(25))
@@ -259,7 +259,7 @@ async fn write(
                 return Err(format!("{key}: {} {}", response.status, String::from_utf8_lossy(&response.body)));
             }
             Err(RequestError::TimedOut) => return Err(format!("{key}: request timed out")),
-            Err(error) if Instant::now() >= end => return Err(format!("{key}: {error}")),
+            Err(error) if Instant::now() >= deadline => return Err(format!("{key}: {error}")),
             Err(RequestError::Connect(_)) => {
                 // The node is down, and this client does not fail over.
                 tokio::time::sleep(Duration::from_millis(20)).await;
@@ -326,7 +326,7 @@ mod tests {
     }
 
     #[test]
-    fn a_write_that_still_waits_counts_with_its_age() {
+    fn pending_write_counts_with_its_delay_so_far() {
         let ms = Duration::from_millis;
         let client = Progress::default();
         client.set_due(ms(10));
@@ -340,7 +340,7 @@ mod tests {
         client.acknowledged.fetch_add(1, Ordering::Relaxed);
         client.set_due(ms(1000));
         assert_eq!(client.acknowledged(), Some(1));
-        client.end();
+        client.mark_stopped();
         assert_eq!(client.acknowledged(), None);
         assert_eq!(client.take_longest_delay(ms(5000)), ms(120));
         assert_eq!(client.take_longest_delay(ms(5000)), ms(0), "no write is pending");

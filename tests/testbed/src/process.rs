@@ -61,10 +61,10 @@ fn spawner() -> io::Result<&'static mpsc::Sender<SpawnRequest>> {
 pub fn cargo() -> Command {
     let mut command = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     for (name, _) in std::env::vars_os() {
-        let is_of_package = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"]
+        let is_package_variable = ["CARGO_PKG_", "CARGO_MANIFEST_", "OUT_DIR"]
             .iter()
             .any(|prefix| name.to_string_lossy().starts_with(prefix));
-        if is_of_package {
+        if is_package_variable {
             command.env_remove(name);
         }
     }
@@ -158,10 +158,10 @@ mod tests {
         let group = nix::unistd::getpgid(Some(pid)).unwrap();
         // PDEATHSIG would be delivered immediately.
         std::thread::sleep(Duration::from_millis(100));
-        let lives = child.try_wait().unwrap().is_none();
+        let is_alive = child.try_wait().unwrap().is_none();
         child.kill().unwrap();
         child.wait().unwrap();
-        assert!(lives);
+        assert!(is_alive);
         assert_eq!(group, pid);
     }
 

@@ -42,7 +42,7 @@ pub fn require_for_new_nodes() {
 }
 
 /// Sets the security settings for new connections to `node`.
-pub fn reach_by(node: &Node, security: &Security) {
+pub fn set_security(node: &Node, security: &Security) {
     ports().extend([REST_PORT, GRPC_PORT].map(|port| ((node.host, port).into(), security.clone())));
 }
 
@@ -69,20 +69,20 @@ pub fn variables(node: &Node) -> Vec<(&'static str, String)> {
     ca.into_iter().chain(token.map(|token| ("MAREEDB_TOKEN", token))).collect()
 }
 
-fn reach_with_credentials(node: &Node) -> io::Result<()> {
-    reach_by(node, &Security::new(&credentials(node)).map_err(io::Error::other)?);
+fn use_credentials(node: &Node) -> io::Result<()> {
+    set_security(node, &Security::new(&credentials(node)).map_err(io::Error::other)?);
     Ok(())
 }
 
 /// Configures a node to require TLS, effective at its next start.
 pub fn require(node: &Node, cli: &Path) -> io::Result<()> {
     Authority::new(cli.to_owned(), &authority_dir(node))?.install(node, "required", &[])?;
-    reach_with_credentials(node)
+    use_credentials(node)
 }
 
 /// Makes a cluster require authentication. `node` must be running and require TLS. Clients of the nodes in `all` then
 /// authenticate as [`USER`].
-pub fn close<'a>(node: &Node, all: impl IntoIterator<Item = &'a Node>, cli: &Path) -> io::Result<()> {
+pub fn require_authentication<'a>(node: &Node, all: impl IntoIterator<Item = &'a Node>, cli: &Path) -> io::Result<()> {
     let as_root = |line: &str| {
         let mut command = Command::new(cli);
         output(command.env_clear().arg("--config").arg(&node.config).args(["--timeout", "30s"]).args(line.split(' ')))
@@ -90,7 +90,7 @@ pub fn close<'a>(node: &Node, all: impl IntoIterator<Item = &'a Node>, cli: &Pat
     as_root(&format!("user add {USER} --no-password --power admin,backup --write="))?;
     let token = as_root(&format!("user token {USER}"))?;
     std::fs::write(authority_dir(node).join("token"), token.lines().next().unwrap_or_default())?;
-    all.into_iter().try_for_each(reach_with_credentials)?;
+    all.into_iter().try_for_each(use_credentials)?;
     as_root("auth close").map(drop)
 }
 
@@ -102,7 +102,7 @@ pub(crate) fn prepare(node: &Node, server: &Path) -> io::Result<()> {
     if is_required || credentials(node).ca.is_some() {
         return require(node, &server.with_file_name("maree-db-cli"));
     }
-    reach_by(node, &Security::default());
+    set_security(node, &Security::default());
     Ok(())
 }
 

@@ -8,13 +8,13 @@ use std::collections::VecDeque;
 use std::io::BufRead;
 
 /// The header row. Excel needs the byte-order mark to read the file as UTF-8.
-pub const HEAD: &str = "\u{feff}key,value,encoding,modified,version,expires\r\n";
+pub const HEADER: &str = "\u{feff}key,value,encoding,modified,version,expires\r\n";
 /// Maximum number of characters in a spreadsheet cell.
 const CELL_MAX: usize = 32_767;
 const MONTHS: [&str; 12] = ["jan", "feb", "mar", "apr", "may", "jun", "jul", "aug", "sep", "oct", "nov", "dec"];
 
 /// Returns whether a spreadsheet might alter `text`, or whether `text` looks as if it were already escaped.
-fn needs_guard(text: &str) -> bool {
+fn needs_escape(text: &str) -> bool {
     let text = text.trim_start_matches('\'');
     let word = text.trim().to_lowercase();
     let is_date = MONTHS.iter().any(|month| word.starts_with(month))
@@ -32,12 +32,12 @@ fn hides_formula(text: &[u8]) -> bool {
     later_parts.filter_map(|part| part.iter().find(|byte| !b" \"".contains(byte))).any(|first| b"=+-@".contains(first))
 }
 
-fn guard(text: String) -> String {
-    if needs_guard(&text) { format!("'{text}") } else { text }
+fn escape(text: String) -> String {
+    if needs_escape(&text) { format!("'{text}") } else { text }
 }
 
-fn unguard(cell: &str) -> &str {
-    cell.strip_prefix('\'').filter(|text| needs_guard(text)).unwrap_or(cell)
+fn unescape(cell: &str) -> &str {
+    cell.strip_prefix('\'').filter(|text| needs_escape(text)).unwrap_or(cell)
 }
 
 /// Appends the row for an item. Returns whether every field fits in a spreadsheet cell.
@@ -47,7 +47,7 @@ pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<bool, String> {
         true => (Encoding::Base64, "base64"),
         false => encoding_of(item),
     };
-    let cell = |bytes| encoding.write(bytes).map(guard).map_err(|error| failed(&error));
+    let cell = |bytes| encoding.write(bytes).map(escape).map_err(|error| failed(&error));
     let expires = if item.expires_unix_ms == 0 { String::new() } else { time::show(item.expires_unix_ms) };
     let row = [
         cell(&item.key)?,
@@ -72,7 +72,7 @@ struct Columns {
     expires: Option<usize>,
     count: usize,
     /// Encoding for rows that do not specify one.
-    unnamed: Encoding,
+    default_encoding: Encoding,
     /// Whether a space follows every separator in the header. Such spaces are then treated as padding.
     is_padded: bool,
     /// Whether a space precedes every separator in the header. Such spaces are then treated as padding.
@@ -96,7 +96,7 @@ const TOTALS: [&str; 12] = [
 ];
 
 /// Describes a row that appears to be something other than a key-value pair.
-fn other_kind_of_row(key: &str, value: &str, follows_gap: bool) -> Option<&'static str> {
+fn non_data_row_kind(key: &str, value: &str, follows_gap: bool) -> Option<&'static str> {
     let key = key.trim_matches(|it: char| it.is_whitespace() || ":\u{feff}".contains(it)).to_lowercase();
     let mut words = key.split_whitespace();
     if key == "key" && value.trim().eq_ignore_ascii_case("value") {
@@ -143,24 +143,24 @@ impl Columns {
             ));
         }
         let optional = |at: Option<usize>| cells.get(at?).map(|cell| cell.trim()).filter(|cell| !cell.is_empty());
-        let named = optional(self.encoding).map(str::to_lowercase).filter(|name| name != "encoding");
+        let encoding_name = optional(self.encoding).map(str::to_lowercase).filter(|name| name != "encoding");
         // Every exported row specifies its encoding, so this heuristic never rejects one.
         if let Some(kind) =
-            other_kind_of_row(cells[self.key], cells[self.value], follows_gap).filter(|_| named.is_none())
+            non_data_row_kind(cells[self.key], cells[self.value], follows_gap).filter(|_| encoding_name.is_none())
         {
             return Err(format!(
                 "the row '{}' looks like {kind}: delete it. If it is a key, enter utf8 for this row in a column named encoding",
                 cells[self.key].trim_start_matches('\u{feff}').escape_debug()
             ));
         }
-        let encoding = match named.as_deref() {
-            None => self.unnamed,
+        let encoding = match encoding_name.as_deref() {
+            None => self.default_encoding,
             Some("utf8" | "utf-8" | "text") => Encoding::Utf8,
             Some("base64") => Encoding::Base64,
             Some(other) => return Err(format!("unknown encoding '{other}': expected utf8 or base64")),
         };
-        let bytes = |at: usize, what| {
-            encoding.read(unguard(cells[at])).map_err(|_| format!("the encoding is base64, but the {what} is not valid base64"))
+        let bytes = |at: usize, field| {
+            encoding.read(unescape(cells[at])).map_err(|_| format!("the encoding is base64, but the {field} is not valid base64"))
         };
         let ttl_ms = optional(self.ttl_ms)
             .map(|ms| whole_number(ms).ok_or_else(|| format!("invalid ttl_ms '{ms}': expected a whole number")));
@@ -179,7 +179,7 @@ impl Columns {
 }
 
 /// Describes a problem in the header that would cause rows to be misread, if there is one.
-fn doubtful(names: &csv::ByteRecord) -> Option<String> {
+fn header_problem(names: &csv::ByteRecord) -> Option<String> {
     const KNOWN: [&str; 5] = ["key", "value", "encoding", "ttl_ms", "expires"];
     let names: Vec<String> = names.iter().map(|name| String::from_utf8_lossy(name).trim().to_lowercase()).collect();
     names.iter().enumerate().find_map(|(at, name)| match KNOWN.contains(&&**name) {
@@ -191,7 +191,7 @@ fn doubtful(names: &csv::ByteRecord) -> Option<String> {
 
 /// A reader that tracks quotes and line numbers. The `csv` crate silently reads a cell with an unclosed quote to the
 /// end of the file, and does not count the empty lines that it skips.
-struct Quotes<R> {
+struct QuoteTracker<R> {
     input: R,
     delimiter: u8,
     is_open: bool,
@@ -201,21 +201,21 @@ struct Quotes<R> {
     line: u64,
     previous: u8,
     /// Number of line breaks since the last byte of a row, or `None` inside a row.
-    ends: Option<u64>,
+    line_breaks: Option<u64>,
     /// For each row that is buffered but not yet parsed, its first line and whether an empty line precedes it.
     rows: VecDeque<(u64, bool)>,
 }
 
-impl<R: std::io::Read> std::io::Read for Quotes<R> {
+impl<R: std::io::Read> std::io::Read for QuoteTracker<R> {
     fn read(&mut self, buffer: &mut [u8]) -> std::io::Result<usize> {
         let read = self.input.read(buffer)?;
         for byte in &buffer[..read] {
             let is_break = b"\r\n".contains(byte);
             let ends_line = u64::from(is_break && [self.previous, *byte] != *b"\r\n");
             if is_break && !self.is_open {
-                self.ends = Some(self.ends.unwrap_or(0) + ends_line);
-            } else if let Some(ends) = self.ends.take() {
-                self.rows.push_back((self.line, ends > 1));
+                self.line_breaks = Some(self.line_breaks.unwrap_or(0) + ends_line);
+            } else if let Some(line_breaks) = self.line_breaks.take() {
+                self.rows.push_back((self.line, line_breaks > 1));
             }
             (self.line, self.previous) = (self.line + ends_line, *byte);
             let counts = *byte == b'"' && (self.is_open || self.may_open);
@@ -226,7 +226,7 @@ impl<R: std::io::Read> std::io::Read for Quotes<R> {
     }
 }
 
-pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Result<Entries<'a>, (u64, String)> {
+pub(super) fn read<'a>(mut input: impl BufRead + 'a, default_encoding: Encoding) -> Result<Entries<'a>, (u64, String)> {
     let unreadable = |error: &dyn std::fmt::Display| (1, error.to_string());
     // Skip Excel's `sep=` line, which declares the separator.
     let skipped = u64::from(input.fill_buf().map_err(|error| unreadable(&error))?.starts_with(b"sep="));
@@ -235,14 +235,14 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Resul
     }
     let start = input.fill_buf().map_err(|error| unreadable(&error))?;
     let delimiter = start.iter().copied().find(|byte| b",;\t".contains(byte)).unwrap_or(b',');
-    let mut reader = csv::ReaderBuilder::new().delimiter(delimiter).flexible(true).from_reader(Quotes {
+    let mut reader = csv::ReaderBuilder::new().delimiter(delimiter).flexible(true).from_reader(QuoteTracker {
         input,
         delimiter,
         is_open: false,
         may_open: true,
         line: 1 + skipped,
         previous: 0,
-        ends: Some(0),
+        line_breaks: Some(0),
         rows: VecDeque::new(),
     });
     let names = reader.byte_headers().map_err(|error| unreadable(&error))?.clone();
@@ -253,8 +253,8 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Resul
             "the first line must name the columns, including key and value: delete any title above the header. JSON lines must start with {".into(),
         ));
     };
-    if let Some(why) = doubtful(&names) {
-        return Err((1 + skipped, why));
+    if let Some(reason) = header_problem(&names) {
+        return Err((1 + skipped, reason));
     }
     let columns = Columns {
         key,
@@ -263,7 +263,7 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Resul
         ttl_ms: find("ttl_ms"),
         expires: find("expires"),
         count: names.len(),
-        unnamed,
+        default_encoding,
         is_padded: names.iter().skip(1).all(|name| name.starts_with(b" ")),
         is_padded_before: names.iter().rev().skip(1).all(|name| name.ends_with(b" ")),
     };
@@ -279,11 +279,11 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, unnamed: Encoding) -> Resul
                 Ok(false) => return None,
                 Ok(true) => {}
             }
-            let (begins, is_after_empty_line) = reader.get_mut().rows.pop_front().unwrap_or((line + 1, false));
-            (line, follows_gap) = (begins, follows_gap || is_after_empty_line);
+            let (first_line, is_after_empty_line) = reader.get_mut().rows.pop_front().unwrap_or((line + 1, false));
+            (line, follows_gap) = (first_line, follows_gap || is_after_empty_line);
             // Skip blank rows. An exported key that consists of spaces would have a leading apostrophe.
             if !row.as_slice().trim_ascii().is_empty() {
-                return Some(columns.entry(line, &row, std::mem::take(&mut follows_gap)).map_err(|why| (line, why)));
+                return Some(columns.entry(line, &row, std::mem::take(&mut follows_gap)).map_err(|reason| (line, reason)));
             }
             follows_gap = true;
         }
@@ -302,16 +302,16 @@ mod tests {
     }
 
     #[test]
-    fn text_stays_text_and_comes_back() {
-        let guarded = ["007", "1e5", "=1+1", "-5", "@x", "TRUE", "MARCH1", "2026-12-18", " a", "'007"];
-        for text in guarded.into_iter().chain(["plain", "a;=1", "a\t \"@b", "a\n-1", "'tis", "a,\"b\"\nc", "", "\r\0"])
+    fn text_is_escaped_and_round_trips() {
+        let escaped = ["007", "1e5", "=1+1", "-5", "@x", "TRUE", "MARCH1", "2026-12-18", " a", "'007"];
+        for text in escaped.into_iter().chain(["plain", "a;=1", "a\t \"@b", "a\n-1", "'tis", "a,\"b\"\nc", "", "\r\0"])
         {
             let item = v1::Item { key: "k".into(), value: text.into(), ..v1::Item::default() };
-            let mut file = HEAD.trim_start_matches('\u{feff}').as_bytes().to_vec();
+            let mut file = HEADER.trim_start_matches('\u{feff}').as_bytes().to_vec();
             write(&mut file, &item).unwrap();
             assert_eq!(
                 String::from_utf8_lossy(&file).contains(&format!(",'{text},")),
-                guarded.contains(&text),
+                escaped.contains(&text),
                 "{text}"
             );
             let rows = file.split(|byte| *byte == b'\n').skip(1);
@@ -322,7 +322,7 @@ mod tests {
     }
 
     #[test]
-    fn a_ttl_is_read_as_spreadsheets_write_numbers() {
+    fn ttl_accepts_spreadsheet_number_formats() {
         let file = b"key,value,ttl_ms\na,,6E+05\nb,,1.5e3\nc,,0\nd,,1.5\ne,,-1\nf,,inf\n";
         let ttls: Vec<_> =
             read(&file[..], Encoding::Utf8).unwrap().map(|entry| entry.ok().map(|it| it.ttl_ms)).collect();
@@ -330,7 +330,7 @@ mod tests {
     }
 
     #[test]
-    fn files_as_spreadsheets_save_them_are_read_or_told_the_cause() {
+    fn spreadsheet_files_are_parsed_or_rejected_with_the_cause() {
         let one = |line| Ok(vec![(line, "a".into(), "1,5".into())]);
         assert_eq!(pairs(b"key;value;ttl_ms\n  \na;1,5;600.0\n"), one(3));
         assert_eq!(pairs(b"Value;Key\r\n1,5;a\r\n;\r\n"), one(2));
@@ -353,7 +353,7 @@ mod tests {
             (b"key,value\na,\n,\nAs of May,\n", 4, "a title or a note"),
             (b"key,value\na,\"1\nb,2\n", 2, "never closed"),
         ] {
-            assert!(matches!(pairs(file), Err((at, why)) if at == line && why.contains(cause)), "{:?}", pairs(file));
+            assert!(matches!(pairs(file), Err((at, reason)) if at == line && reason.contains(cause)), "{:?}", pairs(file));
         }
     }
 }

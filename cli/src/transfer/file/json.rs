@@ -7,7 +7,7 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::io::BufRead;
 
-const UNNAMED: &str = "the line is an API item, which does not specify its encoding: use --encoding base64 or utf8";
+const MISSING_ENCODING: &str = "the line is an API item, which does not specify its encoding: use --encoding base64 or utf8";
 
 /// Appends the line for an item.
 pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<(), String> {
@@ -45,20 +45,20 @@ struct Line {
     lease: Option<Decimal>,
 }
 
-fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, String> {
+fn entry(line: u64, text: &[u8], default_encoding: Option<Encoding>) -> Result<Entry, String> {
     if text.starts_with(b"[") {
         return Err("expected one object per line, but found a JSON array: convert it with jq -c '.[]'".into());
     }
     let read: Line = serde_json::from_slice(text).map_err(|error| {
-        let why = error.to_string();
-        let why = why.rsplit_once(" at line ").map_or(&*why, |(why, _)| why);
-        format!("{why}, at column {}; expected a line such as {{\"key\": \"a\", \"value\": \"1\"}}", error.column())
+        let reason = error.to_string();
+        let reason = reason.rsplit_once(" at line ").map_or(&*reason, |(reason, _)| reason);
+        format!("{reason}, at column {}; expected a line such as {{\"key\": \"a\", \"value\": \"1\"}}", error.column())
     })?;
     let encoding = match (read.encoding, read.mod_revision) {
         (Some(name), _) => name.parse().map_err(|_| format!("unknown encoding '{name}': expected utf8 or base64"))?,
         // The encoding cannot be guessed, because text such as "user" is also valid base64.
-        (None, Some(_)) => unnamed.ok_or(UNNAMED)?,
-        (None, None) => unnamed.unwrap_or(Encoding::Utf8),
+        (None, Some(_)) => default_encoding.ok_or(MISSING_ENCODING)?,
+        (None, None) => default_encoding.unwrap_or(Encoding::Utf8),
     };
     let bytes = |text: &str, field: &str| {
         encoding.read(text).map_err(|_| format!("{field} is not base64; for text add \"encoding\": \"utf8\""))
@@ -81,14 +81,14 @@ fn entry(line: u64, text: &[u8], unnamed: Option<Encoding>) -> Result<Entry, Str
 }
 
 /// Parses JSON lines. `default_encoding` applies to lines that do not specify an encoding.
-pub(super) fn read<'a>(input: impl BufRead + 'a, unnamed: Option<Encoding>) -> Entries<'a> {
+pub(super) fn read<'a>(input: impl BufRead + 'a, default_encoding: Option<Encoding>) -> Entries<'a> {
     Box::new((1..).zip(input.split(b'\n')).filter_map(move |(line, text)| {
         let read = match &text {
             Ok(text) if text.trim_ascii().is_empty() => return None,
-            Ok(text) => entry(line, text.trim_ascii(), unnamed),
+            Ok(text) => entry(line, text.trim_ascii(), default_encoding),
             Err(error) => Err(error.to_string()),
         };
-        Some(read.map_err(|why| (line, why)))
+        Some(read.map_err(|reason| (line, reason)))
     }))
 }
 
@@ -103,16 +103,16 @@ mod tests {
     }
 
     #[test]
-    fn a_line_says_its_encoding_or_shows_it() {
+    fn encoding_is_explicit_or_inferred() {
         let mut file = Vec::new();
         let binary = v1::Item { key: "k".into(), value: vec![0, 255].into(), by: "anna".into(), ..v1::Item::default() };
         write(&mut file, &binary).unwrap();
         file.extend(b"\r\n{\"key\":\"test\",\"value\":\"abcd\"}\r\n{\"key\":\"aw==\",\"value\":\"dg==\",\"mod_revision\":\"1\"}\n{\"key\":\"a\",\"value\":\"\",\"ttl\":5}");
         let read: Vec<_> = read(&file[..], None).map(|entry| entry.map(|it| (it.line, it.key, it.value))).collect();
         assert_eq!(read[..2], [Ok((1, binary.key, binary.value)), Ok((3, "test".into(), "abcd".into()))]);
-        assert!(matches!(&read[2], Err((4, why)) if why.contains("--encoding")));
+        assert!(matches!(&read[2], Err((4, reason)) if reason.contains("--encoding")));
         let item = br#"{"key":"aw==","value":"dg==","mod_revision":"1"}"#;
         assert_eq!(entry(1, item, Some(Encoding::Base64)).unwrap().key, "k");
-        assert!(matches!(&read[3], Err((5, why)) if why.contains("unknown field `ttl`")), "{read:?}");
+        assert!(matches!(&read[3], Err((5, reason)) if reason.contains("unknown field `ttl`")), "{read:?}");
     }
 }

@@ -29,8 +29,8 @@ fn encoding_of(item: &v1::Item) -> (Encoding, &'static str) {
     let is_text = |bytes: &Bytes| {
         std::str::from_utf8(bytes).is_ok_and(|text| !text.chars().any(|it| it.is_control() && !"\n\t".contains(it)))
     };
-    let then = item.on_expiry.iter().flat_map(|put| [&put.key].into_iter().chain(&put.value));
-    match [&item.key, &item.value].into_iter().chain(then).all(is_text) {
+    let on_expiry = item.on_expiry.iter().flat_map(|put| [&put.key].into_iter().chain(&put.value));
+    match [&item.key, &item.value].into_iter().chain(on_expiry).all(is_text) {
         true => (Encoding::Utf8, "utf8"),
         false => (Encoding::Base64, "base64"),
     }
@@ -41,10 +41,10 @@ fn encoding_of(item: &v1::Item) -> (Encoding, &'static str) {
 pub fn read<'a>(
     mut input: impl BufRead + 'a,
     is_csv: Option<bool>,
-    unnamed: Option<Encoding>,
+    default_encoding: Option<Encoding>,
 ) -> Result<Entries<'a>, (u64, String)> {
     let unreadable = |error: std::io::Error| (1, error.to_string());
-    let mark = "\u{feff}".as_bytes();
+    let bom = "\u{feff}".as_bytes();
     match input.fill_buf().map_err(unreadable)? {
         [0xff, 0xfe, ..] | [0xfe, 0xff, ..] | [1..=255, 0, 1..=255, 0, ..] => {
             return Err((1, "the file is in UTF-16: save it as UTF-8".into()));
@@ -65,13 +65,13 @@ pub fn read<'a>(
         start if start.starts_with(b"MAREEBAK") => {
             return Err((1, "the file is a backup: use maree-db-cli restore or backup cat".into()));
         }
-        start if start.starts_with(mark) => input.consume(mark.len()),
+        start if start.starts_with(bom) => input.consume(bom.len()),
         _ => {}
     }
     let is_json = matches!(input.fill_buf().map_err(unreadable)?.trim_ascii_start(), [] | [b'{' | b'[', ..]);
     if is_csv.unwrap_or(!is_json) {
-        csv::read(input, unnamed.unwrap_or(Encoding::Utf8))
+        csv::read(input, default_encoding.unwrap_or(Encoding::Utf8))
     } else {
-        Ok(json::read(input, unnamed))
+        Ok(json::read(input, default_encoding))
     }
 }

@@ -19,19 +19,19 @@ use tonic::{Request, Response, Status};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Mode {
     /// Responds normally. A range returns [`KEYS`] in one page.
-    Answers,
+    Normal,
     /// Responds normally, but a range returns pages forever.
     Endless,
     /// Accepts requests but never responds, except with the first page of a range.
     Hangs,
     /// Fails each request as if the connection had broken.
-    Breaks,
+    Disconnects,
     /// Responds with `NO_QUORUM`.
     NoQuorum,
     /// Reports that the node was removed from its cluster.
     Removed,
     /// Reports that a daemon has restarted many times.
-    Dies,
+    CrashLoop,
     /// Responds normally, but a history request takes [`HISTORY_TIME`].
     Slow,
 }
@@ -69,9 +69,9 @@ impl Fake {
             let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
             runtime.block_on(async {
                 let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-                let tells = matches!(node.mode, Mode::Removed | Mode::Dies);
+                let serves_node_status = matches!(node.mode, Mode::Removed | Mode::CrashLoop);
                 Server::builder()
-                    .add_optional_service(tells.then(|| NodeServer::new(node.clone())))
+                    .add_optional_service(serves_node_status.then(|| NodeServer::new(node.clone())))
                     .add_service(KvServer::new(node.clone()))
                     .add_service(ClusterServer::new(node))
                     .serve_with_incoming(TcpIncoming::from(listener))
@@ -82,11 +82,11 @@ impl Fake {
         fake
     }
 
-    async fn answer<T>(&self, answer: T) -> Result<Response<T>, Status> {
+    async fn respond<T>(&self, response: T) -> Result<Response<T>, Status> {
         match self.mode {
-            Mode::Answers | Mode::Endless | Mode::Dies | Mode::Slow => Ok(Response::new(answer)),
+            Mode::Normal | Mode::Endless | Mode::CrashLoop | Mode::Slow => Ok(Response::new(response)),
             Mode::Hangs => std::future::pending().await,
-            Mode::Breaks => Err(Status::unavailable("the connection broke")),
+            Mode::Disconnects => Err(Status::unavailable("the connection broke")),
             Mode::NoQuorum | Mode::Removed => Err(ApiError::new(ErrorCode::NoQuorum, "two are down").into()),
         }
     }
@@ -153,16 +153,16 @@ impl Kv for Fake {
 
     async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
         self.puts.lock().unwrap().push(request.into_inner());
-        self.answer(v1::PutResponse { revision: REVISION }).await
+        self.respond(v1::PutResponse { revision: REVISION }).await
     }
 
     async fn get(&self, _request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
         let item = Some(item(KEYS[0]));
-        self.answer(v1::GetResponse { item, ..v1::GetResponse::default() }).await
+        self.respond(v1::GetResponse { item, ..v1::GetResponse::default() }).await
     }
 
     async fn delete(&self, _request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
-        self.answer(v1::DeleteResponse::default()).await
+        self.respond(v1::DeleteResponse::default()).await
     }
 
     type RangeStream = BoxStream<v1::RangeResponse>;
@@ -188,7 +188,7 @@ impl Kv for Fake {
                 Box::pin(first.chain(tokio_stream::pending()))
             }
             _ => {
-                let whole = self.answer(page(&wanted)).await?.into_inner();
+                let whole = self.respond(page(&wanted)).await?.into_inner();
                 Box::pin(tokio_stream::once(whole))
             }
         };
@@ -196,7 +196,7 @@ impl Kv for Fake {
     }
 
     async fn txn(&self, _request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
-        self.answer(v1::TxnResponse::default()).await
+        self.respond(v1::TxnResponse::default()).await
     }
 }
 
@@ -271,7 +271,7 @@ impl Cluster for Fake {
     }
 
     async fn overview(&self, _request: Request<v1::OverviewRequest>) -> Result<Response<v1::Overview>, Status> {
-        if self.mode != Mode::Answers {
+        if self.mode != Mode::Normal {
             return Err(Status::unimplemented("simulating an earlier release"));
         }
         Ok(Response::new(v1::Overview {
@@ -286,14 +286,14 @@ impl Cluster for Fake {
         if self.mode == Mode::Slow {
             tokio::time::sleep(HISTORY_TIME).await;
         }
-        self.answer(v1::History { window, ..v1::History::default() }).await
+        self.respond(v1::History { window, ..v1::History::default() }).await
     }
 
     async fn elections(
         &self,
         _request: Request<v1::ElectionsRequest>,
     ) -> Result<Response<v1::ElectionsResponse>, Status> {
-        self.answer(v1::ElectionsResponse::default()).await
+        self.respond(v1::ElectionsResponse::default()).await
     }
 
     async fn transfer_leadership(
@@ -302,7 +302,7 @@ impl Cluster for Fake {
     ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
         self.transfers.lock().unwrap().push(request.into_inner());
         let leader = "node2".into();
-        self.answer(v1::TransferLeadershipResponse { leader }).await
+        self.respond(v1::TransferLeadershipResponse { leader }).await
     }
 }
 
@@ -316,7 +316,7 @@ impl Node for Fake {
         let storaged = v1::Daemon {
             name: "storaged".into(),
             state: "running".into(),
-            restarts: if self.mode == Mode::Dies { 13 } else { 0 },
+            restarts: if self.mode == Mode::CrashLoop { 13 } else { 0 },
             last_exit: Some(v1::LastExit {
                 at_unix_ms: u64::try_from(now).unwrap(),
                 reason: "signal 9 (SIGKILL)".into(),

@@ -7,7 +7,7 @@ use mareedb_trust::checkpoint::{Checkpoint, chain_origin};
 use mareedb_trust::leaf::{Kind, Leaf, writes_root};
 use mareedb_trust::merkle::{consistency_ranges, inclusion_ranges, root_of};
 use mareedb_trust::note::{Note, VerifierKey};
-use mareedb_trust::receipt::Written;
+use mareedb_trust::receipt::OwnedWrite;
 use mareedb_trust::tiles::whole_tiles;
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -21,7 +21,7 @@ pub struct Ledger {
     /// The cluster's id.
     pub cluster: &'static str,
     /// The writes of each entry.
-    pub entries: Vec<Vec<Written>>,
+    pub entries: Vec<Vec<OwnedWrite>>,
     /// The members whose public keys the node reports.
     pub members: Vec<u8>,
     /// The number of voters that the node reports.
@@ -33,11 +33,11 @@ pub struct Ledger {
     /// The oldest retained leaf. Proofs that need an earlier leaf fail.
     pub oldest_leaf: u64,
     /// If set, all proof requests fail with this error.
-    pub refusal: Option<ErrorCode>,
+    pub rejection: Option<ErrorCode>,
     /// Whether the node corrupts one hash in each proof.
-    pub garbles: bool,
+    pub corrupts_proofs: bool,
     /// Whether the node stores a value that differs from the one in the put request.
-    pub falsifies: bool,
+    pub corrupts_values: bool,
     /// Queued responses to `Status`. The last one is repeated.
     pub statuses: VecDeque<v1::TrustStatus>,
     /// The rebuild requests received.
@@ -54,9 +54,9 @@ impl Default for Ledger {
             second_size: None,
             signers: vec![1, 2, 3],
             oldest_leaf: 0,
-            refusal: None,
-            garbles: false,
-            falsifies: false,
+            rejection: None,
+            corrupts_proofs: false,
+            corrupts_values: false,
             statuses: VecDeque::new(),
             rebuilds: Vec::new(),
         }
@@ -83,7 +83,7 @@ fn key(node: u8) -> VerifierKey {
 
 impl Ledger {
     /// Adds an entry, and returns its revision.
-    pub fn append(&mut self, writes: Vec<Written>) -> u64 {
+    pub fn append(&mut self, writes: Vec<OwnedWrite>) -> u64 {
         self.entries.push(writes);
         FIRST_REVISION + self.size() - 1
     }
@@ -96,7 +96,7 @@ impl Ledger {
     /// Replaces the writes of an existing entry.
     pub fn rewrite(&mut self, entry: usize) {
         let (key, value) = ("forged".into(), None);
-        self.entries[entry] = vec![Written { key, value }];
+        self.entries[entry] = vec![OwnedWrite { key, value }];
     }
 
     /// Makes `nodes` the voters, all of which sign checkpoints.
@@ -177,8 +177,8 @@ impl Ledger {
 
     fn check_leaf(&self, leaf: u64) -> Result<(), ApiError> {
         let pruned = (leaf < self.oldest_leaf).then_some(ErrorCode::RevisionCompacted);
-        let refusal = self.refusal.or(pruned);
-        refusal.map_or(Ok(()), |code| Err(ApiError::new(code, "injected by the test")))
+        let rejection = self.rejection.or(pruned);
+        rejection.map_or(Ok(()), |code| Err(ApiError::new(code, "injected by the test")))
     }
 
     fn size(&self) -> u64 {
@@ -191,7 +191,7 @@ impl Ledger {
             kind: Kind::Write,
             revision: FIRST_REVISION + number,
             outcome: 0,
-            writes: writes_root(writes.iter().map(Written::as_write)),
+            writes: writes_root(writes.iter().map(OwnedWrite::as_write)),
         }
     }
 
@@ -201,7 +201,7 @@ impl Ledger {
 
     fn path(&self, ranges: Vec<Range<u64>>) -> Vec<Bytes> {
         let mut path: Vec<Hash> = ranges.into_iter().map(|range| self.root(range)).collect();
-        if self.garbles {
+        if self.corrupts_proofs {
             path[0][0] ^= 1;
         }
         path.iter().map(|hash| hash.to_vec().into()).collect()

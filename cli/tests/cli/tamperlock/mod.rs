@@ -15,18 +15,18 @@ use std::sync::MutexGuard;
 use tempfile::TempDir;
 
 /// A fake node and a working directory for the CLI.
-struct Bed {
+struct Fixture {
     node: Node,
     endpoint: String,
     dir: TempDir,
 }
 
-impl Bed {
+impl Fixture {
     /// Starts a node whose history has `entries` entries.
-    fn new(entries: usize) -> Bed {
+    fn new(entries: usize) -> Fixture {
         let node = Node::default();
         node.ledger().grow(entries);
-        Bed { endpoint: node.serve(), node, dir: tempfile::tempdir().unwrap() }
+        Fixture { endpoint: node.serve(), node, dir: tempfile::tempdir().unwrap() }
     }
 
     fn ledger(&self) -> MutexGuard<'_, Ledger> {
@@ -47,7 +47,7 @@ impl Bed {
     /// Runs a command line, and checks its exit code and that its output contains all of `expected`. The output may
     /// report success only with exit code 0, and a broken proof only with exit code 12.
     #[track_caller]
-    fn says(&self, line: &str, code: i32, expected: &[&str]) {
+    fn assert_output(&self, line: &str, code: i32, expected: &[&str]) {
         let (out, errors) = self.run(line, code);
         let text = out + &errors;
         for part in expected {

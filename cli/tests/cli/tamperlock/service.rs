@@ -4,7 +4,7 @@ use super::ledger::Ledger;
 use mareedb_api::v1::kv_server::{Kv, KvServer};
 use mareedb_api::v1::trust_server::{Trust, TrustServer};
 use mareedb_api::v1::{self, op, op_result};
-use mareedb_trust::receipt::Written;
+use mareedb_trust::receipt::OwnedWrite;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tonic::codegen::BoxStream;
 use tonic::transport::Server;
@@ -14,7 +14,7 @@ use tonic::{Request, Response, Status};
 /// The chain size reported for every requested seal.
 pub const SEAL_SIZE: u64 = 50;
 
-type Answer<T> = Result<Response<T>, Status>;
+type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The fake node.
 #[derive(Clone, Default)]
@@ -45,11 +45,11 @@ impl Node {
     }
 }
 
-fn written(key: &[u8], value: Option<&[u8]>) -> Written {
-    Written { key: key.into(), value: value.map(Vec::from) }
+fn written(key: &[u8], value: Option<&[u8]>) -> OwnedWrite {
+    OwnedWrite { key: key.into(), value: value.map(Vec::from) }
 }
 
-fn not_asked<T>() -> Answer<T> {
+fn unimplemented_rpc<T>() -> RpcResult<T> {
     Err(Status::unimplemented("not used by these tests"))
 }
 
@@ -83,20 +83,20 @@ impl Kv for Node {
         Err(Status::unimplemented("not used by these tests"))
     }
 
-    async fn put(&self, request: Request<v1::PutRequest>) -> Answer<v1::PutResponse> {
+    async fn put(&self, request: Request<v1::PutRequest>) -> RpcResult<v1::PutResponse> {
         let (put, mut ledger) = (request.into_inner(), self.ledger());
-        let value = if ledger.falsifies { b"?" } else { &put.value[..] };
+        let value = if ledger.corrupts_values { b"?" } else { &put.value[..] };
         let revision = ledger.append(vec![written(&put.key, Some(value))]);
         Ok(Response::new(v1::PutResponse { revision }))
     }
 
-    async fn get(&self, request: Request<v1::GetRequest>) -> Answer<v1::GetResponse> {
+    async fn get(&self, request: Request<v1::GetRequest>) -> RpcResult<v1::GetResponse> {
         let get = request.into_inner();
         let item = self.ledger().get(&get.key, get.revision);
         Ok(Response::new(v1::GetResponse { item, ..v1::GetResponse::default() }))
     }
 
-    async fn delete(&self, request: Request<v1::DeleteRequest>) -> Answer<v1::DeleteResponse> {
+    async fn delete(&self, request: Request<v1::DeleteRequest>) -> RpcResult<v1::DeleteResponse> {
         let (key, mut ledger) = (request.into_inner().key, self.ledger());
         let deleted = ledger.get(&key, 0).is_some();
         let revision = deleted.then(|| ledger.append(vec![written(&key, None)]));
@@ -105,12 +105,12 @@ impl Kv for Node {
 
     type RangeStream = BoxStream<v1::RangeResponse>;
 
-    async fn range(&self, _: Request<v1::RangeRequest>) -> Answer<Self::RangeStream> {
-        not_asked()
+    async fn range(&self, _: Request<v1::RangeRequest>) -> RpcResult<Self::RangeStream> {
+        unimplemented_rpc()
     }
 
     /// Runs a transaction in which every comparison fails and every read finds nothing.
-    async fn txn(&self, request: Request<v1::TxnRequest>) -> Answer<v1::TxnResponse> {
+    async fn txn(&self, request: Request<v1::TxnRequest>) -> RpcResult<v1::TxnResponse> {
         let (txn, mut ledger) = (request.into_inner(), self.ledger());
         let succeeded = txn.compare.is_empty();
         let (mut writes, mut results) = (Vec::new(), Vec::new());
@@ -136,7 +136,7 @@ impl Kv for Node {
 
 #[tonic::async_trait]
 impl Trust for Node {
-    async fn status(&self, _: Request<v1::TrustStatusRequest>) -> Answer<v1::TrustStatus> {
+    async fn status(&self, _: Request<v1::TrustStatusRequest>) -> RpcResult<v1::TrustStatus> {
         let statuses = &mut self.ledger().statuses;
         let status = statuses[0].clone();
         if statuses.len() > 1 {
@@ -145,44 +145,44 @@ impl Trust for Node {
         Ok(Response::new(status))
     }
 
-    async fn checkpoint(&self, request: Request<v1::CheckpointRequest>) -> Answer<v1::Checkpoint> {
+    async fn checkpoint(&self, request: Request<v1::CheckpointRequest>) -> RpcResult<v1::Checkpoint> {
         Ok(Response::new(self.ledger().checkpoint(request.get_ref().group)?))
     }
 
-    async fn receipt(&self, request: Request<v1::ReceiptRequest>) -> Answer<v1::Receipt> {
+    async fn receipt(&self, request: Request<v1::ReceiptRequest>) -> RpcResult<v1::Receipt> {
         Ok(Response::new(self.ledger().receipt(request.get_ref().revision)?))
     }
 
-    async fn consistency(&self, request: Request<v1::ConsistencyRequest>) -> Answer<v1::ConsistencyProof> {
+    async fn consistency(&self, request: Request<v1::ConsistencyRequest>) -> RpcResult<v1::ConsistencyProof> {
         let v1::ConsistencyRequest { from, to, .. } = request.into_inner();
         Ok(Response::new(self.ledger().consistency(from, to)?))
     }
 
-    async fn proof(&self, request: Request<v1::ProofRequest>) -> Answer<v1::InclusionProof> {
+    async fn proof(&self, request: Request<v1::ProofRequest>) -> RpcResult<v1::InclusionProof> {
         let v1::ProofRequest { index, size, .. } = request.into_inner();
         Ok(Response::new(self.ledger().proof(index, size)?))
     }
 
-    async fn tile(&self, _: Request<v1::TileRequest>) -> Answer<v1::Tile> {
-        not_asked()
+    async fn tile(&self, _: Request<v1::TileRequest>) -> RpcResult<v1::Tile> {
+        unimplemented_rpc()
     }
 
-    async fn attest(&self, _: Request<v1::AttestRequest>) -> Answer<v1::Attestation> {
-        not_asked()
+    async fn attest(&self, _: Request<v1::AttestRequest>) -> RpcResult<v1::Attestation> {
+        unimplemented_rpc()
     }
 
-    async fn seal(&self, _: Request<v1::SealRequest>) -> Answer<v1::SealResponse> {
+    async fn seal(&self, _: Request<v1::SealRequest>) -> RpcResult<v1::SealResponse> {
         let seals = vec![v1::SealBegun { group: 1, size: SEAL_SIZE }];
         Ok(Response::new(v1::SealResponse { seals }))
     }
 
-    async fn rebuild(&self, request: Request<v1::RebuildRequest>) -> Answer<v1::OrderResponse> {
+    async fn rebuild(&self, request: Request<v1::RebuildRequest>) -> RpcResult<v1::OrderResponse> {
         let (node, groups) = (request.get_ref().node.clone(), vec![1]);
         self.ledger().rebuilds.push(request.into_inner());
         Ok(Response::new(v1::OrderResponse { node, groups }))
     }
 
-    async fn release(&self, request: Request<v1::ReleaseRequest>) -> Answer<v1::OrderResponse> {
+    async fn release(&self, request: Request<v1::ReleaseRequest>) -> RpcResult<v1::OrderResponse> {
         let v1::ReleaseRequest { node, group, .. } = request.into_inner();
         let groups = vec![group.unwrap_or(1)];
         Ok(Response::new(v1::OrderResponse { node, groups }))

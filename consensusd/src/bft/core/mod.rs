@@ -150,7 +150,7 @@ impl Core {
     }
 
     /// Returns the round in which this node must [propose](Core::propose) now. Each round is returned only once.
-    pub fn take_turn(&mut self) -> Option<u32> {
+    pub fn take_proposal_round(&mut self) -> Option<u32> {
         let round = self.effects.needs_block.take()?;
         (round == self.round() && self.state.driver.step_is_propose()).then_some(round)
     }
@@ -183,7 +183,7 @@ impl Core {
     }
 
     fn process(&mut self, input: malachite::Input<Context>, signer: &mut dyn Signer) {
-        match run(&mut self.state, input, |effect| self.effects.carry_out(effect, signer)) {
+        match run(&mut self.state, input, |effect| self.effects.execute(effect, signer)) {
             Ok(()) => {}
             Err(error @ malachite::Error::ReplayDivergence(..)) => panic!("BFT-1: {error}"),
             Err(error) => tracing::warn!(%error, "the consensus engine dropped an input"),
@@ -225,9 +225,9 @@ impl Core {
 fn run(
     state: &mut State<Context>,
     input: malachite::Input<Context>,
-    mut carry_out: impl FnMut(Effect<Context>) -> Resume<Context>,
+    mut execute: impl FnMut(Effect<Context>) -> Resume<Context>,
 ) -> Result<(), malachite::Error<Context>> {
-    malachite::process!(input: input, state: state, metrics: &(), with: effect => Ok::<_, ()>(carry_out(effect)))
+    malachite::process!(input: input, state: state, metrics: &(), with: effect => Ok::<_, ()>(execute(effect)))
 }
 
 /// Returns whether an honest validator could have signed `vote` at `height`.
@@ -338,7 +338,7 @@ impl Effects {
         resume.resume_with(())
     }
 
-    fn carry_out(&mut self, effect: Effect<Context>, signer: &mut dyn Signer) -> Resume<Context> {
+    fn execute(&mut self, effect: Effect<Context>, signer: &mut dyn Signer) -> Resume<Context> {
         match effect {
             Effect::CancelAllTimeouts(resume) => {
                 self.timers.clear();

@@ -3,9 +3,9 @@
 //! BFT-10: a node bundles only its own commands. gatewayd rejects commands that peers forward.
 
 use super::pool::{AUTHOR_BUNDLES_MAX, AUTHOR_BYTES_MAX};
-use crate::bft::validation::{Judge, Refusal};
+use crate::bft::validation::{ValidationContext, ValidationError};
 use crate::bft_types::block::{
-    BUNDLE_COMMANDS_MAX, BUNDLE_EXTRA_BYTES, Body, Bundle, BundleHead, COMMAND_EXTRA_BYTES, Header, room, transfer_ms,
+    BUNDLE_COMMANDS_MAX, BUNDLE_EXTRA_BYTES, Body, Bundle, BundleHead, COMMAND_EXTRA_BYTES, Header, block_capacity, transfer_ms,
 };
 use crate::bft_types::tip::Tip;
 use crate::gateway_replies::{Call, GatewayReplies};
@@ -26,20 +26,20 @@ const VALID_MS: u64 = 1_000;
 /// Delay before a pending bundle is resent, counted from when its last transmission should have arrived.
 const RESEND_MS: u64 = 200;
 /// Time after which the outcome of a bundle that is still pending is reported as unknown.
-const OPEN_MS_MAX: u64 = 10_000;
+const PENDING_MS_MAX: u64 = 10_000;
 
 /// Number of network transfers to allow for a bundle: by itself, in a proposal, and possibly in a second proposal.
-const CROSSINGS: u64 = 3;
+const TRANSFERS: u64 = 3;
 
 /// A bundle that may still be included in a block.
-struct Open {
+struct PendingBundle {
     bundle: Bundle,
     calls: Vec<Call>,
-    made_at: u64,
+    created_at: u64,
     sent_at: u64,
 }
 
-impl Open {
+impl PendingBundle {
     fn transfer_ms(&self) -> u64 {
         transfer_ms(self.bundle.body.0.len())
     }
@@ -53,7 +53,7 @@ pub(crate) struct Author {
     waiting_bytes: usize,
     /// The time since which commands have been waiting.
     waiting_since: u64,
-    open: Vec<Open>,
+    pending: Vec<PendingBundle>,
     last_number: u64,
 }
 
@@ -65,7 +65,7 @@ impl Author {
             waiting: VecDeque::new(),
             waiting_bytes: 0,
             waiting_since: 0,
-            open: Vec::new(),
+            pending: Vec::new(),
             last_number: 0,
         }
     }
@@ -95,48 +95,48 @@ impl Author {
 
     /// Builds the next bundle from the queued commands, unless it would not fit in the peers' mempools. `clock_ms` is
     /// the wall-clock time.
-    pub(crate) fn bundle(&mut self, judge: Judge<'_>, clock_ms: u64, now: u64) -> Option<Bundle> {
-        let open_bytes: usize = self.open.iter().map(|open| open.bundle.body.0.len()).sum();
-        if self.waiting.is_empty() || self.open.len() >= AUTHOR_BUNDLES_MAX / 2 || open_bytes >= AUTHOR_BYTES_MAX / 2 {
+    pub(crate) fn bundle(&mut self, context: ValidationContext<'_>, clock_ms: u64, now: u64) -> Option<Bundle> {
+        let pending_bytes: usize = self.pending.iter().map(|pending| pending.bundle.body.0.len()).sum();
+        if self.waiting.is_empty() || self.pending.len() >= AUTHOR_BUNDLES_MAX / 2 || pending_bytes >= AUTHOR_BYTES_MAX / 2 {
             return None;
         }
-        let (time_ms, offset_ms) = (clock_ms.max(judge.tip.time_ms), judge.config.settings.clock_offset_ms);
+        let (time_ms, offset_ms) = (clock_ms.max(context.tip.time_ms), context.config.settings.clock_offset_ms);
         // A bundle exceeds `BUNDLE_BYTES` only if it holds a single command.
         let large_bytes = self.waiting.front().map(|first| first.command.len()).filter(|bytes| *bytes > BUNDLE_BYTES);
         let valid_ms = VALID_MS + large_bytes.map_or(0, transfer_ms);
         let (from_ms, until_ms) = (time_ms.saturating_sub(offset_ms), time_ms + valid_ms + offset_ms);
-        let room = room(judge.config).saturating_sub(BUNDLE_EXTRA_BYTES);
-        let (mut taken, mut bytes) = (Vec::new(), 0);
+        let block_capacity = block_capacity(context.config).saturating_sub(BUNDLE_EXTRA_BYTES);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(next) = self.waiting.front() {
-            let more = next.command.len() + COMMAND_EXTRA_BYTES;
-            if !taken.is_empty() && (bytes + more > room.min(BUNDLE_BYTES) || taken.len() == BUNDLE_COMMANDS_MAX) {
+            let command_bytes = next.command.len() + COMMAND_EXTRA_BYTES;
+            if !batch.is_empty() && (bytes + command_bytes > block_capacity.min(BUNDLE_BYTES) || batch.len() == BUNDLE_COMMANDS_MAX) {
                 break;
             }
             let proposal = self.take_waiting()?;
-            let refusal = if more > room {
-                Some(too_large(proposal.command.len(), room - room.min(COMMAND_EXTRA_BYTES)))
-            } else if proposal.until.is_over() && !failpoint(Failpoint::LateProposed) {
+            let rejection = if command_bytes > block_capacity {
+                Some(too_large(proposal.command.len(), block_capacity - block_capacity.min(COMMAND_EXTRA_BYTES)))
+            } else if proposal.deadline.has_passed() && !failpoint(Failpoint::LateProposed) {
                 // ONCE-2
                 Some(ConsensusError::NotReady)
             } else {
-                judge.command(&proposal.command, self.me, from_ms..=until_ms).err().map(refused)
+                context.check_command(&proposal.command, self.me, from_ms..=until_ms).err().map(rejected)
             };
-            if let Some(why) = refusal {
-                self.replies.proposed(proposal.call, Err(why));
+            if let Some(reason) = rejection {
+                self.replies.proposed(proposal.call, Err(reason));
                 continue;
             }
-            bytes += more;
-            taken.push(proposal);
+            bytes += command_bytes;
+            batch.push(proposal);
         }
         self.waiting_since = now;
-        let commands = u32::try_from(taken.len()).ok().filter(|commands| *commands > 0)?;
-        let body = Body::of(taken.iter().map(|proposal| &proposal.command[..]));
-        self.last_number = self.last_number.max(judge.tip.number_of(self.me)) + 1;
+        let commands = u32::try_from(batch.len()).ok().filter(|commands| *commands > 0)?;
+        let body = Body::of(batch.iter().map(|proposal| &proposal.command[..]));
+        self.last_number = self.last_number.max(context.tip.last_bundle_number(self.me)) + 1;
         let head =
             BundleHead { author: self.me, number: self.last_number, from_ms, until_ms, commands, body: body.hash() };
-        let bundle = Bundle { signed: head.signed(judge.keys), body };
-        let calls = taken.into_iter().map(|proposal| proposal.call).collect();
-        self.open.push(Open { bundle: bundle.clone(), calls, made_at: now, sent_at: now });
+        let bundle = Bundle { signed: head.signed(context.keys), body };
+        let calls = batch.into_iter().map(|proposal| proposal.call).collect();
+        self.pending.push(PendingBundle { bundle: bundle.clone(), calls, created_at: now, sent_at: now });
         Some(bundle)
     }
 
@@ -144,67 +144,67 @@ impl Author {
     ///
     /// Returns the calls that the block includes, with their log indexes. Calls that no later block can include are
     /// rejected: they certainly had no effect, and the gateway retries them.
-    pub(crate) fn decided(&mut self, header: &Header, mut index: u64, tip: &Tip) -> Vec<(u64, Call)> {
+    pub(crate) fn on_decided(&mut self, header: &Header, mut index: u64, tip: &Tip) -> Vec<(u64, Call)> {
         let mut decided = Vec::new();
         for signed in &header.bundles {
-            if let Some(at) = self.open.iter().position(|open| open.bundle.signed.head == signed.head) {
-                decided.extend((index..).zip(self.open.remove(at).calls));
+            if let Some(at) = self.pending.iter().position(|pending| pending.bundle.signed.head == signed.head) {
+                decided.extend((index..).zip(self.pending.remove(at).calls));
             }
             index += u64::from(signed.head.commands);
         }
-        let last = tip.number_of(self.me);
+        let last = tip.last_bundle_number(self.me);
         let is_dead =
-            |open: &Open| open.bundle.signed.head.number <= last || open.bundle.signed.head.until_ms < tip.time_ms;
-        self.give_up(is_dead, &ConsensusError::NotReady);
+            |pending: &PendingBundle| pending.bundle.signed.head.number <= last || pending.bundle.signed.head.until_ms < tip.time_ms;
+        self.fail_pending(is_dead, &ConsensusError::NotReady);
         decided
     }
 
-    fn give_up(&mut self, which: impl Fn(&Open) -> bool, why: &ConsensusError) {
-        for call in self.open.extract_if(.., |open| which(open)).flat_map(|open| open.calls) {
-            self.replies.proposed(call, Err(why.clone()));
+    fn fail_pending(&mut self, predicate: impl Fn(&PendingBundle) -> bool, reason: &ConsensusError) {
+        for call in self.pending.extract_if(.., |pending| predicate(pending)).flat_map(|pending| pending.calls) {
+            self.replies.proposed(call, Err(reason.clone()));
         }
     }
 
     /// Returns whether a block with time `time_ms` would expire a pending bundle.
-    pub(crate) fn has_outdated(&self, time_ms: u64) -> bool {
-        self.open.iter().any(|open| open.bundle.signed.head.until_ms < time_ms)
+    pub(crate) fn has_expired(&self, time_ms: u64) -> bool {
+        self.pending.iter().any(|pending| pending.bundle.signed.head.until_ms < time_ms)
     }
 
     /// Fails all pending bundles with an unknown outcome. Must be called when this node skips blocks or stops receiving
     /// them, because any unseen block may include a pending bundle.
-    pub(crate) fn lose_track(&mut self) {
-        self.give_up(|_| true, &ConsensusError::Uncertain);
+    pub(crate) fn abandon_pending(&mut self) {
+        self.fail_pending(|_| true, &ConsensusError::Uncertain);
     }
 
     /// Rejects the commands whose deadline has passed, and returns the bundles to resend.
     pub(crate) fn tick(&mut self, now: u64) -> Vec<Bundle> {
-        while self.waiting.front().is_some_and(|first| first.until.is_over() && !failpoint(Failpoint::LateProposed))
+        while self.waiting.front().is_some_and(|first| first.deadline.has_passed() && !failpoint(Failpoint::LateProposed))
             && let Some(late) = self.take_waiting()
         {
             self.replies.proposed(late.call, Err(ConsensusError::NotReady));
         }
-        self.give_up(
-            |open| now > open.made_at + OPEN_MS_MAX + CROSSINGS * open.transfer_ms(),
+        self.fail_pending(
+            |pending| now > pending.created_at + PENDING_MS_MAX + TRANSFERS * pending.transfer_ms(),
             &ConsensusError::Uncertain,
         );
-        let due = self.open.iter_mut().filter(|open| now >= open.sent_at + RESEND_MS + open.transfer_ms());
-        due.map(|open| {
-            open.sent_at = now;
-            open.bundle.clone()
+        let due = self.pending.iter_mut().filter(|pending| now >= pending.sent_at + RESEND_MS + pending.transfer_ms());
+        due.map(|pending| {
+            pending.sent_at = now;
+            pending.bundle.clone()
         })
         .collect()
     }
 }
 
-fn too_large(bytes: usize, most: usize) -> ConsensusError {
+fn too_large(bytes: usize, max: usize) -> ConsensusError {
     ConsensusError::TooLarge(format!(
-        "the command is {bytes} bytes, but a block holds at most {most}: raise limits.request_bytes_max, ipc.log_ring_bytes and ipc.peer_ring_bytes on all nodes"
+        "the command is {bytes} bytes, but a block holds at most {max}: raise limits.request_bytes_max, ipc.log_ring_bytes and ipc.peer_ring_bytes on all nodes"
     ))
 }
 
-fn refused(refusal: Refusal) -> ConsensusError {
-    match refusal {
-        Refusal::Forbidden(why) => ConsensusError::Forbidden(why),
-        Refusal::Malformed(what) => ConsensusError::Refused(format!("the validators would reject {what}")),
+fn rejected(rejection: ValidationError) -> ConsensusError {
+    match rejection {
+        ValidationError::Forbidden(reason) => ConsensusError::Forbidden(reason),
+        ValidationError::Malformed(message) => ConsensusError::Rejected(format!("the validators would reject {message}")),
     }
 }

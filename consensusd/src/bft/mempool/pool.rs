@@ -1,7 +1,7 @@
 //! The mempool: validated bundles that wait for a block. Each author broadcasts its bundles, so that every proposer has
 //! them.
 
-use crate::bft::validation::is_due;
+use crate::bft::validation::is_eligible;
 use crate::bft_types::block::{BUNDLES_MAX, Body, Bundle, BundleHead, COMMANDS_MAX, SignedBundleHead, transfer_ms};
 use crate::bft_types::tip::Tip;
 use mareedb_ipc::wire::NodeId;
@@ -14,7 +14,7 @@ pub(crate) const AUTHOR_BUNDLES_MAX: usize = 8;
 /// Total size of an author's bundles at which no more are accepted.
 pub(crate) const AUTHOR_BYTES_MAX: usize = 2 << 20;
 /// Time after which a bundle is evicted, regardless of wall clocks. Its author resends it if it is still pending.
-const KEPT_MS: u64 = 3_000;
+const RETENTION_MS: u64 = 3_000;
 
 /// The bundles in arrival order, each with its arrival time.
 #[derive(Default)]
@@ -31,27 +31,27 @@ impl Pool {
 
     /// Returns how long the largest bundle that is eligible at `time_ms` takes to cross a slow link.
     pub(crate) fn transfer_ms(&self, tip: &Tip, time_ms: u64) -> u64 {
-        let due = self.bundles().filter(|it| is_due(&it.signed.head, tip.number_of(it.signed.head.author), time_ms));
-        transfer_ms(due.map(|bundle| bundle.body.0.len()).max().unwrap_or(0))
+        let eligible = self.bundles().filter(|it| is_eligible(&it.signed.head, tip.last_bundle_number(it.signed.head.author), time_ms));
+        transfer_ms(eligible.map(|bundle| bundle.body.0.len()).max().unwrap_or(0))
     }
 
-    fn of(&self, author: NodeId) -> impl Iterator<Item = &Bundle> + Clone {
+    fn by_author(&self, author: NodeId) -> impl Iterator<Item = &Bundle> + Clone {
         self.bundles().filter(move |bundle| bundle.signed.head.author == author)
     }
 
     /// Returns whether the pool contains this bundle.
-    pub(crate) fn has(&self, signed: &SignedBundleHead, body: &Body) -> bool {
+    pub(crate) fn contains(&self, signed: &SignedBundleHead, body: &Body) -> bool {
         self.bundles().any(|bundle| bundle.signed == *signed && bundle.body == *body)
     }
 
     /// Returns whether a bundle is worth validating: it is new, and its author is within its limits.
     pub(crate) fn wants(&self, signed: &SignedBundleHead, tip: &Tip) -> bool {
-        let (head, own) = (&signed.head, self.of(signed.head.author));
+        let (head, own) = (&signed.head, self.by_author(signed.head.author));
         let bytes: usize = own.clone().map(|bundle| bundle.body.0.len()).sum();
-        let has_room = own.clone().count() < AUTHOR_BUNDLES_MAX && bytes < AUTHOR_BYTES_MAX;
-        let is_open = head.number > tip.number_of(head.author) && head.until_ms >= tip.time_ms;
-        is_open
-            && (has_room || failpoint(Failpoint::FloodKept))
+        let has_capacity = own.clone().count() < AUTHOR_BUNDLES_MAX && bytes < AUTHOR_BYTES_MAX;
+        let is_pending = head.number > tip.last_bundle_number(head.author) && head.until_ms >= tip.time_ms;
+        is_pending
+            && (has_capacity || failpoint(Failpoint::FloodKept))
             && own.into_iter().all(|bundle| bundle.signed.head.number != head.number)
     }
 
@@ -61,35 +61,35 @@ impl Pool {
 
     /// Selects up to `capacity` bytes of bundles for a block with time `time_ms`. Authors are served round-robin,
     /// starting with the proposer, so that none can starve another (BFT-14).
-    pub(crate) fn choose(&self, proposer: NodeId, tip: &Tip, time_ms: u64, room: usize) -> Vec<&Bundle> {
-        let is_due = |bundle: &&Bundle| is_due(&bundle.signed.head, tip.number_of(bundle.signed.head.author), time_ms);
-        let mut due: Vec<&Bundle> = self.bundles().filter(is_due).collect();
-        due.sort_by_cached_key(|bundle| {
+    pub(crate) fn choose(&self, proposer: NodeId, tip: &Tip, time_ms: u64, capacity: usize) -> Vec<&Bundle> {
+        let is_eligible = |bundle: &&Bundle| is_eligible(&bundle.signed.head, tip.last_bundle_number(bundle.signed.head.author), time_ms);
+        let mut eligible: Vec<&Bundle> = self.bundles().filter(is_eligible).collect();
+        eligible.sort_by_cached_key(|bundle| {
             let BundleHead { author, number, .. } = bundle.signed.head;
-            let earlier = self.of(author).filter(|other| other.signed.head.number < number);
+            let earlier = self.by_author(author).filter(|other| other.signed.head.number < number);
             (earlier.count(), author < proposer, author)
         });
-        let (mut bytes, mut commands, mut left_out) = (0, 0, Vec::new());
-        due.retain(|bundle| {
+        let (mut bytes, mut commands, mut skipped) = (0, 0, Vec::new());
+        eligible.retain(|bundle| {
             let head = &bundle.signed.head;
-            let more = (bytes + head.bytes(&bundle.body), commands + head.commands as usize);
+            let totals = (bytes + head.bytes(&bundle.body), commands + head.commands as usize);
             // Once a bundle is skipped, skip its author's later ones too: including one would invalidate it.
-            if bytes >= BLOCK_BYTES || more.0 > room || more.1 > COMMANDS_MAX || left_out.contains(&head.author) {
-                left_out.push(head.author);
+            if bytes >= BLOCK_BYTES || totals.0 > capacity || totals.1 > COMMANDS_MAX || skipped.contains(&head.author) {
+                skipped.push(head.author);
                 return false;
             }
-            (bytes, commands) = more;
+            (bytes, commands) = totals;
             true
         });
-        due.truncate(BUNDLES_MAX);
-        due
+        eligible.truncate(BUNDLES_MAX);
+        eligible
     }
 
     /// Evicts the bundles that no later block can include, and those past their retention time.
     pub(crate) fn advance(&mut self, tip: &Tip, now: u64) {
         self.0.retain(|(Bundle { signed, body }, at)| {
-            let (head, kept_ms) = (&signed.head, KEPT_MS + transfer_ms(body.0.len()));
-            head.number > tip.number_of(head.author) && head.until_ms >= tip.time_ms && now < at + kept_ms
+            let (head, retention_ms) = (&signed.head, RETENTION_MS + transfer_ms(body.0.len()));
+            head.number > tip.last_bundle_number(head.author) && head.until_ms >= tip.time_ms && now < at + retention_ms
         });
     }
 

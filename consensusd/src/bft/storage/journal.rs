@@ -54,14 +54,14 @@ pub(crate) struct Journal {
     /// The entries after `last`, with their heights. They are written once a message depends on them.
     unwritten: Vec<(u64, Entry)>,
     /// Messages held since the last flush.
-    fresh: Vec<(To, Message)>,
+    unflushed: Vec<(To, Message)>,
     /// Flushed messages, each with the storage mark that must be durable before it is sent.
     held: VecDeque<(u64, To, Message)>,
 }
 
 impl Journal {
     pub(crate) fn new(last: Option<LogPosition>, append_bytes: usize) -> Journal {
-        Journal { last, append_bytes, unwritten: Vec::new(), fresh: Vec::new(), held: VecDeque::new() }
+        Journal { last, append_bytes, unwritten: Vec::new(), unflushed: Vec::new(), held: VecDeque::new() }
     }
 
     pub(crate) fn record(&mut self, height: u64, entry: Entry) {
@@ -70,12 +70,12 @@ impl Journal {
 
     /// Holds a message until everything recorded or queued so far is durable.
     pub(crate) fn hold(&mut self, to: To, message: Message) {
-        self.fresh.push((to, message));
+        self.unflushed.push((to, message));
     }
 
     /// Queues the recorded entries for writing, if a message is waiting for them.
     pub(crate) fn flush(&mut self, storage: &mut Storage) {
-        if self.fresh.is_empty() {
+        if self.unflushed.is_empty() {
             return;
         }
         let (mut entries, mut bytes) = (Vec::new(), 0);
@@ -94,7 +94,7 @@ impl Journal {
             storage.write(ToStorage::Append { group: JOURNAL, entries });
         }
         let mark = storage.mark();
-        for (to, message) in self.fresh.drain(..) {
+        for (to, message) in self.unflushed.drain(..) {
             // Deduplicate messages that are resent while the disk is stalled.
             if !self.held.iter().any(|held| (&held.1, &held.2) == (&to, &message)) {
                 self.held.push_back((mark, to, message));
@@ -104,9 +104,9 @@ impl Journal {
 
     /// Returns the next message that is safe to send.
     pub(crate) fn release(&mut self, storage: &Storage) -> Option<(To, Message)> {
-        let is_free =
+        let is_releasable =
             |(mark, ..): &mut (u64, To, Message)| storage.is_durable(*mark) || failpoint(Failpoint::SentBeforeDurable);
-        self.held.pop_front_if(is_free).map(|(_, to, message)| (to, message))
+        self.held.pop_front_if(is_releasable).map(|(_, to, message)| (to, message))
     }
 
     /// Finishes the current height. Must be called before a decided block is queued, because its certificate may

@@ -16,7 +16,7 @@ use crate::storage::session::StorageSession;
 use mareedb_ipc::wire::LogPosition;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::log::LogEntry;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest, ToStorage};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ enum Apply {
     /// Applies the log up to a position. The calls receive the outcomes at their indexes.
     Upto(LogPosition, Vec<(u64, Call)>),
     /// A request that sees the state between two blocks.
-    Between(StorageRequest, oneshot::Sender<StorageAnswer>),
+    Between(StorageRequest, oneshot::Sender<StorageResponse>),
 }
 
 /// The write queue and the apply queue.
@@ -123,10 +123,10 @@ impl Storage {
     pub(super) fn between_blocks(
         &self,
         request: StorageRequest,
-    ) -> impl Future<Output = Option<StorageAnswer>> + use<> {
-        let (reply, answer) = oneshot::channel();
+    ) -> impl Future<Output = Option<StorageResponse>> + use<> {
+        let (reply, response) = oneshot::channel();
         self.then_apply(Apply::Between(request, reply));
-        async move { answer.await.ok() }
+        async move { response.await.ok() }
     }
 
     /// Reads the group's log starting at `from`, including entries that are still queued. Returns at least one entry if
@@ -155,7 +155,7 @@ pub(super) async fn read_log(
     while !range.is_empty() && left > 0 {
         let max_bytes = u32::try_from(left.min(link.message_max() / 2)).unwrap_or(u32::MAX);
         let request = StorageRequest::ReadLog { group, from: range.start, to: range.end, max_bytes };
-        let StorageAnswer::Log { entries } = link.request(request).await else {
+        let StorageResponse::Log { entries } = link.request(request).await else {
             break;
         };
         if entries.first().is_none_or(|first| first.position.index != range.start) {
@@ -173,8 +173,8 @@ async fn write(link: Arc<LogLink>, mut writes: mpsc::UnboundedReceiver<Write>, d
         match write {
             Write::Operation(operation, end) => {
                 let durable = durable.clone();
-                let passed = move || durable.store(end, Ordering::Relaxed);
-                link.send(&operation, OnDurable::Call(Box::new(passed))).await;
+                let on_durable = move || durable.store(end, Ordering::Relaxed);
+                link.send(&operation, OnDurable::Call(Box::new(on_durable))).await;
             }
             Write::Then(call) => call(),
         }
@@ -203,10 +203,10 @@ async fn apply(
                     upto = upto.max(end);
                     calls.extend(more_calls);
                 }
-                let answer = |call, outcome| replies.proposed(call, Ok(outcome));
-                match apply_upto(&session, GROUP, upto, &mut calls, answer).await {
+                let respond = |call, outcome| replies.proposed(call, Ok(outcome));
+                match apply_upto(&session, GROUP, upto, &mut calls, respond).await {
                     Ok(()) => *applied.lock() = Some(upto),
-                    Err(why) => tracing::error!(%upto, why, "failed to apply decided blocks"),
+                    Err(reason) => tracing::error!(%upto, reason, "failed to apply decided blocks"),
                 }
                 // These calls have no outcome, for example in quarantine. The gateway retries them with the same
                 // identity.

@@ -15,12 +15,12 @@ use serde::{Deserialize, Serialize};
 use std::sync::Arc;
 
 /// Name of the node record that stores the [`RecoveryRecord`].
-pub const ANCHORS: &str = "bft";
+pub const RECOVERY_RECORD: &str = "bft";
 
 /// The state that recovery needs in addition to the log. It is saved before the log changes and describes both the old
 /// and the new state, because a crash may leave either.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Anchors {
+pub struct RecoveryRecord {
     /// Candidate configurations. The tip identifies one of them by its hash.
     pub configs: Vec<ClusterConfig>,
     /// Candidate tips for an empty log: after a snapshot or a rebuild, or on a joining node.
@@ -29,25 +29,25 @@ pub struct Anchors {
     pub abstains_until: u64,
 }
 
-impl Anchors {
+impl RecoveryRecord {
     /// Creates the record of a node that has no blocks yet.
-    pub fn first(config: ClusterConfig) -> Anchors {
+    pub fn first(config: ClusterConfig) -> RecoveryRecord {
         let tip = Tip { config: config.hash(), ..Tip::default() };
-        Anchors { configs: vec![config], tips: vec![tip], abstains_until: 0 }
+        RecoveryRecord { configs: vec![config], tips: vec![tip], abstains_until: 0 }
     }
 
     pub(crate) fn save(&self) -> ToStorage {
-        let record = NodeRecord { name: ANCHORS.into(), value: encode(self).into() };
+        let record = NodeRecord { name: RECOVERY_RECORD.into(), value: encode(self).into() };
         ToStorage::SaveNodeRecord { record }
     }
 }
 
 /// The inputs for restoring a validator.
-pub struct Start {
+pub struct RecoveryInput {
     /// This node.
     pub me: NodeId,
     /// The saved recovery record, or the one to save on the first start.
-    pub anchors: Anchors,
+    pub recovery_record: RecoveryRecord,
     /// The genesis, if this node is an initial member and therefore builds the first block itself (MEM-7).
     pub genesis: Option<Genesis>,
     /// The group's log, if there is one.
@@ -75,11 +75,11 @@ fn after(position: Option<LogPosition>) -> u64 {
     position.map_or(0, |at| at.index + 1)
 }
 
-impl Start {
+impl RecoveryInput {
     /// Returns the index range and last position of a log. Creates the log if it does not exist.
     async fn open(&self, group: GroupId, state: Option<&ReplicaState>) -> (std::ops::Range<u64>, Option<LogPosition>) {
         let Some(state) = state else {
-            let (replica, range) = (InitialCluster::replica(GROUP, self.me), KeyRange::whole());
+            let (replica, range) = (InitialCluster::replica(GROUP, self.me), KeyRange::full());
             self.link.send_durably(&ToStorage::CreateReplica { group, replica, range }).await;
             return (0..0, None);
         };
@@ -92,7 +92,7 @@ impl Start {
     /// Returns an error if the records and logs are inconsistent.
     pub async fn restore(self) -> Result<Restored, String> {
         if self.log.is_none() {
-            self.link.send_durably(&self.anchors.save()).await;
+            self.link.send_durably(&self.recovery_record.save()).await;
         }
         let (entries, last) = self.open(GROUP, self.log.as_ref()).await;
         let (journal, journal_last) = self.open(JOURNAL, self.journal.as_ref()).await;
@@ -104,11 +104,11 @@ impl Start {
             // A seal may follow the end of a block.
             let ends = entries.start.max(entries.end.saturating_sub(2))..entries.end;
             let logged = block_end(&read_log(&self.link, GROUP, ends, usize::MAX).await).map(|end| end.tip);
-            let mut tips = logged.into_iter().chain(self.anchors.tips);
+            let mut tips = logged.into_iter().chain(self.recovery_record.tips);
             tips.find(|tip| tip.last() == last)
                 .ok_or_else(|| format!("the log ends at {last:?}, which is not the end of a known block"))?
         };
-        let mut configs = self.anchors.configs.into_iter();
+        let mut configs = self.recovery_record.configs.into_iter();
         let config = configs
             .find(|config| config.hash() == tip.config)
             .ok_or("the configuration of the last block is missing from the recovery record")?;
@@ -121,7 +121,7 @@ impl Start {
             me: self.me,
             config,
             tip,
-            abstains_until: self.anchors.abstains_until,
+            abstains_until: self.recovery_record.abstains_until,
             first: entries.start,
             journal_last,
             journal,

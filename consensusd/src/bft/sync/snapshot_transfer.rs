@@ -7,14 +7,14 @@
 use super::snapshot_offers::AHEAD_MAX;
 use crate::bft::io::{GROUP, Io};
 use crate::bft_types::config::ClusterConfig;
-use crate::bft_types::messages::{Offer, Offered};
+use crate::bft_types::messages::{Offer, OfferStatus};
 
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::SnapshotChunk;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -25,12 +25,12 @@ use std::time::Duration;
 const RESEND_MS: u64 = 250;
 /// Time after which another height is requested if too few validators have accepted the current one. It grows to four
 /// times this value.
-const LIMIT_MS: u64 = 2_000;
+const TIMEOUT_MS: u64 = 2_000;
 /// Initial distance of the requested height beyond the latest one, while blocks are being decided. It doubles each time
 /// a request arrives too late.
 const AHEAD_MIN: u64 = 8;
 /// Timeouts of the attempts to read one chunk. A retry is needed because a response is lost if its connection closes.
-const PART_LIMITS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(6)];
+const CHUNK_TIMEOUTS: [Duration; 2] = [Duration::from_secs(2), Duration::from_secs(6)];
 /// Time that a sender gets in addition to the transfer time.
 const GRACE_MS: u64 = 8_000;
 /// The initial and the lowest rate that a sender must sustain, in bytes per millisecond.
@@ -46,7 +46,7 @@ pub(crate) fn time_allowed(bytes: u64, failures: u64) -> Duration {
 }
 
 /// A snapshot that is being received.
-pub(crate) struct Receiving {
+pub(crate) struct Download {
     pub(crate) from: NodeId,
     pub(crate) install: RandomId,
     pub(crate) offer: Offer,
@@ -57,7 +57,7 @@ pub(crate) struct Receiving {
 #[derive(Default)]
 pub(crate) struct Transfer {
     /// The requested height, and the time from which its timeout runs.
-    wish: Option<(u64, u64)>,
+    requested: Option<(u64, u64)>,
     /// The highest decided height at the last poll.
     seen: u64,
     /// The time at which `seen` last increased.
@@ -65,14 +65,14 @@ pub(crate) struct Transfer {
     /// The number of requests that timed out with too few offers.
     attempts: u32,
     /// The number of requests that arrived after their height had passed.
-    refusals: u32,
+    rejections: u32,
     sent_at: u64,
-    offers: BTreeMap<NodeId, (Offered, u64)>,
+    offers: BTreeMap<NodeId, (OfferStatus, u64)>,
     /// Senders that have failed at this height.
     failed: BTreeSet<NodeId>,
     /// The total number of failures per sender.
     failures: BTreeMap<NodeId, u64>,
-    pub(crate) receiving: Option<Arc<Receiving>>,
+    pub(crate) download: Option<Arc<Download>>,
     /// The error of the last failed transfer.
     pub(crate) failure: Option<String>,
 }
@@ -80,84 +80,84 @@ pub(crate) struct Transfer {
 impl Transfer {
     /// Returns the height to request now, if a request is due. `height` is the highest height known to be decided, and
     /// `is_progressing` is whether blocks are being decided.
-    pub(crate) fn wish(&mut self, height: u64, is_moving: bool, config: &ClusterConfig, now: u64) -> Option<u64> {
-        self.offers.retain(|_, (_, at)| now < *at + LIMIT_MS);
+    pub(crate) fn next_request(&mut self, height: u64, is_progressing: bool, config: &ClusterConfig, now: u64) -> Option<u64> {
+        self.offers.retain(|_, (_, at)| now < *at + TIMEOUT_MS);
         let seen = std::mem::replace(&mut self.seen, height);
         if seen < height {
             self.grown_at = now;
         }
-        if let Some((wished, since)) = self.wish.filter(|_| self.receiving.is_none()) {
-            let count = |which: fn(&Offered) -> bool| self.offers.values().filter(|(it, _)| which(it)).count();
-            let is_refused = count(|it| *it == Offered::No) > config.validators().count() - config.tolerance() - 2;
+        if let Some((requested, since)) = self.requested.filter(|_| self.download.is_none()) {
+            let count = |predicate: fn(&OfferStatus) -> bool| self.offers.values().filter(|(it, _)| predicate(it)).count();
+            let is_rejected = count(|it| *it == OfferStatus::Unavailable) > config.validators().count() - config.tolerance() - 2;
             // Require f + 1 responses, so that Byzantine nodes alone cannot keep this node waiting.
-            let is_under_way = count(|it| *it == Offered::Hashing) > config.tolerance() || seen < height.min(wished);
-            if is_under_way {
-                self.wish = self.wish.map(|(height, _)| (height, now));
-            } else if is_refused {
-                (self.wish, self.refusals) = (None, self.refusals + 1);
-            } else if now > since + (LIMIT_MS << (self.attempts / 4).min(2)) {
-                (self.wish, self.attempts) = (None, self.attempts + 1);
+            let is_in_progress = count(|it| *it == OfferStatus::Hashing) > config.tolerance() || seen < height.min(requested);
+            if is_in_progress {
+                self.requested = self.requested.map(|(height, _)| (height, now));
+            } else if is_rejected {
+                (self.requested, self.rejections) = (None, self.rejections + 1);
+            } else if now > since + (TIMEOUT_MS << (self.attempts / 4).min(2)) {
+                (self.requested, self.attempts) = (None, self.attempts + 1);
                 // Byzantine nodes may not report that the request was too late.
-                self.refusals += u32::from(height > wished);
+                self.rejections += u32::from(height > requested);
             }
         }
-        if self.wish.is_none() && height > 0 && now >= self.sent_at + RESEND_MS / 5 {
+        if self.requested.is_none() && height > 0 && now >= self.sent_at + RESEND_MS / 5 {
             // Votes alone do not prove progress: they are also resent during a halt, which this node's absence may be
             // causing.
-            let ahead = if is_moving && now < self.grown_at + LIMIT_MS {
-                (AHEAD_MIN << self.refusals.min(8)).min(AHEAD_MAX / 2)
+            let ahead = if is_progressing && now < self.grown_at + TIMEOUT_MS {
+                (AHEAD_MIN << self.rejections.min(8)).min(AHEAD_MAX / 2)
             } else {
                 0
             };
-            (self.wish, self.sent_at) = (Some((height + ahead, now)), 0);
+            (self.requested, self.sent_at) = (Some((height + ahead, now)), 0);
             self.offers.clear();
             self.failed.clear();
         }
-        let (height, _) = self.wish.filter(|_| self.sent_at == 0 || now >= self.sent_at + RESEND_MS)?;
+        let (height, _) = self.requested.filter(|_| self.sent_at == 0 || now >= self.sent_at + RESEND_MS)?;
         self.sent_at = now.max(1);
         Some(height)
     }
 
     /// Records a validator's response to the snapshot request.
-    pub(crate) fn offered(&mut self, from: NodeId, height: u64, offered: Offered, now: u64) {
-        if self.wish.is_some_and(|(wished, _)| wished == height) {
-            self.offers.insert(from, (offered, now));
+    pub(crate) fn on_offer(&mut self, from: NodeId, height: u64, status: OfferStatus, now: u64) {
+        if self.requested.is_some_and(|(requested, _)| requested == height) {
+            self.offers.insert(from, (status, now));
         }
     }
 
     /// Starts the download if f + 1 validators have made the same offer. Returns the download task.
-    pub(crate) fn begin(
+    pub(crate) fn start(
         &mut self,
         me: NodeId,
         config: &ClusterConfig,
         io: &Io,
     ) -> Option<impl Future<Output = Result<(), String>> + use<>> {
-        let ready = self.offers.iter().filter_map(|(node, (offered, _))| match offered {
-            Offered::Ready(handle, offer) => Some((*node, *handle, offer)),
-            Offered::No | Offered::Hashing => None,
+        let ready = self.offers.iter().filter_map(|(node, (status, _))| match status {
+            OfferStatus::Ready(handle, offer) => Some((*node, *handle, offer)),
+            OfferStatus::Unavailable | OfferStatus::Hashing => None,
         });
-        let is_believed = |offer| ready.clone().filter(|(.., other)| *other == offer).count() > config.tolerance();
+        let is_trusted = |offer| ready.clone().filter(|(.., other)| *other == offer).count() > config.tolerance();
         let senders = ready
             .clone()
-            .filter(|(node, _, offer)| self.receiving.is_none() && !self.failed.contains(node) && is_believed(*offer));
+            .filter(|(node, _, offer)| self.download.is_none() && !self.failed.contains(node) && is_trusted(*offer));
         let failures = |node: &NodeId| self.failures.get(node).copied().unwrap_or(0);
         let (from, handle, offer) = senders.min_by_key(|(node, ..)| failures(node))?;
         let failures = failures(&from);
-        let receiving =
-            Arc::new(Receiving { from, install: RandomId::draw(), offer: (**offer).clone(), bytes: AtomicU64::new(0) });
-        self.receiving = Some(receiving.clone());
+        let download =
+            Arc::new(Download { from, install: RandomId::generate(), offer: (**offer).clone(), bytes: AtomicU64::new(0) });
+        self.download = Some(download.clone());
         let (route, io) = (io.route(me, from), io.clone());
-        Some(async move { receiving.receive(&io, route, handle, failures).await })
+        Some(async move { download.receive(&io, route, handle, failures).await })
     }
 
     /// Records that the sender failed, so that the next validator with the same offer is tried.
-    pub(crate) fn fail(&mut self, why: String, now: u64) {
-        if let Some(receiving) = self.receiving.take() {
-            self.failed.insert(receiving.from);
-            *self.failures.entry(receiving.from).or_default() += 1;
+    pub(crate) fn fail(&mut self, reason: String, now: u64) {
+        if let Some(download) = self.download.take() {
+            self.failed.insert(download.from);
+            *self.failures.entry(download.from).or_default() += 1;
         }
-        self.wish = self.wish.map(|(height, _)| (height, now));
-        self.failure = Some(why);
+        self.requested = self.requested.map(|(height, _)| (height, now));
+        self.failure = Some(reason);
     }
 
     /// Returns the number of failed transfers.
@@ -166,24 +166,24 @@ impl Transfer {
     }
 }
 
-impl Receiving {
+impl Download {
     async fn receive(&self, io: &Io, route: Route, handle: RandomId, failures: u64) -> Result<(), String> {
         let store = async |request| match io.link.request(request).await {
-            StorageAnswer::Failed { message } => Err(message),
+            StorageResponse::Failed { message } => Err(message),
             _ => Ok(()),
         };
-        let (install, began) = (self.install, rt::now());
+        let (install, started) = (self.install, rt::now());
         store(StorageRequest::BeginSealed { group: GROUP, install, seal: self.offer.seal }).await?;
         let bytes_max = self.offer.bytes + CHAIN_BYTES_PER_ENTRY * (self.offer.tip.entries + 1);
         let (mut cursor, mut number) = (Some(Bytes::new()), 0);
         while let Some(next) = cursor {
-            let chunk = self.read_part(io, route, handle, next).await?;
-            let more: usize = chunk.entries.iter().map(|(key, value)| key.len() + value.len()).sum();
-            let bytes = self.bytes.fetch_add(more as u64, Ordering::Relaxed) + more as u64;
+            let chunk = self.read_chunk(io, route, handle, next).await?;
+            let chunk_bytes: usize = chunk.entries.iter().map(|(key, value)| key.len() + value.len()).sum();
+            let bytes = self.bytes.fetch_add(chunk_bytes as u64, Ordering::Relaxed) + chunk_bytes as u64;
             if bytes > bytes_max {
                 return Err("the snapshot is larger than the validators announced".into());
             }
-            if rt::now() > began + time_allowed(bytes, failures) {
+            if rt::now() > started + time_allowed(bytes, failures) {
                 return Err("the sender is too slow".into());
             }
             cursor = chunk.next.clone();
@@ -193,12 +193,12 @@ impl Receiving {
         Ok(())
     }
 
-    async fn read_part(&self, io: &Io, route: Route, copy: RandomId, cursor: Bytes) -> Result<SnapshotChunk, String> {
+    async fn read_chunk(&self, io: &Io, route: Route, snapshot: RandomId, cursor: Bytes) -> Result<SnapshotChunk, String> {
         let addr = io.rpc.addresses().get(self.from).unwrap_or_default();
-        for limit in PART_LIMITS {
-            let request = Request::Chain(ChainRequest::ReadCopy { copy, cursor: cursor.clone() });
-            match rt::timeout(limit, io.rpc.call(io.rpc.bulk_way(&addr), &addr, route, request)).await {
-                Ok(Ok(Response::Chain(ChainResponse::Part(chunk)))) => return Ok(chunk),
+        for timeout in CHUNK_TIMEOUTS {
+            let request = Request::Chain(ChainRequest::ReadSnapshot { snapshot, cursor: cursor.clone() });
+            match rt::timeout(timeout, io.rpc.call(io.rpc.bulk_channel(&addr), &addr, route, request)).await {
+                Ok(Ok(Response::Chain(ChainResponse::Chunk(chunk)))) => return Ok(chunk),
                 Ok(Ok(_)) => return Err("the sender returned an unexpected response".into()),
                 Ok(Err(error)) => return Err(error.to_string()),
                 Err(_) => {}

@@ -7,26 +7,26 @@ use mareedb_ipc::wire::lasting::command::ClientSignature;
 
 /// BFT-5
 #[test]
-fn a_block_is_whole_only_with_the_commands_that_its_header_names() {
+fn block_is_complete_only_if_bodies_match_header() {
     let chain = Chain::new(7);
     let mut block = chain.block(vec![chain.bundle(2, 1, &[write(2, "k")])]);
-    assert!(block.is_whole(|_, _| false));
+    assert!(block.is_complete(|_, _| false));
     block.bodies[0] = chain.bundle(2, 1, &[write(2, "other")]).body;
-    assert!(!block.is_whole(|_, _| false));
+    assert!(!block.is_complete(|_, _| false));
     block.bodies.clear();
-    assert!(!block.is_whole(|_, _| true));
+    assert!(!block.is_complete(|_, _| true));
 }
 
 /// BFT-8
 #[test]
-fn time_never_goes_back_and_a_block_of_the_future_waits() {
+fn block_time_never_decreases_and_future_blocks_are_deferred() {
     let chain = Chain::new(7);
     let at = |time_ms| {
         let block = chain.block(Vec::new());
         Block { header: Header { time_ms, ..block.header }, ..block }
     };
-    assert!(chain.refusal(&at(NOW_MS - 1)).contains("older than its parent"));
-    let is_early = |time_ms, clock_ms| chain.judge().is_early(&at(time_ms).header, clock_ms);
+    assert!(chain.rejection(&at(NOW_MS - 1)).contains("older than its parent"));
+    let is_early = |time_ms, clock_ms| chain.validation_context().is_early(&at(time_ms).header, clock_ms);
     assert!(is_early(u64::MAX, NOW_MS) && is_early(NOW_MS + 501, NOW_MS));
     assert!(!is_early(NOW_MS + 500, NOW_MS));
     assert!(!is_early(NOW_MS, 0), "the parent's time must be accepted even if the clock is behind");
@@ -36,36 +36,36 @@ fn time_never_goes_back_and_a_block_of_the_future_waits() {
 #[test]
 fn a_node_bundles_only_what_its_own_gateway_could_have_sent() {
     let chain = Chain::new(7);
-    let refusal = |command| chain.refusal(&chain.block(vec![chain.bundle(2, 1, &[command])]));
-    assert_eq!(refusal(write(2, "k")), "");
-    assert!(refusal("\x01 no command".into()).contains("cannot be decoded"));
-    assert!(refusal(encode_command(&Command::Raise { level: 99 })).contains("no gateway sends"));
-    assert!(refusal(write(3, "k")).contains("session owned by another node"));
+    let rejection = |command| chain.rejection(&chain.block(vec![chain.bundle(2, 1, &[command])]));
+    assert_eq!(rejection(write(2, "k")), "");
+    assert!(rejection("\x01 no command".into()).contains("cannot be decoded"));
+    assert!(rejection(encode_command(&Command::Raise { level: 99 })).contains("no gateway sends"));
+    assert!(rejection(write(3, "k")).contains("session owned by another node"));
     let mut forged = chain.bundle(3, 1, &[write(3, "k")]);
     forged.signed = forged.signed.head.signed(&chain.keys_of(2));
-    assert!(chain.refusal(&chain.block(vec![forged])).contains("has not signed"));
-    let stranger = chain.bundle(8, 1, &[write(8, "k")]);
-    assert!(chain.refusal(&chain.block(vec![stranger])).contains("not a validator"));
+    assert!(chain.rejection(&chain.block(vec![forged])).contains("has not signed"));
+    let non_member = chain.bundle(8, 1, &[write(8, "k")]);
+    assert!(chain.rejection(&chain.block(vec![non_member])).contains("not a validator"));
 }
 
 /// BFT-12
 #[test]
-fn a_bundle_gets_into_one_block_and_only_in_its_time() {
+fn bundle_is_included_once_and_only_while_valid() {
     let mut chain = Chain::new(7);
     let bundle = chain.bundle(2, 5, &[write(2, "k")]);
     let twice = chain.block(vec![bundle.clone(), bundle.clone()]);
-    assert!(chain.refusal(&twice).contains("repeated"));
+    assert!(chain.rejection(&twice).contains("repeated"));
     let mut late = chain.block(vec![bundle.clone()]);
     late.header.time_ms = bundle.signed.head.until_ms + 1;
-    assert!(chain.refusal(&late).contains("outside its validity period"));
+    assert!(chain.rejection(&late).contains("outside its validity period"));
     chain.decide(chain.block(vec![bundle.clone()]));
-    assert!(chain.refusal(&chain.block(vec![bundle])).contains("repeated"));
-    assert_eq!(chain.refusal(&chain.block(vec![chain.bundle(2, 6, &[write(2, "k")])])), "");
+    assert!(chain.rejection(&chain.block(vec![bundle])).contains("repeated"));
+    assert_eq!(chain.rejection(&chain.block(vec![chain.bundle(2, 6, &[write(2, "k")])])), "");
 }
 
 /// BFT-19
 #[test]
-fn a_guard_takes_only_what_one_of_its_keys_has_signed_for_now() {
+fn guard_requires_current_signature_from_one_of_its_keys() {
     let mut chain = Chain::new(7);
     chain.config.guards.insert("bank/".into(), vec![public_key(20)]);
     let signed = |client, signed_key, expires_unix_ms| {
@@ -80,19 +80,19 @@ fn a_guard_takes_only_what_one_of_its_keys_has_signed_for_now() {
             signature,
         })
     };
-    let refusal = |command| chain.refusal(&chain.block(vec![chain.bundle(2, 1, &[command])]));
+    let rejection = |command| chain.rejection(&chain.block(vec![chain.bundle(2, 1, &[command])]));
     let soon = NOW_MS + 10_000;
-    assert_eq!(refusal(signed(20, "bank/a", soon)), "");
-    assert_eq!(refusal(write(2, "banks")), "");
-    assert!(refusal(write(2, "bank/a")).contains("are guarded"));
-    assert!(refusal(signed(21, "bank/a", soon)).contains("are guarded"));
-    assert!(refusal(signed(20, "bank/b", soon)).contains("not valid for this write"));
-    assert!(refusal(signed(20, "bank/a", NOW_MS)).contains("has expired"));
-    assert!(refusal(signed(20, "bank/a", NOW_MS + 300_001)).contains("idempotency_ttl_ms"));
+    assert_eq!(rejection(signed(20, "bank/a", soon)), "");
+    assert_eq!(rejection(write(2, "banks")), "");
+    assert!(rejection(write(2, "bank/a")).contains("are guarded"));
+    assert!(rejection(signed(21, "bank/a", soon)).contains("are guarded"));
+    assert!(rejection(signed(20, "bank/b", soon)).contains("not valid for this write"));
+    assert!(rejection(signed(20, "bank/a", NOW_MS)).contains("has expired"));
+    assert!(rejection(signed(20, "bank/a", NOW_MS + 300_001)).contains("idempotency_ttl_ms"));
 }
 
 #[test]
-fn blocks_come_back_from_their_entries() {
+fn blocks_round_trip_through_log_entries() {
     let mut chain = Chain::new(7);
     let (mut entries, mut blocks) = (Vec::new(), Vec::new());
     for number in 1..=3 {
@@ -112,7 +112,7 @@ fn blocks_come_back_from_their_entries() {
 }
 
 #[test]
-fn proposers_that_fail_are_passed_over_but_never_more_than_may_lie() {
+fn at_most_f_failed_proposers_are_skipped() {
     let mut chain = Chain::new(7);
     let failed = chain.tip.proposers(&chain.config)[0];
     let in_round = |chain: &Chain, round| {
@@ -124,7 +124,7 @@ fn proposers_that_fail_are_passed_over_but_never_more_than_may_lie() {
         assert_eq!(chain.tip.proposers(&chain.config).last(), Some(&failed));
         chain.decide(in_round(&chain, 0));
     }
-    assert!(!chain.tip.is_passed_over(failed));
+    assert!(!chain.tip.is_skipped(failed));
     chain.decide(in_round(&chain, 5));
-    assert_eq!(chain.config.validators().filter(|node| chain.tip.is_passed_over(*node)).count(), 2);
+    assert_eq!(chain.config.validators().filter(|node| chain.tip.is_skipped(*node)).count(), 2);
 }

@@ -2,12 +2,12 @@
 
 use super::*;
 use crate::bft::core::{Input, Wait};
-use crate::bft::genesis::{Genesis, Saved};
+use crate::bft::genesis::{Genesis, GenesisRecord};
 use crate::bft::storage::journal::Entry;
-use crate::bft::storage::recovery::Anchors;
+use crate::bft::storage::recovery::RecoveryRecord;
 use crate::bft::validation::signed_write;
-use crate::bft_types::genesis::{Founding, Terms};
-use crate::bft_types::messages::{Message, Offer, Offered, Status};
+use crate::bft_types::genesis::{GenesisMessage, GenesisParams};
+use crate::bft_types::messages::{Message, Offer, OfferStatus, Status};
 use crate::bft_types::vote::{Evidence, Proof, ProofKind};
 use mareedb_ipc::wire::encode;
 use mareedb_ipc::wire::lasting::bft::Abstention;
@@ -17,12 +17,12 @@ use mareedb_ipc::wire::lasting::tamperlock::Head;
 use mareedb_trust::hash::sha256;
 
 /// Returns a short hash of a value's encoding, which is too long to list here.
-fn print(value: &impl serde::Serialize) -> String {
+fn fingerprint(value: &impl serde::Serialize) -> String {
     format!("{:016x}", u64::from_be_bytes(*sha256(&[&encode(value)]).first_chunk().unwrap()))
 }
 
 #[test]
-fn each_value_has_the_bytes_that_it_always_had() {
+fn encodings_are_stable() {
     let chain = Chain::new(7);
     let [vote, other] = [Some([7; 32]), None].map(|block| chain.vote(3, Step::Prevote, block));
     let bundle = chain.bundle(2, 1, &[write(2, "k")]);
@@ -38,7 +38,7 @@ fn each_value_has_the_bytes_that_it_always_had() {
     (block.header.round, block.header.seals) = (1, true);
     block.header.evidence = Some(Box::new(Evidence(vote, other)));
     block.header.change =
-        Some(Box::new(Approved { change: changes[4].clone(), approvals: certificate.precommits.clone() }));
+        Some(Box::new(ApprovedChange { change: changes[4].clone(), approvals: certificate.precommits.clone() }));
     let logged = chain.tip.log(&chain.config, block.clone(), certificate.clone());
     let proof = Proof { kind: ProofKind::RoundReached, votes: vec![vote] };
     let offer =
@@ -50,15 +50,15 @@ fn each_value_has_the_bytes_that_it_always_had() {
         Message::Bundle(Box::new(bundle)),
         Message::Status(Status { height: 1, entries: 2, is_deciding: true, abstains: Some(Abstention::Behind) }),
         Message::Dissent(vec![other]),
-        Message::AskHeight(1),
+        Message::HeightRequest(1),
         Message::Height(1, 2),
-        Message::AskLastVote(3),
+        Message::LastVoteRequest(3),
         Message::LastVote(3, Some(vote)),
         Message::Fetch(4),
         Message::Blocks(4, Some(vec![(block.clone(), certificate)])),
-        Message::WantSnapshot(5),
-        Message::Snapshot(5, Offered::Ready(RandomId(6), Box::new(offer))),
-        Message::WantSeal,
+        Message::SnapshotRequest(5),
+        Message::Snapshot(5, OfferStatus::Ready(RandomId(6), Box::new(offer))),
+        Message::SealRequest,
         Message::Approval(Box::new(changes[1].clone()), vote.signature),
         Message::Removed,
     ];
@@ -69,23 +69,23 @@ fn each_value_has_the_bytes_that_it_always_had() {
         Input::Timeout(1, Wait::For(Step::Precommit)),
     ];
     let journal = (inputs.map(Entry::Input), Entry::Block(1, Box::new(block)));
-    let terms = Terms { public_key: public_key(1), settings: settings(), time_ms: NOW_MS };
+    let params = GenesisParams { public_key: public_key(1), settings: settings(), time_ms: NOW_MS };
     let genesis = Some(Genesis { config: chain.config.clone(), time_ms: NOW_MS });
-    let saved = Saved { terms: terms.clone(), genesis, signatures: [(NodeId(3), vote.signature)].into() };
-    let founding = [Founding::Terms(terms, saved.signatures.clone()), Founding::Welcome(CLUSTER, chain.config.clone())]
+    let saved = GenesisRecord { params: params.clone(), genesis, signatures: [(NodeId(3), vote.signature)].into() };
+    let genesis_messages = [GenesisMessage::Params(params, saved.signatures.clone()), GenesisMessage::Welcome(CLUSTER, chain.config.clone())]
         .map(|message| message.signed(&secret(1)));
-    let prints = [
-        ("messages", print(&messages)),
-        ("changes", print(&changes)),
-        ("founding", print(&founding)),
-        ("log", print(&logged.entries)),
-        ("journal", print(&journal)),
-        ("records", print(&(saved, Anchors::first(chain.config)))),
-        ("signed write", print(&signed_write::text(CLUSTER, "once", &put("k"), NOW_MS).unwrap().as_bytes())),
+    let fingerprints = [
+        ("messages", fingerprint(&messages)),
+        ("changes", fingerprint(&changes)),
+        ("founding", fingerprint(&genesis_messages)),
+        ("log", fingerprint(&logged.entries)),
+        ("journal", fingerprint(&journal)),
+        ("records", fingerprint(&(saved, RecoveryRecord::first(chain.config)))),
+        ("signed write", fingerprint(&signed_write::text(CLUSTER, "once", &put("k"), NOW_MS).unwrap().as_bytes())),
     ];
-    let prints = prints.map(|(what, print)| format!("{what} {print}"));
+    let fingerprints = fingerprints.map(|(name, fingerprint)| format!("{name} {fingerprint}"));
     assert_eq!(
-        prints,
+        fingerprints,
         [
             "messages fa3a2d862a0dd34b",
             "changes 4438a6be8361a527",
@@ -99,12 +99,12 @@ fn each_value_has_the_bytes_that_it_always_had() {
 }
 
 #[test]
-fn level_4_keeps_its_bytes() {
+fn level_4_encodings_are_stable() {
     let chain = Chain::new(7).raised();
     let limit = Message::Limit(crate::bft_types::messages::LimitReport { height: 2, limit_ms: 3 });
     let values = (Change::Raise(4), limit, chain.block(Vec::new()), chain.tip, chain.config);
     assert_eq!(mareedb_ipc::wire::decode(&encode(&values)).ok(), Some(values.clone()));
-    assert_eq!(print(&values), "44265e6bdedc26f3");
+    assert_eq!(fingerprint(&values), "44265e6bdedc26f3");
 }
 
 /// Each member builds the first block independently, so it must be identical across releases.

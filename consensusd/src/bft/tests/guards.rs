@@ -1,24 +1,24 @@
 //! BFT-19: tests of how guards treat the operations of format level 3.
 
 use super::*;
-use crate::bft::validation::{Refusal, guards, signed_write};
+use crate::bft::validation::{ValidationError, guards, signed_write};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Item, Move, Order, Take};
-use mareedb_ipc::wire::lasting::expiry::{Expiry, Life, OnExpiry};
+use mareedb_ipc::wire::lasting::expiry::{Expiry, KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 
 const GUARD: u64 = 20;
 
 /// Returns the reason why `op` is rejected in either branch while `bank/` is guarded, or an empty string if it is
 /// allowed.
-fn refusal(op: &Op, signer: Option<u64>) -> String {
+fn rejection(op: &Op, signer: Option<u64>) -> String {
     let mut config = Chain::new(7).config;
     config.guards.insert("bank/".into(), vec![public_key(GUARD)]);
     let on_failure = Txn { failure: vec![op.clone()], ..Txn::default() };
     let [first, second] = [op.clone().into(), on_failure].map(|txn| {
         match guards::check(&config, &txn, signer.map(public_key).as_ref()) {
             Ok(()) => String::new(),
-            Err(Refusal::Forbidden(why)) => why,
+            Err(ValidationError::Forbidden(reason)) => reason,
             Err(other) => panic!("{other:?}"),
         }
     });
@@ -26,12 +26,12 @@ fn refusal(op: &Op, signer: Option<u64>) -> String {
     first
 }
 
-fn expiring(key: &'static str, life: Life, on_expiry: Option<OnExpiry>) -> Op {
-    Op::PutExpiring { key: key.into(), value: "v".into(), life, on_expiry: on_expiry.map(Box::new) }
+fn expiring(key: &'static str, life: KeyLifetime, on_expiry: Option<OnExpiry>) -> Op {
+    Op::PutExpiring { key: key.into(), value: "v".into(), lifetime: life, on_expiry: on_expiry.map(Box::new) }
 }
 
 fn take(start: &'static str, end: &'static str, to: Option<&'static str>, puts_back: bool) -> Op {
-    let to = to.map(|prefix| Move { prefix: prefix.into(), life: Some(Life::Ttl(100)), puts_back });
+    let to = to.map(|prefix| Move { prefix: prefix.into(), lifetime: Some(KeyLifetime::Ttl(100)), puts_back });
     Op::Take(Box::new(Take { start: start.into(), end: end.into(), order: Order::Key, to }))
 }
 
@@ -40,7 +40,7 @@ fn restore(records: Vec<Record>) -> Op {
 }
 
 #[test]
-fn whatever_may_write_a_guarded_key_needs_a_signature() {
+fn operations_that_may_write_guarded_keys_need_a_signature() {
     let delete = |start: &'static str, end: &'static str| Op::DeleteRange {
         start: start.into(),
         end: end.into(),
@@ -48,7 +48,7 @@ fn whatever_may_write_a_guarded_key_needs_a_signature() {
     };
     let retain = |prefix: &'static str| Op::Retain { prefix: prefix.into(), history_ms: 0 };
     let guarded = [
-        expiring("bank/a", Life::Ttl(100), None),
+        expiring("bank/a", KeyLifetime::Ttl(100), None),
         delete("", ""),
         delete("a", "bank/\0"),
         delete("bank/x", "bank/y"),
@@ -61,33 +61,33 @@ fn whatever_may_write_a_guarded_key_needs_a_signature() {
     ];
     for op in &guarded {
         for signer in [None, Some(GUARD + 1)] {
-            assert!(refusal(op, signer).contains("not signed by any of the guard's keys"), "BFT-19: {op:?}");
+            assert!(rejection(op, signer).contains("not signed by any of the guard's keys"), "BFT-19: {op:?}");
         }
     }
-    let free = [
-        expiring("banks", Life::Lease(1), None),
+    let allowed = [
+        expiring("banks", KeyLifetime::Lease(1), None),
         delete("", "bank/"),
         delete("bank0", ""),
         take("q", "r", Some("banks"), false),
         retain("banks"),
         Op::Count { start: "".into(), end: "".into() },
         Op::Revoke { lease: 1 },
-        Op::EndDue,
+        Op::ExpireDue,
     ];
-    for op in &free {
-        assert_eq!(refusal(op, None), "", "{op:?}");
+    for op in &allowed {
+        assert_eq!(rejection(op, None), "", "{op:?}");
     }
 }
 
 #[test]
 fn a_guarded_key_may_have_a_ttl_and_no_lease() {
-    let signed = |life| refusal(&expiring("bank/a", life, None), Some(GUARD));
-    assert_eq!(signed(Life::Ttl(100)), "");
-    assert!(signed(Life::Lease(1)).contains("cannot have a lease"), "BFT-19");
+    let signed = |life| rejection(&expiring("bank/a", life, None), Some(GUARD));
+    assert_eq!(signed(KeyLifetime::Ttl(100)), "");
+    assert!(signed(KeyLifetime::Lease(1)).contains("cannot have a lease"), "BFT-19");
 }
 
 #[test]
-fn no_key_is_written_when_another_one_ends() {
+fn put_on_expiry_is_rejected() {
     let on_expiry = Some(OnExpiry { key: "other".into(), value: None });
     let expiry = Expiry { on_expiry: on_expiry.clone(), ..Expiry::default() };
     let item = Item {
@@ -100,21 +100,21 @@ fn no_key_is_written_when_another_one_ends() {
         by: String::new(),
     };
     for op in
-        [expiring("k", Life::Ttl(100), on_expiry), take("q", "r", Some("w"), true), restore(vec![Record::Item(item)])]
+        [expiring("k", KeyLifetime::Ttl(100), on_expiry), take("q", "r", Some("w"), true), restore(vec![Record::Item(item)])]
     {
-        assert!(refusal(&op, Some(GUARD)).contains("on_expiry"), "BFT-19: {op:?}");
+        assert!(rejection(&op, Some(GUARD)).contains("on_expiry"), "BFT-19: {op:?}");
     }
 }
 
 #[test]
-fn a_signed_text_has_the_ttl_and_nothing_that_it_cannot_say() {
+fn signed_text_covers_ttl_and_rejects_unsupported_operations() {
     let text = |txn: Txn| signed_write::text(CLUSTER, "once", &txn, NOW_MS).map(|text| text.as_bytes().to_vec());
     let ttl = [&b"St"[..], &8_u64.to_be_bytes(), &300_u64.to_be_bytes()].concat();
-    assert_eq!(text(expiring("k", Life::Ttl(300), None).into()), Some([text(put("k")).unwrap(), ttl].concat()));
+    assert_eq!(text(expiring("k", KeyLifetime::Ttl(300), None).into()), Some([text(put("k")).unwrap(), ttl].concat()));
     let on_expiry = Some(OnExpiry { key: "other".into(), value: None });
     for op in [
-        expiring("k", Life::Lease(1), None),
-        expiring("k", Life::Ttl(300), on_expiry),
+        expiring("k", KeyLifetime::Lease(1), None),
+        expiring("k", KeyLifetime::Ttl(300), on_expiry),
         take("q", "r", None, false),
         restore(Vec::new()),
     ] {

@@ -9,13 +9,13 @@ mod members;
 mod monotonic_time;
 mod votes;
 
-use super::validation::Judge;
-use crate::bft_types::block::{Approved, Block, Body, Bundle, BundleHead, Header};
+use super::validation::ValidationContext;
+use crate::bft_types::block::{ApprovedChange, Block, Body, Bundle, BundleHead, Header};
 use crate::bft_types::config::{Change, ClusterConfig, Settings};
 use crate::bft_types::keys::Keys;
 use crate::bft_types::tip::{Tip, first_block};
 use crate::bft_types::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
-use crate::members::{Facts, NodeRow, NodeState, incarnation_of};
+use crate::members::{NodeInfo, MemberRecord, NodeState, incarnation_of};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use mareedb_ipc::wire::lasting::command::{Command, MONOTONIC_LEVEL, Op, Rules, SessionRef, Txn, encode_command};
@@ -34,8 +34,8 @@ fn public_key(node: u64) -> [u8; 32] {
     secret(node).verifying_key().to_bytes()
 }
 
-fn facts(node: u64) -> Facts {
-    Facts {
+fn facts(node: u64) -> NodeInfo {
+    NodeInfo {
         name: format!("node{node}"),
         incarnation: incarnation_of(&public_key(node)),
         addr: format!("10.0.0.{node}:7001"),
@@ -78,11 +78,11 @@ pub(super) struct Chain {
 impl Chain {
     /// Creates a chain that contains only the first block.
     pub(super) fn new(validators: u64) -> Chain {
-        let row = |node| NodeRow {
+        let record = |node| MemberRecord {
             public_key: public_key(node).to_vec().into(),
-            ..NodeRow::new(facts(node), NodeState::Member)
+            ..MemberRecord::new(facts(node), NodeState::Member)
         };
-        let nodes = (1..=validators).map(|node| (NodeId(node), row(node))).collect();
+        let nodes = (1..=validators).map(|node| (NodeId(node), record(node))).collect();
         let config = ClusterConfig {
             genesis: [1; 32],
             number: 0,
@@ -98,7 +98,7 @@ impl Chain {
     pub(super) fn raised(mut self) -> Chain {
         let mut block = self.block(Vec::new());
         let (change, approvals) = (Change::Raise(MONOTONIC_LEVEL), Signatures(Vec::new()));
-        block.header.change = Some(Box::new(Approved { change, approvals }));
+        block.header.change = Some(Box::new(ApprovedChange { change, approvals }));
         self.decide(block);
         self
     }
@@ -107,13 +107,13 @@ impl Chain {
         Keys::new(&self.config, secret(node))
     }
 
-    fn judge(&self) -> Judge<'_> {
-        Judge { cluster: CLUSTER, config: &self.config, keys: &self.keys, tip: &self.tip }
+    fn validation_context(&self) -> ValidationContext<'_> {
+        ValidationContext { cluster: CLUSTER, config: &self.config, keys: &self.keys, tip: &self.tip }
     }
 
     /// Returns the reason why `block` is invalid as the next block, or an empty string if it is valid.
-    fn refusal(&self, block: &Block) -> String {
-        self.judge().block(block, |_, _| false).err().map(|why| why.to_string()).unwrap_or_default()
+    fn rejection(&self, block: &Block) -> String {
+        self.validation_context().check_block(block, |_, _| false).err().map(|reason| reason.to_string()).unwrap_or_default()
     }
 
     fn bundle(&self, author: u64, number: u64, commands: &[Bytes]) -> Bundle {

@@ -7,11 +7,11 @@ use mareedb_ipc::wire::lasting::command::LEVEL;
 use std::time::Duration;
 
 #[test]
-fn the_level_only_rises_and_only_as_far_as_this_release_knows() {
+fn level_only_rises_up_to_the_supported_maximum() {
     let (old, new) = (Chain::new(7), Chain::new(7).raised());
     assert_eq!((old.config.level(), new.config.level()), (3, 4));
     for (chain, level) in [(&old, 3), (&old, LEVEL + 1), (&new, 3), (&new, 4)] {
-        assert!(chain.config.changed(&Change::Raise(level)).is_err(), "{level}");
+        assert!(chain.config.with_change(&Change::Raise(level)).is_err(), "{level}");
     }
 }
 
@@ -29,14 +29,14 @@ fn a_block_has_a_monotonic_time_exactly_from_level_4_on() {
     ] {
         let mut block = chain.block(Vec::new());
         block.header.monotonic_ms = monotonic_ms;
-        assert_eq!(chain.refusal(&block).is_empty(), is_valid, "{monotonic_ms:?}");
+        assert_eq!(chain.rejection(&block).is_empty(), is_valid, "{monotonic_ms:?}");
     }
 }
 
 /// Simulates five honest validators with drifting clocks, and two Byzantine ones that report `faulty_ms` and propose
 /// the latest time that gets a quorum. One honest validator restarts every ten seconds. Returns the monotonic time
 /// counted during 1,000 s.
-fn counted_ms(lie_ms: u64) -> u64 {
+fn counted_ms(faulty_ms: u64) -> u64 {
     let (Chain { config, mut tip, .. }, start) = (Chain::new(7).raised(), crate::rt::now());
     let first_ms = tip.clock_ms();
     let mut clocks: Vec<_> = (0..5).map(|_| MonotonicClock::new(&tip, start)).collect();
@@ -47,8 +47,8 @@ fn counted_ms(lie_ms: u64) -> u64 {
             clocks[node] = MonotonicClock::new(&tip, now(node));
         }
         for (from, to) in (0..7).flat_map(|from| (0..5).map(move |to| (from, to))).filter(|(from, to)| from != to) {
-            let lie = LimitReport { height: u64::MAX, limit_ms: lie_ms };
-            let report = clocks.get(from).map_or(lie, |clock| clock.report(now(from)));
+            let faulty_report = LimitReport { height: u64::MAX, limit_ms: faulty_ms };
+            let report = clocks.get(from).map_or(faulty_report, |clock| clock.report(now(from)));
             clocks[to].received(NodeId(from as u64 + 1), report, &config, now(to));
         }
         let mut limits: Vec<_> = (0..5).map(|node| clocks[node].report(now(node)).limit_ms).collect();
@@ -64,9 +64,9 @@ fn counted_ms(lie_ms: u64) -> u64 {
 /// BFT-22, BFT-23
 #[test]
 fn faulty_reports_drift_and_restarts_neither_hasten_nor_stop_time() {
-    for lie_ms in [0, u64::MAX] {
-        let counted = counted_ms(lie_ms);
-        assert!((995_000..=1_000_000).contains(&counted), "counted {counted} ms with faulty reports of {lie_ms}");
+    for faulty_ms in [0, u64::MAX] {
+        let counted = counted_ms(faulty_ms);
+        assert!((995_000..=1_000_000).contains(&counted), "counted {counted} ms with faulty reports of {faulty_ms}");
     }
 }
 

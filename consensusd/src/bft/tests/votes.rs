@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::bft::core::{Core, Input, Output, Signer};
-use crate::bft::vote_history::{Signing, Witness};
+use crate::bft::vote_history::{VoteSigner, VoteHistory};
 use crate::bft_types::config::{Change, strong_key};
 use crate::bft_types::keys::{Purpose, Signature};
 
@@ -10,23 +10,23 @@ const BLOCK: Hash = [7; 32];
 /// The validator under test. It is not the proposer of any early round.
 const ME: u64 = 7;
 
-fn signing<'a>(keys: &'a Keys, witness: &'a mut Witness) -> Signing<'a> {
-    Signing::new(NodeId(ME), keys, witness)
+fn signer<'a>(keys: &'a Keys, history: &'a mut VoteHistory) -> VoteSigner<'a> {
+    VoteSigner::new(NodeId(ME), keys, history)
 }
 
 /// Replays `journal` and feeds `inputs` to an engine. Returns the resulting journal, votes and decision.
 fn run(chain: &Chain, journal: Vec<Input>, inputs: Vec<Input>) -> (Vec<Input>, Vec<Vote>, Option<(Hash, Certificate)>) {
-    let (keys, mut witness) = (chain.keys_of(ME), Witness::default());
+    let (keys, mut history) = (chain.keys_of(ME), VoteHistory::default());
     for input in &journal {
         if let Input::Vote(signed) = input {
-            witness.keep(*signed, &keys);
+            history.insert_verified(*signed, &keys);
         }
     }
-    let mut signing = signing(&keys, &mut witness);
+    let mut signer = signer(&keys, &mut history);
     let proposers: Vec<NodeId> = chain.config.validators().collect();
-    let mut core = Core::start((chain.tip.height + 1, NodeId(ME)), &proposers, 250, journal, &mut signing, 0);
+    let mut core = Core::start((chain.tip.height + 1, NodeId(ME)), &proposers, 250, journal, &mut signer, 0);
     for input in inputs {
-        core.feed(input, &mut signing, 0);
+        core.feed(input, &mut signer, 0);
     }
     let (mut journal, mut votes, mut decided) = (Vec::new(), Vec::new(), None);
     for output in core.take_outputs() {
@@ -52,7 +52,7 @@ fn votes(chain: &Chain, step: Step, nodes: &[u64]) -> Vec<Input> {
 }
 
 #[test]
-fn five_of_seven_decide_and_seven_of_ten() {
+fn decision_needs_more_than_two_thirds() {
     for (validators, quorum, tolerance) in [(7, 5, 2), (8, 6, 2), (9, 7, 2), (10, 7, 3)] {
         let chain = Chain::new(validators);
         assert_eq!((chain.config.quorum(), chain.config.tolerance()), (quorum, tolerance));
@@ -73,7 +73,7 @@ fn five_of_seven_decide_and_seven_of_ten() {
 
 /// BFT-5
 #[test]
-fn a_block_that_is_not_here_or_invalid_gets_no_vote() {
+fn missing_or_invalid_block_gets_no_vote() {
     let chain = Chain::new(7);
     let prevotes = votes(&chain, Step::Prevote, &[1, 2, 3, 4, 5]);
     for proposal in [proposal(&chain, BLOCK, true).split_off(1), proposal(&chain, BLOCK, false)] {
@@ -102,50 +102,50 @@ fn after_a_crash_at_any_record_a_second_proposal_gets_no_second_vote() {
 #[should_panic(expected = "BFT-1")]
 fn a_second_vote_for_a_slot_is_never_signed() {
     let chain = Chain::new(7);
-    let (keys, mut witness) = (chain.keys_of(ME), Witness::default());
+    let (keys, mut history) = (chain.keys_of(ME), VoteHistory::default());
     for block in [Some(BLOCK), None] {
-        signing(&keys, &mut witness).sign(chain.vote(ME, Step::Prevote, block).vote);
+        signer(&keys, &mut history).sign(chain.vote(ME, Step::Prevote, block).vote);
     }
 }
 
 /// BFT-1
 #[test]
-fn two_votes_for_a_slot_are_evidence_once_and_a_forged_one_is_none() {
-    let (mut chain, mut witness) = (Chain::new(7), Witness::default());
+fn equivocation_is_recorded_once_and_forgery_is_not_evidence() {
+    let (mut chain, mut history) = (Chain::new(7), VoteHistory::default());
     let [one, other] = [Some(BLOCK), None].map(|block| chain.vote(3, Step::Prevote, block));
-    assert!(witness.note(one, &chain.tip, &chain.keys));
-    assert!(!witness.compare(&other.vote.signed(&chain.keys_of(4)), &chain.keys));
-    assert_eq!(witness.evidence().count(), 0);
-    assert!(witness.compare(&other, &chain.keys));
+    assert!(history.insert_unverified(one, &chain.tip, &chain.keys));
+    assert!(!history.compare(&other.vote.signed(&chain.keys_of(4)), &chain.keys));
+    assert_eq!(history.evidence().count(), 0);
+    assert!(history.compare(&other, &chain.keys));
     let with_evidence = |chain: &Chain| {
         let mut block = chain.block(Vec::new());
-        block.header.evidence = witness.evidence().next().cloned().map(Box::new);
+        block.header.evidence = history.evidence().next().cloned().map(Box::new);
         block
     };
     chain.decide(chain.block(Vec::new()));
-    assert_eq!(chain.refusal(&with_evidence(&chain)), "");
+    assert_eq!(chain.rejection(&with_evidence(&chain)), "");
     chain.decide(with_evidence(&chain));
     assert_eq!(chain.tip.offences[&NodeId(3)].count, 1);
-    assert!(chain.refusal(&with_evidence(&chain)).contains("invalid or outdated evidence"));
+    assert!(chain.rejection(&with_evidence(&chain)).contains("invalid or outdated evidence"));
 }
 
 /// BFT-4
 #[test]
-fn a_vote_by_a_copy_of_this_nodes_key_is_noticed_and_not_counted() {
+fn vote_from_a_clone_is_detected_and_not_counted() {
     let chain = Chain::new(7);
-    let (keys, mut witness) = (chain.keys_of(ME), Witness::default());
-    let mut signing = signing(&keys, &mut witness);
-    let own = signing.sign(chain.vote(ME, Step::Prevote, None).vote);
-    assert!(signing.is_signed(&own));
-    let of_copy = chain.vote(ME, Step::Precommit, Some(BLOCK));
-    assert!(!signing.is_signed(&of_copy.vote.signed(&chain.keys_of(1))));
-    assert!(!signing.has_foreign_vote, "an invalid signature does not prove that a clone exists");
-    assert!(!signing.is_signed(&of_copy) && signing.has_foreign_vote);
+    let (keys, mut history) = (chain.keys_of(ME), VoteHistory::default());
+    let mut signer = signer(&keys, &mut history);
+    let own = signer.sign(chain.vote(ME, Step::Prevote, None).vote);
+    assert!(signer.is_signed(&own));
+    let clone_vote = chain.vote(ME, Step::Precommit, Some(BLOCK));
+    assert!(!signer.is_signed(&clone_vote.vote.signed(&chain.keys_of(1))));
+    assert!(!signer.has_foreign_vote, "an invalid signature does not prove that a clone exists");
+    assert!(!signer.is_signed(&clone_vote) && signer.has_foreign_vote);
 }
 
 /// BFT-7
 #[test]
-fn a_certificate_counts_for_its_block_height_cluster_and_validators() {
+fn certificate_is_bound_to_block_height_cluster_and_validator_set() {
     let chain = Chain::new(12);
     let proves = |certificate: &Certificate, of, chain: &Chain| {
         certificate.proves(of, &chain.config, |vote| vote.is_signed(&chain.keys))
@@ -162,7 +162,7 @@ fn a_certificate_counts_for_its_block_height_cluster_and_validators() {
 
     let mut smaller = chain.clone();
     for node in 1..=5 {
-        smaller.config = smaller.config.changed(&Change::Remove(NodeId(node))).unwrap();
+        smaller.config = smaller.config.with_change(&Change::Remove(NodeId(node))).unwrap();
     }
     assert!(!proves(&chain.certificate(BLOCK, &[1, 2, 3, 4, 5]), (2, BLOCK), &smaller));
     assert!(proves(&chain.certificate(BLOCK, &[6, 7, 8, 9, 10]), (2, BLOCK), &smaller));
@@ -170,7 +170,7 @@ fn a_certificate_counts_for_its_block_height_cluster_and_validators() {
 
 /// BFT-13
 #[test]
-fn a_signature_has_one_form_and_one_purpose_and_a_weak_key_none() {
+fn malleated_signatures_wrong_purposes_and_weak_keys_are_rejected() {
     // The order of the base point, from RFC 8032. Adding it to `s` gives a signature that lax verifiers accept.
     const ORDER: [u128; 2] = [27_742_317_777_372_353_535_851_937_790_883_648_493, 1 << 124];
     let chain = Chain::new(7);
@@ -186,12 +186,12 @@ fn a_signature_has_one_form_and_one_purpose_and_a_weak_key_none() {
     neutral[0] = 1;
     assert!(strong_key(&neutral).is_none() && strong_key(&[0; 32]).is_none());
     let add = Change::Add { facts: facts(8), public_key: neutral, replaces: None };
-    assert_eq!(chain.config.changed(&add), Err("the new node's public key is invalid".into()));
+    assert_eq!(chain.config.with_change(&add), Err("the new node's public key is invalid".into()));
 }
 
 /// BFT-13: the owner of a key can make a signature whose `r` has small order. RFC 8032 allows it, and libraries differ on it.
 #[test]
-fn a_signature_that_only_some_verifiers_take_is_refused() {
+fn signature_with_small_order_r_is_rejected() {
     use curve25519_dalek::Scalar;
     use ed25519_dalek::Verifier;
     let (keys, key) = (Chain::new(7).keys, secret(1));

@@ -4,10 +4,10 @@
 //! covers it. Puts on expiry are forbidden for all keys: a Byzantine node could register one before a guard is set and
 //! trigger it later.
 
-use super::Refusal;
+use super::ValidationError;
 use crate::bft_types::config::ClusterConfig;
 use mareedb_ipc::wire::lasting::command::{Op, Txn};
-use mareedb_ipc::wire::lasting::expiry::Life;
+use mareedb_ipc::wire::lasting::expiry::KeyLifetime;
 use mareedb_ipc::wire::lasting::restore::Record;
 
 /// Returns whether `[start, end)` contains keys with `prefix`.
@@ -44,21 +44,21 @@ fn has_put_on_expiry(op: &Op) -> bool {
 }
 
 /// BFT-19: checks that `signer` is listed in every guard that covers a key which either branch may write.
-pub(crate) fn check(config: &ClusterConfig, txn: &Txn, signer: Option<&[u8; 32]>) -> Result<(), Refusal> {
+pub(crate) fn check(config: &ClusterConfig, txn: &Txn, signer: Option<&[u8; 32]>) -> Result<(), ValidationError> {
     if txn.ops().any(has_put_on_expiry) {
-        let why = "BFT mode does not allow writing a key when another one expires (on_expiry, put_back)";
-        return Err(Refusal::Forbidden(why.into()));
+        let reason = "BFT mode does not allow writing a key when another one expires (on_expiry, put_back)";
+        return Err(ValidationError::Forbidden(reason.into()));
     }
     for (prefix, keys) in &config.guards {
         let is_signed = signer.is_some_and(|signer| keys.contains(signer));
         for op in txn.ops().filter(|op| may_write(op, prefix)) {
-            let why = match op {
-                Op::PutExpiring { life: Life::Lease(_), .. } => "cannot have a lease, because any client could revoke it: use a TTL instead",
+            let reason = match op {
+                Op::PutExpiring { lifetime: KeyLifetime::Lease(_), .. } => "cannot have a lease, because any client could revoke it: use a TTL instead",
                 _ if is_signed => continue,
                 _ => "this write is not signed by any of the guard's keys",
             };
             let prefix = prefix.escape_ascii();
-            return Err(Refusal::Forbidden(format!("keys with the prefix '{prefix}' are guarded, and {why}")));
+            return Err(ValidationError::Forbidden(format!("keys with the prefix '{prefix}' are guarded, and {reason}")));
         }
     }
     Ok(())

@@ -4,7 +4,7 @@ pub(super) mod guards;
 pub(super) mod signed_write;
 
 use crate::bft_types::block::{
-    BUNDLE_COMMANDS_MAX, BUNDLES_MAX, Block, Body, BundleHead, COMMANDS_MAX, Header, SignedBundleHead, room,
+    BUNDLE_COMMANDS_MAX, BUNDLES_MAX, Block, Body, BundleHead, COMMANDS_MAX, Header, SignedBundleHead, block_capacity,
 };
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::keys::{Keys, Purpose};
@@ -16,13 +16,13 @@ use mareedb_ipc::world::{Failpoint, failpoint};
 use std::ops::RangeInclusive;
 
 /// Maximum number of outcomes that the state machine must retain for one session. It is twice a gateway's own limit.
-const OPEN_NUMBERS_MAX: u64 = 32 << 10;
+const OUTSTANDING_REQUESTS_MAX: u64 = 32 << 10;
 /// Minimum interval between two seals.
 pub const SEAL_GAP_MS: u64 = 1_000;
 
 /// The reason why a command, bundle or block is invalid.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Refusal {
+pub enum ValidationError {
     /// No honest node produces this input.
     #[error("{0}")]
     Malformed(&'static str),
@@ -33,7 +33,7 @@ pub enum Refusal {
 
 /// The state against which blocks and bundles are validated.
 #[derive(Clone, Copy)]
-pub struct Judge<'a> {
+pub struct ValidationContext<'a> {
     /// The cluster id, which client signatures cover.
     pub cluster: RandomId,
     /// The configuration of the next block.
@@ -44,28 +44,28 @@ pub struct Judge<'a> {
     pub tip: &'a Tip,
 }
 
-fn require(holds: bool, otherwise: &'static str) -> Result<(), Refusal> {
-    holds.then_some(()).ok_or(Refusal::Malformed(otherwise))
+fn require(condition: bool, violation: &'static str) -> Result<(), ValidationError> {
+    condition.then_some(()).ok_or(ValidationError::Malformed(violation))
 }
 
 /// BFT-10: checks that `author` owns the session. Otherwise a Byzantine node could use the session's next sequence
 /// number, and the owner would receive that outcome.
-fn check_session(session: RandomId, author: NodeId) -> Result<(), Refusal> {
+fn check_session(session: RandomId, author: NodeId) -> Result<(), ValidationError> {
     let is_own = session.owner() == author || failpoint(Failpoint::SessionsShared);
     require(is_own, "a command in a session owned by another node")
 }
 
-fn check_origin(origin: SessionRef, author: NodeId) -> Result<(), Refusal> {
+fn check_origin(origin: SessionRef, author: NodeId) -> Result<(), ValidationError> {
     check_session(origin.session, author)?;
-    require(origin.sequence.saturating_sub(origin.low_water) <= OPEN_NUMBERS_MAX, "a command in a session with too many outstanding requests")
+    require(origin.sequence.saturating_sub(origin.low_water) <= OUTSTANDING_REQUESTS_MAX, "a command in a session with too many outstanding requests")
 }
 
-impl Judge<'_> {
+impl ValidationContext<'_> {
     /// Validates a command from `author` for any block time in `times`.
     ///
     /// # Errors
     /// Returns the reason why no block may include the command.
-    pub fn command(&self, command: &Bytes, author: NodeId, times: RangeInclusive<u64>) -> Result<(), Refusal> {
+    pub fn check_command(&self, command: &Bytes, author: NodeId, times: RangeInclusive<u64>) -> Result<(), ValidationError> {
         match decode_record(command) {
             Ok(Command::OpenSession { session, node }) => {
                 check_session(session, author)?;
@@ -80,10 +80,10 @@ impl Judge<'_> {
             }
             Ok(Command::Signed { origin, idempotency_key, txn, signature, .. }) => {
                 check_origin(origin, author)?;
-                self.client_signature(&idempotency_key, &txn, &signature, times)?;
+                self.check_client_signature(&idempotency_key, &txn, &signature, times)?;
                 guards::check(self.config, &txn, Some(&signature.public_key))
             }
-            Ok(_) => Err(Refusal::Malformed("a command that no gateway sends")),
+            Ok(_) => Err(ValidationError::Malformed("a command that no gateway sends")),
             // BFT-9: once in the log, this command would put storaged in a crash loop on every node.
             Err(_) => require(failpoint(Failpoint::CommandsUnread), "a command that cannot be decoded"),
         }
@@ -91,43 +91,43 @@ impl Judge<'_> {
 
     /// BFT-19: verifies a client's signature and bounds its lifetime. A signed write is valid until its signature
     /// expires, so the state machine must remember it for that long.
-    fn client_signature(
+    fn check_client_signature(
         &self,
         key: &str,
         txn: &Txn,
         signature: &ClientSignature,
         times: RangeInclusive<u64>,
-    ) -> Result<(), Refusal> {
-        let (expires, kept_ms) = (signature.expires_unix_ms, self.config.settings.rules.idempotency_ttl_ms);
-        let why = if expires < *times.end() {
+    ) -> Result<(), ValidationError> {
+        let (expires, ttl_ms) = (signature.expires_unix_ms, self.config.settings.rules.idempotency_ttl_ms);
+        let reason = if expires < *times.end() {
             "the signature has expired or expires within two seconds. An earlier attempt may have taken effect: sign the write again with the same idempotency key".to_owned()
-        } else if expires > times.start().saturating_add(kept_ms) {
+        } else if expires > times.start().saturating_add(ttl_ms) {
             format!(
-                "the signature expires more than {kept_ms} ms from now (limits.idempotency_ttl_ms): check the client's clock"
+                "the signature expires more than {ttl_ms} ms from now (limits.idempotency_ttl_ms): check the client's clock"
             )
         } else if !signed_write::is_signed(self.cluster, key, txn, signature) {
             "the signature is not valid for this write and this cluster".to_owned()
         } else {
             return Ok(());
         };
-        Err(Refusal::Forbidden(why))
+        Err(ValidationError::Forbidden(reason))
     }
 
     /// Validates a bundle. The caller must have checked its body against the hash in its head.
     ///
     /// # Errors
     /// Returns the reason why no block may include the bundle.
-    pub fn bundle(&self, signed: &SignedBundleHead, body: &Body) -> Result<(), Refusal> {
+    pub fn check_bundle(&self, signed: &SignedBundleHead, body: &Body) -> Result<(), ValidationError> {
         let head = &signed.head;
         require(self.config.is_validator(head.author), "a bundle from a node that is not a validator")?;
-        let is_small = head.commands as usize <= BUNDLE_COMMANDS_MAX && head.bytes(body) <= room(self.config);
+        let is_small = head.commands as usize <= BUNDLE_COMMANDS_MAX && head.bytes(body) <= block_capacity(self.config);
         require(is_small && head.commands > 0, "a bundle that is empty or too large")?;
         let is_signed = self.keys.is_signed(head.author, Purpose::Bundle, head, &signed.signature);
         require(is_signed || failpoint(Failpoint::BundlesUnsigned), "a bundle that its author has not signed")?;
         let mut commands = body.commands();
         for _ in 0..head.commands {
-            let command = commands.next().flatten().ok_or(Refusal::Malformed("a bundle with too few commands"))?;
-            self.command(&command, head.author, head.from_ms..=head.until_ms)?;
+            let command = commands.next().flatten().ok_or(ValidationError::Malformed("a bundle with too few commands"))?;
+            self.check_command(&command, head.author, head.from_ms..=head.until_ms)?;
         }
         require(commands.next().is_none(), "a bundle with too many commands")
     }
@@ -137,26 +137,26 @@ impl Judge<'_> {
     ///
     /// # Errors
     /// Returns the reason why the block is invalid.
-    pub fn block(&self, block: &Block, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> Result<(), Refusal> {
+    pub fn check_block(&self, block: &Block, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> Result<(), ValidationError> {
         let header = &block.header;
-        self.header(header)?;
+        self.check_header(header)?;
         let bytes: usize = block.bundles().map(|(signed, body)| signed.head.bytes(body)).sum();
         let is_small = header.bundles.len() <= BUNDLES_MAX && header.commands() <= COMMANDS_MAX as u64;
-        require(is_small && bytes <= room(self.config), "a block that is too large")?;
+        require(is_small && bytes <= block_capacity(self.config), "a block that is too large")?;
         let mut numbers = self.tip.numbers.clone();
         for (signed, body) in block.bundles() {
             let last = numbers.entry(signed.head.author).or_default();
-            let is_due = is_due(&signed.head, *last, header.time_ms) || failpoint(Failpoint::BundlesRepeated);
-            require(is_due, "a bundle that is repeated or outside its validity period")?;
+            let is_eligible = is_eligible(&signed.head, *last, header.time_ms) || failpoint(Failpoint::BundlesRepeated);
+            require(is_eligible, "a bundle that is repeated or outside its validity period")?;
             *last = signed.head.number;
             if !is_known(signed, body) {
-                self.bundle(signed, body)?;
+                self.check_bundle(signed, body)?;
             }
         }
         Ok(())
     }
 
-    fn header(&self, header: &Header) -> Result<(), Refusal> {
+    fn check_header(&self, header: &Header) -> Result<(), ValidationError> {
         let (tip, config) = (self.tip, self.config);
         require(header.height == tip.height + 1 && header.parent == tip.hash(), "a block with the wrong parent")?;
         require(header.time_ms >= tip.time_ms, "a block that is older than its parent")?;
@@ -170,15 +170,15 @@ impl Judge<'_> {
             "a seal too soon after the last one",
         )?;
         if let Some(evidence) = &header.evidence {
-            let is_new = config.is_validator(evidence.slot().validator) && tip.lacks(evidence);
-            require(is_new && evidence.is_proof(self.keys), "invalid or outdated evidence")?;
+            let is_new = config.is_validator(evidence.slot().validator) && tip.is_new_evidence(evidence);
+            require(is_new && evidence.is_valid(self.keys), "invalid or outdated evidence")?;
         }
         if let Some(approved) = &header.change {
             // BFT-20
             let content = (config.number, &approved.change);
-            let is_right = |node, signature| self.keys.is_signed(node, Purpose::Approval, &content, &signature);
-            require(approved.approvals.are_quorum(config, is_right), "a configuration change that no quorum has approved")?;
-            require(config.changed(&approved.change).is_ok(), "an invalid configuration change")?;
+            let is_valid = |node, signature| self.keys.is_signed(node, Purpose::Approval, &content, &signature);
+            require(approved.approvals.are_quorum(config, is_valid), "a configuration change that no quorum has approved")?;
+            require(config.with_change(&approved.change).is_ok(), "an invalid configuration change")?;
             require(header.bundles.is_empty(), "a block that has both a configuration change and commands")?;
         }
         Ok(())
@@ -194,6 +194,6 @@ impl Judge<'_> {
 
 /// BFT-12: returns whether a block with time `time_ms` may include the bundle. `last` is the number of its author's
 /// previous bundle.
-pub fn is_due(head: &BundleHead, last: u64, time_ms: u64) -> bool {
+pub fn is_eligible(head: &BundleHead, last: u64, time_ms: u64) -> bool {
     head.number > last && (head.from_ms..=head.until_ms).contains(&time_ms)
 }

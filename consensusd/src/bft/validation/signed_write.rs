@@ -3,7 +3,7 @@
 
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::lasting::command::{ClientSignature, CompareOp, CompareTarget, Op, Txn};
-use mareedb_ipc::wire::lasting::expiry::Life;
+use mareedb_ipc::wire::lasting::expiry::KeyLifetime;
 use mareedb_trust::signed_write::{Branch, Operand, Operator, SignedText};
 
 /// Returns the text that a client signs for this write, or `None` if the format cannot express the transaction.
@@ -32,7 +32,7 @@ pub(crate) fn text(cluster: RandomId, idempotency_key: &str, txn: &Txn, expires_
                 Op::Delete { key } => text.delete(branch, key),
                 Op::Get { key } => text.get(branch, key),
                 Op::Range { start, end, limit } => text.range(branch, start, end, *limit),
-                Op::PutExpiring { key, value, life: Life::Ttl(ttl_ms), on_expiry: None } => {
+                Op::PutExpiring { key, value, lifetime: KeyLifetime::Ttl(ttl_ms), on_expiry: None } => {
                     text.put(branch, key, value);
                     text.ttl(branch, *ttl_ms);
                 }

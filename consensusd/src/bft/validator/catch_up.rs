@@ -3,23 +3,23 @@
 use super::{Event, Validator};
 use crate::bft::io::{GROUP, To};
 use crate::bft::sync::snapshot_transfer::Transfer;
-use crate::bft_types::block::{Block, room};
+use crate::bft_types::block::{Block, block_capacity};
 use crate::bft_types::messages::Message;
 use crate::bft_types::tip::blocks_of;
 use crate::bft_types::vote::{Certificate, SignedVote};
 use crate::group::Group;
 use mareedb_ipc::wire::lasting::log::{LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::Healing;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{NodeId, encode};
 use std::sync::atomic::Ordering;
 
 /// Maximum size of the blocks in one response, unless the first block alone is larger.
-const ANSWER_BYTES: usize = 512 << 10;
+const RESPONSE_BYTES: usize = 512 << 10;
 /// Maximum number of blocks in one response. Their signatures are verified in one iteration of the main loop.
-const ANSWER_BLOCKS: usize = 64;
+const RESPONSE_BLOCKS: usize = 64;
 /// Consensus is considered to be progressing if a quorum has voted within this time.
-const MOVING_MS: u64 = 200;
+const PROGRESS_WINDOW_MS: u64 = 200;
 /// Number of failed transfers after which an operator is alerted. Retries continue.
 const FAILURES_MAX: u64 = 10;
 
@@ -34,9 +34,9 @@ impl Validator {
         }
         let (end, largest) =
             (self.tip.entries, usize::try_from(self.config.settings.block_bytes).unwrap_or(usize::MAX));
-        let (some, link) = (self.storage.read(from, end, ANSWER_BYTES.min(largest / 2)), self.io.link.clone());
+        let (read, link) = (self.storage.read(from, end, RESPONSE_BYTES.min(largest / 2)), self.io.link.clone());
         self.tasks.spawn(async move {
-            let mut entries = some.await;
+            let mut entries = read.await;
             if crate::bft_types::tip::block_end(&entries).is_none() {
                 entries = crate::bft::storage::read_log(&link, GROUP, from..end, largest).await;
             }
@@ -46,9 +46,9 @@ impl Validator {
 
     pub(super) fn blocks_read(&mut self, node: NodeId, from: u64, entries: &[LogEntry]) {
         self.serving.remove(&node);
-        let mut left = room(&self.config).min(ANSWER_BYTES);
+        let mut left = block_capacity(&self.config).min(RESPONSE_BYTES);
         let mut blocks = Vec::new();
-        for block in blocks_of(entries).into_iter().take(ANSWER_BLOCKS) {
+        for block in blocks_of(entries).into_iter().take(RESPONSE_BLOCKS) {
             let bytes = encode(&(&block.0.header, &block.1)).len()
                 + block.0.bodies.iter().map(|body| body.0.len() + 8).sum::<usize>();
             if bytes > left && !blocks.is_empty() {
@@ -75,15 +75,15 @@ impl Validator {
             return self.fetch.failed(node, self.now);
         };
         let before = self.tip.height;
-        for (block, certificate) in blocks.into_iter().take(ANSWER_BLOCKS) {
-            if block.header.height <= self.tip.height || !self.takes_blocks() || self.is_removed {
+        for (block, certificate) in blocks.into_iter().take(RESPONSE_BLOCKS) {
+            if block.header.height <= self.tip.height || !self.accepts_blocks() || self.is_removed {
                 continue;
             }
-            if let Err(what) = self.check_fetched(&block, &certificate) {
-                self.blame(node, what);
+            if let Err(violation) = self.check_fetched(&block, &certificate) {
+                self.mark_faulty(node, violation);
                 return self.fetch.failed(node, self.now);
             }
-            if !self.carries(&block) {
+            if !self.fits_rings(&block) {
                 break;
             }
             self.commit(block, certificate);
@@ -104,13 +104,13 @@ impl Validator {
         // This node's own vote may predate a rollback of its disk.
         let is_signed = |signed: &SignedVote| match signed.slot().validator == self.me {
             true => signed.is_signed(&self.keys),
-            false => self.witness.verify(signed, &self.keys),
+            false => self.history.verify(signed, &self.keys),
         };
         if !certificate.proves((header.height, header.id()), &self.config, is_signed) {
             return Err("a block with a forged commit certificate");
         }
-        let is_whole = block.is_whole(|signed, body| self.pool.has(signed, body));
-        is_whole.then_some(()).ok_or("a block whose commands do not match its header")
+        let is_complete = block.is_complete(|signed, body| self.pool.contains(signed, body));
+        is_complete.then_some(()).ok_or("a block whose commands do not match its header")
     }
 
     /// Requests blocks or a snapshot if this node needs them. BFT-16: a quarantined replica is also replaced by a
@@ -118,37 +118,37 @@ impl Validator {
     pub(super) fn catch_up(&mut self) {
         self.offers.expire(self.now);
         let is_far = self.is_far_behind() || self.abstention().is_some();
-        if self.takes_blocks()
+        if self.accepts_blocks()
             && let Some(node) = self.fetch.next(self.tip.height, &self.peers, is_far, self.now)
         {
             self.send(To::One(node), Message::Fetch(self.tip.entries));
         }
-        let certain = self.peers.certain_height(&self.config, self.now);
-        if certain <= self.tip.height {
+        let confirmed = self.peers.confirmed_height(&self.config, self.now);
+        if confirmed <= self.tip.height {
             self.fetch.purged.clear();
         }
-        let is_passed = self.tip.height == 0 || self.fetch.purged.len() > self.config.tolerance();
-        if !is_passed && !self.surroundings.wants_copy && self.transfer.receiving.is_none() {
+        let needs_snapshot = self.tip.height == 0 || self.fetch.purged.len() > self.config.tolerance();
+        if !needs_snapshot && !self.host_state.needs_rebuild && self.transfer.download.is_none() {
             self.transfer = Transfer::default();
             return;
         }
-        let height = certain.max(self.tip.height);
+        let height = confirmed.max(self.tip.height);
         let has_voted =
-            |node| self.peers.get(node).and_then(|peer| peer.voted_at).is_some_and(|at| self.now < at + MOVING_MS);
+            |node| self.peers.get(node).and_then(|peer| peer.voted_at).is_some_and(|at| self.now < at + PROGRESS_WINDOW_MS);
         // Require a quorum, because without one the same votes are resent indefinitely.
-        let is_moving = self.config.validators().filter(|node| has_voted(*node)).count() + usize::from(!is_passed)
+        let is_progressing = self.config.validators().filter(|node| has_voted(*node)).count() + usize::from(!needs_snapshot)
             >= self.config.quorum();
-        if let Some(height) = self.transfer.wish(height, is_moving, &self.config, self.now) {
-            self.send(To::All, Message::WantSnapshot(height));
+        if let Some(height) = self.transfer.next_request(height, is_progressing, &self.config, self.now) {
+            self.send(To::All, Message::SnapshotRequest(height));
         }
-        if let Some(receive) = self.transfer.begin(self.me, &self.config, &self.io) {
+        if let Some(receive) = self.transfer.start(self.me, &self.config, &self.io) {
             self.tasks.spawn(async move { Event::Received(receive.await) });
         }
     }
 
-    pub(super) fn snapshot_wanted(&mut self, node: NodeId, height: u64) {
-        if let Some(offered) = self.offers.wanted(node, height, &self.tip, self.now) {
-            self.send(To::One(node), Message::Snapshot(height, offered));
+    pub(super) fn on_snapshot_request(&mut self, node: NodeId, height: u64) {
+        if let Some(status) = self.offers.on_request(node, height, &self.tip, self.now) {
+            self.send(To::One(node), Message::Snapshot(height, status));
         }
         self.pin_snapshots();
     }
@@ -165,12 +165,12 @@ impl Validator {
     /// Handles the end of a download. On success, storaged holds a complete snapshot with the expected root. A snapshot
     /// that is not ahead of the log is installed only to replace a quarantined replica (TL-6).
     pub(super) fn snapshot_received(&mut self, result: Result<(), String>) {
-        let Some(receiving) = self.transfer.receiving.clone() else {
+        let Some(download) = self.transfer.download.clone() else {
             return;
         };
-        let (install, offer) = (receiving.install, &receiving.offer);
+        let (install, offer) = (download.install, &download.offer);
         let is_ahead = offer.tip.height > self.tip.height;
-        if result.is_err() || !is_ahead && !self.surroundings.wants_copy {
+        if result.is_err() || !is_ahead && !self.host_state.needs_rebuild {
             self.io.link.request_later(StorageRequest::CloseSnapshot { snapshot: install });
             return match result {
                 Ok(()) => self.transfer = Transfer::default(),
@@ -181,17 +181,17 @@ impl Validator {
         self.is_installing = is_ahead;
         // Both requests purge the log up to the end of the snapshot. That may remove the last block, from which
         // recovery reads the tip.
-        self.save_anchors(None);
+        self.save_recovery_record(None);
         let request = if is_ahead {
             StorageRequest::FinishInstall { group: GROUP, install, meta }
         } else {
-            StorageRequest::FinishRebuild { group: GROUP, install, meta, from: receiving.from }
+            StorageRequest::FinishRebuild { group: GROUP, install, meta, from: download.from }
         };
         let finished = self.storage.between_blocks(request);
         self.tasks.spawn(async move {
             let result = match finished.await {
-                Some(StorageAnswer::Snapshot(_)) => Ok(()),
-                Some(StorageAnswer::Failed { message }) => Err(message),
+                Some(StorageResponse::Snapshot(_)) => Ok(()),
+                Some(StorageResponse::Failed { message }) => Err(message),
                 _ => Err("storaged did not install the snapshot".into()),
             };
             Event::Installed(result, is_ahead)
@@ -200,28 +200,28 @@ impl Validator {
 
     pub(super) fn snapshot_installed(&mut self, result: Result<(), String>, is_ahead: bool) {
         self.is_installing = false;
-        let Some(receiving) = self.transfer.receiving.clone() else {
+        let Some(download) = self.transfer.download.clone() else {
             return;
         };
-        let (from, offer) = (self.config.name(receiving.from), &receiving.offer);
+        let (from, offer) = (self.config.name(download.from), &download.offer);
         match result {
             Ok(()) => {
                 self.transfer = Transfer::default();
                 self.retention.first = self.retention.first.max(offer.tip.entries);
                 // Avoid another transfer before the main loop notices that the quarantine is over.
-                self.surroundings.wants_copy = false;
+                self.host_state.needs_rebuild = false;
                 if is_ahead {
                     tracing::info!(from, height = offer.tip.height, "installed a snapshot");
                     self.journal.end_height(&mut self.storage);
-                    self.author.lose_track();
+                    self.author.abandon_pending();
                     self.fetch.purged.clear();
                     let config = Some(offer.config.clone()).filter(|config| *config != self.config);
-                    self.move_to(offer.tip.clone(), config);
+                    self.advance_to(offer.tip.clone(), config);
                 }
             }
-            Err(why) => {
-                tracing::warn!(from, why, "snapshot transfer failed; retrying");
-                self.transfer.fail(format!("{why} ({from})"), self.now);
+            Err(reason) => {
+                tracing::warn!(from, reason, "snapshot transfer failed; retrying");
+                self.transfer.fail(format!("{reason} ({from})"), self.now);
             }
         }
         self.apply_again();
@@ -229,14 +229,14 @@ impl Validator {
 
     /// Returns the progress of rebuilding this node's replica.
     pub fn healing(&self) -> Healing {
-        match (&self.transfer.receiving, &self.transfer.failure) {
-            (Some(receiving), _) => {
-                Healing::Copying { from: receiving.from, bytes: receiving.bytes.load(Ordering::Relaxed) }
+        match (&self.transfer.download, &self.transfer.failure) {
+            (Some(download), _) => {
+                Healing::Copying { from: download.from, bytes: download.bytes.load(Ordering::Relaxed) }
             }
-            (None, Some(why)) if self.transfer.failures() >= FAILURES_MAX => {
-                Healing::NeedsOperator(format!("{} snapshot transfers have failed; last error: {why}", self.transfer.failures()))
+            (None, Some(reason)) if self.transfer.failures() >= FAILURES_MAX => {
+                Healing::NeedsOperator(format!("{} snapshot transfers have failed; last error: {reason}", self.transfer.failures()))
             }
-            (None, Some(why)) => Healing::Waiting(format!("the last snapshot transfer failed: {why}")),
+            (None, Some(reason)) => Healing::Waiting(format!("the last snapshot transfer failed: {reason}")),
             (None, None) => Healing::Waiting(format!(
                 "{} validators must offer a snapshot with the same root",
                 self.config.tolerance() + 1

@@ -2,18 +2,18 @@
 
 use super::{Event, Validator};
 use crate::bft::io::{GROUP, To};
-use crate::bft::storage::recovery::Anchors;
+use crate::bft::storage::recovery::RecoveryRecord;
 use crate::bft_types::block::Block;
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::keys::Keys;
 use crate::bft_types::link_keys::LinkKeys;
 use crate::bft_types::messages::Message;
-use crate::bft_types::tip::{Logged, Tip};
+use crate::bft_types::tip::{LoggedBlock, Tip};
 use crate::bft_types::vote::Certificate;
-use crate::group::{ENTRIES_KEPT, ENTRIES_MAX};
+use crate::group::{ENTRIES_RETAINED, ENTRIES_MAX};
 use crate::rt;
 use mareedb_ipc::wire::LogPosition;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest, ToStorage};
 
 /// Interval between checks of whether to purge the log.
 const PURGE_MS: u64 = 500;
@@ -26,12 +26,12 @@ pub(super) struct Retention {
     /// it yet, and a snapshot needs offers from several. Recovery also reads the tip from it.
     last_block: u64,
     is_purging: bool,
-    look_at: u64,
+    next_check_at: u64,
 }
 
 impl Retention {
     pub(super) fn new(first: u64) -> Retention {
-        Retention { first, last_block: first, is_purging: false, look_at: 0 }
+        Retention { first, last_block: first, is_purging: false, next_check_at: 0 }
     }
 }
 
@@ -39,25 +39,25 @@ impl Validator {
     /// Queues a decided block to be appended and applied, and advances the tip.
     pub(super) fn commit(&mut self, block: Block, certificate: Certificate) {
         let (header, round) = (block.header.clone(), certificate.round);
-        let Logged { tip, config, entries } = self.tip.log(&self.config, block, certificate);
+        let LoggedBlock { tip, config, entries } = self.tip.log(&self.config, block, certificate);
         self.journal.end_height(&mut self.storage);
         if let Some(config) = &config {
-            self.save_anchors(Some((&tip, config)));
+            self.save_recovery_record(Some((&tip, config)));
         }
         self.storage.write(ToStorage::Append { group: GROUP, entries });
         self.retention.last_block = self.tip.entries;
         let last = tip.last().expect("a block has at least one entry");
-        let mut calls = self.author.decided(&header, self.tip.entries, &tip);
+        let mut calls = self.author.on_decided(&header, self.tip.entries, &tip);
         if header.seals {
-            self.is_seal_wanted = false;
+            self.is_seal_requested = false;
             // A seal's outcome goes to one call. The others wait for the next seal.
             calls.extend(self.seal_calls.pop().map(|call| (last.index, call)));
         }
         self.storage.apply(last, calls);
         self.journal.purge(tip.height, &mut self.storage);
-        let took = self.height.as_ref().map(|height| rt::now().saturating_duration_since(height.began));
-        self.tally.decided((tip.height, round), header.commands(), took, self.config.validators());
-        let dissent = self.witness.dissent((tip.height, round), tip.block, self.me, &self.keys);
+        let elapsed = self.height.as_ref().map(|height| rt::now().saturating_duration_since(height.started));
+        self.stats.record_decision((tip.height, round), header.commands(), elapsed, self.config.validators());
+        let dissent = self.history.dissent((tip.height, round), tip.block, self.me, &self.keys);
         if !dissent.is_empty() {
             self.send(To::All, Message::Dissent(dissent));
         }
@@ -76,28 +76,28 @@ impl Validator {
                 self.stop_as_clone();
             }
         }
-        self.move_to(tip, config);
+        self.advance_to(tip, config);
     }
 
-    pub(super) fn lies(&self) -> bool {
+    pub(super) fn is_byzantine(&self) -> bool {
         #[cfg(any(feature = "faults", feature = "simulation"))]
-        return self.liar.is_some();
+        return self.byzantine.is_some();
         #[cfg(not(any(feature = "faults", feature = "simulation")))]
         false
     }
 
     /// Advances to a later tip. `config` is the configuration at that tip, if it has changed.
-    pub(super) fn move_to(&mut self, tip: Tip, config: Option<ClusterConfig>) {
+    pub(super) fn advance_to(&mut self, tip: Tip, config: Option<ClusterConfig>) {
         (self.tip, self.tip_at, self.height) = (tip, self.now, None);
         self.restored.clear();
         if let Some(config) = config {
             self.set_config(config);
         }
         self.monotonic.decided(&self.tip, &self.config, rt::now());
-        self.witness.advance(&self.tip, |node| self.config.is_validator(node));
+        self.history.advance(&self.tip, |node| self.config.is_validator(node));
         self.pool.advance(&self.tip, self.now);
         self.fetch.advanced();
-        self.tally.reached(self.tip.height, self.now);
+        self.stats.record_height(self.tip.height, self.now);
         self.pin_snapshots();
     }
 
@@ -112,22 +112,22 @@ impl Validator {
         self.io.rpc.set_link_keys(LinkKeys::new(self.me, &self.keys));
 
         self.config = config;
-        self.approvals.restart();
+        self.approvals.reset();
         self.removed_by.clear();
-        self.doubt.count(&self.config);
+        self.last_vote_check.check_quorum(&self.config);
         let mut pool = std::mem::take(&mut self.pool);
-        pool.retain(|bundle| self.judge().bundle(&bundle.signed, &bundle.body).is_ok());
+        pool.retain(|bundle| self.validation_context().check_bundle(&bundle.signed, &bundle.body).is_ok());
         self.pool = pool;
     }
 
     /// Queues the recovery record, with both the current tip and the one that is about to replace it.
-    pub(super) fn save_anchors(&mut self, next: Option<(&Tip, &ClusterConfig)>) {
-        let installing = self.transfer.receiving.as_ref().filter(|_| self.is_installing);
+    pub(super) fn save_recovery_record(&mut self, next: Option<(&Tip, &ClusterConfig)>) {
+        let installing = self.transfer.download.as_ref().filter(|_| self.is_installing);
         let next = next.or(installing.map(|it| (&it.offer.tip, &it.offer.config)));
         let both = [(&self.tip, &self.config)].into_iter().chain(next);
         let (tips, configs) = both.map(|(tip, config)| (tip.clone(), config.clone())).unzip();
-        let anchors = Anchors { configs, tips, abstains_until: self.doubt.abstains_until };
-        self.storage.write(anchors.save());
+        let recovery_record = RecoveryRecord { configs, tips, abstains_until: self.last_vote_check.abstains_until };
+        self.storage.write(recovery_record.save());
     }
 
     /// Returns the number of entries in the log.
@@ -138,16 +138,16 @@ impl Validator {
     /// Purges the log if it is too large. Entries that members need to catch up are retained, within limits (ADR 21).
     pub(super) fn purge_log(&mut self) {
         // TL-6: a quarantined replica applies nothing, and its rebuilt state will need the log.
-        if self.now < self.retention.look_at || self.retention.is_purging || self.surroundings.is_quarantined {
+        if self.now < self.retention.next_check_at || self.retention.is_purging || self.host_state.is_quarantined {
             return;
         }
-        self.retention.look_at = self.now + PURGE_MS;
+        self.retention.next_check_at = self.now + PURGE_MS;
         let entries = self.log_entries();
-        let kept = if entries > ENTRIES_MAX { ENTRIES_KEPT } else { entries };
-        let kept = kept.min(entries * self.surroundings.log_share / 1000);
-        let heard = self.peers.heard(self.now).map(|(.., status)| status.entries);
-        let needed = heard.filter(|needed| *needed >= self.retention.first).chain(self.offers.needed());
-        let needed = needed.min().filter(|_| !self.surroundings.is_log_full);
+        let kept = if entries > ENTRIES_MAX { ENTRIES_RETAINED } else { entries };
+        let kept = kept.min(entries * self.host_state.log_share / 1000);
+        let reported = self.peers.active(self.now).map(|(.., status)| status.entries);
+        let needed = reported.filter(|needed| *needed >= self.retention.first).chain(self.offers.first_needed_index());
+        let needed = needed.min().filter(|_| !self.host_state.is_log_full);
         let applied = self.storage.applied().map_or(0, |at| at.index + 1);
         let first = self
             .tip
@@ -164,7 +164,7 @@ impl Validator {
         self.tasks.spawn(async move {
             let last = last.await.first().map(|entry| entry.position);
             let persisted = async |request| match link.request(request).await {
-                StorageAnswer::Snapshot(meta) | StorageAnswer::MaybeSnapshot(Some(meta)) => meta.last_applied,
+                StorageResponse::Snapshot(meta) | StorageResponse::MaybeSnapshot(Some(meta)) => meta.last_applied,
                 _ => None,
             };
             // STO-PURGE
@@ -177,8 +177,8 @@ impl Validator {
     pub(super) fn purge_upto(&mut self, upto: Option<LogPosition>) {
         self.retention.is_purging = false;
         // A rebuild may roll the state back.
-        let is_free = !self.surroundings.is_quarantined && self.transfer.receiving.is_none();
-        if let Some(upto) = upto.filter(|upto| is_free && upto.index >= self.retention.first) {
+        let can_purge = !self.host_state.is_quarantined && self.transfer.download.is_none();
+        if let Some(upto) = upto.filter(|upto| can_purge && upto.index >= self.retention.first) {
             self.retention.first = upto.index + 1;
             self.storage.write(ToStorage::Purge { group: GROUP, upto });
         }

@@ -6,7 +6,7 @@ use crate::bft::core::{Core, Input, Output};
 use crate::bft::io::To;
 use crate::bft::storage::journal::Entry;
 use crate::bft::validation::SEAL_GAP_MS;
-use crate::bft::vote_history::Signing;
+use crate::bft::vote_history::VoteSigner;
 use crate::bft_types::block::{Block, Header};
 use crate::bft_types::messages::Message;
 use crate::bft_types::vote::{SignedVote, Slot, Step};
@@ -39,10 +39,10 @@ pub(super) struct Height {
     blocks: BTreeMap<Hash, Option<Block>>,
     /// The blocks that the engine has accepted. It rejects the third block of a round, which may be re-proposed in a
     /// later round.
-    taken: BTreeSet<Hash>,
+    accepted: BTreeSet<Hash>,
     /// The proposals passed to the engine.
     proposals: Vec<SignedVote>,
-    pub(super) began: Instant,
+    pub(super) started: Instant,
     /// The monotonic time that this node would have proposed at the start of the height.
     pub(super) started_ms: Option<u64>,
     /// The current round and its start time.
@@ -67,7 +67,7 @@ fn is_replayed(me: NodeId, journal: &[Input], outputs: &[Output]) -> bool {
 impl Validator {
     /// Returns whether an honest validator is so far ahead that voting would be useless.
     pub(super) fn is_far_behind(&self) -> bool {
-        self.peers.certain_height(&self.config, self.now) > self.tip.height + BEHIND_MAX
+        self.peers.confirmed_height(&self.config, self.now) > self.tip.height + BEHIND_MAX
     }
 
     /// Returns the propose timeout of round 0.
@@ -76,13 +76,13 @@ impl Validator {
             true => 0,
             false => self.pool.transfer_ms(&self.tip, self.block_time()).min(TRANSFER_MS_MAX),
         };
-        self.propose_ms + ROUND_TRIPS * self.surroundings.round_trip_ms + transfer_ms
+        self.propose_ms + ROUND_TRIPS * self.host_state.round_trip_ms + transfer_ms
     }
 
     /// Returns whether a block with this [`Header::clock_ms`] may request a seal. A new seal would discard one that is
     /// still being computed.
     fn may_seal(&self, clock_ms: u64) -> bool {
-        !self.surroundings.is_sealing && clock_ms >= self.tip.sealed_ms + SEAL_GAP_MS
+        !self.host_state.is_sealing && clock_ms >= self.tip.sealed_ms + SEAL_GAP_MS
     }
 
     fn wants_block(&self) -> bool {
@@ -91,17 +91,17 @@ impl Validator {
         is_new
             || !self.pool.is_empty()
             // A bundle that mempools no longer accept is resolved only by a block past its validity period.
-            || self.author.has_outdated(self.block_time())
+            || self.author.has_expired(self.block_time())
             || !self.restored.is_empty()
-            || self.early.has(self.tip.height + 1)
+            || self.future_messages.has(self.tip.height + 1)
             || self.offers.awaits_blocks()
             || self.now >= self.tip_at + IDLE_MS
-            || self.is_seal_wanted && self.may_seal(self.monotonic_time().unwrap_or_else(|| self.block_time()))
+            || self.is_seal_requested && self.may_seal(self.monotonic_time().unwrap_or_else(|| self.block_time()))
             || self.approvals.approved(&self.config).is_some()
     }
 
     /// Starts the next height, unless it has already started or this node is not voting.
-    pub(super) fn begin_height(&mut self) {
+    pub(super) fn start_height(&mut self) {
         if self.height.is_some() || self.abstention().is_some() || self.is_far_behind() {
             return;
         }
@@ -118,67 +118,67 @@ impl Validator {
         }
         let (height, proposers) = (self.tip.height + 1, self.tip.proposers(&self.config));
         let propose_ms = self.propose_ms();
-        let mut signing = Signing::new(self.me, &self.keys, &mut self.witness);
-        let mut core = Core::start((height, self.me), &proposers, propose_ms, inputs.clone(), &mut signing, self.now);
+        let mut signer = VoteSigner::new(self.me, &self.keys, &mut self.history);
+        let mut core = Core::start((height, self.me), &proposers, propose_ms, inputs.clone(), &mut signer, self.now);
         let mut outputs = core.take_outputs();
         if !is_replayed(self.me, &inputs, &outputs) {
             tracing::error!(
                 height,
                 "BFT-2: replaying the journal did not reproduce its votes. This node resumes voting after that height"
             );
-            self.doubt.abstains_until = height;
-            return self.save_anchors(None);
+            self.last_vote_check.abstains_until = height;
+            return self.save_recovery_record(None);
         }
-        let taken = outputs.iter().filter_map(|output| match output {
+        let accepted = outputs.iter().filter_map(|output| match output {
             Output::Journal(Input::Block { id, .. }) => Some(*id),
             _ => None,
         });
-        let taken = taken.collect();
+        let accepted = accepted.collect();
         // Journal only new inputs, such as a vote that was not recorded before the crash.
         outputs.retain(|output| !matches!(output, Output::Journal(input) if inputs.contains(input)));
         // This node may have crashed before it sent its proposal.
         let proposal = Slot { height, round: core.round(), step: Step::Propose, validator: self.me };
-        let proposed = self.witness.of_round(height, proposal.round).find(|signed| signed.slot() == proposal);
+        let proposed = self.history.of_round(height, proposal.round).find(|signed| signed.slot() == proposal);
         outputs.splice(..0, proposed.copied().map(Output::Vote));
         let round = (core.round(), self.now);
-        let (began, started_ms) = (crate::rt::now(), self.monotonic_time());
+        let (started, started_ms) = (crate::rt::now(), self.monotonic_time());
         self.height = Some(Box::new(Height {
             core,
             blocks,
-            taken,
+            accepted,
             proposals: Vec::new(),
-            began,
+            started,
             started_ms,
             round,
             has_reminded: false,
         }));
         self.first_voted.get_or_insert(height);
-        self.carry_out(outputs);
-        self.take_early();
+        self.process_outputs(outputs);
+        self.retry_buffered();
     }
 
     /// Retries the buffered messages that arrived too early.
-    fn take_early(&mut self) {
-        for (from, message) in self.early.take(self.tip.height + 1) {
-            self.consider(from, message);
+    fn retry_buffered(&mut self) {
+        for (from, message) in self.future_messages.take(self.tip.height + 1) {
+            self.process_message(from, message);
         }
     }
 
     /// Starts heights and proposes blocks. Must be called in every iteration of the main loop.
-    pub(super) fn work_on_height(&mut self) {
+    pub(super) fn drive_height(&mut self) {
         loop {
             let tip = self.tip.height;
             if self.height.is_none() && self.wants_block() {
-                self.begin_height();
+                self.start_height();
             }
             if let Some(height) = &mut self.height
                 && height.core.round() != height.round.0
             {
                 height.round = (height.core.round(), self.now);
-                self.take_early();
+                self.retry_buffered();
             }
             if self.abstention().is_none()
-                && let Some(round) = self.height.as_mut().and_then(|height| height.core.take_turn())
+                && let Some(round) = self.height.as_mut().and_then(|height| height.core.take_proposal_round())
             {
                 self.propose_block(round);
             }
@@ -193,7 +193,7 @@ impl Validator {
     }
 
     /// Fires elapsed timeouts and retries deferred proposals. Must be called every few milliseconds.
-    pub(super) fn look_at_height(&mut self) {
+    pub(super) fn tick_height(&mut self) {
         while self.abstention().is_none()
             && let Some(timeout) = self.height.as_mut().and_then(|height| height.core.take_timeout(self.now))
         {
@@ -208,8 +208,8 @@ impl Validator {
         {
             self.status_at = 0;
         }
-        if self.early.has(self.tip.height + 1) {
-            self.take_early();
+        if self.future_messages.has(self.tip.height + 1) {
+            self.retry_buffered();
         }
     }
 
@@ -218,9 +218,9 @@ impl Validator {
         let (time_ms, monotonic_ms) = (self.block_time(), self.monotonic_time());
         let change = self.approvals.approved(&self.config).map(Box::new);
         let bundles =
-            if change.is_some() { Vec::new() } else { self.pool.choose(self.me, &self.tip, time_ms, self.own_room()) };
+            if change.is_some() { Vec::new() } else { self.pool.choose(self.me, &self.tip, time_ms, self.own_capacity()) };
         let mut evidence =
-            self.witness.evidence().filter(|it| self.tip.lacks(it) && self.config.is_validator(it.slot().validator));
+            self.history.evidence().filter(|it| self.tip.is_new_evidence(it) && self.config.is_validator(it.slot().validator));
         let header = Header {
             height: self.tip.height + 1,
             round,
@@ -228,7 +228,7 @@ impl Validator {
             time_ms,
             monotonic_ms,
             bundles: bundles.iter().map(|bundle| bundle.signed).collect(),
-            seals: self.is_seal_wanted && self.may_seal(monotonic_ms.unwrap_or(time_ms)),
+            seals: self.is_seal_requested && self.may_seal(monotonic_ms.unwrap_or(time_ms)),
             evidence: evidence.next().cloned().map(Box::new),
             change,
         };
@@ -239,54 +239,54 @@ impl Validator {
         };
         height.blocks.insert(id, Some(Block { header, bodies }));
         height.has_reminded = true;
-        let mut signing = Signing::new(self.me, &self.keys, &mut self.witness);
-        height.core.propose(id, &mut signing, self.now);
+        let mut signer = VoteSigner::new(self.me, &self.keys, &mut self.history);
+        height.core.propose(id, &mut signer, self.now);
         let outputs = height.core.take_outputs();
-        self.carry_out(outputs);
+        self.process_outputs(outputs);
     }
 
     /// Handles an incoming vote, proposal or proof.
-    pub(super) fn vote_heard(&mut self, from: NodeId, message: Message) {
+    pub(super) fn on_vote(&mut self, from: NodeId, message: Message) {
         let Some(height) = message.height() else {
             return;
         };
-        let peer = self.peers.of(from);
+        let peer = self.peers.entry(from);
         peer.height = peer.height.max(height.saturating_sub(1));
         if let Message::Vote(signed) | Message::Proposal(signed, _) = &message {
             let is_proposal = signed.slot().step == Step::Propose;
             if is_proposal != matches!(message, Message::Proposal(..))
                 || !is_proposal && signed.slot().validator != from
             {
-                return self.blame(from, "a malformed vote or another validator's vote");
+                return self.mark_faulty(from, "a malformed vote or another validator's vote");
             }
             if signed.slot().validator == from {
-                peer.voted(*signed);
+                peer.record_vote(*signed);
                 peer.voted_at = Some(self.now);
-                self.tally.voted(from, height, self.tip.height);
-                if !self.witness.note(*signed, &self.tip, &self.keys) {
-                    return self.blame(from, "a vote with an invalid signature");
+                self.stats.record_vote(from, height, self.tip.height);
+                if !self.history.insert_unverified(*signed, &self.tip, &self.keys) {
+                    return self.mark_faulty(from, "a vote with an invalid signature");
                 }
             }
         }
-        self.consider(from, message);
+        self.process_message(from, message);
     }
 
     /// Passes a consensus message to the engine, buffers it, or drops it.
-    fn consider(&mut self, from: NodeId, message: Message) {
+    fn process_message(&mut self, from: NodeId, message: Message) {
         let (next, height) = (self.tip.height + 1, message.height().unwrap_or(0));
         if height < next || height == next && !self.config.is_validator(from) {
             return;
         }
         if height > next || self.height.is_none() || self.abstention().is_some() {
-            return self.early.push(from, message);
+            return self.future_messages.push(from, message);
         }
         match message {
-            Message::Vote(signed) if self.is_surplus(&signed) => {}
+            Message::Vote(signed) if self.is_redundant(&signed) => {}
             Message::Vote(signed) => self.feed(Input::Vote(signed), Some(from)),
             Message::Proof(proof) => self.feed(Input::Proof(proof), Some(from)),
             Message::Proposal(signed, block) => {
-                if let Err(what) = self.consider_proposal(from, signed, block) {
-                    self.blame(from, what);
+                if let Err(violation) = self.process_proposal(from, signed, block) {
+                    self.mark_faulty(from, violation);
                 }
             }
             _ => {}
@@ -295,19 +295,19 @@ impl Validator {
 
     /// Returns whether `signed` is a prevote for a round in which this node has already precommitted a block. Its
     /// signature is not worth verifying.
-    fn is_surplus(&self, signed: &SignedVote) -> bool {
+    fn is_redundant(&self, signed: &SignedVote) -> bool {
         let Slot { height, round, step, .. } = signed.slot();
         let is_own = |it: &SignedVote| {
             it.slot().validator == self.me && it.slot().step == Step::Precommit && it.vote.block.is_some()
         };
-        step == Step::Prevote && self.witness.of_round(height, round).any(is_own)
+        step == Step::Prevote && self.history.of_round(height, round).any(is_own)
     }
 
     /// Validates a proposal and passes it to the engine, unless it must be deferred or ignored.
     ///
     /// # Errors
     /// Returns a description of the sender's protocol violation.
-    fn consider_proposal(&mut self, from: NodeId, signed: SignedVote, block: Box<Block>) -> Result<(), &'static str> {
+    fn process_proposal(&mut self, from: NodeId, signed: SignedVote, block: Box<Block>) -> Result<(), &'static str> {
         let Some(height) = &self.height else {
             return Ok(());
         };
@@ -323,7 +323,7 @@ impl Validator {
         // BFT-2: the engine stores two blocks per round. If forged blocks filled both slots, it would drop this node's
         // own block during journal replay.
         if slot.validator == self.me {
-            if !self.witness.has(&signed.vote) && signed.is_signed(&self.keys) {
+            if !self.history.contains(&signed.vote) && signed.is_signed(&self.keys) {
                 self.stop_as_clone();
             }
             return Ok(());
@@ -331,32 +331,32 @@ impl Validator {
         let of_round = height.proposals.iter().filter(|known| known.slot().round == slot.round);
         if of_round.clone().any(|known| known.vote == signed.vote)
             || of_round.count() >= PROPOSALS_MAX
-            || !self.carries(&block)
+            || !self.fits_rings(&block)
         {
             return Ok(());
         }
-        let is_new = !height.taken.contains(&id);
+        let is_new = !height.accepted.contains(&id);
         // Only new blocks need these checks: a re-proposed block gets a vote only if it already had a polka.
         if signed.vote.valid_round.is_none() && (self.is_stale(header) || self.locks_member_out(header)) {
             return Ok(());
         }
-        let must_wait = self.is_early(header) || header.seals && self.surroundings.is_sealing;
+        let must_wait = self.is_early(header) || header.seals && self.host_state.is_sealing;
         if slot.round > height.core.round() || is_new && must_wait {
-            self.early.push(from, Message::Proposal(signed, block));
+            self.future_messages.push(from, Message::Proposal(signed, block));
             return Ok(());
         }
-        if !self.witness.verify(&signed, &self.keys) {
+        if !self.history.verify(&signed, &self.keys) {
             return Err("a proposal with an invalid signature");
         }
         if is_new {
-            let is_known = |signed: &_, body: &_| self.pool.has(signed, body);
+            let is_known = |signed: &_, body: &_| self.pool.contains(signed, body);
             // BFT-5
-            if !block.is_whole(is_known) {
+            if !block.is_complete(is_known) {
                 return Err("a block whose commands do not match its header");
             }
-            let checked = self.judge().block(&block, is_known);
-            if let Err(why) = &checked {
-                self.blame(slot.validator, &format!("an invalid proposal ({why})"));
+            let checked = self.validation_context().check_block(&block, is_known);
+            if let Err(reason) = &checked {
+                self.mark_faulty(slot.validator, &format!("an invalid proposal ({reason})"));
             }
             if let Some(height) = &mut self.height {
                 height.blocks.insert(id, checked.is_ok().then_some(*block));
@@ -375,24 +375,24 @@ impl Validator {
         let Some(height) = &mut self.height else {
             return;
         };
-        let mut signing = Signing::new(self.me, &self.keys, &mut self.witness);
-        height.core.feed(input, &mut signing, self.now);
-        let (outputs, Signing { has_forgery, has_foreign_vote, .. }) = (height.core.take_outputs(), signing);
+        let mut signer = VoteSigner::new(self.me, &self.keys, &mut self.history);
+        height.core.feed(input, &mut signer, self.now);
+        let (outputs, VoteSigner { has_forgery, has_foreign_vote, .. }) = (height.core.take_outputs(), signer);
         if has_foreign_vote {
             self.stop_as_clone();
         }
         if let Some(from) = from.filter(|_| has_forgery) {
-            self.blame(from, "a vote with an invalid signature");
+            self.mark_faulty(from, "a vote with an invalid signature");
         }
-        self.carry_out(outputs);
+        self.process_outputs(outputs);
     }
 
-    fn carry_out(&mut self, outputs: Vec<Output>) {
+    fn process_outputs(&mut self, outputs: Vec<Output>) {
         let number = self.tip.height + 1;
         let mut decided = None;
         for output in outputs {
             if let (Output::Journal(Input::Block { id, .. }), Some(height)) = (&output, &mut self.height) {
-                height.taken.insert(*id);
+                height.accepted.insert(*id);
             }
             let block = |id: Option<Hash>| self.height.as_ref()?.blocks.get(&id?)?.clone();
             match output {
@@ -402,7 +402,7 @@ impl Validator {
                 }
                 Output::Journal(input) => {
                     if let Input::Vote(signed) = &input {
-                        self.remember(*signed);
+                        self.record_vote(*signed);
                     }
                     self.journal.record(number, Entry::Input(input));
                 }

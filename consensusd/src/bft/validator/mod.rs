@@ -20,23 +20,23 @@ mod view;
 use super::approvals::Approvals;
 use super::attest::Attester;
 use super::core::Input;
-use super::future_messages::Early;
+use super::future_messages::FutureMessages;
 use super::io::{Io, To};
-use super::last_vote_check::Doubt;
+use super::last_vote_check::LastVoteCheck;
 use super::mempool::author::Author;
 use super::mempool::pool::Pool;
 use super::monotonic_time::MonotonicClock;
 use super::peers::Peers;
 use super::read_index::{Reader, Reads};
-use super::stats::Tally;
+use super::stats::VoteStats;
 use super::storage::Storage;
 use super::storage::journal::{Entry, Journal};
 use super::storage::recovery::Restored;
-use super::sync::block_fetch::Fetch;
+use super::sync::block_fetch::BlockFetcher;
 use super::sync::snapshot_offers::{Hashed, Offers};
 use super::sync::snapshot_transfer::Transfer;
-use super::validation::Judge;
-use super::vote_history::Witness;
+use super::validation::ValidationContext;
+use super::vote_history::VoteHistory;
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::keys::Keys;
 use crate::bft_types::link_keys::LinkKeys;
@@ -67,13 +67,13 @@ const SEAL_CALLS_MAX: usize = 64;
 
 /// The node state that the main loop provides to the validator.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Surroundings {
+pub struct HostState {
     /// Whether storaged is computing a seal.
     pub is_sealing: bool,
     /// Whether the replica is quarantined.
     pub is_quarantined: bool,
     /// Whether the replica should be rebuilt from a snapshot now.
-    pub wants_copy: bool,
+    pub needs_rebuild: bool,
     /// Whether the log is too large to retain entries for lagging members.
     pub is_log_full: bool,
     /// The fraction of its entries that the log may retain under its size limit, in thousandths.
@@ -105,7 +105,7 @@ pub struct Validator {
     /// The base propose timeout of round 0, excluding network delays.
     propose_ms: u64,
     now: u64,
-    surroundings: Surroundings,
+    host_state: HostState,
     config: ClusterConfig,
     keys: Keys,
     tip: Tip,
@@ -126,7 +126,7 @@ pub struct Validator {
     /// Whether f + 1 validators have reported this node's removal. Until then, they may need its last votes and blocks.
     is_removed: bool,
     /// Whether a member has requested a seal.
-    is_seal_wanted: bool,
+    is_seal_requested: bool,
     seal_calls: Vec<Call>,
     /// Members for whom entries are being read.
     serving: BTreeSet<NodeId>,
@@ -139,21 +139,21 @@ pub struct Validator {
     storage: Storage,
     journal: Journal,
     tasks: Tasks<Event>,
-    witness: Witness,
-    doubt: Doubt,
-    early: Early,
+    history: VoteHistory,
+    last_vote_check: LastVoteCheck,
+    future_messages: FutureMessages,
     pool: Pool,
     author: Author,
     reads: Reads,
     peers: Peers,
-    fetch: Fetch,
+    fetch: BlockFetcher,
     offers: Offers,
     transfer: Transfer,
     approvals: Approvals,
     retention: Retention,
-    tally: Tally,
+    stats: VoteStats,
     #[cfg(any(feature = "faults", feature = "simulation"))]
-    liar: Option<super::byzantine::Liar>,
+    byzantine: Option<super::byzantine::ByzantineNode>,
 }
 
 impl Validator {
@@ -164,7 +164,7 @@ impl Validator {
             me,
             propose_ms,
             now,
-            surroundings: Surroundings::default(),
+            host_state: HostState::default(),
             keys: Keys::new(&config, secret),
             tip_at: now,
             height: None,
@@ -174,7 +174,7 @@ impl Validator {
             is_cloned: false,
             is_installing: false,
             is_removed: false,
-            is_seal_wanted: false,
+            is_seal_requested: false,
             seal_calls: Vec::new(),
             serving: BTreeSet::new(),
             removed_by: BTreeSet::new(),
@@ -185,21 +185,21 @@ impl Validator {
             storage: Storage::start(&io),
             journal: Journal::new(restored.journal_last, io.link.message_max() / 2),
             tasks: Tasks::new(io.wake.clone()),
-            witness: Witness::default(),
-            doubt: Doubt::new(me, restored.abstains_until),
-            early: Early::default(),
+            history: VoteHistory::default(),
+            last_vote_check: LastVoteCheck::new(me, restored.abstains_until),
+            future_messages: FutureMessages::default(),
             pool: Pool::default(),
             author: Author::new(me, io.replies.clone()),
             reads: Reads::new(),
             peers: Peers::default(),
-            fetch: Fetch::default(),
+            fetch: BlockFetcher::default(),
             offers: Offers::new(io.link.clone()),
             transfer: Transfer::default(),
             approvals: Approvals::default(),
             retention: Retention::new(restored.first),
-            tally: Tally::default(),
+            stats: VoteStats::default(),
             #[cfg(any(feature = "faults", feature = "simulation"))]
-            liar: None,
+            byzantine: None,
             config,
             tip,
             io,
@@ -207,8 +207,8 @@ impl Validator {
         // Load the votes before responding to any peer, because last-vote checks and reads depend on them.
         for entry in &restored.journal {
             match entry {
-                Entry::Input(Input::Vote(signed)) => validator.remember(*signed),
-                Entry::Input(Input::Proof(proof)) => proof.votes.iter().for_each(|signed| validator.remember(*signed)),
+                Entry::Input(Input::Vote(signed)) => validator.record_vote(*signed),
+                Entry::Input(Input::Proof(proof)) => proof.votes.iter().for_each(|signed| validator.record_vote(*signed)),
                 // The others may be locked on this block, which was within the limit before the restart.
                 Entry::Block(_, block) => validator.monotonic.raise_to(block.header.clock_ms(), crate::rt::now()),
                 Entry::Input(_) => {}
@@ -221,12 +221,12 @@ impl Validator {
     }
 
     /// Records a verified vote that is in the journal or is being added to it.
-    fn remember(&mut self, signed: SignedVote) {
+    fn record_vote(&mut self, signed: SignedVote) {
         let slot = signed.slot();
-        self.witness.keep(signed, &self.keys);
-        self.tally.voted(slot.validator, slot.height, self.tip.height);
+        self.history.insert_verified(signed, &self.keys);
+        self.stats.record_vote(slot.validator, slot.height, self.tip.height);
         if slot.validator != self.me {
-            self.peers.of(slot.validator).voted(signed);
+            self.peers.entry(slot.validator).record_vote(signed);
         } else if slot.step == Step::Precommit && signed.vote.block.is_some() {
             self.precommitted = slot.height;
         }
@@ -248,36 +248,36 @@ impl Validator {
     }
 
     /// Returns the highest buffer usage of any one node, as a percentage of the per-node limit (BFT-14).
-    pub fn fullness(&self) -> usize {
+    pub fn buffer_usage_percent(&self) -> usize {
         let bundles = |node| self.pool.bundles().filter(|it| it.signed.head.author == node).count();
         let bundles = self.config.members().map(bundles).max().unwrap_or(0);
         (100 * bundles / super::mempool::pool::AUTHOR_BUNDLES_MAX)
-            .max(100 * self.early.longest() / super::future_messages::MESSAGES_MAX)
+            .max(100 * self.future_messages.longest() / super::future_messages::MESSAGES_MAX)
     }
 
     /// Returns the injected Byzantine behaviour, if any.
     #[cfg(any(feature = "faults", feature = "simulation"))]
-    pub fn lie(&self) -> Option<super::byzantine::Lie> {
-        self.liar.as_ref().map(|liar| liar.lie)
+    pub fn misbehaviour(&self) -> Option<super::byzantine::Misbehaviour> {
+        self.byzantine.as_ref().map(|byzantine| byzantine.misbehaviour)
     }
 
     /// Sets or clears the injected Byzantine behaviour.
     #[cfg(any(feature = "faults", feature = "simulation"))]
-    pub fn set_lie(&mut self, lie: Option<super::byzantine::Lie>) {
-        if self.lie() != lie {
-            tracing::warn!(?lie, "changed the Byzantine behaviour injected for testing");
-            self.liar = lie.map(|lie| super::byzantine::Liar::new(lie, self.me));
+    pub fn set_misbehaviour(&mut self, misbehaviour: Option<super::byzantine::Misbehaviour>) {
+        if self.misbehaviour() != misbehaviour {
+            tracing::warn!(?misbehaviour, "changed the Byzantine behaviour injected for testing");
+            self.byzantine = misbehaviour.map(|misbehaviour| super::byzantine::ByzantineNode::new(misbehaviour, self.me));
         }
     }
 
-    fn judge(&self) -> Judge<'_> {
-        Judge { cluster: self.io.cluster, config: &self.config, keys: &self.keys, tip: &self.tip }
+    fn validation_context(&self) -> ValidationContext<'_> {
+        ValidationContext { cluster: self.io.cluster, config: &self.config, keys: &self.keys, tip: &self.tip }
     }
 
     /// Requests a block with a seal from all members.
-    pub fn want_seal(&mut self) {
-        self.is_seal_wanted = true;
-        self.send(To::All, Message::WantSeal);
+    pub fn request_seal(&mut self) {
+        self.is_seal_requested = true;
+        self.send(To::All, Message::SealRequest);
     }
 
     /// Returns a handle for attested reads.
@@ -291,8 +291,8 @@ impl Validator {
     }
 
     /// Updates the node state that the main loop provides.
-    pub fn set_surroundings(&mut self, surroundings: Surroundings) {
-        self.surroundings = surroundings;
+    pub fn set_host_state(&mut self, host_state: HostState) {
+        self.host_state = host_state;
     }
 
     /// Returns a read index that covers all writes acknowledged before this call (LIN-1).
@@ -313,10 +313,10 @@ impl Validator {
     pub fn turn(&mut self, now: u64) {
         self.now = now;
         while let Some(event) = self.tasks.next() {
-            self.take_event(event);
+            self.handle_event(event);
         }
         if self.is_removed {
-            return self.author.lose_track();
+            return self.author.abandon_pending();
         }
         while let Some((to, message)) = self.journal.release(&self.storage) {
             // A bundle sent with the precommit reaches the next proposer just in time, and includes every command
@@ -333,13 +333,13 @@ impl Validator {
         if self.author.waiting_since().is_some_and(|since| self.height.is_none() || now >= since + BUNDLE_WAIT_MS) {
             self.send_bundle();
         }
-        self.work_on_height();
+        self.drive_height();
         self.journal.flush(&mut self.storage);
-        while let Some(number) = self.reads.next_question(&self.config, now) {
-            if let Some(height) = self.claim() {
-                self.reads.answered(self.me, number, height);
+        while let Some(number) = self.reads.next_query(&self.config, now) {
+            if let Some(height) = self.read_height() {
+                self.reads.on_response(self.me, number, height);
             }
-            self.send(To::All, Message::AskHeight(number));
+            self.send(To::All, Message::HeightRequest(number));
         }
         self.reads.serve(&self.config, &self.tip, now);
         if now >= self.status_at {
@@ -352,26 +352,26 @@ impl Validator {
         for bundle in self.author.tick(self.now) {
             // The configuration may have changed since the bundle was built. Proposing an invalid bundle would mark the
             // proposer as faulty.
-            if self.judge().bundle(&bundle.signed, &bundle.body).is_ok() {
+            if self.validation_context().check_bundle(&bundle.signed, &bundle.body).is_ok() {
                 self.offer_bundle(bundle);
             }
         }
         if !self.seal_calls.is_empty() && self.now >= self.status_at {
-            self.want_seal();
+            self.request_seal();
         }
         self.send_approvals();
         self.report_limit();
-        self.look_at_height();
+        self.tick_height();
         self.catch_up();
         self.purge_log();
     }
 
-    fn take_event(&mut self, event: Event) {
+    fn handle_event(&mut self, event: Event) {
         match event {
             Event::Read(node, from, entries) => self.blocks_read(node, from, &entries),
             Event::Hashed(node, hashed) => {
-                if let Some((height, offered)) = self.offers.hashed(node, hashed, self.now) {
-                    self.send(To::One(node), Message::Snapshot(height, offered));
+                if let Some((height, status)) = self.offers.on_hashed(node, hashed, self.now) {
+                    self.send(To::One(node), Message::Snapshot(height, status));
                 }
             }
             Event::Received(result) => self.snapshot_received(result),
@@ -383,20 +383,20 @@ impl Validator {
 
 impl Group for Validator {
     fn propose(&mut self, proposals: Vec<Proposal>) {
-        let refusal = if self.abstention() == Some(Abstention::Joining) || self.is_far_behind() || self.is_removed {
+        let rejection = if self.abstention() == Some(Abstention::Joining) || self.is_far_behind() || self.is_removed {
             Some(ConsensusError::NotReady)
         } else {
             (!self.has_quorum()).then_some(ConsensusError::NoQuorum)
         };
         let seal = encode_command(&Command::Seal);
         for proposal in proposals {
-            if let Some(why) = &refusal {
-                self.io.replies.proposed(proposal.call, Err(why.clone()));
+            if let Some(reason) = &rejection {
+                self.io.replies.proposed(proposal.call, Err(reason.clone()));
             } else if proposal.command != seal {
                 self.author.add(proposal, self.now);
             } else if self.seal_calls.len() < SEAL_CALLS_MAX {
                 self.seal_calls.push(proposal.call);
-                self.want_seal();
+                self.request_seal();
             } else {
                 self.io.replies.proposed(proposal.call, Err(ConsensusError::Overloaded));
             }

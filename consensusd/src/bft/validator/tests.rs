@@ -2,10 +2,10 @@
 //! produce.
 
 use super::*;
-use crate::bft::storage::recovery::{ANCHORS, Anchors};
-use crate::bft::sync::snapshot_transfer::Receiving;
+use crate::bft::storage::recovery::{RECOVERY_RECORD, RecoveryRecord};
+use crate::bft::sync::snapshot_transfer::Download;
 use crate::bft::tests::{CLUSTER, Chain, secret};
-use crate::bft_types::block::{Approved, Block};
+use crate::bft_types::block::{ApprovedChange, Block};
 use crate::bft_types::config::Change;
 use crate::bft_types::keys::Purpose;
 use crate::bft_types::messages::{LimitReport, Offer};
@@ -15,12 +15,12 @@ use crate::gateway_replies::GatewayReplies;
 use crate::storage::log_link::LogLink;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
-use mareedb_ipc::wire::storage::{FromStorage, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{RandomId, decode};
-use mareedb_ipc::{Lane, Outbox, Role};
+use mareedb_ipc::{Channel, Outbox, Role};
 
 /// One validator of a seven-node cluster, and its chain.
-struct Tried {
+struct Fixture {
     validator: Validator,
     chain: Chain,
     /// The validators in proposer order. The last one is under test.
@@ -28,27 +28,27 @@ struct Tried {
     node: NodeInProcess,
 }
 
-impl Tried {
-    fn new() -> Tried {
-        Tried::on(Chain::new(7))
+impl Fixture {
+    fn new() -> Fixture {
+        Fixture::on(Chain::new(7))
     }
 
-    fn on(mut chain: Chain) -> Tried {
+    fn on(mut chain: Chain) -> Fixture {
         let node = NodeInProcess::small("{}");
         chain.config.settings.block_bytes = 16 << 10;
         chain.tip.config = chain.config.hash();
         let nodes = chain.tip.proposers(&chain.config);
         let mut consensus = node.attach(Role::Consensus);
-        let to_client = consensus.sender(Role::Gateway, Lane::Client);
+        let to_client = consensus.sender(Role::Gateway, Channel::Client);
         let io = Io {
             cluster: CLUSTER,
-            link: LogLink::new(consensus.sender(Role::Storage, Lane::Log(0)), Arc::default()),
+            link: LogLink::new(consensus.sender(Role::Storage, Channel::Log(0)), Arc::default()),
             rpc: crate::testing::rpc(&node).0,
-            replies: GatewayReplies::new(Outbox::before(&to_client, || {})),
+            replies: GatewayReplies::new(Outbox::for_sender(&to_client, || {})),
             clock: Arc::new(HybridClock::new(500, 0)),
             wake: Arc::default(),
         };
-        Tried { validator: Tried::start(&chain, nodes[6], io, Vec::new()), chain, nodes, node }
+        Fixture { validator: Fixture::start(&chain, nodes[6], io, Vec::new()), chain, nodes, node }
     }
 
     /// Starts a validator and completes its last-vote check.
@@ -57,8 +57,8 @@ impl Tried {
         let restored = Restored { me, config, tip, abstains_until: 0, first: 0, journal_last: None, journal };
         let mut validator = Validator::new(restored, secret(me.0), io, 250, 0);
         for node in chain.config.validators() {
-            if let Some(number) = validator.doubt.question_for(node) {
-                validator.heard(node, Message::LastVote(number, None), 0);
+            if let Some(number) = validator.last_vote_check.query_for(node) {
+                validator.on_message(node, Message::LastVote(number, None), 0);
             }
         }
         validator.turn(0);
@@ -67,7 +67,7 @@ impl Tried {
     }
 
     fn restart(&mut self, journal: Vec<Entry>) {
-        self.validator = Tried::start(&self.chain, self.nodes[6], self.validator.io.clone(), journal);
+        self.validator = Fixture::start(&self.chain, self.nodes[6], self.validator.io.clone(), journal);
     }
 
     /// Returns a distinct valid block for each `number`.
@@ -82,14 +82,14 @@ impl Tried {
         let approve = |node| (NodeId(node), self.chain.keys_of(node).sign(Purpose::Approval, &(0_u64, &change)));
         let approvals = Signatures((1..=5).map(approve).collect());
         let mut block = self.block(1);
-        block.header.change = Some(Box::new(Approved { change, approvals }));
+        block.header.change = Some(Box::new(ApprovedChange { change, approvals }));
         block
     }
 
     /// Proposes a block, and returns whether the validator votes for it.
     fn votes_for(&mut self, block: &Block) -> bool {
-        self.hear(0..1, 0, Step::Propose, block);
-        self.validator.witness.has(&self.vote(6, 0, Step::Prevote, block).vote)
+        self.deliver(0..1, 0, Step::Propose, block);
+        self.validator.history.contains(&self.vote(6, 0, Step::Prevote, block).vote)
     }
 
     /// Returns a vote of `nodes[at]`. A proposal after round 0 re-proposes a block from round 0.
@@ -101,14 +101,14 @@ impl Tried {
     }
 
     /// Delivers the votes of the nodes at `indexes` to the validator.
-    fn hear(&mut self, places: std::ops::Range<usize>, round: u32, step: Step, block: &Block) {
-        for at in places {
+    fn deliver(&mut self, indexes: std::ops::Range<usize>, round: u32, step: Step, block: &Block) {
+        for at in indexes {
             let signed = self.vote(at, round, step, block);
             let message = match step {
                 Step::Propose => Message::Proposal(signed, Box::new(block.clone())),
                 _ => Message::Vote(signed),
             };
-            self.validator.heard(self.nodes[at], message, 0);
+            self.validator.on_message(self.nodes[at], message, 0);
             self.validator.turn(0);
         }
     }
@@ -118,9 +118,9 @@ impl Tried {
 /// still be decided in a later round.
 #[tokio::test]
 async fn the_third_block_of_a_round_is_decided_when_it_is_proposed_again() {
-    let mut tried = Tried::new();
-    let [first, second, third] = [1, 2, 3].map(|number| tried.block(number));
-    let vote = |at, step, block| Entry::Input(Input::Vote(tried.vote(at, 0, step, block)));
+    let mut fixture = Fixture::new();
+    let [first, second, third] = [1, 2, 3].map(|number| fixture.block(number));
+    let vote = |at, step, block| Entry::Input(Input::Vote(fixture.vote(at, 0, step, block)));
     let journal = vec![
         Entry::Block(0, Box::new(first.clone())),
         vote(0, Step::Propose, &first),
@@ -128,109 +128,109 @@ async fn the_third_block_of_a_round_is_decided_when_it_is_proposed_again() {
         Entry::Block(0, Box::new(second.clone())),
         vote(0, Step::Propose, &second),
     ];
-    tried.restart(journal);
-    tried.hear(0..1, 0, Step::Propose, &third);
-    tried.hear(1..4, 1, Step::Prevote, &third);
-    tried.hear(1..2, 1, Step::Propose, &third);
-    tried.hear(0..5, 1, Step::Precommit, &third);
-    assert_eq!(tried.validator.tip().block, third.header.id());
+    fixture.restart(journal);
+    fixture.deliver(0..1, 0, Step::Propose, &third);
+    fixture.deliver(1..4, 1, Step::Prevote, &third);
+    fixture.deliver(1..2, 1, Step::Propose, &third);
+    fixture.deliver(0..5, 1, Step::Precommit, &third);
+    assert_eq!(fixture.validator.tip().block, third.header.id());
 }
 
 /// BFT-22, BFT-23
 #[tokio::test]
 async fn a_block_gets_no_vote_if_it_counts_too_much_time_or_too_little() {
     for (counted_ms, restarted, gets_vote) in [(0, 0, false), (5_000, 0, true), (15_000, 0, false), (0, 3, true)] {
-        let mut tried = Tried::on(Chain::new(7).raised());
-        let (parent_ms, height) = (tried.chain.tip.clock_ms(), tried.chain.tip.height);
+        let mut fixture = Fixture::on(Chain::new(7).raised());
+        let (parent_ms, height) = (fixture.chain.tip.clock_ms(), fixture.chain.tip.height);
         // The height starts five seconds after its parent.
-        tried.validator.monotonic.raise_to(parent_ms + 5_000, crate::rt::now());
-        tried.validator.height = None;
-        tried.validator.begin_height();
-        for node in &tried.nodes[..restarted] {
-            tried.validator.heard(*node, Message::Limit(LimitReport { height, limit_ms: parent_ms }), 0);
+        fixture.validator.monotonic.raise_to(parent_ms + 5_000, crate::rt::now());
+        fixture.validator.height = None;
+        fixture.validator.start_height();
+        for node in &fixture.nodes[..restarted] {
+            fixture.validator.on_message(*node, Message::Limit(LimitReport { height, limit_ms: parent_ms }), 0);
         }
-        let mut block = tried.block(1);
+        let mut block = fixture.block(1);
         block.header.monotonic_ms = Some(parent_ms + counted_ms);
-        assert_eq!(tried.votes_for(&block), gets_vote, "{counted_ms} ms, {restarted} restarted");
+        assert_eq!(fixture.votes_for(&block), gets_vote, "{counted_ms} ms, {restarted} restarted");
     }
 }
 
 /// MEM-6
 #[tokio::test]
-async fn an_approved_level_gets_no_vote_while_a_member_does_not_know_it() {
+async fn approved_level_gets_no_vote_unless_all_members_support_it() {
     for common_level in [3, 4] {
-        let mut tried = Tried::new();
-        tried.validator.surroundings.common_level = common_level;
-        assert_eq!(tried.votes_for(&tried.block_with(Change::Raise(4))), common_level == 4);
+        let mut fixture = Fixture::new();
+        fixture.validator.host_state.common_level = common_level;
+        assert_eq!(fixture.votes_for(&fixture.block_with(Change::Raise(4))), common_level == 4);
     }
 }
 
 /// BFT-4
 #[tokio::test]
-async fn a_validator_that_is_shown_a_proposal_of_its_clone_votes_no_more() {
-    let mut tried = Tried::new();
-    let mut block = tried.block(1);
+async fn validator_stops_voting_after_seeing_its_clones_proposal() {
+    let mut fixture = Fixture::new();
+    let mut block = fixture.block(1);
     block.header.round = 6;
-    let honest = Vote { valid_round: None, ..tried.vote(6, 6, Step::Propose, &block).vote };
+    let honest = Vote { valid_round: None, ..fixture.vote(6, 6, Step::Propose, &block).vote };
     for (signer, abstention) in [(0, None), (6, Some(Abstention::Cloned))] {
-        let signed = honest.signed(&tried.chain.keys_of(tried.nodes[signer].0));
-        tried.validator.heard(tried.nodes[1], Message::Proposal(signed, Box::new(block.clone())), 0);
-        assert_eq!(tried.validator.abstention(), abstention);
+        let signed = honest.signed(&fixture.chain.keys_of(fixture.nodes[signer].0));
+        fixture.validator.on_message(fixture.nodes[1], Message::Proposal(signed, Box::new(block.clone())), 0);
+        assert_eq!(fixture.validator.abstention(), abstention);
     }
-    let block = tried.block(2);
-    tried.hear(0..1, 0, Step::Propose, &block);
-    assert!(!tried.validator.witness.has(&tried.vote(6, 0, Step::Prevote, &block).vote));
-    assert_eq!(tried.validator.claim(), None, "reads must not rely on a cloned validator");
+    let block = fixture.block(2);
+    fixture.deliver(0..1, 0, Step::Propose, &block);
+    assert!(!fixture.validator.history.contains(&fixture.vote(6, 0, Step::Prevote, &block).vote));
+    assert_eq!(fixture.validator.read_height(), None, "reads must not rely on a cloned validator");
 }
 
 /// BFT-20: otherwise the Byzantine nodes of several configurations could add up to f + 1.
 #[tokio::test]
-async fn who_has_said_that_this_node_was_removed_counts_for_one_configuration() {
-    let mut tried = Tried::new();
-    let say = |tried: &mut Tried, places: std::ops::Range<usize>| {
-        for at in places {
-            tried.validator.heard(tried.nodes[at], Message::Removed, 0);
+async fn removal_notices_reset_on_configuration_change() {
+    let mut fixture = Fixture::new();
+    let report_removal = |fixture: &mut Fixture, indexes: std::ops::Range<usize>| {
+        for at in indexes {
+            fixture.validator.on_message(fixture.nodes[at], Message::Removed, 0);
         }
-        tried.validator.is_removed()
+        fixture.validator.is_removed()
     };
-    assert!(!say(&mut tried, 0..2));
+    assert!(!report_removal(&mut fixture, 0..2));
     let change = Change::Guard { prefix: "a".into(), keys: vec![secret(9).verifying_key().to_bytes()] };
-    let block = tried.block_with(change);
-    tried.hear(0..1, 0, Step::Propose, &block);
-    tried.hear(0..5, 0, Step::Precommit, &block);
-    assert_eq!(tried.validator.config().number, 1);
-    assert!(!say(&mut tried, 2..4));
-    assert!(say(&mut tried, 4..5));
+    let block = fixture.block_with(change);
+    fixture.deliver(0..1, 0, Step::Propose, &block);
+    fixture.deliver(0..5, 0, Step::Precommit, &block);
+    assert_eq!(fixture.validator.config().number, 1);
+    assert!(!report_removal(&mut fixture, 2..4));
+    assert!(report_removal(&mut fixture, 4..5));
 }
 
 /// BFT-16: the log is purged up to the end of the snapshot, which may be the end of the last block.
 #[tokio::test]
 async fn the_tip_is_saved_before_a_rebuild() {
-    let mut tried = Tried::new();
-    let block = tried.block(1);
-    tried.hear(0..1, 0, Step::Propose, &block);
-    tried.hear(0..5, 0, Step::Precommit, &block);
-    let (validator, mut storage) = (&mut tried.validator, tried.node.attach(Role::Storage));
+    let mut fixture = Fixture::new();
+    let block = fixture.block(1);
+    fixture.deliver(0..1, 0, Step::Propose, &block);
+    fixture.deliver(0..5, 0, Step::Precommit, &block);
+    let (validator, mut storage) = (&mut fixture.validator, fixture.node.attach(Role::Storage));
     let (tip, config) = (validator.tip.clone(), validator.config.clone());
     let offer = Offer { tip: tip.clone(), config, seal: Head { size: 0, root: [0; 32] }, bytes: 0 };
-    let receiving = Receiving { from: tried.nodes[0], install: RandomId(1), offer, bytes: 0.into() };
-    validator.transfer.receiving = Some(Arc::new(receiving));
-    validator.surroundings.wants_copy = true;
+    let download = Download { from: fixture.nodes[0], install: RandomId(1), offer, bytes: 0.into() };
+    validator.transfer.download = Some(Arc::new(download));
+    validator.host_state.needs_rebuild = true;
     validator.snapshot_received(Ok(()));
-    let mut ring = storage.receiver(Role::Consensus, Lane::Log(0));
+    let mut ring = storage.receiver(Role::Consensus, Channel::Log(0));
     let mut saved = Vec::new();
     for _ in 0..1_000 {
         tokio::task::yield_now().await;
         match ring.try_recv().unwrap().map(|(message, _)| message) {
-            Some(ToStorage::SaveNodeRecord { record }) if record.name == ANCHORS => {
-                saved = decode::<Anchors>(&record.value).unwrap().tips;
+            Some(ToStorage::SaveNodeRecord { record }) if record.name == RECOVERY_RECORD => {
+                saved = decode::<RecoveryRecord>(&record.value).unwrap().tips;
             }
             Some(ToStorage::Request { body: StorageRequest::FinishRebuild { .. }, .. }) => {
                 return assert_eq!(saved, [tip]);
             }
             Some(ToStorage::Request { request, .. }) => {
-                let body = StorageAnswer::Failed { message: "nothing is applied here".into() };
-                validator.io.link.receive(FromStorage::Answer { request, body });
+                let body = StorageResponse::Failed { message: "nothing is applied here".into() };
+                validator.io.link.receive(FromStorage::Response { request, body });
             }
             _ => {}
         }

@@ -28,7 +28,7 @@ impl Validator {
     /// future.
     pub(super) fn is_early(&self, header: &Header) -> bool {
         let is_beyond_limit = header.monotonic_ms > Some(self.monotonic.report(rt::now()).limit_ms);
-        self.judge().is_early(header, self.io.clock.time_ms())
+        self.validation_context().is_early(header, self.io.clock.time_ms())
             || is_beyond_limit && !failpoint(Failpoint::ElapsedUnchecked)
     }
 

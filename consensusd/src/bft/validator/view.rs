@@ -31,17 +31,17 @@ impl Validator {
     }
 
     /// Returns the reason why this node does not vote, or does not vote in time.
-    pub(super) fn shown_abstention(&self) -> Option<Abstention> {
+    pub(super) fn reported_abstention(&self) -> Option<Abstention> {
         self.abstention()
             .or((self.missing_ring_bytes() > 0).then_some(Abstention::SmallRings))
             .or(self.is_far_behind().then_some(Abstention::Behind))
-            .or(self.surroundings.is_clock_behind.then_some(Abstention::ClockBehind))
+            .or(self.host_state.is_clock_behind.then_some(Abstention::ClockBehind))
     }
 
     /// Returns a validator's self-reported abstention, or `Err` if it is muted or has no fresh status.
     fn abstention_of(&self, node: NodeId) -> Result<Option<Abstention>, ()> {
         if node == self.me {
-            return Ok(self.shown_abstention());
+            return Ok(self.reported_abstention());
         }
         let peer = self.peers.get(node).filter(|peer| !peer.is_muted(self.now));
         peer.and_then(|peer| peer.status(self.now)).map(|status| status.abstains).ok_or(())
@@ -67,14 +67,14 @@ impl Validator {
     /// Returns whether `node` has voted in `step` of the current round.
     fn has_voted(&self, node: NodeId, step: Step) -> bool {
         let round = self.height.as_ref().map(|height| height.round.0);
-        let mut votes = round.into_iter().flat_map(|round| self.witness.of_round(self.tip.height + 1, round));
+        let mut votes = round.into_iter().flat_map(|round| self.history.of_round(self.tip.height + 1, round));
         votes.any(|signed| (signed.slot().validator, signed.slot().step) == (node, step))
     }
 
     fn is_voting(&self, node: NodeId) -> bool {
         let has_voted_lately =
             self.peers.get(node).and_then(|peer| peer.voted_at).is_some_and(|at| self.now < at + SLOW_MS);
-        let has_missed = self.tally.of(node).take_while(|voted| !voted).count() >= MISSED_IN_A_ROW;
+        let has_missed = self.stats.participation(node).take_while(|voted| !voted).count() >= MISSED_IN_A_ROW;
         let step = if self.has_voted(self.me, Step::Precommit) { Step::Precommit } else { Step::Prevote };
         let is_missing = if self.is_stalled() { !self.has_voted(node, step) } else { has_missed && !has_voted_lately };
         self.abstention_of(node) == Ok(None) && (node == self.me || !is_missing)
@@ -87,7 +87,7 @@ impl Validator {
         } else {
             self.peers.get(node).filter(|it| it.status(self.now).is_some())?.height
         };
-        Some(self.tally.since(height.saturating_add(1)).map_or(0, |at| self.now - at))
+        Some(self.stats.reached_at(height.saturating_add(1)).map_or(0, |at| self.now - at))
     }
 
     fn validator_view(&self, node: NodeId) -> ValidatorView {
@@ -109,19 +109,19 @@ impl Validator {
         });
         ValidatorView {
             node,
-            public_key: self.config.nodes.get(&node).map(|row| row.public_key.clone()).unwrap_or_default(),
+            public_key: self.config.nodes.get(&node).map(|record| record.public_key.clone()).unwrap_or_default(),
             is_voting: self.is_voting(node),
             abstains: self.abstention_of(node).unwrap_or_default(),
             fault: peer.and_then(|peer| peer.fault(self.now)).map(str::to_owned),
-            has_lied: evidence.is_some(),
+            has_equivocated: evidence.is_some(),
             votes: ValidatorVotes {
                 height: if node == self.me { self.tip.height } else { peer.map_or(0, |peer| peer.height) },
                 has_prevoted: self.has_voted(node, Step::Prevote),
                 has_precommitted: self.has_voted(node, Step::Precommit),
-                last_heights: self.tally.of(node).collect(),
-                missed: self.tally.missed.get(&node).copied().unwrap_or(0),
+                last_heights: self.stats.participation(node).collect(),
+                missed: self.stats.missed.get(&node).copied().unwrap_or(0),
                 faults: peer.map_or(0, |peer| peer.faults),
-                is_passed_over: self.tip.is_passed_over(node),
+                is_skipped_as_proposer: self.tip.is_skipped(node),
                 evidence,
             },
         }
@@ -174,13 +174,13 @@ impl Validator {
                 height: self.tip.height,
                 block: self.tip.block,
                 time_ms: self.tip.time_ms,
-                last_round: self.tally.last_round,
+                last_round: self.stats.last_round,
                 round,
                 proposer: proposers.iter().cycle().nth(round.unwrap_or(0) as usize % proposers.len().max(1)).copied(),
-                rounds_failed: self.tally.rounds_failed,
-                blocks: self.tally.blocks,
-                commands: self.tally.commands,
-                decisions: self.tally.decisions.counted(),
+                rounds_failed: self.stats.rounds_failed,
+                blocks: self.stats.blocks,
+                commands: self.stats.commands,
+                decisions: self.stats.decisions.snapshot(),
             },
         }
     }
@@ -193,7 +193,7 @@ impl Validator {
         GroupView {
             partition: None,
             id: GROUP,
-            range: KeyRange::whole(),
+            range: KeyRange::full(),
             replicas: self.config.members().map(|node| (replica(node), node, self.config.is_validator(node))).collect(),
             leader: None,
             quorum_ok: has_quorum,

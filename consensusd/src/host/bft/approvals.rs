@@ -4,13 +4,13 @@
 use crate::bft::{GROUP, Validator};
 use crate::bft_types::config::{Change, ClusterConfig, PublicKey, Settings};
 use crate::host::Host;
-use crate::host::admin::{Waiting, not_ready};
+use crate::host::admin::{PendingRequest, not_ready};
 use crate::members::requests::is_next_policy;
-use crate::members::{Facts, incarnation_of};
+use crate::members::{NodeInfo, incarnation_of};
 use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
-use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, RefusalKind};
+use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, MembersErrorKind};
 use mareedb_ipc::wire::{NodeId, encode};
 use std::collections::BTreeSet;
 
@@ -21,22 +21,22 @@ pub(super) const POLICY: &str = "auth";
 
 /// Interval at which the block size is recomputed. With a shorter one, a faulty member could exhaust a node's approvals
 /// by changing its reports.
-const FITTING_MS: u64 = 2_000;
+const BLOCK_SIZE_REFRESH_MS: u64 = 2_000;
 
-fn refused(why: impl Into<String>) -> MembersError {
+fn rejected(reason: impl Into<String>) -> MembersError {
     MembersError::new(
-        RefusalKind::Precondition,
-        why,
+        MembersErrorKind::Precondition,
+        reason,
         "Run maree-db-cli cluster bft to list the validators and the changes that await approval.",
     )
 }
 
 /// Looks up a member by name. If a validator and its replacement share the name, returns the validator.
-fn named(config: &ClusterConfig, name: &str) -> Result<NodeId, MembersError> {
+fn find_member(config: &ClusterConfig, name: &str) -> Result<NodeId, MembersError> {
     let member = config.members().find(|node| config.name(*node) == name);
     member.ok_or_else(|| {
         MembersError::new(
-            RefusalKind::NotFound,
+            MembersErrorKind::NotFound,
             format!("there is no member named '{name}'"),
             "Run maree-db-cli cluster status to list the members.",
         )
@@ -47,8 +47,8 @@ fn named(config: &ClusterConfig, name: &str) -> Result<NodeId, MembersError> {
 fn job_of(config: &ClusterConfig, change: &Change) -> Option<Job> {
     let (kind, node, facts) = match change {
         Change::Add { facts, .. } => (JobKind::Add, 0, Some(facts)),
-        Change::Promote(node) => (JobKind::Add, node.0, Some(&config.nodes.get(node)?.facts)),
-        Change::Remove(node) => (JobKind::Remove, node.0, Some(&config.nodes.get(node)?.facts)),
+        Change::Promote(node) => (JobKind::Add, node.0, Some(&config.nodes.get(node)?.info)),
+        Change::Remove(node) => (JobKind::Remove, node.0, Some(&config.nodes.get(node)?.info)),
         Change::Raise(_) => (JobKind::Finalize, 0, None),
         Change::Guard { .. } | Change::Settings(_) => return None,
     };
@@ -69,13 +69,13 @@ fn cancel(validator: &mut Validator, name: &str) -> Result<(), MembersError> {
     let config = validator.config().clone();
     let joining = config.members().find(|node| !config.is_validator(*node) && config.name(*node) == name);
     if let Some(node) = joining {
-        return validator.approve(Change::Remove(node)).map_err(refused);
+        return validator.approve(Change::Remove(node)).map_err(rejected);
     }
     if validator.withdraw(|change| job_of(&config, change).is_some_and(|job| job.name == name)) {
         return Ok(());
     }
     Err(MembersError::new(
-        RefusalKind::NotFound,
+        MembersErrorKind::NotFound,
         format!("this node has no pending approval for '{name}'"),
         "Cancel the change on each node that approved it. Run maree-db-cli cluster bft to list them.",
     ))
@@ -90,11 +90,11 @@ impl Host {
                 None => self.requests.push(waiting),
             }
         }
-        self.reach_for_newcomers();
+        self.dial_new_nodes();
     }
 
     /// Processes a request. Returns `None` while it waits for the new node or for the disk.
-    fn approve(&mut self, waiting: &Waiting, now: u64) -> Option<Result<(), MembersError>> {
+    fn approve(&mut self, waiting: &PendingRequest, now: u64) -> Option<Result<(), MembersError>> {
         // Accept a policy even before this node has joined, so that it never has to serve without authentication.
         if let MembersAction::SetPolicy { replaces, policy, .. } = &waiting.request.action {
             return self.save_policy(replaces, policy);
@@ -109,7 +109,7 @@ impl Host {
                 None => return Some(Ok(())),
             },
             MembersAction::Partition(_) => {
-                return Some(Err(crate::members::requests::refused(
+                return Some(Err(crate::members::requests::precondition_failed(
                     "BFT mode has a single partition, which every validator stores",
                     "See docs/partitions.md.",
                 )));
@@ -122,20 +122,20 @@ impl Host {
             MembersAction::SetPolicy { .. } => unreachable!("SetPolicy is handled above"),
             MembersAction::Cancel { name } => return Some(cancel(self.validator_mut()?, name)),
             MembersAction::Add { reads_only: true, .. } => {
-                Err(refused("BFT mode does not support read-only members: every member is a validator"))
+                Err(rejected("BFT mode does not support read-only members: every member is a validator"))
             }
             MembersAction::Add { addr, replaces, .. } => {
-                if config.members().any(|node| !config.is_validator(node) && config.nodes[&node].facts.addr == *addr) {
+                if config.members().any(|node| !config.is_validator(node) && config.nodes[&node].info.addr == *addr) {
                     return Some(Ok(()));
                 }
-                match self.newcomer(addr, &config.rows(), waiting.since) {
-                    Err(why) if now < waiting.until && why.kind != RefusalKind::IsMember => {
+                match self.new_node(addr, &config.rows(), waiting.since) {
+                    Err(reason) if now < waiting.deadline && reason.kind != MembersErrorKind::IsMember => {
                         return None;
                     }
                     newcomer => newcomer.and_then(|newcomer| addition(config, &newcomer, replaces)),
                 }
             }
-            MembersAction::Remove { name, .. } => named(config, name).map(Change::Remove),
+            MembersAction::Remove { name, .. } => find_member(config, name).map(Change::Remove),
             MembersAction::Guard { prefix, keys } => {
                 let mut keys = keys.clone();
                 keys.sort_unstable();
@@ -146,7 +146,7 @@ impl Host {
         let validator = self.validator_mut()?;
         Some(change.and_then(|change| {
             tracing::info!(change = validator.describe(&change), "an operator approved a change");
-            validator.approve(change).map_err(refused)
+            validator.approve(change).map_err(rejected)
         }))
     }
 
@@ -166,7 +166,7 @@ impl Host {
         let Some(validator) = self.validator() else {
             return Vec::new();
         };
-        let (config, total_bytes) = (validator.config(), self.storage_board.get(Gauge::DataBytes));
+        let (config, total_bytes) = (validator.config(), self.storage_status_page.get(Gauge::DataBytes));
         let pending = validator.pending().into_iter().filter(|it| !matches!(it.change, Change::Promote(_)));
         let pending = pending.filter_map(|it| {
             let missing = config.quorum().saturating_sub(it.approvals.0.len());
@@ -182,7 +182,7 @@ impl Host {
         });
         let joining = config.members().filter(|node| !config.is_validator(*node));
         let joining = joining.filter_map(|node| {
-            let (done_bytes, waits_for) = match (validator.is_close(node), validator.lag_ms(node)) {
+            let (done_bytes, waits_for) = match (validator.is_caught_up(node), validator.lag_ms(node)) {
                 (true, _) => (total_bytes, "a seal to verify its replica"),
                 (false, Some(_)) => (0, "its snapshot"),
                 (false, None) => (0, "the node to respond"),
@@ -204,14 +204,14 @@ impl Host {
         let (needed, now) = (size(self.config.limits.request_bytes_max + 2 * MESSAGE_EXTRA_BYTES), self.now());
         let fitting = &mut self.bft.as_mut()?.fitting;
         if now >= fitting.1 {
-            *fitting = (self.rpc.command_limit().block_bytes(current, needed) as u64, now + FITTING_MS);
+            *fitting = (self.rpc.command_limit().block_bytes(current, needed) as u64, now + BLOCK_SIZE_REFRESH_MS);
         }
         Some(fitting.0)
     }
 
     /// Approves the changes that need no operator: the settings in this node's configuration file, and the promotion of
     /// a joining node whose state is verified.
-    pub(super) fn approve_by_itself(&mut self) {
+    pub(super) fn auto_approve(&mut self) {
         let Some(fitting) = self.fitting_block_bytes() else {
             return;
         };
@@ -219,7 +219,7 @@ impl Host {
             return;
         };
         let (config, own) = (validator.config(), self.own_settings());
-        let ready = self.close_joiners().filter(|node| self.tamperlock.has_own_seal(GROUP, *node) == Some(true));
+        let ready = self.caught_up_joiners().filter(|node| self.tamperlock.has_matching_seal(GROUP, *node) == Some(true));
         let current = config.settings.block_bytes;
         // A faulty member may report a different ring size to each node. That must not block changes to the other
         // settings.
@@ -233,43 +233,43 @@ impl Host {
     }
 
     /// Returns the joining nodes that have nearly caught up.
-    pub(crate) fn close_joiners(&self) -> impl Iterator<Item = NodeId> {
+    pub(crate) fn caught_up_joiners(&self) -> impl Iterator<Item = NodeId> {
         self.validator().into_iter().flat_map(|validator| {
             let config = validator.config();
-            config.members().filter(|node| !config.is_validator(*node) && validator.is_close(*node))
+            config.members().filter(|node| !config.is_validator(*node) && validator.is_caught_up(*node))
         })
     }
 }
 
 fn addition(
     config: &ClusterConfig,
-    newcomer: &crate::members::requests::Newcomer,
+    newcomer: &crate::members::requests::NewNode,
     replaces: &str,
 ) -> Result<Change, MembersError> {
     let node = &newcomer.hello.identity;
-    if let Some(member) = config.members().find(|id| config.nodes[id].facts.incarnation == node.incarnation) {
-        let what = format!("the node at {} is already a member: {}", node.addr, config.name(member));
-        return Err(MembersError::new(RefusalKind::IsMember, what, "There is nothing to do."));
+    if let Some(member) = config.members().find(|id| config.nodes[id].info.incarnation == node.incarnation) {
+        let message = format!("the node at {} is already a member: {}", node.addr, config.name(member));
+        return Err(MembersError::new(MembersErrorKind::IsMember, message, "There is nothing to do."));
     }
     let key = newcomer.report.as_ref().and_then(|report| PublicKey::try_from(&report.public_key[..]).ok());
     let Some(public_key) = key.filter(|key| node.cluster.is_none() && incarnation_of(key) == node.incarnation) else {
-        let what = format!("the node at {} has already been part of a cluster, or is not in BFT mode", node.addr);
+        let message = format!("the node at {} has already been part of a cluster, or is not in BFT mode", node.addr);
         return Err(MembersError::new(
-            RefusalKind::Precondition,
-            what,
+            MembersErrorKind::Precondition,
+            message,
             "Stop that node, empty its data directory, start it with cluster.bft_mode = true, and add it again.",
         ));
     };
     if newcomer.report.as_ref().is_some_and(|report| report.known_level < config.level()) {
-        let what = format!("the node at {} runs an older release, which cannot read this cluster's data", node.addr);
-        return Err(MembersError::new(RefusalKind::Precondition, what, "Upgrade that node, and add it again."));
+        let message = format!("the node at {} runs an older release, which cannot read this cluster's data", node.addr);
+        return Err(MembersError::new(MembersErrorKind::Precondition, message, "Upgrade that node, and add it again."));
     }
-    let facts = Facts {
+    let facts = NodeInfo {
         name: node.name.clone(),
         incarnation: node.incarnation,
         addr: node.addr.clone(),
         rest_addr: node.rest_addr.clone(),
     };
-    let replaces = (!replaces.is_empty()).then(|| named(config, replaces)).transpose()?;
+    let replaces = (!replaces.is_empty()).then(|| find_member(config, replaces)).transpose()?;
     Ok(Change::Add { facts, public_key, replaces })
 }

@@ -2,7 +2,7 @@
 //! number of tasks is bounded.
 
 use super::super::Host;
-use crate::bft_types::attest::Question;
+use crate::bft_types::attest::AttestRequest;
 use crate::gateway_replies::Call;
 use crate::rpc::frame::{Frame, Response, Route};
 use crate::rt;
@@ -27,18 +27,18 @@ impl Host {
     }
 
     /// Handles an attestation request from the member at `addr`.
-    pub(crate) fn attest_requested(&mut self, addr: &str, route: Route, call: u64, question: Question) {
+    pub(crate) fn attest_requested(&mut self, addr: &str, route: Route, call: u64, request: AttestRequest) {
         let (rpc, addr, permit) = (self.rpc.clone(), addr.to_owned(), self.request_permit(addr));
-        let answer = self.validator_mut().filter(|_| permit.is_some()).map(|validator| {
-            let index = question.at.is_none().then(|| validator.confirmed_index());
-            validator.attester().answer(question, async { index.ok_or(ConsensusError::NotReady)?.await })
+        let attestation = self.validator_mut().filter(|_| permit.is_some()).map(|validator| {
+            let index = request.at.is_none().then(|| validator.confirmed_index());
+            validator.attester().respond(request, async { index.ok_or(ConsensusError::NotReady)?.await })
         });
         rt::spawn(async move {
-            let response = match answer {
-                Some(answer) => answer.await.map_or_else(Response::Refused, Response::Attest),
-                None => Response::Refused("the node is starting or has too many pending requests".into()),
+            let response = match attestation {
+                Some(attestation) => attestation.await.map_or_else(Response::Rejected, Response::Attest),
+                None => Response::Rejected("the node is starting or has too many pending requests".into()),
             };
-            rpc.send(&addr, &Frame::Response { route: route.back(), call, response });
+            rpc.send(&addr, &Frame::Response { route: route.reversed(), call, response });
             drop(permit);
         });
     }

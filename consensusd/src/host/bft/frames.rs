@@ -16,7 +16,7 @@ fn is_allowed(from: NodeId, frame: &Frame) -> bool {
         // A member may read only snapshots that were offered to it, and may not issue administrative commands.
         Frame::Request { request, .. } => matches!(
             request,
-            Request::Attest(_) | Request::Chain(ChainRequest::Root { .. } | ChainRequest::ReadCopy { .. })
+            Request::Attest(_) | Request::Chain(ChainRequest::Root { .. } | ChainRequest::ReadSnapshot { .. })
         ),
         Frame::Response { route, .. } => route.from == InitialCluster::replica(GROUP, from),
         // Accepting this frame would mean trusting a single node.
@@ -29,22 +29,22 @@ impl Host {
     pub(crate) fn bft_frame_received(&mut self, from: &PeerHello, frame: Frame, now: u64) {
         let (sender, member) = (from.identity.id, self.sender_addr(from));
         match (frame, sender) {
-            (Frame::Authenticated { code, frame }, Some(node)) if self.rpc.is_from(node, &frame, &code) => {
+            (Frame::Authenticated { mac, frame }, Some(node)) if self.rpc.is_from(node, &frame, &mac) => {
                 match decode_record(&frame) {
                     Ok(Frame::Bft(Message::Status(_)))
-                        if self.cluster.rows().is_some_and(|rows| rows.is_removed(node)) =>
+                        if self.cluster.metadata().is_some_and(|rows| rows.is_removed(node)) =>
                     {
-                        self.called_by(&from.identity, now);
+                        self.record_caller(&from.identity, now);
                         self.rpc.send_to_removed(node, &from.identity.addr, &Frame::Bft(Message::Removed));
                     }
                     Ok(frame) if is_allowed(node, &frame) && member.is_some() => {
                         self.frame_received(from, member, frame, now)
                     }
-                    Ok(_) if member.is_none() => self.called_by(&from.identity, now),
+                    Ok(_) if member.is_none() => self.record_caller(&from.identity, now),
                     _ => tracing::debug!(%node, "dropped a frame"),
                 }
             }
-            (Frame::Founding(signed), _) => self.founding_heard(*signed),
+            (Frame::Founding(signed), _) => self.on_genesis_message(*signed),
             (frame @ (Frame::Bootstrap(_) | Frame::BftBootstrap(_)), _) => self.frame_received(from, None, frame, now),
             // A report from a node that is waiting to be added.
             (frame @ Frame::Report(_), None) if self.rpc.addresses().node_at(&from.identity.addr).is_none() => {
@@ -54,9 +54,9 @@ impl Host {
         }
     }
 
-    pub(crate) fn validator_heard(&mut self, from: &PeerHello, message: Message, now: u64) {
+    pub(crate) fn on_bft_message(&mut self, from: &PeerHello, message: Message, now: u64) {
         if let (Some(node), Some(validator)) = (from.identity.id, self.validator_mut()) {
-            validator.heard(node, message, now);
+            validator.on_message(node, message, now);
         }
     }
 }

@@ -9,12 +9,12 @@ mod upgrade;
 
 use super::Host;
 use super::events::Event;
-use crate::bft::genesis::{Founder, GENESIS, Saved};
+use crate::bft::genesis::{GenesisBuilder, GENESIS, GenesisRecord};
 use crate::bft::join::Welcomes;
-use crate::bft::storage::recovery::{ANCHORS, Anchors, Restored, Start};
-use crate::bft::{GROUP, Io, JOURNAL, Surroundings, Validator};
+use crate::bft::storage::recovery::{RECOVERY_RECORD, RecoveryRecord, Restored, RecoveryInput};
+use crate::bft::{GROUP, Io, JOURNAL, HostState, Validator};
 use crate::bft_types::config::{FIRST_LEVEL, Settings, median};
-use crate::bft_types::genesis::Terms;
+use crate::bft_types::genesis::GenesisParams;
 
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::decode;
@@ -34,7 +34,7 @@ enum Stage {
     Restoring,
     Running(Box<Validator>),
     /// This node was removed.
-    Ended,
+    Stopped,
 }
 
 /// The main loop's state in BFT mode.
@@ -43,14 +43,14 @@ pub(super) struct Bft {
     wake: Arc<Notify>,
     stage: Stage,
     /// The node records read at startup, until they are consumed.
-    saved: Option<Saved>,
-    anchors: Option<Anchors>,
+    saved: Option<GenesisRecord>,
+    recovery_record: Option<RecoveryRecord>,
     /// The genesis state of an initial member. It is retained to serve members that are missing signatures.
-    founder: Option<Founder>,
+    genesis_builder: Option<GenesisBuilder>,
     /// The welcomes received by a joining node.
     welcomes: Welcomes,
     /// The number of the configuration that the metadata records reflect.
-    shown: Option<u64>,
+    published: Option<u64>,
     /// The licence text. Each node stores its own.
     licence: String,
     /// This node's durable users and permissions, or `None` until they are loaded. The operators of other nodes cannot
@@ -105,7 +105,7 @@ impl Host {
         };
         let mut read = || {
             bft.saved = read_record(records, GENESIS)?;
-            bft.anchors = read_record(records, ANCHORS)?;
+            bft.recovery_record = read_record(records, RECOVERY_RECORD)?;
             bft.policy = Some(read_record(records, approvals::POLICY)?.unwrap_or_default());
             Ok(())
         };
@@ -120,8 +120,8 @@ impl Host {
         if let Some(bft) = self.bft.as_mut().filter(|_| name == approvals::POLICY) {
             bft.policy = bft.next_policy.take();
         }
-        if let Some(founder) = self.bft.as_mut().and_then(|bft| bft.founder.as_mut()).filter(|_| name == GENESIS) {
-            founder.saved();
+        if let Some(genesis_builder) = self.bft.as_mut().and_then(|bft| bft.genesis_builder.as_mut()).filter(|_| name == GENESIS) {
+            genesis_builder.on_saved();
         }
     }
 
@@ -131,16 +131,16 @@ impl Host {
     }
 
     /// Advances the validator's startup, or performs periodic maintenance once it is running.
-    pub(super) fn watch_validator(&mut self) {
+    pub(super) fn maintain_validator(&mut self) {
         match self.bft.as_ref().map(|bft| &bft.stage) {
             Some(Stage::Waiting) => self.start_validator(),
             Some(Stage::Running(_)) => {
                 #[cfg(feature = "faults")]
-                self.read_lie();
-                self.tell_surroundings();
+                self.read_misbehaviour();
+                self.update_host_state();
                 self.welcome_joiners();
-                self.approve_by_itself();
-                self.watch_level();
+                self.auto_approve();
+                self.maintain_level();
             }
             _ => {}
         }
@@ -158,7 +158,7 @@ impl Host {
         if bootstrap.saved_level() < FIRST_LEVEL {
             return self.save_in_bootstrap(|bootstrap| bootstrap.save_level(FIRST_LEVEL));
         }
-        let terms = Terms {
+        let params = GenesisParams {
             public_key: secret.verifying_key().to_bytes(),
             settings: self.own_settings(),
             time_ms: self.clock.time_ms(),
@@ -167,21 +167,21 @@ impl Host {
         let Some(bft) = &mut self.bft else {
             return;
         };
-        if bootstrap.is_first_member() && bft.founder.is_none() {
-            bft.founder = Some(Founder::new(me, formed.clone(), secret, bft.saved.take(), terms));
+        if bootstrap.is_initial_member() && bft.genesis_builder.is_none() {
+            bft.genesis_builder = Some(GenesisBuilder::new(me, formed.clone(), secret, bft.saved.take(), params));
         }
-        let genesis = bft.founder.as_ref().and_then(Founder::genesis).cloned();
+        let genesis = bft.genesis_builder.as_ref().and_then(GenesisBuilder::genesis).cloned();
         let first = genesis.as_ref().map(|genesis| genesis.config.clone()).or(welcomed);
-        let Some(anchors) = bft.anchors.take().or(first.map(Anchors::first)) else {
-            return self.continue_founding();
+        let Some(recovery_record) = bft.recovery_record.take().or(first.map(RecoveryRecord::first)) else {
+            return self.advance_genesis();
         };
         bft.stage = Stage::Restoring;
         let state = |group| self.recovery.stored(group).cloned();
-        let start = Start { me, anchors, genesis, log: state(GROUP), journal: state(JOURNAL), link: self.link.clone() };
+        let start = RecoveryInput { me, recovery_record, genesis, log: state(GROUP), journal: state(JOURNAL), link: self.link.clone() };
         self.events.spawn(async move {
             match start.restore().await {
                 Ok(restored) => Event::Restored(Box::new(restored)),
-                Err(why) => Event::StartFailed(why),
+                Err(reason) => Event::StartFailed(reason),
             }
         });
     }
@@ -205,14 +205,14 @@ impl Host {
         let validator = Validator::new(restored, secret, io, self.config.cluster.election_timeout_min_ms / 2, now);
         tracing::info!(height = validator.tip().height, "the validator has started");
         bft.stage = Stage::Running(Box::new(validator));
-        self.show_config();
-        self.tamperlock.poll_at_once();
+        self.publish_config();
+        self.tamperlock.poll_now();
         self.maintenance.expire();
     }
 
-    pub(super) fn end_validator(&mut self) {
+    pub(super) fn stop_validator(&mut self) {
         if let Some(bft) = &mut self.bft {
-            bft.stage = Stage::Ended;
+            bft.stage = Stage::Stopped;
         }
     }
 
@@ -224,66 +224,66 @@ impl Host {
         if validator.is_removed()
             && let Some(formed) = self.cluster.formed()
         {
-            self.told_of_removal(formed.cluster);
+            self.removal_reported(formed.cluster);
         }
-        self.show_config();
+        self.publish_config();
     }
 
     /// Updates the main loop's membership from the validator's configuration.
-    fn show_config(&mut self) {
-        let Some(Bft { stage: Stage::Running(validator), shown, .. }) = &mut self.bft else {
+    fn publish_config(&mut self) {
+        let Some(Bft { stage: Stage::Running(validator), published, .. }) = &mut self.bft else {
             return;
         };
         let config = validator.config();
-        if shown.replace(config.number) != Some(config.number) {
-            self.cluster.set_rows(Some(config.rows()));
+        if published.replace(config.number) != Some(config.number) {
+            self.cluster.set_metadata(Some(config.rows()));
             self.forget_addresses();
-            self.announcer.ping_at_once();
+            self.announcer.ping_now();
             self.maintenance.expire();
         }
     }
 
-    pub(super) fn tell_surroundings(&mut self) {
+    pub(super) fn update_host_state(&mut self) {
         let Some(validator) = self.validator() else {
             return;
         };
-        let (retain, files) = (self.config.storage.log_retain_bytes, self.storage_board.get(Gauge::LogFileBytes));
+        let (retain, files) = (self.config.storage.log_retain_bytes, self.storage_status_page.get(Gauge::LogFileBytes));
         let addrs = self.member_addrs();
         let round_trips = addrs.iter().map(|addr| self.clocks.round_trips().shortest(addr).unwrap_or(0));
-        let surroundings = Surroundings {
+        let host_state = HostState {
             round_trip_ms: median(round_trips),
             is_clock_behind: self.is_clock_behind(),
             common_level: self.common_level(),
             is_sealing: self.tamperlock.is_sealing(GROUP),
             is_quarantined: self.tamperlock.quarantine(GROUP).is_some(),
-            wants_copy: self.tamperlock.wants_copy(GROUP),
+            needs_rebuild: self.tamperlock.needs_snapshot(GROUP),
             is_log_full: self.is_too_large(0, validator.log_entries()),
             log_share: retain.saturating_mul(1000).checked_div(files).unwrap_or(1000).min(1000),
         };
         if let Some(validator) = self.validator_mut() {
-            validator.set_surroundings(surroundings);
+            validator.set_host_state(host_state);
         }
     }
 
     /// Reads the Byzantine behaviour to inject from the file `liar` in the data directory.
     #[cfg(feature = "faults")]
-    fn read_lie(&mut self) {
+    fn read_misbehaviour(&mut self) {
         let file = std::path::Path::new(&self.config.server.data_dir).join("liar");
         let name = std::fs::read_to_string(file).unwrap_or_default();
         if let Some(validator) = self.validator_mut().filter(|_| !mareedb_ipc::world::is_simulated()) {
-            validator.set_lie(crate::bft::byzantine::Lie::named(name.trim()));
+            validator.set_misbehaviour(crate::bft::byzantine::Misbehaviour::from_name(name.trim()));
         }
     }
 
     /// Adds the validator's status to `view`.
-    pub(super) fn show_validator(&self, view: &mut ClusterView) {
+    pub(super) fn add_validator_status(&self, view: &mut ClusterView) {
         let Some(bft) = &self.bft else {
             return;
         };
         view.licence.clone_from(&bft.licence);
         view.access.clone_from(&bft.policy);
         let Some(validator) = self.validator() else {
-            if let Some((message, awaited)) = bft.founder.as_ref().and_then(Founder::awaited) {
+            if let Some((message, awaited)) = bft.genesis_builder.as_ref().and_then(GenesisBuilder::awaited) {
                 view.forming = Some(Forming { message, awaited });
             }
             return;
@@ -296,7 +296,7 @@ impl Host {
             member.slow_round_trip_ms = None;
         }
         view.ready = validator.is_ready() && view.quarantine.is_none() && self.tamperlock.has_chain(GROUP);
-        view.lacks_data = view.me.id.is_none_or(|me| !validator.config().is_validator(me));
+        view.is_missing_data = view.me.id.is_none_or(|me| !validator.config().is_validator(me));
         view.groups = vec![validator.group_view()];
         view.bft = Some(validator.view());
     }

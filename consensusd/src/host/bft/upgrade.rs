@@ -4,7 +4,7 @@
 
 use super::super::Host;
 use crate::bft_types::config::Change;
-use crate::members::{AllSeen, Rows, plan, requests};
+use crate::members::{Observations, Metadata, plan, requests};
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::members::MembersError;
 
@@ -16,10 +16,10 @@ impl Host {
     }
 
     /// Returns the members and their reports if the cluster is below the format level of this release.
-    fn unfinished_upgrade(&mut self) -> Option<(Rows, AllSeen)> {
+    fn unfinished_upgrade(&mut self) -> Option<(Metadata, Observations)> {
         let config = self.validator()?.config();
         let rows = (config.level() < LEVEL).then(|| config.rows())?;
-        let seen = self.see_all(&rows, self.now());
+        let seen = self.observe_all(&rows, self.now());
         Some((rows, seen))
     }
 
@@ -27,12 +27,12 @@ impl Host {
     pub(super) fn finalizing_change(&mut self) -> Option<Result<Change, MembersError>> {
         let (rows, seen) = self.unfinished_upgrade()?;
         let remedy = "Upgrade and start all nodes first. To replace a lost node, run maree-db-cli cluster add-node ADDRESS --replace NAME.";
-        let checked = requests::finalize(&rows, &seen).map_err(|why| MembersError::new(why.kind, why.message, remedy));
+        let checked = requests::finalize(&rows, &seen).map_err(|reason| MembersError::new(reason.kind, reason.message, remedy));
         Some(checked.map(|_| Change::Raise(LEVEL)))
     }
 
     /// Approves the level of a new cluster without an operator, and withdraws the approval if a member is downgraded.
-    pub(super) fn watch_level(&mut self) {
+    pub(super) fn maintain_level(&mut self) {
         self.save_level();
         let known = self.common_level();
         let (Some((rows, seen)), Some(validator)) = (self.unfinished_upgrade(), self.validator_mut()) else {

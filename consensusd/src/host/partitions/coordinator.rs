@@ -3,11 +3,11 @@
 use super::PartitionEvent;
 use crate::host::Host;
 use crate::host::events::Event;
-use crate::members::requests::refused;
-use crate::members::{AllSeen, NodeState, PartitionRow, Role, Rows};
-use crate::messages::partition_report::Report;
+use crate::members::requests::precondition_failed;
+use crate::members::{Observations, NodeState, PartitionRecord, Role, Metadata};
+use crate::messages::partition_report::PartitionReport;
 use crate::messages::raft::Membership;
-use crate::partitions::requests::{self, Answer};
+use crate::partitions::requests::{self, Decision};
 use crate::partitions::steps::{self, Step};
 use crate::partitions::{Reports, plan, splits};
 use crate::rpc::frame::{Request, Response, Route};
@@ -15,9 +15,9 @@ use crate::rt;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::members::MembersError;
-use mareedb_ipc::wire::lasting::partition::{PartitionAction, SplitRefusal};
+use mareedb_ipc::wire::lasting::partition::{PartitionAction, SplitRejection};
 use mareedb_ipc::wire::partition::PartitionSettings;
-use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, META_GROUP, NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,161 +26,161 @@ use std::time::Duration;
 /// Maximum number of concurrent requests to partition leaders.
 const STEPS_MAX: usize = 16;
 /// Time after which an uncommitted step is abandoned and planned again.
-const STEP_LIMIT: Duration = Duration::from_secs(5);
+const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// Delay before retrying a change of the same membership, since the report of the change may be in flight.
-const AGAIN_MS: u64 = 500;
+const RETRY_MS: u64 = 500;
 /// Maximum number of concurrent size-based splits.
 const SPLITS_MAX: usize = 2;
 /// How long size-based splits of a partition are suspended after it rejects a split.
-const REFUSED_MS: u64 = 600_000;
+const SPLIT_BACKOFF_MS: u64 = 600_000;
 
 #[derive(Default)]
 pub(super) struct Coordinator {
     /// Partitions whose leader has not responded yet.
-    asking: BTreeSet<GroupId>,
+    in_flight: BTreeSet<GroupId>,
     /// The membership that each partition was last asked to change, and the time of the request.
-    asked: BTreeMap<GroupId, (LogPosition, u64)>,
+    last_request: BTreeMap<GroupId, (LogPosition, u64)>,
     /// See [`PartitionEvent::LeaderResponded`].
     confirmed: BTreeMap<GroupId, (LogPosition, u64)>,
     /// The key, reason and time of the last split that each partition rejected.
-    refused: BTreeMap<GroupId, (Bytes, SplitRefusal, u64)>,
+    rejected_splits: BTreeMap<GroupId, (Bytes, SplitRejection, u64)>,
 }
 
 impl Host {
     /// Returns the metadata with a record added for the only partition, or `None` while its membership is changing.
-    fn with_first_row(&self, rows: &Rows) -> Option<Rows> {
+    fn with_first_record(&self, metadata: &Metadata) -> Option<Metadata> {
         let status = self.groups.get(FIRST_DATA_GROUP)?.status();
         let (voters, since) = (status.members.voters(), status.members.since()?);
         let nodes = status
             .members
             .all()
-            .map(|(id, place)| (place.node, if voters.contains(&id) { Role::Voter } else { Role::Learner }));
-        let row = PartitionRow::new(FIRST_DATA_GROUP, Bytes::new(), nodes);
-        let is_calm =
+            .map(|(id, location)| (location.node, if voters.contains(&id) { Role::Voter } else { Role::Learner }));
+        let record = PartitionRecord::new(FIRST_DATA_GROUP, Bytes::new(), nodes);
+        let is_stable =
             status.committed.is_some_and(|at| at.index >= since.index) && status.members.voter_sets().len() == 1;
-        let has_all = rows.there().all(|(id, node)| node.state == NodeState::Member && row.on(*id).is_some());
-        (is_calm && has_all).then(|| Rows { partitions: [(FIRST_DATA_GROUP, row)].into(), ..rows.clone() })
+        let has_all = metadata.current_nodes().all(|(id, node)| node.state == NodeState::Member && record.on(*id).is_some());
+        (is_stable && has_all).then(|| Metadata { partitions: [(FIRST_DATA_GROUP, record)].into(), ..metadata.clone() })
     }
 
     /// Evaluates an operator's partition request that arrived at `since`.
-    pub(crate) fn look_at_partition_request(
+    pub(crate) fn evaluate_partition_request(
         &self,
         action: &PartitionAction,
         since: u64,
-        (rows, seen): (&Rows, &AllSeen),
+        (metadata, observed): (&Metadata, &Observations),
         now: u64,
-    ) -> Result<Answer, MembersError> {
-        if rows.cluster.next_level < PARTITION_LEVEL {
+    ) -> Result<Decision, MembersError> {
+        if metadata.cluster.next_level < PARTITION_LEVEL {
             let remedy = "Once all nodes are online and run this release, run: maree-db-cli cluster finalize.";
-            return Err(refused("partitions are not available until the cluster's upgrade is finalized", remedy));
+            return Err(precondition_failed("partitions are not available until the cluster's upgrade is finalized", remedy));
         }
-        if rows.cluster.level < PARTITION_LEVEL {
-            return Ok(Answer::Wait("the upgrade to be finalized".into()));
+        if metadata.cluster.level < PARTITION_LEVEL {
+            return Ok(Decision::Wait("the upgrade to be finalized".into()));
         }
-        let mut refusals = self.partitions.coordinator.refused.values();
+        let mut rejections = self.partitions.coordinator.rejected_splits.values();
         if let PartitionAction::Split { at } = action
-            && let Some((_, why, _)) = refusals.find(|(key, _, when)| key == at && *when >= since)
+            && let Some((_, reason, _)) = rejections.find(|(key, _, when)| key == at && *when >= since)
         {
-            return Err(requests::refusal(at, *why));
+            return Err(requests::split_error(at, *reason));
         }
         let reports = self.partitions.leaders.all_current(now);
-        if !rows.partitions.is_empty() {
-            return requests::look_at(action, rows, &reports, seen);
+        if !metadata.partitions.is_empty() {
+            return requests::evaluate(action, metadata, &reports, observed);
         }
-        let Some(first) = self.with_first_row(rows) else {
-            return Ok(Answer::Wait("the membership change to finish".into()));
+        let Some(first) = self.with_first_record(metadata) else {
+            return Ok(Decision::Wait("the membership change to finish".into()));
         };
-        Ok(match requests::look_at(action, &first, &reports, seen)? {
-            Answer::Wait(_) => Answer::Write(first),
-            answer => answer,
+        Ok(match requests::evaluate(action, &first, &reports, observed)? {
+            Decision::Wait(_) => Decision::Write(first),
+            decision => decision,
         })
     }
 
     /// Returns the partition settings if all members are configured with the same ones.
-    fn agreed_settings(&self, rows: &Rows) -> Option<PartitionSettings> {
-        let mut members = rows.there().filter(|(_, row)| row.state == NodeState::Member);
+    fn agreed_settings(&self, metadata: &Metadata) -> Option<PartitionSettings> {
+        let mut members = metadata.current_nodes().filter(|(_, record)| record.state == NodeState::Member);
         let own = self.own_partition_settings();
         members.all(|(id, _)| self.partitions.leaders.settings(*id) == Some(own)).then_some(own)
     }
 
     /// Returns the metadata with updated partition records, or `None` if no change is needed.
-    pub(crate) fn plan_partitions(&mut self, rows: &Rows, seen: &AllSeen, me: NodeId, now: u64) -> Option<Rows> {
-        if rows.cluster.level < PARTITION_LEVEL {
+    pub(crate) fn plan_partitions(&mut self, metadata: &Metadata, observed: &Observations, me: NodeId, now: u64) -> Option<Metadata> {
+        if metadata.cluster.level < PARTITION_LEVEL {
             return None;
         }
-        if let Some(placement) = self.agreed_settings(rows).filter(|agreed| *agreed != rows.placement) {
+        if let Some(placement) = self.agreed_settings(metadata).filter(|agreed| *agreed != metadata.placement) {
             tracing::info!(?placement, "applying new partition settings on which all members agree");
-            return Some(Rows { placement, ..rows.clone() });
+            return Some(Metadata { placement, ..metadata.clone() });
         }
-        if rows.partitions.is_empty() {
-            return (rows.placement != PartitionSettings::default()).then(|| self.with_first_row(rows))?;
+        if metadata.partitions.is_empty() {
+            return (metadata.placement != PartitionSettings::default()).then(|| self.with_first_record(metadata))?;
         }
-        let voters = self.wanted_voters(rows, seen, me);
+        let voters = self.desired_voters(metadata, observed, me);
         let (coordinator, reports) = (&mut self.partitions.coordinator, self.partitions.leaders.all_current(now));
-        let mut next = rows.clone();
-        for (parent, at, why) in splits::end(&mut next, &reports) {
-            tracing::warn!(group = %parent, "{}", requests::refusal(&at, why).message);
-            coordinator.refused.insert(parent, (at, why, now));
+        let mut next = metadata.clone();
+        for (parent, at, reason) in splits::finish(&mut next, &reports) {
+            tracing::warn!(group = %parent, "{}", requests::split_error(&at, reason).message);
+            coordinator.rejected_splits.insert(parent, (at, reason, now));
         }
         let confirmed = std::mem::take(&mut coordinator.confirmed);
         for (group, (_, report)) in &reports {
-            let Some(row) = next.partitions.get_mut(group) else {
+            let Some(record) = next.partitions.get_mut(group) else {
                 continue;
             };
             // PART-5: the confirmation must have been made after this version of the metadata was read.
-            if confirmed.get(group) == Some(&(report.since, rows.cluster.changes)) {
-                steps::drop_left(row, report);
+            if confirmed.get(group) == Some(&(report.since, metadata.cluster.changes)) {
+                steps::remove_departed(record, report);
             }
         }
-        let is_allowed = |group: &GroupId| coordinator.refused.get(group).is_none_or(|(.., at)| now - at > REFUSED_MS);
-        for (_, (_, report)) in reports.iter().filter(|(group, _)| rows.placement.split_bytes > 0 && is_allowed(group))
+        let is_allowed = |group: &GroupId| coordinator.rejected_splits.get(group).is_none_or(|(.., at)| now - at > SPLIT_BACKOFF_MS);
+        for (_, (_, report)) in reports.iter().filter(|(group, _)| metadata.placement.split_bytes > 0 && is_allowed(group))
         {
-            let is_own = |at: &&Bytes| splits::partition_of(rows, at).is_some_and(|(group, _)| group == report.group);
+            let is_own = |at: &&Bytes| splits::partition_of(metadata, at).is_some_and(|(group, _)| group == report.group);
             if let Some(at) = report.middle.as_ref().filter(is_own)
-                && next.partitions.values().filter(|row| row.is_pending).count() < SPLITS_MAX
-                && splits::begin(&mut next, &reports, at)
+                && next.partitions.values().filter(|record| record.is_pending).count() < SPLITS_MAX
+                && splits::start(&mut next, &reports, at)
             {
                 tracing::info!(group = %report.group, bytes = report.bytes, "splitting a partition that exceeds cluster.split_bytes");
             }
         }
-        let known = plan::Known {
-            rows: &next,
+        let input = plan::Input {
+            metadata: &next,
             reports: &reports,
-            seen,
+            observed,
             voters: &voters,
             heal_after_ms: self.config.cluster.heal_after_ms,
         };
-        plan::next(&known).or_else(|| (next != *rows).then_some(next))
+        plan::next(&input).or_else(|| (next != *metadata).then_some(next))
     }
 
     /// Whether every partition has a leader and the membership that its record specifies.
-    pub(crate) fn are_partitions_as_wanted(&self, rows: &Rows, now: u64) -> bool {
+    pub(crate) fn are_partitions_converged(&self, metadata: &Metadata, now: u64) -> bool {
         let reports = self.partitions.leaders.all_current(now);
-        let is_met =
-            |(group, row): (_, &PartitionRow)| reports.get(group).is_some_and(|(_, report)| row.is_met(report));
-        self.requests.is_empty() && rows.partitions.iter().all(is_met)
+        let is_satisfied =
+            |(group, record): (_, &PartitionRecord)| reports.get(group).is_some_and(|(_, report)| record.is_satisfied(report));
+        self.requests.is_empty() && metadata.partitions.iter().all(is_satisfied)
     }
 
     /// Sends the next membership step to each partition's leader.
-    pub(crate) fn step_partitions(&mut self, rows: &Rows, seen: &AllSeen, now: u64) {
+    pub(crate) fn step_partitions(&mut self, metadata: &Metadata, observed: &Observations, now: u64) {
         let mut coordinator = std::mem::take(&mut self.partitions.coordinator);
         for (group, (leader, report)) in self.partitions.leaders.all_current(now) {
-            let Some(row) = rows.partitions.get(&group).filter(|row| !row.is_pending) else {
+            let Some(record) = metadata.partitions.get(&group).filter(|record| !record.is_pending) else {
                 continue;
             };
-            if coordinator.asking.len() >= STEPS_MAX || coordinator.asking.contains(&group) {
+            if coordinator.in_flight.len() >= STEPS_MAX || coordinator.in_flight.contains(&group) {
                 continue;
             }
-            let is_asked =
-                coordinator.asked.get(&group).is_some_and(|(since, at)| *since == report.since && now - at < AGAIN_MS);
-            let to = match steps::next(rows, row, (leader, report), seen) {
-                Step::Change(to) if !is_asked => Some(to),
-                Step::Confirm if !is_asked => None,
+            let is_requested =
+                coordinator.last_request.get(&group).is_some_and(|(since, at)| *since == report.since && now - at < RETRY_MS);
+            let to = match steps::next(metadata, record, (leader, report), observed) {
+                Step::Change(to) if !is_requested => Some(to),
+                Step::Confirm if !is_requested => None,
                 _ => continue,
             };
-            coordinator.asked.insert(group, (report.since, now));
-            if self.ask_leader((leader, report), to, rows.cluster.changes).is_some() {
-                coordinator.asking.insert(group);
+            coordinator.last_request.insert(group, (report.since, now));
+            if self.send_step_to_leader((leader, report), to, metadata.cluster.changes).is_some() {
+                coordinator.in_flight.insert(group);
             }
         }
         self.partitions.coordinator = coordinator;
@@ -188,7 +188,7 @@ impl Host {
 
     /// Asks a partition's leader to change or confirm its membership. `changes` is the change counter of the metadata
     /// on which the request is based. Returns `None` if the request cannot be sent.
-    fn ask_leader(&self, (leader, report): (NodeId, &Report), to: Option<Membership>, changes: u64) -> Option<()> {
+    fn send_step_to_leader(&self, (leader, report): (NodeId, &PartitionReport), to: Option<Membership>, changes: u64) -> Option<()> {
         let (group, since, meta) = (report.group, report.since, self.groups.get(META_GROUP)?.clone());
         let own = self.groups.get(group).filter(|_| Some(leader) == self.cluster.my_id()).cloned();
         // This node need not have a replica.
@@ -199,12 +199,12 @@ impl Host {
             ..meta.route()
         };
         let (rpc, addr, read_at, confirms) =
-            (self.rpc.clone(), self.rpc.addresses().get(leader).unwrap_or_default(), self.rows.read_at(), to.is_none());
+            (self.rpc.clone(), self.rpc.addresses().get(leader).unwrap_or_default(), self.metadata.read_at(), to.is_none());
         if let Some(to) = &to {
-            tracing::info!(%group, voters = ?to.voters, all = to.places.len(), "changing the membership");
+            tracing::info!(%group, voters = ?to.voters, all = to.locations.len(), "changing the membership");
         }
         self.events.spawn(async move {
-            let ask = async {
+            let request = async {
                 // MEM-8: confirm that the metadata is still current.
                 if !failpoint(Failpoint::RowsOutdated)
                     && Some(meta.confirmed_index().await.map_err(|error| error.to_string())?) > read_at
@@ -213,42 +213,42 @@ impl Host {
                 }
                 match own {
                     Some(own) => own.change_members(since, to).await,
-                    None => match rpc.call(Way::Peer, &addr, route, Request::Members { since, to }).await {
-                        Ok(Response::Taken) => Ok(()),
+                    None => match rpc.call(PeerChannel::Peer, &addr, route, Request::Members { since, to }).await {
+                        Ok(Response::Accepted) => Ok(()),
                         other => Err(format!("{other:?}")),
                     },
                 }
             };
-            let done = rt::timeout(STEP_LIMIT, ask).await.unwrap_or_else(|_| Err("timed out".into()));
-            if let Err(why) = &done {
-                tracing::info!(%group, why, "the membership change failed");
+            let result = rt::timeout(STEP_TIMEOUT, request).await.unwrap_or_else(|_| Err("timed out".into()));
+            if let Err(reason) = &result {
+                tracing::info!(%group, reason, "the membership change failed");
             }
-            Event::Partition(PartitionEvent::Answered(group, (confirms && done.is_ok()).then_some((since, changes))))
+            Event::Partition(PartitionEvent::LeaderResponded(group, (confirms && result.is_ok()).then_some((since, changes))))
         });
         Some(())
     }
 
-    pub(super) fn leader_answered(&mut self, group: GroupId, confirmed: Option<(LogPosition, u64)>) {
+    pub(super) fn leader_responded(&mut self, group: GroupId, confirmed: Option<(LogPosition, u64)>) {
         let coordinator = &mut self.partitions.coordinator;
-        coordinator.asking.remove(&group);
+        coordinator.in_flight.remove(&group);
         if let Some(confirmed) = confirmed {
             coordinator.confirmed.insert(group, confirmed);
-            coordinator.asked.remove(&group);
-            self.coordinator_looks_at_once();
+            coordinator.last_request.remove(&group);
+            self.reconcile_now();
         }
     }
 
     /// Returns the progress on the partitions that a node needs in order to join: the bytes copied, the total bytes,
     /// and whether the node has all of the partitions.
-    pub(crate) fn partitions_copied(&self, rows: &Rows, node: NodeId, now: u64) -> (u64, u64, bool) {
-        let needs_all = rows.placement.spread.is_none() || rows.nodes.get(&node).is_some_and(|row| row.reads_only);
+    pub(crate) fn partitions_copied(&self, metadata: &Metadata, node: NodeId, now: u64) -> (u64, u64, bool) {
+        let needs_all = metadata.placement.spread.is_none() || metadata.nodes.get(&node).is_some_and(|record| record.reads_only);
         let reports: Reports<'_> = self.partitions.leaders.all_current(now);
-        let needed = rows.partitions.iter().filter(|(_, row)| needs_all && !row.is_pending);
-        needed.fold((0, 0, true), |(done, total, has_all), (group, row)| {
+        let needed = metadata.partitions.iter().filter(|(_, record)| needs_all && !record.is_pending);
+        needed.fold((0, 0, true), |(done, total, has_all), (group, record)| {
             let report = reports.get(group).map(|(_, report)| *report);
             let (bytes, has) = (
                 report.map_or(0, |it| it.bytes),
-                report.zip(row.on(node)).is_some_and(|(report, own)| report.is_close(own.id)),
+                report.zip(record.on(node)).is_some_and(|(report, own)| report.is_caught_up(own.id)),
             );
             (done + bytes * u64::from(has), total + bytes, has_all && has)
         })

@@ -21,17 +21,17 @@ struct Election {
     term: u64,
     campaigns: u64,
     /// When this node last campaigned.
-    began_at: Option<u64>,
+    started_at: Option<u64>,
     /// The earliest time of the next campaign.
     not_before: u64,
 }
 
 impl Host {
     /// A random election timeout.
-    fn draw_timeout_ms(&self) -> u64 {
+    fn random_timeout_ms(&self) -> u64 {
         let cluster = &self.config.cluster;
         let (min, max) = (cluster.election_timeout_min_ms, cluster.election_timeout_max_ms);
-        let within = RandomId::draw().0 % u128::from(max.saturating_sub(min).max(1));
+        let within = RandomId::generate().0 % u128::from(max.saturating_sub(min).max(1));
         min + u64::try_from(within).expect("the jitter is less than the timeout")
     }
 
@@ -41,17 +41,17 @@ impl Host {
         let members = replica.raft().members();
         let is_online = |id| {
             id == replica.id()
-                || members.place(id).is_some_and(|place| self.peers.is_online(&self.rpc.addresses().of(place), now))
+                || members.location(id).is_some_and(|location| self.peers.is_online(&self.rpc.addresses().resolve(location), now))
         };
         let voters = members.voters().into_iter().filter(|id| is_online(*id));
-        let mut order: Vec<NodeId> = voters.filter_map(|id| Some(members.place(id)?.node)).collect();
+        let mut order: Vec<NodeId> = voters.filter_map(|id| Some(members.location(id)?.node)).collect();
         if order.is_empty() || !members.is_majority(is_online) {
             return None;
         }
         let turn = replica.group().0 as usize % order.len();
         order.rotate_left(turn);
-        let rows = self.cluster.rows();
-        let preferred = rows.and_then(|rows| rows.partitions.get(&replica.group())?.leader);
+        let metadata = self.cluster.metadata();
+        let preferred = metadata.and_then(|metadata| metadata.partitions.get(&replica.group())?.leader);
         order.sort_by_key(|node| Some(*node) != preferred);
         // A demoted voter may be needed until its demotion is committed. Raft decides whether it can campaign.
         let own = order.iter().position(|node| Some(*node) == self.cluster.my_id());
@@ -85,7 +85,7 @@ impl Host {
             let mut election = before.remove(&replica.group()).unwrap_or(Election { term, ..Election::default() });
             if std::mem::replace(&mut election.term, term) != term {
                 // The replica has voted in a new term, so let that election finish.
-                election.not_before = election.not_before.max(now + self.draw_timeout_ms());
+                election.not_before = election.not_before.max(now + self.random_timeout_ms());
             }
             if now >= election.not_before
                 && replica.candidacy() == Candidacy::Yes
@@ -96,14 +96,14 @@ impl Host {
             }
             elections.insert(replica.group(), election);
         }
-        let is_under_way = |it: &&Election| it.began_at.is_some_and(|at| now - at < timeout);
-        let under_way = elections.values().filter(is_under_way).count();
+        let is_in_progress = |it: &&Election| it.started_at.is_some_and(|at| now - at < timeout);
+        let in_progress = elections.values().filter(is_in_progress).count();
         due.sort_by_key(|(campaigns, rank, _)| (*campaigns, *rank));
-        for (.., replica) in due.iter().take(CAMPAIGNS_MAX.saturating_sub(under_way)) {
+        for (.., replica) in due.iter().take(CAMPAIGNS_MAX.saturating_sub(in_progress)) {
             let election = elections.entry(replica.group()).or_default();
             election.campaigns += 1;
-            election.began_at = Some(now);
-            election.not_before = now + self.draw_timeout_ms() * election.campaigns.min(BACKOFF_MAX);
+            election.started_at = Some(now);
+            election.not_before = now + self.random_timeout_ms() * election.campaigns.min(BACKOFF_MAX);
             replica.raft().campaign_with_pre_vote();
         }
         self.partitions.elections.0 = elections;

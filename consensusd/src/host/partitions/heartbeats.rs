@@ -3,7 +3,7 @@
 
 use crate::host::Host;
 use crate::host::timer::Timer;
-use crate::messages::partition_report::Report;
+use crate::messages::partition_report::PartitionReport;
 use crate::replica::Replica;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,11 +15,11 @@ const BEHIND_MAX: usize = 64;
 pub(super) struct Heartbeats {
     next: Timer,
     /// When this node last requested a heartbeat for each partition in which it is behind.
-    asked_at: BTreeMap<GroupId, u64>,
+    requested_at: BTreeMap<GroupId, u64>,
 }
 
 /// Whether a follower has reached the term and commit index that its leader reported.
-pub(super) fn is_up_to_date(replica: &Replica, report: &Report) -> bool {
+pub(super) fn is_up_to_date(replica: &Replica, report: &PartitionReport) -> bool {
     let status = replica.status();
     replica.has_had_append()
         && status.term == report.term
@@ -31,8 +31,8 @@ pub(super) fn is_up_to_date(replica: &Replica, report: &Report) -> bool {
 pub(super) fn has_committed_all(replica: &Replica, online: &BTreeSet<NodeId>) -> bool {
     let status = replica.status();
     let is_online = |id| {
-        let place = status.members.place(id);
-        place.is_some_and(|place| online.contains(&place.node))
+        let location = status.members.location(id);
+        location.is_some_and(|location| online.contains(&location.node))
     };
     status.committed.is_some_and(|at| Some(at.index) == status.last && at.term == status.term)
         && status.members.is_majority(is_online)
@@ -72,20 +72,20 @@ impl Host {
                 Some(leader) != me && report.replica(replica.id()).is_some() && !is_up_to_date(replica, report)
             })
         };
-        let asked_at = &mut self.partitions.heartbeats.asked_at;
+        let requested_at = &mut self.partitions.heartbeats.requested_at;
         let behind = self.groups.awake_partitions().filter(is_behind);
         let mut due: Vec<(Option<u64>, GroupId)> = behind
-            .map(|replica| (asked_at.get(&replica.group()).copied(), replica.group()))
+            .map(|replica| (requested_at.get(&replica.group()).copied(), replica.group()))
             .filter(|(at, _)| at.is_none_or(|at| now - at >= lease))
             .collect();
         due.sort_unstable();
         due.truncate(BEHIND_MAX);
-        asked_at.extend(due.iter().map(|(_, group)| (*group, now)));
+        requested_at.extend(due.iter().map(|(_, group)| (*group, now)));
         due.into_iter().map(|(_, group)| group).collect()
     }
 
     /// Sends the heartbeats that a node has requested.
-    pub(super) fn send_asked_heartbeats(&self, behind: &[GroupId]) {
+    pub(super) fn send_requested_heartbeats(&self, behind: &[GroupId]) {
         let replicas = behind.iter().filter_map(|group| self.groups.get(*group));
         for raft in replicas.map(Replica::raft) {
             if raft.leading_term().is_some() {

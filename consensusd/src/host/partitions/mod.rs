@@ -16,30 +16,30 @@ use crate::partitions::leaders::Leaders;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::partition::PartitionState;
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::collections::BTreeMap;
 
 /// Interval at which storaged is polled for partition sizes. It announces all other changes itself.
 const STATES_MS: u64 = 1_000;
 /// Interval between checks of this node's partitions.
-const LOOK_MS: u64 = 100;
+const CHECK_MS: u64 = 100;
 /// Maximum check interval, reached with hundreds of idle partitions.
-const CALM_MS_MAX: u64 = 1_000;
+const IDLE_CHECK_MS_MAX: u64 = 1_000;
 /// Check interval while a partition is being split and accepts no writes.
-const SPLITTING_LOOK_MS: u64 = 2;
+const SPLITTING_CHECK_MS: u64 = 2;
 
 /// The result of a partition task.
 pub(super) enum PartitionEvent {
     /// The partition states, or `None` if storaged did not return them.
     States(Option<Vec<PartitionState>>),
     /// A leader's task has finished.
-    Led(GroupId),
+    TaskFinished(GroupId),
     /// The split key that was measured for a partition at the given epoch.
     Measured(GroupId, u64, Option<Bytes>),
     /// A leader has responded to the coordinator. If it confirmed its membership, the event holds the position of the
     /// membership entry and the metadata change counter at the time of the request.
-    Answered(GroupId, Option<(LogPosition, u64)>),
+    LeaderResponded(GroupId, Option<(LogPosition, u64)>),
 }
 
 #[derive(Default)]
@@ -48,17 +48,17 @@ pub(super) struct Partitions {
     states: BTreeMap<GroupId, PartitionState>,
     is_reading: bool,
     read: Timer,
-    look: Timer,
+    check: Timer,
     tick: Timer,
     leaders: Leaders,
     report: Timer,
-    led: leader::Led,
+    leader_tasks: leader::LeaderTasks,
     idle: sleep::Idle,
     heartbeats: heartbeats::Heartbeats,
     elections: elections::Elections,
     coordinator: coordinator::Coordinator,
     /// Whether the survivor of a recovery has logged that it is missing a partition.
-    has_told_of_gap: std::cell::Cell<bool>,
+    has_logged_gap: std::cell::Cell<bool>,
 }
 
 impl Partitions {
@@ -70,34 +70,34 @@ impl Partitions {
         &self.leaders
     }
 
-    pub(super) fn read_at_once(&mut self) {
+    pub(super) fn read_now(&mut self) {
         self.read.expire();
     }
 
-    pub(super) fn look_at_once(&mut self) {
-        self.look.expire();
+    pub(super) fn check_now(&mut self) {
+        self.check.expire();
     }
 }
 
 impl Host {
     /// Returns how long to defer work on all partitions after a change, so that one pass covers many changes.
     pub(super) fn batch_ms(&self) -> u64 {
-        let rows = self.cluster.rows();
-        rows.map_or(0, |rows| rows.partitions.len() as u64 / 10)
+        let metadata = self.cluster.metadata();
+        metadata.map_or(0, |metadata| metadata.partitions.len() as u64 / 10)
     }
 
     /// Returns the interval of work on all partitions while there is nothing to do. It exceeds `usual_ms` if there are
     /// many partitions. Any change ends the wait early.
-    pub(super) fn calm_ms(&self, usual_ms: u64) -> u64 {
-        (30 * self.batch_ms()).min(CALM_MS_MAX).max(usual_ms)
+    pub(super) fn idle_interval_ms(&self, usual_ms: u64) -> u64 {
+        (30 * self.batch_ms()).min(IDLE_CHECK_MS_MAX).max(usual_ms)
     }
 
     /// Runs the periodic work for this node's partitions.
-    pub(super) fn watch_partitions(&mut self, now: u64) {
+    pub(super) fn tick_partitions(&mut self, now: u64) {
         // MEM-6: below this format level, a member may not understand the report frame.
-        let rows = self.cluster.rows();
+        let metadata = self.cluster.metadata();
         let has_level =
-            rows.is_some_and(|rows| rows.cluster.level >= PARTITION_LEVEL) || self.groups.partitions().next().is_some();
+            metadata.is_some_and(|metadata| metadata.cluster.level >= PARTITION_LEVEL) || self.groups.partitions().next().is_some();
         if self.bft.is_some() || !has_level {
             return;
         }
@@ -106,28 +106,28 @@ impl Host {
             let link = self.link.clone();
             self.events.spawn(async move {
                 Event::Partition(PartitionEvent::States(match link.request(StorageRequest::Partitions).await {
-                    StorageAnswer::Partitions(states) => Some(states),
+                    StorageResponse::Partitions(states) => Some(states),
                     _ => None,
                 }))
             });
         }
-        if self.partitions.look.is_due(now) {
+        if self.partitions.check.is_due(now) {
             let is_splitting = self.partitions.states.values().any(|state| state.is_splitting);
             self.lead_partitions(now);
-            let next_ms = match (is_splitting, self.partitions.led.is_handing_over()) {
-                (true, _) => SPLITTING_LOOK_MS,
-                (_, true) => LOOK_MS,
-                _ => self.calm_ms(LOOK_MS),
+            let next_ms = match (is_splitting, self.partitions.leader_tasks.is_transferring()) {
+                (true, _) => SPLITTING_CHECK_MS,
+                (_, true) => CHECK_MS,
+                _ => self.idle_interval_ms(CHECK_MS),
             };
-            self.partitions.look.start(now, next_ms);
+            self.partitions.check.start(now, next_ms);
         }
         // This uses its own timer, because the checks above run every few milliseconds during a split.
-        let tick_ms = LOOK_MS.min(self.config.cluster.heartbeat_interval_ms());
+        let tick_ms = CHECK_MS.min(self.config.cluster.heartbeat_interval_ms());
         if self.partitions.tick.fires(now, tick_ms) {
             self.groups.awake_partitions().for_each(|replica| replica.raft().stop_timers());
             let online = self.reporting_nodes(now);
-            self.watch_sleep(&online, now);
-            self.groups.sort_out_sleeping();
+            self.update_sleep(&online, now);
+            self.groups.refresh_awake();
             self.send_heartbeats(&online, now);
             self.hold_elections(now);
         }
@@ -148,13 +148,13 @@ impl Host {
                     // A child replica may need to be started.
                     let (now, batch_ms) = (self.now(), self.batch_ms());
                     self.maintenance.within(now, batch_ms);
-                    self.partitions.look.within(now, batch_ms);
+                    self.partitions.check.within(now, batch_ms);
                     self.report_soon(now);
                 }
             }
-            PartitionEvent::Led(group) => self.task_ended(group),
-            PartitionEvent::Measured(group, epoch, middle) => self.measured(group, epoch, middle),
-            PartitionEvent::Answered(group, confirmed) => self.leader_answered(group, confirmed),
+            PartitionEvent::TaskFinished(group) => self.task_finished(group),
+            PartitionEvent::Measured(group, epoch, split_key) => self.measured(group, epoch, split_key),
+            PartitionEvent::LeaderResponded(group, confirmed) => self.leader_responded(group, confirmed),
         }
     }
 }

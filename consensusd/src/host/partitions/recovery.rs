@@ -6,7 +6,7 @@
 
 use crate::bootstrap::Bootstrap;
 use crate::host::Host;
-use crate::members::{NodeRow, NodeState, Rows};
+use crate::members::{MemberRecord, NodeState, Metadata};
 use crate::partitions::splits;
 use crate::replica::Replica;
 use mareedb_ipc::wire::partition::PartitionState;
@@ -15,21 +15,21 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId};
 impl Host {
     /// Whether this node has recovered the cluster and the metadata still lists the lost members.
     pub(crate) fn is_sole_survivor(&self) -> bool {
-        let (Some(rows), Some(meta)) = (self.cluster.rows(), self.groups.get(META_GROUP)) else {
+        let (Some(metadata), Some(meta)) = (self.cluster.metadata(), self.groups.get(META_GROUP)) else {
             return false;
         };
         let is_lost =
-            |(id, row): (&NodeId, &NodeRow)| Some(*id) != self.cluster.my_id() && row.state == NodeState::Member;
+            |(id, record): (&NodeId, &MemberRecord)| Some(*id) != self.cluster.my_id() && record.state == NodeState::Member;
         self.cluster.bootstrap().and_then(Bootstrap::recovered_from).is_some()
             && meta.raft().members().all().count() == 1
-            && rows.there().any(is_lost)
+            && metadata.current_nodes().any(is_lost)
     }
 
     /// Returns the children that the survivor has yet to clone, each with its parent. They may not have a record.
-    pub(crate) fn uncut_children(&self) -> Vec<(GroupId, GroupId)> {
+    pub(crate) fn uncloned_children(&self) -> Vec<(GroupId, GroupId)> {
         let states = self.partitions.states.values();
-        let cuts = states.flat_map(|state| state.cuts.iter().map(|child| (*child, state.group)));
-        cuts.filter(|(child, _)| self.groups.begun(*child).is_none()).collect()
+        let clones = states.flat_map(|state| state.cloneable_children.iter().map(|child| (*child, state.group)));
+        clones.filter(|(child, _)| self.groups.registered(*child).is_none()).collect()
     }
 
     /// Returns the first local partition that starts inside `parent`, which means that `parent` missed the split. The
@@ -43,17 +43,17 @@ impl Host {
     }
 
     /// Returns the metadata with the survivor's partitions, or `None` if they are not known yet.
-    pub(crate) fn surviving_rows(&self, rows: &Rows, me: NodeId) -> Option<Rows> {
-        let mut next = rows.clone();
+    pub(crate) fn surviving_metadata(&self, metadata: &Metadata, me: NodeId) -> Option<Metadata> {
+        let mut next = metadata.clone();
         let data = || self.groups.all().filter(|replica| !replica.group().is_meta());
         let has_applied_all = |replica: &Replica| {
             let status = replica.status();
-            status.leads() && status.applied.is_some_and(|at| at.term == status.term)
+            status.is_leader() && status.applied.is_some_and(|at| at.term == status.term)
         };
         if !data().all(has_applied_all) {
             return None;
         }
-        if rows.partitions.is_empty() {
+        if metadata.partitions.is_empty() {
             let first = self.partitions.state(FIRST_DATA_GROUP);
             if data().count() > 1 || first.is_some_and(|it| it.last_split.is_some()) {
                 // The first partition completes its split only once it has a record.
@@ -65,8 +65,8 @@ impl Host {
         let mut own = Vec::new();
         for replica in data() {
             let state = self.partitions.state(replica.group())?;
-            let is_whole = !state.is_splitting && state.cuts.iter().all(|child| self.groups.get(*child).is_some());
-            own.push(is_whole.then_some((state, replica.id()))?);
+            let is_complete = !state.is_splitting && state.cloneable_children.iter().all(|child| self.groups.get(*child).is_some());
+            own.push(is_complete.then_some((state, replica.id()))?);
         }
         // The states may predate the most recently applied entries.
         own.sort_by_key(|(state, _)| &state.range.start);
@@ -77,7 +77,7 @@ impl Host {
         let has_gap =
             own.windows(2).any(|pair| !pair[0].0.range.end.is_empty() && pair[0].0.range.end < pair[1].0.range.start)
                 || own.last().is_some_and(|(last, _)| !last.range.end.is_empty());
-        if has_gap && !self.partitions.has_told_of_gap.replace(true) {
+        if has_gap && !self.partitions.has_logged_gap.replace(true) {
             tracing::error!(
                 "cannot recover from this node: it is missing a partition that was split off just before it stopped. Recover another node, or restore a backup"
             );

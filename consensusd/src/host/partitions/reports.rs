@@ -1,7 +1,7 @@
 //! Sends and receives the reports of partition leaders ([`crate::messages::partition_report`]).
 
 use crate::host::Host;
-use crate::messages::partition_report::{Leads, Report, ReportedReplica};
+use crate::messages::partition_report::{PartitionReports, PartitionReport, ReportedReplica};
 use crate::replica::Replica;
 use crate::rpc::frame::Frame;
 use mareedb_config::Placement;
@@ -25,7 +25,7 @@ impl Host {
     }
 
     /// Builds a partition's report. Returns `None` unless the replica is certain that it leads.
-    fn report_of(&self, replica: &Replica, lags: &mut BTreeMap<NodeId, u64>, now: u64) -> Option<Report> {
+    fn report_of(&self, replica: &Replica, lags: &mut BTreeMap<NodeId, u64>, now: u64) -> Option<PartitionReport> {
         let (raft, group) = (replica.raft(), replica.group());
         let (term, status, state) = (raft.leading_term()?, replica.status(), self.partitions.state(group)?);
         let committed = status.committed.filter(|at| at.term == term)?;
@@ -42,17 +42,17 @@ impl Host {
                 let most = lags.entry(node).or_default();
                 *most = self.groups.ages().lag(group, matched, now).max(*most);
             }
-            let is_close = id == status.id || self.is_close(group, matched, status.last, now);
+            let is_caught_up = id == status.id || self.is_caught_up(group, matched, status.last, now);
             ReportedReplica {
                 id,
                 node,
-                is_close: is_close
+                is_caught_up: is_caught_up
                     && !self.tamperlock.is_quarantined_in(group, node)
                     && (votes || !self.awaits_seal(group, node)),
             }
         };
-        let replicas = status.members.all().map(|(id, place)| (id, place.node)).map(member).collect();
-        Some(Report {
+        let replicas = status.members.all().map(|(id, location)| (id, location.node)).map(member).collect();
+        Some(PartitionReport {
             group,
             term,
             since,
@@ -63,7 +63,7 @@ impl Host {
             last_split: state.last_split,
             is_splitting: state.is_splitting,
             is_sweeping: state.is_sweeping,
-            middle: self.partitions.led.middle(state, self.cluster.rows().map_or(0, |rows| rows.placement.split_bytes)),
+            middle: self.partitions.leader_tasks.split_key(state, self.cluster.metadata().map_or(0, |metadata| metadata.placement.split_bytes)),
             committed: committed.index,
             is_asleep: raft.is_asleep(),
         })
@@ -77,19 +77,19 @@ impl Host {
         let (mut lags, mut partitions, mut is_busy) = (BTreeMap::new(), Vec::new(), false);
         for replica in self.groups.partitions().filter(|replica| replica.raft().is_leader()) {
             let report = self.report_of(replica, &mut lags, now);
-            let row = self.cluster.rows().and_then(|rows| rows.partitions.get(&replica.group()));
+            let record = self.cluster.metadata().and_then(|metadata| metadata.partitions.get(&replica.group()));
             is_busy |= !replica.raft().is_asleep()
-                && report.as_ref().zip(row).is_none_or(|(report, row)| report.is_splitting || !row.is_met(report));
+                && report.as_ref().zip(record).is_none_or(|(report, record)| report.is_splitting || !record.is_satisfied(report));
             partitions.extend(report);
         }
-        let leads = Leads {
+        let reports = PartitionReports {
             run: self.announcer.run(),
             settings: self.own_partition_settings(),
             lags: lags.into_iter().collect(),
             partitions,
             behind,
         };
-        let frame = Frame::Leads(leads.encode());
+        let frame = Frame::PartitionReports(reports.encode());
         for addr in self.member_addrs() {
             self.rpc.send(&addr, &frame);
         }
@@ -98,7 +98,7 @@ impl Host {
             next_ms = next_ms.min(BUSY_REPORT_MS + self.batch_ms());
         }
         self.partitions.report.start(now, next_ms);
-        self.take_leads(me, leads, now);
+        self.handle_partition_reports(me, reports, now);
     }
 
     /// Schedules the next report early, after a leadership change.
@@ -108,36 +108,36 @@ impl Host {
     }
 
     /// Handles a member's report.
-    pub(crate) fn leads_received(&mut self, node: NodeId, bytes: &[u8], now: u64) {
-        match Leads::decode(bytes) {
-            Ok(leads) => self.take_leads(node, leads, now),
+    pub(crate) fn partition_reports_received(&mut self, node: NodeId, bytes: &[u8], now: u64) {
+        match PartitionReports::decode(bytes) {
+            Ok(reports) => self.handle_partition_reports(node, reports, now),
             Err(error) => tracing::warn!(%node, %error, "dropping a malformed partition report"),
         }
     }
 
-    fn take_leads(&mut self, node: NodeId, leads: Leads, now: u64) {
+    fn handle_partition_reports(&mut self, node: NodeId, reports: PartitionReports, now: u64) {
         if Some(node) != self.cluster.my_id() {
-            self.send_asked_heartbeats(&leads.behind);
+            self.send_requested_heartbeats(&reports.behind);
         }
         // This includes the node's own report, because a leader may step down as soon as it wakes.
-        for report in &leads.partitions {
+        for report in &reports.partitions {
             let leader = report.replicas.iter().find(|it| it.node == node);
             if let Some((own, leader)) = self.groups.get(report.group).zip(leader) {
                 own.leader_reported(report.term, leader.id);
             }
         }
-        if self.partitions.leaders.take(node, leads, now) && self.groups.have_rows() {
+        if self.partitions.leaders.update(node, reports, now) && self.groups.have_records() {
             let batch_ms = self.batch_ms();
             self.announcer.build_within(now, batch_ms);
-            self.coordinator_looks_within(now, batch_ms);
+            self.reconcile_within(now, batch_ms);
         }
     }
 
     /// Marks the member at `addr` as down after it refused a connection.
-    pub(crate) fn leader_ended(&mut self, addr: &str) {
+    pub(crate) fn leader_down(&mut self, addr: &str) {
         let members = self.cluster.members().iter().map(|member| member.id);
         for node in members.filter(|node| self.rpc.addresses().get(*node).is_some_and(|at| at == addr)) {
-            self.partitions.leaders.node_ended(node);
+            self.partitions.leaders.node_down(node);
         }
         self.partitions.tick.expire();
     }

@@ -27,7 +27,7 @@ fn has_nothing_to_do(replica: &Replica, online: &BTreeSet<NodeId>) -> bool {
     replica.raft().are_heartbeats_paused()
         && has_committed_all(replica, online)
         && status.applied == status.committed
-        && members.all(|(id, place)| has_all(id) || !online.contains(&place.node))
+        && members.all(|(id, location)| has_all(id) || !online.contains(&location.node))
 }
 
 impl Host {
@@ -35,10 +35,10 @@ impl Host {
     pub(super) fn reporting_nodes(&self, now: u64) -> BTreeSet<NodeId> {
         let lease = self.config.cluster.election_timeout_max_ms;
         let members = self.cluster.members().iter().map(|member| member.id);
-        members.filter(|node| self.partitions.leaders.is_heard(*node, now, lease)).collect()
+        members.filter(|node| self.partitions.leaders.has_reported_within(*node, now, lease)).collect()
     }
 
-    pub(super) fn watch_sleep(&mut self, online: &BTreeSet<NodeId>, now: u64) {
+    pub(super) fn update_sleep(&mut self, online: &BTreeSet<NodeId>, now: u64) {
         let lease = self.config.cluster.election_timeout_max_ms;
         let (leaders, idle) = (&self.partitions.leaders, &mut self.partitions.idle);
         let have_changed = *online != idle.online;
@@ -72,7 +72,7 @@ impl Host {
         if have_changed {
             idle.online.clone_from(online);
             // The chain status of a sleeping group must also show which nodes are offline.
-            self.tamperlock.poll_at_once();
+            self.tamperlock.poll_now();
         }
     }
 }

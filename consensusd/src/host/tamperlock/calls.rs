@@ -8,7 +8,7 @@ use crate::messages::tamperlock::ChainRequest;
 use crate::rpc::frame::{Frame, Response, Route};
 use crate::rt;
 use crate::tamperlock::cosign::Signatories;
-use crate::tamperlock::{Group, Member, serve, way_of};
+use crate::tamperlock::{Group, Member, serve, channel_for};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError};
 use mareedb_ipc::wire::{GroupId, META_GROUP};
 use std::sync::Arc;
@@ -36,21 +36,21 @@ impl Host {
 
     pub(crate) fn chain_called(&self, call: Call, group: GroupId, request: ChainCall) {
         let Some(group) = self.chain_group(group) else {
-            let why = ChainError::NotReady("this node is not a member of a cluster".into());
-            return self.replies.chain(call, Err(why));
+            let reason = ChainError::NotReady("this node is not a member of a cluster".into());
+            return self.replies.chain(call, Err(reason));
         };
         let Some(permit) = self.tamperlock.call_permit() else {
             return self.replies.chain(call, Err(ChainError::Overloaded));
         };
         // TL-7: only the metadata determines who signs for a partition.
         if self.bft.is_none()
-            && self.cluster.rows().is_none()
+            && self.cluster.metadata().is_none()
             && matches!(request, ChainCall::Checkpoint { .. } | ChainCall::Receipt { .. })
         {
-            let why = ChainError::NotReady("this node has not loaded the cluster membership yet".into());
-            return self.replies.chain(call, Err(why));
+            let reason = ChainError::NotReady("this node has not loaded the cluster membership yet".into());
+            return self.replies.chain(call, Err(reason));
         }
-        let placed = self.as_in_rows(group.id, &group);
+        let placed = self.group_from_metadata(group.id, &group);
         let signatories = placed.and_then(|placed| Some(Signatories { placed, meta: self.chain_group(META_GROUP)? }));
         let replies = self.replies.clone();
         rt::spawn(async move {
@@ -61,8 +61,8 @@ impl Host {
 
     /// Builds a partition's group from the metadata, even if it has no local replica. All fields except the id and
     /// members are copied from `like`.
-    fn as_in_rows(&self, id: GroupId, like: &Group) -> Option<Group> {
-        let replicas = &self.cluster.rows()?.partitions.get(&id)?.replicas;
+    fn group_from_metadata(&self, id: GroupId, like: &Group) -> Option<Group> {
+        let replicas = &self.cluster.metadata()?.partitions.get(&id)?.replicas;
         let members = replicas.iter().map(|replica| Member {
             node: replica.node,
             name: self.name_of(replica.node),
@@ -81,28 +81,28 @@ impl Host {
         let group = group.filter(|group| group.route_to(group.me).to == route.to);
         let group = group.filter(|group| group.cluster == route.cluster);
         let group = match &request {
-            ChainRequest::Countersign { group: id, .. } => group.and_then(|meta| self.as_in_rows(*id, &meta)),
+            ChainRequest::Countersign { group: id, .. } => group.and_then(|meta| self.group_from_metadata(*id, &meta)),
             _ => group,
         };
         let permit = self.request_permit(addr);
         #[cfg(any(feature = "faults", feature = "simulation"))]
-        let lie = self.validator().and_then(crate::bft::Validator::lie);
+        let byzantine_behaviour = self.validator().and_then(crate::bft::Validator::misbehaviour);
         let (rpc, addr) = (self.rpc.clone(), addr.to_owned());
         rt::spawn(async move {
-            let way = way_of(&rpc, &addr, &request);
+            let channel = channel_for(&rpc, &addr, &request);
             let response = match (group, permit) {
                 (Some(group), Some(_permit)) => serve::request(&group, request).await,
                 (Some(_), None) => Err("too many requests are in flight".into()),
                 (None, _) => Err("the node does not host the requested replica".into()),
             };
             #[cfg(any(feature = "faults", feature = "simulation"))]
-            let response = response.map(|response| crate::bft::byzantine::respond(lie, response));
+            let response = response.map(|response| crate::bft::byzantine::respond(byzantine_behaviour, response));
             let response = Frame::Response {
-                route: route.back(),
+                route: route.reversed(),
                 call,
-                response: response.map_or_else(Response::Refused, Response::Chain),
+                response: response.map_or_else(Response::Rejected, Response::Chain),
             };
-            rpc.send_on(way, &addr, &response);
+            rpc.send_on(channel, &addr, &response);
         });
     }
 }

@@ -14,7 +14,7 @@ const FRESH_MS: u64 = 3_500;
 const BEHIND_MS: u64 = 3_000;
 
 /// The state of a replica according to its reports.
-struct Heard {
+struct ReportedState {
     report: Arc<ChainReport>,
     at: u64,
     /// A head to compare once the local chain reaches it. Under load, the newest head may always be ahead.
@@ -24,74 +24,74 @@ struct Heard {
 }
 
 #[derive(Default)]
-pub(super) struct Watch {
+pub(super) struct ChainMonitor {
     /// The status that storaged last reported.
     pub(super) status: Option<ChainStatus>,
     /// The reported state of each replica, including the local one.
-    heard: BTreeMap<NodeId, Heard>,
+    reported: BTreeMap<NodeId, ReportedState>,
     /// The mismatch found by the last chain comparison, if any.
     chain_mismatch: Option<Mismatch>,
     /// Timestamped samples of the largest chain size among the replicas, covering the last few seconds.
     sizes: VecDeque<(u64, u64)>,
 }
 
-impl Watch {
+impl ChainMonitor {
     pub(super) fn chain(&self) -> Option<&ChainState> {
         self.status.as_ref()?.chain.as_ref()
     }
 
     /// Returns a replica's report unless it has expired.
     pub(super) fn report_of(&self, node: NodeId, now: u64) -> Option<Arc<ChainReport>> {
-        let heard = self.heard.get(&node)?;
-        (now.saturating_sub(heard.at) <= FRESH_MS).then(|| heard.report.clone())
+        let reported = self.reported.get(&node)?;
+        (now.saturating_sub(reported.at) <= FRESH_MS).then(|| reported.report.clone())
     }
 
     /// Extends the validity of the reports and comparison results of online nodes, which send no reports while the
     /// group sleeps.
-    pub(super) fn keep_fresh(&mut self, is_there: impl Fn(NodeId) -> bool, now: u64) {
-        for (_, heard) in self.heard.iter_mut().filter(|(node, _)| is_there(**node)) {
+    pub(super) fn keep_fresh(&mut self, is_online: impl Fn(NodeId) -> bool, now: u64) {
+        for (_, reported) in self.reported.iter_mut().filter(|(node, _)| is_online(**node)) {
             let is_fresh = |at: &u64| now.saturating_sub(*at) <= FRESH_MS;
-            if is_fresh(&heard.at) {
-                heard.at = now;
-                heard.equal_at = heard.equal_at.filter(is_fresh).map(|_| now);
+            if is_fresh(&reported.at) {
+                reported.at = now;
+                reported.equal_at = reported.equal_at.filter(is_fresh).map(|_| now);
             }
         }
     }
 
     /// A replica's last report, however old.
     pub(super) fn last_report_of(&self, node: NodeId) -> Option<&ChainReport> {
-        Some(&self.heard.get(&node)?.report)
+        Some(&self.reported.get(&node)?.report)
     }
 
     /// Returns the voters according to the most advanced healthy replica.
     pub(super) fn reported_voters(&self) -> &[NodeId] {
-        let reports = self.heard.values().map(|heard| &heard.report);
+        let reports = self.reported.values().map(|reported| &reported.report);
         let known = reports.filter(|report| !report.voters.is_empty());
-        let best = known.max_by_key(|it| (it.is_sound(), it.head.as_ref().map(|it| it.head.size)));
+        let best = known.max_by_key(|it| (it.is_serving(), it.head.as_ref().map(|it| it.head.size)));
         best.map_or(&[], |report| &report.voters)
     }
 
-    pub(super) fn take_report(&mut self, node: NodeId, report: ChainReport, now: u64) {
-        let before = self.heard.remove(&node).filter(|_| report.is_sound());
-        let heard = Heard {
+    pub(super) fn record_report(&mut self, node: NodeId, report: ChainReport, now: u64) {
+        let before = self.reported.remove(&node).filter(|_| report.is_serving());
+        let reported = ReportedState {
             report: Arc::new(report),
             at: now,
             pending: before.as_ref().and_then(|before| before.pending),
             equal_at: before.and_then(|before| before.equal_at),
         };
-        self.heard.insert(node, heard);
+        self.reported.insert(node, reported);
     }
 
     /// Forgets nodes that no longer have a replica, and samples the progress of the others.
-    pub(super) fn look_at(&mut self, members: &[Member], liars: usize, now: u64) {
-        self.heard.retain(|node, heard| {
-            now.saturating_sub(heard.at) <= FRESH_MS || members.iter().any(|member| member.node == *node)
+    pub(super) fn sample_progress(&mut self, members: &[Member], byzantine_max: usize, now: u64) {
+        self.reported.retain(|node, reported| {
+            now.saturating_sub(reported.at) <= FRESH_MS || members.iter().any(|member| member.node == *node)
         });
-        let heads = members.iter().filter_map(|it| it.sound_report()?.head.as_ref());
+        let heads = members.iter().filter_map(|it| it.healthy_report()?.head.as_ref());
         let mut sizes: Vec<u64> = heads.map(|signed| signed.head.size).collect();
         sizes.sort_unstable();
         // Use the largest size that an honest replica has reached.
-        self.sizes.push_back((now, sizes.into_iter().nth_back(liars).unwrap_or(0)));
+        self.sizes.push_back((now, sizes.into_iter().nth_back(byzantine_max).unwrap_or(0)));
         while self.sizes.get(1).is_some_and(|(at, _)| now.saturating_sub(*at) >= BEHIND_MS) {
             self.sizes.pop_front();
         }
@@ -101,35 +101,35 @@ impl Watch {
     pub(super) fn heads_to_compare(&mut self, group: &Group, size: u64) -> Vec<(NodeId, Head)> {
         let mut heads = Vec::new();
         for member in group.others() {
-            let newest = member.sound_report().and_then(|it| it.head.as_ref());
-            let (Some(newest), Some(heard)) = (newest, self.heard.get_mut(&member.node)) else {
+            let newest = member.healthy_report().and_then(|it| it.head.as_ref());
+            let (Some(newest), Some(reported)) = (newest, self.reported.get_mut(&member.node)) else {
                 continue;
             };
-            let mut known = [Some(newest.head), heard.pending].into_iter().flatten();
+            let mut known = [Some(newest.head), reported.pending].into_iter().flatten();
             let reached = known.find(|head| head.size <= size);
             heads.extend(reached.map(|head| (member.node, head)));
-            if reached.is_some() || heard.pending.is_none() {
-                heard.pending = Some(newest.head);
+            if reached.is_some() || reported.pending.is_none() {
+                reported.pending = Some(newest.head);
             }
         }
         heads
     }
 
-    pub(super) fn take_comparison(&mut self, equal: &[NodeId], mismatch: Option<Mismatch>, now: u64) {
+    pub(super) fn record_comparison(&mut self, equal: &[NodeId], mismatch: Option<Mismatch>, now: u64) {
         self.chain_mismatch = mismatch;
-        for (_, heard) in self.heard.iter_mut().filter(|it| equal.contains(it.0)) {
-            heard.equal_at = Some(now);
+        for (_, reported) in self.reported.iter_mut().filter(|it| equal.contains(it.0)) {
+            reported.equal_at = Some(now);
         }
     }
 
     /// Returns the mismatch among the serving replicas that this replica has detected, if any.
     pub(super) fn mismatch(&self, members: &[Member]) -> Option<Mismatch> {
-        if self.status.as_ref()?.standing.quarantine.is_some() {
+        if self.status.as_ref()?.integrity.quarantine.is_some() {
             return None;
         }
         let serves = |node: &NodeId| {
             let report = self.last_report_of(*node);
-            report.is_none_or(ChainReport::is_sound)
+            report.is_none_or(ChainReport::is_serving)
         };
         // A mismatch is resolved once the divergent replicas are in quarantine.
         let in_chain = self.chain_mismatch.clone();
@@ -140,7 +140,7 @@ impl Watch {
     /// Builds the local replica's report. Returns `None` if the group has no chain.
     pub(super) fn own_report(&self, group: &Group, healing: Option<Healing>) -> Option<ChainReport> {
         let status = self.status.as_ref()?;
-        if status.chain.is_none() && status.standing.quarantine.is_none() {
+        if status.chain.is_none() && status.integrity.quarantine.is_none() {
             return None;
         }
         let last = self.last_report_of(group.me);
@@ -148,7 +148,7 @@ impl Watch {
             let last = last.filter(|last| last.head == head).cloned();
             last.unwrap_or_else(|| group.sign(tree, head))
         };
-        let (head, seal) = (status.chain.map(|it| it.head), status.standing.seal);
+        let (head, seal) = (status.chain.map(|it| it.head), status.integrity.seal);
         let voters = group.members.iter().filter(|member| member.is_voter);
         Some(ChainReport {
             group: group.id,
@@ -156,28 +156,28 @@ impl Watch {
             head: head.map(|it| sign(Tree::Chain, it, last.and_then(|it| it.head.as_ref()))),
             seal: seal.map(|it| sign(Tree::Seal, it, last.and_then(|it| it.seal.as_ref()))),
             is_sealing: status.is_sealing,
-            standing: status.standing.clone(),
+            integrity: status.integrity.clone(),
             healing,
             mismatch: last.and_then(|last| last.mismatch.clone()),
         })
     }
 
-    fn agreement(&self, group: &Group, member: &Member, odd: &[NodeId], now: u64) -> Agreement {
+    fn agreement(&self, group: &Group, member: &Member, divergent: &[NodeId], now: u64) -> Agreement {
         let last = self.last_report_of(member.node);
-        if last.is_some_and(|report| !report.is_sound()) {
+        if last.is_some_and(|report| !report.is_serving()) {
             return Agreement::Quarantined;
         }
         let Some(head) = member.report.as_ref().and_then(|it| it.head.as_ref()) else {
             return Agreement::Unknown;
         };
         let earlier = self.sizes.front().filter(|(at, _)| now.saturating_sub(*at) >= BEHIND_MS);
-        let equal_at = self.heard.get(&member.node).and_then(|it| it.equal_at);
+        let equal_at = self.reported.get(&member.node).and_then(|it| it.equal_at);
         // A quarantined replica makes no comparisons and relies on the results of the others.
         let is_compared = member.node == group.me
             || equal_at.is_some_and(|at| now.saturating_sub(at) <= FRESH_MS)
-            || !odd.is_empty()
-            || self.last_report_of(group.me).is_some_and(|it| !it.is_sound());
-        if odd.contains(&member.node) {
+            || !divergent.is_empty()
+            || self.last_report_of(group.me).is_some_and(|it| !it.is_serving());
+        if divergent.contains(&member.node) {
             Agreement::Differs
         } else if earlier.is_some_and(|(_, size)| head.head.size < *size) {
             Agreement::Behind
@@ -192,26 +192,26 @@ impl Watch {
     pub(super) fn view(&self, group: &Group, now: u64) -> Option<ChainView> {
         let own = self.last_report_of(group.me)?;
         // A lagging or quarantined replica cannot detect a mismatch itself.
-        let reports = group.others().filter_map(Member::sound_report);
+        let reports = group.others().filter_map(Member::healthy_report);
         let is_open = |found: &Mismatch| {
-            let mut odd = found.nodes.iter().map(|node| self.last_report_of(*node));
-            odd.any(|report| report.is_none_or(ChainReport::is_sound))
+            let mut divergent = found.nodes.iter().map(|node| self.last_report_of(*node));
+            divergent.any(|report| report.is_none_or(ChainReport::is_serving))
         };
         // Byzantine nodes could report a false mismatch.
-        let reported = reports.filter_map(|report| report.mismatch.clone().filter(is_open)).nth(group.liars);
+        let reported = reports.filter_map(|report| report.mismatch.clone().filter(is_open)).nth(group.byzantine_max);
         let mismatch = own.mismatch.clone().or(reported);
-        let odd = mismatch.as_ref().map_or(&[][..], |found| &found.nodes);
+        let divergent = mismatch.as_ref().map_or(&[][..], |found| &found.nodes);
         let replica = |member: &Member| {
             let last = self.last_report_of(member.node);
             ReplicaChain {
                 node: member.node,
                 is_voter: member.is_voter,
                 public_key: member.public_key.clone(),
-                agreement: self.agreement(group, member, odd, now),
+                agreement: self.agreement(group, member, divergent, now),
                 head: last.and_then(|report| report.head.clone()),
                 seal: last.and_then(|report| report.seal.clone()),
                 is_sealing: member.report.as_ref().is_some_and(|it| it.is_sealing),
-                standing: last.map(|it| it.standing.clone()).unwrap_or_default(),
+                integrity: last.map(|it| it.integrity.clone()).unwrap_or_default(),
                 healing: last.and_then(|report| report.healing.clone()),
             }
         };

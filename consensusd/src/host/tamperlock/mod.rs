@@ -13,7 +13,7 @@ use super::timer::Timer;
 use crate::members::InitialCluster;
 use crate::messages::tamperlock::ChainReport;
 use crate::rpc::frame::Frame;
-use crate::tamperlock::compare::{Compared, compare};
+use crate::tamperlock::compare::{Comparison, compare};
 use crate::tamperlock::seals::SealAge;
 use crate::tamperlock::{Group, Member, Tree};
 use bytes::Bytes;
@@ -21,7 +21,7 @@ use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Quarantine};
 
-use chain_monitor::Watch;
+use chain_monitor::ChainMonitor;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, ChainView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
 use mareedb_ipc::world::wall_ms;
@@ -49,28 +49,28 @@ const REPORT_BYTES_MAX: usize = 16 << 10;
 pub(super) enum ChainEvent {
     Status(Result<Box<ChainStatus>, String>),
     /// The result of a comparison, with the id of the tree that was compared.
-    Compared(u64, Compared),
-    Pulled(Result<SnapshotMeta, String>),
+    Compared(u64, Comparison),
+    Fetched(Result<SnapshotMeta, String>),
     Finished(Result<(), String>),
-    StandingChanged,
+    IntegrityChanged,
     Sealed,
 }
 
 /// The TamperLock state of one group.
 #[derive(Default)]
 struct Chain {
-    watch: Watch,
+    monitor: ChainMonitor,
     rebuild: Rebuild,
     poll: Timer,
     is_polling: bool,
     /// Number of polls since the group went to sleep.
     polls_asleep: u32,
-    rest: Timer,
+    asleep_poll: Timer,
     is_comparing: bool,
-    is_changing_standing: bool,
+    is_changing_integrity: bool,
     is_proposing_seal: bool,
     /// Whether a report has arrived since the last evaluation.
-    has_news: bool,
+    has_new_report: bool,
     seal_age: SealAge,
     seal: Timer,
     /// Number of consecutive seals that had to be repeated.
@@ -81,18 +81,18 @@ struct Chain {
 
 impl Chain {
     fn quarantine(&self) -> Option<&Quarantine> {
-        self.watch.status.as_ref()?.standing.quarantine.as_ref()
+        self.monitor.status.as_ref()?.integrity.quarantine.as_ref()
     }
 
     /// Returns whether to skip a due poll. Nothing changes while the group sleeps, and storaged reports corruption
     /// itself.
-    fn rests(&mut self, is_asleep: bool, now: u64) -> bool {
+    fn skips_poll(&mut self, is_asleep: bool, now: u64) -> bool {
         self.polls_asleep =
             if is_asleep && self.quarantine().is_none() { self.polls_asleep.saturating_add(1) } else { 0 };
         if self.polls_asleep <= POLLS_ASLEEP {
-            self.rest.start(now, ASLEEP_POLL_MS);
+            self.asleep_poll.start(now, ASLEEP_POLL_MS);
         }
-        self.polls_asleep > POLLS_ASLEEP && !self.rest.fires(now, ASLEEP_POLL_MS)
+        self.polls_asleep > POLLS_ASLEEP && !self.asleep_poll.fires(now, ASLEEP_POLL_MS)
     }
 }
 
@@ -129,14 +129,14 @@ impl TamperLock {
         self.chains.entry(group).or_default()
     }
 
-    pub(super) fn poll_at_once(&mut self) {
+    pub(super) fn poll_now(&mut self) {
         for chain in self.chains.values_mut() {
             chain.poll.expire();
             chain.polls_asleep = 0;
         }
     }
 
-    pub(super) fn poll_chain_at_once(&mut self, group: GroupId) {
+    pub(super) fn poll_chain_now(&mut self, group: GroupId) {
         if let Some(chain) = self.chains.get_mut(&group) {
             chain.poll.expire();
             chain.polls_asleep = 0;
@@ -162,11 +162,11 @@ impl TamperLock {
 
     /// The quarantine of this node's replica of a group.
     pub(super) fn quarantine(&self, group: GroupId) -> Option<&Quarantine> {
-        self.status(group)?.standing.quarantine.as_ref()
+        self.status(group)?.integrity.quarantine.as_ref()
     }
 
     fn status(&self, group: GroupId) -> Option<&ChainStatus> {
-        self.chains.get(&group)?.watch.status.as_ref()
+        self.chains.get(&group)?.monitor.status.as_ref()
     }
 
     /// Whether storaged has reported a chain for a group.
@@ -180,17 +180,17 @@ impl TamperLock {
     }
 
     /// Whether the validator should now replace this node's replica of a group with a snapshot.
-    pub(super) fn wants_copy(&self, group: GroupId) -> bool {
-        self.chains.get(&group).is_some_and(|chain| chain.rebuild.wants_copy)
+    pub(super) fn needs_snapshot(&self, group: GroupId) -> bool {
+        self.chains.get(&group).is_some_and(|chain| chain.rebuild.needs_snapshot)
     }
 
     /// Whether `node` has signed the same latest seal as this node. Returns `None` if the seals differ in size, in
     /// which case the next seal decides.
-    pub(super) fn has_own_seal(&self, group: GroupId, node: NodeId) -> Option<bool> {
-        let Some(report) = self.chains.get(&group)?.watch.last_report_of(node).filter(|it| !it.is_sealing) else {
+    pub(super) fn has_matching_seal(&self, group: GroupId, node: NodeId) -> Option<bool> {
+        let Some(report) = self.chains.get(&group)?.monitor.last_report_of(node).filter(|it| !it.is_sealing) else {
             return Some(false);
         };
-        let (own, other) = (self.status(group)?.standing.seal?, report.seal.as_ref()?.head);
+        let (own, other) = (self.status(group)?.integrity.seal?, report.seal.as_ref()?.head);
         (own.size == other.size).then_some(own == other)
     }
 
@@ -206,15 +206,15 @@ impl TamperLock {
 
     /// Whether a node's replica of a group is in quarantine according to its last report.
     pub(super) fn is_quarantined_in(&self, group: GroupId, node: NodeId) -> bool {
-        let report = self.chains.get(&group).and_then(|chain| chain.watch.last_report_of(node));
-        report.is_some_and(|report| !report.is_sound())
+        let report = self.chains.get(&group).and_then(|chain| chain.monitor.last_report_of(node));
+        report.is_some_and(|report| !report.is_serving())
     }
 
     /// Whether any of a node's replicas is in quarantine according to its last reports.
     pub(super) fn is_quarantined(&self, node: NodeId) -> bool {
         let chains = self.chains.values();
-        let mut reports = chains.filter_map(|chain| chain.watch.last_report_of(node));
-        reports.any(|report| !report.is_sound())
+        let mut reports = chains.filter_map(|chain| chain.monitor.last_report_of(node));
+        reports.any(|report| !report.is_serving())
     }
 }
 
@@ -223,8 +223,8 @@ impl Host {
     /// all.
     pub(super) fn awaits_first_leaf(&self) -> bool {
         let data = self.tamperlock.chains.get(&FIRST_DATA_GROUP);
-        let has_begun = data.is_some_and(|data| data.watch.chain().is_some());
-        let Some(formed_at) = self.tamperlock.formed_at.filter(|_| !has_begun) else {
+        let has_started = data.is_some_and(|data| data.monitor.chain().is_some());
+        let Some(formed_at) = self.tamperlock.formed_at.filter(|_| !has_started) else {
             return false;
         };
         let now = self.now();
@@ -250,7 +250,7 @@ impl Host {
     /// Returns this node's current view of a group, or `None` if the group is unknown or this node is not a member.
     fn chain_group(&self, id: GroupId) -> Option<Group> {
         let bootstrap = self.cluster.bootstrap()?;
-        let (watch, me) = (&self.tamperlock.chains.get(&id)?.watch, bootstrap.my_id()?);
+        let (monitor, me) = (&self.tamperlock.chains.get(&id)?.monitor, bootstrap.my_id()?);
         let mut nodes: BTreeMap<NodeId, (Option<String>, bool)> = BTreeMap::new();
         if let Some(group) = self.group(id) {
             let members = group.members().into_iter();
@@ -260,7 +260,7 @@ impl Host {
         }
         // The group is restarting, or its tree cannot be opened.
         if nodes.is_empty() {
-            nodes.extend(watch.reported_voters().iter().map(|it| (*it, (None, true))));
+            nodes.extend(monitor.reported_voters().iter().map(|it| (*it, (None, true))));
             if !nodes.is_empty() {
                 nodes.entry(me).or_default();
             }
@@ -272,7 +272,7 @@ impl Host {
             addr: self.addr_of(node).unwrap_or_default(),
             is_voter,
             public_key: self.public_key_of(node).unwrap_or_default(),
-            report: watch.report_of(node, now),
+            report: monitor.report_of(node, now),
         };
         Some(Group {
             id,
@@ -281,7 +281,7 @@ impl Host {
             key: bootstrap.signing_key()?,
             members: nodes.into_iter().map(member).collect(),
             replicas: self.replica_ids(id, me),
-            liars: self.validator().map_or(0, |it| it.config().tolerance()),
+            byzantine_max: self.validator().map_or(0, |it| it.config().tolerance()),
             link: self.link.clone(),
             rpc: self.rpc.clone(),
         })
@@ -289,9 +289,9 @@ impl Host {
 
     /// Returns a group's replica ids by node, as far as its partition record lists them.
     fn replica_ids(&self, group: GroupId, me: NodeId) -> BTreeMap<NodeId, mareedb_ipc::wire::ReplicaId> {
-        let row = self.cluster.rows().and_then(|rows| rows.partitions.get(&group));
-        let named = row.iter().flat_map(|row| &row.replicas).map(|it| (it.node, it.id));
-        named.chain(self.groups.begun(group).map(|own| (me, own))).collect()
+        let record = self.cluster.metadata().and_then(|metadata| metadata.partitions.get(&group));
+        let named = record.iter().flat_map(|record| &record.replicas).map(|it| (it.node, it.id));
+        named.chain(self.groups.registered(group).map(|own| (me, own))).collect()
     }
 
     fn addr_of(&self, node: NodeId) -> Option<String> {
@@ -301,15 +301,15 @@ impl Host {
 
     fn name_of(&self, node: NodeId) -> String {
         let member = self.cluster.members().iter().find(|it| it.id == node);
-        member.map_or_else(|| node.to_string(), |member| member.facts.name.clone())
+        member.map_or_else(|| node.to_string(), |member| member.info.name.clone())
     }
 
     /// Returns the public key in a node's member record. Until that is available, returns the key that the node
     /// reports.
     fn public_key_of(&self, node: NodeId) -> Option<Bytes> {
-        let row = self.cluster.rows().and_then(|rows| rows.nodes.get(&node));
-        if let Some(row) = row.filter(|row| !row.public_key.is_empty()) {
-            return Some(row.public_key.clone());
+        let record = self.cluster.metadata().and_then(|metadata| metadata.nodes.get(&node));
+        if let Some(record) = record.filter(|record| !record.public_key.is_empty()) {
+            return Some(record.public_key.clone());
         }
         if Some(node) == self.cluster.my_id() {
             return Some(self.report()?.public_key);
@@ -319,12 +319,12 @@ impl Host {
     }
 
     /// Polls storaged when due, and evaluates newly received reports.
-    pub(super) fn watch_chains(&mut self, now: u64) {
+    pub(super) fn monitor_chains(&mut self, now: u64) {
         let bootstrap = self.cluster.bootstrap();
         if bootstrap.is_none_or(|bootstrap| bootstrap.saved_level() < CHAIN_LEVEL) {
             // A removed node no longer has any information about the other replicas.
             if !std::mem::take(&mut self.tamperlock.sent).is_empty() {
-                self.replies.send(&FromConsensus::ChainsKept(Vec::new()));
+                self.replies.send(&FromConsensus::ChainsRetained(Vec::new()));
             }
             return;
         }
@@ -336,13 +336,13 @@ impl Host {
                 let is_asleep = self.groups.get(id).is_some_and(|replica| replica.raft().is_asleep());
                 if is_asleep {
                     let leaders = self.partitions.leaders();
-                    chain.watch.keep_fresh(|node| leaders.is_heard(node, now, crate::rpc::peers::OFFLINE_MS), now);
+                    chain.monitor.keep_fresh(|node| leaders.has_reported_within(node, now, crate::rpc::peers::OFFLINE_MS), now);
                 }
-                if !chain.rests(is_asleep, now) {
+                if !chain.skips_poll(is_asleep, now) {
                     self.poll_chain(id);
                 }
-            } else if std::mem::take(&mut chain.has_news) {
-                self.look_at_chain(id, false);
+            } else if std::mem::take(&mut chain.has_new_report) {
+                self.evaluate_chain(id, false);
             }
         }
         if self.tamperlock.any_quarantine().is_some() {
@@ -369,23 +369,23 @@ impl Host {
             ChainEvent::Status(status) => {
                 chain.is_polling = false;
                 match status {
-                    Ok(status) => self.take_chain_status(id, *status),
-                    Err(why) => tracing::debug!(group = %id, why, "failed to read the chain status"),
+                    Ok(status) => self.handle_chain_status(id, *status),
+                    Err(reason) => tracing::debug!(group = %id, reason, "failed to read the chain status"),
                 }
             }
-            ChainEvent::Compared(tree, Compared { equal, mismatch }) => {
+            ChainEvent::Compared(tree, Comparison { equal, mismatch }) => {
                 chain.is_comparing = false;
-                if chain.watch.status.as_ref().is_some_and(|it| it.tree == tree) {
-                    chain.watch.take_comparison(&equal, mismatch, now);
-                    self.look_at_chain(id, false);
+                if chain.monitor.status.as_ref().is_some_and(|it| it.tree == tree) {
+                    chain.monitor.record_comparison(&equal, mismatch, now);
+                    self.evaluate_chain(id, false);
                 }
             }
-            ChainEvent::Pulled(pulled) => self.pulled(id, pulled),
+            ChainEvent::Fetched(fetched) => self.snapshot_fetched(id, fetched),
             ChainEvent::Finished(result) => {
-                self.rebuild_ended(id, result);
+                self.rebuild_finished(id, result);
                 self.restart_after_recovery(id);
             }
-            ChainEvent::StandingChanged => chain.is_changing_standing = false,
+            ChainEvent::IntegrityChanged => chain.is_changing_integrity = false,
             ChainEvent::Sealed => {
                 chain.is_proposing_seal = false;
                 chain.poll.expire();
@@ -393,18 +393,18 @@ impl Host {
         }
     }
 
-    fn take_chain_status(&mut self, id: GroupId, status: ChainStatus) {
+    fn handle_chain_status(&mut self, id: GroupId, status: ChainStatus) {
         let now = self.now();
         let was_quarantined = self.tamperlock.quarantine(id).is_some();
         let (tree, own) = (status.tree, status.chain);
-        let is_quarantined = status.standing.quarantine.is_some();
-        let Chain { watch, seal_age, .. } = self.tamperlock.chain(id);
+        let is_quarantined = status.integrity.quarantine.is_some();
+        let Chain { monitor, seal_age, .. } = self.tamperlock.chain(id);
         if let Some(seal) = own.and_then(|own| own.seal) {
-            seal_age.see(seal, now, wall_ms());
+            seal_age.observe(seal, now, wall_ms());
         }
-        let before = watch.status.replace(status);
+        let before = monitor.status.replace(status);
         if is_quarantined || before.is_some_and(|before| before.tree != tree) {
-            watch.take_comparison(&[], None, now);
+            monitor.record_comparison(&[], None, now);
         }
         match is_quarantined {
             true => self.tamperlock.quarantined.insert(id),
@@ -412,23 +412,23 @@ impl Host {
         };
         if is_quarantined != was_quarantined {
             self.update_candidacy();
-            self.announcer.ping_at_once();
+            self.announcer.ping_now();
             // A replica that an operator released from quarantine must apply the entries that it skipped.
             if let Some(group) = self.group(id) {
                 group.apply_again();
             }
         }
-        self.look_at_chain(id, true);
-        self.tell_surroundings();
+        self.evaluate_chain(id, true);
+        self.update_host_state();
         let (Some(group), Some(own)) = (self.chain_group(id), own) else {
             return;
         };
         let chain = self.tamperlock.chain(id);
-        chain.watch.look_at(&group.members, group.liars, now);
+        chain.monitor.sample_progress(&group.members, group.byzantine_max, now);
         if is_quarantined || std::mem::replace(&mut chain.is_comparing, true) {
             return;
         }
-        let heads = chain.watch.heads_to_compare(&group, own.head.size);
+        let heads = chain.monitor.heads_to_compare(&group, own.head.size);
         self.events.spawn(async move {
             let compared = compare(&group, &own, &heads).await;
             Event::Chain(id, ChainEvent::Compared(tree, compared))
@@ -450,7 +450,7 @@ impl Host {
         }
         self.tamperlock.addrs.insert(node, addr.to_owned());
         // TL-2: a seal counts only if its signature is valid.
-        let known = chain.watch.last_report_of(node).map(|last| &last.seal);
+        let known = chain.monitor.last_report_of(node).map(|last| &last.seal);
         if known != Some(&report.seal) {
             let key = self.public_key_of(node).unwrap_or_default();
             let group = self.chain_group(id);
@@ -458,45 +458,45 @@ impl Host {
             report.seal = report.seal.filter(is_signed);
         }
         let chain = self.tamperlock.chain(id);
-        chain.watch.take_report(node, report, now);
-        chain.has_news = true;
+        chain.monitor.record_report(node, report, now);
+        chain.has_new_report = true;
     }
 
     /// Acts on the local status and the peers' reports. If `is_due`, the local report is sent even if it is unchanged.
-    fn look_at_chain(&mut self, id: GroupId, is_due: bool) {
+    fn evaluate_chain(&mut self, id: GroupId, is_due: bool) {
         let now = self.now();
-        let status = self.tamperlock.chain(id).watch.status.clone();
+        let status = self.tamperlock.chain(id).monitor.status.clone();
         let (Some(mut group), Some(status)) = (self.chain_group(id), status) else {
             return;
         };
-        let healing = self.heal(&group, &status.standing, now);
-        let watch = &mut self.tamperlock.chain(id).watch;
-        let Some(mut report) = watch.own_report(&group, healing) else {
+        let healing = self.heal(&group, &status.integrity, now);
+        let monitor = &mut self.tamperlock.chain(id).monitor;
+        let Some(mut report) = monitor.own_report(&group, healing) else {
             return;
         };
         group.set_own_report(&report);
-        report.mismatch = watch.mismatch(&group.members);
+        report.mismatch = monitor.mismatch(&group.members);
         group.set_own_report(&report);
-        let last = watch.last_report_of(group.me);
+        let last = monitor.last_report_of(group.me);
         if let Some(found) = &report.mismatch
             && last.is_none_or(|last| last.mismatch != report.mismatch)
         {
             tracing::error!(group = %id, nodes = ?found.nodes, has_majority = found.has_majority, "CHAIN_MISMATCH: replicas differ {}", found.difference);
         }
         let is_due = is_due || last != Some(&report);
-        watch.take_report(group.me, report.clone(), now);
+        monitor.record_report(group.me, report.clone(), now);
         if is_due {
             let frame = Frame::Chain(report.encode());
             // A partition with a record is reported only to the nodes that host it.
             let mut addrs =
-                if self.groups.have_rows() && !id.is_meta() { Default::default() } else { self.member_addrs() };
+                if self.groups.have_records() && !id.is_meta() { Default::default() } else { self.member_addrs() };
             addrs.extend(group.others().map(|member| member.addr.clone()));
             for addr in addrs.iter().filter(|addr| !addr.is_empty()) {
                 self.rpc.send(addr, &frame);
             }
         }
-        if report.is_sound() {
-            self.judge_own_replica(&group, &status, report.mismatch.as_ref());
+        if report.is_serving() {
+            self.update_own_integrity(&group, &status, report.mismatch.as_ref());
             self.seal_if_due(&group, &status, now);
         }
         self.send_chain_view(&group, now);
@@ -512,7 +512,7 @@ impl Host {
     }
 
     fn send_chain_view(&mut self, group: &Group, now: u64) {
-        let Some(view) = self.tamperlock.chain(group.id).watch.view(group, now) else {
+        let Some(view) = self.tamperlock.chain(group.id).monitor.view(group, now) else {
             return;
         };
         let sent = &mut self.tamperlock.sent;

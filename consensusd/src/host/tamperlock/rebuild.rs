@@ -6,19 +6,19 @@ use super::super::events::Event;
 use super::super::timer::Timer;
 use super::ChainEvent;
 use crate::bft::Validator;
-use crate::replica::{Intake, Snapshots};
-use crate::tamperlock::snapshot_fetch::Pull;
+use crate::replica::{AcceptPolicy, SnapshotSources};
+use crate::tamperlock::snapshot_fetch::SnapshotFetch;
 use crate::tamperlock::{Group, healing};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
-use mareedb_ipc::wire::lasting::tamperlock::{Quarantine, Standing};
-use mareedb_ipc::wire::storage::{StorageAnswer, StorageRequest};
+use mareedb_ipc::wire::lasting::tamperlock::{Quarantine, IntegrityStatus};
+use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::tamperlock::Healing;
 use mareedb_ipc::world::wall_ms;
 use std::sync::Arc;
 
 /// Maximum number of partitions that a node rebuilds concurrently. Each rebuild uses memory in storaged.
-const PULLS_MAX: usize = 4;
+const FETCHES_MAX: usize = 4;
 /// Initial and maximum delay of the exponential backoff after a failed fetch.
 const PAUSE_MS: (u64, u64) = (1_000, 60_000);
 /// Number of failed fetches after which an operator is alerted. Retries continue.
@@ -26,7 +26,7 @@ const FAILURES_MAX: u32 = 5;
 
 #[derive(Default)]
 pub(super) struct Rebuild {
-    pull: Option<Arc<Pull>>,
+    fetch: Option<Arc<SnapshotFetch>>,
     /// The quarantine that the last fetch was for, including the operator's order.
     quarantine: Option<Quarantine>,
     /// Number of failed fetches for this quarantine. Each retry uses a different source.
@@ -35,38 +35,38 @@ pub(super) struct Rebuild {
     failure: String,
     retry: Timer,
     /// Whether the validator should fetch a snapshot. Used only in BFT mode.
-    pub(super) wants_copy: bool,
+    pub(super) needs_snapshot: bool,
 }
 
 impl Rebuild {
     pub(super) fn cancel(&self) {
-        if let Some(pull) = &self.pull {
-            pull.cancel();
+        if let Some(fetch) = &self.fetch {
+            fetch.cancel();
         }
     }
 
-    fn fail(&mut self, why: String, now: u64) {
+    fn fail(&mut self, reason: String, now: u64) {
         let (first, longest) = PAUSE_MS;
         let pause = (first << self.failures.min(16)).min(longest);
         self.retry.start(now, pause);
         self.failures += 1;
-        self.failure = why;
+        self.failure = reason;
     }
 
     /// Resets the failure count and backoff if the quarantine or the operator's order has changed.
-    fn follow(&mut self, quarantine: &Quarantine) {
+    fn reset_if_changed(&mut self, quarantine: &Quarantine) {
         if self.quarantine.as_ref() != Some(quarantine) {
             *self = Rebuild { quarantine: Some(quarantine.clone()), ..Rebuild::default() };
         }
     }
 
     /// Returns the status to report between two fetches.
-    fn pause(&self) -> Healing {
-        let (count, why) = (self.failures, &self.failure);
+    fn waiting_status(&self) -> Healing {
+        let (count, reason) = (self.failures, &self.failure);
         match count {
             0 => Healing::Waiting("the rebuilt replica is starting".into()),
-            1..FAILURES_MAX => Healing::Waiting(format!("the last snapshot transfer failed: {why}")),
-            _ => Healing::NeedsOperator(format!("{count} snapshot transfers failed; last error: {why}")),
+            1..FAILURES_MAX => Healing::Waiting(format!("the last snapshot transfer failed: {reason}")),
+            _ => Healing::NeedsOperator(format!("{count} snapshot transfers failed; last error: {reason}")),
         }
     }
 }
@@ -74,119 +74,119 @@ impl Rebuild {
 impl Host {
     /// Advances the rebuild of a replica with the given integrity status. Returns the rebuild status, or `None` if the
     /// replica is not in quarantine.
-    pub(super) fn heal(&mut self, group: &Group, standing: &Standing, now: u64) -> Option<Healing> {
+    pub(super) fn heal(&mut self, group: &Group, integrity: &IntegrityStatus, now: u64) -> Option<Healing> {
         if let Some(healing) = self.validator().map(Validator::healing) {
-            let check = |quarantine| healing::check_among_validators(&group.members, (standing, quarantine), wall_ms());
-            let may_heal = standing.quarantine.as_ref().map(check);
-            self.tamperlock.chain(group.id).rebuild.wants_copy = may_heal == Some(Ok(()));
+            let check = |quarantine| healing::check_among_validators(&group.members, (integrity, quarantine), wall_ms());
+            let may_heal = integrity.quarantine.as_ref().map(check);
+            self.tamperlock.chain(group.id).rebuild.needs_snapshot = may_heal == Some(Ok(()));
             return Some(may_heal?.err().unwrap_or(healing));
         }
         let replica = self.groups.get(group.id).cloned();
         // The log is not purged during a quarantine, and must not fill the disk.
-        let has_room = replica.as_ref().is_some_and(|it| !self.is_log_full(it));
-        let is_pulled = |id: &&GroupId| self.tamperlock.chains.get(id).is_some_and(|it| it.rebuild.pull.is_some());
-        let may_begin = group.id.is_meta() || self.tamperlock.quarantined.iter().filter(is_pulled).count() < PULLS_MAX;
+        let has_space = replica.as_ref().is_some_and(|it| !self.is_log_full(it));
+        let is_fetching = |id: &&GroupId| self.tamperlock.chains.get(id).is_some_and(|it| it.rebuild.fetch.is_some());
+        let may_start = group.id.is_meta() || self.tamperlock.quarantined.iter().filter(is_fetching).count() < FETCHES_MAX;
         let rebuild = &mut self.tamperlock.chain(group.id).rebuild;
-        if let Some(pull) = &rebuild.pull {
+        if let Some(fetch) = &rebuild.fetch {
             // The quarantine was lifted, or an operator chose another source.
-            if Some(&pull.quarantine) != standing.quarantine.as_ref() {
-                pull.cancel();
+            if Some(&fetch.quarantine) != integrity.quarantine.as_ref() {
+                fetch.cancel();
             }
             if let Some(replica) = replica {
-                replica.change_intake(|intake| *intake = pull.intake(*intake, has_room));
+                replica.update_accept_policy(|intake| *intake = fetch.intake(*intake, has_space));
             }
-            let (from, bytes) = (pull.from, pull.bytes());
+            let (from, bytes) = (fetch.from, fetch.bytes());
             let copying = Healing::Copying { from, bytes };
-            return standing.quarantine.is_some().then_some(copying);
+            return integrity.quarantine.is_some().then_some(copying);
         }
-        let Some(quarantine) = &standing.quarantine else {
+        let Some(quarantine) = &integrity.quarantine else {
             *rebuild = Rebuild::default();
-            replica?.change_intake(|intake| *intake = Intake::ALL);
+            replica?.update_accept_policy(|intake| *intake = AcceptPolicy::ALL);
             return None;
         };
         let Some(replica) = replica else {
             return Some(Healing::Waiting("the replica's group is starting".into()));
         };
-        let sources = healing::sources(&group.members, group.me, (standing, quarantine), wall_ms());
+        let sources = healing::sources(&group.members, group.me, (integrity, quarantine), wall_ms());
         // TL-5: a snapshot from the leader also replaces the state. It stays allowed between fetches, because it is the
         // only option once the leader has purged entries that the local log is missing.
         let snapshots = match quarantine.order.and_then(|order| order.from) {
-            _ if sources.is_err() => Snapshots::None,
-            Some(source) => Snapshots::Of(group.route_to(source).to),
-            None => Snapshots::All,
+            _ if sources.is_err() => SnapshotSources::None,
+            Some(source) => SnapshotSources::Only(group.route_to(source).to),
+            None => SnapshotSources::All,
         };
-        replica.change_intake(|intake| (intake.entries, intake.snapshots) = (has_room, snapshots));
-        rebuild.follow(quarantine);
+        replica.update_accept_policy(|intake| (intake.entries, intake.snapshots) = (has_space, snapshots));
+        rebuild.reset_if_changed(quarantine);
         let is_due = rebuild.retry.is_due(now);
         let attempt = rebuild.failures as usize;
         let sources = match sources {
-            Ok(_) if !is_due => return Some(rebuild.pause()),
-            Ok(_) if !may_begin => {
+            Ok(_) if !is_due => return Some(rebuild.waiting_status()),
+            Ok(_) if !may_start => {
                 return Some(Healing::Waiting("other partitions are being rebuilt first".into()));
             }
             Ok(sources) => sources,
-            Err(waits) => return Some(waits),
+            Err(status) => return Some(status),
         };
         let from = sources[attempt % sources.len()];
         tracing::warn!(group = %group.id, %from, "rebuilding the local replica");
-        let pull = Pull::new(from, quarantine.clone());
-        self.tamperlock.chain(group.id).rebuild.pull = Some(pull.clone());
+        let fetch = SnapshotFetch::new(from, quarantine.clone());
+        self.tamperlock.chain(group.id).rebuild.fetch = Some(fetch.clone());
         let group = group.clone();
         self.events.spawn(async move {
-            let pulled = pull.run(&group, &replica).await;
-            Event::Chain(group.id, ChainEvent::Pulled(pulled))
+            let fetched = fetch.run(&group, &replica).await;
+            Event::Chain(group.id, ChainEvent::Fetched(fetched))
         });
         Some(Healing::Copying { from, bytes: 0 })
     }
 
     /// Installs a fetched snapshot. The state may move backwards, which Raft does not allow, so the group is stopped
     /// and restarted from storaged's new state.
-    pub(super) fn pulled(&mut self, group: GroupId, pulled: Result<SnapshotMeta, String>) {
-        let Some(pull) = self.tamperlock.chain(group).rebuild.pull.clone() else {
+    pub(super) fn snapshot_fetched(&mut self, group: GroupId, fetched: Result<SnapshotMeta, String>) {
+        let Some(fetch) = self.tamperlock.chain(group).rebuild.fetch.clone() else {
             return;
         };
-        let ended = pull.check_wanted().and(pulled).and_then(|pulled| {
+        let result = fetch.check_not_cancelled().and(fetched).and_then(|fetched| {
             let replica = self.groups.remove(group);
-            Ok((pulled, replica.ok_or("the replica's group is starting")?))
+            Ok((fetched, replica.ok_or("the replica's group is starting")?))
         });
-        let (meta, replica) = match ended {
-            Ok(ended) => ended,
-            Err(why) => {
+        let (meta, replica) = match result {
+            Ok(result) => result,
+            Err(reason) => {
                 // The snapshot occupies as much disk space as the data.
-                let snapshot = pull.install;
+                let snapshot = fetch.install;
                 self.link.request_later(StorageRequest::CloseSnapshot { snapshot });
-                return self.rebuild_ended(group, Err(why));
+                return self.rebuild_finished(group, Err(reason));
             }
         };
-        let finish = StorageRequest::FinishRebuild { group, install: pull.install, meta, from: pull.from };
+        let finish = StorageRequest::FinishRebuild { group, install: fetch.install, meta, from: fetch.from };
         let link = self.link.clone();
         self.events.spawn(async move {
             replica.shut_down().await;
             let finished = match link.request(finish).await {
-                StorageAnswer::Failed { message } => Err(message),
+                StorageResponse::Failed { message } => Err(message),
                 _ => Ok(()),
             };
             Event::Chain(group, ChainEvent::Finished(finished))
         });
     }
 
-    pub(super) fn rebuild_ended(&mut self, group: GroupId, result: Result<(), String>) {
+    pub(super) fn rebuild_finished(&mut self, group: GroupId, result: Result<(), String>) {
         let now = self.now();
         let rebuild = &mut self.tamperlock.chain(group).rebuild;
-        let is_wanted = rebuild.pull.take().is_some_and(|it| it.check_wanted().is_ok());
+        let is_wanted = rebuild.fetch.take().is_some_and(|it| it.check_not_cancelled().is_ok());
         match result {
             Ok(()) => {
                 tracing::warn!(%group, "the local replica is rebuilt and serving again");
                 // Wait for storaged to report that the quarantine is over.
                 rebuild.retry.start(now, PAUSE_MS.0);
             }
-            Err(why) if is_wanted => {
-                tracing::warn!(%group, why, "the snapshot transfer for a rebuild failed; will retry");
-                rebuild.fail(why, now);
+            Err(reason) if is_wanted => {
+                tracing::warn!(%group, reason, "the snapshot transfer for a rebuild failed; will retry");
+                rebuild.fail(reason, now);
             }
             Err(_) => {}
         }
-        self.tamperlock.poll_at_once();
+        self.tamperlock.poll_now();
     }
 }
 
@@ -196,19 +196,19 @@ mod tests {
     use mareedb_ipc::wire::lasting::tamperlock::{QuarantineCause, RebuildOrder};
 
     #[test]
-    fn copies_that_go_on_failing_call_an_operator_whose_order_begins_anew() {
+    fn repeated_failures_alert_an_operator_and_a_new_order_resets_them() {
         let mut quarantine = Quarantine { cause: QuarantineCause::Ordered, since_unix_ms: 0, order: None };
         let mut rebuild = Rebuild::default();
         for _ in 0..FAILURES_MAX {
-            rebuild.follow(&quarantine);
-            assert!(matches!(rebuild.pause(), Healing::Waiting(_)));
+            rebuild.reset_if_changed(&quarantine);
+            assert!(matches!(rebuild.waiting_status(), Healing::Waiting(_)));
             rebuild.fail("no space".into(), 0);
         }
-        let why = "5 snapshot transfers failed; last error: no space";
-        assert_eq!(rebuild.pause(), Healing::NeedsOperator(why.into()));
+        let reason = "5 snapshot transfers failed; last error: no space";
+        assert_eq!(rebuild.waiting_status(), Healing::NeedsOperator(reason.into()));
         assert!(!rebuild.retry.is_due(0));
         quarantine.order = Some(RebuildOrder { from: None });
-        rebuild.follow(&quarantine);
+        rebuild.reset_if_changed(&quarantine);
         assert!(rebuild.failures == 0 && rebuild.retry.is_due(0));
     }
 }

@@ -8,7 +8,7 @@ use crate::tamperlock::seals::{self, Due};
 use crate::tamperlock::{Group, Member};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, QuarantineCause};
 use mareedb_ipc::wire::storage::StorageRequest;
-use mareedb_ipc::wire::tamperlock::{ChainStatus, Mismatch, StandingChange};
+use mareedb_ipc::wire::tamperlock::{ChainStatus, Mismatch, IntegrityChange};
 use mareedb_ipc::wire::{GroupId, NodeId};
 
 /// Initial and maximum delay after a seal. The delay doubles while seals keep being repeated.
@@ -23,37 +23,37 @@ impl Host {
         if self.cluster.bootstrap().is_none_or(|it| it.saved_level() < CHAIN_LEVEL) {
             return false;
         }
-        let is_awaited = |group: Group| seals::is_awaited(&self.that_write(&group.members), node);
+        let is_awaited = |group: Group| seals::needs_confirmation(&self.without_stalled_reports(&group.members), node);
         self.now() < FIRST_REPORTS_MS
             || self.tamperlock.has_chain(group) && self.chain_group(group).is_some_and(is_awaited)
     }
 
     /// Returns the members, omitting the reports of those with a stalled disk, which cannot compute a seal.
-    fn that_write(&self, members: &[Member]) -> Vec<Member> {
-        let writes = |member: &Member| !self.peers.is_disk_stalled(&member.addr, self.now());
-        members.iter().map(|it| Member { report: it.report.clone().filter(|_| writes(it)), ..it.clone() }).collect()
+    fn without_stalled_reports(&self, members: &[Member]) -> Vec<Member> {
+        let can_write = |member: &Member| !self.peers.is_disk_stalled(&member.addr, self.now());
+        members.iter().map(|it| Member { report: it.report.clone().filter(|_| can_write(it)), ..it.clone() }).collect()
     }
 
-    pub(super) fn judge_own_replica(&mut self, group: &Group, status: &ChainStatus, found: Option<&Mismatch>) {
+    pub(super) fn update_own_integrity(&mut self, group: &Group, status: &ChainStatus, found: Option<&Mismatch>) {
         let outvoted = found.filter(|it| it.has_majority && it.nodes.contains(&group.me));
         let seal = status.chain.and_then(|chain| chain.seal);
         let is_confirmed = |seal| seals::is_confirmed(&group.members, seal, group.me);
         let change = match outvoted {
-            Some(found) => StandingChange::Quarantine(QuarantineCause::Outvoted(found.difference)),
-            None if status.standing.is_unconfirmed && seal.is_some_and(is_confirmed) => StandingChange::Confirm,
+            Some(found) => IntegrityChange::Quarantine(QuarantineCause::Outvoted(found.difference)),
+            None if status.integrity.is_unconfirmed && seal.is_some_and(is_confirmed) => IntegrityChange::Confirm,
             None => return,
         };
         let chain = self.tamperlock.chain(group.id);
-        if std::mem::replace(&mut chain.is_changing_standing, true) {
+        if std::mem::replace(&mut chain.is_changing_integrity, true) {
             return;
         }
         let (group, tree) = (group.clone(), status.tree);
         self.events.spawn(async move {
-            let request = StorageRequest::ChangeStanding { group: group.id, tree, change };
-            if let Err(why) = group.storage(request).await {
-                tracing::warn!(group = %group.id, why, "failed to save the integrity status of the local replica");
+            let request = StorageRequest::ChangeIntegrity { group: group.id, tree, change };
+            if let Err(reason) = group.storage(request).await {
+                tracing::warn!(group = %group.id, reason, "failed to save the integrity status of the local replica");
             }
-            Event::Chain(group.id, ChainEvent::StandingChanged)
+            Event::Chain(group.id, ChainEvent::IntegrityChanged)
         });
     }
 
@@ -63,21 +63,21 @@ impl Host {
         let Some(own) = status.chain.filter(|_| proposals.is_some() || self.bft.is_some()) else {
             return;
         };
-        let is_awaited = self.close_joiners().any(|node| self.tamperlock.has_own_seal(group.id, node).is_none());
+        let is_awaited = self.caught_up_joiners().any(|node| self.tamperlock.has_matching_seal(group.id, node).is_none());
         // A validator considers only its own report, because a Byzantine node could claim to be sealing forever.
-        let mut members = self.that_write(&group.members);
+        let mut members = self.without_stalled_reports(&group.members);
         members.retain(|it| proposals.is_some() || it.node == group.me);
         let interval_ms = self.config.storage.seal_interval_ms;
         let chain = self.tamperlock.chain(group.id);
         // A seal that was just proposed may not show in the status yet.
         let is_settled = !chain.is_proposing_seal && !chain.is_polling && !chain.poll.is_due(now);
         let is_old = chain.seal_age.exceeds(interval_ms, now);
-        let goes_on =
-            proposals.is_none() && members.iter().any(|own| seals::is_due_beside_outvoted(own, is_old || is_awaited));
-        let due = seals::due(&members, own.seal, is_old || is_awaited).or(goes_on.then_some(Due::Regular));
+        let continues =
+            proposals.is_none() && members.iter().any(|own| seals::is_due_despite_outvoted(own, is_old || is_awaited));
+        let due = seals::due(&members, own.seal, is_old || is_awaited).or(continues.then_some(Due::Regular));
         let is_confirmed = |it: &Member| {
             it.report.as_ref().is_some_and(|it| {
-                it.is_sound() && !it.is_sealing && !it.standing.is_unconfirmed && it.mismatch.is_none()
+                it.is_serving() && !it.is_sealing && !it.integrity.is_unconfirmed && it.mismatch.is_none()
             })
         };
         if due.is_none() && proposals.is_some() && members.iter().filter(|it| it.report.is_some()).all(is_confirmed) {
@@ -94,13 +94,13 @@ impl Host {
         chain.seal.start(now, pause);
         chain.seal_series.start(now, 4 * pause);
         let Some(proposals) = proposals else {
-            return self.validator_mut().map_or((), Validator::want_seal);
+            return self.validator_mut().map_or((), Validator::request_seal);
         };
         chain.is_proposing_seal = true;
         let id = group.id;
         self.events.spawn(async move {
-            if let Err(why) = proposals.seal().await {
-                tracing::debug!(group = %id, %why, "failed to commit a seal");
+            if let Err(reason) = proposals.seal().await {
+                tracing::debug!(group = %id, %reason, "failed to commit a seal");
             }
             Event::Chain(id, ChainEvent::Sealed)
         });

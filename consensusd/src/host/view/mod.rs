@@ -3,8 +3,8 @@
 mod partitions;
 
 use crate::bootstrap::Bootstrap;
-use crate::members::{InitialCluster, Member, NodeState, Rows};
-use crate::messages::raft::Place;
+use crate::members::{InitialCluster, Member, NodeState, Metadata};
+use crate::messages::raft::ReplicaLocation;
 use crate::partitions::leaders::Leaders;
 use crate::raft::{Leadership, State, Status};
 use crate::replica::Replica;
@@ -28,7 +28,7 @@ pub struct Sources<'a> {
     /// The members' current addresses.
     pub addresses: &'a Addresses,
     /// The cluster metadata, once this node has read it.
-    pub rows: Option<&'a Rows>,
+    pub metadata: Option<&'a Metadata>,
     /// Whether this node is drained.
     pub draining: bool,
     /// See [`ClusterView::waiting`].
@@ -36,7 +36,7 @@ pub struct Sources<'a> {
     /// See [`ClusterView::moved`].
     pub moved: Vec<(String, String)>,
     /// The reason why this node cannot participate in a cluster, if any.
-    pub refused: Option<&'a Reason>,
+    pub rejection: Option<&'a Reason>,
     /// The replicas that run on this node.
     pub replicas: &'a BTreeMap<GroupId, Replica>,
     /// The reports of the partition leaders.
@@ -69,10 +69,10 @@ pub fn lags<'a>(replicas: impl Iterator<Item = &'a Replica>, ages: &EntryAges, n
     for replica in replicas {
         let (group, status) = (replica.group(), replica.status());
         for (member, matched) in &status.matched {
-            if let Some(place) = status.members.place(*member) {
+            if let Some(location) = status.members.location(*member) {
                 let lag = ages.lag(group, *matched, now);
-                let most = lags.entry(place.node).or_default();
-                *most = lag.max(*most);
+                let max_lag = lags.entry(location.node).or_default();
+                *max_lag = lag.max(*max_lag);
             }
         }
     }
@@ -82,14 +82,14 @@ pub fn lags<'a>(replicas: impl Iterator<Item = &'a Replica>, ages: &EntryAges, n
 /// Builds the current cluster view.
 pub fn view(sources: &Sources<'_>) -> ClusterView {
     let mut groups: Vec<GroupView> = common(sources).map(|replica| group(sources, replica.group(), replica)).collect();
-    let mut are_led = groups.iter().all(|group| group.leader.is_some());
-    if let Some(rows) = sources.rows.filter(|rows| !rows.partitions.is_empty()) {
-        let partitions = partitions::views(sources, rows);
+    let mut have_leaders = groups.iter().all(|group| group.leader.is_some());
+    if let Some(metadata) = sources.metadata.filter(|metadata| !metadata.partitions.is_empty()) {
+        let partitions = partitions::views(sources, metadata);
         // A single partition without a majority must not take the node out of its load balancer.
-        are_led &= partitions.iter().any(|group| group.leader.is_some());
+        have_leaders &= partitions.iter().any(|group| group.leader.is_some());
         groups.extend(partitions);
     }
-    let partition_settings = sources.rows.map(|rows| rows.placement).unwrap_or_default();
+    let partition_settings = sources.metadata.map(|metadata| metadata.placement).unwrap_or_default();
     let settings = sources.members.iter().filter_map(|member| Some((member.id, sources.leaders.settings(member.id)?)));
     let voters: Vec<NodeId> = groups
         .iter()
@@ -98,14 +98,14 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         .unwrap_or_default();
     let members = sources.members.iter();
     let members = members.map(|member| member_view(sources, member, &voters)).collect();
-    let lacks_data = lacks_data(sources);
+    let is_missing_data = is_missing_data(sources);
     ClusterView {
         me: sources.me.clone(),
-        ready: sources.ready && !lacks_data && sources.quarantine.is_none() && are_led,
+        ready: sources.ready && !is_missing_data && sources.quarantine.is_none() && have_leaders,
         forming: sources.bootstrap.and_then(Bootstrap::forming),
-        refused: sources.refused.or_else(|| sources.bootstrap.and_then(Bootstrap::refused)).cloned(),
+        blocked: sources.rejection.or_else(|| sources.bootstrap.and_then(Bootstrap::rejection)).cloned(),
         members,
-        lacks_data,
+        is_missing_data,
         quarantine: sources.quarantine.clone(),
         groups,
         partition_settings,
@@ -113,17 +113,17 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
         waiting: sources.waiting.clone(),
         moved: sources.moved.clone(),
         can_finalize: can_finalize(sources),
-        level: sources.rows.map_or(0, |rows| rows.cluster.level),
-        licence: sources.rows.map_or_else(String::new, |rows| rows.licence.clone()),
-        access: sources.rows.map(|rows| rows.policy.clone()),
+        level: sources.metadata.map_or(0, |metadata| metadata.cluster.level),
+        licence: sources.metadata.map_or_else(String::new, |metadata| metadata.licence.clone()),
+        access: sources.metadata.map(|metadata| metadata.policy.clone()),
         bft: None,
     }
 }
 
 /// Returns this node's replicas of the groups without a partition record.
 fn common<'a>(sources: &Sources<'a>) -> impl Iterator<Item = &'a Replica> + use<'a> {
-    let have_rows = sources.rows.is_some_and(|rows| !rows.partitions.is_empty());
-    sources.replicas.range(..=if have_rows { META_GROUP } else { FIRST_DATA_GROUP }).map(|(_, replica)| replica)
+    let have_records = sources.metadata.is_some_and(|metadata| !metadata.partitions.is_empty());
+    sources.replicas.range(..=if have_records { META_GROUP } else { FIRST_DATA_GROUP }).map(|(_, replica)| replica)
 }
 
 /// Whether a leader has had a quorum within the lease. An isolated leader still considers itself the leader.
@@ -135,26 +135,26 @@ pub fn has_quorum(replica: &Replica, status: &Status, lease_ms: u64) -> bool {
 
 /// Whether this node was added and has not caught up yet, or has not read the record that confirms it. Also true if its
 /// addition was cancelled.
-fn lacks_data(sources: &Sources<'_>) -> bool {
-    let row = sources.rows.zip(sources.me.id);
-    let row = row.and_then(|(rows, me)| rows.nodes.get(&me));
-    let is_joining = row.is_some_and(|row| match row.state {
+fn is_missing_data(sources: &Sources<'_>) -> bool {
+    let record = sources.metadata.zip(sources.me.id);
+    let record = record.and_then(|(metadata, me)| metadata.nodes.get(&me));
+    let is_joining = record.is_some_and(|record| match record.state {
         NodeState::Joining => true,
-        NodeState::Leaving => row.is_lost,
+        NodeState::Leaving => record.is_lost,
         NodeState::Member | NodeState::Removed => false,
     });
-    let was_added = sources.bootstrap.is_some_and(|bootstrap| !bootstrap.is_first_member());
-    let lacks_some = row.is_none() || common(sources).any(|replica| replica.applied().is_none());
-    is_joining || was_added && lacks_some
+    let was_added = sources.bootstrap.is_some_and(|bootstrap| !bootstrap.is_initial_member());
+    let is_missing_some = record.is_none() || common(sources).any(|replica| replica.applied().is_none());
+    is_joining || was_added && is_missing_some
 }
 
 /// Whether all members support a higher format level than the cluster uses, and some were upgraded from a release that
 /// did not. A new cluster raises its level automatically.
 fn can_finalize(sources: &Sources<'_>) -> bool {
-    let Some(rows) = sources.rows.filter(|rows| rows.cluster.next_level < LEVEL) else {
+    let Some(metadata) = sources.metadata.filter(|metadata| metadata.cluster.next_level < LEVEL) else {
         return false;
     };
-    let levels = rows.there().map(|(id, _)| {
+    let levels = metadata.current_nodes().map(|(id, _)| {
         if Some(*id) == sources.me.id {
             let (_, first_level) = sources.bootstrap?.key()?;
             return Some((LEVEL, first_level));
@@ -172,13 +172,13 @@ fn can_finalize(sources: &Sources<'_>) -> bool {
 fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> MemberView {
     let own = Some(member.id) == sources.me.id;
     let now = sources.now;
-    let present = sources.addresses.get(member.id);
-    let addr = present.as_ref().unwrap_or(&member.facts.addr);
+    let current = sources.addresses.get(member.id);
+    let addr = current.as_ref().unwrap_or(&member.info.addr);
     // The address is empty if a different node responds at the member's address.
-    let shown = if addr.is_empty() { &member.facts.addr } else { addr };
+    let shown = if addr.is_empty() { &member.info.addr } else { addr };
     let peer = sources.peers.get(addr);
-    let state = sources.rows.and_then(|rows| rows.nodes.get(&member.id));
-    let state = state.map(|row| row.state);
+    let state = sources.metadata.and_then(|metadata| metadata.nodes.get(&member.id));
+    let state = state.map(|record| record.state);
     let report = peer.and_then(|peer| peer.report.as_ref());
     let is_drained = match own {
         true => sources.draining,
@@ -191,9 +191,9 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
     };
     MemberView {
         id: member.id,
-        name: member.facts.name.clone(),
+        name: member.info.name.clone(),
         addr: shown.clone(),
-        rest_addr: member.facts.rest_addr.clone(),
+        rest_addr: member.info.rest_addr.clone(),
         version,
         known_level: if own { Some(LEVEL) } else { report.map(|report| report.known_level) },
         voter: voters.contains(&member.id),
@@ -216,12 +216,12 @@ fn is_slow(round_trip_ms: u64, heartbeat_ms: u64) -> bool {
 }
 
 /// Whether a member is online with a working disk.
-fn can_acknowledge(sources: &Sources<'_>, place: &Place) -> bool {
+fn can_acknowledge(sources: &Sources<'_>, location: &ReplicaLocation) -> bool {
     let (peers, now) = (sources.peers, sources.now);
-    if Some(place.node) == sources.me.id {
+    if Some(location.node) == sources.me.id {
         !sources.disk_stalled
     } else {
-        let addr = sources.addresses.of(place);
+        let addr = sources.addresses.resolve(location);
         peers.is_online(&addr, now) && !peers.is_disk_stalled(&addr, now)
     }
 }
@@ -233,21 +233,21 @@ fn is_followed(latest: (Option<ReplicaId>, u64), by_raft: (Option<ReplicaId>, u6
 
 /// Whether to show a leader. A leader known only from the leader hint is shown if a majority of the voters can follow
 /// it. A replica that is receiving its initial data knows no voters.
-fn is_shown(sources: &Sources<'_>, is_followed: bool, voters: &[Option<&Place>]) -> bool {
-    let places = voters.iter().flatten();
-    let able = places.filter(|place| can_acknowledge(sources, place));
-    is_followed || voters.is_empty() || able.count() > voters.len() / 2
+fn is_shown(sources: &Sources<'_>, is_followed: bool, voters: &[Option<&ReplicaLocation>]) -> bool {
+    let locations = voters.iter().flatten();
+    let eligible = locations.filter(|location| can_acknowledge(sources, location));
+    is_followed || voters.is_empty() || eligible.count() > voters.len() / 2
 }
 
 /// Returns the leader's node and address from the group's membership or, while that is unknown, from the cluster's.
 fn leader_at(
     sources: &Sources<'_>,
     group: GroupId,
-    place: Option<&Place>,
+    location: Option<&ReplicaLocation>,
     leader: ReplicaId,
 ) -> Option<(NodeId, String)> {
-    if let Some(place) = place {
-        return Some((place.node, sources.addresses.of(place)));
+    if let Some(location) = location {
+        return Some((location.node, sources.addresses.resolve(location)));
     }
     let mut members = sources.members.iter();
     let member = members.find(|member| InitialCluster::replica(group, member.id) == leader)?;
@@ -258,17 +258,17 @@ fn group(sources: &Sources<'_>, id: GroupId, replica: &Replica) -> GroupView {
     let status = replica.status();
     let members = &status.members;
     let voters = members.voters();
-    let replicas = members.all().map(|(replica, place)| (replica, place.node, voters.contains(&replica))).collect();
+    let replicas = members.all().map(|(replica, location)| (replica, location.node, voters.contains(&replica))).collect();
     let (latest, term) =
         replica.latest_leader(&Leadership { state: status.state, leader: status.leader, term: status.term });
     // The hint may name a newer leader that Raft cannot follow yet because the disk is stalled.
-    let leads = status.leads() && term == status.term;
+    let leads = status.is_leader() && term == status.term;
     let quorum_ok = !leads || has_quorum(replica, &status, sources.lease_ms);
     let is_followed = is_followed((latest, term), (status.leader, status.term));
-    let places: Vec<Option<&Place>> = voters.iter().map(|voter| members.place(*voter)).collect();
+    let locations: Vec<Option<&ReplicaLocation>> = voters.iter().map(|voter| members.location(*voter)).collect();
     let leader = latest
-        .filter(|_| is_shown(sources, is_followed, &places))
-        .and_then(|leader| leader_at(sources, id, members.place(leader), leader))
+        .filter(|_| is_shown(sources, is_followed, &locations))
+        .and_then(|leader| leader_at(sources, id, members.location(leader), leader))
         .filter(|(node, addr)| Some(*node) == sources.me.id || sources.peers.is_online(addr, sources.now))
         .map(|(node, _)| node)
         .filter(|_| quorum_ok);
@@ -303,30 +303,30 @@ fn local(replica: &Replica, status: &Status, leads: bool) -> LocalReplica {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use Health::{Dead, Sound, Stalled};
+    use Health::{Dead, Healthy, Stalled};
     use mareedb_ipc::wire::RandomId;
     use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
 
     #[derive(Clone, Copy, PartialEq, Eq)]
     enum Health {
-        Sound,
+        Healthy,
         Stalled,
         Dead,
     }
 
-    fn place(node: u64) -> Place {
-        Place { node: NodeId(node), addr: format!("node{node}"), ..Place::default() }
+    fn location(node: u64) -> ReplicaLocation {
+        ReplicaLocation { node: NodeId(node), addr: format!("node{node}"), ..ReplicaLocation::default() }
     }
 
     fn identity(node: u64) -> NodeIdentity {
-        let place = place(node);
+        let location = location(node);
         NodeIdentity {
-            name: place.name,
-            id: Some(place.node),
+            name: location.name,
+            id: Some(location.node),
             incarnation: RandomId(1),
             cluster: None,
-            addr: place.addr,
-            rest_addr: place.rest_addr,
+            addr: location.addr,
+            rest_addr: location.rest_addr,
             version: String::new(),
         }
     }
@@ -335,18 +335,18 @@ mod tests {
     fn is_shown_when(is_followed: bool, own: Health, others: &[Health]) -> bool {
         let now = 10_000;
         let mut peers = Peers::default();
-        let mut places = vec![place(1)];
+        let mut locations = vec![location(1)];
         for (state, node) in others.iter().zip(2..) {
-            let place = place(node);
+            let location = location(node);
             let hello =
                 PeerHello { protocol: PEER_PROTOCOL, start: RandomId(1), identity: identity(node), expected: None };
             if *state != Dead {
-                peers.frame_received(&place.addr, &hello, now);
+                peers.frame_received(&location.addr, &hello, now);
             }
             if *state == Stalled {
-                peers.set_disk_stalled(&place.addr, now);
+                peers.set_disk_stalled(&location.addr, now);
             }
-            places.push(place);
+            locations.push(location);
         }
         let (replicas, ages) = (BTreeMap::new(), EntryAges::default());
         let leaders = Leaders::default();
@@ -356,11 +356,11 @@ mod tests {
             bootstrap: None,
             members: &[],
             addresses: &Addresses::default(),
-            rows: None,
+            metadata: None,
             draining: false,
             waiting: Vec::new(),
             moved: Vec::new(),
-            refused: None,
+            rejection: None,
             replicas: &replicas,
             peers: &peers,
             ages: &ages,
@@ -373,7 +373,7 @@ mod tests {
             lease_ms: 1_000,
             now,
         };
-        let voters: Vec<Option<&Place>> = places.iter().map(Some).collect();
+        let voters: Vec<Option<&ReplicaLocation>> = locations.iter().map(Some).collect();
         is_shown(&sources, is_followed, &voters)
     }
 
@@ -391,20 +391,20 @@ mod tests {
     fn a_leader_that_only_the_hint_names_is_shown_if_a_majority_can_follow() {
         let cases: [(Health, &[Health], bool); 8] = [
             // The leader's disk is stalled, so only one node could acknowledge.
-            (Sound, &[Stalled, Dead], false),
-            (Sound, &[Stalled, Sound], true),
-            (Sound, &[Stalled, Stalled], false),
+            (Healthy, &[Stalled, Dead], false),
+            (Healthy, &[Stalled, Healthy], true),
+            (Healthy, &[Stalled, Stalled], false),
             // This node's own disk is stalled.
-            (Stalled, &[Sound, Dead], false),
-            (Stalled, &[Sound, Sound], true),
+            (Stalled, &[Healthy, Dead], false),
+            (Stalled, &[Healthy, Healthy], true),
             // Half of the voters is not a majority.
-            (Sound, &[Sound, Dead, Dead], false),
-            (Sound, &[Sound, Sound, Dead, Dead], true),
-            (Sound, &[], true),
+            (Healthy, &[Healthy, Dead, Dead], false),
+            (Healthy, &[Healthy, Healthy, Dead, Dead], true),
+            (Healthy, &[], true),
         ];
         for (number, (own, others, expected)) in cases.into_iter().enumerate() {
-            let found = is_shown_when(false, own, others);
-            assert_eq!(found, expected, "case {number}");
+            let actual = is_shown_when(false, own, others);
+            assert_eq!(actual, expected, "case {number}");
             assert!(is_shown_when(true, own, others), "case {number}: a followed leader must be shown");
         }
     }

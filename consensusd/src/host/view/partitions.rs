@@ -2,7 +2,7 @@
 //! from the leaders' reports, whichever is newer.
 
 use super::{Sources, group, local};
-use crate::members::{PartitionRow, Role, RowReplica, Rows};
+use crate::members::{PartitionRecord, Role, ReplicaAssignment, Metadata};
 use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::log::KeyRange;
@@ -11,11 +11,11 @@ use mareedb_ipc::wire::view::GroupView;
 
 /// Returns all partitions in key order. A pending partition is included once it has had a leader, which proves that the
 /// split took place.
-pub(super) fn views(sources: &Sources<'_>, rows: &Rows) -> Vec<GroupView> {
-    let views = rows.partitions.iter().map(|(id, row)| (row, view(sources, *id, row)));
+pub(super) fn views(sources: &Sources<'_>, metadata: &Metadata) -> Vec<GroupView> {
+    let views = metadata.partitions.iter().map(|(id, record)| (record, view(sources, *id, record)));
     let has_had_leader = |view: &GroupView| view.leader.is_some() || sources.leaders.last(view.id).is_some();
     let mut views: Vec<GroupView> =
-        views.filter(|(row, view)| !row.is_pending || has_had_leader(view)).map(|(_, view)| view).collect();
+        views.filter(|(record, view)| !record.is_pending || has_had_leader(view)).map(|(_, view)| view).collect();
     views.sort_by(|a, b| a.range.start.cmp(&b.range.start));
     for at in 1..views.len() {
         (views[at - 1].range.end, views[at - 1].range.epoch) = (views[at].range.start.clone(), views[at].id.0.into());
@@ -23,10 +23,10 @@ pub(super) fn views(sources: &Sources<'_>, rows: &Rows) -> Vec<GroupView> {
     views
 }
 
-fn view(sources: &Sources<'_>, id: GroupId, row: &PartitionRow) -> GroupView {
+fn view(sources: &Sources<'_>, id: GroupId, record: &PartitionRecord) -> GroupView {
     let own = sources.replicas.get(&id);
     let (last, current) = (sources.leaders.last(id), sources.leaders.current(id, sources.now, OFFLINE_MS));
-    let votes = |it: &RowReplica| last.map_or(it.role == Role::Voter, |report| report.votes(it.id));
+    let votes = |it: &ReplicaAssignment| last.map_or(it.role == Role::Voter, |report| report.is_voter(it.id));
     // A replica that has left its group or has just joined knows less than the leader's report.
     let awake = own.filter(|own| !own.raft().is_asleep()).map(|own| group(sources, id, own));
     let newest = awake.filter(|own| {
@@ -35,41 +35,41 @@ fn view(sources: &Sources<'_>, id: GroupId, row: &PartitionRow) -> GroupView {
     });
     let view = newest.unwrap_or_else(|| GroupView {
         id,
-        range: KeyRange::whole(),
-        replicas: row.replicas.iter().map(|it| (it.id, it.node, votes(it))).collect(),
+        range: KeyRange::full(),
+        replicas: record.replicas.iter().map(|it| (it.id, it.node, votes(it))).collect(),
         leader: current.map(|(node, _)| node),
         quorum_ok: current.is_some(),
         term: last.map_or(0, |report| report.term),
         local: own.map(|own| {
             let status = own.status();
-            local(own, &status, status.leads() && last.is_none_or(|report| report.term <= status.term))
+            local(own, &status, status.is_leader() && last.is_none_or(|report| report.term <= status.term))
         }),
         partition: None,
     });
-    let is_complete = |it: &RowReplica| {
-        if it.role == Role::Learner { last.is_none_or(|report| report.is_close(it.id)) } else { votes(it) }
+    let is_complete = |it: &ReplicaAssignment| {
+        if it.role == Role::Learner { last.is_none_or(|report| report.is_caught_up(it.id)) } else { votes(it) }
     };
     // The report may be ahead of this node's replica: a new voter is arriving until `view` shows its vote.
-    let has_arrived = |it: &RowReplica| {
+    let has_arrived = |it: &ReplicaAssignment| {
         is_complete(it) && (it.role == Role::Learner || view.replicas.contains(&(it.id, it.node, true)))
     };
-    let is_own = |it: &&RowReplica| own.is_some_and(|own| own.id() == it.id && own.applied().is_some());
+    let is_own = |it: &&ReplicaAssignment| own.is_some_and(|own| own.id() == it.id && own.applied().is_some());
     let partition = PartitionView {
         bytes: last.map(|report| report.bytes),
-        preferred_leader: row.leader,
-        arriving: row
+        preferred_leader: record.leader,
+        arriving: record
             .replicas
             .iter()
             .filter(|it| it.role != Role::Leaving && !has_arrived(it))
             .map(|it| it.node)
             .collect(),
-        leaving: row.with_role(Role::Leaving).map(|it| it.node).collect(),
-        are_replicas_pinned: row.are_replicas_pinned,
-        is_leader_pinned: row.is_leader_pinned,
-        is_splitting: row.is_pending || last.is_some_and(|report| report.is_splitting),
+        leaving: record.with_role(Role::Leaving).map(|it| it.node).collect(),
+        are_replicas_pinned: record.are_replicas_pinned,
+        is_leader_pinned: record.is_leader_pinned,
+        is_splitting: record.is_pending || last.is_some_and(|report| report.is_splitting),
         is_sweeping: last.is_some_and(|report| report.is_sweeping),
         is_asleep: current.is_some_and(|(_, report)| report.is_asleep),
-        is_here: row.replicas.iter().find(is_own).is_some_and(is_complete),
+        is_local: record.replicas.iter().find(is_own).is_some_and(is_complete),
     };
-    GroupView { range: KeyRange { start: row.start.clone(), ..KeyRange::whole() }, partition: Some(partition), ..view }
+    GroupView { range: KeyRange { start: record.start.clone(), ..KeyRange::full() }, partition: Some(partition), ..view }
 }

@@ -6,10 +6,10 @@
 
 pub(super) mod partition;
 
-use super::{Facts, InitialCluster, Member, PartitionRow};
+use super::{NodeInfo, InitialCluster, Member, PartitionRecord};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Op, Txn};
-use mareedb_ipc::wire::lasting::members::{ACT_ROWS, Act, POLICY_ROW};
+use mareedb_ipc::wire::lasting::members::{AUDIT_RECORD_PREFIX, AuditRecord, POLICY_RECORD_KEY};
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, WireError, decode_first, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -25,14 +25,14 @@ const PLACEMENT: &str = "placement";
 const PREDECESSORS: &str = "predecessors";
 const VERSION: u8 = 1;
 /// Number of metadata changes after which an audit record is overwritten.
-const ACTS: u64 = 10_000;
+const AUDIT_RECORDS_MAX: u64 = 10_000;
 /// The first allocated replica number. The initial members' replicas use their node ids. Numbers are never reused
 /// (RAFT-5).
 const FIRST_REPLICA_NUMBER: u32 = 1 << 16;
 
 /// The `cluster` record, which holds the cluster-wide state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ClusterRow {
+pub struct ClusterRecord {
     /// Number of metadata changes so far. Every change compares this record, which ensures that it is based on the
     /// current metadata (MEM-3).
     pub changes: u64,
@@ -50,9 +50,9 @@ pub struct ClusterRow {
 
 /// The `node/ID` record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct NodeRow {
+pub struct MemberRecord {
     /// The node's name, incarnation and addresses.
-    pub facts: Facts,
+    pub info: NodeInfo,
     /// The node's membership state.
     pub state: NodeState,
     /// The node's public signing key. Empty until the node has reported it.
@@ -65,10 +65,10 @@ pub struct NodeRow {
     pub is_lost: bool,
 }
 
-impl NodeRow {
+impl MemberRecord {
     /// Creates the record of a new or joining member.
-    pub fn new(facts: Facts, state: NodeState) -> NodeRow {
-        NodeRow { facts, state, public_key: Bytes::new(), reads_only: false, replaces: None, is_lost: false }
+    pub fn new(info: NodeInfo, state: NodeState) -> MemberRecord {
+        MemberRecord { info, state, public_key: Bytes::new(), reads_only: false, replaces: None, is_lost: false }
     }
 
     /// Whether the node is currently eligible to vote.
@@ -92,36 +92,36 @@ pub enum NodeState {
 
 /// All metadata records at one revision of the meta group.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rows {
+pub struct Metadata {
     /// The cluster-wide counters and format levels.
-    pub cluster: ClusterRow,
+    pub cluster: ClusterRecord,
     /// The member records.
-    pub nodes: BTreeMap<NodeId, NodeRow>,
+    pub nodes: BTreeMap<NodeId, MemberRecord>,
     /// The `licence` record: the text that an operator installed, or empty. It is only displayed.
     pub licence: String,
     /// The `auth` record: users and permissions, or empty if there are none. Only gateways decode it.
     pub policy: Bytes,
     /// The partition records. Empty while there is a single partition that every member hosts.
-    pub partitions: BTreeMap<GroupId, PartitionRow>,
+    pub partitions: BTreeMap<GroupId, PartitionRecord>,
     /// The `placement` record.
     pub placement: PartitionSettings,
     /// The `predecessors` record: the clusters that lost their majority and were recovered as this one.
     pub predecessors: Vec<RandomId>,
 }
 
-fn value<T: Serialize>(row: &T) -> Bytes {
-    encode(&(VERSION, row)).into()
+fn value<T: Serialize>(record: &T) -> Bytes {
+    encode(&(VERSION, record)).into()
 }
 
 fn parse<T: DeserializeOwned>(value: &[u8]) -> Result<T, WireError> {
-    let ((_, row), _): ((u8, T), _) = decode_first(value)?;
-    Ok(row)
+    let ((_, record), _): ((u8, T), _) = decode_first(value)?;
+    Ok(record)
 }
 
-impl Rows {
+impl Metadata {
     /// Creates metadata that holds only the given cluster and member records.
-    pub fn new(cluster: ClusterRow, nodes: BTreeMap<NodeId, NodeRow>) -> Rows {
-        Rows {
+    pub fn new(cluster: ClusterRecord, nodes: BTreeMap<NodeId, MemberRecord>) -> Metadata {
+        Metadata {
             cluster,
             nodes,
             licence: String::new(),
@@ -133,11 +133,11 @@ impl Rows {
     }
 
     /// Returns the initial metadata of a cluster that has just formed or that predates metadata records.
-    pub fn of(formed: &InitialCluster) -> Rows {
-        let row = |member: &Member| NodeRow::new(member.facts.clone(), NodeState::Member);
+    pub fn initial(formed: &InitialCluster) -> Metadata {
+        let record = |member: &Member| MemberRecord::new(member.info.clone(), NodeState::Member);
         let last = formed.members.iter().map(|member| member.id.0).max();
-        Rows {
-            cluster: ClusterRow {
+        Metadata {
+            cluster: ClusterRecord {
                 changes: 0,
                 level: 0,
                 next_level: 0,
@@ -145,7 +145,7 @@ impl Rows {
                 next_group: u32::try_from(InitialCluster::groups().len()).expect("the initial group count fits in u32"),
                 next_replica: FIRST_REPLICA_NUMBER,
             },
-            nodes: formed.members.iter().map(|member| (member.id, row(member))).collect(),
+            nodes: formed.members.iter().map(|member| (member.id, record(member))).collect(),
             licence: String::new(),
             policy: Bytes::new(),
             partitions: BTreeMap::new(),
@@ -158,7 +158,7 @@ impl Rows {
     ///
     /// # Errors
     /// Returns an error if a record is malformed.
-    pub fn read<'a>(items: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result<Option<Rows>, WireError> {
+    pub fn read<'a>(items: impl Iterator<Item = (&'a Bytes, &'a Bytes)>) -> Result<Option<Metadata>, WireError> {
         let (mut cluster, mut policy) = (None, Bytes::new());
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
         let (mut partitions, mut placement) = (BTreeMap::new(), PartitionSettings::default());
@@ -170,7 +170,7 @@ impl Rows {
             };
             if key == CLUSTER {
                 cluster = Some(parse(value)?);
-            } else if key == POLICY_ROW {
+            } else if key == POLICY_RECORD_KEY {
                 policy = parse(value)?;
             } else if key == PLACEMENT {
                 placement = parse(value)?;
@@ -184,24 +184,24 @@ impl Rows {
                 nodes.insert(NodeId(id), parse(value)?);
             }
         }
-        Ok(cluster.map(|cluster| Rows { cluster, nodes, licence, policy, partitions, placement, predecessors }))
+        Ok(cluster.map(|cluster| Metadata { cluster, nodes, licence, policy, partitions, placement, predecessors }))
     }
 
     /// Returns the transaction that writes the initial records, unless metadata already exists.
-    pub fn first_write(&self) -> Txn {
+    pub fn initial_write(&self) -> Txn {
         self.write(CompareTarget::Version(0), |_, _| true, false)
     }
 
     /// MEM-3: returns the transaction that updates `before` to `self`. It fails if the metadata has changed in the
     /// meantime.
-    pub fn change(mut self, before: &Rows) -> Txn {
+    pub fn change(mut self, before: &Metadata) -> Txn {
         self.cluster.changes = before.cluster.changes + 1;
         let compared = CompareTarget::Value(value(&before.cluster));
-        let is_licensed = self.licence != before.licence;
-        let is_changed = |id: &NodeId, row: &NodeRow| before.nodes.get(id) != Some(row);
-        let mut txn = self.write(compared, is_changed, is_licensed);
+        let has_new_licence = self.licence != before.licence;
+        let is_changed = |id: &NodeId, record: &MemberRecord| before.nodes.get(id) != Some(record);
+        let mut txn = self.write(compared, is_changed, has_new_licence);
         if self.policy != before.policy {
-            txn.success.push(Op::Put { key: POLICY_ROW.into(), value: value(&self.policy) });
+            txn.success.push(Op::Put { key: POLICY_RECORD_KEY.into(), value: value(&self.policy) });
         }
         if self.placement != before.placement {
             txn.success.push(Op::Put { key: PLACEMENT.into(), value: value(&self.placement) });
@@ -210,8 +210,8 @@ impl Rows {
             txn.success.push(Op::Put { key: PREDECESSORS.into(), value: value(&self.predecessors) });
         }
         let key = |GroupId(id): &GroupId| Bytes::from(format!("{PARTITION}{id}"));
-        let changed = self.partitions.iter().filter(|(group, row)| before.partitions.get(group) != Some(row));
-        txn.success.extend(changed.map(|(group, row)| Op::Put { key: key(group), value: value(row) }));
+        let changed = self.partitions.iter().filter(|(group, record)| before.partitions.get(group) != Some(record));
+        txn.success.extend(changed.map(|(group, record)| Op::Put { key: key(group), value: value(record) }));
         let gone = before.partitions.keys().filter(|group| !self.partitions.contains_key(group));
         txn.success.extend(gone.map(|group| Op::Delete { key: key(group) }));
         if failpoint(Failpoint::RowsUncompared) {
@@ -221,21 +221,21 @@ impl Rows {
     }
 
     /// Like [`Metadata::change`], but also writes the audit record of an operator's change.
-    pub fn change_by(self, before: &Rows, act: &Act) -> Txn {
-        let key = format!("{ACT_ROWS}{:04}", before.cluster.changes % ACTS).into();
+    pub fn change_by(self, before: &Metadata, audit_record: &AuditRecord) -> Txn {
+        let key = format!("{AUDIT_RECORD_PREFIX}{:04}", before.cluster.changes % AUDIT_RECORDS_MAX).into();
         let mut txn = self.change(before);
-        txn.success.push(Op::Put { key, value: value(act) });
+        txn.success.push(Op::Put { key, value: value(audit_record) });
         txn
     }
 
-    fn write(&self, compared: CompareTarget, is_written: impl Fn(&NodeId, &NodeRow) -> bool, is_licensed: bool) -> Txn {
+    fn write(&self, compared: CompareTarget, is_written: impl Fn(&NodeId, &MemberRecord) -> bool, has_new_licence: bool) -> Txn {
         let put = |key: String, value| Op::Put { key: key.into(), value };
-        let nodes = self.nodes.iter().filter(|(id, row)| is_written(id, row));
-        let nodes = nodes.map(|(NodeId(id), row)| put(format!("{NODE}{id}"), value(row)));
+        let nodes = self.nodes.iter().filter(|(id, record)| is_written(id, record));
+        let nodes = nodes.map(|(NodeId(id), record)| put(format!("{NODE}{id}"), value(record)));
         Txn {
             compare: vec![Compare { key: CLUSTER.into(), target: compared, op: CompareOp::Equal }],
             success: nodes
-                .chain(is_licensed.then(|| put(LICENCE.to_owned(), value(&self.licence))))
+                .chain(has_new_licence.then(|| put(LICENCE.to_owned(), value(&self.licence))))
                 .chain([put(CLUSTER.to_owned(), value(&self.cluster))])
                 .collect(),
             failure: Vec::new(),
@@ -244,21 +244,21 @@ impl Rows {
 
     /// Returns the node with this name, excluding removed nodes. If a replacement has the same name, the node being
     /// replaced is returned.
-    pub fn named(&self, name: &str) -> Option<(NodeId, &NodeRow)> {
-        let mut there = self.there();
-        there.find(|(_, row)| row.facts.name == name).map(|(id, row)| (*id, row))
+    pub fn by_name(&self, name: &str) -> Option<(NodeId, &MemberRecord)> {
+        let mut nodes = self.current_nodes();
+        nodes.find(|(_, record)| record.info.name == name).map(|(id, record)| (*id, record))
     }
 
     /// Returns the node with this incarnation, including removed nodes.
-    pub fn with_directory(&self, incarnation: RandomId) -> Option<(NodeId, &NodeRow)> {
+    pub fn by_incarnation(&self, incarnation: RandomId) -> Option<(NodeId, &MemberRecord)> {
         let mut nodes = self.nodes.iter();
-        nodes.find(|(_, row)| row.facts.incarnation == incarnation).map(|(id, row)| (*id, row))
+        nodes.find(|(_, record)| record.info.incarnation == incarnation).map(|(id, record)| (*id, record))
     }
 
     /// Returns the nodes that have not been removed.
-    pub fn there(&self) -> impl Iterator<Item = (&NodeId, &NodeRow)> + Clone {
+    pub fn current_nodes(&self) -> impl Iterator<Item = (&NodeId, &MemberRecord)> + Clone {
         let nodes = self.nodes.iter();
-        nodes.filter(|(_, row)| row.state != NodeState::Removed)
+        nodes.filter(|(_, record)| record.state != NodeState::Removed)
     }
 
     /// Returns the cluster description for a joining node. That node is listed last, because the first member is taken
@@ -272,35 +272,35 @@ impl Rows {
 
     /// Whether a node may vote and is not being replaced by a read-only node.
     pub fn stays_voter(&self, node: NodeId) -> bool {
-        let ends = |(_, row): (&NodeId, &NodeRow)| {
-            row.state == NodeState::Joining && row.reads_only && row.replaces == Some(node)
+        let ends = |(_, record): (&NodeId, &MemberRecord)| {
+            record.state == NodeState::Joining && record.reads_only && record.replaces == Some(node)
         };
-        self.nodes.get(&node).is_some_and(NodeRow::may_vote) && !self.there().any(ends)
+        self.nodes.get(&node).is_some_and(MemberRecord::may_vote) && !self.current_nodes().any(ends)
     }
 
     /// Whether a node has been removed from the cluster.
     pub fn is_removed(&self, node: NodeId) -> bool {
-        let row = self.nodes.get(&node);
-        row.is_some_and(|row| row.state == NodeState::Removed)
+        let record = self.nodes.get(&node);
+        record.is_some_and(|record| record.state == NodeState::Removed)
     }
 
     /// The nodes that belong to the cluster, in the order of their ids.
     pub fn members(&self) -> Vec<Member> {
-        self.there().map(|(id, row)| Member { id: *id, facts: row.facts.clone() }).collect()
+        self.current_nodes().map(|(id, record)| Member { id: *id, info: record.info.clone() }).collect()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::testing::carry_out;
+    use crate::members::testing::apply_txn;
     use crate::testing::formed;
     use mareedb_ipc::testing::hex;
     use mareedb_ipc::world::plant;
     use proptest::prelude::*;
 
-    fn written(rows: &Rows) -> BTreeMap<Bytes, Bytes> {
-        let puts = rows.first_write().success.into_iter();
+    fn written(metadata: &Metadata) -> BTreeMap<Bytes, Bytes> {
+        let puts = metadata.initial_write().success.into_iter();
         puts.map(|op| match op {
             Op::Put { key, value } => (key, value),
             other => panic!("{other:?}"),
@@ -309,15 +309,15 @@ mod tests {
     }
 
     #[test]
-    fn each_row_has_the_bytes_that_it_always_had() {
+    fn record_encoding_is_stable() {
         let mut one = formed();
         one.members.truncate(1);
-        let rows = Rows::of(&one);
-        let written = written(&rows);
+        let metadata = Metadata::initial(&one);
+        let written = written(&metadata);
         let keys: Vec<&[u8]> = written.keys().map(|key| &key[..]).collect();
         assert_eq!(keys, [&b"cluster"[..], b"node/1"]);
         assert_eq!(written[&b"cluster"[..]], hex("01 00 00 00 02 02 808004"));
-        let facts = [
+        let info = [
             &hex("01 05")[..],
             b"node1",
             &hex("01 0d"),
@@ -326,32 +326,32 @@ mod tests {
             b"10.0.0.1:8080",
             &hex("01 00 00 00 00"),
         ];
-        assert_eq!(written[&b"node/1"[..]], facts.concat());
+        assert_eq!(written[&b"node/1"[..]], info.concat());
     }
 
     #[test]
-    fn rows_come_back_with_what_a_later_version_adds() {
-        let rows = Rows::of(&formed());
-        let mut written = written(&rows);
-        assert_eq!(Rows::read(written.iter()).unwrap(), Some(rows.clone()));
+    fn decoding_ignores_fields_and_keys_of_newer_versions() {
+        let metadata = Metadata::initial(&formed());
+        let mut written = written(&metadata);
+        assert_eq!(Metadata::read(written.iter()).unwrap(), Some(metadata.clone()));
         for value in written.values_mut() {
             *value = [&[VERSION + 1], &value[1..], b"more"].concat().into();
         }
         written.insert("node/3/more".into(), Bytes::new());
         written.insert("other".into(), Bytes::new());
         written.insert(Bytes::from_static(b"\xff"), Bytes::new());
-        assert_eq!(Rows::read(written.iter()).unwrap(), Some(rows.clone()));
+        assert_eq!(Metadata::read(written.iter()).unwrap(), Some(metadata.clone()));
         written.remove(&b"cluster"[..]);
-        assert_eq!(Rows::read(written.iter()).unwrap(), None);
+        assert_eq!(Metadata::read(written.iter()).unwrap(), None);
         written.insert("cluster".into(), Bytes::new());
-        assert!(Rows::read(written.iter()).is_err());
-        assert_eq!(rows.members(), formed().members);
+        assert!(Metadata::read(written.iter()).is_err());
+        assert_eq!(metadata.members(), formed().members);
     }
 
     /// MEM-3
     #[test]
-    fn a_change_compares_what_it_was_made_from() {
-        let before = Rows::of(&formed());
+    fn change_compares_its_base_metadata() {
+        let before = Metadata::initial(&formed());
         let mut after = before.clone();
         after.nodes.get_mut(&NodeId(2)).unwrap().state = NodeState::Leaving;
         let txn = after.change(&before);
@@ -370,25 +370,25 @@ mod tests {
     }
 
     #[test]
-    fn a_licence_is_a_row_of_its_own() {
-        let before = Rows::of(&formed());
+    fn licence_is_a_separate_record() {
+        let before = Metadata::initial(&formed());
         let mut after = before.clone();
         after.licence = "text".into();
         let mut map = written(&before);
-        assert!(carry_out(&mut map, after.clone().change(&before)));
+        assert!(apply_txn(&mut map, after.clone().change(&before)));
         assert_eq!(map[&b"licence"[..]], hex("01 04 74657874"));
         after.cluster.changes = 1;
-        assert_eq!(Rows::read(map.iter()).unwrap(), Some(after.clone()));
+        assert_eq!(Metadata::read(map.iter()).unwrap(), Some(after.clone()));
         assert_eq!(after.clone().change(&after).success.len(), 1, "an unchanged licence is not rewritten");
         // A malformed licence must not make a node fail.
         map.insert("licence".into(), Bytes::from_static(b"?"));
-        assert!(Rows::read(map.iter()).unwrap().is_some());
+        assert!(Metadata::read(map.iter()).unwrap().is_some());
     }
 
     /// MEM-3: two operators remove the last two members concurrently. Without the comparison, both succeed.
     #[test]
-    fn of_two_changes_of_the_same_rows_one_fails() {
-        let removes = |before: &Rows, node| {
+    fn one_of_two_concurrent_changes_fails() {
+        let removes = |before: &Metadata, node| {
             let mut after = before.clone();
             after.nodes.get_mut(&NodeId(node)).unwrap().state = NodeState::Leaving;
             after.change(before)
@@ -397,12 +397,12 @@ mod tests {
             plant(planted);
             let mut two = formed();
             two.members.truncate(2);
-            let before = Rows::of(&two);
+            let before = Metadata::initial(&two);
             let mut map = written(&before);
             let changes = [removes(&before, 1), removes(&before, 2)];
-            let succeed = changes.map(|txn| carry_out(&mut map, txn));
-            let rows = Rows::read(map.iter()).unwrap().unwrap();
-            let left = rows.nodes.values().filter(|row| row.may_vote()).count();
+            let succeed = changes.map(|txn| apply_txn(&mut map, txn));
+            let metadata = Metadata::read(map.iter()).unwrap().unwrap();
+            let left = metadata.nodes.values().filter(|record| record.may_vote()).count();
             let expected = match planted {
                 None => ([true, false], 1),
                 Some(_) => ([true, true], 0),
@@ -414,9 +414,9 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_rows_or_an_error(key in "(cluster|node/[0-9]{1,30})", value: Vec<u8>) {
+        fn decoding_arbitrary_bytes_does_not_panic(key in "(cluster|node/[0-9]{1,30})", value: Vec<u8>) {
             let (key, value) = (Bytes::from(key), Bytes::from(value));
-            let _ = Rows::read([(&key, &value)].into_iter());
+            let _ = Metadata::read([(&key, &value)].into_iter());
         }
     }
 }

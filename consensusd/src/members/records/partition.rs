@@ -1,8 +1,8 @@
 //! The metadata record of a partition: its first key, its replicas and its preferred leader.
 
-use super::Rows;
+use super::Metadata;
 use crate::members::InitialCluster;
-use crate::messages::partition_report::Report;
+use crate::messages::partition_report::PartitionReport;
 use bytes::Bytes;
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -10,12 +10,12 @@ use serde::{Deserialize, Serialize};
 
 /// The `partition/GROUP` record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PartitionRow {
+pub struct PartitionRecord {
     /// The partition's first key. The partition ends where the next one starts.
     pub start: Bytes,
     /// The replicas, at most one per node. A node keeps a replica for as long as it is listed, and a removed id is
     /// never reused (RAFT-5).
-    pub replicas: Vec<RowReplica>,
+    pub replicas: Vec<ReplicaAssignment>,
     /// The partition from which this one is split.
     pub parent: Option<GroupId>,
     /// Whether the split has yet to take place, and may still be rejected.
@@ -30,7 +30,7 @@ pub struct PartitionRow {
 
 /// A replica listed in a partition record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct RowReplica {
+pub struct ReplicaAssignment {
     /// The replica's id.
     pub id: ReplicaId,
     /// The node that hosts the replica.
@@ -50,12 +50,12 @@ pub enum Role {
     Leaving,
 }
 
-impl PartitionRow {
+impl PartitionRecord {
     /// Creates a record with the partition's initial replicas, whose ids are derived from their nodes.
-    pub fn new(group: GroupId, start: Bytes, nodes: impl Iterator<Item = (NodeId, Role)>) -> PartitionRow {
+    pub fn new(group: GroupId, start: Bytes, nodes: impl Iterator<Item = (NodeId, Role)>) -> PartitionRecord {
         let replicas =
-            nodes.map(|(node, role)| RowReplica { id: InitialCluster::replica(group, node), node, role }).collect();
-        PartitionRow {
+            nodes.map(|(node, role)| ReplicaAssignment { id: InitialCluster::replica(group, node), node, role }).collect();
+        PartitionRecord {
             start,
             replicas,
             parent: None,
@@ -67,7 +67,7 @@ impl PartitionRow {
     }
 
     /// The replica on a node.
-    pub fn on(&self, node: NodeId) -> Option<&RowReplica> {
+    pub fn on(&self, node: NodeId) -> Option<&ReplicaAssignment> {
         self.replicas.iter().find(|replica| replica.node == node)
     }
 
@@ -77,7 +77,7 @@ impl PartitionRow {
     }
 
     /// Returns the replicas with the given desired role.
-    pub fn with_role(&self, role: Role) -> impl Iterator<Item = &RowReplica> + Clone {
+    pub fn with_role(&self, role: Role) -> impl Iterator<Item = &ReplicaAssignment> + Clone {
         self.replicas.iter().filter(move |replica| replica.role == role)
     }
 
@@ -88,46 +88,46 @@ impl PartitionRow {
             None => {
                 let id = ReplicaId(u64::from(group.0) << u32::BITS | u64::from(*next_replica));
                 *next_replica += 1;
-                self.replicas.push(RowReplica { id, node, role });
+                self.replicas.push(ReplicaAssignment { id, node, role });
             }
         }
     }
 
     /// Whether the reported membership matches this record.
-    pub fn is_met(&self, report: &Report) -> bool {
-        let is_so = |it: &RowReplica| {
+    pub fn is_satisfied(&self, report: &PartitionReport) -> bool {
+        let is_matching = |it: &ReplicaAssignment| {
             it.role != Role::Leaving
                 && report.replica(it.id).is_some()
-                && report.votes(it.id) == (it.role == Role::Voter)
+                && report.is_voter(it.id) == (it.role == Role::Voter)
         };
         report.is_committed
             && report.voters.len() == 1
             && report.replicas.len() == self.replicas.len()
-            && self.replicas.iter().all(is_so)
+            && self.replicas.iter().all(is_matching)
     }
 }
 
-impl Rows {
+impl Metadata {
     /// Whether a local replica has been removed from its partition record. The metadata may be older than the replica,
     /// because it is reloaded after a restart.
     pub fn has_dropped(&self, group: GroupId, replica: ReplicaId) -> bool {
         let is_known = replica.0 & u64::from(u32::MAX) < u64::from(self.cluster.next_replica);
-        let has_left = |it: &RowReplica| it.role == Role::Leaving && failpoint(Failpoint::DropsUnconfirmed);
+        let has_left = |it: &ReplicaAssignment| it.role == Role::Leaving && failpoint(Failpoint::DropsUnconfirmed);
         is_known
             && self
                 .partitions
                 .get(&group)
-                .is_some_and(|row| row.replicas.iter().all(|it| it.id != replica || has_left(it)))
+                .is_some_and(|record| record.replicas.iter().all(|it| it.id != replica || has_left(it)))
     }
 
     /// Returns the partition that is about to be split from `parent`.
-    pub fn pending_child(&self, parent: GroupId) -> Option<(GroupId, &PartitionRow)> {
-        let mut rows = self.partitions.iter().map(|(group, row)| (*group, row));
-        rows.find(|(_, row)| row.is_pending && row.parent == Some(parent))
+    pub fn pending_child(&self, parent: GroupId) -> Option<(GroupId, &PartitionRecord)> {
+        let mut metadata = self.partitions.iter().map(|(group, record)| (*group, record));
+        metadata.find(|(_, record)| record.is_pending && record.parent == Some(parent))
     }
 
     /// Returns the number of partitions with a replica on a node.
     pub fn replicas_on(&self, node: NodeId) -> usize {
-        self.partitions.values().filter(|row| row.on(node).is_some()).count()
+        self.partitions.values().filter(|record| record.on(node).is_some()).count()
     }
 }

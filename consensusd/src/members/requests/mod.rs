@@ -1,21 +1,21 @@
 //! Validates operators' membership requests. A request is either rejected with a reason before anything changes, or
 //! updates the metadata in one transaction.
 
-use super::plan::who_lacks_level;
+use super::plan::nodes_without_level_support;
 use super::voters::voter_count;
-use super::{AllSeen, Facts, NodeRow, NodeState, Rows, Seen};
+use super::{Observations, NodeInfo, MemberRecord, NodeState, Metadata, Observation};
 use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::PeerHello;
-use mareedb_ipc::wire::lasting::members::{MembersError, RefusalKind};
+use mareedb_ipc::wire::lasting::members::{MembersError, MembersErrorKind};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use std::collections::BTreeSet;
 
 /// Required ratio of free space to data size, as a fraction. Compaction needs extra space while it rewrites files.
-const ROOM: (u64, u64) = (13, 10);
+const FREE_SPACE_RATIO: (u64, u64) = (13, 10);
 
 /// A node to add, as it describes itself.
-pub struct Newcomer {
+pub struct NewNode {
     /// The node's hello.
     pub hello: PeerHello,
     /// The node's report. Release 0.1 nodes send none.
@@ -32,13 +32,13 @@ pub struct Add<'a> {
     pub reads_only: bool,
 }
 
-pub(crate) fn refused(message: impl Into<String>, remedy: impl Into<String>) -> MembersError {
-    MembersError::new(RefusalKind::Precondition, message, remedy)
+pub(crate) fn precondition_failed(message: impl Into<String>, remedy: impl Into<String>) -> MembersError {
+    MembersError::new(MembersErrorKind::Precondition, message, remedy)
 }
 
-pub(crate) fn unknown(name: &str) -> MembersError {
+pub(crate) fn unknown_member(name: &str) -> MembersError {
     MembersError::new(
-        RefusalKind::NotFound,
+        MembersErrorKind::NotFound,
         format!("no member is named '{name}'"),
         "List the members with maree-db-cli cluster status.",
     )
@@ -47,12 +47,12 @@ pub(crate) fn unknown(name: &str) -> MembersError {
 /// Checks that the format level allows membership changes. Release 0.1 nodes would reject a new member.
 ///
 /// `lost` is the name of the member that a new node replaces, or empty.
-fn check_level(rows: &Rows, lost: &str) -> Result<(), MembersError> {
-    if rows.cluster.level > 0 {
+fn check_level(metadata: &Metadata, lost: &str) -> Result<(), MembersError> {
+    if metadata.cluster.level > 0 {
         return Ok(());
     }
     let finish = "Once all nodes run this release, run: maree-db-cli cluster finalize.";
-    Err(refused(
+    Err(precondition_failed(
         "the cluster's upgrade is not finalized, and release 0.1 does not support membership changes",
         if lost.is_empty() {
             finish.to_owned()
@@ -71,15 +71,15 @@ impl Add<'_> {
     /// Returns an error if the node cannot be added.
     pub fn apply(
         &self,
-        rows: &Rows,
-        newcomer: &Newcomer,
+        metadata: &Metadata,
+        new_node: &NewNode,
         cluster: RandomId,
         data_bytes: u64,
-    ) -> Result<Option<Rows>, MembersError> {
-        let node = &newcomer.hello.identity;
+    ) -> Result<Option<Metadata>, MembersError> {
+        let node = &new_node.hello.identity;
         let (name, addr) = (&node.name, self.addr);
-        if let Some((id, row)) = rows.with_directory(node.incarnation) {
-            return self.is_known(rows, id, row);
+        if let Some((id, record)) = metadata.by_incarnation(node.incarnation) {
+            return self.apply_to_existing(metadata, id, record);
         }
         if let Some(theirs) = node.cluster {
             let which = if theirs == cluster {
@@ -87,37 +87,37 @@ impl Add<'_> {
             } else {
                 format!("cluster {theirs}")
             };
-            return Err(refused(
+            return Err(precondition_failed(
                 format!("the node at {addr} ({name}) belongs to {which}"),
                 "If that cluster still uses the node, correct the address. If the node's data is not needed, stop it, empty its data directory, start it, and then add it.",
             ));
         }
-        check_level(rows, self.replaces)?;
-        let report = newcomer.report.as_ref();
+        check_level(metadata, self.replaces)?;
+        let report = new_node.report.as_ref();
         let known_level = report.map_or(0, |report| report.known_level);
-        if known_level < rows.cluster.level {
-            return Err(refused(
+        if known_level < metadata.cluster.level {
+            return Err(precondition_failed(
                 format!("the node at {addr} runs {}, which is older than this cluster's data format", node.version),
                 "Install the version that the members run.",
             ));
         }
         let replaced = match self.replaces {
             "" => None,
-            name => Some(rows.named(name).ok_or_else(|| unknown(name))?),
+            name => Some(metadata.by_name(name).ok_or_else(|| unknown_member(name))?),
         };
         let replaced = replaced.map(|(id, _)| id);
         // If the node's directory was emptied while it was joining, the earlier attempt is abandoned.
-        let is_given_up = |row: &NodeRow| row.state == NodeState::Joining && row.facts.addr == node.addr;
-        let called = rows.there().filter(|(_, row)| row.facts.name == *name);
-        let mut holders = called.filter(|(id, row)| replaced != Some(**id) && !is_given_up(row));
+        let is_abandoned = |record: &MemberRecord| record.state == NodeState::Joining && record.info.addr == node.addr;
+        let same_name = metadata.current_nodes().filter(|(_, record)| record.info.name == *name);
+        let mut holders = same_name.filter(|(id, record)| replaced != Some(**id) && !is_abandoned(record));
         if let Some((_, holder)) = holders.next() {
             return Err(if holder.state == NodeState::Joining {
-                refused(
-                    format!("another node named '{name}' is being added at {}", holder.facts.addr),
+                precondition_failed(
+                    format!("another node named '{name}' is being added at {}", holder.info.addr),
                     format!("To cancel that, run: maree-db-cli cluster add-node --cancel {name}."),
                 )
             } else {
-                refused(
+                precondition_failed(
                     format!("a member named '{name}' already exists"),
                     format!(
                         "To replace it with the node at {addr}, run: maree-db-cli cluster add-node {addr} --replace {name}. Otherwise give the new node a different cluster.node_id."
@@ -125,17 +125,17 @@ impl Add<'_> {
                 )
             });
         }
-        let stays = |(id, _): (&NodeId, &NodeRow)| replaced != Some(*id) && rows.stays_voter(*id);
-        if self.reads_only && !rows.there().any(stays) {
-            return Err(refused(
+        let stays = |(id, _): (&NodeId, &MemberRecord)| replaced != Some(*id) && metadata.stays_voter(*id);
+        if self.reads_only && !metadata.current_nodes().any(stays) {
+            return Err(precondition_failed(
                 format!("{} is the last member that may vote", self.replaces),
                 "Add the new node without --reads-only.",
             ));
         }
-        let needed = data_bytes / ROOM.1 * ROOM.0;
+        let needed = data_bytes / FREE_SPACE_RATIO.1 * FREE_SPACE_RATIO.0;
         let free = report.map_or(0, |report| report.free_bytes);
         if free > 0 && free < needed {
-            return Err(refused(
+            return Err(precondition_failed(
                 format!(
                     "the node at {addr} has {} MiB free, but the data needs {} MiB",
                     free >> 20,
@@ -144,59 +144,59 @@ impl Add<'_> {
                 "Free up disk space on the node, or give it a larger disk.",
             ));
         }
-        let mut next = rows.clone();
-        for row in next.nodes.values_mut() {
-            if row.facts.name == *name && is_given_up(row) {
-                row.state = NodeState::Leaving;
-                row.is_lost = true;
+        let mut next = metadata.clone();
+        for record in next.nodes.values_mut() {
+            if record.info.name == *name && is_abandoned(record) {
+                record.state = NodeState::Leaving;
+                record.is_lost = true;
             }
         }
         let id = next.cluster.next_node;
         next.cluster.next_node = NodeId(id.0 + 1);
-        let facts = Facts {
+        let info = NodeInfo {
             name: name.clone(),
             incarnation: node.incarnation,
             addr: node.addr.clone(),
             rest_addr: node.rest_addr.clone(),
         };
-        let row =
-            NodeRow { reads_only: self.reads_only, replaces: replaced, ..NodeRow::new(facts, NodeState::Joining) };
-        next.nodes.insert(id, row);
+        let record =
+            MemberRecord { reads_only: self.reads_only, replaces: replaced, ..MemberRecord::new(info, NodeState::Joining) };
+        next.nodes.insert(id, record);
         Ok(Some(next))
     }
 
     /// Handles a request to add a node whose data directory already has a member record.
-    fn is_known(&self, rows: &Rows, id: NodeId, row: &NodeRow) -> Result<Option<Rows>, MembersError> {
-        let (name, addr) = (&row.facts.name, self.addr);
-        let replaces = rows.named(self.replaces).map(|(id, _)| id);
+    fn apply_to_existing(&self, metadata: &Metadata, id: NodeId, record: &MemberRecord) -> Result<Option<Metadata>, MembersError> {
+        let (name, addr) = (&record.info.name, self.addr);
+        let replaces = metadata.by_name(self.replaces).map(|(id, _)| id);
         // The lost member may have been removed since, which clears its name.
-        let is_same = row.replaces == replaces
-            || !self.replaces.is_empty() && row.replaces.is_some_and(|old| rows.is_removed(old));
-        Err(match row.state {
-            NodeState::Joining if row.reads_only == self.reads_only && is_same => return Ok(None),
-            NodeState::Joining => refused(
+        let is_same = record.replaces == replaces
+            || !self.replaces.is_empty() && record.replaces.is_some_and(|old| metadata.is_removed(old));
+        Err(match record.state {
+            NodeState::Joining if record.reads_only == self.reads_only && is_same => return Ok(None),
+            NodeState::Joining => precondition_failed(
                 format!("{name} is already being added with other options"),
                 format!(
                     "Wait for that to finish, or cancel it and add the node again: maree-db-cli cluster add-node --cancel {name}."
                 ),
             ),
-            NodeState::Member if row.reads_only && !self.reads_only && self.replaces.is_empty() => {
-                let mut next = rows.clone();
-                if let Some(row) = next.nodes.get_mut(&id) {
-                    row.reads_only = false;
+            NodeState::Member if record.reads_only && !self.reads_only && self.replaces.is_empty() => {
+                let mut next = metadata.clone();
+                if let Some(record) = next.nodes.get_mut(&id) {
+                    record.reads_only = false;
                 }
                 return Ok(Some(next));
             }
             NodeState::Member => MembersError::new(
-                RefusalKind::IsMember,
+                MembersErrorKind::IsMember,
                 format!("the node at {addr} is already a member: {name}"),
                 "No action is needed.",
             ),
-            NodeState::Leaving => refused(
+            NodeState::Leaving => precondition_failed(
                 format!("{name} is being removed"),
                 "Wait until it is removed, empty its data directory, start it, and then add it.",
             ),
-            NodeState::Removed => refused(
+            NodeState::Removed => precondition_failed(
                 format!("the node at {addr} was removed from this cluster (as {id})"),
                 "Stop it, empty its data directory, start it, and then add it.",
             ),
@@ -206,23 +206,23 @@ impl Add<'_> {
 
 /// Checks that the remaining members' quorum does not depend on a node that is quarantined or drained. A drained node
 /// may be stopped at any moment.
-fn check_drained(rows: &Rows, seen: &AllSeen, removed: NodeId, name: &str) -> Result<(), MembersError> {
-    let staying: Vec<_> = rows.there().filter(|(id, _)| **id != removed && rows.stays_voter(**id)).collect();
-    let hindrance = |(id, row): &(&NodeId, &NodeRow)| {
-        let seen = seen.get(id).filter(|seen| seen.is_heard())?;
-        let is_drained = seen.report.as_ref().is_some_and(|report| report.is_draining);
-        let why = if is_drained { "is drained" } else { seen.has_only_log.then_some("is in quarantine")? };
-        Some(format!("{} {why}", row.facts.name))
+fn check_drained(metadata: &Metadata, observed: &Observations, removed: NodeId, name: &str) -> Result<(), MembersError> {
+    let staying: Vec<_> = metadata.current_nodes().filter(|(id, _)| **id != removed && metadata.stays_voter(**id)).collect();
+    let impairment = |(id, record): &(&NodeId, &MemberRecord)| {
+        let observed = observed.get(id).filter(|observed| observed.is_responsive())?;
+        let is_drained = observed.report.as_ref().is_some_and(|report| report.is_draining);
+        let reason = if is_drained { "is drained" } else { observed.has_only_log.then_some("is in quarantine")? };
+        Some(format!("{} {reason}", record.info.name))
     };
-    let hindered: Vec<String> = staying.iter().filter_map(hindrance).collect();
-    let away = staying.iter().filter(|(id, _)| !seen.get(id).is_some_and(Seen::is_heard)).count();
+    let impaired: Vec<String> = staying.iter().filter_map(impairment).collect();
+    let unavailable = staying.iter().filter(|(id, _)| !observed.get(id).is_some_and(Observation::is_responsive)).count();
     // Any of these nodes may be a voter.
     let voters = voter_count(staying.len());
-    if hindered.is_empty() || voters.saturating_sub(hindered.len() + away) > voters / 2 {
+    if impaired.is_empty() || voters.saturating_sub(impaired.len() + unavailable) > voters / 2 {
         return Ok(());
     }
-    Err(refused(
-        format!("without {name} too few members could acknowledge writes: {}", hindered.join(", ")),
+    Err(precondition_failed(
+        format!("without {name} too few members could acknowledge writes: {}", impaired.join(", ")),
         "First undrain the drained members (maree-db-cli cluster undrain NAME) and rebuild the ones in quarantine.",
     ))
 }
@@ -232,35 +232,35 @@ fn check_drained(rows: &Rows, seen: &AllSeen, removed: NodeId, name: &str) -> Re
 /// # Errors
 /// Returns an error if no member has this name, or if the cluster could not continue without it.
 pub fn remove(
-    rows: &Rows,
-    seen: &AllSeen,
+    metadata: &Metadata,
+    observed: &Observations,
     voters: &BTreeSet<NodeId>,
     name: &str,
     force: bool,
-) -> Result<Option<Rows>, MembersError> {
-    let (id, row) = rows.named(name).ok_or_else(|| unknown(name))?;
-    if row.state == NodeState::Leaving && (row.is_lost || !force) {
+) -> Result<Option<Metadata>, MembersError> {
+    let (id, record) = metadata.by_name(name).ok_or_else(|| unknown_member(name))?;
+    if record.state == NodeState::Leaving && (record.is_lost || !force) {
         return Ok(None);
     }
     if !force {
-        check_level(rows, "")?;
+        check_level(metadata, "")?;
     }
-    let stays = |(other, _): (&NodeId, &NodeRow)| *other != id && rows.stays_voter(*other);
-    if !rows.there().any(stays) {
-        return Err(refused(
+    let stays = |(other, _): (&NodeId, &MemberRecord)| *other != id && metadata.stays_voter(*other);
+    if !metadata.current_nodes().any(stays) {
+        return Err(precondition_failed(
             format!("cannot remove {name}: it is the last member that may vote"),
             "To delete the cluster, stop the node and delete its data directory.",
         ));
     }
-    let is_heard = |id: &NodeId| seen.get(id).is_some_and(|seen| seen.is_heard() && seen.writes);
-    if force && is_heard(&id) {
-        return Err(refused(
+    let is_responsive = |id: &NodeId| observed.get(id).is_some_and(|observed| observed.is_responsive() && observed.can_write);
+    if force && is_responsive(&id) {
+        return Err(precondition_failed(
             format!("{name} is online and can be removed gracefully"),
             format!("Run maree-db-cli cluster remove-node {name} without --force."),
         ));
     }
-    if !force && !is_heard(&id) {
-        return Err(refused(
+    if !force && !is_responsive(&id) {
+        return Err(precondition_failed(
             format!("{name} is not responding and cannot be removed gracefully"),
             format!(
                 "Start it. If it is permanently lost, run maree-db-cli cluster remove-node {name} --force, or replace it with a new node: maree-db-cli cluster add-node ADDR --replace {name}."
@@ -268,30 +268,30 @@ pub fn remove(
         ));
     }
     let left: Vec<&NodeId> = voters.iter().filter(|voter| **voter != id).collect();
-    let away: Vec<&NodeId> = voters.iter().filter(|voter| !is_heard(voter)).collect();
+    let unavailable: Vec<&NodeId> = voters.iter().filter(|voter| !is_responsive(voter)).collect();
     // The change itself needs a majority of the current voters.
-    let stay = left.iter().filter(|voter| is_heard(voter)).count();
-    let lacks = voters.len() - away.len() <= voters.len() / 2 || stay <= left.len() / 2;
-    if !left.is_empty() && lacks {
-        let names: Vec<String> = away
+    let stay = left.iter().filter(|voter| is_responsive(voter)).count();
+    let has_no_quorum = voters.len() - unavailable.len() <= voters.len() / 2 || stay <= left.len() / 2;
+    if !left.is_empty() && has_no_quorum {
+        let names: Vec<String> = unavailable
             .iter()
-            .map(|id| rows.nodes.get(id).map_or_else(|| id.to_string(), |row| row.facts.name.clone()))
+            .map(|id| metadata.nodes.get(id).map_or_else(|| id.to_string(), |record| record.info.name.clone()))
             .collect();
         return Err(MembersError::new(
-            RefusalKind::NoQuorum,
+            MembersErrorKind::NoQuorum,
             format!("removing {name} would leave no quorum (offline: {})", names.join(", ")),
             "Start the offline members first. If most members are permanently lost, use maree-db-server recover; see docs/runbooks/lost-majority.md.",
         ));
     }
     if !force && voters.contains(&id) {
-        check_drained(rows, seen, id, name)?;
+        check_drained(metadata, observed, id, name)?;
     }
 
-    let mut next = rows.clone();
-    if let Some(row) = next.nodes.get_mut(&id) {
+    let mut next = metadata.clone();
+    if let Some(record) = next.nodes.get_mut(&id) {
         // A node that has never voted has nothing to transfer.
-        row.is_lost = force || row.state == NodeState::Joining;
-        row.state = NodeState::Leaving;
+        record.is_lost = force || record.state == NodeState::Joining;
+        record.state = NodeState::Leaving;
     }
     Ok(Some(next))
 }
@@ -300,12 +300,12 @@ pub fn remove(
 ///
 /// # Errors
 /// Returns an error if one of the partitions has no leader.
-pub fn check_partitions(rows: &Rows, name: &str, has_leader: impl Fn(GroupId) -> bool) -> Result<(), MembersError> {
-    let Some((&id, _)) = rows.there().find(|(_, row)| row.facts.name == name) else { return Ok(()) };
-    match rows.partitions.iter().find(|(group, row)| row.on(id).is_some() && !has_leader(**group)) {
+pub fn check_partitions(metadata: &Metadata, name: &str, has_leader: impl Fn(GroupId) -> bool) -> Result<(), MembersError> {
+    let Some((&id, _)) = metadata.current_nodes().find(|(_, record)| record.info.name == name) else { return Ok(()) };
+    match metadata.partitions.iter().find(|(group, record)| record.on(id).is_some() && !has_leader(**group)) {
         None => Ok(()),
         Some((group, _)) => Err(MembersError::new(
-            RefusalKind::NoQuorum,
+            MembersErrorKind::NoQuorum,
             format!("partition {} has no leader, so {name} cannot leave it", group.0),
             "Start the partition's nodes first (see maree-db-cli partition list). If most of them are permanently lost, restore a backup.",
         )),
@@ -316,33 +316,33 @@ pub fn check_partitions(rows: &Rows, name: &str, has_leader: impl Fn(GroupId) ->
 ///
 /// # Errors
 /// Returns an error if no change is in progress for the node, or if it is too late to cancel.
-pub fn cancel(rows: &Rows, voters: &BTreeSet<NodeId>, name: &str) -> Result<Rows, MembersError> {
-    let joining = |(_, row): &(&NodeId, &NodeRow)| row.facts.name == name && row.state != NodeState::Member;
-    let mut under_way = rows.there().filter(joining);
-    let (id, state) = under_way.next().map(|(id, row)| (*id, row.state)).ok_or_else(|| {
-        refused(format!("no membership change is in progress for '{name}'"), "List the changes in progress with maree-db-cli cluster jobs.")
+pub fn cancel(metadata: &Metadata, voters: &BTreeSet<NodeId>, name: &str) -> Result<Metadata, MembersError> {
+    let joining = |(_, record): &(&NodeId, &MemberRecord)| record.info.name == name && record.state != NodeState::Member;
+    let mut in_progress = metadata.current_nodes().filter(joining);
+    let (id, state) = in_progress.next().map(|(id, record)| (*id, record.state)).ok_or_else(|| {
+        precondition_failed(format!("no membership change is in progress for '{name}'"), "List the changes in progress with maree-db-cli cluster jobs.")
     })?;
-    let mut members = rows.nodes.values();
-    if let Some(new) = members.find(|row| row.state == NodeState::Member && row.replaces == Some(id)) {
-        return Err(refused(
-            format!("{} has already replaced {name}", new.facts.name),
+    let mut members = metadata.nodes.values();
+    if let Some(new) = members.find(|record| record.state == NodeState::Member && record.replaces == Some(id)) {
+        return Err(precondition_failed(
+            format!("{} has already replaced {name}", new.info.name),
             "To remove the new member, use maree-db-cli cluster remove-node.",
         ));
     }
-    let mut next = rows.clone();
-    if let Some(row) = next.nodes.get_mut(&id) {
-        row.state = match state {
+    let mut next = metadata.clone();
+    if let Some(record) = next.nodes.get_mut(&id) {
+        record.state = match state {
             NodeState::Joining => {
                 // The node has never voted, so there is no need to wait for it.
-                row.is_lost = true;
+                record.is_lost = true;
                 NodeState::Leaving
             }
             _ if voters.contains(&id) => {
-                row.is_lost = false;
+                record.is_lost = false;
                 NodeState::Member
             }
             _ => {
-                return Err(refused(
+                return Err(precondition_failed(
                     format!("it is too late to cancel the removal: {name} is no longer a voter"),
                     "Wait until it is removed, empty its data directory, start it, and then add it.",
                 ));
@@ -356,29 +356,29 @@ pub fn cancel(rows: &Rows, voters: &BTreeSet<NodeId>, name: &str) -> Result<Rows
 ///
 /// # Errors
 /// Returns an error if the policy was changed concurrently.
-pub fn is_next_policy(present: &[u8], replaces: &[u8; 32], policy: &[u8]) -> Result<bool, MembersError> {
-    if present != policy && mareedb_trust::hash::sha256(&[present]) != *replaces {
-        return Err(refused("the users or roles were changed concurrently by another request", "Try again."));
+pub fn is_next_policy(current: &[u8], replaces: &[u8; 32], policy: &[u8]) -> Result<bool, MembersError> {
+    if current != policy && mareedb_trust::hash::sha256(&[current]) != *replaces {
+        return Err(precondition_failed("the users or roles were changed concurrently by another request", "Try again."));
     }
-    Ok(present != policy)
+    Ok(current != policy)
 }
 
 /// Returns the metadata with this release's format level as the target, or `None` if it already is.
 ///
 /// # Errors
 /// Returns an error unless all nodes are online and support the level.
-pub fn finalize(rows: &Rows, seen: &AllSeen) -> Result<Option<Rows>, MembersError> {
-    if rows.cluster.next_level == LEVEL {
+pub fn finalize(metadata: &Metadata, observed: &Observations) -> Result<Option<Metadata>, MembersError> {
+    if metadata.cluster.next_level == LEVEL {
         return Ok(None);
     }
-    let missing = who_lacks_level(rows, seen, LEVEL);
+    let missing = nodes_without_level_support(metadata, observed, LEVEL);
     if !missing.is_empty() {
-        return Err(refused(
+        return Err(precondition_failed(
             format!("{} must be online with this release, because older releases cannot start after the upgrade is finalized", missing.join(", ")),
             "Upgrade and start all nodes first. To remove a permanently lost node, run: maree-db-cli cluster remove-node NAME --force.",
         ));
     }
-    let mut next = rows.clone();
+    let mut next = metadata.clone();
     next.cluster.next_level = LEVEL;
     Ok(Some(next))
 }

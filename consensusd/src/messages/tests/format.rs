@@ -2,10 +2,10 @@
 //! encoding has been the same since commit 5eb6252.
 
 use crate::bootstrap::{Identity, Message};
-use crate::members::{Facts, InitialCluster, Member};
+use crate::members::{NodeInfo, InitialCluster, Member};
 use crate::messages::node_report::NodeReport;
 use crate::messages::raft::{
-    AppendError, AppendRequest, AppendResponse, Body, Entry, Membership, Place, TransferError, VoteRequest,
+    AppendError, AppendRequest, AppendResponse, Body, Entry, Membership, ReplicaLocation, TransferError, VoteRequest,
     VoteResponse,
 };
 use crate::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
@@ -16,7 +16,7 @@ use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::lasting::hello::Reason;
 use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::lasting::tamperlock::{
-    Difference, Head, Order, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, SignedHead, Standing,
+    Difference, Head, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, SignedHead, IntegrityStatus,
 };
 use mareedb_ipc::wire::tamperlock::{Cosigned, Healing, Mismatch, Signer};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, Vote, decode, encode};
@@ -30,7 +30,7 @@ const LAST: Option<LogPosition> = Some(AT);
 const VOTE: Vote = Vote { term: 2, voted_for: Some(ReplicaId(7)), committed: true };
 
 /// Asserts that each value encodes to the given bytes and decodes from them.
-fn are_encoded_as<T: Serialize + for<'a> Deserialize<'a> + Debug>(all: Vec<(T, &str)>) {
+fn assert_encodings<T: Serialize + for<'a> Deserialize<'a> + Debug>(all: Vec<(T, &str)>) {
     for (message, bytes) in all {
         let bytes = hex(bytes);
         assert_eq!(encode(&message), bytes, "{message:?}");
@@ -55,7 +55,7 @@ fn signed_head() -> (SignedHead, String) {
 /// Added in format level 2.
 #[test]
 fn requests_and_responses_about_chains() {
-    let (copy, from) = (RandomId(7), Some(NodeId(2)));
+    let (snapshot, from) = (RandomId(7), Some(NodeId(2)));
     let cursor = letter("c");
     let countersign = ChainRequest::Countersign {
         group: GroupId(2),
@@ -66,14 +66,14 @@ fn requests_and_responses_about_chains() {
     };
     let requests = [
         (ChainRequest::Root { size: 5 }, "09 00 05"),
-        (ChainRequest::OpenCopy, "09 01"),
-        (ChainRequest::ReadCopy { copy, cursor }, "09 02 07 0163"),
-        (ChainRequest::CloseCopy { copy }, "09 03 07"),
-        (ChainRequest::Order(Order::Rebuild(RebuildOrder { from })), "09 04 00 01 02"),
-        (ChainRequest::Order(Order::Release), "09 04 01"),
+        (ChainRequest::OpenSnapshot, "09 01"),
+        (ChainRequest::ReadSnapshot { snapshot, cursor }, "09 02 07 0163"),
+        (ChainRequest::CloseSnapshot { snapshot }, "09 03 07"),
+        (ChainRequest::Order(OperatorOrder::Rebuild(RebuildOrder { from })), "09 04 00 01 02"),
+        (ChainRequest::Order(OperatorOrder::Release), "09 04 01"),
         (countersign, &*format!("09 05 02 05 {} 01 02 016b 01 0173", "00".repeat(32))),
     ];
-    are_encoded_as(requests.map(|(it, bytes)| (Request::Chain(it), bytes)).into());
+    assert_encodings(requests.map(|(it, bytes)| (Request::Chain(it), bytes)).into());
     let (signed, signed_bytes) = signed_head();
     let root = ChainResponse::Root { signed, is_unconfirmed: true };
     let meta = SnapshotMeta { last_applied: LAST, membership: None };
@@ -81,28 +81,28 @@ fn requests_and_responses_about_chains() {
     let responses = [
         (root, &*format!("0a 00 {signed_bytes} 01")),
         (ChainResponse::Pruned, "0a 01"),
-        (ChainResponse::Opened { copy, meta, size }, "0a 02 07 010209 00 05"),
-        (ChainResponse::Part(SnapshotChunk::default()), "0a 03 00 00"),
+        (ChainResponse::Opened { snapshot, meta, size }, "0a 02 07 010209 00 05"),
+        (ChainResponse::Chunk(SnapshotChunk::default()), "0a 03 00 00"),
         (ChainResponse::Done, "0a 04"),
         (ChainResponse::Countersigned(letter("s")), "0a 05 0173"),
     ];
-    are_encoded_as(responses.map(|(it, bytes)| (Response::Chain(it), bytes)).into());
-    are_encoded_as(vec![(Frame::Chain(letter("r")), "08 0172")]);
+    assert_encodings(responses.map(|(it, bytes)| (Response::Chain(it), bytes)).into());
+    assert_encodings(vec![(Frame::Chain(letter("r")), "08 0172")]);
 }
 
 /// Added in format level 2. The integrity status is also stored in the manifest.
 #[test]
-fn reports_of_chains() {
+fn chain_reports() {
     let (signed, signed_bytes) = signed_head();
     let in_chain = Difference::Chain { leaf: 3, index: 4, revision: Some(Revision(6)) };
     let at_seal = Difference::Seal(SealMark { size: 5, revision: Revision(6), previous: 1 });
-    are_encoded_as(vec![
+    assert_encodings(vec![
         (QuarantineCause::Damaged("f".into()), "00 0166"),
         (QuarantineCause::Outvoted(in_chain), "01 00 03 04 0106"),
         (QuarantineCause::Outvoted(at_seal), "01 01 05 06 01"),
     ]);
     let from = NodeId(2);
-    are_encoded_as(vec![(Healing::Waiting("w".into()), "01 0177"), (Healing::NeedsOperator("o".into()), "02 016f")]);
+    assert_encodings(vec![(Healing::Waiting("w".into()), "01 0177"), (Healing::NeedsOperator("o".into()), "02 016f")]);
     let quarantine =
         Quarantine { cause: QuarantineCause::Ordered, since_unix_ms: 8, order: Some(RebuildOrder { from: None }) };
     let report = ChainReport {
@@ -111,43 +111,43 @@ fn reports_of_chains() {
         head: Some(signed),
         seal: None,
         is_sealing: true,
-        standing: Standing {
+        integrity: IntegrityStatus {
             quarantine: Some(quarantine.clone()),
             rebuilt: Some(Rebuilt { quarantine, unix_ms: 9, from: Some(from), suspect: 3 }),
-            ..Standing::default()
+            ..IntegrityStatus::default()
         },
         healing: Some(Healing::Copying { from, bytes: 7 }),
         mismatch: Some(Mismatch { difference: at_seal, nodes: vec![from], has_majority: true }),
     };
-    let standing = "00 00 00 00 00  01 02 08 0100  01 02 08 0100 09 0102 03";
-    let bytes = format!("01 0102 01 {signed_bytes} 00 01 {standing} 01 00 02 07  01 01050601 0102 01");
+    let integrity = "00 00 00 00 00  01 02 08 0100  01 02 08 0100 09 0102 03";
+    let bytes = format!("01 0102 01 {signed_bytes} 00 01 {integrity} 01 00 02 07  01 01050601 0102 01");
     let later = [hex(&bytes), vec![1, 2]].concat();
     assert_eq!(ChainReport::decode(&later).unwrap(), report);
-    are_encoded_as(vec![(report, &bytes)]);
+    assert_encodings(vec![(report, &bytes)]);
 }
 
 #[test]
 fn reports_and_requests_about_partitions() {
-    use crate::messages::partition_report::{Leads, Report, ReportedReplica};
-    use mareedb_ipc::wire::lasting::partition::SplitRefusal;
+    use crate::messages::partition_report::{PartitionReports, PartitionReport, ReportedReplica};
+    use mareedb_ipc::wire::lasting::partition::SplitRejection;
     use mareedb_ipc::wire::partition::PartitionSettings;
 
-    let report = Report {
+    let report = PartitionReport {
         group: GroupId(2),
         term: 3,
         since: AT,
         is_committed: true,
         voters: vec![vec![ReplicaId(7)]],
-        replicas: vec![ReportedReplica { id: ReplicaId(7), node: NodeId(1), is_close: true }],
+        replicas: vec![ReportedReplica { id: ReplicaId(7), node: NodeId(1), is_caught_up: true }],
         bytes: 300,
-        last_split: Some((GroupId(4), Some(SplitRefusal::OnExpiry))),
+        last_split: Some((GroupId(4), Some(SplitRejection::OnExpiry))),
         is_splitting: false,
         is_sweeping: true,
         middle: Some(letter("m")),
         committed: 9,
         is_asleep: true,
     };
-    let leads = Leads {
+    let reports = PartitionReports {
         run: 5,
         settings: PartitionSettings { spread: Some(3), split_bytes: 6 },
         lags: vec![(NodeId(2), 8)],
@@ -155,17 +155,17 @@ fn reports_and_requests_about_partitions() {
         behind: vec![GroupId(5)],
     };
     let bytes = hex("05 0103 06 010208 01  02 03 0209 01 010107 01070101 ac02 01040102 00 01 01016d 09 01  0105");
-    assert_eq!(leads.encode(), bytes);
+    assert_eq!(reports.encode(), bytes);
     let later = [&bytes[..], b"more"].concat();
-    assert_eq!(Leads::decode(&later).unwrap(), leads);
-    are_encoded_as(vec![(Frame::Leads(letter("l")), "0d 016c")]);
-    are_encoded_as(vec![(Request::Members { since: AT, to: None }, "0b 0209 00")]);
+    assert_eq!(PartitionReports::decode(&later).unwrap(), reports);
+    assert_encodings(vec![(Frame::PartitionReports(letter("l")), "0d 016c")]);
+    assert_encodings(vec![(Request::Members { since: AT, to: None }, "0b 0209 00")]);
 }
 
 #[test]
 fn frames() {
     let route = Route { cluster: RandomId(300), group: GroupId(1), from: ReplicaId(2), to: ReplicaId(3) };
-    let back = Some(ClockEcho { wall_ms: 4, for_ms: 5 });
+    let echo = Some(ClockEcho { wall_ms: 4, age_ms: 5 });
     let report = NodeReport {
         public_key: letter("k"),
         known_level: 1,
@@ -176,7 +176,7 @@ fn frames() {
         is_draining: true,
         is_bft: false,
     };
-    are_encoded_as(vec![
+    assert_encodings(vec![
         (Frame::Ping { run: 1, report: None }, "000100"),
         (Frame::Ping { run: 1, report: Some(LeaderReport { term: 2, lags: vec![(NodeId(3), 4)] }) }, "00010102010304"),
         (Frame::Bootstrap(letter("f")), "010166"),
@@ -184,9 +184,9 @@ fn frames() {
             Frame::Request { route, call: 9, request: Request::Append(append(Vec::new())) },
             "02ac020102030900020107010102090000",
         ),
-        (Frame::Response { route, call: 9, response: Response::Taken }, "03ac020102030904"),
+        (Frame::Response { route, call: 9, response: Response::Accepted }, "03ac020102030904"),
         (Frame::DiskStalled, "04"),
-        (Frame::Clock { wall_ms: 1, back, ahead: true }, "050101040501"),
+        (Frame::Clock { wall_ms: 1, echo, ahead: true }, "050101040501"),
         (Frame::Limits { leadership: true, command_bytes: 300 }, "0601ac02"),
         // 0.2.0
         (Frame::Report(report.encode()), "070a016b0101010104050100"),
@@ -197,16 +197,16 @@ fn frames() {
 
 #[test]
 fn requests() {
-    let place = Place { node: NodeId(1), name: "n".into(), addr: "a".into(), rest_addr: "r".into() };
+    let location = ReplicaLocation { node: NodeId(1), name: "n".into(), addr: "a".into(), rest_addr: "r".into() };
     let membership = Membership {
         voters: vec![BTreeSet::from([ReplicaId(7)]), BTreeSet::from([ReplicaId(8)])],
-        places: BTreeMap::from([(ReplicaId(7), place)]),
+        locations: BTreeMap::from([(ReplicaId(7), location)]),
     };
     let entry = |body| append(vec![Entry { position: AT, body }]);
     let campaign = VoteRequest::campaign(3, ReplicaId(7), LAST);
     let chunk = SnapshotChunk { entries: vec![(letter("k"), letter("v"))], next: Some(letter("n")) };
     let meta = SnapshotMeta { last_applied: LAST, membership: Some((AT, letter("m"))) };
-    are_encoded_as(vec![
+    assert_encodings(vec![
         (Request::Append(entry(Body::Blank)), "00020107010102090102090000"),
         (Request::Append(entry(Body::Command(letter("c")))), "000201070101020901020901016300"),
         (
@@ -230,8 +230,8 @@ fn requests() {
             },
             "05050601016b0176000102010701010209010209016d",
         ),
-        (Request::LeaderGone { leader: ReplicaId(7), term: 2 }, "060702"),
-        (Request::FastVote(VoteRequest { past_lease: true, ..campaign }), "070301070001020901"),
+        (Request::LeaderDown { leader: ReplicaId(7), term: 2 }, "060702"),
+        (Request::FastVote(VoteRequest { ignore_lease: true, ..campaign }), "070301070001020901"),
         // 0.2.0
         (Request::Progress { stream: 5, sent: 6 }, "080506"),
     ]);
@@ -240,7 +240,7 @@ fn requests() {
 #[test]
 fn responses() {
     let vote = VoteResponse { vote: VOTE, granted: true, last: LAST };
-    are_encoded_as(vec![
+    assert_encodings(vec![
         (Response::Append(AppendResponse::Success), "0000"),
         (Response::Append(AppendResponse::PartialSuccess(LAST)), "0001010209"),
         (Response::Append(AppendResponse::Conflict), "0002"),
@@ -255,10 +255,10 @@ fn responses() {
             "0301000201070102010701",
         ),
         (Response::Transfer(Err(TransferError::LogNotFlushed { expected: LAST, actual: None })), "03010101020900"),
-        (Response::Taken, "04"),
+        (Response::Accepted, "04"),
         (Response::Installed(VOTE), "0502010701"),
-        (Response::Refused("no".into()), "06026e6f"),
-        (Response::LeaderGone { confirmed: true, last: LAST, fit: true, name: "n".into() }, "070101020901016e"),
+        (Response::Rejected("no".into()), "06026e6f"),
+        (Response::LeaderDown { confirmed: true, last: LAST, fit: true, name: "n".into() }, "070101020901016e"),
         // 0.2.0
         (Response::Numbered { sequence: 6, result: Ok(LAST) }, "080600010209"),
         (Response::Pending, "09"),
@@ -267,18 +267,18 @@ fn responses() {
 
 #[test]
 fn bootstrap() {
-    let facts = Facts { name: "n".into(), incarnation: RandomId(8), addr: "a".into(), rest_addr: "r".into() };
-    let member = Member { id: NodeId(3), facts: facts.clone() };
+    let facts = NodeInfo { name: "n".into(), incarnation: RandomId(8), addr: "a".into(), rest_addr: "r".into() };
+    let member = Member { id: NodeId(3), info: facts.clone() };
     let cluster = InitialCluster { cluster: RandomId(300), members: vec![member] };
     let reason = Reason { code: "C".into(), message: "m".into() };
-    are_encoded_as(vec![
+    assert_encodings(vec![
         (
             Message::Hello {
-                facts,
+                info: facts,
                 met: BTreeSet::from([RandomId(8)]),
                 peers: vec!["p".into()],
                 cluster: Some(RandomId(300)),
-                at_least: 3,
+                min_members: 3,
             },
             "00016e0801610172010801017001ac0203",
         ),
@@ -293,12 +293,12 @@ fn bootstrap() {
     ]);
     // Records stored on disk.
     let identity = |formed| Identity { incarnation: RandomId(8), name: "n".into(), formed };
-    are_encoded_as(vec![(identity(None), "08016e00"), (identity(Some(cluster)), "08016e01ac020103016e0801610172")]);
+    assert_encodings(vec![(identity(None), "08016e00"), (identity(Some(cluster)), "08016e01ac020103016e0801610172")]);
 }
 
 proptest! {
     #[test]
-    fn hostile_frames_are_errors(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
+    fn decoding_arbitrary_bytes_does_not_panic(bytes in prop::collection::vec(any::<u8>(), 0..300)) {
         let _ = decode::<Frame>(&bytes);
     }
 }

@@ -16,38 +16,38 @@ use std::time::{Duration, Instant};
 
 /// An instant on the monotonic clock.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Moment(Instant);
+pub struct RuntimeInstant(Instant);
 
-impl openraft::Instant for Moment {
+impl openraft::Instant for RuntimeInstant {
     fn now() -> Self {
         // Tokio's `Instant` follows the Tokio clock, which tests may pause.
-        Moment(world::clock().unwrap_or_else(|| tokio::time::Instant::now().into_std()))
+        RuntimeInstant(world::clock().unwrap_or_else(|| tokio::time::Instant::now().into_std()))
     }
 }
-impl Add<Duration> for Moment {
+impl Add<Duration> for RuntimeInstant {
     type Output = Self;
     fn add(self, duration: Duration) -> Self {
-        Moment(self.0 + duration)
+        RuntimeInstant(self.0 + duration)
     }
 }
-impl AddAssign<Duration> for Moment {
+impl AddAssign<Duration> for RuntimeInstant {
     fn add_assign(&mut self, duration: Duration) {
         self.0 += duration;
     }
 }
-impl Sub<Duration> for Moment {
+impl Sub<Duration> for RuntimeInstant {
     type Output = Self;
     fn sub(self, duration: Duration) -> Self {
-        Moment(self.0 - duration)
+        RuntimeInstant(self.0 - duration)
     }
 }
-impl Sub for Moment {
+impl Sub for RuntimeInstant {
     type Output = Duration;
     fn sub(self, earlier: Self) -> Duration {
         self.0 - earlier.0
     }
 }
-impl SubAssign<Duration> for Moment {
+impl SubAssign<Duration> for RuntimeInstant {
     fn sub_assign(&mut self, duration: Duration) {
         self.0 -= duration;
     }
@@ -64,18 +64,18 @@ pub enum Handle<T> {
 /// The error returned when a task panicked or was dropped.
 #[derive(Debug, thiserror::Error)]
 #[error("the task {}", if *panicked { "panicked" } else { "was dropped" })]
-pub struct NoResult {
+pub struct TaskError {
     panicked: bool,
 }
 
 impl<T> Future for Handle<T> {
-    type Output = Result<T, NoResult>;
+    type Output = Result<T, TaskError>;
     fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
         match &mut *self {
             // The task cannot have panicked, because a panic aborts the simulation.
-            Handle::World(result) => Pin::new(result).poll(context).map_err(|_| NoResult { panicked: false }),
+            Handle::World(result) => Pin::new(result).poll(context).map_err(|_| TaskError { panicked: false }),
             Handle::Tokio(task) => {
-                Pin::new(task).poll(context).map_err(|error| NoResult { panicked: error.is_panic() })
+                Pin::new(task).poll(context).map_err(|error| TaskError { panicked: error.is_panic() })
             }
         }
     }
@@ -107,10 +107,10 @@ impl fmt::Debug for Runtime {
 }
 
 impl AsyncRuntime for Runtime {
-    type JoinError = NoResult;
+    type JoinError = TaskError;
     type JoinHandle<T: OptionalSend + 'static> = Handle<T>;
     type Sleep = Sleep;
-    type Instant = Moment;
+    type Instant = RuntimeInstant;
     type TimeoutError = Elapsed;
     type Timeout<R, T: Future<Output = R> + OptionalSend> = Timeout<T>;
     type ThreadLocalRng = SmallRng;
@@ -139,7 +139,7 @@ impl AsyncRuntime for Runtime {
         sleep(duration)
     }
 
-    fn sleep_until(deadline: Moment) -> Sleep {
+    fn sleep_until(deadline: RuntimeInstant) -> Sleep {
         sleep_until(deadline.0)
     }
 
@@ -147,17 +147,17 @@ impl AsyncRuntime for Runtime {
         Timeout { future: Box::pin(future), sleep: sleep(duration) }
     }
 
-    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: Moment, future: F) -> Timeout<F> {
+    fn timeout_at<R, F: Future<Output = R> + OptionalSend>(deadline: RuntimeInstant, future: F) -> Timeout<F> {
         Timeout { future: Box::pin(future), sleep: sleep_until(deadline.0) }
     }
 
-    fn is_panic(error: &NoResult) -> bool {
+    fn is_panic(error: &TaskError) -> bool {
         error.panicked
     }
 
     fn thread_rng() -> SmallRng {
         let mut seed = [0; 8];
-        world::draw(&mut seed);
+        world::fill_random(&mut seed);
         SmallRng::seed_from_u64(u64::from_le_bytes(seed))
     }
 

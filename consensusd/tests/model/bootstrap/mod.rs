@@ -6,42 +6,42 @@ mod simulator;
 
 use mareedb_config::Config;
 use mareedb_consensusd::bootstrap::*;
-use mareedb_consensusd::members::{Facts, InitialCluster, Member};
+use mareedb_consensusd::members::{NodeInfo, InitialCluster, Member};
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::hello::Reason;
 use mareedb_ipc::wire::lasting::log::NodeRecord;
 use mareedb_ipc::wire::{NodeId, RandomId, decode};
-use simulator::{STEP_MS, World, addr, all_know_all};
+use simulator::{STEP_MS, Simulation, addr, full_mesh};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::ops::Range;
 
 /// Returns a simulation in which nodes have started and crashed at random on a faulty network.
-fn after_faults(seed: u64, peers: &[Vec<String>]) -> World {
-    let mut world = World::new(seed, peers, 3);
-    world.loss = world.random.below(60);
-    world.repeats = world.random.below(60);
-    let steps = 20 + world.random.below(80);
+fn after_faults(seed: u64, peers: &[Vec<String>]) -> Simulation {
+    let mut sim = Simulation::new(seed, peers, 3);
+    sim.loss_percent = sim.random.below(60);
+    sim.duplicate_percent = sim.random.below(60);
+    let steps = 20 + sim.random.below(80);
     for _ in 0..steps {
-        let at = usize::try_from(world.random.below(peers.len() as u64)).unwrap();
-        match world.random.below(12) {
-            0 => world.crash(at),
-            1 | 2 if world.nodes[at].bootstrap.is_none() => world.start(at),
+        let at = usize::try_from(sim.random.below(peers.len() as u64)).unwrap();
+        match sim.random.below(12) {
+            0 => sim.crash(at),
+            1 | 2 if sim.nodes[at].bootstrap.is_none() => sim.start(at),
             _ => {}
         }
-        world.step();
+        sim.step();
     }
-    world
+    sim
 }
 
 #[test]
-fn exactly_one_cluster_is_formed_whatever_crashes() {
+fn exactly_one_cluster_forms_despite_crashes() {
     for seed in 1..=600 {
-        let mut world = after_faults(seed, &all_know_all(3));
-        assert!(world.settle(), "seed {seed}: no cluster formed");
-        assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
-        let ids: Vec<_> = world.nodes.iter().map(|node| node.bootstrap.as_ref().unwrap().my_id()).collect();
+        let mut sim = after_faults(seed, &full_mesh(3));
+        assert!(sim.settle(), "seed {seed}: no cluster formed");
+        assert_eq!(sim.violations, Vec::<String>::new(), "seed {seed}");
+        let ids: Vec<_> = sim.nodes.iter().map(|node| node.bootstrap.as_ref().unwrap().my_id()).collect();
         assert_eq!(ids, [Some(NodeId(1)), Some(NodeId(2)), Some(NodeId(3))], "seed {seed}");
-        let founders = world.nodes.iter().filter(|node| node.bootstrap.as_ref().unwrap().is_founder()).count();
+        let founders = sim.nodes.iter().filter(|node| node.bootstrap.as_ref().unwrap().is_founder()).count();
         assert_eq!(founders, 1);
     }
 }
@@ -58,38 +58,38 @@ fn three_of_four() -> Vec<Vec<String>> {
 #[test]
 fn one_of_several_proposed_clusters_is_formed() {
     let mut sizes = BTreeSet::new();
-    let mut given_up = 0;
+    let mut abandoned = 0;
     for seed in 1..=400 {
-        let mut world = after_faults(seed, &three_of_four());
-        let formed = world.settle();
-        assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
-        assert!(formed, "seed {seed}: no cluster formed: {:#?}", world.states());
-        assert_eq!(world.formed.len(), 1, "seed {seed}");
-        sizes.extend(world.formed.values().map(|formed| formed.members.len()));
-        given_up += world.accepted.len() - 1;
+        let mut sim = after_faults(seed, &three_of_four());
+        let formed = sim.settle();
+        assert_eq!(sim.violations, Vec::<String>::new(), "seed {seed}");
+        assert!(formed, "seed {seed}: no cluster formed: {:#?}", sim.states());
+        assert_eq!(sim.formed.len(), 1, "seed {seed}");
+        sizes.extend(sim.formed.values().map(|formed| formed.members.len()));
+        abandoned += sim.accepted.len() - 1;
     }
     assert_eq!(sizes, BTreeSet::from([3, 4]));
-    assert!(given_up > 5, "only {given_up} proposals were abandoned");
+    assert!(abandoned > 5, "only {abandoned} proposals were abandoned");
 }
 
 /// Runs four nodes that occasionally propose clusters with random members. See [`Simulation`] for `early_responses`.
-fn with_rival_proposals(seed: u64, early_answers: Option<&'static str>) -> World {
-    let mut world = World::new(seed, &all_know_all(4), 4);
-    world.early_answers = early_answers;
-    world.loss = world.random.below(40);
-    world.repeats = world.random.below(60);
+fn with_rival_proposals(seed: u64, early_responses: Option<&'static str>) -> Simulation {
+    let mut sim = Simulation::new(seed, &full_mesh(4), 4);
+    sim.early_responses = early_responses;
+    sim.loss_percent = sim.random.below(40);
+    sim.duplicate_percent = sim.random.below(60);
     for _ in 0..150 {
-        let at = usize::try_from(world.random.below(4)).unwrap();
-        match world.random.below(8) {
-            0 => world.crash(at),
-            1 | 2 if world.nodes[at].bootstrap.is_none() => world.start(at),
-            3..=5 => world.propose(at),
+        let at = usize::try_from(sim.random.below(4)).unwrap();
+        match sim.random.below(8) {
+            0 => sim.crash(at),
+            1 | 2 if sim.nodes[at].bootstrap.is_none() => sim.start(at),
+            3..=5 => sim.propose(at),
             _ => {}
         }
-        world.step();
+        sim.step();
     }
-    world.settle();
-    world
+    sim.settle();
+    sim
 }
 
 /// A range of seeds that exposes each of the faults planted below.
@@ -97,51 +97,51 @@ const RIVAL_SEEDS: Range<u64> = 1_600..2_000;
 
 /// FORM-1
 #[test]
-fn nobody_is_a_member_of_two_clusters() {
-    let mut given_up = 0;
+fn no_node_is_a_member_of_two_clusters() {
+    let mut abandoned = 0;
     for seed in RIVAL_SEEDS {
-        let world = with_rival_proposals(seed, None);
-        assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
-        let alive = world.accepted.len() - world.formed.len();
-        assert!(world.is_settled(), "seed {seed}: bootstrap did not finish; {alive} proposals formed no cluster");
-        given_up += alive;
+        let sim = with_rival_proposals(seed, None);
+        assert_eq!(sim.violations, Vec::<String>::new(), "seed {seed}");
+        let unformed = sim.accepted.len() - sim.formed.len();
+        assert!(sim.is_settled(), "seed {seed}: bootstrap did not finish; {unformed} proposals formed no cluster");
+        abandoned += unformed;
     }
-    assert!(given_up > 100, "only {given_up} proposals were abandoned");
+    assert!(abandoned > 100, "only {abandoned} proposals were abandoned");
 }
 
 /// Shows that the tests above detect a response that is sent before its record is durable.
 #[test]
-fn an_answer_before_its_record_is_durable_would_be_found() {
+fn response_before_its_record_is_durable_is_detected() {
     for record in [ACCEPTED, REJECTED] {
-        let breaks = |seed: &u64| {
-            let world = with_rival_proposals(*seed, Some(record));
-            !world.faults.is_empty()
+        let has_violation = |seed: &u64| {
+            let sim = with_rival_proposals(*seed, Some(record));
+            !sim.violations.is_empty()
         };
-        let found = RIVAL_SEEDS.rev().find(breaks);
+        let found = RIVAL_SEEDS.rev().find(has_violation);
         assert!(found.is_some(), "no seed detects an early response for the record {record}: choose other seeds");
     }
 }
 
 /// FORM-1: a cluster survives the loss of its proposer once another member has accepted it.
 #[test]
-fn a_cluster_is_formed_without_the_one_that_proposed_it() {
+fn cluster_forms_without_its_proposer() {
     for seed in 1..=200 {
-        let mut world = World::new(seed, &all_know_all(3), 3);
-        (0..3).for_each(|at| world.start(at));
-        while !world.nodes[1].records.contains_key(ACCEPTED) {
-            world.step();
+        let mut sim = Simulation::new(seed, &full_mesh(3), 3);
+        (0..3).for_each(|at| sim.start(at));
+        while !sim.nodes[1].records.contains_key(ACCEPTED) {
+            sim.step();
         }
-        world.crash(0);
+        sim.crash(0);
         for _ in 0..200 {
-            world.step();
+            sim.step();
         }
-        for node in &world.nodes[1..] {
+        for node in &sim.nodes[1..] {
             let bootstrap = node.bootstrap.as_ref().unwrap();
             let forming = bootstrap.forming();
             assert!(bootstrap.formed().is_some(), "seed {seed}: {forming:?}");
         }
-        assert!(world.settle(), "seed {seed}: the proposer did not rejoin");
-        assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
+        assert!(sim.settle(), "seed {seed}: the proposer did not rejoin");
+        assert_eq!(sim.violations, Vec::<String>::new(), "seed {seed}");
     }
 }
 
@@ -150,10 +150,10 @@ fn incomplete_lists_of_peers_are_completed_by_hellos() {
     // node1 and node3 know only node2; node2 knows node1, itself and node3.
     let peers = vec![vec![addr(2)], vec![addr(1), addr(2), addr(3)], vec![addr(2)]];
     for seed in 1..=50 {
-        let mut world = after_faults(seed, &peers);
-        assert!(world.settle(), "seed {seed}: no cluster formed");
-        assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
-        assert_eq!(world.nodes[0].bootstrap.as_ref().unwrap().formed().unwrap().members.len(), 3);
+        let mut sim = after_faults(seed, &peers);
+        assert!(sim.settle(), "seed {seed}: no cluster formed");
+        assert_eq!(sim.violations, Vec::<String>::new(), "seed {seed}");
+        assert_eq!(sim.nodes[0].bootstrap.as_ref().unwrap().formed().unwrap().members.len(), 3);
     }
 }
 
@@ -161,53 +161,53 @@ fn incomplete_lists_of_peers_are_completed_by_hellos() {
 #[test]
 fn a_wrong_address_is_corrected_before_a_cluster_forms() {
     for wrong in 0..3 {
-        let mut world = World::new(1, &all_know_all(3), 3);
-        world.nodes[wrong].addr = addr(9);
-        (0..3).for_each(|at| world.start(at));
+        let mut sim = Simulation::new(1, &full_mesh(3), 3);
+        sim.nodes[wrong].addr = addr(9);
+        (0..3).for_each(|at| sim.start(at));
         for _ in 0..100 {
-            world.step();
+            sim.step();
         }
-        assert!(world.formed.is_empty());
-        world.crash(wrong);
-        world.nodes[wrong].addr = addr(wrong + 1);
-        assert!(world.settle(), "no cluster formed after correcting node{}", wrong + 1);
-        let formed = world.formed.values().next().unwrap();
+        assert!(sim.formed.is_empty());
+        sim.crash(wrong);
+        sim.nodes[wrong].addr = addr(wrong + 1);
+        assert!(sim.settle(), "no cluster formed after correcting node{}", wrong + 1);
+        let formed = sim.formed.values().next().unwrap();
         assert_eq!(formed.members.len(), 3);
-        assert!(formed.members.iter().all(|member| member.facts.addr != addr(9)));
+        assert!(formed.members.iter().all(|member| member.info.addr != addr(9)));
     }
 }
 
 #[test]
-fn a_member_that_has_changed_is_in_a_new_proposal() {
-    let changes: [&dyn Fn(&mut World); 3] = [
-        &|world| {
-            world.crash(2);
-            world.nodes[2].name = "node9".into();
+fn changed_member_triggers_a_new_proposal() {
+    let changes: [&dyn Fn(&mut Simulation); 3] = [
+        &|sim| {
+            sim.crash(2);
+            sim.nodes[2].name = "node9".into();
         },
-        &|world| world.change_addr(2, addr(9)),
+        &|sim| sim.change_addr(2, addr(9)),
         // These two nodes have already accepted the proposal.
-        &|world| (0..2).for_each(|at| world.change_addr(at, addr(at + 8))),
+        &|sim| (0..2).for_each(|at| sim.change_addr(at, addr(at + 8))),
     ];
     let mut tried = [0; 3];
     for seed in 1..=300 {
-        let mut world = World::new(seed, &all_know_all(3), 3);
-        (0..3).for_each(|at| world.start(at));
-        while !world.nodes[1].records.contains_key(ACCEPTED) {
-            world.step();
+        let mut sim = Simulation::new(seed, &full_mesh(3), 3);
+        (0..3).for_each(|at| sim.start(at));
+        while !sim.nodes[1].records.contains_key(ACCEPTED) {
+            sim.step();
         }
-        if world.nodes[2].records.contains_key(ACCEPTED) {
+        if sim.nodes[2].records.contains_key(ACCEPTED) {
             continue;
         }
-        let which = usize::try_from(seed % 3).unwrap();
-        tried[which] += 1;
-        changes[which](&mut world);
-        assert!(world.settle(), "seed {seed}: {:#?}", world.states());
-        assert_eq!(world.faults, Vec::<String>::new(), "seed {seed}");
-        for node in &world.nodes {
+        let case = usize::try_from(seed % 3).unwrap();
+        tried[case] += 1;
+        changes[case](&mut sim);
+        assert!(sim.settle(), "seed {seed}: {:#?}", sim.states());
+        assert_eq!(sim.violations, Vec::<String>::new(), "seed {seed}");
+        for node in &sim.nodes {
             let bootstrap = node.bootstrap.as_ref().unwrap();
             let formed = bootstrap.formed().expect("the node should be a member");
-            let myself = formed.member(bootstrap.incarnation()).unwrap();
-            assert_eq!(&myself.facts, bootstrap.facts(), "seed {seed}");
+            let member = formed.member(bootstrap.incarnation()).unwrap();
+            assert_eq!(&member.info, bootstrap.info(), "seed {seed}");
         }
     }
     assert!(tried.iter().all(|tried| *tried > 5), "{tried:?}");
@@ -216,59 +216,59 @@ fn a_member_that_has_changed_is_in_a_new_proposal() {
 /// Simulates a machine that was cloned and renamed. Two nodes with the same incarnation must not count as two members.
 #[test]
 fn nodes_with_copies_of_one_directory_form_no_cluster() {
-    let mut world = World::new(1, &all_know_all(3), 3);
-    (0..2).for_each(|at| world.start(at));
+    let mut sim = Simulation::new(1, &full_mesh(3), 3);
+    (0..2).for_each(|at| sim.start(at));
     for _ in 0..20 {
-        world.step();
+        sim.step();
     }
-    let copy = world.nodes[1].records.clone();
-    world.nodes[2].records = copy;
-    world.start(2);
+    let copy = sim.nodes[1].records.clone();
+    sim.nodes[2].records = copy;
+    sim.start(2);
     for _ in 0..100 {
-        world.step();
+        sim.step();
     }
-    assert!(world.formed.is_empty());
-    let forming = world.nodes[0].bootstrap.as_ref().unwrap().forming();
+    assert!(sim.formed.is_empty());
+    let forming = sim.nodes[0].bootstrap.as_ref().unwrap().forming();
     let message = forming.expect("node1 should still be waiting").message;
     assert!(message.contains("are running on copies of the same data directory"), "{message}");
-    world.crash(2);
-    world.nodes[2].records.clear();
-    assert!(world.settle());
+    sim.crash(2);
+    sim.nodes[2].records.clear();
+    assert!(sim.settle());
 }
 
 #[test]
 fn a_name_may_be_corrected_until_a_cluster_is_accepted() {
-    let mut world = World::new(1, &all_know_all(3), 3);
-    world.nodes[2].name = "node2".into();
-    (0..3).for_each(|at| world.start(at));
+    let mut sim = Simulation::new(1, &full_mesh(3), 3);
+    sim.nodes[2].name = "node2".into();
+    (0..3).for_each(|at| sim.start(at));
     for _ in 0..100 {
-        world.step();
+        sim.step();
     }
-    let refused = world.nodes[2].bootstrap.as_ref().unwrap().refused();
-    assert_eq!(refused.expect("the duplicate name should be rejected").code, "NAME_TAKEN");
-    let before = world.incarnation(2);
-    world.crash(2);
-    world.nodes[2].name = "node3".into();
-    assert!(world.settle());
-    assert_eq!(world.incarnation(2), before);
-    let formed = world.formed.values().next().unwrap();
-    let names: Vec<&str> = formed.members.iter().map(|member| member.facts.name.as_str()).collect();
+    let rejected = sim.nodes[2].bootstrap.as_ref().unwrap().rejection();
+    assert_eq!(rejected.expect("the duplicate name should be rejected").code, "NAME_TAKEN");
+    let before = sim.incarnation(2);
+    sim.crash(2);
+    sim.nodes[2].name = "node3".into();
+    assert!(sim.settle());
+    assert_eq!(sim.incarnation(2), before);
+    let formed = sim.formed.values().next().unwrap();
+    let names: Vec<&str> = formed.members.iter().map(|member| member.info.name.as_str()).collect();
     assert_eq!(names, ["node1", "node2", "node3"]);
 }
 
 #[test]
 #[should_panic(expected = "FORM-1")]
-fn nobody_accepts_twice() {
-    let mut world = World::new(1, &all_know_all(3), 3);
-    assert!(world.settle());
-    let bootstrap = world.nodes[0].bootstrap.as_mut().unwrap();
+fn accepting_a_second_cluster_panics() {
+    let mut sim = Simulation::new(1, &full_mesh(3), 3);
+    assert!(sim.settle());
+    let bootstrap = sim.nodes[0].bootstrap.as_mut().unwrap();
     let other = InitialCluster { cluster: RandomId(9), members: Vec::new() };
     bootstrap.accept(other, None);
 }
 
 #[test]
 fn a_node_without_cluster_mode_ignores_others_until_it_has_formed() {
-    let mut draws = 0;
+    let mut generated = 0;
     let mut alone = Bootstrap::new(
         &Config::default(),
         "alone",
@@ -276,19 +276,19 @@ fn a_node_without_cluster_mode_ignores_others_until_it_has_formed() {
         "10.0.0.1:8080",
         &[],
         Box::new(move || {
-            draws += 1;
-            RandomId(draws)
+            generated += 1;
+            RandomId(generated)
         }),
     )
     .unwrap();
     // While the node writes its first record, another node that lists it as a peer keeps sending hellos.
     let other = RandomId(99);
     let hello = |met: BTreeSet<RandomId>| Message::Hello {
-        facts: Facts { name: "other".into(), incarnation: other, addr: addr(2), rest_addr: "10.0.0.2:8080".into() },
+        info: NodeInfo { name: "other".into(), incarnation: other, addr: addr(2), rest_addr: "10.0.0.2:8080".into() },
         met,
         peers: vec![addr(1)],
         cluster: None,
-        at_least: 3,
+        min_members: 3,
     };
     let mut now = 0;
     let mut writing = VecDeque::new();
@@ -309,18 +309,18 @@ fn a_node_without_cluster_mode_ignores_others_until_it_has_formed() {
     }
     assert_eq!(alone.formed().unwrap().members.len(), 1);
     // Once its cluster has formed, the node responds with a rejection.
-    let answers = alone.message(&addr(2), other, hello(BTreeSet::from([other])), now);
-    assert!(matches!(&answers[..], [Action::Send(_, Message::Refuse(_))]));
+    let actions = alone.message(&addr(2), other, hello(BTreeSet::from([other])), now);
+    assert!(matches!(&actions[..], [Action::Send(_, Message::Refuse(_))]));
 }
 
 /// FORM-1: a node considers its cluster formed only when the cluster's record is durable, regardless of which writes
 /// complete earlier.
 #[test]
-fn only_the_record_of_the_cluster_completes_it() {
+fn cluster_forms_only_when_its_record_is_durable() {
     let mut config = Config::default();
     config.cluster.enabled = false;
-    let draw = Box::new(|| RandomId(1));
-    let mut bootstrap = Bootstrap::new(&config, "node1", "a", "rest", &[], draw).unwrap();
+    let generate_id = Box::new(|| RandomId(1));
+    let mut bootstrap = Bootstrap::new(&config, "node1", "a", "rest", &[], generate_id).unwrap();
     let saves = |actions: Vec<Action>| {
         let save = |action: &Action| matches!(action, Action::Save(record) if record.name != KEY);
         actions.iter().filter(|action| save(action)).count()
@@ -338,16 +338,16 @@ fn only_the_record_of_the_cluster_completes_it() {
     bootstrap.message("b", RandomId(2), Message::Refuse(reason), 650);
     bootstrap.saved(IDENTITY);
     assert!(bootstrap.formed().is_some());
-    assert_eq!(bootstrap.refused(), None);
+    assert_eq!(bootstrap.rejection(), None);
 }
 
 /// MEM-6: a restarted node may see outdated metadata first.
 #[test]
-fn the_level_of_a_data_directory_never_goes_down() {
+fn saved_format_level_never_decreases() {
     let mut config = Config::default();
     config.cluster.enabled = false;
-    let draw = Box::new(|| RandomId(1));
-    let mut bootstrap = Bootstrap::new(&config, "node1", "a", "rest", &[], draw).unwrap();
+    let generate_id = Box::new(|| RandomId(1));
+    let mut bootstrap = Bootstrap::new(&config, "node1", "a", "rest", &[], generate_id).unwrap();
     bootstrap.tick(0);
     bootstrap.saved(IDENTITY);
     assert_eq!(bootstrap.saved_level(), 0);
@@ -361,31 +361,31 @@ fn the_level_of_a_data_directory_never_goes_down() {
 
 /// FORM-5
 #[test]
-fn in_bft_mode_one_node_that_no_file_lists_takes_part_and_two_do_not() {
+fn bft_mode_admits_one_unlisted_node_but_not_two() {
     let six: Vec<String> = (1..=6).map(addr).collect();
-    let world = |nodes| {
-        let mut world = World::new(1, &vec![six.clone(); nodes], 3);
-        for node in &mut world.nodes {
+    let sim = |nodes| {
+        let mut sim = Simulation::new(1, &vec![six.clone(); nodes], 3);
+        for node in &mut sim.nodes {
             node.config.cluster.bft_mode = true;
         }
-        world
+        sim
     };
-    assert!(world(7).settle());
-    let mut listed = world(8);
+    assert!(sim(7).settle());
+    let mut listed = sim(8);
     for node in &mut listed.nodes {
         node.config.cluster.peers.push(addr(7));
     }
     assert!(!listed.settle() && listed.accepted.is_empty());
-    let mut crowded = world(8);
+    let mut crowded = sim(8);
     assert!(!crowded.settle() && crowded.accepted.is_empty());
 
     // A node also ignores a proposal with unlisted members, and a single node's claim that it was added.
-    let all: Vec<Facts> = crowded.nodes.iter().map(|node| node.bootstrap.as_ref().unwrap().facts().clone()).collect();
+    let all: Vec<NodeInfo> = crowded.nodes.iter().map(|node| node.bootstrap.as_ref().unwrap().info().clone()).collect();
     let first = crowded.nodes[0].bootstrap.as_mut().unwrap();
-    let why = first.forming().unwrap().message;
-    assert!(why.contains("does not list 10.0.0.7:7001, 10.0.0.8:7001"), "{why}");
-    let members: Vec<Member> = all.into_iter().zip(1..).map(|(facts, id)| Member { id: NodeId(id), facts }).collect();
-    let (sender, cluster) = (members[1].facts.clone(), InitialCluster { cluster: RandomId(1), members });
+    let reason = first.forming().unwrap().message;
+    assert!(reason.contains("does not list 10.0.0.7:7001, 10.0.0.8:7001"), "{reason}");
+    let members: Vec<Member> = all.into_iter().zip(1..).map(|(info, id)| Member { id: NodeId(id), info }).collect();
+    let (sender, cluster) = (members[1].info.clone(), InitialCluster { cluster: RandomId(1), members });
     for message in [Message::Propose(cluster.clone()), Message::Join { cluster, level: LEVEL }] {
         assert_eq!(first.message(&sender.addr, sender.incarnation, message, 0), []);
     }

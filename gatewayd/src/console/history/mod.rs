@@ -59,26 +59,26 @@ pub(crate) fn history(
     is_bft: bool,
 ) -> v1::History {
     let (from, until) = window.bounds(now_ms);
-    let told_until = told_until(window, now_ms, samples);
-    let points = points(window, from, until.min(told_until), samples);
+    let reported_until = reported_until(window, now_ms, samples);
+    let points = points(window, from, until.min(reported_until), samples);
     // One-second samples are too short to detect problems, and are available only from reachable nodes.
-    let mut told = if window.ms < HOUR.ms { hour.clone() } else { samples.clone() };
+    let mut event_samples = if window.ms < HOUR.ms { hour.clone() } else { samples.clone() };
     for (node, hour) in hour {
-        let known = told.entry(node.clone()).or_default();
+        let known = event_samples.entry(node.clone()).or_default();
         if known.is_empty() {
             known.clone_from(hour);
         }
     }
     let leader_changes = leader_changes(from, hour, elections);
-    let marks = marks(from, now_ms, &told, names);
+    let marks = marks(from, now_ms, &event_samples, names);
     // BFT mode has no leader and needs none.
-    let leaders = if is_bft { Vec::new() } else { leaders(from, until, &told, names) };
+    let leaders = if is_bft { Vec::new() } else { leaders(from, until, &event_samples, names) };
     v1::History {
         window: window.name.into(),
         from_unix_ms: from,
         until_unix_ms: until,
         step_ms: window.step_ms,
-        events: events(from, &marks, &leaders, &leader_changes, &told),
+        events: events(from, &marks, &leaders, &leader_changes, &event_samples),
         leaders,
         marks,
         leader_changes,
@@ -90,13 +90,13 @@ pub(crate) fn history(
 
 /// Returns the time up to which all active nodes have reported. Samples from peers arrive slightly later than local
 /// ones.
-fn told_until(window: Window, now_ms: u64, samples: &SamplesByNode) -> u64 {
+fn reported_until(window: Window, now_ms: u64, samples: &SamplesByNode) -> u64 {
     // Allow for the maximum age of a cached response, plus the sample that was still incomplete when it was sent.
     let late_ms = 2 * window.series.step_ms() + 5_000;
     let newest = samples.values().filter_map(|samples| samples.last());
     let newest = newest.map(|sample| sample.at_unix_ms);
-    let lately = newest.filter(|at| at.saturating_add(late_ms) > now_ms);
-    lately.min().unwrap_or(u64::MAX)
+    let recent = newest.filter(|at| at.saturating_add(late_ms) > now_ms);
+    recent.min().unwrap_or(u64::MAX)
 }
 
 /// Sums the samples of all nodes for each step of the window.
@@ -107,7 +107,7 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
         failed: u64,
         counts: BTreeMap<u32, u64>,
         /// Time covered by each node's samples. The last step may still be incomplete.
-        told_ms: BTreeMap<String, u64>,
+        covered_ms: BTreeMap<String, u64>,
     }
     let mut sums: BTreeMap<u64, Sum> = BTreeMap::new();
     let all = samples.iter().flat_map(|(node, samples)| samples.iter().map(move |sample| (node, sample)));
@@ -123,9 +123,9 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
             writes: 0,
             failed: 0,
             counts: BTreeMap::new(),
-            told_ms: BTreeMap::new(),
+            covered_ms: BTreeMap::new(),
         });
-        *sum.told_ms.entry(node.clone()).or_default() += u64::from(sample.span_ms);
+        *sum.covered_ms.entry(node.clone()).or_default() += u64::from(sample.span_ms);
         sum.reads += sample.reads;
         sum.writes += sample.writes;
         sum.failed += sample.failed;
@@ -134,8 +134,8 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
         }
     }
     let points = sums.into_iter().map(|(at_unix_ms, sum)| {
-        let told_ms = sum.told_ms.values().max().copied().unwrap_or(0).max(1);
-        let a_second = |count: u64| count as f64 * 1_000.0 / told_ms as f64;
+        let covered_ms = sum.covered_ms.values().max().copied().unwrap_or(0).max(1);
+        let per_second = |count: u64| count as f64 * 1_000.0 / covered_ms as f64;
         let mut used = sum.counts.iter().filter(|(_, count)| **count > 0);
         let first = used.next().map_or(0, |(bucket, _)| *bucket);
         let last = used.next_back().map_or(first, |(bucket, _)| *bucket);
@@ -143,9 +143,9 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
         let write_counts = if sum.counts.is_empty() { Vec::new() } else { counts.collect() };
         v1::Point {
             at_unix_ms,
-            reads_per_s: a_second(sum.reads),
-            writes_per_s: a_second(sum.writes),
-            failed_per_s: a_second(sum.failed),
+            reads_per_s: per_second(sum.reads),
+            writes_per_s: per_second(sum.writes),
+            failed_per_s: per_second(sum.failed),
             first_bucket: first,
             write_counts,
         }
@@ -155,17 +155,17 @@ fn points(window: Window, from: u64, until: u64, samples: &SamplesByNode) -> Vec
 
 /// Returns the leadership periods, using the leader that most nodes reported at each time.
 fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64, String>) -> Vec<v1::Leadership> {
-    let mut said: BTreeMap<u64, BTreeMap<u64, usize>> = BTreeMap::new();
+    let mut votes: BTreeMap<u64, BTreeMap<u64, usize>> = BTreeMap::new();
     let spans = samples.values().flatten().map(|sample| sample.span_ms);
     let span_ms = u64::from(spans.max().unwrap_or(0));
     for sample in samples.values().flatten() {
         if sample.at_unix_ms > from && sample.at_unix_ms <= until {
-            let leaders = said.entry(sample.at_unix_ms).or_default();
+            let leaders = votes.entry(sample.at_unix_ms).or_default();
             *leaders.entry(sample.leader).or_default() += 1;
         }
     }
     let mut spans: Vec<v1::Leadership> = Vec::new();
-    for (at, leaders) in said {
+    for (at, leaders) in votes {
         // On a tie, prefer a known leader.
         let leader = leaders.into_iter().max_by_key(|(id, count)| (*count, *id > 0));
         let id = leader.map_or(0, |(id, _)| id);
@@ -173,13 +173,13 @@ fn leaders(from: u64, until: u64, samples: &SamplesByNode, names: &BTreeMap<u64,
             0 => String::new(),
             id => names.get(&id).cloned().unwrap_or_else(|| crate::status::elections::removed_node(id)),
         };
-        let begins = at.saturating_sub(span_ms).max(from);
+        let start = at.saturating_sub(span_ms).max(from);
         match spans.last_mut() {
             // Do not extend a period across a gap without samples.
-            Some(last) if last.node == node && last.until_unix_ms >= begins => {
+            Some(last) if last.node == node && last.until_unix_ms >= start => {
                 last.until_unix_ms = at;
             }
-            _ => spans.push(v1::Leadership { from_unix_ms: begins, until_unix_ms: at, node }),
+            _ => spans.push(v1::Leadership { from_unix_ms: start, until_unix_ms: at, node }),
         }
     }
     spans
@@ -218,8 +218,8 @@ fn leader_changes(from: u64, samples: &SamplesByNode, elections: &[v1::Election]
 /// `None` if no write was recorded.
 fn longest_write_ms(samples: &SamplesByNode, around_ms: u64) -> Option<u64> {
     let near = samples.values().flatten().filter(|sample| {
-        let began = sample.at_unix_ms.saturating_sub(sample.span_ms.into());
-        began <= around_ms + 1_000 && sample.at_unix_ms + 1_000 >= around_ms
+        let started = sample.at_unix_ms.saturating_sub(sample.span_ms.into());
+        started <= around_ms + 1_000 && sample.at_unix_ms + 1_000 >= around_ms
     });
     let longest = near
         .filter(|sample| !sample.write_counts.is_empty())
@@ -240,22 +240,22 @@ fn failures(from: u64, samples: &SamplesByNode) -> v1::Failures {
     }
     let items = FAILURES.into_iter().zip(counts).filter(|(_, count)| *count > 0);
     let mut items: Vec<v1::FailureCount> = items
-        .map(|(code, count)| v1::FailureCount { code: code.as_str().into(), count, means: means(code).into() })
+        .map(|(code, count)| v1::FailureCount { code: code.as_str().into(), count, means: explain_failure(code).into() })
         .collect();
     items.sort_by_key(|item| std::cmp::Reverse(item.count));
     let text = match counts.iter().sum::<u64>() {
         0 => "No requests failed with a server-side error.".to_owned(),
-        all => format!("{} failed with a server-side error.", count_of(all)),
+        all => format!("{} failed with a server-side error.", request_count(all)),
     };
     v1::Failures { text, items }
 }
 
-pub(super) fn count_of(requests: u64) -> String {
+pub(super) fn request_count(requests: u64) -> String {
     count(usize::try_from(requests).unwrap_or(usize::MAX), "request")
 }
 
 /// Explains what an error code means for clients.
-fn means(code: ErrorCode) -> &'static str {
+fn explain_failure(code: ErrorCode) -> &'static str {
     match code {
         ErrorCode::NoQuorum => "The requests timed out waiting for a leader. They were not executed and can be retried.",
         ErrorCode::NotReady => {

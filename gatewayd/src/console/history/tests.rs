@@ -34,7 +34,7 @@ fn names() -> BTreeMap<u64, String> {
     [(1, "node1".into()), (2, "node2".into())].into()
 }
 
-fn shown(samples: &SamplesByNode, elections: &[v1::Election]) -> v1::History {
+fn build_history(samples: &SamplesByNode, elections: &[v1::Election]) -> v1::History {
     history(HOUR, NOW, samples, samples, elections, &names(), false)
 }
 
@@ -42,7 +42,7 @@ fn shown(samples: &SamplesByNode, elections: &[v1::Election]) -> v1::History {
 fn counts_of_all_nodes_are_added() {
     let whole = samples(|_, _| true);
     let half = samples(|ago, _| ago < 300);
-    let history = shown(&[("node1".into(), whole), ("node2".into(), half)].into(), &[]);
+    let history = build_history(&[("node1".into(), whole), ("node2".into(), half)].into(), &[]);
     let last = history.points.last().unwrap();
     assert_eq!((last.reads_per_s, last.writes_per_s), (20.0, 10.0));
     assert_eq!((last.first_bucket, &*last.write_counts), (12, &[160, 0, 40][..]));
@@ -53,7 +53,7 @@ fn counts_of_all_nodes_are_added() {
 }
 
 #[test]
-fn a_node_that_fell_silent_is_down_since_then_and_one_that_came_back_was() {
+fn sample_gaps_mark_ongoing_and_past_downtime() {
     let whole = samples(|_, _| true);
     let gone = samples(|ago, _| ago > 100);
     let back = samples(|ago, _| !(200..300).contains(&ago));
@@ -66,7 +66,7 @@ fn a_node_that_fell_silent_is_down_since_then_and_one_that_came_back_was() {
         reason: "node2 refused connections".into(),
     };
     let before = v1::Election { at_unix_ms: NOW - 9_000_000, leader: "node2".into(), ..election.clone() };
-    let history = shown(&all.into(), &[election, before]);
+    let history = build_history(&all.into(), &[election, before]);
     let marks: Vec<_> =
         history.marks.iter().map(|mark| (&*mark.node, &*mark.kind, mark.until_unix_ms.is_some())).collect();
     assert_eq!(marks, [("node3", "down", true), ("node2", "down", false)]);
@@ -91,7 +91,7 @@ fn restarts_and_slow_disks_are_marked() {
         }
         true
     });
-    let history = shown(&[("node1".into(), node)].into(), &[]);
+    let history = build_history(&[("node1".into(), node)].into(), &[]);
     let marks: Vec<_> = history.marks.iter().map(|mark| &*mark.kind).collect();
     assert_eq!(marks, ["restart", "slow_disk", "stalled_disk"]);
     let texts: Vec<_> = history.events.iter().map(|event| &*event.text).collect();
@@ -107,19 +107,19 @@ fn restarts_and_slow_disks_are_marked() {
 }
 
 #[test]
-fn a_disk_that_was_always_slow_is_marked_beside_a_quick_one() {
+fn consistently_slow_disk_is_marked_relative_to_a_fast_one() {
     let quick = samples(|_, _| true);
     let slow = samples(|_, sample| {
         sample.step_us[DISK] = 205_000;
         true
     });
-    let history = shown(&[("node1".into(), quick), ("node2".into(), slow)].into(), &[]);
+    let history = build_history(&[("node1".into(), quick), ("node2".into(), slow)].into(), &[]);
     let marks: Vec<_> = history.marks.iter().map(|mark| (&*mark.node, &*mark.kind, mark.until_unix_ms)).collect();
     assert_eq!(marks, [("node2", "slow_disk", None)]);
 }
 
 #[test]
-fn nobody_leads_where_most_know_no_leader() {
+fn period_is_leaderless_if_most_nodes_report_no_leader() {
     let node = samples(|ago, sample| {
         sample.leader = match ago {
             0..100 => 2,
@@ -128,14 +128,14 @@ fn nobody_leads_where_most_know_no_leader() {
         };
         true
     });
-    let history = shown(&[("node1".into(), node)].into(), &[]);
+    let history = build_history(&[("node1".into(), node)].into(), &[]);
     let leaders: Vec<_> = history.leaders.iter().map(|span| &*span.node).collect();
     assert_eq!(leaders, ["node1", "", "node2"]);
     assert!(history.leaders.windows(2).all(|two| two[0].until_unix_ms == two[1].from_unix_ms));
 }
 
 #[test]
-fn an_outage_comes_before_all_that_matters_less() {
+fn outage_outranks_less_important_events() {
     let node = samples(|ago, sample| {
         // The disk is intermittently slow.
         if ago > 200 && ago % 60 < 20 {
@@ -146,12 +146,12 @@ fn an_outage_comes_before_all_that_matters_less() {
         }
         true
     });
-    let history = shown(&[("node1".into(), node)].into(), &[]);
+    let history = build_history(&[("node1".into(), node)].into(), &[]);
     assert_eq!(history.events[0].text, "No leader for 30 s: reads and writes were blocked, and 93 requests failed.");
 }
 
 #[test]
-fn a_day_has_the_highest_load_of_each_quarter() {
+fn daily_curve_has_the_peak_load_per_quarter_hour() {
     let mut node = samples(|_, _| true);
     node[0].load = 400;
     node[59].load = 900;
@@ -172,13 +172,13 @@ fn windows_have_names() {
 fn a_node_that_was_removed_is_not_down() {
     let gone = samples(|ago, _| ago > 100);
     let all = [("node1".into(), gone.clone()), ("node9".into(), gone)];
-    let history = shown(&all.into(), &[]);
+    let history = build_history(&all.into(), &[]);
     let down: Vec<&str> = history.marks.iter().map(|mark| &*mark.node).collect();
     assert_eq!(down, ["node1"], "node9 is no longer a member");
 }
 
 #[test]
-fn a_clock_that_was_never_set_has_a_history() {
+fn history_handles_a_clock_near_the_epoch() {
     let soon_after_1970 = 5_000;
     let samples = SamplesByNode::new();
     assert_eq!(day(soon_after_1970, &samples).shares.len(), 96);
@@ -186,14 +186,14 @@ fn a_clock_that_was_never_set_has_a_history() {
 }
 
 #[test]
-fn a_node_that_is_still_to_tell_does_not_lower_the_last_rate() {
+fn late_report_does_not_lower_the_latest_rate() {
     let idle = samples(|_, sample| {
         sample.writes = 0;
         true
     });
     let busy = samples(|ago, _| ago >= 10);
     let all = [("node1".into(), idle), ("node2".into(), busy)];
-    let history = shown(&all.into(), &[]);
+    let history = build_history(&all.into(), &[]);
     let rates: Vec<f64> = history.points.iter().map(|point| point.writes_per_s).collect();
     assert!(rates.iter().all(|rate| *rate == 5.0), "{rates:?}");
 }

@@ -6,57 +6,57 @@ use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::tamperlock::ChainView;
 use mareedb_ipc::wire::view::Forming;
 
-struct World {
+struct Fixture {
     view: ClusterView,
     unreachable: BTreeMap<String, DownReason>,
-    told: BTreeMap<String, Told>,
+    reports: BTreeMap<String, NodeReport>,
     restarts: BTreeMap<String, [u32; 3]>,
-    missed_ms: BTreeMap<String, u64>,
+    last_offline_ms: BTreeMap<String, u64>,
     chains: Vec<ChainView>,
 }
 
-impl World {
+impl Fixture {
     /// Returns a healthy three-node cluster as seen from node1.
-    fn well() -> World {
-        World {
+    fn healthy() -> Fixture {
+        Fixture {
             view: crate::router::tests::view(1, 1),
             unreachable: BTreeMap::new(),
-            told: BTreeMap::new(),
+            reports: BTreeMap::new(),
             restarts: BTreeMap::new(),
-            missed_ms: BTreeMap::new(),
+            last_offline_ms: BTreeMap::new(),
             chains: Vec::new(),
         }
     }
 
     /// Takes a node offline. `reason` determines whether its host refuses connections or is unreachable.
-    fn without(mut self, node: usize, why: DownReason) -> World {
+    fn without(mut self, node: usize, reason: DownReason) -> Fixture {
         let member = &mut self.view.members[node - 1];
         (member.online, member.last_contact_ms) = (false, Some(300_000));
-        self.unreachable.insert(member.addr.clone(), why);
+        self.unreachable.insert(member.addr.clone(), reason);
         self
     }
 
-    fn judge(&self) -> (Judgement, Headline) {
+    fn diagnose(&self) -> (Diagnosis, Headline) {
         let document = |chain| crate::service::tamperlock::tests::document(&self.view, chain);
-        let scene = Scene {
+        let input = DiagnosticInput {
             now_ms: 1_700_000_000_000,
             unreachable: self.unreachable.clone(),
-            told: &self.told,
+            reports: &self.reports,
             restarts: self.restarts.clone(),
-            missed_ms: self.missed_ms.clone(),
+            last_offline_ms: self.last_offline_ms.clone(),
             chains: self.chains.iter().map(document).collect(),
             is_bft: self.view.bft.is_some(),
             is_restoring: false,
             requires_tls: false,
         };
-        let by_vitals = by_vitals(&scene, &self.view);
-        let judgement = judge(&scene, &self.view, by_vitals);
-        let headline = headline(&scene, &self.view, &judgement);
-        (judgement, headline)
+        let report_findings = report_findings(&input, &self.view);
+        let diagnosis = diagnose(&input, &self.view, report_findings);
+        let headline = headline(&input, &self.view, &diagnosis);
+        (diagnosis, headline)
     }
 
     fn title(&self) -> String {
-        self.judge().1.title
+        self.diagnose().1.title
     }
 }
 
@@ -64,67 +64,67 @@ impl World {
 fn each_state_has_its_headline() {
     let refused = DownReason::Refused;
     let silent = DownReason::Unreachable;
-    let title = |world: World| {
-        let (_, headline) = world.judge();
+    let title = |fixture: Fixture| {
+        let (_, headline) = fixture.diagnose();
         format!("{}: {}", headline.level, headline.title)
     };
-    assert_eq!(title(World::well()), "ok: The cluster is healthy");
-    assert_eq!(title(World::well().without(3, refused)), "warn: Available, but node3 is down and quorum is at risk");
+    assert_eq!(title(Fixture::healthy()), "ok: The cluster is healthy");
+    assert_eq!(title(Fixture::healthy().without(3, refused)), "warn: Available, but node3 is down and quorum is at risk");
     assert_eq!(
-        title(World::well().without(2, silent).without(3, refused)),
+        title(Fixture::healthy().without(2, silent).without(3, refused)),
         "bad: No quorum: 2 of 3 nodes are down"
     );
     assert_eq!(
-        title(World::well().without(2, silent).without(3, silent)),
+        title(Fixture::healthy().without(2, silent).without(3, silent)),
         "bad: You are connected to node1, which is isolated"
     );
-    let mut leaderless = World::well();
+    let mut leaderless = Fixture::healthy();
     leaderless.view.groups[1].leader = None;
     assert_eq!(title(leaderless), "bad: Reads and writes are waiting for a leader election");
-    let mut forming = World::well();
+    let mut forming = Fixture::healthy();
     forming.view.forming = Some(Forming { message: "node3 has not answered".into(), awaited: vec!["node3".into()] });
     assert_eq!(title(forming), "unknown: The cluster is forming: waiting for node3");
-    let mut joining = World::well();
+    let mut joining = Fixture::healthy();
     joining.view.members[2].joining = true;
     assert_eq!(title(joining), "ok: The cluster is healthy, and node3 is joining");
-    let mut stalled = World::well();
+    let mut stalled = Fixture::healthy();
     stalled.view.members[1].disk_stalled = true;
     assert_eq!(title(stalled), "warn: Available, but the disk of node2 is stalled");
-    let mut stalled = World::well().without(3, refused);
+    let mut stalled = Fixture::healthy().without(3, refused);
     stalled.view.members[1].disk_stalled = true;
     assert_eq!(title(stalled), "bad: Writes are blocked: the disk of node2 is stalled");
 }
 
 #[test]
-fn a_partition_without_a_quorum_is_told_as_that_with_the_nodes_to_start() {
-    let mut world = World::well().without(3, DownReason::Refused);
-    let data = &mut world.view.groups[1];
+fn partition_without_quorum_is_reported_with_its_offline_nodes() {
+    let mut fixture = Fixture::healthy().without(3, DownReason::Refused);
+    let data = &mut fixture.view.groups[1];
     data.replicas.retain(|(_, node, _)| *node == NodeId(3));
     (data.leader, data.partition) = (None, Some(Default::default()));
-    let (judgement, headline) = world.judge();
+    let (diagnosis, headline) = fixture.diagnose();
     assert_eq!(headline.title, "Too few replicas of partition 1 are online");
-    assert_eq!(Vec::from_iter(judgement.reasons.iter().map(|reason| &*reason.code)), ["NO_QUORUM", "MEMBER_DOWN"]);
+    assert_eq!(Vec::from_iter(diagnosis.reasons.iter().map(|reason| &*reason.code)), ["NO_QUORUM", "MEMBER_DOWN"]);
 }
 
 #[test]
-fn what_is_enough_without_a_quorum_is_told() {
-    let world = World::well().without(2, DownReason::Unreachable).without(3, DownReason::Refused);
-    let (judgement, headline) = world.judge();
+fn quorum_loss_reports_which_nodes_to_start() {
+    let fixture = Fixture::healthy().without(2, DownReason::Unreachable).without(3, DownReason::Refused);
+    let (diagnosis, headline) = fixture.diagnose();
     assert_eq!(headline.text, "Start node2 or node3: one of them is enough. No acknowledged writes are lost.");
     // Each offline member also gets its own finding with a remedy.
-    let about: Vec<_> = judgement.reasons.iter().map(|reason| &*reason.code).collect();
-    assert_eq!(about, ["NO_QUORUM", "MEMBER_DOWN", "MEMBER_DOWN"]);
+    let codes: Vec<_> = diagnosis.reasons.iter().map(|reason| &*reason.code).collect();
+    assert_eq!(codes, ["NO_QUORUM", "MEMBER_DOWN", "MEMBER_DOWN"]);
     // The console lists the quickest remedy first, and the options that remain without a quorum last.
-    let (mut findings, _) = judgement.split();
+    let (mut findings, _) = diagnosis.split();
     assert_eq!(findings.pop().unwrap().code, "NO_QUORUM");
     assert_eq!(findings[0].node.as_deref(), Some("node3"));
 }
 
 #[test]
-fn a_member_that_refuses_is_told_from_one_that_is_silent() {
-    let found = |why| {
-        let (judgement, _) = World::well().without(3, why).judge();
-        let found = judgement.reasons[0].clone();
+fn stopped_and_unreachable_members_are_distinguished() {
+    let found = |reason| {
+        let (diagnosis, _) = Fixture::healthy().without(3, reason).diagnose();
+        let found = diagnosis.reasons[0].clone();
         (found.headline, found.steps[0].command.clone())
     };
     let (headline, _) = found(DownReason::Refused);
@@ -135,15 +135,15 @@ fn a_member_that_refuses_is_told_from_one_that_is_silent() {
 }
 
 #[test]
-fn every_finding_says_what_to_do_or_where_to_read() {
-    let mut world = World::well().without(3, DownReason::Refused);
-    let member = &mut world.view.members[1];
+fn every_finding_has_a_remedy_or_runbook() {
+    let mut fixture = Fixture::healthy().without(3, DownReason::Refused);
+    let member = &mut fixture.view.members[1];
     (member.disk_stalled, member.clock_ahead) = (true, true);
     (member.slow_round_trip_ms, member.lag_ms) = (Some(300), Some(9_000));
-    world.view.waiting = vec![("node9".into(), "127.0.0.9:1".into())];
-    world.view.can_finalize = true;
-    let (judgement, _) = world.judge();
-    let all = judgement.reasons.iter().chain(&judgement.notices);
+    fixture.view.waiting = vec![("node9".into(), "127.0.0.9:1".into())];
+    fixture.view.can_finalize = true;
+    let (diagnosis, _) = fixture.diagnose();
+    let all = diagnosis.reasons.iter().chain(&diagnosis.notices);
     let mut number = 0;
     for reason in all {
         number += 1;
@@ -154,35 +154,35 @@ fn every_finding_says_what_to_do_or_where_to_read() {
 }
 
 #[test]
-fn a_daemon_that_keeps_dying_counts_as_failed() {
-    let mut world = World::well();
-    let told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
-    world.told.insert("node2".into(), told);
-    world.restarts.insert("node2".into(), [0, 3, 0]);
-    assert_eq!(world.title(), "The cluster is healthy");
-    world.restarts.insert("node2".into(), [0, 9, 0]);
-    let (judgement, headline) = world.judge();
+fn crash_looping_daemon_counts_as_failed() {
+    let mut fixture = Fixture::healthy();
+    let report = NodeReport { at_ms: 1_700_000_000_000, ..NodeReport::default() };
+    fixture.reports.insert("node2".into(), report);
+    fixture.restarts.insert("node2".into(), [0, 3, 0]);
+    assert_eq!(fixture.title(), "The cluster is healthy");
+    fixture.restarts.insert("node2".into(), [0, 9, 0]);
+    let (diagnosis, headline) = fixture.diagnose();
     assert_eq!(headline.title, "Available, but storaged on node2 keeps crashing");
-    assert_eq!((judgement.to_spare, judgement.verdict), (0, Verdict::Healthy));
-    let spare = spare(&world.view, &judgement);
+    assert_eq!((diagnosis.failures_tolerated, diagnosis.verdict), (0, Verdict::Healthy));
+    let spare = fault_tolerance(&fixture.view, &diagnosis);
     assert_eq!(spare.marks, ["needed", "unsteady", "needed"]);
     // A stale report is ignored.
-    world.told.get_mut("node2").unwrap().at_ms -= 60_000;
-    assert_eq!(world.title(), "The cluster is healthy");
+    fixture.reports.get_mut("node2").unwrap().at_ms -= 60_000;
+    assert_eq!(fixture.title(), "The cluster is healthy");
 }
 
 #[test]
-fn a_daemon_that_runs_again_keeps_dying_no_more() {
-    let mut world = World::well();
+fn crash_loop_clears_once_the_daemon_stays_up() {
+    let mut fixture = Fixture::healthy();
     let exit = |seconds_ago: u64| v1::LastExit {
         at_unix_ms: 1_700_000_000_000 - seconds_ago * 1_000,
         signal: Some(9),
         ..v1::LastExit::default()
     };
     let mut title = |seconds_ago| {
-        let mut told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
-        told.vitals.at_unix_ms = told.at_ms;
-        told.vitals.status = Some(v1::NodeStatusResponse {
+        let mut report = NodeReport { at_ms: 1_700_000_000_000, ..NodeReport::default() };
+        report.stats.at_unix_ms = report.at_ms;
+        report.stats.status = Some(v1::NodeStatusResponse {
             daemons: vec![v1::Daemon {
                 name: "gatewayd".into(),
                 last_exit: Some(exit(seconds_ago)),
@@ -190,148 +190,148 @@ fn a_daemon_that_runs_again_keeps_dying_no_more() {
             }],
             ..v1::NodeStatusResponse::default()
         });
-        world.told.insert("node2".into(), told);
-        world.restarts.insert("node2".into(), [0, 0, 9]);
-        world.title()
+        fixture.reports.insert("node2".into(), report);
+        fixture.restarts.insert("node2".into(), [0, 0, 9]);
+        fixture.title()
     };
     assert_eq!(title(5), "Available, but gatewayd on node2 keeps crashing");
     assert_eq!(title(150), "The cluster is healthy");
 }
 
 /// Returns the report of a node that follows `leader` and has the given last-contact times for its peers.
-fn hears(others: &[(&str, u64)], leader: u64) -> Told {
-    let mut told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
-    let heard = others.iter().map(|(node, ms)| v1::Heard {
+fn report_with_contacts(others: &[(&str, u64)], leader: u64) -> NodeReport {
+    let mut report = NodeReport { at_ms: 1_700_000_000_000, ..NodeReport::default() };
+    let contacts = others.iter().map(|(node, ms)| v1::Heard {
         node: (*node).into(),
         last_contact_ms: Some(*ms),
         round_trip_us: None,
     });
-    told.vitals.heard = heard.collect();
-    told.vitals.lately = Some(v1::Sample { leader, ..v1::Sample::default() });
-    told
+    report.stats.heard = contacts.collect();
+    report.stats.lately = Some(v1::Sample { leader, ..v1::Sample::default() });
+    report
 }
 
 /// node1 and node2 cannot reach each other, but node3 can reach both.
 #[test]
-fn a_cut_link_is_told_as_one_from_every_side() {
+fn broken_link_is_detected_from_every_node() {
     let silent = DownReason::Unreachable;
-    let third = || hears(&[("node1", 40), ("node2", 50)], 2);
+    let third = || report_with_contacts(&[("node1", 40), ("node2", 50)], 2);
     // Seen from node1, with node2 as the leader.
-    let mut world = World::well().without(2, silent);
-    world.told.insert("node3".into(), third());
-    world.view.members[2].rest_addr = "127.0.0.3:8080".into();
-    for group in &mut world.view.groups {
+    let mut fixture = Fixture::healthy().without(2, silent);
+    fixture.reports.insert("node3".into(), third());
+    fixture.view.members[2].rest_addr = "127.0.0.3:8080".into();
+    for group in &mut fixture.view.groups {
         group.leader = None;
     }
-    let (judgement, headline) = world.judge();
+    let (diagnosis, headline) = fixture.diagnose();
     assert_eq!(headline.title, "node1 cannot reach the leader, node2");
-    assert_eq!(judgement.reasons[0].steps[0].link, "http://127.0.0.3:8080/cluster");
+    assert_eq!(diagnosis.reasons[0].steps[0].link, "http://127.0.0.3:8080/cluster");
     // Seen from node1, with node1 as the leader.
-    let mut world = World::well().without(2, silent);
-    world.told.insert("node3".into(), third());
-    assert_eq!(world.title(), "Available, but node1 and node2 cannot reach each other");
+    let mut fixture = Fixture::healthy().without(2, silent);
+    fixture.reports.insert("node3".into(), third());
+    assert_eq!(fixture.title(), "Available, but node1 and node2 cannot reach each other");
     // Seen from node3, with no writes and therefore no lag.
-    let mut world = World::well();
-    world.view.me.name = "node3".into();
-    world.view.me.id = Some(mareedb_ipc::wire::NodeId(3));
+    let mut fixture = Fixture::healthy();
+    fixture.view.me.name = "node3".into();
+    fixture.view.me.id = Some(mareedb_ipc::wire::NodeId(3));
     for (node, other) in [("node1", "node2"), ("node2", "node1")] {
-        world.told.insert(node.into(), hears(&[(other, 60_000), ("node3", 40)], 1));
+        fixture.reports.insert(node.into(), report_with_contacts(&[(other, 60_000), ("node3", 40)], 1));
     }
-    assert_eq!(world.title(), "Available, but node1 and node2 cannot reach each other");
+    assert_eq!(fixture.title(), "Available, but node1 and node2 cannot reach each other");
     // Seen from node3, with node1 lagging.
-    let mut world = World::well();
-    world.view.me.name = "node3".into();
-    for group in &mut world.view.groups {
+    let mut fixture = Fixture::healthy();
+    fixture.view.me.name = "node3".into();
+    for group in &mut fixture.view.groups {
         group.leader = Some(mareedb_ipc::wire::NodeId(2));
     }
-    world.view.members[0].lag_ms = Some(9_000);
-    world.told.insert("node1".into(), hears(&[("node2", 60_000), ("node3", 40)], 0));
-    assert_eq!(world.title(), "Available, but node1 and node2 cannot reach each other");
+    fixture.view.members[0].lag_ms = Some(9_000);
+    fixture.reports.insert("node1".into(), report_with_contacts(&[("node2", 60_000), ("node3", 40)], 0));
+    assert_eq!(fixture.title(), "Available, but node1 and node2 cannot reach each other");
 }
 
 #[test]
-fn no_link_is_cut_because_a_node_is_or_was_away() {
+fn node_downtime_is_not_reported_as_a_broken_link() {
     let now_ms = 1_700_000_000_000;
-    let is_cut = |world: &World| world.judge().0.wrong().iter().any(|reason| reason.code == "LINK_CUT");
+    let is_cut = |fixture: &Fixture| fixture.diagnose().0.problems().iter().any(|reason| reason.code == "LINK_CUT");
     // node3 has returned, and both peers were polled before they had reconnected.
-    let mut world = World::well();
-    world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 60_000)], 1));
-    world.told.insert("node3".into(), hears(&[("node1", 40), ("node2", 60_000)], 1));
-    world.missed_ms.insert("node3".into(), now_ms - 500);
-    assert!(!is_cut(&world));
-    world.missed_ms.insert("node3".into(), now_ms - 10_000);
-    assert!(is_cut(&world));
+    let mut fixture = Fixture::healthy();
+    fixture.reports.insert("node2".into(), report_with_contacts(&[("node1", 40), ("node3", 60_000)], 1));
+    fixture.reports.insert("node3".into(), report_with_contacts(&[("node1", 40), ("node2", 60_000)], 1));
+    fixture.last_offline_ms.insert("node3".into(), now_ms - 500);
+    assert!(!is_cut(&fixture));
+    fixture.last_offline_ms.insert("node3".into(), now_ms - 10_000);
+    assert!(is_cut(&fixture));
     // This node started after node3 failed and has never had contact with it.
-    let mut world = World::well().without(3, DownReason::Refused);
-    world.view.members[2].last_contact_ms = None;
-    world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 60_000)], 1));
-    assert!(!is_cut(&world));
+    let mut fixture = Fixture::healthy().without(3, DownReason::Refused);
+    fixture.view.members[2].last_contact_ms = None;
+    fixture.reports.insert("node2".into(), report_with_contacts(&[("node1", 40), ("node3", 60_000)], 1));
+    assert!(!is_cut(&fixture));
     // node3 is running, but this node has only just started to observe its peers.
-    world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 40)], 1));
-    world.missed_ms.insert("node2".into(), now_ms - 500);
-    assert!(!is_cut(&world));
-    world.missed_ms.insert("node2".into(), now_ms - 10_000);
-    assert!(is_cut(&world));
+    fixture.reports.insert("node2".into(), report_with_contacts(&[("node1", 40), ("node3", 40)], 1));
+    fixture.last_offline_ms.insert("node2".into(), now_ms - 500);
+    assert!(!is_cut(&fixture));
+    fixture.last_offline_ms.insert("node2".into(), now_ms - 10_000);
+    assert!(is_cut(&fixture));
     // node2 is lagging because its leader is down.
-    let mut world = World::well().without(3, DownReason::Refused);
-    for group in &mut world.view.groups {
+    let mut fixture = Fixture::healthy().without(3, DownReason::Refused);
+    for group in &mut fixture.view.groups {
         group.leader = Some(NodeId(3));
     }
-    world.view.members[1].lag_ms = Some(9_000);
-    world.told.insert("node2".into(), hears(&[("node1", 40), ("node3", 300_000)], 0));
-    assert!(!is_cut(&world));
+    fixture.view.members[1].lag_ms = Some(9_000);
+    fixture.reports.insert("node2".into(), report_with_contacts(&[("node1", 40), ("node3", 300_000)], 0));
+    assert!(!is_cut(&fixture));
 }
 
 /// A report from before two nodes failed together is no evidence that either is still running.
 #[test]
-fn nodes_that_die_together_are_down() {
+fn nodes_that_fail_together_are_reported_as_down() {
     let refused = DownReason::Refused;
-    let mut world = World::well().without(2, refused).without(3, refused);
-    for member in &mut world.view.members[1..] {
+    let mut fixture = Fixture::healthy().without(2, refused).without(3, refused);
+    for member in &mut fixture.view.members[1..] {
         member.last_contact_ms = Some(3_000);
     }
-    let mut told = hears(&[("node1", 40), ("node2", 50)], 2);
-    told.at_ms -= 4_000;
-    world.told.insert("node3".into(), told.clone());
-    let codes = |world: &World| -> Vec<String> {
-        let reasons = world.judge().0.reasons.into_iter();
+    let mut report = report_with_contacts(&[("node1", 40), ("node2", 50)], 2);
+    report.at_ms -= 4_000;
+    fixture.reports.insert("node3".into(), report.clone());
+    let codes = |fixture: &Fixture| -> Vec<String> {
+        let reasons = fixture.diagnose().0.reasons.into_iter();
         reasons.map(|reason| reason.code).collect()
     };
-    assert_eq!(codes(&world), ["NO_QUORUM", "MEMBER_DOWN", "MEMBER_DOWN"]);
+    assert_eq!(codes(&fixture), ["NO_QUORUM", "MEMBER_DOWN", "MEMBER_DOWN"]);
     // The old report is also ignored if node3 is still online but has not been polled again.
-    world.view.members[2].online = true;
-    assert_eq!(codes(&world), ["MEMBER_DOWN"]);
+    fixture.view.members[2].online = true;
+    assert_eq!(codes(&fixture), ["MEMBER_DOWN"]);
 }
 
 #[test]
-fn a_full_disk_of_another_node_is_told() {
-    let mut world = World::well();
-    let mut told = hears(&[], 1);
-    told.vitals.lately.as_mut().unwrap().disk_full = true;
-    world.told.insert("node3".into(), told);
-    let (judgement, headline) = world.judge();
+fn full_disk_on_a_peer_is_reported() {
+    let mut fixture = Fixture::healthy();
+    let mut report = report_with_contacts(&[], 1);
+    report.stats.lately.as_mut().unwrap().disk_full = true;
+    fixture.reports.insert("node3".into(), report);
+    let (diagnosis, headline) = fixture.diagnose();
     assert_eq!(headline.title, "Available, but the disk of node3 is full");
-    assert_eq!((judgement.verdict, judgement.to_spare), (Verdict::Degraded, 0));
+    assert_eq!((diagnosis.verdict, diagnosis.failures_tolerated), (Verdict::Degraded, 0));
 }
 
 #[test]
-fn a_disk_is_slow_by_its_own_measure() {
-    let told = |us: u64, usual_us: u64, disk_writes: u64| {
-        let mut world = World::well();
-        let mut told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
-        told.vitals.step_us = vec![0, 0, 0, us, 0];
-        told.vitals.usual_us = vec![0, 0, 0, usual_us, 0];
-        told.vitals.disk_writes = disk_writes;
-        world.told.insert("node3".into(), told);
-        world.title()
+fn slow_disk_is_detected_against_its_baseline() {
+    let report = |us: u64, baseline_us: u64, disk_writes: u64| {
+        let mut fixture = Fixture::healthy();
+        let mut report = NodeReport { at_ms: 1_700_000_000_000, ..NodeReport::default() };
+        report.stats.step_us = vec![0, 0, 0, us, 0];
+        report.stats.usual_us = vec![0, 0, 0, baseline_us, 0];
+        report.stats.disk_writes = disk_writes;
+        fixture.reports.insert("node3".into(), report);
+        fixture.title()
     };
     let slow = "Available, but the disk of node3 is slow";
-    assert_eq!(told(64_000, 1_300, 500), slow);
+    assert_eq!(report(64_000, 1_300, 500), slow);
     // With few writes, one outlier can make any disk look slow.
-    assert_eq!(told(64_000, 1_300, 20), "The cluster is healthy");
+    assert_eq!(report(64_000, 1_300, 20), "The cluster is healthy");
     // A disk is not slow if it is near its baseline, is below the absolute threshold, or has no baseline.
-    for (us, usual_us) in [(64_000, 60_000), (12_000, 1_000), (64_000, 0)] {
-        assert_eq!(told(us, usual_us, 500), "The cluster is healthy");
+    for (us, baseline_us) in [(64_000, 60_000), (12_000, 1_000), (64_000, 0)] {
+        assert_eq!(report(us, baseline_us, 500), "The cluster is healthy");
     }
 }
 
@@ -353,86 +353,86 @@ fn the_settings_for_a_slow_link_are_valid_and_enough() {
 }
 
 #[test]
-fn a_node_that_joins_degrades_nothing() {
-    let mut world = World::well();
-    let member = &mut world.view.members[2];
+fn joining_node_does_not_degrade_the_cluster() {
+    let mut fixture = Fixture::healthy();
+    let member = &mut fixture.view.members[2];
     (member.joining, member.online, member.lag_ms) = (true, false, Some(90_000));
-    let (judgement, _) = world.judge();
-    assert_eq!((judgement.verdict, judgement.reasons.len()), (Verdict::Healthy, 0));
-    let status = crate::status::cluster(&world.view, judgement, &[]);
+    let (diagnosis, _) = fixture.diagnose();
+    assert_eq!((diagnosis.verdict, diagnosis.reasons.len()), (Verdict::Healthy, 0));
+    let status = crate::status::cluster(&fixture.view, diagnosis, &[]);
     assert_ne!(status.replication_lag_ms_max, Some(90_000));
-    world.view.members[2].joining = false;
-    assert_eq!(world.judge().0.verdict, Verdict::Degraded);
+    fixture.view.members[2].joining = false;
+    assert_eq!(fixture.diagnose().0.verdict, Verdict::Degraded);
 }
 
 #[test]
-fn a_notice_says_what_can_be_done_and_only_if_it_can() {
-    let mut world = World::well();
+fn notices_suggest_only_possible_actions() {
+    let mut fixture = Fixture::healthy();
     let addr = "10.0.0.9:7001";
-    let notices = |world: &World| {
-        let notices = world.judge().0.notices.into_iter();
+    let notices = |fixture: &Fixture| {
+        let notices = fixture.diagnose().0.notices.into_iter();
         let texts = notices.map(|notice| format!("{}: {}", notice.code, notice.message));
         texts.collect::<Vec<_>>().join("\n")
     };
-    world.view.waiting = vec![("node9".into(), addr.into())];
-    assert!(notices(&world).ends_with(&format!("add-node {addr}")));
-    world.view.waiting = vec![("node2".into(), addr.into())];
-    assert!(notices(&world).contains("give the new node a different cluster.node_id"));
+    fixture.view.waiting = vec![("node9".into(), addr.into())];
+    assert!(notices(&fixture).ends_with(&format!("add-node {addr}")));
+    fixture.view.waiting = vec![("node2".into(), addr.into())];
+    assert!(notices(&fixture).contains("give the new node a different cluster.node_id"));
     // Only the operator knows whether the member will return, so both remedies are offered.
-    world.view.members[1].online = false;
-    let both = notices(&world);
+    fixture.view.members[1].online = false;
+    let both = notices(&fixture);
     assert!(both.contains("--replace node2") && both.contains("If it will return"));
-    world.view.members[1].addr = addr.into();
-    assert!(notices(&world).contains("is waiting to rejoin"));
+    fixture.view.members[1].addr = addr.into();
+    assert!(notices(&fixture).contains("is waiting to rejoin"));
     // No node can be added without a quorum, but a moved member may be the reason why the quorum is lost.
-    world.view.moved = vec![("node2".into(), addr.into())];
-    for member in &mut world.view.members {
+    fixture.view.moved = vec![("node2".into(), addr.into())];
+    for member in &mut fixture.view.members {
         member.online = false;
     }
-    let found = notices(&world);
+    let found = notices(&fixture);
     assert!(found.starts_with("MEMBER_MOVED") && !found.contains("NODE_WAITS"));
 }
 
 #[test]
-fn a_node_that_stalls_because_it_keeps_dying_failed_once() {
-    let mut world = World::well();
+fn stalled_and_crash_looping_node_counts_as_one_failure() {
+    let mut fixture = Fixture::healthy();
     for id in [4, 5] {
-        let mut member = world.view.members[2].clone();
+        let mut member = fixture.view.members[2].clone();
         (member.id, member.name) = (NodeId(id), format!("node{id}"));
-        world.view.members.push(member);
+        fixture.view.members.push(member);
     }
-    assert_eq!(world.judge().0.to_spare, 2);
-    let told = Told { at_ms: 1_700_000_000_000, ..Told::default() };
-    world.told.insert("node2".into(), told);
-    world.restarts.insert("node2".into(), [0, 9, 0]);
+    assert_eq!(fixture.diagnose().0.failures_tolerated, 2);
+    let report = NodeReport { at_ms: 1_700_000_000_000, ..NodeReport::default() };
+    fixture.reports.insert("node2".into(), report);
+    fixture.restarts.insert("node2".into(), [0, 9, 0]);
     // The node cannot acknowledge writes while its storaged is starting.
     for is_stalled in [false, true] {
-        world.view.members[1].disk_stalled = is_stalled;
-        assert_eq!(world.judge().0.to_spare, 1);
+        fixture.view.members[1].disk_stalled = is_stalled;
+        assert_eq!(fixture.diagnose().0.failures_tolerated, 1);
     }
 }
 
 #[test]
-fn a_command_has_nothing_that_a_stranger_made_up_for_a_shell() {
-    let mut world = World::well();
+fn suggested_commands_exclude_unsafe_peer_input() {
+    let mut fixture = Fixture::healthy();
     let waiting = |name: &str, addr: &str| (name.to_owned(), addr.to_owned());
-    world.view.waiting = vec![
+    fixture.view.waiting = vec![
         waiting("node8", "[fe80::1%eth0]:7001"),
         waiting("node9", "127.0.0.9:1; reboot"),
         waiting("$(reboot)", "127.0.0.9:1"),
         waiting("", "127.0.0.9:1"),
     ];
-    let (judgement, _) = world.judge();
-    let commands = judgement.notices.iter().flat_map(|notice| &notice.steps);
+    let (diagnosis, _) = fixture.diagnose();
+    let commands = diagnosis.notices.iter().flat_map(|notice| &notice.steps);
     let commands: Vec<&str> = commands.map(|step| &*step.command).collect();
     assert_eq!(commands, ["maree-db-cli cluster add-node [fe80::1%eth0]:7001"]);
-    assert_eq!(judgement.notices.len(), 1);
+    assert_eq!(diagnosis.notices.len(), 1);
 }
 
 #[test]
-fn mem_9_a_voter_that_lags_is_no_spare() {
-    let mut world = World::well();
-    assert_eq!(world.judge().0.to_spare, 1);
-    world.view.members[2].lag_ms = Some(LAGGING_MS + 1);
-    assert_eq!(world.judge().0.to_spare, 0);
+fn mem_9_lagging_voter_reduces_fault_tolerance() {
+    let mut fixture = Fixture::healthy();
+    assert_eq!(fixture.diagnose().0.failures_tolerated, 1);
+    fixture.view.members[2].lag_ms = Some(LAGGING_MS + 1);
+    assert_eq!(fixture.diagnose().0.failures_tolerated, 0);
 }

@@ -1,7 +1,7 @@
 //! Decodes and executes fast-path calls.
 
 use super::headers::{Head, Method};
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::grpc;
 use crate::service::kv::KvService;
 use bytes::{Buf, Bytes, BytesMut};
@@ -14,29 +14,29 @@ pub const PREFIX_BYTES: usize = 5;
 
 /// The response message of a fast-path call.
 #[derive(Debug)]
-pub enum Answer {
+pub enum KvResponse {
     Put(v1::PutResponse),
     Get(v1::GetResponse),
     Delete(v1::DeleteResponse),
     Txn(v1::TxnResponse),
 }
 
-impl Answer {
+impl KvResponse {
     pub fn len(&self) -> usize {
         match self {
-            Answer::Put(answer) => answer.encoded_len(),
-            Answer::Get(answer) => answer.encoded_len(),
-            Answer::Delete(answer) => answer.encoded_len(),
-            Answer::Txn(answer) => answer.encoded_len(),
+            KvResponse::Put(response) => response.encoded_len(),
+            KvResponse::Get(response) => response.encoded_len(),
+            KvResponse::Delete(response) => response.encoded_len(),
+            KvResponse::Txn(response) => response.encoded_len(),
         }
     }
 
     pub fn encode(&self, out: &mut BytesMut) {
         let encoded = match self {
-            Answer::Put(answer) => answer.encode(out),
-            Answer::Get(answer) => answer.encode(out),
-            Answer::Delete(answer) => answer.encode(out),
-            Answer::Txn(answer) => answer.encode(out),
+            KvResponse::Put(response) => response.encode(out),
+            KvResponse::Get(response) => response.encode(out),
+            KvResponse::Delete(response) => response.encode(out),
+            KvResponse::Txn(response) => response.encode(out),
         };
         encoded.expect("the buffer grows on demand");
     }
@@ -55,55 +55,55 @@ impl Method {
 }
 
 /// Executes a call, given its complete body, and records it in the metrics.
-pub async fn carry_out(kv: Arc<KvService>, who: Who, head: Head, mut body: Bytes) -> Result<Answer, ApiError> {
+pub async fn execute(kv: Arc<KvService>, caller: Caller, head: Head, mut body: Bytes) -> Result<KvResponse, ApiError> {
     let next_message = |body: &mut Bytes| {
         take_message(body, kv.router.body_bytes_max()).map_err(|error| match error {
-            Unreadable::TooLarge => kv.router.too_large("message"),
-            Unreadable::Broken(error) => error,
+            MessageError::TooLarge => kv.router.too_large("message"),
+            MessageError::Malformed(error) => error,
         })
     };
     let code = |error: &ApiError| error.code.as_str();
-    let what = head.method.operation();
+    let operation = head.method.operation();
     macro_rules! carry_out {
         ($request:ty, $answer:path, $call:ident) => {{
-            let mut request: $request = crate::limits::decoding::OF_REQUEST.decode(next_message(&mut body)?)?;
+            let mut request: $request = crate::limits::decoding::REQUEST_LIMIT.decode(next_message(&mut body)?)?;
             // Like tonic, this ignores further messages only if they are valid.
             while !body.is_empty() {
-                let _: $request = crate::limits::decoding::OF_REQUEST.decode(next_message(&mut body)?)?;
+                let _: $request = crate::limits::decoding::REQUEST_LIMIT.decode(next_message(&mut body)?)?;
             }
             grpc::fill_timeout(&kv.router, head.timeout_ms, &mut request.timeout_ms);
-            let answer = kv.router.metrics.measure(what, kv.$call(&who, request), code).await;
-            answer.map($answer)
+            let response = kv.router.metrics.measure(operation, kv.$call(&caller, request), code).await;
+            response.map($answer)
         }};
     }
     match head.method {
-        Method::Put => carry_out!(v1::PutRequest, Answer::Put, put),
-        Method::Get => carry_out!(v1::GetRequest, Answer::Get, get),
-        Method::Delete => carry_out!(v1::DeleteRequest, Answer::Delete, delete),
-        Method::Txn => carry_out!(v1::TxnRequest, Answer::Txn, txn),
+        Method::Put => carry_out!(v1::PutRequest, KvResponse::Put, put),
+        Method::Get => carry_out!(v1::GetRequest, KvResponse::Get, get),
+        Method::Delete => carry_out!(v1::DeleteRequest, KvResponse::Delete, delete),
+        Method::Txn => carry_out!(v1::TxnRequest, KvResponse::Txn, txn),
     }
 }
 
 /// The reason why no message could be read from a request body.
 #[derive(Debug)]
-enum Unreadable {
+enum MessageError {
     TooLarge,
-    Broken(ApiError),
+    Malformed(ApiError),
 }
 
-impl From<ApiError> for Unreadable {
-    fn from(error: ApiError) -> Unreadable {
-        Unreadable::Broken(error)
+impl From<ApiError> for MessageError {
+    fn from(error: ApiError) -> MessageError {
+        MessageError::Malformed(error)
     }
 }
 
 /// Removes and returns the first message of `body`, which must not exceed `max` bytes.
-fn take_message(body: &mut Bytes, max: usize) -> Result<Bytes, Unreadable> {
+fn take_message(body: &mut Bytes, max: usize) -> Result<Bytes, MessageError> {
     if body.is_empty() {
         return Err(ApiError::bad_request("Missing request message.").into());
     }
     if body.len() < PREFIX_BYTES {
-        return Err(cut_short().into());
+        return Err(truncated().into());
     }
     match body.get_u8() {
         0 => {}
@@ -119,16 +119,16 @@ fn take_message(body: &mut Bytes, max: usize) -> Result<Bytes, Unreadable> {
     }
     let len = usize::try_from(body.get_u32()).unwrap_or(usize::MAX);
     if len > max {
-        return Err(Unreadable::TooLarge);
+        return Err(MessageError::TooLarge);
     }
     if body.len() < len {
-        return Err(cut_short().into());
+        return Err(truncated().into());
     }
     Ok(body.split_to(len))
 }
 
 /// Returns the error for a truncated body. Such a request is never executed (BODY-1).
-fn cut_short() -> ApiError {
+fn truncated() -> ApiError {
     ApiError::bad_request("the request was not executed because its body is incomplete: the message is truncated")
         .with_remedy("Send the whole request again.")
 }
@@ -138,16 +138,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_body_has_a_whole_message_that_is_not_compressed() {
+    fn body_must_hold_a_complete_uncompressed_message() {
         let body = |bytes: &[u8]| match take_message(&mut Bytes::copy_from_slice(bytes), 9) {
             Ok(message) => Ok(message),
-            Err(Unreadable::TooLarge) => Err("too large".to_owned()),
-            Err(Unreadable::Broken(error)) => Err(error.message),
+            Err(MessageError::TooLarge) => Err("too large".to_owned()),
+            Err(MessageError::Malformed(error)) => Err(error.message),
         };
         assert_eq!(body(b"\0\0\0\0\x02ab").unwrap(), "ab");
         assert_eq!(body(b"\0\0\0\0\x02abc").unwrap(), "ab");
         assert_eq!(body(b"\0\0\0\0\0").unwrap(), "");
-        for (bytes, why) in [
+        for (bytes, expected) in [
             (&b""[..], "Missing"),
             (b"\0\0", "body is incomplete"),
             (b"\0\0\0\0\x02a", "body is incomplete"),
@@ -156,7 +156,7 @@ mod tests {
             (b"\0\xff\0\0\0a", "too large"),
         ] {
             let error = body(bytes).unwrap_err();
-            assert!(error.contains(why), "{error}");
+            assert!(error.contains(expected), "{error}");
         }
     }
 }

@@ -49,7 +49,7 @@ pub struct Header {
 
 impl Header {
     /// Parses the frame header at the start of `bytes`. Returns `None` if it is incomplete.
-    pub fn of(mut bytes: &[u8]) -> Option<Header> {
+    pub fn parse(mut bytes: &[u8]) -> Option<Header> {
         if bytes.len() < HEADER_BYTES {
             return None;
         }
@@ -102,7 +102,7 @@ pub fn without_padding(header: Header, mut payload: BytesMut) -> Option<BytesMut
 
 /// Returns the number of bytes in a frame that count towards flow control.
 pub fn data_bytes(frame: &[u8]) -> i64 {
-    let header = Header::of(frame).expect("the frame is complete");
+    let header = Header::parse(frame).expect("the frame is complete");
     match header.kind {
         kind::DATA => i64::try_from(header.len).expect("the length has 24 bits"),
         _ => 0,
@@ -111,11 +111,11 @@ pub fn data_bytes(frame: &[u8]) -> i64 {
 
 /// Returns the length of the next frame, or `None` if it is incomplete. A HEADERS frame and its CONTINUATION frames
 /// count as one, because no other frame may come between them.
-pub fn whole_frames(bytes: &[u8]) -> Option<usize> {
-    let mut header = Header::of(bytes)?;
+pub fn complete_frame_len(bytes: &[u8]) -> Option<usize> {
+    let mut header = Header::parse(bytes)?;
     let mut end = HEADER_BYTES + header.len;
     while matches!(header.kind, kind::HEADERS | kind::CONTINUATION) && !header.has(flag::END_HEADERS) {
-        header = Header::of(bytes.get(end..)?)?;
+        header = Header::parse(bytes.get(end..)?)?;
         if header.kind != kind::CONTINUATION {
             break;
         }

@@ -10,7 +10,7 @@ use bytes::{BufMut, BytesMut};
 use std::sync::Arc;
 
 /// The maximum number of cached header blocks. A client typically sends one distinct block per method.
-const KNOWN_MAX: usize = 8;
+const CACHED_MAX: usize = 8;
 /// The maximum size of a header block that the fast path parses.
 const BLOCK_BYTES_MAX: usize = 1 << 10;
 /// The maximum length of a header name that the fast path decodes.
@@ -52,7 +52,7 @@ pub struct Head {
 pub struct Headers {
     /// Whether the client has set its table size to 0, so that no entries can be added.
     has_no_table: bool,
-    known: Vec<(Vec<u8>, Head)>,
+    cache: Vec<(Vec<u8>, Head)>,
     /// The index of the cache entry to evict next.
     next: usize,
 }
@@ -60,34 +60,34 @@ pub struct Headers {
 impl Headers {
     /// Parses a complete header block. Returns `None` if the call must go to hyper.
     pub fn recognise(&mut self, block: &[u8]) -> Option<Head> {
-        if let Some((_, head)) = self.known.iter().find(|(known, _)| known == block) {
+        if let Some((_, head)) = self.cache.iter().find(|(known, _)| known == block) {
             return Some(head.clone());
         }
         if block.first().is_some_and(|first| first & 0xe0 == 0x20) {
             self.has_no_table = block[0] == NO_TABLE && block.get(1).is_none_or(|b| b & 0xe0 != 0x20);
-            self.known.clear();
+            self.cache.clear();
             return None;
         }
         let head = self.parse(block)?;
-        if self.known.len() < KNOWN_MAX {
-            self.known.push((block.to_vec(), head.clone()));
+        if self.cache.len() < CACHED_MAX {
+            self.cache.push((block.to_vec(), head.clone()));
         } else {
-            self.known[self.next] = (block.to_vec(), head.clone());
-            self.next = (self.next + 1) % KNOWN_MAX;
+            self.cache[self.next] = (block.to_vec(), head.clone());
+            self.next = (self.next + 1) % CACHED_MAX;
         }
         Some(head)
     }
 
     /// Records that a block starting with the byte `first` was forwarded to hyper.
-    pub fn pass(&mut self, first: u8) {
+    pub fn on_forwarded(&mut self, first: u8) {
         if first & 0xe0 == 0x20 {
             self.has_no_table = false;
-            self.known.clear();
+            self.cache.clear();
         }
     }
 
     /// Returns whether a block neither references nor modifies the dynamic table.
-    pub fn is_plain(&self, block: &[u8]) -> bool {
+    pub fn is_stateless(&self, block: &[u8]) -> bool {
         let mut rest = Reader(block);
         while !rest.0.is_empty() {
             if self.next_field(&mut rest).is_none() {
@@ -133,9 +133,9 @@ impl Headers {
                 Field::Indexed(_) => return None,
                 Field::Literal(name, value) => (name, value.decode(BLOCK_BYTES_MAX)?),
             };
-            let is_late = name.is_pseudo() && seen.last().is_some_and(|last: &Name| !last.is_pseudo());
+            let is_out_of_order = name.is_pseudo() && seen.last().is_some_and(|last: &Name| !last.is_pseudo());
             let is_repeated = name != Name::Other && seen.contains(&name);
-            if is_late || is_repeated || !value.iter().all(|byte| (b' '..=b'~').contains(byte)) {
+            if is_out_of_order || is_repeated || !value.iter().all(|byte| (b' '..=b'~').contains(byte)) {
                 return None;
             }
             seen.push(name);

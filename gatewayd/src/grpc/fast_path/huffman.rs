@@ -16,7 +16,7 @@ const BITS: [u8; 257] = [
     30,
 ];
 const BITS_MAX: usize = 30;
-const END: u16 = 256;
+const EOS: u16 = 256;
 
 /// The decoding table, with the symbols sorted by code length and then by code.
 struct Codes {
@@ -33,7 +33,7 @@ const fn codes() -> Codes {
     while bits <= BITS_MAX {
         code <<= 1;
         let (first, mut count, mut symbol) = (next, 0u32, 0u16);
-        while symbol <= END {
+        while symbol <= EOS {
             if BITS[symbol as usize] as usize == bits {
                 codes.symbols[next] = symbol;
                 next += 1;
@@ -60,7 +60,7 @@ pub fn decode(bytes: &[u8], max: usize) -> Option<Vec<u8>> {
             continue;
         };
         let symbol = CODES.symbols[symbols + number as usize];
-        if symbol == END || out.len() == max {
+        if symbol == EOS || out.len() == max {
             return None;
         }
         out.push(u8::try_from(symbol).expect("the symbol is not EOS"));
@@ -118,7 +118,7 @@ mod tests {
     proptest! {
         /// Compares the decoder with an independent implementation.
         #[test]
-        fn any_bytes_mean_what_they_mean_elsewhere(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
+        fn decoder_matches_an_independent_implementation(bytes in prop::collection::vec(any::<u8>(), 0..60)) {
             let other = loona_hpack::huffman::HuffmanDecoder::new().decode(&bytes).ok();
             prop_assert_eq!(decode(&bytes, 1000), other);
         }

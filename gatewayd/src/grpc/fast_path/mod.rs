@@ -14,13 +14,13 @@ mod huffman;
 #[cfg(test)]
 mod tests;
 
-use crate::auth::{Client, Who};
+use crate::auth::{Client, Caller};
 use crate::limits::byte_budget::{self, RequestCapacity};
-use crate::limits::responses::{self, AnswerCapacity, AnswerKind, ClientAnswers, OpenRequest};
+use crate::limits::responses::{self, ResponseCapacity, ResponseKind, ClientResponses, OpenRequest};
 use crate::service::kv::KvService;
 use crate::tls::Socket;
 use bytes::{Buf, Bytes, BytesMut};
-use calls::{Answer, carry_out};
+use calls::{KvResponse, execute};
 use connection::{Connection, Event, Violation, WAITING_MAX};
 use futures::StreamExt;
 use futures::future::{AbortHandle, Abortable, Aborted};
@@ -47,11 +47,11 @@ const READ_BYTES_MAX: usize = 64 << 10;
 /// The limit on rapid resets (calls that arrive together with their cancellation) in excess of completed calls. They
 /// cost work but do not count as in flight. The limit is high because, after a network stall, every call whose deadline
 /// has expired arrives this way.
-const CANCELLED_AT_ONCE_MAX: usize = if cfg!(test) { 1000 } else { 100_000 };
+const RAPID_RESETS_MAX: usize = if cfg!(test) { 1000 } else { 100_000 };
 /// The rapid reset count restarts after this long without a rapid reset.
-const CANCELLED_MEMORY: Duration = Duration::from_secs(10);
+const RAPID_RESET_EXPIRY: Duration = Duration::from_secs(10);
 /// The number of timeout checks per timeout period.
-const CHECKS: u32 = 16;
+const CHECKS_PER_TIMEOUT: u32 = 16;
 
 /// A call whose request body is still arriving.
 struct Incoming {
@@ -65,7 +65,7 @@ struct Incoming {
 /// The header block of the response when all slots are in use. It is cached because rejections must be cheap.
 static OVERLOADED: OnceLock<Bytes> = OnceLock::new();
 
-type Outcome = (u32, Result<Result<Answer, ApiError>, Aborted>);
+type Outcome = (u32, Result<Result<KvResponse, ApiError>, Aborted>);
 
 /// A client's socket.
 pub struct ClientSocket {
@@ -75,18 +75,18 @@ pub struct ClientSocket {
     /// The pipe to hyper, or `None` once hyper has closed the connection.
     hyper: Option<DuplexStream>,
     connection: Connection,
-    answers: ClientAnswers,
+    responses: ClientResponses,
     incoming: BTreeMap<u32, Incoming>,
     running: FuturesUnordered<Pin<Box<dyn Future<Output = Outcome> + Send>>>,
     aborts: BTreeMap<u32, AbortHandle>,
     /// The capacity held by responses that are blocked by flow control.
-    waiting: BTreeMap<u32, AnswerCapacity>,
+    waiting: BTreeMap<u32, ResponseCapacity>,
     /// The capacity held by fully buffered responses, each with the value of `written` at which it is released.
-    unwritten: VecDeque<(u64, AnswerCapacity)>,
+    unwritten: VecDeque<(u64, ResponseCapacity)>,
     /// The total number of bytes written to the socket.
     written: u64,
     /// The number of calls that arrived together with their cancellation, minus the calls completed since.
-    cancelled_at_once: usize,
+    rapid_resets: usize,
     last_cancelled: Instant,
     /// The last time that the client read data or had nothing to read.
     progress: Instant,
@@ -105,7 +105,7 @@ impl ClientSocket {
         client: Arc<Client>,
         socket: Socket,
         hyper: DuplexStream,
-        answers: ClientAnswers,
+        responses: ClientResponses,
     ) -> ClientSocket {
         let limit = Duration::from_millis(kv.router.config.limits.timeout_ms_max);
         ClientSocket {
@@ -114,14 +114,14 @@ impl ClientSocket {
             socket,
             hyper: Some(hyper),
             connection: Connection::default(),
-            answers,
+            responses,
             incoming: BTreeMap::new(),
             running: FuturesUnordered::new(),
             aborts: BTreeMap::new(),
             waiting: BTreeMap::new(),
             unwritten: VecDeque::new(),
             written: 0,
-            cancelled_at_once: 0,
+            rapid_resets: 0,
             last_cancelled: Instant::now(),
             progress: Instant::now(),
             limit,
@@ -140,25 +140,25 @@ impl ClientSocket {
 
     fn poll(&mut self, context: &mut Context<'_>) -> Poll<io::Result<()>> {
         loop {
-            let mut has_moved = self.take_events()?;
+            let mut made_progress = self.process_events()?;
             while let Poll::Ready(Some((stream, outcome))) = self.running.poll_next_unpin(context) {
-                has_moved = true;
+                made_progress = true;
                 self.aborts.remove(&stream);
                 if let Ok(outcome) = outcome {
-                    self.answer(stream, outcome);
+                    self.respond(stream, outcome);
                 }
             }
-            has_moved |= self.poll_hyper(context)?;
-            has_moved |= self.poll_write(context)?;
+            made_progress |= self.poll_hyper(context)?;
+            made_progress |= self.poll_write(context)?;
             if self.hyper.is_none() && !self.connection.has_calls() && self.is_written() {
                 return Pin::new(&mut self.socket).poll_shutdown(context);
             }
             match self.poll_read(context)? {
                 Poll::Ready(0) => return Poll::Ready(Ok(())),
-                Poll::Ready(_) => has_moved = true,
+                Poll::Ready(_) => made_progress = true,
                 Poll::Pending => {}
             }
-            if !has_moved && self.poll_late(context)?.is_pending() {
+            if !made_progress && self.poll_timeouts(context)?.is_pending() {
                 return Poll::Pending;
             }
         }
@@ -181,7 +181,7 @@ impl ClientSocket {
             buffer.reserve(self.read_bytes);
             poll_read_buf(socket, context, buffer)
         } else {
-            poll_read_few(socket, context, buffer)
+            poll_read_small(socket, context, buffer)
         };
         let Poll::Ready(bytes) = read? else {
             if buffer.is_empty() {
@@ -199,7 +199,7 @@ impl ClientSocket {
 
     /// Writes as much as the socket accepts. Returns whether anything was written.
     fn poll_write(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
-        let mut has_moved = false;
+        let mut made_progress = false;
         while !self.connection.out.is_empty() {
             let out = &mut self.connection.out;
             match Pin::new(&mut self.socket).poll_write(context, out)? {
@@ -207,7 +207,7 @@ impl ClientSocket {
                     out.advance(bytes);
                     self.written += bytes as u64;
                     self.progress = Instant::now();
-                    has_moved = true;
+                    made_progress = true;
                 }
                 Poll::Pending => break,
             }
@@ -217,18 +217,18 @@ impl ClientSocket {
         }
         // The TLS layer may have buffered some data.
         let _ = Pin::new(&mut self.socket).poll_flush(context)?;
-        if has_moved {
+        if made_progress {
             self.release_written();
         }
-        Ok(has_moved)
+        Ok(made_progress)
     }
 
     /// Releases the capacity of responses that have been fully written.
     fn release_written(&mut self) {
         if !self.waiting.is_empty() {
             let (connection, end) = (&self.connection, self.queued());
-            let gone = self.waiting.extract_if(.., |stream, _| !connection.is_waiting(*stream));
-            self.unwritten.extend(gone.map(|(_, capacity)| (end, capacity)));
+            let unblocked = self.waiting.extract_if(.., |stream, _| !connection.is_waiting(*stream));
+            self.unwritten.extend(unblocked.map(|(_, capacity)| (end, capacity)));
         }
         while self.unwritten.front().is_some_and(|(end, _)| *end <= self.written) {
             self.unwritten.pop_front();
@@ -242,12 +242,12 @@ impl ClientSocket {
 
     /// Exchanges bytes with hyper. Returns whether any progress was made.
     fn poll_hyper(&mut self, context: &mut Context<'_>) -> io::Result<bool> {
-        let mut has_moved = false;
+        let mut made_progress = false;
         let connection = &mut self.connection;
         let Some(hyper) = &mut self.hyper else {
             // hyper has closed the connection, so only the remaining calls matter.
-            connection.pass_on();
-            if frames::whole_frames(&connection.from_hyper).is_none() {
+            connection.forward_to_client();
+            if frames::complete_frame_len(&connection.from_hyper).is_none() {
                 // hyper stopped in the middle of a frame.
                 connection.from_hyper.clear();
             }
@@ -256,12 +256,12 @@ impl ClientSocket {
             return Ok(was_full);
         };
         // Forward earlier output first. Large responses may have left no buffer space for it.
-        connection.pass_on();
+        connection.forward_to_client();
         while !connection.to_hyper.is_empty() {
             match Pin::new(&mut *hyper).poll_write(context, &connection.to_hyper) {
                 Poll::Ready(Ok(bytes)) if bytes > 0 => {
                     connection.to_hyper.advance(bytes);
-                    has_moved = true;
+                    made_progress = true;
                 }
                 // hyper is closing the connection and has stopped reading.
                 Poll::Ready(_) => connection.to_hyper.clear(),
@@ -270,42 +270,42 @@ impl ClientSocket {
         }
         while connection.from_hyper.len() <= WAITING_MAX {
             let buffer = &mut connection.from_hyper;
-            let Poll::Ready(bytes) = poll_read_few(Pin::new(&mut *hyper), context, buffer) else {
+            let Poll::Ready(bytes) = poll_read_small(Pin::new(&mut *hyper), context, buffer) else {
                 if buffer.is_empty() {
                     *buffer = BytesMut::new();
                 }
                 break;
             };
-            has_moved = true;
+            made_progress = true;
             if bytes? == 0 {
                 self.hyper = None;
-                connection.take_no_more();
+                connection.stop_accepting();
                 break;
             }
-            connection.pass_on();
+            connection.forward_to_client();
         }
-        Ok(has_moved)
+        Ok(made_progress)
     }
 
     /// Processes buffered client input. Returns whether it produced any events.
-    fn take_events(&mut self) -> io::Result<bool> {
-        let mut has_moved = false;
+    fn process_events(&mut self) -> io::Result<bool> {
+        let mut made_progress = false;
         let mut first = None;
         while let Some(event) = self.next_event()? {
-            has_moved = true;
+            made_progress = true;
             match event {
-                Event::Begun { stream, head } => {
+                Event::Started { stream, head } => {
                     first.get_or_insert(stream);
-                    self.begin(stream, head);
+                    self.start_call(stream, head);
                 }
-                Event::Body { stream, bytes, is_end } => self.take_body(stream, bytes, is_end),
+                Event::Body { stream, bytes, is_end } => self.on_body(stream, bytes, is_end),
                 Event::Reset { stream } => {
                     if first.is_some_and(|first| stream >= first) {
                         let is_recent =
-                            std::mem::replace(&mut self.last_cancelled, Instant::now()).elapsed() < CANCELLED_MEMORY;
-                        self.cancelled_at_once = if is_recent { self.cancelled_at_once + 1 } else { 1 };
+                            std::mem::replace(&mut self.last_cancelled, Instant::now()).elapsed() < RAPID_RESET_EXPIRY;
+                        self.rapid_resets = if is_recent { self.rapid_resets + 1 } else { 1 };
                     }
-                    if self.cancelled_at_once > CANCELLED_AT_ONCE_MAX {
+                    if self.rapid_resets > RAPID_RESETS_MAX {
                         return Err(io::Error::other("the client cancelled too many calls immediately after starting them"));
                     }
                     self.incoming.remove(&stream);
@@ -316,32 +316,32 @@ impl ClientSocket {
                 }
             }
         }
-        Ok(has_moved)
+        Ok(made_progress)
     }
 
     fn next_event(&mut self) -> io::Result<Option<Event>> {
         let event = self.connection.next_event();
-        event.map_err(|Violation(what)| io::Error::other(what))
+        event.map_err(|Violation(reason)| io::Error::other(reason))
     }
 
     /// Admits a new call, or rejects it before reading its body if there is no capacity.
-    fn begin(&mut self, stream: u32, head: Head) {
+    fn start_call(&mut self, stream: u32, head: Head) {
         self.client.count_if_plain(&self.kv.router.peers().tls.plain);
         if self.kv.router.admission.is_full() {
             let overloaded = OVERLOADED.get_or_init(|| error_headers(&self.kv.router.overloaded()).freeze());
-            let (what, code) = (head.method.operation(), ErrorCode::Overloaded.as_str());
-            self.kv.router.metrics.count_request(what, code, Duration::ZERO);
+            let (operation, code) = (head.method.operation(), ErrorCode::Overloaded.as_str());
+            self.kv.router.metrics.count_request(operation, code, Duration::ZERO);
             return self.connection.fail(stream, overloaded);
         }
-        let refused = if head.method == Method::Txn && self.kv.router.answer_bytes_are_full() {
+        let rejection = if head.method == Method::Txn && self.kv.router.is_response_budget_full() {
             Some(responses::no_capacity())
         } else {
             None
         };
-        let capacity = match refused {
+        let capacity = match rejection {
             Some(error) => Err(error),
             None => {
-                let capacity = self.kv.router.request_bytes.take_request();
+                let capacity = self.kv.router.request_bytes.reserve_request();
                 capacity.ok_or_else(byte_budget::no_capacity)
             }
         };
@@ -352,22 +352,22 @@ impl ClientSocket {
                     capacity,
                     body: BytesMut::new(),
                     since: Instant::now(),
-                    _open: Some(self.answers.open_request()),
+                    _open: Some(self.responses.open_request()),
                 };
                 self.incoming.insert(stream, incoming);
             }
-            Err(error) => self.refuse(stream, &head, &error),
+            Err(error) => self.reject(stream, &head, &error),
         }
     }
 
     /// Rejects a call without executing it, and records it in the metrics.
-    fn refuse(&mut self, stream: u32, head: &Head, error: &ApiError) {
-        let (what, code) = (head.method.operation(), error.code.as_str());
-        self.kv.router.metrics.count_request(what, code, Duration::ZERO);
+    fn reject(&mut self, stream: u32, head: &Head, error: &ApiError) {
+        let (operation, code) = (head.method.operation(), error.code.as_str());
+        self.kv.router.metrics.count_request(operation, code, Duration::ZERO);
         self.connection.fail(stream, &error_headers(error));
     }
 
-    fn take_body(&mut self, stream: u32, bytes: BytesMut, is_end: bool) {
+    fn on_body(&mut self, stream: u32, bytes: BytesMut, is_end: bool) {
         let Some(incoming) = self.incoming.get_mut(&stream) else {
             return;
         };
@@ -381,7 +381,7 @@ impl ClientSocket {
         };
         if let Some(error) = error {
             if let Some(incoming) = self.incoming.remove(&stream) {
-                self.refuse(stream, &incoming.head, &error);
+                self.reject(stream, &incoming.head, &error);
             }
             return;
         }
@@ -398,33 +398,33 @@ impl ClientSocket {
             return;
         };
         let Incoming { mut head, capacity, body, _open, .. } = incoming;
-        let who = Who::new(self.client.clone(), head.token.take());
+        let caller = Caller::new(self.client.clone(), head.token.take());
         let (kv, body) = (self.kv.clone(), body.freeze());
         let (abort, registration) = AbortHandle::new_pair();
         self.aborts.insert(stream, abort);
         self.running.push(Box::pin(async move {
-            let outcome = Abortable::new(carry_out(kv, who, head, body), registration).await;
+            let outcome = Abortable::new(execute(kv, caller, head, body), registration).await;
             drop((capacity, _open));
             (stream, outcome)
         }));
     }
 
-    fn answer(&mut self, stream: u32, outcome: Result<Answer, ApiError>) {
-        self.cancelled_at_once = self.cancelled_at_once.saturating_sub(1);
-        let answer = match outcome {
-            Ok(answer) => answer,
+    fn respond(&mut self, stream: u32, outcome: Result<KvResponse, ApiError>) {
+        self.rapid_resets = self.rapid_resets.saturating_sub(1);
+        let response = match outcome {
+            Ok(response) => response,
             Err(error) => return self.connection.fail(stream, &error_headers(&error)),
         };
-        let kind = match answer {
-            Answer::Get(_) => AnswerKind::Read,
-            Answer::Put(_) | Answer::Delete(_) | Answer::Txn(_) => AnswerKind::Written,
+        let kind = match response {
+            KvResponse::Get(_) => ResponseKind::Read,
+            KvResponse::Put(_) | KvResponse::Delete(_) | KvResponse::Txn(_) => ResponseKind::Written,
         };
-        let len = answer.len();
-        let Some(capacity) = self.answers.take(kind, &self.kv.router.answer_bytes, len) else {
+        let len = response.len();
+        let Some(capacity) = self.responses.reserve(kind, &self.kv.router.response_bytes, len) else {
             let error = responses::no_capacity();
             return self.connection.fail(stream, &error_headers(&error));
         };
-        self.connection.answer(stream, len, |out| answer.encode(out));
+        self.connection.respond(stream, len, |out| response.encode(out));
         if self.connection.is_waiting(stream) {
             self.waiting.insert(stream, capacity);
         } else {
@@ -433,7 +433,7 @@ impl ClientSocket {
     }
 
     /// Times out incomplete requests and unread responses. Returns `Ready` after each periodic check.
-    fn poll_late(&mut self, context: &mut Context<'_>) -> io::Result<Poll<()>> {
+    fn poll_timeouts(&mut self, context: &mut Context<'_>) -> io::Result<Poll<()>> {
         let now = Instant::now();
         let unwritten_since = (!self.connection.out.is_empty()).then_some(self.progress);
         // A client may read from the socket without ever opening the window for hyper's data.
@@ -447,7 +447,7 @@ impl ClientSocket {
                 return Ok(Poll::Pending);
             }
         }
-        let pause = (self.limit / CHECKS).max(Duration::from_millis(1));
+        let pause = (self.limit / CHECKS_PER_TIMEOUT).max(Duration::from_millis(1));
         let timer = self.timer.get_or_insert_with(|| Box::pin(sleep(pause)));
         if timer.as_mut().poll(context).is_pending() {
             return Ok(Poll::Pending);
@@ -456,7 +456,7 @@ impl ClientSocket {
         if unread_since.is_some_and(|since| now >= since + self.limit) {
             return Err(io::Error::other("the client is not reading its responses"));
         }
-        let late = |(stream, since)| (now >= responses::late_at(since, self.progress, self.limit)).then_some(stream);
+        let late = |(stream, since)| (now >= responses::stall_deadline(since, self.progress, self.limit)).then_some(stream);
         let unread: Vec<u32> = self.connection.waiting().filter_map(late).collect();
         for stream in unread {
             tracing::debug!("resetting a stream because the client is not reading it");
@@ -467,7 +467,7 @@ impl ClientSocket {
         let late = incoming.filter(|(_, call)| now >= call.since + self.limit);
         for stream in late.map(|(stream, _)| *stream).collect::<Vec<_>>() {
             self.incoming.remove(&stream);
-            let error = byte_budget::late();
+            let error = byte_budget::timed_out();
             self.connection.fail(stream, &error_headers(&error));
         }
         Ok(Poll::Ready(()))
@@ -475,7 +475,7 @@ impl ClientSocket {
 }
 
 /// Appends up to [`READ_BYTES`] to `buffer`, allocating only for the bytes that actually arrive.
-fn poll_read_few(
+fn poll_read_small(
     source: Pin<&mut impl AsyncRead>,
     context: &mut Context<'_>,
     buffer: &mut BytesMut,

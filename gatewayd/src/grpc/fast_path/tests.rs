@@ -15,7 +15,7 @@ fn local() -> Arc<Client> {
 
 /// Returns the frames of immediately cancelled calls. If `has_responses` is set, each is followed by a call that
 /// completes.
-fn cancelled(calls: usize, has_answers: bool) -> BytesMut {
+fn cancelled(calls: usize, has_responses: bool) -> BytesMut {
     let mut block = BytesMut::from(&b"\x83\x86"[..]);
     headers::put_field(&mut block, b":path", b"/mareedb.v1.Kv/Put");
     headers::put_field(&mut block, b"content-type", b"application/grpc");
@@ -25,7 +25,7 @@ fn cancelled(calls: usize, has_answers: bool) -> BytesMut {
         let stream = streams.next().unwrap();
         frames::put(&mut out, kind::HEADERS, flag::END_HEADERS, stream, &block);
         frames::put(&mut out, kind::RST_STREAM, 0, stream, &[0, 0, 0, 8]);
-        if has_answers {
+        if has_responses {
             let stream = streams.next().unwrap();
             frames::put(&mut out, kind::HEADERS, flag::END_HEADERS, stream, &block);
             // A put without a key is rejected without needing a quorum.
@@ -39,31 +39,31 @@ fn cancelled(calls: usize, has_answers: bool) -> BytesMut {
 async fn serve(kv: Arc<KvService>, bytes: BytesMut) -> io::Result<()> {
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let client = TcpStream::connect(listener.local_addr()?).await?;
-    let (mut answered, mut asked) = client.into_split();
+    let (mut reader, mut writer) = client.into_split();
     let (socket, _) = listener.accept().await?;
     let (near, _hyper) = duplex(64 << 10);
     let limit = Duration::from_secs(10);
-    let answers = Watchdog::new(limit).answers();
-    let served = ClientSocket::new(kv, local(), Box::new(socket), near, answers).run();
+    let responses = Watchdog::new(limit).responses();
+    let served = ClientSocket::new(kv, local(), Box::new(socket), near, responses).run();
     let sent = async {
         // The write fails if the server closes the connection first.
-        let _ = asked.write_all(&bytes).await;
-        let _ = asked.shutdown().await;
+        let _ = writer.write_all(&bytes).await;
+        let _ = writer.shutdown().await;
     };
     let mut unused = sink();
-    tokio::join!(served, sent, copy(&mut answered, &mut unused)).0
+    tokio::join!(served, sent, copy(&mut reader, &mut unused)).0
 }
 
 #[tokio::test]
-async fn only_a_client_that_does_nothing_but_cancel_is_cut_off() {
+async fn client_is_disconnected_only_if_it_cancels_every_call() {
     let node = TestNode::new(Config::default());
     // Within one read, calls count only up to the connection's stream limit.
-    let calls = 5 * CANCELLED_AT_ONCE_MAX;
+    let calls = 5 * RAPID_RESETS_MAX;
     let error = serve(node.services.kv.clone(), cancelled(calls, false)).await;
     let error = error.unwrap_err().to_string();
     assert!(error.contains("cancelled too many calls"), "{error}");
-    let answered = serve(node.services.kv.clone(), cancelled(calls, true)).await;
-    answered.unwrap();
+    let completed = serve(node.services.kv.clone(), cancelled(calls, true)).await;
+    completed.unwrap();
 }
 
 /// Returns the server socket, the client socket and hyper's end of the pipe. The kernel buffers towards the client have
@@ -76,13 +76,13 @@ async fn connect(kv: Arc<KvService>, buffer: u32) -> (ClientSocket, TcpStream, D
     let (socket, _) = listener.accept().await.unwrap();
     SockRef::from(&socket).set_send_buffer_size(buffer as usize).unwrap();
     let (near, hyper) = duplex(64 << 10);
-    let answers = Watchdog::new(Duration::from_secs(60)).answers();
-    (ClientSocket::new(kv, local(), Box::new(socket), near, answers), client, hyper)
+    let responses = Watchdog::new(Duration::from_secs(60)).responses();
+    (ClientSocket::new(kv, local(), Box::new(socket), near, responses), client, hyper)
 }
 
 /// The byte budget accounts only for the message's own bytes.
 #[tokio::test]
-async fn a_message_whose_end_is_missing_does_not_keep_the_buffer_that_it_came_in() {
+async fn incomplete_message_does_not_pin_the_receive_buffer() {
     let node = TestNode::new(Config::default());
     let (mut socket, _client, _hyper) = connect(node.services.kv.clone(), 64 << 10).await;
     let received = &mut socket.connection.from_client;
@@ -90,14 +90,14 @@ async fn a_message_whose_end_is_missing_does_not_keep_the_buffer_that_it_came_in
     let begin = cancelled(1, false);
     received.extend_from_slice(&begin[..begin.len() - frames::HEADER_BYTES - 4]);
     frames::put(received, kind::DATA, 0, 1, &[0; 5]);
-    assert!(socket.take_events().unwrap());
+    assert!(socket.process_events().unwrap());
     assert_eq!(socket.incoming[&1].body.len(), 5);
     let received = &mut socket.connection.from_client;
     assert!(received.try_reclaim(READ_BYTES_MAX), "the receive buffer is still referenced");
 }
 
 /// Returns a DATA frame from hyper for stream 3.
-fn hypers_data() -> BytesMut {
+fn hyper_data() -> BytesMut {
     let mut out = BytesMut::new();
     frames::put(&mut out, kind::DATA, 0, 3, &[0; frames::PAYLOAD_BYTES_MAX]);
     out
@@ -107,7 +107,7 @@ fn hypers_data() -> BytesMut {
 async fn a_connection_is_closed_when_hyper_ends_in_the_middle_of_a_frame() {
     let node = TestNode::new(Config::default());
     let (socket, _client, mut hyper) = connect(node.services.kv.clone(), 64 << 10).await;
-    hyper.write_all(&hypers_data()[..100]).await.unwrap();
+    hyper.write_all(&hyper_data()[..100]).await.unwrap();
     drop(hyper);
     let served = timeout(Duration::from_secs(10), socket.run()).await;
     served.expect("the connection should close").unwrap();
@@ -115,14 +115,14 @@ async fn a_connection_is_closed_when_hyper_ends_in_the_middle_of_a_frame() {
 
 /// The client keeps reading pings, so the socket itself always makes progress.
 #[tokio::test]
-async fn a_client_that_opens_no_window_for_hypers_data_is_cut_off() {
+async fn client_that_opens_no_window_for_hyper_data_is_disconnected() {
     let mut config = Config::default();
     config.limits.timeout_ms_max = 100;
     let node = TestNode::new(config);
     let (socket, mut client, mut hyper) = connect(node.services.kv.clone(), 64 << 10).await;
-    let hypers = async {
+    let from_hyper = async {
         for _ in 0..5 {
-            hyper.write_all(&hypers_data()).await.unwrap();
+            hyper.write_all(&hyper_data()).await.unwrap();
         }
         let mut ping = BytesMut::new();
         frames::put(&mut ping, 6, 0, 0, &[0; 8]);
@@ -136,13 +136,13 @@ async fn a_client_that_opens_no_window_for_hypers_data_is_cut_off() {
             let error = served.expect("the connection should time out").unwrap_err().to_string();
             assert!(error.contains("is not reading"), "{error}");
         }
-        _ = async { tokio::join!(hypers, copy(&mut client, &mut unused)) } => panic!("the client and hyper finished first"),
+        _ = async { tokio::join!(from_hyper, copy(&mut client, &mut unused)) } => panic!("the client and hyper finished first"),
     }
 }
 
 /// The output buffer never drains while the client reads more slowly than hyper writes.
 #[tokio::test]
-async fn a_large_answer_has_its_turn_beside_a_long_stream_of_hypers() {
+async fn large_response_is_not_starved_by_a_hyper_stream() {
     let node = TestNode::new(Config::default());
     let (mut socket, mut client, mut hyper) = connect(node.services.kv.clone(), 4 << 10).await;
 
@@ -150,26 +150,26 @@ async fn a_large_answer_has_its_turn_beside_a_long_stream_of_hypers() {
     headers::put_field(&mut block, b":path", b"/mareedb.v1.Kv/Get");
     headers::put_field(&mut block, b"content-type", b"application/grpc");
     let connection = &mut socket.connection;
-    let asked = &mut connection.from_client;
-    frames::put(asked, kind::HEADERS, flag::END_HEADERS, 1, &block);
+    let request = &mut connection.from_client;
+    frames::put(request, kind::HEADERS, flag::END_HEADERS, 1, &block);
     for stream in [0, 1] {
-        frames::put_number(asked, kind::WINDOW_UPDATE, stream, 1 << 30);
+        frames::put_number(request, kind::WINDOW_UPDATE, stream, 1 << 30);
     }
     while connection.next_event().unwrap().is_some() {}
     const LARGE: usize = 200_000;
-    connection.answer(1, LARGE, |out| out.put_bytes(7, LARGE));
+    connection.respond(1, LARGE, |out| out.put_bytes(7, LARGE));
     assert!(connection.is_waiting(1));
     let (mut from_here, mut for_client) = tokio::io::split(&mut hyper);
-    let hypers = async {
-        let data = hypers_data();
+    let from_hyper = async {
+        let data = hyper_data();
         while for_client.write_all(&data).await.is_ok() {}
     };
-    let answered = async {
+    let completed = async {
         let mut others = 0;
         loop {
             let mut head = [0; frames::HEADER_BYTES];
             client.read_exact(&mut head).await.unwrap();
-            let header = frames::Header::of(&head).unwrap();
+            let header = frames::Header::parse(&head).unwrap();
             let mut payload = vec![0; header.len];
             client.read_exact(&mut payload).await.unwrap();
             if header.stream != 1 {
@@ -182,8 +182,8 @@ async fn a_large_answer_has_its_turn_beside_a_long_stream_of_hypers() {
     };
     let mut unused = sink();
     tokio::select! {
-        others = answered => assert!(others < 3 * LARGE, "{others} bytes were sent ahead of the response"),
+        others = completed => assert!(others < 3 * LARGE, "{others} bytes were sent ahead of the response"),
         _ = socket.run() => panic!("the connection closed early"),
-        _ = async { tokio::join!(hypers, copy(&mut from_here, &mut unused)) } => panic!("the pipe to hyper closed early"),
+        _ = async { tokio::join!(from_hyper, copy(&mut from_here, &mut unused)) } => panic!("the pipe to hyper closed early"),
     }
 }

@@ -25,9 +25,9 @@ pub(crate) const OVERHEAD_BYTES: usize = 4 << 10;
 /// A limit on the number of bytes held at any one time.
 #[derive(Debug)]
 pub struct ByteBudget {
-    taken: AtomicUsize,
+    reserved: AtomicUsize,
     max: usize,
-    refusals: AtomicU64,
+    rejections: AtomicU64,
 }
 
 /// Capacity reserved for a request, released on drop.
@@ -40,27 +40,27 @@ pub struct RequestCapacity {
 impl ByteBudget {
     /// Creates a budget of `max` bytes.
     pub fn new(max: usize) -> Arc<ByteBudget> {
-        Arc::new(ByteBudget { taken: AtomicUsize::new(0), max, refusals: AtomicU64::new(0) })
+        Arc::new(ByteBudget { reserved: AtomicUsize::new(0), max, rejections: AtomicU64::new(0) })
     }
 
     /// Reserves capacity for a request whose body has not arrived yet. Returns `None` if the budget is exhausted.
-    pub fn take_request(self: &Arc<Self>) -> Option<Arc<RequestCapacity>> {
+    pub fn reserve_request(self: &Arc<Self>) -> Option<Arc<RequestCapacity>> {
         let capacity = Arc::new(RequestCapacity { budget: self.clone(), bytes: AtomicUsize::new(0) });
         capacity.grow(OVERHEAD_BYTES).then_some(capacity)
     }
 
     /// Reserves `bytes` of capacity. Returns `false` if the total would exceed `max`.
-    pub(crate) fn take(&self, bytes: usize, max: usize) -> bool {
-        let more = self.taken.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |taken| {
-            let after = taken.checked_add(bytes)?;
+    pub(crate) fn reserve(&self, bytes: usize, max: usize) -> bool {
+        let result = self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |reserved| {
+            let after = reserved.checked_add(bytes)?;
             (after <= max).then_some(after)
         });
-        more.is_ok()
+        result.is_ok()
     }
 
     /// Releases reserved capacity.
     pub(crate) fn release(&self, bytes: usize) {
-        self.taken.fetch_sub(bytes, Ordering::Relaxed);
+        self.reserved.fetch_sub(bytes, Ordering::Relaxed);
     }
 
     /// Size of the budget, in bytes.
@@ -71,30 +71,30 @@ impl ByteBudget {
     /// Returns whether a response of `largest` bytes would not fit. The budget is never used to its last byte, so
     /// checking for a smaller size would admit reads whose responses are then rejected.
     pub(crate) fn is_full(&self, largest: usize) -> bool {
-        let taken = self.taken.load(Ordering::Relaxed);
-        let after = taken.saturating_add(largest).saturating_add(OVERHEAD_BYTES);
+        let reserved = self.reserved.load(Ordering::Relaxed);
+        let after = reserved.saturating_add(largest).saturating_add(OVERHEAD_BYTES);
         after > self.max
     }
 
     /// Counts a rejected response.
-    pub(crate) fn count_refusal(&self) {
-        self.refusals.fetch_add(1, Ordering::Relaxed);
+    pub(crate) fn count_rejection(&self) {
+        self.rejections.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Returns the number of rejected responses.
-    pub(crate) fn refusals(&self) -> u64 {
-        self.refusals.load(Ordering::Relaxed)
+    pub(crate) fn rejections(&self) -> u64 {
+        self.rejections.load(Ordering::Relaxed)
     }
 }
 
 impl RequestCapacity {
     /// Reserves `bytes` of additional capacity. Returns `false` if the budget is exhausted.
     pub(crate) fn grow(&self, bytes: usize) -> bool {
-        let more = self.budget.take(bytes, self.budget.max);
-        if more {
+        let is_reserved = self.budget.reserve(bytes, self.budget.max);
+        if is_reserved {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
         }
-        more
+        is_reserved
     }
 }
 
@@ -146,11 +146,11 @@ where
         let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(context) else {
             let until = self.until;
             let timer = self.timer.get_or_insert_with(|| Box::pin(sleep_until(until)));
-            return timer.as_mut().poll(context).map(|()| Some(Err(late().to_status())));
+            return timer.as_mut().poll(context).map(|()| Some(Err(timed_out().to_status())));
         };
         Poll::Ready(match frame {
-            None => (!self.is_complete()).then(|| Err(broken_off("the stream ended early"))),
-            Some(Err(broken)) => Some(Err(broken_off(broken))),
+            None => (!self.is_complete()).then(|| Err(truncated("the stream ended early"))),
+            Some(Err(error)) => Some(Err(truncated(error))),
             Some(Ok(frame)) => {
                 let bytes = frame.data_ref().map_or(0, Bytes::len);
                 let has_capacity = self.capacity.as_ref().is_none_or(|capacity| capacity.grow(bytes));
@@ -170,14 +170,14 @@ where
 
 /// Returns the error for a truncated body (BODY-1). The code matters, because tonic treats a request that ends with
 /// `CANCELLED` as complete.
-fn broken_off(why: impl std::fmt::Display) -> tonic::Status {
-    ApiError::bad_request(format!("the request was not executed because its body is incomplete: {why}"))
+fn truncated(reason: impl std::fmt::Display) -> tonic::Status {
+    ApiError::bad_request(format!("the request was not executed because its body is incomplete: {reason}"))
         .with_remedy("Send the whole request again.")
         .to_status()
 }
 
 /// Returns the error for a body that does not arrive in time.
-pub(crate) fn late() -> ApiError {
+pub(crate) fn timed_out() -> ApiError {
     ApiError::bad_request("the request was not executed: its body did not arrive in time")
 }
 

@@ -31,40 +31,40 @@ fn metered<B: Body>(body: B, capacity: Option<Arc<RequestCapacity>>, until: Inst
 }
 
 #[tokio::test]
-async fn bodies_take_capacity_until_their_requests_are_answered() {
+async fn bodies_hold_capacity_until_their_requests_complete() {
     let budget = ByteBudget::new(3 * OVERHEAD_BYTES);
-    let first = budget.take_request().unwrap();
+    let first = budget.reserve_request().unwrap();
     let body = Full::new(Bytes::from(vec![0; OVERHEAD_BYTES]));
     let whole = metered(body.clone(), Some(first.clone()), later());
     let held = whole.collect().await.unwrap();
-    let second = budget.take_request().unwrap();
-    assert!(budget.take_request().is_none(), "all capacity is reserved");
-    let refused = metered(body, Some(second), later()).collect().await;
-    let error = ApiError::from_status(&refused.unwrap_err()).unwrap();
+    let second = budget.reserve_request().unwrap();
+    assert!(budget.reserve_request().is_none(), "all capacity is reserved");
+    let rejected = metered(body, Some(second), later()).collect().await;
+    let error = ApiError::from_status(&rejected.unwrap_err()).unwrap();
     assert_eq!(error.code, ErrorCode::Overloaded);
     drop((first, held));
-    assert_eq!(budget.taken.load(Ordering::Relaxed), 0);
+    assert_eq!(budget.reserved.load(Ordering::Relaxed), 0);
 }
 
 #[test]
 fn the_budget_is_full_without_capacity_for_the_largest() {
-    const ANSWER: usize = 100 << 10;
-    let whole = ANSWER + OVERHEAD_BYTES;
+    const RESPONSE: usize = 100 << 10;
+    let whole = RESPONSE + OVERHEAD_BYTES;
     let budget = ByteBudget::new(3 * whole + whole / 2);
     for held in 0..3 {
-        assert!(!budget.is_full(ANSWER), "{held} responses are held");
-        assert!(budget.take(whole, budget.max()));
+        assert!(!budget.is_full(RESPONSE), "{held} responses are held");
+        assert!(budget.reserve(whole, budget.max()));
     }
-    assert!(budget.is_full(ANSWER));
+    assert!(budget.is_full(RESPONSE));
     budget.release(whole);
-    assert!(!budget.is_full(ANSWER));
+    assert!(!budget.is_full(RESPONSE));
 }
 
 #[tokio::test]
 async fn a_body_that_does_not_come_in_time_is_an_error() {
     let until = Instant::now() + Duration::from_millis(20);
-    let late = metered(NeverSent, None, until).collect().await;
-    let error = ApiError::from_status(&late.unwrap_err()).unwrap();
+    let timed_out = metered(NeverSent, None, until).collect().await;
+    let error = ApiError::from_status(&timed_out.unwrap_err()).unwrap();
     assert_eq!(error.code, ErrorCode::BadRequest);
 }
 
@@ -80,7 +80,7 @@ enum ClientAction {
 }
 
 /// Sends a request to hyper in two parts over a real connection, and returns the body as the node reads it.
-async fn received(begins: &[u8], action: ClientAction) -> Result<Bytes, tonic::Status> {
+async fn received(first_part: &[u8], action: ClientAction) -> Result<Bytes, tonic::Status> {
     let (mut client, server) = duplex(64 << 10);
     let (sender, mut receiver) = mpsc::unbounded_channel();
     let service = service_fn(move |request: Request<Incoming>| {
@@ -93,18 +93,18 @@ async fn received(begins: &[u8], action: ClientAction) -> Result<Bytes, tonic::S
             Ok::<_, Infallible>(Response::new(Empty::<Bytes>::new()))
         }
     });
-    let patience = match action {
+    let keep_alive = match action {
         ClientAction::Hangs => Duration::from_millis(20),
         _ => LONG,
     };
     let mut builder = Builder::new(TokioExecutor::new());
-    builder.http2().timer(TokioTimer::new()).keep_alive_interval(patience).keep_alive_timeout(patience);
+    builder.http2().timer(TokioTimer::new()).keep_alive_interval(keep_alive).keep_alive_timeout(keep_alive);
     let serving = tokio::spawn(async move {
         let _ = builder.serve_connection(TokioIo::new(server), service).await;
     });
-    client.write_all(begins).await.unwrap();
-    let began = timeout(LONG, receiver.recv()).await.unwrap().unwrap();
-    assert!(began.is_none());
+    client.write_all(first_part).await.unwrap();
+    let started = timeout(LONG, receiver.recv()).await.unwrap().unwrap();
+    assert!(started.is_none());
     let client = match action {
         ClientAction::Sends(rest) => {
             client.write_all(&rest).await.unwrap();
@@ -125,12 +125,12 @@ async fn received(begins: &[u8], action: ClientAction) -> Result<Bytes, tonic::S
 
 /// Asserts that the body is reported as truncated (BODY-1).
 #[track_caller]
-fn assert_broken_off(what: &str, body: Result<Bytes, tonic::Status>) {
+fn assert_truncated(case: &str, body: Result<Bytes, tonic::Status>) {
     let Err(status) = body else {
-        panic!("BODY-1: {what}: {body:?} was accepted as complete");
+        panic!("BODY-1: {case}: {body:?} was accepted as complete");
     };
-    let error = ApiError::from_status(&status).expect(what);
-    assert_eq!(error.code, ErrorCode::BadRequest, "{what}: {error}");
+    let error = ApiError::from_status(&status).expect(case);
+    assert_eq!(error.code, ErrorCode::BadRequest, "{case}: {error}");
 }
 
 const DATA: u8 = 0;
@@ -163,7 +163,7 @@ fn half_an_upload(content_length: Option<&str>) -> Vec<u8> {
 }
 
 #[tokio::test]
-async fn body_1_an_http_2_upload_that_breaks_off_is_not_taken_for_complete() {
+async fn body_1_a_truncated_http_2_upload_is_rejected() {
     let reset = |code| frame(RST_STREAM, 0, 1, &[0, 0, 0, code]);
     for length in [None, Some("10")] {
         for action in [
@@ -174,8 +174,8 @@ async fn body_1_an_http_2_upload_that_breaks_off_is_not_taken_for_complete() {
             ClientAction::Closes(frame(GOAWAY, 0, 0, &[0; 8])),
             ClientAction::Hangs,
         ] {
-            let what = format!("{length:?}, {action:?}");
-            assert_broken_off(&what, received(&half_an_upload(length), action).await);
+            let case = format!("{length:?}, {action:?}");
+            assert_truncated(&case, received(&half_an_upload(length), action).await);
         }
         let rest = frame(DATA, END_STREAM, 1, b" whole");
         let whole = received(&half_an_upload(length), ClientAction::Sends(rest)).await;
@@ -184,15 +184,15 @@ async fn body_1_an_http_2_upload_that_breaks_off_is_not_taken_for_complete() {
 }
 
 #[tokio::test]
-async fn body_1_an_http_1_upload_that_breaks_off_is_not_taken_for_complete() {
+async fn body_1_a_truncated_http_1_upload_is_rejected() {
     for (headers, half, rest) in [
         ("content-length: 10", "half", " whole"),
         ("transfer-encoding: chunked", "4\r\nhalf\r\n", "6\r\n whole\r\n0\r\n\r\n"),
     ] {
-        let begins = format!("POST / HTTP/1.1\r\nhost: a\r\n{headers}\r\n\r\n{half}");
-        let begins = begins.as_bytes();
-        assert_broken_off(headers, received(begins, ClientAction::Closes(Vec::new())).await);
+        let first_part = format!("POST / HTTP/1.1\r\nhost: a\r\n{headers}\r\n\r\n{half}");
+        let first_part = first_part.as_bytes();
+        assert_truncated(headers, received(first_part, ClientAction::Closes(Vec::new())).await);
         let rest = ClientAction::Sends(rest.as_bytes().to_vec());
-        assert_eq!(received(begins, rest).await.unwrap(), "half whole");
+        assert_eq!(received(first_part, rest).await.unwrap(), "half whole");
     }
 }

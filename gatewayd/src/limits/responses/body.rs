@@ -1,7 +1,7 @@
 //! A response body that is written in chunks.
 
-use super::capacity::{AnswerCapacity, AnswerKind};
-use super::client::{CLIENT, Client, Connection, OpenRequest, UnwrittenPieces};
+use super::capacity::{ResponseCapacity, ResponseKind};
+use super::client::{CLIENT, Client, Connection, OpenRequest, UnwrittenChunks};
 use super::no_capacity;
 use super::watches::{Backlog, WatchBudget};
 use crate::limits::byte_budget::ByteBudget;
@@ -16,50 +16,50 @@ use std::task::{Context, Poll, ready};
 use tokio::time::Instant;
 
 /// Chunk size over HTTP/2, equal to one frame.
-pub(super) const PIECE_BYTES: usize = 16 << 10;
+pub(super) const CHUNK_BYTES: usize = 16 << 10;
 /// Chunk size over HTTP/1.1. It is no larger because a client that reads less than one chunk within the time limit is
 /// disconnected.
-pub(super) const HTTP1_PIECE_BYTES: usize = 128 << 10;
+pub(super) const HTTP1_CHUNK_BYTES: usize = 128 << 10;
 
 /// The capacity held by a chunk.
-pub(super) enum PieceCapacity {
+pub(super) enum ChunkCapacity {
     /// The chunk is the entire response.
-    Whole(AnswerCapacity),
+    Whole(ResponseCapacity),
     /// All chunks of a response share the capacity, because each keeps the whole response in memory.
-    Shared(Arc<AnswerCapacity>),
+    Shared(Arc<ResponseCapacity>),
 }
 
-impl PieceCapacity {
-    fn get(&self) -> &AnswerCapacity {
+impl ChunkCapacity {
+    fn get(&self) -> &ResponseCapacity {
         match self {
-            PieceCapacity::Whole(capacity) => capacity,
-            PieceCapacity::Shared(capacity) => capacity,
+            ChunkCapacity::Whole(capacity) => capacity,
+            ChunkCapacity::Shared(capacity) => capacity,
         }
     }
 
-    pub(super) fn into_shared(self) -> Arc<AnswerCapacity> {
+    pub(super) fn into_shared(self) -> Arc<ResponseCapacity> {
         match self {
-            PieceCapacity::Whole(capacity) => Arc::new(capacity),
-            PieceCapacity::Shared(capacity) => capacity,
+            ChunkCapacity::Whole(capacity) => Arc::new(capacity),
+            ChunkCapacity::Shared(capacity) => capacity,
         }
     }
 }
 
 /// A chunk of a response. hyper drops it once it is written or abandoned.
-pub(super) struct Piece {
+pub(super) struct Chunk {
     pub(super) bytes: Bytes,
     /// The chunk counter of a long HTTP/2 response, or `None` if the connection's counter is used.
-    pub(super) unwritten: Option<Arc<UnwrittenPieces>>,
-    pub(super) capacity: PieceCapacity,
+    pub(super) unwritten: Option<Arc<UnwrittenChunks>>,
+    pub(super) capacity: ChunkCapacity,
 }
 
-impl AsRef<[u8]> for Piece {
+impl AsRef<[u8]> for Chunk {
     fn as_ref(&self) -> &[u8] {
         &self.bytes
     }
 }
 
-impl Drop for Piece {
+impl Drop for Chunk {
     fn drop(&mut self) {
         if let Some(backlog) = &self.capacity.get().backlog {
             backlog.on_progress();
@@ -70,14 +70,14 @@ impl Drop for Piece {
             return;
         };
         unwritten.on_written();
-        if !unwritten.given_up.load(Ordering::Acquire) {
+        if !unwritten.is_reset.load(Ordering::Acquire) {
             connection.set_progress(Instant::now());
         }
     }
 }
 
 /// A response body that holds its capacity until it has been written.
-pub struct AnswerBody {
+pub struct ResponseBody {
     pub(super) body: Body,
     /// The accounting state, or `None` if the body needs no capacity.
     pub(super) outgoing: Option<Outgoing>,
@@ -86,18 +86,18 @@ pub struct AnswerBody {
 
 pub(super) struct Outgoing {
     pub(super) budget: Arc<ByteBudget>,
-    pub(super) kind: AnswerKind,
+    pub(super) kind: ResponseKind,
     pub(super) connection: Arc<Connection>,
     http1: bool,
     /// Set for a watch.
     backlog: Option<Arc<Backlog>>,
     /// The unwritten chunks of an HTTP/2 response, set once it turns out to be long.
-    pub(super) unwritten: Option<Arc<UnwrittenPieces>>,
+    pub(super) unwritten: Option<Arc<UnwrittenChunks>>,
     /// Capacity reserved for a body of known length, held here until the body yields its data.
-    pub(super) capacity: Option<AnswerCapacity>,
+    pub(super) capacity: Option<ResponseCapacity>,
     pub(super) data_left: Option<Data>,
     /// Number of bytes handed to hyper.
-    pub(super) given_bytes: usize,
+    pub(super) yielded_bytes: usize,
     /// The end of the body, once known: either trailers or nothing.
     pub(super) end: Option<Option<Frame<Bytes>>>,
 }
@@ -105,30 +105,30 @@ pub(super) struct Outgoing {
 /// Body data that has yet to be split into chunks, with its capacity.
 pub(super) struct Data {
     pub(super) bytes: Bytes,
-    pub(super) capacity: PieceCapacity,
+    pub(super) capacity: ChunkCapacity,
 }
 
-impl AnswerBody {
+impl ResponseBody {
     /// Wraps a body and charges it to the budget. Returns `None` if its length is known and does not fit. A body of
     /// unknown length, as in gRPC, reserves capacity as its data arrives and can still report a failure in its
     /// trailers.
-    pub fn with_capacity(body: Body, budget: &Arc<ByteBudget>, kind: AnswerKind) -> Option<AnswerBody> {
+    pub fn with_capacity(body: Body, budget: &Arc<ByteBudget>, kind: ResponseKind) -> Option<ResponseBody> {
         let exact = body.size_hint().exact();
         if exact == Some(0) {
-            return Some(AnswerBody::small(body));
+            return Some(ResponseBody::small(body));
         }
         let client = CLIENT.try_with(|client| (client.connection.clone(), client.stream.is_none()));
         let (connection, http1) = client.unwrap_or_default();
         let mut capacity = None;
         if let Some(bytes) = exact {
             let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-            capacity = kind.take_capacity(budget, &connection, bytes);
+            capacity = kind.reserve(budget, &connection, bytes);
             if capacity.is_none() {
-                budget.count_refusal();
+                budget.count_rejection();
                 return None;
             }
         }
-        Some(AnswerBody {
+        Some(ResponseBody {
             body,
             outgoing: Some(Outgoing {
                 budget: budget.clone(),
@@ -139,7 +139,7 @@ impl AnswerBody {
                 unwritten: None,
                 capacity,
                 data_left: None,
-                given_bytes: 0,
+                yielded_bytes: 0,
                 end: None,
             }),
             _open_request: None,
@@ -147,81 +147,81 @@ impl AnswerBody {
     }
 
     /// Wraps the message stream of a watch and charges it to the watch budget.
-    pub fn of_watch(body: Body, budget: &WatchBudget) -> Option<AnswerBody> {
-        let mut answer = AnswerBody::with_capacity(body, &budget.bytes, AnswerKind::Read)?;
-        if let Some(outgoing) = &mut answer.outgoing {
+    pub fn for_watch(body: Body, budget: &WatchBudget) -> Option<ResponseBody> {
+        let mut response = ResponseBody::with_capacity(body, &budget.bytes, ResponseKind::Read)?;
+        if let Some(outgoing) = &mut response.outgoing {
             let backlog = budget.new_backlog(outgoing.connection.clone(), !outgoing.http1);
             let _ = CLIENT.try_with(|client| client.serve_watch(&backlog));
             outgoing.backlog = Some(backlog);
         }
-        Some(answer)
+        Some(response)
     }
 
     /// Wraps a body that is too short to be charged to the budget.
-    pub fn small(body: Body) -> AnswerBody {
-        AnswerBody { body, outgoing: None, _open_request: None }
+    pub fn small(body: Body) -> ResponseBody {
+        ResponseBody { body, outgoing: None, _open_request: None }
     }
 
     /// Counts the request as open until this body is dropped.
-    pub fn for_request(mut self, open_request: Option<OpenRequest>) -> AnswerBody {
+    pub fn for_request(mut self, open_request: Option<OpenRequest>) -> ResponseBody {
         self._open_request = open_request;
         self
     }
 }
 
 impl Outgoing {
-    pub(super) fn next_piece(&mut self) -> Option<Bytes> {
+    pub(super) fn next_chunk(&mut self) -> Option<Bytes> {
         let mut data = self.data_left.take()?;
-        let most = if self.http1 { HTTP1_PIECE_BYTES } else { PIECE_BYTES };
-        let (bytes, capacity) = if data.bytes.len() <= most {
+        let max = if self.http1 { HTTP1_CHUNK_BYTES } else { CHUNK_BYTES };
+        let (bytes, capacity) = if data.bytes.len() <= max {
             (data.bytes, data.capacity)
         } else {
-            let bytes = data.bytes.split_to(most);
+            let bytes = data.bytes.split_to(max);
             let capacity = data.capacity.into_shared();
-            self.data_left = Some(Data { bytes: data.bytes, capacity: PieceCapacity::Shared(capacity.clone()) });
-            (bytes, PieceCapacity::Shared(capacity))
+            self.data_left = Some(Data { bytes: data.bytes, capacity: ChunkCapacity::Shared(capacity.clone()) });
+            (bytes, ChunkCapacity::Shared(capacity))
         };
-        self.given_bytes = self.given_bytes.saturating_add(bytes.len());
-        let unwritten = self.count_piece();
-        Some(Bytes::from_owner(Piece { bytes, unwritten, capacity }))
+        self.yielded_bytes = self.yielded_bytes.saturating_add(bytes.len());
+        let unwritten = self.count_chunk();
+        Some(Bytes::from_owner(Chunk { bytes, unwritten, capacity }))
     }
 
     /// Counts a chunk handed to hyper against its stream or its connection. Most responses are a single chunk that ends
     /// the stream, and need no counter of their own.
-    pub(super) fn count_piece(&mut self) -> Option<Arc<UnwrittenPieces>> {
+    pub(super) fn count_chunk(&mut self) -> Option<Arc<UnwrittenChunks>> {
         if self.http1 {
-            self.connection.unwritten.on_given();
+            self.connection.unwritten.on_queued();
             return None;
         }
-        let short = self.unwritten.is_none() && self.data_left.is_none() && self.given_bytes <= PIECE_BYTES;
+        let short = self.unwritten.is_none() && self.data_left.is_none() && self.yielded_bytes <= CHUNK_BYTES;
         if short {
-            let _ = CLIENT.try_with(Client::on_short_answer);
+            let _ = CLIENT.try_with(Client::on_short_response);
             return None;
         }
         let unwritten = self.unwritten.get_or_insert_with(|| {
             let unwritten = Arc::default();
-            let _ = CLIENT.try_with(|client| client.watch(&unwritten));
+            let _ = CLIENT.try_with(|client| client.track(&unwritten));
             unwritten
         });
-        unwritten.on_given();
+        unwritten.on_queued();
         Some(unwritten.clone())
     }
 
     /// Buffers data from the body. Returns `false` if there is no capacity for it.
-    pub(super) fn take_data(&mut self, data: Bytes) -> bool {
+    pub(super) fn buffer_data(&mut self, data: Bytes) -> bool {
         if data.is_empty() {
             return true;
         }
         let capacity = self.capacity.take();
         let capacity = capacity.or_else(|| match &self.backlog {
-            Some(backlog) => AnswerCapacity::of_watch(&self.budget, &self.connection, backlog, data.len()),
-            None => self.kind.take_capacity(&self.budget, &self.connection, data.len()),
+            Some(backlog) => ResponseCapacity::for_watch(&self.budget, &self.connection, backlog, data.len()),
+            None => self.kind.reserve(&self.budget, &self.connection, data.len()),
         });
         let Some(capacity) = capacity else {
-            self.budget.count_refusal();
+            self.budget.count_rejection();
             return false;
         };
-        self.data_left = Some(Data { bytes: data, capacity: PieceCapacity::Whole(capacity) });
+        self.data_left = Some(Data { bytes: data, capacity: ChunkCapacity::Whole(capacity) });
         true
     }
 
@@ -235,7 +235,7 @@ impl Outgoing {
     }
 }
 
-impl hyper::body::Body for AnswerBody {
+impl hyper::body::Body for ResponseBody {
     type Data = Bytes;
     type Error = axum::Error;
 
@@ -247,29 +247,29 @@ impl hyper::body::Body for AnswerBody {
         let Some(outgoing) = &mut this.outgoing else {
             return Pin::new(&mut this.body).poll_frame(context);
         };
-        if outgoing.given_bytes > 0 {
+        if outgoing.yielded_bytes > 0 {
             // hyper polls again only after it has passed on the previous chunk.
             let _ = CLIENT.try_with(Client::on_passed_on);
         }
         loop {
-            if let Some(piece) = outgoing.next_piece() {
-                return Poll::Ready(Some(Ok(Frame::data(piece))));
+            if let Some(chunk) = outgoing.next_chunk() {
+                return Poll::Ready(Some(Ok(Frame::data(chunk))));
             }
             if outgoing.end.is_some() {
                 ready!(outgoing.poll_end(context));
                 return Poll::Ready(outgoing.end.take().flatten().map(Ok));
             }
             if let Some(backlog) = &outgoing.backlog {
-                ready!(backlog.poll_room(context));
+                ready!(backlog.poll_capacity(context));
             }
             match ready!(Pin::new(&mut this.body).poll_frame(context)) {
                 None => outgoing.end = Some(None),
                 Some(Err(error)) => return Poll::Ready(Some(Err(error))),
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => {
-                        if !outgoing.take_data(data) {
+                        if !outgoing.buffer_data(data) {
                             this.body = Body::empty();
-                            outgoing.end = Some(Some(Frame::trailers(refusal_trailers())));
+                            outgoing.end = Some(Some(Frame::trailers(rejection_trailers())));
                         }
                     }
                     Err(trailers) => outgoing.end = Some(Some(trailers)),
@@ -298,7 +298,7 @@ impl hyper::body::Body for AnswerBody {
 }
 
 /// Returns the trailers for a gRPC response that was rejected for lack of capacity.
-fn refusal_trailers() -> HeaderMap {
+fn rejection_trailers() -> HeaderMap {
     let mut trailers = HeaderMap::new();
     // This cannot fail, because the status contains only bytes that are valid in a header.
     let _ = no_capacity().to_status().add_header(&mut trailers);

@@ -1,6 +1,6 @@
 //! Reserves capacity for responses from the byte budget and from their connection's share of it.
 
-use super::body::PIECE_BYTES;
+use super::body::CHUNK_BYTES;
 use super::client::{CLIENT, Connection};
 use super::watches::Backlog;
 use crate::limits::byte_budget::{ByteBudget, OVERHEAD_BYTES};
@@ -17,7 +17,7 @@ pub(crate) const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The kind of a response, which determines how much capacity it may use.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum AnswerKind {
+pub enum ResponseKind {
     /// The result of a read, which can safely be rejected and retried. Single-chunk responses may exceed the budget by
     /// half, so that large unread responses do not starve them.
     Read,
@@ -29,27 +29,27 @@ pub enum AnswerKind {
     Watch,
 }
 
-impl AnswerKind {
-    pub(super) fn take_capacity(
+impl ResponseKind {
+    pub(super) fn reserve(
         self,
         budget: &Arc<ByteBudget>,
         connection: &Arc<Connection>,
         bytes: usize,
-    ) -> Option<AnswerCapacity> {
+    ) -> Option<ResponseCapacity> {
         let max = budget.max();
         let (max, share) = match self {
-            AnswerKind::Read if bytes > PIECE_BYTES => (max, max / SHARES),
-            AnswerKind::Read | AnswerKind::Watch => (max.saturating_add(max / 2), max / SHARES),
-            AnswerKind::Written => (usize::MAX, usize::MAX),
-            AnswerKind::Status => (max.saturating_mul(2), max / SHARES),
+            ResponseKind::Read if bytes > CHUNK_BYTES => (max, max / SHARES),
+            ResponseKind::Read | ResponseKind::Watch => (max.saturating_add(max / 2), max / SHARES),
+            ResponseKind::Written => (usize::MAX, usize::MAX),
+            ResponseKind::Status => (max.saturating_mul(2), max / SHARES),
         };
         let bytes = bytes.saturating_add(OVERHEAD_BYTES);
-        AnswerCapacity::take(budget, connection, bytes, max, share)
+        ResponseCapacity::reserve(budget, connection, bytes, max, share)
     }
 }
 
 /// Capacity reserved for a response, released on drop.
-pub(crate) struct AnswerCapacity {
+pub(crate) struct ResponseCapacity {
     pub(super) budget: Arc<ByteBudget>,
     pub(super) connection: Arc<Connection>,
     pub(super) bytes: usize,
@@ -57,41 +57,41 @@ pub(crate) struct AnswerCapacity {
     pub(super) backlog: Option<Arc<Backlog>>,
 }
 
-impl AnswerCapacity {
+impl ResponseCapacity {
     /// Reserves capacity. Returns `None` if all responses together would exceed `max`, or the connection's responses
     /// would exceed `share`. An unused share admits one response of any size.
-    pub(super) fn take(
+    pub(super) fn reserve(
         budget: &Arc<ByteBudget>,
         connection: &Arc<Connection>,
         bytes: usize,
         max: usize,
         share: usize,
-    ) -> Option<AnswerCapacity> {
-        let own = &connection.taken_bytes;
-        let more = own.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |own| {
+    ) -> Option<ResponseCapacity> {
+        let own = &connection.reserved_bytes;
+        let reserved = own.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |own| {
             let after = own.checked_add(bytes)?;
             (own == 0 || after <= share).then_some(after)
         });
-        more.ok()?;
-        if !budget.take(bytes, max) {
+        reserved.ok()?;
+        if !budget.reserve(bytes, max) {
             own.fetch_sub(bytes, Ordering::Relaxed);
             return None;
         }
-        Some(AnswerCapacity { budget: budget.clone(), connection: connection.clone(), bytes, backlog: None })
+        Some(ResponseCapacity { budget: budget.clone(), connection: connection.clone(), bytes, backlog: None })
     }
 
     /// Reserves capacity for a watch message. The watch has already checked for capacity, but encoding or other watches
     /// may have consumed more since then.
-    pub(super) fn of_watch(
+    pub(super) fn for_watch(
         budget: &Arc<ByteBudget>,
         connection: &Arc<Connection>,
         backlog: &Arc<Backlog>,
         bytes: usize,
-    ) -> Option<AnswerCapacity> {
+    ) -> Option<ResponseCapacity> {
         let bytes = bytes.saturating_add(OVERHEAD_BYTES);
-        budget.take(bytes, budget.max().saturating_add(budget.max() / 2)).then(|| {
+        budget.reserve(bytes, budget.max().saturating_add(budget.max() / 2)).then(|| {
             backlog.add(bytes);
-            AnswerCapacity {
+            ResponseCapacity {
                 budget: budget.clone(),
                 connection: connection.clone(),
                 bytes,
@@ -101,12 +101,12 @@ impl AnswerCapacity {
     }
 }
 
-impl Drop for AnswerCapacity {
+impl Drop for ResponseCapacity {
     fn drop(&mut self) {
         self.budget.release(self.bytes);
         match &self.backlog {
             Some(backlog) => backlog.release(self.bytes),
-            None => drop(self.connection.taken_bytes.fetch_sub(self.bytes, Ordering::Relaxed)),
+            None => drop(self.connection.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed)),
         }
     }
 }
@@ -117,11 +117,11 @@ pub(crate) async fn wait_for_capacity(
     budget: &Arc<ByteBudget>,
     bytes: usize,
     deadline: Instant,
-) -> Option<AnswerCapacity> {
+) -> Option<ResponseCapacity> {
     let connection = CLIENT.try_with(|client| client.connection.clone());
     let connection = connection.unwrap_or_default();
     loop {
-        if let Some(capacity) = AnswerKind::Read.take_capacity(budget, &connection, bytes) {
+        if let Some(capacity) = ResponseKind::Read.reserve(budget, &connection, bytes) {
             return Some(capacity);
         }
         let left = deadline.saturating_duration_since(Instant::now());

@@ -1,6 +1,6 @@
 //! Tracks the client that a task serves, and the response chunks not yet written to it.
 
-use super::capacity::{AnswerCapacity, AnswerKind};
+use super::capacity::{ResponseCapacity, ResponseKind};
 use super::watches::Backlog;
 use crate::limits::byte_budget::ByteBudget;
 use futures::task::AtomicWaker;
@@ -34,9 +34,9 @@ pub(super) struct Client {
 pub(super) struct Connection {
     /// Unwritten chunks. Over HTTP/2 the count covers only short responses, whose streams have ended, but the progress
     /// time covers all responses.
-    pub(super) unwritten: UnwrittenPieces,
+    pub(super) unwritten: UnwrittenChunks,
     /// Bytes of the budget reserved by this connection's responses.
-    pub(super) taken_bytes: AtomicUsize,
+    pub(super) reserved_bytes: AtomicUsize,
     /// Notified when a stream's chunks can be freed only by closing the connection.
     pub(super) must_close: Notify,
     /// Has one receiver for each request whose response is not complete.
@@ -50,21 +50,21 @@ pub struct OpenRequest {
 
 impl OpenRequest {
     /// Registers an open request for this task's client. Returns `None` if the task serves no client.
-    pub fn begin() -> Option<OpenRequest> {
+    pub fn start() -> Option<OpenRequest> {
         let receiver = CLIENT.try_with(|client| client.connection.requests.subscribe());
         Some(OpenRequest { _receiver: receiver.ok()? })
     }
 }
 
 /// A handle to a connection's response accounting, for code that serves some of its requests without hyper.
-pub struct ClientAnswers(pub(super) Arc<Connection>);
+pub struct ClientResponses(pub(super) Arc<Connection>);
 
-impl ClientAnswers {
+impl ClientResponses {
     /// Reserves capacity for a response. If there is none, counts a rejection and returns `None`.
-    pub(crate) fn take(&self, kind: AnswerKind, budget: &Arc<ByteBudget>, bytes: usize) -> Option<AnswerCapacity> {
-        let capacity = kind.take_capacity(budget, &self.0, bytes);
+    pub(crate) fn reserve(&self, kind: ResponseKind, budget: &Arc<ByteBudget>, bytes: usize) -> Option<ResponseCapacity> {
+        let capacity = kind.reserve(budget, &self.0, bytes);
         if capacity.is_none() {
-            budget.count_refusal();
+            budget.count_rejection();
         }
         capacity
     }
@@ -79,7 +79,7 @@ impl ClientAnswers {
 #[derive(Default)]
 pub(super) struct Stream {
     /// The unwritten chunks of a long response.
-    pub(super) unwritten: OnceCell<Arc<UnwrittenPieces>>,
+    pub(super) unwritten: OnceCell<Arc<UnwrittenChunks>>,
     /// Whether hyper holds the single chunk of a short response and may not have passed it on.
     pub(super) short: Cell<bool>,
     /// The time since which a closed flow-control window has blocked that single chunk.
@@ -89,7 +89,7 @@ pub(super) struct Stream {
 }
 
 /// Response chunks that hyper holds but has not yet written to the socket.
-pub(super) struct UnwrittenPieces {
+pub(super) struct UnwrittenChunks {
     /// Number of chunks. It is briefly negative if hyper drops a chunk that it has not passed on.
     pub(super) count: AtomicIsize,
     /// The last time a chunk was written, or was queued while no others were waiting.
@@ -97,22 +97,22 @@ pub(super) struct UnwrittenPieces {
     /// The task that waits for all chunks to be written.
     pub(super) waiter: AtomicWaker,
     /// Whether the stream was reset, in which case dropped chunks were not written.
-    pub(super) given_up: AtomicBool,
+    pub(super) is_reset: AtomicBool,
 }
 
-impl Default for UnwrittenPieces {
-    fn default() -> UnwrittenPieces {
-        UnwrittenPieces {
+impl Default for UnwrittenChunks {
+    fn default() -> UnwrittenChunks {
+        UnwrittenChunks {
             count: AtomicIsize::new(0),
             last_progress: Mutex::new(Instant::now()),
             waiter: AtomicWaker::new(),
-            given_up: AtomicBool::new(false),
+            is_reset: AtomicBool::new(false),
         }
     }
 }
 
-impl UnwrittenPieces {
-    pub(super) fn on_given(&self) {
+impl UnwrittenChunks {
+    pub(super) fn on_queued(&self) {
         if self.count.load(Ordering::Acquire) == 0 {
             self.set_progress(Instant::now());
         }
@@ -140,8 +140,8 @@ impl UnwrittenPieces {
     }
 
     /// Marks the stream as reset. The connection then has the full time limit to drop its chunks.
-    pub(super) fn give_up(&self) {
-        self.given_up.store(true, Ordering::Release);
+    pub(super) fn on_reset(&self) {
+        self.is_reset.store(true, Ordering::Release);
         self.set_progress(Instant::now());
     }
 
@@ -155,9 +155,9 @@ impl UnwrittenPieces {
 }
 
 /// Returns the time at which a stream times out, given the last progress of the stream and of its connection.
-pub(crate) fn late_at(stream: Instant, connection: Instant, limit: Duration) -> Instant {
-    let in_turn = stream.max(connection) + limit;
-    in_turn.min(stream + limit * LIMIT_FACTOR)
+pub(crate) fn stall_deadline(stream: Instant, connection: Instant, limit: Duration) -> Instant {
+    let extended = stream.max(connection) + limit;
+    extended.min(stream + limit * LIMIT_FACTOR)
 }
 
 impl Client {
@@ -168,7 +168,7 @@ impl Client {
 
     /// Records that hyper received the single chunk of a short response. The chunk is counted only once it is passed
     /// on, because until then a reset drops it.
-    pub(super) fn on_short_answer(&self) {
+    pub(super) fn on_short_response(&self) {
         if let Some(stream) = &self.stream {
             stream.short.set(true);
         }
@@ -181,12 +181,12 @@ impl Client {
             && stream.short.take()
         {
             stream.stuck_since.set(None);
-            self.connection.unwritten.on_given();
+            self.connection.unwritten.on_queued();
         }
     }
 
     /// Starts tracking the chunks of a long response.
-    pub(super) fn watch(&self, unwritten: &Arc<UnwrittenPieces>) {
+    pub(super) fn track(&self, unwritten: &Arc<UnwrittenChunks>) {
         if let Some(stream) = &self.stream {
             // A stream carries only one response.
             let _ = stream.unwritten.set(unwritten.clone());
@@ -208,12 +208,12 @@ impl Client {
     }
 
     /// Returns the unwritten chunks if the stream carries a long response.
-    pub(super) fn long(&self) -> Option<Arc<UnwrittenPieces>> {
+    pub(super) fn long_response(&self) -> Option<Arc<UnwrittenChunks>> {
         self.stream.as_ref()?.unwritten.get().cloned()
     }
 
     /// Returns the time at which the client times out unless it reads more, or `None` if it has nothing to read.
-    pub(super) fn late_at(&self, limit: Duration) -> Option<Instant> {
+    pub(super) fn stall_deadline(&self, limit: Duration) -> Option<Instant> {
         let all = &self.connection.unwritten;
         let Some(stream) = &self.stream else {
             return all.stalled_since().map(|last_progress| last_progress + limit);
@@ -225,6 +225,6 @@ impl Client {
         } else {
             stream.unwritten.get()?.stalled_since()?
         };
-        Some(late_at(last_progress, all.last_progress(), limit))
+        Some(stall_deadline(last_progress, all.last_progress(), limit))
     }
 }

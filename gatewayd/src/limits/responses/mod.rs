@@ -17,11 +17,11 @@ mod tests;
 mod watchdog;
 mod watches;
 
-pub use body::AnswerBody;
-pub use capacity::AnswerKind;
-pub(crate) use capacity::{AnswerCapacity, POLL_INTERVAL, wait_for_capacity};
-pub(crate) use client::late_at;
-pub use client::{ClientAnswers, OpenRequest};
+pub use body::ResponseBody;
+pub use capacity::ResponseKind;
+pub(crate) use capacity::{ResponseCapacity, POLL_INTERVAL, wait_for_capacity};
+pub(crate) use client::stall_deadline;
+pub use client::{ClientResponses, OpenRequest};
 pub use watchdog::{StreamExecutor, Watchdog};
 pub use watches::WatchBudget;
 

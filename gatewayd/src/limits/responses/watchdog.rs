@@ -1,6 +1,6 @@
 //! Resets the streams, or closes the connections, of clients that do not read.
 
-use super::client::{CLIENT, Client, ClientAnswers, Connection, UnwrittenPieces};
+use super::client::{CLIENT, Client, ClientResponses, Connection, UnwrittenChunks};
 use hyper::rt::Executor;
 use std::future::poll_fn;
 use std::pin::{Pin, pin};
@@ -10,24 +10,24 @@ use std::time::Duration;
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 
 /// Polls until ready. Returns `None` if the task's client has read nothing for too long.
-pub(super) async fn poll_unless_late<T>(
+pub(super) async fn poll_unless_stalled<T>(
     limit: Duration,
     mut poll: impl FnMut(&mut Context<'_>) -> Poll<T>,
 ) -> Option<T> {
     let mut timer = None;
     poll_fn(|context| match poll(context) {
-        Poll::Ready(done) => Poll::Ready(Some(done)),
+        Poll::Ready(output) => Poll::Ready(Some(output)),
         // Check after polling, because the poll may have handed chunks to hyper.
-        Poll::Pending => poll_late(limit, &mut timer, context).map(|()| None),
+        Poll::Pending => poll_stalled(limit, &mut timer, context).map(|()| None),
     })
     .await
 }
 
-pub(super) fn poll_late(limit: Duration, timer: &mut Option<Pin<Box<Sleep>>>, context: &mut Context<'_>) -> Poll<()> {
+pub(super) fn poll_stalled(limit: Duration, timer: &mut Option<Pin<Box<Sleep>>>, context: &mut Context<'_>) -> Poll<()> {
     if CLIENT.with(|client| client.is_evicted(context)) {
         return Poll::Ready(());
     }
-    while let Some(until) = CLIENT.with(|client| client.late_at(limit)) {
+    while let Some(until) = CLIENT.with(|client| client.stall_deadline(limit)) {
         let timer = timer.get_or_insert_with(|| Box::pin(sleep_until(until)));
         ready!(timer.as_mut().poll(context));
         if Instant::now() >= until {
@@ -39,12 +39,12 @@ pub(super) fn poll_late(limit: Duration, timer: &mut Option<Pin<Box<Sleep>>>, co
 }
 
 /// Waits until a long response is written. Returns `None` if the client has read nothing for too long.
-pub(super) async fn all_written(unwritten: &UnwrittenPieces, limit: Duration) -> Option<()> {
+pub(super) async fn all_written(unwritten: &UnwrittenChunks, limit: Duration) -> Option<()> {
     if unwritten.stalled_since().is_some() {
         // One yield is usually enough and avoids creating a timer.
         tokio::task::yield_now().await;
     }
-    poll_unless_late(limit, |context| unwritten.poll_all_written(context)).await
+    poll_unless_stalled(limit, |context| unwritten.poll_all_written(context)).await
 }
 
 /// Monitors whether a connection's client reads its responses.
@@ -65,8 +65,8 @@ impl Watchdog {
     }
 
     /// Returns a handle to the connection's response accounting.
-    pub fn answers(&self) -> ClientAnswers {
-        ClientAnswers(self.connection.clone())
+    pub fn responses(&self) -> ClientResponses {
+        ClientResponses(self.connection.clone())
     }
 
     /// Serves the connection. Returns `None` if the client stalls on a response whose stream cannot be reset on its
@@ -74,22 +74,22 @@ impl Watchdog {
     pub async fn serve<F: Future>(&self, work: F) -> Option<F::Output> {
         let client = Client { connection: self.connection.clone(), stream: None };
         tokio::pin!(work);
-        let served = poll_unless_late(self.limit, |context| work.as_mut().poll(context));
+        let served = poll_unless_stalled(self.limit, |context| work.as_mut().poll(context));
         CLIENT.scope(client, served).await
     }
 
     /// Waits until an unread long response can be freed only by closing the connection, because its stream has ended or
     /// has survived a reset.
-    pub async fn unread_answer(&self) {
+    pub async fn unread_response(&self) {
         self.connection.must_close.notified().await;
     }
 
     /// Waits until the connection has no open request, and again has none after `duration`.
-    pub async fn idle_for(&self, long: Duration) {
+    pub async fn idle_for(&self, duration: Duration) {
         let requests = &self.connection.requests;
         loop {
             requests.closed().await;
-            sleep(long).await;
+            sleep(duration).await;
             if requests.is_closed() {
                 return;
             }
@@ -113,12 +113,12 @@ where
         let StreamExecutor { connection, limit } = self.clone();
         let client = Client::stream(connection.clone());
         tokio::spawn(CLIENT.scope(client, async move {
-            let given_up = {
+            let progress_at_reset = {
                 let mut stream = pin!(stream);
-                let ended = poll_unless_late(limit, |context| stream.as_mut().poll(context)).await;
+                let ended = poll_unless_stalled(limit, |context| stream.as_mut().poll(context)).await;
                 ended.is_none().then(|| connection.unwritten.last_progress())
             };
-            if let Some(last_progress) = given_up {
+            if let Some(last_progress) = progress_at_reset {
                 // Dropping the unfinished stream makes hyper reset it. The chunks dropped with it do not count as
                 // progress.
                 tracing::debug!("resetting a stream whose client is not reading");
@@ -126,12 +126,12 @@ where
             }
             let long = CLIENT.with(|client| {
                 client.on_passed_on();
-                client.long()
+                client.long_response()
             });
             let Some(unwritten) = long else { return };
-            if given_up.is_some() {
+            if progress_at_reset.is_some() {
                 // The reset is queued too, so the chunks stay in memory while the client reads nothing at all.
-                unwritten.give_up();
+                unwritten.on_reset();
             }
             if all_written(&unwritten, limit).await.is_none() {
                 connection.must_close.notify_one();

@@ -64,7 +64,7 @@ impl Backlog {
     }
 
     /// Polls whether the watch may produce another message.
-    pub(super) fn poll_room(&self, context: &Context<'_>) -> Poll<()> {
+    pub(super) fn poll_capacity(&self, context: &Context<'_>) -> Poll<()> {
         self.task.register(context.waker());
         if self.unwritten.lock().bytes < BACKLOG_BYTES_MAX { Poll::Ready(()) } else { Poll::Pending }
     }
@@ -120,11 +120,11 @@ impl WatchBudget {
     }
 
     /// Returns whether a message with `bytes` of keys and values fits, and evicts stalled watches if it does not.
-    pub(crate) fn has_room(&self, bytes: usize) -> bool {
+    pub(crate) fn has_capacity(&self, bytes: usize) -> bool {
         let sixths = SHARES.iter().find(|(size, _)| bytes <= *size).map_or(0, |(_, sixths)| *sixths);
         // JSON encoding may double the size.
         let needed = bytes.saturating_mul(2).saturating_add(OVERHEAD_BYTES);
-        if self.bytes.take(needed, self.bytes.max() / 6 * sixths) {
+        if self.bytes.reserve(needed, self.bytes.max() / 6 * sixths) {
             self.bytes.release(needed);
             return true;
         }

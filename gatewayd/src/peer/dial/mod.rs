@@ -1,6 +1,6 @@
 //! Maintains one outbound stream for a given target and purpose.
 
-use super::clock::{ASK_INTERVAL, CLOCK_CALL, Clock};
+use super::clock::{POLL_INTERVAL, CLOCK_CALL, Clock};
 use super::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
 use super::{LiveStream, Peers, RECOVERED, SendQueue, TLS, approximate_bytes, down_reason, rejection, tls_problem};
 use crate::limits::pauses::ConnectedAt;
@@ -24,9 +24,9 @@ use tokio::time::{sleep, timeout};
 use tokio_util::codec::Framed;
 
 /// Timeout for establishing a connection.
-const CONNECT_LIMIT: Duration = Duration::from_millis(1_000);
+const CONNECT_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// Timeout for the response to a hello.
-const HELLO_LIMIT: Duration = Duration::from_millis(1_000);
+const HELLO_TIMEOUT: Duration = Duration::from_millis(1_000);
 /// If sent data stays unacknowledged for this long, the host is presumed dead and the connection is closed.
 const UNACKNOWLEDGED_MS: u32 = 1_500;
 const BACKOFF_MIN: Duration = Duration::from_millis(5);
@@ -68,15 +68,15 @@ impl Drop for UpGuard<'_> {
 }
 
 impl Dial {
-    fn report_down(&self, why: DownReason) {
+    fn report_down(&self, reason: DownReason) {
         if let Some(way) = self.purpose.way() {
-            let message = PeerIn::Down { addr: self.addr.clone(), why };
+            let message = PeerIn::Down { addr: self.addr.clone(), reason };
             self.peers.send_to_consensus(&message, way);
         }
     }
 
     /// Dials the target, and redials whenever the stream closes.
-    pub(super) async fn run(self, mut waiting: UnboundedReceiver<Frame>) {
+    pub(super) async fn run(self, mut queued: UnboundedReceiver<Frame>) {
         let mut backoff = BACKOFF_MIN;
         let mut reported = None;
         loop {
@@ -86,7 +86,7 @@ impl Dial {
                     backoff = BACKOFF_MIN;
                     reported = None;
                     // Discard the frames queued for the previous stream.
-                    while waiting.try_recv().is_ok() {}
+                    while queued.try_recv().is_ok() {}
                     self.queue.bytes.store(0, Ordering::Relaxed);
                     *self.queue.down.lock() = None;
                     let hello = Box::new(hello);
@@ -100,20 +100,20 @@ impl Dial {
                         let message = PeerIn::Up { addr: self.addr.clone(), peer: hello };
                         self.peers.send_to_consensus(&message, way);
                     }
-                    let ended = tokio::select! {
-                        ended = self.run_stream(stream, &mut waiting) => ended,
+                    let result = tokio::select! {
+                        result = self.run_stream(stream, &mut queued) => result,
                         () = self.peers.tls.outdated(renewals, certificate.as_ref()) => Ok(()),
                     };
-                    if let Err(error) = ended {
+                    if let Err(error) = result {
                         tracing::debug!(addr = self.addr, purpose = ?self.purpose, %error, "peer stream closed");
                     }
                     drop(guard);
                 }
                 Err(error) => {
-                    let why = down_reason(&error);
-                    *self.queue.down.lock() = Some(why);
+                    let reason = down_reason(&error);
+                    *self.queue.down.lock() = Some(reason);
                     // Include the run count so that a restarted consensusd gets a new report.
-                    let now = (why, self.peers.consensus_runs.load(Ordering::Relaxed));
+                    let now = (reason, self.peers.consensus_runs.load(Ordering::Relaxed));
                     let is_repeated = reported == Some(now);
                     if !is_repeated {
                         reported = Some(now);
@@ -121,9 +121,9 @@ impl Dial {
                     }
                     // Report every refused connection. It is evidence for a fast election, and delayed frames from the
                     // dead node can cancel that evidence.
-                    let evidence = why == DownReason::Refused && self.purpose == Purpose::Peer;
+                    let evidence = reason == DownReason::Refused && self.purpose == Purpose::Peer;
                     if !is_repeated || evidence {
-                        self.report_down(why);
+                        self.report_down(reason);
                     }
                     tokio::time::sleep(backoff).await;
                     backoff = (backoff * 2).min(BACKOFF_MAX);
@@ -136,41 +136,41 @@ impl Dial {
     /// TLS or a certificate is invalid.
     async fn connect(&self) -> io::Result<Connected> {
         let tls = &self.peers.tls;
-        let mut connected = match (tls.node(), tls.why_not_plain()) {
-            (None, Some(why)) => Err(io::Error::other(format!("{TLS}{why}, but tls.mode is off on this node"))),
-            (node, _) => self.connect_by(node.is_some()).await,
+        let mut connected = match (tls.node(), tls.required_reason()) {
+            (None, Some(reason)) => Err(io::Error::other(format!("{TLS}{reason}, but tls.mode is off on this node"))),
+            (node, _) => self.connect_with(node.is_some()).await,
         };
         let mut problem = connected.as_ref().err().and_then(tls_problem);
-        if problem.is_some() && tls.node().is_some() && tls.why_not_plain().is_none() {
-            let has_none = connected.as_ref().err().and_then(mareedb_tls::failure).is_some_and(mareedb_tls::is_plain);
-            problem.take_if(|_| has_none);
-            connected = self.connect_by(false).await;
+        if problem.is_some() && tls.node().is_some() && tls.required_reason().is_none() {
+            let peer_is_plaintext = connected.as_ref().err().and_then(mareedb_tls::tls_error).is_some_and(mareedb_tls::is_plaintext);
+            problem.take_if(|_| peer_is_plaintext);
+            connected = self.connect_with(false).await;
         }
         let mut known = self.queue.tls_problem.lock();
-        if let Some(why) = problem.as_ref().filter(|_| problem != *known && self.purpose == Purpose::Peer) {
-            tracing::warn!(addr = self.addr, "TLS connection to peer failed: {why}");
+        if let Some(reason) = problem.as_ref().filter(|_| problem != *known && self.purpose == Purpose::Peer) {
+            tracing::warn!(addr = self.addr, "TLS connection to peer failed: {reason}");
         }
         *known = problem;
         connected
     }
 
     /// Connects, exchanges hellos, and requests the peer's clock if its release supports that.
-    async fn connect_by(&self, has_tls: bool) -> io::Result<Connected> {
-        let late = |_| io::Error::from(io::ErrorKind::TimedOut);
+    async fn connect_with(&self, has_tls: bool) -> io::Result<Connected> {
+        let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
         let mine = self.peers.hello(self.node).ok_or_else(|| io::Error::other("this node's identity is not known yet"))?;
-        let stream = timeout(CONNECT_LIMIT, TcpStream::connect(&self.addr)).await.map_err(late)??;
+        let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.addr)).await.map_err(timed_out)??;
         stream.set_nodelay(true)?;
         nix::sys::socket::setsockopt(&stream, nix::sys::socket::sockopt::TcpUserTimeout, &UNACKNOWLEDGED_MS)?;
         if self.purpose == Purpose::Client {
             SockRef::from(&stream).set_tcp_notsent_lowat(UNSENT_BYTES_MAX)?;
         }
         let (stream, certificate): (Socket, _) = if has_tls {
-            let connected = timeout(CONNECT_LIMIT, self.peers.tls.connect(stream)).await.map_err(late)?;
+            let connected = timeout(CONNECT_TIMEOUT, self.peers.tls.connect(stream)).await.map_err(timed_out)?;
             // A node without TLS treats the handshake as a client connection, and closes it if it is at its connection
             // limit.
             let may_be_full = |error: &io::Error| {
                 matches!(error.kind(), io::ErrorKind::UnexpectedEof | io::ErrorKind::ConnectionReset)
-                    && self.peers.tls.why_not_plain().is_none()
+                    && self.peers.tls.required_reason().is_none()
             };
             let (stream, certificate) = connected.map_err(|error| match may_be_full(&error) {
                 true => io::Error::other(format!("{TLS}the peer closed the connection")),
@@ -186,29 +186,29 @@ impl Dial {
         // reset and hide the reason.
         framed.write_buffer_mut().extend_from_slice(MAGIC);
         framed.send(Frame::Open(Box::new((self.purpose, mine)))).await?;
-        let answer = timeout(HELLO_LIMIT, framed.next()).await.map_err(late)?;
-        let hello = match answer {
+        let response = timeout(HELLO_TIMEOUT, framed.next()).await.map_err(timed_out)?;
+        let hello = match response {
             Some(Ok(Frame::Accept(hello))) => match rejection(&me, &hello) {
                 None => *hello,
-                Some(why) => return Err(io::Error::new(io::ErrorKind::PermissionDenied, why)),
+                Some(reason) => return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason)),
             },
             // SEC-4: a node that trusts this rejection stops serving permanently.
-            Some(Ok(Frame::Reject(why)))
-                if why.starts_with(RECOVERED)
-                    && certificate.as_ref().is_some_and(|it| !self.peers.is_of_member(it)) =>
+            Some(Ok(Frame::Reject(reason)))
+                if reason.starts_with(RECOVERED)
+                    && certificate.as_ref().is_some_and(|it| !self.peers.is_member_certificate(it)) =>
             {
                 return Err(io::Error::other("ignoring a recovery reported by a node that is not a member"));
             }
-            Some(Ok(Frame::Reject(why))) => {
-                return Err(io::Error::new(io::ErrorKind::PermissionDenied, why));
+            Some(Ok(Frame::Reject(reason))) => {
+                return Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
             }
             Some(Ok(_)) => return Err(io::Error::other("the peer did not respond with a hello")),
             Some(Err(error)) => return Err(error),
             None => return Err(io::ErrorKind::ConnectionReset.into()),
         };
-        if let Some(why) = certificate.as_ref().and_then(|it| self.peers.why_not_there(&self.addr, &hello.identity, it))
+        if let Some(reason) = certificate.as_ref().and_then(|it| self.peers.identity_mismatch(&self.addr, &hello.identity, it))
         {
-            return Err(io::Error::other(format!("{TLS}{why}")));
+            return Err(io::Error::other(format!("{TLS}{reason}")));
         }
         // BFT-14: only calls have replies, and BFT mode makes no calls.
         *framed.codec_mut() = if self.purpose == Purpose::Client { Codec::default() } else { Codec::NOTHING };
@@ -217,10 +217,10 @@ impl Dial {
             *self.clock.lock() = Clock::default();
             return Ok(Connected { stream: framed, hello, certificate });
         }
-        let ask = self.clock.lock().for_start(hello.start).ask();
-        framed.send(ask).await?;
-        let answer = timeout(HELLO_LIMIT, framed.next()).await.map_err(late)?;
-        match answer.transpose()? {
+        let clock_request = self.clock.lock().for_start(hello.start).request();
+        framed.send(clock_request).await?;
+        let response = timeout(HELLO_TIMEOUT, framed.next()).await.map_err(timed_out)?;
+        match response.transpose()? {
             Some(Frame::Reply(CLOCK_CALL, reply)) if self.on_clock_reply(&reply) => {
                 Ok(Connected { stream: framed, hello, certificate })
             }
@@ -246,7 +246,7 @@ impl Dial {
             Frame::Call(number, ms, call) if number != CLOCK_CALL => (number, ms, call),
             other => return sink.feed(other).await,
         };
-        if !self.queue.is_open(number) {
+        if !self.queue.is_pending(number) {
             return Ok(());
         }
         let mut call = *call;
@@ -257,7 +257,7 @@ impl Dial {
             if command.len() > LARGE_BYTES {
                 let large = Call::Command(std::mem::take(&mut command));
                 sink.send(Frame::Call(number, ms, Box::new(large))).await?;
-                if !self.queue.is_open(number) {
+                if !self.queue.is_pending(number) {
                     return Ok(());
                 }
             }
@@ -276,7 +276,7 @@ impl Dial {
     async fn run_stream(
         &self,
         stream: Framed<Socket, Codec>,
-        waiting: &mut UnboundedReceiver<Frame>,
+        queued: &mut UnboundedReceiver<Frame>,
     ) -> io::Result<()> {
         let pauses = &self.peers.pauses;
         let connected_at = pauses.connected_now();
@@ -284,7 +284,7 @@ impl Dial {
         let (mut sink, mut source) = stream.split();
         let write = async {
             let mut batch = Vec::with_capacity(BATCH);
-            while waiting.recv_many(&mut batch, BATCH).await > 0 {
+            while queued.recv_many(&mut batch, BATCH).await > 0 {
                 // ONCE-2: calls that were queued during a pause are discarded with their stream.
                 if self.purpose == Purpose::Client && pauses.permit(connected_at).is_none() {
                     break;
@@ -313,20 +313,20 @@ impl Dial {
             }
             Err(io::Error::from(io::ErrorKind::UnexpectedEof))
         };
-        let ask = async {
+        let clock_request = async {
             loop {
-                sleep(ASK_INTERVAL).await;
-                let ask = self.clock.lock().ask_again();
-                if let Some(ask) = ask {
+                sleep(POLL_INTERVAL).await;
+                let clock_request = self.clock.lock().next_request();
+                if let Some(clock_request) = clock_request {
                     // Bypass the queue limit, because no further clock request is sent until this one has a reply.
-                    self.queue.push_anyway(ask);
+                    self.queue.force_push(clock_request);
                 }
             }
         };
         tokio::select! {
-            ended = write => ended,
-            ended = read => ended,
-            ended = ask, if has_clock => ended,
+            result = write => result,
+            result = read => result,
+            result = clock_request, if has_clock => result,
             () = pauses.wait_for_pause(connected_at), if self.purpose == Purpose::Client => Ok(()),
         }
     }

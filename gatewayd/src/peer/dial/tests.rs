@@ -1,14 +1,14 @@
 use super::*;
 use crate::limits::pauses::Pauses;
-use crate::peer::{TARGETS_MAX, WAITING_BYTES_MAX, clock};
+use crate::peer::{TARGETS_MAX, QUEUED_BYTES_MAX, clock};
 use bytes::{Bytes, BytesMut};
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::gateway::Target;
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, RandomId};
-use mareedb_ipc::world::up_us;
-use mareedb_ipc::{Lane, Outbox, Receiver, Role, Sender};
+use mareedb_ipc::world::uptime_us;
+use mareedb_ipc::{Channel, Outbox, Receiver, Role, Sender};
 use std::collections::BTreeMap;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpSocket};
@@ -33,7 +33,7 @@ fn me() -> NodeIdentity {
 struct Fixture {
     peers: Arc<Peers>,
     outbox: Arc<Outbox>,
-    lane: Sender,
+    channel: Sender,
     receiver: Receiver,
     _node: NodeInProcess,
 }
@@ -43,15 +43,15 @@ impl Fixture {
         let node = NodeInProcess::small("{}");
         let mut gateway = node.attach(Role::Gateway);
         let mut consensus = node.attach(Role::Consensus);
-        let lane = gateway.sender(Role::Consensus, Lane::Peer);
-        let outbox = Outbox::before(&lane, || {});
-        let bulk = gateway.sender(Role::Consensus, Lane::Bulk);
-        let bulk = Outbox::before(&bulk, || {});
+        let channel = gateway.sender(Role::Consensus, Channel::Peer);
+        let outbox = Outbox::for_sender(&channel, || {});
+        let bulk = gateway.sender(Role::Consensus, Channel::Bulk);
+        let bulk = Outbox::for_sender(&bulk, || {});
         Fixture {
             peers: Peers::new(RandomId(1), outbox.clone(), bulk),
             outbox,
-            lane,
-            receiver: consensus.receiver(Role::Gateway, Lane::Peer),
+            channel,
+            receiver: consensus.receiver(Role::Gateway, Channel::Peer),
             _node: node,
         }
     }
@@ -64,7 +64,7 @@ impl Fixture {
     async fn next(&mut self) -> PeerIn {
         let next = async {
             loop {
-                self.outbox.flush(&mut self.lane).unwrap();
+                self.outbox.flush(&mut self.channel).unwrap();
                 if let Some((message, end)) = self.receiver.try_recv::<PeerIn>().unwrap() {
                     self.receiver.release(end);
                     return message;
@@ -90,10 +90,10 @@ async fn a_refused_connection_is_reported_at_each_attempt() {
     let addr = port.local_addr().unwrap().to_string();
     drop(port);
     fixture.dial(&addr);
-    let why = DownReason::Refused;
-    let refused = PeerIn::Down { addr, why };
+    let reason = DownReason::Refused;
+    let down = PeerIn::Down { addr, reason };
     for _ in 0..3 {
-        assert_eq!(fixture.next().await, refused);
+        assert_eq!(fixture.next().await, down);
     }
 }
 
@@ -102,7 +102,7 @@ async fn a_restarted_consensusd_gets_the_reasons_why_streams_are_down() {
     let mut fixture = Fixture::new();
     let peer = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let addr = peer.local_addr().unwrap().to_string();
-    let turns_away = tokio::spawn(async move {
+    let rejecting_peer = tokio::spawn(async move {
         loop {
             let (mut stream, _) = peer.accept().await.unwrap();
             stream.read_exact(&mut [0; MAGIC.len()]).await.unwrap();
@@ -114,30 +114,30 @@ async fn a_restarted_consensusd_gets_the_reasons_why_streams_are_down() {
         }
     });
     fixture.dial(&addr);
-    let why = DownReason::Rejected;
-    let rejected = PeerIn::Down { addr, why };
+    let reason = DownReason::Rejected;
+    let rejected = PeerIn::Down { addr, reason };
     assert_eq!(fixture.next().await, rejected);
     fixture.peers.announce_streams();
     assert_eq!(fixture.next().await, rejected);
-    assert!(!turns_away.is_finished());
-    turns_away.abort();
+    assert!(!rejecting_peer.is_finished());
+    rejecting_peer.abort();
 }
 
 /// A fake leader behind a link that takes `delay` to carry 64 KiB.
 struct Leader {
     port: TcpListener,
-    time: Duration,
+    delay: Duration,
     /// Number of clock requests received.
-    asked: watch::Sender<u32>,
+    clock_requests: watch::Sender<u32>,
 }
 
 impl Leader {
-    fn at_a_link(time: Duration) -> Leader {
+    fn with_link_delay(delay: Duration) -> Leader {
         let port = TcpSocket::new_v4().unwrap();
         port.set_recv_buffer_size(64 << 10).unwrap();
         port.bind("127.0.0.1:0".parse().unwrap()).unwrap();
         let port = port.listen(8).unwrap();
-        Leader { port, time, asked: watch::Sender::new(0) }
+        Leader { port, delay, clock_requests: watch::Sender::new(0) }
     }
 
     fn addr(&self) -> String {
@@ -150,9 +150,9 @@ impl Leader {
             let (mut stream, _) = self.port.accept().await.unwrap();
             stream.read_exact(&mut [0; MAGIC.len()]).await.unwrap();
             let mut bytes = BytesMut::new();
-            while let Some(answer) = self.answer(&mut stream, &mut bytes).await {
+            while let Some(response) = self.next_response(&mut stream, &mut bytes).await {
                 let mut out = BytesMut::new();
-                Codec::default().encode(answer, &mut out).unwrap();
+                Codec::default().encode(response, &mut out).unwrap();
                 if stream.write_all_buf(&mut out).await.is_err() {
                     break;
                 }
@@ -161,7 +161,7 @@ impl Leader {
     }
 
     /// Returns the next response, or `None` once the stream has closed.
-    async fn answer(&self, stream: &mut TcpStream, bytes: &mut BytesMut) -> Option<Frame> {
+    async fn next_response(&self, stream: &mut TcpStream, bytes: &mut BytesMut) -> Option<Frame> {
         let mut part = vec![0; 64 << 10];
         loop {
             match Codec::default().decode(bytes).unwrap() {
@@ -173,11 +173,11 @@ impl Leader {
                 Some(Frame::Call(number, _, call)) => {
                     let reply = match *call {
                         Call::Clock => {
-                            self.asked.send_modify(|asked| *asked += 1);
-                            Reply::Clock(up_us())
+                            self.clock_requests.send_modify(|clock_requests| *clock_requests += 1);
+                            Reply::Clock(uptime_us())
                         }
                         Call::Command(_) => continue,
-                        Call::ProposeSoon { clock_us_min, .. } if clock::propose_until(clock_us_min).is_over() => {
+                        Call::ProposeSoon { clock_us_min, .. } if clock::propose_until(clock_us_min).has_passed() => {
                             Reply::Proposed(Err(ConsensusError::NotReady))
                         }
                         Call::ProposeSoon { .. } => Reply::Proposed(Ok(Bytes::new())),
@@ -188,7 +188,7 @@ impl Leader {
                 Some(_) => return None,
                 None => {}
             }
-            sleep(self.time).await;
+            sleep(self.delay).await;
             let read = stream.read(&mut part).await.ok().filter(|read| *read > 0)?;
             bytes.extend_from_slice(&part[..read]);
         }
@@ -205,9 +205,9 @@ async fn check_pauses(pauses: &Pauses) {
 
 /// Each command takes longer to send than the maximum command age, and one is queued behind the other.
 #[tokio::test]
-async fn live_6_large_commands_pass_a_narrow_link() {
+async fn live_6_large_commands_cross_a_slow_link() {
     let fixture = Fixture::new();
-    let leader = Leader::at_a_link(Duration::from_millis(60));
+    let leader = Leader::with_link_delay(Duration::from_millis(60));
     let addr = leader.addr();
     fixture.dial(&addr);
     let command = Bytes::from(vec![7; 2_500_000]);
@@ -233,18 +233,18 @@ async fn live_6_large_commands_pass_a_narrow_link() {
 }
 
 #[tokio::test]
-async fn the_clock_is_asked_for_however_much_waits_for_the_stream() {
+async fn the_clock_is_polled_even_if_the_send_queue_is_full() {
     let fixture = Fixture::new();
-    let leader = Leader::at_a_link(Duration::ZERO);
+    let leader = Leader::with_link_delay(Duration::ZERO);
     fixture.dial(&leader.addr());
-    let mut asked = leader.asked.subscribe();
+    let mut clock_requests = leader.clock_requests.subscribe();
     let full = async {
         // The first call does not go through the queue.
-        asked.wait_for(|asked| *asked == 2).await.unwrap();
+        clock_requests.wait_for(|clock_requests| *clock_requests == 2).await.unwrap();
         let queue = fixture.peers.queue(&leader.addr(), Purpose::Client).unwrap();
-        queue.bytes.store(2 * WAITING_BYTES_MAX, Ordering::Relaxed);
+        queue.bytes.store(2 * QUEUED_BYTES_MAX, Ordering::Relaxed);
         assert!(!queue.push(Frame::Peer(Bytes::new())));
-        asked.wait_for(|asked| *asked == 4).await.unwrap();
+        clock_requests.wait_for(|clock_requests| *clock_requests == 4).await.unwrap();
     };
     tokio::select! {
         result = timeout(Duration::from_secs(20), full) => result.expect("the clock is still polled"),
@@ -254,11 +254,11 @@ async fn the_clock_is_asked_for_however_much_waits_for_the_stream() {
 }
 
 #[tokio::test]
-async fn of_too_many_targets_the_first_are_dialled_and_only_while_they_are_targets() {
+async fn excess_and_removed_targets_are_not_dialled() {
     let node = NodeInProcess::small("{}");
     let mut gateway = node.attach(Role::Gateway);
-    let lane = gateway.sender(Role::Consensus, Lane::Peer);
-    let outbox = Outbox::before(&lane, || {});
+    let channel = gateway.sender(Role::Consensus, Channel::Peer);
+    let outbox = Outbox::for_sender(&channel, || {});
     let peers = Peers::new(RandomId(1), outbox.clone(), outbox);
     let tasks = || -> Vec<AbortHandle> {
         let inner = peers.inner.lock();

@@ -7,11 +7,11 @@ use mareedb_ipc::wire::lasting::command::{Cause, Election, Item};
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use mareedb_ipc::wire::lasting::inquiry::{
-    BackupMoment, Change, ChangeKind, ChangesPage, ChangesQuestion, Detail, Filter, LeaseStatus, Only, Position,
-    Question, ReplicaStatus,
+    BackupPoint, Change, ChangeKind, ChangesPage, ChangesQuery, Detail, Filter, LeaseStatus, ChangeTypeFilter, Position,
+    LocalQueryKind, ReplicaStatus,
 };
-use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, MembersRequest, RefusalKind};
-use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainQuery, ReplicaChain};
+use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, MembersRequest, MembersErrorKind};
+use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainQuery, ReplicaChain};
 use mareedb_ipc::wire::{NodeId, RandomId, Revision};
 
 const GROUP: GroupId = GroupId(1);
@@ -85,8 +85,8 @@ fn replies() -> Vec<(Reply, &'static str)> {
         done_bytes: 5,
         total_bytes: 6,
     };
-    let refused = |error| Reply::Proposed(Err(error));
-    let unread = |error| Reply::Read(Ok(Err(error)));
+    let rejected = |error| Reply::Proposed(Err(error));
+    let read_error = |error| Reply::Read(Ok(Err(error)));
     let no = || "no".to_owned();
     let response = ReadResponse {
         items: vec![Item {
@@ -105,58 +105,58 @@ fn replies() -> Vec<(Reply, &'static str)> {
     };
     vec![
         (Reply::Proposed(Ok(letter("o"))), "00 00 016f"),
-        (refused(ConsensusError::NotLeader { leader: Some(NodeId(3)) }), "00 01 00 0103"),
-        (refused(ConsensusError::Uncertain), "00 01 01"),
-        (refused(ConsensusError::NoQuorum), "00 01 02"),
-        (refused(ConsensusError::NotReady), "00 01 03"),
-        (refused(ConsensusError::Overloaded), "00 01 04"),
-        (refused(ConsensusError::Refused(no())), "00 01 05 026e6f"),
-        (refused(ConsensusError::TooLarge(no())), "00 01 06 026e6f"),
+        (rejected(ConsensusError::NotLeader { leader: Some(NodeId(3)) }), "00 01 00 0103"),
+        (rejected(ConsensusError::Uncertain), "00 01 01"),
+        (rejected(ConsensusError::NoQuorum), "00 01 02"),
+        (rejected(ConsensusError::NotReady), "00 01 03"),
+        (rejected(ConsensusError::Overloaded), "00 01 04"),
+        (rejected(ConsensusError::Rejected(no())), "00 01 05 026e6f"),
+        (rejected(ConsensusError::TooLarge(no())), "00 01 06 026e6f"),
         (Reply::Read(Ok(Ok(response))), "01 00 00  01 016b 0176 01 02 03  01 05 04 02 03 01  01 06 09"),
-        (unread(ReadError::NoReplica(GROUP)), "01 00 01 00 01"),
-        (unread(ReadError::WrongEpoch { epoch: 2 }), "01 00 01 01 02"),
-        (unread(ReadError::Compacted { oldest: REVISION }), "01 00 01 02 05"),
-        (unread(ReadError::FutureRevision { newest: REVISION }), "01 00 01 03 05"),
-        (unread(ReadError::NotApplied), "01 00 01 04"),
-        (unread(ReadError::Storage(no())), "01 00 01 05 026e6f"),
-        (unread(ReadError::KeyTooLarge { bytes: 7, max: 8 }), "01 00 01 06 07 08"),
+        (read_error(ReadError::NoReplica(GROUP)), "01 00 01 00 01"),
+        (read_error(ReadError::WrongEpoch { epoch: 2 }), "01 00 01 01 02"),
+        (read_error(ReadError::Compacted { oldest: REVISION }), "01 00 01 02 05"),
+        (read_error(ReadError::FutureRevision { newest: REVISION }), "01 00 01 03 05"),
+        (read_error(ReadError::NotApplied), "01 00 01 04"),
+        (read_error(ReadError::Storage(no())), "01 00 01 05 026e6f"),
+        (read_error(ReadError::KeyTooLarge { bytes: 7, max: 8 }), "01 00 01 06 07 08"),
         (Reply::Read(Err(ConsensusError::NoQuorum)), "01 01 02"),
         (Reply::Transferred(Ok("n".to_owned())), "02 00 016e"),
         (Reply::Clock(5), "03 05"),
         (Reply::Members(Ok(vec![job])), "04 00 01 00 04 016e 0161 0177 05 06"),
-        (Reply::Members(Err(MembersError::new(RefusalKind::NotFound, "m", "r"))), "04 01 01 016d 0172"),
+        (Reply::Members(Err(MembersError::new(MembersErrorKind::NotFound, "m", "r"))), "04 01 01 016d 0172"),
         (Reply::Drained, "05"),
         (Reply::Index(Ok(9)), "06 00 09"),
         (Reply::Index(Err(ConsensusError::NoQuorum)), "06 01 02"),
     ]
 }
 
-const MOMENT: BackupMoment = BackupMoment { pin: RandomId(8), revision: REVISION, clock_ms: 6, data_bytes: 7 };
+const MOMENT: BackupPoint = BackupPoint { pin: RandomId(8), revision: REVISION, clock_ms: 6, data_bytes: 7 };
 
 fn calls_of_level_4() -> impl Iterator<Item = (Call, String)> {
-    let changes = ChangesQuestion {
+    let changes = ChangesQuery {
         after: Position { revision: REVISION, key: Some(letter("k")) },
         until: Revision(6),
-        filter: Filter::new(vec![(letter("a"), letter("b"))], Some(Only::Deletions)),
+        filter: Filter::new(vec![(letter("a"), letter("b"))], Some(ChangeTypeFilter::Deletions)),
         detail: Detail::Items { values: true, previous: false },
-        enough_bytes: 7,
+        target_bytes: 7,
     };
     let (backup, revision, limit) = (MOMENT.pin, REVISION, 7);
-    let questions = [
-        (Question::Status, "00"),
-        (Question::Changes(changes), "01 05 01016b 06 01 0161 0162 0101 010100 07"),
-        (Question::Versions { key: letter("k"), before: revision, limit }, "02 016b 05 07"),
-        (Question::Leases { from: 4, limit }, "03 04 07"),
-        (Question::LeaseKeys { lease: 4, limit }, "04 04 07"),
-        (Question::BeginBackup, "05"),
-        (Question::Backup { moment: MOMENT, cursor: letter("c") }, "06 08050607 0163"),
-        (Question::PinBackup { backup, revision }, "07 08 05"),
-        (Question::KeepBackup { backup }, "08 08"),
-        (Question::Expiring, "09"),
+    let queries = [
+        (LocalQueryKind::Status, "00"),
+        (LocalQueryKind::Changes(changes), "01 05 01016b 06 01 0161 0162 0101 010100 07"),
+        (LocalQueryKind::Versions { key: letter("k"), before: revision, limit }, "02 016b 05 07"),
+        (LocalQueryKind::Leases { from: 4, limit }, "03 04 07"),
+        (LocalQueryKind::LeaseKeys { lease: 4, limit }, "04 04 07"),
+        (LocalQueryKind::BeginBackup, "05"),
+        (LocalQueryKind::Backup { point: MOMENT, cursor: letter("c") }, "06 08050607 0163"),
+        (LocalQueryKind::PinBackup { backup, revision }, "07 08 05"),
+        (LocalQueryKind::KeepBackup { backup }, "08 08"),
+        (LocalQueryKind::Expiring, "09"),
     ];
-    let inquiries = questions.map(|(question, bytes)| {
-        let inquiry = Box::new(Inquiry { group: GROUP, epoch: 2, min_index: 3, question });
-        (Call::Inquire { inquiry, waits: true }, format!("09 01 02 03 {bytes} 01"))
+    let local_queries = queries.map(|(kind, bytes)| {
+        let query = Box::new(LocalQuery { group: GROUP, epoch: 2, min_index: 3, kind });
+        (Call::LocalQuery { query, waits: true }, format!("09 01 02 03 {bytes} 01"))
     });
     let chains = [
         (ChainCall::Query(ChainQuery::Consistency { from: 1, to: 2 }), "00 04 01 02"),
@@ -165,7 +165,7 @@ fn calls_of_level_4() -> impl Iterator<Item = (Call, String)> {
     ];
     let chains = chains.map(|(call, bytes)| (Call::Chain { group: GROUP, call }, format!("0a 01 {bytes}")));
     let views = (Call::Chains(vec![GROUP]), "0b 01 01".to_owned());
-    inquiries.into_iter().chain(chains).chain([views])
+    local_queries.into_iter().chain(chains).chain([views])
 }
 
 fn replies_of_level_4() -> impl Iterator<Item = (Reply, String)> {
@@ -190,40 +190,40 @@ fn replies_of_level_4() -> impl Iterator<Item = (Reply, String)> {
     let page = ChangesPage {
         changes: vec![change],
         upto: Position::after(REVISION),
-        lacks_previous: false,
+        previous_omitted: false,
         applied_index: 9,
         newest: Revision(6),
         rebuild: None,
     };
     let lease = LeaseStatus { id: 1, ttl_ms: 2, unix_ms: 3, by: "u".into() };
-    let answers = [
-        (Answer::Status(status), "00 04 05 06 0107 08 00 02 01 0170 09 03"),
-        (Answer::Changes(page), "01 01 05 016b 0100 0175 00 00  0500 00 09 06 00"),
-        (Answer::Versions(Vec::new(), true), "02 00 01"),
-        (Answer::Leases(vec![lease]), "03 01 01 02 03 0175"),
-        (Answer::LeaseKeys(vec![letter("k")], false), "04 01 016b 00"),
-        (Answer::BeginBackup(MOMENT), "05 08050607"),
-        (Answer::Backup(Vec::new(), Some(letter("c"))), "06 00 01 0163"),
-        (Answer::Done, "07"),
-        (Answer::Expiring(Vec::new()), "08 00"),
+    let responses = [
+        (LocalQueryResponse::Status(status), "00 04 05 06 0107 08 00 02 01 0170 09 03"),
+        (LocalQueryResponse::Changes(page), "01 01 05 016b 0100 0175 00 00  0500 00 09 06 00"),
+        (LocalQueryResponse::Versions(Vec::new(), true), "02 00 01"),
+        (LocalQueryResponse::Leases(vec![lease]), "03 01 01 02 03 0175"),
+        (LocalQueryResponse::LeaseKeys(vec![letter("k")], false), "04 01 016b 00"),
+        (LocalQueryResponse::BeginBackup(MOMENT), "05 08050607"),
+        (LocalQueryResponse::Backup(Vec::new(), Some(letter("c"))), "06 00 01 0163"),
+        (LocalQueryResponse::Done, "07"),
+        (LocalQueryResponse::Expiring(Vec::new()), "08 00"),
     ];
-    let answers = answers.map(|(answer, bytes)| (Reply::Answer(Ok(Ok(answer))), format!("07 00 00 {bytes}")));
+    let responses = responses.map(|(response, bytes)| (Reply::LocalQuery(Ok(Ok(response))), format!("07 00 00 {bytes}")));
     let view = ChainView {
         group: GROUP,
         chain: None,
-        replicas: vec![ReplicaChain { public_key: "k".into(), ..ReplicaChain::unheard(NodeId(2), true) }],
+        replicas: vec![ReplicaChain { public_key: "k".into(), ..ReplicaChain::unknown(NodeId(2), true) }],
         mismatch: None,
     };
     let chain = |reply| Reply::Chain(Ok(Box::new(reply)));
     let others = [
-        (Reply::Answer(Ok(Err(InquiryError::PinLost))), "07 00 01 02"),
-        (chain(ChainReply::Answer(ChainAnswer::Found(3))), "08 00 00 01 03"),
+        (Reply::LocalQuery(Ok(Err(LocalQueryError::PinLost))), "07 00 01 02"),
+        (chain(ChainReply::Query(ChainQueryResponse::Found(3))), "08 00 00 01 03"),
         (chain(ChainReply::Done), "08 00 03"),
         (Reply::Chain(Err(ChainError::NotReached { size: 3 })), "08 01 02 03"),
         (Reply::Chain(Err(ChainError::Overloaded)), "08 01 09"),
         (Reply::Chains(vec![view]), "09 01 01 00 01 02 01 016b 04 00 00 00 00000000000000 00 00"),
     ];
-    answers.into_iter().chain(others.map(|(reply, bytes)| (reply, bytes.to_owned())))
+    responses.into_iter().chain(others.map(|(reply, bytes)| (reply, bytes.to_owned())))
 }
 
 #[test]

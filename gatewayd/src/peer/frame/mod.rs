@@ -8,9 +8,9 @@ use mareedb_config::{MESSAGE_EXTRA_BYTES, bounds};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::lasting::hello::PeerHello;
-use mareedb_ipc::wire::lasting::inquiry::{Answer, Inquiry, InquiryError};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQuery, LocalQueryError};
 use mareedb_ipc::wire::lasting::members::{MembersReply, MembersRequest};
-use mareedb_ipc::wire::peer::Way;
+use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::{Encoded, GroupId, decode, decode_record};
 use serde::{Deserialize, Serialize};
@@ -26,7 +26,7 @@ const _: () = assert!(
     bounds::REQUEST_BYTES_MAX as u64 + MESSAGE_EXTRA_BYTES <= FRAME_BYTES_MAX as u64,
     "a forwarded request must fit in a frame"
 );
-const HEAD_BYTES: usize = 5;
+const HEADER_BYTES: usize = 5;
 /// Maximum total size of the items in a reply. The largest item that a request can write fits.
 const ITEMS_BYTES_MAX: usize = bounds::REQUEST_BYTES_MAX + ITEM_EXTRA_BYTES;
 /// Maximum overhead of an item in addition to its key and value.
@@ -46,19 +46,19 @@ pub enum Purpose {
 
 impl Purpose {
     /// Returns the class of consensusd frames that the stream carries, or `None` if it carries only calls.
-    pub fn way(self) -> Option<Way> {
+    pub fn way(self) -> Option<PeerChannel> {
         match self {
-            Purpose::Peer => Some(Way::Peer),
-            Purpose::Bulk => Some(Way::Bulk),
+            Purpose::Peer => Some(PeerChannel::Peer),
+            Purpose::Bulk => Some(PeerChannel::Bulk),
             Purpose::Client => None,
         }
     }
 }
-impl From<Way> for Purpose {
-    fn from(way: Way) -> Self {
+impl From<PeerChannel> for Purpose {
+    fn from(way: PeerChannel) -> Self {
         match way {
-            Way::Peer => Purpose::Peer,
-            Way::Bulk => Purpose::Bulk,
+            PeerChannel::Peer => Purpose::Peer,
+            PeerChannel::Bulk => Purpose::Bulk,
         }
     }
 }
@@ -123,9 +123,9 @@ pub enum Call {
         group: GroupId,
     },
     /// Run a local query on the receiver's replica. Since format level 4.
-    Inquire {
+    LocalQuery {
         /// The query.
-        inquiry: Box<Inquiry>,
+        query: Box<LocalQuery>,
         /// Whether to wait for a change, if there is none yet.
         waits: bool,
     },
@@ -158,7 +158,7 @@ pub enum Reply {
     /// A read index.
     Index(Result<u64, ConsensusError>),
     /// The result of a local query. The inner error comes from the reader.
-    Answer(Result<Result<Answer, InquiryError>, ConsensusError>),
+    LocalQuery(Result<Result<LocalQueryResponse, LocalQueryError>, ConsensusError>),
     /// The result of a chain call.
     Chain(Result<Box<ChainReply>, ChainError>),
     /// The requested chains that the node has.
@@ -167,7 +167,7 @@ pub enum Reply {
 
 impl Reply {
     /// Truncates a page to fit in a frame, keeping at least one item. The caller continues with the next page.
-    pub(crate) fn cut_to_frame(mut self) -> Reply {
+    pub(crate) fn truncate_to_frame(mut self) -> Reply {
         if let Reply::Read(Ok(Ok(response))) = &mut self {
             let mut bytes = 0;
             let fits = response
@@ -195,7 +195,7 @@ impl Reply {
             Reply::Transferred(_) => Reply::Transferred(Err(ConsensusError::Uncertain)),
             Reply::Clock(us) => Reply::Clock(*us),
             Reply::Drained => Reply::Drained,
-            Reply::Answer(_) => Reply::Answer(Err(ConsensusError::NotReady)),
+            Reply::LocalQuery(_) => Reply::LocalQuery(Err(ConsensusError::NotReady)),
             Reply::Chain(_) => Reply::Chain(Err(ChainError::Overloaded)),
             Reply::Chains(_) => Reply::Chains(Vec::new()),
             Reply::Index(_) => Reply::Index(Err(ConsensusError::NotReady)),
@@ -231,8 +231,8 @@ impl Default for Codec {
     }
 }
 
-fn invalid(what: &str) -> io::Error {
-    io::Error::new(io::ErrorKind::InvalidData, format!("peer stream: {what}"))
+fn invalid(message: &str) -> io::Error {
+    io::Error::new(io::ErrorKind::InvalidData, format!("peer stream: {message}"))
 }
 
 /// Appends a frame with `bytes` of payload to `out`.
@@ -242,7 +242,7 @@ fn put<'a>(kind: u8, bytes: usize, payload: impl IntoIterator<Item = &'a [u8]>, 
         return Err(invalid("frame too large"));
     }
     let len = u32::try_from(len).map_err(|_| invalid("frame too large"))?;
-    out.reserve(HEAD_BYTES + bytes);
+    out.reserve(HEADER_BYTES + bytes);
     out.extend_from_slice(&len.to_le_bytes());
     out.extend_from_slice(&[kind]);
     for part in payload {
@@ -257,7 +257,7 @@ impl Encoder<Frame> for Codec {
         let (kind, payload) = match frame {
             Frame::Open(open) => (1, Encoded::of(&*open)),
             Frame::Accept(hello) => (2, Encoded::of(&*hello)),
-            Frame::Reject(why) => (3, Encoded::of(&why)),
+            Frame::Reject(reason) => (3, Encoded::of(&reason)),
             Frame::Peer(bytes) => return put(4, bytes.len(), [&bytes[..]], out),
             Frame::Call(number, ms, call) => (5, Encoded::of(&(number, ms, *call))),
             Frame::Reply(number, reply) => {
@@ -268,7 +268,7 @@ impl Encoder<Frame> for Codec {
                 (6, payload)
             }
         };
-        match payload.whole() {
+        match payload.as_contiguous() {
             Some(bytes) => put(kind, bytes.len(), [bytes], out),
             None => put(kind, payload.len(), payload.parts(), out),
         }
@@ -323,7 +323,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn a_stranger_gets_nothing_but_a_short_hello_decoded() {
+    fn an_unidentified_peer_may_send_only_a_short_hello() {
         let decode = |len: u32, kind: u8| {
             let mut codec = Codec::HELLOS;
             codec.decode(&mut BytesMut::from(&[&len.to_le_bytes()[..], &[kind]].concat()[..]))
@@ -333,7 +333,7 @@ mod tests {
     }
 
     #[test]
-    fn frames_come_back_in_any_pieces() {
+    fn frames_round_trip_byte_by_byte() {
         let frames = [
             Frame::Reject("no".into()),
             Frame::Peer(Bytes::from_static(b"abc")),
@@ -374,7 +374,7 @@ mod tests {
     }
 
     /// Encodes a reply and another frame, and decodes both.
-    fn sent_and_decoded(reply: Reply) -> Reply {
+    fn round_trip(reply: Reply) -> Reply {
         let mut wire = BytesMut::new();
         let next = Frame::Peer(Bytes::from_static(b"next"));
         for frame in [Frame::Reply(7, Box::new(reply)), next.clone()] {
@@ -389,7 +389,7 @@ mod tests {
     }
 
     #[test]
-    fn a_page_beyond_a_frame_is_cut_and_the_next_page_goes_on() {
+    fn an_oversized_page_is_truncated_and_reports_more() {
         for (reply, fits) in [
             (read_of(400_000, 1), 100_000..200_000),
             (read_of(10, 1 << 20), 6..7),
@@ -399,7 +399,7 @@ mod tests {
                 unreachable!("the reply was built as a read");
             };
             let all = all.items.len();
-            let Reply::Read(Ok(Ok(page))) = sent_and_decoded(reply.cut_to_frame()) else {
+            let Reply::Read(Ok(Ok(page))) = round_trip(reply.truncate_to_frame()) else {
                 panic!("{all} items did not arrive");
             };
             assert!(fits.contains(&page.items.len()), "{}", page.items.len());
@@ -408,11 +408,11 @@ mod tests {
     }
 
     #[test]
-    fn a_reply_that_no_frame_carries_fails_its_call_and_not_the_stream() {
-        let read = sent_and_decoded(read_of(1, FRAME_BYTES_MAX));
+    fn an_oversized_reply_fails_its_call_but_not_the_stream() {
+        let read = round_trip(read_of(1, FRAME_BYTES_MAX));
         assert!(matches!(&read, Reply::Read(Err(ConsensusError::TooLarge(_)))), "{read:?}");
         let outcome = Bytes::from(vec![0; FRAME_BYTES_MAX]);
-        let proposed = sent_and_decoded(Reply::Proposed(Ok(outcome)));
+        let proposed = round_trip(Reply::Proposed(Ok(outcome)));
         assert_eq!(proposed, Reply::Proposed(Err(ConsensusError::Uncertain)));
     }
 

@@ -39,8 +39,8 @@ pub(super) fn votes(out: &mut Text, bft: &BftView, name_of: impl Fn(NodeId) -> S
         "Evidence against the validator: heights at which it voted twice, and messages that no honest node sends.",
     );
     for (node, validator) in validators {
-        let twice = validator.votes.evidence.as_ref().map_or(0, |it| it.count);
-        for (kind, count) in [("double_vote", twice), ("invalid_message", validator.votes.faults)] {
+        let double_votes = validator.votes.evidence.as_ref().map_or(0, |it| it.count);
+        for (kind, count) in [("double_vote", double_votes), ("invalid_message", validator.votes.faults)] {
             out.sample(name, &[("validator", &node), ("kind", kind)], count as f64);
         }
     }

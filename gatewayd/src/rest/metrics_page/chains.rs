@@ -7,14 +7,14 @@ use mareedb_api::values::Healing;
 use mareedb_ipc::wire::Revision;
 
 /// The inputs for one group's samples.
-struct Shown<'a> {
+struct ChainInput<'a> {
     chain: &'a v1::Chain,
     /// This node's replica.
     own: Option<&'a v1::ChainCopy>,
     now_ms: u64,
 }
 
-impl Shown<'_> {
+impl ChainInput<'_> {
     fn quarantine(&self) -> Option<&v1::Quarantine> {
         self.own?.quarantine.as_ref()
     }
@@ -26,23 +26,23 @@ fn seconds(ms: u64) -> f64 {
 
 /// Writes the TamperLock metrics. `me` is the name of this node.
 pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64) {
-    let families: [Family<Shown<'_>>; 7] = [
-        ("mareedb_tamperlock_size", "gauge", "Number of leaves in this node's chain.", |shown| Some(shown.chain.size as f64)),
-        ("mareedb_tamperlock_agreeing", "gauge", "Replicas known to have the same history.", |shown| {
-            Some(shown.chain.agreeing.into())
+    let families: [Family<ChainInput<'_>>; 7] = [
+        ("mareedb_tamperlock_size", "gauge", "Number of leaves in this node's chain.", |input| Some(input.chain.size as f64)),
+        ("mareedb_tamperlock_agreeing", "gauge", "Replicas known to have the same history.", |input| {
+            Some(input.chain.agreeing.into())
         }),
-        ("mareedb_tamperlock_mismatch", "gauge", "Whether serving replicas have diverged (1) or not (0).", |shown| {
-            Some(zero_or_one(shown.chain.mismatch.is_some()))
+        ("mareedb_tamperlock_mismatch", "gauge", "Whether serving replicas have diverged (1) or not (0).", |input| {
+            Some(zero_or_one(input.chain.mismatch.is_some()))
         }),
-        ("mareedb_tamperlock_quarantined", "gauge", "Whether this node's replica is quarantined (1) or not (0).", |shown| {
-            Some(zero_or_one(shown.quarantine().is_some()))
+        ("mareedb_tamperlock_quarantined", "gauge", "Whether this node's replica is quarantined (1) or not (0).", |input| {
+            Some(zero_or_one(input.quarantine().is_some()))
         }),
         (
             "mareedb_tamperlock_needs_operator",
             "gauge",
             "Whether this node's replica needs an operator to leave quarantine (1) or not (0).",
-            |shown| {
-                let healing = shown.quarantine().map(|one| one.healing.as_str());
+            |input| {
+                let healing = input.quarantine().map(|one| one.healing.as_str());
                 Some(zero_or_one(healing == Some(Healing::NeedsOperator.as_str())))
             },
         ),
@@ -50,10 +50,10 @@ pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64
             "mareedb_tamperlock_seal_age_seconds",
             "gauge",
             "Age of the last seal, or of the chain if it has never been sealed.",
-            |shown| {
-                let seal = shown.chain.seal.as_ref();
-                let since = seal.map_or(shown.chain.since_revision, |seal| seal.revision);
-                let age_ms = shown.now_ms.saturating_sub(Revision(since).unix_ms());
+            |input| {
+                let seal = input.chain.seal.as_ref();
+                let since = seal.map_or(input.chain.since_revision, |seal| seal.revision);
+                let age_ms = input.now_ms.saturating_sub(Revision(since).unix_ms());
                 (since > 0).then_some(seconds(age_ms))
             },
         ),
@@ -61,8 +61,8 @@ pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64
             "mareedb_tamperlock_last_rebuild_timestamp_seconds",
             "gauge",
             "Unix time of the last rebuild of this node's replica, or 0 if it was never rebuilt.",
-            |shown| {
-                let rebuilt = shown.own?.last_rebuild.as_ref();
+            |input| {
+                let rebuilt = input.own?.last_rebuild.as_ref();
                 Some(seconds(rebuilt.map_or(0, |rebuilt| rebuilt.at_unix_ms)))
             },
         ),
@@ -70,8 +70,8 @@ pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64
     for (name, kind, help, value) in families {
         out.family(name, kind, help);
         for chain in chains {
-            let own = chain.nodes.iter().find(|copy| copy.node == me);
-            if let Some(value) = value(&Shown { chain, own, now_ms }) {
+            let own = chain.nodes.iter().find(|replica| replica.node == me);
+            if let Some(value) = value(&ChainInput { chain, own, now_ms }) {
                 out.sample(name, &[("group", &chain.group.to_string())], value);
             }
         }

@@ -7,7 +7,7 @@ mod security;
 mod tests;
 mod text;
 
-use crate::daemons::Boards;
+use crate::daemons::StatusPages;
 use crate::router::Router;
 use crate::service::tamperlock;
 use crate::service::watch::WatchService;
@@ -18,18 +18,18 @@ use mareedb_api::values::{DaemonState, MemberRole};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{Cell, Counted, Gauge, NodeStatus};
+use mareedb_ipc::{Cell, HistogramSnapshot, Gauge, NodeStatus};
 use std::collections::BTreeMap;
 use text::Text;
 
 /// Renders the metrics from gatewayd's counters, the status pages of the other processes and the cluster view.
-pub(super) fn text(router: &Router, watches: &WatchService, boards: &Boards) -> String {
+pub(super) fn text(router: &Router, watches: &WatchService, status_pages: &StatusPages) -> String {
     let mut out = Text::default();
-    node_info(&mut out, boards);
+    node_info(&mut out, status_pages);
     requests(&mut out, &router.metrics);
     let name = "mareedb_answers_refused_total";
     out.family(name, "counter", "Responses replaced with OVERLOADED because the response buffers were full.");
-    out.sample(name, &[], router.answer_bytes.refusals() as f64);
+    out.sample(name, &[], router.response_bytes.rejections() as f64);
     out.gauge("mareedb_watches", "Open watches, including lock waiters.", watches.count());
     out.gauge("mareedb_peers_connected", "Peers with a live stream.", router.peers().connected() as u64);
     let view = router.view();
@@ -40,7 +40,7 @@ pub(super) fn text(router: &Router, watches: &WatchService, boards: &Boards) -> 
         u64::from(view.is_some_and(clock_ahead)),
     );
     appends(&mut out, &router.calls().appends(), view);
-    storage(&mut out, boards);
+    storage(&mut out, status_pages);
     security::security(&mut out, router);
     let known = view.map_or_else(Vec::new, |view| tamperlock::chains(router, view));
     let me = view.map_or("", |view| &view.me.name);
@@ -50,7 +50,7 @@ pub(super) fn text(router: &Router, watches: &WatchService, boards: &Boards) -> 
     {
         bft::votes(&mut out, bft, |node| crate::view::node_name(view, node));
     }
-    if let Ok(node) = status::node(router, boards) {
+    if let Ok(node) = status::node(router, status_pages) {
         daemons(&mut out, &node);
         rings(&mut out, &node);
         groups(&mut out, &node, view);
@@ -63,8 +63,8 @@ fn clock_ahead(view: &ClusterView) -> bool {
     own.is_some_and(|member| member.clock_ahead)
 }
 
-fn node_info(out: &mut Text, boards: &Boards) {
-    let node: Option<NodeStatus> = boards.supervisor.read(Cell::Node);
+fn node_info(out: &mut Text, status_pages: &StatusPages) {
+    let node: Option<NodeStatus> = status_pages.supervisor.read(Cell::Node);
     let name = "mareedb_build_info";
     out.family(name, "gauge", "Always 1, with the version as a label.");
     if let Some(node) = &node {
@@ -97,7 +97,7 @@ fn requests(out: &mut Text, metrics: &Metrics) {
 }
 
 /// Writes the append latency of each follower, labelled by node name.
-fn appends(out: &mut Text, appends: &[(NodeId, Counted)], view: Option<&ClusterView>) {
+fn appends(out: &mut Text, appends: &[(NodeId, HistogramSnapshot)], view: Option<&ClusterView>) {
     let name = "mareedb_peer_append_seconds";
     out.family(name, "histogram", "Duration of appends to followers.");
     for (node, durations) in appends {
@@ -107,8 +107,8 @@ fn appends(out: &mut Text, appends: &[(NodeId, Counted)], view: Option<&ClusterV
     }
 }
 
-fn storage(out: &mut Text, boards: &Boards) {
-    let board = |gauge| boards.storage.get(gauge);
+fn storage(out: &mut Text, status_pages: &StatusPages) {
+    let read_gauge = |gauge| status_pages.storage.get(gauge);
     let gauges = [
         ("mareedb_data_bytes", "Size of the state machines on disk.", Gauge::DataBytes),
         ("mareedb_log_file_bytes", "Size of the log files on disk.", Gauge::LogFileBytes),
@@ -119,10 +119,10 @@ fn storage(out: &mut Text, boards: &Boards) {
     ];
     for (name, help, gauge) in gauges {
         // storaged reports a full disk as one free byte. 0 means unknown and must not trigger an alert.
-        if gauge == Gauge::FreeBytes && board(gauge) == 0 {
+        if gauge == Gauge::FreeBytes && read_gauge(gauge) == 0 {
             out.family(name, "gauge", help);
         } else {
-            out.gauge(name, help, board(gauge));
+            out.gauge(name, help, read_gauge(gauge));
         }
     }
     let counters = [
@@ -134,18 +134,18 @@ fn storage(out: &mut Text, boards: &Boards) {
         // These counters reset when the node restarts. They are also exported under their old names, without `_total`.
         for name in [&format!("{old_name}_total"), old_name] {
             out.family(name, "counter", help);
-            out.sample(name, &[], board(gauge) as f64);
+            out.sample(name, &[], read_gauge(gauge) as f64);
         }
     }
     let name = "mareedb_log_recent_write_seconds";
     out.family(name, "summary", "Duration of the last 1,024 log writes.");
     for (quantile, gauge) in [("0.5", Gauge::FsyncUsP50), ("0.99", Gauge::FsyncUsP99)] {
-        let seconds = board(gauge) as f64 / 1e6;
+        let seconds = read_gauge(gauge) as f64 / 1e6;
         out.sample(name, &[("quantile", quantile)], seconds);
     }
     let name = "mareedb_log_write_seconds";
     out.family(name, "histogram", "Duration of durable log writes.");
-    let counted: Counted = boards.storage.read(Cell::LogWrites).unwrap_or_default();
+    let counted: HistogramSnapshot = status_pages.storage.read(Cell::LogWrites).unwrap_or_default();
     out.histogram(name, None, &counted);
 }
 
@@ -180,10 +180,10 @@ fn rings(out: &mut Text, node: &v1::NodeStatusResponse) {
         ("mareedb_ring_used_bytes", "gauge", "Bytes queued in a ring.", |link| Some(link.used_bytes as f64)),
         ("mareedb_ring_capacity_bytes", "gauge", "Capacity of a ring.", |link| Some(link.capacity_bytes as f64)),
     ];
-    let shown = fullest(&node.links);
+    let selected = fullest(&node.links);
     for (name, kind, help, value) in families {
         out.family(name, kind, help);
-        for ((from, to), link) in &shown {
+        for ((from, to), link) in &selected {
             if let Some(value) = value(link) {
                 out.sample(name, &[("from", from), ("to", to)], value);
             }
@@ -196,15 +196,15 @@ fn rings(out: &mut Text, node: &v1::NodeStatusResponse) {
 fn fullest(links: &[v1::Link]) -> BTreeMap<(&str, &str), &v1::Link> {
     // Cross-multiply to compare the fill ratios without dividing.
     let fill = |of: &v1::Link, beside: &v1::Link| u128::from(of.used_bytes) * u128::from(beside.capacity_bytes);
-    let mut shown: BTreeMap<(&str, &str), &v1::Link> = BTreeMap::new();
+    let mut selected: BTreeMap<(&str, &str), &v1::Link> = BTreeMap::new();
     for link in links {
-        let best = shown.entry((&link.from, &link.to)).or_insert(link);
+        let best = selected.entry((&link.from, &link.to)).or_insert(link);
         let (this, other) = (fill(link, best), fill(best, link));
         if (this, link.capacity_bytes) > (other, best.capacity_bytes) {
             *best = link;
         }
     }
-    shown
+    selected
 }
 
 /// A local replica, and whether it leads its group.
@@ -230,12 +230,12 @@ fn groups(out: &mut Text, node: &v1::NodeStatusResponse, view: Option<&ClusterVi
     let replicas: Vec<LocalGroup<'_>> =
         replicas.map(|replica| (replica, view.is_some_and(|view| leads(view, replica)))).collect();
     // BFT mode has neither terms nor leaders, and reporting 0 would trigger an alert.
-    let without = if view.is_some_and(|view| view.bft.is_some()) { 2 } else { 0 };
-    for (name, kind, help, value) in families.into_iter().skip(without) {
+    let skipped = if view.is_some_and(|view| view.bft.is_some()) { 2 } else { 0 };
+    for (name, kind, help, value) in families.into_iter().skip(skipped) {
         out.family(name, kind, help);
-        for shown in &replicas {
-            if let Some(value) = value(shown) {
-                let id = shown.0.id.to_string();
+        for selected in &replicas {
+            if let Some(value) = value(selected) {
+                let id = selected.0.id.to_string();
                 out.sample(name, &[("group", &id)], value);
             }
         }

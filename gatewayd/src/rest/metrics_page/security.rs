@@ -2,7 +2,7 @@
 
 use super::text::Text;
 use crate::router::Router;
-use crate::tls::PlainKind;
+use crate::tls::PlaintextKind;
 use mareedb_api::ErrorCode;
 use mareedb_ipc::world::wall_ms;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -21,7 +21,7 @@ pub(super) fn security(out: &mut Text, router: &Router) {
         out.sample(name, &[], first.until_unix_s.saturating_sub(first.from_unix_s) as f64);
     }
     let plain =
-        [("client", PlainKind::Client), ("peer", PlainKind::Peer)].map(|(name, kind)| (name, tls.plain.count(kind)));
+        [("client", PlaintextKind::Client), ("peer", PlaintextKind::Peer)].map(|(name, kind)| (name, tls.plain.count(kind)));
     let name = "mareedb_plain_connections";
     out.family(name, "gauge", "Open connections without TLS, excluding health checks.");
     for (kind, (_, open)) in plain {
@@ -37,12 +37,12 @@ pub(super) fn security(out: &mut Text, router: &Router) {
     out.sample(name, &[], count(&tls.failed_handshakes));
     let name = "mareedb_auth_refusals_total";
     out.family(name, "counter", "Requests that failed authentication or authorization.");
-    for (code, refusals) in
-        [ErrorCode::Unauthenticated, ErrorCode::PermissionDenied].iter().zip(&router.access.refusals)
+    for (code, rejections) in
+        [ErrorCode::Unauthenticated, ErrorCode::PermissionDenied].iter().zip(&router.access.rejections)
     {
-        out.sample(name, &[("code", code.as_str())], count(refusals));
+        out.sample(name, &[("code", code.as_str())], count(rejections));
     }
-    out.gauge("mareedb_audit_failing", "Whether writes to the audit log are failing (1) or not (0).", router.audit.trouble().is_some().into());
+    out.gauge("mareedb_audit_failing", "Whether writes to the audit log are failing (1) or not (0).", router.audit.current_problem().is_some().into());
     let name = "mareedb_audit_lost_total";
     out.family(name, "counter", "Audit log lines that were lost.");
     out.sample(name, &[], count(&router.audit.lost));

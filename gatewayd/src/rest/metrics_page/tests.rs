@@ -9,7 +9,7 @@ use mareedb_ipc::wire::lasting::hello::NodeIdentity;
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, RandomId};
-use mareedb_ipc::{Lane, Outbox, Role};
+use mareedb_ipc::{Channel, Outbox, Role};
 use std::time::Duration;
 
 const MANUAL: &str = include_str!("../../../../docs/metrics.md");
@@ -35,7 +35,7 @@ fn histogram_buckets_are_cumulative() {
 }
 
 #[tokio::test]
-async fn a_request_whose_client_has_gone_is_counted() {
+async fn cancelled_request_is_counted() {
     use futures::FutureExt;
     let metrics = Metrics::default();
     let never = std::future::pending::<Result<(), ()>>();
@@ -48,7 +48,7 @@ async fn a_request_whose_client_has_gone_is_counted() {
 }
 
 #[test]
-fn a_leader_without_a_quorum_is_shown_as_none() {
+fn leader_without_a_quorum_is_not_reported_as_leader() {
     let me = NodeIdentity {
         name: "node1".into(),
         id: Some(NodeId(1)),
@@ -60,7 +60,7 @@ fn a_leader_without_a_quorum_is_shown_as_none() {
     };
     let group = GroupView {
         id: FIRST_DATA_GROUP,
-        range: KeyRange::whole(),
+        range: KeyRange::full(),
         replicas: Vec::new(),
         leader: me.id,
         quorum_ok: true,
@@ -72,13 +72,13 @@ fn a_leader_without_a_quorum_is_shown_as_none() {
         me,
         ready: true,
         forming: None,
-        refused: None,
+        blocked: None,
         quarantine: None,
         members: Vec::new(),
         groups: vec![group],
         waiting: Vec::new(),
         moved: Vec::new(),
-        lacks_data: false,
+        is_missing_data: false,
         can_finalize: false,
         licence: String::new(),
         bft: None,
@@ -111,7 +111,7 @@ fn a_leader_without_a_quorum_is_shown_as_none() {
 }
 
 #[test]
-fn of_several_rings_between_two_daemons_the_fullest_is_shown() {
+fn fullest_ring_between_two_daemons_is_reported() {
     let link = |used_bytes, capacity_bytes| v1::Link {
         from: "gatewayd".into(),
         to: "consensusd".into(),
@@ -136,23 +136,23 @@ fn of_several_rings_between_two_daemons_the_fullest_is_shown() {
 }
 
 #[test]
-fn a_quarantine_is_shown_by_its_own_node_alone() {
-    use crate::service::tamperlock::tests::{document, quarantine, sound};
+fn only_the_affected_node_reports_a_quarantine() {
+    use crate::service::tamperlock::tests::{document, quarantine, healthy_chain};
     use mareedb_ipc::wire::lasting::tamperlock::QuarantineCause;
     use mareedb_ipc::wire::tamperlock::Healing;
-    let mut chain = sound(FIRST_DATA_GROUP);
+    let mut chain = healthy_chain(FIRST_DATA_GROUP);
     let waits = Healing::NeedsOperator("it was rebuilt today".into());
     quarantine(&mut chain, 3, QuarantineCause::Ordered, waits);
     let known = [document(&crate::router::tests::view(1, 1), &chain)];
-    for (me, is_odd) in [("node1", 0), ("node3", 1)] {
+    for (me, is_quarantined) in [("node1", 0), ("node3", 1)] {
         let mut out = Text::default();
         chains::chains(&mut out, &known, me, 61_000);
         for (name, value) in [
             ("size", 300),
             ("agreeing", 2),
             ("seal_age_seconds", 60),
-            ("quarantined", is_odd),
-            ("needs_operator", is_odd),
+            ("quarantined", is_quarantined),
+            ("needs_operator", is_quarantined),
         ] {
             let line = format!("mareedb_tamperlock_{name}{{group=\"1\"}} {value}\n");
             assert!(out.0.contains(&line), "{line} is not in\n{}", out.0);
@@ -173,20 +173,20 @@ fn page_of_a_new_node() -> String {
         sandbox: Default::default(),
         is_encrypted: false,
     };
-    node.memory().board().put(Cell::Node, &supervisor);
+    node.memory().status_page().put(Cell::Node, &supervisor);
     let mut own = node.attach(Role::Gateway);
-    let sender = own.sender(Role::Consensus, Lane::Client);
-    let outbox = Outbox::before(&sender, || {});
+    let sender = own.sender(Role::Consensus, Channel::Client);
+    let outbox = Outbox::for_sender(&sender, || {});
     let calls = Calls::new(outbox.clone(), vec![outbox.clone()]);
     let peers = Peers::new(own.start(), outbox.clone(), outbox);
     let router = Router::new(calls, peers, Sessions::new(), Config::default());
-    router.answer_bytes.count_refusal();
-    let boards = Boards { supervisor: own.peer_board(Role::Supervisor), storage: own.peer_board(Role::Storage) };
-    text(&router, &Services::new(&router).watches, &boards)
+    router.response_bytes.count_rejection();
+    let status_pages = StatusPages { supervisor: own.peer_status_page(Role::Supervisor), storage: own.peer_status_page(Role::Storage) };
+    text(&router, &Services::new(&router).watches, &status_pages)
 }
 
 #[test]
-fn refused_answers_are_counted_apart_from_requests() {
+fn rejected_responses_are_counted_separately_from_requests() {
     let page = page_of_a_new_node();
     let mut lines = page.lines();
     assert!(lines.any(|line| line == "mareedb_answers_refused_total 1"));

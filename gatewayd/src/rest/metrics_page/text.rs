@@ -1,6 +1,6 @@
 //! Prometheus' text exposition format.
 
-use mareedb_ipc::{BOUNDS_US, Counted};
+use mareedb_ipc::{BOUNDS_US, HistogramSnapshot};
 use std::fmt::Write;
 
 /// The exported bucket bounds, in microseconds. Dashboards and alerts have relied on them since release 0.1, so they
@@ -45,7 +45,7 @@ impl Text {
         self.sample(name, &[], value as f64);
     }
 
-    pub(super) fn histogram(&mut self, name: &str, label: Option<(&str, &str)>, counted: &Counted) {
+    pub(super) fn histogram(&mut self, name: &str, label: Option<(&str, &str)>, counted: &HistogramSnapshot) {
         let bucket = format!("{name}_bucket");
         let bounded = PAGE_BOUNDS_US.map(|us| {
             let seconds = us as f64 / 1e6;

@@ -20,7 +20,7 @@ const SEAL: &str = "/v1/tamperlock/seal";
 const REBUILD: &str = "/v1/tamperlock/rebuild";
 const RELEASE: &str = "/v1/tamperlock/release";
 /// The paths that modify state.
-pub(super) const ORDERS: [&str; 3] = [SEAL, REBUILD, RELEASE];
+pub(super) const MUTATIONS: [&str; 3] = [SEAL, REBUILD, RELEASE];
 
 pub(super) fn routes() -> axum::Router<App> {
     axum::Router::new()
@@ -38,23 +38,23 @@ pub(super) fn routes() -> axum::Router<App> {
 
 /// The path parameters of a per-group route.
 #[derive(Deserialize)]
-struct Named {
+struct GroupPath {
     group: u64,
     /// The part of the path after `tile/`.
     #[serde(default)]
     tile: String,
 }
 
-impl FromRequestParts<App> for Named {
+impl FromRequestParts<App> for GroupPath {
     type Rejection = Failure;
-    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Named, Failure> {
-        let named = Path::from_request_parts(parts, app).await;
-        let Path(named) = named.map_err(|_| {
-            let what = format!("unknown path {}", parts.uri.path());
-            ApiError::new(ErrorCode::NotFound, what)
+    async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<GroupPath, Failure> {
+        let group_path = Path::from_request_parts(parts, app).await;
+        let Path(group_path) = group_path.map_err(|_| {
+            let message = format!("unknown path {}", parts.uri.path());
+            ApiError::new(ErrorCode::NotFound, message)
                 .with_remedy("Specify the group by number: 0 is the meta group, and 1 is the first partition of the keys.")
         })?;
-        Ok(named)
+        Ok(group_path)
     }
 }
 
@@ -86,13 +86,13 @@ fn wants_json(params: &Params, headers: &HeaderMap) -> Result<bool, ApiError> {
 
 async fn checkpoint(
     State(app): State<App>,
-    named: Named,
+    group_path: GroupPath,
     params: Params,
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let wants_json = wants_json(&params, &headers)?;
     params.finish()?;
-    let request = v1::CheckpointRequest { group: Some(named.group), timeout_ms: params.timeout_ms() };
+    let request = v1::CheckpointRequest { group: Some(group_path.group), timeout_ms: params.timeout_ms() };
     let signed = tamperlock::checkpoint(&app.router, request).await?;
     if wants_json {
         return Ok(json(&signed));
@@ -100,27 +100,27 @@ async fn checkpoint(
     Ok(signed.checkpoint.into_response())
 }
 
-async fn receipt(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
-    let request = v1::ReceiptRequest { group: Some(named.group), ..v1::ReceiptRequest::default() };
-    answer_receipt(&app, request, params).await
+async fn receipt(State(app): State<App>, group_path: GroupPath, params: Params) -> Result<Response, Failure> {
+    let request = v1::ReceiptRequest { group: Some(group_path.group), ..v1::ReceiptRequest::default() };
+    receipt_response(&app, request, params).await
 }
 
 async fn receipt_by_key(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     let missing = || ApiError::bad_request("parameter key is missing: specify a key that the write put or deleted");
     let request = v1::ReceiptRequest { key: params.bytes("key").ok_or_else(missing)?, ..v1::ReceiptRequest::default() };
-    answer_receipt(&app, request, params).await
+    receipt_response(&app, request, params).await
 }
 
-async fn answer_receipt(app: &App, mut request: v1::ReceiptRequest, params: Params) -> Result<Response, Failure> {
+async fn receipt_response(app: &App, mut request: v1::ReceiptRequest, params: Params) -> Result<Response, Failure> {
     request.revision = required(&params, "revision")?;
     request.timeout_ms = params.timeout_ms();
     params.finish()?;
     Ok(json(&tamperlock::receipt(&app.router, request).await?))
 }
 
-async fn proof(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
+async fn proof(State(app): State<App>, group_path: GroupPath, params: Params) -> Result<Response, Failure> {
     let request = v1::ProofRequest {
-        group: Some(named.group),
+        group: Some(group_path.group),
         index: required(&params, "index")?,
         size: required(&params, "size")?,
         timeout_ms: params.timeout_ms(),
@@ -129,9 +129,9 @@ async fn proof(State(app): State<App>, named: Named, params: Params) -> Result<R
     Ok(json(&tamperlock::proof(&app.router, request).await?))
 }
 
-async fn consistency(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
+async fn consistency(State(app): State<App>, group_path: GroupPath, params: Params) -> Result<Response, Failure> {
     let request = v1::ConsistencyRequest {
-        group: Some(named.group),
+        group: Some(group_path.group),
         from: required(&params, "from")?,
         to: required(&params, "to")?,
         timeout_ms: params.timeout_ms(),
@@ -140,14 +140,14 @@ async fn consistency(State(app): State<App>, named: Named, params: Params) -> Re
     Ok(json(&tamperlock::consistency(&app.router, request).await?))
 }
 
-async fn tile(State(app): State<App>, named: Named, params: Params) -> Result<Response, Failure> {
+async fn tile(State(app): State<App>, group_path: GroupPath, params: Params) -> Result<Response, Failure> {
     params.finish()?;
-    let path = TilePath::parse(&named.tile).ok_or_else(|| {
+    let path = TilePath::parse(&group_path.tile).ok_or_else(|| {
         ApiError::new(ErrorCode::NotFound, "invalid tile path")
             .with_remedy("Use a path such as tile/0/005, tile/1/x001/x234/067.p/8 or tile/entries/005.")
     })?;
     let request = v1::TileRequest {
-        group: Some(named.group),
+        group: Some(group_path.group),
         level: path.level,
         index: path.index,
         width: path.width.map_or(0, u32::from),
@@ -160,8 +160,8 @@ async fn tile(State(app): State<App>, named: Named, params: Params) -> Result<Re
 async fn seal(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {
     params.finish()?;
     let timeout_ms = params.timeout_ms();
-    let begun = tamperlock::seal(&app.router, v1::SealRequest { timeout_ms });
-    Ok(json(&begun.await?))
+    let started = tamperlock::seal(&app.router, v1::SealRequest { timeout_ms });
+    Ok(json(&started.await?))
 }
 
 async fn rebuild(State(app): State<App>, NoBody(params): NoBody) -> Result<Response, Failure> {

@@ -60,13 +60,13 @@ mod tests {
             ("63/x001/000.p/255", Some(63), 1_000, Some(255)),
             ("entries/005.p/1", None, 5, Some(1)),
         ] {
-            let named = TilePath { level, index, width };
-            assert_eq!(TilePath::parse(path), Some(named), "{path}");
+            let expected = TilePath { level, index, width };
+            assert_eq!(TilePath::parse(path), Some(expected), "{path}");
         }
     }
 
     #[test]
-    fn no_other_spelling_names_a_tile() {
+    fn non_canonical_paths_are_rejected() {
         let beyond_64_bits = "0/x018/x446/x744/x073/x709/x551/616";
         let paths = "0 0/ 0/5 0/0005 0/+05 0/x005 0/001/000 0/x000/005 0/005/ 00/005 +0/005 64/005 data/005 \
                      0/005.p 0/005.p/0 0/005.p/256 0/005.p/01 0/005.p/1/2 0/५५५";

@@ -4,7 +4,7 @@
 use super::route_rules::Rule;
 use super::slow_body::CheckedAtEnd;
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{Client, Credential, Fresh, Need, Who};
+use crate::auth::{Client, Credential, ReadConsistency, Requirement, Caller};
 use crate::router::Router;
 use crate::server::Port;
 use axum::body::Body;
@@ -15,21 +15,21 @@ use mareedb_api::{ApiError, ErrorCode};
 use std::sync::Arc;
 
 /// The authorization state of one request.
-pub(crate) struct Entrance {
-    who: Who,
+pub(crate) struct RequestAuth {
+    caller: Caller,
     rule: Rule,
     port: Port,
     /// The REST method and path, or the gRPC method. Empty unless the request is an audited action.
     call: String,
 }
 
-impl Entrance {
+impl RequestAuth {
     /// Identifies the caller and attaches it to the request for the handlers.
-    pub(crate) fn new<B>(request: &mut Request<B>, rule: Rule, port: Port, client: Arc<Client>) -> Entrance {
-        let mut who = Who::new(client, Credential::of(request.headers()));
+    pub(crate) fn new<B>(request: &mut Request<B>, rule: Rule, port: Port, client: Arc<Client>) -> RequestAuth {
+        let mut caller = Caller::new(client, Credential::from_headers(request.headers()));
         let mut call = String::new();
-        if matches!(rule, Rule::Needs(_, Need::Power(power), _) if !matches!(power, Power::Monitor | Power::Proofs)) {
-            who.act = Some(Arc::default());
+        if matches!(rule, Rule::Needs(_, Requirement::Privilege(power), _) if !matches!(power, Power::Monitor | Power::Proofs)) {
+            caller.audit_context = Some(Arc::default());
             call = match port {
                 Port::Rest => {
                     format!("{} {}", request.method(), request.uri().path_and_query().map_or("", |it| it.as_str()))
@@ -37,16 +37,16 @@ impl Entrance {
                 Port::Grpc => request.uri().path().trim_start_matches(crate::grpc::PATHS).into(),
             };
         }
-        request.extensions_mut().insert(who.clone());
-        Entrance { who, rule, port, call }
+        request.extensions_mut().insert(caller.clone());
+        RequestAuth { caller, rule, port, call }
     }
 
     /// Authorizes the request. Returns its pending audit log entry, if it needs one.
-    pub(crate) async fn enter<'a>(&self, router: &'a Router) -> Result<Option<Box<Entry<'a>>>, ApiError> {
-        let who = &self.who;
+    pub(crate) async fn authorize<'a>(&self, router: &'a Router) -> Result<Option<Box<Entry<'a>>>, ApiError> {
+        let caller = &self.caller;
         let (name, need, fresh) = match self.rule {
             // SEC-3: unlisted routes are not served while authentication is enabled.
-            Rule::Unlisted if router.access.policy(Fresh::Local).is_some_and(|policy| policy.mode != AuthMode::Off) => {
+            Rule::Unlisted if router.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.mode != AuthMode::Off) => {
                 return Err(match self.port {
                     Port::Rest => ApiError::new(ErrorCode::NotFound, "unknown path")
                         .with_remedy("See /openapi.json for the available paths."),
@@ -54,23 +54,23 @@ impl Entrance {
                 });
             }
             // The request is checked again after decoding, where it can wait for the policy until its own timeout.
-            Rule::Needs(_, Need::AnyKey, fresh) if router.access.policy(fresh).is_none() => {
+            Rule::Needs(_, Requirement::AnyKey, fresh) if router.access.policy(fresh).is_none() => {
                 return Ok(None);
             }
             Rule::Needs(name, need, fresh) => (name, need, fresh),
             Rule::Health | Rule::Open | Rule::Unlisted => return Ok(None),
         };
-        let grant = router.allow(who, name, need, fresh, router.deadline(0)?).await?;
-        if need != Need::AnyKey {
-            router.count_anonymous(who, &grant, name);
+        let grant = router.allow(caller, name, need, fresh, router.deadline(0)?).await?;
+        if need != Requirement::AnyKey {
+            router.count_anonymous(caller, &grant, name);
         }
-        let Some(act) = &who.act else { return Ok(None) };
-        act.user.get_or_init(|| grant.user.clone());
+        let Some(audit_event) = &caller.audit_context else { return Ok(None) };
+        audit_event.user.get_or_init(|| grant.user.clone());
         router.audit.begin(
-            who,
+            caller,
             &grant.user,
             &self.call,
-            vec![Subject { event: Event::Act, what: String::new(), operation: None }],
+            vec![Subject { event: Event::Act, description: String::new(), operation: None }],
         )
     }
 
@@ -78,24 +78,24 @@ impl Entrance {
     /// they are decoded.
     pub(crate) fn check_at_end(&self, router: &Arc<Router>, body: Body) -> Body {
         let (name, need, fresh) = match self.rule {
-            Rule::Needs(name, need, fresh) if need != Need::AnyKey && !hyper::body::Body::is_end_stream(&body) => {
+            Rule::Needs(name, need, fresh) if need != Requirement::AnyKey && !hyper::body::Body::is_end_stream(&body) => {
                 (name, need, fresh)
             }
             _ => return body,
         };
-        let (router, who) = (router.clone(), self.who.clone());
-        let check = async move { router.allow(&who, name, need, fresh, router.deadline(0)?).await.map(drop) };
+        let (router, caller) = (router.clone(), self.caller.clone());
+        let check = async move { router.allow(&caller, name, need, fresh, router.deadline(0)?).await.map(drop) };
         Body::new(CheckedAtEnd::new(body, Box::pin(check)))
     }
 
     /// Completes the audit log entry with the outcome of the request.
-    pub(crate) fn leave<B>(entry: Option<Box<Entry<'_>>>, answer: &Response<B>) {
+    pub(crate) fn log_outcome<B>(entry: Option<Box<Entry<'_>>>, response: &Response<B>) {
         let Some(mut entry) = entry else { return };
-        let headers = answer.headers();
-        let code = answer.extensions().get::<ErrorCode>().map(|code| code.as_str());
+        let headers = response.headers();
+        let code = response.extensions().get::<ErrorCode>().map(|code| code.as_str());
         let code = code.or_else(|| headers.get(ERROR_CODE)?.to_str().ok());
         let has_failed =
-            !answer.status().is_success() || headers.get("grpc-status").is_some_and(|status| status != "0");
-        entry.end_act(code.unwrap_or(if has_failed { ErrorCode::BadRequest.as_str() } else { "OK" }));
+            !response.status().is_success() || headers.get("grpc-status").is_some_and(|status| status != "0");
+        entry.set_action_outcome(code.unwrap_or(if has_failed { ErrorCode::BadRequest.as_str() } else { "OK" }));
     }
 }

@@ -44,7 +44,7 @@ impl Encoding {
 }
 
 /// Decompresses a message. Returns an error if it is corrupt or expands to more than `max` bytes.
-pub fn plain(encoding: Encoding, message: &[u8], max: usize) -> Result<Vec<u8>, ApiError> {
+pub fn decompress(encoding: Encoding, message: &[u8], max: usize) -> Result<Vec<u8>, ApiError> {
     inflate(encoding, message, |bytes, _| bytes <= max)
 }
 
@@ -209,12 +209,12 @@ mod tests {
     async fn read(
         encoding: Encoding,
         sent: &[u8],
-        piece: usize,
+        chunk: usize,
         capacity: Option<Arc<RequestCapacity>>,
     ) -> Result<Bytes, axum::Error> {
-        let pieces: Vec<_> = sent.chunks(piece).map(Bytes::copy_from_slice).collect();
-        let pieces = pieces.into_iter().map(|piece| Ok(Frame::data(piece)));
-        let body = StreamBody::new(stream::iter(pieces));
+        let chunks: Vec<_> = sent.chunks(chunk).map(Bytes::copy_from_slice).collect();
+        let chunks = chunks.into_iter().map(|chunk| Ok(Frame::data(chunk)));
+        let body = StreamBody::new(stream::iter(chunks));
         let body = Inflated::new(body, encoding, capacity, MAX);
         to_bytes(axum::body::Body::new(body), usize::MAX).await
     }
@@ -225,9 +225,9 @@ mod tests {
         for encoding in [Encoding::Gzip, Encoding::Deflate] {
             let sent = [framed(1, &compressed(encoding, &message)), framed(1, &compressed(encoding, b""))].concat();
             let expected = [framed(0, &message), framed(0, b"")].concat();
-            for piece in [1, 7, usize::MAX] {
-                let read = read(encoding, &sent, piece, None).await.unwrap();
-                assert_eq!(read, expected, "{encoding:?} {piece}");
+            for chunk in [1, 7, usize::MAX] {
+                let read = read(encoding, &sent, chunk, None).await.unwrap();
+                assert_eq!(read, expected, "{encoding:?} {chunk}");
             }
         }
         // This payload looks like the prefix of a compressed message.
@@ -241,13 +241,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_few_bytes_that_stand_for_many_are_refused() {
+    async fn decompression_bombs_are_rejected() {
         let gzip = |bytes: usize| framed(1, &compressed(Encoding::Gzip, &vec![0; bytes]));
         assert!(read(Encoding::Gzip, &gzip(MAX), 9999, None).await.is_ok());
         assert!(read(Encoding::Gzip, &gzip(MAX + 1), 9999, None).await.is_err());
         let budget = ByteBudget::new(MAX / 2);
-        let capacity = budget.take_request();
+        let capacity = budget.reserve_request();
         assert!(read(Encoding::Gzip, &gzip(MAX), 9999, capacity).await.is_err());
-        assert!(budget.take_request().is_some(), "the request's capacity is released");
+        assert!(budget.reserve_request().is_some(), "the request's capacity is released");
     }
 }

@@ -17,11 +17,11 @@ use crate::auth::{Client, Transport};
 use crate::grpc;
 use crate::limits::byte_budget::{self, Metered, RequestCapacity};
 use crate::limits::pauses::{self, ConnectedAt};
-use crate::limits::responses::{self, AnswerBody, AnswerKind, OpenRequest};
+use crate::limits::responses::{self, ResponseBody, ResponseKind, OpenRequest};
 use crate::rest;
 use crate::router::Router;
 use crate::tls::needs_tls;
-use authorization::Entrance;
+use authorization::RequestAuth;
 use axum::body::Body;
 use bytes::Bytes;
 use decompression::{Encoding, Inflated};
@@ -56,7 +56,7 @@ const DATA_WRITES: [&str; 8] = [
 ];
 
 /// The request properties that determine the response headers.
-struct Asked {
+struct RequestInfo {
     version: Version,
     /// The request's origin, if `server.origins` allows it.
     origin: Option<HeaderValue>,
@@ -69,7 +69,7 @@ pub struct Gate {
     port: Port,
     routes: TowerToHyperService<axum::Router>,
     /// The precomputed headers of the gRPC `OVERLOADED` response.
-    refused: Arc<HeaderMap>,
+    overloaded_headers: Arc<HeaderMap>,
     /// The time limit for receiving a request body.
     body_limit: Duration,
     /// The time when the connection was established.
@@ -82,14 +82,14 @@ pub struct Gate {
 impl Gate {
     /// Creates the middleware for a port's routes. Each connection gets its own clone.
     pub fn new(routes: axum::Router, port: Port, router: Arc<Router>) -> Gate {
-        let refused = router.overloaded().to_status().into_http::<Body>();
+        let overloaded = router.overloaded().to_status().into_http::<Body>();
         let body_limit = Duration::from_millis(router.config.limits.timeout_ms_max);
         let connected_at = router.pauses.connected_now();
         Gate {
             router,
             port,
             routes: TowerToHyperService::new(routes),
-            refused: Arc::new(refused.headers().clone()),
+            overloaded_headers: Arc::new(overloaded.headers().clone()),
             body_limit,
             connected_at,
             requests: Arc::default(),
@@ -104,7 +104,7 @@ impl Gate {
     }
 
     /// Sets the client once it has been identified.
-    pub fn of(self, client: Arc<Client>) -> Gate {
+    pub fn with_client(self, client: Arc<Client>) -> Gate {
         Gate { client, ..self }
     }
 
@@ -134,11 +134,11 @@ impl Gate {
     }
 
     /// Builds the response to a non-gRPC request on the gRPC port.
-    fn not_grpc(&self) -> Response<AnswerBody> {
-        let what = "this port serves only gRPC (HTTP/2, application/grpc)";
-        let way_out = format!("REST and the console are on port {}.", self.router.config.server.rest_port);
-        let error = ApiError::bad_request(what).with_remedy(way_out);
-        let mut response = error_answer(error, Api::Rest);
+    fn not_grpc(&self) -> Response<ResponseBody> {
+        let message = "this port serves only gRPC (HTTP/2, application/grpc)";
+        let remedy = format!("REST and the console are on port {}.", self.router.config.server.rest_port);
+        let error = ApiError::bad_request(message).with_remedy(remedy);
+        let mut response = error_response(error, Api::Rest);
         *response.status_mut() = StatusCode::UNSUPPORTED_MEDIA_TYPE;
         response
     }
@@ -146,9 +146,9 @@ impl Gate {
     /// Adds the keep-alive and CORS headers, and appends `OPTIONS` to `Allow`. Rejections get these headers too.
     fn with_headers(
         &self,
-        mut response: Response<AnswerBody>,
-        Asked { version, origin }: Asked,
-    ) -> Response<AnswerBody> {
+        mut response: Response<ResponseBody>,
+        RequestInfo { version, origin }: RequestInfo,
+    ) -> Response<ResponseBody> {
         if let Some(origin) = origin {
             rest::add_cors_headers(response.headers_mut(), origin);
         }
@@ -160,9 +160,9 @@ impl Gate {
         }
         // HTTP/2 manages the connection's lifetime with frames instead.
         if version < Version::HTTP_2 {
-            self.requests.answered(response.status());
+            self.requests.record_response(response.status());
             let headers = response.headers_mut();
-            if self.router.shutdown.has_begun() {
+            if self.router.shutdown.has_started() {
                 headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
             } else {
                 headers.insert("keep-alive", HeaderValue::from_static(KEEP_ALIVE));
@@ -172,12 +172,12 @@ impl Gate {
     }
 
     /// Builds the response for when all slots are in use. For gRPC it reuses precomputed headers.
-    fn overloaded(&self, api: Api) -> Response<AnswerBody> {
+    fn overloaded(&self, api: Api) -> Response<ResponseBody> {
         match api {
-            Api::Rest => error_answer(self.router.overloaded(), api),
+            Api::Rest => error_response(self.router.overloaded(), api),
             Api::Grpc => {
-                let mut response = Response::new(AnswerBody::small(Body::empty()));
-                *response.headers_mut() = (*self.refused).clone();
+                let mut response = Response::new(ResponseBody::small(Body::empty()));
+                *response.headers_mut() = (*self.overloaded_headers).clone();
                 response
             }
         }
@@ -191,12 +191,12 @@ fn is_grpc(headers: &HeaderMap) -> bool {
 }
 
 /// Converts an error into a response for the given API.
-fn error_answer(error: ApiError, api: Api) -> Response<AnswerBody> {
-    let answer = match api {
+fn error_response(error: ApiError, api: Api) -> Response<ResponseBody> {
+    let response = match api {
         Api::Rest => rest::failure(error),
         Api::Grpc => error.to_status().into_http(),
     };
-    answer.map(AnswerBody::small)
+    response.map(ResponseBody::small)
 }
 
 /// The body of a request, as hyper or h2 receives it.
@@ -208,31 +208,31 @@ pub trait ReceivedBody:
 impl ReceivedBody for hyper::body::Incoming {}
 
 impl<B: ReceivedBody> Service<Request<B>> for Gate {
-    type Response = Response<AnswerBody>;
+    type Response = Response<ResponseBody>;
     type Error = Infallible;
     type Future = Either<
-        Ready<Result<Response<AnswerBody>, Infallible>>,
-        BoxFuture<'static, Result<Response<AnswerBody>, Infallible>>,
+        Ready<Result<Response<ResponseBody>, Infallible>>,
+        BoxFuture<'static, Result<Response<ResponseBody>, Infallible>>,
     >;
 
     fn call(&self, mut request: Request<B>) -> Self::Future {
         let open = self.requests.open();
         let origin = rest::allowed_origin(&self.router, request.headers()).filter(|_| self.port == Port::Rest);
-        let asked = Asked { version: request.version(), origin: origin.cloned() };
+        let request_info = RequestInfo { version: request.version(), origin: origin.cloned() };
         if self.port == Port::Grpc && !is_grpc(request.headers()) {
-            return Either::Left(ready(Ok(self.with_headers(self.not_grpc(), asked))));
+            return Either::Left(ready(Ok(self.with_headers(self.not_grpc(), request_info))));
         }
         let path = request.uri().path();
         let operation = operation(request.method(), path);
-        let kind = answer_kind(request.method(), path);
+        let kind = response_kind(request.method(), path);
         let api = if path.starts_with(grpc::PATHS) { Api::Grpc } else { Api::Rest };
         let rule = match self.port {
-            Port::Grpc => route_rules::of_call(path),
-            Port::Rest => route_rules::of_route(request.method(), path),
+            Port::Grpc => route_rules::for_grpc(path),
+            Port::Rest => route_rules::for_rest(request.method(), path),
         };
         if rule != Rule::Health {
             if self.lacks_tls() {
-                return Either::Left(ready(Ok(self.with_headers(error_answer(needs_tls(), self.port.into()), asked))));
+                return Either::Left(ready(Ok(self.with_headers(error_response(needs_tls(), self.port.into()), request_info))));
             }
             self.client.count_if_plain(&self.router.peers().tls.plain);
         }
@@ -243,47 +243,47 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
                 "the request was not executed: in BFT mode a node accepts administrative commands only from its own machine",
             );
             let error = error.with_remedy("Log in to that machine and run the command without --endpoint.");
-            return Either::Left(ready(Ok(self.with_headers(error_answer(error, api), asked))));
+            return Either::Left(ready(Ok(self.with_headers(error_response(error, api), request_info))));
         }
         // The order matters, because `is_full` counts a rejection.
         if operation.is_some() && self.router.admission.is_full() {
-            count_refusal(&self.router, operation);
-            return Either::Left(ready(Ok(self.with_headers(self.overloaded(api), asked))));
+            count_rejection(&self.router, operation);
+            return Either::Left(ready(Ok(self.with_headers(self.overloaded(api), request_info))));
         }
-        if operation.is_some_and(has_unbounded_answer) && self.router.answer_bytes_are_full() {
-            count_refusal(&self.router, operation);
-            let full = error_answer(responses::no_capacity(), api);
-            return Either::Left(ready(Ok(self.with_headers(full, asked))));
+        if operation.is_some_and(has_unbounded_response) && self.router.is_response_budget_full() {
+            count_rejection(&self.router, operation);
+            let full = error_response(responses::no_capacity(), api);
+            return Either::Left(ready(Ok(self.with_headers(full, request_info))));
         }
         let mut capacity = None;
         if !request.body().is_end_stream() {
-            capacity = self.router.request_bytes.take_request();
+            capacity = self.router.request_bytes.reserve_request();
             if capacity.is_none() {
-                count_refusal(&self.router, operation);
-                let full = error_answer(byte_budget::no_capacity(), api);
-                return Either::Left(ready(Ok(self.with_headers(full, asked))));
+                count_rejection(&self.router, operation);
+                let full = error_response(byte_budget::no_capacity(), api);
+                return Either::Left(ready(Ok(self.with_headers(full, request_info))));
             }
         }
-        let entrance = Entrance::new(&mut request, rule, self.port, self.client.clone());
-        let answer = self.serve(request, entrance, capacity, api, kind, asked);
+        let request_auth = RequestAuth::new(&mut request, rule, self.port, self.client.clone());
+        let response = self.serve(request, request_auth, capacity, api, kind, request_info);
         Either::Right(Box::pin(async move {
             let _open = open;
-            answer.await
+            response.await
         }))
     }
 }
 
 /// Records a rejected request in the metrics, if it has an operation label.
-fn count_refusal(router: &Router, operation: Option<&'static str>) {
+fn count_rejection(router: &Router, operation: Option<&'static str>) {
     let code = ErrorCode::Overloaded.as_str();
-    if let Some(what) = operation {
-        router.metrics.count_request(what, code, Duration::ZERO);
+    if let Some(label) = operation {
+        router.metrics.count_request(label, code, Duration::ZERO);
     }
 }
 
 /// Returns whether an operation's response grows with the amount of matching data.
-fn has_unbounded_answer(what: &str) -> bool {
-    matches!(what, "range" | "txn")
+fn has_unbounded_response(label: &str) -> bool {
+    matches!(label, "range" | "txn")
 }
 
 fn changes_cluster(path: &str) -> bool {
@@ -291,37 +291,37 @@ fn changes_cluster(path: &str) -> bool {
 }
 
 /// Classifies the response to a request for the byte budget.
-fn answer_kind(method: &Method, path: &str) -> AnswerKind {
+fn response_kind(method: &Method, path: &str) -> ResponseKind {
     match operation(method, path) {
-        Some("get" | "range") => AnswerKind::Read,
-        Some(_) => AnswerKind::Written,
+        Some("get" | "range") => ResponseKind::Read,
+        Some(_) => ResponseKind::Written,
         // Operations such as a leadership transfer have side effects, although they use no slot.
-        None if changes_cluster(path) => AnswerKind::Written,
-        None if WATCHES.contains(&path) => AnswerKind::Watch,
-        None if DATA_READS.iter().any(|start| path.starts_with(start)) => AnswerKind::Read,
+        None if changes_cluster(path) => ResponseKind::Written,
+        None if WATCHES.contains(&path) => ResponseKind::Watch,
+        None if DATA_READS.iter().any(|start| path.starts_with(start)) => ResponseKind::Read,
         None if DATA_WRITES.iter().any(|start| path.starts_with(start)) => {
             if method.is_safe() {
-                AnswerKind::Read
+                ResponseKind::Read
             } else {
-                AnswerKind::Written
+                ResponseKind::Written
             }
         }
-        None if path == "/v1/auth" && !method.is_safe() => AnswerKind::Written,
-        None => AnswerKind::Status,
+        None if path == "/v1/auth" && !method.is_safe() => ResponseKind::Written,
+        None => ResponseKind::Status,
     }
 }
 
 /// Reserves capacity for a response, or replaces it with an error. The request was already counted in the metrics when
 /// it was executed.
-fn with_capacity(router: &Router, answer: Response<Body>, api: Api, kind: AnswerKind) -> Response<AnswerBody> {
-    let (head, body) = answer.into_parts();
+fn with_capacity(router: &Router, response: Response<Body>, api: Api, kind: ResponseKind) -> Response<ResponseBody> {
+    let (head, body) = response.into_parts();
     let body = match kind {
-        AnswerKind::Watch => AnswerBody::of_watch(body, &router.watch_bytes),
-        _ => AnswerBody::with_capacity(body, &router.answer_bytes, kind),
+        ResponseKind::Watch => ResponseBody::for_watch(body, &router.watch_bytes),
+        _ => ResponseBody::with_capacity(body, &router.response_bytes, kind),
     };
     match body {
         Some(body) => Response::from_parts(head, body),
-        None => error_answer(responses::no_capacity(), api),
+        None => error_response(responses::no_capacity(), api),
     }
 }
 
@@ -330,12 +330,12 @@ impl Gate {
     fn serve<B: ReceivedBody>(
         &self,
         request: Request<B>,
-        entrance: Entrance,
+        request_auth: RequestAuth,
         capacity: Option<Arc<RequestCapacity>>,
         api: Api,
-        kind: AnswerKind,
-        asked: Asked,
-    ) -> impl Future<Output = Result<Response<AnswerBody>, Infallible>> + use<B> {
+        kind: ResponseKind,
+        request_info: RequestInfo,
+    ) -> impl Future<Output = Result<Response<ResponseBody>, Infallible>> + use<B> {
         let until = Instant::now() + self.body_limit;
         let body_capacity = capacity.clone();
         let mut metered = Metered::request(request, body_capacity, until);
@@ -350,29 +350,29 @@ impl Gate {
                 metered.map(|body| Body::new(Inflated::new(body, encoding, capacity, max)))
             }
         };
-        let answer = self.routes.call(request.map(|body| entrance.check_at_end(&self.router, body)));
-        let answer = pauses::serve(self.connected_at, answer);
+        let reply = self.routes.call(request.map(|body| request_auth.check_at_end(&self.router, body)));
+        let reply = pauses::serve(self.connected_at, reply);
         let gate = self.clone();
-        let open_request = OpenRequest::begin();
+        let open_request = OpenRequest::start();
         async move {
             // The handler does not run until its future is awaited below.
-            let entry = match entrance.enter(&gate.router).await {
+            let entry = match request_auth.authorize(&gate.router).await {
                 Ok(entry) => entry,
                 Err(error) => {
-                    return Ok(gate.with_headers(error_answer(error, gate.port.into()), asked));
+                    return Ok(gate.with_headers(error_response(error, gate.port.into()), request_info));
                 }
             };
-            let mut response = answer.await?;
+            let mut response = reply.await?;
             drop(capacity);
-            Entrance::leave(entry, &response);
+            RequestAuth::log_outcome(entry, &response);
             if api == Api::Grpc
                 && let Some(error) = grpc::error_without_details(&gate.router, response.headers())
             {
                 response = ApiError::to_status(&error).into_http();
             }
-            let answer =
-                with_capacity(&gate.router, response, api, kind).map(|answer| answer.for_request(open_request));
-            Ok(gate.with_headers(answer, asked))
+            let reply =
+                with_capacity(&gate.router, response, api, kind).map(|reply| reply.for_request(open_request));
+            Ok(gate.with_headers(reply, request_info))
         }
     }
 }
@@ -427,7 +427,7 @@ mod tests {
     use mareedb_config::Config;
 
     #[test]
-    fn only_requests_for_keys_are_refused() {
+    fn only_key_value_requests_are_shed() {
         let cases = [
             (Method::PUT, "/v1/kv/a", Some("put")),
             (Method::GET, "/v1/kv/a/b", Some("get")),
@@ -452,48 +452,48 @@ mod tests {
     }
 
     #[test]
-    fn only_answers_of_reads_may_be_refused() {
+    fn only_read_responses_may_be_rejected() {
         let cases = [
-            (Method::GET, "/v1/kv/a", AnswerKind::Read),
-            (Method::GET, "/v1/kv", AnswerKind::Read),
-            (Method::POST, "/mareedb.v1.Kv/Range", AnswerKind::Read),
-            (Method::PUT, "/v1/kv/a", AnswerKind::Written),
-            (Method::DELETE, "/v1/kv/a", AnswerKind::Written),
-            (Method::POST, "/mareedb.v1.Kv/Txn", AnswerKind::Written),
-            (Method::POST, "/v1/cluster/transfer-leadership", AnswerKind::Written),
-            (Method::POST, "/mareedb.v1.Cluster/TransferLeadership", AnswerKind::Written),
-            (Method::GET, "/v1/locks/a", AnswerKind::Read),
-            (Method::POST, "/v1/locks/a", AnswerKind::Written),
-            (Method::POST, "/v1/auth", AnswerKind::Written),
-            (Method::GET, "/v1/auth", AnswerKind::Status),
-            (Method::GET, "/v1/cluster", AnswerKind::Status),
-            (Method::GET, "/v1/cluster/elections", AnswerKind::Status),
-            (Method::POST, "/mareedb.v1.Cluster/Status", AnswerKind::Status),
-            (Method::GET, "/metrics", AnswerKind::Status),
+            (Method::GET, "/v1/kv/a", ResponseKind::Read),
+            (Method::GET, "/v1/kv", ResponseKind::Read),
+            (Method::POST, "/mareedb.v1.Kv/Range", ResponseKind::Read),
+            (Method::PUT, "/v1/kv/a", ResponseKind::Written),
+            (Method::DELETE, "/v1/kv/a", ResponseKind::Written),
+            (Method::POST, "/mareedb.v1.Kv/Txn", ResponseKind::Written),
+            (Method::POST, "/v1/cluster/transfer-leadership", ResponseKind::Written),
+            (Method::POST, "/mareedb.v1.Cluster/TransferLeadership", ResponseKind::Written),
+            (Method::GET, "/v1/locks/a", ResponseKind::Read),
+            (Method::POST, "/v1/locks/a", ResponseKind::Written),
+            (Method::POST, "/v1/auth", ResponseKind::Written),
+            (Method::GET, "/v1/auth", ResponseKind::Status),
+            (Method::GET, "/v1/cluster", ResponseKind::Status),
+            (Method::GET, "/v1/cluster/elections", ResponseKind::Status),
+            (Method::POST, "/mareedb.v1.Cluster/Status", ResponseKind::Status),
+            (Method::GET, "/metrics", ResponseKind::Status),
         ];
         for (method, path, expected) in cases {
-            let kind = answer_kind(&method, path);
+            let kind = response_kind(&method, path);
             assert_eq!(kind, expected, "{method} {path}");
         }
     }
 
     #[test]
-    fn a_key_is_read_without_capacity_for_the_largest_answer() {
+    fn single_key_read_needs_no_capacity_for_the_largest_response() {
         let router = TestNode::new(Config::default()).router;
-        let max = router.answer_bytes.max();
-        assert!(!router.answer_bytes_are_full());
-        assert!(router.answer_bytes.take(max - router.body_bytes_max(), max));
-        assert!(router.answer_bytes_are_full());
-        for (what, refused) in [("get", false), ("range", true), ("txn", true), ("put", false)] {
-            assert_eq!(has_unbounded_answer(what), refused, "{what}");
+        let max = router.response_bytes.max();
+        assert!(!router.is_response_budget_full());
+        assert!(router.response_bytes.reserve(max - router.body_bytes_max(), max));
+        assert!(router.is_response_budget_full());
+        for (label, rejected) in [("get", false), ("range", true), ("txn", true), ("put", false)] {
+            assert_eq!(has_unbounded_response(label), rejected, "{label}");
         }
-        let answer = || Response::new(Body::from("v"));
-        assert!(router.answer_bytes.take(router.body_bytes_max(), max));
-        let status = |kind| with_capacity(&router, answer(), Api::Rest, kind).status();
-        assert_eq!(status(AnswerKind::Read), StatusCode::OK);
-        assert!(router.answer_bytes.take(max, max.saturating_mul(2)));
-        assert_eq!(status(AnswerKind::Read), StatusCode::TOO_MANY_REQUESTS);
-        assert_eq!(status(AnswerKind::Written), StatusCode::OK);
-        assert_eq!(router.answer_bytes.refusals(), 1);
+        let response = || Response::new(Body::from("v"));
+        assert!(router.response_bytes.reserve(router.body_bytes_max(), max));
+        let status = |kind| with_capacity(&router, response(), Api::Rest, kind).status();
+        assert_eq!(status(ResponseKind::Read), StatusCode::OK);
+        assert!(router.response_bytes.reserve(max, max.saturating_mul(2)));
+        assert_eq!(status(ResponseKind::Read), StatusCode::TOO_MANY_REQUESTS);
+        assert_eq!(status(ResponseKind::Written), StatusCode::OK);
+        assert_eq!(router.response_bytes.rejections(), 1);
     }
 }

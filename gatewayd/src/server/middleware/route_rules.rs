@@ -1,7 +1,7 @@
 //! The permission that each REST route and gRPC method requires. While authentication is enabled, anything not listed
 //! here is rejected (SEC-3).
 
-use crate::auth::{Fresh, Need};
+use crate::auth::{ReadConsistency, Requirement};
 use crate::rest;
 use http::Method;
 use mareedb_api::values::Power;
@@ -14,27 +14,27 @@ pub(crate) enum Rule {
     /// The route is public, or its handler checks the caller itself.
     Open,
     /// The route requires a permission. Holds a display name, the requirement and how fresh the policy must be.
-    Needs(&'static str, Need<'static>, Fresh),
+    Needs(&'static str, Requirement<'static>, ReadConsistency),
     /// The route does not exist.
     Unlisted,
 }
 
-const KEYS: Rule = Rule::Needs("keys", Need::AnyKey, Fresh::Linearizable);
+const KEYS: Rule = Rule::Needs("keys", Requirement::AnyKey, ReadConsistency::Linearizable);
 /// Any permission is sufficient, because clients use the status to discover the members.
-const STATUS: Rule = Rule::Needs("status", Need::AnyRight, Fresh::Local);
+const STATUS: Rule = Rule::Needs("status", Requirement::AnyPermission, ReadConsistency::Local);
 /// Partition boundaries are key prefixes, which not every user may read.
-const PARTITIONS: Rule = Rule::Needs("partitions", Need::AnyPower, Fresh::Local);
-const PROOF: Rule = Rule::Needs("proof", Need::Power(Power::Proofs), Fresh::Local);
-const MONITOR: Rule = Rule::Needs("monitor", Need::Power(Power::Monitor), Fresh::Local);
-const OPERATOR: Rule = Rule::Needs("operator", Need::Power(Power::Operator), Fresh::Linearizable);
+const PARTITIONS: Rule = Rule::Needs("partitions", Requirement::AnyPrivilege, ReadConsistency::Local);
+const PROOF: Rule = Rule::Needs("proof", Requirement::Privilege(Power::Proofs), ReadConsistency::Local);
+const MONITOR: Rule = Rule::Needs("monitor", Requirement::Privilege(Power::Monitor), ReadConsistency::Local);
+const OPERATOR: Rule = Rule::Needs("operator", Requirement::Privilege(Power::Operator), ReadConsistency::Linearizable);
 /// Repair commands use the local policy, because the cluster may have no quorum.
-const ORDER: Rule = Rule::Needs("operator", Need::Power(Power::Operator), Fresh::Local);
-const BACKUP: Rule = Rule::Needs("backup", Need::Power(Power::Backup), Fresh::Linearizable);
+const REPAIR: Rule = Rule::Needs("operator", Requirement::Privilege(Power::Operator), ReadConsistency::Local);
+const BACKUP: Rule = Rule::Needs("backup", Requirement::Privilege(Power::Backup), ReadConsistency::Linearizable);
 /// Only an admin may change users (SEC-10).
-const ADMIN: Rule = Rule::Needs("admin", Need::Power(Power::Admin), Fresh::Linearizable);
+const ADMIN: Rule = Rule::Needs("admin", Requirement::Privilege(Power::Admin), ReadConsistency::Linearizable);
 
 /// Returns the rule for a gRPC method.
-pub(crate) fn of_call(path: &str) -> Rule {
+pub(crate) fn for_grpc(path: &str) -> Rule {
     let (service, call) = path.get(1..).and_then(|path| path.split_once('/')).unwrap_or_default();
     match (service.strip_prefix("mareedb.v1.").unwrap_or(service), call) {
         ("grpc.health.v1.Health", _) => Rule::Health,
@@ -51,11 +51,11 @@ pub(crate) fn of_call(path: &str) -> Rule {
         ("Partitioning", "List") => PARTITIONS,
         ("Trust", "Checkpoint" | "Receipt" | "Proof" | "Consistency" | "Tile") => PROOF,
         ("Cluster", "Overview" | "History" | "Elections" | "Jobs") | ("Node", "Status") => MONITOR,
-        ("Vitals", "Read") => Rule::Needs("monitor", Need::Vitals, Fresh::Local),
+        ("Vitals", "Read") => Rule::Needs("monitor", Requirement::Stats, ReadConsistency::Local),
         ("Cluster", "TransferLeadership" | "AddNode" | "RemoveNode" | "CancelJob" | "Finalize") => OPERATOR,
         ("Cluster", "InstallLicence" | "DrainNode" | "SetGuard") | ("Trust", "Seal") => OPERATOR,
         ("Partitioning", "Split" | "Move") => OPERATOR,
-        ("Trust", "Rebuild" | "Release") => ORDER,
+        ("Trust", "Rebuild" | "Release") => REPAIR,
         ("Backups", "Begin" | "Read" | "Restore" | "AbandonRestore") => BACKUP,
         ("Auth", "Get" | "Change" | "Acts") => ADMIN,
         _ => Rule::Unlisted,
@@ -63,7 +63,7 @@ pub(crate) fn of_call(path: &str) -> Rule {
 }
 
 /// Returns the rule for a REST request.
-pub(crate) fn of_route(method: &Method, path: &str) -> Rule {
+pub(crate) fn for_rest(method: &Method, path: &str) -> Rule {
     if path == rest::KEYS || path.strip_prefix(rest::KEYS).is_some_and(|key| key.starts_with('/')) {
         return if method == Method::OPTIONS { Rule::Open } else { KEYS };
     }
@@ -84,7 +84,7 @@ pub(crate) fn of_route(method: &Method, path: &str) -> Rule {
         | ["v1", "cluster", "overview" | "history" | "events" | "elections" | "jobs"] => MONITOR,
         ["v1", "cluster", "transfer-leadership" | "jobs" | "nodes" | "finalize" | "licence" | "guards", ..]
         | ["v1", "tamperlock", "seal"] => OPERATOR,
-        ["v1", "tamperlock", "rebuild" | "release"] => ORDER,
+        ["v1", "tamperlock", "rebuild" | "release"] => REPAIR,
         ["v1", "auth"] | ["v1", "auth", "acts"] => ADMIN,
         _ => Rule::Unlisted,
     }

@@ -2,9 +2,9 @@
 
 pub mod partitions;
 
-use crate::auth::{Fresh, Who};
+use crate::auth::{ReadConsistency, Caller};
 use crate::limits::admission::Kind;
-use crate::router::{Router, restoring, unexpected_answer};
+use crate::router::{Router, restoring, unexpected_response};
 use crate::service::auth::AuthService;
 use crate::service::kv::KvService;
 use crate::service::kv::convert::to_item;
@@ -15,7 +15,7 @@ use mareedb_api::v1::backup_record::Record as Message;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult};
 use mareedb_ipc::wire::lasting::expiry::{Expiry, OnExpiry};
-use mareedb_ipc::wire::lasting::inquiry::{Answer, BackupMoment, Question};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, BackupPoint, LocalQueryKind};
 use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::{RandomId, Revision};
 use mareedb_ipc::world::wall_ms;
@@ -26,15 +26,15 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The polling interval, and so the longest delay before a restore appears in the status.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 fn to_bytes(number: u128) -> Bytes {
     Bytes::copy_from_slice(&number.to_be_bytes())
 }
 
-fn from_bytes(bytes: &[u8], what: &str) -> Result<u128, ApiError> {
+fn from_bytes(bytes: &[u8], field: &str) -> Result<u128, ApiError> {
     let bytes =
-        bytes.try_into().map_err(|_| ApiError::bad_request(format!("{what} must be 16 bytes long, but has {} bytes", bytes.len())))?;
+        bytes.try_into().map_err(|_| ApiError::bad_request(format!("{field} must be 16 bytes long, but has {} bytes", bytes.len())))?;
     Ok(u128::from_be_bytes(bytes))
 }
 
@@ -44,7 +44,7 @@ fn to_message(record: Record) -> v1::BackupRecord {
             let left_ms = item.expiry.as_ref().map_or(0, |expiry| expiry.due_ms);
             (Message::Item(to_item(item)), left_ms)
         }
-        Record::Lease { id, ttl_ms, left_ms, by } => {
+        Record::Lease { id, ttl_ms, remaining_ms: left_ms, by } => {
             (Message::Lease(backup_record::Lease { lease: id, ttl_ms, by }), left_ms)
         }
         Record::IdempotencyKey { key, fingerprint, outcome } => (
@@ -99,7 +99,7 @@ impl BackupService {
                 })
             }
             Some(Message::Lease(lease)) => {
-                Record::Lease { id: lease.lease, ttl_ms: lease.ttl_ms, left_ms, by: lease.by }
+                Record::Lease { id: lease.lease, ttl_ms: lease.ttl_ms, remaining_ms: left_ms, by: lease.by }
             }
             Some(Message::IdempotencyKey(used)) => Record::IdempotencyKey {
                 key: used.key,
@@ -116,7 +116,7 @@ impl BackupService {
     /// Starts a backup by pinning a state that includes all previously acknowledged writes.
     pub(crate) async fn begin_backup(
         &self,
-        who: &Who,
+        caller: &Caller,
         request: v1::BeginBackupRequest,
     ) -> Result<v1::BackupMoment, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
@@ -126,13 +126,13 @@ impl BackupService {
             }
             match self
                 .router
-                .inquire_in(&self.router.part_of(b""), Question::BeginBackup, Fresh::Linearizable, deadline)
+                .query_partition(&self.router.partition_of(b""), LocalQueryKind::BeginBackup, ReadConsistency::Linearizable, deadline)
                 .await
             {
-                Ok(Answer::BeginBackup(moment)) => break (moment, Bytes::new()),
-                Ok(_) => return Err(unexpected_answer()),
+                Ok(LocalQueryResponse::BeginBackup(moment)) => break (moment, Bytes::new()),
+                Ok(_) => return Err(unexpected_response()),
                 Err(error) if crate::router::is_outdated(&error) && Instant::now() < deadline => {
-                    self.router.wait_to_retry(LOOK_INTERVAL, deadline).await
+                    self.router.wait_to_retry(POLL_INTERVAL, deadline).await
                 }
                 Err(error) => return Err(error),
             }
@@ -146,7 +146,7 @@ impl BackupService {
             node: self.router.view().map(|view| view.me.name.clone()).unwrap_or_default(),
             id: to_bytes(moment.pin.0),
             clock_ms: moment.clock_ms,
-            policy: self.auth.policy_to_back_up(who, deadline).await?,
+            policy: self.auth.policy_to_back_up(caller, deadline).await?,
         })
     }
 
@@ -161,35 +161,35 @@ impl BackupService {
             let (records, next) = self.read_parts(&parts, &request.cursor, deadline).await?;
             return Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next });
         }
-        let moment = BackupMoment {
+        let moment = BackupPoint {
             pin,
             revision: Revision(given.revision),
             clock_ms: given.clock_ms,
             data_bytes: given.data_bytes,
         };
-        match self.router.inquire(Question::Backup { moment, cursor: request.cursor }, Fresh::Local, deadline).await? {
-            Answer::Backup(records, next) => {
+        match self.router.query_first_partition(LocalQueryKind::Backup { point: moment, cursor: request.cursor }, ReadConsistency::Local, deadline).await? {
+            LocalQueryResponse::Backup(records, next) => {
                 Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next })
             }
-            _ => Err(unexpected_answer()),
+            _ => Err(unexpected_response()),
         }
     }
 
     /// Restores the next batch of records from a backup.
     pub(crate) async fn restore(
         &self,
-        who: &Who,
+        caller: &Caller,
         request: v1::RestoreRequest,
     ) -> Result<v1::RestoreResponse, ApiError> {
         let (moment, deadline) = (request.moment.unwrap_or_default(), self.router.deadline(request.timeout_ms)?);
         if request.first == mareedb_api::RESTORE_CHECK {
-            return self.check_restore(who, moment, request.records, deadline).await;
+            return self.check_restore(caller, moment, request.records, deadline).await;
         }
         if request.first == 0 {
             // Wait for the format level, because a session opened before that is logged counts as a write.
-            self.router.status_at_watch_level(Fresh::Linearizable, deadline).await?;
+            self.router.status_at_watch_level(ReadConsistency::Linearizable, deadline).await?;
         }
-        let policy = self.auth.policy_to_restore(who, moment.policy.clone(), deadline).await?;
+        let policy = self.auth.policy_to_restore(caller, moment.policy.clone(), deadline).await?;
         let since_ms = wall_ms().saturating_sub(moment.taken_unix_ms);
         let records = request.records.into_iter().map(|record| self.to_record(record));
         let step = RestoreStep {
@@ -203,17 +203,17 @@ impl BackupService {
         // ACCESS-4: a step without records verifies that the cluster is empty and keeps it empty.
         if let Some(policy) = policy {
             let begin = RestoreStep { first: 0, records: Vec::new(), is_last: false, ..step };
-            let begun = self.write_restore_step(who, begin, deadline).await?;
+            let started = self.write_restore_step(caller, begin, deadline).await?;
             // Leave the policy alone if the restore is already complete.
-            if matches!(begun, (_, Some(OpResult::Restore { is_whole: false, .. }))) {
-                self.auth.change_policy(who, policy).await?;
+            if matches!(started, (_, Some(OpResult::Restore { is_complete: false, .. }))) {
+                self.auth.change_policy(caller, policy).await?;
             }
         }
-        match self.write_restore_step(who, step, deadline).await? {
-            (revision, Some(OpResult::Restore { records, is_whole })) => {
-                Ok(v1::RestoreResponse { records, whole: is_whole, revision, keeps_own_users: false })
+        match self.write_restore_step(caller, step, deadline).await? {
+            (revision, Some(OpResult::Restore { records, is_complete })) => {
+                Ok(v1::RestoreResponse { records, whole: is_complete, revision, keeps_own_users: false })
             }
-            _ => Err(unexpected_answer()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -221,14 +221,14 @@ impl BackupService {
     /// many log entries.
     async fn write_restore_step(
         &self,
-        who: &Who,
+        caller: &Caller,
         step: RestoreStep,
         deadline: Instant,
     ) -> Result<(u64, Option<OpResult>), ApiError> {
         loop {
-            match self.kv.write_one(who, "restore", Op::Restore(Box::new(step.clone())), "", deadline).await {
-                Ok((_, Some(OpResult::End { .. }))) => {}
-                done => return done.map_err(step_error),
+            match self.kv.write_one(caller, "restore", Op::Restore(Box::new(step.clone())), "", deadline).await {
+                Ok((_, Some(OpResult::Expire { .. }))) => {}
+                result => return result.map_err(step_error),
             }
         }
     }
@@ -236,7 +236,7 @@ impl BackupService {
     /// Checks a backup against this node's limits, to avoid starting a restore that cannot complete.
     async fn check_restore(
         &self,
-        who: &Who,
+        caller: &Caller,
         moment: v1::BackupMoment,
         largest: Vec<v1::BackupRecord>,
         deadline: Instant,
@@ -250,23 +250,23 @@ impl BackupService {
         }
         let quota = self.router.config.storage.quota_bytes;
         if quota > 0 && moment.data_bytes > quota {
-            let why =
+            let reason =
                 format!("the backup contains {} bytes of keys and values, which exceeds the quota of {quota} bytes", moment.data_bytes);
-            return Err(step_error(ApiError::new(ErrorCode::QuotaExceeded, why)));
+            return Err(step_error(ApiError::new(ErrorCode::QuotaExceeded, reason)));
         }
-        let keeps_own_users = self.auth.policy_to_restore(who, moment.policy.clone(), deadline).await?.is_none()
-            && self.auth.lacks_users_of(moment.policy, deadline).await?;
+        let keeps_own_users = self.auth.policy_to_restore(caller, moment.policy.clone(), deadline).await?.is_none()
+            && self.auth.backup_users_differ(moment.policy, deadline).await?;
         Ok(v1::RestoreResponse { keeps_own_users, ..v1::RestoreResponse::default() })
     }
 
     /// Abandons the restore in progress.
     pub(crate) async fn abandon_restore(
         &self,
-        who: &Who,
+        caller: &Caller,
         request: v1::AbandonRestoreRequest,
     ) -> Result<v1::AbandonRestoreResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let records = match self.kv.write_one(who, "restore", Op::AbandonRestore, "", deadline).await? {
+        let records = match self.kv.write_one(caller, "restore", Op::AbandonRestore, "", deadline).await? {
             (_, Some(OpResult::Restore { records, .. })) => Some(records),
             _ => None,
         };
@@ -274,9 +274,9 @@ impl BackupService {
     }
 
     /// Keeps [`Self::is_restoring`] up to date. Never returns.
-    pub(crate) async fn notice_restores(self: Arc<Self>) {
+    pub(crate) async fn track_restores(self: Arc<Self>) {
         loop {
-            let status = self.router.replica_status(Fresh::Local, Instant::now() + LOOK_INTERVAL);
+            let status = self.router.replica_status(ReadConsistency::Local, Instant::now() + POLL_INTERVAL);
             let is_restoring = status.await.map(|status| status.is_restoring).ok();
             if let Some(now) = is_restoring
                 && self.is_restoring.swap(now, Ordering::Relaxed) != now
@@ -287,7 +287,7 @@ impl BackupService {
                 }
             }
             // Poll faster during a restore so that the status shows its completion promptly.
-            sleep(LOOK_INTERVAL / if is_restoring == Some(true) { 20 } else { 1 }).await;
+            sleep(POLL_INTERVAL / if is_restoring == Some(true) { 20 } else { 1 }).await;
         }
     }
 

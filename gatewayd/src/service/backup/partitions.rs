@@ -2,12 +2,12 @@
 //! revision. The leases and idempotency keys of all partitions come first, followed by the keys.
 
 use super::BackupService;
-use crate::auth::Fresh;
-use crate::router::{Part, inquiry_error, outdated, unexpected_answer};
+use crate::auth::ReadConsistency;
+use crate::router::{PartitionRef, local_query_error, outdated, unexpected_response};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
-use mareedb_ipc::wire::lasting::inquiry::{Answer, BackupMoment, Inquiry, InquiryError, Question};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, BackupPoint, LocalQuery, LocalQueryError, LocalQueryKind};
 use mareedb_ipc::wire::lasting::restore::Record;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode, encode};
 use mareedb_ipc::world::wall_ms;
@@ -18,14 +18,14 @@ use std::time::Duration;
 use tokio::time::Instant;
 
 /// The interval at which to renew the pins of partitions that are waiting to be read.
-const KEEP_MS: u64 = 60_000;
+const PIN_RENEWAL_MS: u64 = 60_000;
 /// The timeout of one query to a node.
-const ASK_LIMIT: Duration = Duration::from_secs(2);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(2);
 /// The number of recent backups to track, which exceeds the number that storaged keeps pinned.
 const RECENT_MAX: usize = 8;
 
 /// The pinned partitions of the backups most recently started on this node. Clients of release 0.2.0 do not know the
-/// `parts` field of `BackupMoment` and do not send it back. If this process restarts, their backup fails as if a pin
+/// `parts` field of `BackupPoint` and do not send it back. If this process restarts, their backup fails as if a pin
 /// were lost, and they retry it.
 #[derive(Default)]
 pub(crate) struct RecentBackups(Mutex<VecDeque<(RandomId, Bytes)>>);
@@ -48,7 +48,7 @@ struct Pinned {
     group: GroupId,
     epoch: u64,
     node: NodeId,
-    moment: BackupMoment,
+    moment: BackupPoint,
 }
 
 #[derive(Default, Serialize, Deserialize)]
@@ -58,7 +58,7 @@ struct Cursor {
     /// The position within two passes over the partitions.
     step: usize,
     /// The time at which the pins were last renewed, in Unix milliseconds.
-    kept_ms: u64,
+    renewed_ms: u64,
     /// The cursor within the current partition.
     within: Bytes,
 }
@@ -100,29 +100,29 @@ impl Progress {
 
 impl BackupService {
     /// Pins all partitions. Returns the moment of the whole backup and the encoded locations of the pins.
-    pub(super) async fn pin_parts(&self, deadline: Instant) -> Result<(BackupMoment, Bytes), ApiError> {
-        let (backup, all) = (RandomId::draw(), [Default::default()]);
+    pub(super) async fn pin_parts(&self, deadline: Instant) -> Result<(BackupPoint, Bytes), ApiError> {
+        let (backup, all) = (RandomId::generate(), [Default::default()]);
         let revision = self.router.common_revision(&all, deadline).await?;
-        let pin = |part: Part| async move {
+        let pin = |part: PartitionRef| async move {
             // A linearizable read ensures that the queried replica has reached the revision.
-            self.router.status_of(&part, Fresh::Linearizable, deadline).await?;
+            self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await?;
             let (group, epoch, node) =
                 (part.group, part.range.epoch, self.router.node_for(part.group).ok_or_else(outdated)?);
-            let inquiry = Inquiry { group, epoch, min_index: 0, question: Question::PinBackup { backup, revision } };
-            match self.router.ask_node(node, inquiry, false, deadline.min(Instant::now() + ASK_LIMIT)).await {
-                Ok(Answer::BeginBackup(moment)) => Ok(Pinned { group, epoch, node, moment }),
-                Ok(_) => Err(unexpected_answer()),
-                Err(InquiryError::Read(
+            let local_query = LocalQuery { group, epoch, min_index: 0, kind: LocalQueryKind::PinBackup { backup, revision } };
+            match self.router.query_node(node, local_query, false, deadline.min(Instant::now() + QUERY_TIMEOUT)).await {
+                Ok(LocalQueryResponse::BeginBackup(moment)) => Ok(Pinned { group, epoch, node, moment }),
+                Ok(_) => Err(unexpected_response()),
+                Err(LocalQueryError::Read(
                     ReadError::WrongEpoch { .. } | ReadError::NotApplied | ReadError::NoReplica(_),
                 )) => Err(outdated()),
-                Err(error) => Err(inquiry_error(error)),
+                Err(error) => Err(local_query_error(error)),
             }
         };
-        let parts = self.router.in_each(&all, deadline, pin).await?;
+        let parts = self.router.for_each_partition(&all, deadline, pin).await?;
         let data_bytes = parts.iter().map(|part| part.moment.data_bytes).sum();
         let parts = Bytes::from(encode(&parts));
         self.recent_backups.add(backup, parts.clone());
-        Ok((BackupMoment { pin: backup, revision, clock_ms: 0, data_bytes }, parts))
+        Ok((BackupPoint { pin: backup, revision, clock_ms: 0, data_bytes }, parts))
     }
 
     /// Returns the next records and, unless they are the last ones, the cursor that follows them.
@@ -134,27 +134,27 @@ impl BackupService {
     ) -> Result<(Vec<Record>, Option<Bytes>), ApiError> {
         let mut progress = Progress::decode(parts, cursor)
             .ok_or_else(|| ApiError::bad_request("invalid moment or cursor: send the values returned for this backup unchanged"))?;
-        if wall_ms().abs_diff(progress.cursor.kept_ms) > KEEP_MS {
-            self.keep_pins(&progress.parts).await;
-            progress.cursor.kept_ms = wall_ms();
+        if wall_ms().abs_diff(progress.cursor.renewed_ms) > PIN_RENEWAL_MS {
+            self.renew_pins(&progress.parts).await;
+            progress.cursor.renewed_ms = wall_ms();
         }
         let (records, next) = self.read_part(progress.part(), &progress.cursor.within, deadline).await?;
         Ok((records, progress.advance(next)))
     }
 
-    async fn keep_pins(&self, parts: &[Pinned]) {
+    async fn renew_pins(&self, parts: &[Pinned]) {
         let (nodes, until): (BTreeSet<NodeId>, _) =
-            (parts.iter().map(|part| part.node).collect(), Instant::now() + ASK_LIMIT / 4);
-        let inquiry = Inquiry {
+            (parts.iter().map(|part| part.node).collect(), Instant::now() + QUERY_TIMEOUT / 4);
+        let local_query = LocalQuery {
             group: parts[0].group,
             epoch: 0,
             min_index: 0,
-            question: Question::KeepBackup { backup: parts[0].moment.pin },
+            kind: LocalQueryKind::KeepBackup { backup: parts[0].moment.pin },
         };
         // Errors are ignored, because a lost pin is detected when it is read.
-        let asked: Vec<_> =
-            nodes.into_iter().map(|node| self.router.ask_node(node, inquiry.clone(), false, until)).collect();
-        futures::future::join_all(asked).await;
+        let requests: Vec<_> =
+            nodes.into_iter().map(|node| self.router.query_node(node, local_query.clone(), false, until)).collect();
+        futures::future::join_all(requests).await;
     }
 
     /// Reads a page from the pinned replica or, if its node does not respond, from the history of another replica.
@@ -164,22 +164,22 @@ impl BackupService {
         cursor: &Bytes,
         deadline: Instant,
     ) -> Result<(Vec<Record>, Option<Bytes>), ApiError> {
-        let question = Question::Backup { moment: part.moment, cursor: cursor.clone() };
-        let inquiry = Inquiry { group: part.group, epoch: part.epoch, min_index: 0, question };
+        let query = LocalQueryKind::Backup { point: part.moment, cursor: cursor.clone() };
+        let local_query = LocalQuery { group: part.group, epoch: part.epoch, min_index: 0, kind: query };
         let mut error =
             ApiError::new(ErrorCode::NotReady, format!("no replica of partition {} is reachable", part.group.0));
-        let mut may_come_back =
+        let mut pinned_node_may_respond =
             self.router.view().is_some_and(|view| view.members.iter().any(|it| it.id == part.node && it.online));
         for node in [Some(part.node), self.router.node_for(part.group)].into_iter().flatten() {
-            match self.router.ask_node(node, inquiry.clone(), false, deadline.min(Instant::now() + ASK_LIMIT)).await {
-                Ok(Answer::Backup(records, next)) => return Ok((records, next)),
-                Ok(_) => return Err(unexpected_answer()),
+            match self.router.query_node(node, local_query.clone(), false, deadline.min(Instant::now() + QUERY_TIMEOUT)).await {
+                Ok(LocalQueryResponse::Backup(records, next)) => return Ok((records, next)),
+                Ok(_) => return Err(unexpected_response()),
                 // The pinned node has data that this replica does not, and it may respond to a retry.
-                Err(InquiryError::PinLost | InquiryError::Read(ReadError::Compacted { .. }))
-                    if node != part.node && may_come_back => {}
-                Err(why) => {
-                    may_come_back &= matches!(why, InquiryError::Read(ReadError::NotApplied));
-                    error = inquiry_error(why);
+                Err(LocalQueryError::PinLost | LocalQueryError::Read(ReadError::Compacted { .. }))
+                    if node != part.node && pinned_node_may_respond => {}
+                Err(reason) => {
+                    pinned_node_may_respond &= matches!(reason, LocalQueryError::Read(ReadError::NotApplied));
+                    error = local_query_error(reason);
                 }
             }
         }

@@ -27,8 +27,8 @@ impl ClusterAdmin {
     /// - OUTCOME_UNKNOWN if the transfer was not observed by `deadline`, or one of several leaders rejected it.
     pub async fn transfer_to(&self, name: &str, deadline: Instant) -> Result<String, ApiError> {
         if self.router.is_bft() {
-            let why = "BFT mode has no leader: the validators take turns proposing blocks";
-            return Err(ApiError::new(ErrorCode::PreconditionFailed, why)
+            let reason = "BFT mode has no leader: the validators take turns proposing blocks";
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, reason)
                 .with_remedy("No transfer is needed. Before you stop a node, run: maree-db-cli cluster drain NAME"));
         }
         self.router.permit(self.router.pauses.connection(), deadline).map_err(AttemptError::into_api_error)?;
@@ -39,11 +39,11 @@ impl ClusterAdmin {
             let all: Vec<GroupId> =
                 view.groups.iter().filter(|group| group.partition.is_none()).map(|group| group.id).collect();
             if !led_elsewhere(&view, &all, to.id).is_empty()
-                && let Some((why, remedy)) = why_never(&view, to).or_else(|| self.in_quarantine(to))
+                && let Some((reason, remedy)) = ineligibility(&view, to).or_else(|| self.quarantine_ineligibility(to))
             {
-                return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy));
+                return Err(ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy));
             }
-            return self.hand_over_to(to.id, all, BTreeSet::new(), deadline).await;
+            return self.transfer_groups(to.id, all, BTreeSet::new(), deadline).await;
         }
         if view.members.len() < 2 {
             let alone = "the cluster has no other member to transfer leadership to";
@@ -51,18 +51,18 @@ impl ClusterAdmin {
                 .with_remedy("A single-node cluster needs no leadership transfer."));
         }
         if self.are_followers_quarantined(&view) {
-            let why = "no other voter can become leader: all of them have a replica in quarantine";
-            return Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(HEALS));
+            let reason = "no other voter can become leader: all of them have a replica in quarantine";
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(QUARANTINE_REMEDY));
         }
-        let (view, leader, successor) = self.hand_over_to_any(deadline).await?;
+        let (view, leader, successor) = self.transfer_to_any(deadline).await?;
         let led = view.groups.iter();
         let led = led.filter(|group| group.leader == Some(leader) && group.partition.is_none());
         let led = led.map(|group| group.id).collect();
         let to = view.member_named(&successor).ok_or_else(|| {
-            let what = format!("leadership is being transferred to '{successor}', which is unknown to this node");
-            ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(REMEDY)
+            let message = format!("leadership is being transferred to '{successor}', which is unknown to this node");
+            ApiError::new(ErrorCode::OutcomeUnknown, message).with_remedy(UNCONFIRMED_REMEDY)
         })?;
-        self.hand_over_to(to.id, led, BTreeSet::from([leader]), deadline).await
+        self.transfer_groups(to.id, led, BTreeSet::from([leader]), deadline).await
     }
 
     fn are_followers_quarantined(&self, view: &ClusterView) -> bool {
@@ -74,46 +74,46 @@ impl ClusterAdmin {
 
     /// Returns the reason and remedy if a member cannot lead because it has a quarantined replica. See also
     /// [`ineligibility`].
-    fn in_quarantine(&self, member: &MemberView) -> Option<(String, String)> {
+    fn quarantine_ineligibility(&self, member: &MemberView) -> Option<(String, String)> {
         self.router.is_quarantined(member.id).then(|| {
-            let why = format!("{} cannot become leader: its replica is in quarantine", member.name);
-            (why, HEALS.to_owned())
+            let reason = format!("{} cannot become leader: its replica is in quarantine", member.name);
+            (reason, QUARANTINE_REMEDY.to_owned())
         })
     }
 
     /// Requests that the meta group's leader transfer leadership to a member of its choice. Returns the view, that
     /// leader and the successor's name. Retries, because during a leader change the view briefly shows no leader or the
     /// old one.
-    async fn hand_over_to_any(&self, deadline: Instant) -> Result<(Arc<ClusterView>, NodeId, String), ApiError> {
+    async fn transfer_to_any(&self, deadline: Instant) -> Result<(Arc<ClusterView>, NodeId, String), ApiError> {
         loop {
-            let mut why = self.router.no_group();
+            let mut reason = self.router.no_group();
             let view = self.router.view();
             let meta = view.as_ref().and_then(|view| view.group(META_GROUP));
             if let (Some(view), Some(meta)) = (&view, meta) {
-                why = AttemptError::NotProposed(ErrorCode::NoQuorum, no_leader(view, meta));
+                reason = AttemptError::NotProposed(ErrorCode::NoQuorum, no_leader(view, meta));
                 if let Some(leader) = meta.leader {
-                    match self.ask_to_hand_over(view, leader, None, deadline).await {
+                    match self.request_transfer(view, leader, None, deadline).await {
                         Ok(successor) => return Ok((view.clone(), leader, successor)),
                         Err(error @ AttemptError::NotProposed(ErrorCode::NoQuorum | ErrorCode::NotReady, _)) => {
-                            why = error
+                            reason = error
                         }
                         Err(other) => return Err(other.into_api_error()),
                     }
                 }
             }
             if Instant::now() >= deadline {
-                return Err(given_up(why));
+                return Err(transfer_failed(reason));
             }
             self.router.wait_to_retry(RETRY_DELAY, deadline).await;
         }
     }
 
     /// Waits until `to` leads all of `groups`. Requests a transfer from each current leader that is not in `requested`.
-    async fn hand_over_to(
+    async fn transfer_groups(
         &self,
         to: NodeId,
         groups: Vec<GroupId>,
-        mut asked: BTreeSet<NodeId>,
+        mut requested: BTreeSet<NodeId>,
         deadline: Instant,
     ) -> Result<String, ApiError> {
         loop {
@@ -122,28 +122,28 @@ impl ClusterAdmin {
             let Some(first) = led_elsewhere.first() else {
                 return Ok(member_name(&view, to));
             };
-            let mut why = AttemptError::NotProposed(ErrorCode::NoQuorum, no_leader(&view, first));
+            let mut reason = AttemptError::NotProposed(ErrorCode::NoQuorum, no_leader(&view, first));
             let mut leaders = led_elsewhere.iter().filter_map(|group| group.leader);
-            let leader = leaders.find(|leader| !asked.contains(leader));
+            let leader = leaders.find(|leader| !requested.contains(leader));
             if let Some(leader) = leader {
-                match self.ask_to_hand_over(&view, leader, Some(to), deadline).await {
-                    Err(AttemptError::Final(error)) if asked.is_empty() => return Err(error),
+                match self.request_transfer(&view, leader, Some(to), deadline).await {
+                    Err(AttemptError::Final(error)) if requested.is_empty() => return Err(error),
                     // Other leaders received the request earlier and may have transferred their groups.
                     Err(AttemptError::Final(error)) => {
                         return Err(unconfirmed(&view, first, to, &error.message));
                     }
                     // The node is unreachable or no longer a leader. A later view will show the new leader.
-                    Err(not_asked @ (AttemptError::NotProposed(..) | AttemptError::NotApplied { .. })) => {
-                        why = not_asked;
+                    Err(not_sent @ (AttemptError::NotProposed(..) | AttemptError::NotApplied { .. })) => {
+                        reason = not_sent;
                     }
                     Ok(_) | Err(AttemptError::Uncertain) => {
-                        asked.insert(leader);
+                        requested.insert(leader);
                     }
                 }
             }
             if Instant::now() >= deadline {
-                return Err(if asked.is_empty() {
-                    given_up(why)
+                return Err(if requested.is_empty() {
+                    transfer_failed(reason)
                 } else {
                     unconfirmed(&view, first, to, "the request timed out (timeout_ms)")
                 });
@@ -153,14 +153,14 @@ impl ClusterAdmin {
     }
 
     /// Requests that a leader transfer its groups. Returns the new leader's name, if known.
-    async fn ask_to_hand_over(
+    async fn request_transfer(
         &self,
         view: &ClusterView,
         leader: NodeId,
         to: Option<NodeId>,
         deadline: Instant,
     ) -> Result<String, AttemptError> {
-        let answer = async {
+        let response = async {
             if view.me.id == Some(leader) {
                 let request = AdminRequest::TransferLeadership { to };
                 return Ok(self.router.calls().admin(request).await);
@@ -172,11 +172,11 @@ impl ClusterAdmin {
                 _ => Err(AttemptError::Uncertain),
             }
         };
-        let answer = timeout_at(deadline, answer).await;
-        answer.unwrap_or(Err(AttemptError::Uncertain))?.map_err(|error| match error {
-            ConsensusError::Refused(why) => {
-                let why = AttemptError::NotProposed(ErrorCode::NotReady, why);
-                if may_take_over(view, leader, to) { why } else { AttemptError::Final(given_up(why)) }
+        let response = timeout_at(deadline, response).await;
+        response.unwrap_or(Err(AttemptError::Uncertain))?.map_err(|error| match error {
+            ConsensusError::Rejected(reason) => {
+                let reason = AttemptError::NotProposed(ErrorCode::NotReady, reason);
+                if may_take_over(view, leader, to) { reason } else { AttemptError::Final(transfer_failed(reason)) }
             }
             error => consensus_error(error),
         })
@@ -184,7 +184,7 @@ impl ClusterAdmin {
 }
 
 /// Returns the reason and remedy if a member cannot become leader, however long the caller waits.
-fn why_never(view: &ClusterView, member: &MemberView) -> Option<(String, String)> {
+fn ineligibility(view: &ClusterView, member: &MemberView) -> Option<(String, String)> {
     let name = &member.name;
     if member.draining {
         Some((
@@ -216,8 +216,8 @@ fn may_take_over(view: &ClusterView, leader: NodeId, to: Option<NodeId>) -> bool
 }
 
 /// Builds the error for a transfer in which no member took over.
-fn given_up(why: AttemptError) -> ApiError {
-    let error = why.into_api_error();
+fn transfer_failed(reason: AttemptError) -> ApiError {
+    let error = reason.into_api_error();
     if error.code == ErrorCode::NotReady {
         return error.with_remedy(
             "Wait until maree-db-cli cluster status shows another member online and without lag, then try again.",
@@ -227,16 +227,16 @@ fn given_up(why: AttemptError) -> ApiError {
 }
 
 /// The remedy for a transfer that a quarantine prevents.
-const HEALS: &str = "To follow the recovery, run: maree-db-cli tamperlock status";
+const QUARANTINE_REMEDY: &str = "To follow the recovery, run: maree-db-cli tamperlock status";
 
 /// The remedy for errors after which the transfer may still complete.
-const REMEDY: &str = "Check the current leader with maree-db-cli cluster status, and retry if it is not the intended one.";
+const UNCONFIRMED_REMEDY: &str = "Check the current leader with maree-db-cli cluster status, and retry if it is not the intended one.";
 
 /// Builds the error for a transfer that has not been observed yet but may still complete.
-fn unconfirmed(view: &ClusterView, group: &GroupView, to: NodeId, why: &str) -> ApiError {
+fn unconfirmed(view: &ClusterView, group: &GroupView, to: NodeId, reason: &str) -> ApiError {
     let (group, to) = (group.id, member_name(view, to));
-    let what = format!("the leadership transfer of {group} to {to} is not confirmed: {why}");
-    ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(REMEDY)
+    let message = format!("the leadership transfer of {group} to {to} is not confirmed: {reason}");
+    ApiError::new(ErrorCode::OutcomeUnknown, message).with_remedy(UNCONFIRMED_REMEDY)
 }
 
 /// Returns the groups that `to` does not lead.
@@ -260,7 +260,7 @@ mod tests {
     use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
 
     #[tokio::test]
-    async fn a_refusal_says_nothing_of_leaders_that_were_asked_before() {
+    async fn a_rejection_after_requests_to_other_leaders_has_an_unknown_outcome() {
         for (before, code) in
             [(BTreeSet::new(), ErrorCode::NotReady), (BTreeSet::from([NodeId(2)]), ErrorCode::OutcomeUnknown)]
         {
@@ -274,13 +274,13 @@ mod tests {
             if !before.is_empty() {
                 groups.push(META_GROUP);
             }
-            let transfer = cluster.hand_over_to(NodeId(3), groups, before, later());
+            let transfer = cluster.transfer_groups(NodeId(3), groups, before, later());
             tokio::pin!(transfer);
             let call = match node.next_call(transfer.as_mut()).await {
                 ToConsensus::Admin { call, .. } => call,
                 other => panic!("{other:?}"),
             };
-            let result = Err(ConsensusError::Refused("no eligible member".into()));
+            let result = Err(ConsensusError::Rejected("no eligible member".into()));
             node.consensus_sends(&FromConsensus::Admin { call, result });
             let error = transfer.await.unwrap_err();
             assert_eq!(error.code, code, "{error}");
@@ -289,13 +289,13 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_member_that_is_online_and_cannot_take_over_yet_is_asked_again() {
+    async fn a_transfer_is_retried_if_the_target_is_online_but_not_ready() {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let cluster = node.services.cluster.clone();
         let transfer = cluster.transfer_to("node3", later());
         tokio::pin!(transfer);
-        for result in [Err(ConsensusError::Refused("it has just started".into())), Ok("node3".to_owned())] {
+        for result in [Err(ConsensusError::Rejected("it has just started".into())), Ok("node3".to_owned())] {
             let call = match node.next_call(transfer.as_mut()).await {
                 ToConsensus::Admin { call, .. } => call,
                 other => panic!("{other:?}"),

@@ -1,12 +1,12 @@
 //! Membership changes, which the cluster leader executes, and drains, which affect a single node.
 
 use super::{ClusterAdmin, precondition};
-use crate::auth::{Fresh, Need, Policy, Who};
+use crate::auth::{ReadConsistency, Requirement, Policy, Caller};
 use crate::diagnostics::LAGGING_MS;
 use crate::peer::frame::{Call, Reply};
-use crate::router::{AttemptError, FORWARD_LIMIT, Leader, RETRY_DELAY};
-use crate::service::stats_client::is_newcomer_closed;
-use crate::view::able_voters;
+use crate::router::{AttemptError, FORWARD_TIMEOUT, Leader, RETRY_DELAY};
+use crate::service::stats_client::new_node_requires_auth;
+use crate::view::count_voters;
 use http::uri::Authority;
 use mareedb_api::values::{AuthMode, JobKind, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -14,7 +14,7 @@ use mareedb_ipc::wire::gateway::AdminRequest;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 use mareedb_ipc::wire::lasting::members;
 use mareedb_ipc::wire::lasting::members::{
-    Job, MembersAction, MembersError, MembersReply, MembersRequest, RefusalKind,
+    Job, MembersAction, MembersError, MembersReply, MembersRequest, MembersErrorKind,
 };
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 use mareedb_ipc::wire::{META_GROUP, NodeId};
@@ -22,7 +22,7 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 
 /// The time for a drain to become visible. Nodes report their drain state three times per second.
-const REPORTED: Duration = Duration::from_millis(700);
+const DRAIN_REPORT_DELAY: Duration = Duration::from_millis(700);
 
 const NO_QUORUM_REMEDY: &str =
     "Start the members that are down. If a majority has permanently lost its data, see docs/runbooks/lost-majority.md.";
@@ -38,17 +38,17 @@ fn check_leader_can_finalize(view: &ClusterView, leader: NodeId) -> Result<(), A
     }
     let older = view.members.iter().filter(|member| member.known_level.is_some_and(|level| level < LEVEL));
     let names: Vec<&str> = older.map(|member| member.name.as_str()).collect();
-    let why = format!("the upgrade cannot be finalized while an older release runs on {}", names.join(", "));
-    let error = ApiError::new(ErrorCode::PreconditionFailed, why);
+    let reason = format!("the upgrade cannot be finalized while an older release runs on {}", names.join(", "));
+    let error = ApiError::new(ErrorCode::PreconditionFailed, reason);
     Err(AttemptError::Final(error.with_remedy("Upgrade all nodes first.")))
 }
 
 fn api_error(error: MembersError) -> ApiError {
     let code = match error.kind {
-        RefusalKind::NotFound => ErrorCode::NotFound,
-        RefusalKind::Precondition | RefusalKind::IsMember => ErrorCode::PreconditionFailed,
-        RefusalKind::NoQuorum => ErrorCode::NoQuorum,
-        RefusalKind::NotLeader | RefusalKind::NotReady => ErrorCode::NotReady,
+        MembersErrorKind::NotFound => ErrorCode::NotFound,
+        MembersErrorKind::Precondition | MembersErrorKind::IsMember => ErrorCode::PreconditionFailed,
+        MembersErrorKind::NoQuorum => ErrorCode::NoQuorum,
+        MembersErrorKind::NotLeader | MembersErrorKind::NotReady => ErrorCode::NotReady,
     };
     ApiError::new(code, error.message).with_remedy(error.remedy)
 }
@@ -95,7 +95,7 @@ fn to_response(jobs: Vec<Job>) -> v1::JobsResponse {
 
 /// Returns the rejection, if any, which proves on a retry that an earlier attempt without a response succeeded. `view`
 /// must predate the first attempt, so that an existing state is not mistaken for the result of this request.
-fn refusal_when_done(action: &MembersAction, view: Option<&ClusterView>) -> Option<RefusalKind> {
+fn rejection_if_applied(action: &MembersAction, view: Option<&ClusterView>) -> Option<MembersErrorKind> {
     let members = &view?.members;
     match action {
         MembersAction::Add { addr, replaces, .. } => {
@@ -105,11 +105,11 @@ fn refusal_when_done(action: &MembersAction, view: Option<&ClusterView>) -> Opti
                 // A learner may be promoted to voter.
                 member.addr != *addr || member.joining || !member.voter || is_lost
             });
-            is_new.then_some(RefusalKind::IsMember)
+            is_new.then_some(MembersErrorKind::IsMember)
         }
         MembersAction::Remove { name, .. } => {
-            let is_there = members.iter().any(|member| member.name == *name);
-            is_there.then_some(RefusalKind::NotFound)
+            let exists = members.iter().any(|member| member.name == *name);
+            exists.then_some(MembersErrorKind::NotFound)
         }
         _ => None,
     }
@@ -123,30 +123,30 @@ impl ClusterAdmin {
     /// Returns an error if the request is malformed, the change is rejected, or there is no leader by `deadline`.
     pub async fn change_members(
         &self,
-        who: &Who,
+        caller: &Caller,
         action: MembersAction,
         deadline: Instant,
     ) -> Result<v1::JobsResponse, ApiError> {
         check_addr(&action)?;
         if let MembersAction::Add { addr, .. } = &action {
-            self.check_newcomer_is_closed(addr, deadline).await?;
+            self.check_new_node_requires_auth(addr, deadline).await?;
         }
-        let mut request = MembersRequest { by: who.does(&action), wait_ms: 0, action };
-        let when_done = refusal_when_done(&request.action, self.router.view().as_deref());
+        let mut request = MembersRequest { by: caller.record_action(&action), wait_ms: 0, action };
+        let if_applied = rejection_if_applied(&request.action, self.router.view().as_deref());
         // Whether an attempt that got no response may have started the change.
         let mut uncertain = false;
         loop {
-            let left = deadline.saturating_duration_since(Instant::now());
+            let remaining = deadline.saturating_duration_since(Instant::now());
             // Leave time for the reply, which reports what the leader was waiting for.
-            let wait = left.min(FORWARD_LIMIT) * 3 / 4;
+            let wait = remaining.min(FORWARD_TIMEOUT) * 3 / 4;
             request.wait_ms = u32::try_from(wait.as_millis()).unwrap_or(u32::MAX);
-            let why = match self.ask_leader(&request, deadline).await {
+            let last_error = match self.send_to_leader(&request, deadline).await {
                 Ok(Ok(jobs)) => return Ok(to_response(jobs)),
                 // An earlier attempt started the change, and it has already completed.
-                Ok(Err(error)) if uncertain && Some(error.kind) == when_done => {
+                Ok(Err(error)) if uncertain && Some(error.kind) == if_applied => {
                     return Ok(to_response(Vec::new()));
                 }
-                Ok(Err(error)) if !matches!(error.kind, RefusalKind::NotLeader | RefusalKind::NotReady) => {
+                Ok(Err(error)) if !matches!(error.kind, MembersErrorKind::NotLeader | MembersErrorKind::NotReady) => {
                     // An earlier attempt may have succeeded before a concurrent change replaced the policy.
                     if uncertain && matches!(request.action, MembersAction::SetPolicy { .. }) {
                         return Err(ApiError::new(
@@ -165,28 +165,28 @@ impl ClusterAdmin {
             };
             self.router.wait_to_retry(RETRY_DELAY, deadline).await;
             // ACCESS-2: the permission may have been revoked while the request was waiting.
-            let power = if request.action == MembersAction::Jobs { Power::Monitor } else { Power::Operator };
-            let denied = self.router.allow(who, power.as_str(), Need::Power(power), Fresh::Local, deadline).await.err();
+            let privilege = if request.action == MembersAction::Jobs { Power::Monitor } else { Power::Operator };
+            let denied = self.router.allow(caller, privilege.as_str(), Requirement::Privilege(privilege), ReadConsistency::Local, deadline).await.err();
             if Instant::now() >= deadline || denied.is_some() {
-                let what = "no response was received in time; the change may have started";
+                let message = "no response was received in time; the change may have started";
                 let jobs = "Check for changes in progress with maree-db-cli cluster jobs. It is safe to retry the command.";
                 return Err(if uncertain && request.action != MembersAction::Jobs {
-                    ApiError::new(ErrorCode::OutcomeUnknown, what).with_remedy(jobs)
+                    ApiError::new(ErrorCode::OutcomeUnknown, message).with_remedy(jobs)
                 } else {
                     denied.unwrap_or_else(|| {
-                        if why.code == ErrorCode::NoQuorum { why.with_remedy(NO_QUORUM_REMEDY) } else { why }
+                        if last_error.code == ErrorCode::NoQuorum { last_error.with_remedy(NO_QUORUM_REMEDY) } else { last_error }
                     })
                 });
             }
         }
     }
 
-    async fn ask_leader(&self, request: &MembersRequest, deadline: Instant) -> Result<MembersReply, AttemptError> {
+    async fn send_to_leader(&self, request: &MembersRequest, deadline: Instant) -> Result<MembersReply, AttemptError> {
         let reply = async {
-            let leader = if self.router.is_bft() { Leader::Here } else { self.router.leader_of(META_GROUP)? };
+            let leader = if self.router.is_bft() { Leader::Local } else { self.router.leader_of(META_GROUP)? };
             match leader {
-                Leader::Here => Ok(self.router.calls().members(request.clone()).await),
-                Leader::At(leader, addr) => {
+                Leader::Local => Ok(self.router.calls().members(request.clone()).await),
+                Leader::Remote(leader, addr) => {
                     self.router.check_release(&addr)?;
                     if request.action == MembersAction::Finalize {
                         let view = self.router.view().ok_or_else(|| self.router.no_group())?;
@@ -216,35 +216,35 @@ impl ClusterAdmin {
         let id = member.id;
         let knows_voters = |group: &GroupView| group.replicas.iter().any(|(.., votes)| *votes);
         if self.router.is_bft() && !dry_run && view.me.id != Some(id) {
-            let why =
+            let reason =
                 format!("in BFT mode a node accepts commands only from its own operator, and this node is {}", view.me.name);
-            return Err(ApiError::new(ErrorCode::Forbidden, why).with_remedy(format!("Run the command on {name}.")));
+            return Err(ApiError::new(ErrorCode::Forbidden, reason).with_remedy(format!("Run the command on {name}.")));
         }
         if drains && !((view.groups.len() > 1 || view.bft.is_some()) && view.groups.iter().all(knows_voters)) {
-            let why = format!("{} does not know the voters yet", view.me.name);
-            return Err(ApiError::new(ErrorCode::NotReady, why).with_remedy("Retry on another node."));
+            let reason = format!("{} does not know the voters yet", view.me.name);
+            return Err(ApiError::new(ErrorCode::NotReady, reason).with_remedy("Retry on another node."));
         }
-        if drains && let Some(why) = self.why_needed(&view, id, LAGGING_MS) {
+        if drains && let Some(reason) = self.quorum_risk(&view, id, LAGGING_MS) {
             return Err(
-                ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(
+                ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(
                     "First start the members that are down, undrain those that are drained, and wait for those that are catching up or being rebuilt.",
                 ),
             );
         }
         // Do not contact an offline member, because another node may have its address by now.
         if !member.online {
-            let why = format!("{name} is not reachable from {} and is not a leader", view.me.name);
-            return Err(ApiError::new(ErrorCode::PreconditionFailed, why)
+            let reason = format!("{name} is not reachable from {} and is not a leader", view.me.name);
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, reason)
                 .with_remedy("The node can be stopped without a drain. Restarting a node undrains it."));
         }
         if dry_run {
             return Ok(());
         }
         // Leave time for `confirm_drain`.
-        let latest = if drains { deadline - REPORTED } else { deadline };
+        let latest = if drains { deadline - DRAIN_REPORT_DELAY } else { deadline };
         loop {
-            let asked = self.set_drained(&view, member, drains, deadline).await;
-            if let Err(AttemptError::Final(error)) = asked {
+            let attempt = self.set_drained(&view, member, drains, deadline).await;
+            if let Err(AttemptError::Final(error)) = attempt {
                 return Err(error);
             }
             let is_done = self.router.view().is_some_and(|view| {
@@ -252,15 +252,15 @@ impl ClusterAdmin {
                 let shown = view.member(id).is_some_and(|member| member.draining == drains);
                 shown && !(drains && leads)
             });
-            if asked.is_ok() && is_done {
-                return if drains { self.stay_drained(&view, member, deadline).await } else { Ok(()) };
+            if attempt.is_ok() && is_done {
+                return if drains { self.confirm_drain(&view, member, deadline).await } else { Ok(()) };
             }
             if Instant::now() >= latest {
-                let why = match asked {
+                let reason = match attempt {
                     Ok(()) => format!("{name} is still a leader"),
                     Err(error) => error.into_api_error().message,
                 };
-                return Err(ApiError::new(ErrorCode::NotReady, why)
+                return Err(ApiError::new(ErrorCode::NotReady, reason)
                     .with_remedy("Check maree-db-cli cluster status, then try again."));
             }
             self.router.wait_to_retry(RETRY_DELAY, deadline).await;
@@ -279,49 +279,49 @@ impl ClusterAdmin {
             return drained.map(drop).map_err(crate::router::errors::consensus_error);
         }
         self.router.check_release(&member.addr)?;
-        let asked = self.router.forward(&member.addr, deadline, Call::Drain(drains));
-        asked.await.map(drop)
+        let attempt = self.router.forward(&member.addr, deadline, Call::Drain(drains));
+        attempt.await.map(drop)
     }
 
     /// Reverts a drain if concurrent drains have left too few members. The delay ensures that each of two concurrent
     /// drains sees the other.
-    async fn stay_drained(&self, view: &ClusterView, member: &MemberView, deadline: Instant) -> Result<(), ApiError> {
-        tokio::time::sleep(REPORTED).await;
+    async fn confirm_drain(&self, view: &ClusterView, member: &MemberView, deadline: Instant) -> Result<(), ApiError> {
+        tokio::time::sleep(DRAIN_REPORT_DELAY).await;
         // Ignore lag here, because a node that takes over a partition lags briefly.
-        let Some(why) = self.router.view().and_then(|now| self.why_needed(&now, member.id, u64::MAX)) else {
+        let Some(reason) = self.router.view().and_then(|now| self.quorum_risk(&now, member.id, u64::MAX)) else {
             return Ok(());
         };
-        let taken_back = self.set_drained(view, member, false, deadline).await;
-        let remedy = match taken_back {
+        let reverted = self.set_drained(view, member, false, deadline).await;
+        let remedy = match reverted {
             Ok(()) => {
                 "Another member was drained or went down at the same time. Drain one member at a time.".to_owned()
             }
             Err(_) => format!("The drain could not be reverted. Run: maree-db-cli cluster undrain {}", member.name),
         };
-        Err(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy))
+        Err(ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy))
     }
 
     /// Returns the reason why a member is needed for a quorum, or `None` if it is not. Members that lag by more than
     /// `lag_ms_max` do not count towards the quorum.
-    fn why_needed(&self, view: &ClusterView, id: NodeId, lag_ms_max: u64) -> Option<String> {
-        let hindrance = |member: &MemberView| {
-            let is_sound = view
+    fn quorum_risk(&self, view: &ClusterView, id: NodeId, lag_ms_max: u64) -> Option<String> {
+        let impairment = |member: &MemberView| {
+            let is_healthy = view
                 .bft
                 .as_ref()
-                .is_none_or(|bft| bft.validator(member.id).is_some_and(crate::diagnostics::bft::is_sound));
+                .is_none_or(|bft| bft.validator(member.id).is_some_and(crate::diagnostics::bft::is_healthy));
             Some(match member {
                 _ if !member.online => "is down",
                 _ if member.disk_stalled => "has a stalled disk",
                 _ if member.draining => "is drained",
                 _ if member.leaving => "is being removed",
                 _ if self.router.is_quarantined(member.id) => "is in quarantine",
-                _ if !is_sound || member.lag_ms.is_some_and(|lag| lag > lag_ms_max) => "is lagging",
+                _ if !is_healthy || member.lag_ms.is_some_and(|lag| lag > lag_ms_max) => "is lagging",
                 _ => return None,
             })
         };
         let group = view.groups.iter().find(|group| {
-            let (able, quorum) = able_voters(view, group, |member| member.id != id && hindrance(member).is_none());
-            able < quorum
+            let (available, quorum) = count_voters(view, group, |member| member.id != id && impairment(member).is_none());
+            available < quorum
         })?;
         let mut details = vec![match group.id.0 {
             0 => "the meta group".to_owned(),
@@ -329,25 +329,25 @@ impl ClusterAdmin {
         }];
         let others = group.replicas.iter().filter(|(_, node, votes)| *votes && *node != id);
         let others = others.filter_map(|(_, node, _)| view.member(*node));
-        details.extend(others.filter_map(|member| Some(format!("{} {}", member.name, hindrance(member)?))));
+        details.extend(others.filter_map(|member| Some(format!("{} {}", member.name, impairment(member)?))));
         let name = view.member(id).map_or("it", |member| member.name.as_str());
         Some(format!("without {name}, too few members would remain for a write quorum ({})", details.join("; ")))
     }
 
     /// Checks that a joining node requires authentication if this node does. This matters in BFT mode, where each node
     /// has its own users but receives all keys.
-    async fn check_newcomer_is_closed(&self, addr: &str, deadline: Instant) -> Result<(), ApiError> {
+    async fn check_new_node_requires_auth(&self, addr: &str, deadline: Instant) -> Result<(), ApiError> {
         if !self.router.is_bft() || Policy::decode(self.router.newest_policy(deadline).await?).mode != AuthMode::Closed
         {
             return Ok(());
         }
-        let what = match is_newcomer_closed(&self.router, addr).await {
+        let message = match new_node_requires_auth(&self.router, addr).await {
             Some(true) => return Ok(()),
             Some(false) => "would serve all keys without credentials",
             None => "did not report whether it requires credentials",
         };
         Err(precondition(
-            format!("this node requires authentication, but the node at {addr} {what}; in BFT mode each node has its own users"),
+            format!("this node requires authentication, but the node at {addr} {message}; in BFT mode each node has its own users"),
             "Nothing was approved. Start that node, run maree-db-cli user add and maree-db-cli auth close on its machine, then retry.",
         ))
     }
@@ -359,7 +359,7 @@ mod tests {
     use crate::router::tests::view;
 
     #[test]
-    fn an_older_leader_is_not_asked_to_finish_an_upgrade() {
+    fn finalize_is_not_sent_to_an_older_leader() {
         let check = |levels: [Option<u32>; 3]| {
             let mut view = view(2, 2);
             view.members.iter_mut().zip(levels).for_each(|(member, level)| member.known_level = level);
@@ -374,26 +374,26 @@ mod tests {
     }
 
     #[test]
-    fn what_was_so_before_is_nobodys_work() {
+    fn existing_state_is_not_attributed_to_an_earlier_attempt() {
         let view = view(1, 1);
-        let when_done = |action| refusal_when_done(&action, Some(&view));
+        let if_applied = |action| rejection_if_applied(&action, Some(&view));
         let remove = |name: &str| MembersAction::Remove { name: name.into(), force: true };
-        assert_eq!(when_done(remove("node2")), Some(RefusalKind::NotFound));
-        assert_eq!(when_done(remove("nodel")), None, "the name is misspelled");
+        assert_eq!(if_applied(remove("node2")), Some(MembersErrorKind::NotFound));
+        assert_eq!(if_applied(remove("nodel")), None, "the name is misspelled");
         let add = |addr: &str, replaces: &str| MembersAction::Add {
             addr: addr.into(),
             replaces: replaces.into(),
             reads_only: false,
         };
-        let done = Some(RefusalKind::IsMember);
-        assert_eq!(when_done(add("127.0.0.9:1", "")), done);
-        assert_eq!(when_done(add("127.0.0.2:1", "")), None);
-        assert_eq!(when_done(add("127.0.0.2:1", "node2")), None, "the replaced member is online");
+        let result = Some(MembersErrorKind::IsMember);
+        assert_eq!(if_applied(add("127.0.0.9:1", "")), result);
+        assert_eq!(if_applied(add("127.0.0.2:1", "")), None);
+        assert_eq!(if_applied(add("127.0.0.2:1", "node2")), None, "the replaced member is online");
         let mut lost = view.clone();
         for member in &mut lost.members {
             member.online = false;
         }
         let again = add("127.0.0.2:1", "node2");
-        assert_eq!(refusal_when_done(&again, Some(&lost)), done);
+        assert_eq!(rejection_if_applied(&again, Some(&lost)), result);
     }
 }

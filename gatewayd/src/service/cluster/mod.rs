@@ -9,8 +9,8 @@ use crate::router::Router;
 use mareedb_api::{ApiError, ErrorCode};
 use std::sync::Arc;
 
-pub(super) fn precondition(why: impl Into<String>, remedy: &str) -> ApiError {
-    ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)
+pub(super) fn precondition(reason: impl Into<String>, remedy: &str) -> ApiError {
+    ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy)
 }
 
 /// Executes an operator's changes to the cluster.

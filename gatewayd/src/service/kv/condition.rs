@@ -53,8 +53,8 @@ impl Condition {
             && revisions.len() > 1
             && revisions.contains(&0)
         {
-            let what = "revision 0 means that the key is absent and cannot be combined with other revisions";
-            return Err(ApiError::bad_request(what));
+            let message = "revision 0 means that the key is absent and cannot be combined with other revisions";
+            return Err(ApiError::bad_request(message));
         }
         let max = router.config.limits.txn_operations_max;
         for versions in [&self.if_match, &self.if_none_match] {
@@ -62,8 +62,8 @@ impl Condition {
                 && revisions.len() as u64 > max
             {
                 let count = revisions.len();
-                let what = format!("the condition lists {count} revisions, but the limit is {max}");
-                return Err(ApiError::bad_request(what));
+                let message = format!("the condition lists {count} revisions, but the limit is {max}");
+                return Err(ApiError::bad_request(message));
             }
         }
         Ok(())
@@ -95,7 +95,7 @@ impl Condition {
             let texts: Vec<String> = revisions.iter().map(u64::to_string).collect();
             texts.join(" or ")
         };
-        let what = match (&self.if_match, &self.if_none_match) {
+        let message = match (&self.if_match, &self.if_none_match) {
             (Some(Versions::Any), _) => format!("{key} does not exist"),
             (Some(Versions::Of(revisions)), _) if revisions.is_empty() => {
                 format!("the condition lists no valid revision for {key}")
@@ -109,6 +109,6 @@ impl Condition {
             (None, Some(Versions::Any)) => format!("{key} already exists"),
             _ => format!("the condition on {key} is not met"),
         };
-        ApiError::new(ErrorCode::PreconditionFailed, what)
+        ApiError::new(ErrorCode::PreconditionFailed, message)
     }
 }

@@ -5,7 +5,7 @@ use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
 use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult, Order};
-use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
+use mareedb_ipc::wire::lasting::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::lasting::inquiry::Change;
 use std::fmt::Arguments;
 
@@ -26,14 +26,14 @@ pub(crate) fn check_ttl(at: Arguments<'_>, ttl_ms: u64) -> Result<(), ApiError> 
 
 /// Returns the lifetime of a key, or `None` if it does not expire. `has_expiry_action` is set if its expiry triggers a
 /// write.
-pub(super) fn life(at: Arguments<'_>, ttl_ms: u64, lease: u64, follows: bool) -> Result<Option<Life>, ApiError> {
+pub(super) fn life(at: Arguments<'_>, ttl_ms: u64, lease: u64, has_expiry_action: bool) -> Result<Option<KeyLifetime>, ApiError> {
     match (ttl_ms, lease) {
-        (0, 0) if follows => {
+        (0, 0) if has_expiry_action => {
             Err(ApiError::bad_request(format!("{at} specifies an action on expiry, which requires ttl_ms or lease")))
         }
         (0, 0) => Ok(None),
-        (0, lease) => Ok(Some(Life::Lease(lease))),
-        (ttl_ms, 0) => check_ttl(at, ttl_ms).map(|()| Some(Life::Ttl(ttl_ms))),
+        (0, lease) => Ok(Some(KeyLifetime::Lease(lease))),
+        (ttl_ms, 0) => check_ttl(at, ttl_ms).map(|()| Some(KeyLifetime::Ttl(ttl_ms))),
         _ => Err(ApiError::bad_request(format!("{at} has both ttl_ms and lease; specify only one"))),
     }
 }
@@ -64,12 +64,12 @@ impl KvService {
         if let Some(put) = &on_expiry {
             self.router.check_key(format_args!("the on_expiry key of {at}"), &put.key)?;
             if put.bytes() > ON_EXPIRY_BYTES_MAX {
-                let what = format!("on_expiry of {at} has {} bytes, but the limit is {ON_EXPIRY_BYTES_MAX}", put.bytes());
-                return Err(ApiError::new(ErrorCode::ValueTooLarge, what)
+                let message = format!("on_expiry of {at} has {} bytes, but the limit is {ON_EXPIRY_BYTES_MAX}", put.bytes());
+                return Err(ApiError::new(ErrorCode::ValueTooLarge, message)
                     .with_remedy("Omit the on_expiry value to reuse the value of the expiring key."));
             }
         }
-        Ok(Op::PutExpiring { key, value, life, on_expiry })
+        Ok(Op::PutExpiring { key, value, lifetime: life, on_expiry })
     }
 }
 
@@ -112,7 +112,7 @@ pub(super) fn to_result(result: OpResult) -> v1::OpResult {
         OpResult::DeleteRange { deleted, .. } => Result::DeleteRange(op_result::DeleteRange { deleted }),
         OpResult::Take { item, moved_to } => Result::Take(op_result::Take { item: item.map(to_item), moved_to }),
         // These results never occur in a client's transaction.
-        OpResult::Done | OpResult::Renew { .. } | OpResult::End { .. } | OpResult::Restore { .. } => {
+        OpResult::Done | OpResult::Renew { .. } | OpResult::Expire { .. } | OpResult::Restore { .. } => {
             return v1::OpResult::default();
         }
     };

@@ -2,25 +2,25 @@
 
 use super::KvService;
 use super::convert::to_change;
-use crate::auth::{Fresh, Keys, Need, Who};
+use crate::auth::{ReadConsistency, Keys, Requirement, Caller};
 use crate::limits::admission::Kind;
-use crate::router::{ReadKey, unexpected_answer};
+use crate::router::{ReadKey, unexpected_response};
 use mareedb_api::{ApiError, time, v1};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::{Op, Txn};
-use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQueryKind};
 use mareedb_ipc::world::wall_ms;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The timeout for reading the local replica's revision, after which the request goes to the leader.
-const LOCAL_LIMIT: Duration = Duration::from_millis(100);
+const LOCAL_TIMEOUT: Duration = Duration::from_millis(100);
 
 impl KvService {
     /// Resolves the revision that a request specifies by number or by time. Returns `None` for the latest revision.
     pub(crate) async fn revision_for(
         &self,
-        who: &Who,
+        caller: &Caller,
         revision: u64,
         at_unix_ms: u64,
         deadline: Instant,
@@ -29,14 +29,14 @@ impl KvService {
             (0, 0) => Ok(None),
             (_, 0) => Ok(Some(Revision(revision))),
             // Boxed because this case is rare and would dominate the size of a read's future.
-            (0, _) => Box::pin(self.revision_at(who, at_unix_ms, deadline)).await.map(Some),
+            (0, _) => Box::pin(self.revision_at(caller, at_unix_ms, deadline)).await.map(Some),
             _ => Err(ApiError::bad_request("specify either a revision or a time, not both")),
         }
     }
 
     /// Returns the last revision of a millisecond once the group's clock has passed it, so that no write can change a
     /// read at that revision (LIN-3). An empty transaction advances the clock of an idle group.
-    async fn revision_at(&self, who: &Who, unix_ms: u64, deadline: Instant) -> Result<Revision, ApiError> {
+    async fn revision_at(&self, caller: &Caller, unix_ms: u64, deadline: Instant) -> Result<Revision, ApiError> {
         let future = || {
             ApiError::bad_request(format!(
                 "{} is in the future; the time on this node is {}",
@@ -47,16 +47,16 @@ impl KvService {
         if unix_ms > wall_ms() + self.router.config.cluster.max_clock_offset_ms {
             return Err(future());
         }
-        let wanted = Revision(Revision::from_unix_ms(unix_ms + 1).0 - 1);
-        let local = self.router.replica_status(Fresh::Local, deadline.min(Instant::now() + LOCAL_LIMIT)).await;
-        if local.is_ok_and(|status| status.revision >= wanted) {
-            return Ok(wanted);
+        let target = Revision(Revision::from_unix_ms(unix_ms + 1).0 - 1);
+        let local = self.router.replica_status(ReadConsistency::Local, deadline.min(Instant::now() + LOCAL_TIMEOUT)).await;
+        if local.is_ok_and(|status| status.revision >= target) {
+            return Ok(target);
         }
         loop {
-            let reached = self.carry_out(who, "txn", Txn::default(), None, None, deadline).await;
+            let reached = self.execute(caller, "txn", Txn::default(), None, None, deadline).await;
             let reached = reached.map_err(crate::router::as_read_error)?.revision;
-            if reached >= wanted {
-                return Ok(wanted);
+            if reached >= target {
+                return Ok(target);
             }
             let behind = Duration::from_millis(unix_ms + 1 - reached.unix_ms());
             if Instant::now() + behind >= deadline {
@@ -70,31 +70,31 @@ impl KvService {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn versions(&self, who: &Who, request: v1::VersionsRequest) -> Result<v1::VersionsResponse, ApiError> {
+    pub async fn versions(&self, caller: &Caller, request: v1::VersionsRequest) -> Result<v1::VersionsResponse, ApiError> {
         self.router.check_key(format_args!("the key"), &request.key)?;
         let deadline = self.router.deadline(request.timeout_ms)?;
         let (read, permit) =
-            self.router.authorize(who, "history", ReadKey(request.key), Fresh::Linearizable, deadline).await?;
+            self.router.authorize(caller, "history", ReadKey(request.key), ReadConsistency::Linearizable, deadline).await?;
         let ReadKey(key) = &*read;
         let _slot = self.router.admit(Kind::Other)?;
         let range = [(key.clone(), mareedb_api::keys::next_key(key))];
-        let question = Question::Versions {
+        let query = LocalQueryKind::Versions {
             key: key.clone(),
             before: Revision(if request.before_revision == 0 { u64::MAX } else { request.before_revision }),
             limit: self.router.page_items(request.limit),
         };
-        let question = &question;
-        let answer = self
+        let query = &query;
+        let response = self
             .router
-            .in_each(&range, deadline, |part| async move {
-                self.router.inquire_in(&part, question.clone(), Fresh::Linearizable, deadline).await
+            .for_each_partition(&range, deadline, |part| async move {
+                self.router.query_partition(&part, query.clone(), ReadConsistency::Linearizable, deadline).await
             })
             .await;
-        match permit.end_read(&read, answer, |_| 0, deadline).await?.pop() {
-            Some(Answer::Versions(changes, more)) => {
+        match permit.finish_read(&read, response, |_| 0, deadline).await?.pop() {
+            Some(LocalQueryResponse::Versions(changes, more)) => {
                 Ok(v1::VersionsResponse { changes: changes.into_iter().map(to_change).collect(), more })
             }
-            _ => Err(unexpected_answer()),
+            _ => Err(unexpected_response()),
         }
     }
 
@@ -102,9 +102,9 @@ impl KvService {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn retention(&self, who: &Who, request: v1::RetentionRequest) -> Result<v1::RetentionResponse, ApiError> {
+    pub async fn retention(&self, caller: &Caller, request: v1::RetentionRequest) -> Result<v1::RetentionResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let grant = self.router.allow_keys(who, "retention", Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        let grant = self.router.allow_keys(caller, "retention", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
         if let Some(v1::RetainedPrefix { prefix, history_ms, .. }) = request.set {
             // A removal goes to all partitions, because a child inherits its parent's prefixes, even those outside its
             // range.
@@ -114,37 +114,37 @@ impl KvService {
             }];
             let op = &Op::Retain { prefix, history_ms };
             // The first partition has all prefixes, and so checks the limits.
-            self.write_one(who, "retention", op.clone(), "", deadline).await?;
-            let retain = |part: crate::router::Part| async move {
+            self.write_one(caller, "retention", op.clone(), "", deadline).await?;
+            let retain = |part: crate::router::PartitionRef| async move {
                 if part.is_first() {
-                    self.router.status_of(&part, Fresh::Linearizable, deadline).await.map(drop)
+                    self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await.map(drop)
                 } else {
                     self.router.write_in(&part, "retention", op.clone(), deadline).await.map(drop)
                 }
             };
-            self.router.in_each(&keys, deadline, retain).await.map_err(|error| {
-                let why = format!("the retention is not yet set in all partitions: {}", error.message);
-                ApiError::new(mareedb_api::ErrorCode::OutcomeUnknown, why).with_remedy("Retry the request.")
+            self.router.for_each_partition(&keys, deadline, retain).await.map_err(|error| {
+                let reason = format!("the retention is not yet set in all partitions: {}", error.message);
+                ApiError::new(mareedb_api::ErrorCode::OutcomeUnknown, reason).with_remedy("Retry the request.")
             })?;
         }
-        let mut status = self.router.replica_status(Fresh::Linearizable, deadline).await?;
+        let mut status = self.router.replica_status(ReadConsistency::Linearizable, deadline).await?;
         if self.router.is_partitioned() {
             // Report only the history that all partitions can serve.
-            let ask = |part: crate::router::Part| async move {
-                Ok((self.router.status_of(&part, Fresh::Linearizable, deadline).await?, part.range))
+            let query = |part: crate::router::PartitionRef| async move {
+                Ok((self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await?, part.range))
             };
-            for (other, range) in self.router.in_each(&[Default::default()], deadline, ask).await? {
+            for (other, range) in self.router.for_each_partition(&[Default::default()], deadline, query).await? {
                 status.oldest = status.oldest.max(other.oldest);
                 for (prefix, history_ms, oldest) in &mut status.retained {
                     if range.contains(prefix) || range.start.starts_with(prefix) {
-                        let there = other.retained.iter().find(|it| it.0 == *prefix);
-                        *history_ms = (*history_ms).min(there.map_or(0, |it| it.1));
-                        *oldest = (*oldest).max(there.map_or(other.oldest, |it| it.2));
+                        let retained = other.retained.iter().find(|it| it.0 == *prefix);
+                        *history_ms = (*history_ms).min(retained.map_or(0, |it| it.1));
+                        *oldest = (*oldest).max(retained.map_or(other.oldest, |it| it.2));
                     }
                 }
             }
         }
-        let prefixes = status.retained.into_iter().filter(|(prefix, ..)| grant.reads(Keys::Prefix(prefix)));
+        let prefixes = status.retained.into_iter().filter(|(prefix, ..)| grant.can_read(Keys::Prefix(prefix)));
         Ok(v1::RetentionResponse {
             oldest_revision: status.oldest.0,
             prefixes: prefixes

@@ -12,9 +12,9 @@ pub use condition::{Condition, Versions};
 pub use range::Page;
 pub(crate) use range::{continue_at, key_range};
 
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::limits::admission::Kind;
-use crate::limits::sizes::{check_length, items_within};
+use crate::limits::sizes::{check_length, page_size};
 use crate::router::{Freshness, Router};
 use bytes::Bytes;
 use convert::{Lifetime, to_item};
@@ -54,7 +54,7 @@ impl KvService {
 
     async fn transact(
         &self,
-        who: &Who,
+        caller: &Caller,
         mut txn: Txn,
         identity: Identity<'_>,
         deadline: Instant,
@@ -66,18 +66,18 @@ impl KvService {
             if let Op::Range { limit, .. } | Op::Sorted { limit, .. } = op {
                 let allowed = self.txn_items(*limit);
                 if std::mem::replace(limit, allowed) != allowed && signature.is_some() {
-                    let what = format!("a range in a signed transaction requires a limit between 1 and {}", self.txn_items(0));
-                    return Err(ApiError::bad_request(what));
+                    let message = format!("a range in a signed transaction requires a limit between 1 and {}", self.txn_items(0));
+                    return Err(ApiError::bad_request(message));
                 }
             }
         }
-        self.carry_out(who, "txn", txn, idempotency, signature, deadline).await
+        self.execute(caller, "txn", txn, idempotency, signature, deadline).await
     }
 
     /// Executes a single unsigned operation and returns its revision and result.
     pub(crate) async fn write_one(
         &self,
-        who: &Who,
+        caller: &Caller,
         operation: &'static str,
         op: Op,
         idempotency_key: &str,
@@ -85,8 +85,8 @@ impl KvService {
     ) -> Result<(u64, Option<OpResult>), ApiError> {
         let txn = Txn::from(op);
         let idempotency = new_idempotency_key(&txn, idempotency_key)?;
-        let mut done = self.carry_out(who, operation, txn, idempotency, None, deadline).await?;
-        Ok((done.revision.0, done.results.pop()))
+        let mut result = self.execute(caller, operation, txn, idempotency, None, deadline).await?;
+        Ok((result.revision.0, result.results.pop()))
     }
 
     /// Returns the staleness of a read in milliseconds, or `None` if the read is linearizable or its staleness is
@@ -107,14 +107,14 @@ impl KvService {
     /// because the fingerprint covers the transaction as it is logged (BFT-11).
     fn txn_items(&self, limit: u32) -> u32 {
         match self.router.view().and_then(|view| Some(view.bft.as_ref()?.page_items)) {
-            Some(max) => items_within(limit.into(), max),
+            Some(max) => page_size(limit.into(), max),
             None => self.router.page_items(limit.into()),
         }
     }
 
-    async fn carry_out(
+    async fn execute(
         &self,
-        who: &Who,
+        caller: &Caller,
         operation: &'static str,
         txn: Txn,
         idempotency: Option<IdempotencyKey>,
@@ -126,21 +126,21 @@ impl KvService {
         }
         let slot = self.router.admit(Kind::Write)?;
         let (is_keyed, is_signed) = (idempotency.is_some(), signature.is_some());
-        let done = self.router.write(who, operation, txn, idempotency, signature, deadline).await;
-        let done = done.map_err(|error| if is_signed { signature::left_open(error) } else { error });
-        let done = done.map_err(|error| ApiError {
+        let result = self.router.write(caller, operation, txn, idempotency, signature, deadline).await;
+        let result = result.map_err(|error| if is_signed { signature::to_outcome_unknown(error) } else { error });
+        let result = result.map_err(|error| ApiError {
             // An idempotency key makes a retry safe, whatever the outcome was.
             retryable: error.retryable || (is_keyed && error.code == ErrorCode::OutcomeUnknown),
             ..error
         })?;
         slot.on_served();
-        Ok(done)
+        Ok(result)
     }
 
     /// Executes a single operation on a key if the condition holds.
     async fn write_if(
         &self,
-        who: &Who,
+        caller: &Caller,
         key: &Bytes,
         condition: &Condition,
         op: Op,
@@ -164,15 +164,15 @@ impl KvService {
                 return Err(condition.not_met(key));
             };
             if self.router.is_bft() && idempotency.is_some() {
-                let what = "in BFT mode a write with an idempotency key supports only one revision in If-Match";
-                return Err(ApiError::new(ErrorCode::Unsupported, what)
+                let message = "in BFT mode a write with an idempotency key supports only one revision in If-Match";
+                return Err(ApiError::new(ErrorCode::Unsupported, message)
                     .with_remedy("Specify a single revision, or omit the idempotency key."));
             }
             // A transaction can match only one revision, so use the key's current one. If the key changes in the
             // meantime, its new revision cannot be in the list: revisions only increase, and the client has already
             // seen all that it lists.
             // Boxed because this case is rare and would dominate the size of this future.
-            let now = Box::pin(self.revision_of(who, key, deadline)).await?;
+            let now = Box::pin(self.revision_of(caller, key, deadline)).await?;
             let revision = revisions.iter().find(|revision| **revision == now);
             let one = Condition {
                 if_match: Some(Versions::Of(vec![*revision.unwrap_or(first)])),
@@ -180,17 +180,17 @@ impl KvService {
             };
             txn.compare = one.compares(key);
         }
-        let done = self.carry_out(who, operation, txn, idempotency, signature, deadline).await?;
-        if !done.succeeded {
+        let result = self.execute(caller, operation, txn, idempotency, signature, deadline).await?;
+        if !result.succeeded {
             return Err(condition.not_met(key));
         }
-        Ok(done)
+        Ok(result)
     }
 
     /// Reads the modification revision of a key, or 0 if the key is absent.
-    async fn revision_of(&self, who: &Who, key: &Bytes, deadline: Instant) -> Result<u64, ApiError> {
+    async fn revision_of(&self, caller: &Caller, key: &Bytes, deadline: Instant) -> Result<u64, ApiError> {
         let query = Query::Get { key: key.clone(), revision: None };
-        let found = self.router.read(who, Kind::Get, key, query, Freshness::Linearizable, deadline).await?;
+        let found = self.router.read(caller, Kind::Get, key, query, Freshness::Linearizable, deadline).await?;
         let item = found.items.first();
         Ok(item.map_or(0, |item| item.mod_revision.0))
     }
@@ -199,9 +199,9 @@ impl KvService {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn put(&self, who: &Who, request: v1::PutRequest) -> Result<v1::PutResponse, ApiError> {
+    pub async fn put(&self, caller: &Caller, request: v1::PutRequest) -> Result<v1::PutResponse, ApiError> {
         let condition = Condition::of(request.if_absent, request.if_mod_revision);
-        self.put_if(who, request, &condition).await
+        self.put_if(caller, request, &condition).await
     }
 
     /// Writes a value like [`Self::put`], but uses `condition` instead of the request's own.
@@ -210,7 +210,7 @@ impl KvService {
     /// See docs/errors.md.
     pub async fn put_if(
         &self,
-        who: &Who,
+        caller: &Caller,
         request: v1::PutRequest,
         condition: &Condition,
     ) -> Result<v1::PutResponse, ApiError> {
@@ -220,17 +220,17 @@ impl KvService {
         let lifetime = Lifetime { ttl_ms: request.ttl_ms, lease: request.lease, on_expiry: request.on_expiry };
         let op = self.put_op(format_args!("the put"), key.clone(), request.value, lifetime)?;
         let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
-        let done = self.write_if(who, &key, condition, op, identity, request.timeout_ms).await?;
-        Ok(v1::PutResponse { revision: done.revision.0 })
+        let result = self.write_if(caller, &key, condition, op, identity, request.timeout_ms).await?;
+        Ok(v1::PutResponse { revision: result.revision.0 })
     }
 
     /// Deletes a key, if the request's own condition holds.
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn delete(&self, who: &Who, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, ApiError> {
+    pub async fn delete(&self, caller: &Caller, request: v1::DeleteRequest) -> Result<v1::DeleteResponse, ApiError> {
         let condition = Condition::of(false, request.if_mod_revision);
-        self.delete_if(who, request, &condition).await
+        self.delete_if(caller, request, &condition).await
     }
 
     /// Deletes a key like [`Self::delete`], but uses `condition` instead of the request's own.
@@ -239,7 +239,7 @@ impl KvService {
     /// See docs/errors.md.
     pub async fn delete_if(
         &self,
-        who: &Who,
+        caller: &Caller,
         request: v1::DeleteRequest,
         condition: &Condition,
     ) -> Result<v1::DeleteResponse, ApiError> {
@@ -247,16 +247,16 @@ impl KvService {
         let key = request.key;
         let op = Op::Delete { key: key.clone() };
         let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
-        let done = self.write_if(who, &key, condition, op, identity, request.timeout_ms).await?;
-        let deleted = matches!(done.results.first(), Some(OpResult::Delete { deleted: true }));
-        Ok(v1::DeleteResponse { deleted, revision: deleted.then_some(done.revision.0) })
+        let result = self.write_if(caller, &key, condition, op, identity, request.timeout_ms).await?;
+        let deleted = matches!(result.results.first(), Some(OpResult::Delete { deleted: true }));
+        Ok(v1::DeleteResponse { deleted, revision: deleted.then_some(result.revision.0) })
     }
 
     /// Reads one key.
     ///
     /// # Errors
     /// See docs/errors.md. An absent key is not an error.
-    pub async fn get(&self, who: &Who, request: v1::GetRequest) -> Result<v1::GetResponse, ApiError> {
+    pub async fn get(&self, caller: &Caller, request: v1::GetRequest) -> Result<v1::GetResponse, ApiError> {
         self.router.check_key(format_args!("the key"), &request.key)?;
         let deadline = self.router.deadline(request.timeout_ms)?;
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
@@ -266,9 +266,9 @@ impl KvService {
         };
         let query = Query::Get {
             key: request.key.clone(),
-            revision: self.revision_for(who, request.revision, request.at_unix_ms, deadline).await?,
+            revision: self.revision_for(caller, request.revision, request.at_unix_ms, deadline).await?,
         };
-        let response = self.router.read(who, kind, &request.key, query, freshness, deadline).await?;
+        let response = self.router.read(caller, kind, &request.key, query, freshness, deadline).await?;
         Ok(v1::GetResponse {
             age_ms: self.age_ms(freshness, &request.key, response.applied_index),
             item: response.items.into_iter().next().map(to_item),
@@ -277,9 +277,9 @@ impl KvService {
 }
 
 /// Returns the milliseconds until `deadline`. The result is at least 1, because 0 selects the default timeout.
-pub(crate) fn left_ms(deadline: Instant) -> u64 {
-    let left = deadline.saturating_duration_since(Instant::now());
-    u64::try_from(left.as_millis()).unwrap_or(u64::MAX).max(1)
+pub(crate) fn remaining_ms(deadline: Instant) -> u64 {
+    let remaining = deadline.saturating_duration_since(Instant::now());
+    u64::try_from(remaining.as_millis()).unwrap_or(u64::MAX).max(1)
 }
 
 /// Pairs an idempotency key with the transaction's fingerprint. Returns `None` if the key is empty.
@@ -325,7 +325,7 @@ mod tests {
     use mareedb_config::Config;
 
     #[test]
-    fn a_limit_loosens_linearizable_reads_and_no_others() {
+    fn max_staleness_relaxes_only_linearizable_reads() {
         let freshness = |consistency: Consistency, ms| freshness(consistency.into(), ms);
         let second = Freshness::AtMost(Duration::from_secs(1));
         assert_eq!(freshness(Consistency::Linearizable, 1_000), Ok(second));
@@ -351,12 +351,12 @@ mod tests {
         }
         // The range request accepts the bound, and fails only because no group is known yet.
         let request = v1::RangeRequest { start: next, timeout_ms: 1, ..v1::RangeRequest::default() };
-        let page = KvService::new(router).page(Who::itself(), &request, 1).await;
+        let page = KvService::new(router).page(Caller::internal(), &request, 1).await;
         assert_eq!(page.err().map(|error| error.code), Some(ErrorCode::NotReady));
     }
 
     #[test]
-    fn keys_are_shown_as_text_and_cut() {
+    fn displayed_keys_are_escaped_and_truncated() {
         assert_eq!(display_key(b"a\n\xff"), r"the key 'a\n\xff'");
         let long = display_key(&[b'k'; 4096]);
         assert!(long.len() < 150 && long.ends_with("of 4096 bytes"), "{long}");

@@ -2,9 +2,9 @@
 
 use super::convert::{self, to_item};
 use super::{BOUND_BYTES_MAX, KvService, TXN_BOUND_BYTES_MAX, check_bounds, freshness};
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::limits::admission::Kind;
-use crate::router::unexpected_answer;
+use crate::router::unexpected_response;
 use bytes::Bytes;
 use mareedb_api::keys::{after_prefix, next_key};
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -94,15 +94,15 @@ impl KvService {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn page(&self, who: &Who, request: &v1::RangeRequest, limit: u32) -> Result<Page, ApiError> {
+    pub async fn page(&self, caller: &Caller, request: &v1::RangeRequest, limit: u32) -> Result<Page, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
-        self.page_by(who, request, limit, deadline).await
+        self.page_with_deadline(caller, request, limit, deadline).await
     }
 
     /// Reads a page like [`Self::page`], but with an explicit deadline.
-    pub(crate) async fn page_by(
+    pub(crate) async fn page_with_deadline(
         &self,
-        who: &Who,
+        caller: &Caller,
         request: &v1::RangeRequest,
         limit: u32,
         deadline: Instant,
@@ -116,7 +116,7 @@ impl KvService {
         check_bounds(at, &start, &end, BOUND_BYTES_MAX)?;
         let freshness = freshness(request.consistency, request.max_staleness_ms)?;
         let max_bytes = u32::try_from(self.router.config.limits.page_bytes_max).unwrap_or(u32::MAX);
-        let revision = self.revision_for(who, request.revision, request.at_unix_ms, deadline).await?;
+        let revision = self.revision_for(caller, request.revision, request.at_unix_ms, deadline).await?;
         let query = if order == Order::Key {
             Query::Range { start: start.clone(), end, limit, max_bytes, revision, keys_only }
         } else {
@@ -137,7 +137,7 @@ impl KvService {
                 after,
             }))
         };
-        let mut response = self.router.read(who, Kind::Other, &start, query, freshness, deadline).await?;
+        let mut response = self.router.read(caller, Kind::Other, &start, query, freshness, deadline).await?;
         if request.correct_expiry {
             self.correct_expiry(&mut response.items, deadline).await?;
         }
@@ -154,13 +154,13 @@ impl KvService {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn count(&self, who: &Who, mut request: v1::RangeRequest) -> Result<v1::CountResponse, ApiError> {
+    pub async fn count(&self, caller: &Caller, mut request: v1::RangeRequest) -> Result<v1::CountResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
         (request.keys_only, request.order, request.after) = (true, v1::Order::Key.into(), None);
         let mut count = 0;
         loop {
             let page =
-                self.page_by(who, &request, self.router.page_items(0), deadline).await.map_err(
+                self.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await.map_err(
                     |error| match count {
                         1.. if Instant::now() >= deadline => ApiError::new(
                             error.code,
@@ -186,7 +186,7 @@ impl KvService {
     /// See docs/errors.md. A partial deletion also returns OUTCOME_UNKNOWN.
     pub async fn delete_range(
         &self,
-        who: &Who,
+        caller: &Caller,
         request: v1::DeleteRangeRequest,
     ) -> Result<v1::DeleteRangeResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
@@ -202,17 +202,17 @@ impl KvService {
                 key.len()
             )));
         }
-        let (mut all, mut part) = (0, 0_u32);
+        let (mut total, mut batch) = (0, 0_u32);
         loop {
-            let key = if part == 0 || key.is_empty() { key.clone() } else { format!("{key}\0{part}") };
+            let key = if batch == 0 || key.is_empty() { key.clone() } else { format!("{key}\0{batch}") };
             let op = Op::DeleteRange { start, end: end.clone(), in_parts: true };
-            let done = self.write_one(who, "delete", op, &key, deadline).await.map_err(|error| match part {
+            let result = self.write_one(caller, "delete", op, &key, deadline).await.map_err(|error| match batch {
                 0 => error,
                 _ => ApiError {
                     retryable: true,
                     ..ApiError::new(
                         ErrorCode::OutcomeUnknown,
-                        format!("the range was only partly deleted: {all} keys were deleted, and the next batch failed ({})", error.message),
+                        format!("the range was only partly deleted: {total} keys were deleted, and the next batch failed ({})", error.message),
                     )
                     .with_remedy(match crate::router::is_low_disk(&error) {
                         true => "Retry after storage.history_ms, when the space of the deleted keys has been reclaimed.",
@@ -220,14 +220,14 @@ impl KvService {
                     })
                 },
             })?;
-            let (revision, Some(OpResult::DeleteRange { deleted, next })) = done else {
-                return Err(unexpected_answer());
+            let (revision, Some(OpResult::DeleteRange { deleted, next })) = result else {
+                return Err(unexpected_response());
             };
-            (all, part) = (all + deleted, part + 1);
+            (total, batch) = (total + deleted, batch + 1);
             match next {
                 Some(next) => start = next,
                 None => {
-                    return Ok(v1::DeleteRangeResponse { deleted: all, revision });
+                    return Ok(v1::DeleteRangeResponse { deleted: total, revision });
                 }
             }
         }

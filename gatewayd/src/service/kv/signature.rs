@@ -4,7 +4,7 @@ use super::KvService;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::lasting::command::{ClientSignature, Op, Txn};
-use mareedb_ipc::wire::lasting::expiry::Life;
+use mareedb_ipc::wire::lasting::expiry::KeyLifetime;
 use mareedb_trust::signed_write::WriteSignature;
 
 /// The request fields that identify a write and its author. Either may be empty.
@@ -27,7 +27,7 @@ impl KvService {
             ));
         }
         let signed = identity.signature.parse::<WriteSignature>();
-        let signed = signed.map_err(|why| ApiError::bad_request(format!("the signature is malformed: {why}")))?;
+        let signed = signed.map_err(|reason| ApiError::bad_request(format!("the signature is malformed: {reason}")))?;
         Ok(Some(Box::new(ClientSignature {
             public_key: signed.public_key,
             expires_unix_ms: signed.expires_unix_ms,
@@ -38,34 +38,34 @@ impl KvService {
 
 /// Rejects a transaction that the signature format cannot represent.
 pub(super) fn check_signable(txn: &Txn) -> Result<(), ApiError> {
-    let is_said = |op: &Op| {
+    let is_signable = |op: &Op| {
         matches!(
             op,
             Op::Put { .. }
                 | Op::Delete { .. }
                 | Op::Get { .. }
                 | Op::Range { .. }
-                | Op::PutExpiring { life: Life::Ttl(_), on_expiry: None, .. }
+                | Op::PutExpiring { lifetime: KeyLifetime::Ttl(_), on_expiry: None, .. }
         )
     };
-    if txn.ops().all(is_said) && !txn.compare.iter().any(|it| it.op.admits_absent()) {
+    if txn.ops().all(is_signable) && !txn.compare.iter().any(|it| it.op.admits_absent()) {
         return Ok(());
     }
-    let what = "a signed write supports only puts (with or without a TTL), deletes, gets, ranges in key order, and comparisons without or_absent";
-    Err(ApiError::new(ErrorCode::Unsupported, what).with_remedy("Remove the unsupported operations, or send the write unsigned."))
+    let message = "a signed write supports only puts (with or without a TTL), deletes, gets, ranges in key order, and comparisons without or_absent";
+    Err(ApiError::new(ErrorCode::Unsupported, message).with_remedy("Remove the unsupported operations, or send the write unsigned."))
 }
 
 /// Converts a transient rejection of a signed write to OUTCOME_UNKNOWN. Other nodes may have seen the write, and any of
 /// them can resubmit it.
-pub(super) fn left_open(error: ApiError) -> ApiError {
+pub(super) fn to_outcome_unknown(error: ApiError) -> ApiError {
     use ErrorCode::{NoQuorum, NotReady, OutcomeUnknown, Overloaded, QuotaExceeded};
     if !matches!(error.code, NoQuorum | NotReady | Overloaded | QuotaExceeded) {
         return error;
     }
-    let what = format!(
+    let message = format!(
         "{}: {}. A signed write can still take effect until its signature expires",
         error.code.as_str(),
         error.message
     );
-    ApiError::new(OutcomeUnknown, what)
+    ApiError::new(OutcomeUnknown, message)
 }

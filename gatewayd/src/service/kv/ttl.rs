@@ -2,11 +2,11 @@
 //! while there is no leader (ADR 20).
 
 use super::KvService;
-use crate::auth::Fresh;
-use crate::router::unexpected_answer;
+use crate::auth::ReadConsistency;
+use crate::router::unexpected_response;
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::lasting::command::Item;
-use mareedb_ipc::wire::lasting::inquiry::{Answer, Question};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQueryKind};
 use mareedb_ipc::world::wall_ms;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -23,18 +23,18 @@ impl KvService {
         let mut clocks = BTreeMap::new();
         for item in items {
             let Some(expiry) = item.expiry.as_mut().filter(|expiry| expiry.lease == 0) else { continue };
-            let part = self.router.part_of(&item.key);
+            let part = self.router.partition_of(&item.key);
             let (unix_ms, clock_ms) = match clocks.entry(part.group) {
                 Entry::Occupied(known) => *known.get(),
                 Entry::Vacant(unknown) => {
-                    let answer = self.router.inquire_in(&part, Question::Status, Fresh::Linearizable, deadline).await?;
-                    let Answer::Status(status) = answer else { return Err(unexpected_answer()) };
+                    let response = self.router.query_partition(&part, LocalQueryKind::Status, ReadConsistency::Linearizable, deadline).await?;
+                    let LocalQueryResponse::Status(status) = response else { return Err(unexpected_response()) };
                     *unknown.insert((status.revision.unix_ms().min(wall_ms()), status.clock_ms))
                 }
             };
-            let end_ms = expiry.due_ms.checked_sub(clock_ms).map_or(0, |left_ms| unix_ms + left_ms);
-            if end_ms > expiry.unix_ms + TOLERANCE_MS {
-                expiry.unix_ms = end_ms;
+            let expires_ms = expiry.due_ms.checked_sub(clock_ms).map_or(0, |remaining_ms| unix_ms + remaining_ms);
+            if expires_ms > expiry.unix_ms + TOLERANCE_MS {
+                expiry.unix_ms = expires_ms;
             }
         }
         Ok(())

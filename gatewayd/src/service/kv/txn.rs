@@ -3,7 +3,7 @@
 use super::convert::{self, Lifetime, to_result};
 use super::range::{bounds, key_range};
 use super::{Identity, KvService, TXN_BOUND_BYTES_MAX, check_bounds};
-use crate::auth::Who;
+use crate::auth::Caller;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn};
@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use tokio::time::Instant;
 
 /// Whether an operation is a historical read. History is immutable, so this node serves such reads outside the log.
-fn reads_past(op: &v1::Op) -> bool {
+fn is_historical_read(op: &v1::Op) -> bool {
     match &op.op {
         Some(v1::op::Op::Get(get)) => get.revision != 0 || get.at_unix_ms != 0,
         Some(v1::op::Op::Range(range)) => range.revision != 0 || range.at_unix_ms != 0,
@@ -21,9 +21,9 @@ fn reads_past(op: &v1::Op) -> bool {
 }
 
 /// Returns the historical reads in a branch, each with its index.
-fn past_reads(ops: &[v1::Op]) -> Vec<(usize, v1::Op)> {
-    let past = ops.iter().enumerate().filter(|(_, op)| reads_past(op));
-    past.map(|(at, op)| (at, op.clone())).collect()
+fn historical_reads(ops: &[v1::Op]) -> Vec<(usize, v1::Op)> {
+    let historical = ops.iter().enumerate().filter(|(_, op)| is_historical_read(op));
+    historical.map(|(at, op)| (at, op.clone())).collect()
 }
 
 impl KvService {
@@ -31,7 +31,7 @@ impl KvService {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn txn(&self, who: &Who, request: v1::TxnRequest) -> Result<v1::TxnResponse, ApiError> {
+    pub async fn txn(&self, caller: &Caller, request: v1::TxnRequest) -> Result<v1::TxnResponse, ApiError> {
         let limits = &self.router.config.limits;
         let operations = request.compare.len().max(request.success.len()).max(request.failure.len());
         if operations as u64 > limits.txn_operations_max {
@@ -40,8 +40,8 @@ impl KvService {
                 limits.txn_operations_max
             )));
         }
-        let past = [past_reads(&request.success), past_reads(&request.failure)];
-        let has_past = past.iter().any(|reads| !reads.is_empty());
+        let historical = [historical_reads(&request.success), historical_reads(&request.failure)];
+        let has_historical = historical.iter().any(|reads| !reads.is_empty());
         let txn = Txn {
             compare: request
                 .compare
@@ -52,20 +52,20 @@ impl KvService {
             success: self.operations("success", request.success)?,
             failure: self.operations("failure", request.failure)?,
         };
-        if txn.compare.is_empty() && txn.success.is_empty() && txn.failure.is_empty() && !has_past {
+        if txn.compare.is_empty() && txn.success.is_empty() && txn.failure.is_empty() && !has_historical {
             return Err(ApiError::bad_request("the transaction is empty"));
         }
         let deadline = self.router.deadline(request.timeout_ms)?;
         let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
-        if has_past && !request.signature.is_empty() {
+        if has_historical && !request.signature.is_empty() {
             return Err(ApiError::bad_request(
                 "a signed transaction cannot contain historical reads, because they bypass the validators",
             ));
         }
         // Read before writing, so that an error means that nothing was changed. Boxed because this case is rare.
-        let [success, failure] = if has_past {
-            let past = Box::pin(self.read_past(who, past, deadline)).await;
-            past.map_err(|mut error| {
+        let [success, failure] = if has_historical {
+            let historical = Box::pin(self.read_historical(caller, historical, deadline)).await;
+            historical.map_err(|mut error| {
                 if !identity.idempotency_key.is_empty() {
                     error.message.push_str("; an earlier attempt with this idempotency key may have been applied");
                 }
@@ -74,18 +74,18 @@ impl KvService {
         } else {
             Default::default()
         };
-        let done = self.transact(who, txn, identity, deadline).await?;
-        let mut results: Vec<_> = done.results.into_iter().map(to_result).collect();
-        for (at, result) in if done.succeeded { success } else { failure } {
+        let outcome = self.transact(caller, txn, identity, deadline).await?;
+        let mut results: Vec<_> = outcome.results.into_iter().map(to_result).collect();
+        for (at, result) in if outcome.succeeded { success } else { failure } {
             results.insert(at.min(results.len()), result);
         }
-        Ok(v1::TxnResponse { succeeded: done.succeeded, revision: done.revision.0, results })
+        Ok(v1::TxnResponse { succeeded: outcome.succeeded, revision: outcome.revision.0, results })
     }
 
     /// Executes the historical reads of both branches.
-    async fn read_past(
+    async fn read_historical(
         &self,
-        who: &Who,
+        caller: &Caller,
         lists: [Vec<(usize, v1::Op)>; 2],
         deadline: Instant,
     ) -> Result<[Vec<(usize, v1::OpResult)>; 2], ApiError> {
@@ -95,9 +95,9 @@ impl KvService {
             for (at, op) in list {
                 let result = match op.op {
                     Some(v1::op::Op::Get(v1::op::Get { key, revision, at_unix_ms })) => {
-                        let timeout_ms = super::left_ms(deadline);
+                        let timeout_ms = super::remaining_ms(deadline);
                         let found = self.get(
-                            who,
+                            caller,
                             v1::GetRequest { key, revision, at_unix_ms, timeout_ms, ..v1::GetRequest::default() },
                         );
                         Kind::Get(op_result::Get { item: found.await?.item })
@@ -120,7 +120,7 @@ impl KvService {
                             order,
                             ..v1::RangeRequest::default()
                         };
-                        let page = self.page_by(who, &request, self.router.page_items(limit), deadline).await?;
+                        let page = self.page_with_deadline(caller, &request, self.router.page_items(limit), deadline).await?;
                         Kind::Range(op_result::Range { items: page.items, more: page.next.is_some() })
                     }
                     _ => continue,
@@ -159,7 +159,7 @@ impl KvService {
                     &prefix,
                     self.router.config.limits.key_bytes_max,
                 )?;
-                Some(Move { prefix, life, puts_back: take.put_back })
+                Some(Move { prefix, lifetime: life, puts_back: take.put_back })
             }
         };
         Ok(Op::Take(Box::new(Take { start, end, order: convert::order(take.order)?, to })))
@@ -197,7 +197,7 @@ impl KvService {
         let mut written = BTreeMap::new();
         let mut out = Vec::with_capacity(operations.len());
         for (i, operation) in operations.into_iter().enumerate() {
-            if reads_past(&operation) {
+            if is_historical_read(&operation) {
                 continue;
             }
             let op = match operation.op {
@@ -285,13 +285,13 @@ mod tests {
     use std::task::Poll;
 
     /// Returns the transaction that a node with this page limit proposes, and its fingerprint.
-    async fn lowered(request: v1::TxnRequest, page_items_max: u64) -> (Txn, u128) {
+    async fn proposed_txn(request: v1::TxnRequest, page_items_max: u64) -> (Txn, u128) {
         let mut config = Config::default();
         config.limits.page_items_max = page_items_max;
         let mut node = TestNode::new(config);
         node.set_leaders(1, 1);
         let kv = node.services.kv.clone();
-        let txn = kv.txn(Who::itself(), request);
+        let txn = kv.txn(Caller::internal(), request);
         tokio::pin!(txn);
         let (_, command) = node.first_proposal(txn.as_mut()).await;
         let command: Command = decode(&command).unwrap();
@@ -318,14 +318,14 @@ mod tests {
         };
         let beyond = KEY_BYTES_MAX + 1;
         for request in [range(beyond, 0), range(0, beyond)] {
-            let result = poll!(pin!(kv.txn(Who::itself(), request)));
+            let result = poll!(pin!(kv.txn(Caller::internal(), request)));
             let Poll::Ready(Err(error)) = result else {
                 panic!("{result:?}");
             };
             assert_eq!(error.code, ErrorCode::KeyTooLarge);
             assert!(node.has_no_call());
         }
-        let longest = kv.txn(Who::itself(), range(KEY_BYTES_MAX, KEY_BYTES_MAX));
+        let longest = kv.txn(Caller::internal(), range(KEY_BYTES_MAX, KEY_BYTES_MAX));
         node.first_proposal(pin!(longest)).await;
     }
 
@@ -352,9 +352,9 @@ mod tests {
             })
             .collect()
         };
-        let (few, few_print) = lowered(request.clone(), 10).await;
-        let (many, many_print) = lowered(request, 100).await;
-        assert_eq!(few_print, many_print);
+        let (few, few_fingerprint) = proposed_txn(request.clone(), 10).await;
+        let (many, many_fingerprint) = proposed_txn(request, 100).await;
+        assert_eq!(few_fingerprint, many_fingerprint);
         assert_eq!(limits(few), [10, 5, 10, 10, 10]);
         assert_eq!(limits(many), [100, 5, 20, 100, 20]);
     }

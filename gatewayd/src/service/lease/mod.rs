@@ -4,12 +4,12 @@ mod adopted;
 mod expiry;
 mod renewal_check;
 
-pub(crate) use expiry::end_what_is_due;
+pub(crate) use expiry::run_expiry;
 
-use crate::auth::{Fresh, Keys, Need, Who};
+use crate::auth::{ReadConsistency, Keys, Requirement, Caller};
 use crate::limits::admission::Kind;
 use crate::router::leases::LeaseUse;
-use crate::router::{Router, lease_unknown, unexpected_answer};
+use crate::router::{Router, lease_unknown, unexpected_response};
 use crate::service::kv::KvService;
 use crate::service::kv::convert::check_ttl;
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -25,11 +25,11 @@ use tokio::time::{Instant, sleep_until, timeout_at};
 /// Minimum interval between renewal entries.
 const RENEWAL_GAP: Duration = Duration::from_millis(20);
 /// Maximum number of leases in one renewal entry.
-const RENEW_AT_ONCE: usize = 4096;
+const RENEWAL_BATCH_MAX: usize = 4096;
 /// Maximum number of queued renewals.
 const RENEWALS_MAX: usize = 100_000;
 /// The timeout of a proposal that this node initiates.
-const PROPOSAL_LIMIT: Duration = Duration::from_secs(2);
+const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A lease id and the channel that receives its TTL. A TTL of 0 means that the lease no longer exists.
 type Renewal = (u64, oneshot::Sender<Result<u64, ApiError>>);
@@ -42,7 +42,7 @@ pub(crate) struct Renewals(Mutex<Option<VecDeque<Renewal>>>);
 /// Proposes batches of renewals until the queue is empty.
 async fn propose_renewals(service: Arc<LeaseService>) {
     loop {
-        let began = Instant::now();
+        let started = Instant::now();
         let (leases, clients): (Vec<_>, Vec<_>) = {
             let mut waiting = service.renewals.0.lock();
             let queue = waiting.get_or_insert_default();
@@ -51,22 +51,22 @@ async fn propose_renewals(service: Arc<LeaseService>) {
                 *waiting = None;
                 return;
             }
-            queue.drain(..queue.len().min(RENEW_AT_ONCE)).unzip()
+            queue.drain(..queue.len().min(RENEWAL_BATCH_MAX)).unzip()
         };
         // LEASE-3: the response is the outcome of an entry proposed after the request arrived.
-        let done = service
+        let result = service
             .router
-            .write(Who::itself(), "renew", Txn::from(Op::Renew { leases }), None, None, began + PROPOSAL_LIMIT)
+            .write(Caller::internal(), "renew", Txn::from(Op::Renew { leases }), None, None, started + PROPOSAL_TIMEOUT)
             .await;
-        let ttls_ms = done.and_then(|mut done| match done.results.pop() {
+        let ttls_ms = result.and_then(|mut result| match result.results.pop() {
             Some(OpResult::Renew { ttls_ms }) if ttls_ms.len() == clients.len() => Ok(ttls_ms),
-            _ => Err(unexpected_answer()),
+            _ => Err(unexpected_response()),
         });
         for (at, client) in clients.into_iter().enumerate() {
             // The client may have disconnected.
             let _ = client.send(ttls_ms.as_ref().map(|all| all[at]).map_err(ApiError::clone));
         }
-        sleep_until(began + RENEWAL_GAP).await;
+        sleep_until(started + RENEWAL_GAP).await;
     }
 }
 
@@ -88,16 +88,16 @@ impl LeaseService {
     }
 
     /// Grants a new lease.
-    pub(crate) async fn grant(&self, who: &Who, request: v1::GrantRequest) -> Result<v1::Lease, ApiError> {
+    pub(crate) async fn grant(&self, caller: &Caller, request: v1::GrantRequest) -> Result<v1::Lease, ApiError> {
         let (ttl_ms, deadline) = (request.ttl_ms, self.router.deadline(request.timeout_ms)?);
         check_ttl(format_args!("the lease"), ttl_ms)?;
         let (lease, _) =
-            self.kv.write_one(who, "grant", Op::Grant { ttl_ms }, &request.idempotency_key, deadline).await?;
+            self.kv.write_one(caller, "grant", Op::Grant { ttl_ms }, &request.idempotency_key, deadline).await?;
         Ok(v1::Lease { lease, ttl_ms, ..v1::Lease::default() })
     }
 
     /// Resets a lease to its full TTL.
-    pub(crate) async fn renew(self: &Arc<Self>, who: &Who, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
+    pub(crate) async fn renew(self: &Arc<Self>, caller: &Caller, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.router.deadline(request.timeout_ms)?);
         // The error is retryable, because renewing twice is harmless.
         let unknown = ApiError::new(
@@ -107,8 +107,8 @@ impl LeaseService {
         let mut last_error =
             ApiError { retryable: true, ..unknown.with_remedy("Retry the renewal on this node or another one.") };
         loop {
-            self.allow_renewal(who, lease, deadline).await?;
-            let (client, answer) = oneshot::channel();
+            self.allow_renewal(caller, lease, deadline).await?;
+            let (client, response) = oneshot::channel();
             match &mut *self.renewals.0.lock() {
                 Some(queue) if queue.len() >= RENEWALS_MAX => return Err(self.router.overloaded()),
                 Some(queue) => queue.push_back((lease, client)),
@@ -117,7 +117,7 @@ impl LeaseService {
                     tokio::spawn(propose_renewals(self.clone()));
                 }
             }
-            match timeout_at(deadline, answer).await {
+            match timeout_at(deadline, response).await {
                 Ok(Ok(Ok(0))) => return Err(lease_unknown(lease)),
                 Ok(Ok(Ok(ttl_ms))) => {
                     return Ok(v1::Lease { lease, ttl_ms, ..v1::Lease::default() });
@@ -131,20 +131,20 @@ impl LeaseService {
     }
 
     /// Revokes a lease and deletes its keys.
-    pub(crate) async fn revoke(&self, who: &Who, request: v1::LeaseRequest) -> Result<v1::RevokeResponse, ApiError> {
+    pub(crate) async fn revoke(&self, caller: &Caller, request: v1::LeaseRequest) -> Result<v1::RevokeResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let grant = self.router.allow_lease(who, request.lease, LeaseUse::Revoke, deadline).await?;
-        let entry = self.router.audit_revocation(who, &grant, request.lease, deadline).await?;
+        let grant = self.router.allow_lease(caller, request.lease, LeaseUse::Revoke, deadline).await?;
+        let entry = self.router.audit_revocation(caller, &grant, request.lease, deadline).await?;
         let op = Op::Revoke { lease: request.lease };
-        let done = self.kv.write_one(who, "revoke", op, &request.idempotency_key, deadline).await;
+        let outcome = self.kv.write_one(caller, "revoke", op, &request.idempotency_key, deadline).await;
         if let Some(mut entry) = entry {
-            entry.end(done.as_ref().map(|(revision, _)| *revision));
+            entry.set_outcome(outcome.as_ref().map(|(revision, _)| *revision));
         }
-        let (revision, mut result) = done?;
+        let (revision, mut result) = outcome?;
         // The lease is already revoked. If this loop fails, the leader deletes the remaining keys.
-        while let Some(OpResult::End { more: true }) = result {
-            let done = self.kv.write_one(Who::itself(), "revoke", Op::EndDue, "", deadline).await;
-            result = done.ok().and_then(|(_, result)| result);
+        while let Some(OpResult::Expire { more: true }) = result {
+            let outcome = self.kv.write_one(Caller::internal(), "revoke", Op::ExpireDue, "", deadline).await;
+            result = outcome.ok().and_then(|(_, result)| result);
         }
         if self.router.is_partitioned() {
             // If this fails, the leaders of the partitions delete the keys.
@@ -154,32 +154,32 @@ impl LeaseService {
     }
 
     /// Reads a lease from the first partition. Fails if its expiry or revocation has started.
-    pub(crate) async fn living_lease(&self, lease: u64, deadline: Instant) -> Result<LeaseStatus, ApiError> {
-        let first = self.router.leases_from(lease, 1, Fresh::Linearizable, deadline).await?.pop();
+    pub(crate) async fn live_lease(&self, lease: u64, deadline: Instant) -> Result<LeaseStatus, ApiError> {
+        let first = self.router.leases_from(lease, 1, ReadConsistency::Linearizable, deadline).await?.pop();
         first.filter(|first| first.id == lease).ok_or_else(|| lease_unknown(lease))
     }
 
     /// Reads a lease with its keys.
-    pub(crate) async fn look_at_lease(&self, who: &Who, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
+    pub(crate) async fn get_lease(&self, caller: &Caller, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.router.deadline(request.timeout_ms)?);
-        let grant = self.router.allow_lease(who, lease, LeaseUse::Look, deadline).await?;
+        let grant = self.router.allow_lease(caller, lease, LeaseUse::Inspect, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
-        let status = self.living_lease(lease, deadline).await?;
-        let (mut keys, more) = self.keys_of_lease(lease, Fresh::Linearizable, deadline).await?;
-        keys.retain(|key| grant.reads(Keys::One(key)));
+        let status = self.live_lease(lease, deadline).await?;
+        let (mut keys, more) = self.keys_of_lease(lease, ReadConsistency::Linearizable, deadline).await?;
+        keys.retain(|key| grant.can_read(Keys::One(key)));
         Ok(v1::Lease { keys, more, ..to_lease(&status) })
     }
 
     /// Reads a page of the leases.
     pub(crate) async fn list_leases(
         &self,
-        who: &Who,
+        caller: &Caller,
         request: v1::ListLeasesRequest,
     ) -> Result<v1::ListLeasesResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let grant = self.router.allow_keys(who, "leases", Need::AnyKey, Fresh::Linearizable, deadline).await?;
+        let grant = self.router.allow_keys(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
-        let is_shown = |lease: &LeaseStatus| lease.by == grant.user || grant.reads(Keys::Prefix(b""));
+        let is_visible = |lease: &LeaseStatus| lease.by == grant.user || grant.can_read(Keys::Prefix(b""));
         let mut after = request.after;
         // Skip pages without visible leases, because an empty page tells the client that the list is complete.
         let leases = loop {
@@ -188,13 +188,13 @@ impl LeaseService {
                 .leases_from(
                     after.saturating_add(1),
                     self.router.page_items(request.limit),
-                    Fresh::Linearizable,
+                    ReadConsistency::Linearizable,
                     deadline,
                 )
                 .await?;
             let Some(last) = page.last() else { break page };
             after = last.id;
-            page.retain(is_shown);
+            page.retain(is_visible);
             if !page.is_empty() {
                 break page;
             }

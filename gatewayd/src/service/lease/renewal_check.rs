@@ -4,7 +4,7 @@
 //! lease may have more keys than can be read in the time of a renewal.
 
 use super::LeaseService;
-use crate::auth::{Fresh, Grant, Who};
+use crate::auth::{ReadConsistency, Grant, Caller};
 use crate::router::leases::{LeaseUse, is_forbidden, writes_all};
 use mareedb_api::ApiError;
 use std::sync::Arc;
@@ -12,9 +12,9 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
 /// Maximum time that a renewal waits for a check. The wait is also capped at a quarter of its remaining time.
-const WAIT_LIMIT: Duration = Duration::from_secs(1);
+const CHECK_WAIT_MAX: Duration = Duration::from_secs(1);
 /// The timeout for reading one page of keys, after which the check is abandoned.
-const PAGE_LIMIT: Duration = Duration::from_secs(2);
+const PAGE_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl LeaseService {
     /// Checks that the caller may renew a lease.
@@ -23,25 +23,25 @@ impl LeaseService {
     /// leases of all others to expire.
     pub(super) async fn allow_renewal(
         self: &Arc<Self>,
-        who: &Who,
+        caller: &Caller,
         lease: u64,
         deadline: Instant,
     ) -> Result<(), ApiError> {
         let policy_version = self.router.access.version();
-        let grant = self.router.allow_lease(who, lease, LeaseUse::Renew, deadline).await?;
+        let grant = self.router.allow_lease(caller, lease, LeaseUse::Renew, deadline).await?;
         if writes_all(&grant)
             || self.router.checked_leases.is_allowed(policy_version, lease, &grant.user)
             || self.router.owner_of(lease, deadline).await?.is_none_or(|owner| owner.is_empty())
         {
             return Ok(());
         }
-        let (mut end, is_first) = self.router.checked_leases.join(lease);
+        let (mut finished, is_first) = self.router.checked_leases.join(lease);
         if is_first {
             tokio::spawn(self.clone().check_keys_of_lease(policy_version, lease, grant.clone()));
         }
-        let _ = timeout(WAIT_LIMIT.min(deadline.saturating_duration_since(Instant::now()) / 4), end.changed()).await;
+        let _ = timeout(CHECK_WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 4), finished.changed()).await;
         if self.router.checked_leases.is_denied(lease) {
-            return Err(self.router.deny_keys_of_lease(who, &grant, lease, LeaseUse::Renew));
+            return Err(self.router.deny_keys_of_lease(caller, &grant, lease, LeaseUse::Renew));
         }
         Ok(())
     }
@@ -49,7 +49,7 @@ impl LeaseService {
     async fn check_keys_of_lease(self: Arc<Self>, policy_version: u64, lease: u64, grant: Arc<Grant>) {
         let is_forbidden = |item: &_| is_forbidden(item, &grant, &grant.user, LeaseUse::Renew);
         let forbidden =
-            self.router.lease_items(lease, is_forbidden, 1, Fresh::Local, || Instant::now() + PAGE_LIMIT).await;
+            self.router.lease_items(lease, is_forbidden, 1, ReadConsistency::Local, || Instant::now() + PAGE_TIMEOUT).await;
         self.router.checked_leases.finish(
             policy_version,
             lease,

@@ -6,14 +6,14 @@ use crate::service::cluster::no_member;
 use crate::view::is_quarantined;
 use futures::{StreamExt, TryStreamExt, stream};
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::lasting::tamperlock::{Order, RebuildOrder};
+use mareedb_ipc::wire::lasting::tamperlock::{OperatorOrder, RebuildOrder};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainView};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use tokio::time::Instant;
 
 /// Maximum number of concurrent seal proposals.
-const SEALS_AT_ONCE: usize = 64;
+const CONCURRENT_SEALS_MAX: usize = 64;
 
 /// Starts a seal in each group that has a chain.
 pub(crate) async fn seal(router: &Router, request: v1::SealRequest) -> Result<v1::SealResponse, ApiError> {
@@ -24,7 +24,7 @@ pub(crate) async fn seal(router: &Router, request: v1::SealRequest) -> Result<v1
         let group = group.0.into();
         Ok::<_, ApiError>(v1::SealBegun { group, size })
     });
-    let seals = stream::iter(seals).buffered(SEALS_AT_ONCE).try_collect().await?;
+    let seals = stream::iter(seals).buffered(CONCURRENT_SEALS_MAX).try_collect().await?;
     Ok(v1::SealResponse { seals })
 }
 
@@ -38,14 +38,14 @@ pub(crate) async fn rebuild(router: &Router, request: v1::RebuildRequest) -> Res
         name => Some(node_named(&view, name)?),
     };
     if from == Some(node) {
-        let what = format!("{} cannot be rebuilt from itself", request.node);
-        return Err(ApiError::bad_request(what)
+        let message = format!("{} cannot be rebuilt from itself", request.node);
+        return Err(ApiError::bad_request(message)
             .with_remedy("Choose another node as the source. To keep the replica unchanged, release it from quarantine instead."));
     }
-    let is_odd = |chain: &ChainView| is_quarantined(chain, node) || differs(chain, node);
-    let has_keys = |chain: &ChainView| !chain.group.is_meta() && has_copy(chain, node);
+    let is_suspect = |chain: &ChainView| is_quarantined(chain, node) || differs(chain, node);
+    let has_keys = |chain: &ChainView| !chain.group.is_meta() && has_replica(chain, node);
     let chains = chains_of(router, node, request.group).await?;
-    let mut groups = groups_where(&chains, is_odd);
+    let mut groups = groups_where(&chains, is_suspect);
     if groups.is_empty() {
         groups = groups_where(&chains, has_keys);
     }
@@ -53,18 +53,18 @@ pub(crate) async fn rebuild(router: &Router, request: v1::RebuildRequest) -> Res
         groups = vec![group_of(&view, request.group)?];
     }
     // Validate the source for all groups before sending any command.
-    let lacks_source = |chain: &&ChainView| {
-        from.is_some_and(|from| !chain.group.is_meta() && groups.contains(&chain.group) && !has_copy(chain, from))
+    let is_source_missing = |chain: &&ChainView| {
+        from.is_some_and(|from| !chain.group.is_meta() && groups.contains(&chain.group) && !has_replica(chain, from))
     };
-    if let Some(chain) = chains.iter().find(lacks_source) {
-        let what = format!("{} has no replica of partition {}; nothing was changed", request.from, chain.group.0);
-        return Err(ApiError::new(ErrorCode::PreconditionFailed, what).with_remedy(
+    if let Some(chain) = chains.iter().find(is_source_missing) {
+        let message = format!("{} has no replica of partition {}; nothing was changed", request.from, chain.group.0);
+        return Err(ApiError::new(ErrorCode::PreconditionFailed, message).with_remedy(
             "Rebuild one group at a time, each from a node that has a replica of it (see maree-db-cli partition list).",
         ));
     }
-    let order = Order::Rebuild(RebuildOrder { from });
-    give(router, &groups, ChainCall::Order { node, order }, deadline).await?;
-    Ok(taken(request.node, &groups))
+    let order = OperatorOrder::Rebuild(RebuildOrder { from });
+    send_order(router, &groups, ChainCall::Order { node, order }, deadline).await?;
+    Ok(order_response(request.node, &groups))
 }
 
 /// Releases a node from quarantine without changing its replica.
@@ -78,13 +78,13 @@ pub(crate) async fn release(router: &Router, request: v1::ReleaseRequest) -> Res
         groups.retain(|group| *group == named);
     }
     if groups.is_empty() {
-        let what = format!("{} is not in quarantine", request.node);
-        return Err(ApiError::new(ErrorCode::PreconditionFailed, what)
+        let message = format!("{} is not in quarantine", request.node);
+        return Err(ApiError::new(ErrorCode::PreconditionFailed, message)
             .with_remedy("To see the state of each replica, run: maree-db-cli tamperlock status"));
     }
-    let order = Order::Release;
-    give(router, &groups, ChainCall::Order { node, order }, deadline).await?;
-    Ok(taken(request.node, &groups))
+    let order = OperatorOrder::Release;
+    send_order(router, &groups, ChainCall::Order { node, order }, deadline).await?;
+    Ok(order_response(request.node, &groups))
 }
 
 fn node_named(view: &ClusterView, name: &str) -> Result<NodeId, ApiError> {
@@ -108,22 +108,22 @@ async fn all_chains(router: &Router) -> Result<Vec<ChainView>, ApiError> {
 async fn chains_of(router: &Router, node: NodeId, group: Option<u64>) -> Result<Vec<ChainView>, ApiError> {
     let chains = all_chains(router).await?;
     let is_unknown = |chain: &&ChainView| {
-        chain.is_unheard() && has_copy(chain, node) && group.is_none_or(|group| group == u64::from(chain.group.0))
+        chain.is_unknown() && has_replica(chain, node) && group.is_none_or(|group| group == u64::from(chain.group.0))
     };
     if let Some(chain) = chains.iter().find(is_unknown) {
-        let what = format!("no node has reported the state of partition {}; nothing was changed", chain.group.0);
-        return Err(ApiError::new(ErrorCode::NotReady, what)
+        let message = format!("no node has reported the state of partition {}; nothing was changed", chain.group.0);
+        return Err(ApiError::new(ErrorCode::NotReady, message)
             .with_remedy("Retry, use a node that has a replica of the partition, or specify another group."));
     }
     Ok(chains)
 }
 
-fn has_copy(chain: &ChainView, node: NodeId) -> bool {
+fn has_replica(chain: &ChainView, node: NodeId) -> bool {
     chain.replicas.iter().any(|replica| replica.node == node)
 }
 
-fn groups_where(chains: &[ChainView], holds: impl Fn(&ChainView) -> bool) -> Vec<GroupId> {
-    let chains = chains.iter().filter(|chain| holds(chain));
+fn groups_where(chains: &[ChainView], predicate: impl Fn(&ChainView) -> bool) -> Vec<GroupId> {
+    let chains = chains.iter().filter(|chain| predicate(chain));
     chains.map(|chain| chain.group).collect()
 }
 
@@ -132,15 +132,15 @@ fn differs(chain: &ChainView, node: NodeId) -> bool {
     mismatch.is_some_and(|mismatch| mismatch.nodes.contains(&node))
 }
 
-async fn give(router: &Router, groups: &[GroupId], order: ChainCall, deadline: Instant) -> Result<(), ApiError> {
+async fn send_order(router: &Router, groups: &[GroupId], order: ChainCall, deadline: Instant) -> Result<(), ApiError> {
     for group in groups {
-        router.give_order(*group, order, deadline).await?;
+        router.send_chain_command(*group, order, deadline).await?;
         tracing::info!(%group, ?order, "operator command accepted");
     }
     Ok(())
 }
 
-fn taken(node: String, groups: &[GroupId]) -> v1::OrderResponse {
+fn order_response(node: String, groups: &[GroupId]) -> v1::OrderResponse {
     let groups = groups.iter().map(|group| group.0.into()).collect();
     v1::OrderResponse { node, groups }
 }

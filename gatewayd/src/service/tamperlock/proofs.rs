@@ -1,14 +1,14 @@
 //! Serves the checkpoints, receipts, proofs and tiles with which clients verify the history.
 
 use super::{formed_view, group_of, signed_notes};
-use crate::auth::Fresh;
-use crate::router::{Part, Router};
+use crate::auth::ReadConsistency;
+use crate::router::{PartitionRef, Router};
 use bytes::{BufMut, Bytes};
 use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::lasting::tamperlock::Hash;
-use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainCall, ChainQuery, ChainReply};
+use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainCall, ChainQuery, ChainReply};
 use mareedb_ipc::wire::{GroupId, Revision};
 use mareedb_trust::leaf::LEAF_BYTES;
 use mareedb_trust::tiles::{HEIGHT, WIDTH};
@@ -19,7 +19,7 @@ pub(crate) async fn checkpoint(router: &Router, request: v1::CheckpointRequest) 
     let deadline = router.deadline(request.timeout_ms)?;
     let view = formed_view(router)?;
     let group = group_of(&view, request.group)?;
-    match router.ask_checkpoint(group, deadline).await? {
+    match router.request_checkpoint(group, deadline).await? {
         ChainReply::Checkpoint(signed) => Ok(signed_notes::cosigned(&view, group, &signed)),
         _ => Err(unexpected()),
     }
@@ -38,7 +38,7 @@ pub(crate) async fn receipt(router: &Router, request: v1::ReceiptRequest) -> Res
     } else {
         group_of(&view, request.group)?
     };
-    let reply = router.ask_chain(group, ChainCall::Receipt { revision }, deadline);
+    let reply = router.query_chain(group, ChainCall::Receipt { revision }, deadline);
     let ChainReply::Receipt(inclusion, signed) = reply.await? else {
         return Err(unexpected());
     };
@@ -66,8 +66,8 @@ async fn partition_of_write(
     let range = [if key.is_empty() { Default::default() } else { (key.clone(), next_key(key)) }];
     // The linearizable read fails and is retried if this node has not yet learned of a split.
     let confirm =
-        |part: Part| async move { router.status_of(&part, Fresh::Linearizable, deadline).await.map(|_| part) };
-    let parts = router.in_each(&range, deadline, confirm).await?;
+        |part: PartitionRef| async move { router.status_of(&part, ReadConsistency::Linearizable, deadline).await.map(|_| part) };
+    let parts = router.for_each_partition(&range, deadline, confirm).await?;
     if let [only] = &parts[..] {
         return Ok(only.group);
     }
@@ -77,8 +77,8 @@ async fn partition_of_write(
             continue;
         };
         if found.get_or_insert((group, root)).1 != root {
-            let why = format!("revision {revision} is ambiguous: it matches writes to several partitions");
-            return Err(ApiError::bad_request(why).with_remedy("Specify one of the write's keys, or its group."));
+            let reason = format!("revision {revision} is ambiguous: it matches writes to several partitions");
+            return Err(ApiError::bad_request(reason).with_remedy("Specify one of the write's keys, or its group."));
         }
     }
     found.map(|(group, _)| group).ok_or_else(|| {
@@ -94,15 +94,15 @@ async fn root_after_write(
     revision: Revision,
     deadline: Instant,
 ) -> Result<Option<Hash>, ApiError> {
-    let query = |query| router.ask_chain(group, ChainCall::Query(query), deadline);
+    let query = |query| router.query_chain(group, ChainCall::Query(query), deadline);
     let leaf = match query(ChainQuery::Find { revision }).await {
-        Ok(ChainReply::Answer(ChainAnswer::Found(leaf))) => leaf,
+        Ok(ChainReply::Query(ChainQueryResponse::Found(leaf))) => leaf,
         Ok(_) => return Err(unexpected()),
         Err(error) if error.code == ErrorCode::NotFound => return Ok(None),
         Err(error) => return Err(error),
     };
     match query(ChainQuery::Head { size: leaf + 1 }).await? {
-        ChainReply::Answer(ChainAnswer::Head(head)) => Ok(Some(head.root)),
+        ChainReply::Query(ChainQueryResponse::Head(head)) => Ok(Some(head.root)),
         _ => Err(unexpected()),
     }
 }
@@ -116,8 +116,8 @@ pub(crate) async fn proof(router: &Router, request: v1::ProofRequest) -> Result<
         )));
     }
     let query = ChainQuery::Inclusion { leaf, size };
-    match ask(router, request.group, query, request.timeout_ms).await? {
-        ChainAnswer::Inclusion(inclusion) => Ok(v1::InclusionProof {
+    match query_chain(router, request.group, query, request.timeout_ms).await? {
+        ChainQueryResponse::Inclusion(inclusion) => Ok(v1::InclusionProof {
             leaf: inclusion.leaf,
             data: inclusion.data,
             size: inclusion.head.size,
@@ -140,8 +140,8 @@ pub(crate) async fn consistency(
         )));
     }
     let query = ChainQuery::Consistency { from, to };
-    match ask(router, request.group, query, request.timeout_ms).await? {
-        ChainAnswer::Consistency { from, to, path } => Ok(v1::ConsistencyProof {
+    match query_chain(router, request.group, query, request.timeout_ms).await? {
+        ChainQueryResponse::Consistency { from, to, path } => Ok(v1::ConsistencyProof {
             from: from.size,
             from_root: hash(&from.root),
             to: to.size,
@@ -158,20 +158,20 @@ pub(crate) async fn tile(router: &Router, request: v1::TileRequest) -> Result<v1
         0 => WIDTH,
         width @ 1..=WIDTH => width,
         width => {
-            let what = format!("width is {width}, but the limit is {WIDTH}");
-            return Err(ApiError::bad_request(what));
+            let message = format!("width is {width}, but the limit is {WIDTH}");
+            return Err(ApiError::bad_request(message));
         }
     };
     let tile = request.index;
     if size_for_tile(request.level.unwrap_or(0), tile, width).is_none() {
-        let what = "the tile is beyond the maximum size of a chain";
-        return Err(ApiError::new(ErrorCode::NotFound, what).with_remedy("Request only tiles within the size of a checkpoint."));
+        let message = "the tile is beyond the maximum size of a chain";
+        return Err(ApiError::new(ErrorCode::NotFound, message).with_remedy("Request only tiles within the size of a checkpoint."));
     }
     let query = match request.level {
         Some(level) => ChainQuery::Hashes { level, tile, width },
         None => ChainQuery::Leaves { tile, width },
     };
-    let ChainAnswer::Tile(data) = ask(router, request.group, query, request.timeout_ms).await? else {
+    let ChainQueryResponse::Tile(data) = query_chain(router, request.group, query, request.timeout_ms).await? else {
         return Err(unexpected());
     };
     let data = match request.level {
@@ -200,12 +200,12 @@ fn bundle(leaves: &[u8]) -> Bytes {
 }
 
 /// Queries this node's chain.
-async fn ask(router: &Router, group: Option<u64>, query: ChainQuery, timeout_ms: u64) -> Result<ChainAnswer, ApiError> {
+async fn query_chain(router: &Router, group: Option<u64>, query: ChainQuery, timeout_ms: u64) -> Result<ChainQueryResponse, ApiError> {
     let deadline = router.deadline(timeout_ms)?;
     let group = group_of(&*formed_view(router)?, group)?;
-    let reply = router.ask_chain(group, ChainCall::Query(query), deadline);
+    let reply = router.query_chain(group, ChainCall::Query(query), deadline);
     match reply.await? {
-        ChainReply::Answer(answer) => Ok(answer),
+        ChainReply::Query(response) => Ok(response),
         _ => Err(unexpected()),
     }
 }
@@ -215,6 +215,6 @@ fn hash(hash: &Hash) -> Bytes {
 }
 
 fn unexpected() -> ApiError {
-    let what = "consensusd returned an unexpected response type";
-    ApiError::new(ErrorCode::NotReady, what).with_remedy("Retry on this node or another one.")
+    let message = "consensusd returned an unexpected response type";
+    ApiError::new(ErrorCode::NotReady, message).with_remedy("Retry on this node or another one.")
 }

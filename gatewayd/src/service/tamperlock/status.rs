@@ -4,7 +4,7 @@
 use super::signed_notes::{Origins, signed_by_one, verifier_key};
 use crate::diagnostics;
 use crate::router::Router;
-use crate::text::{bounded, bytes};
+use crate::text::{sanitize, bytes};
 use crate::view::node_name;
 use bytes::Bytes;
 use mareedb_api::values::{DifferenceKind, GroupKind};
@@ -41,17 +41,17 @@ pub(crate) fn chains(router: &Router, view: &ClusterView) -> Vec<v1::Chain> {
 pub(super) fn chain(view: &ClusterView, chain: &ChainView) -> v1::Chain {
     let origins = Origins::of(view, chain.group);
     let kind = if chain.group.is_meta() { GroupKind::Meta } else { GroupKind::Data };
-    let (own, replicas) = (chain.chain.as_ref(), &chain.replicas);
+    let (local, replicas) = (chain.chain.as_ref(), &chain.replicas);
     let agrees = |one: &&ReplicaChain| matches!(one.agreement, Agreement::Equal | Agreement::Behind);
-    let nodes = replicas.iter().map(|one| copy(view, &origins, one));
+    let nodes = replicas.iter().map(|one| replica_status(view, &origins, one));
     v1::Chain {
         group: chain.group.0.into(),
         kind: kind.into(),
-        size: own.map_or(0, |own| own.head.size),
-        root: root(own.map(|own| own.head.root)),
-        since_revision: own.map_or(0, |own| own.since.0),
-        oldest_leaf: own.map_or(0, |own| own.oldest_leaf),
-        seal: own.and_then(|own| Some(seal(own.seal?, replicas))),
+        size: local.map_or(0, |local| local.head.size),
+        root: root(local.map(|local| local.head.root)),
+        since_revision: local.map_or(0, |local| local.since.0),
+        oldest_leaf: local.map_or(0, |local| local.oldest_leaf),
+        seal: local.and_then(|local| Some(seal(local.seal?, replicas))),
         mismatch: chain.mismatch.as_ref().map(|mismatch| {
             let nodes = mismatch.nodes.iter();
             v1::Mismatch {
@@ -104,7 +104,7 @@ fn difference(difference: Difference) -> v1::Difference {
     }
 }
 
-fn copy(view: &ClusterView, origins: &Origins, replica: &ReplicaChain) -> v1::ChainCopy {
+fn replica_status(view: &ClusterView, origins: &Origins, replica: &ReplicaChain) -> v1::ChainCopy {
     let agreement = match replica.agreement {
         Agreement::Equal => values::Agreement::Equal,
         Agreement::Behind => values::Agreement::Behind,
@@ -118,7 +118,7 @@ fn copy(view: &ClusterView, origins: &Origins, replica: &ReplicaChain) -> v1::Ch
         both.map_or_else(String::new, |(key, head)| signed_by_one(origin, key, head))
     };
     let (head, seal) = (replica.head.as_ref(), replica.seal.as_ref());
-    let (standing, healing) = (&replica.standing, replica.healing.as_ref());
+    let (integrity, healing) = (&replica.integrity, replica.healing.as_ref());
     v1::ChainCopy {
         node: node_name(view, replica.node),
         is_voter: replica.is_voter,
@@ -130,9 +130,9 @@ fn copy(view: &ClusterView, origins: &Origins, replica: &ReplicaChain) -> v1::Ch
         signed_seal: note(&origins.seal, seal),
         seal_size: seal.map_or(0, |signed| signed.head.size),
         is_sealing: replica.is_sealing,
-        is_unconfirmed: standing.is_unconfirmed,
-        quarantine: (standing.quarantine.as_ref()).map(|one| quarantine(view, one, healing)),
-        last_rebuild: standing.rebuilt.as_ref().map(|one| rebuilt(view, one)),
+        is_unconfirmed: integrity.is_unconfirmed,
+        quarantine: (integrity.quarantine.as_ref()).map(|one| quarantine(view, one, healing)),
+        last_rebuild: integrity.rebuilt.as_ref().map(|one| rebuilt(view, one)),
     }
 }
 
@@ -146,17 +146,17 @@ fn cause(cause: &QuarantineCause) -> values::QuarantineCause {
 
 fn quarantine(view: &ClusterView, of: &Quarantine, healing: Option<&Healing>) -> v1::Quarantine {
     let (healing, healing_text) = match healing {
-        Some(Healing::Copying { from, bytes: got }) => {
-            let (from, got) = (node_name(view, *from), bytes(*got));
-            let text = format!("the replica is being rebuilt from {from} ({got} received)");
+        Some(Healing::Copying { from, bytes: received }) => {
+            let (from, received) = (node_name(view, *from), bytes(*received));
+            let text = format!("the replica is being rebuilt from {from} ({received} received)");
             (values::Healing::Copying, text)
         }
-        Some(Healing::Waiting(why)) => {
-            let text = format!("recovery is waiting and will continue automatically: {}", bounded(why));
+        Some(Healing::Waiting(reason)) => {
+            let text = format!("recovery is waiting and will continue automatically: {}", sanitize(reason));
             (values::Healing::Waiting, text)
         }
-        Some(Healing::NeedsOperator(why)) => {
-            let text = format!("recovery requires an operator: {}", bounded(why));
+        Some(Healing::NeedsOperator(reason)) => {
+            let text = format!("recovery requires an operator: {}", sanitize(reason));
             (values::Healing::NeedsOperator, text)
         }
         None => {
@@ -166,7 +166,7 @@ fn quarantine(view: &ClusterView, of: &Quarantine, healing: Option<&Healing>) ->
     };
     v1::Quarantine {
         cause: cause(&of.cause).into(),
-        cause_text: bounded(&of.cause.to_string()),
+        cause_text: sanitize(&of.cause.to_string()),
         difference: match of.cause {
             QuarantineCause::Outvoted(at) => Some(difference(at)),
             QuarantineCause::Damaged(_) | QuarantineCause::Ordered => None,
@@ -181,7 +181,7 @@ fn rebuilt(view: &ClusterView, rebuilt: &Rebuilt) -> v1::Rebuilt {
     v1::Rebuilt {
         at_unix_ms: rebuilt.unix_ms,
         cause: cause(&rebuilt.quarantine.cause).into(),
-        cause_text: bounded(&rebuilt.quarantine.cause.to_string()),
+        cause_text: sanitize(&rebuilt.quarantine.cause.to_string()),
         from: rebuilt.from.map(|node| node_name(view, node)),
         old_files: format!("state/suspect-{}", rebuilt.suspect),
     }

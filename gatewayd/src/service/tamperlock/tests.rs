@@ -1,7 +1,7 @@
 //! Tests chain requests over real rings, with the test acting as consensusd.
 
 use super::*;
-use crate::auth::Who;
+use crate::auth::Caller;
 use crate::daemons::tests::later;
 use crate::router::tests::{TestNode, view};
 use bytes::Bytes;
@@ -26,7 +26,7 @@ fn signed(head: Head) -> Option<SignedHead> {
 }
 
 /// Returns the chain of a group whose three replicas agree.
-pub(crate) fn sound(group: GroupId) -> ChainView {
+pub(crate) fn healthy_chain(group: GroupId) -> ChainView {
     let replica = |id: u8| ReplicaChain {
         node: NodeId(id.into()),
         is_voter: true,
@@ -35,7 +35,7 @@ pub(crate) fn sound(group: GroupId) -> ChainView {
         head: signed(HEAD),
         seal: None,
         is_sealing: false,
-        standing: Standing::default(),
+        integrity: IntegrityStatus::default(),
         healing: None,
     };
     ChainView {
@@ -56,7 +56,7 @@ pub(crate) fn sound(group: GroupId) -> ChainView {
 pub(crate) fn quarantine(chain: &mut ChainView, node: usize, cause: QuarantineCause, healing: Healing) {
     let replica = &mut chain.replicas[node - 1];
     (replica.agreement, replica.healing) = (Agreement::Quarantined, Some(healing));
-    replica.standing.quarantine = Some(Quarantine { cause, since_unix_ms: 5_000, order: None });
+    replica.integrity.quarantine = Some(Quarantine { cause, since_unix_ms: 5_000, order: None });
 }
 
 /// Converts a chain to its representation in the status.
@@ -73,12 +73,12 @@ fn node_with(chains: Vec<ChainView>) -> (TestNode, Arc<Router>) {
     (node, router)
 }
 
-fn sound_node() -> (TestNode, Arc<Router>) {
-    node_with(vec![sound(META_GROUP), sound(FIRST_DATA_GROUP)])
+fn healthy_node() -> (TestNode, Arc<Router>) {
+    node_with(vec![healthy_chain(META_GROUP), healthy_chain(FIRST_DATA_GROUP)])
 }
 
 /// Responds to the next call, which must be a chain request, and returns that request.
-async fn answer<T: Debug>(
+async fn respond<T: Debug>(
     node: &mut TestNode,
     request: Pin<&mut impl Future<Output = T>>,
     result: Result<ChainReply, ChainError>,
@@ -93,7 +93,7 @@ async fn answer<T: Debug>(
     }
 }
 
-async fn answer_read_index<T: Debug>(node: &mut TestNode, request: Pin<&mut impl Future<Output = T>>, index: u64) {
+async fn respond_to_read_index<T: Debug>(node: &mut TestNode, request: Pin<&mut impl Future<Output = T>>, index: u64) {
     match node.next_call(request).await {
         ToConsensus::ReadIndex { call, .. } => {
             let result = Ok(index);
@@ -109,9 +109,9 @@ fn proof_request(index: u64, size: u64) -> v1::ProofRequest {
 
 #[tokio::test]
 async fn lin_1_a_checkpoint_covers_a_read_index_and_has_the_keys_of_all_voters() {
-    let (mut node, router) = sound_node();
-    let mut asked = pin!(checkpoint(&router, v1::CheckpointRequest::default()));
-    answer_read_index(&mut node, asked.as_mut(), 77).await;
+    let (mut node, router) = healthy_node();
+    let mut pending = pin!(checkpoint(&router, v1::CheckpointRequest::default()));
+    respond_to_read_index(&mut node, pending.as_mut(), 77).await;
     let signer = |id: u8, key_bytes: usize, has_signed: bool| Signer {
         node: NodeId(id.into()),
         public_key: vec![id; key_bytes].into(),
@@ -119,9 +119,9 @@ async fn lin_1_a_checkpoint_covers_a_read_index_and_has_the_keys_of_all_voters()
     };
     let signers = vec![signer(1, 32, true), signer(2, 32, false), signer(3, 32, true), signer(4, 0, false)];
     let reply = ChainReply::Checkpoint(Cosigned { head: HEAD, signers });
-    let call = answer(&mut node, asked.as_mut(), Ok(reply)).await;
+    let call = respond(&mut node, pending.as_mut(), Ok(reply)).await;
     assert_eq!(call, (FIRST_DATA_GROUP, ChainCall::Checkpoint { min_index: 77 }));
-    let signed = asked.await.unwrap();
+    let signed = pending.await.unwrap();
     let lines: Vec<&str> = signed.checkpoint.lines().collect();
     assert_eq!(lines[..2], ["maree-db/00000000000000000000000000000002/1", "300"]);
     let signers: Vec<_> = lines[4..].iter().filter_map(|line| line.split(' ').nth(1)).collect();
@@ -132,59 +132,59 @@ async fn lin_1_a_checkpoint_covers_a_read_index_and_has_the_keys_of_all_voters()
 
 #[tokio::test]
 async fn a_size_is_not_found_only_when_all_acknowledged_writes_are_applied() {
-    let (mut node, router) = sound_node();
+    let (mut node, router) = healthy_node();
     let not_reached = || Err(ChainError::NotReached { size: 300 });
-    let mut asked = pin!(proof(&router, proof_request(0, 301)));
-    for newest in [not_reached(), Ok(ChainReply::Answer(ChainAnswer::Head(HEAD)))] {
-        answer(&mut node, asked.as_mut(), not_reached()).await;
-        answer_read_index(&mut node, asked.as_mut(), 77).await;
-        let (_, call) = answer(&mut node, asked.as_mut(), newest).await;
+    let mut pending = pin!(proof(&router, proof_request(0, 301)));
+    for newest in [not_reached(), Ok(ChainReply::Query(ChainQueryResponse::Head(HEAD)))] {
+        respond(&mut node, pending.as_mut(), not_reached()).await;
+        respond_to_read_index(&mut node, pending.as_mut(), 77).await;
+        let (_, call) = respond(&mut node, pending.as_mut(), newest).await;
         assert_eq!(call, ChainCall::Query(ChainQuery::Newest { min_index: 77 }));
     }
-    answer(&mut node, asked.as_mut(), not_reached()).await;
-    assert_eq!(asked.await.unwrap_err().code, ErrorCode::NotFound);
+    respond(&mut node, pending.as_mut(), not_reached()).await;
+    assert_eq!(pending.await.unwrap_err().code, ErrorCode::NotFound);
 }
 
 #[tokio::test]
-async fn final_errors_have_a_code_and_a_way_out() {
-    let (mut node, router) = sound_node();
+async fn final_errors_have_a_code_and_a_remedy() {
+    let (mut node, router) = healthy_node();
     let since = Revision(5);
-    for (error, code, way_out) in [
+    for (error, code, remedy) in [
         (ChainError::Off, ErrorCode::PreconditionFailed, "cluster finalize"),
         (ChainError::Quarantined("rot".into()), ErrorCode::NotReady, "another node"),
         (ChainError::Pruned { oldest: 256 }, ErrorCode::RevisionCompacted, "proofs_bytes"),
         (ChainError::BeforeChain { since }, ErrorCode::RevisionCompacted, "again"),
         (ChainError::Overloaded, ErrorCode::Overloaded, "short delay"),
     ] {
-        let mut asked = pin!(proof(&router, proof_request(0, 300)));
-        answer(&mut node, asked.as_mut(), Err(error.clone())).await;
-        let got = asked.await.unwrap_err();
-        assert_eq!((got.code, got.message), (code, error.to_string()));
-        assert!(got.remedy.contains(way_out), "{}", got.remedy);
+        let mut pending = pin!(proof(&router, proof_request(0, 300)));
+        respond(&mut node, pending.as_mut(), Err(error.clone())).await;
+        let received = pending.await.unwrap_err();
+        assert_eq!((received.code, received.message), (code, error.to_string()));
+        assert!(received.remedy.contains(remedy), "{}", received.remedy);
     }
 }
 
 #[tokio::test]
-async fn a_call_is_sent_again_to_a_restarted_consensusd_and_until_that_is_ready() {
-    let (mut node, router) = sound_node();
+async fn a_call_is_retried_until_a_restarted_consensusd_is_ready() {
+    let (mut node, router) = healthy_node();
     let request = v1::TileRequest { index: 1, width: 2, timeout_ms: 60_000, ..v1::TileRequest::default() };
-    let mut asked = pin!(tile(&router, request));
-    let lost = node.next_call(asked.as_mut()).await;
+    let mut pending = pin!(tile(&router, request));
+    let lost = node.next_call(pending.as_mut()).await;
     assert!(matches!(lost, ToConsensus::Chain { .. }), "{lost:?}");
     node.consensus_sends(&FromConsensus::Hello { attachment: 2 });
     let starting = ChainError::NotReady("the replica does not run".into());
-    answer(&mut node, asked.as_mut(), Err(starting)).await;
+    respond(&mut node, pending.as_mut(), Err(starting)).await;
     let leaves = [[1; LEAF_BYTES], [2; LEAF_BYTES]];
-    let reply = ChainReply::Answer(ChainAnswer::Tile(leaves.concat().into()));
-    let (_, call) = answer(&mut node, asked.as_mut(), Ok(reply)).await;
+    let reply = ChainReply::Query(ChainQueryResponse::Tile(leaves.concat().into()));
+    let (_, call) = respond(&mut node, pending.as_mut(), Ok(reply)).await;
     assert_eq!(call, ChainCall::Query(ChainQuery::Leaves { tile: 1, width: 2 }));
     let bundle = [&[0, 50][..], &leaves[0], &[0, 50], &leaves[1]].concat();
-    assert_eq!(asked.await.unwrap().data, bundle);
+    assert_eq!(pending.await.unwrap().data, bundle);
 }
 
 #[tokio::test]
-async fn what_makes_no_sense_does_not_reach_consensusd() {
-    let (mut node, router) = sound_node();
+async fn invalid_requests_do_not_reach_consensusd() {
+    let (mut node, router) = healthy_node();
     let of_tile = async |group, level, index, width| {
         let request = v1::TileRequest { group, level, index, width, timeout_ms: 0 };
         tile(&router, request).await.unwrap_err().code
@@ -201,20 +201,20 @@ async fn what_makes_no_sense_does_not_reach_consensusd() {
 
 #[tokio::test]
 async fn requests_are_bounded_in_number_and_in_time() {
-    let (_node, router) = sound_node();
+    let (_node, router) = healthy_node();
     let mut open = Vec::new();
-    let refused = loop {
-        let mut asked = Box::pin(proof(&router, proof_request(0, 1)));
-        match poll!(asked.as_mut()) {
-            std::task::Poll::Ready(answer) => break answer.unwrap_err(),
-            std::task::Poll::Pending => open.push(asked),
+    let rejected = loop {
+        let mut pending = Box::pin(proof(&router, proof_request(0, 1)));
+        match poll!(pending.as_mut()) {
+            std::task::Poll::Ready(response) => break response.unwrap_err(),
+            std::task::Poll::Pending => open.push(pending),
         }
     };
-    assert_eq!((open.len(), refused.code), (256, ErrorCode::Overloaded));
+    assert_eq!((open.len(), rejected.code), (256, ErrorCode::Overloaded));
     open.clear();
-    let hurried = v1::ProofRequest { timeout_ms: 1, ..proof_request(0, 1) };
-    let late = proof(&router, hurried).await.unwrap_err();
-    assert_eq!(late.code, ErrorCode::NotReady);
+    let short_timeout = v1::ProofRequest { timeout_ms: 1, ..proof_request(0, 1) };
+    let timed_out = proof(&router, short_timeout).await.unwrap_err();
+    assert_eq!(timed_out.code, ErrorCode::NotReady);
 }
 
 #[tokio::test]
@@ -224,100 +224,100 @@ async fn a_seal_is_proposed_only_where_there_is_a_chain() {
     assert_eq!(off.code, ErrorCode::PreconditionFailed);
     assert!(node.has_no_call());
 
-    node.consensus_sends(&FromConsensus::Chains(vec![sound(META_GROUP)]));
-    let mut asked = pin!(seal(&router, v1::SealRequest { timeout_ms: 60_000 }));
+    node.consensus_sends(&FromConsensus::Chains(vec![healthy_chain(META_GROUP)]));
+    let mut pending = pin!(seal(&router, v1::SealRequest { timeout_ms: 60_000 }));
     for result in [Err(ConsensusError::Uncertain), Ok(&Outcome::Sealed { size: 9 })] {
-        let ToConsensus::Propose { call, group, command, .. } = node.next_call(asked.as_mut()).await else {
+        let ToConsensus::Propose { call, group, command, .. } = node.next_call(pending.as_mut()).await else {
             panic!("expected a proposal");
         };
         assert_eq!((group, decode(&command).ok()), (META_GROUP, Some(Command::Seal)));
-        node.answer_proposal(call, result);
+        node.respond_to_proposal(call, result);
     }
-    assert_eq!(asked.await.unwrap().seals, [v1::SealBegun { group: 0, size: 9 }]);
+    assert_eq!(pending.await.unwrap().seals, [v1::SealBegun { group: 0, size: 9 }]);
     assert!(node.has_no_call());
 }
 
 #[tokio::test]
-async fn an_order_goes_to_the_groups_where_the_node_is_odd() {
-    let mut meta = sound(META_GROUP);
+async fn a_command_targets_the_groups_where_the_replica_is_suspect() {
+    let mut meta = healthy_chain(META_GROUP);
     let waits = Healing::NeedsOperator("it was rebuilt today".into());
     quarantine(&mut meta, 3, QuarantineCause::Ordered, waits);
-    let (mut node, router) = node_with(vec![meta, sound(FIRST_DATA_GROUP)]);
+    let (mut node, router) = node_with(vec![meta, healthy_chain(FIRST_DATA_GROUP)]);
     for (id, group) in [(3, META_GROUP), (2, FIRST_DATA_GROUP)] {
         let request =
             v1::RebuildRequest { node: format!("node{id}"), from: "node1".into(), ..v1::RebuildRequest::default() };
-        let mut asked = pin!(rebuild(&router, request));
-        let given = answer(&mut node, asked.as_mut(), Ok(ChainReply::Done)).await;
-        let order = Order::Rebuild(RebuildOrder { from: Some(NodeId(1)) });
+        let mut pending = pin!(rebuild(&router, request));
+        let given = respond(&mut node, pending.as_mut(), Ok(ChainReply::Done)).await;
+        let order = OperatorOrder::Rebuild(RebuildOrder { from: Some(NodeId(1)) });
         assert_eq!(given, (group, ChainCall::Order { node: NodeId(id), order }));
-        assert_eq!(asked.await.unwrap().groups, [u64::from(group.0)]);
+        assert_eq!(pending.await.unwrap().groups, [u64::from(group.0)]);
     }
     let release_of = |name: &str| v1::ReleaseRequest { node: name.into(), ..v1::ReleaseRequest::default() };
-    let serves = release(&router, release_of("node2")).await.unwrap_err();
-    assert_eq!(serves.code, ErrorCode::PreconditionFailed);
-    let mut asked = pin!(release(&router, release_of("node3")));
-    let (group, _) = answer(&mut node, asked.as_mut(), Ok(ChainReply::Done)).await;
-    assert_eq!((group, asked.await.unwrap().groups), (META_GROUP, vec![0]));
+    let not_quarantined = release(&router, release_of("node2")).await.unwrap_err();
+    assert_eq!(not_quarantined.code, ErrorCode::PreconditionFailed);
+    let mut pending = pin!(release(&router, release_of("node3")));
+    let (group, _) = respond(&mut node, pending.as_mut(), Ok(ChainReply::Done)).await;
+    assert_eq!((group, pending.await.unwrap().groups), (META_GROUP, vec![0]));
 }
 
 #[tokio::test]
-async fn a_node_in_quarantine_is_not_ready_and_refuses_stale_reads_at_once() {
-    let (mut node, router) = sound_node();
+async fn a_quarantined_node_is_not_ready_and_rejects_stale_reads_immediately() {
+    let (mut node, router) = healthy_node();
     let mut view = view(1, 1);
     (view.ready, view.quarantine) = (false, Some("its files are damaged".into()));
     node.consensus_sends(&FromConsensus::View(Box::new(view)));
-    let why = "this node's copy is in quarantine: its files are damaged";
-    assert_eq!(router.check_ready().unwrap_err().message, why);
+    let reason = "this node's copy is in quarantine: its files are damaged";
+    assert_eq!(router.check_ready().unwrap_err().message, reason);
     let get = |consistency: v1::Consistency| v1::GetRequest {
         key: Bytes::from_static(b"k"),
         consistency: consistency.into(),
         ..v1::GetRequest::default()
     };
     let kv = node.services.kv.clone();
-    let stale = poll!(pin!(kv.get(Who::itself(), get(v1::Consistency::Stale))));
-    let std::task::Poll::Ready(Err(refused)) = stale else {
+    let stale = poll!(pin!(kv.get(Caller::internal(), get(v1::Consistency::Stale))));
+    let std::task::Poll::Ready(Err(rejected)) = stale else {
         panic!("{stale:?}");
     };
-    assert_eq!((refused.code, &*refused.message), (ErrorCode::NotReady, why));
-    assert!(refused.remedy.contains("tamperlock status"), "{refused:?}");
+    assert_eq!((rejected.code, &*rejected.message), (ErrorCode::NotReady, reason));
+    assert!(rejected.remedy.contains("tamperlock status"), "{rejected:?}");
     // A linearizable read still goes to the leader.
-    let linearizable = pin!(kv.get(Who::itself(), get(v1::Consistency::Linearizable)));
-    answer_read_index(&mut node, linearizable, 1).await;
+    let linearizable = pin!(kv.get(Caller::internal(), get(v1::Consistency::Linearizable)));
+    respond_to_read_index(&mut node, linearizable, 1).await;
 }
 
 #[tokio::test]
-async fn leadership_is_not_handed_to_a_node_in_quarantine() {
-    let mut data = sound(FIRST_DATA_GROUP);
+async fn leadership_is_not_transferred_to_a_quarantined_node() {
+    let mut data = healthy_chain(FIRST_DATA_GROUP);
     quarantine(&mut data, 3, QuarantineCause::Ordered, Healing::Waiting("a moment".into()));
     let (node, _) = node_with(vec![data]);
-    let refused = node.services.cluster.transfer_to("node3", later()).await.unwrap_err();
-    assert_eq!(refused.code, ErrorCode::PreconditionFailed);
+    let rejected = node.services.cluster.transfer_to("node3", later()).await.unwrap_err();
+    assert_eq!(rejected.code, ErrorCode::PreconditionFailed);
 }
 
 #[tokio::test]
-async fn the_last_sound_copy_is_not_drained_and_hands_over_to_nobody() {
-    let (mut node, _) = sound_node();
+async fn the_last_healthy_replica_cannot_be_drained_or_transfer_leadership() {
+    let (mut node, _) = healthy_node();
     let mut view = view(1, 1);
     for group in &mut view.groups {
         group.replicas = [1, 2, 3].map(|id| (ReplicaId(id), NodeId(id), true)).into();
     }
     node.consensus_sends(&FromConsensus::View(Box::new(view)));
     node.services.cluster.drain("node1", true, true, later()).await.unwrap();
-    let mut data = sound(FIRST_DATA_GROUP);
+    let mut data = healthy_chain(FIRST_DATA_GROUP);
     for node in [2, 3] {
         let waits = Healing::Waiting("a moment".into());
         quarantine(&mut data, node, QuarantineCause::Ordered, waits);
     }
     node.consensus_sends(&FromConsensus::Chains(vec![data]));
-    let refused = node.services.cluster.transfer_to("", later()).await.unwrap_err();
-    assert_eq!(refused.code, ErrorCode::PreconditionFailed);
-    let refused = node.services.cluster.drain("node1", true, true, later()).await.unwrap_err();
-    assert_eq!(refused.code, ErrorCode::PreconditionFailed);
+    let rejected = node.services.cluster.transfer_to("", later()).await.unwrap_err();
+    assert_eq!(rejected.code, ErrorCode::PreconditionFailed);
+    let rejected = node.services.cluster.drain("node1", true, true, later()).await.unwrap_err();
+    assert_eq!(rejected.code, ErrorCode::PreconditionFailed);
 }
 
 #[test]
 fn only_equal_roots_of_the_last_seal_count_for_it() {
-    let mut chain = sound(FIRST_DATA_GROUP);
+    let mut chain = healthy_chain(FIRST_DATA_GROUP);
     chain.chain.as_mut().unwrap().seal =
         Some(SealMark { size: 200, revision: Revision::from_unix_ms(4_000), previous: 100 });
     let agreeing = |seals: [(u64, u8); 3]| {

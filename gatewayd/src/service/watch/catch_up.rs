@@ -1,12 +1,12 @@
 //! Reads pages for watches that have fallen behind the shared buffer. When a node fails, thousands of watches move to
 //! another node at the same time, so waiting watches share reads.
 
-use super::watchers::Wish;
-use super::{ENOUGH_BYTES, RANGES_BYTES_MAX, RANGES_MAX, WatchService};
+use super::watchers::WatchSpec;
+use super::{MESSAGE_BYTES_TARGET, RANGES_BYTES_MAX, RANGES_MAX, WatchService};
 use crate::router::about_to_stop;
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::inquiry::{ChangesPage, ChangesQuestion, Detail, Filter, Position};
+use mareedb_ipc::wire::lasting::inquiry::{ChangesPage, ChangesQuery, Detail, Filter, Position};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -24,8 +24,8 @@ const SHARE_MS: u64 = 20_000;
 
 /// A watch's request for the page after its cursor.
 #[derive(Clone)]
-pub(super) struct Wanted {
-    pub(super) wish: Arc<Wish>,
+pub(super) struct PageRequest {
+    pub(super) spec: Arc<WatchSpec>,
     pub(super) after: Position,
 }
 
@@ -39,15 +39,15 @@ enum Read {
     Leaderless,
 }
 
-type Waiter = (Wanted, oneshot::Sender<Read>);
+type Waiter = (PageRequest, oneshot::Sender<Read>);
 
 /// The watches waiting for a page, and the number of reader tasks.
 #[derive(Default)]
-pub(super) struct Behind(Mutex<(VecDeque<Waiter>, usize)>);
+pub(super) struct CatchUpQueue(Mutex<(VecDeque<Waiter>, usize)>);
 
-impl Wanted {
+impl PageRequest {
     /// Whether a page that starts at the cursor of `first` is likely to reach this watch's cursor.
-    fn can_share(&self, first: &Wanted) -> bool {
+    fn can_share(&self, first: &PageRequest) -> bool {
         let (own, other) = (self.after.revision, first.after.revision);
         self.after.key.is_none()
             && first.after.key.is_none()
@@ -66,84 +66,84 @@ impl Wanted {
         let own = page
             .changes
             .iter()
-            .filter(|it| it.revision > self.after.revision && self.wish.filter.matches(&it.key, it.kind));
-        ChangesPage { changes: own.map(|change| self.wish.shape(change)).collect(), upto: page.upto.clone(), ..*page }
+            .filter(|it| it.revision > self.after.revision && self.spec.filter.matches(&it.key, it.kind));
+        ChangesPage { changes: own.map(|change| self.spec.project(change)).collect(), upto: page.upto.clone(), ..*page }
     }
 }
 
 /// Builds the query for the next page of these watches. The first one must be furthest behind.
-fn question(all: &[&Wanted]) -> ChangesQuestion {
-    let wishes = || all.iter().map(|wanted| &wanted.wish);
+fn build_query(all: &[&PageRequest]) -> ChangesQuery {
+    let specs = || all.iter().map(|request| &request.spec);
     let filter = match all {
-        [one] => one.wish.filter.clone(),
-        _ => Filter::new(wishes().flat_map(|wish| wish.filter.ranges()).cloned().collect(), None),
+        [one] => one.spec.filter.clone(),
+        _ => Filter::new(specs().flat_map(|spec| spec.filter.ranges()).cloned().collect(), None),
     };
-    let (values, previous) = (wishes().any(|it| it.values), wishes().any(|it| it.previous));
-    ChangesQuestion {
+    let (values, previous) = (specs().any(|it| it.values), specs().any(|it| it.previous));
+    ChangesQuery {
         after: all[0].after.clone(),
         until: Revision(u64::MAX),
         filter,
         detail: Detail::Items { values, previous },
-        enough_bytes: ENOUGH_BYTES,
+        target_bytes: MESSAGE_BYTES_TARGET,
     }
 }
 
-impl Behind {
+impl CatchUpQueue {
     /// Returns the next page of a watch. Separate tasks perform the read, because a stalled client's stream is not
     /// polled and would block the other watches.
-    pub(super) async fn page(service: &Arc<WatchService>, wanted: Wanted) -> Result<ChangesPage, ApiError> {
+    pub(super) async fn page(service: &Arc<WatchService>, request: PageRequest) -> Result<ChangesPage, ApiError> {
         // Wait for leaders in the watch's own task, because all watches share the two reader tasks.
         loop {
             let deadline = service.router.deadline(0)?;
-            while let Err(error) = service.router.check_leaders(wanted.wish.filter.ranges()) {
+            while let Err(error) = service.router.check_leaders(request.spec.filter.ranges()) {
                 if Instant::now() >= deadline {
                     return Err(error);
                 }
                 // A new leader produces a new view, which ends this wait early.
                 service.router.wait_to_retry(Duration::from_secs(1), deadline).await;
             }
-            let (answer, answered) = oneshot::channel();
+            let (sender, receiver) = oneshot::channel();
             {
-                let (waiting, tasks) = &mut *service.feeds.behind.0.lock();
-                waiting.push_back((wanted.clone(), answer));
+                let (waiting, tasks) = &mut *service.feeds.catch_up.0.lock();
+                waiting.push_back((request.clone(), sender));
                 if *tasks < READS_MAX {
                     *tasks += 1;
                     tokio::spawn(serve(service.clone()));
                 }
             }
-            match answered.await.map_err(|_| about_to_stop())? {
+            match receiver.await.map_err(|_| about_to_stop())? {
                 Read::Own(page) => return page,
-                Read::Shared(page) => return Ok(wanted.part_of(&page)),
+                Read::Shared(page) => return Ok(request.part_of(&page)),
                 Read::Leaderless => {}
             }
         }
     }
 
     /// Returns the watches that are waiting for a leaderless partition to their own tasks.
-    fn dismiss(&self, has_leaders: impl Fn(&Wanted) -> bool) {
+    fn dismiss(&self, has_leaders: impl Fn(&PageRequest) -> bool) {
         let (waiting, _) = &mut *self.0.lock();
-        for (wanted, answer) in std::mem::take(waiting) {
-            if has_leaders(&wanted) {
-                waiting.push_back((wanted, answer));
+        for (request, sender) in std::mem::take(waiting) {
+            if has_leaders(&request) {
+                waiting.push_back((request, sender));
             } else {
-                let _ = answer.send(Read::Leaderless);
+                let _ = sender.send(Read::Leaderless);
             }
         }
     }
 
     /// Dequeues the longest-waiting watch and those that can share its read. Returns `None` if the queue is empty, in
     /// which case the calling task must exit.
-    fn take(&self) -> Option<(Waiter, Vec<Waiter>)> {
+    fn next_batch(&self) -> Option<(Waiter, Vec<Waiter>)> {
         let (waiting, tasks) = &mut *self.0.lock();
-        waiting.retain(|(_, answer)| !answer.is_closed());
+        waiting.retain(|(_, sender)| !sender.is_closed());
         let Some(first) = waiting.pop_front() else {
             *tasks -= 1;
             return None;
         };
-        let (mut others, mut size) = (Vec::new(), first.0.wish.size());
+        let (mut others, mut size) = (Vec::new(), first.0.spec.size());
         for _ in 0..if waiting.len() >= SHARE_FROM { waiting.len() } else { 0 } {
             let next = waiting.pop_front()?;
-            let (ranges, bytes) = next.0.wish.size();
+            let (ranges, bytes) = next.0.spec.size();
             if next.0.can_share(&first.0) && size.0 + ranges <= RANGES_MAX && size.1 + bytes <= RANGES_BYTES_MAX {
                 size = (size.0 + ranges, size.1 + bytes);
                 others.push(next);
@@ -157,38 +157,38 @@ impl Behind {
 
 /// Reads pages until the queue is empty.
 async fn serve(service: Arc<WatchService>) {
-    let read = async |question| service.changes(question, service.router.deadline(0)?).await;
-    let (behind, has_leaders) =
-        (&service.feeds.behind, |it: &Wanted| service.router.check_leaders(it.wish.filter.ranges()).is_ok());
-    while let Some(((first, answer), others)) = behind.take() {
-        let all: Vec<&Wanted> = [&first].into_iter().chain(others.iter().map(|it| &it.0)).collect();
+    let read = async |query| service.changes(query, service.router.deadline(0)?).await;
+    let (catch_up, has_leaders) =
+        (&service.feeds.catch_up, |it: &PageRequest| service.router.check_leaders(it.spec.filter.ranges()).is_ok());
+    while let Some(((first, sender), others)) = catch_up.next_batch() {
+        let all: Vec<&PageRequest> = [&first].into_iter().chain(others.iter().map(|it| &it.0)).collect();
         // A partition may have lost its leader while the watches were queued. Dismiss them together, because one
         // iteration each would block this thread for seconds.
         if !all.iter().copied().all(has_leaders) {
-            for waiter in others.into_iter().rev().chain([(first, answer)]) {
-                behind.0.lock().0.push_front(waiter);
+            for waiter in others.into_iter().rev().chain([(first, sender)]) {
+                catch_up.0.lock().0.push_front(waiter);
             }
-            behind.dismiss(has_leaders);
+            catch_up.dismiss(has_leaders);
             continue;
         }
         // Ignore a failed shared read, because the error may apply to only some watches. Ranges that span partitions
         // need a leader in each.
-        let union = Some(question(&all))
+        let union = Some(build_query(&all))
             .filter(|union| !others.is_empty() && service.router.check_leaders(union.filter.ranges()).is_ok());
         let shared = match union {
             Some(union) => read(union).await.ok().map(Arc::new),
             None => None,
         };
-        let part = |wanted: &Wanted| shared.clone().filter(|page| wanted.can_use(page)).map(Read::Shared);
-        for (wanted, answer) in others.into_iter().rev() {
-            match part(&wanted) {
-                Some(page) => drop(answer.send(page)),
-                None => behind.0.lock().0.push_front((wanted, answer)),
+        let part = |request: &PageRequest| shared.clone().filter(|page| request.can_use(page)).map(Read::Shared);
+        for (request, sender) in others.into_iter().rev() {
+            match part(&request) {
+                Some(page) => drop(sender.send(page)),
+                None => catch_up.0.lock().0.push_front((request, sender)),
             }
         }
-        let _ = answer.send(match part(&first) {
+        let _ = sender.send(match part(&first) {
             Some(page) => page,
-            None if has_leaders(&first) => Read::Own(read(question(&[&first])).await),
+            None if has_leaders(&first) => Read::Own(read(build_query(&[&first])).await),
             None => Read::Leaderless,
         });
         // Yield explicitly, because a read that is rejected immediately does not.

@@ -2,21 +2,21 @@
 //! watches. The call returns the changed keys, and items are then read only for the keys that a watch matches.
 
 use super::WatchService;
-use super::catch_up::Behind;
+use super::catch_up::CatchUpQueue;
 use super::limits::Usage;
-use super::pages::Aged;
+use super::pages::PageWithAge;
 use super::sources::Sources;
-use super::watchers::{BUFFER_BYTES, Watchers, Wish};
-use crate::auth::Fresh;
+use super::watchers::{BUFFER_BYTES, Watchers, WatchSpec};
+use crate::auth::ReadConsistency;
 use crate::limits::shutdown::Phase;
-use crate::router::{about_to_stop, inquiry_error};
+use crate::router::{about_to_stop, local_query_error};
 use bytes::Bytes;
 use mareedb_api::ApiError;
 use mareedb_api::keys::next_key;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use mareedb_ipc::wire::lasting::inquiry::{
-    Change, ChangesPage, ChangesQuestion, Detail, Filter, InquiryError, Position,
+    Change, ChangesPage, ChangesQuery, Detail, Filter, LocalQueryError, Position,
 };
 use parking_lot::Mutex;
 use std::collections::HashMap;
@@ -36,7 +36,7 @@ pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
 const INDEX_BYTES: u32 = 64 << 10;
 /// The number of watches to wake before yielding to their connections, so that clients read the first events while the
 /// rest are encoded.
-const WAKE_AT_ONCE: usize = 128;
+const WAKE_BATCH_SIZE: usize = 128;
 
 /// The feeds and other shared state of this node's watches.
 #[derive(Default)]
@@ -44,7 +44,7 @@ pub(crate) struct Feeds {
     /// The feeds that have a reader task, by their ranges. Lock this before any feed's `watchers`.
     running: Mutex<HashMap<Ranges, Arc<Feed>>>,
     pub(super) usage: Mutex<Usage>,
-    pub(super) behind: Behind,
+    pub(super) catch_up: CatchUpQueue,
     pub(super) sources: Mutex<Sources>,
 }
 
@@ -73,19 +73,19 @@ impl Feeds {
     /// must have reached `newest` and be at most `age` stale.
     pub(super) fn add(
         service: &Arc<WatchService>,
-        wish: Arc<Wish>,
+        spec: Arc<WatchSpec>,
         from: Revision,
         wake: Arc<Notify>,
         (newest, age): (Revision, Duration),
     ) -> Result<(Arc<Feed>, u64), ApiError> {
-        let parts = service.router.parts_of(wish.filter.ranges());
+        let parts = service.router.partitions_of(spec.filter.ranges());
         let ranges = match &parts[..] {
             [part] => vec![(part.range.start.clone(), part.range.end.clone())],
-            _ => wish.filter.ranges().to_vec(),
+            _ => spec.filter.ranges().to_vec(),
         };
-        let rebuild = Some(service.feeds.sources.lock().found_wrong());
+        let rebuild = Some(service.feeds.sources.lock().faulty_count());
         let mut running = service.feeds.running.lock();
-        if service.router.shutdown.has_begun() {
+        if service.router.shutdown.has_started() {
             return Err(about_to_stop());
         }
         let feed = running.entry(ranges.clone()).or_insert_with(|| {
@@ -94,14 +94,14 @@ impl Feeds {
                 watchers: Mutex::default(),
                 is_outdated: false.into(),
             });
-            feed.watchers.lock().begin(newest, rebuild);
+            feed.watchers.lock().reset(newest, rebuild);
             feed.watchers.lock().set_stale(age > STALE_AFTER);
             tokio::spawn(run(service.clone(), feed.clone(), parts.len(), age));
             feed
         });
         let mut watchers = feed.watchers.lock();
         watchers.check_rebuild(rebuild);
-        Ok((feed.clone(), watchers.add(wish, from, wake)))
+        Ok((feed.clone(), watchers.add(spec, from, wake)))
     }
 }
 
@@ -110,16 +110,16 @@ impl Feeds {
 async fn run(service: Arc<WatchService>, feed: Arc<Feed>, parts: usize, age: Duration) {
     let mut phase = service.router.shutdown.watch();
     tokio::select! {
-        () = read_for(&service, &feed, parts, age) => {}
-        () = async { drop(phase.wait_for(|phase| *phase > Phase::Running).await) } => feed.watchers.lock().end_all(&about_to_stop()),
+        () = read_loop(&service, &feed, parts, age) => {}
+        () = async { drop(phase.wait_for(|phase| *phase > Phase::Running).await) } => feed.watchers.lock().close_all(&about_to_stop()),
     }
 }
 
-async fn read_for(service: &WatchService, feed: &Feed, parts: usize, age: Duration) {
+async fn read_loop(service: &WatchService, feed: &Feed, parts: usize, age: Duration) {
     // The last known staleness of the replicas, and the time at which it was measured.
     let mut known = (age, Instant::now());
     loop {
-        let is_split = parts == 1 && service.router.parts_of(feed.filter.ranges()).len() > 1;
+        let is_split = parts == 1 && service.router.partitions_of(feed.filter.ranges()).len() > 1;
         let after = {
             let mut running = service.feeds.running.lock();
             let mut watchers = feed.watchers.lock();
@@ -131,9 +131,9 @@ async fn read_for(service: &WatchService, feed: &Feed, parts: usize, age: Durati
             if is_unused {
                 return;
             }
-            if service.router.is_shut_out() {
+            if service.router.is_excluded() {
                 // This node will receive no more changes. The error is retryable, so clients resume on another node.
-                watchers.end_all(&service.router.not_ready());
+                watchers.close_all(&service.router.not_ready());
             }
             // An idle watch must not appear up to date when it is stale.
             watchers.set_stale(known.0 + known.1.elapsed() > STALE_AFTER);
@@ -148,22 +148,22 @@ async fn read_for(service: &WatchService, feed: &Feed, parts: usize, age: Durati
             Err(error) => error,
         };
         match error {
-            InquiryError::Quarantined(_) => feed.watchers.lock().distrust(),
-            InquiryError::Read(ReadError::Compacted { .. }) => {
+            LocalQueryError::Quarantined(_) => feed.watchers.lock().invalidate(),
+            LocalQueryError::Read(ReadError::Compacted { .. }) => {
                 let (ranges, until) = (feed.filter.ranges(), Instant::now() + WAIT);
                 if let Ok(Some(newest)) =
-                    service.router.clocks(ranges, Fresh::Local, until).await.map(|clocks| clocks.into_iter().max())
+                    service.router.clocks(ranges, ReadConsistency::Local, until).await.map(|clocks| clocks.into_iter().max())
                 {
                     feed.watchers.lock().skip_to(newest);
                 }
             }
-            InquiryError::Read(ReadError::Restoring) => feed.watchers.lock().end_all(&inquiry_error(error)),
+            LocalQueryError::Read(ReadError::Restoring) => feed.watchers.lock().close_all(&local_query_error(error)),
             // Close the watches only if this node is not participating in the cluster. A replica that has moved is
             // found on another node.
-            InquiryError::Read(ReadError::NoReplica(_))
-                if service.router.view().is_none_or(|view| view.refused.is_some()) =>
+            LocalQueryError::Read(ReadError::NoReplica(_))
+                if service.router.view().is_none_or(|view| view.blocked.is_some()) =>
             {
-                feed.watchers.lock().end_all(&inquiry_error(error));
+                feed.watchers.lock().close_all(&local_query_error(error));
             }
             _ => {}
         }
@@ -172,17 +172,17 @@ async fn read_for(service: &WatchService, feed: &Feed, parts: usize, age: Durati
 }
 
 /// Waits for the next changes and reads them as complete revisions, without their items.
-async fn read_index(service: &WatchService, feed: &Feed, after: Revision) -> Result<Aged, InquiryError> {
+async fn read_index(service: &WatchService, feed: &Feed, after: Revision) -> Result<PageWithAge, LocalQueryError> {
     let (mut after, mut changes) = (Position::after(after), Vec::new());
     loop {
-        let question = ChangesQuestion {
+        let query = ChangesQuery {
             after,
             until: Revision(u64::MAX),
             filter: feed.filter.clone(),
             detail: Detail::Index,
-            enough_bytes: INDEX_BYTES,
+            target_bytes: INDEX_BYTES,
         };
-        let (mut page, age) = service.try_changes(&question, true, Instant::now() + WAIT).await?;
+        let (mut page, age) = service.try_changes(&query, true, Instant::now() + WAIT).await?;
         changes.append(&mut page.changes);
         if page.upto.key.is_none() {
             return Ok((ChangesPage { changes, ..page }, age));
@@ -197,7 +197,7 @@ async fn publish(service: &WatchService, feed: &Feed, index: ChangesPage) {
     let previous = {
         let mut watchers = feed.watchers.lock();
         watchers.check_rebuild(index.rebuild);
-        watchers.keep_wanted(&mut wanted, upto)
+        watchers.retain_matching(&mut wanted, upto)
     };
     let (read, read_upto) = read_items(service, &wanted, previous).await;
     let unread = &wanted[wanted.partition_point(|change| change.revision <= read_upto)..];
@@ -206,8 +206,8 @@ async fn publish(service: &WatchService, feed: &Feed, index: ChangesPage) {
         watchers.publish(read, unread, upto);
         watchers.take_wakes()
     };
-    for some in wakes.chunks(WAKE_AT_ONCE) {
-        some.iter().for_each(|wake| wake.notify_one());
+    for batch in wakes.chunks(WAKE_BATCH_SIZE) {
+        batch.iter().for_each(|wake| wake.notify_one());
         tokio::task::yield_now().await;
     }
 }
@@ -221,23 +221,23 @@ async fn read_items(service: &WatchService, wanted: &[Change], previous: bool) -
     let keys = wanted.iter().map(|change| (change.key.clone(), next_key(&change.key)));
     let (filter, deadline) = (Filter::new(keys.collect(), None), Instant::now() + WAIT);
     let (mut after, mut read, mut bytes) = (Position::after(Revision(first.revision.0 - 1)), Vec::<Change>::new(), 0);
-    while after.whole() < last.revision && bytes < BUFFER_BYTES / 4 {
+    while after.last_complete_revision() < last.revision && bytes < BUFFER_BYTES / 4 {
         let detail = Detail::Items { values: true, previous };
-        let question = ChangesQuestion {
+        let query = ChangesQuery {
             after: after.clone(),
             until: last.revision,
             filter: filter.clone(),
             detail,
-            enough_bytes: u32::MAX,
+            target_bytes: u32::MAX,
         };
         // After an error, each watch reads on its own and receives the error if it persists.
-        let Some(page) = service.changes(question, deadline).await.ok().filter(|page| page.upto != after) else {
+        let Some(page) = service.changes(query, deadline).await.ok().filter(|page| page.upto != after) else {
             break;
         };
         bytes += page.changes.iter().map(Change::bytes).sum::<usize>();
         read.extend(page.changes);
         after = page.upto;
     }
-    read.retain(|change| change.revision <= after.whole());
-    (read, after.whole())
+    read.retain(|change| change.revision <= after.last_complete_revision());
+    (read, after.last_complete_revision())
 }

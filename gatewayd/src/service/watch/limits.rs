@@ -30,23 +30,23 @@ impl Reservation {
     ///
     /// # Errors
     /// Returns OVERLOADED if a limit has been reached.
-    pub(super) fn take(service: &Arc<WatchService>, filter: &Filter) -> Result<Reservation, ApiError> {
+    pub(super) fn acquire(service: &Arc<WatchService>, filter: &Filter) -> Result<Reservation, ApiError> {
         let ranges_bytes =
             filter.ranges().iter().map(|(start, end)| RANGE_BYTES + (start.len() + end.len()) as u64).sum();
         let watches_max = service.router.config.limits.watches_max;
         let bytes_max = watches_max.saturating_mul(RANGES_BYTES_PER_WATCH).max(RANGES_BYTES_MIN);
         let mut usage = service.feeds.usage.lock();
         if usage.watches >= watches_max {
-            let why = format!("this node has reached its limit of {watches_max} watches (limits.watches_max)");
-            return Err(ApiError::new(ErrorCode::Overloaded, why)
+            let reason = format!("this node has reached its limit of {watches_max} watches (limits.watches_max)");
+            return Err(ApiError::new(ErrorCode::Overloaded, reason)
                 .with_remedy("Open the watch on another node, or combine several ranges into one watch."));
         }
         if usage.ranges_bytes + ranges_bytes > bytes_max {
-            let why = format!(
+            let reason = format!(
                 "this node has reached its memory limit of {} MiB for watch ranges (derived from limits.watches_max)",
                 bytes_max >> 20
             );
-            return Err(ApiError::new(ErrorCode::Overloaded, why)
+            return Err(ApiError::new(ErrorCode::Overloaded, reason)
                 .with_remedy("Open the watch on another node, or watch a prefix instead of many keys."));
         }
         usage.watches += 1;
@@ -72,14 +72,14 @@ mod tests {
     use mareedb_config::Config;
 
     #[tokio::test]
-    async fn wide_watches_reach_the_limit_of_memory_long_before_that_of_their_number() {
+    async fn wide_watches_reach_the_memory_limit_before_the_count_limit() {
         let node = TestNode::new(Config::default());
         let range = |number| (Bytes::from(format!("key/{number:04}")), next_key(format!("key/{number:04}").as_bytes()));
         let wide = Filter::new((0..1_024).map(range).collect(), None);
         let mut all: Vec<_> =
-            std::iter::from_fn(|| Reservation::take(&node.services.watches, &wide).ok()).take(1_000).collect();
+            std::iter::from_fn(|| Reservation::acquire(&node.services.watches, &wide).ok()).take(1_000).collect();
         assert!((200..300).contains(&all.len()), "{}", all.len());
         all.pop();
-        assert!(Reservation::take(&node.services.watches, &wide).is_ok());
+        assert!(Reservation::acquire(&node.services.watches, &wide).is_ok());
     }
 }

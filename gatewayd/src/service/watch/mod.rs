@@ -14,25 +14,25 @@ mod watchers;
 
 pub(crate) use sources::check_former_sources;
 
-use crate::auth::{Fresh, Who};
+use crate::auth::{ReadConsistency, Caller};
 use crate::limits::responses;
 use crate::router::{KeyRequest, Router};
 use crate::service::kv::convert::to_change;
 use crate::service::kv::{KvService, key_range};
 use bytes::Bytes;
-use catch_up::{Behind, Wanted};
+use catch_up::{CatchUpQueue, PageRequest};
 use feed::{Feeds, STALE_AFTER};
 use limits::Reservation;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::inquiry::{Change, ChangesQuestion, Detail, Filter, Only, Position};
+use mareedb_ipc::wire::lasting::inquiry::{Change, ChangesQuery, Detail, Filter, ChangeTypeFilter, Position};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep};
-use watchers::{Next, Wish};
+use watchers::{Next, WatchSpec};
 
 /// Maximum number of ranges in one watch.
 const RANGES_MAX: usize = 1024;
@@ -42,14 +42,14 @@ const RANGES_BYTES_MAX: usize = 128 << 10;
 const PROGRESS_MS: u64 = 10_000;
 const PROGRESS_MS_RANGE: std::ops::RangeInclusive<u64> = 100..=60_000;
 /// The size at which a message ends after the current revision. A client that stops reading holds this much memory.
-const ENOUGH_BYTES: u32 = 12 << 10;
+const MESSAGE_BYTES_TARGET: u32 = 12 << 10;
 /// The time for which a new watch waits for a quorum to confirm that this node is up to date, before it starts as
 /// stale.
-const CONFIRMATION_LIMIT: Duration = Duration::from_secs(1);
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// Minimum number of digits in an abbreviated cluster id.
 pub(crate) const CLUSTER_DIGITS: usize = 8;
 /// The remedy for a watch that cannot be resumed.
-const READ_ANEW: &str = "List the keys again, and watch from the revision of that list.";
+const RELIST_REMEDY: &str = "List the keys again, and watch from the revision of that list.";
 
 /// Reads changes and delivers them to the open watches.
 pub(crate) struct WatchService {
@@ -94,9 +94,9 @@ fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
     }
     let only = match Given::try_from(request.only) {
         Ok(Given::All) => None,
-        Ok(Given::Put) => Some(Only::Puts),
-        Ok(Given::Delete) => Some(Only::Deletions),
-        Ok(Given::Expired) => Some(Only::Expired),
+        Ok(Given::Put) => Some(ChangeTypeFilter::Puts),
+        Ok(Given::Delete) => Some(ChangeTypeFilter::Deletions),
+        Ok(Given::Expired) => Some(ChangeTypeFilter::Expired),
         Err(_) => {
             return Err(ApiError::bad_request(format!("`only` is {}, which is not a valid change type", request.only)));
         }
@@ -109,10 +109,10 @@ fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
 /// An open watch. Dropping it cancels the watch.
 pub(crate) struct Watch {
     service: Arc<WatchService>,
-    who: Who,
+    caller: Caller,
     feed: Arc<feed::Feed>,
     id: u64,
-    wish: Arc<Wish>,
+    spec: Arc<WatchSpec>,
     wake: Arc<Notify>,
     progress: Duration,
     /// Fires when a progress notification is due, or earlier, because it is not reset for each message.
@@ -135,45 +135,45 @@ impl Drop for Watch {
 /// Builds the error for a revision that no partition has reached. Otherwise the watch would wait for that revision and
 /// miss all changes before it (WATCH-5).
 fn unknown_revision(from: Revision, newest: Revision) -> ApiError {
-    let why = format!("revision {from} does not exist in this cluster; the latest revision is {newest}");
-    ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW)
+    let reason = format!("revision {from} does not exist in this cluster; the latest revision is {newest}");
+    ApiError::new(ErrorCode::RevisionCompacted, reason).with_remedy(RELIST_REMEDY)
 }
 
 /// Returns the revision after which a watch starts, and a revision that all of its partitions have reached.
-async fn beginning(
+async fn start_revisions(
     service: &WatchService,
-    who: &Who,
+    caller: &Caller,
     request: &v1::WatchRequest,
     filter: &Filter,
     deadline: Instant,
 ) -> Result<(Revision, Revision), ApiError> {
     let (from, ranges) =
-        (service.kv.revision_for(who, request.from_revision, request.from_unix_ms, deadline).await?, filter.ranges());
+        (service.kv.revision_for(caller, request.from_revision, request.from_unix_ms, deadline).await?, filter.ranges());
     if !service.router.is_partitioned() {
         service
             .router
-            .status_at_watch_level(if from.is_some() { Fresh::Local } else { Fresh::Linearizable }, deadline)
+            .status_at_watch_level(if from.is_some() { ReadConsistency::Local } else { ReadConsistency::Linearizable }, deadline)
             .await?;
     }
     let Some(from) = from else {
         let newest = service.router.common_revision(ranges, deadline).await?;
         return Ok((newest, newest));
     };
-    let newest = service.router.clocks(ranges, Fresh::Local, deadline).await?.into_iter().min().unwrap_or_default();
+    let newest = service.router.clocks(ranges, ReadConsistency::Local, deadline).await?.into_iter().min().unwrap_or_default();
     check_cluster(&service.router, &request.cluster_id)?;
     if from <= newest {
         return Ok((from, newest));
     }
     if service.router.is_partitioned() {
-        if !service.router.is_given_out(from, deadline).await? {
+        if !service.router.is_issued(from, deadline).await? {
             return Err(unknown_revision(from, service.router.highest_seen()));
         }
         // WATCH-7: advance all partitions to `from`, or a later write could get an earlier revision.
-        service.router.reach_all(ranges, from, deadline).await?;
+        service.router.advance_all(ranges, from, deadline).await?;
         return Ok((from, from));
     }
     // Only a quorum can distinguish a nonexistent revision from one that this node has not yet applied.
-    match service.router.replica_status(Fresh::Linearizable, deadline).await? {
+    match service.router.replica_status(ReadConsistency::Linearizable, deadline).await? {
         status if from > status.revision => Err(unknown_revision(from, status.revision)),
         _ => Ok((from, newest)),
     }
@@ -185,7 +185,7 @@ async fn confirmed_age(router: &Router, filter: &Filter, known: Option<Duration>
     if let Some(age) = known.filter(|age| *age <= STALE_AFTER) {
         return age;
     }
-    match router.clocks(filter.ranges(), Fresh::Linearizable, deadline.min(Instant::now() + CONFIRMATION_LIMIT)).await {
+    match router.clocks(filter.ranges(), ReadConsistency::Linearizable, deadline.min(Instant::now() + CONFIRMATION_TIMEOUT)).await {
         Ok(_) => Duration::ZERO,
         Err(_) => STALE_AFTER * 2,
     }
@@ -195,7 +195,7 @@ impl Watch {
     /// Opens a watch.
     pub(crate) async fn open(
         service: &Arc<WatchService>,
-        who: &Who,
+        caller: &Caller,
         request: v1::WatchRequest,
     ) -> Result<Watch, ApiError> {
         let (filter, deadline) = (filter(&request)?, service.router.deadline(request.timeout_ms)?);
@@ -204,32 +204,32 @@ impl Watch {
             return Err(ApiError::bad_request(format!("progress_ms is {progress_ms}, but must be between 100 and 60000")));
         }
         let policy_version = service.router.access.version();
-        let (filter, permit) = service.router.authorize(who, "watch", filter, Fresh::Local, deadline).await?;
-        if service.router.is_shut_out() {
+        let (filter, permit) = service.router.authorize(caller, "watch", filter, ReadConsistency::Local, deadline).await?;
+        if service.router.is_excluded() {
             return Err(service.router.not_ready());
         }
-        let reservation = Reservation::take(service, &filter)?;
-        let begun = beginning(service, who, &request, &filter, deadline).await;
-        let (from, newest) = permit.end_read(&filter, begun, |(from, _)| from.0, deadline).await?;
-        let wish = Arc::new(Wish { filter, values: !request.keys_only, previous: request.previous });
+        let reservation = Reservation::acquire(service, &filter)?;
+        let started = start_revisions(service, caller, &request, &filter, deadline).await;
+        let (from, newest) = permit.finish_read(&filter, started, |(from, _)| from.0, deadline).await?;
+        let spec = Arc::new(WatchSpec { filter, values: !request.keys_only, previous: request.previous });
         // Detect a compacted revision before the first message, so that REST can report it in the HTTP status.
-        let first = ChangesQuestion {
+        let first = ChangesQuery {
             after: Position::after(from),
             until: Revision(from.0.saturating_add(1)),
-            filter: wish.filter.clone(),
+            filter: spec.filter.clone(),
             detail: Detail::Index,
-            enough_bytes: 0,
+            target_bytes: 0,
         };
-        let (_, age) = service.aged_changes(first, deadline).await.map_err(with_remedy)?;
-        let age = confirmed_age(&service.router, &wish.filter, age, deadline).await;
+        let (_, age) = service.changes_with_age(first, deadline).await.map_err(with_remedy)?;
+        let age = confirmed_age(&service.router, &spec.filter, age, deadline).await;
         let wake = Arc::new(Notify::new());
-        let (feed, id) = Feeds::add(service, wish.clone(), from, wake.clone(), (newest, age))?;
+        let (feed, id) = Feeds::add(service, spec.clone(), from, wake.clone(), (newest, age))?;
         Ok(Watch {
             feed,
             id,
             service: service.clone(),
-            who: who.clone(),
-            wish,
+            caller: caller.clone(),
+            spec,
             wake,
             progress: Duration::from_millis(progress_ms),
             timer: Box::pin(sleep(Duration::from_millis(progress_ms))),
@@ -249,16 +249,16 @@ impl Watch {
         }
         let progress_at = Instant::now() + self.progress;
         loop {
-            let fits = |bytes| self.service.router.watch_bytes.has_room(bytes);
+            let fits = |bytes| self.service.router.watch_bytes.has_capacity(bytes);
             let (next, is_stale) = {
                 let mut watchers = self.feed.watchers.lock();
-                (watchers.next(self.id, ENOUGH_BYTES as usize, fits)?, watchers.is_stale)
+                (watchers.next(self.id, MESSAGE_BYTES_TARGET as usize, fits)?, watchers.is_stale)
             };
             let (changes, cursor) = match next {
                 Next::Changes(changes, cursor) => (changes, cursor),
                 // Boxed because most watches are idle and would otherwise hold this future's memory.
                 Next::Behind(cursor) => {
-                    match Box::pin(self.own_page(&cursor, progress_at)).await.map_err(with_remedy)? {
+                    match Box::pin(self.catch_up_page(&cursor, progress_at)).await.map_err(with_remedy)? {
                         Some(page) => page,
                         None => (Vec::new(), cursor),
                     }
@@ -274,7 +274,7 @@ impl Watch {
                 let age = if is_stale { STALE_AFTER * 2 } else { Duration::ZERO };
                 let (feed, id) = Feeds::add(
                     &self.service,
-                    self.wish.clone(),
+                    self.spec.clone(),
                     cursor.revision,
                     self.wake.clone(),
                     (cursor.revision, age),
@@ -287,8 +287,8 @@ impl Watch {
             let policy_version = self.service.router.access.version();
             if std::mem::replace(&mut self.policy_version, policy_version) != policy_version || has_message {
                 // ACCESS-1: check the permission after reading the changes. Boxed to keep idle watches small.
-                let need = self.wish.filter.need();
-                Box::pin(self.service.router.allow(&self.who, "watch", need, Fresh::Local, progress_at)).await?;
+                let requirement = self.spec.filter.need();
+                Box::pin(self.service.router.allow(&self.caller, "watch", requirement, ReadConsistency::Local, progress_at)).await?;
             }
             if has_message {
                 return Ok(self.message(changes, &cursor, is_stale));
@@ -307,25 +307,25 @@ impl Watch {
         futures::stream::unfold(Some(self), async |watch| {
             let mut watch = watch?;
             let message = watch.next().await;
-            let goes_on = message.is_ok();
-            Some((message, goes_on.then_some(watch)))
+            let continues = message.is_ok();
+            Some((message, continues.then_some(watch)))
         })
     }
 
     /// Reads the changes after the cursor and advances it. If there is no capacity for them, returns `None` once
     /// capacity may be available or a progress notification is due.
-    async fn own_page(
+    async fn catch_up_page(
         &self,
         after: &Position,
         progress_at: Instant,
     ) -> Result<Option<(Vec<Change>, Position)>, ApiError> {
-        let wish = self.wish.clone();
-        let page = Behind::page(&self.service, Wanted { wish, after: after.clone() }).await?;
+        let spec = self.spec.clone();
+        let page = CatchUpQueue::page(&self.service, PageRequest { spec, after: after.clone() }).await?;
         let bytes = page.changes.iter().map(Change::bytes).sum();
-        let fits = || self.service.router.watch_bytes.has_room(bytes);
+        let fits = || self.service.router.watch_bytes.has_capacity(bytes);
         if !page.changes.is_empty() && !fits() {
             drop(page);
-            while !fits() && !self.service.router.shutdown.has_begun() && Instant::now() < progress_at {
+            while !fits() && !self.service.router.shutdown.has_started() && Instant::now() < progress_at {
                 sleep(responses::POLL_INTERVAL).await;
             }
             return Ok(None);
@@ -341,7 +341,7 @@ impl Watch {
     fn message(&mut self, changes: Vec<Change>, cursor: &Position, is_stale: bool) -> v1::WatchResponse {
         self.was_stale = is_stale;
         v1::WatchResponse {
-            revision: cursor.whole().0,
+            revision: cursor.last_complete_revision().0,
             more: cursor.key.is_some(),
             changes: changes.into_iter().map(to_change).collect(),
             stale: is_stale,
@@ -352,7 +352,7 @@ impl Watch {
 
 fn with_remedy(error: ApiError) -> ApiError {
     match error.code {
-        ErrorCode::RevisionCompacted => error.with_remedy(READ_ANEW),
+        ErrorCode::RevisionCompacted => error.with_remedy(RELIST_REMEDY),
         _ => error,
     }
 }
@@ -364,11 +364,11 @@ pub(crate) fn check_cluster(router: &Router, given: &str) -> Result<(), ApiError
         own if own.starts_with(given) => Ok(()),
         own if own.is_empty() => Err(router.not_ready()),
         own => {
-            let given = crate::text::bounded(given);
-            let why = format!(
+            let given = crate::text::sanitize(given);
+            let reason = format!(
                 "the revision belongs to cluster {given}, but this is cluster {own}, which may have been restored from it"
             );
-            Err(ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW))
+            Err(ApiError::new(ErrorCode::RevisionCompacted, reason).with_remedy(RELIST_REMEDY))
         }
     }
 }

@@ -3,7 +3,7 @@
 
 use super::WatchService;
 use crate::limits::admission::Kind;
-use crate::router::{Authorized, Freshness, Part, inquiry_error};
+use crate::router::{Authorized, Freshness, PartitionRef, local_query_error};
 use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
@@ -11,21 +11,21 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError};
 use mareedb_ipc::wire::lasting::inquiry::{
-    Answer, Change, ChangesPage, ChangesQuestion, Inquiry, InquiryError, Position, Question,
+    LocalQueryResponse, Change, ChangesPage, ChangesQuery, LocalQuery, LocalQueryError, Position, LocalQueryKind,
 };
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// The lag at which a partition's clock is advanced even without a change, because the other partitions retain their
 /// history only for a limited time.
-const BEHIND_MS: u64 = 1_000;
+const CLOCK_LAG_MS_MAX: u64 = 1_000;
 /// The size at which a merged page ends after the current revision.
 const PAGE_BYTES: usize = 1 << 20;
 
 /// A page and, if known, an upper bound on the staleness of the replicas that it was read from.
-pub(super) type Aged = (ChangesPage, Option<Duration>);
+pub(super) type PageWithAge = (ChangesPage, Option<Duration>);
 
-fn not_yet() -> InquiryError {
+fn not_yet() -> LocalQueryError {
     ReadError::NotApplied.into()
 }
 
@@ -37,12 +37,12 @@ fn extend(page: &mut ChangesPage, mut next: ChangesPage) {
 
 /// Returns the revision that all partitions must reach for the watch to advance, or `None` if it should wait for a
 /// change. `has_waited` means that it has already waited for one.
-fn wanted_clock(pages: &[ChangesPage], until: Revision, has_waited: bool) -> Option<Revision> {
+fn target_revision(pages: &[ChangesPage], until: Revision, has_waited: bool) -> Option<Revision> {
     let last = pages.iter().filter_map(|page| page.changes.last()).map(|change| change.revision).max();
-    let (least, most) =
-        (pages.iter().map(|page| page.upto.whole()).min()?, pages.iter().map(|page| page.upto.whole()).max()?);
+    let (lowest, highest) =
+        (pages.iter().map(|page| page.upto.last_complete_revision()).min()?, pages.iter().map(|page| page.upto.last_complete_revision()).max()?);
     last.or(
-        (least < most && (has_waited || most == until || most.unix_ms() - least.unix_ms() > BEHIND_MS)).then_some(most)
+        (lowest < highest && (has_waited || highest == until || highest.unix_ms() - lowest.unix_ms() > CLOCK_LAG_MS_MAX)).then_some(highest)
     )
 }
 
@@ -75,32 +75,32 @@ fn merge(pages: Vec<ChangesPage>) -> Option<ChangesPage> {
     let split = all.upto.revision;
     if all.upto.key.is_some() && all.changes.first().is_some_and(|it| it.revision < split) {
         all.changes.retain(|it| it.revision < split);
-        all.upto = Position::after(all.upto.whole());
+        all.upto = Position::after(all.upto.last_complete_revision());
     }
     Some(all)
 }
 
 impl WatchService {
     /// Reads a page of changes, retrying until the read succeeds, fails permanently or reaches `deadline`.
-    pub(super) async fn changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<ChangesPage, ApiError> {
-        Ok(self.aged_changes(question, deadline).await?.0)
+    pub(super) async fn changes(&self, query: ChangesQuery, deadline: Instant) -> Result<ChangesPage, ApiError> {
+        Ok(self.changes_with_age(query, deadline).await?.0)
     }
 
     /// Reads a page like [`Self::changes`], and also returns the staleness of the replicas that were read.
-    pub(super) async fn aged_changes(&self, question: ChangesQuestion, deadline: Instant) -> Result<Aged, ApiError> {
+    pub(super) async fn changes_with_age(&self, query: ChangesQuery, deadline: Instant) -> Result<PageWithAge, ApiError> {
         loop {
-            if self.router.view().is_some_and(|view| view.lacks_data || view.quarantine.is_some()) {
+            if self.router.view().is_some_and(|view| view.is_missing_data || view.quarantine.is_some()) {
                 return Err(self.router.not_ready());
             }
-            match self.try_changes(&question, false, deadline).await {
+            match self.try_changes(&query, false, deadline).await {
                 Ok(aged) => return Ok(aged),
-                Err(InquiryError::Read(
+                Err(LocalQueryError::Read(
                     ReadError::NotApplied
                     | ReadError::NoReplica(_)
                     | ReadError::Storage(_)
                     | ReadError::WrongEpoch { .. },
                 )) if Instant::now() < deadline => self.router.wait_to_retry(super::feed::RETRY_DELAY, deadline).await,
-                Err(error) => return Err(inquiry_error(error)),
+                Err(error) => return Err(local_query_error(error)),
             }
         }
     }
@@ -108,97 +108,97 @@ impl WatchService {
     /// Makes one attempt to read a page. If `waits` is set and there is no change yet, waits for one until `until`.
     pub(super) async fn try_changes(
         &self,
-        question: &ChangesQuestion,
+        query: &ChangesQuery,
         waits: bool,
         until: Instant,
-    ) -> Result<Aged, InquiryError> {
-        let parts = self.router.parts_of(question.filter.ranges());
+    ) -> Result<PageWithAge, LocalQueryError> {
+        let parts = self.router.partitions_of(query.filter.ranges());
         if let [part] = &parts[..] {
-            let page = self.page_of(part, question, question.after.clone(), waits, until).await?;
+            let page = self.page_of(part, query, query.after.clone(), waits, until).await?;
             let age = self.router.age(part.group, page.applied_index);
             return Ok((page, age));
         }
         let first: Vec<_> =
-            parts.iter().map(|part| self.page_of(part, question, question.after.clone(), false, until)).collect();
+            parts.iter().map(|part| self.page_of(part, query, query.after.clone(), false, until)).collect();
         let mut pages = try_join_all(first).await?;
-        if waits && wanted_clock(&pages, question.until, false).is_none() {
+        if waits && target_revision(&pages, query.until, false).is_none() {
             let parts = &parts;
             let wait =
-                |at: usize, after| async move { (at, self.page_of(&parts[at], question, after, true, until).await) };
+                |at: usize, after| async move { (at, self.page_of(&parts[at], query, after, true, until).await) };
             let mut waiting: FuturesUnordered<_> =
                 (0..parts.len()).map(|at| wait(at, pages[at].upto.clone())).collect();
             while let Some((at, next)) = waiting.next().await {
                 let next = next?;
                 let is_over = next.upto == pages[at].upto;
                 extend(&mut pages[at], next);
-                if is_over || wanted_clock(&pages, question.until, false).is_some() {
+                if is_over || target_revision(&pages, query.until, false).is_some() {
                     break;
                 }
                 waiting.push(wait(at, pages[at].upto.clone()));
             }
         }
         // WATCH-7: progress must reach every revision that a read may have returned.
-        if let Some(wanted) = wanted_clock(&pages, question.until, waits) {
+        if let Some(wanted) = target_revision(&pages, query.until, waits) {
             // Extend the deadline, because the wait may have used it up.
             let until = until.max(Instant::now() + super::feed::WAIT);
             let mut moved = Vec::new();
             for (part, page) in parts
                 .iter()
                 .zip(&mut pages)
-                .filter(|(_, page)| (page.newest..wanted).contains(&page.upto.whole()) && page.upto.key.is_none())
+                .filter(|(_, page)| (page.newest..wanted).contains(&page.upto.last_complete_revision()) && page.upto.key.is_none())
             {
                 moved.push(async move {
                     self.router.advance(part.group, wanted, until).await.map_err(|_| not_yet())?;
-                    let next = self.page_of(part, question, page.upto.clone(), true, until).await?;
+                    let next = self.page_of(part, query, page.upto.clone(), true, until).await?;
                     extend(page, next);
-                    Ok::<_, InquiryError>(())
+                    Ok::<_, LocalQueryError>(())
                 });
             }
             try_join_all(moved).await?;
         }
         let ages: Vec<Option<Duration>> =
             parts.iter().zip(&pages).map(|(part, page)| self.router.age(part.group, page.applied_index)).collect();
-        let age = ages.into_iter().try_fold(Duration::ZERO, |most, age| Some(most.max(age?)));
+        let age = ages.into_iter().try_fold(Duration::ZERO, |highest, age| Some(highest.max(age?)));
         Ok((merge(pages).ok_or_else(not_yet)?, age))
     }
 
     /// Reads the changes of one partition after a position.
     async fn page_of(
         &self,
-        part: &Part,
-        question: &ChangesQuestion,
+        part: &PartitionRef,
+        changes_query: &ChangesQuery,
         after: Position,
         waits: bool,
         until: Instant,
-    ) -> Result<ChangesPage, InquiryError> {
+    ) -> Result<ChangesPage, LocalQueryError> {
         let (group, node) = (part.group, self.router.node_for(part.group).ok_or_else(not_yet)?);
-        let own =
-            ChangesQuestion { after, filter: question.filter.within(&part.range).ok_or_else(not_yet)?, ..*question };
-        let inquiry = Inquiry { group, epoch: 0, min_index: 0, question: Question::Changes(own) };
-        let response = self.router.ask_node(node, inquiry, waits, until).await;
+        let partition_query =
+            ChangesQuery { after, filter: changes_query.filter.within(&part.range).ok_or_else(not_yet)?, ..*changes_query };
+        let local_query = LocalQuery { group, epoch: 0, min_index: 0, kind: LocalQueryKind::Changes(partition_query) };
+        let response = self.router.query_node(node, local_query, waits, until).await;
         self.feeds.sources.lock().record((group, node), &response);
-        let Answer::Changes(mut page) = response? else {
+        let LocalQueryResponse::Changes(mut page) = response? else {
             return Err(not_yet());
         };
-        self.router.see(page.newest);
-        page.rebuild = Some(self.feeds.sources.lock().found_wrong());
-        let lacks_previous = std::mem::take(&mut page.lacks_previous);
-        if let Some(change) = page.changes.first_mut().filter(|_| lacks_previous) {
+        self.router.observe_revision(page.newest);
+        page.rebuild = Some(self.feeds.sources.lock().faulty_count());
+        let is_previous_missing = std::mem::take(&mut page.previous_omitted);
+        if let Some(change) = page.changes.first_mut().filter(|_| is_previous_missing) {
             let query = Query::Get { key: change.key.clone(), revision: Some(Revision(change.revision.0 - 1)) };
             // The read is authorized because the key matched the watch's filter.
             let query = Authorized::internal(query);
             // Boxed because this case is rare.
             let found =
-                Box::pin(self.router.read_in_one(Kind::Other, &change.key, &query, Freshness::Stale, until)).await;
+                Box::pin(self.router.read_partition(Kind::Other, &change.key, &query, Freshness::Stale, until)).await;
             let oldest = change.revision;
-            let is_gone = |error: ApiError| {
+            let to_query_error = |error: ApiError| {
                 if error.code == ErrorCode::RevisionCompacted {
                     ReadError::Compacted { oldest }.into()
                 } else {
                     not_yet()
                 }
             };
-            change.previous = found.map_err(is_gone)?.items.pop();
+            change.previous = found.map_err(to_query_error)?.items.pop();
             // Clear the lease's expiry time, as in other changes, because it is not part of the history.
             let expiry = change.previous.as_mut().and_then(|item| item.expiry.as_mut());
             if let Some(expiry) = expiry.filter(|expiry| expiry.lease != 0) {
@@ -226,7 +226,7 @@ mod tests {
         ChangesPage {
             changes: vec![change],
             upto,
-            lacks_previous: false,
+            previous_omitted: false,
             applied_index: 1,
             newest: Revision(9),
             rebuild: None,
@@ -235,7 +235,7 @@ mod tests {
 
     /// WATCH-1
     #[test]
-    fn a_part_of_a_revision_does_not_come_with_earlier_ones() {
+    fn a_partial_revision_is_not_merged_with_earlier_revisions() {
         let within = Position { revision: Revision(7), key: Some("a".into()) };
         let (large, small) = (page(7, "a", within.clone()), page(5, "z", Position::after(Revision(9))));
         let merged = merge(vec![large.clone(), small.clone()]).unwrap();

@@ -7,7 +7,7 @@ use super::WatchService;
 use futures::future::join_all;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
 use mareedb_ipc::wire::lasting::inquiry::{
-    Answer, ChangesQuestion, Detail, Filter, Inquiry, InquiryError, Position, Question,
+    LocalQueryResponse, ChangesQuery, Detail, Filter, LocalQuery, LocalQueryError, Position, LocalQueryKind,
 };
 use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use std::collections::HashMap;
@@ -18,54 +18,54 @@ use tokio::time::{Instant, sleep};
 /// The interval between rounds of checks, and the timeout of each check.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum number of replicas checked per round.
-const CHECKS_AT_ONCE: usize = 64;
+const CHECKS_PER_ROUND: usize = 64;
 
 /// A group's replica on a node.
 type Source = (GroupId, NodeId);
 
-struct Known {
+struct SourceState {
     /// Identifies the replica's last rebuild.
     rebuild: Option<u64>,
-    asked_at: Instant,
+    queried_at: Instant,
 }
 
 #[derive(Default)]
 pub(super) struct Sources {
-    known: HashMap<Source, Known>,
-    found_wrong: u64,
+    known: HashMap<Source, SourceState>,
+    faulty_count: u64,
 }
 
 impl Sources {
     /// Returns the number of replicas that were quarantined or rebuilt after being read. Watches are closed when it
     /// changes.
-    pub(super) fn found_wrong(&self) -> u64 {
-        self.found_wrong
+    pub(super) fn faulty_count(&self) -> u64 {
+        self.faulty_count
     }
 
     /// Records a replica's response to a request for changes.
-    pub(super) fn record(&mut self, source: Source, response: &Result<Answer, InquiryError>) {
-        let is_wrong = match response {
-            Ok(Answer::Changes(page)) => {
-                let before = self.known.insert(source, Known { rebuild: page.rebuild, asked_at: Instant::now() });
+    pub(super) fn record(&mut self, source: Source, response: &Result<LocalQueryResponse, LocalQueryError>) {
+        let is_faulty = match response {
+            Ok(LocalQueryResponse::Changes(page)) => {
+                let before = self.known.insert(source, SourceState { rebuild: page.rebuild, queried_at: Instant::now() });
                 // A missing rebuild id is not a fault: a new replica on the same node has never been rebuilt.
                 page.rebuild.is_some() && before.is_some_and(|before| before.rebuild != page.rebuild)
             }
-            Err(InquiryError::Quarantined(_)) => self.known.remove(&source).is_some(),
-            Err(InquiryError::Read(ReadError::NoReplica(_))) => {
+            Err(LocalQueryError::Quarantined(_)) => self.known.remove(&source).is_some(),
+            Err(LocalQueryError::Read(ReadError::NoReplica(_))) => {
                 self.known.remove(&source);
                 false
             }
             _ => false,
         };
-        self.found_wrong += u64::from(is_wrong);
+        self.faulty_count += u64::from(is_faulty);
     }
 
     /// Returns the least recently queried replicas that are due for a check, and marks them as queried.
     fn take_due(&mut self) -> Vec<Source> {
-        let mut due: Vec<_> = self.known.iter_mut().filter(|(_, it)| it.asked_at.elapsed() > CHECK_INTERVAL).collect();
-        due.sort_unstable_by_key(|(_, known)| known.asked_at);
-        due.truncate(CHECKS_AT_ONCE);
-        due.iter_mut().for_each(|(_, known)| known.asked_at = Instant::now());
+        let mut due: Vec<_> = self.known.iter_mut().filter(|(_, it)| it.queried_at.elapsed() > CHECK_INTERVAL).collect();
+        due.sort_unstable_by_key(|(_, known)| known.queried_at);
+        due.truncate(CHECKS_PER_ROUND);
+        due.iter_mut().for_each(|(_, known)| known.queried_at = Instant::now());
         due.into_iter().map(|(source, _)| *source).collect()
     }
 }
@@ -87,14 +87,14 @@ pub(crate) async fn check_former_sources(service: Arc<WatchService>) {
 
 /// Requests an empty page, which still names the replica's last rebuild.
 async fn check(service: &WatchService, (group, node): Source) {
-    let question = Question::Changes(ChangesQuestion {
+    let query = LocalQueryKind::Changes(ChangesQuery {
         after: Position::after(Revision(0)),
         until: Revision(0),
         filter: Filter::new(Vec::new(), None),
         detail: Detail::Index,
-        enough_bytes: 0,
+        target_bytes: 0,
     });
-    let inquiry = Inquiry { group, epoch: 0, min_index: 0, question };
-    let response = service.router.ask_node(node, inquiry, false, Instant::now() + CHECK_INTERVAL).await;
+    let local_query = LocalQuery { group, epoch: 0, min_index: 0, kind: query };
+    let response = service.router.query_node(node, local_query, false, Instant::now() + CHECK_INTERVAL).await;
     service.feeds.sources.lock().record((group, node), &response);
 }

@@ -1,12 +1,12 @@
 //! Tests the watchers and their buffer against a reference log, with watches that start at any time and read at any
 //! pace.
 
-use super::watchers::{Next, Watchers, Wish};
+use super::watchers::{Next, Watchers, WatchSpec};
 use crate::router::Authorized;
 use bytes::Bytes;
 use mareedb_api::ErrorCode;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, Filter, Only, Position};
+use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, Filter, ChangeTypeFilter, Position};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,7 +21,7 @@ enum Step {
     /// The feed cannot continue reading and skips ahead.
     Skip,
     /// A watch starts the given number of revisions in the past.
-    Add(Vec<(u8, u8)>, Option<Only>, u64),
+    Add(Vec<(u8, u8)>, Option<ChangeTypeFilter>, u64),
     /// The watch at this index reads. The flag indicates whether there is capacity.
     Read(usize, bool),
 }
@@ -31,7 +31,7 @@ fn key(number: u8) -> Bytes {
 }
 
 fn a_step() -> impl Strategy<Value = Step> {
-    let only = prop_oneof![3 => Just(None), 1 => Just(Some(Only::Puts)), 1 => Just(Some(Only::Deletions))];
+    let only = prop_oneof![3 => Just(None), 1 => Just(Some(ChangeTypeFilter::Puts)), 1 => Just(Some(ChangeTypeFilter::Deletions))];
     prop_oneof![
         8 => prop::collection::btree_map(0_u8..9, any::<bool>(), 0..8).prop_map(Step::Write),
         8 => (0_usize..6).prop_map(Step::Feed),
@@ -43,10 +43,10 @@ fn a_step() -> impl Strategy<Value = Step> {
 
 struct Client {
     id: u64,
-    wish: Arc<Wish>,
+    spec: Arc<WatchSpec>,
     from: Revision,
-    got: Vec<Change>,
-    told: Revision,
+    received: Vec<Change>,
+    reported: Revision,
 }
 
 #[derive(Default)]
@@ -60,7 +60,7 @@ struct World {
 impl World {
     fn wanted(&self, client: &Client, upto: Revision) -> Vec<Change> {
         let is_wanted = |it: &&Change| {
-            client.from < it.revision && it.revision <= upto && client.wish.filter.matches(&it.key, it.kind)
+            client.from < it.revision && it.revision <= upto && client.spec.filter.matches(&it.key, it.kind)
         };
         self.log.iter().filter(is_wanted).cloned().collect()
     }
@@ -69,7 +69,7 @@ impl World {
         let Some((mut read, upto)) = self.matched.take() else {
             let mut new: Vec<Change> =
                 self.log.iter().filter(|it| it.revision > self.watchers.published()).cloned().collect();
-            self.watchers.keep_wanted(&mut new, self.newest);
+            self.watchers.retain_matching(&mut new, self.newest);
             self.matched = Some((new, self.newest));
             return;
         };
@@ -84,7 +84,7 @@ impl World {
             Next::NoCapacity(_) => return,
             Next::Changes(changes, cursor) => (changes, cursor),
             Next::Behind(cursor) => {
-                let upto = Position::after(cursor.whole().next());
+                let upto = Position::after(cursor.last_complete_revision().next());
                 let mut page = self.wanted(client, upto.revision);
                 page.retain(|it| cursor.is_before(it.revision, &it.key));
                 self.watchers.advance(client.id, &upto, None).unwrap();
@@ -92,11 +92,11 @@ impl World {
             }
         };
         assert!(cursor.key.is_none() || changes.iter().all(|it| it.revision == cursor.revision), "a partial revision must be alone in its message");
-        assert!(cursor.whole() >= client.told, "WATCH-4");
-        client.got.extend(changes);
-        client.told = cursor.whole();
-        let whole = client.got.iter().filter(|it| it.revision <= client.told);
-        assert_eq!(whole.cloned().collect::<Vec<_>>(), self.wanted(client, client.told), "WATCH-3");
+        assert!(cursor.last_complete_revision() >= client.reported, "WATCH-4");
+        client.received.extend(changes);
+        client.reported = cursor.last_complete_revision();
+        let whole = client.received.iter().filter(|it| it.revision <= client.reported);
+        assert_eq!(whole.cloned().collect::<Vec<_>>(), self.wanted(client, client.reported), "WATCH-3");
     }
 }
 
@@ -121,9 +121,9 @@ proptest! {
                 Step::Skip => {}
                 Step::Add(ranges, only, back) => {
                     let filter = Filter::new(ranges.into_iter().map(|(start, end)| (key(start), key(end))).collect(), only);
-                    let (wish, from) = (Arc::new(Wish { filter: Authorized::internal(filter), values: true, previous: true }), Revision(world.newest.0.saturating_sub(back)));
-                    let id = world.watchers.add(wish.clone(), from, Arc::default());
-                    clients.push(Client { id, wish, from, got: Vec::new(), told: from });
+                    let (spec, from) = (Arc::new(WatchSpec { filter: Authorized::internal(filter), values: true, previous: true }), Revision(world.newest.0.saturating_sub(back)));
+                    let id = world.watchers.add(spec.clone(), from, Arc::default());
+                    clients.push(Client { id, spec, from, received: Vec::new(), reported: from });
                 }
                 Step::Read(number, fits) => if let Some(client) = clients.get_mut(number) {
                     world.read(client, fits);
@@ -133,17 +133,17 @@ proptest! {
         (0..3).for_each(|_| world.feed(usize::MAX));
         for client in &mut clients {
             while { world.read(client, true); !world.watchers.is_idle(client.id) } {}
-            prop_assert_eq!(&client.got, &world.wanted(client, world.newest));
+            prop_assert_eq!(&client.received, &world.wanted(client, world.newest));
             world.watchers.remove(client.id);
         }
     }
 }
 
 #[test]
-fn watch_6_a_rebuild_ends_all_watches() {
+fn watch_6_a_rebuild_closes_all_watches() {
     let mut watchers = Watchers::default();
-    let wish = Arc::new(Wish { filter: Authorized::internal(Filter::all()), values: true, previous: false });
-    let id = watchers.add(wish, Revision(0), Arc::default());
+    let spec = Arc::new(WatchSpec { filter: Authorized::internal(Filter::all()), values: true, previous: false });
+    let id = watchers.add(spec, Revision(0), Arc::default());
     watchers.check_rebuild(None);
     assert!(watchers.next(id, 1, |_| true).is_ok());
     watchers.check_rebuild(Some(3));

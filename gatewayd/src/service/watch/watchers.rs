@@ -1,6 +1,6 @@
 //! The cursors of a feed's watches and their shared buffer of changes. This module performs no I/O.
 
-use super::READ_ANEW;
+use super::RELIST_REMEDY;
 use super::index::RangeIndex;
 use crate::router::Authorized;
 use mareedb_api::{ApiError, ErrorCode};
@@ -17,13 +17,13 @@ pub(super) const BUFFER_BYTES: usize = if cfg!(test) { 2_000 } else { 16 << 20 }
 const MESSAGE_BYTES_MAX: usize = if cfg!(test) { 400 } else { 1 << 20 };
 
 /// The changes that a watch subscribes to, and the data to include with them.
-pub(super) struct Wish {
+pub(super) struct WatchSpec {
     pub(super) filter: Authorized<Filter>,
     pub(super) values: bool,
     pub(super) previous: bool,
 }
 
-impl Wish {
+impl WatchSpec {
     /// Returns the number of ranges and the total size of their bounds.
     pub(super) fn size(&self) -> (usize, usize) {
         let ranges = self.filter.ranges();
@@ -31,14 +31,14 @@ impl Wish {
     }
 
     /// Returns the first and last of the given indices whose changes match the filter.
-    fn wanted(&self, changes: &[Change], numbers: &[usize]) -> Option<(usize, usize)> {
-        let mut wanted = numbers.iter().copied().filter(|at| self.filter.matches(&changes[*at].key, changes[*at].kind));
-        let first = wanted.next()?;
-        Some((first, wanted.next_back().unwrap_or(first)))
+    fn matching_span(&self, changes: &[Change], indices: &[usize]) -> Option<(usize, usize)> {
+        let mut matching = indices.iter().copied().filter(|at| self.filter.matches(&changes[*at].key, changes[*at].kind));
+        let first = matching.next()?;
+        Some((first, matching.next_back().unwrap_or(first)))
     }
 
     /// Copies a shared change, omitting the data that this watch did not request.
-    pub(super) fn shape(&self, change: &Change) -> Change {
+    pub(super) fn project(&self, change: &Change) -> Change {
         let mut change = change.clone();
         change.previous.take_if(|_| !self.previous);
         for item in change.item.iter_mut().chain(&mut change.previous).filter(|_| !self.values) {
@@ -49,7 +49,7 @@ impl Wish {
 }
 
 struct Watcher {
-    wish: Arc<Wish>,
+    spec: Arc<WatchSpec>,
     /// The position up to which all changes have been sent. It never moves backwards (WATCH-4).
     cursor: Position,
     /// The revision up to which this watch's changes may be missing from the buffer.
@@ -63,7 +63,7 @@ struct Watcher {
 
 impl Watcher {
     fn is_behind(&self) -> bool {
-        self.cursor.whole() < self.unbuffered
+        self.cursor.last_complete_revision() < self.unbuffered
     }
 
     fn is_idle(&self) -> bool {
@@ -72,7 +72,7 @@ impl Watcher {
 
     /// Advances an idle watch's cursor to the last published revision.
     fn catch_up(&mut self, published: Revision) {
-        if self.is_idle() && self.cursor.whole() < published {
+        if self.is_idle() && self.cursor.last_complete_revision() < published {
             self.cursor = Position::after(published);
         }
     }
@@ -114,7 +114,7 @@ pub(super) struct Watchers {
 
 impl Watchers {
     /// Resets to an empty state at revision `newest` of a replica whose last rebuild is `rebuild`.
-    pub(super) fn begin(&mut self, newest: Revision, rebuild: Option<u64>) {
+    pub(super) fn reset(&mut self, newest: Revision, rebuild: Option<u64>) {
         *self = Watchers { next_id: self.next_id, matched: newest, published: newest, rebuild, ..Watchers::default() };
     }
 
@@ -128,36 +128,36 @@ impl Watchers {
 
     /// Adds a watch for the changes after `from`. The watch uses catch-up reads for changes matched before it was
     /// added.
-    pub(super) fn add(&mut self, wish: Arc<Wish>, from: Revision, wake: Arc<Notify>) -> u64 {
+    pub(super) fn add(&mut self, spec: Arc<WatchSpec>, from: Revision, wake: Arc<Notify>) -> u64 {
         self.next_id += 1;
-        self.index.add(self.next_id, wish.filter.ranges());
+        self.index.add(self.next_id, spec.filter.ranges());
         let watcher =
-            Watcher { wish, cursor: Position::after(from), unbuffered: self.matched, pending: 0..0, wake, error: None };
+            Watcher { spec, cursor: Position::after(from), unbuffered: self.matched, pending: 0..0, wake, error: None };
         self.all.insert(self.next_id, watcher);
         self.next_id
     }
 
     pub(super) fn remove(&mut self, id: u64) {
         if let Some(watcher) = self.all.remove(&id) {
-            self.index.remove(id, watcher.wish.filter.ranges());
+            self.index.remove(id, watcher.spec.filter.ranges());
         }
     }
 
     /// Filters the changes up to `upto`, retaining those that match a watch. Returns whether a matching watch requests
     /// previous items.
-    pub(super) fn keep_wanted(&mut self, changes: &mut Vec<Change>, upto: Revision) -> bool {
+    pub(super) fn retain_matching(&mut self, changes: &mut Vec<Change>, upto: Revision) -> bool {
         self.matched = self.matched.max(upto);
-        let (mut are_wanted, mut previous) = (vec![false; changes.len()], false);
-        for (ids, numbers) in self.index.candidates(changes.iter().map(|change| &change.key[..])) {
-            let wishes: Vec<&Wish> = ids.iter().map(|id| &*self.all[id].wish).collect();
-            for (at, change) in numbers.iter().map(|at| (*at, &changes[*at])) {
-                are_wanted[at] =
-                    are_wanted[at] || wishes.iter().any(|wish| wish.filter.matches(&change.key, change.kind));
+        let (mut are_matching, mut previous) = (vec![false; changes.len()], false);
+        for (ids, indices) in self.index.candidates(changes.iter().map(|change| &change.key[..])) {
+            let specs: Vec<&WatchSpec> = ids.iter().map(|id| &*self.all[id].spec).collect();
+            for (at, change) in indices.iter().map(|at| (*at, &changes[*at])) {
+                are_matching[at] =
+                    are_matching[at] || specs.iter().any(|spec| spec.filter.matches(&change.key, change.kind));
             }
-            previous = previous || wishes.iter().any(|wish| wish.previous && wish.wanted(changes, &numbers).is_some());
+            previous = previous || specs.iter().any(|spec| spec.previous && spec.matching_span(changes, &indices).is_some());
         }
-        let mut are_wanted = are_wanted.into_iter();
-        changes.retain(|_| are_wanted.next() == Some(true));
+        let mut are_matching = are_matching.into_iter();
+        changes.retain(|_| are_matching.next() == Some(true));
         previous
     }
 
@@ -184,10 +184,10 @@ impl Watchers {
     /// Calls `mark` for each watch with the indices of its first and last matching change. A watch with several ranges
     /// may be marked several times.
     fn notify(&mut self, changes: &[Change], mark: impl Fn(&mut Watcher, usize, usize)) {
-        for (ids, numbers) in self.index.candidates(changes.iter().map(|change| &change.key[..])) {
+        for (ids, indices) in self.index.candidates(changes.iter().map(|change| &change.key[..])) {
             for id in ids {
                 let Some(watcher) = self.all.get_mut(id) else { continue };
-                let Some((first, last)) = watcher.wish.wanted(changes, &numbers) else { continue };
+                let Some((first, last)) = watcher.spec.matching_span(changes, &indices) else { continue };
                 watcher.catch_up(self.published);
                 if watcher.is_idle() {
                     self.wakes.push(watcher.wake.clone());
@@ -214,7 +214,7 @@ impl Watchers {
     }
 
     /// Closes all watches with the given error.
-    pub(super) fn end_all(&mut self, error: &ApiError) {
+    pub(super) fn close_all(&mut self, error: &ApiError) {
         for watcher in self.all.values_mut() {
             watcher.error.get_or_insert_with(|| Box::new(error.clone()));
             watcher.wake.notify_one();
@@ -223,15 +223,15 @@ impl Watchers {
 
     /// Closes all watches so that their clients list the keys again, because a faulty replica may have reported changes
     /// that never happened (WATCH-6).
-    pub(super) fn distrust(&mut self) {
-        let why = "a replica that this node's watches have read from was quarantined or rebuilt, so earlier events may be wrong";
-        self.end_all(&ApiError::new(ErrorCode::RevisionCompacted, why).with_remedy(READ_ANEW));
+    pub(super) fn invalidate(&mut self) {
+        let reason = "a replica that this node's watches have read from was quarantined or rebuilt, so earlier events may be wrong";
+        self.close_all(&ApiError::new(ErrorCode::RevisionCompacted, reason).with_remedy(RELIST_REMEDY));
     }
 
     /// Invalidates the watches if the replica was rebuilt. Call this with the `rebuild` field of every page.
     pub(super) fn check_rebuild(&mut self, rebuild: Option<u64>) {
         if std::mem::replace(&mut self.rebuild, rebuild) != rebuild {
-            self.distrust();
+            self.invalidate();
         }
     }
 
@@ -282,28 +282,28 @@ impl Watchers {
         let (mut changes, mut bytes, mut end) = (Vec::<Change>::new(), 0, None);
         // The start of the last revision in `changes`: its index there, its buffer sequence number, and the bytes
         // before it.
-        let mut last_begins = (0, 0, 0);
+        let mut last_start = (0, 0, 0);
         for number in watcher.pending.clone() {
             let change = &self.buffer[usize::try_from(number - self.first).expect("a buffer offset fits in a usize")];
             if !watcher.cursor.is_before(change.revision, &change.key)
-                || !watcher.wish.filter.matches(&change.key, change.kind)
+                || !watcher.spec.filter.matches(&change.key, change.kind)
             {
                 continue;
             }
-            let (change, last) = (watcher.wish.shape(change), changes.last());
+            let (change, last) = (watcher.spec.project(change), changes.last());
             let before = Position::after(Revision(change.revision.0 - 1));
             let is_full = bytes + change.bytes() > MESSAGE_BYTES_MAX;
             match last {
                 Some(last) if last.revision != change.revision && (is_full || bytes >= enough_bytes) => {
                     end = Some((before, number))
                 }
-                Some(last) if last.revision != change.revision => last_begins = (changes.len(), number, bytes),
-                Some(last) if is_full && last_begins.0 == 0 => {
+                Some(last) if last.revision != change.revision => last_start = (changes.len(), number, bytes),
+                Some(last) if is_full && last_start.0 == 0 => {
                     end = Some((Position { revision: last.revision, key: Some(last.key.clone()) }, number));
                 }
                 Some(_) if is_full => {
-                    changes.truncate(last_begins.0);
-                    (end, bytes) = (Some((before, last_begins.1)), last_begins.2);
+                    changes.truncate(last_start.0);
+                    (end, bytes) = (Some((before, last_start.1)), last_start.2);
                 }
                 _ => {}
             }

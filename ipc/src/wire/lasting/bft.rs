@@ -10,7 +10,7 @@ pub enum Abstention {
     /// Another node is signing with the member's key.
     Cloned,
     /// The member has just started and is waiting for a quorum to report its last vote.
-    Asking,
+    RecoveringVotes,
     /// The member's data directory is an outdated copy.
     StaleDisk,
     /// The member's rings are too small for the cluster's blocks.

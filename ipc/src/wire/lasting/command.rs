@@ -175,7 +175,7 @@ pub const WATCH_LEVEL: u32 = 3;
 
 /// Number of [`Command`] variants in this version. A command added by a newer version starts with a tag of at least
 /// this value.
-const COMMANDS: u32 = 14;
+const COMMAND_COUNT: u32 = 14;
 /// The variant tag of [`Command::BeginSplit`].
 const BEGIN_SPLIT: u8 = 9;
 
@@ -190,9 +190,9 @@ pub fn ends_split(payload: &[u8]) -> bool {
 }
 
 /// Returns whether a log entry's payload holds a command that was added by a newer version.
-pub fn is_newer(payload: &[u8]) -> bool {
+pub fn is_from_newer_version(payload: &[u8]) -> bool {
     let command = payload.get(STAMP_BYTES..).unwrap_or_default();
-    decode_first::<u32>(command).is_ok_and(|(kind, _)| kind >= COMMANDS)
+    decode_first::<u32>(command).is_ok_and(|(kind, _)| kind >= COMMAND_COUNT)
 }
 
 /// Settings that affect command outcomes. They are replicated through the log so that all replicas apply an entry with
@@ -326,7 +326,7 @@ impl Stamp {
     }
 
     /// Prepends the stamp to an encoded command.
-    pub fn on(self, command: &[u8]) -> Bytes {
+    pub fn prepend_to(self, command: &[u8]) -> Bytes {
         let mut out = Vec::with_capacity(STAMP_BYTES + command.len());
         out.extend_from_slice(&self.revision.0.to_le_bytes());
         out.extend_from_slice(&self.elapsed_ms.to_le_bytes());
@@ -343,7 +343,7 @@ pub fn unstamp(payload: &Bytes) -> Result<(Stamp, Command), WireError> {
     let split =
         payload.split_first_chunk::<8>().and_then(|(revision, rest)| Some((revision, rest.first_chunk::<4>()?)));
     let Some((revision, elapsed)) = split else {
-        return Err(WireError { what: "stamped command", source: postcard::Error::DeserializeUnexpectedEnd });
+        return Err(WireError { expected: "stamped command", source: postcard::Error::DeserializeUnexpectedEnd });
     };
     let stamp = Stamp { revision: Revision(u64::from_le_bytes(*revision)), elapsed_ms: u32::from_le_bytes(*elapsed) };
     Ok((stamp, decode_record(&payload.slice(STAMP_BYTES..))?))
@@ -361,23 +361,23 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_command_of_a_newer_version_is_told_from_damage() {
-        let stamped = |command: &[u8]| Stamp::at(Revision(1)).on(command);
+    fn a_newer_command_is_distinguished_from_corruption() {
+        let stamped = |command: &[u8]| Stamp::at(Revision(1)).prepend_to(command);
         let last = stamped(&encode_command(&Command::Advance { to: Revision(1) }));
-        assert!(unstamp(&last).is_ok() && !is_newer(&last));
-        let next = stamped(&[u8::try_from(COMMANDS).unwrap(), 0]);
-        assert!(unstamp(&next).is_err() && is_newer(&next));
-        assert!(!is_newer(&last[..STAMP_BYTES]));
+        assert!(unstamp(&last).is_ok() && !is_from_newer_version(&last));
+        let next = stamped(&[u8::try_from(COMMAND_COUNT).unwrap(), 0]);
+        assert!(unstamp(&next).is_err() && is_from_newer_version(&next));
+        assert!(!is_from_newer_version(&last[..STAMP_BYTES]));
     }
 
     #[test]
-    fn a_stamp_comes_off_again() {
+    fn a_stamped_command_round_trips() {
         let command = Command::Tick;
         let stamp = Stamp { revision: Revision(7), elapsed_ms: 9 };
-        let stamped = stamp.on(&encode_command(&command));
+        let stamped = stamp.prepend_to(&encode_command(&command));
         assert_eq!(unstamp(&stamped).unwrap(), (stamp, command));
-        for cut in 0..=STAMP_BYTES {
-            assert!(unstamp(&stamped.slice(..cut)).is_err());
+        for len in 0..=STAMP_BYTES {
+            assert!(unstamp(&stamped.slice(..len)).is_err());
         }
     }
 }

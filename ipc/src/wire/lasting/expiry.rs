@@ -5,7 +5,7 @@ use serde::{Deserialize, Serialize};
 
 /// The lifetime of a written key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Life {
+pub enum KeyLifetime {
     /// The key expires after this many milliseconds.
     Ttl(u64),
     /// The key is attached to the lease with this id.
@@ -46,7 +46,7 @@ impl Expiry {
     /// Returns an upper bound on the encoded size in bytes.
     pub fn bytes(&self) -> usize {
         /// Space for three integers, two length prefixes and the `Option` tags.
-        const NUMBERS: usize = 48;
-        NUMBERS + self.on_expiry.as_ref().map_or(0, OnExpiry::bytes)
+        const OVERHEAD_BYTES: usize = 48;
+        OVERHEAD_BYTES + self.on_expiry.as_ref().map_or(0, OnExpiry::bytes)
     }
 }

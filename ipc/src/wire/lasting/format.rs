@@ -5,7 +5,7 @@ use super::command::{
     Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, Move, Op, OpResult, Order, Outcome, Rules,
     SessionRef, Stamp, Take, Txn, TxnResult,
 };
-use super::expiry::{Expiry, Life, OnExpiry};
+use super::expiry::{Expiry, KeyLifetime, OnExpiry};
 use super::forwarded::{Query, ReadError, Sorted};
 use super::partition::{PartitionAction, Split};
 use super::restore::{Record, RestoreStep};
@@ -16,8 +16,8 @@ use serde::{Deserialize, Serialize};
 use std::fmt::Debug;
 
 /// Asserts that each message encodes to the given hexadecimal bytes and decodes from them.
-fn are<T: Serialize + for<'a> Deserialize<'a> + Debug + PartialEq>(all: Vec<(T, &str)>) {
-    for (message, bytes) in all {
+fn assert_encodings<T: Serialize + for<'a> Deserialize<'a> + Debug + PartialEq>(cases: Vec<(T, &str)>) {
+    for (message, bytes) in cases {
         let bytes = hex(bytes);
         assert_eq!(encode(&message), bytes, "{message:?}");
         assert_eq!(decode::<T>(&bytes).expect("the expected bytes should decode"), message);
@@ -51,12 +51,12 @@ fn commands() {
         success: vec![Op::Put { key: key(), value: letter("v") }, Op::Delete { key: key() }],
         failure: vec![Op::Get { key: key() }, Op::Range { start: letter("a"), end: letter("b"), limit: 300 }],
     };
-    let named = IdempotencyKey { key: "i".into(), fingerprint: 300 };
-    are(vec![
+    let idempotency_key = IdempotencyKey { key: "i".into(), fingerprint: 300 };
+    assert_encodings(vec![
         (Command::OpenSession { session: RandomId(300), node: NodeId(3) }, "00ac0203"),
         (write(None, Txn::default()), "01ac0205040100000000"),
         (
-            write(Some(named), txn),
+            write(Some(idempotency_key), txn),
             "01ac02050401010169ac0204016b00017600016b010101016b020202016b0303030200016b017601016b0202016b0301610162ac02",
         ),
         (Command::Tick, "02"),
@@ -98,9 +98,9 @@ fn outcomes() {
         OpResult::Get { item: Some(item()) },
         OpResult::Range { items: vec![item()], more: true },
     ];
-    let done = TxnResult { succeeded: true, revision: Revision(300), results };
-    are(vec![
-        (Outcome::Done(done), "0001ac02040001010201016b017601ac02020301016b017601ac020201"),
+    let result = TxnResult { succeeded: true, revision: Revision(300), results };
+    assert_encodings(vec![
+        (Outcome::Done(result), "0001ac02040001010201016b017601ac02020301016b017601ac020201"),
         (Outcome::SessionOpen, "01"),
         (Outcome::Ticked, "02"),
         (Outcome::SessionUnknown, "03"),
@@ -135,10 +135,10 @@ fn item(expiry: Option<Expiry>) -> Item {
 }
 
 #[test]
-fn an_item_has_its_expiry_and_its_user_behind_a_version_of_0() {
+fn version_0_marks_an_item_with_expiry_and_user() {
     let expiry =
         |value| Expiry { lease: 4, due_ms: 5, unix_ms: 6, on_expiry: Some(OnExpiry { key: letter("t"), value }) };
-    are(vec![
+    assert_encodings(vec![
         (item(None), "016b 0176 01 03 02"),
         (item(Some(Expiry::default())), "016b 0176 01 03 00 02 01 000000 00 00"),
         (item(Some(expiry(None))), "016b 0176 01 03 00 02 01 040506 01 0174 00 00"),
@@ -150,28 +150,28 @@ fn an_item_has_its_expiry_and_its_user_behind_a_version_of_0() {
 
 #[test]
 fn operations_of_level_3() {
-    are(vec![
+    assert_encodings(vec![
         (CompareOp::EqualOrAbsent, "04"),
         (CompareOp::NotEqualOrAbsent, "05"),
         (CompareOp::LessOrAbsent, "06"),
         (CompareOp::GreaterOrAbsent, "07"),
     ]);
-    are(vec![(Order::Key, "00"), (Order::KeyDescending, "01"), (Order::Newest, "02"), (Order::Oldest, "03")]);
+    assert_encodings(vec![(Order::Key, "00"), (Order::KeyDescending, "01"), (Order::Newest, "02"), (Order::Oldest, "03")]);
     let (start, end, order) = (|| letter("a"), || letter("b"), Order::Newest);
-    let put = |life, on_expiry| Op::PutExpiring { key: letter("k"), value: letter("v"), life, on_expiry };
+    let put = |lifetime, on_expiry| Op::PutExpiring { key: letter("k"), value: letter("v"), lifetime, on_expiry };
     let then = Box::new(OnExpiry { key: letter("t"), value: None });
     let take = |to| Op::Take(Box::new(Take { start: start(), end: end(), order, to }));
-    let to = Move { prefix: letter("p"), life: Some(Life::Ttl(5)), puts_back: true };
+    let to = Move { prefix: letter("p"), lifetime: Some(KeyLifetime::Ttl(5)), puts_back: true };
     let records = vec![
         Record::Item(item(None)),
-        Record::Lease { id: 4, ttl_ms: 5, left_ms: 6, by: String::new() },
+        Record::Lease { id: 4, ttl_ms: 5, remaining_ms: 6, by: String::new() },
         Record::IdempotencyKey { key: "i".into(), fingerprint: 7, outcome: letter("o") },
         Record::Retention { prefix: letter("p"), history_ms: 8 },
     ];
     let step = RestoreStep { backup: 300, above_unix_ms: 2, first: 3, records, is_last: true };
-    are(vec![
-        (put(Life::Ttl(300), None), "04 016b 0176 00 ac02 00"),
-        (put(Life::Lease(5), Some(then)), "04 016b 0176 01 05 01 0174 00"),
+    assert_encodings(vec![
+        (put(KeyLifetime::Ttl(300), None), "04 016b 0176 00 ac02 00"),
+        (put(KeyLifetime::Lease(5), Some(then)), "04 016b 0176 01 05 01 0174 00"),
         (Op::Sorted { start: start(), end: end(), limit: 5, order }, "05 0161 0162 05 02"),
         (Op::Count { start: start(), end: end() }, "06 0161 0162"),
         (Op::DeleteRange { start: start(), end: end(), in_parts: true }, "07 0161 0162 01"),
@@ -180,7 +180,7 @@ fn operations_of_level_3() {
         (Op::Grant { ttl_ms: 300 }, "09 ac02"),
         (Op::Renew { leases: vec![4, 5] }, "0a 02 04 05"),
         (Op::Revoke { lease: 5 }, "0b 05"),
-        (Op::EndDue, "0c"),
+        (Op::ExpireDue, "0c"),
         (Op::Retain { prefix: letter("p"), history_ms: 5 }, "0d 0170 05"),
         (
             Op::Restore(Box::new(step)),
@@ -193,14 +193,14 @@ fn operations_of_level_3() {
 #[test]
 fn results_of_level_3() {
     let next = || Some(letter("n"));
-    are(vec![
+    assert_encodings(vec![
         (OpResult::Count { count: 300 }, "04 ac02"),
         (OpResult::DeleteRange { deleted: 2, next: next() }, "05 02 01 016e"),
         (OpResult::Take { item: Some(item(None)), moved_to: next() }, "06 01 016b 0176 01 03 02 01 016e"),
         (OpResult::Done, "07"),
         (OpResult::Renew { ttls_ms: vec![5, 0] }, "08 02 05 00"),
-        (OpResult::End { more: true }, "09 01"),
-        (OpResult::Restore { records: 5, is_whole: true }, "0a 05 01"),
+        (OpResult::Expire { more: true }, "09 01"),
+        (OpResult::Restore { records: 5, is_complete: true }, "0a 05 01"),
     ]);
 }
 
@@ -216,8 +216,8 @@ fn reads_of_level_3() {
         order: Order::Oldest,
         after: Some((Revision(7), letter("k"))),
     };
-    are(vec![(Query::Sorted(Box::new(sorted)), "03 0161 0162 04 05 0106 01 03 01 07 016b")]);
-    are(vec![(ReadError::Restoring, "07"), (ReadError::TooLargeToSort { keys: 4, bytes: 5 }, "08 04 05")]);
+    assert_encodings(vec![(Query::Sorted(Box::new(sorted)), "03 0161 0162 04 05 0106 01 03 01 07 016b")]);
+    assert_encodings(vec![(ReadError::Restoring, "07"), (ReadError::TooLargeToSort { keys: 4, bytes: 5 }, "08 04 05")]);
 }
 
 #[test]
@@ -232,15 +232,15 @@ fn commands_and_operations_of_level_4() {
         by: "al".into(),
         after: Revision(5),
     };
-    are(vec![
+    assert_encodings(vec![
         (Command::BeginSplit(Box::new(split)), "09 016d ac02 0178"),
         (Command::EndSplit { child }, "0a ac02"),
         (Command::Sweep, "0b"),
         (Command::Advance { to: Revision(5) }, "0c 05"),
         (write, "0d 010201 03 00 000000 02616c 05"),
     ]);
-    are(vec![(Op::AdoptLease { lease: 5 }, "10 05"), (Op::ExpireLeases { leases: vec![4, 5] }, "11 02 04 05")]);
-    are(vec![
+    assert_encodings(vec![(Op::AdoptLease { lease: 5 }, "10 05"), (Op::ExpireLeases { leases: vec![4, 5] }, "11 02 04 05")]);
+    assert_encodings(vec![
         (PartitionAction::Split { at: letter("m") }, "00 016d"),
         (PartitionAction::Move { group, from: "a".into(), to: "b".into() }, "01 02 0161 0162"),
         (PartitionAction::Lead { group, node: "a".into() }, "02 02 0161"),
@@ -249,8 +249,8 @@ fn commands_and_operations_of_level_4() {
 }
 
 #[test]
-fn a_stamp() {
+fn stamp_encoding() {
     let stamp = Stamp { revision: Revision(0x0102), elapsed_ms: 0x0304 };
-    let stamped = stamp.on(&[9]);
+    let stamped = stamp.prepend_to(&[9]);
     assert_eq!(stamped[..], hex("0201000000000000 04030000 09")[..]);
 }

@@ -171,7 +171,7 @@ pub enum ConsensusError {
     Overloaded,
     /// The request was rejected for the given reason.
     #[error("{0}")]
-    Refused(String),
+    Rejected(String),
     /// The command is too large for a ring on the path to a quorum. The message names the ring and the setting to
     /// increase.
     #[error("{0}")]

@@ -21,15 +21,15 @@ impl PeerHello {
     /// Returns whether the sender runs release `major.minor` or later. Check this before sending a frame, query or call
     /// that was introduced in that release, because older nodes drop it or close the stream.
     pub fn has_release(&self, major: u64, minor: u64) -> bool {
-        is_release(&self.identity.version, major, minor)
+        is_at_least_release(&self.identity.version, major, minor)
     }
 }
 
 /// Returns whether `version` is release `major.minor` or later.
-pub fn is_release(version: &str, major: u64, minor: u64) -> bool {
+pub fn is_at_least_release(version: &str, major: u64, minor: u64) -> bool {
     let mut numbers = version.split('.').map(str::parse::<u64>);
     match (numbers.next(), numbers.next()) {
-        (Some(Ok(theirs)), Some(Ok(lesser))) => (theirs, lesser) >= (major, minor),
+        (Some(Ok(actual_major)), Some(Ok(actual_minor))) => (actual_major, actual_minor) >= (major, minor),
         _ => false,
     }
 }
@@ -71,7 +71,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_release_is_known_by_its_version() {
+    fn has_release_compares_major_and_minor_versions() {
         let has = |version: &str| {
             PeerHello {
                 protocol: PEER_PROTOCOL,

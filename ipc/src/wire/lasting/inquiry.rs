@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 /// A query that one replica serves from its local state.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Inquiry {
+pub struct LocalQuery {
     /// The group.
     pub group: GroupId,
     /// The range epoch used for routing, or 0 to accept any epoch.
@@ -18,17 +18,17 @@ pub struct Inquiry {
     /// The index that must be applied before the query runs, or 0 to run it immediately.
     pub min_index: u64,
     /// The query to run.
-    pub question: Question,
+    pub kind: LocalQueryKind,
 }
 
 /// The operation of a [`LocalQuery`]. Unless noted otherwise, it returns the [`LocalQueryResponse`] variant of the same
 /// name.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Question {
+pub enum LocalQueryKind {
     /// Returns the replica's progress and pending work.
     Status,
     /// Returns a page of changes.
-    Changes(ChangesQuestion),
+    Changes(ChangesQuery),
     /// Returns the retained changes of one key, newest first.
     Versions {
         /// The key.
@@ -57,7 +57,7 @@ pub enum Question {
     /// Returns the next records of a backup. Reading the last records releases the pin.
     Backup {
         /// The result of [`LocalQueryKind::BeginBackup`] on this or another node.
-        moment: BackupMoment,
+        point: BackupPoint,
         /// The cursor from the previous response, or empty to start at the beginning.
         cursor: Bytes,
     },
@@ -104,20 +104,20 @@ impl Position {
     }
 
     /// Returns the last revision that is entirely before this position.
-    pub fn whole(&self) -> Revision {
+    pub fn last_complete_revision(&self) -> Revision {
         Revision(self.revision.0.saturating_sub(self.key.is_some().into()))
     }
 
     /// Returns whether this position precedes the change to `key` at `revision`.
     pub fn is_before(&self, revision: Revision, key: &[u8]) -> bool {
-        let is_rest = revision == self.revision && self.key.as_ref().is_some_and(|own| key > own);
-        revision > self.revision || is_rest
+        let is_later_key = revision == self.revision && self.key.as_ref().is_some_and(|own| key > own);
+        revision > self.revision || is_later_key
     }
 }
 
 /// Restricts a watch to one type of change.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Only {
+pub enum ChangeTypeFilter {
     /// Puts.
     Puts,
     /// Deletions, including those caused by expiry.
@@ -131,16 +131,16 @@ pub enum Only {
 pub struct Filter {
     /// Sorted, non-overlapping `(start, end)` ranges. An empty end means no upper bound.
     ranges: Vec<(Bytes, Bytes)>,
-    only: Option<Only>,
+    only: Option<ChangeTypeFilter>,
 }
 
 impl Filter {
     /// Creates a filter for the given ranges, which may overlap or be empty.
-    pub fn new(mut given: Vec<(Bytes, Bytes)>, only: Option<Only>) -> Filter {
-        given.retain(|(start, end)| end.is_empty() || start < end);
-        given.sort_unstable();
-        let mut ranges: Vec<(Bytes, Bytes)> = Vec::with_capacity(given.len());
-        for (start, end) in given {
+    pub fn new(mut input: Vec<(Bytes, Bytes)>, only: Option<ChangeTypeFilter>) -> Filter {
+        input.retain(|(start, end)| end.is_empty() || start < end);
+        input.sort_unstable();
+        let mut ranges: Vec<(Bytes, Bytes)> = Vec::with_capacity(input.len());
+        for (start, end) in input {
             match ranges.last_mut() {
                 Some((_, last)) if last.is_empty() => break,
                 Some((_, last)) if start < *last => {
@@ -174,9 +174,9 @@ impl Filter {
     pub fn matches(&self, key: &[u8], kind: ChangeKind) -> bool {
         let is_kind = match self.only {
             None => true,
-            Some(Only::Puts) => !kind.is_deletion,
-            Some(Only::Deletions) => kind.is_deletion,
-            Some(Only::Expired) => kind.is_expiry,
+            Some(ChangeTypeFilter::Puts) => !kind.is_deletion,
+            Some(ChangeTypeFilter::Deletions) => kind.is_deletion,
+            Some(ChangeTypeFilter::Expired) => kind.is_expiry,
         };
         let before = &self.ranges[..self.ranges.partition_point(|(start, _)| **start <= *key)];
         is_kind && before.last().is_some_and(|(_, end)| end.is_empty() || *key < **end)
@@ -199,7 +199,7 @@ pub enum Detail {
 
 /// The parameters of [`LocalQueryKind::Changes`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct ChangesQuestion {
+pub struct ChangesQuery {
     /// Only changes after this position are returned.
     pub after: Position,
     /// The last revision to include.
@@ -209,7 +209,7 @@ pub struct ChangesQuestion {
     /// The amount of detail to return for each change.
     pub detail: Detail,
     /// Once the page reaches this size, it ends after the current revision.
-    pub enough_bytes: u32,
+    pub target_bytes: u32,
 }
 
 /// The effect of a change on its key.
@@ -242,9 +242,9 @@ impl Change {
     /// Returns the approximate size in bytes, in a message or in memory.
     pub fn bytes(&self) -> usize {
         /// Space for the numeric fields of a change and its items.
-        const NUMBERS: usize = 96;
+        const OVERHEAD_BYTES: usize = 96;
         let items = self.item.iter().chain(&self.previous);
-        NUMBERS + self.key.len() + self.by.len() + items.map(Item::bytes).sum::<usize>()
+        OVERHEAD_BYTES + self.key.len() + self.by.len() + items.map(Item::bytes).sum::<usize>()
     }
 }
 
@@ -257,7 +257,7 @@ pub struct ChangesPage {
     /// that revision follows.
     pub upto: Position,
     /// Whether the previous item of the page's only change was omitted because it did not fit.
-    pub lacks_previous: bool,
+    pub previous_omitted: bool,
     /// The applied index at the time of the read.
     pub applied_index: u64,
     /// The replica's revision clock at the time of the read.
@@ -302,7 +302,7 @@ pub struct LeaseStatus {
 
 /// The point in time that a backup captures.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct BackupMoment {
+pub struct BackupPoint {
     /// Identifies the pinned state.
     pub pin: RandomId,
     /// The revision of the last command.
@@ -315,7 +315,7 @@ pub struct BackupMoment {
 
 /// The response to a [`LocalQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Answer {
+pub enum LocalQueryResponse {
     /// The response to [`LocalQueryKind::Status`].
     Status(ReplicaStatus),
     /// The response to [`LocalQueryKind::Changes`].
@@ -327,7 +327,7 @@ pub enum Answer {
     /// The response to [`LocalQueryKind::LeaseKeys`], and whether more keys remain.
     LeaseKeys(Vec<Bytes>, bool),
     /// The response to [`LocalQueryKind::BeginBackup`] and [`LocalQueryKind::PinBackup`].
-    BeginBackup(BackupMoment),
+    BeginBackup(BackupPoint),
     /// The response to [`LocalQueryKind::Backup`], and the next cursor if more records remain.
     Backup(Vec<Record>, Option<Bytes>),
     /// The response to [`LocalQueryKind::KeepBackup`].
@@ -342,7 +342,7 @@ pub enum Answer {
 
 /// An error from a [`LocalQuery`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
-pub enum InquiryError {
+pub enum LocalQueryError {
     /// An error that an ordinary read can also return.
     #[error(transparent)]
     Read(#[from] ReadError),

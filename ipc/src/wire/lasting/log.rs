@@ -51,7 +51,7 @@ pub struct KeyRange {
 
 impl KeyRange {
     /// Returns the entire key space at its initial epoch.
-    pub fn whole() -> Self {
+    pub fn full() -> Self {
         KeyRange { start: Bytes::new(), end: Bytes::new(), epoch: 1 }
     }
     /// Returns whether this range contains all of `[start, end)`.

@@ -64,7 +64,7 @@ pub enum MembersAction {
         /// The new policy, encoded by the gateway.
         policy: Vec<u8>,
         /// A human-readable description of the change.
-        what: String,
+        description: String,
     },
     /// Splits or moves a partition. Since level 4.
     Partition(super::partition::PartitionAction),
@@ -90,25 +90,25 @@ impl fmt::Display for MembersAction {
             MembersAction::Guard { prefix, keys } => {
                 write!(out, "guard '{}' by {} keys", prefix.escape_ascii(), keys.len())
             }
-            MembersAction::SetPolicy { what, .. } => out.write_str(what),
+            MembersAction::SetPolicy { description, .. } => out.write_str(description),
             MembersAction::Partition(action) => action.fmt(out),
         }
     }
 }
 
 /// The key of the metadata record that holds the users and their permissions (docs/formats/rows.md).
-pub const POLICY_ROW: &str = "auth";
+pub const POLICY_RECORD_KEY: &str = "auth";
 /// The key prefix of the metadata records that hold an [`AuditRecord`].
-pub const ACT_ROWS: &str = "act/";
+pub const AUDIT_RECORD_PREFIX: &str = "act/";
 
 /// The audit event for an operator's change to the cluster metadata. It is written in the same transaction as the
 /// change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Act {
+pub struct AuditRecord {
     /// The caller, from [`MembersRequest::by`].
     pub by: String,
     /// A human-readable description of the action.
-    pub what: String,
+    pub description: String,
 }
 
 /// The jobs in progress, or the jobs that a request started.
@@ -148,7 +148,7 @@ pub enum JobKind {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MembersError {
     /// The error category.
-    pub kind: RefusalKind,
+    pub kind: MembersErrorKind,
     /// A description of the problem and its cause.
     pub message: String,
     /// The action that the operator should take.
@@ -157,7 +157,7 @@ pub struct MembersError {
 
 /// The category of a [`MembersError`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum RefusalKind {
+pub enum MembersErrorKind {
     /// This node is not the coordinator. Retry on another node.
     NotLeader,
     /// There is no such node.
@@ -174,7 +174,7 @@ pub enum RefusalKind {
 
 impl MembersError {
     /// Creates an error with a message and a remedy.
-    pub fn new(kind: RefusalKind, message: impl Into<String>, remedy: impl Into<String>) -> MembersError {
+    pub fn new(kind: MembersErrorKind, message: impl Into<String>, remedy: impl Into<String>) -> MembersError {
         MembersError { kind, message: message.into(), remedy: remedy.into() }
     }
 }

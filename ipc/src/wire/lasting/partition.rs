@@ -8,7 +8,7 @@ use std::fmt;
 /// Maximum number of partitions in a cluster.
 pub const PARTITIONS_MAX: usize = 1_024;
 /// Maximum size of a partition boundary key, in bytes. Every node stores all boundaries.
-pub const BORDER_BYTES_MAX: usize = 256;
+pub const BOUNDARY_BYTES_MAX: usize = 256;
 
 /// Moves the keys at and above `at` to a new child group.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,7 +24,7 @@ pub struct Split {
 
 /// The reason why a group rejected a [`Split`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum SplitRefusal {
+pub enum SplitRejection {
     /// The split key is outside the group's range.
     Outside,
     /// A restore is in progress.

@@ -16,7 +16,7 @@ pub enum Record {
         /// The TTL that each renewal grants.
         ttl_ms: u64,
         /// The remaining TTL at the time of the backup.
-        left_ms: u64,
+        remaining_ms: u64,
         /// The user who granted the lease, or empty if unknown.
         by: String,
     },

@@ -97,7 +97,7 @@ impl QuarantineCause {
 impl fmt::Display for QuarantineCause {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            QuarantineCause::Damaged(what) => write!(f, "its files are damaged: {what}"),
+            QuarantineCause::Damaged(message) => write!(f, "its files are damaged: {message}"),
             QuarantineCause::Outvoted(at) => write!(f, "it differs from the majority {at}"),
             QuarantineCause::Ordered => write!(f, "an operator requested a rebuild"),
         }
@@ -138,7 +138,7 @@ pub struct Rebuilt {
 
 /// Describes how far a replica's state can be trusted. It is local to the replica and stored in the manifest.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Standing {
+pub struct IntegrityStatus {
     /// Whether the group has other replicas to rebuild from. If it has none, corruption makes the node exit.
     pub has_peers: bool,
     /// Whether the state came from another node and no seal has confirmed it yet. Such a replica does not count towards
@@ -158,7 +158,7 @@ pub struct Standing {
 
 /// An operator's instruction to a replica.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Order {
+pub enum OperatorOrder {
     /// Quarantines the replica and rebuilds it from another one.
     Rebuild(RebuildOrder),
     /// Releases the replica from quarantine with its state unchanged.

@@ -1,7 +1,7 @@
 //! Transactions with their comparisons, operations and results. [`super::command`] re-exports these types.
 
 use super::command::Item;
-use super::expiry::{Life, OnExpiry};
+use super::expiry::{KeyLifetime, OnExpiry};
 use super::log::KeyRange;
 use super::restore::RestoreStep;
 use crate::wire::Revision;
@@ -125,7 +125,7 @@ pub enum Op {
         #[serde(with = "crate::wire::large")]
         value: Bytes,
         /// The key's TTL or lease.
-        life: Life,
+        lifetime: KeyLifetime,
         /// The put to execute when the key expires.
         on_expiry: Option<Box<OnExpiry>>,
     },
@@ -176,7 +176,7 @@ pub enum Op {
         lease: u64,
     },
     /// Expires the keys and leases that are due. If none are, it only advances logged time.
-    EndDue,
+    ExpireDue,
     /// Retains the history of a prefix for longer than that of other keys.
     Retain {
         /// The prefix.
@@ -220,7 +220,7 @@ pub struct Move {
     /// The new prefix. It replaces the first `start.len()` bytes of the key, where `start` is the start of the range.
     pub prefix: Bytes,
     /// The lifetime of the new key, or `None` if it never expires.
-    pub life: Option<Life>,
+    pub lifetime: Option<KeyLifetime>,
     /// Whether the original key is written back when the new key expires.
     pub puts_back: bool,
 }
@@ -249,7 +249,7 @@ impl Op {
             Op::Grant { .. }
             | Op::Renew { .. }
             | Op::Revoke { .. }
-            | Op::EndDue
+            | Op::ExpireDue
             | Op::Retain { .. }
             | Op::Restore(_)
             | Op::AbandonRestore
@@ -260,7 +260,7 @@ impl Op {
 
     /// Returns whether the set of written keys depends on the current state.
     pub fn writes_unnamed_keys(&self) -> bool {
-        matches!(self, Op::DeleteRange { .. } | Op::Take(_) | Op::Revoke { .. } | Op::EndDue | Op::Restore(_))
+        matches!(self, Op::DeleteRange { .. } | Op::Take(_) | Op::Revoke { .. } | Op::ExpireDue | Op::Restore(_))
     }
 }
 
@@ -345,7 +345,7 @@ pub enum OpResult {
         ttls_ms: Vec<u64>,
     },
     /// The result of `Revoke` and `ExpireDue`.
-    End {
+    Expire {
         /// Whether more is due than a single log entry may expire.
         more: bool,
     },
@@ -354,7 +354,7 @@ pub enum OpResult {
         /// Number of records restored so far.
         records: u64,
         /// Whether all records have been restored.
-        is_whole: bool,
+        is_complete: bool,
     },
 }
 

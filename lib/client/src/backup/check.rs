@@ -42,7 +42,7 @@ pub fn inspect(
         for record in &page.records {
             let Some(Record::Item(item)) = &record.record else { continue };
             for (known, bytes) in largest.iter_mut().zip([item.key.len(), item.value.len(), record.encoded_len()]) {
-                if known.as_ref().is_none_or(|(most, _)| *most < bytes) {
+                if known.as_ref().is_none_or(|(max_bytes, _)| *max_bytes < bytes) {
                     *known = Some((bytes, record.clone()));
                 }
             }

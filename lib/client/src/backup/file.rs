@@ -13,7 +13,7 @@ use std::num::NonZeroU32;
 const MAGIC: &[u8; 8] = b"MAREEBAK";
 const VERSION: u32 = 1;
 /// Size of the header: magic, version, key derivation rounds (0 if unencrypted), salt and CRC-32C.
-const HEAD_BYTES: usize = 8 + 4 + 4 + 16 + 4;
+const HEADER_BYTES: usize = 8 + 4 + 4 + 16 + 4;
 /// Number of PBKDF2 rounds. The secret is stretched because it may be a passphrase.
 const ROUNDS: u32 = if cfg!(test) { 2 } else { 600_000 };
 /// Maximum number of PBKDF2 rounds that a file may specify.
@@ -70,34 +70,34 @@ pub struct Counts {
 
 /// The encryption state, running hash and totals of the frames processed so far.
 #[derive(Clone)]
-struct Sums {
-    head: [u8; HEAD_BYTES],
+struct StreamState {
+    header: [u8; HEADER_BYTES],
     key: Option<LessSafeKey>,
     frames: u64,
     hash: digest::Context,
     counts: Counts,
 }
 
-fn frame_sum(len: [u8; 4], payload: &[u8]) -> [u8; 4] {
+fn frame_checksum(len: [u8; 4], payload: &[u8]) -> [u8; 4] {
     crc32c::crc32c_append(crc32c::crc32c(&len), payload).to_le_bytes()
 }
 
-impl Sums {
-    fn new(head: [u8; HEAD_BYTES], rounds: u32, secret: Option<&[u8]>) -> Result<Sums, FileError> {
+impl StreamState {
+    fn new(header: [u8; HEADER_BYTES], rounds: u32, secret: Option<&[u8]>) -> Result<StreamState, FileError> {
         let key = match (NonZeroU32::new(rounds), secret) {
             (None, None) => None,
             (None, Some(_)) => return Err(FileError::NotEncrypted),
             (Some(_), None) => return Err(FileError::NeedsKey),
             (Some(rounds), Some(secret)) => {
                 let mut key = [0; 32];
-                pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &head[16..32], secret, &mut key);
+                pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &header[16..32], secret, &mut key);
                 Some(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the derived key is 32 bytes long")))
             }
         };
-        let mut sums =
-            Sums { head, key, frames: 0, hash: digest::Context::new(&digest::SHA256), counts: Counts::default() };
-        sums.add(&head);
-        Ok(sums)
+        let mut state =
+            StreamState { header, key, frames: 0, hash: digest::Context::new(&digest::SHA256), counts: Counts::default() };
+        state.add(&header);
+        Ok(state)
     }
 
     fn add(&mut self, bytes: &[u8]) {
@@ -122,7 +122,7 @@ impl Sums {
 
     /// Returns the associated data that binds an encrypted frame to its file and position.
     fn aad(&self) -> Aad<Vec<u8>> {
-        Aad::from([&self.head[..], &self.frames.to_le_bytes()].concat())
+        Aad::from([&self.header[..], &self.frames.to_le_bytes()].concat())
     }
 
     /// Returns the payload of the final frame.
@@ -135,7 +135,7 @@ impl Sums {
 /// Writes a backup.
 pub struct Writer<W> {
     out: W,
-    sums: Sums,
+    state: StreamState,
 }
 
 impl<W: Write> Writer<W> {
@@ -145,30 +145,30 @@ impl<W: Write> Writer<W> {
     /// Returns an error if the output cannot be written.
     pub fn new(mut out: W, moment: &v1::BackupMoment, secret: Option<&[u8]>) -> Result<Writer<W>, FileError> {
         let (rounds, salt) = (secret.map_or(0, |_| ROUNDS), random::<16>().map_err(io::Error::other)?);
-        let mut head = [&MAGIC[..], &VERSION.to_le_bytes(), &rounds.to_le_bytes(), &salt].concat();
-        head.extend(crc32c::crc32c(&head).to_le_bytes());
-        out.write_all(&head)?;
-        let mut writer = Writer { out, sums: Sums::new(head.try_into().expect("the header has a fixed size"), rounds, secret)? };
+        let mut header = [&MAGIC[..], &VERSION.to_le_bytes(), &rounds.to_le_bytes(), &salt].concat();
+        header.extend(crc32c::crc32c(&header).to_le_bytes());
+        out.write_all(&header)?;
+        let mut writer = Writer { out, state: StreamState::new(header.try_into().expect("the header has a fixed size"), rounds, secret)? };
         writer.frame(MOMENT, moment.encode_to_vec())?;
         Ok(writer)
     }
 
     fn frame(&mut self, kind: u8, mut payload: Vec<u8>) -> Result<(), FileError> {
         payload.push(kind);
-        if let Some(key) = &self.sums.key {
+        if let Some(key) = &self.state.key {
             // The nonce is random, because a resumed backup reuses frame numbers.
             let nonce = random::<NONCE_LEN>().map_err(io::Error::other)?;
             let sealed =
-                key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), self.sums.aad(), &mut payload);
+                key.seal_in_place_append_tag(Nonce::assume_unique_for_key(nonce), self.state.aad(), &mut payload);
             sealed.map_err(|_| io::Error::other("cannot encrypt a backup frame"))?;
             payload.extend(nonce);
         }
         let len = u32::try_from(payload.len()).map_err(io::Error::other)?.to_le_bytes();
-        for part in [[len, frame_sum(len, &payload)].as_flattened(), &payload] {
+        for part in [[len, frame_checksum(len, &payload)].as_flattened(), &payload] {
             self.out.write_all(part)?;
-            self.sums.add(part);
+            self.state.add(part);
         }
-        self.sums.frames += 1;
+        self.state.frames += 1;
         Ok(())
     }
 
@@ -180,13 +180,13 @@ impl<W: Write> Writer<W> {
         // Reserve space for the frame kind, tag and nonce.
         let mut payload = Vec::with_capacity(page.encoded_len() + 32);
         page.encode(&mut payload).map_err(io::Error::other)?;
-        self.sums.count(page);
+        self.state.count(page);
         self.frame(PAGE, payload)
     }
 
     /// Returns the totals written so far.
     pub fn counts(&self) -> Counts {
-        self.sums.counts
+        self.state.counts
     }
 
     /// Writes the final frame and returns the output and the totals.
@@ -194,15 +194,15 @@ impl<W: Write> Writer<W> {
     /// # Errors
     /// Returns an error if the output cannot be written.
     pub fn finish(mut self) -> Result<(W, Counts), FileError> {
-        self.frame(END, self.sums.end())?;
-        Ok((self.out, self.sums.counts))
+        self.frame(END, self.state.end())?;
+        Ok((self.out, self.state.counts))
     }
 }
 
 /// Reads a backup and verifies it as it goes.
 pub struct Reader<R> {
     input: R,
-    sums: Sums,
+    state: StreamState,
     /// The point in time that the backup captures.
     pub moment: v1::BackupMoment,
 }
@@ -215,13 +215,13 @@ fn read_upto(input: &mut impl Read, bytes: usize) -> io::Result<Vec<u8>> {
 }
 
 /// Guesses the type of a file from its first bytes and returns a hint to append to the error message.
-fn guess(head: &[u8]) -> &'static str {
-    match head {
+fn file_type_hint(header: &[u8]) -> &'static str {
+    match header {
         [] => ": the file is empty",
         [0x1f, 0x8b, ..] | [0x28, 0xb5, 0x2f, 0xfd, ..] | [b'P', b'K', ..] | [0xfd, b'7', b'z', ..] => {
             ": the file is compressed; decompress it first"
         }
-        _ if head.get(16..20) == Some(&[0xed, 0xda, 0x0c, 0xed]) => {
+        _ if header.get(16..20) == Some(&[0xed, 0xda, 0x0c, 0xed]) => {
             ": the file is an etcd snapshot; start etcd from it, then run maree-db-cli import --etcd URL"
         }
         [b'{' | 0xef, ..] | [b'k', b'e', b'y', ..] => ": the file may be an export; load it with maree-db-cli import",
@@ -235,41 +235,41 @@ impl<R: Read> Reader<R> {
     /// # Errors
     /// Returns a [`FileError`] if the backup cannot be read, decrypted or validated.
     pub fn new(mut input: R, secret: Option<&[u8]>) -> Result<Reader<R>, FileError> {
-        let head = read_upto(&mut input, HEAD_BYTES)?;
-        if head.is_empty() || !head.iter().zip(MAGIC).all(|(found, wanted)| found == wanted) {
-            return Err(FileError::Foreign(guess(&head)));
+        let header = read_upto(&mut input, HEADER_BYTES)?;
+        if header.is_empty() || !header.iter().zip(MAGIC).all(|(found, wanted)| found == wanted) {
+            return Err(FileError::Foreign(file_type_hint(&header)));
         }
-        let head: [u8; HEAD_BYTES] = head.try_into().map_err(|head: Vec<u8>| FileError::CutShort(head.len() as u64))?;
-        let number = |at: usize| (&head[at..]).get_u32_le();
+        let header: [u8; HEADER_BYTES] = header.try_into().map_err(|header: Vec<u8>| FileError::CutShort(header.len() as u64))?;
+        let number = |at: usize| (&header[at..]).get_u32_le();
         if number(8) > VERSION {
             return Err(FileError::Newer(number(8)));
         }
-        if number(32) != crc32c::crc32c(&head[..32]) || number(8) != VERSION || number(12) > ROUNDS_MAX {
+        if number(32) != crc32c::crc32c(&header[..32]) || number(8) != VERSION || number(12) > ROUNDS_MAX {
             return Err(FileError::Damaged(0, "invalid header"));
         }
         let mut reader =
-            Reader { input, sums: Sums::new(head, number(12), secret)?, moment: v1::BackupMoment::default() };
-        let (frame, sums) = reader.frame()?;
+            Reader { input, state: StreamState::new(header, number(12), secret)?, moment: v1::BackupMoment::default() };
+        let (frame, state) = reader.frame()?;
         reader.moment = match frame {
             (MOMENT, moment) => {
                 v1::BackupMoment::decode(moment).map_err(|_| reader.damaged("cannot decode the metadata frame"))?
             }
             _ => return Err(reader.damaged("the metadata frame is missing")),
         };
-        reader.sums = sums;
+        reader.state = state;
         Ok(reader)
     }
 
-    fn damaged(&self, what: &'static str) -> FileError {
-        FileError::Damaged(self.sums.counts.file_bytes, what)
+    fn damaged(&self, reason: &'static str) -> FileError {
+        FileError::Damaged(self.state.counts.file_bytes, reason)
     }
 
     /// Reads the next frame. Returns its kind and payload, and the state updated to include it.
-    fn frame(&mut self) -> Result<((u8, Bytes), Sums), FileError> {
-        let cut_short = |more: usize| FileError::CutShort(self.sums.counts.file_bytes + more as u64);
-        let head = read_upto(&mut self.input, 8)?;
-        let Some((len, sum)) = head.split_first_chunk::<4>().filter(|_| head.len() == 8) else {
-            return Err(cut_short(head.len()));
+    fn frame(&mut self) -> Result<((u8, Bytes), StreamState), FileError> {
+        let cut_short = |more: usize| FileError::CutShort(self.state.counts.file_bytes + more as u64);
+        let header = read_upto(&mut self.input, 8)?;
+        let Some((len, checksum)) = header.split_first_chunk::<4>().filter(|_| header.len() == 8) else {
+            return Err(cut_short(header.len()));
         };
         let bytes = u32::from_le_bytes(*len) as usize;
         if bytes > FRAME_BYTES_MAX {
@@ -277,28 +277,28 @@ impl<R: Read> Reader<R> {
         }
         let mut payload = read_upto(&mut self.input, bytes)?;
         if payload.len() < bytes {
-            return Err(cut_short(head.len() + payload.len()));
+            return Err(cut_short(header.len() + payload.len()));
         }
-        if frame_sum(*len, &payload) != sum {
+        if frame_checksum(*len, &payload) != checksum {
             return Err(self.damaged("frame checksum mismatch"));
         }
-        let mut sums = self.sums.clone();
-        sums.add(&head);
-        sums.add(&payload);
-        sums.frames += 1;
-        if let Some(key) = &self.sums.key {
+        let mut state = self.state.clone();
+        state.add(&header);
+        state.add(&payload);
+        state.frames += 1;
+        if let Some(key) = &self.state.key {
             let opened = payload.split_last_chunk_mut().and_then(|(sealed, nonce)| {
-                let plain = key.open_in_place(Nonce::assume_unique_for_key(*nonce), self.sums.aad(), sealed);
+                let plain = key.open_in_place(Nonce::assume_unique_for_key(*nonce), self.state.aad(), sealed);
                 Some(plain.ok()?.len())
             });
             match opened {
                 Some(bytes) => payload.truncate(bytes),
-                None if self.sums.frames == 0 => return Err(FileError::WrongKey),
+                None if self.state.frames == 0 => return Err(FileError::WrongKey),
                 None => return Err(self.damaged("an encrypted frame failed authentication")),
             }
         }
         let kind = payload.pop().ok_or_else(|| self.damaged("a frame is empty"))?;
-        Ok(((kind, payload.into()), sums))
+        Ok(((kind, payload.into()), state))
     }
 
     /// Returns the next page, or `None` once the whole backup has been read and verified.
@@ -307,14 +307,14 @@ impl<R: Read> Reader<R> {
     /// Returns a [`FileError`] if the backup cannot be read, decrypted or validated.
     pub fn page(&mut self) -> Result<Option<v1::BackupPage>, FileError> {
         match self.frame()? {
-            ((PAGE, page), mut sums) => {
+            ((PAGE, page), mut state) => {
                 let page = v1::BackupPage::decode(page).map_err(|_| self.damaged("cannot decode a page"))?;
-                sums.count(&page);
-                self.sums = sums;
+                state.count(&page);
+                self.state = state;
                 Ok(Some(page))
             }
-            ((END, end), sums) if end == self.sums.end() => {
-                self.sums = sums;
+            ((END, end), state) if end == self.state.end() => {
+                self.state = state;
                 match read_upto(&mut self.input, 1)?[..] {
                     [] => Ok(None),
                     _ => Err(self.damaged("unexpected data after the final frame")),
@@ -327,12 +327,12 @@ impl<R: Read> Reader<R> {
 
     /// Returns the totals read so far.
     pub fn counts(&self) -> Counts {
-        self.sums.counts
+        self.state.counts
     }
 
     /// Converts the reader into a writer that appends after the last page read. `out` must end at that position.
     pub fn into_writer<W>(self, out: W) -> Writer<W> {
-        Writer { out, sums: self.sums }
+        Writer { out, state: self.state }
     }
 }
 
@@ -363,7 +363,7 @@ mod tests {
     }
 
     #[test]
-    fn no_file_that_is_cut_edited_or_reordered_is_whole() {
+    fn truncated_edited_or_reordered_files_are_rejected() {
         for secret in [None, Some(&b"key"[..])] {
             let (file, ends) = backup(secret);
             assert_eq!(read(&file, secret).unwrap(), [page(0), page(1)]);
@@ -374,16 +374,16 @@ mod tests {
                 edited[at] ^= 1;
                 assert!(read(&edited, secret).is_err(), "{at}");
             }
-            let [head, first, second, end] =
+            let [header, first, second, end] =
                 [&file[..ends[0]], &file[ends[0]..ends[1]], &file[ends[1]..ends[2]], &file[ends[2]..]];
-            for frames in [&[head, second, first, end][..], &[head, first, end], &[&file, b"\n"]] {
+            for frames in [&[header, second, first, end][..], &[header, first, end], &[&file, b"\n"]] {
                 assert!(matches!(read(&frames.concat(), secret), Err(FileError::Damaged(..))));
             }
         }
     }
 
     #[test]
-    fn a_key_that_is_missing_wrong_or_of_no_use_is_named() {
+    fn missing_wrong_or_unneeded_key_is_reported() {
         let (file, _) = backup(Some(b"key"));
         assert!(matches!(read(&file, None), Err(FileError::NeedsKey)));
         assert!(matches!(read(&file, Some(b"other")), Err(FileError::WrongKey)));
@@ -391,7 +391,7 @@ mod tests {
     }
 
     #[test]
-    fn a_backup_goes_on_after_its_last_whole_page() {
+    fn backup_resumes_after_its_last_complete_page() {
         let secret = Some(&b"key"[..]);
         let (file, ends) = backup(secret);
         let mut reader = Reader::new(&file[..ends[1] + 5], secret).unwrap();
@@ -404,7 +404,7 @@ mod tests {
 
     /// Every later version must be able to read this file.
     #[test]
-    fn the_bytes_of_format_1() {
+    fn format_1_remains_readable() {
         let hex = "4d4152454542414b010000000000000000000000000000000000000000000000f7b0daf8010000009a9a088f01160000009887abcb0a100a0e0a026b\
             00120861207365637265741201000216000000eee287bf0a100a0e0a026b01120861207365637265741201010231000000aa21a44002000000000000\
             000200000000000000977742274f2c2509e2531b1629a7ec535258fc6e0a4cad0b8cb713a8128966a103";

@@ -17,7 +17,7 @@ use std::time::Duration;
 /// Maximum age at which an interrupted backup is resumed. It matches how long a node retains the pin.
 const RESUME_WITHIN: Duration = Duration::from_secs(600);
 /// Maximum number of times that a backup starts from the beginning when nodes lose its pinned state.
-const BEGINNINGS_MAX: usize = 3;
+const STARTS_MAX: usize = 3;
 
 /// An error during a backup or restore.
 #[derive(Debug, thiserror::Error)]
@@ -88,7 +88,7 @@ pub fn verify(
 }
 
 /// A backup that is being written.
-struct Taking {
+struct PartialBackup {
     writer: Writer<File>,
     moment: v1::BackupMoment,
     /// Cursor of the next page, or `None` once all pages are written.
@@ -96,7 +96,7 @@ struct Taking {
 }
 
 /// Resumes the partial backup of this cluster that an earlier run left in `part`. Returns `None` if it is unusable.
-fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Taking> {
+fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<PartialBackup> {
     part.metadata().ok()?.modified().ok()?.elapsed().ok().filter(|age| *age < RESUME_WITHIN)?;
     let mut reader = Reader::new(BufReader::new(part.try_clone().ok()?), secret).ok()?;
     let mut cursor = Some(Bytes::new());
@@ -107,7 +107,7 @@ fn resume(mut part: File, cluster: &str, secret: Option<&[u8]>) -> Option<Taking
     }
     part.set_len(reader.counts().file_bytes).and_then(|()| part.seek(SeekFrom::End(0))).ok()?;
     // Resuming without any records saves no work, and a fresh backup includes more recent writes.
-    (reader.moment.cluster_id == cluster && reader.counts().records > 0).then(|| Taking {
+    (reader.moment.cluster_id == cluster && reader.counts().records > 0).then(|| PartialBackup {
         moment: reader.moment.clone(),
         writer: reader.into_writer(part),
         cursor,
@@ -143,11 +143,11 @@ fn other_backup(path: &Path, cluster: &str, secret: Option<&[u8]>) -> Option<Str
 
 /// Moves a complete backup to its final path. An existing backup of another cluster is always preserved, because this
 /// cluster may have been recreated by accident.
-fn put_in_place(path: &Path, cluster: &str, counts: Counts, secret: Option<&[u8]>) -> io::Result<()> {
+fn publish(path: &Path, cluster: &str, counts: Counts, secret: Option<&[u8]>) -> io::Result<()> {
     if let Some((other, kept)) = other_backup(path, cluster, secret).zip(kept_name(path)) {
         if counts.keys == 0 {
-            let why = format!("the file was not replaced: it is a backup {other}, and this cluster has no keys");
-            return Err(io::Error::new(io::ErrorKind::AlreadyExists, why));
+            let reason = format!("the file was not replaced: it is a backup {other}, and this cluster has no keys");
+            return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
         }
         std::fs::rename(path, kept)?;
     }
@@ -168,8 +168,8 @@ impl Client {
             let follows = |group: &v1::Group| {
                 group.kind != "data" || group.leader.as_ref().is_some_and(|it| *it != status.observed_by)
             };
-            let is_well = status.members.iter().any(|it| it.name == status.observed_by && it.status == "ok");
-            name.map_or(is_well && status.groups.iter().all(follows), |name| status.observed_by == name)
+            let is_healthy = status.members.iter().any(|it| it.name == status.observed_by && it.status == "ok");
+            name.map_or(is_healthy && status.groups.iter().all(follows), |name| status.observed_by == name)
         };
         match nodes.find(|(_, status)| fits(status)) {
             Some((endpoint, _)) => (self.connection.with_first(endpoint.to_owned()), cluster),
@@ -200,29 +200,29 @@ impl Client {
             TryLockError::Error(error) => error,
         })?;
         let (mut connection, cluster) = self.source(None).await;
-        let (mut earlier, mut beginnings) = (resume(part.try_clone()?, &cluster, secret), 0);
+        let (mut earlier, mut starts) = (resume(part.try_clone()?, &cluster, secret), 0);
         loop {
-            let taking = match earlier.take() {
-                Some(taking) => {
-                    connection = self.source(Some(&taking.moment.node)).await.0;
-                    taking
+            let partial = match earlier.take() {
+                Some(partial) => {
+                    connection = self.source(Some(&partial.moment.node)).await.0;
+                    partial
                 }
                 None => {
                     let moment =
                         call!(connection, Repeat::Read, backups.begin(v1::BeginBackupRequest::default())).await?;
                     part.set_len(0).and_then(|()| part.rewind())?;
-                    beginnings += 1;
-                    Taking {
+                    starts += 1;
+                    PartialBackup {
                         writer: Writer::new(part.try_clone()?, &moment, secret)?,
                         moment,
                         cursor: Some(Bytes::new()),
                     }
                 }
             };
-            let (moment, resumed_at) = (taking.moment.clone(), taking.writer.counts().records);
-            let writer = match copy(&connection, taking, &mut progress).await {
+            let (moment, resumed_at) = (partial.moment.clone(), partial.writer.counts().records);
+            let writer = match copy(&connection, partial, &mut progress).await {
                 Err(BackupError::Cluster(error))
-                    if error.code() == Some(ErrorCode::RevisionCompacted) && beginnings < BEGINNINGS_MAX =>
+                    if error.code() == Some(ErrorCode::RevisionCompacted) && starts < STARTS_MAX =>
                 {
                     continue;
                 }
@@ -230,7 +230,7 @@ impl Client {
             };
             let (file, counts) = writer.finish()?;
             file.sync_all()?;
-            put_in_place(path, &moment.cluster_id, counts, secret)?;
+            publish(path, &moment.cluster_id, counts, secret)?;
             return Ok(Summary { moment, counts, resumed_at });
         }
     }
@@ -265,37 +265,37 @@ impl Client {
             };
             call!(self.connection, Repeat::Harmless, backups.restore(request)).await
         };
-        let refused = |why: String, remedy| {
-            Err(Error::from(ApiError::new(ErrorCode::PreconditionFailed, why).with_remedy(remedy)).into())
+        let reject = |reason: String, remedy| {
+            Err(Error::from(ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy)).into())
         };
-        let begun = step(0, &[], false).await?;
-        if begun.whole {
-            let why = "this backup has already been restored into this cluster; nothing was written";
+        let initial = step(0, &[], false).await?;
+        if initial.whole {
+            let reason = "this backup has already been restored into this cluster; nothing was written";
             let remedy = "To recover its keys, restore it into a new cluster, or run: maree-db-cli backup cat FILE | maree-db-cli import -";
-            return refused(why.into(), remedy);
+            return reject(reason.into(), remedy);
         }
-        let resumed_at = begun.records;
-        let (mut done, mut at_once) = (resumed_at, usize::MAX);
+        let resumed_at = initial.records;
+        let (mut restored, mut batch_size) = (resumed_at, usize::MAX);
         while let Some(page) = reader.page()? {
             let end = reader.counts().records;
-            while let Some(left) = end.checked_sub(done).filter(|left| *left > 0) {
-                let left =
-                    &page.records[page.records.len().saturating_sub(usize::try_from(left).unwrap_or(usize::MAX))..];
-                let records = &left[..left.len().min(at_once)];
-                match step(done, records, false).await {
+            while let Some(remaining) = end.checked_sub(restored).filter(|remaining| *remaining > 0) {
+                let remaining =
+                    &page.records[page.records.len().saturating_sub(usize::try_from(remaining).unwrap_or(usize::MAX))..];
+                let records = &remaining[..remaining.len().min(batch_size)];
+                match step(restored, records, false).await {
                     // The batch exceeds this cluster's request size limit, so halve it.
                     Err(error) if error.code() == Some(ErrorCode::ValueTooLarge) && records.len() > 1 => {
-                        at_once = records.len() / 2
+                        batch_size = records.len() / 2
                     }
-                    answer => done = answer?.records.max(done + records.len() as u64),
+                    response => restored = response?.records.max(restored + records.len() as u64),
                 }
             }
             progress(&reader.moment, reader.counts());
         }
-        let (ended, all) = (step(done, &[], true).await?, reader.counts().records);
-        if !ended.whole || ended.records != all {
-            return refused(
-                format!("another client stopped the restore after {} of {all} records", ended.records),
+        let (finished, total) = (step(restored, &[], true).await?, reader.counts().records);
+        if !finished.whole || finished.records != total {
+            return reject(
+                format!("another client stopped the restore after {} of {total} records", finished.records),
                 "Empty the data directories, stop other clients, and restore the backup again.",
             );
         }
@@ -311,17 +311,17 @@ impl Client {
     pub async fn abandon_restore(&self) -> Result<Option<u64>, Error> {
         call!(self.connection, Repeat::Harmless, backups.abandon_restore(v1::AbandonRestoreRequest::default()))
             .await
-            .map(|ended| ended.records)
+            .map(|response| response.records)
     }
 }
 
 /// Writes all remaining pages, fetching each one while the previous one is being written.
 async fn copy(
     connection: &Connection,
-    taking: Taking,
+    partial: PartialBackup,
     progress: &mut impl FnMut(&v1::BackupMoment, Counts),
 ) -> Result<Writer<File>, BackupError> {
-    let Taking { mut writer, moment, cursor } = taking;
+    let PartialBackup { mut writer, moment, cursor } = partial;
     let read = async |cursor: Option<Bytes>| {
         let Some(cursor) = cursor else {
             return Ok(None);

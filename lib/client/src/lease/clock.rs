@@ -10,34 +10,34 @@ const CLOCK: ClockId = ClockId::CLOCK_BOOTTIME;
 #[cfg(not(target_os = "linux"))]
 const CLOCK: ClockId = ClockId::CLOCK_MONOTONIC;
 /// Maximum interval between clock checks while waiting. Polling is needed because timers also stop during suspension.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A point in time, measured from system boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Moment(pub(super) Duration);
+pub(super) struct BootInstant(pub(super) Duration);
 
-impl Moment {
-    pub(super) fn now() -> Moment {
-        Moment(clock_gettime(CLOCK).expect("the system should support the monotonic clock").into())
+impl BootInstant {
+    pub(super) fn now() -> BootInstant {
+        BootInstant(clock_gettime(CLOCK).expect("the system should support the monotonic clock").into())
     }
 
     /// Returns the time remaining until this instant.
-    pub(super) fn left(self) -> Duration {
-        self.0.saturating_sub(Moment::now().0)
+    pub(super) fn remaining(self) -> Duration {
+        self.0.saturating_sub(BootInstant::now().0)
     }
 
     /// Waits until this instant.
     pub(super) async fn reached(self) {
-        while !self.left().is_zero() {
-            tokio::time::sleep(self.left().min(LOOK_INTERVAL)).await;
+        while !self.remaining().is_zero() {
+            tokio::time::sleep(self.remaining().min(POLL_INTERVAL)).await;
         }
     }
 }
 
-impl Add<Duration> for Moment {
-    type Output = Moment;
+impl Add<Duration> for BootInstant {
+    type Output = BootInstant;
 
-    fn add(self, span: Duration) -> Moment {
-        Moment(self.0.saturating_add(span))
+    fn add(self, span: Duration) -> BootInstant {
+        BootInstant(self.0.saturating_add(span))
     }
 }

@@ -3,7 +3,7 @@
 mod clock;
 
 use crate::{Client, Connection, Error, Repeat, call, idempotency_key, millis, v1};
-use clock::Moment;
+use clock::BootInstant;
 use mareedb_api::ErrorCode;
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use tokio::time::sleep;
 
 /// Delay before a failed renewal is retried.
-const RETRY_PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Minimum timeout for one round of renewal attempts, unless the lease expires sooner.
 const ROUND_MIN: Duration = Duration::from_secs(1);
 
@@ -23,10 +23,10 @@ pub struct Lease {
     id: u64,
     connection: Connection,
     /// The time until which the lease is guaranteed to be alive, or `None` once it is permanently lost.
-    until: watch::Sender<Option<Moment>>,
-    renewing: JoinHandle<()>,
+    until: watch::Sender<Option<BootInstant>>,
+    renewal_task: JoinHandle<()>,
     /// The error with which the cluster permanently rejected a renewal.
-    refusal: Arc<OnceLock<Error>>,
+    rejection: Arc<OnceLock<Error>>,
 }
 
 impl Client {
@@ -36,13 +36,13 @@ impl Client {
     /// Returns an [`Error`] if the request fails.
     pub async fn lease(&self, ttl: Duration) -> Result<Lease, Error> {
         let request = v1::GrantRequest { ttl_ms: millis(ttl), idempotency_key: idempotency_key()?, timeout_ms: 0 };
-        let asked = Moment::now();
+        let sent_at = BootInstant::now();
         let id = call!(self.connection, Repeat::Keyed(&request.idempotency_key), leases.grant(request)).await?.lease;
         // A grant that was delayed by an election may have little TTL left by the local clock, so renew it first.
-        if Moment::now() > asked + ttl / 3 {
+        if BootInstant::now() > sent_at + ttl / 3 {
             return self.keep_alive(id).await;
         }
-        Ok(Lease::new(self.connection.clone(), id, ttl, asked))
+        Ok(Lease::new(self.connection.clone(), id, ttl, sent_at))
     }
 
     /// Renews an existing lease immediately and keeps renewing it in the background.
@@ -50,75 +50,75 @@ impl Client {
     /// # Errors
     /// Returns `NOT_FOUND` if the lease has expired or been revoked, or another [`Error`] if the request fails.
     pub async fn keep_alive(&self, id: u64) -> Result<Lease, Error> {
-        let (ttl, asked) = renew(&self.connection, id).await?;
-        Ok(Lease::new(self.connection.clone(), id, ttl, asked))
+        let (ttl, sent_at) = renew(&self.connection, id).await?;
+        Ok(Lease::new(self.connection.clone(), id, ttl, sent_at))
     }
 }
 
 /// Renews a lease. Returns its TTL and the time at which the successful attempt was sent.
-async fn renew(connection: &Connection, lease: u64) -> Result<(Duration, Moment), Error> {
+async fn renew(connection: &Connection, lease: u64) -> Result<(Duration, BootInstant), Error> {
     let renewed = connection.call(Repeat::Harmless, async |channel, timeout_ms| {
-        let asked = Moment::now();
+        let sent_at = BootInstant::now();
         let request = v1::LeaseRequest { lease, timeout_ms, ..v1::LeaseRequest::default() };
         let ttl_ms = Connection::leases(channel).renew(request).await?.into_inner().ttl_ms;
         #[cfg(test)]
-        let asked = tests::planted(tests::Fault::CountsFromAnswer).then(Moment::now).unwrap_or(asked);
-        Ok((Duration::from_millis(ttl_ms), asked))
+        let sent_at = tests::planted(tests::Fault::CountsFromResponse).then(BootInstant::now).unwrap_or(sent_at);
+        Ok((Duration::from_millis(ttl_ms), sent_at))
     });
     renewed.await
 }
 
 /// Retries a renewal until it succeeds or the cluster rejects it permanently. Elections, timeouts and proxy errors do
 /// not stop the retries before `end`. Returns the time at which the successful attempt was sent.
-async fn renew_until(connection: &Connection, lease: u64, end: Moment) -> Result<Moment, Error> {
+async fn renew_until(connection: &Connection, lease: u64, end: BootInstant) -> Result<BootInstant, Error> {
     loop {
         // Reserve half of the remaining time for another round, in case this one hangs.
-        let connection = connection.with_timeout((end.left() / 2).max(ROUND_MIN.min(end.left())));
+        let connection = connection.with_timeout((end.remaining() / 2).max(ROUND_MIN.min(end.remaining())));
         #[cfg(test)]
         if tests::planted(tests::Fault::GivesUp) {
             let once = Connection::new(vec![connection.endpoint().into()], connection.timeout());
             return Ok(renew(&once, lease).await?.1);
         }
         match renew(&connection, lease).await {
-            Ok((_, asked)) => return Ok(asked),
+            Ok((_, sent_at)) => return Ok(sent_at),
             Err(error) => match error.code() {
                 Some(ErrorCode::NotFound | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied) => {
                     return Err(error);
                 }
-                _ => sleep(RETRY_PAUSE).await,
+                _ => sleep(RETRY_DELAY).await,
             },
         }
     }
 }
 
 /// Sets the deadline to `next`, unless the current one has passed. Returns whether the lease is still alive.
-fn extend(until: &watch::Sender<Option<Moment>>, next: Option<Moment>) -> bool {
-    until.send_modify(|until| *until = until.filter(|end| Moment::now() < *end).and(next));
+fn extend(until: &watch::Sender<Option<BootInstant>>, next: Option<BootInstant>) -> bool {
+    until.send_modify(|until| *until = until.filter(|end| BootInstant::now() < *end).and(next));
     until.borrow().is_some()
 }
 
 impl Lease {
     /// LEASE-4: The client counts the TTL from when it sent the request. The cluster starts counting later, so the
     /// lease always expires on the client first.
-    fn new(connection: Connection, id: u64, ttl: Duration, mut asked: Moment) -> Lease {
-        let until = watch::Sender::new(Some(asked + ttl));
-        let refusal = Arc::new(OnceLock::new());
-        let (own, known, refused) = (connection.clone(), until.clone(), refusal.clone());
-        let renewing = tokio::spawn(async move {
+    fn new(connection: Connection, id: u64, ttl: Duration, mut sent_at: BootInstant) -> Lease {
+        let until = watch::Sender::new(Some(sent_at + ttl));
+        let rejection = Arc::new(OnceLock::new());
+        let (task_connection, task_until, task_rejection) = (connection.clone(), until.clone(), rejection.clone());
+        let renewal_task = tokio::spawn(async move {
             loop {
-                (asked + ttl / 3).reached().await;
-                let end = asked + ttl;
+                (sent_at + ttl / 3).reached().await;
+                let end = sent_at + ttl;
                 let renewed = tokio::select! {
-                    renewed = renew_until(&own, id, end) => renewed.map_err(|error| refused.set(error)).ok(),
+                    renewed = renew_until(&task_connection, id, end) => renewed.map_err(|error| task_rejection.set(error)).ok(),
                     () = end.reached() => None,
                 };
-                asked = renewed.unwrap_or(asked);
-                if !extend(&known, renewed.map(|_| asked + ttl)) {
+                sent_at = renewed.unwrap_or(sent_at);
+                if !extend(&task_until, renewed.map(|_| sent_at + ttl)) {
                     return;
                 }
             }
         });
-        Lease { id, connection, until, renewing, refusal }
+        Lease { id, connection, until, renewal_task, rejection }
     }
 
     /// Returns the lease id, which puts use to attach keys to the lease.
@@ -129,12 +129,12 @@ impl Lease {
     /// Returns whether the lease has ended, or may have because it was not renewed in time. A lost lease never
     /// recovers.
     pub fn is_lost(&self) -> bool {
-        self.until.borrow().is_none_or(|until| Moment::now() >= until)
+        self.until.borrow().is_none_or(|until| BootInstant::now() >= until)
     }
 
     /// Returns a human-readable reason for the loss, phrased to follow the words "the lease".
     pub fn why_lost(&self) -> String {
-        match self.refusal.get() {
+        match self.rejection.get() {
             Some(Error::Api(error))
                 if matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::PermissionDenied) =>
             {
@@ -155,7 +155,7 @@ impl Lease {
     /// # Errors
     /// Returns an [`Error`] if the request fails. The lease then expires on its own.
     pub async fn revoke(self) -> Result<(), Error> {
-        self.renewing.abort();
+        self.renewal_task.abort();
         let request = v1::LeaseRequest { lease: self.id, ..v1::LeaseRequest::default() };
         match call!(self.connection, Repeat::Harmless, leases.revoke(request)).await {
             Err(error) if error.code() != Some(ErrorCode::NotFound) => Err(error),
@@ -166,7 +166,7 @@ impl Lease {
 
 impl Drop for Lease {
     fn drop(&mut self) {
-        self.renewing.abort();
+        self.renewal_task.abort();
     }
 }
 

@@ -6,7 +6,7 @@ use crate::evidence::{Evidence, anchor_size};
 use crate::hash::EMPTY;
 use crate::leaf::Kind;
 use crate::receipt::Receipt;
-use crate::{Broken, FILE_BYTES_MAX};
+use crate::{VerifyError, FILE_BYTES_MAX};
 use serde_json::{Value, json};
 
 fn read(text: &str) -> Evidence {
@@ -21,7 +21,7 @@ fn edited(pointer: &str, value: Value) -> String {
 }
 
 #[test]
-fn a_file_is_read_as_editors_save_it() {
+fn file_round_trips_and_tolerates_bom_and_crlf() {
     let receipt = receipt(290, 300);
     let checkpoint = Evidence { receipt: None, ..receipt.clone() };
     let bare = Evidence { keys: None, anchor: None, ..checkpoint.clone() };
@@ -29,26 +29,26 @@ fn a_file_is_read_as_editors_save_it() {
     for (evidence, signers) in [(receipt, 2), (split, 2), (checkpoint, 2), (bare, 0)] {
         let text = evidence.to_file();
         assert_eq!(read(&text), evidence);
-        let of_windows = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));
-        assert_eq!(read(&of_windows), evidence);
+        let windows_text = format!("\u{feff}{}\r\n", text.replace('\n', "\r\n"));
+        assert_eq!(read(&windows_text), evidence);
         assert_eq!(evidence.verify().unwrap().len(), signers);
     }
 }
 
 #[test]
-fn an_answer_of_the_rest_api_is_a_file() {
+fn rest_response_is_a_valid_file() {
     let mut expected = receipt(290, 300);
-    let mut answer: Value = serde_json::from_str(&expected.to_file()).unwrap();
-    let fields = answer.as_object_mut().unwrap();
+    let mut response: Value = serde_json::from_str(&expected.to_file()).unwrap();
+    let fields = response.as_object_mut().unwrap();
     fields.retain(|name, _| !["version", "anchor", "revision", "writes"].contains(&&name[..]));
     fields.insert("added_later".into(), json!(true));
     expected.anchor = None;
     expected.receipt.as_mut().unwrap().writes = None;
-    assert_eq!(read(&answer.to_string()), expected);
+    assert_eq!(read(&response.to_string()), expected);
 }
 
 #[test]
-fn a_malformed_file_says_what_is_wrong() {
+fn malformed_file_reports_the_cause() {
     let whole = receipt(290, 300).to_file();
     for (text, expected) in [
         (" \n".to_owned(), "empty"),
@@ -68,15 +68,15 @@ fn a_malformed_file_says_what_is_wrong() {
         (edited("/writes/0/key", json!("a key")), "base64"),
         (whole.replace("\"value\"", "\"vaule\""), "unknown field"),
     ] {
-        let why = Evidence::from_file(text.as_bytes()).unwrap_err();
-        assert!(why.to_string().contains(expected), "{expected}: {why}");
+        let error = Evidence::from_file(text.as_bytes()).unwrap_err();
+        assert!(error.to_string().contains(expected), "{expected}: {error}");
     }
     let utf16 = Evidence::from_file(b"\xff\xfe{\0}\0").unwrap_err();
     assert!(utf16.to_string().contains("UTF-8"));
 }
 
 #[test]
-fn an_edited_receipt_says_what_does_not_hold() {
+fn edited_receipt_reports_the_failed_check() {
     let hash = || json!("A".repeat(43) + "=");
     let note = |size, nodes| json!(signed(checkpoint(size), nodes).to_string());
     let resized = receipt(290, 300).note.to_string().replace("\n300", "\n301");
@@ -96,8 +96,8 @@ fn an_edited_receipt_says_what_does_not_hold() {
         ("/writes/0/value", Value::Null, "not write exactly"),
         ("/writes", json!([]), "not write exactly"),
     ] {
-        let why = read(&edited(pointer, value)).verify().unwrap_err();
-        assert!(why.to_string().contains(expected), "{pointer}: {why}");
+        let error = read(&edited(pointer, value)).verify().unwrap_err();
+        assert!(error.to_string().contains(expected), "{pointer}: {error}");
     }
 }
 
@@ -107,30 +107,30 @@ fn only_a_write_has_a_receipt() {
     data.kind = Kind::Other;
     let tree = Checkpoint { root: data.hash(), ..checkpoint(1) };
     let receipt = Receipt { revision: data.revision, writes: Some(vec![written(0)]), leaf: 0, data, path: Vec::new() };
-    assert_eq!(receipt.verify(&tree), Err(Broken::NoWrite));
+    assert_eq!(receipt.verify(&tree), Err(VerifyError::NotAWrite));
 }
 
 #[test]
-fn a_later_checkpoint_must_extend_the_kept_one() {
-    let kept = receipt(3, 10);
-    let rewritten = Err(Broken::Rewritten { size: 10 });
-    assert_eq!(kept.admits(&checkpoint(10)), Ok(()));
-    assert_eq!(kept.admits(&checkpoint(11)), Ok(()));
+fn later_checkpoint_must_extend_the_saved_one() {
+    let saved = receipt(3, 10);
+    let rewritten = Err(VerifyError::Rewritten { size: 10 });
+    assert_eq!(saved.check_successor(&checkpoint(10)), Ok(()));
+    assert_eq!(saved.check_successor(&checkpoint(11)), Ok(()));
     let (before, now) = (10, 9);
-    let rolled_back = Err(Broken::RolledBack { before, now });
-    assert_eq!(kept.admits(&checkpoint(9)), rolled_back);
+    let rolled_back = Err(VerifyError::RolledBack { before, now });
+    assert_eq!(saved.check_successor(&checkpoint(9)), rolled_back);
     let mut other = checkpoint(10);
     other.root = EMPTY;
-    assert_eq!(kept.admits(&other), rewritten);
+    assert_eq!(saved.check_successor(&other), rewritten);
     other.origin.push('1');
-    let found = kept.admits(&other);
-    assert!(matches!(found, Err(Broken::OtherOrigin { .. })));
+    let found = saved.check_successor(&other);
+    assert!(matches!(found, Err(VerifyError::OriginMismatch { .. })));
 
     let (proof, later) = (prefix(10, 20), checkpoint(20));
     assert_eq!(proof.verify_root(&root(0..10), &later), Ok(()));
     assert_eq!(proof.verify_root(&root(1..11), &later), rewritten);
     let found = proof.verify_root(&root(0..10), &checkpoint(21));
-    assert!(matches!(found, Err(Broken::Inconsistent { .. })));
+    assert!(matches!(found, Err(VerifyError::Inconsistent { .. })));
 }
 
 #[test]

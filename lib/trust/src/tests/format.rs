@@ -12,7 +12,7 @@ fn hex(bytes: &[u8]) -> String {
 }
 
 #[test]
-fn a_leaf_has_these_bytes() {
+fn leaf_encoding_is_stable() {
     let expected = [
         "01",
         "02",
@@ -25,7 +25,7 @@ fn a_leaf_has_these_bytes() {
 }
 
 #[test]
-fn a_put_and_a_deletion_have_this_root() {
+fn writes_root_is_stable() {
     let writes = [(b"b", Some(&b""[..])), (b"a", None)];
     let root = writes_root(writes.map(|(key, value)| Write { key, value }));
     assert_eq!(hex(&root), "440dbbf82860fb64190050043d4d859cc9c7c456fa60b5bfb059a6db3065a923");
@@ -33,7 +33,7 @@ fn a_put_and_a_deletion_have_this_root() {
 
 /// The file covers a note, verifier keys and both kinds of proof.
 #[test]
-fn a_receipt_file_has_these_bytes() {
+fn receipt_file_format_is_stable() {
     let file = include_str!("receipt-v1.json");
     assert_eq!(receipt(256, 257).to_file(), file);
     let read = Evidence::from_file(file.as_bytes()).unwrap();

@@ -12,7 +12,7 @@ use crate::keys::Keys;
 use crate::leaf::{Kind, Leaf};
 use crate::merkle::{consistency_ranges, inclusion_ranges, root_of};
 use crate::note::{Note, VerifierKey};
-use crate::receipt::{Receipt, Written};
+use crate::receipt::{Receipt, OwnedWrite};
 use ed25519_dalek::SigningKey;
 use proptest::test_runner::{Config, RngSeed};
 use std::ops::Range;
@@ -23,8 +23,8 @@ fn seeded(cases: u32) -> Config {
 }
 
 /// Returns the write of entry `number`.
-fn written(number: u64) -> Written {
-    Written { key: format!("key{number}").into(), value: Some(b"value".into()) }
+fn written(number: u64) -> OwnedWrite {
+    OwnedWrite { key: format!("key{number}").into(), value: Some(b"value".into()) }
 }
 
 fn leaf(number: u64) -> Leaf {

@@ -1,15 +1,15 @@
 //! Tests of notes, verifier keys and majority checks.
 
 use super::{checkpoint, key, keys, secret, seeded, signed};
-use crate::Broken;
+use crate::VerifyError;
 use crate::checkpoint::{Checkpoint, seal_origin};
 use crate::keys::Keys;
 use crate::note::{Note, SIGNATURES_MAX, VerifierKey};
 use proptest::prelude::*;
 use proptest::sample::{Index, subsequence};
 
-fn no_majority(signed: usize, voters: usize) -> Broken {
-    Broken::NoMajority { signed, voters }
+fn no_majority(signed: usize, voters: usize) -> VerifyError {
+    VerifyError::NoMajority { signed, voters }
 }
 
 #[test]
@@ -27,7 +27,7 @@ fn a_key_counts_once() {
 }
 
 #[test]
-fn voters_are_at_least_as_many_as_keys() {
+fn voter_count_is_at_least_the_key_count() {
     let note = signed(checkpoint(5), &[1]);
     let too_few = Keys::new(vec![key(1), key(2), key(3)], 1);
     assert_eq!(too_few.verify(&note), Err(no_majority(1, 3)));
@@ -36,18 +36,18 @@ fn voters_are_at_least_as_many_as_keys() {
 }
 
 #[test]
-fn a_wrong_signature_spoils_a_note_only_if_its_key_is_known() {
+fn bad_signature_invalidates_a_note_only_if_its_key_is_known() {
     let mut note = signed(checkpoint(5), &[1, 2]);
     let namesake = VerifierKey::new("node3", *key(9).public_key());
     note.add_signature(&namesake, b"of another algorithm");
     assert!(keys(&[1, 2, 3]).verify(&note).is_ok());
     note.add_signature(&key(3), &checkpoint(6).sign(&secret(3)));
     let found = keys(&[1, 2, 3]).verify(&note).unwrap_err();
-    assert_eq!(found, Broken::BadSignature("node3".into()));
+    assert_eq!(found, VerifyError::BadSignature("node3".into()));
 }
 
 #[test]
-fn a_key_that_a_node_does_not_know_is_no_change_of_members() {
+fn unknown_key_is_not_a_membership_change() {
     let pinned = keys(&[1, 2, 3]);
     assert_eq!(pinned.change_to(&Keys::new(vec![key(2), key(1)], 3)), None);
     assert_eq!(pinned.change_to(&keys(&[1, 2])).unwrap().removed, [key(3)]);
@@ -71,7 +71,7 @@ fn only_the_origin_of_a_chain_names_a_group() {
 }
 
 #[test]
-fn a_malformed_note_says_what_is_wrong() {
+fn malformed_note_reports_the_cause() {
     let note = signed(checkpoint(5), &[1]).to_string();
     let crowded = signed(checkpoint(5), &[1; SIGNATURES_MAX + 1]).to_string();
     for (text, expected) in [
@@ -89,13 +89,13 @@ fn a_malformed_note_says_what_is_wrong() {
         (Note::new(checkpoint(5)).to_string(), "a signature"),
         (crowded, "more than 128"),
     ] {
-        let why = text.parse::<Note>().unwrap_err().to_string();
-        assert!(why.contains(expected), "{text}: {why}");
+        let error = text.parse::<Note>().unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
     }
 }
 
 #[test]
-fn a_malformed_key_says_what_is_wrong() {
+fn malformed_key_reports_the_cause() {
     let key = key(1).to_string();
     for (text, expected) in [
         ("node1".to_owned(), "NAME+ID+KEY"),
@@ -104,8 +104,8 @@ fn a_malformed_key_says_what_is_wrong() {
         (key.replace("node1", "node2"), "does not match"),
         (key[..key.len() - 4].to_owned(), "not an Ed25519 key"),
     ] {
-        let why = text.parse::<VerifierKey>().unwrap_err().to_string();
-        assert!(why.contains(expected), "{text}: {why}");
+        let error = text.parse::<VerifierKey>().unwrap_err().to_string();
+        assert!(error.contains(expected), "{text}: {error}");
     }
 }
 
@@ -113,7 +113,7 @@ proptest! {
     #![proptest_config(seeded(128))]
 
     #[test]
-    fn a_key_is_read_as_it_was_written(name in ".{1,12}", public_key: [u8; 32]) {
+    fn key_round_trips(name in ".{1,12}", public_key: [u8; 32]) {
         let key = VerifierKey::new(&name, public_key);
         prop_assert_eq!(key.to_string().parse(), Ok(key));
     }
@@ -133,7 +133,7 @@ proptest! {
     }
 
     #[test]
-    fn a_note_with_a_changed_bit_is_refused(at: Index, bit in 0..7u8) {
+    fn note_with_a_flipped_bit_is_rejected(at: Index, bit in 0..7u8) {
         let mut bytes = signed(checkpoint(300), &[1, 2]).to_string().into_bytes();
         *at.get_mut(&mut bytes) ^= 1 << bit;
         if let Ok(note) = String::from_utf8_lossy(&bytes).parse::<Note>() {

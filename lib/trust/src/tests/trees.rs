@@ -71,11 +71,11 @@ fn another_implementation_has_the_same_roots_and_proofs() {
 }
 
 #[test]
-fn nothing_is_proved_beyond_the_tree() {
-    let (hash, beyond) = (leaf(0).hash(), Err(ProofError::Beyond));
-    assert_eq!(verify_inclusion((1, &hash), (1, &hash), &[]), beyond);
-    assert_eq!(verify_inclusion((0, &EMPTY), (0, &EMPTY), &[]), beyond);
-    assert_eq!(verify_consistency((2, &hash), (1, &hash), &[]), beyond);
+fn out_of_range_proofs_are_rejected() {
+    let (hash, out_of_range) = (leaf(0).hash(), Err(ProofError::OutOfRange));
+    assert_eq!(verify_inclusion((1, &hash), (1, &hash), &[]), out_of_range);
+    assert_eq!(verify_inclusion((0, &EMPTY), (0, &EMPTY), &[]), out_of_range);
+    assert_eq!(verify_consistency((2, &hash), (1, &hash), &[]), out_of_range);
     assert_eq!(inclusion_ranges(0, u64::MAX).unwrap().len(), 64);
 }
 
@@ -83,39 +83,39 @@ proptest! {
     #![proptest_config(seeded(64))]
 
     #[test]
-    fn inclusion_holds_until_anything_is_changed((number, size) in within(1..600), bit: u8) {
+    fn inclusion_proof_detects_tampering((number, size) in within(1..600), bit: u8) {
         let (hash, root, proof) = (leaf(number).hash(), root(0..size), inclusion(number, size));
-        let holds = |number, hash, root, proof: &[Hash]| {
+        let verifies = |number, hash, root, proof: &[Hash]| {
             verify_inclusion((number, &hash), (size, &root), proof).is_ok()
         };
-        prop_assert!(holds(number, hash, root, &proof));
-        prop_assert!(!holds(number ^ 1, hash, root, &proof));
-        prop_assert!(!holds(number, flipped(hash, bit), root, &proof));
-        prop_assert!(!holds(number, hash, flipped(root, bit), &proof));
+        prop_assert!(verifies(number, hash, root, &proof));
+        prop_assert!(!verifies(number ^ 1, hash, root, &proof));
+        prop_assert!(!verifies(number, flipped(hash, bit), root, &proof));
+        prop_assert!(!verifies(number, hash, flipped(root, bit), &proof));
         for proof in tampered(&proof, bit) {
-            prop_assert!(!holds(number, hash, root, &proof));
+            prop_assert!(!verifies(number, hash, root, &proof));
         }
     }
 
     #[test]
-    fn consistency_holds_until_anything_is_changed((added, to) in within(1..600), bit: u8) {
+    fn consistency_proof_detects_tampering((added, to) in within(1..600), bit: u8) {
         for from in [0, to - added, to] {
             let (old, new) = (prefix(from, to), root(0..to));
-            let holds = |old, new, proof: &[Hash]| {
+            let verifies = |old, new, proof: &[Hash]| {
                 verify_consistency((from, &old), (to, &new), proof).is_ok()
             };
-            prop_assert!(holds(old.root, new, &old.path));
-            prop_assert!(!holds(flipped(old.root, bit), new, &old.path));
+            prop_assert!(verifies(old.root, new, &old.path));
+            prop_assert!(!verifies(flipped(old.root, bit), new, &old.path));
             // The empty tree is a prefix of every tree.
-            prop_assert_eq!(holds(old.root, flipped(new, bit), &old.path), from == 0);
+            prop_assert_eq!(verifies(old.root, flipped(new, bit), &old.path), from == 0);
             for proof in tampered(&old.path, bit) {
-                prop_assert!(!holds(old.root, new, &proof));
+                prop_assert!(!verifies(old.root, new, &proof));
             }
         }
     }
 
     #[test]
-    fn a_leaf_is_read_as_it_was_written(kind in 0..4usize, revision: u64, outcome: u64, writes: Hash) {
+    fn leaf_round_trips(kind in 0..4usize, revision: u64, outcome: u64, writes: Hash) {
         let kind = [Kind::Blank, Kind::Membership, Kind::Write, Kind::Other][kind];
         let leaf = Leaf { kind, revision, outcome, writes };
         let bytes = leaf.encode();
@@ -127,7 +127,7 @@ proptest! {
     }
 
     #[test]
-    fn the_root_of_writes_depends_on_each_of_them_and_not_on_their_order(
+    fn writes_root_depends_on_content_but_not_order(
         pairs in btree_map(vec(any::<u8>(), 1..4), any::<Option<Vec<u8>>>(), 1..9),
     ) {
         let writes = pairs.iter().map(|(key, value)| Write { key, value: value.as_deref() });
@@ -150,7 +150,7 @@ proptest! {
     #![proptest_config(seeded(12))]
 
     #[test]
-    fn tiles_give_the_roots_that_leaves_give(
+    fn roots_from_tiles_match_roots_from_leaves(
         (number, size) in prop_oneof![within(1..2_000), within(WIDTH * WIDTH..LARGE + 1)],
     ) {
         let mut ranges = inclusion_ranges(number, size).unwrap();

@@ -1,11 +1,11 @@
 //! Tests that flipped bits, lost writes and missing files cause an error that names the location (LOG-3), except in the
 //! cases listed in docs/formats/log.md.
 
-use super::harness::{World, check_entries, done};
+use super::harness::{Harness, check_entries, assert_ok};
 use super::model::{content_of, replay};
 use super::{CACHE, open, options, seeds};
 use crate::io::{Disk, SimDisk};
-use crate::log::batch::{self, BLOCK, Found, HEADER_BYTES, LogBatch};
+use crate::log::batch::{self, BLOCK, Decoded, HEADER_BYTES, LogBatch};
 use crate::log::index::Location;
 use crate::log::recover::{LogError, Recovered, recover};
 use crate::log::{Log, LogOptions};
@@ -29,7 +29,7 @@ fn batches_on_disk(disk: &SimDisk) -> Vec<DiskBatch> {
         let mut at = 0;
         while at < len {
             match LogBatch::decode(&bytes[at..], 7) {
-                Found::Batch(batch, taken) if batch.segment == segment => {
+                Decoded::Batch(batch, used_bytes) if batch.segment == segment => {
                     let payload = bytes[at + 40..at + 44].try_into().unwrap();
                     out.push(DiskBatch {
                         segment,
@@ -38,7 +38,7 @@ fn batches_on_disk(disk: &SimDisk) -> Vec<DiskBatch> {
                         lsn: batch.lsn,
                         durable: batch.durable,
                     });
-                    at += taken;
+                    at += used_bytes;
                 }
                 _ => at += BLOCK,
             }
@@ -58,51 +58,51 @@ enum Expected {
     Prefix { below: u64 },
 }
 
-impl World {
+impl Harness {
     /// Flips a bit in a copy of the disk after a crash, and opens the copy.
-    pub(super) fn rot(&mut self, acknowledged: u64) {
+    pub(super) fn check_bit_rot(&mut self, acknowledged: u64) {
         let whole = recover(&self.disk, 7, CACHE, 0, &|| {})
             .unwrap_or_else(|error| panic!("LOG-3: a crash was reported as corruption: {error}"));
         let batches = batches_on_disk(&self.disk);
-        let mut rotten = self.disk.clone();
-        rotten.limit(None);
-        let (segment, bit) = self.some_bit(&batches);
-        rotten.flip(segment, usize::try_from(bit).unwrap());
-        let remembered = acknowledged * self.random(2);
-        let remembered = remembered.max(self.disk.remembered().unwrap());
-        let expected = expected(&batches, &whole, segment, bit / 8, remembered);
-        self.note(format!("bit rot: bit {bit} of segment {segment}, known acknowledged batch {remembered}: {expected:?}"));
-        self.tally.rotten += 1;
-        let before = rotten.segments().unwrap();
-        let options = LogOptions { acknowledged: remembered, ..options() };
-        match (Log::open(&mut rotten, options, &|| {}), expected) {
-            (Err(LogError::Damaged { segment: named, offset, what }), Expected::Damage { segment, offset: at }) => {
+        let mut corrupted = self.disk.clone();
+        corrupted.limit(None);
+        let (segment, bit) = self.random_bit(&batches);
+        corrupted.flip(segment, usize::try_from(bit).unwrap());
+        let known_acknowledged = acknowledged * self.random(2);
+        let known_acknowledged = known_acknowledged.max(self.disk.load_end().unwrap());
+        let expected = expected(&batches, &whole, segment, bit / 8, known_acknowledged);
+        self.note(format!("bit rot: bit {bit} of segment {segment}, known acknowledged batch {known_acknowledged}: {expected:?}"));
+        self.stats.corrupted += 1;
+        let before = corrupted.segments().unwrap();
+        let options = LogOptions { acknowledged: known_acknowledged, ..options() };
+        match (Log::open(&mut corrupted, options, &|| {}), expected) {
+            (Err(LogError::Damaged { segment: named, offset, message }), Expected::Damage { segment, offset: at }) => {
                 assert!(
                     (named, offset) == (segment, at) || named < segment,
-                    "LOG-3: corruption at {segment}, {at} was reported at {named}, {offset}: {what}"
+                    "LOG-3: corruption at {segment}, {at} was reported at {named}, {offset}: {message}"
                 );
-                assert_eq!(rotten.segments().unwrap(), before, "LOG-3: the corrupt log was modified");
+                assert_eq!(corrupted.segments().unwrap(), before, "LOG-3: the corrupt log was modified");
             }
             (Ok(log), Expected::Unchanged) => {
                 assert_eq!(content_of(&log.index), content_of(&whole.index), "DUR-2: wrong content after bit rot");
-                check_entries(&log, &rotten);
+                check_entries(&log, &corrupted);
             }
             (Ok(log), Expected::Prefix { below }) => {
-                self.tally.excused += u64::from(below <= acknowledged);
+                self.stats.undetectable += u64::from(below <= acknowledged);
                 let kept = self.inputs.partition_point(|(lsn, _)| *lsn < below);
                 assert_eq!(content_of(&log.index), replay(&self.inputs[..kept]), "DUR-2: wrong content after bit rot");
-                check_entries(&log, &rotten);
+                check_entries(&log, &corrupted);
             }
             // The lost batch purged entries that have since been overwritten. Only their absence reveals the loss.
-            (Err(LogError::Damaged { what, .. }), Expected::Prefix { below })
-                if below <= acknowledged && what.ends_with("is missing") => {}
+            (Err(LogError::Damaged { message, .. }), Expected::Prefix { below })
+                if below <= acknowledged && message.ends_with("is missing") => {}
             (Ok(log), expected) => panic!("LOG-3: recovered up to batch {}, expected {expected:?}", log.durable()),
             (Err(error), expected) => panic!("LOG-3: {error}; expected {expected:?}"),
         }
     }
 
     /// Picks a random bit, usually within a batch.
-    fn some_bit(&mut self, batches: &[DiskBatch]) -> (u64, u64) {
+    fn random_bit(&mut self, batches: &[DiskBatch]) -> (u64, u64) {
         if self.random(4) == 0 {
             let segments = self.disk.segments().unwrap();
             let at = self.random(segments.len() as u64);
@@ -119,7 +119,7 @@ impl World {
     }
 }
 
-fn expected(batches: &[DiskBatch], whole: &Recovered, segment: u64, byte: u64, remembered: u64) -> Expected {
+fn expected(batches: &[DiskBatch], whole: &Recovered, segment: u64, byte: u64, known_acknowledged: u64) -> Expected {
     let hit = batches.iter().find(|batch| {
         // The last bytes of the header are unused.
         let within = byte.wrapping_sub(batch.offset);
@@ -137,14 +137,14 @@ fn expected(batches: &[DiskBatch], whole: &Recovered, segment: u64, byte: u64, r
         return Expected::Unchanged;
     };
     let damage = Expected::Damage { segment, offset: hit.offset };
-    let alone = !batches.iter().any(|batch| batch.segment == segment && batch.lsn != hit.lsn);
+    let is_only_batch = !batches.iter().any(|batch| batch.segment == segment && batch.lsn != hit.lsn);
     if later.is_some() {
         // LOG-11: the next segment starts with all metadata.
         return if needed { damage } else { Expected::Unchanged };
     }
     let confirmed =
         batches.iter().filter(|batch| batch.segment == segment && batch.lsn > hit.lsn).map(|batch| batch.durable).max();
-    if confirmed.max(Some(remembered)) >= Some(hit.lsn) || (hit.offset == 0 && !alone) {
+    if confirmed.max(Some(known_acknowledged)) >= Some(hit.lsn) || (hit.offset == 0 && !is_only_batch) {
         damage
     } else {
         Expected::Prefix { below: hit.lsn }
@@ -152,91 +152,91 @@ fn expected(batches: &[DiskBatch], whole: &Recovered, segment: u64, byte: u64, r
 }
 
 #[test]
-fn damage_to_acknowledged_bytes_is_an_error_with_a_place() {
+fn corruption_of_acknowledged_data_is_reported_with_its_location() {
     let mut kinds = [0; 3];
     for seed in seeds(120) {
-        let mut world = World::new(seed);
-        for _ in 0..world.random(400) + 50 {
-            done(world.step());
+        let mut harness = Harness::new(seed);
+        for _ in 0..harness.random(400) + 50 {
+            assert_ok(harness.step());
         }
-        world.settle();
-        let state = &world.log.index.groups[&FIRST_DATA_GROUP];
-        let places: Vec<Location> = state.entries.values().map(|slot| slot.location).collect();
-        let at = world.disk.random(places.len() as u64);
-        let Some(place) = places.get(usize::try_from(at).unwrap()).copied() else {
+        harness.settle();
+        let state = &harness.log.index.groups[&FIRST_DATA_GROUP];
+        let locations: Vec<Location> = state.entries.values().map(|slot| slot.location).collect();
+        let at = harness.disk.random(locations.len() as u64);
+        let Some(location) = locations.get(usize::try_from(at).unwrap()).copied() else {
             continue;
         };
-        let last = *world.log.segments.last().unwrap();
-        let kind = usize::try_from(world.random(3)).unwrap();
+        let last = *harness.log.segments.last().unwrap();
+        let kind = usize::try_from(harness.random(3)).unwrap();
         match kind {
             0 => {
                 // Flip a significant bit of the header.
-                let bit = world.random(51 * 8) + place.offset * 8;
-                world.disk.flip(place.segment, usize::try_from(bit).unwrap());
+                let bit = harness.random(51 * 8) + location.offset * 8;
+                harness.disk.flip(location.segment, usize::try_from(bit).unwrap());
             }
             1 => {
                 // Simulate a write that the disk confirmed but lost.
-                let zeros = vec![0; place.bytes];
-                world.disk.write(place.segment, place.offset, &zeros).unwrap();
+                let zeros = vec![0; location.bytes];
+                harness.disk.write(location.segment, location.offset, &zeros).unwrap();
             }
-            _ if place.segment != last => world.disk.delete(place.segment).unwrap(),
+            _ if location.segment != last => harness.disk.delete(location.segment).unwrap(),
             _ => continue,
         }
         kinds[kind] += 1;
-        match open(&mut world.disk) {
+        match open(&mut harness.disk) {
             // LOG-3
             Err(LogError::Damaged { .. }) => {}
             Err(other) => panic!("{other}"),
-            Ok(log) => panic!("corruption of kind {kind} at {place:?} was not detected: {:?}", log.index.last),
+            Ok(log) => panic!("corruption of kind {kind} at {location:?} was not detected: {:?}", log.index.last),
         }
     }
     assert!(seeds(120).count() < 100 || kinds.iter().all(|count| *count > 5), "too few cases of some kind: {kinds:?}");
 }
 
 #[test]
-fn rot_is_noticed_when_an_entry_is_read() {
-    let mut world = World::new(13);
+fn bit_rot_is_detected_when_an_entry_is_read() {
+    let mut harness = Harness::new(13);
     for _ in 0..40 {
-        done(world.append());
-        world.finish_all();
+        assert_ok(harness.append());
+        harness.finish_all();
     }
-    world.settle();
-    let state = &world.log.index.groups[&FIRST_DATA_GROUP];
+    harness.settle();
+    let state = &harness.log.index.groups[&FIRST_DATA_GROUP];
     let (index, slot) = state.entries.iter().find(|(_, slot)| slot.cached.is_none()).unwrap();
-    let (index, place) = (*index, slot.location);
-    let bit = usize::try_from(place.offset * 8).unwrap() + HEADER_BYTES * 8 + 3;
-    world.disk.flip(place.segment, bit);
-    let plan = world.log.plan(FIRST_DATA_GROUP, index, index + 1, 1);
+    let (index, location) = (*index, slot.location);
+    let bit = usize::try_from(location.offset * 8).unwrap() + HEADER_BYTES * 8 + 3;
+    harness.disk.flip(location.segment, bit);
+    let plan = harness.log.plan(FIRST_DATA_GROUP, index, index + 1, 1);
     assert!(matches!(
-        plan.fetch(&world.disk),
+        plan.fetch(&harness.disk),
         Err(LogError::Damaged { segment, offset, .. })
-            if (segment, offset) == (place.segment, place.offset)
+            if (segment, offset) == (location.segment, location.offset)
     ));
     // A failed read is not corruption, and can be retried.
-    world.disk.flip(place.segment, bit);
-    world.disk.fail_read_in(0);
-    let plan = || world.log.plan(FIRST_DATA_GROUP, index, index + 1, 1);
-    assert!(matches!(plan().fetch(&world.disk), Err(LogError::Io(_))));
-    assert_eq!(plan().fetch(&world.disk).unwrap().len(), 1);
+    harness.disk.flip(location.segment, bit);
+    harness.disk.fail_read_in(0);
+    let plan = || harness.log.plan(FIRST_DATA_GROUP, index, index + 1, 1);
+    assert!(matches!(plan().fetch(&harness.disk), Err(LogError::Io(_))));
+    assert_eq!(plan().fetch(&harness.disk).unwrap().len(), 1);
 }
 
 #[test]
-fn a_missing_end_is_noticed_by_what_the_board_remembers() {
-    let mut world = World::new(9);
+fn a_missing_tail_is_detected_through_the_status_page() {
+    let mut harness = Harness::new(9);
     for _ in 0..30 {
-        done(world.append());
+        assert_ok(harness.append());
     }
-    world.finish_all();
-    let remembered = LogOptions { acknowledged: world.log.durable(), ..options() };
-    let last = *world.log.segments.last().unwrap();
-    let mut lost = world.disk.clone();
+    harness.finish_all();
+    let with_acknowledged = LogOptions { acknowledged: harness.log.durable(), ..options() };
+    let last = *harness.log.segments.last().unwrap();
+    let mut lost = harness.disk.clone();
     // Erase the last batch, which no later batch records as durable.
-    let at = world.log.offset - batch::BLOCK as u64;
+    let at = harness.log.offset - batch::BLOCK as u64;
     lost.write(last, at, &[0; batch::BLOCK]).unwrap();
     let before = lost.segments().unwrap();
-    let opened = Log::open(&mut lost, remembered, &|| {});
+    let opened = Log::open(&mut lost, with_acknowledged, &|| {});
     assert!(matches!(opened, Err(LogError::Damaged { segment, .. }) if segment == last));
     assert_eq!(lost.segments().unwrap(), before, "the corrupt log was modified");
     assert!(open(&mut lost).is_ok());
-    assert!(Log::open(&mut world.disk, remembered, &|| {}).is_ok());
+    assert!(Log::open(&mut harness.disk, with_acknowledged, &|| {}).is_ok());
 }

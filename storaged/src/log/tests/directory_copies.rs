@@ -1,13 +1,13 @@
 //! Tests log directories with leftover segments, which result from copying over an earlier copy of a running node.
 
-use super::harness::{World, check_entries};
+use super::harness::{Harness, check_entries};
 use super::model::content_of;
 use super::{CACHE, options};
 use crate::io::Disk;
 use crate::log::Log;
 use crate::log::recover::recover;
 
-impl World {
+impl Harness {
     /// Saves a copy of the disk that includes an arbitrary part of the in-flight writes.
     pub(super) fn copy(&mut self) {
         let mut copy = self.disk.clone();
@@ -34,7 +34,7 @@ impl World {
         if deleted.is_empty() {
             return;
         }
-        self.tally.left_over += 1;
+        self.stats.leftover += 1;
         let whole = recover(&self.disk, 7, CACHE, 0, &|| {})
             .unwrap_or_else(|error| panic!("LOG-3: a crash was reported as corruption: {error}"));
         let log = Log::open(&mut copy, options(), &|| {})
@@ -42,6 +42,6 @@ impl World {
         assert_eq!(content_of(&log.index), content_of(&whole.index), "LOG-11: with leftover segments {deleted:?}");
         check_entries(&log, &copy);
         let again = recover(&copy, 7, CACHE, 0, &|| {}).unwrap();
-        assert!(again.left_over.is_empty(), "LOG-11: leftover segments were not deleted");
+        assert!(again.leftover.is_empty(), "LOG-11: leftover segments were not deleted");
     }
 }

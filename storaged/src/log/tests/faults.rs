@@ -1,17 +1,17 @@
 //! Verifies that the crash tests detect each of the log's failpoints within the seeds of a short run.
 
 use super::crash::{SEEDS, run};
-use super::harness::Tally;
+use super::harness::Stats;
 use crate::log::failpoint::{Failpoint, plant};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 
 /// Returns the first seed that fails with the failpoint set, and the panic message.
-fn found(failpoint: Failpoint) -> Option<(u64, String)> {
+fn first_failure(failpoint: Failpoint) -> Option<(u64, String)> {
     for seed in 1..=SEEDS {
         plant(Some(failpoint));
-        let ran = catch_unwind(AssertUnwindSafe(|| run(seed, &mut Tally::default())));
+        let result = catch_unwind(AssertUnwindSafe(|| run(seed, &mut Stats::default())));
         plant(None);
-        if let Err(payload) = ran {
+        if let Err(payload) = result {
             let message = payload
                 .downcast_ref::<String>()
                 .cloned()
@@ -22,8 +22,8 @@ fn found(failpoint: Failpoint) -> Option<(u64, String)> {
     None
 }
 
-fn must_find(failpoint: Failpoint, rules: &[&str]) {
-    let Some((seed, message)) = found(failpoint) else {
+fn assert_detected(failpoint: Failpoint, rules: &[&str]) {
+    let Some((seed, message)) = first_failure(failpoint) else {
         panic!("{failpoint:?} was not detected");
     };
     let head: String = message.chars().take(100).collect();
@@ -32,56 +32,56 @@ fn must_find(failpoint: Failpoint, rules: &[&str]) {
 }
 
 #[test]
-fn a_checksum_that_is_not_compared_is_found() {
-    must_find(Failpoint::Checksum, &["DUR-2", "LOG-3"]);
+fn detects_an_unverified_checksum() {
+    assert_detected(Failpoint::Checksum, &["DUR-2", "LOG-3"]);
 }
 
 #[test]
-fn old_batches_of_a_recycled_segment_taken_for_new_ones_are_found() {
-    must_find(Failpoint::Segment, &["DUR-2", "LOG-3"]);
+fn detects_stale_batches_accepted_from_a_recycled_segment() {
+    assert_detected(Failpoint::Segment, &["DUR-2", "LOG-3"]);
 }
 
 /// LOG-1
 #[test]
-fn an_acknowledgement_beyond_the_contiguous_prefix_is_found() {
-    must_find(Failpoint::Prefix, &["DUR-2", "LOG-3", "LOG-8"]);
+fn detects_an_acknowledgement_beyond_the_contiguous_prefix() {
+    assert_detected(Failpoint::Prefix, &["DUR-2", "LOG-3", "LOG-8"]);
 }
 
 #[test]
-fn a_durable_up_to_that_is_ignored_is_found() {
-    must_find(Failpoint::Confirmed, &["LOG-3"]);
+fn detects_an_ignored_durable_up_to_lsn() {
+    assert_detected(Failpoint::Confirmed, &["LOG-3"]);
 }
 
 /// LOG-4
 #[test]
-fn a_seal_without_its_flush_is_found() {
-    must_find(Failpoint::Seal, &["DUR-2", "LOG-3"]);
+fn detects_an_unwritten_seal() {
+    assert_detected(Failpoint::Seal, &["DUR-2", "LOG-3"]);
 }
 
 /// LOG-7
 #[test]
-fn a_segment_that_is_used_again_too_early_is_found() {
-    must_find(Failpoint::Unneeded, &["DUR-2", "LOG-3"]);
+fn detects_premature_recycling() {
+    assert_detected(Failpoint::Unneeded, &["DUR-2", "LOG-3"]);
 }
 
 /// LOG-11
 #[test]
-fn old_segments_of_a_copy_taken_for_damage_are_found() {
-    must_find(Failpoint::LeftOver, &["LOG-11"]);
+fn detects_leftover_segments_treated_as_corruption() {
+    assert_detected(Failpoint::LeftOver, &["LOG-11"]);
 }
 
 /// LOG-11
 #[test]
-fn a_hole_behind_left_over_segments_that_is_ignored_is_found() {
-    must_find(Failpoint::Hole, &["DUR-2", "LOG-3"]);
+fn detects_an_ignored_hole_after_leftover_segments() {
+    assert_detected(Failpoint::Hole, &["DUR-2", "LOG-3"]);
 }
 
 #[test]
-fn a_segment_that_is_used_again_under_a_reader_is_found() {
-    must_find(Failpoint::Pinned, &["LOG-7"]);
+fn detects_recycling_of_a_pinned_segment() {
+    assert_detected(Failpoint::Pinned, &["LOG-7"]);
 }
 
 #[test]
-fn an_entry_that_is_evicted_too_early_is_found() {
-    must_find(Failpoint::Evicted, &["LOG-8"]);
+fn detects_premature_eviction() {
+    assert_detected(Failpoint::Evicted, &["LOG-8"]);
 }

@@ -1,6 +1,6 @@
 //! Pins the bytes of each record and of a batch, as every version since 5eb6252 writes and reads them.
 
-use super::batch::{Change, Checkpoint, Found, GroupMark, LogBatch, Record};
+use super::batch::{Change, Checkpoint, Decoded, GroupCheckpoint, LogBatch, Record};
 use bytes::Bytes;
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
@@ -55,7 +55,7 @@ fn records() -> Vec<(Record, String)> {
         let record = Record::Operation { id: ID, change };
         (record, format!("00 07 ac02 {bytes}"))
     };
-    let mark = GroupMark {
+    let mark = GroupCheckpoint {
         group: GROUP,
         replica: REPLICA,
         range: range(),
@@ -66,7 +66,7 @@ fn records() -> Vec<(Record, String)> {
     };
     let checkpoint = Checkpoint { groups: vec![mark], records: vec![node_record()], last: Some(ID) };
     let moved = Record::Moved { group: GROUP, entries: vec![entry(9, EntryBody::Blank)] };
-    let installed = Record::Installed { group: GROUP, upto: at(9), alone: true };
+    let installed = Record::Installed { group: GROUP, upto: at(9), discard_later: true };
     let others = [
         (
             Record::Checkpoint(checkpoint),
@@ -83,7 +83,7 @@ fn records() -> Vec<(Record, String)> {
 }
 
 #[test]
-fn each_record_has_the_bytes_that_it_always_had() {
+fn record_encoding_is_stable() {
     for (record, digits) in records() {
         let bytes = hex(&digits);
         assert_eq!(encode(&record), bytes, "{record:?}");
@@ -92,7 +92,7 @@ fn each_record_has_the_bytes_that_it_always_had() {
 }
 
 #[test]
-fn a_batch_has_the_bytes_that_it_always_had() {
+fn batch_encoding_is_stable() {
     let batch = LogBatch {
         segment: 3,
         lsn: 0x0102,
@@ -106,5 +106,5 @@ fn a_batch_has_the_bytes_that_it_always_had() {
     bytes.resize(4096, 0);
     assert_eq!(batch.encode(), bytes);
     let found = LogBatch::decode(&bytes, batch.key);
-    assert!(matches!(&found, Found::Batch(read, _) if *read == batch), "{found:?}");
+    assert!(matches!(&found, Decoded::Batch(read, _) if *read == batch), "{found:?}");
 }

@@ -11,7 +11,7 @@ use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, RandomId, ReplicaId};
 use std::collections::{BTreeMap, VecDeque};
 
 /// A log for which the test acts as shard and as consensusd.
-pub(super) struct World {
+pub(super) struct Harness {
     pub(super) seed: u64,
     pub(super) disk: SimDisk,
     pub(super) log: Log,
@@ -31,26 +31,26 @@ pub(super) struct World {
     pub(super) older: Option<SimDisk>,
     /// The steps, printed if the test fails.
     journal: Vec<String>,
-    pub(super) tally: Tally,
+    pub(super) stats: Stats,
 }
 
 /// Event counts, used to check the test's coverage.
 #[derive(Default)]
-pub(super) struct Tally {
+pub(super) struct Stats {
     pub(super) rolls: u64,
     pub(super) moves: u64,
     pub(super) redelivered: u64,
     pub(super) failed: u64,
     pub(super) full: u64,
     pub(super) interrupted: u64,
-    pub(super) rotten: u64,
-    pub(super) excused: u64,
-    pub(super) left_over: u64,
+    pub(super) corrupted: u64,
+    pub(super) undetectable: u64,
+    pub(super) leftover: u64,
 }
 
 /// The reason why a step did not complete.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Held {
+pub(super) enum StepError {
     /// The machine or the process has stopped.
     Stopped,
     /// The disk is full, and the step can be retried later.
@@ -58,15 +58,15 @@ pub(super) enum Held {
 }
 
 /// Asserts that a step succeeded.
-pub(super) fn done(result: Result<(), Held>) {
+pub(super) fn assert_ok(result: Result<(), StepError>) {
     assert_eq!(result, Ok(()));
 }
 
-impl World {
-    pub(super) fn new(seed: u64) -> World {
+impl Harness {
+    pub(super) fn new(seed: u64) -> Harness {
         let mut disk = SimDisk::new(seed);
         let log = open(&mut disk).unwrap();
-        let mut world = World {
+        let mut harness = Harness {
             seed,
             disk,
             log,
@@ -80,14 +80,14 @@ impl World {
             cold: Vec::new(),
             older: None,
             journal: Vec::new(),
-            tally: Tally::default(),
+            stats: Stats::default(),
         };
         for group in GROUPS {
-            let create = Change::Create { group, replica: ReplicaId(1), range: KeyRange::whole() };
-            done(world.put(vec![create]));
+            let create = Change::Create { group, replica: ReplicaId(1), range: KeyRange::full() };
+            assert_ok(harness.put(vec![create]));
         }
-        world.finish_all();
-        world
+        harness.finish_all();
+        harness
     }
 
     pub(super) fn random(&mut self, bound: u64) -> u64 {
@@ -95,11 +95,11 @@ impl World {
     }
 
     /// Adds a line to the journal.
-    pub(super) fn note(&mut self, what: String) {
-        self.journal.push(what);
+    pub(super) fn note(&mut self, message: String) {
+        self.journal.push(message);
     }
 
-    pub(super) fn put(&mut self, changes: Vec<Change>) -> Result<(), Held> {
+    pub(super) fn put(&mut self, changes: Vec<Change>) -> Result<(), StepError> {
         let mut operations = Vec::new();
         for change in changes {
             self.position += 64;
@@ -110,7 +110,7 @@ impl World {
     }
 
     /// Writes all inputs as one batch, or none.
-    pub(super) fn write(&mut self, inputs: Vec<Input>) -> Result<(), Held> {
+    pub(super) fn write(&mut self, inputs: Vec<Input>) -> Result<(), StepError> {
         let records: Vec<Record> = inputs
             .iter()
             .cloned()
@@ -122,9 +122,9 @@ impl World {
         if records.is_empty() {
             return Ok(());
         }
-        self.make_room(mareedb_ipc::wire::encode(&records).len())?;
-        let write = self.log.take(records).unwrap();
-        let brief: Vec<String> = inputs.iter().map(Input::brief).collect();
+        self.ensure_space(mareedb_ipc::wire::encode(&records).len())?;
+        let write = self.log.append(records).unwrap();
+        let brief: Vec<String> = inputs.iter().map(Input::describe).collect();
         self.note(format!("batch {}: {}", write.lsn, brief.join(", ")));
         self.inputs.extend(inputs.into_iter().map(|input| (write.lsn, input)));
         self.start_write(write);
@@ -132,7 +132,7 @@ impl World {
     }
 
     /// Starts a new segment if the batch does not fit, as the shard does.
-    pub(super) fn make_room(&mut self, bytes: usize) -> Result<(), Held> {
+    pub(super) fn ensure_space(&mut self, bytes: usize) -> Result<(), StepError> {
         if self.log.fits(bytes) {
             return Ok(());
         }
@@ -140,7 +140,7 @@ impl World {
         loop {
             self.files.extend(self.log.prepare());
             if let Some(write) = self.log.begin_segment() {
-                self.tally.rolls += 1;
+                self.stats.rolls += 1;
                 self.note(format!("segment {} starts with batch {}", write.location.segment, write.lsn));
                 self.start_write(write);
                 self.finish_all();
@@ -151,27 +151,27 @@ impl World {
     }
 
     /// Runs the next file operation, as the shard's file thread does.
-    pub(super) fn do_file_work(&mut self) -> Result<(), Held> {
+    pub(super) fn do_file_work(&mut self) -> Result<(), StepError> {
         let Some(work) = self.files.pop_front() else {
             return Ok(());
         };
-        let ended = work.run(&mut self.disk);
-        self.note(format!("{work:?}: {ended:?}"));
+        let result = work.run(&mut self.disk);
+        self.note(format!("{work:?}: {result:?}"));
         let prepares = matches!(work, FileWork::Prepare { .. });
-        match ended {
+        match result {
             Ok(()) if prepares => self.log.prepared(),
             Ok(()) => {}
             Err(error) if prepares && error.kind() == std::io::ErrorKind::StorageFull => {
-                self.tally.full += 1;
+                self.stats.full += 1;
                 self.log.prepare_failed();
-                return Err(Held::Full);
+                return Err(StepError::Full);
             }
-            Err(_) => return Err(Held::Stopped),
+            Err(_) => return Err(StepError::Stopped),
         }
         Ok(())
     }
 
-    pub(super) fn do_all_file_work(&mut self) -> Result<(), Held> {
+    pub(super) fn do_all_file_work(&mut self) -> Result<(), StepError> {
         while !self.files.is_empty() {
             self.do_file_work()?;
         }
@@ -186,13 +186,13 @@ impl World {
             end.is_none_or(|end| end <= offset),
             "LOG-2: batch {lsn} of segment {segment} starts at {offset}, but the previous batch ends at {end:?}"
         );
-        let flight = self.disk.start(write.location.segment, write.location.offset, &write.bytes);
-        self.in_flight.push((flight, write.lsn));
+        let write_id = self.disk.start(write.location.segment, write.location.offset, &write.bytes);
+        self.in_flight.push((write_id, write.lsn));
     }
 
     pub(super) fn finish(&mut self, at: usize) {
-        let (flight, lsn) = self.in_flight.remove(at);
-        self.disk.finish(flight);
+        let (write_id, lsn) = self.in_flight.remove(at);
+        self.disk.finish(write_id);
         let durable = self.log.written(lsn);
         self.note(format!("batch {lsn} is written, durable up to {durable}"));
     }
@@ -207,7 +207,7 @@ impl World {
         GROUPS[usize::from(self.random(8) != 0)]
     }
 
-    pub(super) fn append(&mut self) -> Result<(), Held> {
+    pub(super) fn append(&mut self) -> Result<(), StepError> {
         let group = self.group();
         let count = 1 + self.random(5);
         let from = self.log.index.groups[&group].last.map_or(0, |last| last.index + 1);
@@ -221,7 +221,7 @@ impl World {
     }
 
     /// Returns the position of a random entry.
-    pub(super) fn some_position(&mut self, group: GroupId) -> Option<LogPosition> {
+    pub(super) fn random_position(&mut self, group: GroupId) -> Option<LogPosition> {
         let state = &self.log.index.groups[&group];
         let positions: Vec<LogPosition> = state.entries.values().map(|slot| slot.position).collect();
         let at = self.random(positions.len() as u64);
@@ -256,7 +256,7 @@ pub(super) fn check_entries(log: &Log, disk: &SimDisk) {
     }
 }
 
-impl Drop for World {
+impl Drop for Harness {
     fn drop(&mut self) {
         if std::thread::panicking() {
             let from = self.journal.len().saturating_sub(400);

@@ -21,7 +21,7 @@ pub(super) fn body(position: LogPosition) -> EntryBody {
 
 /// The model of one group's log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Plain {
+pub(super) struct GroupModel {
     vote: Option<(Vote, OperationId)>,
     purged: Option<LogPosition>,
     last: Option<LogPosition>,
@@ -29,7 +29,7 @@ pub(super) struct Plain {
     entries: BTreeMap<u64, LogPosition>,
 }
 
-impl Plain {
+impl GroupModel {
     fn purge(&mut self, upto: LogPosition) {
         self.purged = Some(upto);
         self.entries.retain(|index, _| *index > upto.index);
@@ -52,7 +52,7 @@ impl Plain {
 /// The content of a log.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Content {
-    groups: BTreeMap<GroupId, Plain>,
+    groups: BTreeMap<GroupId, GroupModel>,
     dropped: BTreeSet<(GroupId, ReplicaId)>,
     records: BTreeMap<String, Bytes>,
 }
@@ -67,7 +67,7 @@ pub(super) enum Input {
 
 impl Input {
     /// Returns a short description for the step journal.
-    pub(super) fn brief(&self) -> String {
+    pub(super) fn describe(&self) -> String {
         match self {
             Input::Operation(id, Change::Append { group, entries }) => {
                 let at = |entry: Option<&mareedb_ipc::wire::lasting::log::LogEntry>| {
@@ -129,7 +129,7 @@ pub(super) fn replay(inputs: &[(u64, Input)]) -> Content {
 
 /// Extracts the content of a log from its index.
 pub(super) fn content_of(index: &Index) -> Content {
-    let plain = |state: &index::Group| Plain {
+    let to_model = |state: &index::Group| GroupModel {
         vote: state.vote,
         purged: state.purged,
         last: state.last,
@@ -137,7 +137,7 @@ pub(super) fn content_of(index: &Index) -> Content {
         entries: state.entries.iter().map(|(index, slot)| (*index, slot.position)).collect(),
     };
     Content {
-        groups: index.groups.iter().map(|(group, state)| (*group, plain(state))).collect(),
+        groups: index.groups.iter().map(|(group, state)| (*group, to_model(state))).collect(),
         dropped: index.dropped.clone(),
         records: index.records.iter().map(|(name, record)| (name.clone(), record.value.clone())).collect(),
     }

@@ -1,6 +1,6 @@
 //! Collects the records of the next batch, and the steps that follow once they are durable.
 
-use super::{AfterDurable, BatchWriter, Creating, Ended, InternalRecord, Pending, ShardLoop, enqueue};
+use super::{AfterDurable, BatchWriter, Creating, ExitReason, InternalRecord, Pending, ShardLoop, enqueue};
 use crate::log::BATCH_BYTES_MAX;
 use crate::log::batch::{Change, Record};
 use crate::log::index::entry_bytes;
@@ -14,16 +14,16 @@ const MESSAGES_MAX: usize = 4096;
 
 impl<W: BatchWriter> ShardLoop<W> {
     /// Collects the next batch from the worker threads' records and the messages in the ring.
-    pub(super) fn take(&mut self) -> Result<Pending, Ended> {
+    pub(super) fn collect_batch(&mut self) -> Result<Pending, ExitReason> {
         let mut pending = Pending::default();
         for record in std::mem::take(&mut self.internal) {
             self.accept_internal(record, &mut pending);
         }
         // Stop early enough that one more message of any size fits into the batch, and the batch into a segment.
         let quarter = usize::try_from(self.config.storage.segment_bytes / 4).unwrap_or(usize::MAX);
-        let enough = quarter.min(BATCH_BYTES_MAX / 2);
+        let size_limit = quarter.min(BATCH_BYTES_MAX / 2);
         for _ in 0..MESSAGES_MAX {
-            if pending.bytes > enough {
+            if pending.bytes > size_limit {
                 break;
             }
             let Some((message, end, bytes)) = self.next_message()? else {
@@ -40,7 +40,7 @@ impl<W: BatchWriter> ShardLoop<W> {
 
     /// Returns the next message with its end position in the ring and its size. Returns `None` while a replica is being
     /// created or dropped.
-    fn next_message(&mut self) -> Result<Option<(ToStorage, u64, usize)>, Ended> {
+    fn next_message(&mut self) -> Result<Option<(ToStorage, u64, usize)>, ExitReason> {
         if let Some(created) = self.creating.take_if(|creating| creating.done) {
             return Ok(Some((created.message, created.end, created.bytes)));
         }
@@ -80,7 +80,7 @@ impl<W: BatchWriter> ShardLoop<W> {
     }
 
     /// Adds a message to the next batch: a record if it is an operation, and the step to run once the batch is durable.
-    fn accept(&mut self, message: ToStorage, end: u64, bytes: usize, pending: &mut Pending) -> Result<(), Ended> {
+    fn accept(&mut self, message: ToStorage, end: u64, bytes: usize, pending: &mut Pending) -> Result<(), ExitReason> {
         let id = OperationId { generation: self.receiver.generation(), position: end };
         let change = match message {
             ToStorage::Hello { attachment, number } => {
@@ -88,8 +88,8 @@ impl<W: BatchWriter> ShardLoop<W> {
                 return Ok(());
             }
             ToStorage::Request { request, body } => {
-                let what = AfterDurable::Request { request, body };
-                pending.steps.push((Some(end), what));
+                let action = AfterDurable::Request { request, body };
+                pending.steps.push((Some(end), action));
                 return Ok(());
             }
             // LOG-6: skip a redelivered operation that is already in the log.
@@ -131,7 +131,7 @@ impl<W: BatchWriter> ShardLoop<W> {
                 let persisted = persisted.and_then(|meta| meta.last_applied);
                 // The log is the state machine's write-ahead log: entries that are not persisted there must stay.
                 if persisted.is_none_or(|at| at.index < upto.index) {
-                    return Err(Ended::broken(format!(
+                    return Err(ExitReason::internal(format!(
                         "STO-PURGE: {group}: cannot purge up to {upto}, because the state is persisted only up to {persisted:?}"
                     )));
                 }

@@ -1,6 +1,6 @@
 //! Publishes the latency of durable log writes on the status page.
 
-use mareedb_ipc::{BoardWriter, Cell, Gauge, Histogram};
+use mareedb_ipc::{StatusPageWriter, Cell, Gauge, Histogram};
 use std::collections::VecDeque;
 use std::time::Duration;
 
@@ -12,21 +12,21 @@ pub(super) struct Latencies {
 }
 
 impl Latencies {
-    pub(super) fn record(&mut self, took: Duration) {
-        self.all.record(took);
+    pub(super) fn record(&mut self, elapsed: Duration) {
+        self.all.record(elapsed);
         if self.recent.len() == 1024 {
             self.recent.pop_front();
         }
-        self.recent.push_back(u64::try_from(took.as_micros()).unwrap_or(u64::MAX));
+        self.recent.push_back(u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX));
     }
 
-    pub(super) fn show(&self, board: &BoardWriter) {
-        board.put(Cell::LogWrites, &self.all.counted());
+    pub(super) fn publish(&self, status_page: &StatusPageWriter) {
+        status_page.put(Cell::LogWrites, &self.all.snapshot());
         let mut sorted: Vec<u64> = self.recent.iter().copied().collect();
         sorted.sort_unstable();
         if let Some(last) = sorted.len().checked_sub(1) {
-            board.set(Gauge::FsyncUsP50, sorted[last / 2]);
-            board.set(Gauge::FsyncUsP99, sorted[last * 99 / 100]);
+            status_page.set(Gauge::FsyncUsP50, sorted[last / 2]);
+            status_page.set(Gauge::FsyncUsP99, sorted[last * 99 / 100]);
         }
     }
 }

@@ -7,10 +7,10 @@ mod requests;
 pub(super) mod run;
 
 use super::acknowledged::Acknowledged;
-use super::responses::Answers;
+use super::responses::Responder;
 use super::threads::{ApplyJob, Installed, MaintenanceJob, ReadJob, Reports, Shared, Threads};
 use super::writer::{BatchWriter, Written};
-use crate::exit::{Ended, exit_code_of};
+use crate::exit::{ExitReason, exit_code_of};
 use crate::log::batch::{RECORD_EXTRA_BYTES, Record};
 use crate::log::{Log, Write};
 use crate::state::Store;
@@ -20,7 +20,7 @@ use mareedb_ipc::wire::lasting::log::LogEntry;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint, now};
-use mareedb_ipc::{BoardWriter, ExitCode, Gauge, Receiver};
+use mareedb_ipc::{StatusPageWriter, ExitCode, Gauge, Receiver};
 use parking_lot::Mutex;
 use requests::enqueue;
 use std::collections::{BTreeMap, VecDeque};
@@ -41,7 +41,7 @@ pub(super) struct Step {
     pub(super) end: Option<u64>,
     /// The batch that must be durable first.
     pub(super) lsn: u64,
-    pub(super) what: AfterDurable,
+    pub(super) action: AfterDurable,
 }
 
 pub(super) enum AfterDurable {
@@ -117,11 +117,11 @@ pub(super) struct ShardLoopParts<W> {
 pub(super) struct ShardLoop<W> {
     number: u16,
     pub(super) receiver: Receiver,
-    pub(super) answers: Arc<Answers>,
+    pub(super) responder: Arc<Responder>,
     pub(super) store: Store,
     pub(super) log: Arc<Mutex<Log>>,
     pub(super) config: Config,
-    board: BoardWriter,
+    status_page: StatusPageWriter,
     acknowledged: Acknowledged,
     turns: Arc<AtomicU64>,
     stop: Arc<AtomicBool>,
@@ -146,7 +146,7 @@ pub(super) struct ShardLoop<W> {
     moving: bool,
     pending_since: Option<Instant>,
     latencies: Latencies,
-    began: Instant,
+    started: Instant,
 }
 
 impl<W: BatchWriter> ShardLoop<W> {
@@ -155,11 +155,11 @@ impl<W: BatchWriter> ShardLoop<W> {
         ShardLoop {
             number: parts.number,
             receiver: parts.receiver,
-            answers: shared.answers.clone(),
+            responder: shared.responder.clone(),
             store: shared.store.clone(),
             log: shared.log.clone(),
             config: parts.config,
-            board: shared.board.clone(),
+            status_page: shared.status_page.clone(),
             acknowledged: parts.acknowledged,
             turns: parts.turns,
             stop: parts.stop,
@@ -177,15 +177,15 @@ impl<W: BatchWriter> ShardLoop<W> {
             moving: false,
             pending_since: None,
             latencies: Latencies::default(),
-            began: now(),
+            started: now(),
         }
     }
 
     /// Resumes interrupted snapshot installations and announces that storaged is up. Call this before the first
     /// iteration.
-    pub(super) fn begin(&mut self) {
+    pub(super) fn start(&mut self) {
         self.complete_installs();
-        self.answers.send(&FromStorage::Up { attachment: self.answers.attachment() });
+        self.responder.send(&FromStorage::Up { attachment: self.responder.attachment() });
     }
 
     /// Logs installed snapshots that a crash left unrecorded. The other possible cause, a missing end of the log, was
@@ -194,7 +194,7 @@ impl<W: BatchWriter> ShardLoop<W> {
         let log = self.log.lock();
         for (group, ..) in self.store.replicas() {
             if let Some(meta) = self.store.persisted(group)
-                && meta.last_applied.is_some_and(|at| log.index.lacks(group, at))
+                && meta.last_applied.is_some_and(|at| log.index.is_missing(group, at))
             {
                 let request = None;
                 self.internal.push_back(InternalRecord::Installed(Installed { request, group, meta }));
@@ -203,7 +203,7 @@ impl<W: BatchWriter> ShardLoop<W> {
     }
 
     /// Logs commit positions, then a mark, once the log is idle.
-    pub(super) async fn close_quiet(&mut self, idle: &mut IdleTimer) -> Result<Next, Ended> {
+    pub(super) async fn close_if_idle(&mut self, idle: &mut IdleTimer) -> Result<Next, ExitReason> {
         if now().saturating_duration_since(idle.since) <= IDLE || self.pending.is_some() {
             return Ok(Next::Wait);
         }
@@ -212,7 +212,7 @@ impl<W: BatchWriter> ShardLoop<W> {
             self.log_commits = true;
             return Ok(Next::Turn);
         }
-        let closing = self.log.lock().closing();
+        let closing = self.log.lock().closing_batch();
         if let Some(write) = closing {
             self.write(write).await?;
         }
@@ -220,37 +220,37 @@ impl<W: BatchWriter> ShardLoop<W> {
     }
 
     /// Runs one iteration of the main loop.
-    pub(super) async fn turn(&mut self) -> Result<Next, Ended> {
-        self.take_reports()?;
+    pub(super) async fn turn(&mut self) -> Result<Next, ExitReason> {
+        self.process_reports()?;
         self.finish_writes()?;
-        self.show_stall();
+        self.publish_stall();
         self.release()?;
         let stopping = self.stop.load(Ordering::Acquire);
         let idle = stopping || self.write_next().await? == Next::Wait;
         // Release again, for messages that needed no write.
         self.release()?;
         self.manage_segments()?;
-        let answered = self.answers.flush()?;
+        let flushed = self.responder.flush()?;
         // The doorbell rings when a write, file operation or replica operation completes.
         let blocked = self.pending.is_some() || self.creating.is_some() || self.dropping.is_some();
         let receives = !stopping && !blocked && self.may_write();
-        if idle && answered && (!receives || self.receiver.arm()?) { Ok(Next::Wait) } else { Ok(Next::Turn) }
+        if idle && flushed && (!receives || self.receiver.arm()?) { Ok(Next::Wait) } else { Ok(Next::Turn) }
     }
 
-    fn take_reports(&mut self) -> Result<(), Ended> {
+    fn process_reports(&mut self) -> Result<(), ExitReason> {
         // This includes corruption that a reader thread found.
         if let Some(damage) = self.store.damage() {
             return Err(damage.into());
         }
-        if self.store.take_partition_news() {
-            self.answers.send(&FromStorage::PartitionNews);
+        if self.store.take_partitions_changed() {
+            self.responder.send(&FromStorage::PartitionsChanged);
         }
-        if let Some(groups) = self.store.take_chain_news() {
-            self.answers.send(&FromStorage::ChainNews(groups));
+        if let Some(groups) = self.store.take_changed_chains() {
+            self.responder.send(&FromStorage::ChainsChanged(groups));
         }
         let mut reports = self.reports.lock();
-        if let Some(ended) = reports.failed.take() {
-            return Err(ended);
+        if let Some(exit_reason) = reports.failed.take() {
+            return Err(exit_reason);
         }
         let installed = reports.installed.drain(..).map(InternalRecord::Installed);
         self.internal.extend(installed);
@@ -270,46 +270,46 @@ impl<W: BatchWriter> ShardLoop<W> {
         Ok(())
     }
 
-    fn finish_writes(&mut self) -> Result<(), Ended> {
-        while let Some(Written { lsn, took, result }) = self.writer.next_written() {
-            if let Err(why) = result {
-                return Err(Ended::Failed(exit_code_of(&why), format!("cannot write batch {lsn} to the log: {why}")));
+    fn finish_writes(&mut self) -> Result<(), ExitReason> {
+        while let Some(Written { lsn, elapsed, result }) = self.writer.next_written() {
+            if let Err(error) = result {
+                return Err(ExitReason::Failed(exit_code_of(&error), format!("cannot write batch {lsn} to the log: {error}")));
             }
-            self.latencies.record(took);
-            self.board.add(Gauge::Flushes, 1);
+            self.latencies.record(elapsed);
+            self.status_page.add(Gauge::Flushes, 1);
             self.log.lock().written(lsn);
         }
         Ok(())
     }
 
-    fn show_stall(&self) {
+    fn publish_stall(&self) {
         let creating = self.creating.as_ref().map(|creating| creating.since);
         let since = [self.pending_since, creating, self.dropping].into_iter().flatten().min();
         let waited = since.map_or(Duration::ZERO, |at| now().saturating_duration_since(at));
         let longest = self.writer.oldest_age().max(waited);
         let stalled = longest.as_millis() > u128::from(self.config.storage.stall_limit_ms);
-        self.board.set(Gauge::DiskStalled, u64::from(stalled));
+        self.status_page.set(Gauge::DiskStalled, u64::from(stalled));
     }
 
     /// Acknowledges durable messages by moving the ring's head past them (LOG-1).
-    fn release(&mut self) -> Result<(), Ended> {
+    fn release(&mut self) -> Result<(), ExitReason> {
         let durable =
             if failpoint(Failpoint::HeadBeforeDurable) { self.log.lock().issued() } else { self.log.lock().durable() };
-        let mut on_board = false;
+        let mut published = false;
         while let Some(step) = self.queue.front()
             && step.lsn <= durable
         {
-            if matches!(step.what, AfterDurable::Hello { .. }) && !self.is_settled(durable) {
+            if matches!(step.action, AfterDurable::Hello { .. }) && !self.is_settled(durable) {
                 break;
             }
-            if !on_board {
+            if !published {
                 self.acknowledged.set(self.number, durable);
-                on_board = true;
+                published = true;
             }
             let Some(step) = self.queue.pop_front() else {
                 break;
             };
-            match step.what {
+            match step.action {
                 AfterDurable::Operation => {}
                 AfterDurable::Hello { attachment, number } => {
                     self.send_recovered(attachment, number);
@@ -330,16 +330,16 @@ impl<W: BatchWriter> ShardLoop<W> {
     }
 
     fn may_write(&self) -> bool {
-        self.writer.has_room() && !self.log.lock().is_beginning()
+        self.writer.has_capacity() && !self.log.lock().is_checkpoint_in_flight()
     }
 
-    async fn write_next(&mut self) -> Result<Next, Ended> {
+    async fn write_next(&mut self) -> Result<Next, ExitReason> {
         if !self.may_write() {
             return Ok(Next::Wait);
         }
         let mut pending = match self.pending.take() {
             Some(pending) => pending,
-            None => self.take()?,
+            None => self.collect_batch()?,
         };
         if pending.records.is_empty() {
             let drained = pending.steps.is_empty();
@@ -349,7 +349,7 @@ impl<W: BatchWriter> ShardLoop<W> {
         match self.place(&mut pending)? {
             Placement::Fits(write) => {
                 self.pending_since = None;
-                self.board.add(Gauge::LogBytes, write.bytes.len() as u64);
+                self.status_page.add(Gauge::LogBytes, write.bytes.len() as u64);
                 self.write(write).await?;
                 self.queue_steps(pending.steps);
                 Ok(Next::Turn)
@@ -367,55 +367,55 @@ impl<W: BatchWriter> ShardLoop<W> {
         }
     }
 
-    fn place(&self, pending: &mut Pending) -> Result<Placement, Ended> {
+    fn place(&self, pending: &mut Pending) -> Result<Placement, ExitReason> {
         // Encoded records are slightly larger than their messages.
         let records = RECORD_EXTRA_BYTES * pending.records.len();
         let need = pending.bytes + records + BATCH_EXTRA_BYTES;
         let mut log = self.log.lock();
         if log.fits(need) {
-            let write = log.take(std::mem::take(&mut pending.records)).map_err(Ended::broken)?;
+            let write = log.append(std::mem::take(&mut pending.records)).map_err(ExitReason::internal)?;
             return Ok(Placement::Fits(write));
         }
         if !log.fits_empty(need) {
-            return Err(Ended::Failed(
+            return Err(ExitReason::Failed(
                 ExitCode::Config,
                 format!("a batch of {need} bytes does not fit into a log segment: raise storage.segment_bytes"),
             ));
         }
         // A segment may start only when all earlier batches are durable (LOG-4).
-        let begun = (log.in_flight() == 0).then(|| log.begin_segment()).flatten();
-        Ok(begun.map_or(Placement::Wait, Placement::NewSegment))
+        let checkpoint = (log.in_flight() == 0).then(|| log.begin_segment()).flatten();
+        Ok(checkpoint.map_or(Placement::Wait, Placement::NewSegment))
     }
 
     fn queue_steps(&mut self, steps: Vec<(Option<u64>, AfterDurable)>) {
         let lsn = self.log.lock().issued();
-        self.queue.extend(steps.into_iter().map(|(end, what)| Step { end, lsn, what }));
+        self.queue.extend(steps.into_iter().map(|(end, action)| Step { end, lsn, action }));
     }
 
-    async fn write(&mut self, write: Write) -> Result<(), Ended> {
+    async fn write(&mut self, write: Write) -> Result<(), ExitReason> {
         let segment = write.location.segment;
         if let Err(error) = self.writer.open(segment).await {
-            let why = format!("{}: {error}", self.writer.segment_name(segment));
-            return Err(Ended::Failed(exit_code_of(&error), why));
+            let reason = format!("{}: {error}", self.writer.segment_name(segment));
+            return Err(ExitReason::Failed(exit_code_of(&error), reason));
         }
-        self.writer.begin(write);
+        self.writer.start(write);
         Ok(())
     }
 
     /// Recycles old segments and prepares the file for the next one.
-    fn manage_segments(&mut self) -> Result<(), Ended> {
+    fn manage_segments(&mut self) -> Result<(), ExitReason> {
         let mut log = self.log.lock();
         log.recycle();
-        self.board.set(Gauge::LogFileBytes, log.file_bytes());
+        self.status_page.set(Gauge::LogFileBytes, log.file_bytes());
         // Just after a restart, other work is more urgent than preparing the next file.
-        let starting = now().saturating_duration_since(self.began) < STARTUP
+        let starting = now().saturating_duration_since(self.started) < STARTUP
             && log.used_bytes() < self.config.storage.segment_bytes / 4;
-        let surplus = log.surplus();
+        let surplus = log.delete_surplus();
         let prepare = if starting { None } else { log.prepare() };
-        let file_work = [log.begun(), surplus, prepare];
+        let file_work = [log.segment_start_work(), surplus, prepare];
         // Run one move at a time, and none while the previous one waits to be logged.
         let idle = !self.moving && self.internal.is_empty() && self.pending.is_none();
-        let cold = if idle { log.cold() } else { Vec::new() };
+        let cold = if idle { log.plan_cold_moves() } else { Vec::new() };
         drop(log);
         for work in file_work.into_iter().flatten() {
             enqueue(&self.threads.files, work)?;

@@ -1,7 +1,7 @@
 //! Responds to `Hello` messages and dispatches requests when the ring's head reaches them.
 
 use super::{AfterDurable, InternalRecord, ShardLoop};
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use crate::log::batch::{Change, Record};
 use crate::shard::threads::{ApplyJob, MaintenanceJob, ReadJob, Request};
 use crate::shard::writer::BatchWriter;
@@ -43,18 +43,18 @@ impl<W: BatchWriter> ShardLoop<W> {
                 return false;
             }
         }
-        let installs = |what: &AfterDurable| matches!(what, AfterDurable::Installed(_));
+        let installs = |action: &AfterDurable| matches!(action, AfterDurable::Installed(_));
         let mut pending = self.pending.iter().flat_map(|pending| &pending.steps);
         let mut internal = self.internal.iter();
         let mut queued = self.queue.iter();
         !internal.any(|record| matches!(record, InternalRecord::Installed(_)))
-            && !pending.any(|(_, what)| installs(what))
-            && !queued.any(|step| step.lsn > durable && installs(&step.what))
+            && !pending.any(|(_, action)| installs(action))
+            && !queued.any(|step| step.lsn > durable && installs(&step.action))
     }
 
     /// Sends the state to a new consensusd. Everything in the ring before its Hello is durable now.
     pub(super) fn send_recovered(&self, attachment: u64, number: u64) {
-        let nothing = || SnapshotMeta { last_applied: None, membership: None };
+        let empty_meta = || SnapshotMeta { last_applied: None, membership: None };
         let log = self.log.lock();
         let replicas = log
             .index
@@ -68,8 +68,8 @@ impl<W: BatchWriter> ShardLoop<W> {
                 purged: state.purged,
                 last: state.last,
                 committed: self.committed(*group, state.committed),
-                applied: self.store.applied(*group).unwrap_or_else(nothing),
-                persisted: self.store.persisted(*group).unwrap_or_else(nothing),
+                applied: self.store.applied(*group).unwrap_or_else(empty_meta),
+                persisted: self.store.persisted(*group).unwrap_or_else(empty_meta),
             })
             .collect();
         let message = FromStorage::Recovered {
@@ -81,18 +81,18 @@ impl<W: BatchWriter> ShardLoop<W> {
             records: log.index.records.values().cloned().collect(),
         };
         drop(log);
-        self.answers.send(&message);
+        self.responder.send(&message);
     }
 
     /// Dispatches a request to its worker thread, so that different kinds of request do not wait for each other's disk
     /// I/O.
-    pub(super) fn dispatch(&mut self, number: u64, body: StorageRequest) -> Result<(), Ended> {
+    pub(super) fn dispatch(&mut self, number: u64, body: StorageRequest) -> Result<(), ExitReason> {
         let request = Request { number, body };
         match request.body {
             StorageRequest::Apply { .. }
             | StorageRequest::FinishInstall { .. }
             | StorageRequest::FinishRebuild { .. }
-            | StorageRequest::Cut { .. } => {
+            | StorageRequest::CloneFromParent { .. } => {
                 self.applies_sent += 1;
                 enqueue(&self.threads.apply, ApplyJob::Request(request))
             }
@@ -110,6 +110,6 @@ impl<W: BatchWriter> ShardLoop<W> {
 }
 
 /// Queues a job without blocking. The number of outstanding consensusd requests bounds the queue.
-pub(super) fn enqueue<T>(thread: &Sender<T>, job: T) -> Result<(), Ended> {
-    thread.send(job).map_err(|_| Ended::broken("a storage worker thread has exited"))
+pub(super) fn enqueue<T>(thread: &Sender<T>, job: T) -> Result<(), ExitReason> {
+    thread.send(job).map_err(|_| ExitReason::internal("a storage worker thread has exited"))
 }

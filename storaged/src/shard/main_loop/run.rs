@@ -1,11 +1,11 @@
 //! Runs the main loop, on an executor or a thread.
 
-use super::{BatchWriter, Ended, IdleTimer, MaintenanceJob, Next, ShardLoop, enqueue};
+use super::{BatchWriter, ExitReason, IdleTimer, MaintenanceJob, Next, ShardLoop, enqueue};
 use crate::log::batch::RECORD_EXTRA_BYTES;
 use futures::StreamExt;
 use futures::channel::mpsc::Receiver;
 use mareedb_ipc::world::now;
-use mareedb_ipc::{Bell, ExitCode, Gauge};
+use mareedb_ipc::{Doorbell, ExitCode, Gauge};
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -14,7 +14,7 @@ const TURN_INTERVAL: Duration = Duration::from_millis(40);
 /// Number of consecutive iterations after which the loop yields to other tasks.
 const TURNS_IN_A_ROW: u32 = 4;
 /// Interval at which latencies are published on the status page.
-const SHOW_INTERVAL: Duration = Duration::from_millis(500);
+const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The runtime that drives the main loop.
 pub(crate) trait Runtime {
@@ -42,7 +42,7 @@ impl Runtime for Executor {
 }
 
 /// A dedicated thread that sleeps on the doorbell.
-pub(crate) struct Thread(pub(crate) Bell);
+pub(crate) struct Thread(pub(crate) Doorbell);
 
 impl Runtime for Thread {
     async fn wait(&mut self) {
@@ -53,33 +53,33 @@ impl Runtime for Thread {
 }
 
 impl<W: BatchWriter> ShardLoop<W> {
-    pub(crate) async fn run(mut self, mut runtime: impl Runtime) -> Ended {
-        let ended = self.run_turns(&mut runtime).await;
-        if matches!(ended, Ended::Failed(ExitCode::Io | ExitCode::DiskFault, _)) {
-            self.board.add(Gauge::IoErrors, 1);
+    pub(crate) async fn run(mut self, mut runtime: impl Runtime) -> ExitReason {
+        let exit_reason = self.run_turns(&mut runtime).await;
+        if matches!(exit_reason, ExitReason::Failed(ExitCode::Io | ExitCode::DiskFault, _)) {
+            self.status_page.add(Gauge::IoErrors, 1);
         }
-        ended
+        exit_reason
     }
 
-    async fn run_turns(&mut self, runtime: &mut impl Runtime) -> Ended {
-        self.begin();
+    async fn run_turns(&mut self, runtime: &mut impl Runtime) -> ExitReason {
+        self.start();
         let mut idle = IdleTimer::new();
         let mut in_a_row = 0;
-        let mut shown = now();
+        let mut last_published = now();
         loop {
             self.turns.fetch_add(1, Ordering::Relaxed);
             let next = match self.turn().await {
                 Ok(next) => next,
-                Err(ended) => return ended,
+                Err(exit_reason) => return exit_reason,
             };
-            if now().saturating_duration_since(shown) > SHOW_INTERVAL {
-                shown = now();
-                self.latencies.show(&self.board);
+            if now().saturating_duration_since(last_published) > PUBLISH_INTERVAL {
+                last_published = now();
+                self.latencies.publish(&self.status_page);
             }
             if self.stop.load(Ordering::Acquire) && self.log.lock().in_flight() == 0 {
                 return match self.close(runtime).await {
-                    Ok(()) => Ended::Stopped,
-                    Err(ended) => ended,
+                    Ok(()) => ExitReason::Stopped,
+                    Err(exit_reason) => exit_reason,
                 };
             }
             idle.update(&self.log.lock());
@@ -94,25 +94,25 @@ impl<W: BatchWriter> ShardLoop<W> {
                 continue;
             }
             in_a_row = 0;
-            match self.close_quiet(&mut idle).await {
+            match self.close_if_idle(&mut idle).await {
                 Ok(Next::Wait) => {}
                 Ok(Next::Turn) => continue,
-                Err(ended) => return ended,
+                Err(exit_reason) => return exit_reason,
             }
             runtime.wait().await;
         }
     }
 
     /// Stops gracefully: logs commit positions or a closing mark, and flushes the state machines.
-    async fn close(&mut self, runtime: &mut impl Runtime) -> Result<(), Ended> {
+    async fn close(&mut self, runtime: &mut impl Runtime) -> Result<(), ExitReason> {
         // Commit positions must not be logged before the entries that they refer to.
         let commits = if self.pending.is_none() { self.take_commit_records() } else { Vec::new() };
         let closing = {
             let mut log = self.log.lock();
             if !commits.is_empty() && log.fits(RECORD_EXTRA_BYTES * commits.len()) {
-                Some(log.take(commits).map_err(Ended::broken)?)
+                Some(log.append(commits).map_err(ExitReason::internal)?)
             } else {
-                log.closing()
+                log.closing_batch()
             }
         };
         if let Some(write) = closing {
@@ -121,10 +121,10 @@ impl<W: BatchWriter> ShardLoop<W> {
         enqueue(&self.threads.maintenance, MaintenanceJob::Finish)?;
         loop {
             self.turns.fetch_add(1, Ordering::Relaxed);
-            self.take_reports()?;
+            self.process_reports()?;
             self.finish_writes()?;
             if self.reports.lock().finished && self.log.lock().in_flight() == 0 {
-                self.latencies.show(&self.board);
+                self.latencies.publish(&self.status_page);
                 return Ok(());
             }
             runtime.wait().await;

@@ -3,22 +3,22 @@
 
 use super::acknowledged::Acknowledged;
 use super::full_disk::FullDisk;
-use super::integrity_checks::Auditor;
+use super::integrity_checks::IntegrityChecker;
 use super::main_loop::{IdleTimer, Next, ShardLoop, ShardLoopParts};
 use super::maintenance::{self, Maintainer};
 use super::open::{log_options, open_log, store_options};
-use super::responses::Answers;
+use super::responses::Responder;
 use super::threads::{self, ApplyJob, CreateReplica, Disks, MaintenanceJob, ReadJob, Request, Shared, Threads};
 use super::writer::{BatchWriter, InFlight, Written};
 use super::{apply, segment_files};
 use crate::consistency;
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use crate::log::{FileWork, Log, Write};
 use crate::state::Store;
 use flume::{Receiver, unbounded};
 use futures::FutureExt;
 use mareedb_config::Config;
-use mareedb_ipc::{ExitCode, Gauge, Inheritance, Lane, Role, Waiter};
+use mareedb_ipc::{ExitCode, Gauge, Inheritance, Channel, Role, Waiter};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::io;
@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 /// Delay between retries on a full disk.
-pub const AGAIN: Duration = segment_files::FULL_DISK_RETRY;
+pub const RETRY_DELAY: Duration = segment_files::FULL_DISK_RETRY;
 
 /// The number of the only shard.
 const SHARD: u16 = 0;
@@ -36,14 +36,14 @@ const SHARD: u16 = 0;
 #[derive(Default)]
 struct SimWriter {
     open: Option<u64>,
-    begun: Vec<Write>,
+    started: Vec<Write>,
     in_flight: InFlight,
     written: VecDeque<Written>,
 }
 
 impl BatchWriter for SimWriter {
-    fn has_room(&self) -> bool {
-        self.in_flight.has_room()
+    fn has_capacity(&self) -> bool {
+        self.in_flight.has_capacity()
     }
 
     fn oldest_age(&self) -> Duration {
@@ -52,7 +52,7 @@ impl BatchWriter for SimWriter {
 
     fn next_written(&mut self) -> Option<Written> {
         let written = self.written.pop_front()?;
-        self.in_flight.end(written.lsn);
+        self.in_flight.finish(written.lsn);
         Some(written)
     }
 
@@ -65,10 +65,10 @@ impl BatchWriter for SimWriter {
         format!("segment {segment}")
     }
 
-    fn begin(&mut self, write: Write) {
+    fn start(&mut self, write: Write) {
         assert_eq!(self.open, Some(write.location.segment), "LOG-2: the batch is not for the open segment");
-        self.in_flight.begin(write.lsn);
-        self.begun.push(write);
+        self.in_flight.start(write.lsn);
+        self.started.push(write);
     }
 }
 
@@ -97,13 +97,13 @@ impl Thread {
 
 /// The outcome of [`SimShard::work`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Did {
+pub enum WorkOutcome {
     /// The thread had no job.
-    Nothing,
+    Idle,
     /// The thread ran one job.
-    Work,
+    Worked,
     /// The disk is full. Call [`SimShard::retry_prepare`] after [`RETRY_DELAY`], and do not run this thread until then.
-    Full,
+    DiskFull,
 }
 
 /// The threads' job queues.
@@ -122,11 +122,11 @@ pub struct SimShard {
     shared: Shared,
     jobs: Jobs,
     maintainer: Maintainer,
-    auditor: Auditor,
+    integrity_checker: IntegrityChecker,
     /// Whether the last attempt to prepare a segment hit a full disk.
     files_full: FullDisk,
     /// Whether the last compaction hit a full disk.
-    merge_full: FullDisk,
+    compaction_full: FullDisk,
     idle: IdleTimer,
 }
 
@@ -154,13 +154,13 @@ impl SimShard {
     ///
     /// # Errors
     /// Returns the exit reason if storaged would exit.
-    pub fn open(inheritance: &mut Inheritance, config: &Config, disk: Disks) -> Result<SimShard, Ended> {
-        let board = inheritance.board();
+    pub fn open(inheritance: &mut Inheritance, config: &Config, disk: Disks) -> Result<SimShard, ExitReason> {
+        let status_page = inheritance.status_page();
         let store = Store::open(store_options(config))?;
-        let acknowledged = Acknowledged::new(board.clone());
-        let lane = Lane::Log(SHARD);
-        let answers = Arc::new(Answers::new(inheritance.sender(Role::Consensus, lane)));
-        let options = log_options(config, &answers, acknowledged.get(SHARD));
+        let acknowledged = Acknowledged::new(status_page.clone());
+        let channel = Channel::Log(SHARD);
+        let responder = Arc::new(Responder::new(inheritance.sender(Role::Consensus, channel)));
+        let options = log_options(config, &responder, acknowledged.get(SHARD));
         let data_dir = Path::new(&config.server.data_dir);
         let log = open_log(&mut *disk(), options, &store, data_dir, &|| (), &|_| false)?;
         consistency::check_orphans(&store, std::iter::once(&log), data_dir)?;
@@ -168,9 +168,9 @@ impl SimShard {
         let shared = Shared {
             store,
             log: Arc::new(Mutex::new(log)),
-            answers,
-            bell: inheritance.ringer(Waiter::Shard(SHARD)),
-            board,
+            responder,
+            doorbell: inheritance.ringer(Waiter::Shard(SHARD)),
+            status_page,
             unflushed_bytes_max: config.storage.unflushed_bytes_max,
             disk,
             log_dir: config.server.data_dir.clone().into(),
@@ -179,7 +179,7 @@ impl SimShard {
         let (threads, jobs) = channels();
         let parts = ShardLoopParts {
             number: SHARD,
-            receiver: inheritance.receiver(Role::Consensus, lane),
+            receiver: inheritance.receiver(Role::Consensus, channel),
             config: config.clone(),
             acknowledged,
             turns: Arc::default(),
@@ -188,16 +188,16 @@ impl SimShard {
             writer: SimWriter::default(),
         };
         let mut main_loop = ShardLoop::new(&shared, parts);
-        main_loop.begin();
-        inheritance.ring_all_bells();
+        main_loop.start();
+        inheritance.ring_all_doorbells();
         Ok(SimShard {
             main_loop,
             shared,
             jobs,
             maintainer: Maintainer::new(),
-            auditor: Auditor::new(),
+            integrity_checker: IntegrityChecker::new(),
             files_full: FullDisk::default(),
-            merge_full: FullDisk::default(),
+            compaction_full: FullDisk::default(),
             idle: IdleTimer::new(),
         })
     }
@@ -206,74 +206,74 @@ impl SimShard {
     ///
     /// # Errors
     /// Returns the exit reason if storaged would exit.
-    pub fn turn(&mut self) -> Result<bool, Ended> {
+    pub fn turn(&mut self) -> Result<bool, ExitReason> {
         let next = self.main_loop.turn().now_or_never();
         let next = next.expect("a simulated device opens files immediately")?;
         self.idle.update(&self.shared.log.lock());
         if next == Next::Turn {
             return Ok(false);
         }
-        let next = self.main_loop.close_quiet(&mut self.idle).now_or_never();
+        let next = self.main_loop.close_if_idle(&mut self.idle).now_or_never();
         let next = next.expect("a simulated device opens files immediately")?;
         Ok(next == Next::Wait)
     }
 
     /// Returns the writes that were started since the last call.
-    pub fn begun(&mut self) -> Vec<Write> {
-        std::mem::take(&mut self.main_loop.writer.begun)
+    pub fn take_started_writes(&mut self) -> Vec<Write> {
+        std::mem::take(&mut self.main_loop.writer.started)
     }
 
     /// Reports the completion of a write.
-    pub fn ended(&mut self, lsn: u64, result: io::Result<()>) {
+    pub fn complete_write(&mut self, lsn: u64, result: io::Result<()>) {
         let writer = &mut self.main_loop.writer;
-        let took = writer.in_flight.age(lsn);
-        writer.written.push_back(Written { lsn, took, result });
+        let elapsed = writer.in_flight.age(lsn);
+        writer.written.push_back(Written { lsn, elapsed, result });
     }
 
     /// Runs one job of a worker thread.
     ///
     /// # Errors
     /// Returns the exit reason if storaged would exit.
-    pub fn work(&mut self, thread: Thread) -> Result<Did, Ended> {
+    pub fn work(&mut self, thread: Thread) -> Result<WorkOutcome, ExitReason> {
         let shared = &self.shared;
         match thread {
             Thread::Apply => match self.jobs.apply.try_recv() {
                 Ok(request) => apply::serve_one(shared, request)?,
-                Err(_) => return Ok(Did::Nothing),
+                Err(_) => return Ok(WorkOutcome::Idle),
             },
             Thread::Read => match self.jobs.read.try_recv() {
                 Ok(job) => threads::read_one(shared, &*shared.disk(), job)?,
-                Err(_) => return Ok(Did::Nothing),
+                Err(_) => return Ok(WorkOutcome::Idle),
             },
             Thread::Snapshots => match self.jobs.snapshots.try_recv() {
                 Ok(request) => threads::snapshot_one(shared, request),
-                Err(_) => return Ok(Did::Nothing),
+                Err(_) => return Ok(WorkOutcome::Idle),
             },
             Thread::Maintenance => match self.jobs.maintenance.try_recv() {
                 Ok(job) => {
                     self.maintainer.serve(shared, job)?;
                     self.maintainer.flush_due(shared)?;
                 }
-                Err(_) => return Ok(Did::Nothing),
+                Err(_) => return Ok(WorkOutcome::Idle),
             },
             Thread::Create => match self.jobs.create.try_recv() {
                 Ok(job) => {
                     if !threads::create_one(shared, &job, &mut FullDisk::default())? {
-                        return Err(Ended::broken("the disk that holds the state directory is full"));
+                        return Err(ExitReason::internal("the disk that holds the state directory is full"));
                     }
                 }
-                Err(_) => return Ok(Did::Nothing),
+                Err(_) => return Ok(WorkOutcome::Idle),
             },
             Thread::Files => match self.jobs.files.try_recv() {
                 Ok(work) => {
                     if segment_files::serve_one(shared, &mut *shared.disk(), work, &mut self.files_full)? {
-                        return Ok(Did::Full);
+                        return Ok(WorkOutcome::DiskFull);
                     }
                 }
-                Err(_) => return Ok(Did::Nothing),
+                Err(_) => return Ok(WorkOutcome::Idle),
             },
         }
-        Ok(Did::Work)
+        Ok(WorkOutcome::Worked)
     }
 
     /// Returns whether a thread has queued jobs.
@@ -289,7 +289,7 @@ impl SimShard {
     }
 
     /// Lets the log retry preparing a segment after the disk was full.
-    pub fn again(&self) {
+    pub fn retry_prepare(&self) {
         segment_files::retry(&self.shared);
     }
 
@@ -297,7 +297,7 @@ impl SimShard {
     ///
     /// # Errors
     /// Returns the exit reason if storaged would exit.
-    pub fn look(&mut self) -> Result<(), Ended> {
+    pub fn flush_due(&mut self) -> Result<(), ExitReason> {
         self.maintainer.flush_due(&self.shared)
     }
 
@@ -305,22 +305,22 @@ impl SimShard {
     ///
     /// # Errors
     /// Returns the exit reason if storaged would exit.
-    pub fn merge(&mut self) -> Result<(), Ended> {
-        maintenance::merge_once(&self.shared, &mut self.merge_full).map(drop)
+    pub fn compact(&mut self) -> Result<(), ExitReason> {
+        maintenance::compact_once(&self.shared, &mut self.compaction_full).map(drop)
     }
 
     /// Runs the integrity thread's periodic work, and returns whether more remains.
     ///
     /// # Errors
     /// Returns the exit reason if storaged would exit.
-    pub fn audit(&mut self) -> Result<bool, Ended> {
-        self.auditor.turn(&self.shared.store)
+    pub fn check_integrity(&mut self) -> Result<bool, ExitReason> {
+        self.integrity_checker.turn(&self.shared.store)
     }
 
     /// Counts an I/O error on the status page if the disk caused the exit.
-    pub fn tell(&self, ended: &Ended) {
-        if matches!(ended, Ended::Failed(ExitCode::Io | ExitCode::DiskFault, _)) {
-            self.shared.board.add(Gauge::IoErrors, 1);
+    pub fn record_exit(&self, exit_reason: &ExitReason) {
+        if matches!(exit_reason, ExitReason::Failed(ExitCode::Io | ExitCode::DiskFault, _)) {
+            self.shared.status_page.add(Gauge::IoErrors, 1);
         }
     }
 

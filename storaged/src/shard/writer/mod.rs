@@ -18,7 +18,7 @@ pub struct Written {
     /// The batch's LSN.
     pub lsn: u64,
     /// Duration of the write.
-    pub took: Duration,
+    pub elapsed: Duration,
     /// The result of the write. On success, the batch is durable.
     pub result: io::Result<()>,
 }
@@ -28,15 +28,15 @@ pub struct Written {
 pub(super) struct InFlight(BTreeMap<u64, Instant>);
 
 impl InFlight {
-    pub(super) fn has_room(&self) -> bool {
+    pub(super) fn has_capacity(&self) -> bool {
         self.0.len() < WRITES_MAX
     }
 
-    pub(super) fn begin(&mut self, lsn: u64) {
+    pub(super) fn start(&mut self, lsn: u64) {
         self.0.insert(lsn, now());
     }
 
-    pub(super) fn end(&mut self, lsn: u64) {
+    pub(super) fn finish(&mut self, lsn: u64) {
         self.0.remove(&lsn);
     }
 
@@ -52,14 +52,14 @@ impl InFlight {
     }
 }
 
-fn age(began: &Instant) -> Duration {
-    now().saturating_duration_since(*began)
+fn age(started: &Instant) -> Duration {
+    now().saturating_duration_since(*started)
 }
 
 /// Writes batches durably, up to [`WRITES_MAX`] concurrently.
 pub(super) trait BatchWriter {
     /// Returns whether another write may be started.
-    fn has_room(&self) -> bool;
+    fn has_capacity(&self) -> bool;
     /// Returns how long the oldest write has been in flight.
     fn oldest_age(&self) -> Duration;
     /// Returns the next completed write, if any.
@@ -75,7 +75,7 @@ pub(super) trait BatchWriter {
     ///
     /// # Panics
     /// Panics if the write's segment is not the open one.
-    fn begin(&mut self, write: Write);
+    fn start(&mut self, write: Write);
 }
 
 /// Locks a segment through the open file description that its writes use (LOG-5).
@@ -124,23 +124,23 @@ mod tests {
 
     /// LIVE-3
     #[test]
-    fn a_write_that_hangs_is_seen_although_later_ones_end() {
+    fn a_hung_write_is_detected_although_later_writes_complete() {
         let mut in_flight = InFlight::default();
         for lsn in 1..=4 {
-            in_flight.begin(lsn);
+            in_flight.start(lsn);
         }
-        assert!(!in_flight.has_room());
+        assert!(!in_flight.has_capacity());
         std::thread::sleep(Duration::from_millis(20));
         for lsn in 2..=4 {
-            in_flight.end(lsn);
-            in_flight.begin(lsn + 3);
+            in_flight.finish(lsn);
+            in_flight.start(lsn + 3);
         }
-        assert!(!in_flight.has_room());
+        assert!(!in_flight.has_capacity());
         assert!(in_flight.oldest_age() >= Duration::from_millis(20));
-        in_flight.end(1);
+        in_flight.finish(1);
         assert!(in_flight.oldest_age() < in_flight.age(5) + Duration::from_millis(20));
         for lsn in 5..=7 {
-            in_flight.end(lsn);
+            in_flight.finish(lsn);
         }
         assert_eq!(in_flight.oldest_age(), Duration::ZERO);
     }

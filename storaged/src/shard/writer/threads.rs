@@ -6,7 +6,7 @@ use super::{BatchWriter, InFlight, WRITES_MAX, Written, age, lock};
 use crate::io::StdDisk;
 use crate::log::Write;
 use flume::{Receiver, Sender, unbounded};
-use mareedb_ipc::Bell;
+use mareedb_ipc::Doorbell;
 use mareedb_ipc::world::now;
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -27,7 +27,7 @@ pub struct Writer {
     disk: StdDisk,
     file: Option<(u64, Arc<File>)>,
     jobs: Sender<Job>,
-    done: Arc<Mutex<VecDeque<Written>>>,
+    completed: Arc<Mutex<VecDeque<Written>>>,
     in_flight: InFlight,
 }
 
@@ -44,22 +44,22 @@ impl Writer {
     ///
     /// # Errors
     /// Returns an error if a thread cannot be spawned.
-    pub fn new(disk: StdDisk, bell: &Arc<Bell>) -> io::Result<Writer> {
+    pub fn new(disk: StdDisk, doorbell: &Arc<Doorbell>) -> io::Result<Writer> {
         let (jobs, queue) = unbounded();
-        let done = Arc::default();
+        let completed = Arc::default();
         for number in 0..WRITES_MAX {
-            let (queue, done, bell) = (queue.clone(), Arc::clone(&done), bell.clone());
+            let (queue, completed, doorbell) = (queue.clone(), Arc::clone(&completed), doorbell.clone());
             std::thread::Builder::new()
                 .name(format!("write-{number}"))
-                .spawn(move || write_all(&queue, &done, &bell))?;
+                .spawn(move || write_all(&queue, &completed, &doorbell))?;
         }
-        Ok(Writer { disk, file: None, jobs, done, in_flight: InFlight::default() })
+        Ok(Writer { disk, file: None, jobs, completed, in_flight: InFlight::default() })
     }
 }
 
 impl BatchWriter for Writer {
-    fn has_room(&self) -> bool {
-        self.in_flight.has_room()
+    fn has_capacity(&self) -> bool {
+        self.in_flight.has_capacity()
     }
 
     fn oldest_age(&self) -> Duration {
@@ -67,8 +67,8 @@ impl BatchWriter for Writer {
     }
 
     fn next_written(&mut self) -> Option<Written> {
-        let written = self.done.lock().pop_front()?;
-        self.in_flight.end(written.lsn);
+        let written = self.completed.lock().pop_front()?;
+        self.in_flight.finish(written.lsn);
         Some(written)
     }
 
@@ -86,10 +86,10 @@ impl BatchWriter for Writer {
         self.disk.path(segment).display().to_string()
     }
 
-    fn begin(&mut self, write: Write) {
+    fn start(&mut self, write: Write) {
         let (segment, file) = self.file.as_ref().expect("a segment should be open");
         assert_eq!(*segment, write.location.segment, "LOG-2: the batch is not for the open segment");
-        self.in_flight.begin(write.lsn);
+        self.in_flight.start(write.lsn);
         let job = Job {
             file: file.clone(),
             #[cfg(feature = "faults")]
@@ -109,10 +109,10 @@ fn open(path: &Path) -> io::Result<File> {
     }
 }
 
-fn write_all(jobs: &Receiver<Job>, done: &Mutex<VecDeque<Written>>, bell: &Bell) {
+fn write_all(jobs: &Receiver<Job>, completed: &Mutex<VecDeque<Written>>, doorbell: &Doorbell) {
     let mut buffer = Buffer::default();
     for job in jobs {
-        let began = now();
+        let started = now();
         let offset = job.write.location.offset;
         #[cfg(not(feature = "faults"))]
         let result = buffer.put(&job.file, &job.write.bytes, offset);
@@ -126,8 +126,8 @@ fn write_all(jobs: &Receiver<Job>, done: &Mutex<VecDeque<Written>>, bell: &Bell)
                 async |bytes| buffer.borrow_mut().put(&job.file, bytes, offset),
             ))
         };
-        done.lock().push_back(Written { lsn: job.write.lsn, took: age(&began), result });
-        bell.ring();
+        completed.lock().push_back(Written { lsn: job.write.lsn, elapsed: age(&started), result });
+        doorbell.ring();
     }
 }
 
@@ -166,45 +166,45 @@ mod tests {
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::{Role, Waiter};
 
-    fn opened(writer: &mut Writer, segment: u64) -> io::Result<()> {
+    fn open_segment(writer: &mut Writer, segment: u64) -> io::Result<()> {
         writer.open(segment).now_or_never().expect("opening should complete immediately")
     }
 
     #[test]
-    fn batches_are_written_to_their_place_and_ring_the_doorbell() {
+    fn batches_are_written_to_their_location_and_ring_the_doorbell() {
         let dir = tempfile::tempdir().unwrap();
         let mut disk = StdDisk::open(dir.path()).unwrap();
         disk.create(1, 1 << 20).unwrap();
         let node = NodeInProcess::small("{}");
         let mut storage = node.attach(Role::Storage);
-        let bell = storage.bell(Waiter::Shard(0));
+        let doorbell = storage.doorbell(Waiter::Shard(0));
         let mut writer = Writer::new(disk, &storage.ringer(Waiter::Shard(0))).unwrap();
         // STO-FAULT: the OS error code is preserved.
-        let error = opened(&mut writer, 2).unwrap_err();
+        let error = open_segment(&mut writer, 2).unwrap_err();
         assert_eq!(error.raw_os_error(), Some(libc::ENOENT), "{error}");
-        opened(&mut writer, 1).unwrap();
+        open_segment(&mut writer, 1).unwrap();
         let batch = |lsn: u64| vec![u8::try_from(lsn).unwrap(); 4096 * usize::try_from(lsn).unwrap()];
         let mut offset = 0;
         for lsn in 1..=4 {
             let bytes = batch(lsn);
             let location = Location { lsn, segment: 1, offset, bytes: bytes.len() };
             offset += bytes.len() as u64;
-            assert!(writer.has_room());
-            writer.begin(Write { lsn, location, bytes });
+            assert!(writer.has_capacity());
+            writer.start(Write { lsn, location, bytes });
         }
-        assert!(!writer.has_room(), "at most one write per thread should be in flight");
-        let mut ended = Vec::new();
-        while ended.len() < 4 {
+        assert!(!writer.has_capacity(), "at most one write per thread should be in flight");
+        let mut completed = Vec::new();
+        while completed.len() < 4 {
             match writer.next_written() {
                 Some(written) => {
                     written.result.unwrap();
-                    ended.push(written.lsn);
+                    completed.push(written.lsn);
                 }
-                None => assert!(bell.wait(Some(Duration::from_secs(60)))),
+                None => assert!(doorbell.wait(Some(Duration::from_secs(60)))),
             }
         }
-        ended.sort_unstable();
-        assert_eq!(ended, [1, 2, 3, 4]);
+        completed.sort_unstable();
+        assert_eq!(completed, [1, 2, 3, 4]);
         let written = StdDisk::unlocked(dir.path()).read_at(1, 0, 10 * 4096);
         assert_eq!(written.unwrap(), (1..=4).flat_map(batch).collect::<Vec<_>>());
     }

@@ -22,7 +22,7 @@ pub struct Writer {
     file: Option<(u64, Rc<DmaFile>)>,
     #[cfg(feature = "faults")]
     dir: std::path::PathBuf,
-    done: Rc<RefCell<VecDeque<Written>>>,
+    completed: Rc<RefCell<VecDeque<Written>>>,
     in_flight: InFlight,
     wake: Sender<()>,
 }
@@ -35,7 +35,7 @@ impl Writer {
             file: None,
             #[cfg(feature = "faults")]
             dir: std::path::PathBuf::new(),
-            done: Rc::default(),
+            completed: Rc::default(),
             in_flight: InFlight::default(),
             wake,
         }
@@ -43,8 +43,8 @@ impl Writer {
 }
 
 impl BatchWriter for Writer {
-    fn has_room(&self) -> bool {
-        self.in_flight.has_room()
+    fn has_capacity(&self) -> bool {
+        self.in_flight.has_capacity()
     }
 
     fn oldest_age(&self) -> Duration {
@@ -52,8 +52,8 @@ impl BatchWriter for Writer {
     }
 
     fn next_written(&mut self) -> Option<Written> {
-        let written = self.done.borrow_mut().pop_front()?;
-        self.in_flight.end(written.lsn);
+        let written = self.completed.borrow_mut().pop_front()?;
+        self.in_flight.finish(written.lsn);
         Some(written)
     }
 
@@ -81,21 +81,21 @@ impl BatchWriter for Writer {
         self.disk.path(segment).display().to_string()
     }
 
-    fn begin(&mut self, write: Write) {
+    fn start(&mut self, write: Write) {
         let (segment, file) = self.file.as_ref().expect("a segment should be open");
         assert_eq!(*segment, write.location.segment, "LOG-2: the batch is not for the open segment");
-        let (file, done, mut wake) = (file.clone(), self.done.clone(), self.wake.clone());
+        let (file, completed, mut wake) = (file.clone(), self.completed.clone(), self.wake.clone());
         #[cfg(feature = "faults")]
         let faults = crate::io::faults::injected(&self.dir);
-        self.in_flight.begin(write.lsn);
+        self.in_flight.start(write.lsn);
         glommio::spawn_local(async move {
-            let began = now();
+            let started = now();
             #[cfg(feature = "faults")]
             let result =
                 with_faults(&write, faults, sleep, async |bytes| put(&file, bytes, write.location.offset).await).await;
             #[cfg(not(feature = "faults"))]
             let result = put(&file, &write.bytes, write.location.offset).await;
-            done.borrow_mut().push_back(Written { lsn: write.lsn, took: age(&began), result });
+            completed.borrow_mut().push_back(Written { lsn: write.lsn, elapsed: age(&started), result });
             // Sending fails only if the main loop has exited or a wake-up is already pending.
             let _ = wake.try_send(());
         })
@@ -146,7 +146,7 @@ mod tests {
 
     /// STO-FAULT
     #[test]
-    fn an_error_of_the_executor_keeps_the_systems_number() {
+    fn executor_errors_preserve_the_errno() {
         for (code, exit) in [
             (libc::EIO, ExitCode::DiskFault),
             (libc::EROFS, ExitCode::DiskFault),
@@ -177,7 +177,7 @@ mod tests {
 
     /// STO-FAULT
     #[test]
-    fn a_write_that_fails_and_a_segment_that_does_not_open_keep_the_number() {
+    fn failed_writes_and_opens_preserve_the_errno() {
         static BYTES: [u8; 4096] = [7; 4096];
         let dir = tempfile::tempdir().unwrap();
         let mut disk = StdDisk::open(dir.path()).unwrap();
@@ -189,7 +189,7 @@ mod tests {
             let error = put(&file, &BYTES, 0).await.unwrap_err();
             assert_eq!(error.raw_os_error(), Some(libc::EBADF), "{error}");
             file.close().await.unwrap();
-            let (wake, _rung) = mpsc::channel(1);
+            let (wake, _woken) = mpsc::channel(1);
             let mut writer = Writer::new(disk, wake);
             let error = writer.open(2).await.unwrap_err();
             assert_eq!(error.raw_os_error(), Some(libc::ENOENT), "{error}");

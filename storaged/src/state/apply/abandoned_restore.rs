@@ -12,7 +12,7 @@ const PAIRS_MAX: usize = if cfg!(test) { 2 } else { 16_384 };
 const BYTES_MAX: usize = 16 << 20;
 
 /// Removes the next chunk of records, and clears `has_abandoned_restore` once none are left.
-pub(super) fn remove_some(batch: &mut Batch) -> Result<(), StoreError> {
+pub(super) fn remove_next_chunk(batch: &mut Batch) -> Result<(), StoreError> {
     let state = &mut batch.state;
     // WATCH-5: the removals are not recorded as changes, so readers of earlier revisions have to start again.
     (state.oldest, state.extension.changes_since) = (state.clock, state.clock);
@@ -36,13 +36,13 @@ fn remove_from(
     space: &[u8],
     remove: impl Fn(&mut Batch, &[u8], &Bytes) -> Result<(), StoreError>,
 ) -> Result<bool, StoreError> {
-    let (mut pairs, mut bytes, mut is_all) = (Vec::new(), 0, true);
+    let (mut pairs, mut bytes, mut is_exhausted) = (Vec::new(), 0, true);
     batch.scan(space.to_vec(), after_prefix(space), |key, value| {
         bytes += key.len() + value.len();
         pairs.push((key, value));
-        is_all = pairs.len() < PAIRS_MAX && bytes < BYTES_MAX;
-        Ok(is_all)
+        is_exhausted = pairs.len() < PAIRS_MAX && bytes < BYTES_MAX;
+        Ok(is_exhausted)
     })?;
     pairs.iter().try_for_each(|(key, value)| remove(batch, key, value))?;
-    Ok(is_all)
+    Ok(is_exhausted)
 }

@@ -1,10 +1,10 @@
 //! An atomic batch of applied entries. Reads through the batch see its own writes; other readers see all of them or
 //! none.
 
-use super::sessions::{Changing, Sessions};
-use super::write::Written;
-use super::write_cache::Recent;
-use crate::state::chain::{Added, NewLeaves};
+use super::sessions::{SessionBatch, Sessions};
+use super::write::WriteSet;
+use super::write_cache::WriteCache;
+use crate::state::chain::{ChainDelta, NewLeaves};
 use crate::state::engine::Pair;
 use crate::state::error::StoreError;
 use crate::state::records::change_list::ChangeList;
@@ -36,8 +36,8 @@ struct Savepoint {
 /// An open batch. Dropping it without calling [`Batch::finish`] undoes its in-memory changes.
 pub(crate) struct Batch<'a> {
     base: Pin,
-    sessions: Changing<'a>,
-    recent: &'a RefCell<Recent>,
+    sessions: SessionBatch<'a>,
+    cache: &'a RefCell<WriteCache>,
     changes: Changes,
     /// Writes to the history of superseded versions. Applying an entry never reads them.
     history: Vec<Change>,
@@ -52,16 +52,16 @@ pub(crate) struct Batch<'a> {
     /// Leaves that are appended to the chain in `state` when the batch finishes.
     new_leaves: NewLeaves,
     /// The writes of the current entry so far.
-    pub(super) written: Written,
+    pub(super) written: WriteSet,
     /// The user who issued the current entry, or empty if there is none.
-    pub(crate) by: String,
+    pub(crate) user: String,
     /// The changes made by the batch's earlier entries, for watches.
-    listed: ChangeList,
+    change_list: ChangeList,
     pub(crate) state: StateRecord,
 }
 
 /// The result of a finished batch.
-pub(crate) struct Finished {
+pub(crate) struct FinishedBatch {
     /// The changes to write to the tree.
     pub(crate) changes: Vec<Change>,
     /// The new state record.
@@ -73,7 +73,7 @@ pub(crate) struct Finished {
     /// The part of `superseded_bytes` that was copied for retained prefixes.
     pub(crate) retained_bytes: u64,
     /// The leaves and hashes appended to the chain.
-    pub(crate) added: Added,
+    pub(crate) added: ChainDelta,
 }
 
 impl<'a> Batch<'a> {
@@ -81,14 +81,14 @@ impl<'a> Batch<'a> {
     pub(crate) fn new(
         base: Pin,
         sessions: &'a mut Sessions,
-        recent: &'a RefCell<Recent>,
+        cache: &'a RefCell<WriteCache>,
         state: StateRecord,
         entries: &[LogEntry],
     ) -> Batch<'a> {
         Batch {
             base,
-            sessions: Changing::new(sessions),
-            recent,
+            sessions: SessionBatch::new(sessions),
+            cache,
             changes: Changes::new(),
             history: Vec::new(),
             bytes: 0,
@@ -97,9 +97,9 @@ impl<'a> Batch<'a> {
             retained_bytes: 0,
             savepoint: None,
             new_leaves: NewLeaves::with_capacity(entries.len()),
-            written: Written::default(),
-            by: String::new(),
-            listed: ChangeList::default(),
+            written: WriteSet::default(),
+            user: String::new(),
+            change_list: ChangeList::default(),
             state,
         }
     }
@@ -114,16 +114,16 @@ impl<'a> Batch<'a> {
         if let Some(change) = self.changes.get(key) {
             return Ok(change.clone());
         }
-        if !Recent::keeps(key) {
+        if !WriteCache::is_cacheable(key) {
             return self.base.get(key);
         }
-        if let Some(value) = self.recent.borrow_mut().get(key) {
+        if let Some(value) = self.cache.borrow_mut().get(key) {
             return Ok(value);
         }
         // Copy the value so that the cache does not keep its whole block alive.
         let found = self.base.get(key)?;
         let found = found.map(|value| Bytes::copy_from_slice(&value));
-        self.recent.borrow_mut().put(key.to_vec(), found.clone());
+        self.cache.borrow_mut().put(key.to_vec(), found.clone());
         Ok(found)
     }
 
@@ -141,25 +141,25 @@ impl<'a> Batch<'a> {
     }
 
     pub(super) fn set_session(&mut self, id: RandomId, session: Option<Session>) {
-        self.gain(|sessions| sessions.set_session(id, session));
+        self.update_sessions(|sessions| sessions.set_session(id, session));
     }
 
-    pub(super) fn keep_outcome(&mut self, id: RandomId, number: u64, outcome: &Bytes) {
+    pub(super) fn store_outcome(&mut self, id: RandomId, number: u64, outcome: &Bytes) {
         let bytes = change_bytes(&[], Some(outcome));
         self.bytes += bytes;
         self.outcome_bytes += bytes;
-        self.gain(|sessions| sessions.keep_outcome(id, number, outcome));
+        self.update_sessions(|sessions| sessions.store_outcome(id, number, outcome));
     }
 
     /// Removes a session's outcomes for the request numbers in `[from, to)`.
     pub(super) fn remove_outcomes(&mut self, id: RandomId, from: u64, to: Option<u64>) {
-        self.gain(|sessions| sessions.remove_outcomes(id, from, to));
+        self.update_sessions(|sessions| sessions.remove_outcomes(id, from, to));
     }
 
     /// Applies `change` to the sessions and adds the delta that it returns to the digest.
-    fn gain(&mut self, change: impl FnOnce(&mut Changing<'a>) -> u128) {
-        let gained = change(&mut self.sessions);
-        self.state.digest = self.state.digest.wrapping_add(gained);
+    fn update_sessions(&mut self, change: impl FnOnce(&mut SessionBatch<'a>) -> u128) {
+        let delta = change(&mut self.sessions);
+        self.state.digest = self.state.digest.wrapping_add(delta);
     }
 
     pub(crate) fn read<T: serde::de::DeserializeOwned>(&self, key: &[u8]) -> Result<Option<T>, StoreError> {
@@ -167,19 +167,19 @@ impl<'a> Batch<'a> {
     }
 
     pub(crate) fn put<T: Serialize>(&mut self, key: Vec<u8>, value: &T) -> Result<(), StoreError> {
-        let before = self.before(&key)?;
+        let before = self.old_value_for_digest(&key)?;
         self.replace(key, before.as_ref(), Some(encode(value).into()));
         Ok(())
     }
 
     pub(crate) fn remove(&mut self, key: Vec<u8>) -> Result<(), StoreError> {
-        let before = self.before(&key)?;
+        let before = self.old_value_for_digest(&key)?;
         self.replace(key, before.as_ref(), None);
         Ok(())
     }
 
     /// Returns the old value that a write must subtract from the digest, if the digest covers `key`.
-    fn before(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+    fn old_value_for_digest(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
         if is_in_digest(key) {
             return self.get(key);
         }
@@ -220,7 +220,7 @@ impl<'a> Batch<'a> {
     }
 
     /// Commits the writes of the current entry, recording them for the chain and for watches.
-    pub(super) fn keep_written(&mut self) {
+    pub(super) fn commit_writes(&mut self) {
         let writes = self.written.in_key_order();
         if self.state.chain.is_some() {
             self.new_leaves.add_writes(writes.iter().map(|it| Write { key: &it.key, value: it.value.as_deref() }));
@@ -232,8 +232,8 @@ impl<'a> Batch<'a> {
             // Restored keys are not reported to watches.
             if self.state.clock > self.state.extension.changes_since {
                 for write in writes {
-                    self.bytes += (write.key.len() + self.by.len()) as u64;
-                    self.listed.add(self.state.clock, &write.key, write.kind(), &self.by);
+                    self.bytes += (write.key.len() + self.user.len()) as u64;
+                    self.change_list.add(self.state.clock, &write.key, write.kind(), &self.user);
                 }
             }
         }
@@ -242,7 +242,7 @@ impl<'a> Batch<'a> {
 
     /// Injects a write that the entry does not make into the next leaf.
     #[cfg(any(feature = "faults", feature = "simulation"))]
-    pub(crate) fn add_odd_write(&mut self, write: Write<'_>) {
+    pub(crate) fn inject_leaf_write(&mut self, write: Write<'_>) {
         self.new_leaves.add_writes(std::iter::once(write));
     }
 
@@ -313,22 +313,22 @@ impl<'a> Batch<'a> {
         if matches!(&to, Bound::Excluded(to) if *to <= from) {
             return Ok(());
         }
-        let mut own = self.changes.range((Bound::Included(from.clone()), to.clone())).peekable();
-        let below: Box<dyn Iterator<Item = Result<Pair, StoreError>> + '_> = if from.first() == Some(&b'd') {
+        let mut pending = self.changes.range((Bound::Included(from.clone()), to.clone())).peekable();
+        let base_pairs: Box<dyn Iterator<Item = Result<Pair, StoreError>> + '_> = if from.first() == Some(&b'd') {
             Box::new(self.base.current_range(from, to))
         } else {
             Box::new(self.base.range(Bound::Included(from), to))
         };
-        for pair in below {
+        for pair in base_pairs {
             let (key, value) = pair?;
-            while let Some((before, change)) = own.next_if(|(own, _)| **own < key) {
+            while let Some((before, change)) = pending.next_if(|(pending, _)| **pending < key) {
                 if let Some(value) = change
                     && !visit(before.clone(), value.clone())?
                 {
                     return Ok(());
                 }
             }
-            let next = match own.next_if(|(own, _)| **own == key) {
+            let next = match pending.next_if(|(pending, _)| **pending == key) {
                 Some((_, change)) => change.clone(),
                 None => Some(value),
             };
@@ -338,7 +338,7 @@ impl<'a> Batch<'a> {
                 return Ok(());
             }
         }
-        for (key, change) in own {
+        for (key, change) in pending {
             if let Some(value) = change
                 && !visit(key.clone(), value.clone())?
             {
@@ -349,20 +349,20 @@ impl<'a> Batch<'a> {
     }
 
     /// Commits the in-memory changes, updates the write cache (SM-11), and returns the changes to write to the tree.
-    pub(crate) fn finish(mut self) -> Finished {
+    pub(crate) fn finish(mut self) -> FinishedBatch {
         let chain = self.state.chain.as_mut();
         let added = chain.map(|chain| chain.extend(&self.new_leaves));
         let mut changes = self.history;
-        changes.extend(self.sessions.keep());
-        changes.extend(self.listed.finish());
-        let mut recent = self.recent.borrow_mut();
+        changes.extend(self.sessions.commit());
+        changes.extend(self.change_list.finish());
+        let mut cache = self.cache.borrow_mut();
         for (key, value) in &self.changes {
-            if Recent::keeps(key) && !failpoint(Failpoint::RecentOutdated) {
-                recent.put(key.clone(), value.clone());
+            if WriteCache::is_cacheable(key) && !failpoint(Failpoint::RecentOutdated) {
+                cache.put(key.clone(), value.clone());
             }
         }
         changes.extend(self.changes);
-        Finished {
+        FinishedBatch {
             changes,
             state: self.state,
             outcome_bytes: self.outcome_bytes,

@@ -20,7 +20,7 @@ use mareedb_trust::hash::sha256;
 
 /// Maximum number of expired idempotency keys that one entry removes. It exceeds one so that keys are removed faster
 /// than they are added, and a command hits the key limit only when that many keys are live.
-const EXPIRE_AT_ONCE: usize = 64;
+const EXPIRY_BATCH_SIZE: usize = 64;
 /// Logged time for which expired keys may linger while the key limit is not reached, so that one scan removes many of
 /// them.
 const EXPIRY_SLACK_MS: u64 = 1_000;
@@ -45,7 +45,7 @@ pub(super) fn open_session(batch: &mut Batch, id: RandomId, node: NodeId, contex
 }
 
 /// Returns the outcome that the session has stored for an already applied request.
-pub(super) fn repeated_outcome(batch: &Batch, origin: SessionRef) -> Result<Bytes, StoreError> {
+pub(super) fn stored_outcome(batch: &Batch, origin: SessionRef) -> Result<Bytes, StoreError> {
     Ok(match batch.outcome(origin.session, origin.sequence)? {
         Some(outcome) => outcome,
         None if batch.session(origin.session).is_none() => encode(&Outcome::SessionUnknown).into(),
@@ -63,12 +63,12 @@ pub(super) fn write(
     txn: &Txn,
     context: &ApplyContext,
 ) -> Result<Bytes, StoreError> {
-    if let Some(known) = check_session(batch, origin, context)? {
-        return Ok(known);
+    if let Some(existing) = check_session(batch, origin, context)? {
+        return Ok(existing);
     }
     let author = Author { node: origin.session.owner(), is_signed };
-    let outcome = write_by_key(batch, idempotency, author, epoch, txn, context)?;
-    batch.keep_outcome(origin.session, origin.sequence, &outcome);
+    let outcome = write_idempotent(batch, idempotency, author, epoch, txn, context)?;
+    batch.store_outcome(origin.session, origin.sequence, &outcome);
     Ok(outcome)
 }
 
@@ -111,24 +111,24 @@ pub(super) fn expire_sessions(batch: &mut Batch, context: &ApplyContext) {
 }
 
 pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(), StoreError> {
-    let horizon = context.logged_ms.saturating_sub(context.rules.idempotency_ttl_ms);
+    let cutoff = context.logged_ms.saturating_sub(context.rules.idempotency_ttl_ms);
     // The only effect of lingering expired keys is that they count towards the limit.
     let full = batch.state.idempotency_keys >= context.rules.idempotency_keys_max;
     let slack = if full { 0 } else { EXPIRY_SLACK_MS };
-    let due = horizon.saturating_sub(slack);
-    if horizon <= batch.state.expired || due <= batch.state.next_expiry {
+    let due = cutoff.saturating_sub(slack);
+    if cutoff <= batch.state.expired || due <= batch.state.next_expiry {
         return Ok(());
     }
     // Resume where the last scan stopped, because skipping tombstones is slow.
     let from = keys::expiry(batch.state.expired, "");
-    let old = batch.range(from, after_prefix(b"e"), EXPIRE_AT_ONCE + 1)?;
+    let old = batch.range(from, after_prefix(b"e"), EXPIRY_BATCH_SIZE + 1)?;
     let mut next = None;
-    let mut last = horizon;
+    let mut last = cutoff;
     let mut still_signed = Vec::new();
     for (count, (key, _)) in old.into_iter().enumerate() {
         let (at, name) =
             keys::parse_expiry(&key).ok_or_else(|| StoreError::Damaged("invalid expiry record of an idempotency key".into()))?;
-        if at >= horizon || count == EXPIRE_AT_ONCE {
+        if at >= cutoff || count == EXPIRY_BATCH_SIZE {
             next = Some(at);
             break;
         }
@@ -138,7 +138,7 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
         if let Some(live) = batch.read::<IdempotencyRecord>(&record)?.filter(|live| live.at == at) {
             batch.remove(record)?;
             count_key(&mut batch.state, live.fingerprint, -1);
-            if let Some(until) = valid_signature(batch, name, at, context)? {
+            if let Some(until) = signature_valid_until(batch, name, at, context)? {
                 still_signed.push((name.to_owned(), IdempotencyRecord { at: context.logged_ms, ..live }, until));
             }
         }
@@ -146,18 +146,18 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
     }
     // More may be due than one entry removes.
     batch.state.expired = match next {
-        Some(next) if next < horizon => last,
-        _ => horizon,
+        Some(next) if next < cutoff => last,
+        _ => cutoff,
     };
     batch.state.next_expiry = next.unwrap_or(NEVER);
-    still_signed.iter().try_for_each(|(name, record, until)| keep_key(batch, name, record, Some(*until)))
+    still_signed.iter().try_for_each(|(name, record, until)| store_key(batch, name, record, Some(*until)))
 }
 
 /// Returns the wall-clock time until which a signature of this record's request may be valid, or `None` if it has
 /// passed (BFT-19).
 ///
 /// The record is retained until then, because the TTL may be lowered and logged time may run ahead of the wall clock.
-fn valid_signature(batch: &Batch, key: &str, at: u64, context: &ApplyContext) -> Result<Option<u64>, StoreError> {
+fn signature_valid_until(batch: &Batch, key: &str, at: u64, context: &ApplyContext) -> Result<Option<u64>, StoreError> {
     if !batch.state.is_bft || batch.state.level < MONOTONIC_LEVEL {
         return Ok(None);
     }
@@ -175,7 +175,7 @@ fn valid_signature(batch: &Batch, key: &str, at: u64, context: &ApplyContext) ->
 /// Whether a retry still gets the outcome in this record.
 fn is_live(batch: &Batch, key: &str, record: &IdempotencyRecord, context: &ApplyContext) -> Result<bool, StoreError> {
     Ok(context.since(record.at) <= context.rules.idempotency_ttl_ms
-        || valid_signature(batch, key, record.at, context)?.is_some())
+        || signature_valid_until(batch, key, record.at, context)?.is_some())
 }
 
 /// Restores an idempotency key from a backup as if it were used now, unless the key limit is reached. Does nothing in
@@ -191,30 +191,30 @@ pub(super) fn restore_key(
     if batch.state.is_bft || is_full || batch.get(&keys::idempotency(key))?.is_some() {
         return Ok(());
     }
-    let used = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome: outcome.clone() };
-    keep_key(batch, key, &used, None)
+    let record = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome: outcome.clone() };
+    store_key(batch, key, &record, None)
 }
 
 /// Removes the `i` pair of an idempotency key. Its `e` pair expires as usual.
 pub(super) fn erase_key(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
-    let used: IdempotencyRecord = records::read(raw)?;
-    count_key(&mut batch.state, used.fingerprint, -1);
+    let record: IdempotencyRecord = records::read(raw)?;
+    count_key(&mut batch.state, record.fingerprint, -1);
     batch.remove(key.to_vec())
 }
 
-fn keep_key(
+fn store_key(
     batch: &mut Batch,
     key: &str,
-    used: &IdempotencyRecord,
+    record: &IdempotencyRecord,
     signed_until: Option<u64>,
 ) -> Result<(), StoreError> {
-    batch.put(keys::idempotency(key), used)?;
+    batch.put(keys::idempotency(key), record)?;
     match signed_until.filter(|_| batch.state.level >= MONOTONIC_LEVEL) {
-        Some(until) => batch.put(keys::expiry(used.at, key), &until)?,
-        None => batch.put(keys::expiry(used.at, key), &())?,
+        Some(until) => batch.put(keys::expiry(record.at, key), &until)?,
+        None => batch.put(keys::expiry(record.at, key), &())?,
     }
-    batch.state.next_expiry = batch.state.next_expiry.min(used.at);
-    count_key(&mut batch.state, used.fingerprint, 1);
+    batch.state.next_expiry = batch.state.next_expiry.min(record.at);
+    count_key(&mut batch.state, record.fingerprint, 1);
     Ok(())
 }
 
@@ -231,11 +231,11 @@ fn owner(fingerprint: u128) -> NodeId {
 }
 
 /// Updates the key counters when a record is added or removed.
-fn count_key(state: &mut StateRecord, fingerprint: u128, by: i64) {
-    state.idempotency_keys = state.idempotency_keys.saturating_add_signed(by);
+fn count_key(state: &mut StateRecord, fingerprint: u128, delta: i64) {
+    state.idempotency_keys = state.idempotency_keys.saturating_add_signed(delta);
     if state.is_bft {
         let own = state.keys_by_node.entry(owner(fingerprint)).or_default();
-        *own = own.saturating_add_signed(by);
+        *own = own.saturating_add_signed(delta);
         state.keys_by_node.retain(|_, own| *own > 0);
     }
 }
@@ -246,7 +246,7 @@ fn count_key(state: &mut StateRecord, fingerprint: u128, by: i64) {
 /// The fingerprint is 96 bits of the SHA-256 of key and transaction, followed by the id of the node that accepted the
 /// request. A key is rejected as reused only for that node. A request from any other node gets a separate record, keyed
 /// by its hash. So does a signed request, because any node could replay it.
-fn record_among_liars(
+fn bft_record_identity(
     batch: &Batch,
     key: &str,
     Author { node, is_signed }: Author,
@@ -257,25 +257,25 @@ fn record_among_liars(
     let request = u128::from_be_bytes(*hash.first_chunk().expect("a SHA-256 hash has 32 bytes")) >> 32;
     let own = request << 32 | u128::from(node.0);
     let live = |name: &str| -> Result<Option<u128>, StoreError> {
-        let Some(known) = batch.read::<IdempotencyRecord>(&keys::idempotency(name))? else {
+        let Some(existing) = batch.read::<IdempotencyRecord>(&keys::idempotency(name))? else {
             return Ok(None);
         };
-        Ok(is_live(batch, name, &known, context)?.then_some(known.fingerprint))
+        Ok(is_live(batch, name, &existing, context)?.then_some(existing.fingerprint))
     };
     let (by_key, by_hash) = (format!("k{key}"), format!("h{request:024x}"));
-    if let Some(known) = live(&by_hash)? {
-        return Ok((by_hash, known));
+    if let Some(existing) = live(&by_hash)? {
+        return Ok((by_hash, existing));
     }
     Ok(match live(&by_key)? {
-        Some(known) if known >> 32 == request => (by_key, known),
-        Some(known) if owner(known) != node => (by_hash, own),
+        Some(existing) if existing >> 32 == request => (by_key, existing),
+        Some(existing) if owner(existing) != node => (by_hash, own),
         _ if is_signed => (by_hash, own),
         _ => (by_key, own),
     })
 }
 
 /// Executes a request at most once per idempotency key, across all sessions.
-fn write_by_key(
+fn write_idempotent(
     batch: &mut Batch,
     idempotency: Option<IdempotencyKey>,
     author: Author,
@@ -292,30 +292,30 @@ fn write_by_key(
         return Ok(encode(&Outcome::Invalid { message }).into());
     }
     let (key, fingerprint) = if batch.state.is_bft && !failpoint(Failpoint::FingerprintBelieved) {
-        record_among_liars(batch, &key, author, txn, context)?
+        bft_record_identity(batch, &key, author, txn, context)?
     } else {
         (key, fingerprint)
     };
-    let known = batch.read::<IdempotencyRecord>(&keys::idempotency(&key))?;
-    let replaced = known.as_ref().map(|known| known.fingerprint);
+    let existing = batch.read::<IdempotencyRecord>(&keys::idempotency(&key))?;
+    let replaced = existing.as_ref().map(|existing| existing.fingerprint);
     let mut signed_until = author.is_signed.then(|| context.unix_ms.saturating_add(context.rules.idempotency_ttl_ms));
-    let outcome = if let Some(known) = known
-        && is_live(batch, &key, &known, context)?
+    let outcome = if let Some(existing) = existing
+        && is_live(batch, &key, &existing, context)?
     {
-        if known.fingerprint != fingerprint {
+        if existing.fingerprint != fingerprint {
             return Ok(encode(&Outcome::IdempotencyKeyReused).into());
         }
         // BFT-19: a retry may carry a newer signature, which the record must outlive.
         if !author.is_signed {
-            return Ok(known.outcome);
+            return Ok(existing.outcome);
         }
-        signed_until = signed_until.max(valid_signature(batch, &key, known.at, context)?);
-        known.outcome
+        signed_until = signed_until.max(signature_valid_until(batch, &key, existing.at, context)?);
+        existing.outcome
     } else {
         // BFT-14: a node's own keys count twice, so that each node leaves as much capacity free as it uses.
         let own = batch.state.keys_by_node.get(&author.node).copied().unwrap_or(0);
-        let takes_room = replaced.is_none_or(|old| batch.state.is_bft && owner(old) != author.node);
-        if takes_room && batch.state.idempotency_keys + own >= context.rules.idempotency_keys_max {
+        let needs_capacity = replaced.is_none_or(|old| batch.state.is_bft && owner(old) != author.node);
+        if needs_capacity && batch.state.idempotency_keys + own >= context.rules.idempotency_keys_max {
             return Ok(encode(&Outcome::IdempotencyKeysExhausted).into());
         }
         let outcome = txn::transact(batch, epoch, txn, context)?;
@@ -326,10 +326,10 @@ fn write_by_key(
         }
         encoded
     };
-    let used = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome };
+    let record = IdempotencyRecord { fingerprint, at: context.logged_ms, outcome };
     if let Some(replaced) = replaced {
         count_key(&mut batch.state, replaced, -1);
     }
-    keep_key(batch, &key, &used, signed_until)?;
-    Ok(used.outcome)
+    store_key(batch, &key, &record, signed_until)?;
+    Ok(record.outcome)
 }

@@ -6,7 +6,7 @@
 
 use super::ApplyContext;
 use super::batch::Batch;
-use super::txn::Stop;
+use super::txn::Abort;
 use super::write::{self, Cause};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
@@ -15,7 +15,7 @@ use crate::state::records::{self, Lease, NEVER, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Item, OpResult, Outcome, PARTITION_LEVEL, WATCH_LEVEL};
-use mareedb_ipc::wire::lasting::expiry::{Expiry, Life, OnExpiry};
+use mareedb_ipc::wire::lasting::expiry::{Expiry, KeyLifetime, OnExpiry};
 use std::ops::Bound;
 
 /// Grace period added to every TTL, for clients that count from the response rather than from their request.
@@ -28,11 +28,11 @@ const STEP_MS_MAX: u64 = 15_000;
 /// Maximum number of leases per group.
 const LEASES_MAX: u64 = 1_000_000;
 /// Maximum number of `x` pairs that one entry checks.
-const LOOK_AT_ONCE: usize = 4096;
+const CHECKS_PER_ENTRY_MAX: usize = 4096;
 /// Maximum time to scan ahead for the next `x` pair. Overwritten keys leave tombstones, which are slow to skip.
 const LOOK_AHEAD_MS: u64 = 5_000;
 /// Number of a lease's keys that are fetched at a time for removal.
-const END_AT_ONCE: usize = 64;
+const LEASE_KEYS_BATCH_SIZE: usize = 64;
 
 /// Advances the expiry clock by the elapsed time in an entry's stamp. The clock stops between two leaders (ADR 20), and
 /// during a restore or a split.
@@ -65,34 +65,34 @@ pub(super) fn due_after(state: &StateRecord, ttl_ms: u64) -> u64 {
 }
 
 /// Returns the TTL that remains until the deadline `due_ms` when the expiry clock is at `clock_ms`.
-pub(crate) fn left_ms(state: &StateRecord, due_ms: u64, clock_ms: u64) -> u64 {
+pub(crate) fn remaining_ms(state: &StateRecord, due_ms: u64, clock_ms: u64) -> u64 {
     due_ms.saturating_sub(clock_ms).saturating_sub(grace_ms(state))
 }
 
 /// Returns a lease unless it has expired or was revoked, in which case some of its keys may still exist (LEASE-3).
-pub(super) fn living_lease(batch: &Batch, id: u64) -> Result<Option<Lease>, StoreError> {
+pub(super) fn live_lease(batch: &Batch, id: u64) -> Result<Option<Lease>, StoreError> {
     let lease = batch.read::<Lease>(&keys::lease(id))?;
     Ok(lease.filter(|lease| lease.has_expired.is_none() || failpoint(Failpoint::EndingRenewed)))
 }
 
 /// Computes the expiry of a key that is written now.
-pub(super) fn begin(
+pub(super) fn for_new_version(
     batch: &Batch,
-    life: Life,
+    life: KeyLifetime,
     on_expiry: Option<OnExpiry>,
     context: &ApplyContext,
-) -> Result<Box<Expiry>, Stop> {
+) -> Result<Box<Expiry>, Abort> {
     Ok(Box::new(match life {
-        Life::Ttl(ttl_ms) => {
+        KeyLifetime::Ttl(ttl_ms) => {
             Expiry { lease: 0, due_ms: due_after(&batch.state, ttl_ms), unix_ms: context.unix_ms + ttl_ms, on_expiry }
         }
-        Life::Lease(lease) if living_lease(batch, lease)?.is_some() => Expiry { lease, on_expiry, ..Expiry::default() },
-        Life::Lease(lease) => return Err(Stop::Refused(Outcome::LeaseUnknown { lease })),
+        KeyLifetime::Lease(lease) if live_lease(batch, lease)?.is_some() => Expiry { lease, on_expiry, ..Expiry::default() },
+        KeyLifetime::Lease(lease) => return Err(Abort::Rejected(Outcome::LeaseUnknown { lease })),
     }))
 }
 
 /// Fills in the wall-clock deadline of each item that has a lease. `get` reads a pair from the tree.
-pub(crate) fn show_leases<'a>(
+pub(crate) fn fill_lease_deadlines<'a>(
     items: impl IntoIterator<Item = &'a mut Item>,
     get: impl Fn(&[u8]) -> Result<Option<Bytes>, StoreError>,
 ) -> Result<(), StoreError> {
@@ -105,15 +105,15 @@ pub(crate) fn show_leases<'a>(
     Ok(())
 }
 
-fn add_due(batch: &mut Batch, at_ms: u64, what: Due<'_>) {
-    batch.replace(keys::due(at_ms, what), None, Some(Bytes::new()));
+fn add_due(batch: &mut Batch, at_ms: u64, target: Due<'_>) {
+    batch.replace(keys::due(at_ms, target), None, Some(Bytes::new()));
     let state = &mut batch.state.extension;
     state.due_ms = if state.due_pairs == 0 { at_ms } else { state.due_ms.min(at_ms) };
     state.due_pairs = state.due_pairs.saturating_add(1);
 }
 
-fn remove_due(batch: &mut Batch, at_ms: u64, what: Due<'_>) {
-    batch.replace(keys::due(at_ms, what), Some(&Bytes::new()), None);
+fn remove_due(batch: &mut Batch, at_ms: u64, target: Due<'_>) {
+    batch.replace(keys::due(at_ms, target), Some(&Bytes::new()), None);
     let pairs = &mut batch.state.extension.due_pairs;
     *pairs = pairs.saturating_sub(1);
 }
@@ -136,21 +136,21 @@ pub(super) fn detach(batch: &mut Batch, key: &[u8], expiry: &Expiry) {
     }
 }
 
-fn check_room(batch: &Batch) -> Result<(), Stop> {
+fn check_lease_limit(batch: &Batch) -> Result<(), Abort> {
     if batch.state.extension.leases >= LEASES_MAX {
-        return Err(Stop::invalid(format!("there are {LEASES_MAX} leases, and no more can be: revoke some")));
+        return Err(Abort::invalid(format!("there are {LEASES_MAX} leases, and no more can be: revoke some")));
     }
     Ok(())
 }
 
 /// Adopts a lease owned by the first partition. An adopted lease has no deadline of its own (LEASE-6).
-pub(super) fn adopt(batch: &mut Batch, id: u64) -> Result<OpResult, Stop> {
+pub(super) fn adopt(batch: &mut Batch, id: u64) -> Result<OpResult, Abort> {
     match batch.read::<Lease>(&keys::lease(id))? {
-        Some(Lease { has_expired: Some(_), .. }) => return Err(Stop::Refused(Outcome::LeaseUnknown { lease: id })),
+        Some(Lease { has_expired: Some(_), .. }) => return Err(Abort::Rejected(Outcome::LeaseUnknown { lease: id })),
         Some(_) => return Ok(OpResult::Done),
-        None => check_room(batch)?,
+        None => check_lease_limit(batch)?,
     }
-    let lease = Lease { ttl_ms: 0, due_ms: NEVER, unix_ms: 0, look_ms: NEVER, has_expired: None, by: String::new() };
+    let lease = Lease { ttl_ms: 0, due_ms: NEVER, unix_ms: 0, check_ms: NEVER, has_expired: None, user: String::new() };
     batch.put(keys::lease(id), &lease)?;
     batch.state.extension.leases += 1;
     Ok(OpResult::Done)
@@ -159,10 +159,10 @@ pub(super) fn adopt(batch: &mut Batch, id: u64) -> Result<OpResult, Stop> {
 /// Expires adopted leases. Their keys become due immediately.
 pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResult, StoreError> {
     for id in leases {
-        if let Some(mut lease) = living_lease(batch, *id)? {
-            forget_look(batch, *id, &lease);
-            (lease.has_expired, lease.look_ms) = (Some(true), batch.state.extension.clock_ms);
-            add_due(batch, lease.look_ms, Due::Lease(*id));
+        if let Some(mut lease) = live_lease(batch, *id)? {
+            unschedule_check(batch, *id, &lease);
+            (lease.has_expired, lease.check_ms) = (Some(true), batch.state.extension.clock_ms);
+            add_due(batch, lease.check_ms, Due::Lease(*id));
             batch.put(keys::lease(*id), &lease)?;
         }
     }
@@ -170,26 +170,26 @@ pub(super) fn expire_adopted(batch: &mut Batch, leases: &[u64]) -> Result<OpResu
 }
 
 /// Removes the `x` pair of a lease, if it has one.
-fn forget_look(batch: &mut Batch, id: u64, lease: &Lease) {
-    if lease.look_ms != NEVER {
-        remove_due(batch, lease.look_ms, Due::Lease(id));
+fn unschedule_check(batch: &mut Batch, id: u64, lease: &Lease) {
+    if lease.check_ms != NEVER {
+        remove_due(batch, lease.check_ms, Due::Lease(id));
     }
 }
 
 /// Removes the `l` pair of a lease that has no keys.
 pub(super) fn erase_lease(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
     let id = keys::parse_lease(key).ok_or_else(|| StoreError::Damaged("invalid lease key".into()))?;
-    forget_look(batch, id, &records::read(raw)?);
+    unschedule_check(batch, id, &records::read(raw)?);
     batch.state.extension.leases = batch.state.extension.leases.saturating_sub(1);
     batch.remove(key.to_vec())
 }
 
-pub(super) fn grant(batch: &mut Batch, ttl_ms: u64, context: &ApplyContext) -> Result<OpResult, Stop> {
-    check_room(batch)?;
+pub(super) fn grant(batch: &mut Batch, ttl_ms: u64, context: &ApplyContext) -> Result<OpResult, Abort> {
+    check_lease_limit(batch)?;
     // The next restore must not remove a client's lease.
     batch.state.extension.is_written |= batch.state.partition.has_abandoned_restore;
-    let by = batch.by.clone();
-    add_lease(batch, context.revision.0, ttl_ms, ttl_ms, by, context)?;
+    let user = batch.user.clone();
+    add_lease(batch, context.revision.0, ttl_ms, ttl_ms, user, context)?;
     Ok(OpResult::Done)
 }
 
@@ -198,12 +198,12 @@ pub(super) fn add_lease(
     batch: &mut Batch,
     id: u64,
     ttl_ms: u64,
-    left_ms: u64,
-    by: String,
+    remaining_ms: u64,
+    user: String,
     context: &ApplyContext,
 ) -> Result<(), StoreError> {
-    let due_ms = due_after(&batch.state, left_ms);
-    let lease = Lease { ttl_ms, due_ms, unix_ms: context.unix_ms + left_ms, look_ms: due_ms, has_expired: None, by };
+    let due_ms = due_after(&batch.state, remaining_ms);
+    let lease = Lease { ttl_ms, due_ms, unix_ms: context.unix_ms + remaining_ms, check_ms: due_ms, has_expired: None, user };
     batch.put(keys::lease(id), &lease)?;
     add_due(batch, due_ms, Due::Lease(id));
     batch.state.extension.leases = batch.state.extension.leases.saturating_add(1);
@@ -215,7 +215,7 @@ pub(super) fn add_lease(
 pub(super) fn renew(batch: &mut Batch, leases: &[u64], context: &ApplyContext) -> Result<OpResult, StoreError> {
     let mut ttls_ms = Vec::with_capacity(leases.len());
     for id in leases {
-        let lease = living_lease(batch, *id)?;
+        let lease = live_lease(batch, *id)?;
         ttls_ms.push(lease.as_ref().map_or(0, |lease| lease.ttl_ms));
         if let Some(mut lease) = lease {
             lease.due_ms = due_after(&batch.state, lease.ttl_ms);
@@ -226,65 +226,65 @@ pub(super) fn renew(batch: &mut Batch, leases: &[u64], context: &ApplyContext) -
     Ok(OpResult::Renew { ttls_ms })
 }
 
-pub(super) fn revoke(batch: &mut Batch, id: u64) -> Result<OpResult, Stop> {
-    let Some(lease) = living_lease(batch, id)? else {
-        return Err(Stop::Refused(Outcome::LeaseUnknown { lease: id }));
+pub(super) fn revoke(batch: &mut Batch, id: u64) -> Result<OpResult, Abort> {
+    let Some(lease) = live_lease(batch, id)? else {
+        return Err(Abort::Rejected(Outcome::LeaseUnknown { lease: id }));
     };
-    let is_gone = end_lease(batch, id, Lease { has_expired: Some(false), ..lease })?;
-    Ok(OpResult::End { more: !is_gone })
+    let is_removed = remove_lease(batch, id, Lease { has_expired: Some(false), ..lease })?;
+    Ok(OpResult::Expire { more: !is_removed })
 }
 
 /// Expires a key and performs its `on_expiry` put. Returns `false` if this must be deferred to the next entry.
-fn end_key(
+fn expire_key(
     batch: &mut Batch,
     key: &[u8],
     cause: Cause,
-    is_meant: impl Fn(&Expiry) -> bool,
+    matches_expiry: impl Fn(&Expiry) -> bool,
 ) -> Result<bool, StoreError> {
-    if !batch.state.partition.holds(key) {
+    if !batch.state.partition.owns(key) {
         // The key expires in the partition that owns it now.
         if let Some(raw) = batch.get(&keys::current(key))? {
-            write::forget(batch, key, &raw)?;
+            write::remove_foreign(batch, key, &raw)?;
         }
         return Ok(true);
     }
     let version = write::current(batch, key)?;
     let parts = version.and_then(|version| version.value.zip(version.expiry));
-    let Some((value, expiry)) = parts.filter(|(_, expiry)| is_meant(expiry)) else {
+    let Some((value, expiry)) = parts.filter(|(_, expiry)| matches_expiry(expiry)) else {
         // The `on_expiry` put of another key has just overwritten this one.
         return Ok(true);
     };
     // Behave as if this key had expired first and its put had been overwritten. Otherwise thousands of keys with the
     // same target would need one entry each.
-    let then = expiry.on_expiry.filter(|put| !batch.written.put_by_ends.contains(&put.key));
-    if batch.written.is_full() || then.as_ref().is_some_and(|put| batch.written.has(&put.key)) {
+    let expiry_put = expiry.on_expiry.filter(|put| !batch.written.put_on_expiry.contains(&put.key));
+    if batch.written.is_full() || expiry_put.as_ref().is_some_and(|put| batch.written.contains(&put.key)) {
         return Ok(false);
     }
-    if then.as_ref().is_none_or(|put| put.key != key) {
+    if expiry_put.as_ref().is_none_or(|put| put.key != key) {
         write::delete(batch, &Bytes::copy_from_slice(key), cause)?;
     }
-    if let Some(put) = then {
+    if let Some(put) = expiry_put {
         write::put(batch, &put.key, &put.value.unwrap_or(value), None, cause)?;
         if put.key != key {
-            batch.written.put_by_ends.insert(put.key);
+            batch.written.put_on_expiry.insert(put.key);
         }
     }
     Ok(true)
 }
 
 /// Removes an expired or revoked lease and its keys. Returns `false` if keys remain for the next entry.
-fn end_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
+fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, StoreError> {
     let cause = if lease.has_expired == Some(true) { Cause::Expiry } else { Cause::Request };
-    forget_look(batch, id, &lease);
+    unschedule_check(batch, id, &lease);
     let mut from = keys::leased(id, b"");
     let to = after_prefix(&from);
     loop {
-        let mut attached = batch.range(from, to.clone(), END_AT_ONCE)?;
+        let mut attached = batch.range(from, to.clone(), LEASE_KEYS_BATCH_SIZE)?;
         for (pair, _) in &attached {
             let key = keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
-            if !end_key(batch, key, cause, |expiry| expiry.lease == id)? {
-                lease.look_ms = lease.look_ms.min(batch.state.extension.clock_ms);
-                add_due(batch, lease.look_ms, Due::Lease(id));
+            if !expire_key(batch, key, cause, |expiry| expiry.lease == id)? {
+                lease.check_ms = lease.check_ms.min(batch.state.extension.clock_ms);
+                add_due(batch, lease.check_ms, Due::Lease(id));
                 batch.put(keys::lease(id), &lease)?;
                 return Ok(false);
             }
@@ -300,48 +300,48 @@ fn end_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, Store
 }
 
 /// Checks a lease whose `x` pair is due. Returns `false` if the next entry must check it again.
-fn look_at_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
+fn check_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
     let Some(mut lease) = batch.read::<Lease>(&keys::lease(id))? else {
         return Ok(true);
     };
-    if lease.has_expired.is_none() && !batch.state.partition.has_leases() {
+    if lease.has_expired.is_none() && !batch.state.partition.owns_leases() {
         // LEASE-6: this partition inherited the lease in a split and does not receive its renewals.
-        forget_look(batch, id, &lease);
-        lease.look_ms = NEVER;
+        unschedule_check(batch, id, &lease);
+        lease.check_ms = NEVER;
         batch.put(keys::lease(id), &lease)?;
         return Ok(true);
     }
     // LEASE-1
     let is_renewed = lease.due_ms > batch.state.extension.clock_ms && !failpoint(Failpoint::RenewalsIgnored);
     if lease.has_expired.is_none() && is_renewed {
-        remove_due(batch, lease.look_ms, Due::Lease(id));
-        lease.look_ms = lease.due_ms;
-        add_due(batch, lease.look_ms, Due::Lease(id));
+        remove_due(batch, lease.check_ms, Due::Lease(id));
+        lease.check_ms = lease.due_ms;
+        add_due(batch, lease.check_ms, Due::Lease(id));
         batch.put(keys::lease(id), &lease)?;
         return Ok(true);
     }
     lease.has_expired.get_or_insert(true);
-    end_lease(batch, id, lease)
+    remove_lease(batch, id, lease)
 }
 
 /// Expires the keys and leases that are due, up to the limits for one entry.
-pub(super) fn end_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
+pub(super) fn expire_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
     let state = &batch.state.extension;
     let now_ms = state.clock_ms;
     if state.due_pairs == 0 || state.due_ms > now_ms {
-        return Ok(OpResult::End { more: false });
+        return Ok(OpResult::Expire { more: false });
     }
     let mut next_ms = now_ms.saturating_add(LOOK_AHEAD_MS);
     let to = Bound::Excluded(keys::due_from(next_ms));
-    let pairs = batch.range(keys::due_from(state.due_ms), to, LOOK_AT_ONCE + 1)?;
+    let pairs = batch.range(keys::due_from(state.due_ms), to, CHECKS_PER_ENTRY_MAX + 1)?;
     // Any `x` pair added below may lower this value again.
     batch.state.extension.due_ms = next_ms;
     for (number, (pair, _)) in pairs.iter().enumerate() {
-        let (at_ms, what) = keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("invalid key in the expiry index".into()))?;
-        let is_done = match what {
-            _ if at_ms > now_ms || number == LOOK_AT_ONCE || batch.written.is_full() => false,
-            Due::Key(key) => end_key(batch, key, Cause::Expiry, |it| (it.lease, it.due_ms) == (0, at_ms))?,
-            Due::Lease(id) => look_at_lease(batch, id)?,
+        let (at_ms, target) = keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("invalid key in the expiry index".into()))?;
+        let is_done = match target {
+            _ if at_ms > now_ms || number == CHECKS_PER_ENTRY_MAX || batch.written.is_full() => false,
+            Due::Key(key) => expire_key(batch, key, Cause::Expiry, |it| (it.lease, it.due_ms) == (0, at_ms))?,
+            Due::Lease(id) => check_lease(batch, id)?,
         };
         if !is_done {
             next_ms = at_ms;
@@ -350,5 +350,5 @@ pub(super) fn end_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
     }
     let state = &mut batch.state.extension;
     state.due_ms = state.due_ms.min(next_ms);
-    Ok(OpResult::End { more: state.due_ms <= now_ms })
+    Ok(OpResult::Expire { more: state.due_ms <= now_ms })
 }

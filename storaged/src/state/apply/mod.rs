@@ -26,7 +26,7 @@ use batch::Batch;
 use bytes::Bytes;
 use mareedb_config::bounds::TTL_MS_MAX;
 use mareedb_ipc::wire::lasting::command::{
-    Command, IdempotencyKey, LEVEL, Outcome, PARTITION_LEVEL, Rules, Stamp, WATCH_LEVEL, is_newer, unstamp,
+    Command, IdempotencyKey, LEVEL, Outcome, PARTITION_LEVEL, Rules, Stamp, WATCH_LEVEL, is_from_newer_version, unstamp,
 };
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
@@ -59,22 +59,22 @@ impl ApplyContext<'_> {
 
 /// Decodes a committed entry. A quorum has accepted it, so a failure is not bad input: the entry is from a newer
 /// version, or damaged.
-fn read(entry: &LogEntry, payload: &Bytes) -> Result<(Stamp, Command), StoreError> {
+fn decode_entry(entry: &LogEntry, payload: &Bytes) -> Result<(Stamp, Command), StoreError> {
     let at = entry.position;
     match unstamp(payload) {
         Ok((_, Command::Raise { level })) if level > LEVEL => {
-            let what = format!("entry {at} requires format level {level}, but this version supports up to {LEVEL}");
-            Err(StoreError::Newer(what))
+            let message = format!("entry {at} requires format level {level}, but this version supports up to {LEVEL}");
+            Err(StoreError::Newer(message))
         }
         Ok(read) => Ok(read),
-        Err(_) if is_newer(payload) => Err(StoreError::Newer(format!("unknown command in entry {at}"))),
+        Err(_) if is_from_newer_version(payload) => Err(StoreError::Newer(format!("unknown command in entry {at}"))),
         Err(error) => Err(StoreError::Damaged(format!("entry {at}: {error}"))),
     }
 }
 
 /// Returns the minimum revision that a command requires (PART-6). A value that no cluster could have issued is capped,
 /// so that revisions cannot be exhausted.
-fn least_revision(state: &StateRecord, command: &Command, stamp: Stamp) -> Revision {
+fn min_revision(state: &StateRecord, command: &Command, stamp: Stamp) -> Revision {
     let wanted = match command {
         _ if state.level < PARTITION_LEVEL => 0,
         Command::Advance { to: Revision(0) } => {
@@ -105,15 +105,15 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
             None
         }
         EntryBody::Normal(payload) => {
-            let (stamp, command) = read(entry, payload)?;
+            let (stamp, command) = decode_entry(entry, payload)?;
             let next = batch
                 .state
                 .clock
                 .0
                 .checked_add(1)
                 .ok_or_else(|| StoreError::Damaged(format!("entry {}: revisions are exhausted", entry.position)))?;
-            let least = least_revision(&batch.state, &command, stamp);
-            let mut revision = least.max(match command {
+            let minimum = min_revision(&batch.state, &command, stamp);
+            let mut revision = minimum.max(match command {
                 // Advance no further than requested, or clocks that follow each other would never converge.
                 Command::Advance { .. } if batch.state.level >= PARTITION_LEVEL => batch.state.clock,
                 // LIN-3: the revision exceeds all earlier ones, regardless of the leader's clock.
@@ -128,8 +128,8 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
             batch.state.clock = revision;
             batch.state.logged_ms = batch.state.logged_ms.saturating_add(stamp.elapsed_ms.into());
             if failpoint(Failpoint::ExpiryByWallClock) {
-                let leap = revision.unix_ms() - before.1.unix_ms();
-                batch.state.logged_ms += if before.1.0 > 0 { leap } else { 0 };
+                let jump = revision.unix_ms() - before.1.unix_ms();
+                batch.state.logged_ms += if before.1.0 > 0 { jump } else { 0 };
             }
             let context = ApplyContext {
                 revision,
@@ -172,11 +172,11 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
 }
 
 /// Returns the outcome of an already applied entry, as stored in its session (ONCE-1).
-pub(super) fn repeated_outcome(batch: &Batch, entry: &LogEntry) -> Result<Option<Bytes>, StoreError> {
+pub(super) fn stored_outcome(batch: &Batch, entry: &LogEntry) -> Result<Option<Bytes>, StoreError> {
     let EntryBody::Normal(payload) = &entry.body else {
         return Ok(None);
     };
-    let (_, command) = read(entry, payload)?;
+    let (_, command) = decode_entry(entry, payload)?;
     let outcome = match command {
         Command::OpenSession { .. } => encode(&Outcome::SessionOpen).into(),
         Command::Tick
@@ -186,22 +186,22 @@ pub(super) fn repeated_outcome(batch: &Batch, entry: &LogEntry) -> Result<Option
         | Command::Advance { .. } => encode(&Outcome::Ticked).into(),
         Command::Split { .. } => encode(&Outcome::Unsupported).into(),
         Command::Lead { .. } => encode(&Outcome::Led).into(),
-        Command::Raise { .. } => raised(batch),
-        Command::Seal => sealed(batch),
+        Command::Raise { .. } => raise_outcome(batch),
+        Command::Seal => seal_outcome(batch),
         Command::Write { origin, .. }
         | Command::Signed { origin, .. }
         | Command::WriteBy { origin, .. }
-        | Command::WriteAfter { origin, .. } => dedup::repeated_outcome(batch, origin)?,
+        | Command::WriteAfter { origin, .. } => dedup::stored_outcome(batch, origin)?,
     };
     Ok(Some(outcome))
 }
 
-fn raised(batch: &Batch) -> Bytes {
+fn raise_outcome(batch: &Batch) -> Bytes {
     let level = batch.state.level;
     encode(&Outcome::Raised { level }).into()
 }
 
-fn sealed(batch: &Batch) -> Bytes {
+fn seal_outcome(batch: &Batch) -> Bytes {
     let outcome = match batch.state.chain.as_ref().and_then(|chain| chain.seal) {
         Some(SealMark { size, .. }) => Outcome::Sealed { size },
         None => Outcome::Unsupported,
@@ -220,8 +220,8 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         {
             encode(&Outcome::Unsupported).into()
         }
-        Command::BeginSplit(begun) => {
-            split::begin(batch, *begun, context.range)?;
+        Command::BeginSplit(request) => {
+            split::begin(batch, *request, context.range)?;
             encode(&Outcome::Ticked).into()
         }
         Command::EndSplit { child } => {
@@ -259,7 +259,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
             if level >= CHAIN_LEVEL && batch.state.chain.is_none() {
                 batch.state.chain = Some(Chain::begin(context.index, context.revision));
             }
-            raised(batch)
+            raise_outcome(batch)
         }
         Command::Seal => {
             if let Some(chain) = &mut batch.state.chain {
@@ -269,16 +269,16 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
                     previous: chain.seal.map_or(0, |seal| seal.size),
                 });
             }
-            sealed(batch)
+            seal_outcome(batch)
         }
         Command::Write { origin, epoch, idempotency, txn } => {
             dedup::write(batch, origin, epoch, idempotency, false, &txn, context)?
         }
-        Command::WriteBy { origin, epoch, idempotency, txn, by }
-        | Command::WriteAfter { origin, epoch, idempotency, txn, by, .. } => {
-            batch.by = by;
+        Command::WriteBy { origin, epoch, idempotency, txn, by: user }
+        | Command::WriteAfter { origin, epoch, idempotency, txn, by: user, .. } => {
+            batch.user = user;
             let outcome = dedup::write(batch, origin, epoch, idempotency, false, &txn, context);
-            batch.by.clear();
+            batch.user.clear();
             outcome?
         }
         Command::Signed { origin, epoch, idempotency_key: key, txn, .. } => {

@@ -6,7 +6,7 @@
 //! ([`abandoned_restore`]).
 
 use super::batch::Batch;
-use super::txn::{Stop, validation};
+use super::txn::{Abort, validation};
 use super::{ApplyContext, abandoned_restore, dedup, expiry, retained_prefixes, write};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
@@ -22,34 +22,34 @@ use std::collections::BTreeSet;
 /// wrong.
 const CLOCK_MARGIN_MS: u64 = 60_000;
 
-pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext) -> Result<OpResult, Stop> {
+pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext) -> Result<OpResult, Abort> {
     let state = &batch.state.extension;
     let is_abandoned = batch.state.partition.has_abandoned_restore;
     // Only a first step starts a new restore, not a later one of the abandoned restore.
     let is_unused = !state.is_written && if is_abandoned { step.first == 0 } else { state.leases == 0 };
     let mut restore = match state.restore {
         Some(restore) if restore.backup == step.backup => restore,
-        Some(restore) if !restore.is_whole => return Err(Stop::Refused(Outcome::Restoring)),
-        None if is_unused => Restore { backup: step.backup, records: 0, is_whole: false },
-        _ => return Err(Stop::Refused(Outcome::NotEmpty)),
+        Some(restore) if !restore.is_complete => return Err(Abort::Rejected(Outcome::Restoring)),
+        None if is_unused => Restore { backup: step.backup, records: 0, is_complete: false },
+        _ => return Err(Abort::Rejected(Outcome::NotEmpty)),
     };
-    if !restore.is_whole && step.above_unix_ms > context.unix_ms + TTL_MS_MAX {
-        return Err(Stop::invalid("the backup's revisions are more than ten years ahead of this cluster's clock"));
+    if !restore.is_complete && step.above_unix_ms > context.unix_ms + TTL_MS_MAX {
+        return Err(Abort::invalid("the backup's revisions are more than ten years ahead of this cluster's clock"));
     }
     if is_abandoned {
         (batch.state.extension.restore, batch.state.extension.is_written) = (Some(restore), true);
-        abandoned_restore::remove_some(batch)?;
+        abandoned_restore::remove_next_chunk(batch)?;
         // The gateway sends this step again.
-        return Ok(OpResult::End { more: true });
+        return Ok(OpResult::Expire { more: true });
     }
-    if !restore.is_whole {
-        let Some(known) = restore.records.checked_sub(step.first) else {
-            return Err(Stop::invalid(format!(
+    if !restore.is_complete {
+        let Some(already_restored) = restore.records.checked_sub(step.first) else {
+            return Err(Abort::invalid(format!(
                 "record {} of the backup came, record {} is due",
                 step.first, restore.records
             )));
         };
-        let new = step.records.get(usize::try_from(known).unwrap_or(usize::MAX)..);
+        let new = step.records.get(usize::try_from(already_restored).unwrap_or(usize::MAX)..);
         // WATCH-5: continue above every revision that the old cluster has issued.
         let above = Revision::from_unix_ms(step.above_unix_ms.max(context.unix_ms) + CLOCK_MARGIN_MS);
         check(batch, new.unwrap_or_default(), above, context)?;
@@ -61,7 +61,7 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
             add(batch, record, context)?;
             restore.records += 1;
         }
-        restore.is_whole = step.is_last && new.is_some();
+        restore.is_complete = step.is_last && new.is_some();
         let state = &mut batch.state;
         (state.extension.restore, state.extension.is_written) = (Some(restore), true);
         if moves_clock {
@@ -72,17 +72,17 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
             }
         }
     }
-    Ok(OpResult::Restore { records: restore.records, is_whole: restore.is_whole })
+    Ok(OpResult::Restore { records: restore.records, is_complete: restore.is_complete })
 }
 
 pub(super) fn abandon(batch: &mut Batch) -> OpResult {
     let restore = &mut batch.state.extension.restore;
-    match restore.take_if(|restore| !restore.is_whole) {
-        Some(Restore { records, is_whole, .. }) => {
+    match restore.take_if(|restore| !restore.is_complete) {
+        Some(Restore { records, is_complete, .. }) => {
             if batch.state.level >= PARTITION_LEVEL {
                 (batch.state.partition.has_abandoned_restore, batch.state.extension.is_written) = (true, false);
             }
-            OpResult::Restore { records, is_whole }
+            OpResult::Restore { records, is_complete }
         }
         None => OpResult::Done,
     }
@@ -105,7 +105,7 @@ fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String>
 }
 
 /// Checks all records of a step before any is added.
-fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyContext) -> Result<(), Stop> {
+fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyContext) -> Result<(), Abort> {
     let (mut keys, mut leases, mut bytes) = (BTreeSet::new(), BTreeSet::new(), batch.state.data_bytes);
     let mut prefixes: Vec<&[u8]> = batch.state.extension.retained.iter().map(|it| &it.prefix[..]).collect();
     for record in records {
@@ -115,7 +115,7 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
                 let has_lease = lease == 0
                     || batch.state.level >= PARTITION_LEVEL
                     || leases.contains(&lease)
-                    || expiry::living_lease(batch, lease)?.is_some();
+                    || expiry::live_lease(batch, lease)?.is_some();
                 bytes += write::size(&item.key, Some(&item.value));
                 match invalid_item(item, above, has_lease) {
                     None if !context.range.contains(&item.key) => Some("a key of another partition".into()),
@@ -125,18 +125,18 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
                     reason => reason,
                 }
             }
-            Record::Lease { id, ttl_ms, left_ms, by } => {
+            Record::Lease { id, ttl_ms, remaining_ms, by: user } => {
                 let is_new = leases.insert(*id) && batch.get(&keys::lease(*id))?.is_none();
-                let is_possible = is_new && (1..above.0).contains(id) && left_ms <= ttl_ms;
+                let is_valid = is_new && (1..above.0).contains(id) && remaining_ms <= ttl_ms;
                 validation::invalid_ttl(*ttl_ms)
-                    .or_else(|| validation::invalid_user(by))
-                    .or_else(|| (!is_possible).then(|| "an impossible lease".into()))
+                    .or_else(|| validation::invalid_user(user))
+                    .or_else(|| (!is_valid).then(|| "an impossible lease".into()))
             }
             Record::IdempotencyKey { key, outcome, .. } => {
-                let is_possible = (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len())
+                let is_valid = (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len())
                     && outcome.len() <= 2 * mareedb_config::bounds::OUTCOME_BYTES_MAX
                     && matches!(records::read(outcome), Ok(Outcome::Done(_)));
-                (!is_possible).then(|| "an impossible idempotency key".into())
+                (!is_valid).then(|| "an impossible idempotency key".into())
             }
             Record::Retention { prefix, history_ms } => {
                 // The backup's setting overrides the one that the operator configured on the new cluster.
@@ -147,11 +147,11 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
             }
         };
         if let Some(reason) = reason {
-            return Err(Stop::invalid(format!("the backup has {reason}")));
+            return Err(Abort::invalid(format!("the backup has {reason}")));
         }
     }
     if context.rules.quota_bytes > 0 && bytes > context.rules.quota_bytes {
-        return Err(Stop::Refused(Outcome::QuotaExceeded));
+        return Err(Abort::Rejected(Outcome::QuotaExceeded));
     }
     Ok(())
 }
@@ -162,7 +162,7 @@ fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(),
             let mut expiry = item.expiry.clone();
             if let Some(expiry) = &mut expiry {
                 // A key whose lease is in another partition expires shortly after the restore.
-                if expiry.lease != 0 && expiry::living_lease(batch, expiry.lease)?.is_none() {
+                if expiry.lease != 0 && expiry::live_lease(batch, expiry.lease)?.is_none() {
                     (expiry.lease, expiry.due_ms) = (0, 0);
                 }
                 (expiry.due_ms, expiry.unix_ms) = match expiry.lease {
@@ -176,12 +176,12 @@ fn add(batch: &mut Batch, record: &Record, context: &ApplyContext) -> Result<(),
                 version: item.version,
                 value: Some(item.value.clone()),
                 expiry,
-                by: item.by.clone(),
+                user: item.by.clone(),
             };
             write::restore(batch, &item.key, &version);
         }
-        Record::Lease { id, ttl_ms, left_ms, by } => {
-            expiry::add_lease(batch, *id, *ttl_ms, *left_ms, by.clone(), context)?
+        Record::Lease { id, ttl_ms, remaining_ms, by: user } => {
+            expiry::add_lease(batch, *id, *ttl_ms, *remaining_ms, user.clone(), context)?
         }
         Record::IdempotencyKey { key, fingerprint, outcome } => {
             dedup::restore_key(batch, key, *fingerprint, outcome, context)?

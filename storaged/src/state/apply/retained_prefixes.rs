@@ -5,9 +5,9 @@
 //! removed together once that revision has passed them (WATCH-2).
 
 use super::batch::Batch;
-use super::txn::Stop;
+use super::txn::Abort;
 use super::write::KeyWrite;
-use crate::state::keys::{self, KEY_BYTES_MAX, Past};
+use crate::state::keys::{self, KEY_BYTES_MAX, HistorySpace};
 use crate::state::records::change_list::RetainedChange;
 use crate::state::records::{Retained, StateRecord, VersionRef};
 use bytes::Bytes;
@@ -41,7 +41,7 @@ pub(super) fn invalid_reason(others: &[&[u8]], prefix: &[u8], history_ms: u64) -
 }
 
 /// Sets the retention period of a prefix from now on. A `history_ms` of 0 resets it to that of other keys.
-pub(super) fn set(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -> Result<OpResult, Stop> {
+pub(super) fn set(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -> Result<OpResult, Abort> {
     let all = &mut state.extension.retained;
     if history_ms == 0 {
         all.retain(|retained| retained.prefix != prefix);
@@ -49,7 +49,7 @@ pub(super) fn set(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -> R
     }
     let others: Vec<&[u8]> = all.iter().map(|it| &it.prefix[..]).filter(|other| other != prefix).collect();
     if let Some(reason) = invalid_reason(&others, prefix, history_ms) {
-        return Err(Stop::invalid(reason));
+        return Err(Abort::invalid(reason));
     }
     match all.iter_mut().find(|retained| retained.prefix == prefix) {
         Some(retained) => retained.history_ms = history_ms,
@@ -66,18 +66,18 @@ pub(super) fn set(state: &mut StateRecord, prefix: &Bytes, history_ms: u64) -> R
 }
 
 /// Records a change if its key is under a retained prefix. `old` is the superseded version and its encoding.
-pub(super) fn keep(batch: &mut Batch, write: &KeyWrite, old: Option<(&VersionRef<'_>, &Bytes)>) {
+pub(super) fn record_change(batch: &mut Batch, write: &KeyWrite, old: Option<(&VersionRef<'_>, &Bytes)>) {
     let mut all = batch.state.extension.retained.iter();
     let Some(id) = all.find(|it| write.key.starts_with(&it.prefix)).map(|it| it.id) else {
         return;
     };
     let revision = batch.state.clock;
-    let change: RetainedChange<'_> = (write.kind(), old.map(|(old, _)| old.modified), &batch.by);
+    let change: RetainedChange<'_> = (write.kind(), old.map(|(old, _)| old.modified), &batch.user);
     let change = encode(&change).into();
     batch.add_history(keys::retained_change(id, revision, &write.key), change);
     if let Some((old, raw)) = old {
         let key = keys::superseded(&write.key, old.modified, revision);
         batch.retained_bytes += (key.len() + raw.len()) as u64;
-        batch.add_history(Past::Retained.key(key), raw.clone());
+        batch.add_history(HistorySpace::Retained.key(key), raw.clone());
     }
 }

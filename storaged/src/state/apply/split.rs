@@ -11,7 +11,7 @@ use crate::state::records::{Partitioning, Splitting, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotMeta};
-use mareedb_ipc::wire::lasting::partition::{BORDER_BYTES_MAX, Split, SplitRefusal};
+use mareedb_ipc::wire::lasting::partition::{BOUNDARY_BYTES_MAX, Split, SplitRejection};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::ops::Bound;
 
@@ -28,18 +28,18 @@ pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result
         return Ok(());
     }
     // REC-3: a child that already exists cannot be rejected.
-    let refusal =
-        refusal(batch, &split.at, range)?.filter(|why| !split.members.is_empty() || *why == SplitRefusal::Outside);
+    let rejection =
+        rejection(batch, &split.at, range)?.filter(|reason| !split.members.is_empty() || *reason == SplitRejection::Outside);
     let partition = &mut batch.state.partition;
-    partition.last_split = Some((split.child, refusal));
-    if refusal.is_none() {
+    partition.last_split = Some((split.child, rejection));
+    if rejection.is_none() {
         partition.range =
             Some(KeyRange { start: range.start.clone(), end: split.at.clone(), epoch: split.child.0.into() });
         partition.splitting = Some(Splitting {
             child: split.child,
             range: KeyRange { start: split.at, ..range.clone() },
             members: split.members,
-            first: Bytes::new(),
+            child_record: Bytes::new(),
         });
         partition.sweep_from = Some(Bytes::new());
         // A restore needs all keys in one group.
@@ -48,13 +48,13 @@ pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result
     Ok(())
 }
 
-fn refusal(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<Option<SplitRefusal>, StoreError> {
-    Ok(if *at == range.start || !range.contains(at) || at.len() > BORDER_BYTES_MAX {
-        Some(SplitRefusal::Outside)
+fn rejection(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<Option<SplitRejection>, StoreError> {
+    Ok(if *at == range.start || !range.contains(at) || at.len() > BOUNDARY_BYTES_MAX {
+        Some(SplitRejection::Outside)
     } else if batch.state.extension.is_restoring() {
-        Some(SplitRefusal::Restoring)
+        Some(SplitRejection::Restoring)
     } else if batch.state.partition.has_on_expiry && writes_across(batch, at, range)? {
-        Some(SplitRefusal::OnExpiry)
+        Some(SplitRejection::OnExpiry)
     } else {
         None
     })
@@ -83,15 +83,15 @@ fn writes_across(batch: &Batch, at: &[u8], range: &KeyRange) -> Result<bool, Sto
 /// once the chain includes that entry's leaf.
 ///
 /// The child's log continues from that index, so that it inherits the chain. Its terms restart from zero.
-pub(crate) fn keep_first_record(state: &mut StateRecord) {
+pub(crate) fn save_child_record(state: &mut StateRecord) {
     let (Some(splitting), Some(last)) = (&state.partition.splitting, state.meta.last_applied) else {
         return;
     };
-    if !splitting.first.is_empty() {
+    if !splitting.child_record.is_empty() {
         return;
     }
     let at = LogPosition { term: 0, ..last };
-    let mut first = StateRecord {
+    let mut child_record = StateRecord {
         meta: SnapshotMeta { last_applied: Some(at), membership: Some((at, splitting.members.clone())) },
         digest: 0,
         elected_term: 0,
@@ -105,11 +105,11 @@ pub(crate) fn keep_first_record(state: &mut StateRecord) {
         },
         ..state.clone()
     };
-    if let Some(chain) = &mut first.chain {
+    if let Some(chain) = &mut child_record.chain {
         chain.seal = None;
     }
     if let Some(splitting) = &mut state.partition.splitting {
-        splitting.first = first.encode().into();
+        splitting.child_record = child_record.encode().into();
     }
 }
 
@@ -142,7 +142,7 @@ pub(super) fn sweep(batch: &mut Batch, range: &KeyRange) -> Result<(), StoreErro
         })?;
     }
     for (key, raw) in found {
-        write::forget(batch, &key[1..], &raw)?;
+        write::remove_foreign(batch, &key[1..], &raw)?;
     }
     let above = (is_below && !range.end.is_empty()).then(|| range.end.clone());
     batch.state.partition.sweep_from = next.or(above);

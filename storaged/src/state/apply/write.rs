@@ -45,20 +45,20 @@ impl KeyWrite {
 
 /// The writes of one entry. Each key appears once, because a key has only one version per revision.
 #[derive(Default)]
-pub(super) struct Written {
+pub(super) struct WriteSet {
     writes: Vec<KeyWrite>,
     /// An index of the keys in `writes`. It is filled lazily, because most entries never query it.
     keys: BTreeSet<Bytes>,
     key_bytes: usize,
     superseded_bytes: usize,
     /// The keys written by the `on_expiry` puts of other keys.
-    pub(super) put_by_ends: BTreeSet<Bytes>,
+    pub(super) put_on_expiry: BTreeSet<Bytes>,
     /// The number and size of the keys that the entry has counted or sorted.
     pub(super) scanned: (usize, usize),
 }
 
-impl Written {
-    pub(super) fn has(&mut self, key: &[u8]) -> bool {
+impl WriteSet {
+    pub(super) fn contains(&mut self, key: &[u8]) -> bool {
         let new = &self.writes[self.keys.len()..];
         self.keys.extend(new.iter().map(|write| write.key.clone()));
         self.keys.contains(key)
@@ -80,7 +80,7 @@ impl Written {
     pub(super) fn clear(&mut self) {
         self.writes.clear();
         self.keys.clear();
-        self.put_by_ends.clear();
+        self.put_on_expiry.clear();
         (self.key_bytes, self.superseded_bytes, self.scanned) = (0, 0, (0, 0));
     }
 }
@@ -125,14 +125,14 @@ pub(super) fn put(
         version: continued.map_or(1, |old| old.version + 1),
         value: Some(value.clone()),
         expiry,
-        by: batch.by.clone(),
+        user: batch.user.clone(),
     };
     let old = old.as_ref().zip(before.as_ref());
     if let Some((old, raw)) = old {
         supersede(batch, key, old, raw, revision)?;
     }
     let write = KeyWrite { key: key.clone(), value: new.value.clone(), cause };
-    retained_prefixes::keep(batch, &write, old);
+    retained_prefixes::record_change(batch, &write, old);
     set_current(batch, current, before.as_ref(), &new, write);
     Ok(())
 }
@@ -149,10 +149,10 @@ fn set_current(batch: &mut Batch, current: Vec<u8>, before: Option<&Bytes>, new:
         expiry::attach(batch, &write.key, expiry);
     }
     batch.replace(current, before, Some(new.encode()));
-    note(batch, write);
+    record_write(batch, write);
 }
 
-fn note(batch: &mut Batch, write: KeyWrite) {
+fn record_write(batch: &mut Batch, write: KeyWrite) {
     batch.written.key_bytes += write.key.len();
     batch.written.writes.push(write);
 }
@@ -165,12 +165,12 @@ pub(super) fn delete(batch: &mut Batch, key: &Bytes, cause: Cause) -> Result<boo
         return Ok(false);
     };
     let old = VersionRef::decode(&raw)?;
-    let is_said = supersede(batch, key, &old, &raw, revision)?;
+    let has_end_revision = supersede(batch, key, &old, &raw, revision)?;
     batch.replace(current, Some(&raw), None);
     let write = KeyWrite { key: key.clone(), value: None, cause };
-    retained_prefixes::keep(batch, &write, Some((&old, &raw)));
-    note(batch, write);
-    if is_said {
+    retained_prefixes::record_change(batch, &write, Some((&old, &raw)));
+    record_write(batch, write);
+    if has_end_revision {
         return Ok(true);
     }
     let deletion = Version {
@@ -179,7 +179,7 @@ pub(super) fn delete(batch: &mut Batch, key: &Bytes, cause: Cause) -> Result<boo
         version: old.version,
         value: None,
         expiry: None,
-        by: String::new(),
+        user: String::new(),
     };
     let history = keys::history(key, revision);
     // A deletion counts as superseded immediately, because it leaves no current version.
@@ -189,13 +189,13 @@ pub(super) fn delete(batch: &mut Batch, key: &Bytes, cause: Cause) -> Result<boo
 }
 
 /// Removes a key that belongs to another partition, without recording a change. `raw` is its encoded version.
-pub(super) fn forget(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
+pub(super) fn remove_foreign(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
     let old = VersionRef::decode(raw)?;
     if raw.len() >= large_bytes() {
         // Garbage collection of the history is what releases the value in its value file (SM-13).
         supersede(batch, key, &old, raw, batch.state.clock)?;
     } else {
-        uncount(batch, key, &old)?;
+        release_version(batch, key, &old)?;
     }
     batch.replace(keys::current(key), Some(raw), None);
     Ok(())
@@ -203,14 +203,14 @@ pub(super) fn forget(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), S
 
 /// Deletes a key, whose version is `raw`, without keeping that version in the history.
 pub(super) fn erase(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
-    uncount(batch, key, &VersionRef::decode(raw)?)?;
+    release_version(batch, key, &VersionRef::decode(raw)?)?;
     batch.replace(keys::current(key), Some(raw), None);
-    note(batch, KeyWrite { key: Bytes::copy_from_slice(key), value: None, cause: Cause::Request });
+    record_write(batch, KeyWrite { key: Bytes::copy_from_slice(key), value: None, cause: Cause::Request });
     Ok(())
 }
 
 /// Removes a version that is no longer current from the data size and from the expiry or lease index.
-fn uncount(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) -> Result<(), StoreError> {
+fn release_version(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) -> Result<(), StoreError> {
     // SM-5: the version was counted when it was written.
     let left = batch.state.data_bytes.checked_sub(size(key, old.value));
     batch.state.data_bytes = left.ok_or_else(|| StoreError::Damaged("SM-5: the recorded data size is less than the actual size".into()))?;
@@ -230,7 +230,7 @@ fn supersede(
     raw: &Bytes,
     revision: Revision,
 ) -> Result<bool, StoreError> {
-    uncount(batch, key, old)?;
+    release_version(batch, key, old)?;
     batch.written.superseded_bytes += raw.len();
     batch.superseded_bytes += (key.len() + raw.len()) as u64;
     let has_level = batch.state.level > 0;

@@ -15,7 +15,7 @@ const VALUE_DIVISOR: usize = 64;
 type Pairs = HashMap<Vec<u8>, Option<Bytes>>;
 
 /// A cache with two generations. When the young generation is full, the old one is evicted.
-pub(crate) struct Recent {
+pub(crate) struct WriteCache {
     young: Pairs,
     old: Pairs,
     /// Size of `young`.
@@ -24,14 +24,14 @@ pub(crate) struct Recent {
     is_used: bool,
 }
 
-impl Recent {
+impl WriteCache {
     /// Creates a cache that holds up to `bytes_max` bytes.
-    pub(crate) fn new(bytes_max: usize) -> Recent {
-        Recent { young: Pairs::new(), old: Pairs::new(), bytes: 0, bytes_max: bytes_max / 2, is_used: false }
+    pub(crate) fn new(bytes_max: usize) -> WriteCache {
+        WriteCache { young: Pairs::new(), old: Pairs::new(), bytes: 0, bytes_max: bytes_max / 2, is_used: false }
     }
 
     /// Returns whether the key is in a cached keyspace: current versions, idempotency keys or leases.
-    pub(super) fn keeps(key: &[u8]) -> bool {
+    pub(super) fn is_cacheable(key: &[u8]) -> bool {
         matches!(key.first(), Some(b'd' | b'i' | b'l'))
     }
 
@@ -65,11 +65,11 @@ impl Recent {
             self.young.insert(key, value);
         }
         if self.bytes > self.bytes_max {
-            self.forget_old();
+            self.rotate();
         }
     }
 
-    fn forget_old(&mut self) {
+    fn rotate(&mut self) {
         self.old = std::mem::take(&mut self.young);
         self.bytes = 0;
     }
@@ -82,7 +82,7 @@ impl Recent {
     pub(crate) fn shrink(&mut self, bytes_max: usize) {
         self.bytes_max = bytes_max / 2;
         if !std::mem::take(&mut self.is_used) {
-            self.forget_old();
+            self.rotate();
         }
     }
 
@@ -100,37 +100,37 @@ mod tests {
     use super::*;
 
     #[test]
-    fn what_was_used_last_is_kept_and_memory_is_bounded() {
-        let mut recent = Recent::new(64 << 10);
+    fn recently_used_pairs_stay_cached_and_memory_is_bounded() {
+        let mut cache = WriteCache::new(64 << 10);
         let value = Bytes::from(vec![7; 100]);
         for number in 0..10_000u32 {
             let key = number.to_be_bytes().to_vec();
-            assert_eq!(recent.get(&key), None);
-            recent.put(key, Some(value.clone()));
-            assert_eq!(recent.get(&0u32.to_be_bytes()), Some(Some(value.clone())));
-            let kept = recent.young.len() + recent.old.len();
+            assert_eq!(cache.get(&key), None);
+            cache.put(key, Some(value.clone()));
+            assert_eq!(cache.get(&0u32.to_be_bytes()), Some(Some(value.clone())));
+            let kept = cache.young.len() + cache.old.len();
             assert!(kept * (100 + 4 + PAIR_EXTRA_BYTES) <= 65 << 10);
         }
         for _ in 0..3 {
-            recent.shrink(64 << 10);
+            cache.shrink(64 << 10);
         }
-        assert_eq!((recent.young.len(), recent.old.len(), recent.bytes), (0, 0, 0));
+        assert_eq!((cache.young.len(), cache.old.len(), cache.bytes), (0, 0, 0));
     }
 
     #[test]
-    fn sm_11_a_later_value_replaces_an_earlier_one_wherever_that_is() {
-        let mut recent = Recent::new(64 << 10);
+    fn sm_11_a_put_replaces_the_value_in_either_generation() {
+        let mut cache = WriteCache::new(64 << 10);
         let (key, small, large) = (b"key", Bytes::from("value"), Bytes::from(vec![0; 1000]));
         for is_old in [false, true] {
             for value in [None, Some(small.clone()), Some(large.clone())] {
-                recent.put(key.to_vec(), Some(small.clone()));
+                cache.put(key.to_vec(), Some(small.clone()));
                 if is_old {
-                    recent.forget_old();
+                    cache.rotate();
                 }
-                recent.put(key.to_vec(), value.clone());
+                cache.put(key.to_vec(), value.clone());
                 // Oversized values are not cached.
                 let known = value != Some(large.clone());
-                assert_eq!(recent.get(key), known.then_some(value));
+                assert_eq!(cache.get(key), known.then_some(value));
             }
         }
     }

@@ -27,7 +27,7 @@ use std::ops::Bound;
 /// Size of a full tile of leaves.
 const TILE_BYTES: usize = LEAF_BYTES << HEIGHT;
 /// Maximum number of tiles pruned per call.
-const PRUNE_AT_ONCE: u64 = 4096;
+const PRUNE_BATCH_SIZE: u64 = 4096;
 
 /// The part of the chain that is stored in the state record.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -43,7 +43,7 @@ pub(super) struct Chain {
 
 /// The leaves and hashes that a batch appends to the chain.
 #[derive(Default)]
-pub(super) struct Added {
+pub(super) struct ChainDelta {
     /// Encoded leaves.
     leaves: Vec<u8>,
     /// Roots of the newly completed subtrees, for the heights that are stored.
@@ -67,9 +67,9 @@ impl Chain {
     }
 
     /// Adds the leaves of a batch.
-    pub(super) fn extend(&mut self, entries: &NewLeaves) -> Added {
+    pub(super) fn extend(&mut self, entries: &NewLeaves) -> ChainDelta {
         let leaves = entries.leaves();
-        let mut added = Added { leaves: Vec::with_capacity(leaves.len() * LEAF_BYTES), hashes: Vec::new() };
+        let mut added = ChainDelta { leaves: Vec::with_capacity(leaves.len() * LEAF_BYTES), hashes: Vec::new() };
         for leaf in leaves {
             let number = self.tree.size();
             added.leaves.extend_from_slice(&leaf.encode());
@@ -117,7 +117,7 @@ impl Leaves {
     }
 
     /// Returns the changes that truncate the stored tiles to the shorter `chain`.
-    pub(super) fn cut_back(pin: &Pin, chain: &Chain) -> Result<Changes, StoreError> {
+    pub(super) fn truncate(pin: &Pin, chain: &Chain) -> Result<Changes, StoreError> {
         let (size, mut changes) = (chain.tree.size(), Changes::new());
         for level in 0..u64::BITS / HEIGHT {
             let first = keys::tile(level, size >> (level.max(1) * HEIGHT));
@@ -140,7 +140,7 @@ impl Leaves {
     }
 
     /// Returns the pairs that a batch must write to store `added`.
-    pub(super) fn changes(&self, added: &Added) -> Vec<Change> {
+    pub(super) fn changes(&self, added: &ChainDelta) -> Vec<Change> {
         let mut changes = added.hashes.clone();
         if self.open.len() + added.leaves.len() >= TILE_BYTES {
             let leaves = Bytes::from([&self.open[..], &added.leaves].concat());
@@ -152,13 +152,13 @@ impl Leaves {
     }
 
     /// Appends the leaves. Must be called when the pairs from [`Leaves::changes`] become visible.
-    pub(super) fn extend(&mut self, added: &Added) {
+    pub(super) fn extend(&mut self, added: &ChainDelta) {
         self.open.extend_from_slice(&added.leaves);
-        let whole = self.open.len() / TILE_BYTES;
-        if whole > 0 {
-            self.open.drain(..whole * TILE_BYTES);
+        let full_tiles = self.open.len() / TILE_BYTES;
+        if full_tiles > 0 {
+            self.open.drain(..full_tiles * TILE_BYTES);
             self.open.shrink_to(2 * TILE_BYTES);
-            self.open_tile += whole as u64;
+            self.open_tile += full_tiles as u64;
         }
     }
 
@@ -172,7 +172,7 @@ impl Leaves {
     pub(super) fn prune(&mut self, bytes: u64) -> Changes {
         let first = self.oldest_tile;
         let kept_from = self.open_tile.saturating_sub(bytes / TILE_BYTES as u64);
-        self.oldest_tile = kept_from.clamp(first, first + PRUNE_AT_ONCE);
+        self.oldest_tile = kept_from.clamp(first, first + PRUNE_BATCH_SIZE);
         let pruned = first..self.oldest_tile;
         pruned.map(|tile| (keys::tile(0, tile), None)).collect()
     }

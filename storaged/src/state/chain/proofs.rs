@@ -7,7 +7,7 @@ use crate::state::tree::Pin;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
-use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainError, ChainQuery, Inclusion};
+use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, Inclusion};
 use mareedb_trust::Hash;
 use mareedb_trust::hash::leaf_hash;
 use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf};
@@ -24,13 +24,13 @@ pub(crate) struct ChainReader {
 
 /// The reason why a query failed.
 enum Failure {
-    Question(ChainError),
+    Query(ChainError),
     Store(StoreError),
 }
 
 impl From<ChainError> for Failure {
     fn from(error: ChainError) -> Failure {
-        Failure::Question(error)
+        Failure::Query(error)
     }
 }
 
@@ -48,26 +48,26 @@ impl From<ProofError> for Failure {
 
 impl ChainReader {
     /// Executes a query. The outer error is a storage failure; the inner error is a rejection of the query.
-    pub(crate) fn answer(&self, query: ChainQuery) -> Result<Result<ChainAnswer, ChainError>, StoreError> {
-        match self.try_answer(query) {
-            Ok(answer) => Ok(Ok(answer)),
-            Err(Failure::Question(error)) => Ok(Err(error)),
+    pub(crate) fn query(&self, query: ChainQuery) -> Result<Result<ChainQueryResponse, ChainError>, StoreError> {
+        match self.try_query(query) {
+            Ok(response) => Ok(Ok(response)),
+            Err(Failure::Query(error)) => Ok(Err(error)),
             Err(Failure::Store(error)) => Err(error),
         }
     }
 
-    fn try_answer(&self, query: ChainQuery) -> Result<ChainAnswer, Failure> {
+    fn try_query(&self, query: ChainQuery) -> Result<ChainQueryResponse, Failure> {
         Ok(match query {
             ChainQuery::Newest { min_index } => {
                 let size = min_index.saturating_add(1);
                 self.check_reached(size.saturating_sub(self.chain.first_index))?;
-                ChainAnswer::Head(self.chain.head())
+                ChainQueryResponse::Head(self.chain.head())
             }
-            ChainQuery::Head { size } => ChainAnswer::Head(self.head(size)?),
-            ChainQuery::Find { revision } => ChainAnswer::Found(self.find(revision)?),
+            ChainQuery::Head { size } => ChainQueryResponse::Head(self.head(size)?),
+            ChainQuery::Find { revision } => ChainQueryResponse::Found(self.find(revision)?),
             ChainQuery::Inclusion { leaf, size } => {
                 let ranges = inclusion_ranges(leaf, size)?;
-                ChainAnswer::Inclusion(Inclusion {
+                ChainQueryResponse::Inclusion(Inclusion {
                     leaf,
                     head: self.head(size)?,
                     data: self.read_leaves(leaf..leaf + 1)?,
@@ -76,14 +76,14 @@ impl ChainReader {
             }
             ChainQuery::Consistency { from, to } => {
                 let ranges = consistency_ranges(from, to)?;
-                ChainAnswer::Consistency { to: self.head(to)?, from: self.head(from)?, path: self.roots(&ranges)? }
+                ChainQueryResponse::Consistency { to: self.head(to)?, from: self.head(from)?, path: self.roots(&ranges)? }
             }
             ChainQuery::Hashes { level, tile, width } => {
                 let hashes = self.hashes(level, self.tile_range(level, tile, width)?)?;
-                ChainAnswer::Tile(hashes.concat().into())
+                ChainQueryResponse::Tile(hashes.concat().into())
             }
             ChainQuery::Leaves { tile, width } => {
-                ChainAnswer::Tile(self.read_leaves(self.tile_range(0, tile, width)?)?)
+                ChainQueryResponse::Tile(self.read_leaves(self.tile_range(0, tile, width)?)?)
             }
         })
     }
@@ -99,8 +99,8 @@ impl ChainReader {
     /// Returns the positions of the first `width` hashes of a tile.
     fn tile_range(&self, level: u32, tile: u64, width: u64) -> Result<Range<u64>, ChainError> {
         if !(1..=WIDTH).contains(&width) {
-            let why = format!("tile width must be 1 to {WIDTH}, got {width}");
-            return Err(ChainError::Invalid(why));
+            let reason = format!("tile width must be 1 to {WIDTH}, got {width}");
+            return Err(ChainError::Invalid(reason));
         }
         let first = tile.saturating_mul(WIDTH);
         let end = first.saturating_add(width);
@@ -140,8 +140,8 @@ impl ChainReader {
             hashes.extend(Hash::try_from(&pair?.1[..]));
         }
         if hashes.len() as u64 != numbers.end - numbers.start {
-            let what = format!("some of hashes {numbers:?} at level {level} of the chain are missing");
-            return Err(StoreError::Damaged(what).into());
+            let message = format!("some of hashes {numbers:?} at level {level} of the chain are missing");
+            return Err(StoreError::Damaged(message).into());
         }
         Ok(hashes)
     }

@@ -28,13 +28,13 @@ impl TilesCheck {
     /// Returns a description of the problem if the pair is invalid.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8]) -> Result<(), String> {
         let (level, number) = keys::parse_tile(key).ok_or("invalid chain key")?;
-        let is_right = match (level, Hash::try_from(value)) {
+        let is_valid = match (level, Hash::try_from(value)) {
             (0, _) => self.add_leaves(number, value),
             (1, Ok(root)) => self.add_tile_root(number, root),
             (_, Ok(root)) => self.expected.remove(&(level, number)) == Some(root),
             (_, Err(_)) => false,
         };
-        match (is_right, level) {
+        match (is_valid, level) {
             (true, _) => Ok(()),
             (false, 0) => Err(format!("tile {number} of the chain is invalid")),
             (false, _) => {
@@ -72,7 +72,7 @@ impl TilesCheck {
     }
 
     /// Returns whether the pairs seen so far form exactly `chain`, apart from pruned leaves.
-    pub(crate) fn is_chain(&self, chain: Option<&Chain>) -> bool {
+    pub(crate) fn matches_chain(&self, chain: Option<&Chain>) -> bool {
         let mut tree = self.tree.clone();
         self.open.iter().for_each(|leaf| tree.push(*leaf));
         let newest = tree.size().checked_sub(1).map(|leaf| leaf / WIDTH);

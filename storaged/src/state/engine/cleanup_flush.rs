@@ -4,7 +4,7 @@
 //! omits what the next compaction would drop: expired history and shadowed versions. Little more than tombstones
 //! remains.
 
-use super::compaction_horizon::Horizon;
+use super::compaction_horizon::CompactionHorizon;
 use super::forced_compaction::pair_bytes;
 use super::{Lsm, RUNS_MAX};
 use crate::state::error::StoreError;
@@ -17,16 +17,16 @@ use std::sync::Arc;
 /// Returns the newest version of each key, without expired history. Earlier reads keep using the memtables (SM-4).
 fn needed_pairs(
     memtables: &[Arc<Memtable>],
-    horizon: Horizon,
+    horizon: CompactionHorizon,
 ) -> impl Iterator<Item = lsm_tree::Result<InternalValue>> {
     let newest = MvccStream::new(Merger::new(memtables.iter().map(|memtable| memtable.iter().map(Ok)).collect()));
-    let is_expired = move |pair: &InternalValue| !pair.key.is_tombstone() && horizon.is_behind(&pair.key.user_key);
+    let is_expired = move |pair: &InternalValue| !pair.key.is_tombstone() && horizon.is_expired(&pair.key.user_key);
     newest.filter(move |pair| !pair.as_ref().is_ok_and(is_expired))
 }
 
 impl Lsm {
     /// Checks that the disk has space for [`Lsm::flush_for_cleanup`] and for `value_bytes` of value files.
-    pub(crate) fn check_cleanup_flush(&self, horizon: Horizon, value_bytes: u64) -> Result<(), StoreError> {
+    pub(crate) fn check_cleanup_flush(&self, horizon: CompactionHorizon, value_bytes: u64) -> Result<(), StoreError> {
         if self.tree.l0_run_count() >= RUNS_MAX {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
         }
@@ -38,7 +38,7 @@ impl Lsm {
     /// Flushes the sealed memtables without the history before `horizon`.
     ///
     /// SM-6: the state record in those memtables, or an earlier one, must already reject reads of that history.
-    pub(crate) fn flush_for_cleanup(&self, horizon: Horizon, watermark: u64) -> Result<(), StoreError> {
+    pub(crate) fn flush_for_cleanup(&self, horizon: CompactionHorizon, watermark: u64) -> Result<(), StoreError> {
         let _no_other_flush = self.tree.get_flush_lock();
         let sealed = self.sealed.lock().clone();
         let ids: Vec<_> = sealed.iter().map(|memtable| memtable.id()).collect();

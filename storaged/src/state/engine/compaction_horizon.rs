@@ -20,11 +20,11 @@ const SPACES: [(&[u8], &[u8]); 2] = [(b"c", b"d"), (b"h", b"i")];
 
 /// The point before which compaction may drop history.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Horizon {
+pub(crate) struct CompactionHorizon {
     /// Versions superseded before this revision may be dropped.
     pub(crate) revision: Revision,
     /// Batches below this sequence number superseded only versions that may be dropped.
-    pub(crate) number: u64,
+    pub(crate) seqno: u64,
 }
 
 /// A tree's compaction horizon, shared with its compaction filters.
@@ -33,15 +33,15 @@ pub(super) struct SharedHorizon(Arc<[AtomicU64; 2]>);
 
 impl SharedHorizon {
     /// Advances the horizon. It never moves backwards.
-    pub(super) fn advance(&self, to: Horizon) {
-        let [revision, number] = &*self.0;
+    pub(super) fn advance(&self, to: CompactionHorizon) {
+        let [revision, seqno] = &*self.0;
         revision.fetch_max(to.revision.0, Ordering::Relaxed);
-        number.fetch_max(to.number, Ordering::Relaxed);
+        seqno.fetch_max(to.seqno, Ordering::Relaxed);
     }
 
-    pub(super) fn get(&self) -> Horizon {
-        let [revision, number] = &*self.0;
-        Horizon { revision: Revision(revision.load(Ordering::Relaxed)), number: number.load(Ordering::Relaxed) }
+    pub(super) fn get(&self) -> CompactionHorizon {
+        let [revision, seqno] = &*self.0;
+        CompactionHorizon { revision: Revision(revision.load(Ordering::Relaxed)), seqno: seqno.load(Ordering::Relaxed) }
     }
 }
 
@@ -55,9 +55,9 @@ impl Factory for SharedHorizon {
     }
 }
 
-impl CompactionFilter for Horizon {
+impl CompactionFilter for CompactionHorizon {
     fn filter_item(&mut self, item: ItemAccessor<'_>, _: &Context) -> lsm_tree::Result<Verdict> {
-        Ok(if self.is_behind(item.key()) {
+        Ok(if self.is_expired(item.key()) {
             // Any other verdict leaves a tombstone.
             Verdict::Destroy
         } else {
@@ -66,8 +66,8 @@ impl CompactionFilter for Horizon {
     }
 }
 
-impl Horizon {
-    pub(super) fn is_behind(&self, key: &[u8]) -> bool {
+impl CompactionHorizon {
+    pub(super) fn is_expired(&self, key: &[u8]) -> bool {
         // WATCH-2: a change is dropped no earlier than the version that it superseded.
         match keys::parse_changes(key) {
             Some(last) => last < self.revision || failpoint(Failpoint::ChangesEarly),
@@ -77,11 +77,11 @@ impl Horizon {
 
     /// Whether all old versions of a table may be dropped.
     pub(super) fn is_after(&self, table: &Table) -> bool {
-        table.get_highest_seqno() < self.number
+        table.get_highest_seqno() < self.seqno
     }
 
     /// Returns whether every version in a table may be dropped or is deleted by a tombstone in another table.
-    fn is_empty(&self, table: &Table) -> bool {
+    fn is_fully_expired(&self, table: &Table) -> bool {
         let range = &table.metadata.key_range;
         let is_history = SPACES.iter().any(|(from, to)| range.min()[..] >= **from && range.max()[..] < **to);
         is_history && self.is_after(table) && table.tombstone_count() == 0
@@ -91,10 +91,10 @@ impl Horizon {
     /// too.
     pub(super) fn droppable(&self, tables: &[Table]) -> Option<KeyRange> {
         let range = |table: &Table| table.metadata.key_range.clone();
-        let mut empty = tables.iter().filter(|table| self.is_empty(table));
-        let found = empty.find(|found| {
+        let mut expired = tables.iter().filter(|table| self.is_fully_expired(table));
+        let found = expired.find(|found| {
             let mut within = tables.iter().filter(|table| range(found).contains_range(&range(table)));
-            within.all(|table| self.is_empty(table))
+            within.all(|table| self.is_fully_expired(table))
         });
         found.map(range)
     }
@@ -103,7 +103,7 @@ impl Horizon {
     pub(super) fn would_drop(&self, table: &Table) -> lsm_tree::Result<bool> {
         for pair in SPACES.iter().flat_map(|(from, to)| table.range(UserKey::from(*from)..UserKey::from(*to))) {
             let key = pair?.key;
-            if !key.is_tombstone() && self.is_behind(&key.user_key) {
+            if !key.is_tombstone() && self.is_expired(&key.user_key) {
                 return Ok(true);
             }
         }

@@ -5,7 +5,7 @@
 pub(super) const L0_TABLES: usize = 4;
 /// Level 0 is not compacted until it reaches `1 / L0_SIZE_DIVISOR` of the size of the level below, which is rewritten
 /// too.
-const L0_PART: u64 = 2;
+const L0_SIZE_DIVISOR: u64 = 2;
 /// Number of runs at which level 0 is compacted regardless of its size, because every read searches each run.
 pub(super) const L0_RUNS: usize = 16;
 /// The target size of level 1.
@@ -32,7 +32,7 @@ pub(super) fn postponed_bytes(levels: &[Level]) -> Option<u64> {
     }
     // The last level is never compacted further down, regardless of its size.
     let upper = &below[first..below.len() - 1];
-    let is_small = newest.runs < L0_RUNS && newest.bytes * L0_PART < below[first].bytes;
+    let is_small = newest.runs < L0_RUNS && newest.bytes * L0_SIZE_DIVISOR < below[first].bytes;
     (is_small && newest.runs > 1 && !(0..).zip(upper).any(exceeds)).then_some(newest.bytes + below[first].bytes)
 }
 
@@ -54,7 +54,7 @@ mod tests {
     }
 
     #[test]
-    fn little_is_not_merged_with_much_before_reads_would_notice() {
+    fn small_level_zero_compactions_are_postponed_until_runs_accumulate() {
         assert_eq!(postponed(4, 4, &[(6, 200)]), Some(204));
         assert_eq!(postponed(4, 99, &[(6, 200)]), Some(299));
         assert_eq!(postponed(4, 100, &[(6, 200)]), None);

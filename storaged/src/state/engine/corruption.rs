@@ -17,8 +17,8 @@ const XXH3: u8 = 0;
 /// Sanity limit on the sections of a table. A valid table has far fewer.
 const SECTIONS_MAX: u32 = 256;
 
-pub(crate) fn damaged(path: &Path, what: &str) -> StoreError {
-    StoreError::Damaged(format!("{}: {what}", path.display()))
+pub(crate) fn damaged(path: &Path, message: &str) -> StoreError {
+    StoreError::Damaged(format!("{}: {message}", path.display()))
 }
 
 /// Verifies the checksum of the file list that `current` refers to. The list defines which tables exist and how to read
@@ -26,11 +26,11 @@ pub(crate) fn damaged(path: &Path, what: &str) -> StoreError {
 ///
 /// # Errors
 /// Returns an error if the list is damaged or cannot be read.
-pub(crate) fn check_list(dir: &Path) -> Result<(), StoreError> {
-    let (number, sum) = named(dir)?;
+pub(crate) fn check_file_list(dir: &Path) -> Result<(), StoreError> {
+    let (number, checksum) = read_current(dir)?;
     let list = dir.join(format!("v{number}"));
     match fs::read(&list) {
-        Ok(bytes) if xxhash_rust::xxh3::xxh3_128(&bytes) == sum => Ok(()),
+        Ok(bytes) if xxhash_rust::xxh3::xxh3_128(&bytes) == checksum => Ok(()),
         Ok(_) => Err(damaged(&list, "checksum mismatch")),
         Err(error) if error.kind() == ErrorKind::NotFound => Err(damaged(&list, "file is missing, but 'current' refers to it")),
         Err(error) => Err(error.into()),
@@ -58,13 +58,13 @@ pub(crate) fn check_table(path: &Path, checksum: u128) -> Result<(), StoreError>
         return Ok(());
     }
     // Locate the damage. A table is a sequence of checksummed blocks followed by a trailer.
-    let (bytes, mut sound) = (file.stream_position()?, 0);
+    let (bytes, mut valid_bytes) = (file.stream_position()?, 0);
     file.rewind()?;
     while Block::from_reader(&mut file, CompressionType::None).is_ok() {
-        sound = file.stream_position()?;
+        valid_bytes = file.stream_position()?;
     }
-    let what = format!("checksum mismatch from byte {sound} of {bytes} onwards");
-    Err(damaged(path, &what))
+    let message = format!("checksum mismatch from byte {valid_bytes} of {bytes} onwards");
+    Err(damaged(path, &message))
 }
 
 /// Returns the tables in a tree's file list with their checksums. This works even if the tree cannot be opened.
@@ -76,8 +76,8 @@ pub(crate) fn listed_tables(dir: &Path) -> Result<Vec<(PathBuf, u128)>, StoreErr
         let mut bytes = [0; N];
         section.read_exact(&mut bytes).map(|()| bytes)
     }
-    check_list(dir)?;
-    let list = dir.join(format!("v{}", named(dir)?.0));
+    check_file_list(dir)?;
+    let list = dir.join(format!("v{}", read_current(dir)?.0));
     let archive = sfa::Reader::new(&list).map_err(|error| store_error(error.into(), &list))?;
     let section = archive.toc().section(b"tables");
     let section = section.ok_or_else(|| damaged(&list, "the 'tables' section is missing"))?;
@@ -111,9 +111,9 @@ pub(super) fn check_section_counts(dir: &Path) -> Result<(), StoreError> {
     let is_too_large = |path: &Path| -> std::io::Result<bool> {
         let file = fs::File::open(path)?;
         let bytes = file.metadata()?.len();
-        let (mut place, mut count) = ([0; 8], [0; 4]);
-        file.read_exact_at(&mut place, bytes.saturating_sub(16))?;
-        file.read_exact_at(&mut count, u64::from_le_bytes(place).saturating_add(4))?;
+        let (mut offset, mut count) = ([0; 8], [0; 4]);
+        file.read_exact_at(&mut offset, bytes.saturating_sub(16))?;
+        file.read_exact_at(&mut count, u64::from_le_bytes(offset).saturating_add(4))?;
         Ok(u32::from_le_bytes(count) > SECTIONS_MAX)
     };
     for (path, checksum) in listed_tables(dir).unwrap_or_default() {
@@ -140,7 +140,7 @@ pub(super) fn open_error(error: StoreError, dir: &Path) -> StoreError {
 ///
 /// # Errors
 /// Returns an error if `current` is damaged, missing or cannot be read.
-pub(crate) fn named(dir: &Path) -> Result<(u64, u128), StoreError> {
+pub(crate) fn read_current(dir: &Path) -> Result<(u64, u128), StoreError> {
     let current = dir.join("current");
     let bytes = match fs::read(&current) {
         Err(error) if error.kind() == ErrorKind::NotFound => {
@@ -152,8 +152,8 @@ pub(crate) fn named(dir: &Path) -> Result<(u64, u128), StoreError> {
         return Err(damaged(&current, "file is corrupt"));
     }
     let number = u64::from_le_bytes(bytes[..8].try_into().expect("the slice has 8 bytes"));
-    let sum = u128::from_le_bytes(bytes[8..24].try_into().expect("the slice has 16 bytes"));
-    Ok((number, sum))
+    let checksum = u128::from_le_bytes(bytes[8..24].try_into().expect("the slice has 16 bytes"));
+    Ok((number, checksum))
 }
 
 /// Classifies an engine error as either a disk failure or damage to the tree in `path`.
@@ -174,10 +174,10 @@ pub(super) fn store_error(error: lsm_tree::Error, path: &Path) -> StoreError {
 
 /// Converts an engine error from an open tree. On damage, it reads all tables to find the damaged one. That is slow, so
 /// the result is cached in `first_damage`.
-pub(super) fn tree_error(error: lsm_tree::Error, tree: &AnyTree, dir: &Path, first: &OnceLock<String>) -> StoreError {
+pub(super) fn tree_error(error: lsm_tree::Error, tree: &AnyTree, dir: &Path, first_damage: &OnceLock<String>) -> StoreError {
     match store_error(error, dir) {
         StoreError::Damaged(damage) => {
-            StoreError::Damaged(first.get_or_init(|| with_table(damage, tables_of(tree).1)).clone())
+            StoreError::Damaged(first_damage.get_or_init(|| with_table(damage, tables_of(tree).1)).clone())
         }
         other => other,
     }
@@ -186,8 +186,8 @@ pub(super) fn tree_error(error: lsm_tree::Error, tree: &AnyTree, dir: &Path, fir
 fn with_table(damage: String, tables: Vec<(PathBuf, u128)>) -> String {
     // Skip tables that a compaction has since removed. An unreadable table is a different error and is skipped too.
     for (path, checksum) in tables.iter().filter(|(path, _)| path.exists()) {
-        if let Err(StoreError::Damaged(what)) = check_table(path, *checksum) {
-            return format!("{what} ({damage})");
+        if let Err(StoreError::Damaged(message)) = check_table(path, *checksum) {
+            return format!("{message} ({damage})");
         }
     }
     damage
@@ -207,7 +207,7 @@ mod tests {
     use std::io;
 
     #[test]
-    fn a_disk_that_fails_is_not_damage_and_damage_is_no_failure_of_the_disk() {
+    fn io_failures_are_distinguished_from_damage() {
         let io = |kind: ErrorKind| lsm_tree::Error::Io(io::Error::from(kind));
         let dir = Path::new("tree-7");
         for kind in [ErrorKind::StorageFull, ErrorKind::QuotaExceeded, ErrorKind::Other] {
@@ -215,7 +215,7 @@ mod tests {
         }
         for damage in [io(ErrorKind::UnexpectedEof), lsm_tree::Error::Unrecoverable] {
             let error = store_error(damage, dir);
-            assert!(matches!(&error, StoreError::Damaged(why) if why.starts_with("tree-7")), "{error}");
+            assert!(matches!(&error, StoreError::Damaged(reason) if reason.starts_with("tree-7")), "{error}");
         }
     }
 }

@@ -25,7 +25,7 @@ pub(crate) struct Evacuation {
     /// The tables that overlap the range but are not dropped.
     neighbours: Vec<Table>,
     /// The number of compactions that had started when the tables were listed.
-    merges: u64,
+    compactions: u64,
 }
 
 impl Lsm {
@@ -36,7 +36,7 @@ impl Lsm {
 
     /// Plans the evacuation of a table, if it still exists, at least `1 / dead_divisor` of it is dead, and the disk has space for the rest.
     pub(crate) fn plan_evacuation(&self, table: u64, dead_divisor: u64) -> Result<Option<Evacuation>, StoreError> {
-        let merges = *self.merging.lock();
+        let compactions = *self.compaction_lock.lock();
         let version = self.tree.current_version();
         let range = version.iter_tables().find(|it| it.id() == table).map(|it| it.metadata.key_range.clone());
         let is_movable = |range: &KeyRange| range.max()[..] < *FIXED_KEYS.0 || range.min()[..] >= *FIXED_KEYS.1;
@@ -45,7 +45,7 @@ impl Lsm {
         };
         let overlapping = version.iter_tables().filter(|it| range.overlaps_with_key_range(&it.metadata.key_range));
         let (tables, neighbours) = overlapping.cloned().partition(|it| range.contains_range(&it.metadata.key_range));
-        let plan = Evacuation { range, tables, neighbours, merges };
+        let plan = Evacuation { range, tables, neighbours, compactions };
         let bytes: u64 = plan.tables.iter().map(|table| table.metadata.file_size).sum();
         if bytes > BYTES_MAX {
             return Ok(None);
@@ -82,7 +82,7 @@ impl Lsm {
     fn is_live(&self, plan: &Evacuation, pair: &InternalValue) -> Result<bool, StoreError> {
         let key = &pair.key.user_key;
         if !pair.key.is_tombstone() {
-            return Ok(!self.horizon.get().is_behind(key) && self.written_at(key, u64::MAX)? == Some(pair.key.seqno));
+            return Ok(!self.horizon.get().is_expired(key) && self.written_at(key, u64::MAX)? == Some(pair.key.seqno));
         }
         for table in plan.neighbours.iter().filter(|table| table.metadata.key_range.contains_key(key)) {
             if self.map_error(table.range(key.clone()..=key.clone()).next().transpose())?.is_some() {
@@ -94,34 +94,34 @@ impl Lsm {
 
     /// Copies the live pairs into the memtable and returns their size. No other batch may be written concurrently.
     pub(crate) fn copy_live(&self, plan: &Evacuation, pairs: &[InternalValue]) -> Result<u64, StoreError> {
-        let (number, mut bytes) = (self.take_number(), 0);
+        let (seqno, mut bytes) = (self.allocate_seqno(), 0);
         for pair in pairs {
             if self.is_live(plan, pair)? {
                 let key = pair.key.user_key.to_vec();
                 bytes += pair_bytes(&key, &pair.value);
                 match pair.key.is_tombstone() {
-                    true => self.remove(key, number),
-                    false => self.insert(key, &pair.value, number),
+                    true => self.remove(key, seqno),
+                    false => self.insert(key, &pair.value, seqno),
                 }
             }
         }
         // This tombstone for an unused key extends the new table beyond the range that will be dropped.
-        self.remove(FIXED_KEYS.0.to_vec(), number);
+        self.remove(FIXED_KEYS.0.to_vec(), seqno);
         Ok(bytes)
     }
 
     /// Drops the planned tables. All copies must have been flushed. Returns `false` if a compaction or flush has
     /// invalidated the plan.
     pub(crate) fn drop_evacuated(&self, plan: Evacuation) -> Result<bool, StoreError> {
-        let mut merges = self.merging.lock();
+        let mut compactions = self.compaction_lock.lock();
         let _no_flush = self.tree.get_flush_lock();
         let version = self.tree.current_version();
         let within = version.iter_tables().filter(|table| plan.range.contains_range(&table.metadata.key_range));
-        if *merges != plan.merges || within.count() != plan.tables.len() {
+        if *compactions != plan.compactions || within.count() != plan.tables.len() {
             return Ok(false);
         }
-        *merges += 1;
+        *compactions += 1;
         let range = plan.range.min().clone()..=plan.range.max().clone();
-        self.replaced.keep_during(&self.tree, || self.write(|tree| tree.drop_range(range)))
+        self.obsolete.retain_during(&self.tree, || self.write(|tree| tree.drop_range(range)))
     }
 }

@@ -2,7 +2,7 @@
 //! data that they retain.
 
 use super::compaction_policy::L1_BYTES;
-use super::{Engine, Lsm, Merges};
+use super::{Engine, Lsm, CompactionGuard};
 use crate::state::error::StoreError;
 use lsm_tree::AbstractTree;
 use lsm_tree::compaction::PullDown;
@@ -19,36 +19,36 @@ pub(super) fn pair_bytes(key: &[u8], value: &[u8]) -> u64 {
 
 impl Lsm {
     /// Compacts all tables. Returns `false` if there is not enough disk space.
-    pub(crate) fn merge_all(&self, watermark: u64) -> Result<bool, StoreError> {
-        let merges = &mut self.merging.lock();
-        if self.check_room(self.disk_bytes()).is_err() && self.check_cleanup_space(self.live_bytes()?).is_err() {
+    pub(crate) fn compact_all(&self, watermark: u64) -> Result<bool, StoreError> {
+        let compactions = &mut self.compaction_lock.lock();
+        if self.check_space(self.disk_bytes()).is_err() && self.check_cleanup_space(self.live_bytes()?).is_err() {
             return Ok(false);
         }
-        self.merge_with(merges, |tree| tree.major_compact(TABLE_BYTES, watermark)).map(|_| true)
+        self.run_compaction(compactions, |tree| tree.major_compact(TABLE_BYTES, watermark)).map(|_| true)
     }
 
     /// Compacts level 0 into a small level below it, which drops the expired history of recent deletes. Returns whether
     /// a compaction ran.
-    pub(crate) fn merge_newest(&self, watermark: u64) -> Result<bool, StoreError> {
-        self.merge_level_zero(&mut self.merging.lock(), watermark)
+    pub(crate) fn compact_newest(&self, watermark: u64) -> Result<bool, StoreError> {
+        self.compact_level_zero(&mut self.compaction_lock.lock(), watermark)
     }
 
     /// Compacts level 0 into the first non-empty level if that is small, and otherwise into a new level above it.
-    pub(super) fn merge_level_zero(&self, merges: &mut Merges<'_>, watermark: u64) -> Result<bool, StoreError> {
+    pub(super) fn compact_level_zero(&self, compactions: &mut CompactionGuard<'_>, watermark: u64) -> Result<bool, StoreError> {
         let levels = self.levels();
         let mut below = (0u8..).zip(&levels).skip(1);
         let Some((first, level)) = below.find(|(_, level)| level.tables > 0).filter(|_| levels[0].tables > 0) else {
             return Ok(false);
         };
         let newest = self.unexpired_bytes(0)?;
-        let target = if level.bytes <= 2 * L1_BYTES && self.check_room(newest + self.unexpired_bytes(first)?).is_ok() {
+        let target = if level.bytes <= 2 * L1_BYTES && self.check_space(newest + self.unexpired_bytes(first)?).is_ok() {
             first
-        } else if first > 1 && self.check_room(newest).is_ok() {
+        } else if first > 1 && self.check_space(newest).is_ok() {
             first - 1
         } else {
             return Ok(false);
         };
-        self.merge_by(merges, Arc::new(PullDown(0, target)), watermark)
+        self.compact_with_strategy(compactions, Arc::new(PullDown(0, target)), watermark)
     }
 
     /// Estimates the output size of a full compaction by reading all pairs.
@@ -56,7 +56,7 @@ impl Lsm {
         let (horizon, mut bytes) = (self.horizon.get(), 0);
         for pair in self.range(Bound::Unbounded, Bound::Unbounded, u64::MAX) {
             let (key, value) = pair?;
-            if !horizon.is_behind(&key) {
+            if !horizon.is_expired(&key) {
                 bytes += pair_bytes(&key, &value);
             }
         }
@@ -70,7 +70,7 @@ impl Lsm {
         for table in runs.flat_map(|run| run.iter()) {
             for pair in self.map_error(table.scan())? {
                 let pair = self.map_error(pair)?;
-                if !horizon.is_behind(&pair.key.user_key) {
+                if !horizon.is_expired(&pair.key.user_key) {
                     bytes += pair_bytes(&pair.key.user_key, &pair.value);
                 }
             }

@@ -21,12 +21,12 @@ use super::keys;
 use crate::disk_error;
 use crate::io::free_bytes;
 use bytes::Bytes;
-use compaction_horizon::{Horizon, SharedHorizon};
+use compaction_horizon::{CompactionHorizon, SharedHorizon};
 use compaction_policy::{L0_RUNS, L1_BYTES, Level, postponed_bytes};
 use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Guard, Memtable, SequenceNumberCounter};
-use obsolete_files::ReplacedFiles;
+use obsolete_files::ObsoleteFiles;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::io;
@@ -43,7 +43,7 @@ pub(super) type Pairs = Box<dyn Iterator<Item = Result<Pair, StoreError>>>;
 pub(super) type Keys = Box<dyn Iterator<Item = Result<Vec<u8>, StoreError>>>;
 
 /// A point-in-time view that returns the pairs between two bounds.
-pub(super) type Held = Box<dyn Fn(Bound<Vec<u8>>, Bound<Vec<u8>>) -> Pairs + Send + Sync>;
+pub(super) type EngineSnapshot = Box<dyn Fn(Bound<Vec<u8>>, Bound<Vec<u8>>) -> Pairs + Send + Sync>;
 
 /// Number of level 0 runs at which a flush compacts first. Each flush adds a run, and compaction can lag behind. The
 /// engine stores the run count in one byte, so 256 runs would make its file list unreadable.
@@ -58,27 +58,27 @@ pub(super) const RESERVE_BYTES: u64 = 16 << 20;
 /// The storage engine interface. A read at a sequence number sees only the versions below it.
 pub(super) trait Engine: Send + Sync {
     /// Allocates the next sequence number.
-    fn take_number(&self) -> u64;
+    fn allocate_seqno(&self) -> u64;
     /// Returns the sequence number that [`Engine::allocate_seqno`] would allocate next.
-    fn next_number(&self) -> u64;
+    fn next_seqno(&self) -> u64;
     /// Writes a version into the memtable. The key has 1 to [`KEY_BYTES_MAX`] bytes.
-    fn insert(&self, key: Vec<u8>, value: &[u8], number: u64);
+    fn insert(&self, key: Vec<u8>, value: &[u8], seqno: u64);
     /// Writes a tombstone into the memtable.
-    fn remove(&self, key: Vec<u8>, number: u64);
+    fn remove(&self, key: Vec<u8>, seqno: u64);
     /// Returns the newest version below `seqno`. The value may keep its whole block in memory.
-    fn get(&self, key: &[u8], number: u64) -> Result<Option<Bytes>, StoreError>;
+    fn get(&self, key: &[u8], seqno: u64) -> Result<Option<Bytes>, StoreError>;
     /// Returns the sequence number of the newest version below `seqno`.
-    fn written_at(&self, key: &[u8], number: u64) -> Result<Option<u64>, StoreError>;
+    fn written_at(&self, key: &[u8], seqno: u64) -> Result<Option<u64>, StoreError>;
     /// Returns the newest version below `seqno` of each key in the range, in key order.
-    fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs;
+    fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, seqno: u64) -> Pairs;
     /// Returns the keys in the range that are visible at `seqno`, in descending order.
-    fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, number: u64) -> Keys;
+    fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, seqno: u64) -> Keys;
     /// Returns a view at `seqno` that stays valid regardless of later watermarks.
-    fn hold(&self, number: u64) -> Held;
+    fn snapshot(&self, seqno: u64) -> EngineSnapshot;
     /// Seals the active memtable and starts a new one.
     fn rotate(&self);
     /// Checks that the disk has space for a flush plus `extra_bytes`.
-    fn check_flush(&self, more: u64) -> Result<(), StoreError>;
+    fn check_flush(&self, extra_bytes: u64) -> Result<(), StoreError>;
     /// Durably writes the sealed memtables to tables. On error they stay in memory. No later read may be below
     /// `watermark`.
     fn flush(&self, watermark: u64) -> Result<(), StoreError>;
@@ -86,17 +86,17 @@ pub(super) trait Engine: Send + Sync {
     fn compact(&self, watermark: u64) -> Result<bool, StoreError>;
     /// Writes a new file list with unchanged content. This removes the lists older than the newest one below
     /// `watermark`, and the files that only they refer to.
-    fn renew_list(&self, watermark: u64) -> Result<(), StoreError>;
+    fn rewrite_file_list(&self, watermark: u64) -> Result<(), StoreError>;
     /// Returns whether any files or large memtables are kept alive only by older file lists.
-    fn has_replaced(&self) -> bool;
+    fn has_obsolete(&self) -> bool;
     /// Allows compactions to drop the history before `horizon` (SM-6).
-    fn set_horizon(&self, horizon: Horizon);
+    fn set_horizon(&self, horizon: CompactionHorizon);
     /// Returns the size of the tables whose old versions have all expired at `horizon`, but not at the current horizon.
-    fn more_expired(&self, horizon: Horizon) -> u64;
+    fn newly_expired_bytes(&self, horizon: CompactionHorizon) -> u64;
     /// Returns the total size of the tree's files.
     fn disk_bytes(&self) -> u64;
     /// Returns the number of the current file list, and its tables with their checksums.
-    fn list(&self) -> (u64, Vec<(PathBuf, u128)>);
+    fn file_list(&self) -> (u64, Vec<(PathBuf, u128)>);
     /// Hard-links the current tables into another tree's directory, and copies the file list.
     fn link_into(&self, dir: &Path) -> Result<(), StoreError>;
     /// Returns the underlying tree, for the operations of [`super::replica::compaction::cleanup`].
@@ -119,7 +119,7 @@ fn write_file(path: &Path, content: &mut impl io::Read) -> io::Result<()> {
 }
 
 /// A guard that excludes other compactions and holds the compaction counter.
-type Merges<'a> = MutexGuard<'a, u64>;
+type CompactionGuard<'a> = MutexGuard<'a, u64>;
 
 /// The [`Engine`] implementation backed by lsm-tree.
 pub(super) struct Lsm {
@@ -127,27 +127,27 @@ pub(super) struct Lsm {
     numbers: SequenceNumberCounter,
     dir: PathBuf,
     /// Set when a failed write has left it unknown which file list is durable.
-    unsettled: AtomicBool,
+    durability_unknown: AtomicBool,
     /// The number of compactions started. Locked during a compaction.
-    merging: Mutex<u64>,
-    replaced: ReplacedFiles,
+    compaction_lock: Mutex<u64>,
+    obsolete: ObsoleteFiles,
     horizon: SharedHorizon,
     /// Last-level tables with a lower id contain nothing that a compaction would drop.
-    renewed: AtomicU64,
+    clean_below_id: AtomicU64,
     /// Whether an older file list keeps a large, already flushed memtable alive.
     holds_flushed: AtomicBool,
     /// The sealed memtables, which lsm-tree does not expose.
     sealed: Mutex<Vec<Arc<Memtable>>>,
     /// Size of the active memtable at the last check.
-    last_active: AtomicU64,
+    last_active_bytes: AtomicU64,
     /// Returns the free space on the directory's disk.
     free_bytes: fn(&Path) -> io::Result<u64>,
     /// The first damage that was found.
     damage: Arc<OnceLock<String>>,
 }
 
-fn unsettled(dir: &Path, what: &str) -> StoreError {
-    StoreError::Unsettled(format!("{}: {what}", dir.display()))
+fn durability_unknown(dir: &Path, message: &str) -> StoreError {
+    StoreError::DurabilityUnknown(format!("{}: {message}", dir.display()))
 }
 
 impl Lsm {
@@ -188,14 +188,14 @@ impl Lsm {
             tree,
             numbers,
             dir,
-            unsettled: AtomicBool::new(false),
-            merging: Mutex::default(),
-            replaced: ReplacedFiles::default(),
+            durability_unknown: AtomicBool::new(false),
+            compaction_lock: Mutex::default(),
+            obsolete: ObsoleteFiles::default(),
             horizon,
-            renewed: AtomicU64::new(0),
+            clean_below_id: AtomicU64::new(0),
             holds_flushed: AtomicBool::new(false),
             sealed: Mutex::default(),
-            last_active: AtomicU64::new(u64::MAX),
+            last_active_bytes: AtomicU64::new(u64::MAX),
             free_bytes,
             damage: Arc::default(),
         })
@@ -206,22 +206,22 @@ impl Lsm {
     /// If the call fails after `current` refers to the new file list, the engine continues from the previous list and
     /// would overwrite the referenced file. All further writes therefore fail until the tree is reopened.
     fn write(&self, write: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>) -> Result<(), StoreError> {
-        if self.unsettled.load(Ordering::Acquire) {
-            return Err(unsettled(&self.dir, "an earlier write failed"));
+        if self.durability_unknown.load(Ordering::Acquire) {
+            return Err(durability_unknown(&self.dir, "an earlier write failed"));
         }
         let Err(error) = self.map_error(write(&self.tree)) else {
             return Ok(());
         };
-        let held = self.tree.current_version().id();
-        if corruption::named(&self.dir).is_ok_and(|(named, _)| named == held) {
+        let in_memory = self.tree.current_version().id();
+        if corruption::read_current(&self.dir).is_ok_and(|(listed, _)| listed == in_memory) {
             return Err(error);
         }
-        self.unsettled.store(true, Ordering::Release);
+        self.durability_unknown.store(true, Ordering::Release);
         // Reopening the tree would not fix a disk fault.
         if matches!(&error, StoreError::Io(error) if disk_error::is_fault(error)) {
             return Err(error);
         }
-        Err(unsettled(&self.dir, &error.to_string()))
+        Err(durability_unknown(&self.dir, &error.to_string()))
     }
 
     /// Checks that the disk has space for a write of `bytes`. A write that fails halfway leaves partial files, which
@@ -229,7 +229,7 @@ impl Lsm {
     ///
     /// # Errors
     /// Returns an error if free space is insufficient or cannot be determined.
-    fn check_room(&self, bytes: u64) -> Result<(), StoreError> {
+    fn check_space(&self, bytes: u64) -> Result<(), StoreError> {
         self.check_free(bytes.saturating_add(RESERVE_BYTES))
     }
 
@@ -249,13 +249,13 @@ impl Lsm {
     /// Runs a flush of all sealed memtables, and removes its tables if it fails. The caller holds the flush lock.
     fn flush_with(&self, flush: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>) -> Result<(), StoreError> {
         let first = self.tree.next_table_id();
-        let merges = self.merging.try_lock().map(|merges| *merges);
+        let compactions = self.compaction_lock.try_lock().map(|compactions| *compactions);
         let result = self.write(flush);
         if result.is_ok() {
             self.sealed.lock().clear();
-        } else if let Some(now) = self.merging.try_lock()
+        } else if let Some(now) = self.compaction_lock.try_lock()
             // The input tables of a concurrent compaction are no longer listed, but may still be read.
-            && merges == Some(*now)
+            && compactions == Some(*now)
         {
             self.remove_partial_tables(first);
         }
@@ -281,80 +281,80 @@ impl Lsm {
     /// Removes the tables left by a failed flush or compaction, starting at id `first`. The caller must ensure that no
     /// other thread has created a table since, or is creating one.
     fn remove_partial_tables(&self, first: u64) {
-        if self.unsettled.load(Ordering::Acquire) {
+        if self.durability_unknown.load(Ordering::Acquire) {
             // The durable file list may refer to these tables.
             return;
         }
         let version = self.tree.current_version();
-        let named: BTreeSet<u64> = version.iter_tables().map(|table| table.id()).collect();
-        for table in (first..self.tree.next_table_id()).filter(|table| !named.contains(table)) {
+        let listed: BTreeSet<u64> = version.iter_tables().map(|table| table.id()).collect();
+        for table in (first..self.tree.next_table_id()).filter(|table| !listed.contains(table)) {
             // If the removal fails, the next start cleans up.
             let _ = std::fs::remove_file(self.dir.join("tables").join(table.to_string()));
         }
     }
 
-    fn merge(&self, merges: &mut Merges<'_>, watermark: u64) -> Result<bool, StoreError> {
+    fn compact_by_policy(&self, compactions: &mut CompactionGuard<'_>, watermark: u64) -> Result<bool, StoreError> {
         // Remove obsolete files first, because a full disk may need their space.
-        self.replaced.remove_unlisted(&self.tree);
+        self.obsolete.remove_unlisted(&self.tree);
         // Do not postpone a small compaction if it may no longer fit on the disk once it has grown by half.
         if let Some(bytes) = postponed_bytes(&self.levels())
-            && (self.check_room(2 * bytes).is_ok() || self.check_room(bytes).is_err())
+            && (self.check_space(2 * bytes).is_ok() || self.check_space(bytes).is_err())
         {
             return Ok(false);
         }
-        match self.merge_leveled(merges, Leveled::default(), watermark) {
+        match self.compact_leveled(compactions, Leveled::default(), watermark) {
             // Level 0 must not pile up behind a compaction that is too large for the disk: flushes would stop, and with
             // them all cleanups.
             Err(error) if error.is_disk_full() && self.tree.l0_run_count() >= L0_RUNS => {
-                self.check_room(self.levels()[0].bytes)?;
-                if self.merge_level_zero(merges, watermark)? { Ok(true) } else { Err(error) }
+                self.check_space(self.levels()[0].bytes)?;
+                if self.compact_level_zero(compactions, watermark)? { Ok(true) } else { Err(error) }
             }
-            merged => merged,
+            compacted => compacted,
         }
     }
 
     /// Runs the compaction that `strategy` chooses, at any level, if the disk has space for a copy of its input.
-    fn merge_leveled(&self, merges: &mut Merges<'_>, strategy: Leveled, watermark: u64) -> Result<bool, StoreError> {
+    fn compact_leveled(&self, compactions: &mut CompactionGuard<'_>, strategy: Leveled, watermark: u64) -> Result<bool, StoreError> {
         let version = self.tree.current_version();
         // The last argument lists the tables of running compactions, and the guard ensures that there are none.
         match strategy.choose(&version, self.tree.tree_config(), &Default::default()) {
             Choice::DoNothing => return Ok(false),
             Choice::Merge(input) => {
                 let tables = version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
-                self.check_room(tables.map(|table| table.metadata.file_size).sum())?;
+                self.check_space(tables.map(|table| table.metadata.file_size).sum())?;
             }
             Choice::Move(_) | Choice::Drop(_) => {}
         }
-        self.merge_by(merges, Arc::new(strategy), watermark)
+        self.compact_with_strategy(compactions, Arc::new(strategy), watermark)
     }
 
-    fn merge_by(
+    fn compact_with_strategy(
         &self,
-        merges: &mut Merges<'_>,
+        compactions: &mut CompactionGuard<'_>,
         strategy: Arc<dyn CompactionStrategy>,
         watermark: u64,
     ) -> Result<bool, StoreError> {
-        self.merge_with(merges, |tree| tree.compact(strategy, watermark))
+        self.run_compaction(compactions, |tree| tree.compact(strategy, watermark))
     }
 
-    fn merge_with(
+    fn run_compaction(
         &self,
-        merges: &mut Merges<'_>,
-        merge: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>,
+        compactions: &mut CompactionGuard<'_>,
+        compact: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>,
     ) -> Result<bool, StoreError> {
-        **merges += 1;
+        **compactions += 1;
         let first = self.tree.next_table_id();
-        let merge = || self.write(merge);
-        let merged = self.replaced.keep_during(&self.tree, merge);
-        if merged.is_err() {
+        let compact = || self.write(compact);
+        let compacted = self.obsolete.retain_during(&self.tree, compact);
+        if compacted.is_err() {
             let _no_flush = self.tree.get_flush_lock();
             self.remove_partial_tables(first);
         }
-        merged
+        compacted
     }
 
     /// Drops a table that contains only expired history. Returns whether there was one.
-    fn drop_expired(&self, merges: &mut Merges<'_>) -> Result<bool, StoreError> {
+    fn drop_expired(&self, compactions: &mut CompactionGuard<'_>) -> Result<bool, StoreError> {
         // A flush could add a table within the range.
         let _no_flush = self.tree.get_flush_lock();
         let version = self.tree.current_version();
@@ -362,15 +362,15 @@ impl Lsm {
         let Some(range) = self.horizon.get().droppable(&tables) else {
             return Ok(false);
         };
-        **merges += 1;
+        **compactions += 1;
         let range = range.min().clone()..=range.max().clone();
         let dropping = || self.write(|tree| tree.drop_range(range));
-        self.replaced.keep_during(&self.tree, dropping)
+        self.obsolete.retain_during(&self.tree, dropping)
     }
 
     /// Rewrites the last level if it is small and contains expired history, since an idle tree never compacts it.
     /// Returns whether it was rewritten.
-    fn renew_last(&self, merges: &mut Merges<'_>, watermark: u64) -> Result<bool, StoreError> {
+    fn rewrite_last_level(&self, compactions: &mut CompactionGuard<'_>, watermark: u64) -> Result<bool, StoreError> {
         let horizon = self.horizon.get();
         let version = self.tree.current_version();
         let Some((last, level)) = (0..).zip(version.iter_levels()).last() else {
@@ -378,7 +378,7 @@ impl Lsm {
         };
         let tables: Vec<_> = level.iter().flat_map(|run| run.iter()).collect();
         let end = tables.iter().map(|table| table.id() + 1).max().unwrap_or(0);
-        let is_due = end > self.renewed.load(Ordering::Relaxed)
+        let is_due = end > self.clean_below_id.load(Ordering::Relaxed)
             && level.size() <= L1_BYTES
             && tables.iter().all(|table| horizon.is_after(table));
         if !is_due {
@@ -386,76 +386,76 @@ impl Lsm {
         }
         for table in tables {
             if self.map_error(horizon.would_drop(table))? {
-                self.check_room(level.size())?;
-                return self.merge_by(merges, Arc::new(PullDown(last, last)), watermark);
+                self.check_space(level.size())?;
+                return self.compact_with_strategy(compactions, Arc::new(PullDown(last, last)), watermark);
             }
         }
-        self.renewed.store(end, Ordering::Relaxed);
+        self.clean_below_id.store(end, Ordering::Relaxed);
         Ok(false)
     }
 
-    fn map_error<T>(&self, done: lsm_tree::Result<T>) -> Result<T, StoreError> {
-        done.map_err(|error| corruption::tree_error(error, &self.tree, &self.dir, &self.damage))
+    fn map_error<T>(&self, result: lsm_tree::Result<T>) -> Result<T, StoreError> {
+        result.map_err(|error| corruption::tree_error(error, &self.tree, &self.dir, &self.damage))
     }
 }
 
 impl Engine for Lsm {
-    fn take_number(&self) -> u64 {
+    fn allocate_seqno(&self) -> u64 {
         self.numbers.next()
     }
 
-    fn next_number(&self) -> u64 {
+    fn next_seqno(&self) -> u64 {
         self.numbers.get()
     }
 
-    fn insert(&self, key: Vec<u8>, value: &[u8], number: u64) {
-        self.tree.insert(key, value, number);
+    fn insert(&self, key: Vec<u8>, value: &[u8], seqno: u64) {
+        self.tree.insert(key, value, seqno);
     }
 
-    fn remove(&self, key: Vec<u8>, number: u64) {
-        self.tree.remove(key, number);
+    fn remove(&self, key: Vec<u8>, seqno: u64) {
+        self.tree.remove(key, seqno);
     }
 
-    fn get(&self, key: &[u8], number: u64) -> Result<Option<Bytes>, StoreError> {
-        let value = self.map_error(self.tree.get(key, number))?;
+    fn get(&self, key: &[u8], seqno: u64) -> Result<Option<Bytes>, StoreError> {
+        let value = self.map_error(self.tree.get(key, seqno))?;
         Ok(value.map(Bytes::from_owner))
     }
 
-    fn written_at(&self, key: &[u8], number: u64) -> Result<Option<u64>, StoreError> {
-        let version = self.map_error(self.tree.get_internal_entry(key, number))?;
+    fn written_at(&self, key: &[u8], seqno: u64) -> Result<Option<u64>, StoreError> {
+        let version = self.map_error(self.tree.get_internal_entry(key, seqno))?;
         Ok(version.map(|version| version.key.seqno))
     }
 
-    fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs {
-        let (tree, dir, first) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
-        Box::new(self.tree.range((from, to), number, None).map(move |item| {
-            let (key, value) = item.into_inner().map_err(|error| corruption::tree_error(error, &tree, &dir, &first))?;
+    fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, seqno: u64) -> Pairs {
+        let (tree, dir, first_damage) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
+        Box::new(self.tree.range((from, to), seqno, None).map(move |item| {
+            let (key, value) = item.into_inner().map_err(|error| corruption::tree_error(error, &tree, &dir, &first_damage))?;
             Ok((key.to_vec(), Bytes::from_owner(value)))
         }))
     }
 
-    fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, number: u64) -> Keys {
-        let (tree, dir, first) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
-        let pairs = self.tree.range((Bound::Included(from), to), number, None);
+    fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, seqno: u64) -> Keys {
+        let (tree, dir, first_damage) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
+        let pairs = self.tree.range((Bound::Included(from), to), seqno, None);
         Box::new(pairs.rev().map(move |item| {
-            let key = item.key().map_err(|error| corruption::tree_error(error, &tree, &dir, &first))?;
+            let key = item.key().map_err(|error| corruption::tree_error(error, &tree, &dir, &first_damage))?;
             Ok(key.to_vec())
         }))
     }
 
-    fn hold(&self, number: u64) -> Held {
+    fn snapshot(&self, seqno: u64) -> EngineSnapshot {
         let version = {
             let versions = self.tree.get_version_history_lock();
-            versions.get_version_for_snapshot(number)
+            versions.get_version_for_snapshot(seqno)
         };
-        let files = self.replaced.hold(&self.tree);
-        let (tree, dir, first) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
+        let files = self.obsolete.hold(&self.tree);
+        let (tree, dir, first_damage) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
         Box::new(move |from, to| {
             let _held = &files;
-            let (tree, dir, first) = (tree.clone(), dir.clone(), first.clone());
-            let pairs = lsm_tree::Tree::create_internal_range(version.clone(), &(from, to), number, None);
+            let (tree, dir, first_damage) = (tree.clone(), dir.clone(), first_damage.clone());
+            let pairs = lsm_tree::Tree::create_internal_range(version.clone(), &(from, to), seqno, None);
             Box::new(pairs.map(move |pair| {
-                let pair = pair.map_err(|error| corruption::tree_error(error, &tree, &dir, &first))?;
+                let pair = pair.map_err(|error| corruption::tree_error(error, &tree, &dir, &first_damage))?;
                 Ok((pair.key.user_key.to_vec(), Bytes::from_owner(pair.value)))
             }))
         })
@@ -469,24 +469,24 @@ impl Engine for Lsm {
         }
     }
 
-    fn check_flush(&self, more: u64) -> Result<(), StoreError> {
-        let bytes = self.sealed.lock().iter().map(|memtable| memtable.size()).sum::<u64>() + more;
-        if self.check_room(bytes).is_err() {
-            self.replaced.remove_unlisted(&self.tree);
-            self.check_room(bytes)?;
+    fn check_flush(&self, extra_bytes: u64) -> Result<(), StoreError> {
+        let bytes = self.sealed.lock().iter().map(|memtable| memtable.size()).sum::<u64>() + extra_bytes;
+        if self.check_space(bytes).is_err() {
+            self.obsolete.remove_unlisted(&self.tree);
+            self.check_space(bytes)?;
         }
         Ok(())
     }
 
     fn flush(&self, watermark: u64) -> Result<(), StoreError> {
         while self.tree.l0_run_count() >= RUNS_MAX {
-            let mut merges = self.merging.lock();
+            let mut compactions = self.compaction_lock.lock();
             // The previous lock holder may have compacted the runs already.
             if self.tree.l0_run_count() < RUNS_MAX {
                 break;
             }
-            if !self.merge(&mut merges, watermark)? {
-                return Err(StoreError::Refused(format!(
+            if !self.compact_by_policy(&mut compactions, watermark)? {
+                return Err(StoreError::Rejected(format!(
                     "{}: compaction is making no progress, with {} runs waiting in level 0",
                     self.dir.display(),
                     self.tree.l0_run_count()
@@ -501,41 +501,41 @@ impl Engine for Lsm {
     }
 
     fn compact(&self, watermark: u64) -> Result<bool, StoreError> {
-        let merges = &mut self.merging.lock();
+        let compactions = &mut self.compaction_lock.lock();
         // Drop expired tables first, because that needs no free space.
-        Ok(self.drop_expired(merges)? || self.merge(merges, watermark)? || self.renew_last(merges, watermark)?)
+        Ok(self.drop_expired(compactions)? || self.compact_by_policy(compactions, watermark)? || self.rewrite_last_level(compactions, watermark)?)
     }
 
-    fn renew_list(&self, watermark: u64) -> Result<(), StoreError> {
+    fn rewrite_file_list(&self, watermark: u64) -> Result<(), StoreError> {
         // Moving an empty level onto itself changes nothing but writes a file list. If no level is empty, the next
         // flush writes one. Level 0 is unsuitable: concurrent flushes could fill it with overlapping tables, which
         // cannot be moved. Only compactions add tables to lower levels, and the lock excludes them.
         self.holds_flushed.fetch_and(self.tree.sealed_memtable_count() > 0, Ordering::Relaxed);
-        let _one = self.merging.lock();
+        let _guard = self.compaction_lock.lock();
         let version = self.tree.current_version();
         let mut levels = (0u8..).zip(version.iter_levels()).skip(1);
         let Some((empty, _)) = levels.find(|(_, level)| level.is_empty()) else {
             return Ok(());
         };
         self.write(|tree| tree.compact(Arc::new(MoveDown(empty, empty)), watermark))?;
-        self.replaced.remove_unlisted(&self.tree);
+        self.obsolete.remove_unlisted(&self.tree);
         Ok(())
     }
 
-    fn has_replaced(&self) -> bool {
+    fn has_obsolete(&self) -> bool {
         // Report a flushed memtable only when idle. Otherwise the next flush frees it anyway, and writing a file list
         // stalls writes.
         let active = self.tree.active_memtable().size();
-        let is_idle = self.last_active.swap(active, Ordering::Relaxed) == active;
-        !self.replaced.is_empty()
+        let is_idle = self.last_active_bytes.swap(active, Ordering::Relaxed) == active;
+        !self.obsolete.is_empty()
             || is_idle && self.holds_flushed.load(Ordering::Relaxed) && self.tree.sealed_memtable_count() == 0
     }
 
-    fn set_horizon(&self, horizon: Horizon) {
+    fn set_horizon(&self, horizon: CompactionHorizon) {
         self.horizon.advance(horizon);
     }
 
-    fn more_expired(&self, horizon: Horizon) -> u64 {
+    fn newly_expired_bytes(&self, horizon: CompactionHorizon) -> u64 {
         let now = self.horizon.get();
         let version = self.tree.current_version();
         let tables = version.iter_tables();
@@ -547,7 +547,7 @@ impl Engine for Lsm {
         self.tree.disk_space()
     }
 
-    fn list(&self) -> (u64, Vec<(PathBuf, u128)>) {
+    fn file_list(&self) -> (u64, Vec<(PathBuf, u128)>) {
         corruption::tables_of(&self.tree)
     }
 
@@ -565,9 +565,9 @@ impl Engine for Lsm {
         let (version, lists) = match read()? {
             Some(read) => read,
             None => {
-                let _no_merge = self.merging.lock();
+                let _no_compaction = self.compaction_lock.lock();
                 read()?.ok_or_else(|| {
-                    StoreError::Refused(format!("{}: the file list on disk is not the current one", self.dir.display()))
+                    StoreError::Rejected(format!("{}: the file list on disk is not the current one", self.dir.display()))
                 })?
             }
         };

@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 /// Obsolete files that reads may still need, oldest first, each with the number of the first file list that omits them.
 #[derive(Default)]
-pub(super) struct ReplacedFiles(Arc<Mutex<Queue>>);
+pub(super) struct ObsoleteFiles(Arc<Mutex<Queue>>);
 
 type Queue = VecDeque<(u64, Vec<Table>)>;
 
@@ -19,34 +19,34 @@ type Queue = VecDeque<(u64, Vec<Table>)>;
 /// [`ObsoleteFiles`] on drop.
 pub(super) struct HeldFiles {
     files: Vec<Table>,
-    replaced: Arc<Mutex<Queue>>,
+    obsolete: Arc<Mutex<Queue>>,
 }
 
 impl Drop for HeldFiles {
     fn drop(&mut self) {
         let files = std::mem::take(&mut self.files);
-        self.replaced.lock().push_front((0, files));
+        self.obsolete.lock().push_front((0, files));
     }
 }
 
-impl ReplacedFiles {
+impl ObsoleteFiles {
     /// Runs a compaction and retains references to the files that it replaces. Returns whether the file list changed.
-    pub(super) fn keep_during<E>(&self, tree: &AnyTree, merge: impl FnOnce() -> Result<(), E>) -> Result<bool, E> {
+    pub(super) fn retain_during<E>(&self, tree: &AnyTree, compact: impl FnOnce() -> Result<(), E>) -> Result<bool, E> {
         let before = tree.current_version();
-        let merged = merge();
+        let compacted = compact();
         let after = tree.current_version();
-        let named: BTreeSet<u64> = after.iter_tables().map(|table| table.id()).collect();
+        let listed: BTreeSet<u64> = after.iter_tables().map(|table| table.id()).collect();
         let files = before.iter_tables();
-        let files: Vec<Table> = files.filter(|table| !named.contains(&table.id())).cloned().collect();
+        let files: Vec<Table> = files.filter(|table| !listed.contains(&table.id())).cloned().collect();
         if !files.is_empty() {
             self.0.lock().push_back((after.id(), files));
         }
-        merged.map(|()| after.id() != before.id())
+        compacted.map(|()| after.id() != before.id())
     }
 
     /// Retains references to the current files.
     pub(super) fn hold(&self, tree: &AnyTree) -> HeldFiles {
-        HeldFiles { files: tree.current_version().iter_tables().cloned().collect(), replaced: self.0.clone() }
+        HeldFiles { files: tree.current_version().iter_tables().cloned().collect(), obsolete: self.0.clone() }
     }
 
     /// Returns `true` if no file is waiting for a new file list before it can be removed.
@@ -61,9 +61,9 @@ impl ReplacedFiles {
         let newest = tree.current_version().id();
         let oldest = newest.saturating_sub(tree.version_free_list_len() as u64);
         let unlisted: Vec<_> = {
-            let mut replaced = self.0.lock();
-            let count = replaced.partition_point(|(from, _)| *from <= oldest);
-            replaced.drain(..count).collect()
+            let mut obsolete = self.0.lock();
+            let count = obsolete.partition_point(|(from, _)| *from <= oldest);
+            obsolete.drain(..count).collect()
         };
         drop(unlisted);
     }

@@ -8,47 +8,47 @@
 use super::query::{self, View};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
-use crate::state::keys::{self, Past};
+use crate::state::keys::{self, HistorySpace};
 use crate::state::records;
-use crate::state::records::change_list::{Listed, RetainedChange, listed};
+use crate::state::records::change_list::{ListedChange, RetainedChange, decode_changes};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::Item;
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
-use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, ChangesPage, ChangesQuestion, Detail, Position};
+use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, ChangesPage, ChangesQuery, Detail, Position};
 use std::ops::{Bound, ControlFlow};
 
 /// Number of scanned changes, matching or not, after which a page stops at the end of the current revision. The scan
 /// blocks other reads.
-const LOOK_AT_ONCE: usize = if cfg!(test) { 7 } else { 2_000 };
+const SCAN_CHANGES_MAX: usize = if cfg!(test) { 7 } else { 2_000 };
 
 /// A page of changes under construction.
-struct Reading<'a> {
+struct PageBuilder<'a> {
     view: &'a View,
-    past: Past,
-    question: &'a ChangesQuestion,
+    space: HistorySpace,
+    request: &'a ChangesQuery,
     bytes_max: usize,
     page: ChangesPage,
     bytes: usize,
-    looked_at: usize,
+    scanned: usize,
     /// The revision of the last scanned change.
     revision: Revision,
 }
 
-impl Reading<'_> {
+impl PageBuilder<'_> {
     fn item(&self, key: &[u8], at: Revision, with_value: bool) -> Result<Option<Item>, StoreError> {
-        let mut item = query::get(&self.view.pin, key, Some((at, self.past)))?;
+        let mut item = query::get(&self.view.pin, key, Some((at, self.space)))?;
         if let Some(item) = item.as_mut().filter(|_| !with_value) {
             item.value.clear();
         }
         Ok(item)
     }
 
-    fn change(&self, (revision, kind, by, key): Listed<'_>) -> Result<Change, StoreError> {
+    fn change(&self, (revision, kind, user, key): ListedChange<'_>) -> Result<Change, StoreError> {
         let mut change =
-            Change { revision, key: Bytes::copy_from_slice(key), kind, by: by.to_owned(), item: None, previous: None };
-        if let Detail::Items { values, previous } = self.question.detail {
+            Change { revision, key: Bytes::copy_from_slice(key), kind, by: user.to_owned(), item: None, previous: None };
+        if let Detail::Items { values, previous } = self.request.detail {
             if !kind.is_deletion {
                 change.item = self.item(key, revision, values)?;
             }
@@ -60,22 +60,22 @@ impl Reading<'_> {
     }
 
     /// Processes the next change, or ends the page before it.
-    fn take(&mut self, listed: Listed<'_>) -> Result<ControlFlow<()>, StoreError> {
+    fn push(&mut self, listed: ListedChange<'_>) -> Result<ControlFlow<()>, StoreError> {
         let (revision, kind, _, key) = listed;
         // WATCH-4: this is the only place where a change is compared with the cursor.
-        if !self.question.after.is_before(revision, key) {
+        if !self.request.after.is_before(revision, key) {
             return Ok(ControlFlow::Continue(()));
         }
-        if revision > self.question.until {
+        if revision > self.request.until {
             return Ok(ControlFlow::Break(()));
         }
-        let is_enough = self.looked_at >= LOOK_AT_ONCE || self.bytes >= self.question.enough_bytes.max(1) as usize;
+        let is_enough = self.scanned >= SCAN_CHANGES_MAX || self.bytes >= self.request.target_bytes.max(1) as usize;
         let before = Position::after(Revision(revision.0 - 1));
         if revision != std::mem::replace(&mut self.revision, revision) && is_enough {
             return Ok(self.end_at(before));
         }
-        self.looked_at += 1;
-        if !self.question.filter.matches(key, kind) {
+        self.scanned += 1;
+        if !self.request.filter.matches(key, kind) {
             return Ok(ControlFlow::Continue(()));
         }
         let mut change = self.change(listed)?;
@@ -93,7 +93,7 @@ impl Reading<'_> {
                     return Ok(self.end_at(before));
                 }
                 // One item always fits in a message, but two may not.
-                _ => self.page.lacks_previous = change.item.is_some() && change.previous.take().is_some(),
+                _ => self.page.previous_omitted = change.item.is_some() && change.previous.take().is_some(),
             }
         }
         self.page.changes.push(change);
@@ -110,8 +110,8 @@ impl Reading<'_> {
 
     fn read_recent(&mut self, from: Revision) -> Result<(), StoreError> {
         for pair in self.view.pin.range(Bound::Included(keys::changes(from, 0)), after_prefix(b"c")) {
-            for change in listed(&pair?.1) {
-                if self.take(change?)?.is_break() {
+            for change in decode_changes(&pair?.1) {
+                if self.push(change?)?.is_break() {
                     return Ok(());
                 }
             }
@@ -125,8 +125,8 @@ impl Reading<'_> {
             let (pair, value) = pair?;
             let (revision, key) =
                 keys::parse_retained_change(&pair).ok_or_else(|| StoreError::Damaged("invalid change key".into()))?;
-            let (kind, _, by) = records::read::<RetainedChange<'_>>(&value)?;
-            if self.take((revision, kind, by, key))?.is_break() {
+            let (kind, _, user) = records::read::<RetainedChange<'_>>(&value)?;
+            if self.push((revision, kind, user, key))?.is_break() {
                 break;
             }
         }
@@ -138,25 +138,25 @@ impl Reading<'_> {
 /// rejection of the query.
 pub(crate) fn page(
     view: &View,
-    question: &ChangesQuestion,
+    request: &ChangesQuery,
     bytes_max: usize,
     rebuild: Option<u64>,
 ) -> Result<Result<ChangesPage, ReadError>, StoreError> {
-    if let Err(elsewhere) =
-        view.check_range(|range| question.filter.ranges().iter().all(|(start, end)| range.covers(start, end)))
+    if let Err(rejection) =
+        view.check_range(|range| request.filter.ranges().iter().all(|(start, end)| range.covers(start, end)))
     {
-        return Ok(Err(elsewhere));
+        return Ok(Err(rejection));
     }
-    let (after, newest) = (&question.after, view.state.clock.min(question.until));
+    let (after, newest) = (&request.after, view.state.clock.min(request.until));
     let mut page = ChangesPage {
         changes: Vec::new(),
         upto: Position::after(newest),
-        lacks_previous: false,
+        previous_omitted: false,
         applied_index: view.state.applied_index,
         newest: view.state.clock,
         rebuild,
     };
-    if after.whole() >= newest {
+    if after.last_complete_revision() >= newest {
         // WATCH-4: a lagging replica must not move the cursor backwards.
         if !failpoint(Failpoint::CursorGoesBack) {
             page.upto = after.clone();
@@ -164,16 +164,16 @@ pub(crate) fn page(
         return Ok(Ok(page));
     }
     // WATCH-1: the oldest revision in `view` is consistent with the tree that it pins.
-    let retained = match view.retained_for(question.filter.ranges(), after.whole(), view.state.changes_since) {
+    let retained = match view.retained_for(request.filter.ranges(), after.last_complete_revision(), view.state.changes_since) {
         Err(_) if failpoint(Failpoint::ChangesUnchecked) => None,
         Err(compacted) => return Ok(Err(compacted)),
         Ok(retained) => retained,
     };
-    let past = retained.map_or(Past::Recent, |_| Past::Retained);
-    let mut reading = Reading { view, past, question, bytes_max, page, bytes: 0, looked_at: 0, revision: Revision(0) };
+    let space = retained.map_or(HistorySpace::Recent, |_| HistorySpace::Retained);
+    let mut reading = PageBuilder { view, space, request, bytes_max, page, bytes: 0, scanned: 0, revision: Revision(0) };
     match retained {
-        None => reading.read_recent(after.whole().next())?,
-        Some(id) => reading.read_retained(id, after.whole().next())?,
+        None => reading.read_recent(after.last_complete_revision().next())?,
+        Some(id) => reading.read_retained(id, after.last_complete_revision().next())?,
     }
     Ok(Ok(reading.page))
 }
@@ -192,11 +192,11 @@ fn deleted_by(view: &View, key: &[u8], revision: Revision) -> Result<String, Sto
     let Some(pair) = view.pin.range(from, after_prefix(b"c")).next() else {
         return Ok(String::new());
     };
-    for change in listed(&pair?.1) {
+    for change in decode_changes(&pair?.1) {
         // All changes of a revision have the same user.
-        let (at, _, by, _) = change?;
+        let (at, _, user, _) = change?;
         if at == revision {
-            return Ok(by.to_owned());
+            return Ok(user.to_owned());
         }
     }
     Ok(String::new())
@@ -204,24 +204,24 @@ fn deleted_by(view: &View, key: &[u8], revision: Revision) -> Result<String, Sto
 
 /// Returns the stored changes of one key before a revision, newest first, and whether there are more. The result does
 /// not indicate which changes were expirations.
-pub(crate) fn of_key(
+pub(crate) fn key_history(
     view: &View,
     key: &Bytes,
     before: Revision,
     limit: usize,
     bytes_max: usize,
 ) -> Result<(Vec<Change>, bool), StoreError> {
-    let (oldest, past) = view.oldest_of(key);
+    let (oldest, space) = view.oldest_of(key);
     let (mut changes, mut bytes) = (Vec::new(), 0);
-    for version in query::versions(&view.pin, key, before, oldest, past)? {
+    for version in query::versions(&view.pin, key, before, oldest, space)? {
         let version = version?;
         let (revision, item) = (version.modified, version.into_item(key));
         let kind = ChangeKind { is_deletion: item.is_none(), is_expiry: false };
-        let by = match &item {
+        let user = match &item {
             Some(item) => item.by.clone(),
             None => deleted_by(view, key, revision)?,
         };
-        let change = Change { revision, key: key.clone(), kind, by, item, previous: None };
+        let change = Change { revision, key: key.clone(), kind, by: user, item, previous: None };
         bytes += change.bytes();
         if changes.len() >= limit || (bytes > bytes_max && !changes.is_empty()) {
             return Ok((changes, true));

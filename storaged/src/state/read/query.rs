@@ -1,11 +1,11 @@
 //! Reads keys and ranges from a pinned tree, at any readable revision.
 
-use super::sorted::FirstKeys;
+use super::sorted::TopKeys;
 use crate::state::engine;
 use crate::state::error::StoreError;
-use crate::state::keys::{self, Past};
+use crate::state::keys::{self, HistorySpace};
 use crate::state::records::{StateRecord, Version};
-use crate::state::tree::{Held, Pin, after_prefix};
+use crate::state::tree::{TreeSnapshot, Pin, after_prefix};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::lasting::command::{Item, Order};
@@ -21,7 +21,7 @@ const SORT_KEYS_MAX: u64 = 1_000_000;
 const SORT_BYTES_MAX: u64 = 256 << 20;
 
 /// A past revision and the keyspace that holds its versions.
-pub(crate) type At = (Revision, Past);
+pub(crate) type ReadPoint = (Revision, HistorySpace);
 
 /// The parts of the state record that a read needs.
 pub(crate) struct ViewState {
@@ -95,8 +95,8 @@ impl View {
             })
         };
         match self.state.retained.iter().find(|(prefix, ..)| covers(prefix)) {
-            Some((_, id, own)) if at >= *own => Ok(Some(*id)),
-            Some((.., own)) => Err(ReadError::Compacted { oldest: oldest.min(*own) }),
+            Some((_, id, prefix_oldest)) if at >= *prefix_oldest => Ok(Some(*id)),
+            Some((.., prefix_oldest)) => Err(ReadError::Compacted { oldest: oldest.min(*prefix_oldest) }),
             None => Err(ReadError::Compacted { oldest }),
         }
     }
@@ -105,20 +105,20 @@ impl View {
     ///
     /// # Errors
     /// Returns an error if the revision is in the future or has been compacted.
-    pub(crate) fn at(&self, start: &[u8], end: &[u8], at: Revision) -> Result<At, ReadError> {
+    pub(crate) fn at(&self, start: &[u8], end: &[u8], at: Revision) -> Result<ReadPoint, ReadError> {
         // LIN-3: the value of a key at a future revision may still change.
         if at > self.state.clock {
             return Err(ReadError::FutureRevision { newest: self.state.clock });
         }
         let retained = self.retained_for(&[(start, end)], at, Revision(0))?;
-        Ok((at, retained.map_or(Past::Recent, |_| Past::Retained)))
+        Ok((at, retained.map_or(HistorySpace::Recent, |_| HistorySpace::Retained)))
     }
 
     /// Returns the oldest revision at which a key can be read.
-    pub(crate) fn oldest_of(&self, key: &[u8]) -> At {
+    pub(crate) fn oldest_of(&self, key: &[u8]) -> ReadPoint {
         match self.state.retained.iter().find(|(prefix, ..)| key.starts_with(prefix)) {
-            Some((.., own)) if *own < self.state.oldest => (*own, Past::Retained),
-            _ => (self.state.oldest, Past::Recent),
+            Some((.., prefix_oldest)) if *prefix_oldest < self.state.oldest => (*prefix_oldest, HistorySpace::Retained),
+            _ => (self.state.oldest, HistorySpace::Recent),
         }
     }
 }
@@ -128,21 +128,21 @@ fn current(pin: &Pin, key: &[u8]) -> Result<Option<Version>, StoreError> {
 }
 
 /// Returns the history pairs of a key at or before revision `at`, newest first.
-fn older<'a>(
+fn history_pairs<'a>(
     pin: &'a Pin,
     key: &[u8],
-    (at, past): At,
+    (at, space): ReadPoint,
 ) -> impl Iterator<Item = Result<engine::Pair, StoreError>> + use<'a> {
-    let from = Bound::Included(past.key(keys::history(key, at)));
-    pin.range(from, after_prefix(&past.key(keys::history_of(key))))
+    let from = Bound::Included(space.key(keys::history(key, at)));
+    pin.range(from, after_prefix(&space.key(keys::history_prefix(key))))
 }
 
 /// Reads a key as of `at`, or its current version if `at` is `None`.
-pub(crate) fn get(pin: &Pin, key: &[u8], at: Option<At>) -> Result<Option<Item>, StoreError> {
+pub(crate) fn get(pin: &Pin, key: &[u8], at: Option<ReadPoint>) -> Result<Option<Item>, StoreError> {
     let version = match (current(pin, key)?, at) {
         (current, None) => current,
         (Some(current), Some((at, _))) if current.modified <= at => Some(current),
-        (_, Some(at)) => match older(pin, key, at).next() {
+        (_, Some(at)) => match history_pairs(pin, key, at).next() {
             None => None,
             Some(pair) => Some(as_of(at, &pair?)?.1),
         },
@@ -156,19 +156,19 @@ pub(super) fn versions<'a>(
     key: &'a [u8],
     before: Revision,
     oldest: Revision,
-    past: Past,
+    space: HistorySpace,
 ) -> Result<impl Iterator<Item = Result<Version, StoreError>> + 'a, StoreError> {
     let current = current(pin, key)?;
     // The revision of the next newer version.
     let mut next = current.as_ref().map(|current| current.modified);
-    let mut pairs = older(pin, key, (Revision(u64::MAX), past));
+    let mut pairs = history_pairs(pin, key, (Revision(u64::MAX), space));
     let mut found = Vec::from_iter(current);
-    let mut read_on = move |found: &mut Vec<Version>| -> Result<(), StoreError> {
+    let mut read_next = move |found: &mut Vec<Version>| -> Result<(), StoreError> {
         let Some(pair) = pairs.next().filter(|_| next.is_none_or(|next| next > oldest)) else {
             return Ok(());
         };
         let (key, value) = pair?;
-        let older = past.parse(&key).ok_or_else(|| StoreError::Damaged("invalid history key".into()))?;
+        let older = space.parse(&key).ok_or_else(|| StoreError::Damaged("invalid history key".into()))?;
         let version = Version::decode(&value)?;
         let deleted = older.superseded.filter(|at| Some(*at) != next);
         next = Some(version.modified);
@@ -178,14 +178,14 @@ pub(super) fn versions<'a>(
             return Ok(());
         }
         let deletion =
-            deleted.map(|modified| Version { modified, value: None, expiry: None, by: String::new(), ..version });
+            deleted.map(|modified| Version { modified, value: None, expiry: None, user: String::new(), ..version });
         found.push(version);
         found.extend(deletion);
         Ok(())
     };
     let all = std::iter::from_fn(move || {
         if found.is_empty()
-            && let Err(error) = read_on(&mut found)
+            && let Err(error) = read_next(&mut found)
         {
             return Some(Err(error));
         }
@@ -196,8 +196,8 @@ pub(super) fn versions<'a>(
 
 /// Decodes a history pair into its user key and version, for a read at revision `at`. A version that was superseded by
 /// then counts as deleted, because its successor was a deletion or may already be garbage-collected (SM-6).
-fn as_of((at, past): At, (key, value): &engine::Pair) -> Result<(Vec<u8>, Version), StoreError> {
-    let older = past.parse(key);
+fn as_of((at, space): ReadPoint, (key, value): &engine::Pair) -> Result<(Vec<u8>, Version), StoreError> {
+    let older = space.parse(key);
     let older = older.ok_or_else(|| StoreError::Damaged("invalid history key".into()))?;
     let mut version = Version::decode(value)?;
     if older.superseded.is_some_and(|superseded| superseded <= at) {
@@ -208,10 +208,10 @@ fn as_of((at, past): At, (key, value): &engine::Pair) -> Result<(Vec<u8>, Versio
 
 /// Returns a filter that selects each key's newest version up to revision `at`. It must be called with history keys in
 /// order. This avoids loading the many, possibly large, other versions of a frequently written key.
-fn is_newest_up_to((at, past): At) -> impl FnMut(&[u8]) -> bool {
+fn is_newest_up_to((at, space): ReadPoint) -> impl FnMut(&[u8]) -> bool {
     let mut found = None;
     move |key| {
-        let Some(older) = past.parse(key) else {
+        let Some(older) = space.parse(key) else {
             // The key is damaged, which is reported when the pair is decoded.
             return true;
         };
@@ -239,14 +239,14 @@ fn current_bounds(start: &[u8], end: &[u8]) -> (Vec<u8>, Bound<Vec<u8>>) {
 }
 
 /// Returns the bounds of `[start, end)` in a history keyspace.
-fn older_bounds(start: &[u8], end: &[u8], past: Past) -> (Vec<u8>, Bound<Vec<u8>>) {
-    let bound = |key| past.key(keys::history_from(key));
-    let to = if end.is_empty() { after_prefix(&[past as u8]) } else { Bound::Excluded(bound(end)) };
+fn history_bounds(start: &[u8], end: &[u8], space: HistorySpace) -> (Vec<u8>, Bound<Vec<u8>>) {
+    let bound = |key| space.key(keys::history_from(key));
+    let to = if end.is_empty() { after_prefix(&[space as u8]) } else { Bound::Excluded(bound(end)) };
     (bound(start), to)
 }
 
 /// Returns the items of `[start, end)` in key order.
-pub(crate) fn items<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) -> Items<'a> {
+pub(crate) fn items<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<ReadPoint>) -> Items<'a> {
     if !end.is_empty() && end <= start {
         return Box::new(std::iter::empty());
     }
@@ -258,43 +258,43 @@ pub(crate) fn items<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) 
     let Some(at) = at else {
         return Box::new(current.filter_map(|pair| pair.map(|(key, version)| version.into_item(&key)).transpose()));
     };
-    let (from, to) = older_bounds(start, end, at.1);
-    let history = pin.range_of(Bound::Included(from), to, is_newest_up_to(at)).map(move |pair| as_of(at, &pair?));
+    let (from, to) = history_bounds(start, end, at.1);
+    let history = pin.filtered_range(Bound::Included(from), to, is_newest_up_to(at)).map(move |pair| as_of(at, &pair?));
     Box::new(AsOf { current: current.peekable(), history: history.peekable(), at: at.0 })
 }
 
 /// Like [`items`] at revision `at`, but reads from a long-lived snapshot whose latest revision is `newest`.
-pub(crate) fn held_items<'a>(
-    held: &'a Held,
+pub(crate) fn snapshot_items<'a>(
+    snapshot: &'a TreeSnapshot,
     start: &[u8],
     end: &[u8],
     (at, newest): (Revision, Revision),
 ) -> Items<'a> {
     let (from, to) = current_bounds(start, end);
-    let current = held.range(Bound::Included(from), to).map(|pair| {
+    let current = snapshot.range(Bound::Included(from), to).map(|pair| {
         let (key, value) = pair?;
         Ok((key[1..].to_vec(), Version::decode(&value)?))
     });
-    let (from, to) = older_bounds(start, end, Past::Recent);
+    let (from, to) = history_bounds(start, end, HistorySpace::Recent);
     let history = (at < newest)
-        .then(|| held.range(Bound::Included(from), to))
+        .then(|| snapshot.range(Bound::Included(from), to))
         .into_iter()
         .flatten()
-        .map(move |pair| as_of((at, Past::Recent), &pair?));
+        .map(move |pair| as_of((at, HistorySpace::Recent), &pair?));
     Box::new(AsOf { current: current.peekable(), history: history.peekable(), at })
 }
 
 /// Returns the items of `[start, end)` in descending key order.
-fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<At>) -> Items<'a> {
+fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<ReadPoint>) -> Items<'a> {
     if !end.is_empty() && end <= start {
         return Box::new(std::iter::empty());
     }
     let (from, to) = current_bounds(start, end);
     let mut current = pin.keys_backwards(from, to).map(|key| Ok(key?[1..].to_vec())).peekable();
-    let older = at.map(|(_, past)| {
-        let (from, to) = older_bounds(start, end, past);
+    let older = at.map(|(_, space)| {
+        let (from, to) = history_bounds(start, end, space);
         pin.keys_backwards(from, to).map(move |key| {
-            let older = past.parse(&key?).map(|older| older.key);
+            let older = space.parse(&key?).map(|older| older.key);
             older.ok_or_else(|| StoreError::Damaged("invalid history key".into()))
         })
     });
@@ -338,7 +338,7 @@ pub(crate) fn page(
 pub(crate) fn sorted(
     pin: &Pin,
     sorted: &Sorted,
-    at: Option<At>,
+    at: Option<ReadPoint>,
     limits: &Limits,
 ) -> Result<Result<(Vec<Item>, bool), ReadError>, StoreError> {
     if sorted.order == Order::KeyDescending {
@@ -351,7 +351,7 @@ pub(crate) fn sorted(
         };
         return page(items_backwards(pin, &sorted.start, end, at), limits).map(Ok);
     }
-    let mut first = FirstKeys::new(sorted.order, limits.items, sorted.after.clone());
+    let mut first = TopKeys::new(sorted.order, limits.items, sorted.after.clone());
     let mut bytes = 0;
     for (number, item) in (1..).zip(items(pin, &sorted.start, &sorted.end, at)) {
         let item = item?;
@@ -362,8 +362,8 @@ pub(crate) fn sorted(
         first.add(&item.key, item.create_revision, item.mod_revision);
     }
     let (keys, more) = first.finish();
-    let (items, is_cut) = page(keys.filter_map(|key| get(pin, &key, at).transpose()), limits)?;
-    Ok(Ok((items, more || is_cut)))
+    let (items, is_truncated) = page(keys.filter_map(|key| get(pin, &key, at).transpose()), limits)?;
+    Ok(Ok((items, more || is_truncated)))
 }
 
 type Pair = Result<(Vec<u8>, Version), StoreError>;
@@ -398,10 +398,10 @@ impl<A: Iterator<Item = Pair>, B: Iterator<Item = Pair>> Iterator for AsOf<A, B>
                     best = Some(version);
                 }
             };
-            while let Some(Ok((_, version))) = self.current.next_if(|pair| is_of(pair, &key)) {
+            while let Some(Ok((_, version))) = self.current.next_if(|pair| has_key(pair, &key)) {
                 consider(version);
             }
-            while let Some(Ok((_, version))) = self.history.next_if(|pair| is_of(pair, &key)) {
+            while let Some(Ok((_, version))) = self.history.next_if(|pair| has_key(pair, &key)) {
                 consider(version);
             }
             if let Some(found) = best.and_then(|version| version.into_item(&key)) {
@@ -411,6 +411,6 @@ impl<A: Iterator<Item = Pair>, B: Iterator<Item = Pair>> Iterator for AsOf<A, B>
     }
 }
 
-fn is_of(pair: &Pair, key: &[u8]) -> bool {
+fn has_key(pair: &Pair, key: &[u8]) -> bool {
     pair.as_ref().is_ok_and(|(found, _)| found == key)
 }

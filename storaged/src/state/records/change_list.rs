@@ -12,7 +12,7 @@ const PAIR_BYTES: usize = if cfg!(test) { 40 } else { 4 << 10 };
 pub(crate) type RetainedChange<'a> = (ChangeKind, Option<Revision>, &'a str);
 
 /// A change in a `c` pair: its revision, kind, user and key.
-pub(crate) type Listed<'a> = (Revision, ChangeKind, &'a str, &'a [u8]);
+pub(crate) type ListedChange<'a> = (Revision, ChangeKind, &'a str, &'a [u8]);
 
 /// A builder that encodes the changes of a batch into `c` pairs.
 #[derive(Default)]
@@ -24,8 +24,8 @@ pub(crate) struct ChangeList {
 
 impl ChangeList {
     /// Adds a change. Changes must be added in order of revision, then key.
-    pub(crate) fn add(&mut self, revision: Revision, key: &[u8], kind: ChangeKind, by: &str) {
-        encode_into(&(revision, kind, by, key.len()), &mut self.open);
+    pub(crate) fn add(&mut self, revision: Revision, key: &[u8], kind: ChangeKind, user: &str) {
+        encode_into(&(revision, kind, user, key.len()), &mut self.open);
         self.open.extend_from_slice(key);
         self.last = revision;
         if self.open.len() >= PAIR_BYTES {
@@ -48,12 +48,12 @@ impl ChangeList {
 }
 
 /// Decodes the changes in the value of a `c` pair.
-pub(crate) fn listed(mut rest: &[u8]) -> impl Iterator<Item = Result<Listed<'_>, StoreError>> {
+pub(crate) fn decode_changes(mut rest: &[u8]) -> impl Iterator<Item = Result<ListedChange<'_>, StoreError>> {
     std::iter::from_fn(move || {
         if rest.is_empty() {
             return None;
         }
-        Some(match decode_first::<Listed<'_>>(std::mem::take(&mut rest)) {
+        Some(match decode_first::<ListedChange<'_>>(std::mem::take(&mut rest)) {
             Ok((change, after)) if keys::is_user_key(change.3) => {
                 rest = after;
                 Ok(change)

@@ -1,6 +1,6 @@
 //! Divides the key-value pairs of a tree into chunks for snapshots and seals.
 
-use super::common;
+use super::canonical;
 use crate::state::engine::Pair;
 use crate::state::error::StoreError;
 
@@ -13,7 +13,7 @@ pub(crate) fn chunk(
     let mut pairs = Vec::new();
     let mut bytes = 0;
     for pair in from {
-        let (key, value) = common(pair?);
+        let (key, value) = canonical(pair?);
         bytes += key.len() + value.len();
         if bytes > max_bytes && !pairs.is_empty() {
             return Ok((pairs, Some(key)));

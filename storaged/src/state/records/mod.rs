@@ -16,7 +16,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Election, Item, LEVEL, Outcome, PARTITION_LEVEL, Rules, WATCH_LEVEL};
 use mareedb_ipc::wire::lasting::expiry::Expiry;
 use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotMeta};
-use mareedb_ipc::wire::lasting::partition::SplitRefusal;
+use mareedb_ipc::wire::lasting::partition::SplitRejection;
 use mareedb_ipc::wire::lasting::tamperlock::CHAIN_LEVEL;
 use mareedb_ipc::wire::{GroupId, NodeId, Revision, decode, decode_first, encode_into};
 use serde::{Deserialize, Serialize};
@@ -39,7 +39,7 @@ const VERSION_PARTITIONED: u8 = 9;
 pub(super) const LARGE: &[u8] = &[1];
 
 /// Size of the state record's header: the version and a CRC-32C of the body.
-const HEAD_BYTES: usize = 5;
+const HEADER_BYTES: usize = 5;
 
 /// A logged time that is never reached.
 pub(super) const NEVER: u64 = u64::MAX;
@@ -56,7 +56,7 @@ pub(super) struct Version {
     pub(super) expiry: Option<Box<Expiry>>,
     /// The user who wrote this version, or empty if unknown.
     #[serde(skip)]
-    pub(super) by: String,
+    pub(super) user: String,
 }
 
 /// A [`Version`] that borrows its value.
@@ -67,37 +67,37 @@ pub(super) struct VersionRef<'a> {
     pub(super) version: u64,
     pub(super) value: Option<&'a [u8]>,
     pub(super) expiry: Option<Box<Expiry>>,
-    pub(super) by: &'a str,
+    pub(super) user: &'a str,
 }
 
 impl VersionRef<'_> {
     pub(super) fn decode(bytes: &[u8]) -> Result<VersionRef<'_>, StoreError> {
         let ((create, modified, version, value), rest) =
             decode_first(bytes).map_err(|error| StoreError::Damaged(error.to_string()))?;
-        let (expiry, by) = if rest.is_empty() { (None, "") } else { read(rest)? };
-        Ok(VersionRef { create, modified, version, value, expiry, by })
+        let (expiry, user) = if rest.is_empty() { (None, "") } else { read(rest)? };
+        Ok(VersionRef { create, modified, version, value, expiry, user })
     }
 }
 
 impl Version {
     /// Decodes a version. A large value shares the buffer instead of being copied, since it makes up most of it.
     pub(super) fn decode(bytes: &Bytes) -> Result<Version, StoreError> {
-        let VersionRef { create, modified, version, value, expiry, by } = VersionRef::decode(bytes)?;
+        let VersionRef { create, modified, version, value, expiry, user } = VersionRef::decode(bytes)?;
         let value = value.map(|value| {
             if value.len() >= large_bytes() { bytes.slice_ref(value) } else { Bytes::copy_from_slice(value) }
         });
-        Ok(Version { create, modified, version, value, expiry, by: by.to_owned() })
+        Ok(Version { create, modified, version, value, expiry, user: user.to_owned() })
     }
 
     pub(super) fn encode(&self) -> Bytes {
         /// Maximum encoded size of the integer fields.
-        const NUMBERS: usize = 40;
+        const OVERHEAD_BYTES: usize = 40;
         let expiry = self.expiry.as_deref();
         let bytes = self.value.as_ref().map_or(0, Bytes::len) + expiry.map_or(0, Expiry::bytes);
-        let mut out = Vec::with_capacity(NUMBERS + bytes + self.by.len());
+        let mut out = Vec::with_capacity(OVERHEAD_BYTES + bytes + self.user.len());
         encode_into(self, &mut out);
-        if expiry.is_some() || !self.by.is_empty() {
-            encode_into(&(expiry, &self.by), &mut out);
+        if expiry.is_some() || !self.user.is_empty() {
+            encode_into(&(expiry, &self.user), &mut out);
         }
         out.into()
     }
@@ -111,7 +111,7 @@ impl Version {
             mod_revision: self.modified,
             version: self.version,
             expiry: self.expiry,
-            by: self.by,
+            by: self.user,
         })
     }
 }
@@ -126,12 +126,12 @@ pub(super) struct Lease {
     pub(super) unix_ms: u64,
     /// The time of the lease's `x` pair, which a renewal does not move. It is [`NEVER`] for an adopted lease, which has
     /// no such pair.
-    pub(super) look_ms: u64,
+    pub(super) check_ms: u64,
     /// `None` while the lease is live. While its keys are being removed, `Some(true)` if it expired and `Some(false)`
     /// if it was revoked.
     pub(super) has_expired: Option<bool>,
     /// The user who granted the lease, or empty if unknown.
-    pub(super) by: String,
+    pub(super) user: String,
 }
 
 /// A prefix whose history is retained longer than that of other keys.
@@ -152,7 +152,7 @@ pub(super) struct Restore {
     pub(super) backup: u128,
     /// The number of records restored so far.
     pub(super) records: u64,
-    pub(super) is_whole: bool,
+    pub(super) is_complete: bool,
 }
 
 /// The state record fields added by format level 3.
@@ -176,7 +176,7 @@ pub(super) struct Extension {
 
 impl Extension {
     pub(super) fn is_restoring(&self) -> bool {
-        self.restore.is_some_and(|restore| !restore.is_whole)
+        self.restore.is_some_and(|restore| !restore.is_complete)
     }
 }
 
@@ -186,7 +186,7 @@ pub(super) struct Partitioning {
     /// The key range, or `None` if the group has never taken part in a split and still has its initial range.
     pub(super) range: Option<KeyRange>,
     /// The child of the last split decision, and the reason if that split was rejected.
-    pub(super) last_split: Option<(GroupId, Option<SplitRefusal>)>,
+    pub(super) last_split: Option<(GroupId, Option<SplitRejection>)>,
     pub(super) splitting: Option<Splitting>,
     /// The key at which the sweep resumes. Keys outside the range may remain from here on.
     pub(super) sweep_from: Option<Bytes>,
@@ -205,18 +205,18 @@ pub(super) struct Splitting {
     pub(super) range: KeyRange,
     pub(super) members: Bytes,
     /// The child's initial state record, without its digest. Empty until the batch that started the split has finished.
-    pub(super) first: Bytes,
+    pub(super) child_record: Bytes,
 }
 
 impl Partitioning {
     /// Returns whether this partition owns the key, as opposed to it being left over from a split.
-    pub(super) fn holds(&self, key: &[u8]) -> bool {
+    pub(super) fn owns(&self, key: &[u8]) -> bool {
         self.range.as_ref().is_none_or(|range| range.contains(key))
     }
 
     /// Returns whether this partition owns the leases. Other partitions only adopt them.
-    pub(super) fn has_leases(&self) -> bool {
-        self.holds(b"")
+    pub(super) fn owns_leases(&self) -> bool {
+        self.owns(b"")
     }
 
     /// Returns whether the pairs must stay unchanged because a child may still be cloned from them (PART-2).
@@ -296,7 +296,7 @@ pub(super) struct StateRecord {
 
 impl StateRecord {
     /// Returns the state record of a replica that has applied nothing.
-    pub(super) fn first(rules: &Rules) -> Self {
+    pub(super) fn initial(rules: &Rules) -> Self {
         StateRecord {
             meta: SnapshotMeta { last_applied: None, membership: None },
             clock: Revision(0),
@@ -321,10 +321,10 @@ impl StateRecord {
     }
 
     /// Reads a tree's state record, or returns the initial record if the tree is empty.
-    pub(super) fn read(pin: &Pin, first: &Rules) -> Result<StateRecord, StoreError> {
+    pub(super) fn read(pin: &Pin, initial_rules: &Rules) -> Result<StateRecord, StoreError> {
         match pin.get(keys::STATE_RECORD)? {
             Some(bytes) => StateRecord::decode(&bytes),
-            None => Ok(StateRecord::first(first)),
+            None => Ok(StateRecord::initial(initial_rules)),
         }
     }
 
@@ -350,13 +350,13 @@ impl StateRecord {
             out[0] = VERSION_PARTITIONED;
             encode_into(&self.partition, &mut out);
         }
-        let sum = crc32c::crc32c(&out[HEAD_BYTES..]);
-        out[1..HEAD_BYTES].copy_from_slice(&sum.to_le_bytes());
+        let sum = crc32c::crc32c(&out[HEADER_BYTES..]);
+        out[1..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
         out
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<StateRecord, StoreError> {
-        let Some((head, body)) = bytes.split_at_checked(HEAD_BYTES) else {
+        let Some((head, body)) = bytes.split_at_checked(HEADER_BYTES) else {
             return Err(StoreError::Damaged("the state record is truncated".into()));
         };
         if head[1..] != crc32c::crc32c(body).to_le_bytes() {
@@ -386,8 +386,8 @@ impl StateRecord {
                 StateRecord { level, chain: Some(chain), is_bft, keys_by_node, extension, partition, ..state }
             }
             version if version > VERSION_PARTITIONED => {
-                let what = format!("the state record has format version {version}, but this release supports up to {VERSION_PARTITIONED}");
-                return Err(StoreError::Newer(what));
+                let message = format!("the state record has format version {version}, but this release supports up to {VERSION_PARTITIONED}");
+                return Err(StoreError::Newer(message));
             }
             version => {
                 return Err(StoreError::Damaged(format!("the state record has invalid format version {version}")));
@@ -399,17 +399,17 @@ impl StateRecord {
         {
             return Err(StoreError::Damaged("the state record's version does not match its format level".into()));
         }
-        if !state.has_its_chain() {
-            let what = "TL-1: the chain does not have one leaf per applied entry";
-            return Err(StoreError::Damaged(what.into()));
+        if !state.has_valid_chain() {
+            let message = "TL-1: the chain does not have one leaf per applied entry";
+            return Err(StoreError::Damaged(message.into()));
         }
-        if !retention::is_sound(&state) {
+        if !retention::is_valid(&state) {
             return Err(StoreError::Damaged("the state record's retention marks are inconsistent with its clock".into()));
         }
         Ok(state)
     }
 
-    fn has_its_chain(&self) -> bool {
+    fn has_valid_chain(&self) -> bool {
         match (&self.chain, self.meta.last_applied) {
             (Some(chain), Some(at)) => self.level >= CHAIN_LEVEL && chain.is_complete(at.index),
             (chain, _) => self.level < CHAIN_LEVEL && chain.is_none(),
@@ -428,8 +428,8 @@ impl StateRecord {
 /// Returns [`StoreError::Newer`] if the level is too high.
 pub(super) fn check_level(level: u32) -> Result<(), StoreError> {
     if level > LEVEL {
-        let what = format!("the state requires format level {level}, but this version supports up to {LEVEL}");
-        return Err(StoreError::Newer(what));
+        let message = format!("the state requires format level {level}, but this version supports up to {LEVEL}");
+        return Err(StoreError::Newer(message));
     }
     Ok(())
 }
@@ -439,7 +439,7 @@ pub(super) fn read<'a, T: Deserialize<'a>>(bytes: &'a [u8]) -> Result<T, StoreEr
 }
 
 /// Returns a pair in the form that all replicas share, without the local marker for how its value is stored.
-pub(super) fn common((key, value): Pair) -> Pair {
+pub(super) fn canonical((key, value): Pair) -> Pair {
     if key.first() == Some(&b'g') {
         return (key, Bytes::new());
     }
@@ -447,25 +447,25 @@ pub(super) fn common((key, value): Pair) -> Pair {
 }
 
 /// Whether a raw pair is one that this version could have written.
-pub(super) fn is_record(key: &[u8], value: &[u8]) -> bool {
+pub(super) fn is_valid_record(key: &[u8], value: &[u8]) -> bool {
     let is_version = |may_be_deletion: bool| {
         VersionRef::decode(value).is_ok_and(|version| {
-            let mut then = version.expiry.iter().filter_map(|it| it.on_expiry.as_ref());
+            let mut expiry_puts = version.expiry.iter().filter_map(|it| it.on_expiry.as_ref());
             // A key at the maximum version number could never be written again.
             version.version < u64::MAX
-                && then.all(|put| keys::is_user_key(&put.key))
+                && expiry_puts.all(|put| keys::is_user_key(&put.key))
                 && (may_be_deletion || version.value.is_some())
         })
     };
     match key.first() {
         Some(b'a') => {
-            let older = keys::Past::Retained.parse(key);
+            let older = keys::HistorySpace::Retained.parse(key);
             older.is_some_and(|older| older.superseded.is_some()) && is_version(false)
         }
         Some(b'b') => {
             keys::parse_retained_change(key).is_some() && read::<change_list::RetainedChange<'_>>(value).is_ok()
         }
-        Some(b'c') => keys::parse_changes(key).is_some() && change_list::listed(value).all(|change| change.is_ok()),
+        Some(b'c') => keys::parse_changes(key).is_some() && change_list::decode_changes(value).all(|change| change.is_ok()),
         Some(b'd') => is_version(false),
         Some(b'k') => keys::parse_leased(key).is_some() && value.is_empty(),
         Some(b'l') => keys::parse_lease(key).is_some() && read::<Lease>(value).is_ok(),
@@ -496,21 +496,21 @@ mod tests {
     use mareedb_ipc::wire::encode;
 
     #[test]
-    fn only_large_values_keep_what_they_were_read_from() {
-        for (len, is_part) in [(10, false), (large_bytes(), true)] {
+    fn only_large_values_share_the_source_buffer() {
+        for (len, shares_buffer) in [(10, false), (large_bytes(), true)] {
             let version = Version {
                 create: Revision(300),
                 modified: Revision(301),
                 version: 2,
                 value: Some(Bytes::from(vec![7; len])),
                 expiry: None,
-                by: String::new(),
+                user: String::new(),
             };
             let bytes = Bytes::from(encode(&version));
             let decoded = Version::decode(&bytes).unwrap();
             assert_eq!(decoded, version);
             let value = decoded.value.unwrap();
-            assert_eq!(bytes.as_ptr_range().contains(&value.as_ptr()), is_part);
+            assert_eq!(bytes.as_ptr_range().contains(&value.as_ptr()), shares_buffer);
         }
     }
 }

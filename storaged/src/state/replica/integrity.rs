@@ -1,7 +1,7 @@
 //! Holds a replica's integrity status in memory, including whether it is quarantined (TL-4).
 
 use crate::state::error::StoreError;
-use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use mareedb_ipc::wire::lasting::tamperlock::IntegrityStatus;
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -10,34 +10,34 @@ use std::sync::atomic::{AtomicBool, Ordering};
 pub(crate) const VERSION: &str = env!("CARGO_PKG_VERSION");
 
 /// An [`IntegrityStatus`] that is shared between threads.
-pub(crate) struct SharedStanding {
-    standing: Mutex<Standing>,
+pub(crate) struct SharedIntegrity {
+    integrity: Mutex<IntegrityStatus>,
     /// A lock-free copy of the quarantine flag, which every read checks.
     is_quarantined: AtomicBool,
 }
 
-impl SharedStanding {
+impl SharedIntegrity {
     /// Creates the status of a newly opened tree whose chain has `chain_size` leaves.
-    pub(crate) fn new(mut standing: Standing, chain_size: Option<u64>) -> SharedStanding {
+    pub(crate) fn new(mut integrity: IntegrityStatus, chain_size: Option<u64>) -> SharedIntegrity {
         if let Some(size) = chain_size
-            && ![VERSION, ""].contains(&&*standing.version)
+            && ![VERSION, ""].contains(&&*integrity.version)
         {
-            (standing.version, standing.version_since) = (VERSION.into(), size);
+            (integrity.version, integrity.version_since) = (VERSION.into(), size);
         }
-        SharedStanding {
-            is_quarantined: AtomicBool::new(standing.quarantine.is_some()),
-            standing: Mutex::new(standing),
+        SharedIntegrity {
+            is_quarantined: AtomicBool::new(integrity.quarantine.is_some()),
+            integrity: Mutex::new(integrity),
         }
     }
 
-    pub(crate) fn get(&self) -> Standing {
-        self.standing.lock().clone()
+    pub(crate) fn get(&self) -> IntegrityStatus {
+        self.integrity.lock().clone()
     }
 
-    pub(crate) fn change(&self, change: impl FnOnce(&mut Standing)) {
-        let mut standing = self.standing.lock();
-        change(&mut standing);
-        let is_quarantined = standing.quarantine.is_some();
+    pub(crate) fn change(&self, change: impl FnOnce(&mut IntegrityStatus)) {
+        let mut integrity = self.integrity.lock();
+        change(&mut integrity);
+        let is_quarantined = integrity.quarantine.is_some();
         self.is_quarantined.store(is_quarantined, Ordering::Release);
     }
 
@@ -46,7 +46,7 @@ impl SharedStanding {
     }
 
     pub(crate) fn has_peers(&self) -> bool {
-        self.standing.lock().has_peers
+        self.integrity.lock().has_peers
     }
 
     /// Checks that the replica may serve requests.
@@ -57,7 +57,7 @@ impl SharedStanding {
         if !self.is_quarantined() || failpoint(Failpoint::QuarantineServes) {
             return Ok(());
         }
-        match &self.standing.lock().quarantine {
+        match &self.integrity.lock().quarantine {
             Some(quarantine) => Err(StoreError::Quarantined(quarantine.cause.to_string())),
             None => Ok(()),
         }

@@ -11,10 +11,10 @@ pub(super) use read::check_length;
 
 use super::apply::batch::Batch;
 use super::apply::sessions::Sessions;
-use super::apply::write_cache::Recent;
+use super::apply::write_cache::WriteCache;
 use super::apply::{self, split};
 use super::chain::{ChainReader, Leaves};
-use super::engine::compaction_horizon::Horizon;
+use super::engine::compaction_horizon::CompactionHorizon;
 use super::error::StoreError;
 use super::keys;
 use super::manifest::ListedReplica;
@@ -24,9 +24,9 @@ use super::seal::{Sealed, Sealing};
 use super::tree::{Changes, Flush, Pin, Tree};
 use bytes::Bytes;
 use compaction::cleanup::Cleanup;
-use compaction::old_versions::Collected;
+use compaction::old_versions::GcProgress;
 use compaction::retained_prefixes;
-use integrity::SharedStanding;
+use integrity::SharedIntegrity;
 use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::tamperlock::ChainState;
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId, Revision};
@@ -38,7 +38,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 /// Size of the changed pairs after which a batch is finished. Even tiny entries can supersede large values.
 const BATCH_BYTES_MAX: u64 = 16 << 20;
 /// The write cache uses `1 / WRITE_CACHE_DIVISOR` of the block cache's size, in addition to it.
-const RECENT_DIVISOR: u64 = 2;
+const WRITE_CACHE_DIVISOR: u64 = 2;
 /// Maximum total size of the outcomes that one call returns.
 const OUTCOMES_BYTES_MAX: usize = 16 << 20;
 
@@ -48,7 +48,7 @@ pub(super) struct Replica {
     pub(super) id: ReplicaId,
     pub(super) range: KeyRange,
     pub(super) tree_number: u64,
-    pub(super) standing: SharedStanding,
+    pub(super) integrity: SharedIntegrity,
     tree: Arc<Tree>,
     /// The oldest readable revision, if the tree came from a sealed snapshot, which has no history.
     floor: Revision,
@@ -63,13 +63,13 @@ pub(super) struct Replica {
     written: AtomicU64,
     flushed: AtomicU64,
     /// Locked during garbage collection.
-    pub(super) collecting: Mutex<()>,
-    pub(super) collected: Mutex<Collected>,
+    pub(super) gc_lock: Mutex<()>,
+    pub(super) gc_progress: Mutex<GcProgress>,
     pub(super) cleanup: Mutex<Cleanup>,
-    pub(super) collected_retained: Mutex<retained_prefixes::Collected>,
+    pub(super) retained_gc_progress: Mutex<retained_prefixes::GcProgress>,
     /// The divergence to inject into the next entry, in tests.
     #[cfg(any(feature = "faults", feature = "simulation"))]
-    pub(super) next_odd: Mutex<Option<tampering::OddOutcome>>,
+    pub(super) next_divergence: Mutex<Option<tampering::Divergence>>,
 }
 
 /// The state of seal computation.
@@ -101,24 +101,24 @@ pub(super) struct WriterState {
     /// Whether an installed snapshot has replaced the tree, which must then no longer be modified.
     pub(super) replaced: bool,
     sessions: Sessions,
-    recent: RefCell<Recent>,
+    write_cache: RefCell<WriteCache>,
     /// Whether `sessions` or the state record have changes that are not in the tree yet.
     needs_write_back: bool,
 }
 
 impl Replica {
     pub(super) fn new(listed: &ListedReplica, tree: Arc<Tree>, options: &StoreOptions) -> Result<Replica, StoreError> {
-        let recent_bytes_max = usize::try_from(options.cache_bytes / RECENT_DIVISOR);
-        let recent_bytes_max = recent_bytes_max.unwrap_or(usize::MAX);
+        let cache_bytes_max = usize::try_from(options.cache_bytes / WRITE_CACHE_DIVISOR);
+        let cache_bytes_max = cache_bytes_max.unwrap_or(usize::MAX);
         let pin = tree.pin();
-        let state = StateRecord::read(&pin, &options.first_rules)?;
+        let state = StateRecord::read(&pin, &options.initial_rules)?;
         if state.level > 0 {
             tree.separate_values();
         }
         let writer = WriterState {
             replaced: false,
             sessions: Sessions::read(&pin)?,
-            recent: RefCell::new(Recent::new(recent_bytes_max)),
+            write_cache: RefCell::new(WriteCache::new(cache_bytes_max)),
             needs_write_back: false,
         };
         let leaves = Leaves::read(&pin, state.chain.as_ref())?;
@@ -131,7 +131,7 @@ impl Replica {
             id: listed.replica,
             range: listed.range.clone(),
             tree_number: listed.tree,
-            standing: SharedStanding::new(listed.standing.clone(), chain_size),
+            integrity: SharedIntegrity::new(listed.integrity.clone(), chain_size),
             leaves: Mutex::new(leaves),
             seals: Mutex::default(),
             cleanup: Mutex::new(Cleanup::new(tree.disk_bytes(), state.data_bytes, state.clock)),
@@ -142,11 +142,11 @@ impl Replica {
             state: RwLock::new(state),
             written: AtomicU64::new(0),
             flushed: AtomicU64::new(0),
-            collecting: Mutex::new(()),
-            collected: Mutex::default(),
-            collected_retained: Mutex::default(),
+            gc_lock: Mutex::new(()),
+            gc_progress: Mutex::default(),
+            retained_gc_progress: Mutex::default(),
             #[cfg(any(feature = "faults", feature = "simulation"))]
-            next_odd: Mutex::default(),
+            next_divergence: Mutex::default(),
         })
     }
 
@@ -166,7 +166,7 @@ impl Replica {
     }
     /// Returns the bytes that a flush would write, which is 0 in quarantine.
     pub(super) fn unflushed(&self) -> u64 {
-        if self.standing.is_quarantined() {
+        if self.integrity.is_quarantined() {
             return 0;
         }
         let flushed = self.flushed.load(Ordering::Acquire);
@@ -221,7 +221,7 @@ impl Replica {
         if writer.replaced {
             return Ok(None);
         }
-        self.standing.check()?;
+        self.integrity.check()?;
         let mut outcomes = Outcomes::default();
         let mut rest = entries;
         while !rest.is_empty() {
@@ -240,8 +240,8 @@ impl Replica {
     ) -> Result<&'a [LogEntry], StoreError> {
         let state = self.state.read().clone();
         let mut applied = state.meta.last_applied;
-        let (sessions, recent) = (&mut writer.sessions, &writer.recent);
-        let mut batch = Batch::new(self.tree.pin(), sessions, recent, state, entries);
+        let (sessions, write_cache) = (&mut writer.sessions, &writer.write_cache);
+        let mut batch = Batch::new(self.tree.pin(), sessions, write_cache, state, entries);
         let last_seal = |state: &StateRecord| state.chain.as_ref()?.seal;
         let seal_before = last_seal(&batch.state);
         let was_abandoned = batch.state.partition.has_abandoned_restore;
@@ -260,17 +260,17 @@ impl Replica {
                 if index < results_from {
                     continue;
                 }
-                apply::repeated_outcome(&batch, entry)?
+                apply::stored_outcome(&batch, entry)?
             } else {
                 // SM-3: entries are applied in order, without gaps.
                 let expected = applied.map_or(0, |applied| applied.index + 1);
                 if index != expected {
-                    return Err(StoreError::Hole { group: self.group, expected, found: index });
+                    return Err(StoreError::LogGap { group: self.group, expected, found: index });
                 }
                 applied = Some(entry.position);
                 changed = true;
                 #[cfg(any(feature = "faults", feature = "simulation"))]
-                self.deviate(&mut batch, index)?;
+                self.apply_divergence(&mut batch, index)?;
                 apply::apply(&mut batch, entry, &self.range)?
             };
             if let Some(outcome) = outcome
@@ -281,7 +281,7 @@ impl Replica {
         }
         if changed {
             let mut finished = batch.finish();
-            split::keep_first_record(&mut finished.state);
+            split::save_child_record(&mut finished.state);
             let is_sealed = last_seal(&finished.state) != seal_before;
             let tiles = self.leaves.lock().changes(&finished.added);
             finished.changes.extend(tiles);
@@ -315,7 +315,7 @@ impl Replica {
             self.written.fetch_add(bytes, Ordering::AcqRel);
             if is_sealed {
                 self.write_back(writer);
-                let sealing = Sealing::new(Arc::new(self.tree.pin().hold()), self.state.read().clone());
+                let sealing = Sealing::new(Arc::new(self.tree.pin().snapshot()), self.state.read().clone());
                 self.seals.lock().next = Some(sealing);
             }
         }
@@ -323,16 +323,16 @@ impl Replica {
     }
 
     /// Runs one step of the seal computation, and calls `on_done` after the last one. Returns whether steps remain.
-    pub(super) fn seal_step(&self, done: impl FnOnce(Sealed) -> Result<(), StoreError>) -> Result<bool, StoreError> {
+    pub(super) fn seal_step(&self, on_done: impl FnOnce(Sealed) -> Result<(), StoreError>) -> Result<bool, StoreError> {
         let mut seals = self.seals.lock();
         let Some(mut sealing) = seals.next.take() else {
             return Ok(false);
         };
         seals.is_stepping = true;
         let left = MutexGuard::unlocked(&mut seals, || {
-            self.standing.check()?;
+            self.integrity.check()?;
             match sealing.step(&self.range)? {
-                Some(sealed) => done(sealed).map(|()| None),
+                Some(sealed) => on_done(sealed).map(|()| None),
                 None => Ok(Some(sealing)),
             }
         });
@@ -387,14 +387,14 @@ impl Replica {
         self.flush_with(|flush, horizon| flush.write_for_cleanup(horizon)).map(drop)
     }
 
-    fn flush_with(&self, write: fn(Flush<'_>, Horizon) -> Result<(), StoreError>) -> Result<SnapshotMeta, StoreError> {
-        self.standing.check()?;
+    fn flush_with(&self, write: fn(Flush<'_>, CompactionHorizon) -> Result<(), StoreError>) -> Result<SnapshotMeta, StoreError> {
+        self.integrity.check()?;
         let mut flush = self.tree.begin_flush();
         let (meta, bytes, horizon) = {
             let mut writer = self.writer.lock();
             self.write_back(&mut writer);
             // Read the horizon before sealing the memtable, so that the flush includes all removals up to it.
-            let horizon = self.collected.lock().horizon();
+            let horizon = self.gc_progress.lock().horizon();
             flush.seal();
             (self.applied(), self.written.load(Ordering::Acquire), horizon)
         };
@@ -434,7 +434,7 @@ impl Replica {
     }
 
     /// Runs one compaction and returns whether there was any work. Blocks on disk I/O.
-    pub(super) fn merge(&self) -> Result<bool, StoreError> {
+    pub(super) fn compact(&self) -> Result<bool, StoreError> {
         self.tree.compact()
     }
 
@@ -445,20 +445,20 @@ impl Replica {
     }
 
     /// Returns whether the write cache contains any pairs.
-    pub(super) fn has_recent_pairs(&self) -> bool {
-        !self.writer.lock().recent.get_mut().is_empty()
+    pub(super) fn has_cached_pairs(&self) -> bool {
+        !self.writer.lock().write_cache.get_mut().is_empty()
     }
 
     /// Resizes the write cache and frees its memory when idle. `cache_bytes` is this replica's share of the block cache
     /// size.
     pub(super) fn shrink(&self, cache_bytes: u64) {
-        let bytes_max = usize::try_from(cache_bytes / RECENT_DIVISOR).unwrap_or(usize::MAX);
-        self.writer.lock().recent.get_mut().shrink(bytes_max);
+        let bytes_max = usize::try_from(cache_bytes / WRITE_CACHE_DIVISOR).unwrap_or(usize::MAX);
+        self.writer.lock().write_cache.get_mut().shrink(bytes_max);
     }
 
     /// Calls `inspect` with the state record.
-    pub(super) fn with_state<T>(&self, look: impl FnOnce(&StateRecord) -> T) -> T {
-        look(&self.state.read())
+    pub(super) fn with_state<T>(&self, inspect: impl FnOnce(&StateRecord) -> T) -> T {
+        inspect(&self.state.read())
     }
 
     /// Verifies the write cache and the deleted ranges against the tree (SM-11, SM-12).
@@ -467,7 +467,7 @@ impl Replica {
         self.tree.check_gaps()?;
         let writer = self.writer.lock();
         let pin = self.tree.pin();
-        for (key, value) in writer.recent.borrow().pairs() {
+        for (key, value) in writer.write_cache.borrow().pairs() {
             if pin.get(key)? != *value {
                 return Err(StoreError::Damaged("SM-11: the write cache has a stale value".into()));
             }

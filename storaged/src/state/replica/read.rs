@@ -4,7 +4,7 @@ use super::Replica;
 use crate::state::apply::{elections, expiry};
 use crate::state::error::StoreError;
 use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
-use crate::state::read::query::{self, At, Limits, View};
+use crate::state::read::query::{self, ReadPoint, Limits, View};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -31,11 +31,11 @@ impl Replica {
 
     /// Executes a read without waiting for entries to be applied. The inner error is a rejection of the request.
     pub(crate) fn read(&self, request: &ReadRequest) -> Result<Result<ReadResponse, ReadError>, StoreError> {
-        self.standing.check()?;
+        self.integrity.check()?;
         let checked = self.view(request.min_index).and_then(|view| Ok((self.check(request, &view)?, view)));
         let (at, View { pin, state }) = match checked {
             Ok(checked) => checked,
-            Err(refused) => return Ok(Err(refused)),
+            Err(rejection) => return Ok(Err(rejection)),
         };
         let mut response = ReadResponse {
             items: Vec::new(),
@@ -59,18 +59,18 @@ impl Replica {
             Query::Sorted(sorted) => {
                 match query::sorted(&pin, sorted, at, &limits(sorted.limit, sorted.max_bytes, sorted.keys_only))? {
                     Ok(page) => (response.items, response.more) = page,
-                    Err(refused) => return Ok(Err(refused)),
+                    Err(rejection) => return Ok(Err(rejection)),
                 }
             }
         }
         if state.range.as_ref().is_none_or(|range| range.start.is_empty()) {
-            expiry::show_leases(&mut response.items, |key| pin.get(key))?;
+            expiry::fill_lease_deadlines(&mut response.items, |key| pin.get(key))?;
         }
         Ok(Ok(response))
     }
 
     /// Validates the epoch, range and revision of a read. For a historical read, returns the revision and its keyspace.
-    fn check(&self, request: &ReadRequest, view: &View) -> Result<Option<At>, ReadError> {
+    fn check(&self, request: &ReadRequest, view: &View) -> Result<Option<ReadPoint>, ReadError> {
         check_lengths(&request.query)?;
         match (&request.query, &view.state.range) {
             (query, None) => {

@@ -8,7 +8,7 @@ pub(super) mod totals;
 use super::error::StoreError;
 use super::records::chunk::chunk;
 use super::records::{StateRecord, digest};
-use super::tree::Held;
+use super::tree::TreeSnapshot;
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
 use mareedb_trust::leaf::Write;
@@ -51,13 +51,13 @@ impl SealTree {
 
 /// A seal that is being computed.
 pub(super) struct Sealing {
-    pairs: Arc<Held>,
+    pairs: Arc<TreeSnapshot>,
     state: StateRecord,
     next_key: Vec<u8>,
     tree: SealTree,
     totals: Totals,
     /// The first inconsistency found.
-    flaw: Option<String>,
+    inconsistency: Option<String>,
 }
 
 /// A completed seal.
@@ -66,13 +66,13 @@ pub(super) struct Sealed {
     /// Total size of the pairs that the seal covers.
     pub(super) bytes: u64,
     /// A description of the mismatch between the state and its own record, if any.
-    pub(super) flaw: Option<String>,
+    pub(super) inconsistency: Option<String>,
 }
 
 impl Sealing {
     /// Starts a seal computation. `pairs` must be a complete tree (SM-8) whose record is `state`.
-    pub(super) fn new(pairs: Arc<Held>, state: StateRecord) -> Sealing {
-        Sealing { pairs, state, next_key: Vec::new(), tree: SealTree::default(), totals: Totals::default(), flaw: None }
+    pub(super) fn new(pairs: Arc<TreeSnapshot>, state: StateRecord) -> Sealing {
+        Sealing { pairs, state, next_key: Vec::new(), tree: SealTree::default(), totals: Totals::default(), inconsistency: None }
     }
 
     /// Hashes the next chunk of pairs. Returns the seal when finished, or `None` if pairs remain. Blocks on disk I/O.
@@ -80,8 +80,8 @@ impl Sealing {
         let from = Bound::Included(std::mem::take(&mut self.next_key));
         let (pairs, next) = chunk(self.pairs.range(from, Bound::Unbounded), STEP_BYTES)?;
         for (key, value) in &pairs {
-            if let Err(flaw) = self.totals.add(key, value, range) {
-                self.flaw.get_or_insert(flaw);
+            if let Err(inconsistency) = self.totals.add(key, value, range) {
+                self.inconsistency.get_or_insert(inconsistency);
             }
         }
         self.tree.extend(pairs.iter().map(|(key, value)| (&key[..], &value[..])));
@@ -90,8 +90,8 @@ impl Sealing {
             return Ok(None);
         }
         let (head, bytes) = (self.tree.head(&self.state), self.tree.bytes);
-        let flaw = self.flaw.take();
-        let flaw = flaw.or_else(|| self.totals.check(&self.state).err());
-        Ok(Some(Sealed { head, bytes, flaw }))
+        let inconsistency = self.inconsistency.take();
+        let inconsistency = inconsistency.or_else(|| self.totals.check(&self.state).err());
+        Ok(Some(Sealed { head, bytes, inconsistency }))
     }
 }

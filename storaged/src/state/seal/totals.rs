@@ -22,7 +22,7 @@ impl Totals {
     /// # Errors
     /// Returns a description of the problem if the pair is invalid.
     pub(crate) fn add(&mut self, key: &[u8], value: &[u8], range: &KeyRange) -> Result<(), String> {
-        if key.len() > engine::KEY_BYTES_MAX || !records::is_record(key, value) {
+        if key.len() > engine::KEY_BYTES_MAX || !records::is_valid_record(key, value) {
             return Err("a key-value pair is not a valid record".into());
         }
         match key[0] {
@@ -55,7 +55,7 @@ impl Totals {
         {
             return Err("the data does not match the state record".into());
         }
-        if !self.tiles.is_chain(state.chain.as_ref()) {
+        if !self.tiles.matches_chain(state.chain.as_ref()) {
             return Err("the chain's leaves do not match the state record".into());
         }
         Ok(())

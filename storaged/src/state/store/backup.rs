@@ -18,7 +18,7 @@ use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::{Item, Outcome};
 use mareedb_ipc::wire::lasting::forwarded::ReadError;
-use mareedb_ipc::wire::lasting::inquiry::{Answer, BackupMoment, Inquiry, InquiryError};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, BackupPoint, LocalQuery, LocalQueryError};
 use mareedb_ipc::wire::lasting::log::KeyRange;
 use mareedb_ipc::wire::lasting::restore::Record;
 use mareedb_ipc::wire::{GroupId, RandomId, Revision};
@@ -34,27 +34,27 @@ const RECORD_EXTRA_BYTES: usize = 64;
 pub(crate) const PINS_MAX: usize = 4;
 
 /// Returns the backup record of a key, with the TTL that remained at the backup point.
-fn item_record(mut item: Item, state: &StateRecord, moment: &BackupMoment) -> Record {
+fn item_record(mut item: Item, state: &StateRecord, point: &BackupPoint) -> Record {
     if let Some(expiry) = &mut item.expiry {
-        expiry.due_ms = expiry::left_ms(state, expiry.due_ms, moment.clock_ms);
+        expiry.due_ms = expiry::remaining_ms(state, expiry.due_ms, point.clock_ms);
     }
     Record::Item(item)
 }
 
 /// Converts a lease or idempotency pair into a backup record, or returns `None` if it is not backed up.
-fn record(key: &[u8], value: &Bytes, state: &StateRecord, moment: &BackupMoment) -> Result<Option<Record>, StoreError> {
+fn record(key: &[u8], value: &Bytes, state: &StateRecord, point: &BackupPoint) -> Result<Option<Record>, StoreError> {
     let damaged = || StoreError::Damaged("invalid key found during a backup".into());
     Ok(match key[0] {
-        b'l' if !state.partition.has_leases() => None,
+        b'l' if !state.partition.owns_leases() => None,
         b'l' => {
             // An expired or revoked lease is restored briefly, because it still has keys.
             let lease: Lease = records::read(value)?;
-            let left_ms = lease.has_expired.map_or(expiry::left_ms(state, lease.due_ms, moment.clock_ms), |_| 0);
+            let remaining_ms = lease.has_expired.map_or(expiry::remaining_ms(state, lease.due_ms, point.clock_ms), |_| 0);
             Some(Record::Lease {
                 id: keys::parse_lease(key).ok_or_else(damaged)?,
                 ttl_ms: lease.ttl_ms,
-                left_ms,
-                by: lease.by,
+                remaining_ms,
+                by: lease.user,
             })
         }
         b'i' => {
@@ -63,8 +63,8 @@ fn record(key: &[u8], value: &Bytes, state: &StateRecord, moment: &BackupMoment)
             // In BFT mode, record names and fingerprints are valid only for this cluster's validators.
             let is_kept = !state.is_bft && state.logged_ms.saturating_sub(at) <= state.rules.idempotency_ttl_ms;
             // The request's writes may be newer than the backup.
-            let is_in_time = state.clock == moment.revision
-                || matches!(records::read(&outcome), Ok(Outcome::Done(done)) if done.revision <= moment.revision);
+            let is_in_time = state.clock == point.revision
+                || matches!(records::read(&outcome), Ok(Outcome::Done(result)) if result.revision <= point.revision);
             (is_kept && is_in_time).then_some(Record::IdempotencyKey { key, fingerprint, outcome })
         }
         _ => return Err(damaged()),
@@ -75,7 +75,7 @@ fn record(key: &[u8], value: &Bytes, state: &StateRecord, moment: &BackupMoment)
 type Records<'a> = Box<dyn Iterator<Item = Result<(Vec<u8>, Record), StoreError>> + 'a>;
 
 /// Returns the records of a pinned state, starting at `cursor`.
-fn pinned<'a>(snapshot: &'a OpenSnapshot, moment: &'a BackupMoment, cursor: &'a [u8]) -> Records<'a> {
+fn pinned<'a>(snapshot: &'a OpenSnapshot, point: &'a BackupPoint, cursor: &'a [u8]) -> Records<'a> {
     let spaces = SPACES.into_iter().skip_while(|space| cursor.first().is_some_and(|first| first != space));
     let pairs = spaces.flat_map(move |space| {
         let from = if cursor.first() == Some(&space) { cursor.to_vec() } else { vec![space] };
@@ -83,26 +83,26 @@ fn pinned<'a>(snapshot: &'a OpenSnapshot, moment: &'a BackupMoment, cursor: &'a 
     });
     let others = pairs.filter_map(move |pair| {
         let with_cursor = |(key, value): (Vec<u8>, Bytes)| {
-            Ok(record(&key, &value, &snapshot.record, moment)?.map(|record| (key, record)))
+            Ok(record(&key, &value, &snapshot.record, point)?.map(|record| (key, record)))
         };
         pair.and_then(with_cursor).transpose()
     });
-    let range = snapshot.record.partition.range.clone().unwrap_or_else(KeyRange::whole);
+    let range = snapshot.record.partition.range.clone().unwrap_or_else(KeyRange::full);
     let start = cursor.strip_prefix(b"d").unwrap_or_default().max(&range.start[..]);
-    let items = query::held_items(&snapshot.state, start, &range.end, (moment.revision, snapshot.record.clock));
-    Box::new(others.chain(item_records(items, &snapshot.record, moment)))
+    let items = query::snapshot_items(&snapshot.state, start, &range.end, (point.revision, snapshot.record.clock));
+    Box::new(others.chain(item_records(items, &snapshot.record, point)))
 }
 
 fn item_records<'a>(
     items: impl Iterator<Item = Result<Item, StoreError>> + 'a,
     state: &'a StateRecord,
-    moment: &'a BackupMoment,
+    point: &'a BackupPoint,
 ) -> Records<'a> {
-    Box::new(items.map(move |item| item.map(|item| (keys::current(&item.key), item_record(item, state, moment)))))
+    Box::new(items.map(move |item| item.map(|item| (keys::current(&item.key), item_record(item, state, point)))))
 }
 
 /// Returns the part of a pin id that all pins of one backup share.
-fn backup_of(pin: RandomId) -> u128 {
+fn backup_id(pin: RandomId) -> u128 {
     pin.0 >> u32::BITS
 }
 
@@ -127,16 +127,16 @@ fn page(
 
 impl Store {
     /// Pins the current state. The pin is released after the last page, or after ten idle minutes.
-    pub(super) fn begin_backup(&self, group: GroupId) -> Result<BackupMoment, StoreError> {
+    pub(super) fn begin_backup(&self, group: GroupId) -> Result<BackupPoint, StoreError> {
         let (pin, _) = self.open_snapshot(group)?;
         self.limit_pins(pin);
         let state = &self.use_snapshot(pin)?.record;
         if state.partition.range.is_some() {
             // The partition was split after the query was validated, so it no longer has all keys.
             self.close_snapshot(pin);
-            return Err(StoreError::Refused("the partition was split while the backup was starting; retry the backup".into()));
+            return Err(StoreError::Rejected("the partition was split while the backup was starting; retry the backup".into()));
         }
-        Ok(BackupMoment {
+        Ok(BackupPoint {
             pin,
             revision: state.clock,
             clock_ms: state.extension.clock_ms,
@@ -147,17 +147,17 @@ impl Store {
     /// Pins one of several partitions for a backup at `revision`. The inner error is a rejection of the query.
     pub(super) fn pin_backup(
         &self,
-        inquiry: &Inquiry,
+        local_query: &LocalQuery,
         backup: RandomId,
         revision: Revision,
-    ) -> Result<Result<BackupMoment, ReadError>, StoreError> {
-        let (opened, _) = self.open_snapshot(inquiry.group)?;
+    ) -> Result<Result<BackupPoint, ReadError>, StoreError> {
+        let (opened, _) = self.open_snapshot(local_query.group)?;
         let snapshot = self.use_snapshot(opened)?;
         self.close_snapshot(opened);
         let state = &snapshot.record;
         // The partition may have been split after the query was validated.
-        let epoch = state.partition.range.as_ref().map_or(inquiry.epoch, |range| range.epoch);
-        if epoch != inquiry.epoch {
+        let epoch = state.partition.range.as_ref().map_or(local_query.epoch, |range| range.epoch);
+        if epoch != local_query.epoch {
             return Ok(Err(ReadError::WrongEpoch { epoch }));
         }
         if revision > state.clock {
@@ -166,16 +166,16 @@ impl Store {
         if revision < state.oldest {
             return Ok(Err(ReadError::Compacted { oldest: state.oldest }));
         }
-        let pin = RandomId(backup_of(backup) << u32::BITS | u128::from(inquiry.group.0));
-        let moment = BackupMoment { pin, revision, clock_ms: state.extension.clock_ms, data_bytes: state.data_bytes };
+        let pin = RandomId(backup_id(backup) << u32::BITS | u128::from(local_query.group.0));
+        let point = BackupPoint { pin, revision, clock_ms: state.extension.clock_ms, data_bytes: state.data_bytes };
         self.0.open_snapshots.lock().insert(pin, snapshot);
         self.limit_pins(pin);
-        Ok(Ok(moment))
+        Ok(Ok(point))
     }
 
-    pub(super) fn keep_backup(&self, backup: RandomId) {
+    pub(super) fn keep_backup_alive(&self, backup: RandomId) {
         let pins = self.0.backup_pins.lock().clone();
-        for pin in pins.into_iter().filter(|pin| backup_of(*pin) == backup_of(backup)) {
+        for pin in pins.into_iter().filter(|pin| backup_id(*pin) == backup_id(backup)) {
             // The pin may already be closed.
             let _ = self.use_snapshot(pin);
         }
@@ -187,15 +187,15 @@ impl Store {
         let mut open = self.0.open_snapshots.lock();
         pins.retain(|pin| open.contains_key(pin));
         let mut last_used = BTreeMap::new();
-        for pin in pins.iter().filter(|pin| backup_of(**pin) != backup_of(new)) {
+        for pin in pins.iter().filter(|pin| backup_id(**pin) != backup_id(new)) {
             let used = *open[pin].last_used.lock();
-            let last = last_used.entry(backup_of(*pin)).or_insert(used);
+            let last = last_used.entry(backup_id(*pin)).or_insert(used);
             *last = used.max(*last);
         }
         if last_used.len() >= PINS_MAX
             && let Some((idle, _)) = last_used.into_iter().min_by_key(|(_, used)| *used)
         {
-            open.retain(|pin, _| backup_of(*pin) != idle);
+            open.retain(|pin, _| backup_id(*pin) != idle);
         }
         pins.push(new);
     }
@@ -206,30 +206,30 @@ impl Store {
         &self,
         replica: &Replica,
         (view, epoch): (&View, u64),
-        moment: &BackupMoment,
+        point: &BackupPoint,
         cursor: &[u8],
         bytes_max: usize,
-    ) -> Result<Result<Answer, InquiryError>, StoreError> {
-        if let Err(refused) = check_length(cursor.len(), BOUND_BYTES_MAX) {
-            return Ok(Err(refused.into()));
+    ) -> Result<Result<LocalQueryResponse, LocalQueryError>, StoreError> {
+        if let Err(rejection) = check_length(cursor.len(), BOUND_BYTES_MAX) {
+            return Ok(Err(rejection.into()));
         }
-        let snapshot = self.use_snapshot(moment.pin).ok();
+        let snapshot = self.use_snapshot(point.pin).ok();
         let snapshot = snapshot.filter(|it| {
             // A pin from before a split has the child's keys, too.
             let pinned_epoch = it.record.partition.range.as_ref().map_or(1, |range| range.epoch);
             it.replica.group == replica.group
                 && (epoch == 0 || pinned_epoch == epoch)
-                && (it.record.oldest..=it.record.clock).contains(&moment.revision)
+                && (it.record.oldest..=it.record.clock).contains(&point.revision)
         });
-        let range = view.state.range.clone().unwrap_or_else(KeyRange::whole);
+        let range = view.state.range.clone().unwrap_or_else(KeyRange::full);
         let (records, next) = match (snapshot, cursor) {
             (Some(snapshot), [] | [b'l' | b'i' | b'd', ..]) => {
                 let state = &snapshot.record;
                 let retained =
-                    state.extension.retained.iter().filter(|_| cursor.is_empty() && state.partition.has_leases());
+                    state.extension.retained.iter().filter(|_| cursor.is_empty() && state.partition.owns_leases());
                 let first =
                     retained.map(|it| Record::Retention { prefix: it.prefix.clone(), history_ms: it.history_ms });
-                let records = pinned(&snapshot, moment, cursor);
+                let records = pinned(&snapshot, point, cursor);
                 if state.partition.range.is_some() && !cursor.starts_with(b"d") {
                     // The other records of all partitions must precede any user keys.
                     let others = records.take_while(|record| !matches!(record, Ok((_, Record::Item(_)))));
@@ -238,23 +238,23 @@ impl Store {
                 } else {
                     let page = page(first.collect(), records, bytes_max)?;
                     if page.1.is_none() {
-                        self.close_snapshot(moment.pin);
+                        self.close_snapshot(point.pin);
                     }
                     page
                 }
             }
             (None, [b'd', start @ ..]) if range.epoch == epoch.max(1) => {
                 let start = start.max(&range.start[..]);
-                let at = match view.at(start, &range.end, moment.revision) {
+                let at = match view.at(start, &range.end, point.revision) {
                     Ok(at) => at,
-                    Err(refused) => return Ok(Err(refused.into())),
+                    Err(rejection) => return Ok(Err(rejection.into())),
                 };
                 let state = replica.with_state(StateRecord::clone);
                 let items = query::items(&view.pin, start, &range.end, Some(at));
-                page(Vec::new(), item_records(items, &state, moment), bytes_max)?
+                page(Vec::new(), item_records(items, &state, point), bytes_max)?
             }
-            _ => return Ok(Err(InquiryError::PinLost)),
+            _ => return Ok(Err(LocalQueryError::PinLost)),
         };
-        Ok(Ok(Answer::Backup(records, next)))
+        Ok(Ok(LocalQueryResponse::Backup(records, next)))
     }
 }

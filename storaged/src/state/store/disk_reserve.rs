@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 /// Space for a log segment, a flush, and the bytes that flushes leave free.
 const WORKING_BYTES: u64 = 48 << 20;
 /// Maximum space reserved for compactions. Larger trees are cleaned up in steps that need less.
-const MERGE_BYTES_MAX: u64 = 3 << 29;
+const COMPACTION_BYTES_MAX: u64 = 3 << 29;
 /// With less data than this nothing is reserved, because deleting it would not help.
 const STORED_BYTES_MIN: u64 = 4 << 20;
 /// The reserve is at most this multiple of the data, so that a very small disk remains usable.
@@ -30,7 +30,7 @@ impl Store {
     /// Computes the reserve for the data that is stored now.
     pub(crate) fn reserve(&self) -> Reserve {
         let (mut tables, mut live_tables, mut is_pending) = (0, 0, false);
-        for replica in self.all_replicas().iter().filter(|replica| !replica.standing.is_quarantined()) {
+        for replica in self.all_replicas().iter().filter(|replica| !replica.integrity.is_quarantined()) {
             let (bytes, disk_bytes) = (replica.tree().table_bytes(), replica.disk_bytes());
             tables += bytes;
             live_tables = bytes.min(replica.with_state(|state| state.data_bytes)).max(live_tables);
@@ -42,13 +42,13 @@ impl Store {
         if stored < STORED_BYTES_MIN {
             return Reserve::default();
         }
-        let puts = (2 * WORKING_BYTES + tables.min(MERGE_BYTES_MAX)).min(STORED_FACTOR * stored);
-        let deletes = (WORKING_BYTES + live_tables.min(MERGE_BYTES_MAX) / 2).min(puts / 2);
+        let puts = (2 * WORKING_BYTES + tables.min(COMPACTION_BYTES_MAX)).min(STORED_FACTOR * stored);
+        let deletes = (WORKING_BYTES + live_tables.min(COMPACTION_BYTES_MAX) / 2).min(puts / 2);
         Reserve { puts: puts + unflushed, deletes: if is_pending { deletes + unflushed } else { 0 } }
     }
 
     /// Whether the unflushed bytes have changed by a few MiB since this last returned `true`.
-    pub(crate) fn has_space_news(&self, unflushed: u64) -> bool {
+    pub(crate) fn take_space_changed(&self, unflushed: u64) -> bool {
         const STEP_BYTES: u64 = 2 << 20;
         let update = |last: u64| (last.abs_diff(unflushed) >= STEP_BYTES).then_some(unflushed);
         self.0.reported_unflushed.fetch_update(Ordering::Relaxed, Ordering::Relaxed, update).is_ok()
@@ -56,7 +56,7 @@ impl Store {
 
     /// Whether the last cleanup of any replica failed for lack of disk space.
     pub(crate) fn is_cleanup_short_of_space(&self) -> bool {
-        self.all_replicas().iter().any(|replica| replica.cleanup.lock().lacks_space())
+        self.all_replicas().iter().any(|replica| replica.cleanup.lock().is_out_of_space())
     }
 
     /// Compares the free space with the reserve for puts.

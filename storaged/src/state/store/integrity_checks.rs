@@ -4,7 +4,7 @@ use super::Store;
 use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::seal::Sealed;
-use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Standing};
+use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, IntegrityStatus};
 use std::sync::atomic::Ordering;
 
 /// Maximum number of replicas scrubbed per round. If there are more, they are visited round-robin.
@@ -18,23 +18,23 @@ impl Store {
     pub fn compute_seals(&self) -> Result<bool, StoreError> {
         let mut more = false;
         for replica in self.all_replicas() {
-            let step = replica.seal_step(|sealed| self.take_seal(&replica, sealed));
-            more |= self.audited(&replica, step)? == Some(true);
+            let step = replica.seal_step(|sealed| self.record_seal(&replica, sealed));
+            more |= self.handle_check_result(&replica, step)? == Some(true);
         }
         Ok(more)
     }
 
-    fn take_seal(&self, replica: &Replica, sealed: Sealed) -> Result<(), StoreError> {
-        let Sealed { head, flaw, .. } = sealed;
-        let flaw = flaw.map(|flaw| format!("{}: {flaw}", replica.tree().dir().display()));
+    fn record_seal(&self, replica: &Replica, sealed: Sealed) -> Result<(), StoreError> {
+        let Sealed { head, inconsistency, .. } = sealed;
+        let inconsistency = inconsistency.map(|inconsistency| format!("{}: {inconsistency}", replica.tree().dir().display()));
         // Quarantine before publishing the root, so that a state known to be wrong cannot outvote another replica.
-        let checked = flaw.map_or(Ok(()), |what| Err(StoreError::Damaged(what)));
-        self.audited(replica, checked)?;
-        let keep = |standing: &mut Standing| standing.seal = Some(head);
-        replica.standing.change(keep);
+        let checked = inconsistency.map_or(Ok(()), |message| Err(StoreError::Damaged(message)));
+        self.handle_check_result(replica, checked)?;
+        let keep = |integrity: &mut IntegrityStatus| integrity.seal = Some(head);
+        replica.integrity.change(keep);
         tracing::info!(group = %replica.group, size = head.size, "seal computed");
-        let saved = self.save_standings();
-        self.announce_chain_news(replica.group);
+        let saved = self.save_integrity();
+        self.mark_chain_changed(replica.group);
         saved
     }
 
@@ -45,7 +45,7 @@ impl Store {
     /// Returns an error if disk I/O fails.
     pub fn scrub(&self) -> Result<(), StoreError> {
         #[cfg(feature = "faults")]
-        self.take_odd_request();
+        self.poll_divergence_file();
         let mut replicas = self.all_replicas();
         if replicas.len() > SCRUBBED_MAX {
             let first = self.0.scrubbed.fetch_add(SCRUBBED_MAX, Ordering::Relaxed) % replicas.len();
@@ -53,28 +53,28 @@ impl Store {
             replicas.truncate(SCRUBBED_MAX);
         }
         for replica in replicas {
-            if replica.standing.is_quarantined() || replica.level() < CHAIN_LEVEL {
+            if replica.integrity.is_quarantined() || replica.level() < CHAIN_LEVEL {
                 continue;
             }
             let tree = replica.tree();
-            if replica.standing.has_peers() {
-                self.audited(&replica, tree.check_list())?;
+            if replica.integrity.has_peers() {
+                self.handle_check_result(&replica, tree.check_file_list())?;
             }
-            self.audited(&replica, tree.scrub())?;
+            self.handle_check_result(&replica, tree.scrub())?;
         }
-        self.save_standings()
+        self.save_integrity()
     }
 
     /// Handles the result of an integrity check, and returns `None` if it found damage. A replica with no peers to
     /// rebuild from keeps serving: reads that hit the damage fail, and all others are correct.
-    fn audited<T>(&self, replica: &Replica, done: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
-        match self.contain(replica, done) {
+    fn handle_check_result<T>(&self, replica: &Replica, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+        match self.quarantine_on_damage(replica, result) {
             Err(StoreError::Quarantined(_)) => Ok(None),
-            Err(StoreError::Damaged(what)) => {
-                tracing::error!(group = %replica.group, "the state is damaged, and no other node has a replica to rebuild it from: {what}");
+            Err(StoreError::Damaged(message)) => {
+                tracing::error!(group = %replica.group, "the state is damaged, and no other node has a replica to rebuild it from: {message}");
                 Ok(None)
             }
-            done => done.map(Some),
+            result => result.map(Some),
         }
     }
 }

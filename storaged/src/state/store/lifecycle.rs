@@ -6,7 +6,7 @@ use crate::state::manifest::ListedReplica;
 use crate::state::replica::Replica;
 use crate::state::tree::Tree;
 use mareedb_ipc::wire::lasting::log::KeyRange;
-use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use mareedb_ipc::wire::lasting::tamperlock::IntegrityStatus;
 use mareedb_ipc::wire::{GroupId, ReplicaId};
 use std::sync::Arc;
 
@@ -28,23 +28,23 @@ impl Store {
             return if listed.replica == id {
                 Ok(())
             } else {
-                Err(StoreError::Refused(format!("RAFT-5: {group} has replica {} on this node, not {id}", listed.replica)))
+                Err(StoreError::Rejected(format!("RAFT-5: {group} has replica {} on this node, not {id}", listed.replica)))
             };
         }
         let mut next = manifest.clone();
-        let number = next.take_number()?;
-        let listed = ListedReplica { group, replica: id, range, tree: number, standing: Standing::default() };
+        let number = next.allocate_tree_number()?;
+        let listed = ListedReplica { group, replica: id, range, tree: number, integrity: IntegrityStatus::default() };
         next.replicas.push(listed.clone());
         let dir = tree_dir(self.dir(), number);
-        let made = Tree::create(&dir, self.0.cache.clone()).and_then(|tree| {
+        let created = Tree::create(&dir, self.0.cache.clone()).and_then(|tree| {
             self.0.replace_manifest(&mut manifest, next)?;
             Ok(tree)
         });
-        if let Err(StoreError::Io(_)) = &made {
+        if let Err(StoreError::Io(_)) = &created {
             // The tree number will be allocated again.
             let _ = std::fs::remove_dir_all(&dir);
         }
-        let tree = made?;
+        let tree = created?;
         let replica = Replica::new(&listed, tree, &self.0.options)?;
         self.0.replicas.write().insert(group, Arc::new(replica));
         Ok(())
@@ -89,7 +89,7 @@ impl Store {
             let same = manifest.clone();
             match self.0.replace_manifest(&mut manifest, same) {
                 Err(error) if error.is_disk_full() => return Ok(()),
-                done => done?,
+                result => result?,
             }
         }
         let dropped = std::mem::take(&mut *self.0.dropped.lock());

@@ -36,14 +36,14 @@ use std::sync::{Arc, OnceLock};
 
 /// A description of data that is damaged or was written by a newer version.
 struct Unreadable {
-    what: String,
+    message: String,
     is_newer: bool,
 }
 
 impl Unreadable {
     fn error(&self) -> StoreError {
-        let what = self.what.clone();
-        if self.is_newer { StoreError::Newer(what) } else { StoreError::Damaged(what) }
+        let message = self.message.clone();
+        if self.is_newer { StoreError::Newer(message) } else { StoreError::Damaged(message) }
     }
 }
 
@@ -56,14 +56,14 @@ struct Shared {
     cache: Arc<Cache>,
     manifest: Mutex<Manifest>,
     /// The error that left it unknown which manifest would survive a crash, if any.
-    unsettled: Mutex<Option<String>>,
+    durability_unknown: Mutex<Option<String>>,
     replicas: RwLock<BTreeMap<GroupId, Arc<Replica>>>,
     open_snapshots: Mutex<HashMap<RandomId, Arc<OpenSnapshot>>>,
     /// The ids of the snapshots that backups have opened. Some may already be closed.
     backup_pins: Mutex<Vec<RandomId>>,
     incoming: Mutex<HashMap<RandomId, Arc<Mutex<IncomingSnapshot>>>>,
     /// Cloned trees of child partitions that are not in the manifest yet.
-    cuts: Mutex<BTreeMap<GroupId, split::Cut>>,
+    clones: Mutex<BTreeMap<GroupId, split::ClonedTree>>,
     dropped: Mutex<Vec<lifecycle::Dropped>>,
     /// The round-robin position of the scrub.
     scrubbed: std::sync::atomic::AtomicUsize,
@@ -72,9 +72,9 @@ struct Shared {
     listeners: RwLock<Vec<Listener>>,
     /// The first damage that any operation has found.
     damage: OnceLock<Unreadable>,
-    has_chain_news: AtomicBool,
-    chain_news: Mutex<std::collections::BTreeSet<GroupId>>,
-    has_partition_news: AtomicBool,
+    chains_changed: AtomicBool,
+    changed_chains: Mutex<std::collections::BTreeSet<GroupId>>,
+    partitions_changed: AtomicBool,
 }
 
 /// A callback that runs after each batch and each installed snapshot.
@@ -83,21 +83,21 @@ pub type Listener = Arc<dyn Fn() + Send + Sync>;
 impl Shared {
     /// Replaces the manifest durably.
     fn replace_manifest(&self, manifest: &mut Manifest, next: Manifest) -> Result<(), StoreError> {
-        self.check_settled()?;
-        let done = next.store(&self.options.dir);
-        if let Err(StoreError::Unsettled(why)) = &done {
-            self.unsettled.lock().get_or_insert_with(|| why.clone());
+        self.check_durability_known()?;
+        let result = next.store(&self.options.dir);
+        if let Err(StoreError::DurabilityUnknown(reason)) = &result {
+            self.durability_unknown.lock().get_or_insert_with(|| reason.clone());
         }
-        done?;
+        result?;
         *manifest = next;
         Ok(())
     }
 
     /// Fails if it is unknown which trees would survive a crash. Nothing may be persisted in that case: the log would
     /// purge entries that exist only in a tree that may be lost.
-    fn check_settled(&self) -> Result<(), StoreError> {
-        match &*self.unsettled.lock() {
-            Some(why) => Err(StoreError::Unsettled(why.clone())),
+    fn check_durability_known(&self) -> Result<(), StoreError> {
+        match &*self.durability_unknown.lock() {
+            Some(reason) => Err(StoreError::DurabilityUnknown(reason.clone())),
             None => Ok(()),
         }
     }
@@ -132,17 +132,17 @@ impl Store {
             options,
             cache,
             manifest: Mutex::new(manifest),
-            unsettled: Mutex::default(),
+            durability_unknown: Mutex::default(),
             replicas: RwLock::new(replicas),
             open_snapshots: Mutex::default(),
             backup_pins: Mutex::default(),
             incoming: Mutex::default(),
             listeners: RwLock::default(),
             damage: OnceLock::new(),
-            has_chain_news: AtomicBool::new(false),
-            chain_news: Mutex::default(),
-            has_partition_news: AtomicBool::new(false),
-            cuts: Mutex::default(),
+            chains_changed: AtomicBool::new(false),
+            changed_chains: Mutex::default(),
+            partitions_changed: AtomicBool::new(false),
+            clones: Mutex::default(),
             dropped: Mutex::default(),
             scrubbed: Default::default(),
             reported_unflushed: Default::default(),
@@ -150,26 +150,26 @@ impl Store {
     }
 
     /// Durably allocates the number of a new tree.
-    fn take_tree_number(&self) -> Result<u64, StoreError> {
+    fn allocate_tree_number(&self) -> Result<u64, StoreError> {
         let mut manifest = self.0.manifest.lock();
         let mut next = manifest.clone();
-        let number = next.take_number()?;
+        let number = next.allocate_tree_number()?;
         self.0.replace_manifest(&mut manifest, next)?;
         Ok(number)
     }
 
     /// Blocks store operations until the returned guard is dropped.
     #[cfg(test)]
-    pub(crate) fn hold_replicas(&self) -> impl Sized {
+    pub(crate) fn block_replicas(&self) -> impl Sized {
         self.0.replicas.write()
     }
 
     /// Runs `action` while the group's range reads are blocked.
     #[cfg(test)]
-    pub(crate) fn hold_ranges<T>(&self, group: GroupId, meanwhile: impl FnOnce() -> T) -> T {
+    pub(crate) fn block_range_reads<T>(&self, group: GroupId, action: impl FnOnce() -> T) -> T {
         let replica = self.replica(group).expect("the replica exists");
-        let _held = replica.tree().hold_ranges();
-        meanwhile()
+        let _held = replica.tree().block_range_reads();
+        action()
     }
 
     pub(super) fn replica(&self, group: GroupId) -> Result<Arc<Replica>, StoreError> {
@@ -233,12 +233,12 @@ impl Store {
         for entries in entries.split_inclusive(is_split) {
             if entries.iter().any(is_end) {
                 // This is the last chance to clone the child, whose prepared clone may have been lost in a restart.
-                self.prepare_cut(group);
+                self.prepare_clone(group);
             }
             outcomes.append(&mut self.apply_together(group, entries, results_from)?);
             if entries.last().is_some_and(is_split) {
-                self.prepare_cut(group);
-                self.announce_partition_news();
+                self.prepare_clone(group);
+                self.mark_partitions_changed();
             }
         }
         Ok(outcomes)
@@ -259,7 +259,7 @@ impl Store {
                 })
             };
             let before = phase();
-            let outcomes = match self.contain(&replica, replica.apply(entries, results_from)) {
+            let outcomes = match self.quarantine_on_damage(&replica, replica.apply(entries, results_from)) {
                 Ok(None) => continue,
                 Ok(Some(outcomes)) => outcomes,
                 Err(StoreError::Quarantined(_)) => Vec::new(),
@@ -267,10 +267,10 @@ impl Store {
             };
             let after = phase();
             if after.0 != before.0 {
-                self.announce_chain_news(group);
+                self.mark_chain_changed(group);
             }
             if after.0 != before.0 || (before.1, before.2) > (after.1, after.2) {
-                self.announce_partition_news();
+                self.mark_partitions_changed();
             }
             self.notify_applied();
             return Ok(outcomes);
@@ -307,7 +307,7 @@ impl Store {
             }
             match self.flush_replica(&replica) {
                 Err(error) if error.is_disk_full() => flushed = Err(error),
-                done => drop(done?),
+                result => drop(result?),
             }
         }
         flushed
@@ -323,10 +323,10 @@ impl Store {
     }
 
     fn flush_replica(&self, replica: &Replica) -> Result<SnapshotMeta, StoreError> {
-        self.0.check_settled()?;
-        match self.contain(replica, replica.flush()) {
+        self.0.check_durability_known()?;
+        match self.quarantine_on_damage(replica, replica.flush()) {
             Err(StoreError::Quarantined(_)) => Ok(replica.persisted()),
-            done => self.keep_damage(done),
+            result => self.record_damage(result),
         }
     }
 
@@ -337,58 +337,58 @@ impl Store {
     /// Returns an error if disk I/O fails.
     pub fn maintain(&self) -> Result<bool, StoreError> {
         self.drop_idle(snapshot::IDLE_MAX);
-        self.drop_idle_cuts();
+        self.drop_idle_clones();
         self.remove_dropped()?;
-        let mut merged = Ok(false);
+        let mut compacted = Ok(false);
         let replicas = self.all_replicas();
         let pressure = self.pressure();
         self.adjust_ballast(pressure);
-        let is_written = |replica: &&Arc<Replica>| !replica.group.is_meta() && replica.has_recent_pairs();
+        let is_written = |replica: &&Arc<Replica>| !replica.group.is_meta() && replica.has_cached_pairs();
         let share = self.0.options.cache_bytes / replicas.iter().filter(is_written).count().max(1) as u64;
         for replica in replicas {
             // Leave the files of a quarantined replica untouched.
-            if replica.standing.is_quarantined() {
+            if replica.integrity.is_quarantined() {
                 continue;
             }
             replica.shrink(share);
             replica.prune(self.0.options.proofs_bytes);
             let collected =
-                replica.collect().and_then(|()| replica.collect_retained()).and_then(|()| replica.reclaim(pressure));
+                replica.collect_old_versions().and_then(|()| replica.collect_retained()).and_then(|()| replica.reclaim(pressure));
             // Compact even if garbage collection ran out of space, because compaction can free some.
-            let done = match replica.merge() {
+            let result = match replica.compact() {
                 Ok(false) => replica.clean_up(pressure),
                 // A cleanup needs space only for the data that it retains.
                 Err(error) if error.is_disk_full() => {
                     replica.clean_up(pressure).and_then(|is_done| if is_done { Ok(true) } else { Err(error) })
                 }
-                merged => merged,
+                compacted => compacted,
             };
-            match self.contain(&replica, collected.and_then(|has_more| Ok(done? || has_more))) {
+            match self.quarantine_on_damage(&replica, collected.and_then(|has_more| Ok(result? || has_more))) {
                 Err(StoreError::Quarantined(_)) => {}
                 // The next replica may free some space.
                 Err(error) if error.is_disk_full() => {
-                    merged = Err(error);
+                    compacted = Err(error);
                 }
-                done => {
-                    let more = done?;
-                    merged = merged.map(|merged| merged || more);
+                result => {
+                    let more = result?;
+                    compacted = compacted.map(|compacted| compacted || more);
                 }
             }
         }
-        merged
+        compacted
     }
 
     /// Records damage for [`Store::damage`], which makes the process exit. The immediate caller might only forward the
     /// error.
-    fn keep_damage<T>(&self, done: Result<T, StoreError>) -> Result<T, StoreError> {
-        let (what, is_newer) = match &done {
-            Err(StoreError::Damaged(what)) => (what, false),
-            Err(StoreError::Newer(what)) => (what, true),
-            _ => return done,
+    fn record_damage<T>(&self, result: Result<T, StoreError>) -> Result<T, StoreError> {
+        let (message, is_newer) = match &result {
+            Err(StoreError::Damaged(message)) => (message, false),
+            Err(StoreError::Newer(message)) => (message, true),
+            _ => return result,
         };
-        let what = what.clone();
-        self.0.damage.get_or_init(|| Unreadable { what, is_newer });
-        done
+        let message = message.clone();
+        self.0.damage.get_or_init(|| Unreadable { message, is_newer });
+        result
     }
 
     /// Returns the first damage that a read or flush has found. Neither a restart nor a retry repairs it.
@@ -408,7 +408,7 @@ impl Store {
         if let Some(damage) = self.damage() {
             return Err(ReadError::Storage(damage.to_string()));
         }
-        self.keep_damage(self.contain(&replica, replica.read(request)))
+        self.record_damage(self.quarantine_on_damage(&replica, replica.read(request)))
             .unwrap_or_else(|error| Err(ReadError::Storage(error.to_string())))
     }
 

@@ -12,19 +12,19 @@ use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-fn stand_in_dir(options: &StoreOptions, group: GroupId) -> PathBuf {
+fn placeholder_dir(options: &StoreOptions, group: GroupId) -> PathBuf {
     options.dir.join(format!("stand-in-{group}"))
 }
 
 /// Creates a quarantined replica with an empty placeholder tree. `reason` explains why the real tree is unusable.
-fn stand_in(
+fn placeholder(
     mut listed: ListedReplica,
-    why: &str,
+    reason: &str,
     cache: &Arc<Cache>,
     options: &StoreOptions,
 ) -> Result<Replica, StoreError> {
-    quarantine::quarantine(listed.group, &mut listed.standing, quarantine::damaged(why));
-    let tree = Tree::create(&stand_in_dir(options, listed.group), cache.clone())?;
+    quarantine::quarantine(listed.group, &mut listed.integrity, quarantine::damaged(reason));
+    let tree = Tree::create(&placeholder_dir(options, listed.group), cache.clone())?;
     tree.abandon();
     Replica::new(&listed, tree, options)
 }
@@ -36,16 +36,16 @@ pub(super) fn replica(
     cache: &Arc<Cache>,
     options: &StoreOptions,
 ) -> Result<Replica, StoreError> {
-    let left = stand_in_dir(options, listed.group);
-    if left.exists() {
-        std::fs::remove_dir_all(&left)?;
+    let leftover = placeholder_dir(options, listed.group);
+    if leftover.exists() {
+        std::fs::remove_dir_all(&leftover)?;
     }
     let opened = Tree::open(&tree_dir(&options.dir, listed.tree), cache.clone())
         .and_then(|tree| Replica::new(listed, tree, options))
         // The consistency check against the log will make this read, so detect any damage now.
         .and_then(|replica| replica.is_received_snapshot().map(|_| replica));
     match opened {
-        Err(StoreError::Damaged(what)) if listed.standing.has_peers => stand_in(listed.clone(), &what, cache, options),
+        Err(StoreError::Damaged(message)) if listed.integrity.has_peers => placeholder(listed.clone(), &message, cache, options),
         opened => opened,
     }
 }
@@ -63,10 +63,10 @@ pub(super) fn remove_leftovers(dir: &Path, manifest: &Manifest) -> Result<(), St
         let mut listed = manifest.replicas.iter();
         let is_listed = listed.clone().any(|listed| listed.tree == number);
         let is_suspect = listed.any(|listed| {
-            let rebuilt = listed.standing.rebuilt.as_ref();
+            let rebuilt = listed.integrity.rebuilt.as_ref();
             rebuilt.is_some_and(|rebuilt| rebuilt.suspect == number)
         });
-        let is_kept = is_listed || is_suspect && rebuild::keep_suspect(dir, number);
+        let is_kept = is_listed || is_suspect && rebuild::preserve_suspect(dir, number);
         if !is_kept {
             std::fs::remove_dir_all(entry.path())?;
         }
@@ -88,17 +88,17 @@ impl Store {
             return Ok(());
         };
         let persisted = replica.persisted().last_applied;
-        if replica.standing.has_peers() && persisted.is_none_or(|at| at.index < purged.index) {
+        if replica.integrity.has_peers() && persisted.is_none_or(|at| at.index < purged.index) {
             let listed = ListedReplica {
                 group,
                 replica: replica.id,
                 range: replica.range.clone(),
                 tree: replica.tree_number,
-                standing: replica.standing.get(),
+                integrity: replica.integrity.get(),
             };
             let dir = replica.tree().dir().display();
-            let why = format!("{dir}: the tree is an older copy that is missing entries up to {purged}, which the log has already purged");
-            let empty = stand_in(listed, &why, &self.0.cache, &self.0.options)?;
+            let reason = format!("{dir}: the tree is an older copy that is missing entries up to {purged}, which the log has already purged");
+            let empty = placeholder(listed, &reason, &self.0.cache, &self.0.options)?;
             empty.assume_applied(purged);
             self.0.replicas.write().insert(group, Arc::new(empty));
         }

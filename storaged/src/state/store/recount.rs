@@ -21,8 +21,8 @@ impl Store {
         let state = StateRecord::read(&pin, &Rules::default())?;
         let (mut digest, mut data_bytes) = (0_u128, 0);
         for pair in pin.range(Bound::Unbounded, Bound::Unbounded) {
-            let (key, value) = records::common(pair?);
-            if !records::is_record(&key, &value) {
+            let (key, value) = records::canonical(pair?);
+            if !records::is_valid_record(&key, &value) {
                 return Err(StoreError::Damaged("a key-value pair is not a valid record".into()));
             }
             if digest::is_in_digest(&key) {

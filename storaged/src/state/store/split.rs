@@ -18,7 +18,7 @@ use bytes::Bytes;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
-use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use mareedb_ipc::wire::lasting::tamperlock::IntegrityStatus;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::world::{Failpoint, failpoint, now};
 use std::ops::Bound;
@@ -27,25 +27,25 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, Instant};
 
 /// Time after which an unclaimed clone is discarded, on the assumption that this node will not host the child.
-const CUT_KEPT: Duration = Duration::from_secs(60);
+const CLONE_IDLE_MAX: Duration = Duration::from_secs(60);
 /// Limit on the bytes that one call of [`Store::measure`] scans.
 const MEASURE_BYTES: u64 = 8 << 20;
 
 /// A child's tree that is not in the manifest yet.
-pub(super) struct Cut {
+pub(super) struct ClonedTree {
     parent: GroupId,
     number: u64,
     tree: Arc<Tree>,
-    made: Instant,
+    created: Instant,
 }
 
 /// Turns a clone of the parent's tree into the child's initial state. Sessions and elections are not inherited.
-fn give_to_child(tree: &Arc<Tree>) -> Result<(), StoreError> {
+fn init_child_state(tree: &Arc<Tree>) -> Result<(), StoreError> {
     let pin = tree.pin();
     let parent = StateRecord::read(&pin, &Rules::default())?;
     let splitting =
-        parent.partition.splitting.ok_or_else(|| StoreError::Refused("the parent partition is not being split".into()))?;
-    let mut first = StateRecord { digest: parent.digest, ..StateRecord::decode(&splitting.first)? };
+        parent.partition.splitting.ok_or_else(|| StoreError::Rejected("the parent partition is not being split".into()))?;
+    let mut first = StateRecord { digest: parent.digest, ..StateRecord::decode(&splitting.child_record)? };
     let mut changes = Changes::new();
     let mut spaces = vec![b"o", b"r", b"v"];
     if failpoint(Failpoint::KeysNotInherited) {
@@ -62,7 +62,7 @@ fn give_to_child(tree: &Arc<Tree>) -> Result<(), StoreError> {
         }
     }
     if let Some(chain) = &first.chain {
-        changes.extend(Leaves::cut_back(&pin, chain)?);
+        changes.extend(Leaves::truncate(&pin, chain)?);
     }
     changes.insert(keys::STATE_RECORD.to_vec(), Some(first.encode().into()));
     drop(pin);
@@ -71,7 +71,7 @@ fn give_to_child(tree: &Arc<Tree>) -> Result<(), StoreError> {
 }
 
 /// Returns the shortest key that is greater than `before` and at most `key`.
-fn between(before: &[u8], key: &[u8]) -> Bytes {
+fn shortest_separator(before: &[u8], key: &[u8]) -> Bytes {
     let common = before.iter().zip(key).take_while(|(a, b)| a == b).count();
     Bytes::copy_from_slice(&key[..key.len().min(common + 1)])
 }
@@ -84,31 +84,31 @@ fn share_lock(before: &[u8], key: &[u8], version: &VersionRef<'_>) -> bool {
 }
 
 impl Store {
-    fn make_cut(&self, parent: &Replica) -> Result<Cut, StoreError> {
-        self.0.check_settled()?;
-        self.keep_damage(self.contain(parent, parent.flush()))?;
-        let number = self.take_tree_number()?;
+    fn clone_tree(&self, parent: &Replica) -> Result<ClonedTree, StoreError> {
+        self.0.check_durability_known()?;
+        self.record_damage(self.quarantine_on_damage(parent, parent.flush()))?;
+        let number = self.allocate_tree_number()?;
         let tree = parent.tree().link_into(&tree_dir(self.dir(), number), self.0.cache.clone())?;
-        give_to_child(&tree).inspect_err(|_| tree.abandon())?;
-        Ok(Cut { parent: parent.group, number, tree, made: now() })
+        init_child_state(&tree).inspect_err(|_| tree.abandon())?;
+        Ok(ClonedTree { parent: parent.group, number, tree, created: now() })
     }
 
     /// Clones the child as soon as a split starts. On a lagging replica, the split may finish before consensusd
     /// requests the clone.
-    pub(super) fn prepare_cut(&self, group: GroupId) {
+    pub(super) fn prepare_clone(&self, group: GroupId) {
         let Ok(parent) = self.replica(group) else {
             return;
         };
         let Some(child) = parent.with_state(|state| Some(state.partition.splitting.as_ref()?.child)) else {
             return;
         };
-        if self.0.cuts.lock().contains_key(&child)
+        if self.0.clones.lock().contains_key(&child)
             || self.applied(child).is_some_and(|meta| meta.last_applied.is_some())
         {
             return;
         }
-        match self.make_cut(&parent) {
-            Ok(cut) => drop(self.0.cuts.lock().insert(child, cut)),
+        match self.clone_tree(&parent) {
+            Ok(cloned) => drop(self.0.clones.lock().insert(child, cloned)),
             Err(error) => {
                 tracing::warn!(%group, %child, %error, "cannot clone the new partition from its parent yet")
             }
@@ -121,51 +121,51 @@ impl Store {
     /// # Errors
     /// Returns an error if the local parent has not started this split or has already finished it. Also fails like
     /// [`Store::finish_install`].
-    pub fn cut(&self, group: GroupId, parent: GroupId) -> Result<SnapshotMeta, StoreError> {
+    pub fn clone_from_parent(&self, group: GroupId, parent: GroupId) -> Result<SnapshotMeta, StoreError> {
         let old = self.replica(group)?;
         let is_empty = |replica: &Replica| replica.applied().last_applied.is_none();
         if !is_empty(&old) {
             return Ok(old.persisted());
         }
         let parent = self.replica(parent)?;
-        parent.standing.check()?;
-        let prepared = self.0.cuts.lock().remove(&group);
+        parent.integrity.check()?;
+        let prepared = self.0.clones.lock().remove(&group);
         let is_child =
             parent.with_state(|state| state.partition.splitting.as_ref().is_some_and(|it| it.child == group));
-        let cut = match prepared {
-            Some(cut) => cut,
-            None if is_child => self.make_cut(&parent)?,
+        let cloned = match prepared {
+            Some(cloned) => cloned,
+            None if is_child => self.clone_tree(&parent)?,
             None => {
-                return Err(StoreError::Refused(format!("{} is not being split into {group} on this node", parent.group)));
+                return Err(StoreError::Rejected(format!("{} is not being split into {group} on this node", parent.group)));
             }
         };
         // TL-3: the child is trusted as a witness exactly as far as its parent is.
-        let Standing { has_peers, is_unconfirmed, .. } = parent.standing.get();
-        let standing = |_: &Replica| Standing { has_peers, is_unconfirmed, ..Standing::default() };
-        self.activate(&old, (cut.number, &cut.tree), standing, is_empty)?;
+        let IntegrityStatus { has_peers, is_unconfirmed, .. } = parent.integrity.get();
+        let integrity = |_: &Replica| IntegrityStatus { has_peers, is_unconfirmed, ..IntegrityStatus::default() };
+        self.activate(&old, (cloned.number, &cloned.tree), integrity, is_empty)?;
         Ok(self.replica(group)?.persisted())
     }
 
-    pub(super) fn drop_idle_cuts(&self) {
-        let is_idle = |_: &GroupId, cut: &mut Cut| now().saturating_duration_since(cut.made) >= CUT_KEPT;
-        let idle: Vec<_> = self.0.cuts.lock().extract_if(.., is_idle).collect();
-        for (_, cut) in idle {
-            cut.tree.abandon();
+    pub(super) fn drop_idle_clones(&self) {
+        let is_idle = |_: &GroupId, cloned: &mut ClonedTree| now().saturating_duration_since(cloned.created) >= CLONE_IDLE_MAX;
+        let idle: Vec<_> = self.0.clones.lock().extract_if(.., is_idle).collect();
+        for (_, cloned) in idle {
+            cloned.tree.abandon();
         }
     }
 
     /// Returns the data groups that have a state.
     pub fn partitions(&self) -> Vec<PartitionState> {
-        let prepared: Vec<_> = self.0.cuts.lock().iter().map(|(child, cut)| (cut.parent, *child)).collect();
+        let prepared: Vec<_> = self.0.clones.lock().iter().map(|(child, cloned)| (cloned.parent, *child)).collect();
         let replicas = self
             .all_replicas()
             .into_iter()
-            .filter(|replica| !replica.group.is_meta() && !replica.standing.is_quarantined());
+            .filter(|replica| !replica.group.is_meta() && !replica.integrity.is_quarantined());
         let state_of = |replica: Arc<Replica>| {
             replica.with_state(|state| {
                 state.meta.last_applied?;
                 let partition = &state.partition;
-                let cuts = prepared.iter().filter(|(parent, _)| *parent == replica.group).map(|(_, child)| *child);
+                let clones = prepared.iter().filter(|(parent, _)| *parent == replica.group).map(|(_, child)| *child);
                 Some(PartitionState {
                     group: replica.group,
                     level: state.level,
@@ -174,25 +174,25 @@ impl Store {
                     last_split: partition.last_split,
                     is_splitting: partition.splitting.is_some(),
                     is_sweeping: partition.sweep_from.is_some(),
-                    cuts: cuts.chain(partition.splitting.as_ref().map(|it| it.child)).collect(),
+                    cloneable_children: clones.chain(partition.splitting.as_ref().map(|it| it.child)).collect(),
                 })
             })
         };
         replicas.filter_map(state_of).collect()
     }
 
-    pub(super) fn announce_partition_news(&self) {
-        self.0.has_partition_news.store(true, Ordering::Release);
+    pub(super) fn mark_partitions_changed(&self) {
+        self.0.partitions_changed.store(true, Ordering::Release);
     }
 
     /// Like [`Store::take_partitions_changed`], but does not reset the flag.
-    pub fn has_partition_news(&self) -> bool {
-        self.0.has_partition_news.load(Ordering::Acquire)
+    pub fn partitions_changed(&self) -> bool {
+        self.0.partitions_changed.load(Ordering::Acquire)
     }
 
     /// Returns whether [`Store::partitions`] has changed since the last call, ignoring sizes.
-    pub fn take_partition_news(&self) -> bool {
-        self.has_partition_news() && self.0.has_partition_news.swap(false, Ordering::AcqRel)
+    pub fn take_partitions_changed(&self) -> bool {
+        self.partitions_changed() && self.0.partitions_changed.swap(false, Ordering::AcqRel)
     }
 
     /// Finds a split boundary by scanning `bytes` of keys and values starting at `from`, or fewer if that would take
@@ -205,13 +205,13 @@ impl Store {
     /// Returns an error if the replica does not exist or disk I/O fails.
     pub fn measure(&self, group: GroupId, from: &[u8], bytes: u64) -> Result<Option<(u64, Bytes)>, StoreError> {
         let replica = self.replica(group)?;
-        replica.standing.check()?;
-        let (pin, mut last, mut sum, mut border) = (replica.tree().pin(), None::<Vec<u8>>, 0, None);
+        replica.integrity.check()?;
+        let (pin, mut last, mut sum, mut boundary) = (replica.tree().pin(), None::<Vec<u8>>, 0, None);
         for pair in pin.range(Bound::Included(keys::current(from)), after_prefix(b"d")) {
             let (key, raw) = pair?;
             let version = VersionRef::decode(&raw)?;
             if let Some(last) = last.filter(|last| !share_lock(last, &key, &version)) {
-                border = Some((sum, between(&last[1..], &key[1..])));
+                boundary = Some((sum, shortest_separator(&last[1..], &key[1..])));
                 if sum >= bytes.min(MEASURE_BYTES) {
                     break;
                 }
@@ -219,6 +219,6 @@ impl Store {
             sum += write::size(&key[1..], version.value);
             last = Some(key);
         }
-        Ok(border)
+        Ok(boundary)
     }
 }

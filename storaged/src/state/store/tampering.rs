@@ -11,7 +11,7 @@ use super::Store;
 use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::records::{self, Version};
-use crate::state::replica::tampering::{ODD_KEY, OddOutcome};
+use crate::state::replica::tampering::{DIVERGENT_KEY, Divergence};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::tamperlock::ChainStatus;
 use std::path::PathBuf;
@@ -19,23 +19,23 @@ use std::path::PathBuf;
 impl Store {
     /// Makes a group's next entry diverge on this node. Does nothing if there is no chain or the replica has already
     /// diverged.
-    pub fn make_odd(&self, group: GroupId, odd: OddOutcome) {
+    pub fn inject_divergence(&self, group: GroupId, divergence: Divergence) {
         if let Ok(replica) = self.replica(group) {
-            *replica.next_odd.lock() = Some(odd);
+            *replica.next_divergence.lock() = Some(divergence);
         }
     }
 
     /// Injects the divergence requested by the file `odd-outcome`, if it exists.
     #[cfg(feature = "faults")]
-    pub(super) fn take_odd_request(&self) {
+    pub(super) fn poll_divergence_file(&self) {
         let file = self.dir().with_file_name("odd-outcome");
-        let odd = match std::fs::read_to_string(&file).as_deref().map(str::trim) {
-            Ok("leaf") => OddOutcome::Leaf,
-            Ok("pair") => OddOutcome::Pair,
+        let divergence = match std::fs::read_to_string(&file).as_deref().map(str::trim) {
+            Ok("leaf") => Divergence::Leaf,
+            Ok("pair") => Divergence::Pair,
             _ => return,
         };
         if std::fs::remove_file(file).is_ok() {
-            self.make_odd(mareedb_ipc::wire::FIRST_DATA_GROUP, odd);
+            self.inject_divergence(mareedb_ipc::wire::FIRST_DATA_GROUP, divergence);
         }
     }
 
@@ -44,9 +44,9 @@ impl Store {
     ///
     /// # Errors
     /// Returns an error if the replica does not exist or its tree cannot be read.
-    pub fn odd_since(&self, group: GroupId) -> Result<Option<u64>, StoreError> {
+    pub fn diverged_since(&self, group: GroupId) -> Result<Option<u64>, StoreError> {
         let pin = self.replica(group)?.tree().pin();
-        let Some(version) = pin.get(&keys::current(ODD_KEY))? else {
+        let Some(version) = pin.get(&keys::current(DIVERGENT_KEY))? else {
             return Ok(None);
         };
         let value = Version::decode(&version)?.value;
@@ -57,7 +57,7 @@ impl Store {
     pub fn inspect(&self, group: GroupId) -> Option<ChainStatus> {
         let replica = self.replica(group).ok()?;
         let (chain, is_sealing) = replica.chain_state();
-        Some(ChainStatus { tree: replica.tree_number, chain, is_sealing, standing: replica.standing.get() })
+        Some(ChainStatus { tree: replica.tree_number, chain, is_sealing, integrity: replica.integrity.get() })
     }
 
     /// Returns the live files of a replica's tree, in order.
@@ -74,6 +74,6 @@ impl Store {
     pub fn survives_damage(&self, group: GroupId) -> bool {
         let manifest = self.0.manifest.lock();
         let mut listed = manifest.replicas.iter();
-        listed.any(|listed| listed.group == group && listed.standing.has_peers)
+        listed.any(|listed| listed.group == group && listed.integrity.has_peers)
     }
 }

@@ -11,7 +11,7 @@ use crate::state::seal::Sealing;
 use crate::state::tree::scrub::Content;
 use mareedb_ipc::wire::lasting::command::{Command, Op, unstamp};
 use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
-use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainQuery};
+use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainQuery};
 use mareedb_ipc::wire::{GroupId, RandomId};
 use mareedb_trust::hash::EMPTY;
 use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf, Write, writes_root};
@@ -25,26 +25,26 @@ use std::path::{Path, PathBuf};
 const DELETIONS_MAX: usize = 8;
 
 /// A temporary directory of symlinks to the state files. It is removed on drop.
-pub struct Links {
+pub struct SymlinkDir {
     dir: PathBuf,
-    of: PathBuf,
+    target: PathBuf,
 }
 
-impl Links {
-    fn to(state: &Path) -> io::Result<Links> {
-        let name = format!("maree-db-verify-{}", RandomId::draw());
-        let links = Links { dir: std::env::temp_dir().join(name), of: std::path::absolute(state)? };
-        link(&links.of, &links.dir)?;
+impl SymlinkDir {
+    fn create(state: &Path) -> io::Result<SymlinkDir> {
+        let name = format!("maree-db-verify-{}", RandomId::generate());
+        let links = SymlinkDir { dir: std::env::temp_dir().join(name), target: std::path::absolute(state)? };
+        link(&links.target, &links.dir)?;
         Ok(links)
     }
 
     /// Replaces the symlink paths in `text` with the real paths.
-    pub fn resolved(&self, text: &str) -> String {
-        text.replace(&*self.dir.to_string_lossy(), &self.of.to_string_lossy())
+    pub fn resolve_paths(&self, text: &str) -> String {
+        text.replace(&*self.dir.to_string_lossy(), &self.target.to_string_lossy())
     }
 }
 
-impl Drop for Links {
+impl Drop for SymlinkDir {
     fn drop(&mut self) {
         // A failure is harmless, because it leaves only symlinks in the temporary directory.
         let _ = fs::remove_dir_all(&self.dir);
@@ -70,7 +70,7 @@ fn link(from: &Path, to: &Path) -> io::Result<()> {
 ///
 /// # Errors
 /// Returns an error if the manifest cannot be read.
-pub fn verify_tables(dir: &Path, reading: &dyn Fn(&Path)) -> Result<Vec<StoreError>, StoreError> {
+pub fn verify_tables(dir: &Path, on_file: &dyn Fn(&Path)) -> Result<Vec<StoreError>, StoreError> {
     let manifest = dir.join("manifest");
     if !manifest.try_exists()? {
         return Err(corruption::damaged(&manifest, "file is missing"));
@@ -79,7 +79,7 @@ pub fn verify_tables(dir: &Path, reading: &dyn Fn(&Path)) -> Result<Vec<StoreErr
     for listed in Manifest::load(dir)?.replicas {
         match corruption::listed_tables(&tree_dir(dir, listed.tree)) {
             Ok(tables) => found.extend(tables.iter().filter_map(|(path, checksum)| {
-                reading(path);
+                on_file(path);
                 corruption::check_table(path, *checksum).err()
             })),
             Err(error) => found.push(error),
@@ -93,12 +93,12 @@ impl Store {
     ///
     /// # Errors
     /// Fails like [`Store::open`].
-    pub fn open_linked(options: StoreOptions) -> Result<(Store, Links), StoreError> {
-        let links = Links::to(&options.dir)?;
+    pub fn open_linked(options: StoreOptions) -> Result<(Store, SymlinkDir), StoreError> {
+        let links = SymlinkDir::create(&options.dir)?;
         let dir = links.dir.clone();
         match Store::open(StoreOptions { dir, ..options }) {
             Ok(store) => Ok((store, links)),
-            Err(StoreError::Damaged(what)) => Err(StoreError::Damaged(links.resolved(&what))),
+            Err(StoreError::Damaged(message)) => Err(StoreError::Damaged(links.resolve_paths(&message))),
             Err(error) => Err(error),
         }
     }
@@ -113,7 +113,7 @@ impl Store {
         let files = tree.files().into_iter();
         let files = files.filter(|(_, content)| matches!(content, Content::Values(_)));
         let damaged = files.filter_map(|(path, content)| tree.check_file(&path, content).err());
-        let (missing, _) = tree.values().find_missing(Vec::new(), u64::MAX, pin.number())?;
+        let (missing, _) = tree.values().find_missing(Vec::new(), u64::MAX, pin.seqno())?;
         Ok(damaged.chain(missing.into_values()).collect())
     }
 
@@ -125,11 +125,11 @@ impl Store {
         let replica = self.replica(group)?;
         let tree = replica.tree();
         let (pin, state) = replica.pin();
-        let mut sealing = Sealing::new(std::sync::Arc::new(pin.hold()), state);
+        let mut sealing = Sealing::new(std::sync::Arc::new(pin.snapshot()), state);
         loop {
             if let Some(sealed) = sealing.step(&replica.range)? {
-                let flaw = sealed.flaw.map(|flaw| corruption::damaged(tree.dir(), &flaw));
-                return flaw.map_or(Ok(()), Err);
+                let inconsistency = sealed.inconsistency.map(|inconsistency| corruption::damaged(tree.dir(), &inconsistency));
+                return inconsistency.map_or(Ok(()), Err);
             }
         }
     }
@@ -147,10 +147,10 @@ impl Store {
             };
             if !may_be_leaf_of(&leaf, entry) {
                 let (index, revision) = (entry.position.index, leaf.revision);
-                let what = format!(
+                let message = format!(
                     "leaf {number} of the chain (revision {revision}) does not match entry {index} of the log"
                 );
-                return Err(corruption::damaged(replica.tree().dir(), &what));
+                return Err(corruption::damaged(replica.tree().dir(), &message));
             }
             compared += 1;
         }
@@ -167,7 +167,7 @@ fn leaf_of(replica: &Replica, index: u64) -> Result<Option<(u64, Leaf)>, StoreEr
         return Ok(None);
     };
     let (tile, width) = (number / WIDTH, number % WIDTH + 1);
-    let Ok(ChainAnswer::Tile(leaves)) = reader.answer(ChainQuery::Leaves { tile, width })? else {
+    let Ok(ChainQueryResponse::Tile(leaves)) = reader.query(ChainQuery::Leaves { tile, width })? else {
         return Ok(None);
     };
     let leaf = leaves.last_chunk::<LEAF_BYTES>();
@@ -215,7 +215,7 @@ fn may_write(ops: &[Op], leaf: &Leaf) -> bool {
     }
     deletions.len() > DELETIONS_MAX
         || (0..1_u32 << deletions.len()).any(|found| {
-            let done = (0..).zip(&deletions).filter(|(at, _)| found >> at & 1 == 1);
-            writes_root(puts.iter().chain(done.map(|(_, write)| write)).copied()) == leaf.writes
+            let deleted = (0..).zip(&deletions).filter(|(at, _)| found >> at & 1 == 1);
+            writes_root(puts.iter().chain(deleted.map(|(_, write)| write)).copied()) == leaf.writes
         })
 }

@@ -43,18 +43,18 @@ fn write_in(store: &Store, session: RandomId, key: Option<&str>, value: &[u8]) -
 
 /// BFT-11
 #[test]
-fn an_idempotency_key_that_another_node_has_taken_first_changes_nothing_for_its_client() {
+fn idempotency_key_squatted_by_another_node_does_not_affect_the_client() {
     let dir = TempDir::new().unwrap();
     let store = store_with_block(&dir);
     // The group stays in BFT mode after a restart.
     store.flush(GROUP).unwrap();
     drop(store);
     let store = Store::open(options(dir.path())).unwrap();
-    let [liar, one, other] = [1, 2, 3].map(|node| open(&store, node));
-    write_in(&store, liar, Some("once"), b"squatted");
+    let [byzantine, one, other] = [1, 2, 3].map(|node| open(&store, node));
+    write_in(&store, byzantine, Some("once"), b"squatted");
     let first = write_in(&store, one, Some("once"), b"true");
     assert_eq!(get(&store, b"k", None), Some(("true".into(), 2)));
-    for session in [one, other, liar] {
+    for session in [one, other, byzantine] {
         assert_eq!(write_in(&store, session, Some("once"), b"true"), first, "ONCE-1");
     }
     assert_eq!(get(&store, b"k", None), Some(("true".into(), 2)));
@@ -64,7 +64,7 @@ fn an_idempotency_key_that_another_node_has_taken_first_changes_nothing_for_its_
 
 /// BFT-14
 #[test]
-fn a_node_that_opens_many_sessions_ends_only_its_own() {
+fn node_that_opens_many_sessions_evicts_only_its_own() {
     let dir = TempDir::new().unwrap();
     let store = store_with_block(&dir);
     let (honest, first) = (open(&store, 2), open(&store, 1));
@@ -83,62 +83,62 @@ pub(super) fn root(store: &Store, snapshot: RandomId) -> Head {
 #[test]
 fn a_snapshot_is_installed_only_with_the_root_that_others_have_computed() {
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
-    let (honest, liar, late) = (store_with_block(&dirs[0]), store_with_block(&dirs[1]), store(dirs[2].path()));
-    let [(true_one, meta), (forged, _)] = [(&honest, b"true"), (&liar, b"fake")].map(|(store, value)| {
+    let (honest, byzantine, receiver) = (store_with_block(&dirs[0]), store_with_block(&dirs[1]), store(dirs[2].path()));
+    let [(genuine, meta), (forged, _)] = [(&honest, b"true"), (&byzantine, b"fake")].map(|(store, value)| {
         let session = open(store, 1);
         write_in(store, session, None, b"old");
         write_in(store, session, Some("once"), value);
         store.open_sealed(GROUP).unwrap()
     });
     let install = |chunk: &SnapshotChunk, seal| {
-        let install = RandomId::draw();
-        late.begin_sealed(GROUP, install, seal).unwrap();
-        late.install_chunk(install, 0, chunk).map(|()| install).map_err(|error| error.to_string())
+        let install = RandomId::generate();
+        receiver.begin_sealed(GROUP, install, seal).unwrap();
+        receiver.install_chunk(install, 0, chunk).map(|()| install).map_err(|error| error.to_string())
     };
-    let seal = root(&honest, true_one);
+    let seal = root(&honest, genuine);
     // The forged snapshot is self-consistent: its digest and chain match its contents.
-    let chunk = liar.read_snapshot(forged, &[], u32::MAX).unwrap();
-    install(&chunk, root(&liar, forged)).unwrap();
+    let chunk = byzantine.read_snapshot(forged, &[], u32::MAX).unwrap();
+    install(&chunk, root(&byzantine, forged)).unwrap();
     assert!(install(&chunk, seal).unwrap_err().contains("do not have the root"));
 
-    let whole = honest.read_snapshot(true_one, &[], u32::MAX).unwrap();
-    let mut chunk = whole.clone();
+    let complete = honest.read_snapshot(genuine, &[], u32::MAX).unwrap();
+    let mut chunk = complete.clone();
     let at = chunk.entries.partition_point(|(key, _)| &key[..] < keys::FLOOR);
     chunk.entries.insert(at, (keys::FLOOR.into(), Bytes::from_static(&[0])));
     assert!(install(&chunk, seal).unwrap_err().contains("no seal covers"));
-    assert_eq!(late.applied(GROUP).unwrap().last_applied, None);
+    assert_eq!(receiver.applied(GROUP).unwrap().last_applied, None);
 
-    late.finish_install(GROUP, install(&whole, seal).unwrap(), &meta).unwrap();
-    assert_eq!(late.digest(GROUP), honest.digest(GROUP));
-    assert_eq!(get(&late, b"k", None), Some(("true".into(), 2)));
+    receiver.finish_install(GROUP, install(&complete, seal).unwrap(), &meta).unwrap();
+    assert_eq!(receiver.digest(GROUP), honest.digest(GROUP));
+    assert_eq!(get(&receiver, b"k", None), Some(("true".into(), 2)));
     let past = Some(Revision::from_unix_ms(4));
     assert_eq!(read_all(&honest, past).unwrap().items[0].value, "old");
-    assert!(read_all(&late, past).is_err(), "LIN-2: a sealed snapshot contains no old versions");
+    assert!(read_all(&receiver, past).is_err(), "LIN-2: a sealed snapshot contains no old versions");
 }
 
 /// BFT-14
 #[test]
-fn two_nodes_that_take_all_the_idempotency_keys_they_get_leave_some() {
+fn two_nodes_cannot_exhaust_the_idempotency_keys() {
     let dir = TempDir::new().unwrap();
     let store = store_with_block(&dir);
     let sessions = [1, 2, 3].map(|node| open(&store, node));
-    let taken = |store: &Store, session: RandomId| {
-        let is_taken =
+    let count_accepted = |store: &Store, session: RandomId| {
+        let is_accepted =
             |_: &u32| matches!(write_in(store, session, Some(&next_index(store).to_string()), b""), Outcome::Done(_));
-        (0..20).take_while(is_taken).count()
+        (0..20).take_while(is_accepted).count()
     };
-    assert_eq!(taken(&store, sessions[0]), 10);
+    assert_eq!(count_accepted(&store, sessions[0]), 10);
     store.flush(GROUP).unwrap();
     drop(store);
     let store = Store::open(options(dir.path())).unwrap();
-    assert_eq!(sessions.map(|session| taken(&store, session)), [0, 5, 3]);
-    pass(&store, 3 * TTL_MS);
-    assert_eq!(taken(&store, sessions[2]), 10);
+    assert_eq!(sessions.map(|session| count_accepted(&store, session)), [0, 5, 3]);
+    advance_time(&store, 3 * TTL_MS);
+    assert_eq!(count_accepted(&store, sessions[2]), 10);
 }
 
-fn pass(store: &Store, ms: u64) {
+fn advance_time(store: &Store, ms: u64) {
     let index = next_index(store);
-    outcome(store, &later(index, index + 1, u32::try_from(ms).unwrap(), &Command::Tick));
+    outcome(store, &entry_after(index, index + 1, u32::try_from(ms).unwrap(), &Command::Tick));
 }
 
 fn write_signed(store: &Store, session: RandomId) -> Outcome {
@@ -155,7 +155,7 @@ fn a_signed_write_is_remembered_until_its_ttl_has_also_passed_on_the_wall_clock(
     let dir = TempDir::new().unwrap();
     let store = store_with_block(&dir);
     let tick = |unix_ms, elapsed_ms: u64| {
-        outcome(&store, &later(next_index(&store), unix_ms, elapsed_ms.try_into().unwrap(), &Command::Tick));
+        outcome(&store, &entry_after(next_index(&store), unix_ms, elapsed_ms.try_into().unwrap(), &Command::Tick));
     };
     let first = write_signed(&store, open(&store, 1));
     run(&store, &Command::Raise { level: MONOTONIC_LEVEL });
@@ -172,7 +172,7 @@ fn a_signed_write_is_remembered_until_its_ttl_has_also_passed_on_the_wall_clock(
 
 /// BFT-11, BFT-19
 #[test]
-fn a_signed_write_is_never_refused_for_its_key_and_each_repeat_is_remembered_anew() {
+fn signed_write_ignores_key_conflicts_and_each_retry_renews_its_record() {
     let dir = TempDir::new().unwrap();
     let store = store_with_block(&dir);
     let session = open(&store, 1);
@@ -180,20 +180,20 @@ fn a_signed_write_is_never_refused_for_its_key_and_each_repeat_is_remembered_ane
     for _ in 0..3 {
         write_signed(&store, session);
         assert_eq!(get(&store, b"k", None), Some(("signed".into(), 2)));
-        pass(&store, TTL_MS - 1);
+        advance_time(&store, TTL_MS - 1);
     }
 }
 
 /// BFT-14
 #[test]
-fn the_expired_key_of_another_node_is_no_way_past_the_limit() {
+fn expired_key_of_another_node_does_not_bypass_the_limit() {
     let dir = TempDir::new().unwrap();
     let store = store_with_block(&dir);
-    let [liar, honest] = [1, 2].map(|node| open(&store, node));
+    let [byzantine, honest] = [1, 2].map(|node| open(&store, node));
     write_in(&store, honest, Some("old"), b"");
-    pass(&store, TTL_MS + 1);
+    advance_time(&store, TTL_MS + 1);
     for number in 0..10 {
-        write_in(&store, liar, Some(&number.to_string()), b"");
+        write_in(&store, byzantine, Some(&number.to_string()), b"");
     }
-    assert_eq!(write_in(&store, liar, Some("old"), b""), Outcome::IdempotencyKeysExhausted);
+    assert_eq!(write_in(&store, byzantine, Some("old"), b""), Outcome::IdempotencyKeysExhausted);
 }

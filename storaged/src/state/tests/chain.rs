@@ -2,7 +2,7 @@
 
 use super::*;
 use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
-use mareedb_ipc::wire::tamperlock::{ChainAnswer, ChainError, ChainQuery};
+use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery};
 use mareedb_trust::hash::{EMPTY, leaf_hash};
 use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf, Write, writes_root};
 use mareedb_trust::merkle::{verify_consistency, verify_inclusion};
@@ -15,7 +15,7 @@ fn puts(ops: Vec<Op>) -> Txn {
     Txn { success: ops, ..Txn::default() }
 }
 
-fn written(index: u64, txn: Txn) -> LogEntry {
+fn write_entry(index: u64, txn: Txn) -> LogEntry {
     entry(index, index + 1, &write(index, index, None, txn))
 }
 
@@ -28,7 +28,7 @@ pub(super) fn log(indexes: Range<u64>) -> Vec<LogEntry> {
             let key = (index % 50).to_be_bytes();
             // Every third value is large.
             let value = index.to_be_bytes().repeat(if index.is_multiple_of(3) { 3 } else { 1 });
-            written(index, puts(vec![put(&key, &value)]))
+            write_entry(index, puts(vec![put(&key, &value)]))
         }
     };
     indexes.map(at).collect()
@@ -39,21 +39,21 @@ pub(super) fn head(store: &Store) -> Head {
 }
 
 fn head_at(store: &Store, size: u64) -> Result<Head, ChainError> {
-    match store.ask_chain(GROUP, ChainQuery::Head { size })? {
-        ChainAnswer::Head(head) => Ok(head),
+    match store.query_chain(GROUP, ChainQuery::Head { size })? {
+        ChainQueryResponse::Head(head) => Ok(head),
         other => panic!("{other:?}"),
     }
 }
 
 /// Returns the leaf of a revision after verifying its inclusion proof.
-fn proved(store: &Store, revision: Revision) -> Result<Leaf, ChainError> {
-    let ChainAnswer::Found(leaf) = store.ask_chain(GROUP, ChainQuery::Find { revision })? else {
+fn verified_leaf(store: &Store, revision: Revision) -> Result<Leaf, ChainError> {
+    let ChainQueryResponse::Found(leaf) = store.query_chain(GROUP, ChainQuery::Find { revision })? else {
         panic!("expected a leaf");
     };
     let Head { size, root } = head(store);
-    let answer = store.ask_chain(GROUP, ChainQuery::Inclusion { leaf, size })?;
-    let ChainAnswer::Inclusion(proof) = answer else {
-        panic!("{answer:?}");
+    let response = store.query_chain(GROUP, ChainQuery::Inclusion { leaf, size })?;
+    let ChainQueryResponse::Inclusion(proof) = response else {
+        panic!("{response:?}");
     };
     let hash = leaf_hash(&proof.data);
     verify_inclusion((leaf, &hash), (size, &root), &proof.path).unwrap();
@@ -63,9 +63,9 @@ fn proved(store: &Store, revision: Revision) -> Result<Leaf, ChainError> {
 fn check_consistent(store: &Store, old: Head) -> Result<(), ChainError> {
     let new = head(store);
     let (from, to) = (old.size, new.size);
-    let answer = store.ask_chain(GROUP, ChainQuery::Consistency { from, to })?;
-    let ChainAnswer::Consistency { path, .. } = answer else {
-        panic!("{answer:?}");
+    let response = store.query_chain(GROUP, ChainQuery::Consistency { from, to })?;
+    let ChainQueryResponse::Consistency { path, .. } = response else {
+        panic!("{response:?}");
     };
     verify_consistency((from, &old.root), (to, &new.root), &path).unwrap();
     Ok(())
@@ -85,19 +85,19 @@ fn computed_seal(store: &Store) -> Option<Head> {
     while store.compute_seals().unwrap() {}
     let status = store.chain_status(GROUP, None).unwrap();
     assert!(!status.is_sealing);
-    status.standing.seal
+    status.integrity.seal
 }
 
 /// TL-1
 #[test]
-fn the_chain_is_the_same_however_a_replica_came_by_its_entries() {
+fn chain_is_identical_across_batches_restarts_and_snapshots() {
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
-    let [at_once, mut restarts, copied] = dirs.each_ref().map(|dir| store(dir.path()));
-    at_once.apply(GROUP, &log(0..2), u64::MAX).unwrap();
-    assert_eq!(head_at(&at_once, 0), Err(ChainError::Off));
+    let [batched, mut restarts, copied] = dirs.each_ref().map(|dir| store(dir.path()));
+    batched.apply(GROUP, &log(0..2), u64::MAX).unwrap();
+    assert_eq!(head_at(&batched, 0), Err(ChainError::Off));
     let early = entry(2, 3, &Command::Seal);
-    at_once.apply(GROUP, &log(0..900), u64::MAX).unwrap();
-    assert_eq!(outcome(&at_once, &early), Outcome::Unsupported);
+    batched.apply(GROUP, &log(0..900), u64::MAX).unwrap();
+    assert_eq!(outcome(&batched, &early), Outcome::Unsupported);
     // Some restarts fall exactly on tile boundaries.
     for end in [1, 3, 257, 258, 259, 514, 700, 900] {
         restarts.apply(GROUP, &log(0..end), u64::MAX).unwrap();
@@ -107,8 +107,8 @@ fn the_chain_is_the_same_however_a_replica_came_by_its_entries() {
         drop(restarts);
         restarts = Store::open(options(dirs[1].path())).unwrap();
         if end > FIRST {
-            assert_eq!(Ok(head(&restarts)), head_at(&at_once, end - FIRST));
-            check_consistent(&at_once, head(&restarts)).unwrap();
+            assert_eq!(Ok(head(&restarts)), head_at(&batched, end - FIRST));
+            check_consistent(&batched, head(&restarts)).unwrap();
         }
         if end == 700 {
             copy(&restarts, &copied);
@@ -116,15 +116,15 @@ fn the_chain_is_the_same_however_a_replica_came_by_its_entries() {
     }
     copied.apply(GROUP, &log(700..900), u64::MAX).unwrap();
     for other in [&restarts, &copied] {
-        assert_eq!(other.digest(GROUP), at_once.digest(GROUP));
-        assert_eq!(head_at(other, 300), head_at(&at_once, 300));
+        assert_eq!(other.digest(GROUP), batched.digest(GROUP));
+        assert_eq!(head_at(other, 300), head_at(&batched, 300));
     }
-    let is_unconfirmed = |it: &Store| it.chain_status(GROUP, None).unwrap().standing.is_unconfirmed;
+    let is_unconfirmed = |it: &Store| it.chain_status(GROUP, None).unwrap().integrity.is_unconfirmed;
     assert!(is_unconfirmed(&copied) && !is_unconfirmed(&restarts), "TL-3");
 }
 
 #[test]
-fn a_leaf_has_what_its_entry_wrote_and_nothing_else() {
+fn leaf_covers_exactly_the_writes_of_its_entry() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
     store.apply(GROUP, &log(0..3), u64::MAX).unwrap();
@@ -135,25 +135,25 @@ fn a_leaf_has_what_its_entry_wrote_and_nothing_else() {
         Op::Get { key: key.clone() },
         Op::Delete { key: key.clone() },
     ];
-    let first = written(3, puts(ops));
-    let repeat = LogEntry { position: LogPosition { term: 1, index: 4 }, ..first.clone() };
-    let twice = written(5, puts(vec![put(b"k", b"1"), put(b"k", b"2")]));
-    store.apply(GROUP, &[first, repeat, twice], 0).unwrap();
+    let first = write_entry(3, puts(ops));
+    let retry = LogEntry { position: LogPosition { term: 1, index: 4 }, ..first.clone() };
+    let twice = write_entry(5, puts(vec![put(b"k", b"1"), put(b"k", b"2")]));
+    store.apply(GROUP, &[first, retry, twice], 0).unwrap();
     let deleted = Write { key: &key, value: None };
     let created = Write { key: b"z", value: Some(b"1") };
     let at = Revision::from_unix_ms;
-    let leaf = proved(&store, at(4)).unwrap();
+    let leaf = verified_leaf(&store, at(4)).unwrap();
     assert_eq!((leaf.kind, leaf.revision), (Kind::Write, at(4).0));
     assert_eq!(leaf.writes, writes_root([deleted, created]));
-    for nothing in [at(4).next(), at(6)] {
-        assert_eq!(proved(&store, nothing).unwrap().writes, EMPTY);
+    for no_op in [at(4).next(), at(6)] {
+        assert_eq!(verified_leaf(&store, no_op).unwrap().writes, EMPTY);
     }
     let since = at(3);
-    assert_eq!(proved(&store, at(2)), Err(ChainError::BeforeChain { since }));
+    assert_eq!(verified_leaf(&store, at(2)), Err(ChainError::BeforeChain { since }));
     for other in [since, at(5)] {
-        assert_eq!(proved(&store, other), Err(ChainError::NoSuchWrite));
+        assert_eq!(verified_leaf(&store, other), Err(ChainError::NoSuchWrite));
     }
-    assert_eq!(proved(&store, at(7)), Err(ChainError::NotReached { size: 4 }));
+    assert_eq!(verified_leaf(&store, at(7)), Err(ChainError::NotReached { size: 4 }));
 }
 
 #[test]
@@ -162,7 +162,7 @@ fn whole_tiles_stay_provable_when_their_leaves_are_pruned() {
     let open = |dir: &TempDir| {
         let options = StoreOptions { proofs_bytes: 2 * 256 * LEAF_BYTES as u64, ..options(dir.path()) };
         let store = Store::open(options).unwrap();
-        let range = KeyRange::whole();
+        let range = KeyRange::full();
         store.create_replica(GROUP, ReplicaId(1), range).unwrap();
         store
     };
@@ -173,7 +173,7 @@ fn whole_tiles_stay_provable_when_their_leaves_are_pruned() {
     store.apply(GROUP, &entries, u64::MAX).unwrap();
     store.apply(GROUP, &log(66_000..66_100), u64::MAX).unwrap();
     let (whole, within) = (head_at(&store, 512).unwrap(), head_at(&store, 513).unwrap());
-    proved(&store, Revision::from_unix_ms(600)).unwrap();
+    verified_leaf(&store, Revision::from_unix_ms(600)).unwrap();
     store.maintain().unwrap();
     copy(&store, &copied);
     store.flush(GROUP).unwrap();
@@ -182,10 +182,10 @@ fn whole_tiles_stay_provable_when_their_leaves_are_pruned() {
         let pruned = ChainError::Pruned { oldest: 256 * 256 };
         check_consistent(&store, whole).unwrap();
         assert_eq!(check_consistent(&store, within), Err(pruned.clone()));
-        assert_eq!(proved(&store, Revision::from_unix_ms(600)), Err(pruned));
-        proved(&store, Revision::from_unix_ms(66_050)).unwrap();
-        let tile = |level, tile, width| match store.ask_chain(GROUP, ChainQuery::Hashes { level, tile, width }) {
-            Ok(ChainAnswer::Tile(bytes)) => Some(bytes),
+        assert_eq!(verified_leaf(&store, Revision::from_unix_ms(600)), Err(pruned));
+        verified_leaf(&store, Revision::from_unix_ms(66_050)).unwrap();
+        let tile = |level, tile, width| match store.query_chain(GROUP, ChainQuery::Hashes { level, tile, width }) {
+            Ok(ChainQueryResponse::Tile(bytes)) => Some(bytes),
             _ => None,
         };
         let root = head_at(&store, 1 << 16).unwrap().root;
@@ -199,51 +199,51 @@ fn whole_tiles_stay_provable_when_their_leaves_are_pruned() {
 
 /// TL-1
 #[test]
-fn a_snapshot_with_another_leaf_or_without_a_hash_is_refused() {
+fn snapshot_with_a_modified_leaf_or_missing_hash_is_rejected() {
     let dirs = [(); 2].map(|()| TempDir::new().unwrap());
     let [from, to] = dirs.each_ref().map(|dir| store(dir.path()));
     from.apply(GROUP, &log(0..600), u64::MAX).unwrap();
     let (id, _) = from.open_snapshot(GROUP).unwrap();
     let whole = from.read_snapshot(id, &[], u32::MAX).unwrap();
-    let is_taken = |chunk: &SnapshotChunk| {
-        let install = RandomId::draw();
+    let is_accepted = |chunk: &SnapshotChunk| {
+        let install = RandomId::generate();
         to.begin_install(GROUP, install).unwrap();
         to.install_chunk(install, 0, chunk).is_ok()
     };
-    assert!(is_taken(&whole));
-    let of_chain = (0..whole.entries.len()).filter(|at| whole.entries[*at].0[0] == b't');
-    assert_eq!(of_chain.clone().count(), 5);
-    for at in of_chain {
+    assert!(is_accepted(&whole));
+    let chain_entries = (0..whole.entries.len()).filter(|at| whole.entries[*at].0[0] == b't');
+    assert_eq!(chain_entries.clone().count(), 5);
+    for at in chain_entries {
         let mut chunk = whole.clone();
         let mut value = chunk.entries[at].1.to_vec();
         value[20] ^= 1;
         chunk.entries[at].1 = value.into();
-        assert!(!is_taken(&chunk), "{:?}", chunk.entries[at].0);
+        assert!(!is_accepted(&chunk), "{:?}", chunk.entries[at].0);
         let (key, _) = chunk.entries.remove(at);
-        assert_eq!(is_taken(&chunk), key == keys::tile(0, 0), "only the first tile may be pruned: {key:?}");
+        assert_eq!(is_accepted(&chunk), key == keys::tile(0, 0), "only the first tile may be pruned: {key:?}");
     }
 }
 
 #[test]
-fn a_seal_is_of_the_state_right_after_its_entry() {
+fn seal_covers_the_state_right_after_its_entry() {
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
-    let [stops, goes_on, other] = dirs.each_ref().map(|dir| store(dir.path()));
+    let [stops, continues, other] = dirs.each_ref().map(|dir| store(dir.path()));
     stops.apply(GROUP, &log(0..300), u64::MAX).unwrap();
     let sealed = seal(&stops).unwrap();
     assert_eq!(sealed.size, 301 - FIRST);
     let mut entries = log(0..400);
     entries[300] = entry(300, 301, &Command::Seal);
-    goes_on.apply(GROUP, &entries, u64::MAX).unwrap();
-    assert!(goes_on.compute_seals().unwrap(), "computing the seal should take several steps");
-    goes_on.flush(GROUP).unwrap();
-    goes_on.maintain().unwrap();
-    assert_eq!(computed_seal(&goes_on), Some(sealed));
+    continues.apply(GROUP, &entries, u64::MAX).unwrap();
+    assert!(continues.compute_seals().unwrap(), "computing the seal should take several steps");
+    continues.flush(GROUP).unwrap();
+    continues.maintain().unwrap();
+    assert_eq!(computed_seal(&continues), Some(sealed));
     // Writes that predate the chain appear in no leaf.
-    entries[1] = written(1, puts(vec![put(b"another key", b"")]));
+    entries[1] = write_entry(1, puts(vec![put(b"another key", b"")]));
     other.apply(GROUP, &entries[..300], u64::MAX).unwrap();
     assert_ne!(seal(&other).unwrap().root, sealed.root);
     assert_eq!(head(&other), head(&stops));
     drop(stops);
     let status = store(dirs[0].path()).chain_status(GROUP, None).unwrap();
-    assert_eq!(status.standing.seal, Some(sealed), "the seal should be durable");
+    assert_eq!(status.integrity.seal, Some(sealed), "the seal should be durable");
 }

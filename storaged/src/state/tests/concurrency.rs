@@ -1,14 +1,14 @@
 //! Tests concurrent access, full disks and garbage collection.
 
 use super::*;
-use crate::state::engine::compaction_horizon::Horizon;
-use crate::state::engine::{Engine, Held, Keys, Lsm, Pairs};
+use crate::state::engine::compaction_horizon::CompactionHorizon;
+use crate::state::engine::{Engine, EngineSnapshot, Keys, Lsm, Pairs};
 use crate::state::manifest::ListedReplica;
 use crate::state::records::chunk::chunk;
 use crate::state::replica::Replica;
 use crate::state::tree::Tree;
 use lsm_tree::Cache;
-use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use mareedb_ipc::wire::lasting::tamperlock::IntegrityStatus;
 use std::io;
 use std::ops::Bound;
 use std::path::PathBuf;
@@ -16,19 +16,19 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-fn pair_of(number: u64) -> Txn {
+fn put_both(number: u64) -> Txn {
     let value = number.to_be_bytes();
     Txn { success: vec![put(b"a", &value), put(b"z", &value)], ..Txn::default() }
 }
 
-fn both(store: &Store) -> (u64, Vec<Bytes>) {
+fn read_both(store: &Store) -> (u64, Vec<Bytes>) {
     let response = read_all(store, None).unwrap();
     let values = response.items.into_iter().map(|item| item.value).collect();
     (response.applied_index, values)
 }
 
 #[test]
-fn readers_see_whole_batches_while_it_is_flushed_merged_and_copied() {
+fn readers_see_whole_batches_during_flushes_compactions_and_snapshots() {
     // SM-1
     const ENTRIES: u64 = 600;
     const READS: u64 = 100;
@@ -42,12 +42,12 @@ fn readers_see_whole_batches_while_it_is_flushed_merged_and_copied() {
             scope.spawn(|| {
                 let mut last = 0;
                 while !done.load(Ordering::Acquire) {
-                    let (index, values) = both(&store);
+                    let (index, values) = read_both(&store);
                     assert!(index >= last, "SM-3");
                     last = index;
                     if index > 0 {
-                        let wanted = Bytes::copy_from_slice(&index.to_be_bytes());
-                        assert_eq!(values, vec![wanted.clone(), wanted], "SM-1 at {index}");
+                        let expected = Bytes::copy_from_slice(&index.to_be_bytes());
+                        assert_eq!(values, vec![expected.clone(), expected], "SM-1 at {index}");
                     }
                     reads.fetch_add(1, Ordering::Relaxed);
                 }
@@ -68,13 +68,13 @@ fn readers_see_whole_batches_while_it_is_flushed_merged_and_copied() {
                 let dir = TempDir::new().unwrap();
                 let other = super::store(dir.path());
                 copy(&store, &other);
-                let (index, values) = both(&other);
+                let (index, values) = read_both(&other);
                 assert!(index == 0 || values.len() == 2 && values[0] == values[1]);
             }
         });
         let mut index = 1;
         while index < ENTRIES || reads.load(Ordering::Relaxed) < READS {
-            let outcome = outcome(&store, &entry(index, index, &write(index, index, None, pair_of(index))));
+            let outcome = outcome(&store, &entry(index, index, &write(index, index, None, put_both(index))));
             assert!(matches!(outcome, Outcome::Done(_)));
             index += 1;
         }
@@ -111,13 +111,13 @@ fn listeners_are_called_after_each_batch_and_each_installed_snapshot() {
 
 /// An lsm-tree engine with injected faults. The disk is full while `full` is set, and the reported next sequence number
 /// is too high by `ahead`.
-struct Failing {
+struct FaultyEngine {
     lsm: Lsm,
     full: Arc<AtomicBool>,
     ahead: u64,
 }
 
-impl Failing {
+impl FaultyEngine {
     fn check(&self) -> Result<(), StoreError> {
         if self.full.load(Ordering::Acquire) {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
@@ -126,22 +126,22 @@ impl Failing {
     }
 }
 
-impl Engine for Failing {
+impl Engine for FaultyEngine {
     fn link_into(&self, dir: &std::path::Path) -> Result<(), StoreError> {
         self.lsm.link_into(dir)
     }
     fn lsm(&self) -> &Lsm {
         &self.lsm
     }
-    fn list(&self) -> (u64, Vec<(PathBuf, u128)>) {
-        self.lsm.list()
+    fn file_list(&self) -> (u64, Vec<(PathBuf, u128)>) {
+        self.lsm.file_list()
     }
 
-    fn take_number(&self) -> u64 {
-        self.lsm.take_number()
+    fn allocate_seqno(&self) -> u64 {
+        self.lsm.allocate_seqno()
     }
-    fn next_number(&self) -> u64 {
-        self.lsm.next_number() + self.ahead
+    fn next_seqno(&self) -> u64 {
+        self.lsm.next_seqno() + self.ahead
     }
     fn insert(&self, key: Vec<u8>, value: &[u8], number: u64) {
         self.lsm.insert(key, value, number);
@@ -161,8 +161,8 @@ impl Engine for Failing {
     fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, number: u64) -> Keys {
         self.lsm.keys_backwards(from, to, number)
     }
-    fn hold(&self, number: u64) -> Held {
-        self.lsm.hold(number)
+    fn snapshot(&self, number: u64) -> EngineSnapshot {
+        self.lsm.snapshot(number)
     }
     fn rotate(&self) {
         self.lsm.rotate();
@@ -178,18 +178,18 @@ impl Engine for Failing {
         self.check()?;
         self.lsm.compact(watermark)
     }
-    fn renew_list(&self, watermark: u64) -> Result<(), StoreError> {
+    fn rewrite_file_list(&self, watermark: u64) -> Result<(), StoreError> {
         self.check()?;
-        self.lsm.renew_list(watermark)
+        self.lsm.rewrite_file_list(watermark)
     }
-    fn has_replaced(&self) -> bool {
-        self.lsm.has_replaced()
+    fn has_obsolete(&self) -> bool {
+        self.lsm.has_obsolete()
     }
-    fn set_horizon(&self, horizon: Horizon) {
+    fn set_horizon(&self, horizon: CompactionHorizon) {
         self.lsm.set_horizon(horizon);
     }
-    fn more_expired(&self, horizon: Horizon) -> u64 {
-        self.lsm.more_expired(horizon)
+    fn newly_expired_bytes(&self, horizon: CompactionHorizon) -> u64 {
+        self.lsm.newly_expired_bytes(horizon)
     }
     fn disk_bytes(&self) -> u64 {
         self.lsm.disk_bytes()
@@ -198,29 +198,29 @@ impl Engine for Failing {
 
 #[test]
 #[should_panic(expected = "SM-4")]
-fn a_batch_below_the_visible_number_is_refused() {
+fn batch_below_the_visible_sequence_number_panics() {
     let dir = TempDir::new().unwrap();
     let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
-    let engine = Failing { lsm: Lsm::open(dir.path(), cache).unwrap(), full: Arc::default(), ahead: 1 };
-    let tree = Tree::over(Box::new(engine), dir.path()).unwrap();
+    let engine = FaultyEngine { lsm: Lsm::open(dir.path(), cache).unwrap(), full: Arc::default(), ahead: 1 };
+    let tree = Tree::with_engine(Box::new(engine), dir.path()).unwrap();
     drop(tree.write([(b"k".to_vec(), None)]));
 }
 
 #[test]
-fn a_full_disk_loses_nothing_and_is_not_called_persisted() {
+fn full_disk_loses_nothing_and_does_not_advance_the_persisted_position() {
     let dir = TempDir::new().unwrap();
     let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
     let full = Arc::new(AtomicBool::new(false));
-    let engine = Failing { lsm: Lsm::open(dir.path(), cache.clone()).unwrap(), full: full.clone(), ahead: 0 };
-    let tree = Tree::over(Box::new(engine), dir.path()).unwrap();
+    let engine = FaultyEngine { lsm: Lsm::open(dir.path(), cache.clone()).unwrap(), full: full.clone(), ahead: 0 };
+    let tree = Tree::with_engine(Box::new(engine), dir.path()).unwrap();
     let options = options(dir.path());
     let replica = |tree| {
         let listed = ListedReplica {
             group: GROUP,
             replica: ReplicaId(1),
-            range: KeyRange::whole(),
+            range: KeyRange::full(),
             tree: 0,
-            standing: Standing::default(),
+            integrity: IntegrityStatus::default(),
         };
         Replica::new(&listed, tree, &options).unwrap()
     };
@@ -230,10 +230,10 @@ fn a_full_disk_loses_nothing_and_is_not_called_persisted() {
     assert_eq!(first.unflushed(), 0);
     full.store(true, Ordering::Release);
     for index in 1..10 {
-        let command = write(index, 1, None, pair_of(index));
+        let command = write(index, 1, None, put_both(index));
         first.apply(&[entry(index, index, &command)], 0).unwrap();
         assert!(matches!(first.flush(), Err(StoreError::Io(_))));
-        assert!(first.merge().is_err());
+        assert!(first.compact().is_err());
         assert_eq!(first.persisted(), persisted);
     }
     assert!(first.unflushed() > 0);
@@ -247,7 +247,7 @@ fn a_full_disk_loses_nothing_and_is_not_called_persisted() {
 }
 
 #[test]
-fn a_deletion_and_what_it_ended_are_collected_together() {
+fn deletion_and_deleted_version_are_collected_together() {
     // SM-6: otherwise, a read at a later revision could see the deleted value between two collection rounds.
     let dir = TempDir::new().unwrap();
     let store = store_with_rules(dir.path(), |rules| rules.history_ms = 10);
@@ -260,8 +260,8 @@ fn a_deletion_and_what_it_ended_are_collected_together() {
         let outcome = outcome(&store, &entry(index, index, &write(index, 1, None, txn)));
         assert!(matches!(outcome, Outcome::Done(_)));
     }
-    outcome(&store, &later(3, 50, 50, &Command::Tick));
-    outcome(&store, &later(4, 100, 50, &Command::Tick));
+    outcome(&store, &entry_after(3, 50, 50, &Command::Tick));
+    outcome(&store, &entry_after(4, 100, 50, &Command::Tick));
     let replica = store.replica(GROUP).unwrap();
     let (pin, _) = replica.pin();
     let horizon = Revision::from_unix_ms(50);
@@ -278,15 +278,15 @@ fn a_deletion_and_what_it_ended_are_collected_together() {
 }
 
 #[test]
-fn collecting_alone_leaves_nothing_unflushed() {
+fn flush_persists_garbage_collection_without_new_entries() {
     let dir = TempDir::new().unwrap();
     let store = store_with_rules(dir.path(), |rules| rules.history_ms = 10);
     outcome(&store, &entry(0, 1, &open_session()));
     for index in 1..20 {
-        outcome(&store, &entry(index, index, &write(index, 1, None, pair_of(index))));
+        outcome(&store, &entry(index, index, &write(index, 1, None, put_both(index))));
     }
-    outcome(&store, &later(20, 500, 500, &Command::Tick));
-    outcome(&store, &later(21, 1000, 500, &Command::Tick));
+    outcome(&store, &entry_after(20, 500, 500, &Command::Tick));
+    outcome(&store, &entry_after(21, 1000, 500, &Command::Tick));
     store.flush(GROUP).unwrap();
     assert_eq!(store.unflushed_bytes(), 0);
     store.maintain().unwrap();
@@ -308,7 +308,7 @@ fn idle_snapshots_are_closed_and_old_versions_removed() {
                 let value = vec![u8::try_from(index % 251).unwrap(); 20_000];
                 let txn = Txn { success: vec![put(b"k", &value)], ..Txn::default() };
                 let command = write(index, index, None, txn);
-                outcome(store, &later(index, index * 10, 10, &command));
+                outcome(store, &entry_after(index, index * 10, 10, &command));
             }
             store.flush(GROUP).unwrap();
             store.maintain().unwrap();
@@ -316,7 +316,7 @@ fn idle_snapshots_are_closed_and_old_versions_removed() {
         store.data_bytes()
     };
     let (snapshot, _) = store.open_snapshot(GROUP).unwrap();
-    let meanwhile = churn(&store);
+    let with_snapshot = churn(&store);
     assert!(store.read_snapshot(snapshot, &[], 1).is_ok());
     store.drop_idle(Duration::from_secs(600));
     assert!(store.read_snapshot(snapshot, &[], 1).is_ok(), "a recently used snapshot should stay open");
@@ -326,8 +326,8 @@ fn idle_snapshots_are_closed_and_old_versions_removed() {
     assert!(store.read_snapshot(snapshot, &[], 1).is_err());
     let chunk = SnapshotChunk::default();
     assert!(store.install_chunk(install, 0, &chunk).is_err());
-    let free = churn(&store);
-    for left in [meanwhile, free] {
+    let without_snapshot = churn(&store);
+    for left in [with_snapshot, without_snapshot] {
         assert!(left < 1_500_000, "200 versions of 20 kB were written: {left} bytes are left");
     }
 }

@@ -8,14 +8,14 @@ fn lead(term: u64, index: u64) -> LogEntry {
     let command = Command::Lead { node: NodeId(term % 3), cause: Cause::HandOver(NodeId(9)), rules: Rules::default() };
     LogEntry {
         position: LogPosition { term, index },
-        body: EntryBody::Normal(Stamp::at(Revision::from_unix_ms(index)).on(&encode_command(&command))),
+        body: EntryBody::Normal(Stamp::at(Revision::from_unix_ms(index)).prepend_to(&encode_command(&command))),
     }
 }
 
 fn terms(store: &Store) -> Vec<u64> {
     let request = ReadRequest { group: GROUP, epoch: 0, min_index: 0, query: Query::Elections };
-    let answer = store.read(&request).unwrap();
-    answer.elections.iter().map(|(_, election)| election.term).collect()
+    let response = store.read(&request).unwrap();
+    response.elections.iter().map(|(_, election)| election.term).collect()
 }
 
 #[test]

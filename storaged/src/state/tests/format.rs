@@ -9,51 +9,51 @@ use crate::state::records::{
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::encode;
 use mareedb_ipc::wire::lasting::command::{Cause, LEVEL, WATCH_LEVEL};
-use mareedb_ipc::wire::lasting::expiry::{Expiry, Life};
+use mareedb_ipc::wire::lasting::expiry::{Expiry, KeyLifetime};
 use mareedb_ipc::wire::lasting::tamperlock::SealMark;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;
 
-fn is_written_as<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, bytes: &str) {
+fn assert_encoding<T: Serialize + DeserializeOwned + PartialEq + Debug>(value: &T, bytes: &str) {
     let bytes = hex(bytes);
     assert_eq!(encode(value), bytes, "{value:?}");
     assert_eq!(read::<T>(&bytes).unwrap(), *value);
 }
 
 #[test]
-fn each_value_has_the_bytes_that_it_always_had() {
+fn value_encodings_are_stable() {
     let mut version = Version {
         create: Revision(300),
         modified: Revision(301),
         version: 2,
         value: Some(Bytes::from_static(b"v")),
         expiry: Some(Box::new(Expiry { lease: 4, due_ms: 5, unix_ms: 6, on_expiry: None })),
-        by: String::new(),
+        user: String::new(),
     };
-    let version_is = |version: &Version, bytes| {
+    let assert_version = |version: &Version, bytes| {
         let bytes = Bytes::from(hex(bytes));
         assert_eq!(version.encode(), bytes);
         assert_eq!(Version::decode(&bytes).unwrap(), *version);
     };
-    version_is(&version, "ac02 ad02 02 01 0176  01 04 05 06 00  00");
-    (version.expiry, version.by) = (None, "a".into());
-    version_is(&version, "ac02 ad02 02 01 0176  00 0161");
-    version.by.clear();
-    version_is(&version, "ac02 ad02 02 01 0176");
+    assert_version(&version, "ac02 ad02 02 01 0176  01 04 05 06 00  00");
+    (version.expiry, version.user) = (None, "a".into());
+    assert_version(&version, "ac02 ad02 02 01 0176  00 0161");
+    version.user.clear();
+    assert_version(&version, "ac02 ad02 02 01 0176");
     version.value = None;
-    version_is(&version, "ac02 ad02 02 00");
-    let lease = Lease { ttl_ms: 300, due_ms: 4, unix_ms: 5, look_ms: 6, has_expired: Some(false), by: String::new() };
-    is_written_as(&lease, "ac02 04 05 06 01 00 00");
+    assert_version(&version, "ac02 ad02 02 00");
+    let lease = Lease { ttl_ms: 300, due_ms: 4, unix_ms: 5, check_ms: 6, has_expired: Some(false), user: String::new() };
+    assert_encoding(&lease, "ac02 04 05 06 01 00 00");
     let outcome = Bytes::from_static(b"o");
     let idempotent = IdempotencyRecord { fingerprint: 300, at: 4, outcome };
-    is_written_as(&idempotent, "ac02 04 016f");
+    assert_encoding(&idempotent, "ac02 04 016f");
     let session = Session { node: NodeId(3), low_water: 4, used: 5 };
-    is_written_as(&session, "03 04 05");
+    assert_encoding(&session, "03 04 05");
 }
 
 #[test]
-fn the_state_record_has_the_bytes_that_it_always_had() {
+fn state_record_encoding_is_stable() {
     let at = |index| LogPosition { term: 2, index };
     let mut state = StateRecord {
         is_bft: false,
@@ -125,7 +125,7 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
         due_ms: 5,
         leases: 6,
         retained: vec![retained],
-        restore: Some(Restore { backup: 8, records: 9, is_whole: true }),
+        restore: Some(Restore { backup: 8, records: 9, is_complete: true }),
     };
     let mut bytes = hex(&format!(
         "08 00000000  01 02 09  01 02 03 016d  05 06 07 01 00 0a 0b  00 01 02 03 04  00  01 06 04  02 01  \
@@ -147,7 +147,7 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
             child: GroupId(2),
             range: range("m", "", 1),
             members: "x".into(),
-            first: "f".into(),
+            child_record: "f".into(),
         }),
         sweep_from: Some(Bytes::new()),
         has_on_expiry: true,
@@ -164,8 +164,8 @@ fn the_state_record_has_the_bytes_that_it_always_had() {
 }
 
 #[test]
-fn a_state_of_a_newer_version_is_no_damage() {
-    let mut state = StateRecord::first(&Rules::default());
+fn state_from_a_newer_version_is_not_reported_as_damage() {
+    let mut state = StateRecord::initial(&Rules::default());
     let decoded = |state: &StateRecord| StateRecord::decode(&state.encode());
     state.level = 1;
     assert_eq!(decoded(&state).unwrap(), state);
@@ -181,10 +181,10 @@ fn a_state_of_a_newer_version_is_no_damage() {
 
 /// Covers each kind of record: key versions, a session with an outcome, an idempotency key and an election.
 #[test]
-fn a_snapshot_has_the_bytes_that_it_always_had() {
+fn snapshot_encoding_is_stable() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
-    let lead = Command::Lead { node: NodeId(3), cause: Cause::NoLeader, rules: options(dir.path()).first_rules };
+    let lead = Command::Lead { node: NodeId(3), cause: Cause::NoLeader, rules: options(dir.path()).initial_rules };
     let txn = |value: &[u8]| Txn { success: vec![put(b"k", value)], ..Txn::default() };
     let idempotency = IdempotencyKey { key: "i".to_owned(), fingerprint: 5 };
     outcome(&store, &entry(0, 1, &open_session()));
@@ -220,7 +220,7 @@ fn a_snapshot_has_the_bytes_that_it_always_had() {
 
 /// Covers superseded versions above level 0: a large one, a small one, and the last version of a deleted key.
 #[test]
-fn a_snapshot_above_level_0_has_the_bytes_that_it_always_had() {
+fn snapshot_encoding_above_level_0_is_stable() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
     outcome(&store, &entry(0, 1, &open_session()));
@@ -252,7 +252,7 @@ fn a_snapshot_above_level_0_has_the_bytes_that_it_always_had() {
 
 /// Covers a retained prefix, a lease, a key whose TTL was replaced by that lease, and a key with a TTL.
 #[test]
-fn a_snapshot_of_level_3_has_the_bytes_that_it_always_had() {
+fn snapshot_encoding_at_level_3_is_stable() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
     outcome(&store, &entry(0, 1, &open_session()));
@@ -260,15 +260,15 @@ fn a_snapshot_of_level_3_has_the_bytes_that_it_always_had() {
     let expiring = |key, life| Op::PutExpiring {
         key: Bytes::from_static(key),
         value: Bytes::from_static(b"v"),
-        life,
+        lifetime: life,
         on_expiry: None,
     };
     let ops = [
         Op::Retain { prefix: Bytes::from_static(b"k"), history_ms: 1_000 },
         Op::Grant { ttl_ms: 100 },
-        expiring(b"k", Life::Ttl(100)),
-        expiring(b"k", Life::Lease(Revision::from_unix_ms(4).0)),
-        expiring(b"t", Life::Ttl(101)),
+        expiring(b"k", KeyLifetime::Ttl(100)),
+        expiring(b"k", KeyLifetime::Lease(Revision::from_unix_ms(4).0)),
+        expiring(b"t", KeyLifetime::Ttl(101)),
     ];
     for (op, index) in ops.into_iter().zip(2..) {
         outcome(&store, &entry(index, index + 1, &write(index, 1, None, op.into())));

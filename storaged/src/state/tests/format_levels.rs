@@ -2,7 +2,7 @@
 //! replicas.
 
 use super::*;
-use crate::exit::Ended;
+use crate::exit::ExitReason;
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::encode;
 use mareedb_ipc::wire::lasting::command::LEVEL;
@@ -12,7 +12,7 @@ fn raise(index: u64, level: u32) -> LogEntry {
 }
 
 #[test]
-fn a_level_stays_and_never_falls() {
+fn format_level_is_durable_and_never_decreases() {
     let entries = [entry(0, 1, &open_session()), raise(1, LEVEL), raise(2, 0), entry(3, 4, &Command::Tick)];
     let (one, other, third) = (TempDir::new(), TempDir::new(), TempDir::new());
     let dirs = [one.unwrap(), other.unwrap(), third.unwrap()];
@@ -40,24 +40,24 @@ fn a_level_stays_and_never_falls() {
 }
 
 #[test]
-fn a_replica_that_knows_no_such_level_ends_and_says_why() {
+fn unknown_level_or_command_exits_with_newer_data() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
     outcome(&store, &entry(0, 1, &open_session()));
     let before = store.digest(GROUP);
     let mut newer = raise(1, LEVEL + 1);
-    let unknown = LogEntry { body: EntryBody::Normal(Stamp::at(Revision(9)).on(&[99, 1, 2])), ..newer.clone() };
+    let unknown = LogEntry { body: EntryBody::Normal(Stamp::at(Revision(9)).prepend_to(&[99, 1, 2])), ..newer.clone() };
     for entry in [&newer, &unknown] {
         let error = store.apply(GROUP, std::slice::from_ref(entry), 0);
-        let Ended::Failed(exit, why) = Ended::from(error.unwrap_err()) else {
+        let ExitReason::Failed(exit, reason) = ExitReason::from(error.unwrap_err()) else {
             panic!("the process should exit with a failure");
         };
-        assert_eq!(exit, ExitCode::NewerData, "{why}");
-        assert!(why.contains("written by a newer version"), "{why}");
+        assert_eq!(exit, ExitCode::NewerData, "{reason}");
+        assert!(reason.contains("written by a newer version"), "{reason}");
     }
     assert_eq!(store.digest(GROUP), before);
     // A malformed command of a known type is reported as damage instead.
-    newer.body = EntryBody::Normal(Stamp::at(Revision(9)).on(&[1, 2]));
+    newer.body = EntryBody::Normal(Stamp::at(Revision(9)).prepend_to(&[1, 2]));
     let error = store.apply(GROUP, &[newer], 0).unwrap_err();
     assert!(matches!(error, StoreError::Damaged(_)), "{error}");
 }
@@ -65,7 +65,7 @@ fn a_replica_that_knows_no_such_level_ends_and_says_why() {
 /// The snapshot may contain record types that this version would mistake for damage, and the leader would resend it
 /// indefinitely.
 #[test]
-fn a_snapshot_of_a_newer_level_ends_the_process_and_says_why() {
+fn snapshot_of_a_newer_level_exits_with_newer_data() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
     let install = RandomId(3);
@@ -77,8 +77,8 @@ fn a_snapshot_of_a_newer_level_ends_the_process_and_says_why() {
     };
     let error = store.install_chunk(install, 0, &chunk).unwrap_err();
     assert!(matches!(error, StoreError::Newer(_)), "{error}");
-    let Some(Ended::Failed(exit, why)) = store.damage().map(Ended::from) else {
+    let Some(ExitReason::Failed(exit, reason)) = store.damage().map(ExitReason::from) else {
         panic!("the process should exit with a failure");
     };
-    assert_eq!(exit, ExitCode::NewerData, "{why}");
+    assert_eq!(exit, ExitCode::NewerData, "{reason}");
 }

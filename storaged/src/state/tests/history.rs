@@ -2,7 +2,7 @@
 //! compaction order and crashes.
 
 use super::*;
-use crate::state::engine::compaction_horizon::Horizon;
+use crate::state::engine::compaction_horizon::CompactionHorizon;
 use crate::state::engine::{Engine, Lsm};
 use crate::state::keys;
 use crate::state::records::chunk::chunk;
@@ -25,7 +25,7 @@ struct Fixture {
 
 fn open(dir: &Path) -> Store {
     let mut options = options(dir);
-    options.first_rules.history_ms = HISTORY_MS.into();
+    options.initial_rules.history_ms = HISTORY_MS.into();
     Store::open(options).unwrap()
 }
 
@@ -33,7 +33,7 @@ impl Fixture {
     fn new(level: u32) -> Fixture {
         let dir = TempDir::new().unwrap();
         let store = open(dir.path());
-        let range = KeyRange::whole();
+        let range = KeyRange::full();
         store.create_replica(GROUP, ReplicaId(1), range).unwrap();
         let mut fixture = Fixture { dir, store, next: 0 };
         fixture.apply(0, &open_session());
@@ -44,7 +44,7 @@ impl Fixture {
     fn apply(&mut self, elapsed_ms: u32, command: &Command) -> Revision {
         let (index, ms) = (self.next, self.next + 1);
         self.next += 1;
-        outcome(&self.store, &later(index, ms, elapsed_ms, command));
+        outcome(&self.store, &entry_after(index, ms, elapsed_ms, command));
         Revision::from_unix_ms(ms)
     }
 
@@ -63,7 +63,7 @@ impl Fixture {
     }
 
     /// Advances logged time until all existing revisions have left the retention period. Returns the new revision.
-    fn let_history_pass(&mut self) -> Revision {
+    fn expire_history(&mut self) -> Revision {
         let ticks = (0..4).map(|_| self.apply(HISTORY_MS, &Command::Tick));
         ticks.last().unwrap()
     }
@@ -99,104 +99,104 @@ impl Fixture {
 }
 
 #[test]
-fn superseded_versions_go_with_a_merge_and_without_a_removal() {
-    let mut of = Fixture::new(1);
+fn compaction_drops_superseded_versions_without_tombstones() {
+    let mut fixture = Fixture::new(1);
     for _ in 0..10 {
-        of.put(SMALL);
+        fixture.put(SMALL);
     }
-    of.delete();
-    assert_eq!(of.history(), 10);
-    of.let_history_pass();
-    of.store.maintain().unwrap();
-    of.flush();
-    assert_eq!(of.store.unflushed_bytes(), 0);
-    of.store.maintain().unwrap();
-    assert_eq!(of.store.unflushed_bytes(), 0, "dropping old versions should not write tombstones");
-    assert_eq!(of.history(), 0);
+    fixture.delete();
+    assert_eq!(fixture.history(), 10);
+    fixture.expire_history();
+    fixture.store.maintain().unwrap();
+    fixture.flush();
+    assert_eq!(fixture.store.unflushed_bytes(), 0);
+    fixture.store.maintain().unwrap();
+    assert_eq!(fixture.store.unflushed_bytes(), 0, "dropping old versions should not write tombstones");
+    assert_eq!(fixture.history(), 0);
 }
 
 /// Space must be reclaimed even when no further writes trigger a compaction.
 #[test]
-fn a_burst_gives_its_room_back_when_it_is_over() {
-    let mut of = Fixture::new(1);
+fn space_is_reclaimed_after_a_write_burst() {
+    let mut fixture = Fixture::new(1);
     for _ in 0..100 {
-        of.put(SMALL);
+        fixture.put(SMALL);
     }
-    of.flush();
-    of.store.maintain().unwrap();
-    assert_eq!(of.history(), 99);
+    fixture.flush();
+    fixture.store.maintain().unwrap();
+    assert_eq!(fixture.history(), 99);
     for _ in 0..4 {
-        of.apply(HISTORY_MS, &Command::Tick);
-        of.store.maintain().unwrap();
+        fixture.apply(HISTORY_MS, &Command::Tick);
+        fixture.store.maintain().unwrap();
     }
-    assert_eq!(of.history(), 99);
-    of.store.flush(GROUP).unwrap();
-    assert!(of.store.maintain().unwrap());
-    assert_eq!(of.history(), 0);
-    assert!(!of.store.maintain().unwrap(), "one compaction should be enough");
+    assert_eq!(fixture.history(), 99);
+    fixture.store.flush(GROUP).unwrap();
+    assert!(fixture.store.maintain().unwrap());
+    assert_eq!(fixture.history(), 0);
+    assert!(!fixture.store.maintain().unwrap(), "one compaction should be enough");
 }
 
 /// After a crash, the log is replayed from the last flush, so revisions that were readable at that flush become
 /// readable again.
 #[test]
-fn a_merge_drops_nothing_that_can_be_read_after_a_crash() {
-    let mut of = Fixture::new(1);
-    let first = of.put(SMALL);
-    let deleted = of.delete();
-    of.flush();
-    of.let_history_pass();
-    of.store.maintain().unwrap();
-    of.store.maintain().unwrap();
-    of.crash();
-    assert_eq!(of.get(first), Some(Bytes::from_static(SMALL)));
-    assert_eq!(of.get(deleted), None);
+fn compaction_keeps_versions_that_are_readable_after_a_crash() {
+    let mut fixture = Fixture::new(1);
+    let first = fixture.put(SMALL);
+    let deleted = fixture.delete();
+    fixture.flush();
+    fixture.expire_history();
+    fixture.store.maintain().unwrap();
+    fixture.store.maintain().unwrap();
+    fixture.crash();
+    assert_eq!(fixture.get(first), Some(Bytes::from_static(SMALL)));
+    assert_eq!(fixture.get(deleted), None);
 }
 
 /// A large or level-0 version does not record when it was superseded. The small version that follows it must hide it
 /// until its removal is durable.
 #[test]
-fn no_version_shows_again_because_a_newer_one_was_dropped_before_it() {
+fn dropping_a_newer_version_does_not_resurrect_an_older_one() {
     for (level, value) in [(0, SMALL), (0, LARGE), (1, LARGE)] {
-        let mut of = Fixture::new(level);
-        of.put(value);
-        of.put(value);
-        of.apply(0, &Command::Raise { level: 1 });
-        of.put(SMALL);
-        of.delete();
-        let last = of.let_history_pass();
-        of.flush();
+        let mut fixture = Fixture::new(level);
+        fixture.put(value);
+        fixture.put(value);
+        fixture.apply(0, &Command::Raise { level: 1 });
+        fixture.put(SMALL);
+        fixture.delete();
+        let last = fixture.expire_history();
+        fixture.flush();
         // Maintenance removes the older versions and compacts. The crash undoes the removals.
-        of.store.maintain().unwrap();
-        of.store.maintain().unwrap();
-        assert_eq!(of.get(last), None);
-        of.crash();
-        assert_eq!(of.get(last), None, "level {level}");
-        of.store.maintain().unwrap();
-        of.flush();
-        of.store.maintain().unwrap();
-        assert_eq!((of.get(last), of.history()), (None, 0));
+        fixture.store.maintain().unwrap();
+        fixture.store.maintain().unwrap();
+        assert_eq!(fixture.get(last), None);
+        fixture.crash();
+        assert_eq!(fixture.get(last), None, "level {level}");
+        fixture.store.maintain().unwrap();
+        fixture.flush();
+        fixture.store.maintain().unwrap();
+        assert_eq!((fixture.get(last), fixture.history()), (None, 0));
     }
 }
 
 #[test]
-fn a_key_that_is_made_anew_has_its_past() {
-    let mut of = Fixture::new(1);
+fn recreated_key_retains_its_history() {
+    let mut fixture = Fixture::new(1);
     let mut expected = Vec::new();
     for value in [SMALL, LARGE, b"1", LARGE, SMALL] {
-        expected.push((of.put(value), Some(Bytes::from_static(value))));
-        expected.push((of.put(b"2"), Some(Bytes::from_static(b"2"))));
-        expected.push((of.delete(), None));
-        expected.push((of.apply(0, &Command::Tick), None));
+        expected.push((fixture.put(value), Some(Bytes::from_static(value))));
+        expected.push((fixture.put(b"2"), Some(Bytes::from_static(b"2"))));
+        expected.push((fixture.delete(), None));
+        expected.push((fixture.apply(0, &Command::Tick), None));
     }
-    of.flush();
-    of.store.maintain().unwrap();
+    fixture.flush();
+    fixture.store.maintain().unwrap();
     // A replica created from a snapshot has the same history.
     let dir = TempDir::new().unwrap();
     let other = open(dir.path());
-    let range = KeyRange::whole();
+    let range = KeyRange::full();
     other.create_replica(GROUP, ReplicaId(1), range).unwrap();
-    copy(&of.store, &other);
-    for store in [&of.store, &other] {
+    copy(&fixture.store, &other);
+    for store in [&fixture.store, &other] {
         for (at, value) in &expected {
             let found = get(store, b"k", Some(*at)).map(|(value, _)| value);
             assert_eq!(&found, value);
@@ -213,9 +213,9 @@ fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
     let dir = TempDir::new().unwrap();
     let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(0))).unwrap();
     let table = |pairs: &[(&[u8], bool)]| {
-        let number = lsm.take_number();
-        for (key, is_there) in pairs {
-            if *is_there {
+        let number = lsm.allocate_seqno();
+        for (key, is_insert) in pairs {
+            if *is_insert {
                 lsm.insert(key.to_vec(), b"v", number);
             } else {
                 lsm.remove(key.to_vec(), number);
@@ -227,43 +227,43 @@ fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
     let tables = || lsm.tables().iter().sum::<usize>();
     let get = |key: &[u8], number| lsm.get(key, number).unwrap();
     let older = |key: &[u8]| keys::superseded(key, Revision(1), Revision(2));
-    let behind = |number| Horizon { revision: Revision(3), number };
+    let horizon_at = |number| CompactionHorizon { revision: Revision(3), seqno: number };
     table(&[(&older(b"a"), true), (&older(b"c"), true)]);
-    let next = lsm.take_number();
+    let next = lsm.allocate_seqno();
     // The table's batch may have superseded other versions, so the table must stay.
-    lsm.set_horizon(behind(next - 2));
+    lsm.set_horizon(horizon_at(next - 2));
     lsm.compact(0).unwrap();
-    assert_eq!((tables(), lsm.more_expired(behind(next - 2))), (1, 0));
-    assert!(lsm.more_expired(behind(next)) > 0);
-    lsm.set_horizon(behind(next));
+    assert_eq!((tables(), lsm.newly_expired_bytes(horizon_at(next - 2))), (1, 0));
+    assert!(lsm.newly_expired_bytes(horizon_at(next)) > 0);
+    lsm.set_horizon(horizon_at(next));
     assert!(lsm.compact(0).unwrap());
     assert_eq!(tables(), 0);
     // A read that started earlier still sees the table.
     assert!(get(&older(b"a"), next).is_some());
-    assert!(get(&older(b"a"), lsm.next_number() + 1).is_none());
+    assert!(get(&older(b"a"), lsm.next_seqno() + 1).is_none());
     // Dropping this tombstone would resurrect a removed key.
     let removed = keys::history(b"b", Revision(1));
     table(&[(b"d", true), (&removed, true)]);
     table(&[(&removed, false)]);
     table(&[(&older(b"a"), true), (&older(b"c"), true)]);
-    lsm.set_horizon(behind(lsm.next_number()));
+    lsm.set_horizon(horizon_at(lsm.next_seqno()));
     lsm.compact(0).unwrap();
     assert_eq!(tables(), 3);
-    assert!(get(&removed, lsm.next_number()).is_none());
+    assert!(get(&removed, lsm.next_seqno()).is_none());
 }
 
 /// SM-6: historical reads run concurrently with garbage collection, flushes and compactions.
 #[test]
-fn the_past_is_the_same_while_it_is_collected() {
+fn historical_reads_are_stable_during_garbage_collection() {
     use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-    let mut of = Fixture::new(1);
+    let mut fixture = Fixture::new(1);
     // `past` records the values of all keys at each revision.
     const KEYS: u64 = 7;
-    type Moment = Vec<Option<Bytes>>;
-    let past: parking_lot::RwLock<Vec<(Revision, Moment)>> = parking_lot::RwLock::new(Vec::new());
+    type KeyValues = Vec<Option<Bytes>>;
+    let past: parking_lot::RwLock<Vec<(Revision, KeyValues)>> = parking_lot::RwLock::new(Vec::new());
     let done = AtomicBool::new(false);
     let reads = AtomicU64::new(0);
-    let store = of.store.clone();
+    let store = fixture.store.clone();
     let key_of = |at: u64| Bytes::from(vec![b'k', u8::try_from(at).unwrap()]);
     std::thread::scope(|scope| {
         for reader in 0..3_u64 {
@@ -272,7 +272,7 @@ fn the_past_is_the_same_while_it_is_collected() {
                 let mut random = reader + 1;
                 while !done.load(Ordering::Acquire) {
                     random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-                    let (at, moment) = {
+                    let (at, values) = {
                         let past = past.read();
                         if past.is_empty() {
                             continue;
@@ -282,7 +282,7 @@ fn the_past_is_the_same_while_it_is_collected() {
                     };
                     match read_all(store, Some(at)) {
                         Ok(found) => {
-                            let expected: Vec<Bytes> = moment.iter().flatten().cloned().collect();
+                            let expected: Vec<Bytes> = values.iter().flatten().cloned().collect();
                             let found: Vec<Bytes> = found.items.into_iter().map(|item| item.value).collect();
                             assert_eq!(found, expected, "SM-6 at {at}");
                             reads.fetch_add(1, Ordering::Relaxed);
@@ -303,29 +303,29 @@ fn the_past_is_the_same_while_it_is_collected() {
                 store.maintain().unwrap();
             }
         });
-        let mut now: Moment = vec![None; usize::try_from(KEYS).unwrap()];
+        let mut current: KeyValues = vec![None; usize::try_from(KEYS).unwrap()];
         let mut random = 99_u64;
         for _ in 0..3000 {
             random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-            let which = (random >> 33) % KEYS;
-            let key = key_of(which);
+            let key_index = (random >> 33) % KEYS;
+            let key = key_of(key_index);
             let (op, value) = match (random >> 40) % 8 {
                 0 | 1 => (Op::Delete { key }, None),
                 2 => {
                     let mut value = LARGE.to_vec();
-                    value.extend(of.next.to_be_bytes());
+                    value.extend(fixture.next.to_be_bytes());
                     (put(&key, &value), Some(Bytes::from(value)))
                 }
                 _ => {
-                    let value = of.next.to_be_bytes();
+                    let value = fixture.next.to_be_bytes();
                     (put(&key, &value), Some(Bytes::copy_from_slice(&value)))
                 }
             };
-            now[usize::try_from(which).unwrap()] = value;
+            current[usize::try_from(key_index).unwrap()] = value;
             let txn = Txn { success: vec![op], ..Txn::default() };
             let elapsed = if random >> 62 == 0 { 20 } else { 0 };
-            let at = of.apply(elapsed, &write(of.next, of.next, None, txn));
-            past.write().push((at, now.clone()));
+            let at = fixture.apply(elapsed, &write(fixture.next, fixture.next, None, txn));
+            past.write().push((at, current.clone()));
         }
         done.store(true, Ordering::Release);
     });

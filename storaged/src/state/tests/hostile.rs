@@ -25,7 +25,7 @@ pub(super) fn snapshot(store: &Store) -> (Vec<(Bytes, Bytes)>, SnapshotMeta) {
 }
 
 fn install(target: &Store, entries: &[(Bytes, Bytes)], meta: &SnapshotMeta) -> Result<(), StoreError> {
-    let id = RandomId::draw();
+    let id = RandomId::generate();
     target.begin_install(GROUP, id)?;
     let chunk = SnapshotChunk { entries: entries.to_vec(), next: None };
     target.install_chunk(id, 0, &chunk)?;
@@ -33,35 +33,35 @@ fn install(target: &Store, entries: &[(Bytes, Bytes)], meta: &SnapshotMeta) -> R
 }
 
 #[test]
-fn a_snapshot_is_whole_and_untouched_or_it_is_refused() {
+fn incomplete_or_modified_snapshot_is_rejected() {
     let (_from, source) = source();
     let (entries, meta) = snapshot(&source);
     let dir = TempDir::new().unwrap();
     let target = store(dir.path());
     let before = target.digest(GROUP);
-    let refused = |entries: &[(Bytes, Bytes)], what: &str| {
-        let error = install(&target, entries, &meta).expect_err(what);
-        assert!(matches!(error, StoreError::Refused(_)), "{what}: {error}");
-        assert_eq!(target.digest(GROUP), before, "{what}");
+    let assert_rejected = |entries: &[(Bytes, Bytes)], description: &str| {
+        let error = install(&target, entries, &meta).expect_err(description);
+        assert!(matches!(error, StoreError::Rejected(_)), "{description}: {error}");
+        assert_eq!(target.digest(GROUP), before, "{description}");
     };
     for at in 0..entries.len() {
         let name = String::from_utf8_lossy(&entries[at].0).into_owned();
         if is_checked(&entries[at].0) {
-            let mut less = entries.clone();
-            less.remove(at);
-            refused(&less, &format!("without {name}"));
+            let mut incomplete = entries.clone();
+            incomplete.remove(at);
+            assert_rejected(&incomplete, &format!("without {name}"));
         }
         let mut twice = entries.clone();
         twice.insert(at, entries[at].clone());
-        refused(&twice, &format!("{name} twice"));
+        assert_rejected(&twice, &format!("{name} twice"));
         let mut longer = entries.clone();
         // One byte would be a valid signature expiry in an empty `e` pair.
         longer[at].1 = [&entries[at].1[..], b"xx"].concat().into();
-        refused(&longer, &format!("{name} with trailing bytes"));
+        assert_rejected(&longer, &format!("{name} with trailing bytes"));
     }
-    let mut turned = entries.clone();
-    turned.swap(0, 1);
-    refused(&turned, "out of order");
+    let mut swapped = entries.clone();
+    swapped.swap(0, 1);
+    assert_rejected(&swapped, "out of order");
     for (key, value) in [
         (Bytes::new(), Bytes::new()),
         (Bytes::from_static(b"x"), Bytes::new()),
@@ -72,7 +72,7 @@ fn a_snapshot_is_whole_and_untouched_or_it_is_refused() {
         let mut more = entries.clone();
         more.push((key.clone(), value));
         more.sort();
-        refused(&more, &format!("with {key:?}"));
+        assert_rejected(&more, &format!("with {key:?}"));
     }
     install(&target, &entries, &meta).unwrap();
     assert_eq!(target.digest(GROUP), source.digest(GROUP), "DET-1");
@@ -83,7 +83,7 @@ fn is_checked(key: &[u8]) -> bool {
 }
 
 #[test]
-fn a_snapshot_of_keys_outside_the_range_is_refused() {
+fn snapshot_with_keys_outside_the_range_is_rejected() {
     let (_from, source) = source();
     let (entries, meta) = snapshot(&source);
     let dir = TempDir::new().unwrap();
@@ -102,7 +102,7 @@ pub(super) fn change_state(entries: &mut [(Bytes, Bytes)], change: impl FnOnce(&
 }
 
 #[test]
-fn a_snapshot_after_which_no_number_is_left_is_refused() {
+fn snapshot_with_exhausted_counters_is_rejected() {
     let (_from, source) = source();
     let (entries, meta) = snapshot(&source);
     let dir = TempDir::new().unwrap();
@@ -111,21 +111,21 @@ fn a_snapshot_after_which_no_number_is_left_is_refused() {
     let mut end = meta.clone();
     end.last_applied = Some(LogPosition { term: 1, index: u64::MAX });
     change_state(&mut last, |state| state.meta = end.clone());
-    let refused = install(&target, &last, &end);
-    assert!(matches!(refused, Err(StoreError::Refused(_))), "{refused:?}");
+    let rejected = install(&target, &last, &end);
+    assert!(matches!(rejected, Err(StoreError::Rejected(_))), "{rejected:?}");
     // A key with the highest version number, which could not be written again.
-    let mut worn = entries.clone();
-    let pair = worn.iter_mut().find(|(key, _)| key[0] == b'd').unwrap();
+    let mut max_version = entries.clone();
+    let pair = max_version.iter_mut().find(|(key, _)| key[0] == b'd').unwrap();
     let mut version = Version::decode(&pair.1).unwrap();
     version.version = u64::MAX;
     let old = digest::pair_hash(&pair.0, &pair.1);
     pair.1 = mareedb_ipc::wire::encode(&version).into();
     let new = digest::pair_hash(&pair.0, &pair.1);
-    change_state(&mut worn, |state| {
+    change_state(&mut max_version, |state| {
         state.digest = state.digest.wrapping_sub(old).wrapping_add(new);
     });
-    let refused = install(&target, &worn, &meta);
-    assert!(matches!(refused, Err(StoreError::Refused(_))), "{refused:?}");
+    let rejected = install(&target, &max_version, &meta);
+    assert!(matches!(rejected, Err(StoreError::Rejected(_))), "{rejected:?}");
     install(&target, &entries, &meta).unwrap();
 }
 
@@ -133,20 +133,20 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn bytes_of_any_kind_are_refused_without_a_panic(
+    fn random_corruption_is_rejected_without_a_panic(
         flips in prop::collection::vec((any::<prop::sample::Index>(), any::<bool>(), any::<prop::sample::Index>(), any::<u8>()), 1..4),
     ) {
         let (_from, source) = source();
         let (mut entries, meta) = snapshot(&source);
-        let whole = entries.clone();
-        for (at, in_key, place, byte) in flips {
+        let original = entries.clone();
+        for (at, in_key, offset, byte) in flips {
             let pair = at.get(&entries).clone();
             let part = if in_key { &pair.0 } else { &pair.1 };
             if part.is_empty() {
                 continue;
             }
             let mut bytes = part.to_vec();
-            *place.get_mut(&mut bytes) = byte;
+            *offset.get_mut(&mut bytes) = byte;
             let slot = entries.iter_mut().find(|(key, _)| *key == pair.0).unwrap();
             if in_key { slot.0 = bytes.into() } else { slot.1 = bytes.into() }
         }
@@ -157,8 +157,8 @@ proptest! {
         };
         match install(&target, &entries, &meta) {
             // The digest covers everything except history and expiry keys.
-            Ok(()) => prop_assert_eq!(counted(&entries), counted(&whole)),
-            Err(error) => prop_assert!(matches!(error, StoreError::Refused(_) | StoreError::Damaged(_)), "{}", error),
+            Ok(()) => prop_assert_eq!(counted(&entries), counted(&original)),
+            Err(error) => prop_assert!(matches!(error, StoreError::Rejected(_) | StoreError::Damaged(_)), "{}", error),
         }
     }
 }

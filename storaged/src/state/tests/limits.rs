@@ -31,7 +31,7 @@ impl Writer {
         self.index += 1;
         let elapsed = u32::try_from(ms.saturating_sub(self.ms)).unwrap();
         self.ms = ms.max(self.ms);
-        outcome(&self.store, &later(self.index, ms, elapsed, command))
+        outcome(&self.store, &entry_after(self.index, ms, elapsed, command))
     }
 
     fn write(&mut self, ms: u64, idempotency: Option<IdempotencyKey>, txn: Txn) -> Outcome {
@@ -41,7 +41,7 @@ impl Writer {
 }
 
 #[test]
-fn a_key_repeated_through_another_session_gets_the_first_outcome() {
+fn retry_in_another_session_returns_the_original_outcome() {
     // ONCE-1
     let mut writer = Writer::new();
     let other = RandomId(8);
@@ -49,48 +49,48 @@ fn a_key_repeated_through_another_session_gets_the_first_outcome() {
     assert!(matches!(first, Outcome::Done(_)));
     let open = Command::OpenSession { session: other, node: NodeId(2) };
     assert_eq!(writer.command(3, &open), Outcome::SessionOpen);
-    let mut again = |sequence, fingerprint| {
+    let mut retry = |sequence, fingerprint| {
         let origin = SessionRef { session: other, sequence, low_water: 1 };
         let command =
             Command::Write { origin, epoch: 1, idempotency: keyed("a", fingerprint), txn: txn(vec![put(b"k", b"2")]) };
         writer.command(4, &command)
     };
-    assert_eq!(again(1, 1), first);
-    assert_eq!(again(2, 2), Outcome::IdempotencyKeyReused);
+    assert_eq!(retry(1, 1), first);
+    assert_eq!(retry(2, 2), Outcome::IdempotencyKeyReused);
     assert_eq!(get(&writer.store, b"k", None), Some((Bytes::from_static(b"1"), 1)));
 }
 
 #[test]
-fn no_idempotency_key_expires_early_and_a_new_one_is_refused_only_if_all_are_live() {
+fn idempotency_keys_never_expire_early_and_only_live_keys_exhaust_the_limit() {
     let mut writer = Writer::new();
     // Use all keys at the same time, so that they expire together. The limit is 20.
     for number in 0..20 {
         let name = format!("key-{number}");
-        let done = writer.write(10, keyed(&name, 1), txn(vec![put(b"k", b"v")]));
-        assert!(matches!(done, Outcome::Done(_)), "{done:?}");
+        let result = writer.write(10, keyed(&name, 1), txn(vec![put(b"k", b"v")]));
+        assert!(matches!(result, Outcome::Done(_)), "{result:?}");
     }
     let more = |writer: &mut Writer, ms: u64, name: &str| writer.write(ms, keyed(name, 1), txn(vec![put(b"k", b"v")]));
     assert_eq!(more(&mut writer, 10 + TTL_MS, "more"), Outcome::IdempotencyKeysExhausted);
     // The keys are still live in the last millisecond of their TTL.
     for number in 0..20 {
         let first = more(&mut writer, 10 + TTL_MS, &format!("key-{number}"));
-        let Outcome::Done(done) = first else {
+        let Outcome::Done(result) = first else {
             panic!("{first:?}");
         };
-        assert!(done.revision < Revision::from_unix_ms(11), "a retry should return the original outcome");
+        assert!(result.revision < Revision::from_unix_ms(11), "a retry should return the original outcome");
     }
     for number in 0..20 {
         let new = more(&mut writer, 11 + TTL_MS, &format!("key-{number}"));
-        let Outcome::Done(done) = new else {
+        let Outcome::Done(result) = new else {
             panic!("{new:?}");
         };
-        assert!(done.revision > Revision::from_unix_ms(10 + TTL_MS), "an expired key should be treated as new");
+        assert!(result.revision > Revision::from_unix_ms(10 + TTL_MS), "an expired key should be treated as new");
     }
     assert_eq!(more(&mut writer, 11 + TTL_MS, "more"), Outcome::IdempotencyKeysExhausted);
 }
 
 #[test]
-fn no_wall_clock_that_jumps_lets_a_repeat_take_effect_again() {
+fn wall_clock_jumps_do_not_break_deduplication() {
     // ONCE-1
     let mut writer = Writer::new();
     let first = writer.write(2, keyed("a", 1), txn(vec![put(b"k", b"1")]));
@@ -98,8 +98,8 @@ fn no_wall_clock_that_jumps_lets_a_repeat_take_effect_again() {
     // logged time does not.
     for ms in [9 * TTL_MS, 2, 1 << 40, 3] {
         writer.ms = ms;
-        let again = writer.write(ms, keyed("a", 1), txn(vec![put(b"k", b"2")]));
-        assert_eq!(again, first);
+        let retry = writer.write(ms, keyed("a", 1), txn(vec![put(b"k", b"2")]));
+        assert_eq!(retry, first);
     }
     // The key expires by logged time, regardless of the wall clock.
     writer.ms = 3;
@@ -109,26 +109,26 @@ fn no_wall_clock_that_jumps_lets_a_repeat_take_effect_again() {
 }
 
 #[test]
-fn numbers_that_contradict_themselves_are_refused() {
+fn inconsistent_request_numbers_are_rejected() {
     let mut writer = Writer::new();
-    let done = txn(vec![put(b"k", b"v")]);
-    let mut ask = |sequence, low_water| writer.command(5, &write(sequence, low_water, None, done.clone()));
-    assert_eq!(ask(0, 0), Outcome::BelowLowWater);
-    assert_eq!(ask(3, 7), Outcome::BelowLowWater);
-    assert!(matches!(ask(3, 3), Outcome::Done(_)), "the invalid low-water mark 7 should have been ignored");
-    assert_eq!(ask(u64::MAX - 1, u64::MAX), Outcome::BelowLowWater);
-    assert!(matches!(ask(u64::MAX, u64::MAX), Outcome::Done(_)));
-    assert_eq!(ask(3, 3), Outcome::BelowLowWater);
+    let request = txn(vec![put(b"k", b"v")]);
+    let mut submit = |sequence, low_water| writer.command(5, &write(sequence, low_water, None, request.clone()));
+    assert_eq!(submit(0, 0), Outcome::BelowLowWater);
+    assert_eq!(submit(3, 7), Outcome::BelowLowWater);
+    assert!(matches!(submit(3, 3), Outcome::Done(_)), "the invalid low-water mark 7 should have been ignored");
+    assert_eq!(submit(u64::MAX - 1, u64::MAX), Outcome::BelowLowWater);
+    assert!(matches!(submit(u64::MAX, u64::MAX), Outcome::Done(_)));
+    assert_eq!(submit(3, 3), Outcome::BelowLowWater);
 }
 
 #[test]
-fn an_expired_session_applies_nothing_but_still_repeats_outcomes() {
+fn expired_session_rejects_writes_but_returns_stored_outcomes() {
     let dir = TempDir::new().unwrap();
     let store = store_with_rules(dir.path(), |rules| rules.session_ttl_ms = 100);
     outcome(&store, &entry(0, 1, &open_session()));
     let first = outcome(&store, &entry(1, 2, &write(1, 1, None, txn(vec![put(b"k", b"1")]))));
     let late = write(2, 1, None, txn(vec![put(b"k", b"2")]));
-    assert_eq!(outcome(&store, &later(2, 103, 101, &late)), Outcome::SessionUnknown);
+    assert_eq!(outcome(&store, &entry_after(2, 103, 101, &late)), Outcome::SessionUnknown);
     assert_eq!(outcome(&store, &entry(3, 104, &write(1, 1, None, txn(vec![put(b"k", b"1")])))), first);
     assert_eq!(outcome(&store, &entry(4, 105, &open_session())), Outcome::SessionOpen);
     assert!(matches!(outcome(&store, &entry(5, 106, &late)), Outcome::Done(_)));
@@ -141,13 +141,13 @@ fn an_outcome_that_is_too_large_rolls_back_the_whole_transaction() {
     let mut writer = Writer::new();
     let large = vec![7u8; 900 << 10];
     for key in [b"a", b"b"] {
-        let done = writer.write(2, None, txn(vec![put(key, &large)]));
-        assert!(matches!(done, Outcome::Done(_)));
+        let result = writer.write(2, None, txn(vec![put(key, &large)]));
+        assert!(matches!(result, Outcome::Done(_)));
     }
     let key = |key: &'static [u8]| Bytes::from_static(key);
     let quota = |writer: &Writer| writer.store.replica(GROUP).unwrap().data_bytes();
     let before = quota(&writer);
-    let refused = writer.write(
+    let rejected = writer.write(
         3,
         keyed("key", 1),
         txn(vec![
@@ -160,14 +160,14 @@ fn an_outcome_that_is_too_large_rolls_back_the_whole_transaction() {
     );
     // DET-1: this text is part of the digest, so it must never change.
     let message = "the transaction reads more than 1638400 bytes: nothing of it was done";
-    assert_eq!(refused, Outcome::Invalid { message: message.to_owned() });
+    assert_eq!(rejected, Outcome::Invalid { message: message.to_owned() });
     assert_eq!(quota(&writer), before, "SM-5");
     assert_eq!(get(&writer.store, b"new", None), None);
     assert_eq!(get(&writer.store, b"a2", None), None);
     assert_eq!(get(&writer.store, b"a", None), Some((Bytes::from(large.clone()), 1)));
     // The transaction had no effect, so its idempotency key can be reused.
-    let done = writer.write(4, keyed("key", 2), txn(vec![Op::Get { key: key(b"a") }]));
-    assert!(matches!(done, Outcome::Done(_)), "{done:?}");
+    let result = writer.write(4, keyed("key", 2), txn(vec![Op::Get { key: key(b"a") }]));
+    assert!(matches!(result, Outcome::Done(_)), "{result:?}");
     // A single range read is truncated instead of rejected.
     let range = Op::Range { start: Bytes::new(), end: Bytes::new(), limit: u32::MAX };
     let writes: Vec<Op> = (0..5u8).map(|number| put(&[b'c', number], &large[..300 << 10])).collect();
@@ -176,11 +176,11 @@ fn an_outcome_that_is_too_large_rolls_back_the_whole_transaction() {
         Op::Range { end, limit, .. } => Op::Range { start: key(start), end, limit },
         other => other,
     };
-    let Outcome::Done(done) = writer.write(6, None, txn(vec![start(b"c")])) else {
+    let Outcome::Done(result) = writer.write(6, None, txn(vec![start(b"c")])) else {
         panic!("the range should be truncated, not rejected");
     };
-    let [OpResult::Range { items, more }] = &done.results[..] else {
-        panic!("{:?}", done.results.len());
+    let [OpResult::Range { items, more }] = &result.results[..] else {
+        panic!("{:?}", result.results.len());
     };
     assert!(*more && items.len() < 5, "{}", items.len());
 }
@@ -195,9 +195,9 @@ fn a_rollback_keeps_the_changes_of_earlier_entries_in_the_batch() {
     }
     let read = |key: &'static [u8]| Op::Get { key: Bytes::from_static(key) };
     let delete = |key: &'static [u8]| Op::Delete { key: Bytes::from_static(key) };
-    let done = vec![put(b"k", b"1"), put(b"gone", b"1")];
-    let refused = vec![put(b"k", b"22"), delete(b"gone"), put(b"new", b"value"), read(b"a"), read(b"b")];
-    let entries: Vec<LogEntry> = [done, refused]
+    let accepted = vec![put(b"k", b"1"), put(b"gone", b"1")];
+    let rejected = vec![put(b"k", b"22"), delete(b"gone"), put(b"new", b"value"), read(b"a"), read(b"b")];
+    let entries: Vec<LogEntry> = [accepted, rejected]
         .into_iter()
         .zip(writer.index + 1..)
         .map(|(ops, number)| entry(number, 3, &write(number, number, None, txn(ops))))
@@ -219,8 +219,8 @@ fn a_rollback_keeps_the_changes_of_earlier_entries_in_the_batch() {
 fn the_outcome_of_the_largest_transaction_that_only_writes_is_small_enough() {
     let mut writer = Writer::new();
     let writes = (0..4096u32).map(|number| put(&number.to_be_bytes(), b"v"));
-    let done = writer.write(2, None, txn(writes.collect()));
-    assert!(matches!(&done, Outcome::Done(done) if done.results.len() == 4096), "{done:?}");
+    let result = writer.write(2, None, txn(writes.collect()));
+    assert!(matches!(&result, Outcome::Done(result) if result.results.len() == 4096), "{result:?}");
 }
 
 #[test]
@@ -276,15 +276,15 @@ fn a_transaction_beyond_the_limits_is_invalid_and_changes_nothing() {
 
 /// An oversized key would make the engine panic, and panic again when the read is redelivered after the restart.
 #[test]
-fn a_read_with_too_long_a_key_or_bound_is_refused() {
+fn read_with_an_oversized_key_or_bound_is_rejected() {
     let mut writer = Writer::new();
     let longest = vec![0u8; KEY_BYTES_MAX];
-    let Outcome::Done(done) = writer.write(1, None, txn(vec![put(&longest, b"v")])) else {
+    let Outcome::Done(written) = writer.write(1, None, txn(vec![put(&longest, b"v")])) else {
         panic!("the write should succeed");
     };
     writer.write(2, None, txn(vec![put(&longest, b"w")]));
     let read = |query| writer.store.read(&ReadRequest { group: GROUP, epoch: 1, min_index: 0, query });
-    for revision in [None, Some(done.revision)] {
+    for revision in [None, Some(written.revision)] {
         let get = |key: &[u8]| Query::Get { key: Bytes::copy_from_slice(key), revision };
         let range = |start: &[u8], end: &[u8]| Query::Range {
             start: Bytes::copy_from_slice(start),
@@ -309,7 +309,7 @@ fn a_read_with_too_long_a_key_or_bound_is_refused() {
     }
     let (snapshot, _) = writer.store.open_snapshot(GROUP).unwrap();
     let result = writer.store.read_snapshot(snapshot, &vec![b'z'; 1 << 16], 10);
-    assert!(matches!(result, Err(StoreError::Refused(_))));
+    assert!(matches!(result, Err(StoreError::Rejected(_))));
 }
 
 /// A replica accepts every key that a gateway can be configured to accept.
@@ -321,20 +321,20 @@ fn no_configuration_allows_a_longer_key_than_the_state_machine() {
 }
 
 #[test]
-fn a_proposed_revision_never_goes_back_and_never_overflows() {
+fn revisions_never_decrease_or_overflow() {
     // LIN-3
     let mut writer = Writer::new();
     let mut last = Revision(0);
     for ms in [100, 5, 5, 200, 1] {
-        let Outcome::Done(done) = writer.write(ms, None, txn(vec![put(b"k", b"v")])) else {
+        let Outcome::Done(result) = writer.write(ms, None, txn(vec![put(b"k", b"v")])) else {
             panic!("the write should succeed");
         };
-        assert!(done.revision > last && done.revision >= Revision::from_unix_ms(ms));
-        last = done.revision;
+        assert!(result.revision > last && result.revision >= Revision::from_unix_ms(ms));
+        last = result.revision;
     }
     let at = |index, revision| LogEntry {
         position: LogPosition { term: 1, index },
-        body: EntryBody::Normal(Stamp::at(revision).on(&encode_command(&Command::Tick))),
+        body: EntryBody::Normal(Stamp::at(revision).prepend_to(&encode_command(&Command::Tick))),
     };
     let next = writer.index + 1;
     writer.store.apply(GROUP, &[at(next, Revision(u64::MAX))], 0).unwrap();
@@ -361,7 +361,7 @@ fn an_entry_that_cannot_be_read_is_damage_and_changes_nothing() {
 }
 
 #[test]
-fn entries_that_supersede_much_are_applied_in_parts_and_give_the_same_state() {
+fn splitting_a_batch_of_large_deletions_yields_the_same_state() {
     let value = vec![b'v'; 1 << 20];
     let key = |number: u64| format!("key-{number}").into_bytes();
     let mut log = vec![entry(0, 1, &open_session())];
@@ -374,14 +374,14 @@ fn entries_that_supersede_much_are_applied_in_parts_and_give_the_same_state() {
         log.push(entry(number, 2, &write(number, 1, None, txn(vec![delete]))));
     }
     let (dir, other_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
-    let (whole, single) = (store(dir.path()), store(other_dir.path()));
-    whole.apply(GROUP, &log[..41], u64::MAX).unwrap();
-    let outcomes = whole.apply(GROUP, &log[41..], 0).unwrap();
+    let (batched, single) = (store(dir.path()), store(other_dir.path()));
+    batched.apply(GROUP, &log[..41], u64::MAX).unwrap();
+    let outcomes = batched.apply(GROUP, &log[41..], 0).unwrap();
     assert_eq!(outcomes.len(), 40);
     for entry in log.chunks(1) {
         single.apply(GROUP, entry, u64::MAX).unwrap();
     }
-    assert_eq!(whole.digest(GROUP), single.digest(GROUP), "DET-1");
-    assert_eq!(whole.applied(GROUP), single.applied(GROUP));
-    assert_eq!(get(&whole, b"key-7", None), None);
+    assert_eq!(batched.digest(GROUP), single.digest(GROUP), "DET-1");
+    assert_eq!(batched.applied(GROUP), single.applied(GROUP));
+    assert_eq!(get(&batched, b"key-7", None), None);
 }

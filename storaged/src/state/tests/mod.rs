@@ -43,7 +43,7 @@ fn options(dir: &Path) -> StoreOptions {
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 20,
         proofs_bytes: 1 << 20,
-        first_rules: Rules {
+        initial_rules: Rules {
             history_ms: 1 << 40,
             quota_bytes: 0,
             idempotency_ttl_ms: TTL_MS,
@@ -59,9 +59,9 @@ fn store(dir: &Path) -> Store {
 
 fn store_with_rules(dir: &Path, change: impl FnOnce(&mut Rules)) -> Store {
     let mut options = options(dir);
-    change(&mut options.first_rules);
+    change(&mut options.initial_rules);
     let store = Store::open(options).unwrap();
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::full()).unwrap();
     store
 }
 
@@ -84,13 +84,13 @@ fn read_all(store: &Store, revision: Option<Revision>) -> Result<ReadResponse, R
 
 /// Returns an entry at wall-clock time `ms` that does not advance logged time.
 fn entry(index: u64, ms: u64, command: &Command) -> LogEntry {
-    later(index, ms, 0, command)
+    entry_after(index, ms, 0, command)
 }
 
 /// Returns an entry at wall-clock time `ms` that advances logged time by `elapsed_ms`.
-fn later(index: u64, ms: u64, elapsed_ms: u32, command: &Command) -> LogEntry {
+fn entry_after(index: u64, ms: u64, elapsed_ms: u32, command: &Command) -> LogEntry {
     let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms };
-    LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(stamp.on(&encode_command(command))) }
+    LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(stamp.prepend_to(&encode_command(command))) }
 }
 
 fn open_session() -> Command {
@@ -129,7 +129,7 @@ fn key(number: u8) -> Vec<u8> {
 
 fn copy(from: &Store, to: &Store) {
     let (snapshot, meta) = from.open_snapshot(GROUP).unwrap();
-    let install = RandomId::draw();
+    let install = RandomId::generate();
     to.begin_install(GROUP, install).unwrap();
     let mut cursor = Bytes::new();
     for number in 0.. {
@@ -148,13 +148,13 @@ fn copy(from: &Store, to: &Store) {
 }
 
 #[test]
-fn a_repeat_gets_the_first_outcome_and_a_given_up_number_is_refused() {
+fn retry_returns_the_original_outcome_and_abandoned_request_is_rejected() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
     let txn = |value: &[u8]| Txn { success: vec![put(b"k", value)], ..Txn::default() };
     // ONCE-1
-    let stranger = entry(0, 1, &write(1, 1, None, txn(b"x")));
-    assert_eq!(outcome(&store, &stranger), Outcome::SessionUnknown);
+    let without_session = entry(0, 1, &write(1, 1, None, txn(b"x")));
+    assert_eq!(outcome(&store, &without_session), Outcome::SessionUnknown);
     assert_eq!(outcome(&store, &entry(1, 1, &open_session())), Outcome::SessionOpen);
     let first = outcome(&store, &entry(2, 2, &write(1, 1, None, txn(b"1"))));
     assert!(matches!(first, Outcome::Done(_)));
@@ -166,34 +166,34 @@ fn a_repeat_gets_the_first_outcome_and_a_given_up_number_is_refused() {
 }
 
 #[test]
-fn a_session_that_nobody_uses_expires_by_logged_time() {
+fn idle_session_expires_by_logged_time() {
     let dir = TempDir::new().unwrap();
     let store = store_with_rules(dir.path(), |rules| rules.session_ttl_ms = 100);
     outcome(&store, &entry(0, 1, &open_session()));
     outcome(&store, &entry(1, 2, &write(1, 1, None, Txn::default())));
-    assert_eq!(outcome(&store, &later(2, 50, 48, &Command::Tick)), Outcome::Ticked);
-    assert!(matches!(outcome(&store, &later(3, 60, 10, &write(2, 1, None, Txn::default()))), Outcome::Done(_)));
+    assert_eq!(outcome(&store, &entry_after(2, 50, 48, &Command::Tick)), Outcome::Ticked);
+    assert!(matches!(outcome(&store, &entry_after(3, 60, 10, &write(2, 1, None, Txn::default()))), Outcome::Done(_)));
     // ONCE-1: a wall-clock jump does not expire the session.
     assert_eq!(outcome(&store, &entry(4, 1 << 40, &Command::Tick)), Outcome::Ticked);
-    assert!(matches!(outcome(&store, &later(5, 70, 10, &write(3, 1, None, Txn::default()))), Outcome::Done(_)));
-    assert_eq!(outcome(&store, &later(6, 80, 101, &Command::Tick)), Outcome::Ticked);
+    assert!(matches!(outcome(&store, &entry_after(5, 70, 10, &write(3, 1, None, Txn::default()))), Outcome::Done(_)));
+    assert_eq!(outcome(&store, &entry_after(6, 80, 101, &Command::Tick)), Outcome::Ticked);
     assert_eq!(outcome(&store, &entry(7, 90, &write(4, 1, None, Txn::default()))), Outcome::SessionUnknown);
 }
 
 #[test]
-fn entries_with_a_hole_are_refused_and_change_nothing() {
+fn entries_with_a_gap_are_rejected_and_change_nothing() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
     outcome(&store, &entry(0, 1, &open_session()));
     let before = store.digest(GROUP);
     // SM-3
     let error = store.apply(GROUP, &[entry(2, 2, &Command::Tick)], 0).unwrap_err();
-    assert!(matches!(error, StoreError::Hole { expected: 1, found: 2, .. }), "{error}");
+    assert!(matches!(error, StoreError::LogGap { expected: 1, found: 2, .. }), "{error}");
     assert_eq!(store.digest(GROUP), before);
 }
 
 #[test]
-fn a_listed_tree_that_is_gone_is_damage() {
+fn missing_listed_tree_is_reported_as_damage() {
     let dir = TempDir::new().unwrap();
     drop(store(dir.path()));
     std::fs::remove_file(dir.path().join("tree-0").join("current")).unwrap();
@@ -202,7 +202,7 @@ fn a_listed_tree_that_is_gone_is_damage() {
 }
 
 #[test]
-fn a_quota_refuses_growth_and_takes_deletes() {
+fn quota_rejects_growth_and_allows_deletes() {
     let dir = TempDir::new().unwrap();
     let store = store_with_rules(dir.path(), |rules| rules.quota_bytes = 20);
     outcome(&store, &entry(0, 1, &open_session()));
@@ -220,13 +220,13 @@ fn a_quota_refuses_growth_and_takes_deletes() {
 }
 
 #[test]
-fn another_replica_id_and_a_broken_transfer_are_refused() {
+fn wrong_replica_id_and_invalid_transfer_are_rejected() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
-    assert!(store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).is_ok());
+    assert!(store.create_replica(GROUP, ReplicaId(1), KeyRange::full()).is_ok());
     // RAFT-5
-    assert!(store.create_replica(GROUP, ReplicaId(2), KeyRange::whole()).is_err());
-    let install = RandomId::draw();
+    assert!(store.create_replica(GROUP, ReplicaId(2), KeyRange::full()).is_err());
+    let install = RandomId::generate();
     let chunk = SnapshotChunk::default();
     assert!(store.install_chunk(install, 0, &chunk).is_err(), "the transfer was not started");
     store.begin_install(GROUP, install).unwrap();
@@ -239,7 +239,7 @@ fn another_replica_id_and_a_broken_transfer_are_refused() {
 /// The engine also assigns sequence numbers to its file lists. A read uses the list that matches its pinned sequence
 /// number.
 #[test]
-fn what_is_applied_is_seen_however_often_it_is_flushed_and_merged() {
+fn applied_writes_stay_visible_across_flushes_and_compactions() {
     let dir = TempDir::new().unwrap();
     let store = store(dir.path());
     outcome(&store, &entry(0, 1, &open_session()));
@@ -261,7 +261,7 @@ fn a_full_disk_delays_a_drop_and_leaves_nothing_of_a_new_replica() {
     let (tree, next) = (store.replica(GROUP).unwrap().tree().dir().to_owned(), dir.path().join("manifest.new"));
     std::os::unix::fs::symlink("/dev/full", &next).unwrap();
     store.drop_replica(GROUP, ReplicaId(1)).unwrap();
-    let create = || store.create_replica(GROUP, ReplicaId(2), KeyRange::whole());
+    let create = || store.create_replica(GROUP, ReplicaId(2), KeyRange::full());
     assert!(matches!(create(), Err(StoreError::Io(_))));
     store.maintain().unwrap();
     assert!(store.replicas().is_empty() && tree.exists(), "the tree must remain while the manifest on disk lists it");
@@ -295,7 +295,7 @@ fn a_dropped_replica_is_gone_and_another_one_can_be_created() {
         names.filter(|name| name.to_string_lossy().starts_with("tree-")).count()
     };
     assert_eq!(trees(), 0);
-    let create = |store: &Store| store.create_replica(GROUP, ReplicaId(2), KeyRange::whole());
+    let create = |store: &Store| store.create_replica(GROUP, ReplicaId(2), KeyRange::full());
     create(&store).unwrap();
     drop(store);
     let store = Store::open(options(dir.path())).unwrap();

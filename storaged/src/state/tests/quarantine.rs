@@ -4,14 +4,14 @@ use super::chain::{head, log, seal};
 use super::*;
 use crate::state::engine::corruption;
 use crate::state::store::tree_dir;
-use mareedb_ipc::wire::lasting::tamperlock::{Order, QuarantineCause};
-use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainStatus, StandingChange};
+use mareedb_ipc::wire::lasting::tamperlock::{OperatorOrder, QuarantineCause};
+use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainStatus, IntegrityChange};
 use std::path::PathBuf;
 
 const ENTRIES: u64 = 300;
 
 /// Creates a store that has every kind of file and knows that it has peers.
-fn guarded(dir: &Path) -> Store {
+fn store_with_peers(dir: &Path) -> Store {
     let store = store(dir);
     // Value files are used starting with the batch after the one that raises the format level.
     for end in [3, ENTRIES] {
@@ -29,8 +29,8 @@ fn status(store: &Store) -> ChainStatus {
 }
 
 fn damage(store: &Store) -> Option<String> {
-    match status(store).standing.quarantine?.cause {
-        QuarantineCause::Damaged(what) => Some(what),
+    match status(store).integrity.quarantine?.cause {
+        QuarantineCause::Damaged(message) => Some(message),
         other => panic!("{other}"),
     }
 }
@@ -41,7 +41,7 @@ fn tree_files(dir: &Path) -> Vec<PathBuf> {
     let folders = [tree.clone(), tree.join("tables"), tree.join("values")];
     let entries = folders.iter().flat_map(|it| std::fs::read_dir(it).unwrap());
     let files = entries.map(|entry| entry.unwrap().path());
-    let (number, _) = corruption::named(&tree).unwrap();
+    let (number, _) = corruption::read_current(&tree).unwrap();
     // Skip superseded file lists.
     let is_used = |path: &PathBuf| {
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -64,10 +64,10 @@ fn edit(path: &Path) {
 
 fn rebuild(from: &Store, to: &Store) -> Result<(), StoreError> {
     let (snapshot, meta) = from.open_snapshot(GROUP)?;
-    let install = RandomId::draw();
+    let install = RandomId::generate();
     to.begin_rebuild(GROUP, install)?;
     // A snapshot from the leader does not replace the rebuild.
-    to.begin_install(GROUP, RandomId::draw())?;
+    to.begin_install(GROUP, RandomId::generate())?;
     to.install_chunk(install, 0, &from.read_snapshot(snapshot, &[], u32::MAX)?)?;
     assert_eq!(to.received_head(install)?, head(from));
     to.finish_rebuild(GROUP, install, &meta, NodeId(2))
@@ -75,14 +75,14 @@ fn rebuild(from: &Store, to: &Store) -> Result<(), StoreError> {
 
 /// TL-4
 #[test]
-fn an_edit_of_any_file_is_found_and_healed_whether_the_store_was_open_or_not() {
+fn edit_of_any_file_in_an_open_or_closed_store_is_detected_and_repaired() {
     let source_dir = TempDir::new().unwrap();
-    let source = guarded(source_dir.path());
+    let source = store_with_peers(source_dir.path());
     let files = tree_files(source_dir.path());
     assert_eq!(files.len(), 4, "{files:?}");
     for (file, was_open) in files.iter().flat_map(|it| [(it, true), (it, false)]) {
         let dir = TempDir::new().unwrap();
-        let mut store = guarded(dir.path());
+        let mut store = store_with_peers(dir.path());
         // Advance beyond the state of the rebuild's source.
         store.apply(GROUP, &log(0..ENTRIES + 9), u64::MAX).unwrap();
         // Read everything, so that the store has its files open.
@@ -93,33 +93,33 @@ fn an_edit_of_any_file_is_found_and_healed_whether_the_store_was_open_or_not() {
             store = Store::open(options(dir.path())).unwrap();
         }
         store.scrub().unwrap();
-        let what = damage(&store).unwrap_or_else(|| panic!("damage to {file:?} was not detected (store open: {was_open})"));
-        assert!(what.contains("tree-0"), "{what}");
+        let message = damage(&store).unwrap_or_else(|| panic!("damage to {file:?} was not detected (store open: {was_open})"));
+        assert!(message.contains("tree-0"), "{message}");
         let applied = store.applied(GROUP);
         assert_eq!(store.apply(GROUP, &log(0..400), 0).unwrap(), []);
         assert_eq!(store.applied(GROUP), applied);
         assert!(matches!(read_all(&store, None), Err(ReadError::Storage(_))));
         assert!(store.open_snapshot(GROUP).is_err());
-        let asked = store.ask_chain(GROUP, ChainQuery::Head { size: 1 });
-        assert!(matches!(asked, Err(ChainError::Quarantined(_))));
+        let response = store.query_chain(GROUP, ChainQuery::Head { size: 1 });
+        assert!(matches!(response, Err(ChainError::Quarantined(_))));
         assert!(store.damage().is_none(), "the process should keep running");
         rebuild(&source, &store).unwrap();
         assert!(rebuild(&source, &store).is_err(), "a healthy replica should not be rebuilt");
         drop(store);
         let store = Store::open(options(dir.path())).unwrap();
         assert_eq!(read_all(&store, None), read_all(&source, None));
-        let standing = status(&store).standing;
-        assert!(standing.quarantine.is_none() && standing.is_unconfirmed);
-        assert_eq!(standing.rebuilt.unwrap().from, Some(NodeId(2)));
+        let integrity = status(&store).integrity;
+        assert!(integrity.quarantine.is_none() && integrity.is_unconfirmed);
+        assert_eq!(integrity.rebuilt.unwrap().from, Some(NodeId(2)));
         let kept = file.strip_prefix("tree-0").unwrap();
         assert!(dir.path().join("suspect-0").join(kept).is_file());
     }
 }
 
 #[test]
-fn damage_that_nobody_can_heal_ends_the_process_when_it_is_met_and_not_before() {
+fn damage_without_peers_is_fatal_only_when_accessed() {
     let dir = TempDir::new().unwrap();
-    let store = guarded(dir.path());
+    let store = store_with_peers(dir.path());
     store.chain_status(GROUP, Some(false)).unwrap();
     edit(&dir.path().join("tree-0/current"));
     store.scrub().unwrap();
@@ -130,9 +130,9 @@ fn damage_that_nobody_can_heal_ends_the_process_when_it_is_met_and_not_before() 
 }
 
 #[test]
-fn a_missing_file_is_told_once_and_the_others_are_still_read() {
+fn scrub_reports_a_missing_file_once_and_continues() {
     let dir = TempDir::new().unwrap();
-    let store = guarded(dir.path());
+    let store = store_with_peers(dir.path());
     store.apply(GROUP, &log(0..400), u64::MAX).unwrap();
     store.flush(GROUP).unwrap();
     let replica = store.replica(GROUP).unwrap();
@@ -149,16 +149,16 @@ fn a_missing_file_is_told_once_and_the_others_are_still_read() {
 }
 
 #[test]
-fn a_file_of_values_that_was_deleted_while_the_store_was_closed_is_found() {
+fn value_file_deleted_from_a_closed_store_is_detected() {
     // The loss must be detected even after a new file has reused the number.
-    for is_number_taken in [false, true] {
+    for is_number_reused in [false, true] {
         let dir = TempDir::new().unwrap();
-        drop(guarded(dir.path()));
+        drop(store_with_peers(dir.path()));
         let file = tree_dir(dir.path(), 0).join("values/1");
         std::fs::remove_file(&file).unwrap();
         let store = store(dir.path());
         let tree = store.replica(GROUP).unwrap().tree().clone();
-        if is_number_taken {
+        if is_number_reused {
             let version = mareedb_ipc::wire::encode(&(Revision(1), Revision(1), [7_u8; 32]));
             tree.separate_values();
             tree.write([(keys::current(b"new"), Some(version.into()))]).publish();
@@ -173,9 +173,9 @@ fn a_file_of_values_that_was_deleted_while_the_store_was_closed_is_found() {
 }
 
 #[test]
-fn a_copy_that_is_closed_gives_its_room_back() {
+fn cancelled_rebuild_removes_its_files() {
     let dir = TempDir::new().unwrap();
-    let (store, install) = (guarded(dir.path()), RandomId::draw());
+    let (store, install) = (store_with_peers(dir.path()), RandomId::generate());
     store.begin_rebuild(GROUP, install).unwrap();
     assert!(tree_dir(dir.path(), 1).exists());
     store.close_snapshot(install);
@@ -183,60 +183,60 @@ fn a_copy_that_is_closed_gives_its_room_back() {
 }
 
 #[test]
-fn a_tree_that_is_gone_passes_for_what_the_log_has_purged() {
+fn missing_tree_reports_the_purged_position_as_applied() {
     let dir = TempDir::new().unwrap();
-    drop(guarded(dir.path()));
+    drop(store_with_peers(dir.path()));
     std::fs::remove_dir_all(dir.path().join("tree-0")).unwrap();
     let store = Store::open(options(dir.path())).unwrap();
     let purged = Some(LogPosition { term: 1, index: 9 });
     store.resume_unreadable(GROUP, purged);
     store.resume_unreadable(GROUP, Some(LogPosition { term: 1, index: 5 }));
     assert_eq!(store.flush(GROUP).unwrap().last_applied, purged);
-    let release = StandingChange::Order(Order::Release);
-    assert!(store.change_standing(GROUP, 0, release).is_err());
+    let release = IntegrityChange::Order(OperatorOrder::Release);
+    assert!(store.change_integrity(GROUP, 0, release).is_err());
     assert!(store.is_quarantined(GROUP));
 }
 
 #[test]
-fn a_seal_finds_a_pair_that_was_changed_with_right_checksums() {
+fn seal_detects_modified_data_with_valid_checksums() {
     let dir = TempDir::new().unwrap();
-    let store = guarded(dir.path());
+    let store = store_with_peers(dir.path());
     let replica = store.replica(GROUP).unwrap();
     replica.write([(keys::current(&7_u64.to_be_bytes()), None)].into());
     store.scrub().unwrap();
     assert_eq!(damage(&store), None);
     seal(&store);
-    let what = damage(&store).unwrap();
-    assert!(what.contains("does not match the state record"), "{what}");
+    let message = damage(&store).unwrap();
+    assert!(message.contains("does not match the state record"), "{message}");
 }
 
 #[test]
-fn a_quarantine_outlasts_a_restart_and_ends_by_an_operator() {
+fn quarantine_survives_a_restart_until_an_operator_releases_it() {
     let dir = TempDir::new().unwrap();
-    let store = guarded(dir.path());
+    let store = store_with_peers(dir.path());
     let (open, _) = store.open_snapshot(GROUP).unwrap();
-    let ordered = || StandingChange::Quarantine(QuarantineCause::Ordered);
-    assert!(store.change_standing(GROUP, 1, ordered()).is_err());
+    let ordered = || IntegrityChange::Quarantine(QuarantineCause::Ordered);
+    assert!(store.change_integrity(GROUP, 1, ordered()).is_err());
     assert!(!store.is_quarantined(GROUP), "the change refers to a different tree");
-    store.take_chain_news();
-    store.change_standing(GROUP, 0, ordered()).unwrap();
-    assert!(store.take_chain_news().is_some());
+    store.take_changed_chains();
+    store.change_integrity(GROUP, 0, ordered()).unwrap();
+    assert!(store.take_changed_chains().is_some());
     assert!(store.read_snapshot(open, &[], 100).is_err());
     drop(store);
     let store = Store::open(options(dir.path())).unwrap();
     store.resume_unreadable(GROUP, Some(LogPosition { term: 1, index: 9 }));
     assert!(read_all(&store, None).is_err());
-    let release = StandingChange::Order(Order::Release);
-    store.change_standing(GROUP, 0, release).unwrap();
+    let release = IntegrityChange::Order(OperatorOrder::Release);
+    store.change_integrity(GROUP, 0, release).unwrap();
     store.apply(GROUP, &log(ENTRIES..400), 0).unwrap();
     assert_eq!(read_all(&store, None).unwrap().applied_index, 399);
 }
 
 /// SM-10
 #[test]
-fn an_older_copy_of_a_tree_is_found_while_the_store_is_open_and_at_its_start() {
+fn outdated_tree_is_detected_at_runtime_and_at_startup() {
     let dir = TempDir::new().unwrap();
-    let store = guarded(dir.path());
+    let store = store_with_peers(dir.path());
     let old = tree_files(dir.path()).into_iter().map(|file| dir.path().join(file));
     let old: Vec<_> = old.map(|path| (std::fs::read(&path).unwrap(), path)).collect();
     store.apply(GROUP, &log(0..400), u64::MAX).unwrap();
@@ -246,8 +246,8 @@ fn an_older_copy_of_a_tree_is_found_while_the_store_is_open_and_at_its_start() {
     }
     store.scrub().unwrap();
     assert!(damage(&store).unwrap().ends_with("current: file is an older copy"));
-    let release = || StandingChange::Order(Order::Release);
-    store.change_standing(GROUP, 0, release()).unwrap();
+    let release = || IntegrityChange::Order(OperatorOrder::Release);
+    store.change_integrity(GROUP, 0, release()).unwrap();
     drop(store);
     let store = Store::open(options(dir.path())).unwrap();
     let purged = |index| Some(LogPosition { term: 1, index });
@@ -256,5 +256,5 @@ fn an_older_copy_of_a_tree_is_found_while_the_store_is_open_and_at_its_start() {
     store.resume(GROUP, purged(ENTRIES)).unwrap();
     assert!(damage(&store).unwrap().contains("tree-0: the tree is an older copy"));
     assert_eq!(store.persisted(GROUP).unwrap().last_applied, purged(ENTRIES));
-    assert!(store.change_standing(GROUP, 0, release()).is_err());
+    assert!(store.change_integrity(GROUP, 0, release()).is_err());
 }

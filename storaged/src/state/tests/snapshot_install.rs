@@ -21,7 +21,7 @@ fn tables(dir: &Path) -> usize {
 }
 
 #[test]
-fn the_last_chunk_is_refused_until_the_disk_has_room_for_all_of_them() {
+fn last_chunk_is_rejected_until_the_snapshot_fits_on_disk() {
     let (_from, source) = source();
     let (entries, meta) = snapshot(&source);
     let dir = TempDir::new().unwrap();
@@ -46,7 +46,7 @@ fn the_last_chunk_is_refused_until_the_disk_has_room_for_all_of_them() {
 
 /// The sender retries the first chunk after a late response, possibly when the second chunk has already arrived.
 #[test]
-fn a_repeated_first_chunk_changes_nothing() {
+fn duplicate_first_chunk_changes_nothing() {
     let (_from, source) = source();
     let (entries, meta) = snapshot(&source);
     let dir = TempDir::new().unwrap();
@@ -64,7 +64,7 @@ fn a_repeated_first_chunk_changes_nothing() {
 }
 
 #[test]
-fn a_snapshot_that_is_not_what_its_record_says_is_refused_with_its_last_chunk() {
+fn digest_mismatch_is_rejected_at_the_last_chunk() {
     let (_from, source) = source();
     let (mut entries, meta) = snapshot(&source);
     change_state(&mut entries, |state| state.digest ^= 1);
@@ -74,17 +74,17 @@ fn a_snapshot_that_is_not_what_its_record_says_is_refused_with_its_last_chunk() 
     let [first, last] = halves(&entries);
     target.install_chunk(INSTALL, 0, &first).unwrap();
     for _ in 0..2 {
-        let refused = target.install_chunk(INSTALL, 1, &last);
-        assert!(matches!(refused, Err(StoreError::Refused(_))), "{refused:?}");
+        let rejected = target.install_chunk(INSTALL, 1, &last);
+        assert!(matches!(rejected, Err(StoreError::Rejected(_))), "{rejected:?}");
     }
-    let refused = target.finish_install(GROUP, INSTALL, &meta);
-    assert!(matches!(refused, Err(StoreError::Refused(_))), "{refused:?}");
+    let rejected = target.finish_install(GROUP, INSTALL, &meta);
+    assert!(matches!(rejected, Err(StoreError::Rejected(_))), "{rejected:?}");
     assert_eq!(target.applied(GROUP).unwrap().last_applied, None);
 }
 
 /// The response to the first installation was lost, and the disk has since filled up.
 #[test]
-fn a_repeated_installation_needs_no_room() {
+fn retried_installation_needs_no_free_space() {
     let (_from, source) = source();
     let (_, meta) = snapshot(&source);
     let dir = TempDir::new().unwrap();
@@ -101,7 +101,7 @@ fn a_repeated_installation_needs_no_room() {
 /// The tables must move to the last level before the replica's first flush. Afterwards, all of them would have to be
 /// compacted.
 #[test]
-fn an_installed_snapshot_is_in_the_last_level_at_once() {
+fn snapshot_is_installed_directly_in_the_last_level() {
     let (_from, source) = source();
     let dir = TempDir::new().unwrap();
     let target = store(dir.path());
@@ -115,7 +115,7 @@ fn an_installed_snapshot_is_in_the_last_level_at_once() {
 /// A slow receiver may take hours, during which the sender writes more than fits in memory. A flush also needs disk
 /// space for all memtables that the tree holds.
 #[test]
-fn an_open_snapshot_keeps_no_memtables_and_stays_as_it_was() {
+fn open_snapshot_is_stable_and_retains_no_memtables() {
     let dirs = [(); 3].map(|()| TempDir::new().unwrap());
     let [sender, newer, receiver] = dirs.each_ref().map(|dir| store(dir.path()));
     let mut index = 0;
@@ -145,7 +145,7 @@ fn an_open_snapshot_keeps_no_memtables_and_stays_as_it_was() {
     copy(&sender, &newer);
     apply(&newer, &Command::Tick);
     copy(&newer, &sender);
-    let install = RandomId::draw();
+    let install = RandomId::generate();
     receiver.begin_install(GROUP, install).unwrap();
     let chunk = sender.read_snapshot(snapshot, b"", u32::MAX).unwrap();
     receiver.install_chunk(install, 0, &chunk).unwrap();

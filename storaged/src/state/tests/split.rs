@@ -22,11 +22,11 @@ fn open(dir: &Path) -> Store {
         cache_bytes: 1 << 20,
         unflushed_bytes_max: 1 << 30,
         proofs_bytes: 1 << 30,
-        first_rules: Rules::default(),
+        initial_rules: Rules::default(),
     };
     let store = Store::open(options).unwrap();
     for group in [PARENT, CHILD] {
-        store.create_replica(group, ReplicaId(group.0.into()), KeyRange::whole()).unwrap();
+        store.create_replica(group, ReplicaId(group.0.into()), KeyRange::full()).unwrap();
     }
     store
 }
@@ -36,7 +36,7 @@ fn apply(store: &Store, group: GroupId, elapsed_ms: u32, commands: impl IntoIter
     let next = store.applied(group).unwrap().last_applied.map_or(0, |at| at.index + 1);
     let entry = |(index, command): (u64, Command)| LogEntry {
         position: LogPosition { term: 1, index },
-        body: EntryBody::Normal(Stamp { revision: Revision(1), elapsed_ms }.on(&encode_command(&command))),
+        body: EntryBody::Normal(Stamp { revision: Revision(1), elapsed_ms }.prepend_to(&encode_command(&command))),
     };
     let entries: Vec<LogEntry> = (next..).zip(commands).map(entry).collect();
     decode(&store.apply(group, &entries, 0).unwrap().pop().unwrap().1).unwrap()
@@ -91,7 +91,7 @@ fn copy(from: &Store, to: &Store, group: GroupId) {
 }
 
 #[test]
-fn a_child_is_the_same_whether_it_is_cut_at_once_after_a_crash_or_from_a_snapshot() {
+fn child_is_identical_if_cloned_immediately_after_a_crash_or_from_a_snapshot() {
     let dirs = [(); 4].map(|()| tempfile::tempdir().unwrap());
     let [early, late, received, learner] = dirs.each_ref().map(|dir| open(dir.path()));
     split(&early);
@@ -108,13 +108,13 @@ fn a_child_is_the_same_whether_it_is_cut_at_once_after_a_crash_or_from_a_snapsho
     let late = open(dirs[1].path());
 
     for store in [&early, &late, &received] {
-        assert_eq!(store.cut(CHILD, PARENT).unwrap(), store.cut(CHILD, PARENT).unwrap());
+        assert_eq!(store.clone_from_parent(CHILD, PARENT).unwrap(), store.clone_from_parent(CHILD, PARENT).unwrap());
         assert_eq!(store.digest(CHILD), early.digest(CHILD));
         assert!(store.is_received_snapshot(CHILD).unwrap());
         assert_eq!(count(store, CHILD, "1200", ""), Ok(1_301));
     }
     copy(&late, &learner, CHILD);
-    assert!(learner.cut(CHILD, PARENT).is_ok() && learner.digest(CHILD) == early.digest(CHILD));
+    assert!(learner.clone_from_parent(CHILD, PARENT).is_ok() && learner.digest(CHILD) == early.digest(CHILD));
 }
 
 #[test]
@@ -122,8 +122,8 @@ fn each_half_serves_its_own_keys_only_and_sweeps_out_the_others() {
     let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
     let [store, learner] = dirs.each_ref().map(|dir| open(dir.path()));
     split(&store);
-    let whole = store.partitions()[0].bytes;
-    store.cut(CHILD, PARENT).unwrap();
+    let total_bytes = store.partitions()[0].bytes;
+    store.clone_from_parent(CHILD, PARENT).unwrap();
     apply(&store, PARENT, 1, [Command::EndSplit { child: CHILD }]);
     // PART-1
     assert!(matches!(count(&store, PARENT, "", "1201"), Err(ReadError::WrongEpoch { .. })));
@@ -137,7 +137,7 @@ fn each_half_serves_its_own_keys_only_and_sweeps_out_the_others() {
     drop(store);
     let store = open(dirs[0].path());
     let halves = store.partitions();
-    assert!(halves.iter().all(|half| !half.is_sweeping) && halves[0].bytes + halves[1].bytes == whole, "{halves:?}");
+    assert!(halves.iter().all(|half| !half.is_sweeping) && halves[0].bytes + halves[1].bytes == total_bytes, "{halves:?}");
     assert_eq!((count(&store, PARENT, "", "1200"), count(&store, CHILD, "1200", "")), (Ok(1_199), Ok(1_301)));
     copy(&store, &learner, PARENT);
     copy(&store, &learner, CHILD);

@@ -19,7 +19,7 @@ fn lsm(dir: &Path) -> Lsm {
 }
 
 fn tree(dir: &Path) -> Arc<Tree> {
-    Tree::over(Box::new(lsm(dir)), dir).unwrap()
+    Tree::with_engine(Box::new(lsm(dir)), dir).unwrap()
 }
 
 fn fill(tree: &Tree, round: u8) {
@@ -35,19 +35,19 @@ fn tables(dir: &Path) -> BTreeSet<PathBuf> {
     files.map(|file| file.unwrap().path()).collect()
 }
 
-fn bytes_of_tables(dir: &Path) -> u64 {
+fn table_bytes(dir: &Path) -> u64 {
     let files = std::fs::read_dir(dir.join("tables")).unwrap();
     files.map(|file| file.unwrap().metadata().unwrap().len()).sum()
 }
 
 #[test]
-fn files_that_were_merged_are_gone_before_anything_else_is_written() {
+fn compacted_files_are_removed_without_further_writes() {
     let dir = TempDir::new().unwrap();
     let tree = tree(dir.path());
     fill(&tree, 1);
-    let before = bytes_of_tables(dir.path());
+    let before = table_bytes(dir.path());
     tree.compact().unwrap();
-    let after = bytes_of_tables(dir.path());
+    let after = table_bytes(dir.path());
     assert!(after < before / 2, "{after} of {before} bytes remain");
     assert_eq!(tree.pin().get(&[7]).unwrap().unwrap()[..], [1, FLUSHES - 1, 7]);
     // No new file list is written if there is nothing to compact.
@@ -59,7 +59,7 @@ fn files_that_were_merged_are_gone_before_anything_else_is_written() {
 
 /// With 256 runs in a level the file list cannot be read.
 #[test]
-fn flushes_without_merges_leave_a_tree_that_can_be_opened() {
+fn tree_reopens_after_many_flushes_without_compaction() {
     let dir = TempDir::new().unwrap();
     let tree = tree(dir.path());
     for round in 0..300u16 {
@@ -68,12 +68,12 @@ fn flushes_without_merges_leave_a_tree_that_can_be_opened() {
         tree.flush().unwrap();
     }
     drop(tree);
-    let again = self::tree(dir.path());
-    assert_eq!(again.pin().get(b"k").unwrap().unwrap()[..], 299u16.to_be_bytes());
+    let reopened = self::tree(dir.path());
+    assert_eq!(reopened.pin().get(b"k").unwrap().unwrap()[..], 299u16.to_be_bytes());
 }
 
 #[test]
-fn a_read_keeps_the_files_that_it_began_with() {
+fn pinned_read_retains_its_files() {
     let dir = TempDir::new().unwrap();
     let tree = tree(dir.path());
     fill(&tree, 1);
@@ -82,25 +82,25 @@ fn a_read_keeps_the_files_that_it_began_with() {
     fill(&tree, 2);
     tree.compact().unwrap();
     assert_eq!(pin.get(&[7]).unwrap().unwrap()[..], [1, FLUSHES - 1, 7]);
-    let held = bytes_of_tables(dir.path());
+    let held = table_bytes(dir.path());
     drop(pin);
     // The files are removed even without further writes.
     assert!(!tree.compact().unwrap());
-    assert!(bytes_of_tables(dir.path()) < held);
+    assert!(table_bytes(dir.path()) < held);
     fill(&tree, 3);
     // No data is missing after a restart.
     drop(tree);
-    let again = self::tree(dir.path());
-    assert_eq!(again.pin().get(&[7]).unwrap().unwrap()[..], [3, FLUSHES - 1, 7]);
+    let reopened = self::tree(dir.path());
+    assert_eq!(reopened.pin().get(&[7]).unwrap().unwrap()[..], [3, FLUSHES - 1, 7]);
 }
 
 /// A failed attempt would leave partial tables behind, which would use up the remaining space.
 #[test]
-fn no_flush_or_merge_begins_that_the_disk_has_no_room_for() {
+fn flush_and_compaction_do_not_start_without_enough_space() {
     static FREE: AtomicU64 = AtomicU64::new(u64::MAX);
     let dir = TempDir::new().unwrap();
     let lsm = lsm(dir.path()).with_free_bytes(|_| Ok(FREE.load(Ordering::Relaxed)));
-    let tree = Tree::over(Box::new(lsm), dir.path()).unwrap();
+    let tree = Tree::with_engine(Box::new(lsm), dir.path()).unwrap();
     fill(&tree, 1);
     let before = tables(dir.path());
     let value = Bytes::from(vec![7; 1 << 20]);
@@ -120,13 +120,13 @@ fn no_flush_or_merge_begins_that_the_disk_has_no_room_for() {
 
 /// The tables of a received snapshot do not overlap, and may occupy most of the disk.
 #[test]
-fn tables_in_order_are_moved_without_room_for_them() {
+fn disjoint_tables_are_moved_without_extra_space() {
     static FREE: AtomicU64 = AtomicU64::new(u64::MAX);
     let dir = TempDir::new().unwrap();
     let lsm = lsm(dir.path()).with_free_bytes(|_| Ok(FREE.load(Ordering::Relaxed)));
     for table in 0..5u8 {
         let value = vec![table; 1 << 20];
-        lsm.insert(vec![table], &value, lsm.take_number());
+        lsm.insert(vec![table], &value, lsm.allocate_seqno());
         lsm.rotate();
         lsm.flush(0).unwrap();
     }
@@ -134,12 +134,12 @@ fn tables_in_order_are_moved_without_room_for_them() {
     FREE.store((16 << 20) + 1000, Ordering::Relaxed);
     assert!(lsm.compact(0).unwrap());
     assert_eq!(lsm.tables(), [0, 0, 0, 0, 0, 0, 5]);
-    let value = lsm.get(&[3], lsm.next_number()).unwrap().unwrap();
+    let value = lsm.get(&[3], lsm.next_seqno()).unwrap().unwrap();
     assert_eq!(value, vec![3_u8; 1 << 20]);
 }
 
 #[test]
-fn a_merge_that_fails_leaves_no_part_of_a_table() {
+fn failed_compaction_leaves_no_partial_table() {
     let dir = TempDir::new().unwrap();
     let tree = tree(dir.path());
     for flush in 0..FLUSHES {
@@ -162,7 +162,7 @@ fn a_merge_that_fails_leaves_no_part_of_a_table() {
 
 /// STO-FAULT
 #[test]
-fn a_fault_is_one_whatever_the_engine_wraps_around_it() {
+fn disk_errors_are_classified_through_engine_wrappers() {
     for (code, is_fault) in [(libc::EIO, true), (libc::ENOSPC, false)] {
         let error = std::io::Error::from_raw_os_error(code);
         let error = std::io::Error::new(error.kind(), lsm_tree::Error::Io(error));

@@ -13,12 +13,12 @@ struct Fixture {
     dir: TempDir,
     store: Store,
     log: Vec<LogEntry>,
-    now: BTreeMap<u8, Bytes>,
+    current: BTreeMap<u8, Bytes>,
 }
 
 fn with_history(dir: &Path) -> Store {
     let mut options = options(dir);
-    options.first_rules.history_ms = HISTORY_MS;
+    options.initial_rules.history_ms = HISTORY_MS;
     Store::open(options).unwrap()
 }
 
@@ -26,9 +26,9 @@ impl Fixture {
     fn new() -> Fixture {
         let dir = TempDir::new().unwrap();
         let store = with_history(dir.path());
-        let range = KeyRange::whole();
+        let range = KeyRange::full();
         store.create_replica(GROUP, ReplicaId(1), range).unwrap();
-        let mut fixture = Fixture { dir, store, log: Vec::new(), now: BTreeMap::new() };
+        let mut fixture = Fixture { dir, store, log: Vec::new(), current: BTreeMap::new() };
         fixture.apply(&open_session());
         fixture.apply(&Command::Raise { level: 1 });
         fixture
@@ -37,7 +37,7 @@ impl Fixture {
     /// Applies a command. Each entry advances logged time by half the retention period.
     fn apply(&mut self, command: &Command) {
         let index = self.log.len() as u64;
-        let entry = later(index, index + 1, 500, command);
+        let entry = entry_after(index, index + 1, 500, command);
         outcome(&self.store, &entry);
         self.log.push(entry);
     }
@@ -47,7 +47,7 @@ impl Fixture {
         let value = vec![u8::try_from(index % 256).unwrap(); bytes];
         let txn = Txn { compare: Vec::new(), success: vec![put(&[key], &value)], failure: Vec::new() };
         self.apply(&write(index, index, None, txn));
-        self.now.insert(key, value.into());
+        self.current.insert(key, value.into());
     }
 
     /// Writes large values, opens a snapshot, and then overwrites the values. Returns the open snapshot.
@@ -60,7 +60,7 @@ impl Fixture {
         for key in 0..20 {
             self.put(key, 1);
         }
-        self.wait();
+        self.expire_history();
         snapshot
     }
 
@@ -79,7 +79,7 @@ impl Fixture {
     fn check(&self) {
         let items = read_all(&self.store, None).unwrap().items;
         let found: Vec<_> = items.iter().map(|item| (item.key[0], &item.value)).collect();
-        let expected: Vec<_> = self.now.iter().map(|(key, value)| (*key, value)).collect();
+        let expected: Vec<_> = self.current.iter().map(|(key, value)| (*key, value)).collect();
         assert_eq!(found, expected);
     }
 
@@ -92,49 +92,49 @@ impl Fixture {
 }
 
 #[test]
-fn sm_13_no_crash_finds_a_value_missing() {
-    let mut of = Fixture::new();
+fn sm_13_no_value_is_missing_after_a_crash() {
+    let mut fixture = Fixture::new();
     for round in 0..60_u8 {
-        of.put(round % 3, 100 + usize::from(round));
-        of.put(3 + round % 7, 100);
+        fixture.put(round % 3, 100 + usize::from(round));
+        fixture.put(3 + round % 7, 100);
         if round % 2 == 0 {
-            of.store.flush(GROUP).unwrap();
+            fixture.store.flush(GROUP).unwrap();
         }
         // Maintenance garbage-collects old versions and checks the value files.
-        of.store.maintain().unwrap();
+        fixture.store.maintain().unwrap();
         if round % 3 == 2 {
-            of.crash();
+            fixture.crash();
         }
-        of.check();
+        fixture.check();
     }
 }
 
 #[test]
-fn forgotten_values_give_their_room_back() {
-    let mut of = Fixture::new();
+fn unreferenced_values_are_reclaimed() {
+    let mut fixture = Fixture::new();
     // Each file has one value that stays live and nine that are overwritten.
     for round in 0..20 {
-        of.put(100 + round, 2_000);
+        fixture.put(100 + round, 2_000);
         for key in 0..9 {
-            of.put(key, 2_000);
+            fixture.put(key, 2_000);
         }
-        of.store.flush(GROUP).unwrap();
-        of.store.maintain().unwrap();
+        fixture.store.flush(GROUP).unwrap();
+        fixture.store.maintain().unwrap();
     }
-    of.store.flush(GROUP).unwrap();
-    of.check();
-    let kept: usize = of.now.values().map(Bytes::len).sum();
-    let (kept, bytes) = (kept as u64, of.value_bytes());
-    assert!((kept..3 * kept).contains(&bytes), "{bytes} bytes on disk for {kept} live bytes");
-    of.crash();
-    of.check();
+    fixture.store.flush(GROUP).unwrap();
+    fixture.check();
+    let live: usize = fixture.current.values().map(Bytes::len).sum();
+    let (live, bytes) = (live as u64, fixture.value_bytes());
+    assert!((live..3 * live).contains(&bytes), "{bytes} bytes on disk for {live} live bytes");
+    fixture.crash();
+    fixture.check();
 }
 
 const MIB: usize = 1 << 20;
 
 impl Fixture {
     /// Advances logged time beyond the retention period.
-    fn wait(&mut self) {
+    fn expire_history(&mut self) {
         for _ in 0..6 {
             self.apply(&Command::Tick);
         }
@@ -155,7 +155,7 @@ impl Fixture {
         let deletions = (0..keys).map(|key| {
             let index = first + u64::from(key);
             let txn = Txn { success: vec![Op::Delete { key: Bytes::copy_from_slice(&[key]) }], ..Txn::default() };
-            later(index, index + 1, 0, &write(index, index, None, txn))
+            entry_after(index, index + 1, 0, &write(index, index, None, txn))
         });
         let deletions: Vec<_> = deletions.collect();
         self.store.apply(GROUP, &deletions, u64::MAX).unwrap();
@@ -165,16 +165,16 @@ impl Fixture {
 
 /// Each superseded value stays in memory until its batch is complete.
 #[test]
-fn a_batch_of_deletions_ends_when_it_has_read_much() {
-    let mut of = Fixture::new();
+fn deletion_batches_are_limited_by_bytes_read() {
+    let mut fixture = Fixture::new();
     for key in 0..60 {
-        of.put(key, MIB);
-        of.store.flush(GROUP).unwrap();
+        fixture.put(key, MIB);
+        fixture.store.flush(GROUP).unwrap();
     }
-    of.crash();
-    let tree = of.store.replica(GROUP).unwrap().tree().clone();
+    fixture.crash();
+    let tree = fixture.store.replica(GROUP).unwrap().tree().clone();
     let before = tree.visible();
-    of.delete_many(60);
+    fixture.delete_many(60);
     let batches = tree.visible() - before;
     assert!(batches >= 3, "60 MiB in {batches} batches");
 }
@@ -184,56 +184,56 @@ fn a_batch_of_deletions_ends_when_it_has_read_much() {
 fn values_that_wait_for_their_file_count_as_unflushed() {
     let dir = TempDir::new().unwrap();
     let store = with_history(dir.path());
-    let range = KeyRange::whole();
+    let range = KeyRange::full();
     store.create_replica(GROUP, ReplicaId(1), range).unwrap();
-    let (log, now) = (Vec::new(), BTreeMap::new());
-    let mut of = Fixture { dir, store, log, now };
-    of.apply(&open_session());
+    let (log, current) = (Vec::new(), BTreeMap::new());
+    let mut fixture = Fixture { dir, store, log, current };
+    fixture.apply(&open_session());
     for key in 0..60 {
-        of.put(key, MIB);
+        fixture.put(key, MIB);
     }
-    of.apply(&Command::Raise { level: 1 });
-    of.store.flush(GROUP).unwrap();
-    let before = of.store.unflushed_bytes();
-    of.delete_many(60);
-    let counted = of.store.unflushed_bytes() - before;
-    of.store.flush(GROUP).unwrap();
-    let waited = of.value_bytes();
-    assert!(counted >= waited / 2, "only {counted} of {waited} bytes were counted");
+    fixture.apply(&Command::Raise { level: 1 });
+    fixture.store.flush(GROUP).unwrap();
+    let before = fixture.store.unflushed_bytes();
+    fixture.delete_many(60);
+    let counted = fixture.store.unflushed_bytes() - before;
+    fixture.store.flush(GROUP).unwrap();
+    let flushed = fixture.value_bytes();
+    assert!(counted >= flushed / 2, "only {counted} of {flushed} bytes were counted");
 }
 
 #[test]
-fn values_that_are_forgotten_before_their_file_is_written_give_their_room_back() {
-    let mut of = Fixture::new();
+fn values_collected_before_their_flush_are_reclaimed() {
+    let mut fixture = Fixture::new();
     for _ in 0..40 {
         for _ in 0..10 {
-            of.put(1, 10_000);
-            of.store.maintain().unwrap();
+            fixture.put(1, 10_000);
+            fixture.store.maintain().unwrap();
         }
-        of.store.flush(GROUP).unwrap();
+        fixture.store.flush(GROUP).unwrap();
     }
-    of.maintain();
-    let bytes = of.value_bytes();
+    fixture.maintain();
+    let bytes = fixture.value_bytes();
     assert!(bytes < 300_000, "{bytes} bytes for one value of 10 kB");
 }
 
 #[test]
-fn the_history_of_an_installed_snapshot_gives_its_room_back() {
-    let mut of = Fixture::new();
+fn history_of_an_installed_snapshot_is_reclaimed() {
+    let mut fixture = Fixture::new();
     for _ in 0..50 {
-        let index = of.log.len() as u64;
+        let index = fixture.log.len() as u64;
         let txn = Txn { success: vec![put(b"k", &[1; 100_000])], ..Txn::default() };
         // No logged time passes, so all versions are retained.
-        let entry = later(index, index + 1, 0, &write(index, index, None, txn));
-        outcome(&of.store, &entry);
-        of.log.push(entry);
+        let entry = entry_after(index, index + 1, 0, &write(index, index, None, txn));
+        outcome(&fixture.store, &entry);
+        fixture.log.push(entry);
     }
-    of.store.flush(GROUP).unwrap();
-    let mut to = Fixture::new();
-    copy(&of.store, &to.store);
-    to.log = of.log.clone();
-    for (name, replica) in [("sender", &mut of), ("receiver", &mut to)] {
-        replica.wait();
+    fixture.store.flush(GROUP).unwrap();
+    let mut receiver = Fixture::new();
+    copy(&fixture.store, &receiver.store);
+    receiver.log = fixture.log.clone();
+    for (name, replica) in [("sender", &mut fixture), ("receiver", &mut receiver)] {
+        replica.expire_history();
         replica.maintain();
         let bytes = replica.value_bytes();
         assert!(bytes < 300_000, "{name}: {bytes} bytes for one value of 100 kB");
@@ -241,166 +241,166 @@ fn the_history_of_an_installed_snapshot_gives_its_room_back() {
 }
 
 #[test]
-fn an_open_snapshot_makes_no_flush_with_each_look() {
-    let mut of = Fixture::new();
-    let snapshot = of.supersede_under_a_snapshot();
+fn open_snapshot_does_not_cause_a_flush_per_maintenance_pass() {
+    let mut fixture = Fixture::new();
+    let snapshot = fixture.supersede_under_a_snapshot();
     let mut flushes = 0;
     for _ in 0..30 {
-        of.apply(&Command::Tick);
-        let before = of.store.persisted(GROUP);
-        of.store.maintain().unwrap();
-        flushes += u32::from(of.store.persisted(GROUP) != before);
+        fixture.apply(&Command::Tick);
+        let before = fixture.store.persisted(GROUP);
+        fixture.store.maintain().unwrap();
+        flushes += u32::from(fixture.store.persisted(GROUP) != before);
     }
-    of.store.close_snapshot(snapshot);
+    fixture.store.close_snapshot(snapshot);
     assert!(flushes <= 5, "{flushes} flushes that could remove nothing");
 }
 
 /// With 57 extra bytes, the live data of the first file is half a byte short of half its size.
 #[test]
-fn a_file_that_is_half_used_keeps_no_other_from_being_looked_at() {
-    for more in 50..64 {
-        let mut of = Fixture::new();
-        of.put(1, 200 + more);
-        of.put(2, 200);
-        of.store.flush(GROUP).unwrap();
-        of.put(3, 100_000);
-        of.store.flush(GROUP).unwrap();
-        of.put(2, 1);
-        of.put(3, 1);
-        of.wait();
-        of.store.flush(GROUP).unwrap();
-        of.crash();
-        of.maintain();
-        let bytes = of.value_bytes();
-        assert!(bytes < 10_000, "{more} extra bytes: {bytes} bytes remain");
+fn half_used_file_does_not_block_reclaiming_other_files() {
+    for extra in 50..64 {
+        let mut fixture = Fixture::new();
+        fixture.put(1, 200 + extra);
+        fixture.put(2, 200);
+        fixture.store.flush(GROUP).unwrap();
+        fixture.put(3, 100_000);
+        fixture.store.flush(GROUP).unwrap();
+        fixture.put(2, 1);
+        fixture.put(3, 1);
+        fixture.expire_history();
+        fixture.store.flush(GROUP).unwrap();
+        fixture.crash();
+        fixture.maintain();
+        let bytes = fixture.value_bytes();
+        assert!(bytes < 10_000, "{extra} extra bytes: {bytes} bytes remain");
     }
 }
 
 #[test]
 fn a_full_disk_does_not_bring_all_values_into_memory() {
-    let mut of = Fixture::new();
+    let mut fixture = Fixture::new();
     for key in 0..40 {
-        of.put(key, MIB - 1000);
-        of.put(100 + key, MIB + 1000);
-        of.store.flush(GROUP).unwrap();
+        fixture.put(key, MIB - 1000);
+        fixture.put(100 + key, MIB + 1000);
+        fixture.store.flush(GROUP).unwrap();
     }
     for key in 0..40 {
-        of.put(100 + key, 1);
+        fixture.put(100 + key, 1);
     }
-    of.wait();
-    of.store.flush(GROUP).unwrap();
+    fixture.expire_history();
+    fixture.store.flush(GROUP).unwrap();
     let full = FreeBytes::set(0);
     for _ in 0..20 {
-        assert!(of.store.maintain().is_err());
+        assert!(fixture.store.maintain().is_err());
     }
-    let mib = of.store.unflushed_bytes() >> 20;
+    let mib = fixture.store.unflushed_bytes() >> 20;
     assert!(mib < 20, "{mib} MiB are waiting for disk space");
     drop(full);
-    of.maintain();
-    of.crash();
+    fixture.maintain();
+    fixture.crash();
 }
 
 /// A partial flush would use the space that the log needs, without allowing any log entries to be purged.
 #[test]
-fn a_flush_for_which_there_is_no_room_writes_nothing() {
-    let mut of = Fixture::new();
-    of.put(3, MIB);
-    of.store.flush(GROUP).unwrap();
-    let before = of.value_bytes();
+fn flush_without_enough_space_writes_nothing() {
+    let mut fixture = Fixture::new();
+    fixture.put(3, MIB);
+    fixture.store.flush(GROUP).unwrap();
+    let before = fixture.value_bytes();
     let full = FreeBytes::set(0);
     for key in 0..3 {
-        of.put(key, MIB);
-        of.store.flush(GROUP).unwrap_err();
+        fixture.put(key, MIB);
+        fixture.store.flush(GROUP).unwrap_err();
     }
     drop(full);
     let little = FreeBytes::set(RESERVE_BYTES + 5 * (MIB as u64) / 2);
-    of.store.flush(GROUP).unwrap_err();
-    assert_eq!(of.value_bytes(), before);
+    fixture.store.flush(GROUP).unwrap_err();
+    assert_eq!(fixture.value_bytes(), before);
     drop(little);
-    of.store.flush(GROUP).unwrap();
-    assert!(of.value_bytes() > before);
+    fixture.store.flush(GROUP).unwrap();
+    assert!(fixture.value_bytes() > before);
 }
 
 /// The old values of a frequently written key may add up to gigabytes.
 #[test]
-fn a_range_of_the_past_reads_one_value_of_each_key() {
-    let mut of = Fixture::new();
+fn historical_range_reads_one_value_per_key() {
+    let mut fixture = Fixture::new();
     for _ in 0..4 {
-        of.put(1, 100);
-        of.store.flush(GROUP).unwrap();
+        fixture.put(1, 100);
+        fixture.store.flush(GROUP).unwrap();
     }
     // The revision of the third value.
     let at = Revision::from_unix_ms(5);
-    let expected = read_all(&of.store, Some(at)).unwrap().items;
+    let expected = read_all(&fixture.store, Some(at)).unwrap().items;
     assert_eq!(expected[0].mod_revision, at);
-    of.crash();
-    let number = of.store.replica(GROUP).unwrap().tree_number;
-    let values = tree_dir(of.dir.path(), number).join("values");
+    fixture.crash();
+    let number = fixture.store.replica(GROUP).unwrap().tree_number;
+    let values = tree_dir(fixture.dir.path(), number).join("values");
     for file in ["1", "2"] {
         fs::remove_file(values.join(file)).unwrap();
     }
-    assert_eq!(read_all(&of.store, Some(at)).unwrap().items, expected);
+    assert_eq!(read_all(&fixture.store, Some(at)).unwrap().items, expected);
 }
 
 /// Removing the values must not depend on a flush, which needs free space.
 #[test]
-fn values_that_only_a_snapshot_needed_go_with_it_on_a_full_disk() {
-    let mut of = Fixture::new();
-    let snapshot = of.supersede_under_a_snapshot();
-    of.maintain();
-    assert!(of.value_bytes() > 20 << 20, "the snapshot should retain the values");
-    of.apply(&Command::Tick);
+fn closing_a_snapshot_reclaims_its_values_on_a_full_disk() {
+    let mut fixture = Fixture::new();
+    let snapshot = fixture.supersede_under_a_snapshot();
+    fixture.maintain();
+    assert!(fixture.value_bytes() > 20 << 20, "the snapshot should retain the values");
+    fixture.apply(&Command::Tick);
     let _full = FreeBytes::set(0);
-    of.store.close_snapshot(snapshot);
-    let _ = of.store.maintain();
-    assert_eq!(of.value_bytes(), 0);
+    fixture.store.close_snapshot(snapshot);
+    let _ = fixture.store.maintain();
+    assert_eq!(fixture.value_bytes(), 0);
 }
 
 /// A snapshot that is sent to a slow member may stay open for hours.
 #[test]
-fn values_from_after_a_snapshot_go_while_it_is_open() {
-    let mut of = Fixture::new();
-    of.put(1, MIB);
-    of.store.flush(GROUP).unwrap();
-    let (snapshot, _) = of.store.open_snapshot(GROUP).unwrap();
+fn values_newer_than_an_open_snapshot_are_reclaimed() {
+    let mut fixture = Fixture::new();
+    fixture.put(1, MIB);
+    fixture.store.flush(GROUP).unwrap();
+    let (snapshot, _) = fixture.store.open_snapshot(GROUP).unwrap();
     for _ in 0..40 {
-        of.put(1, MIB);
-        of.store.flush(GROUP).unwrap();
-        of.store.maintain().unwrap();
+        fixture.put(1, MIB);
+        fixture.store.flush(GROUP).unwrap();
+        fixture.store.maintain().unwrap();
     }
-    let mib = of.value_bytes() >> 20;
+    let mib = fixture.value_bytes() >> 20;
     assert!(mib < 10, "{mib} MiB for one live value and one in the snapshot");
-    let chunk = of.store.read_snapshot(snapshot, b"", 1 << 30).unwrap();
+    let chunk = fixture.store.read_snapshot(snapshot, b"", 1 << 30).unwrap();
     assert!(chunk.entries.iter().any(|(_, value)| value.len() > MIB));
 }
 
 /// Otherwise, occasional large values among many small ones would leave one file per flush.
 #[test]
-fn many_small_files_become_few() {
-    let mut of = Fixture::new();
+fn small_value_files_are_consolidated() {
+    let mut fixture = Fixture::new();
     for key in 0..120 {
-        of.put(key, 5_000);
-        of.store.flush(GROUP).unwrap();
+        fixture.put(key, 5_000);
+        fixture.store.flush(GROUP).unwrap();
     }
-    of.maintain();
-    let number = of.store.replica(GROUP).unwrap().tree_number;
-    let dir = tree_dir(of.dir.path(), number).join("values");
+    fixture.maintain();
+    let number = fixture.store.replica(GROUP).unwrap().tree_number;
+    let dir = tree_dir(fixture.dir.path(), number).join("values");
     let files = fs::read_dir(dir).unwrap().count();
     assert!(files < 40, "{files} files");
-    of.crash();
-    of.check();
+    fixture.crash();
+    fixture.check();
 }
 
 #[test]
 fn a_file_that_is_mostly_live_is_rewritten_only_when_space_is_scarce() {
-    let mut of = Fixture::new();
-    (0..8).for_each(|key| of.put(key, MIB));
-    of.store.flush(GROUP).unwrap();
-    of.put(0, 1);
-    of.wait();
-    of.maintain();
-    assert_eq!(of.value_bytes() >> 20, 8);
+    let mut fixture = Fixture::new();
+    (0..8).for_each(|key| fixture.put(key, MIB));
+    fixture.store.flush(GROUP).unwrap();
+    fixture.put(0, 1);
+    fixture.expire_history();
+    fixture.maintain();
+    assert_eq!(fixture.value_bytes() >> 20, 8);
     let _scarce = FreeBytes::set(RESERVE_BYTES + (10 << 20));
-    of.maintain();
-    assert_eq!(of.value_bytes() >> 20, 7);
+    fixture.maintain();
+    assert_eq!(fixture.value_bytes() >> 20, 7);
 }

@@ -12,13 +12,13 @@ const FLUSH_BYTES: u64 = 16 << 20;
 
 impl Tree {
     /// Compacts all tables. Returns `false` if there is not enough disk space.
-    pub(crate) fn merge_all(&self) -> Result<bool, StoreError> {
-        self.finish_merge(self.engine().lsm().merge_all(self.watermark()))
+    pub(crate) fn compact_all(&self) -> Result<bool, StoreError> {
+        self.finish_compaction(self.engine().lsm().compact_all(self.watermark()))
     }
 
     /// Compacts the newest tables. Returns `false` if there are none, or if there is not enough disk space.
-    pub(crate) fn merge_newest(&self) -> Result<bool, StoreError> {
-        self.finish_merge(self.engine().lsm().merge_newest(self.watermark()))
+    pub(crate) fn compact_newest(&self) -> Result<bool, StoreError> {
+        self.finish_compaction(self.engine().lsm().compact_newest(self.watermark()))
     }
 
     /// Returns whether the disk has space to flush `bytes`.
@@ -65,6 +65,6 @@ impl Tree {
         copy(batch)?;
         // This is needed even without copies: the writes that have superseded the other pairs may be only in memory.
         flush()?;
-        self.finish_merge(lsm.drop_evacuated(plan))
+        self.finish_compaction(lsm.drop_evacuated(plan))
     }
 }

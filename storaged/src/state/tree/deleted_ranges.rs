@@ -14,7 +14,7 @@ use std::time::Duration;
 
 /// Time between two keys of a scan that indicates many tombstones. Simulated time does not advance during a scan, so
 /// the simulation records every gap.
-pub(super) const SLOW: Duration =
+pub(super) const GAP_COST_MIN: Duration =
     if cfg!(any(test, feature = "simulation")) { Duration::ZERO } else { Duration::from_micros(200) };
 /// Maximum number of gaps. The least recently found one is evicted.
 const GAPS_MAX: usize = 64;
@@ -43,7 +43,7 @@ struct Gap {
     /// The exclusive end of the gap.
     to: Vec<u8>,
     /// The sequence number of the pin that found the gap.
-    number: u64,
+    seqno: u64,
     /// The order of discovery. The newest gap has the highest value.
     found: u64,
     /// The time that it took to scan the gap.
@@ -59,14 +59,14 @@ pub(super) struct Scan {
 }
 
 /// Returns the smallest key greater than `key`.
-fn after(key: &[u8]) -> Vec<u8> {
+fn successor(key: &[u8]) -> Vec<u8> {
     [key, &[0]].concat()
 }
 
 impl Gaps {
     /// Registers the keys that a batch writes. Must be called before they become visible.
-    pub(super) fn on_batch<'a>(&mut self, number: u64, keys: impl Iterator<Item = &'a Vec<u8>>) {
-        self.last_batch = number;
+    pub(super) fn on_batch<'a>(&mut self, seqno: u64, keys: impl Iterator<Item = &'a Vec<u8>>) {
+        self.last_batch = seqno;
         if (self.gaps.is_empty() && self.open_scans == 0) || failpoint(Failpoint::GapsKept) {
             return;
         }
@@ -78,11 +78,11 @@ impl Gaps {
             self.split(key);
         }
         if self.written_bytes > WRITTEN_BYTES_MAX {
-            self.forget_written();
+            self.clear_written();
         }
     }
 
-    fn forget_written(&mut self) {
+    fn clear_written(&mut self) {
         self.written = Vec::new();
         self.written_bytes = 0;
         self.cleared += 1;
@@ -100,14 +100,14 @@ impl Gaps {
         // too cheap to track.
         gap.cost /= 2;
         let rest = gap.clone();
-        if from[..] == *key || gap.cost < SLOW {
+        if from[..] == *key || gap.cost < GAP_COST_MIN {
             let from = from.clone();
             self.gaps.remove(&from);
         } else {
             gap.to = key.to_vec();
         }
-        if rest.cost >= SLOW {
-            self.insert(after(key), rest);
+        if rest.cost >= GAP_COST_MIN {
+            self.insert(successor(key), rest);
         }
     }
 
@@ -125,24 +125,24 @@ impl Gaps {
     }
 
     /// Returns the end of the gap that contains `from`, if a scan at `seqno` may skip it.
-    pub(super) fn skip(&self, from: &[u8], number: u64) -> Option<Vec<u8>> {
+    pub(super) fn skip(&self, from: &[u8], seqno: u64) -> Option<Vec<u8>> {
         let up_to = (Bound::Unbounded, Bound::Included(from));
         let (_, gap) = self.gaps.range::<[u8], _>(up_to).next_back()?;
-        (gap.number <= number && *from < gap.to[..]).then(|| gap.to.clone())
+        (gap.seqno <= seqno && *from < gap.to[..]).then(|| gap.to.clone())
     }
 
     /// Returns the start and exclusive end of the next gap after `from` that is valid at `seqno`.
-    pub(super) fn next(&self, from: &[u8], number: u64) -> Option<(Vec<u8>, Vec<u8>)> {
-        let behind = (Bound::Excluded(from), Bound::Unbounded);
-        let mut gaps = self.gaps.range::<[u8], _>(behind);
-        let (begin, gap) = gaps.find(|(_, gap)| gap.number <= number)?;
+    pub(super) fn next(&self, from: &[u8], seqno: u64) -> Option<(Vec<u8>, Vec<u8>)> {
+        let later = (Bound::Excluded(from), Bound::Unbounded);
+        let mut gaps = self.gaps.range::<[u8], _>(later);
+        let (begin, gap) = gaps.find(|(_, gap)| gap.seqno <= seqno)?;
         Some((begin.clone(), gap.to.clone()))
     }
 
     /// Registers a scan. Returns `None` if a batch has started since the pin, in which case the scan must not record
     /// gaps.
-    pub(super) fn begin(&mut self, number: u64) -> Option<Scan> {
-        if self.last_batch >= number {
+    pub(super) fn begin(&mut self, seqno: u64) -> Option<Scan> {
+        if self.last_batch >= seqno {
             return None;
         }
         self.open_scans += 1;
@@ -150,7 +150,7 @@ impl Gaps {
     }
 
     /// Records that a scan at `seqno` spent `cost` on `[from, to)` and found no key.
-    pub(super) fn add(&mut self, scan: &Scan, number: u64, (from, to): (&[u8], &[u8]), cost: Duration) {
+    pub(super) fn add(&mut self, scan: &Scan, seqno: u64, (from, to): (&[u8], &[u8]), cost: Duration) {
         if scan.cleared != self.cleared {
             return;
         }
@@ -161,7 +161,7 @@ impl Gaps {
             return;
         }
         self.found += 1;
-        let (mut from, mut gap) = (from.to_vec(), Gap { to: to.to_vec(), number, found: self.found, cost });
+        let (mut from, mut gap) = (from.to_vec(), Gap { to: to.to_vec(), seqno, found: self.found, cost });
         // Coalesce overlapping and adjacent gaps.
         while let Some((begin, other)) = {
             let up_to_end = (Bound::Unbounded, Bound::Included(&gap.to[..]));
@@ -169,7 +169,7 @@ impl Gaps {
             last.filter(|(_, other)| other.to >= from)
         } {
             let begin = begin.clone();
-            gap.number = gap.number.max(other.number);
+            gap.seqno = gap.seqno.max(other.seqno);
             gap.to = gap.to.max(other.to.clone());
             gap.cost += other.cost;
             self.gaps.remove(&begin);
@@ -182,7 +182,7 @@ impl Gaps {
     pub(super) fn end(&mut self) {
         self.open_scans -= 1;
         if self.open_scans == 0 && !self.written.is_empty() {
-            self.forget_written();
+            self.clear_written();
         }
     }
 
@@ -198,19 +198,19 @@ impl Gaps {
 mod tests {
     use super::*;
 
-    fn find(gaps: &mut Gaps, number: u64, from: &[u8], to: &[u8]) {
-        let scan = gaps.begin(number).unwrap();
-        gaps.add(&scan, number, (from, to), SLOW);
+    fn find(gaps: &mut Gaps, seqno: u64, from: &[u8], to: &[u8]) {
+        let scan = gaps.begin(seqno).unwrap();
+        gaps.add(&scan, seqno, (from, to), GAP_COST_MIN);
         gaps.end();
     }
 
-    fn write(gaps: &mut Gaps, number: u64, keys: &[&[u8]]) {
+    fn write(gaps: &mut Gaps, seqno: u64, keys: &[&[u8]]) {
         let keys: Vec<Vec<u8>> = keys.iter().map(|key| key.to_vec()).collect();
-        gaps.on_batch(number, keys.iter());
+        gaps.on_batch(seqno, keys.iter());
     }
 
     #[test]
-    fn a_scan_skips_what_an_earlier_one_stepped_over() {
+    fn a_scan_skips_gaps_found_by_earlier_scans() {
         let mut gaps = Gaps::default();
         find(&mut gaps, 5, b"a", b"m");
         assert_eq!(gaps.skip(b"a", 5), Some(b"m".to_vec()));
@@ -233,7 +233,7 @@ mod tests {
     }
 
     #[test]
-    fn sm_12_a_write_splits_gaps_also_those_that_are_being_found() {
+    fn sm_12_a_write_splits_known_gaps_and_those_of_open_scans() {
         let mut gaps = Gaps::default();
         find(&mut gaps, 5, b"a", b"m");
         let scan = gaps.begin(5).unwrap();
@@ -242,9 +242,9 @@ mod tests {
         assert_eq!(gaps.skip(b"f", 6), None);
         assert_eq!(gaps.skip(b"g", 6), Some(b"h".to_vec()));
         assert_eq!(gaps.skip(b"i", 6), Some(b"m".to_vec()));
-        gaps.add(&scan, 5, (b"a", b"zz"), SLOW);
+        gaps.add(&scan, 5, (b"a", b"zz"), GAP_COST_MIN);
         assert_eq!(gaps.skip(b"a", 6), Some(b"f".to_vec()));
-        gaps.add(&scan, 5, (b"m", b"zz"), SLOW);
+        gaps.add(&scan, 5, (b"m", b"zz"), GAP_COST_MIN);
         assert_eq!(gaps.skip(b"i", 6), Some(b"z".to_vec()));
         assert_eq!(gaps.skip(b"z", 6), None);
         gaps.end();
@@ -255,15 +255,15 @@ mod tests {
     }
 
     #[test]
-    fn gaps_and_what_scans_note_are_bounded() {
+    fn gaps_and_tracked_writes_are_bounded() {
         let mut gaps = Gaps::default();
         let scan = gaps.begin(1).unwrap();
         let key = vec![b'b'; WRITTEN_BYTES_MAX / 2];
-        for number in 1..=2 {
-            gaps.on_batch(number, std::iter::once(&key));
+        for seqno in 1..=2 {
+            gaps.on_batch(seqno, std::iter::once(&key));
         }
         assert!(gaps.written.is_empty());
-        gaps.add(&scan, 1, (b"a", b"c"), SLOW);
+        gaps.add(&scan, 1, (b"a", b"c"), GAP_COST_MIN);
         assert!(gaps.gaps.is_empty(), "the concurrent writes are no longer known");
         gaps.end();
         for key in 0..=u8::MAX {

@@ -9,10 +9,10 @@ mod deleted_ranges;
 mod scan;
 pub(super) mod scrub;
 
-use super::engine::compaction_horizon::Horizon;
+use super::engine::compaction_horizon::CompactionHorizon;
 use super::engine::{self, Engine, Lsm, Pair, corruption};
 use super::error::StoreError;
-use super::values::{Place, WithValues};
+use super::values::{ValuePointer, ValueStore};
 use crate::io::sync_dir;
 use bytes::Bytes;
 use deleted_ranges::Gaps;
@@ -47,18 +47,18 @@ struct Pins {
 }
 
 /// Removes one reader at `seqno`.
-fn unpin(readers: &mut Readers, number: u64) {
-    if let Some(count) = readers.get_mut(&number) {
+fn unpin(readers: &mut Readers, seqno: u64) {
+    if let Some(count) = readers.get_mut(&seqno) {
         *count -= 1;
         if *count == 0 {
-            readers.remove(&number);
+            readers.remove(&seqno);
         }
     }
 }
 
 /// A tree on disk.
 pub(super) struct Tree {
-    values: WithValues,
+    values: ValueStore,
     dir: PathBuf,
     /// Locked during a flush, so that no memtable is sealed concurrently.
     flushing: Mutex<()>,
@@ -80,19 +80,19 @@ impl Tree {
             // A crash left this directory behind before it was added to the manifest.
             std::fs::remove_dir_all(dir)?;
         }
-        let made = Lsm::open(dir, cache).and_then(|lsm| {
+        let created = Lsm::open(dir, cache).and_then(|lsm| {
             // The engine syncs the directory but not its entry in the parent, which must be durable before the manifest
             // lists it (SM-2).
             if let Some(parent) = dir.parent() {
                 sync_dir(parent)?;
             }
-            Self::over(Box::new(lsm), dir)
+            Self::with_engine(Box::new(lsm), dir)
         });
-        if made.is_err() {
+        if created.is_err() {
             // The tree is not in the manifest, so if this fails, the next start removes it.
             let _ = std::fs::remove_dir_all(dir);
         }
-        made
+        created
     }
 
     /// Opens a tree that is listed in the manifest.
@@ -103,7 +103,7 @@ impl Tree {
         if !dir.join("current").is_file() {
             return Err(StoreError::Damaged(format!("{} has no 'current' file", dir.display())));
         }
-        corruption::check_list(dir)?;
+        corruption::check_file_list(dir)?;
         // The previous process may have been killed between a change and its sync. The state read here is reported as
         // persisted, and unlisted files are removed, so a machine crash must not be able to undo that change.
         for synced in [&dir.join("tables"), dir] {
@@ -111,7 +111,7 @@ impl Tree {
                 sync_dir(synced)?;
             }
         }
-        Self::over(Box::new(Lsm::open(dir, cache)?), dir)
+        Self::with_engine(Box::new(Lsm::open(dir, cache)?), dir)
     }
 
     /// Clones this tree's on-disk state into `dir`. The two trees share their files, which are immutable.
@@ -134,10 +134,10 @@ impl Tree {
     ///
     /// # Errors
     /// Returns an error if disk I/O fails.
-    pub(super) fn over(engine: Box<dyn Engine>, dir: &Path) -> Result<Arc<Tree>, StoreError> {
-        let visible = AtomicU64::new(engine.next_number());
+    pub(super) fn with_engine(engine: Box<dyn Engine>, dir: &Path) -> Result<Arc<Tree>, StoreError> {
+        let visible = AtomicU64::new(engine.next_seqno());
         let tree = Tree {
-            values: WithValues::over(engine, dir)?,
+            values: ValueStore::with_engine(engine, dir)?,
             dir: dir.to_owned(),
             flushing: Mutex::default(),
             batch: Mutex::new(()),
@@ -147,7 +147,7 @@ impl Tree {
             scrub: Mutex::default(),
             obsolete: AtomicBool::new(false),
         };
-        *tree.scrub.lock() = Scrub::of_old(tree.files());
+        *tree.scrub.lock() = Scrub::with_existing(tree.files());
         Ok(Arc::new(tree))
     }
 
@@ -157,21 +157,21 @@ impl Tree {
 
     /// Returns the live tables and value files.
     pub(super) fn files(&self) -> BTreeMap<PathBuf, Content> {
-        let tables = self.engine().list().1.into_iter();
+        let tables = self.engine().file_list().1.into_iter();
         let tables = tables.map(|(path, checksum)| (path, Content::Table(checksum)));
         let values = self.values.files().into_iter();
-        let values = values.map(|(path, number)| (path, Content::Values(number)));
+        let values = values.map(|(path, seqno)| (path, Content::Values(seqno)));
         tables.chain(values).collect()
     }
 
     /// Verifies that the file list on disk is the current one. The check is skipped if a new list is written
     /// concurrently.
-    pub(super) fn check_list(&self) -> Result<(), StoreError> {
-        let (before, _) = self.engine().list();
-        let checked = corruption::check_list(&self.dir).and_then(|()| corruption::named(&self.dir));
+    pub(super) fn check_file_list(&self) -> Result<(), StoreError> {
+        let (before, _) = self.engine().file_list();
+        let checked = corruption::check_file_list(&self.dir).and_then(|()| corruption::read_current(&self.dir));
         match checked {
-            _ if self.engine().list().0 != before => Ok(()),
-            Ok((named, _)) if named < before => Err(corruption::damaged(&self.dir.join("current"), "file is an older copy")),
+            _ if self.engine().file_list().0 != before => Ok(()),
+            Ok((on_disk, _)) if on_disk < before => Err(corruption::damaged(&self.dir.join("current"), "file is an older copy")),
             checked => checked.map(drop),
         }
     }
@@ -181,7 +181,7 @@ impl Tree {
     }
 
     /// Registers new files with the scrub, so that later edits are detected. Must be called after files are written.
-    fn note_files(&self) {
+    fn register_files(&self) {
         let mut scrub = self.scrub.lock();
         scrub.update(&self.files());
     }
@@ -196,32 +196,32 @@ impl Tree {
     }
 
     /// Writes a batch, which is invisible until [`PendingBatch::publish`].
-    pub(super) fn write(&self, changes: impl IntoIterator<Item = Change>) -> Written<'_> {
+    pub(super) fn write(&self, changes: impl IntoIterator<Item = Change>) -> PendingBatch<'_> {
         let batch = self.batch.lock();
-        let number = self.engine().take_number();
+        let seqno = self.engine().allocate_seqno();
         let visible = self.visible.load(Ordering::Acquire);
-        assert!(number >= visible, "SM-4: batch {number} is below the visible sequence number {visible}");
+        assert!(seqno >= visible, "SM-4: batch {seqno} is below the visible sequence number {visible}");
         let changes: Vec<Change> = changes.into_iter().collect();
         let current = changes.iter().filter(|(key, value)| key.first() == Some(&b'd') && value.is_some());
         // SM-12: split gaps before the batch becomes visible.
-        self.gaps.lock().on_batch(number, current.map(|(key, _)| key));
+        self.gaps.lock().on_batch(seqno, current.map(|(key, _)| key));
         let mut bytes = 0;
         for (key, value) in changes {
             bytes += change_bytes(&key, None);
             match value {
-                Some(value) => bytes += self.values.insert(key, &value, number),
-                None => self.engine().remove(key, number),
+                Some(value) => bytes += self.values.insert(key, &value, seqno),
+                None => self.engine().remove(key, seqno),
             }
         }
-        Written { tree: self, number, bytes, _batch: batch }
+        PendingBatch { tree: self, seqno, bytes, _batch: batch }
     }
 
     /// Pins the newest visible version for reads.
     pub(super) fn pin(self: &Arc<Self>) -> Pin {
         let mut pins = self.pins.lock();
-        let number = self.visible.load(Ordering::Acquire);
-        *pins.reads.entry(number).or_default() += 1;
-        Pin { tree: self.clone(), number }
+        let seqno = self.visible.load(Ordering::Acquire);
+        *pins.reads.entry(seqno).or_default() += 1;
+        Pin { tree: self.clone(), seqno }
     }
 
     /// Returns the sequence numbers of all active readers. Any later reader sees everything that is visible now.
@@ -243,12 +243,12 @@ impl Tree {
     fn publish_files(&self) {
         // Under this lock, every allocated sequence number belongs to a complete batch or a file list.
         let _between_batches = self.batch.lock();
-        self.visible.store(self.engine().next_number(), Ordering::Release);
+        self.visible.store(self.engine().next_seqno(), Ordering::Release);
     }
 
     /// Starts a flush, after waiting for any flush in progress.
     pub(super) fn begin_flush(&self) -> Flush<'_> {
-        Flush { tree: self, sealed: 0, _one: self.flushing.lock() }
+        Flush { tree: self, sealed: 0, _guard: self.flushing.lock() }
     }
 
     /// Flushes all batches. Blocks on disk I/O.
@@ -264,18 +264,18 @@ impl Tree {
         // Remove value files that reads still needed at the last flush. On a full disk there may be no further flush.
         self.values.remove_unused(0, &self.readers())?;
         // Remove tables that reads still needed after an earlier compaction.
-        if self.engine().has_replaced() && self.pins.lock().reads.is_empty() {
-            self.drop_replaced()?;
+        if self.engine().has_obsolete() && self.pins.lock().reads.is_empty() {
+            self.remove_obsolete()?;
         }
-        self.finish_merge(self.engine().compact(self.watermark()))
+        self.finish_compaction(self.engine().compact(self.watermark()))
     }
 
     /// Publishes the result of a compaction and removes the files that it replaced. Returns whether a compaction ran.
-    fn finish_merge(&self, merged: Result<bool, StoreError>) -> Result<bool, StoreError> {
+    fn finish_compaction(&self, compacted: Result<bool, StoreError>) -> Result<bool, StoreError> {
         self.publish_files();
-        if merged? {
-            self.note_files();
-            self.drop_replaced()?;
+        if compacted? {
+            self.register_files();
+            self.remove_obsolete()?;
             return Ok(true);
         }
         Ok(false)
@@ -287,24 +287,24 @@ impl Tree {
     }
 
     /// Allows compactions to drop the history before `horizon`. All writes below it must already be durable.
-    pub(super) fn set_horizon(&self, horizon: Horizon) {
+    pub(super) fn set_horizon(&self, horizon: CompactionHorizon) {
         self.engine().set_horizon(horizon);
     }
 
     /// See [`Engine::newly_expired_bytes`].
-    pub(super) fn more_expired(&self, horizon: Horizon) -> u64 {
-        self.engine().more_expired(horizon)
+    pub(super) fn newly_expired_bytes(&self, horizon: CompactionHorizon) -> u64 {
+        self.engine().newly_expired_bytes(horizon)
     }
 
     /// Removes obsolete files. The engine does so only when it writes a new file list, which an idle tree never would.
-    fn drop_replaced(&self) -> Result<(), StoreError> {
+    fn remove_obsolete(&self) -> Result<(), StoreError> {
         // Skip one sequence number, so that the compaction's file list is below the version that readers will see.
         {
             let _between_batches = self.batch.lock();
-            self.engine().take_number();
+            self.engine().allocate_seqno();
         }
         self.publish_files();
-        let renewed = self.engine().renew_list(self.watermark());
+        let renewed = self.engine().rewrite_file_list(self.watermark());
         self.publish_files();
         renewed
     }
@@ -327,7 +327,7 @@ impl Tree {
 
     /// Blocks writes and range reads of current versions until the returned guard is dropped.
     #[cfg(test)]
-    pub(super) fn hold_ranges(&self) -> impl Sized {
+    pub(super) fn block_range_reads(&self) -> impl Sized {
         self.gaps.lock()
     }
 
@@ -341,7 +341,7 @@ impl Tree {
     }
 
     /// Returns the layer that manages the value files.
-    pub(super) fn values(&self) -> &WithValues {
+    pub(super) fn values(&self) -> &ValueStore {
         &self.values
     }
 
@@ -366,7 +366,7 @@ pub(super) struct Flush<'a> {
     tree: &'a Tree,
     /// All batches below this sequence number are in sealed memtables.
     sealed: u64,
-    _one: MutexGuard<'a, ()>,
+    _guard: MutexGuard<'a, ()>,
 }
 
 impl Flush<'_> {
@@ -374,7 +374,7 @@ impl Flush<'_> {
     pub(super) fn seal(&mut self) {
         let _between_batches = self.tree.batch.lock();
         self.tree.values.rotate();
-        self.sealed = self.tree.engine().next_number();
+        self.sealed = self.tree.engine().next_seqno();
     }
 
     /// Writes sealed memtables to files. Blocks on disk I/O.
@@ -383,7 +383,7 @@ impl Flush<'_> {
     }
 
     /// Writes sealed memtables to files, without the history before `horizon` if the disk has no space for it.
-    pub(super) fn write_for_cleanup(self, horizon: Horizon) -> Result<(), StoreError> {
+    pub(super) fn write_for_cleanup(self, horizon: CompactionHorizon) -> Result<(), StoreError> {
         let (values, watermark) = (&self.tree.values, self.tree.watermark());
         self.finish(match values.flush(watermark) {
             Err(error) if error.is_disk_full() => values.flush_for_cleanup(horizon, watermark),
@@ -391,28 +391,28 @@ impl Flush<'_> {
         })
     }
 
-    fn finish(&self, done: Result<(), StoreError>) -> Result<(), StoreError> {
+    fn finish(&self, result: Result<(), StoreError>) -> Result<(), StoreError> {
         let tree = self.tree;
         tree.publish_files();
-        tree.note_files();
-        done?;
+        tree.register_files();
+        result?;
         tree.values.remove_unused(self.sealed, &tree.readers())
     }
 }
 
 /// A batch that is written but not yet visible. It blocks other batches until it is published.
 #[must_use = "a batch that is never published becomes visible with the next one"]
-pub(super) struct Written<'a> {
+pub(super) struct PendingBatch<'a> {
     tree: &'a Tree,
-    number: u64,
+    seqno: u64,
     bytes: u64,
     _batch: MutexGuard<'a, ()>,
 }
 
-impl Written<'_> {
+impl PendingBatch<'_> {
     /// Makes the batch visible and returns its size.
     pub(super) fn publish(self) -> u64 {
-        self.tree.visible.store(self.number + 1, Ordering::Release);
+        self.tree.visible.store(self.seqno + 1, Ordering::Release);
         self.bytes
     }
 }
@@ -420,17 +420,17 @@ impl Written<'_> {
 /// A pinned version of a tree.
 pub(super) struct Pin {
     tree: Arc<Tree>,
-    number: u64,
+    seqno: u64,
 }
 
 impl Pin {
     pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.tree.values.get(key, self.number)
+        self.tree.values.get(key, self.seqno)
     }
 
     /// Returns the sequence number of the batch that wrote a key's value.
     pub(super) fn written_at(&self, key: &[u8]) -> Result<Option<u64>, StoreError> {
-        self.tree.engine().written_at(key, self.number)
+        self.tree.engine().written_at(key, self.seqno)
     }
 
     /// Returns the pairs from `from` to `to`, in key order.
@@ -439,7 +439,7 @@ impl Pin {
         from: Bound<Vec<u8>>,
         to: Bound<Vec<u8>>,
     ) -> impl Iterator<Item = Result<Pair, StoreError>> + '_ {
-        self.tree.values.range(from, to, self.number)
+        self.tree.values.range(from, to, self.seqno)
     }
 
     /// Returns the keys from `from` to `to`, in descending order.
@@ -448,45 +448,45 @@ impl Pin {
         from: Vec<u8>,
         to: Bound<Vec<u8>>,
     ) -> impl Iterator<Item = Result<Vec<u8>, StoreError>> + '_ {
-        self.tree.engine().keys_backwards(from, to, self.number)
+        self.tree.engine().keys_backwards(from, to, self.seqno)
     }
 
     /// Like [`Pin::range`], but skips the keys that `is_wanted` rejects, without loading their values.
-    pub(super) fn range_of(
+    pub(super) fn filtered_range(
         &self,
         from: Bound<Vec<u8>>,
         to: Bound<Vec<u8>>,
         is_wanted: impl FnMut(&[u8]) -> bool + 'static,
     ) -> impl Iterator<Item = Result<Pair, StoreError>> + '_ {
-        self.tree.values.range_of(from, to, self.number, is_wanted)
+        self.tree.values.filtered_range(from, to, self.seqno, is_wanted)
     }
 
     /// Returns a version's value pointer, or `None` if the value is inline or the version does not exist.
-    pub(super) fn place_of(&self, key: &[u8]) -> Result<Option<Place>, StoreError> {
-        self.tree.values.place_of(key, self.number)
+    pub(super) fn pointer_of(&self, key: &[u8]) -> Result<Option<ValuePointer>, StoreError> {
+        self.tree.values.pointer_of(key, self.seqno)
     }
 
     /// Returns the sequence number of the first batch that this pin does not see.
-    pub(super) fn number(&self) -> u64 {
-        self.number
+    pub(super) fn seqno(&self) -> u64 {
+        self.seqno
     }
 
     /// Returns a long-lived snapshot of this version. Unlike a pin, it does not keep later memtables alive.
-    pub(super) fn hold(&self) -> Held {
-        let number = self.number;
-        *self.tree.pins.lock().snapshots.entry(number).or_default() += 1;
-        Held { pairs: self.tree.values.hold(number), tree: self.tree.clone(), number }
+    pub(super) fn snapshot(&self) -> TreeSnapshot {
+        let seqno = self.seqno;
+        *self.tree.pins.lock().snapshots.entry(seqno).or_default() += 1;
+        TreeSnapshot { pairs: self.tree.values.snapshot(seqno), tree: self.tree.clone(), seqno }
     }
 }
 
 /// A long-lived view of a tree, created by [`Pin::snapshot`].
-pub(super) struct Held {
-    pairs: engine::Held,
+pub(super) struct TreeSnapshot {
+    pairs: engine::EngineSnapshot,
     tree: Arc<Tree>,
-    number: u64,
+    seqno: u64,
 }
 
-impl Held {
+impl TreeSnapshot {
     /// Returns the pairs from `from` to `to`, in key order.
     pub(super) fn range(
         &self,
@@ -497,15 +497,15 @@ impl Held {
     }
 }
 
-impl Drop for Held {
+impl Drop for TreeSnapshot {
     fn drop(&mut self) {
-        unpin(&mut self.tree.pins.lock().snapshots, self.number);
+        unpin(&mut self.tree.pins.lock().snapshots, self.seqno);
     }
 }
 
 impl Drop for Pin {
     fn drop(&mut self) {
-        unpin(&mut self.tree.pins.lock().reads, self.number);
+        unpin(&mut self.tree.pins.lock().reads, self.seqno);
     }
 }
 

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 impl Pin {
     /// Returns the current versions from `from` to `to`, in key order. Long runs of tombstones are scanned only once.
     pub(crate) fn current_range(&self, from: Vec<u8>, to: Bound<Vec<u8>>) -> CurrentRange<'_> {
-        let scan = self.tree.gaps.lock().begin(self.number);
+        let scan = self.tree.gaps.lock().begin(self.seqno);
         let mut range = CurrentRange {
             pin: self,
             end: match to {
@@ -21,12 +21,12 @@ impl Pin {
                 Bound::Unbounded => None,
             },
             pairs: None,
-            behind: None,
-            passed: Vec::new(),
+            gap_end: None,
+            empty_from: Vec::new(),
             stopwatch: scan.is_some().then(Stopwatch::start),
             scan,
         };
-        range.go_on(from);
+        range.seek(from);
         range
     }
 }
@@ -39,9 +39,9 @@ pub(crate) struct CurrentRange<'a> {
     /// The pairs up to the next gap, or to the end.
     pairs: Option<Pairs>,
     /// The exclusive end of the next gap.
-    behind: Option<Vec<u8>>,
+    gap_end: Option<Vec<u8>>,
     /// The start of the empty range that precedes the next pair.
-    passed: Vec<u8>,
+    empty_from: Vec<u8>,
     /// The scan's registration, or `None` if it must not record gaps.
     scan: Option<deleted_ranges::Scan>,
     stopwatch: Option<Stopwatch>,
@@ -49,40 +49,40 @@ pub(crate) struct CurrentRange<'a> {
 
 impl CurrentRange<'_> {
     /// Continues the scan at `from`.
-    fn go_on(&mut self, from: Vec<u8>) {
-        let number = self.pin.number;
+    fn seek(&mut self, from: Vec<u8>) {
+        let seqno = self.pin.seqno;
         let (from, gap) = {
             let gaps = self.pin.tree.gaps.lock();
-            let from = gaps.skip(&from, number).unwrap_or(from);
-            let gap = gaps.next(&from, number);
+            let from = gaps.skip(&from, seqno).unwrap_or(from);
+            let gap = gaps.next(&from, seqno);
             (from, gap)
         };
         // A gap may extend past the end of the range, and the engine does not accept inverted bounds.
         if self.end.as_ref().is_some_and(|end| *end <= from) {
             return;
         }
-        let (to, behind) = match (gap, &self.end) {
-            (Some((begin, behind)), end) if end.as_ref().is_none_or(|end| begin < *end) => {
-                (Bound::Excluded(begin), Some(behind))
+        let (to, gap_end) = match (gap, &self.end) {
+            (Some((begin, gap_end)), end) if end.as_ref().is_none_or(|end| begin < *end) => {
+                (Bound::Excluded(begin), Some(gap_end))
             }
             (_, Some(end)) => (Bound::Excluded(end.clone()), None),
             (_, None) => (Bound::Unbounded, None),
         };
-        self.behind = behind;
-        self.passed.clone_from(&from);
+        self.gap_end = gap_end;
+        self.empty_from.clone_from(&from);
         let values = &self.pin.tree.values;
-        self.pairs = Some(values.range(Bound::Included(from), to, number));
+        self.pairs = Some(values.range(Bound::Included(from), to, seqno));
     }
 
     /// Records the empty range up to `to` as a gap if it contained many tombstones.
-    fn pass(&mut self, to: &[u8]) {
+    fn record_gap(&mut self, to: &[u8]) {
         let (Some(scan), Some(stopwatch)) = (&self.scan, &mut self.stopwatch) else {
             return;
         };
         let cost = stopwatch.lap();
-        if cost >= deleted_ranges::SLOW {
+        if cost >= deleted_ranges::GAP_COST_MIN {
             let mut gaps = self.pin.tree.gaps.lock();
-            gaps.add(scan, self.pin.number, (&self.passed, to), cost);
+            gaps.add(scan, self.pin.seqno, (&self.empty_from, to), cost);
         }
     }
 }
@@ -96,9 +96,9 @@ impl Iterator for CurrentRange<'_> {
             if let Some(pair) = pair {
                 match &pair {
                     Ok((key, _)) => {
-                        self.pass(key);
-                        self.passed.clone_from(key);
-                        self.passed.push(0);
+                        self.record_gap(key);
+                        self.empty_from.clone_from(key);
+                        self.empty_from.push(0);
                     }
                     // SM-12: an unreadable range may contain keys, so stop recording gaps.
                     Err(_) => self.stopwatch = None,
@@ -106,11 +106,11 @@ impl Iterator for CurrentRange<'_> {
                 return Some(pair);
             }
             self.pairs = None;
-            let behind = self.behind.take();
-            if let Some(to) = behind.clone().or_else(|| self.end.clone()) {
-                self.pass(&to);
+            let gap_end = self.gap_end.take();
+            if let Some(to) = gap_end.clone().or_else(|| self.end.clone()) {
+                self.record_gap(&to);
             }
-            self.go_on(behind?);
+            self.seek(gap_end?);
         }
     }
 }
@@ -129,25 +129,25 @@ impl Drop for CurrentRange<'_> {
 /// short laps.
 struct Stopwatch {
     lap: Instant,
-    used: Duration,
+    cpu_time: Duration,
 }
 
 impl Stopwatch {
     fn start() -> Stopwatch {
-        Stopwatch { lap: now(), used: thread_time() }
+        Stopwatch { lap: now(), cpu_time: thread_time() }
     }
 
     /// Returns the cost of this lap, which is at most the time since the previous lap or the start.
     fn lap(&mut self) -> Duration {
         let now = now();
-        let passed = now.saturating_duration_since(std::mem::replace(&mut self.lap, now));
-        if passed < deleted_ranges::SLOW {
-            return passed;
+        let elapsed = now.saturating_duration_since(std::mem::replace(&mut self.lap, now));
+        if elapsed < deleted_ranges::GAP_COST_MIN {
+            return elapsed;
         }
-        let used = thread_time();
-        let passed = passed.min(used.saturating_sub(self.used));
-        self.used = used;
-        passed
+        let cpu_time = thread_time();
+        let elapsed = elapsed.min(cpu_time.saturating_sub(self.cpu_time));
+        self.cpu_time = cpu_time;
+        elapsed
     }
 }
 
@@ -166,7 +166,7 @@ mod tests {
 
     /// Models a queue in which a long-running job precedes the finished ones.
     #[test]
-    fn deletions_behind_a_key_are_stepped_over_once() {
+    fn tombstones_after_a_live_key_are_scanned_once() {
         let dir = tempfile::tempdir().unwrap();
         let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
         let tree = Tree::create(&dir.path().join("tree"), cache).unwrap();

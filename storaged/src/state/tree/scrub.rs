@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 /// Interval at which an unchanged file is verified again.
-const AGAIN: Duration = Duration::from_secs(86_400);
+const RECHECK_INTERVAL: Duration = Duration::from_secs(86_400);
 /// Bytes per round after which only modified files are read.
 const ROUND_BYTES: u64 = 32 << 20;
 /// Maximum number of files whose metadata is checked per round.
@@ -54,30 +54,30 @@ impl Stamp {
 
     /// Returns whether the change is explained by a split or by another partition's compaction, which add and remove
     /// hard links.
-    fn is_relinked(self, was: Stamp) -> bool {
-        self.links != was.links && (self.inode, self.bytes, self.modified) == (was.inode, was.bytes, was.modified)
+    fn is_relinked(self, previous: Stamp) -> bool {
+        self.links != previous.links && (self.inode, self.bytes, self.modified) == (previous.inode, previous.bytes, previous.modified)
     }
 }
 
 /// A file's stamp at its last verification (`None` if it was missing), and the time of that verification.
-type Seen = (Option<Stamp>, Instant);
+type LastCheck = (Option<Stamp>, Instant);
 
 /// The scrub state of a tree's files.
 #[derive(Default)]
 pub(super) struct Scrub {
     /// The last check of each file, or `None` if it has not been verified since startup.
-    files: BTreeMap<PathBuf, Option<Seen>>,
+    files: BTreeMap<PathBuf, Option<LastCheck>>,
     /// The next round starts after this file.
     last: PathBuf,
     /// The key at which the search for missing value files resumes, or `None` once it has finished.
-    unsearched: Option<Vec<u8>>,
+    search_cursor: Option<Vec<u8>>,
 }
 
 impl Scrub {
     /// Creates the scrub state for files that predate this process.
-    pub(super) fn of_old(files: BTreeMap<PathBuf, Content>) -> Scrub {
+    pub(super) fn with_existing(files: BTreeMap<PathBuf, Content>) -> Scrub {
         Scrub {
-            unsearched: (!files.is_empty()).then(Vec::new),
+            search_cursor: (!files.is_empty()).then(Vec::new),
             files: files.into_keys().map(|path| (path, None)).collect(),
             last: PathBuf::new(),
         }
@@ -88,18 +88,18 @@ impl Scrub {
         self.files.retain(|path, _| files.contains_key(path));
         for path in files.keys() {
             if !self.files.contains_key(path) {
-                let known = Stamp::of(path).map(|stamp| (Some(stamp), now()));
-                self.files.insert(path.clone(), known);
+                let last_check = Stamp::of(path).map(|stamp| (Some(stamp), now()));
+                self.files.insert(path.clone(), last_check);
             }
         }
     }
 
     /// Returns the files of the next round, each with its last check.
-    fn next_round(&mut self) -> Vec<(PathBuf, Option<Seen>)> {
+    fn next_round(&mut self) -> Vec<(PathBuf, Option<LastCheck>)> {
         let later = self.files.iter().filter(|(path, _)| **path > self.last);
         let earlier = self.files.iter().filter(|(path, _)| **path <= self.last);
         let round = later.chain(earlier).take(ROUND_FILES);
-        let round: Vec<_> = round.map(|(path, known)| (path.clone(), *known)).collect();
+        let round: Vec<_> = round.map(|(path, last_check)| (path.clone(), *last_check)).collect();
         if let Some((last, _)) = round.last() {
             self.last.clone_from(last);
         }
@@ -117,37 +117,37 @@ impl Tree {
         let files = self.files();
         let round = self.scrub_state().next_round();
         let mut read_bytes = 0;
-        for (path, known) in round {
+        for (path, last_check) in round {
             let stamp = Stamp::of(&path);
-            let is_relinked = known.and_then(|(was, _)| Some(stamp?.is_relinked(was?))) == Some(true);
-            let has_changed = !is_relinked && known.map_or(stamp.is_none(), |(was, _)| was != stamp);
-            let is_due = is_relinked || known.is_none_or(|(_, at)| now().saturating_duration_since(at) > AGAIN);
+            let is_relinked = last_check.and_then(|(previous, _)| Some(stamp?.is_relinked(previous?))) == Some(true);
+            let has_changed = !is_relinked && last_check.map_or(stamp.is_none(), |(previous, _)| previous != stamp);
+            let is_due = is_relinked || last_check.is_none_or(|(_, at)| now().saturating_duration_since(at) > RECHECK_INTERVAL);
             let content = files.get(&path);
             let Some(content) = content.filter(|_| has_changed || is_due && read_bytes < ROUND_BYTES) else {
                 continue;
             };
             read_bytes += stamp.map_or(0, |stamp| stamp.bytes);
             let checked = self.check_file(&path, *content);
-            if let Some(known) = self.scrub_state().files.get_mut(&path) {
-                *known = Some((stamp, now()));
+            if let Some(last_check) = self.scrub_state().files.get_mut(&path) {
+                *last_check = Some((stamp, now()));
             }
             // Ignore the error if a concurrent compaction has removed the file.
             if checked.is_err() && self.files().contains_key(&path) {
                 return checked;
             }
         }
-        self.search(ROUND_BYTES.saturating_sub(read_bytes))
+        self.search_missing_files(ROUND_BYTES.saturating_sub(read_bytes))
     }
 
     /// Continues the search for missing value files. The search stops at the first one found.
-    fn search(self: &Arc<Self>, bytes_max: u64) -> Result<(), StoreError> {
-        let Some(from) = self.scrub_state().unsearched.take() else {
+    fn search_missing_files(self: &Arc<Self>, bytes_max: u64) -> Result<(), StoreError> {
+        let Some(from) = self.scrub_state().search_cursor.take() else {
             return Ok(());
         };
         let pin = self.pin();
-        let (missing, next) = self.values().find_missing(from, bytes_max, pin.number())?;
+        let (missing, next) = self.values().find_missing(from, bytes_max, pin.seqno())?;
         missing.into_values().try_for_each(Err)?;
-        self.scrub_state().unsearched = next;
+        self.scrub_state().search_cursor = next;
         Ok(())
     }
 
@@ -173,8 +173,8 @@ impl Tree {
                 // Reopen the file, because an editor may have replaced it.
                 self.values().close(file);
                 let pin = self.pin();
-                let (users, _) = self.values().users(file, pin.number())?;
-                let checked = users.iter().try_for_each(|(key, _)| pin.get(key).map(drop));
+                let (references, _) = self.values().references(file, pin.seqno())?;
+                let checked = references.iter().try_for_each(|(key, _)| pin.get(key).map(drop));
                 // Idle partitions should not hold file descriptors.
                 self.values().close(file);
                 checked

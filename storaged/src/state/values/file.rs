@@ -21,14 +21,14 @@ use std::io::{self, BufWriter, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 
-pub(super) const HEAD: &[u8] = b"MAREEVAL\0\0\0\0";
-const TAIL_BYTES: usize = 12;
+pub(super) const HEADER: &[u8] = b"MAREEVAL\0\0\0\0";
+const FOOTER_BYTES: usize = 12;
 /// Size of the header that precedes the first value.
-pub(super) const HEAD_BYTES: u64 = HEAD.len() as u64;
+pub(super) const HEADER_BYTES: u64 = HEADER.len() as u64;
 
 /// An entry of the index.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Listed {
+pub(super) struct IndexEntry {
     /// The history key of the version: its user key and revision.
     pub(super) version: Bytes,
     /// The offset of the value in the file.
@@ -42,10 +42,10 @@ pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
 }
 
 /// Writes a value file atomically and durably.
-pub(super) fn write(dir: &Path, number: u64, index: &[Listed], values: &[Bytes]) -> io::Result<()> {
+pub(super) fn write(dir: &Path, number: u64, index: &[IndexEntry], values: &[Bytes]) -> io::Result<()> {
     let new = dir.join(format!("new-{number}"));
     let mut file = BufWriter::new(File::create(&new)?);
-    file.write_all(HEAD)?;
+    file.write_all(HEADER)?;
     for value in values {
         file.write_all(value)?;
     }
@@ -62,28 +62,28 @@ pub(super) fn write(dir: &Path, number: u64, index: &[Listed], values: &[Bytes])
 ///
 /// # Errors
 /// Returns an error if the file is damaged or cannot be read.
-pub(super) fn read_index(dir: &Path, number: u64) -> Result<Vec<Listed>, StoreError> {
+pub(super) fn read_index(dir: &Path, number: u64) -> Result<Vec<IndexEntry>, StoreError> {
     let path = path(dir, number);
     let file = File::open(&path)?;
-    let all = file.metadata()?.len();
+    let total = file.metadata()?.len();
     let damaged = || {
         StoreError::Damaged(format!(
-            "{}: the index, which ends at byte {all}, is corrupt: the file was modified, truncated or extended",
+            "{}: the index, which ends at byte {total}, is corrupt: the file was modified, truncated or extended",
             path.display()
         ))
     };
-    let Some(end) = all.checked_sub(TAIL_BYTES as u64) else {
+    let Some(end) = total.checked_sub(FOOTER_BYTES as u64) else {
         return Err(damaged());
     };
-    let mut tail = [0; TAIL_BYTES];
-    file.read_exact_at(&mut tail, end)?;
-    let (bytes, sum) = tail.split_at(8);
+    let mut footer = [0; FOOTER_BYTES];
+    file.read_exact_at(&mut footer, end)?;
+    let (bytes, checksum) = footer.split_at(8);
     let bytes = u64::from_le_bytes(bytes.try_into().expect("the slice has 8 bytes"));
-    let begin = end.checked_sub(bytes).filter(|at| *at >= HEAD_BYTES);
+    let begin = end.checked_sub(bytes).filter(|at| *at >= HEADER_BYTES);
     let begin = begin.ok_or_else(damaged)?;
     let mut index = vec![0; usize::try_from(bytes).map_err(|_| damaged())?];
     file.read_exact_at(&mut index, begin)?;
-    if crc32c::crc32c(&index).to_le_bytes() != sum {
+    if crc32c::crc32c(&index).to_le_bytes() != checksum {
         return Err(damaged());
     }
     decode(&index).map_err(|_| damaged())

@@ -1,7 +1,7 @@
 //! Manages a tree's value files and the values that are not flushed yet.
 
-use super::file::{self, HEAD_BYTES, Listed};
-use super::pointer::Place;
+use super::file::{self, HEADER_BYTES, IndexEntry};
+use super::pointer::ValuePointer;
 use crate::io::sync_dir;
 use crate::state::error::StoreError;
 use bytes::Bytes;
@@ -24,71 +24,71 @@ const SMALL_BYTES: u64 = 1 << 20;
 const SMALL_MAX: usize = 32;
 
 /// The buffered content of a value file that has not been written yet.
-struct Waiting {
+struct PendingFile {
     file: u64,
     /// The sequence number of the first batch with a value in this file.
-    since: u64,
-    index: Vec<Listed>,
+    first_seqno: u64,
+    index: Vec<IndexEntry>,
     values: Vec<Bytes>,
     end: u64,
 }
 
-impl Waiting {
-    fn new(file: u64) -> Waiting {
-        Waiting { file, since: 0, index: Vec::new(), values: Vec::new(), end: HEAD_BYTES }
+impl PendingFile {
+    fn new(file: u64) -> PendingFile {
+        PendingFile { file, first_seqno: 0, index: Vec::new(), values: Vec::new(), end: HEADER_BYTES }
     }
 
-    fn get(&self, place: &Place) -> Option<Bytes> {
-        let at = self.index.binary_search_by_key(&place.offset, |listed| listed.offset);
+    fn get(&self, pointer: &ValuePointer) -> Option<Bytes> {
+        let at = self.index.binary_search_by_key(&pointer.offset, |entry| entry.offset);
         at.ok().map(|at| self.values[at].clone())
     }
 }
 
 pub(super) struct State {
-    open: Waiting,
+    open: PendingFile,
     /// The pending files of sealed memtables, oldest first.
-    sealed: Vec<Arc<Waiting>>,
+    sealed: Vec<Arc<PendingFile>>,
     /// All files by number.
-    pub(super) files: BTreeMap<u64, Written>,
+    pub(super) files: BTreeMap<u64, FileInfo>,
     handles: HashMap<u64, Arc<File>>,
     /// Unreferenced files, each with the range of sequence numbers at which a read still needs it.
     pub(super) unused: BTreeMap<u64, Range<u64>>,
     /// All batches below this sequence number are durable.
     durable: u64,
     /// Dead bytes in the files that have not been written yet.
-    forgotten: BTreeMap<u64, u64>,
+    dead: BTreeMap<u64, u64>,
     pub(super) is_space_scarce: bool,
 }
 
 /// Metadata of a value file on disk.
-pub(super) struct Written {
+pub(super) struct FileInfo {
     /// The file size.
     pub(super) bytes: u64,
     /// See [`PendingFile::first_seqno`]. It is 0 after a restart.
-    since: u64,
+    first_seqno: u64,
     /// The file's usage, or `None` if it has not been checked since startup.
-    values: Option<Usage>,
+    usage: Option<Usage>,
 }
 
 /// The size of the values in a file.
 #[derive(Clone, Copy, Default)]
 struct Usage {
-    all: u64,
+    total: u64,
     /// Size of the values that no version refers to any more.
-    forgotten: u64,
+    dead: u64,
 }
 
-impl Written {
+impl FileInfo {
     /// Returns whether more than half of the file is dead, or more than a sixteenth if disk space is scarce.
     fn is_wasteful(&self, is_space_scarce: bool) -> bool {
-        let values = self.values;
-        values.is_some_and(|values| values.forgotten > values.all / if is_space_scarce { 16 } else { 2 })
+        let values = self.usage;
+        values.is_some_and(|values| values.dead > values.total / if is_space_scarce { 16 } else { 2 })
     }
 }
 
 impl State {
     /// Returns the files that are not scheduled for removal, in order.
-    pub(super) fn kept(&self) -> impl Iterator<Item = (u64, &Written)> {
+    pub(super) fn live_files(&self) -> impl Iterator<Item = (u64, &FileInfo)> {
         let files = self.files.iter().map(|(number, file)| (*number, file));
         files.filter(|(number, _)| !self.unused.contains_key(number))
     }
@@ -96,24 +96,24 @@ impl State {
     /// Returns the next file to rewrite. The one with the fewest live bytes comes first, because it needs the least
     /// free space.
     fn due(&self) -> Option<u64> {
-        let small = || self.kept().filter(|(_, file)| file.bytes < SMALL_BYTES);
-        let wasteful = self.kept().filter(|(_, file)| file.is_wasteful(self.is_space_scarce));
-        let wasteful = wasteful.min_by_key(|(_, file)| file.values.map(|it| it.all.saturating_sub(it.forgotten)));
+        let small = || self.live_files().filter(|(_, file)| file.bytes < SMALL_BYTES);
+        let wasteful = self.live_files().filter(|(_, file)| file.is_wasteful(self.is_space_scarce));
+        let wasteful = wasteful.min_by_key(|(_, file)| file.usage.map(|it| it.total.saturating_sub(it.dead)));
         let due = wasteful.or_else(|| small().next().filter(|_| small().count() > SMALL_MAX));
         due.map(|(number, _)| number)
     }
 }
 
 /// The value files of one tree.
-pub(super) struct Files {
+pub(super) struct ValueFiles {
     pub(super) dir: PathBuf,
     /// The files that existed when the tree was opened.
-    pub(super) found: BTreeSet<u64>,
+    pub(super) preexisting: BTreeSet<u64>,
     pub(super) state: Mutex<State>,
 }
 
-impl Files {
-    pub(super) fn open(dir: PathBuf) -> Result<Files, StoreError> {
+impl ValueFiles {
+    pub(super) fn open(dir: PathBuf) -> Result<ValueFiles, StoreError> {
         let mut files = BTreeMap::new();
         if dir.is_dir() {
             for entry in std::fs::read_dir(&dir)? {
@@ -121,7 +121,7 @@ impl Files {
                 match entry.file_name().to_str().map(str::parse) {
                     Some(Ok(number)) => {
                         let bytes = entry.metadata()?.len();
-                        let written = Written { bytes, since: 0, values: None };
+                        let written = FileInfo { bytes, first_seqno: 0, usage: None };
                         files.insert(number, written);
                     }
                     // This is a temporary file left by a crash.
@@ -130,39 +130,39 @@ impl Files {
             }
         }
         let next = files.keys().next_back().map_or(1, |last| last + 1);
-        let found = files.keys().copied().collect();
+        let preexisting = files.keys().copied().collect();
         let state = State {
-            open: Waiting::new(next),
+            open: PendingFile::new(next),
             sealed: Vec::new(),
             files,
             handles: HashMap::new(),
             unused: BTreeMap::new(),
             durable: 0,
-            forgotten: BTreeMap::new(),
+            dead: BTreeMap::new(),
             is_space_scarce: false,
         };
-        Ok(Files { dir, found, state: Mutex::new(state) })
+        Ok(ValueFiles { dir, preexisting, state: Mutex::new(state) })
     }
 
     /// Buffers the value of a version that batch `seqno` writes, and returns its pointer.
-    pub(super) fn add(&self, version: Vec<u8>, revision: Revision, value: &Bytes, number: u64) -> Place {
+    pub(super) fn add(&self, version: Vec<u8>, revision: Revision, value: &Bytes, seqno: u64) -> ValuePointer {
         let bytes = u32::try_from(value.len()).expect("value sizes are limited");
         let open = &mut self.state.lock().open;
         if open.values.is_empty() {
-            open.since = number;
+            open.first_seqno = seqno;
         }
         let offset = open.end;
         open.end += u64::from(bytes);
         open.values.push(value.clone());
-        open.index.push(Listed { version: version.into(), offset, bytes });
-        Place { revision, file: open.file, offset, bytes, sum: crc32c::crc32c(value) }
+        open.index.push(IndexEntry { version: version.into(), offset, bytes });
+        ValuePointer { revision, file: open.file, offset, bytes, checksum: crc32c::crc32c(value) }
     }
 
     /// Seals the pending file. Must be called when the active memtable is sealed.
     pub(super) fn seal(&self) {
         let mut state = self.state.lock();
         if !state.open.values.is_empty() {
-            let next = Waiting::new(state.open.file + 1);
+            let next = PendingFile::new(state.open.file + 1);
             let sealed = std::mem::replace(&mut state.open, next);
             state.sealed.push(Arc::new(sealed));
         }
@@ -193,8 +193,8 @@ impl Files {
             }
             let mut state = self.state.lock();
             let values =
-                Some(Usage { all: bytes - HEAD_BYTES, forgotten: state.forgotten.remove(&number).unwrap_or(0) });
-            let written = Written { bytes, since: next.since, values };
+                Some(Usage { total: bytes - HEADER_BYTES, dead: state.dead.remove(&number).unwrap_or(0) });
+            let written = FileInfo { bytes, first_seqno: next.first_seqno, usage: values };
             state.files.insert(number, written);
             state.sealed.remove(0);
         }
@@ -222,85 +222,85 @@ impl Files {
         self.state.lock().handles.remove(&number);
     }
 
-    pub(super) fn read(&self, place: &Place) -> Result<Bytes, StoreError> {
+    pub(super) fn read(&self, pointer: &ValuePointer) -> Result<Bytes, StoreError> {
         {
             let state = self.state.lock();
-            let sealed = state.sealed.iter().map(|waiting| &**waiting);
-            let mut waiting = sealed.chain([&state.open]);
-            if let Some(waiting) = waiting.find(|waiting| waiting.file == place.file)
-                && let Some(value) = waiting.get(place)
+            let sealed = state.sealed.iter().map(|pending| &**pending);
+            let mut pending = sealed.chain([&state.open]);
+            if let Some(pending) = pending.find(|pending| pending.file == pointer.file)
+                && let Some(value) = pending.get(pointer)
             {
                 return Ok(value);
             }
         }
         let damaged = || {
-            let path = file::path(&self.dir, place.file);
-            let at = place.offset;
+            let path = file::path(&self.dir, pointer.file);
+            let at = pointer.offset;
             StoreError::Damaged(format!("{}: corrupt value at byte {at}", path.display()))
         };
-        let mut value = vec![0; place.bytes as usize];
-        match self.handle(place.file)?.read_exact_at(&mut value, place.offset) {
+        let mut value = vec![0; pointer.bytes as usize];
+        match self.handle(pointer.file)?.read_exact_at(&mut value, pointer.offset) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(damaged()),
-            done => done?,
+            result => result?,
         }
-        if crc32c::crc32c(&value) != place.sum {
+        if crc32c::crc32c(&value) != pointer.checksum {
             return Err(damaged());
         }
         Ok(value.into())
     }
 
     /// Reads the index of a value file.
-    pub(super) fn index(&self, number: u64) -> Result<Vec<Listed>, StoreError> {
+    pub(super) fn index(&self, number: u64) -> Result<Vec<IndexEntry>, StoreError> {
         file::read_index(&self.dir, number)
     }
 
-    pub(super) fn forget(&self, place: &Place) {
+    pub(super) fn release(&self, pointer: &ValuePointer) {
         let mut state = self.state.lock();
-        let bytes = u64::from(place.bytes);
-        match state.files.get_mut(&place.file) {
+        let bytes = u64::from(pointer.bytes);
+        match state.files.get_mut(&pointer.file) {
             Some(file) => {
-                if let Some(values) = &mut file.values {
-                    values.forgotten += bytes;
+                if let Some(values) = &mut file.usage {
+                    values.dead += bytes;
                 }
             }
-            None => *state.forgotten.entry(place.file).or_default() += bytes,
+            None => *state.dead.entry(pointer.file).or_default() += bytes,
         }
     }
 
     /// Counts all values as unreferenced. That makes each file due for a check, which finds its real usage.
     pub(super) fn reset_usage(&self) {
-        let State { files, forgotten, open, sealed, .. } = &mut *self.state.lock();
+        let State { files, dead, open, sealed, .. } = &mut *self.state.lock();
         for file in files.values_mut() {
-            file.values = Some(Usage { all: file.bytes, forgotten: file.bytes });
+            file.usage = Some(Usage { total: file.bytes, dead: file.bytes });
         }
-        let waiting = sealed.iter().map(|waiting| &**waiting).chain([&*open]);
-        forgotten.extend(waiting.map(|waiting| (waiting.file, waiting.end)));
+        let pending = sealed.iter().map(|pending| &**pending).chain([&*open]);
+        dead.extend(pending.map(|pending| (pending.file, pending.end)));
     }
 
     /// Records how many bytes of a file's values are live. Returns whether the file should be rewritten.
-    pub(super) fn set_used(&self, number: u64, all: u64, used: u64) -> bool {
-        let forgotten = all.saturating_sub(used);
+    pub(super) fn set_used(&self, number: u64, total: u64, used: u64) -> bool {
+        let dead = total.saturating_sub(used);
         let mut state = self.state.lock();
         if let Some(file) = state.files.get_mut(&number) {
-            file.values = Some(Usage { all, forgotten });
+            file.usage = Some(Usage { total, dead });
         }
         state.due() == Some(number)
     }
 
     /// Returns the next file to check. With `include_unknown`, a file of unknown usage comes first, since it may be
     /// entirely dead.
-    pub(super) fn next_due(&self, also_unknown: bool) -> Option<u64> {
+    pub(super) fn next_due(&self, include_unknown: bool) -> Option<u64> {
         let state = self.state.lock();
-        let unknown = || state.kept().find(|(_, file)| file.values.is_none());
-        also_unknown.then(unknown).flatten().map(|(number, _)| number).or_else(|| state.due())
+        let unknown = || state.live_files().find(|(_, file)| file.usage.is_none());
+        include_unknown.then(unknown).flatten().map(|(number, _)| number).or_else(|| state.due())
     }
 
     /// Records that no read at `seqno` or later needs the file.
-    pub(super) fn set_unused(&self, file: u64, number: u64) {
+    pub(super) fn set_unused(&self, file: u64, seqno: u64) {
         let mut state = self.state.lock();
-        let since = state.files.get(&file).map_or(0, |file| file.since);
+        let first_seqno = state.files.get(&file).map_or(0, |file| file.first_seqno);
         // A read sees only the batches below its sequence number.
-        state.unused.insert(file, since + 1..number);
+        state.unused.insert(file, first_seqno + 1..seqno);
     }
 
     /// Removes the files that neither the durable tree nor `readers` need. All batches below `durable`, or below a

@@ -11,15 +11,15 @@ mod file;
 mod files;
 mod pointer;
 
-pub(super) use pointer::Place;
+pub(super) use pointer::ValuePointer;
 
-use super::engine::compaction_horizon::Horizon;
-use super::engine::{Engine, Held, Pair, Pairs};
+use super::engine::compaction_horizon::CompactionHorizon;
+use super::engine::{Engine, EngineSnapshot, Pair, Pairs};
 use super::error::StoreError;
 use super::keys;
 use crate::io::sync_dir;
 use bytes::Bytes;
-use files::Files;
+use files::ValueFiles;
 use mareedb_ipc::wire::{Revision, decode_first};
 use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
 use std::collections::BTreeMap;
@@ -40,40 +40,40 @@ pub(super) fn large_bytes() -> usize {
 }
 
 /// The keys of the versions that refer to a value file, each with the size of its value.
-pub(super) type Users = Vec<(Vec<u8>, u64)>;
+pub(super) type References = Vec<(Vec<u8>, u64)>;
 
 /// Missing value files by number, each with the error from reading it.
 pub(super) type Missing = BTreeMap<u64, StoreError>;
 
 /// An engine combined with the value files for its large values.
-pub(super) struct WithValues {
+pub(super) struct ValueStore {
     engine: Box<dyn Engine>,
-    files: Arc<Files>,
+    files: Arc<ValueFiles>,
     /// Whether large values go to value files, which releases before format level 1 cannot read.
     separates: AtomicBool,
 }
 
 /// Returns whether the value of `key` may go to a value file. Only versions qualify, except those that compaction
 /// drops, because the usage counters would miss the drop.
-fn may_be_apart(key: &[u8]) -> bool {
+fn is_separable(key: &[u8]) -> bool {
     matches!(key.first(), Some(b'd' | b'h')) && keys::superseded_at(key).is_none()
 }
 
 /// Replaces a pair's value pointer, if it has one, with the value itself.
-fn resolved(files: &Files, (key, value): Pair) -> Result<Pair, StoreError> {
-    match Place::decode(&value).filter(|_| may_be_apart(&key)) {
-        Some(place) => Ok((key, files.read(&place)?)),
+fn resolve(files: &ValueFiles, (key, value): Pair) -> Result<Pair, StoreError> {
+    match ValuePointer::decode(&value).filter(|_| is_separable(&key)) {
+        Some(pointer) => Ok((key, files.read(&pointer)?)),
         None => Ok((key, value)),
     }
 }
 
-impl WithValues {
+impl ValueStore {
     /// Wraps an engine whose files are in `dir`.
     ///
     /// # Errors
     /// Returns an error if disk I/O fails.
-    pub(super) fn over(engine: Box<dyn Engine>, dir: &Path) -> Result<WithValues, StoreError> {
-        Ok(WithValues { engine, files: Arc::new(Files::open(dir.join("values"))?), separates: AtomicBool::new(false) })
+    pub(super) fn with_engine(engine: Box<dyn Engine>, dir: &Path) -> Result<ValueStore, StoreError> {
+        Ok(ValueStore { engine, files: Arc::new(ValueFiles::open(dir.join("values"))?), separates: AtomicBool::new(false) })
     }
 
     /// Returns the underlying engine.
@@ -92,71 +92,71 @@ impl WithValues {
     }
 
     /// Like [`Engine::insert`], but separates large values. Returns the number of value bytes that now need flushing.
-    pub(super) fn insert(&self, key: Vec<u8>, value: &Bytes, number: u64) -> u64 {
+    pub(super) fn insert(&self, key: Vec<u8>, value: &Bytes, seqno: u64) -> u64 {
         let is_large = value.len() >= large_bytes() && self.separates();
-        let place = (is_large && may_be_apart(&key)).then(|| self.place(&key, value, number));
-        let Some((place, waits)) = place.flatten() else {
-            self.engine.insert(key, value, number);
+        let pointer = (is_large && is_separable(&key)).then(|| self.assign_pointer(&key, value, seqno));
+        let Some((pointer, is_buffered)) = pointer.flatten() else {
+            self.engine.insert(key, value, seqno);
             return value.len() as u64;
         };
-        self.engine.insert(key, &place.encode(), number);
-        if waits { place.bytes.into() } else { 0 }
+        self.engine.insert(key, &pointer.encode(), seqno);
+        if is_buffered { pointer.bytes.into() } else { 0 }
     }
 
     /// Returns the pointer for a version being written, and whether its value was newly buffered. Returns `None` if
     /// `value` is not an encoded version.
-    fn place(&self, key: &[u8], value: &Bytes, number: u64) -> Option<(Place, bool)> {
+    fn assign_pointer(&self, key: &[u8], value: &Bytes, seqno: u64) -> Option<(ValuePointer, bool)> {
         if let Some(older) = keys::parse_history(key) {
             // If the version was current until this batch, reuse its pointer.
-            let current = self.engine.get(&keys::current(&older.key), number);
-            let place = current.ok().flatten().and_then(|raw| Place::decode(&raw));
-            if let Some(place) = place.filter(|place| place.revision == older.revision) {
-                return Some((place, false));
+            let current = self.engine.get(&keys::current(&older.key), seqno);
+            let pointer = current.ok().flatten().and_then(|raw| ValuePointer::decode(&raw));
+            if let Some(pointer) = pointer.filter(|pointer| pointer.revision == older.revision) {
+                return Some((pointer, false));
             }
-            return Some((self.files.add(key.to_vec(), older.revision, value, number), true));
+            return Some((self.files.add(key.to_vec(), older.revision, value, seqno), true));
         }
         let ((_created, revision), _) = decode_first::<(Revision, Revision)>(value).ok()?;
         let version = keys::history(&key[1..], revision);
-        Some((self.files.add(version, revision, value, number), true))
+        Some((self.files.add(version, revision, value, seqno), true))
     }
 
     /// Like [`Engine::get`], but resolves value pointers.
-    pub(super) fn get(&self, key: &[u8], number: u64) -> Result<Option<Bytes>, StoreError> {
-        let Some(value) = self.engine.get(key, number)? else {
+    pub(super) fn get(&self, key: &[u8], seqno: u64) -> Result<Option<Bytes>, StoreError> {
+        let Some(value) = self.engine.get(key, seqno)? else {
             return Ok(None);
         };
-        match Place::decode(&value).filter(|_| may_be_apart(key)) {
-            Some(place) => self.files.read(&place).map(Some),
+        match ValuePointer::decode(&value).filter(|_| is_separable(key)) {
+            Some(pointer) => self.files.read(&pointer).map(Some),
             None => Ok(Some(value)),
         }
     }
 
     /// Returns a version's value pointer, or `None` if the value is inline or the version does not exist.
-    pub(super) fn place_of(&self, key: &[u8], number: u64) -> Result<Option<Place>, StoreError> {
-        let value = self.engine.get(key, number)?;
-        Ok(value.and_then(|value| Place::decode(&value)))
+    pub(super) fn pointer_of(&self, key: &[u8], seqno: u64) -> Result<Option<ValuePointer>, StoreError> {
+        let value = self.engine.get(key, seqno)?;
+        Ok(value.and_then(|value| ValuePointer::decode(&value)))
     }
 
     /// Like [`Engine::range`], but resolves value pointers.
-    pub(super) fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs {
-        self.range_of(from, to, number, |_| true)
+    pub(super) fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, seqno: u64) -> Pairs {
+        self.filtered_range(from, to, seqno, |_| true)
     }
 
     /// Like [`Self::range`], but skips the keys that `is_wanted` rejects, without loading their values.
-    pub(super) fn range_of(
+    pub(super) fn filtered_range(
         &self,
         from: Bound<Vec<u8>>,
         to: Bound<Vec<u8>>,
-        number: u64,
+        seqno: u64,
         mut is_wanted: impl FnMut(&[u8]) -> bool + 'static,
     ) -> Pairs {
         let files = self.files.clone();
-        let pairs = self.engine.range(from, to, number);
+        let pairs = self.engine.range(from, to, seqno);
         let wanted = pairs.filter(move |pair| {
             let key = pair.as_ref().map(|(key, _)| &key[..]);
             key.map_or(true, &mut is_wanted)
         });
-        Box::new(wanted.map(move |pair| resolved(&files, pair?)))
+        Box::new(wanted.map(move |pair| resolve(&files, pair?)))
     }
 
     /// Searches for value files that the tree refers to but that did not exist when it was opened. No file list covers
@@ -170,21 +170,21 @@ impl WithValues {
         &self,
         from: Vec<u8>,
         bytes_max: u64,
-        number: u64,
+        seqno: u64,
     ) -> Result<(Missing, Option<Vec<u8>>), StoreError> {
         let (mut missing, mut bytes) = (BTreeMap::new(), 0);
-        for pair in self.engine.range(Bound::Included(from), Bound::Unbounded, number) {
+        for pair in self.engine.range(Bound::Included(from), Bound::Unbounded, seqno) {
             let (key, value) = pair?;
             if bytes >= bytes_max {
                 return Ok((missing, Some(key)));
             }
             bytes += (key.len() + value.len()) as u64;
-            let place = Place::decode(&value).filter(|_| may_be_apart(&key));
-            if let Some(place) = place.filter(|place| !self.files.found.contains(&place.file)) {
+            let pointer = ValuePointer::decode(&value).filter(|_| is_separable(&key));
+            if let Some(pointer) = pointer.filter(|pointer| !self.files.preexisting.contains(&pointer.file)) {
                 // A file with that number may have been written since. The checksum shows whether it is the right one.
-                bytes += u64::from(place.bytes);
-                if let Err(error) = self.files.read(&place) {
-                    missing.entry(place.file).or_insert(error);
+                bytes += u64::from(pointer.bytes);
+                if let Err(error) = self.files.read(&pointer) {
+                    missing.entry(pointer.file).or_insert(error);
                 }
             }
         }
@@ -192,11 +192,11 @@ impl WithValues {
     }
 
     /// Like [`Engine::snapshot`], but resolves value pointers. The caller must keep the value files from being removed.
-    pub(super) fn hold(&self, number: u64) -> Held {
-        let (held, files) = (self.engine.hold(number), self.files.clone());
+    pub(super) fn snapshot(&self, seqno: u64) -> EngineSnapshot {
+        let (view, files) = (self.engine.snapshot(seqno), self.files.clone());
         Box::new(move |from, to| {
             let files = files.clone();
-            Box::new(held(from, to).map(move |pair| resolved(&files, pair?)))
+            Box::new(view(from, to).map(move |pair| resolve(&files, pair?)))
         })
     }
 
@@ -220,7 +220,7 @@ impl WithValues {
     }
 
     /// Flushes without the history before `horizon`, and with less free space than [`Self::flush`] requires.
-    pub(super) fn flush_for_cleanup(&self, horizon: Horizon, watermark: u64) -> Result<(), StoreError> {
+    pub(super) fn flush_for_cleanup(&self, horizon: CompactionHorizon, watermark: u64) -> Result<(), StoreError> {
         self.engine.lsm().check_cleanup_flush(horizon, self.files.sealed_bytes())?;
         self.files.flush()?;
         self.engine.lsm().flush_for_cleanup(horizon, watermark)
@@ -232,8 +232,8 @@ impl WithValues {
     }
 
     /// Counts a value as dead once no version refers to it.
-    pub(super) fn forget(&self, place: &Place) {
-        self.files.forget(place);
+    pub(super) fn release(&self, pointer: &ValuePointer) {
+        self.files.release(pointer);
     }
 
     /// Sets whether disk space is scarce, in which case files are rewritten for a smaller gain.
@@ -247,37 +247,37 @@ impl WithValues {
     }
 
     /// Returns the next file to check or rewrite. With `include_unknown`, files of unknown usage come first.
-    pub(super) fn next_due(&self, also_unknown: bool) -> Option<u64> {
-        self.files.next_due(also_unknown)
+    pub(super) fn next_due(&self, include_unknown: bool) -> Option<u64> {
+        self.files.next_due(include_unknown)
     }
 
     /// Returns the versions that refer to a file at `seqno`, and whether the file should be rewritten.
-    pub(super) fn users(&self, file: u64, number: u64) -> Result<(Users, bool), StoreError> {
-        let mut users = Vec::new();
-        let (mut all, mut used) = (0, 0);
-        for listed in self.files.index(file)? {
-            let version = listed.version.to_vec();
+    pub(super) fn references(&self, file: u64, seqno: u64) -> Result<(References, bool), StoreError> {
+        let mut references = Vec::new();
+        let (mut total, mut used) = (0, 0);
+        for entry in self.files.index(file)? {
+            let version = entry.version.to_vec();
             let user_key =
                 keys::parse_history(&version).ok_or_else(|| StoreError::Damaged("invalid history key".into()))?.key;
-            let bytes = u64::from(listed.bytes);
-            all += bytes;
+            let bytes = u64::from(entry.bytes);
+            total += bytes;
             for key in [keys::current(&user_key), version] {
-                let place = self.place_of(&key, number)?;
-                if place.is_some_and(|at| (at.file, at.offset) == (file, listed.offset)) {
-                    users.push((key, bytes));
+                let pointer = self.pointer_of(&key, seqno)?;
+                if pointer.is_some_and(|at| (at.file, at.offset) == (file, entry.offset)) {
+                    references.push((key, bytes));
                     used += bytes;
                 }
             }
         }
-        let is_due = self.files.set_used(file, all, used);
-        Ok((users, is_due))
+        let is_due = self.files.set_used(file, total, used);
+        Ok((references, is_due))
     }
 
     /// Records that no read at `seqno` or later needs the file.
-    pub(super) fn set_unused(&self, file: u64, number: u64) -> Result<(), StoreError> {
-        self.files.set_unused(file, number);
+    pub(super) fn set_unused(&self, file: u64, seqno: u64) -> Result<(), StoreError> {
+        self.files.set_unused(file, seqno);
         if failpoint(Failpoint::ValuesEarly) {
-            return self.remove_unused(number, &[]);
+            return self.remove_unused(seqno, &[]);
         }
         Ok(())
     }
@@ -300,7 +300,7 @@ impl WithValues {
     pub(super) fn files(&self) -> Vec<(PathBuf, u64)> {
         let path = |number| file::path(&self.files.dir, number);
         let state = self.files.state.lock();
-        let numbers = state.kept().map(|(number, _)| number);
+        let numbers = state.live_files().map(|(number, _)| number);
         numbers.map(|number| (path(number), number)).collect()
     }
 

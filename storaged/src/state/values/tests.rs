@@ -1,7 +1,7 @@
 use super::*;
 use crate::state::engine::Lsm;
 use crate::state::records::Version;
-use file::HEAD;
+use file::HEADER;
 use lsm_tree::Cache;
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::encode;
@@ -12,9 +12,9 @@ use tempfile::TempDir;
 
 const KEYS: u8 = 4;
 
-fn open(dir: &Path) -> WithValues {
+fn open(dir: &Path) -> ValueStore {
     let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
-    let values = WithValues::over(Box::new(Lsm::open(dir, cache).unwrap()), dir).unwrap();
+    let values = ValueStore::with_engine(Box::new(Lsm::open(dir, cache).unwrap()), dir).unwrap();
     values.separate();
     values
 }
@@ -28,40 +28,40 @@ fn version(revision: u64, bytes: usize) -> Bytes {
         version: revision,
         value: Some(value),
         expiry: None,
-        by: String::new(),
+        user: String::new(),
     };
     encode(&version).into()
 }
 
 /// Writes the next version of a key, and moves the previous one to the history.
-fn put(values: &WithValues, key: &[u8], revision: u64, bytes: usize) {
-    let number = values.engine().take_number();
+fn put(values: &ValueStore, key: &[u8], revision: u64, bytes: usize) {
+    let seqno = values.engine().allocate_seqno();
     let current = keys::current(key);
-    if let Some(before) = values.get(&current, number).unwrap() {
+    if let Some(before) = values.get(&current, seqno).unwrap() {
         let ((_, at), _) = decode_first::<(Revision, Revision)>(&before).unwrap();
-        values.insert(keys::history(key, at), &before, number);
+        values.insert(keys::history(key, at), &before, seqno);
     }
-    values.insert(current, &version(revision, bytes), number);
+    values.insert(current, &version(revision, bytes), seqno);
 }
 
-fn flush(values: &WithValues) {
+fn flush(values: &ValueStore) {
     values.rotate();
     values.flush(0).unwrap();
 }
 
-fn read(values: &WithValues, key: &[u8]) -> Option<Bytes> {
-    values.get(key, values.engine().next_number()).unwrap()
+fn read(values: &ValueStore, key: &[u8]) -> Option<Bytes> {
+    values.get(key, values.engine().next_seqno()).unwrap()
 }
 
 #[test]
-fn a_place_is_never_taken_for_a_version_and_comes_back() {
-    let place = Place { revision: Revision(u64::MAX), file: 2, offset: 3, bytes: 4, sum: 5 };
-    let encoded = place.encode();
-    assert_eq!(Place::decode(&encoded), Some(place));
+fn a_pointer_round_trips_and_is_never_mistaken_for_a_version() {
+    let pointer = ValuePointer { revision: Revision(u64::MAX), file: 2, offset: 3, bytes: 4, checksum: 5 };
+    let encoded = pointer.encode();
+    assert_eq!(ValuePointer::decode(&encoded), Some(pointer));
     assert!(decode_first::<Revision>(&encoded).is_err());
-    assert_eq!(Place::decode(&encoded[1..]), None);
+    assert_eq!(ValuePointer::decode(&encoded[1..]), None);
     for value in [version(u64::MAX, 0), version(u64::MAX, 27), Bytes::new()] {
-        assert_eq!(Place::decode(&value), None);
+        assert_eq!(ValuePointer::decode(&value), None);
     }
 }
 
@@ -73,12 +73,12 @@ fn a_superseded_value_stays_where_it_is_and_is_written_once() {
         put(&values, b"key", revision, 10_000);
         flush(&values);
     }
-    let now = values.engine().next_number();
-    let place = |key: &[u8]| values.place_of(key, now).unwrap().unwrap().file;
-    assert_eq!(place(b"dkey"), 3);
+    let now = values.engine().next_seqno();
+    let pointer = |key: &[u8]| values.pointer_of(key, now).unwrap().unwrap().file;
+    assert_eq!(pointer(b"dkey"), 3);
     for revision in 1..=2 {
         let key = keys::history(b"key", Revision(revision));
-        assert_eq!(place(&key), revision);
+        assert_eq!(pointer(&key), revision);
         assert_eq!(read(&values, &key), Some(version(revision, 10_000)));
     }
     let state = values.files.state.lock();
@@ -87,79 +87,79 @@ fn a_superseded_value_stays_where_it_is_and_is_written_once() {
 }
 
 #[test]
-fn values_are_read_while_they_wait_from_files_and_after_a_restart() {
+fn values_are_readable_when_buffered_flushed_and_after_a_restart() {
     let dir = TempDir::new().unwrap();
     let values = open(dir.path());
-    let all = |values: &WithValues| {
-        let now = values.engine().next_number();
+    let read_all = |values: &ValueStore| {
+        let now = values.engine().next_seqno();
         let pairs = values.range(Bound::Unbounded, Bound::Unbounded, now);
         pairs.map(Result::unwrap).collect::<Vec<_>>()
     };
     put(&values, b"a", 1, 1000);
     put(&values, b"b", 2, 1);
     put(&values, b"a", 3, 2000);
-    let expected = all(&values);
+    let expected = read_all(&values);
     assert_eq!(expected.len(), 3);
     assert_eq!(expected[0], (b"da".to_vec(), version(3, 2000)));
     values.rotate();
-    assert_eq!(all(&values), expected);
+    assert_eq!(read_all(&values), expected);
     values.flush(0).unwrap();
-    assert_eq!(all(&values), expected);
+    assert_eq!(read_all(&values), expected);
     drop(values);
     // Simulate a partial file left by a crash.
     fs::write(dir.path().join("values/new-2"), b"MAREE").unwrap();
     let values = open(dir.path());
-    assert_eq!(all(&values), expected);
+    assert_eq!(read_all(&values), expected);
     assert_eq!(fs::read_dir(dir.path().join("values")).unwrap().count(), 1);
 }
 
 #[test]
-fn every_flipped_bit_and_a_missing_file_is_damage_with_its_name() {
+fn corrupt_and_missing_files_are_reported_by_name() {
     let dir = TempDir::new().unwrap();
     let values = open(dir.path());
     put(&values, b"key", 1, 100);
     flush(&values);
     drop(values);
     let path = dir.path().join("values/1");
-    let whole = fs::read(&path).unwrap();
-    let number = u64::MAX;
-    let named = |done: Result<(), StoreError>| match done {
-        Err(StoreError::Damaged(why)) => why.contains("values/1"),
+    let original = fs::read(&path).unwrap();
+    let seqno = u64::MAX;
+    let names_file = |result: Result<(), StoreError>| match result {
+        Err(StoreError::Damaged(reason)) => reason.contains("values/1"),
         _ => false,
     };
-    for bit in 8 * HEAD.len()..8 * whole.len() {
-        let mut bad = whole.clone();
+    for bit in 8 * HEADER.len()..8 * original.len() {
+        let mut bad = original.clone();
         bad[bit / 8] ^= 1 << (bit % 8);
         fs::write(&path, bad).unwrap();
         let values = open(dir.path());
-        let read = values.get(b"dkey", number).map(drop);
-        let index = values.users(1, number).map(drop);
-        assert!(named(read) || named(index), "bit {bit}");
+        let read = values.get(b"dkey", seqno).map(drop);
+        let index = values.references(1, seqno).map(drop);
+        assert!(names_file(read) || names_file(index), "bit {bit}");
     }
-    for bytes in 0..whole.len() {
-        fs::write(&path, &whole[..bytes]).unwrap();
-        assert!(named(open(dir.path()).users(1, number).map(drop)));
+    for bytes in 0..original.len() {
+        fs::write(&path, &original[..bytes]).unwrap();
+        assert!(names_file(open(dir.path()).references(1, seqno).map(drop)));
     }
     let values = open(dir.path());
     fs::remove_file(&path).unwrap();
-    assert!(named(values.get(b"dkey", number).map(drop)));
+    assert!(names_file(values.get(b"dkey", seqno).map(drop)));
 }
 
 #[test]
-fn sm_13_a_file_goes_when_neither_the_disk_nor_a_read_needs_it() {
+fn sm_13_a_file_is_removed_once_neither_the_durable_tree_nor_a_read_needs_it() {
     let dir = TempDir::new().unwrap();
     let values = open(dir.path());
     let files = || fs::read_dir(dir.path().join("values")).unwrap().count();
     put(&values, b"key", 1, 100);
     flush(&values);
-    let number = values.engine().take_number();
-    assert_eq!(values.users(1, number).unwrap().0.len(), 1);
-    values.engine().remove(b"dkey".to_vec(), number);
-    let after = number + 1;
-    assert!(values.users(1, after).unwrap().0.is_empty());
+    let seqno = values.engine().allocate_seqno();
+    assert_eq!(values.references(1, seqno).unwrap().0.len(), 1);
+    values.engine().remove(b"dkey".to_vec(), seqno);
+    let after = seqno + 1;
+    assert!(values.references(1, after).unwrap().0.is_empty());
     values.set_unused(1, after).unwrap();
     assert_eq!(values.unused_bytes(&[after]), values.files.state.lock().files[&1].bytes);
-    for (durable, reader) in [(number, after), (after, number)] {
+    for (durable, reader) in [(seqno, after), (after, seqno)] {
         values.remove_unused(durable, &[reader]).unwrap();
         assert_eq!(files(), 1, "{durable} {reader}");
     }
@@ -174,7 +174,7 @@ proptest! {
 
     /// Every version reads back unchanged across any sequence of flushes and restarts.
     #[test]
-    fn versions_come_back(steps in prop::collection::vec((0..KEYS, 0_usize..120, 0..6_u8), 1..40)) {
+    fn versions_round_trip(steps in prop::collection::vec((0..KEYS, 0_usize..120, 0..6_u8), 1..40)) {
         let dir = TempDir::new().unwrap();
         let mut values = open(dir.path());
         let mut expected = BTreeMap::new();
@@ -198,7 +198,7 @@ proptest! {
     }
 
     #[test]
-    fn an_index_of_any_bytes_is_damage_or_an_index(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
+    fn an_index_of_arbitrary_bytes_is_reported_as_damage(bytes in prop::collection::vec(any::<u8>(), 0..200)) {
         let dir = TempDir::new().unwrap();
         fs::write(dir.path().join("1"), bytes).unwrap();
         prop_assert!(matches!(file::read_index(dir.path(), 1), Err(StoreError::Damaged(_))));
@@ -207,14 +207,14 @@ proptest! {
 
 /// Every release from format level 1 on reads and writes these bytes.
 #[test]
-fn places_and_files_have_the_bytes_that_they_always_had() {
+fn pointer_and_file_encodings_are_stable() {
     let dir = TempDir::new().unwrap();
     let values = open(dir.path());
     put(&values, b"k", 1, 20);
     flush(&values);
-    let place = values.place_of(b"dk", u64::MAX).unwrap().unwrap();
+    let pointer = values.pointer_of(b"dk", u64::MAX).unwrap().unwrap();
     let encoded = hex("ffffffffffffffffffff 0100000000000000 0100000000000000 0c00000000000000 19000000 7d819b9d");
-    assert_eq!(place.encode()[..], encoded);
+    assert_eq!(pointer.encode()[..], encoded);
     let version = "01 01 01 01 14 0101010101010101010101010101010101010101";
     let index = "01 0c 686b0001fffffffffffffffe 0c 19";
     let file = format!("4d41524545 56414c 00000000 {version} {index} 1000000000000000 42a5d8be");

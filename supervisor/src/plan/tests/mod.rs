@@ -8,17 +8,17 @@ const G: Role = Role::Gateway;
 const C: Role = Role::Consensus;
 const S: Role = Role::Storage;
 
-pub(super) struct Trial {
+pub(super) struct Fixture {
     pub(super) state: State,
     pub(super) now: Millis,
 }
 
-impl Trial {
-    fn started() -> Trial {
-        let mut trial = Trial { state: State::new(RestartPolicy::default()), now: 0 };
-        let actions = trial.event(Event::Tick);
+impl Fixture {
+    fn started() -> Fixture {
+        let mut fixture = Fixture { state: State::new(RestartPolicy::default()), now: 0 };
+        let actions = fixture.event(Event::Tick);
         assert_eq!(actions, [Action::Spawn(S), Action::Spawn(C), Action::Spawn(G)]);
-        trial
+        fixture
     }
 
     pub(super) fn event(&mut self, event: Event) -> Vec<Action> {
@@ -51,157 +51,157 @@ impl Trial {
 
 #[test]
 fn the_first_restart_is_immediate() {
-    let mut trial = Trial::started();
-    trial.now = 5;
-    assert_eq!(trial.crash(G), [Action::Spawn(G)]);
+    let mut fixture = Fixture::started();
+    fixture.now = 5;
+    assert_eq!(fixture.crash(G), [Action::Spawn(G)]);
 }
 
 #[test]
 fn restarts_after_short_runs_are_delayed_up_to_the_cap() {
-    let mut trial = Trial::started();
-    assert_eq!(trial.crash(C), [Action::Spawn(C)]);
-    let mut pauses = Vec::new();
+    let mut fixture = Fixture::started();
+    assert_eq!(fixture.crash(C), [Action::Spawn(C)]);
+    let mut delays = Vec::new();
     for _ in 0..9 {
-        assert_eq!(trial.crash(C), []);
-        assert!(trial.is_backing_off(C));
-        let (pause, actions) = trial.wait();
+        assert_eq!(fixture.crash(C), []);
+        assert!(fixture.is_backing_off(C));
+        let (delay, actions) = fixture.wait();
         assert_eq!(actions, [Action::Spawn(C)]);
-        pauses.push(pause);
+        delays.push(delay);
     }
-    assert_eq!(pauses, [50, 100, 200, 400, 800, 1600, 2000, 2000, 2000]);
+    assert_eq!(delays, [50, 100, 200, 400, 800, 1600, 2000, 2000, 2000]);
 }
 
 #[test]
-fn a_second_of_service_resets_the_back_off() {
-    let mut trial = Trial::started();
+fn one_second_of_uptime_resets_the_backoff() {
+    let mut fixture = Fixture::started();
     for _ in 0..5 {
-        trial.crash(S);
-        if trial.state.wake_at().is_some() {
-            trial.wait();
+        fixture.crash(S);
+        if fixture.state.wake_at().is_some() {
+            fixture.wait();
         }
     }
-    trial.serve(S, 1000);
-    assert_eq!(trial.crash(S), [Action::Spawn(S)]);
+    fixture.serve(S, 1000);
+    assert_eq!(fixture.crash(S), [Action::Spawn(S)]);
     // A run that never serves is short, however long it lasts.
-    assert_eq!(trial.crash(S), [Action::Spawn(S)]);
-    trial.now += 60_000;
-    assert_eq!(trial.crash(S), []);
+    assert_eq!(fixture.crash(S), [Action::Spawn(S)]);
+    fixture.now += 60_000;
+    assert_eq!(fixture.crash(S), []);
 }
 
 #[test]
-fn twenty_deaths_in_a_minute_restart_all_three_over_new_links_and_again_end_the_node() {
-    let mut trial = Trial::started();
+fn twenty_crashes_in_a_minute_escalate_and_twenty_more_stop_the_node() {
+    let mut fixture = Fixture::started();
     for _ in 0..19 {
-        trial.serve(G, 1500);
-        assert_eq!(trial.crash(G), [Action::Spawn(G)]);
+        fixture.serve(G, 1500);
+        assert_eq!(fixture.crash(G), [Action::Spawn(G)]);
     }
-    trial.serve(G, 1500);
+    fixture.serve(G, 1500);
     assert_eq!(
-        trial.crash(G),
+        fixture.crash(G),
         [Action::Escalate(G), Action::Kill(S, KillReason::Escalation), Action::Kill(C, KillReason::Escalation),]
     );
-    assert_eq!(trial.crash(S), [Action::RenewLinks(S, G)]);
+    assert_eq!(fixture.crash(S), [Action::RenewLinks(S, G)]);
     assert_eq!(
-        trial.crash(C),
+        fixture.crash(C),
         [Action::RenewLinks(S, C), Action::RenewLinks(C, G), Action::Spawn(S), Action::Spawn(C), Action::Spawn(G),]
     );
     for _ in 0..19 {
-        trial.serve(C, 1500);
-        assert_eq!(trial.crash(C), [Action::Spawn(C)]);
+        fixture.serve(C, 1500);
+        assert_eq!(fixture.crash(C), [Action::Spawn(C)]);
     }
-    trial.serve(C, 1500);
-    assert_eq!(trial.crash(C), [Action::Terminate(G)]);
-    assert_eq!(trial.crash(G), [Action::Terminate(S)]);
-    assert_eq!(trial.crash(S), [Action::Finish(ExitCode::CrashLoop)]);
+    fixture.serve(C, 1500);
+    assert_eq!(fixture.crash(C), [Action::Terminate(G)]);
+    assert_eq!(fixture.crash(G), [Action::Terminate(S)]);
+    assert_eq!(fixture.crash(S), [Action::Finish(ExitCode::CrashLoop)]);
 }
 
 #[test]
-fn deaths_outside_the_window_do_not_count() {
-    let mut trial = Trial::started();
+fn crashes_outside_the_window_do_not_count() {
+    let mut fixture = Fixture::started();
     for _ in 0..100 {
-        trial.serve(G, 3200);
-        assert_eq!(trial.crash(G), [Action::Spawn(G)]);
+        fixture.serve(G, 3200);
+        assert_eq!(fixture.crash(G), [Action::Spawn(G)]);
     }
 }
 
 #[test]
-fn an_escalation_long_ago_does_not_end_the_node() {
-    let mut trial = Trial::started();
+fn an_old_escalation_does_not_stop_the_node() {
+    let mut fixture = Fixture::started();
     for round in 0..3 {
         for _ in 0..19 {
-            trial.serve(G, 1500);
-            trial.crash(G);
+            fixture.serve(G, 1500);
+            fixture.crash(G);
         }
-        trial.serve(G, 1500);
-        assert_eq!(trial.crash(G)[0], Action::Escalate(G), "round {round}");
-        trial.crash(S);
-        trial.crash(C);
-        trial.now += 600_000;
+        fixture.serve(G, 1500);
+        assert_eq!(fixture.crash(G)[0], Action::Escalate(G), "round {round}");
+        fixture.crash(S);
+        fixture.crash(C);
+        fixture.now += 600_000;
     }
 }
 
 #[test]
 fn a_corrupt_link_takes_both_ends_down_before_it_is_replaced() {
-    let mut trial = Trial::started();
+    let mut fixture = Fixture::started();
     let cause = ExitCause::CorruptLink { blamed: C, other: S };
-    assert_eq!(trial.event(Event::Exited(S, cause)), [Action::Kill(C, KillReason::LinkReplaced)]);
-    assert_eq!(trial.event(Event::Tick), []);
-    assert_eq!(trial.crash(C), [Action::RenewLinks(C, S), Action::Spawn(S), Action::Spawn(C)]);
-    assert_eq!(trial.state.daemons[index_of(C)].deaths.len(), 1);
-    assert_eq!(trial.state.daemons[index_of(S)].deaths.len(), 0);
+    assert_eq!(fixture.event(Event::Exited(S, cause)), [Action::Kill(C, KillReason::LinkReplaced)]);
+    assert_eq!(fixture.event(Event::Tick), []);
+    assert_eq!(fixture.crash(C), [Action::RenewLinks(C, S), Action::Spawn(S), Action::Spawn(C)]);
+    assert_eq!(fixture.state.daemons[index_of(C)].crashes.len(), 1);
+    assert_eq!(fixture.state.daemons[index_of(S)].crashes.len(), 0);
 }
 
 #[test]
 fn both_ends_may_report_the_same_link() {
-    let mut trial = Trial::started();
+    let mut fixture = Fixture::started();
     let cause = ExitCause::CorruptLink { blamed: C, other: S };
-    trial.event(Event::Exited(S, cause));
+    fixture.event(Event::Exited(S, cause));
     // Before the kill took effect, consensusd exited on its own and reported the same corruption.
-    let actions = trial.event(Event::Exited(C, cause));
+    let actions = fixture.event(Event::Exited(C, cause));
     assert_eq!(actions[0], Action::RenewLinks(C, S));
     assert_eq!(actions.iter().filter(|a| matches!(a, Action::RenewLinks(..))).count(), 1);
 }
 
 #[test]
 fn a_daemon_that_cannot_attach_gets_all_its_links_replaced() {
-    let mut trial = Trial::started();
+    let mut fixture = Fixture::started();
     assert_eq!(
-        trial.event(Event::Exited(C, ExitCause::CorruptAttach)),
+        fixture.event(Event::Exited(C, ExitCause::CorruptAttach)),
         [Action::Kill(S, KillReason::LinkReplaced), Action::Kill(G, KillReason::LinkReplaced),]
     );
-    assert_eq!(trial.crash(G), [Action::RenewLinks(C, G), Action::Spawn(G)]);
-    assert_eq!(trial.crash(S), [Action::RenewLinks(C, S), Action::Spawn(S), Action::Spawn(C)]);
+    assert_eq!(fixture.crash(G), [Action::RenewLinks(C, G), Action::Spawn(G)]);
+    assert_eq!(fixture.crash(S), [Action::RenewLinks(C, S), Action::Spawn(S), Action::Spawn(C)]);
 }
 
 #[test]
-fn a_silent_daemon_is_killed_counted_once_and_restarted() {
-    let mut trial = Trial::started();
-    trial.serve(S, 5000);
-    assert_eq!(trial.event(Event::Silent(S, 1000)), [Action::Kill(S, KillReason::Hung)]);
-    assert_eq!(trial.event(Event::Silent(S, 1000)), []);
-    assert_eq!(trial.crash(S), [Action::Spawn(S)]);
-    assert_eq!(trial.state.daemons[index_of(S)].deaths.len(), 1);
+fn a_hung_daemon_is_killed_counted_once_and_restarted() {
+    let mut fixture = Fixture::started();
+    fixture.serve(S, 5000);
+    assert_eq!(fixture.event(Event::Hung(S, 1000)), [Action::Kill(S, KillReason::Hung)]);
+    assert_eq!(fixture.event(Event::Hung(S, 1000)), []);
+    assert_eq!(fixture.crash(S), [Action::Spawn(S)]);
+    assert_eq!(fixture.state.daemons[index_of(S)].crashes.len(), 1);
 }
 
 #[test]
-fn the_second_exit_that_needs_an_operator_ends_the_node() {
-    let mut trial = Trial::started();
+fn the_second_exit_that_needs_an_operator_stops_the_node() {
+    let mut fixture = Fixture::started();
     let damaged = ExitCause::NeedsOperator(ExitCode::LogDamaged);
-    assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Spawn(S)]);
-    assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Terminate(G)]);
-    trial.crash(G);
-    assert_eq!(trial.crash(C), [Action::Finish(ExitCode::LogDamaged)]);
+    assert_eq!(fixture.event(Event::Exited(S, damaged)), [Action::Spawn(S)]);
+    assert_eq!(fixture.event(Event::Exited(S, damaged)), [Action::Terminate(G)]);
+    fixture.crash(G);
+    assert_eq!(fixture.crash(C), [Action::Finish(ExitCode::LogDamaged)]);
 }
 
 /// STO-FAULT
 #[test]
-fn a_disk_fault_ends_the_node_at_once() {
-    let mut trial = Trial::started();
-    trial.serve(S, 5000);
+fn a_disk_fault_stops_the_node_immediately() {
+    let mut fixture = Fixture::started();
+    fixture.serve(S, 5000);
     let damaged = ExitCause::NeedsOperator(ExitCode::DiskFault);
-    assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Terminate(G)]);
-    trial.crash(G);
-    assert_eq!(trial.crash(C), [Action::Finish(ExitCode::DiskFault)]);
+    assert_eq!(fixture.event(Event::Exited(S, damaged)), [Action::Terminate(G)]);
+    fixture.crash(G);
+    assert_eq!(fixture.crash(C), [Action::Finish(ExitCode::DiskFault)]);
 }
 
 /// STO-FAULT
@@ -209,173 +209,173 @@ fn a_disk_fault_ends_the_node_at_once() {
 fn a_disk_fault_counts_while_the_daemon_is_stopped_or_killed() {
     let damaged = ExitCause::NeedsOperator(ExitCode::DiskFault);
     // The fault occurs during the final flush.
-    let mut trial = Trial::started();
-    trial.event(Event::Stop);
-    trial.crash(G);
-    assert_eq!(trial.crash(C), [Action::Terminate(S)]);
-    assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Finish(ExitCode::DiskFault)]);
+    let mut fixture = Fixture::started();
+    fixture.event(Event::Stop);
+    fixture.crash(G);
+    assert_eq!(fixture.crash(C), [Action::Terminate(S)]);
+    assert_eq!(fixture.event(Event::Exited(S, damaged)), [Action::Finish(ExitCode::DiskFault)]);
     // storaged is killed while it marks the data directory on a failing disk.
-    let orders = [Event::Silent(S, 60_000), Event::Exited(C, ExitCause::CorruptAttach)];
-    for order in orders {
-        let mut trial = Trial::started();
-        assert!(matches!(trial.event(order)[..], [Action::Kill(S, _), ..]));
-        let actions = trial.event(Event::Exited(S, damaged));
-        assert!(trial.state.is_shutting_down(), "{order:?}");
+    let triggers = [Event::Hung(S, 60_000), Event::Exited(C, ExitCause::CorruptAttach)];
+    for trigger in triggers {
+        let mut fixture = Fixture::started();
+        assert!(matches!(fixture.event(trigger)[..], [Action::Kill(S, _), ..]));
+        let actions = fixture.event(Event::Exited(S, damaged));
+        assert!(fixture.state.is_shutting_down(), "{trigger:?}");
         assert!(!actions.contains(&Action::Spawn(S)), "{actions:?}");
     }
     // storaged is killed by a second stop request.
-    let mut trial = Trial::started();
-    trial.event(Event::Stop);
-    trial.event(Event::Stop);
-    trial.event(Event::Exited(S, damaged));
-    trial.crash(G);
-    assert_eq!(trial.crash(C), [Action::Finish(ExitCode::DiskFault)]);
+    let mut fixture = Fixture::started();
+    fixture.event(Event::Stop);
+    fixture.event(Event::Stop);
+    fixture.event(Event::Exited(S, damaged));
+    fixture.crash(G);
+    assert_eq!(fixture.crash(C), [Action::Finish(ExitCode::DiskFault)]);
 }
 
 /// STO-FAULT: The exit code matters because systemd restarts a node that exits with 80.
 #[test]
 fn a_disk_fault_replaces_the_exit_code_of_a_crash_loop() {
-    let mut trial = Trial::started();
-    while !trial.state.is_shutting_down() {
-        if trial.crash(G).contains(&Action::Escalate(G)) {
-            trial.crash(S);
-            trial.crash(C);
-        } else if trial.is_backing_off(G) {
-            trial.wait();
+    let mut fixture = Fixture::started();
+    while !fixture.state.is_shutting_down() {
+        if fixture.crash(G).contains(&Action::Escalate(G)) {
+            fixture.crash(S);
+            fixture.crash(C);
+        } else if fixture.is_backing_off(G) {
+            fixture.wait();
         }
     }
-    assert_eq!(trial.crash(C), [Action::Terminate(S)]);
+    assert_eq!(fixture.crash(C), [Action::Terminate(S)]);
     assert_eq!(
-        trial.event(Event::Exited(S, ExitCause::NeedsOperator(ExitCode::DiskFault))),
+        fixture.event(Event::Exited(S, ExitCause::NeedsOperator(ExitCode::DiskFault))),
         [Action::Finish(ExitCode::DiskFault)]
     );
 }
 
 #[test]
-fn a_slow_crash_loop_escalates_and_ends_the_node() {
+fn a_slow_crash_loop_escalates_and_stops_the_node() {
     // In the first case, the daemon crashes after 1.8 s with a backoff of 2 s, which is only sixteen crashes per
     // minute. In the second, each run takes a minute, so twenty runs exceed the escalation window.
     for run_ms in [1800, 61_000] {
-        let mut trial = Trial::started();
-        let (mut deaths, mut escalations) = (0, 0);
-        while !trial.state.is_shutting_down() {
-            trial.now += run_ms;
-            let mut actions = trial.crash(G);
-            deaths += 1;
+        let mut fixture = Fixture::started();
+        let (mut crashes, mut escalations) = (0, 0);
+        while !fixture.state.is_shutting_down() {
+            fixture.now += run_ms;
+            let mut actions = fixture.crash(G);
+            crashes += 1;
             if actions.contains(&Action::Escalate(G)) {
                 escalations += 1;
-                trial.crash(S);
-                actions = trial.crash(C);
+                fixture.crash(S);
+                actions = fixture.crash(C);
             }
-            if !trial.state.is_shutting_down() && !actions.contains(&Action::Spawn(G)) {
-                trial.wait();
+            if !fixture.state.is_shutting_down() && !actions.contains(&Action::Spawn(G)) {
+                fixture.wait();
             }
-            assert!(deaths < 100, "the crash loop was not detected");
+            assert!(crashes < 100, "the crash loop was not detected");
         }
-        assert_eq!((deaths, escalations), (40, 1), "{run_ms}");
+        assert_eq!((crashes, escalations), (40, 1), "{run_ms}");
     }
 }
 
 #[test]
-fn time_without_heartbeats_is_no_service() {
-    let mut trial = Trial::started();
+fn time_without_heartbeats_is_not_uptime() {
+    let mut fixture = Fixture::started();
     for silent in 0..3 {
-        trial.serve(C, 300 + 5000);
-        let short_runs = trial.state.daemons[index_of(C)].short_runs;
+        fixture.serve(C, 300 + 5000);
+        let short_runs = fixture.state.daemons[index_of(C)].short_runs;
         assert_eq!(short_runs, silent);
-        trial.event(Event::Silent(C, 5000));
-        trial.crash(C);
-        if trial.is_backing_off(C) {
-            trial.wait();
+        fixture.event(Event::Hung(C, 5000));
+        fixture.crash(C);
+        if fixture.is_backing_off(C) {
+            fixture.wait();
         }
     }
     // One second of heartbeats before the hang resets the backoff.
-    trial.serve(C, 1000 + 5000);
-    trial.event(Event::Silent(C, 5000));
-    assert_eq!(trial.crash(C), [Action::Spawn(C)]);
+    fixture.serve(C, 1000 + 5000);
+    fixture.event(Event::Hung(C, 5000));
+    assert_eq!(fixture.crash(C), [Action::Spawn(C)]);
 }
 
 #[test]
-fn long_service_clears_an_exit_that_needs_an_operator() {
+fn a_stable_run_clears_an_exit_that_needs_an_operator() {
     let damaged = ExitCause::NeedsOperator(ExitCode::OsUnfit);
     for ends in 0..3 {
-        let mut trial = Trial::started();
-        assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Spawn(S)]);
-        trial.serve(S, 60_000);
+        let mut fixture = Fixture::started();
+        assert_eq!(fixture.event(Event::Exited(S, damaged)), [Action::Spawn(S)]);
+        fixture.serve(S, 60_000);
         match ends {
-            0 => assert_eq!(trial.crash(S), [Action::Spawn(S)]),
+            0 => assert_eq!(fixture.crash(S), [Action::Spawn(S)]),
             1 => {
-                trial.event(Event::Silent(S, 1000));
-                trial.crash(S);
+                fixture.event(Event::Hung(S, 1000));
+                fixture.crash(S);
             }
             // The daemon is killed because its links are replaced.
             _ => {
-                trial.event(Event::Exited(C, ExitCause::CorruptAttach));
-                trial.crash(S);
-                trial.crash(G);
+                fixture.event(Event::Exited(C, ExitCause::CorruptAttach));
+                fixture.crash(S);
+                fixture.crash(G);
             }
         }
-        let actions = trial.event(Event::Exited(S, damaged));
+        let actions = fixture.event(Event::Exited(S, damaged));
         assert_eq!(actions, [Action::Spawn(S)], "{ends}");
     }
 }
 
 #[test]
-fn an_exit_that_needs_an_operator_after_service_is_new() {
-    let mut trial = Trial::started();
+fn exits_that_need_an_operator_do_not_accumulate_across_stable_runs() {
+    let mut fixture = Fixture::started();
     let damaged = ExitCause::NeedsOperator(ExitCode::OsUnfit);
     for _ in 0..3 {
-        trial.serve(S, 1000);
-        assert_eq!(trial.event(Event::Exited(S, damaged)), [Action::Spawn(S)]);
+        fixture.serve(S, 1000);
+        assert_eq!(fixture.event(Event::Exited(S, damaged)), [Action::Spawn(S)]);
     }
 }
 
 /// If only compaction reads a damaged table, storaged can serve for minutes before it encounters the damage again.
 #[test]
-fn service_does_not_clear_damage() {
+fn a_stable_run_does_not_clear_damage() {
     for second in [ExitCode::StateDamaged, ExitCode::LogDamaged] {
-        let mut trial = Trial::started();
+        let mut fixture = Fixture::started();
         let damaged = |code| Event::Exited(S, ExitCause::NeedsOperator(code));
-        trial.serve(S, 60_000);
-        let first = trial.event(damaged(ExitCode::StateDamaged));
+        fixture.serve(S, 60_000);
+        let first = fixture.event(damaged(ExitCode::StateDamaged));
         assert_eq!(first, [Action::Spawn(S)]);
-        trial.serve(S, 600_000);
-        assert_eq!(trial.crash(S), [Action::Spawn(S)]);
-        trial.serve(S, 600_000);
-        assert_eq!(trial.event(damaged(second)), [Action::Terminate(G)]);
-        trial.crash(G);
-        assert_eq!(trial.crash(C), [Action::Finish(second)]);
+        fixture.serve(S, 600_000);
+        assert_eq!(fixture.crash(S), [Action::Spawn(S)]);
+        fixture.serve(S, 600_000);
+        assert_eq!(fixture.event(damaged(second)), [Action::Terminate(G)]);
+        fixture.crash(G);
+        assert_eq!(fixture.crash(C), [Action::Finish(second)]);
     }
 }
 
 #[test]
-fn a_start_that_fails_is_tried_again_for_ever_and_the_others_run_on() {
-    let mut trial = Trial::started();
-    trial.serve(S, 1000);
-    assert_eq!(trial.crash(S), [Action::Spawn(S)]);
-    let mut pauses = Vec::new();
+fn a_failed_spawn_is_retried_indefinitely_while_other_daemons_run() {
+    let mut fixture = Fixture::started();
+    fixture.serve(S, 1000);
+    assert_eq!(fixture.crash(S), [Action::Spawn(S)]);
+    let mut delays = Vec::new();
     for _ in 0..1000 {
-        assert_eq!(trial.event(Event::SpawnFailed(S)), []);
-        let (pause, actions) = trial.wait();
+        assert_eq!(fixture.event(Event::SpawnFailed(S)), []);
+        let (delay, actions) = fixture.wait();
         assert_eq!(actions, [Action::Spawn(S)]);
-        pauses.push(pause);
+        delays.push(delay);
     }
-    assert_eq!(pauses[..7], [50, 100, 200, 400, 800, 1600, 2000]);
-    assert_eq!(pauses[999], 2000);
+    assert_eq!(delays[..7], [50, 100, 200, 400, 800, 1600, 2000]);
+    assert_eq!(delays[999], 2000);
     // After a successful run, the backoff for failed spawns starts from the minimum again.
-    trial.serve(S, 1000);
-    assert_eq!(trial.crash(S), [Action::Spawn(S)]);
-    assert_eq!(trial.event(Event::SpawnFailed(S)), []);
-    assert_eq!(trial.wait().0, 50);
+    fixture.serve(S, 1000);
+    assert_eq!(fixture.crash(S), [Action::Spawn(S)]);
+    assert_eq!(fixture.event(Event::SpawnFailed(S)), []);
+    assert_eq!(fixture.wait().0, 50);
     // Shutdown does not wait for a daemon that cannot be spawned.
-    trial.event(Event::SpawnFailed(S));
-    assert_eq!(trial.event(Event::Stop), [Action::Terminate(G)]);
-    trial.crash(G);
-    assert_eq!(trial.crash(C), [Action::Finish(ExitCode::Done)]);
+    fixture.event(Event::SpawnFailed(S));
+    assert_eq!(fixture.event(Event::Stop), [Action::Terminate(G)]);
+    fixture.crash(G);
+    assert_eq!(fixture.crash(C), [Action::Finish(ExitCode::Done)]);
 }
 
 #[test]
-fn a_pause_of_the_machine_kills_nobody() {
+fn a_machine_pause_kills_no_daemon() {
     let limits = Limits { tick_ms: 50, serving_ms: 1000, starting_ms: 60_000 };
     let mut heartbeats = Heartbeats::new(7);
     assert!(!heartbeats.tick(8, true, &limits));

@@ -84,16 +84,16 @@ pub(crate) fn run(job: &Job) -> Result<Option<Figure>, Error> {
 }
 
 impl Outgoing {
-    fn new(node: &Node<Service>, job: &Job, what: &str) -> Result<Outgoing, Error> {
+    fn new(node: &Node<Service>, job: &Job, topic: &str) -> Result<Outgoing, Error> {
         let load = job.case.load;
-        let service = samples(node, job, what)?;
+        let service = samples(node, job, topic)?;
         let publisher = service
             .publisher_builder()
             .initial_max_slice_len(load.bytes())
             .backpressure_strategy(BackpressureStrategy::RetryUntilDelivered)
             .create()?;
         let notifier = match job.case.transport {
-            Transport::IceoryxEvent => Some(events(node, job, what)?.notifier_builder().create()?),
+            Transport::IceoryxEvent => Some(events(node, job, topic)?.notifier_builder().create()?),
             _ => None,
         };
         Ok(Outgoing {
@@ -105,9 +105,9 @@ impl Outgoing {
     }
 
     fn await_subscribers(&self, count: usize) -> Result<(), Error> {
-        let end = Instant::now() + TIMEOUT;
+        let deadline = Instant::now() + TIMEOUT;
         while (self.subscribers)() != count {
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 return Err("timed out waiting for the other process to subscribe or unsubscribe".into());
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -117,14 +117,14 @@ impl Outgoing {
 
     /// Sends a message, retrying until it is delivered. A new subscriber is counted shortly before it can receive.
     fn push(&self, message: &[u8]) -> Result<(), Error> {
-        let mut end = None;
+        let mut deadline = None;
         loop {
             let sample = self.publisher.loan_slice_uninit(self.bytes)?;
             if sample.write_from_slice(message).send()? == 1 {
                 return Ok(());
             }
             let now = Instant::now();
-            if now > *end.get_or_insert(now + TIMEOUT) {
+            if now > *deadline.get_or_insert(now + TIMEOUT) {
                 return Err("timed out delivering a message: no subscriber received it".into());
             }
             std::thread::sleep(Duration::from_millis(1));
@@ -150,12 +150,12 @@ impl Outgoing {
 }
 
 impl Incoming {
-    fn new(node: &Node<Service>, job: &Job, what: &str) -> Result<Incoming, Error> {
+    fn new(node: &Node<Service>, job: &Job, topic: &str) -> Result<Incoming, Error> {
         let listener = match job.case.transport {
-            Transport::IceoryxEvent => Some(events(node, job, what)?.listener_builder().create()?),
+            Transport::IceoryxEvent => Some(events(node, job, topic)?.listener_builder().create()?),
             _ => None,
         };
-        let subscriber = samples(node, job, what)?.subscriber_builder().create()?;
+        let subscriber = samples(node, job, topic)?.subscriber_builder().create()?;
         Ok(Incoming { subscriber, listener })
     }
 
@@ -196,8 +196,8 @@ impl Incoming {
 type Samples = iceoryx2::service::port_factory::publish_subscribe::PortFactory<Service, [u8], ()>;
 type Events = iceoryx2::service::port_factory::event::PortFactory<Service>;
 
-fn samples(node: &Node<Service>, job: &Job, what: &str) -> Result<Samples, Error> {
-    let name = ServiceName::new(&format!("{}/{what}", job.name))?;
+fn samples(node: &Node<Service>, job: &Job, topic: &str) -> Result<Samples, Error> {
+    let name = ServiceName::new(&format!("{}/{topic}", job.name))?;
     Ok(node
         .service_builder(&name)
         .publish_subscribe::<[u8]>()
@@ -209,7 +209,7 @@ fn samples(node: &Node<Service>, job: &Job, what: &str) -> Result<Samples, Error
         .open_or_create()?)
 }
 
-fn events(node: &Node<Service>, job: &Job, what: &str) -> Result<Events, Error> {
-    let name = ServiceName::new(&format!("{}/{what}", job.name))?;
+fn events(node: &Node<Service>, job: &Job, topic: &str) -> Result<Events, Error> {
+    let name = ServiceName::new(&format!("{}/{topic}", job.name))?;
     Ok(node.service_builder(&name).event().open_or_create()?)
 }

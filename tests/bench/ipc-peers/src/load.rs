@@ -30,7 +30,7 @@ pub(crate) struct Source {
     next: u64,
     batch: u64,
     phase: Phase,
-    began: Instant,
+    started: Instant,
     measured_since: Option<Instant>,
     duration: Duration,
     is_done: bool,
@@ -44,7 +44,7 @@ impl Source {
             next: 0,
             batch: load.batch(),
             phase: Phase::WarmUp,
-            began: Instant::now(),
+            started: Instant::now(),
             measured_since: None,
             duration: Duration::from_millis(job.ms),
             is_done: false,
@@ -68,7 +68,7 @@ impl Source {
             if self.measured_since.is_some_and(|since| now - since > self.duration) {
                 self.phase = Phase::End;
                 self.is_done = true;
-            } else if self.measured_since.is_none() && now - self.began > WARM_UP {
+            } else if self.measured_since.is_none() && now - self.started > WARM_UP {
                 self.phase = Phase::Measured;
                 self.measured_since = Some(now);
             }

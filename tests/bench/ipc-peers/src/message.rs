@@ -46,8 +46,8 @@ impl Message {
             words[at] = number.wrapping_mul(FACTORS[at]);
         }
         words[7] = checksum(&words);
-        for (word, place) in words.iter().zip(self.bytes.chunks_exact_mut(8)) {
-            place.copy_from_slice(&word.to_le_bytes());
+        for (word, slot) in words.iter().zip(self.bytes.chunks_exact_mut(8)) {
+            slot.copy_from_slice(&word.to_le_bytes());
         }
         if let Some(at) = trailer_at(self.bytes.len()) {
             self.bytes[at..].copy_from_slice(&(!number).to_le_bytes());
@@ -78,8 +78,8 @@ pub(crate) fn check(bytes: &[u8], length: usize, number: u64) -> Result<Phase, S
         return Err(format!("message has {} bytes, expected {length}", bytes.len()));
     }
     let mut words = [0; 8];
-    for (at, place) in words.iter_mut().enumerate() {
-        *place = word(bytes, 8 * at);
+    for (at, slot) in words.iter_mut().enumerate() {
+        *slot = word(bytes, 8 * at);
     }
     let end = trailer_at(length).map_or(number, |at| !word(bytes, at));
     if words[0] != number || end != number || words[7] != checksum(&words) {

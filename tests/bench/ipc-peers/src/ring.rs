@@ -4,7 +4,7 @@
 use crate::Error;
 use crate::job::{Job, Load, Side, Transport};
 use crate::load::{Figure, Requester, Responder, Sink, Source, spin};
-use mareedb_ipc::{Bell, Inheritance, Lane, Receiver, Role, Sender, Waiter};
+use mareedb_ipc::{Doorbell, Inheritance, Channel, Receiver, Role, Sender, Waiter};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
@@ -12,7 +12,7 @@ use tokio::io::unix::AsyncFd;
 struct Link {
     to: Sender,
     from: Receiver,
-    bell: AsyncFd<Bell>,
+    doorbell: AsyncFd<Doorbell>,
     is_polled: bool,
 }
 
@@ -24,14 +24,14 @@ pub(crate) fn run(job: &Job) -> Result<Option<Figure>, Error> {
             Side::Source => (Waiter::Gateway, Role::Consensus),
             Side::Sink => (Waiter::Consensus, Role::Gateway),
         };
-        let to = inheritance.sender(other, Lane::Client);
-        let from = inheritance.receiver(other, Lane::Client);
-        let bell = inheritance.bell(waiter);
-        inheritance.ring_all_bells();
+        let to = inheritance.sender(other, Channel::Client);
+        let from = inheritance.receiver(other, Channel::Client);
+        let doorbell = inheritance.doorbell(waiter);
+        inheritance.ring_all_doorbells();
         // SAFETY: the doorbell owns its descriptor and neither replaces nor closes it while `AsyncFd` owns the
         // doorbell.
-        let bell = unsafe { AsyncFd::register_with_interest(bell, Interest::READABLE) }?;
-        let mut link = Link { to, from, bell, is_polled: job.case.load.is_polled() };
+        let doorbell = unsafe { AsyncFd::register_with_interest(doorbell, Interest::READABLE) }?;
+        let mut link = Link { to, from, doorbell, is_polled: job.case.load.is_polled() };
         let publish_each = job.case.transport == Transport::RingEach;
         match (job.case.load, job.side) {
             (Load::Flow { .. }, Side::Source) => link.send(Source::new(job), publish_each).await,
@@ -43,9 +43,9 @@ pub(crate) fn run(job: &Job) -> Result<Option<Figure>, Error> {
 }
 
 impl Link {
-    async fn wait_for_bell(&self) -> Result<(), Error> {
-        let mut ready = self.bell.readable().await?;
-        self.bell.get_ref().drain();
+    async fn wait_for_doorbell(&self) -> Result<(), Error> {
+        let mut ready = self.doorbell.readable().await?;
+        self.doorbell.get_ref().drain();
         ready.clear_ready();
         Ok(())
     }
@@ -57,7 +57,7 @@ impl Link {
                 let message = source.next();
                 while self.to.try_send_encoded(message)?.is_none() {
                     if self.to.arm_progress(progress)? {
-                        self.wait_for_bell().await?;
+                        self.wait_for_doorbell().await?;
                     }
                     progress = self.to.head()?;
                 }
@@ -83,7 +83,7 @@ impl Link {
                 }
             }
             if self.from.arm()? {
-                self.wait_for_bell().await?;
+                self.wait_for_doorbell().await?;
             }
         }
     }
@@ -107,7 +107,7 @@ impl Link {
             if self.is_polled {
                 spin(&mut polls);
             } else if self.from.arm()? {
-                self.wait_for_bell().await?;
+                self.wait_for_doorbell().await?;
             }
         }
     }

@@ -53,7 +53,7 @@ impl Channel {
         match transport {
             Transport::Ring | Transport::RingEach => {
                 let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(IN_FLIGHT_BYTES as u64) };
-                let memory = NodeMemory::create(topology, "{}", RandomId::draw())?;
+                let memory = NodeMemory::create(topology, "{}", RandomId::generate())?;
                 Ok(Channel::Ring(memory))
             }
             Transport::Socket => {
@@ -101,7 +101,7 @@ impl Channel {
 
 /// Waits for both child processes to exit and returns their standard output.
 fn wait_for_output(mut children: [Child; 2]) -> Result<Vec<String>, Error> {
-    let end = Instant::now() + TIMEOUT;
+    let deadline = Instant::now() + TIMEOUT;
     let mut failed = None;
     while failed.is_none() {
         let mut running = false;
@@ -115,18 +115,18 @@ fn wait_for_output(mut children: [Child; 2]) -> Result<Vec<String>, Error> {
         if !running {
             break;
         }
-        if Instant::now() > end {
+        if Instant::now() > deadline {
             failed = Some(format!("the run did not finish within {TIMEOUT:?}"));
         }
         std::thread::sleep(Duration::from_millis(2));
     }
-    if let Some(why) = failed {
+    if let Some(reason) = failed {
         for child in &mut children {
             // The child may have exited already.
             let _ = child.kill();
             child.wait()?;
         }
-        return Err(why.into());
+        return Err(reason.into());
     }
     let mut outputs = Vec::new();
     for child in children {

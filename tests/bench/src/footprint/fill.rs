@@ -1,7 +1,7 @@
 //! Measures the memory and disk space used by many small keys.
 
 use super::Args;
-use crate::bulk::{self, KEY_BYTES, Writing};
+use crate::bulk::{self, KEY_BYTES, BulkLoad};
 use crate::system::{GrpcClient, Servers};
 use crate::usage::{Memory, disk_bytes};
 use mareedb_testbed::load::micros;
@@ -50,7 +50,7 @@ pub async fn fill(servers: &Servers, args: &Args) -> Result<Filled, String> {
     let processes = servers.all_processes();
     let memory = |node: usize| Memory::sum(processes[node].iter().map(|(_, pid)| *pid));
     let mut largest = vec![Memory::default(); processes.len()];
-    let began = Instant::now();
+    let started = Instant::now();
     let value_bytes = usize::try_from(args.pair_bytes).unwrap_or(0) - KEY_BYTES;
     let plan = bulk::Plan {
         numbers: 0..args.keys,
@@ -59,8 +59,8 @@ pub async fn fill(servers: &Servers, args: &Args) -> Result<Filled, String> {
         clients: args.clients,
         grpc: GrpcClient::Tonic,
     };
-    let mut writing = Writing::start(servers, plan).await?;
-    let sample = |_: &Writing| {
+    let mut bulk_load = BulkLoad::start(servers, plan).await?;
+    let sample = |_: &BulkLoad| {
         for (node, largest) in largest.iter_mut().enumerate() {
             let now = memory(node);
             if now.pss_kib > largest.pss_kib {
@@ -68,9 +68,9 @@ pub async fn fill(servers: &Servers, args: &Args) -> Result<Filled, String> {
             }
         }
     };
-    writing.finish(SAMPLE_INTERVAL, sample).await?;
-    let time_us = micros(began.elapsed());
-    eprintln!("  written in {:?}; waiting for the data size to settle", began.elapsed());
+    bulk_load.finish(SAMPLE_INTERVAL, sample).await?;
+    let time_us = micros(started.elapsed());
+    eprintln!("  written in {:?}; waiting for the data size to settle", started.elapsed());
     let settled_us = bulk::await_settled(servers, SETTLE_LIMIT).await;
     let nodes = (0..servers.count())
         .map(|node| {
@@ -85,5 +85,5 @@ pub async fn fill(servers: &Servers, args: &Args) -> Result<Filled, String> {
         })
         .collect();
     servers.check_unchanged(&processes)?;
-    Ok(Filled { keys: args.keys, time_us, tried_again: writing.tried_again(), settled_us, nodes })
+    Ok(Filled { keys: args.keys, time_us, tried_again: bulk_load.retries(), settled_us, nodes })
 }

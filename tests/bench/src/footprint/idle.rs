@@ -59,9 +59,9 @@ pub async fn measure(servers: &Servers, time: Duration) -> Result<Vec<IdleNode>,
     let used = |pid| usage::cpu(pid).unwrap_or_default();
     let before: Vec<Vec<Duration>> =
         nodes.iter().map(|node| node.iter().map(|(_, pid)| used(*pid)).collect()).collect();
-    let began = Instant::now();
+    let started = Instant::now();
     tokio::time::sleep(time).await;
-    let time_us = micros(began.elapsed());
+    let time_us = micros(started.elapsed());
     let idle = nodes
         .iter()
         .zip(before)

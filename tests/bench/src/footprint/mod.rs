@@ -60,7 +60,7 @@ pub struct Args {
 }
 
 #[derive(Debug, Serialize)]
-struct Figures {
+struct SystemResults {
     system: Api,
     idle_ms: u64,
     idle: Vec<IdleNode>,
@@ -82,34 +82,34 @@ pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let mut all = Vec::new();
-    let done = systems(args, &run_dir, &mut all).await;
-    if done.is_ok() || !all.is_empty() {
+    let result = systems(args, &run_dir, &mut all).await;
+    if result.is_ok() || !all.is_empty() {
         report::print(args, &all);
         if let Some(path) = &args.json {
             let text = serde_json::to_string_pretty(&all).map_err(|error| error.to_string())?;
             std::fs::write(path, text).map_err(|error| error.to_string())?;
         }
     }
-    done
+    result
 }
 
-async fn systems(args: &Args, run_dir: &RunDirectory, all: &mut Vec<Figures>) -> Result<(), String> {
+async fn systems(args: &Args, run_dir: &RunDirectory, all: &mut Vec<SystemResults>) -> Result<(), String> {
     for system in &args.systems {
         eprintln!("{system}: starting three nodes");
         let mut servers = Servers::start(&Plan::new(*system, &args.config), run_dir).await?;
         let mut figures = measure_idle(args, &servers).await?;
-        let done = measure_filled(args, &mut servers, &mut figures).await;
+        let result = measure_filled(args, &mut servers, &mut figures).await;
         all.push(figures);
-        done?;
+        result?;
         servers.stop().await?;
     }
     Ok(())
 }
 
-async fn measure_idle(args: &Args, servers: &Servers) -> Result<Figures, String> {
+async fn measure_idle(args: &Args, servers: &Servers) -> Result<SystemResults, String> {
     let time = Duration::from_secs(args.idle_seconds);
     eprintln!("  idle for {time:?}");
-    Ok(Figures {
+    Ok(SystemResults {
         system: servers.api,
         idle_ms: args.idle_seconds * 1000,
         idle: idle::measure(servers, time).await?,
@@ -120,7 +120,7 @@ async fn measure_idle(args: &Args, servers: &Servers) -> Result<Figures, String>
     })
 }
 
-async fn measure_filled(args: &Args, servers: &mut Servers, figures: &mut Figures) -> Result<(), String> {
+async fn measure_filled(args: &Args, servers: &mut Servers, figures: &mut SystemResults) -> Result<(), String> {
     if args.keys == 0 {
         return Ok(());
     }

@@ -1,7 +1,7 @@
 //! Prints the results as tables.
 
 use super::restart::Restart;
-use super::{Args, Figures};
+use super::{Args, SystemResults};
 use crate::usage::Memory;
 use mareedb_testbed::cluster::DAEMONS;
 use mareedb_testbed::failover::{Round, median_and_max_stall_ms};
@@ -22,7 +22,7 @@ fn columns(memory: Memory) -> String {
 
 /// Prints the results of all systems.
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
-pub fn print(args: &Args, all: &[Figures]) {
+pub fn print(args: &Args, all: &[SystemResults]) {
     println!("memory columns in MiB: total PSS, heap, executable, shared memory; CPU in percent of one core");
     for figures in all {
         println!("\n{}: idle for {} s", figures.system, figures.idle_ms / 1000);
@@ -64,10 +64,10 @@ pub fn print(args: &Args, all: &[Figures]) {
             }
         }
         for graceful in [true, false] {
-            let mut some: Vec<&Restart> =
+            let mut matching: Vec<&Restart> =
                 figures.restarts.iter().filter(|restart| restart.graceful == graceful).collect();
-            some.sort_by_key(|restart| restart.read_us);
-            if let (Some(middle), Some(last)) = (some.get(some.len() / 2), some.last()) {
+            matching.sort_by_key(|restart| restart.read_us);
+            if let (Some(middle), Some(last)) = (matching.get(matching.len() / 2), matching.last()) {
                 println!(
                     "{}: a node that was {} serves a linearizable read after {:.0} ms (median), {:.0} (maximum)",
                     figures.system,
@@ -85,15 +85,15 @@ pub fn print(args: &Args, all: &[Figures]) {
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn kills(rounds: &[Round], when: &str) {
     for daemon in DAEMONS {
-        let some: Vec<&Round> = rounds.iter().filter(|round| round.daemon == daemon).collect();
-        if some.is_empty() {
+        let matching: Vec<&Round> = rounds.iter().filter(|round| round.daemon == daemon).collect();
+        if matching.is_empty() {
             continue;
         }
-        let (median, maximum) = median_and_max_stall_ms(&some);
-        let unchanged = some.iter().filter(|round| round.kept_leader()).count();
+        let (median, maximum) = median_and_max_stall_ms(&matching);
+        let unchanged = matching.iter().filter(|round| round.kept_leader()).count();
         println!(
             "  {when:<7} {daemon:<11} killed: longest delay per client {median:.0} ms (median), {maximum:.0} (maximum); term and leader unchanged {unchanged}/{}",
-            some.len()
+            matching.len()
         );
     }
 }

@@ -32,19 +32,19 @@ pub struct Restart {
 pub async fn restart_nodes(servers: &mut Servers, times: u32) -> Result<Vec<Restart>, String> {
     let mut all = Vec::new();
     for time in 0..times as usize {
-        for how in [Stop::Graceful, Stop::Kill] {
+        for stop_mode in [Stop::Graceful, Stop::Kill] {
             let node = time % servers.count();
-            let began = Instant::now();
-            servers.stop_node(node, how).await?;
-            let end_us = micros(began.elapsed());
+            let started = Instant::now();
+            servers.stop_node(node, stop_mode).await?;
+            let end_us = micros(started.elapsed());
             // Wait until the other nodes serve without this one, so that it has log entries to catch up on.
             await_read(servers, (node + 1) % servers.count()).await?;
-            let began = Instant::now();
+            let started = Instant::now();
             servers.start_node(node)?;
             await_read(servers, node).await?;
-            let read_us = micros(began.elapsed());
-            eprintln!("  node {node}, {how:?}: serving again after {} ms", read_us / 1000);
-            all.push(Restart { node, graceful: how == Stop::Graceful, end_us, read_us });
+            let read_us = micros(started.elapsed());
+            eprintln!("  node {node}, {stop_mode:?}: serving again after {} ms", read_us / 1000);
+            all.push(Restart { node, graceful: stop_mode == Stop::Graceful, end_us, read_us });
             if let Some(cluster) = servers.cluster() {
                 cluster.await_healthy(RESTART_LIMIT).await?;
             }
@@ -58,7 +58,7 @@ pub async fn restart_nodes(servers: &mut Servers, times: u32) -> Result<Vec<Rest
 
 /// Waits until a node serves a linearizable read.
 async fn await_read(servers: &Servers, node: usize) -> Result<(), String> {
-    let end = Instant::now() + RESTART_LIMIT;
+    let deadline = Instant::now() + RESTART_LIMIT;
     loop {
         let read = async {
             let mut client = Client::connect(servers.api, servers.addrs[node]).await?;
@@ -66,7 +66,7 @@ async fn await_read(servers: &Servers, node: usize) -> Result<(), String> {
         };
         match read.await {
             Ok(()) => return Ok(()),
-            Err(why) if Instant::now() > end => return Err(why),
+            Err(reason) if Instant::now() > deadline => return Err(reason),
             // Poll, because there is no notification when the port opens.
             Err(_) => tokio::time::sleep(RETRY).await,
         }

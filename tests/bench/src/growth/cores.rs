@@ -42,13 +42,13 @@ impl Cores {
         let source = dir.join("cores.c");
         let mut cores = Cores { library: dir.join("cores.so"), file: dir.join("cores"), number };
         std::fs::write(&source, SOURCE).map_err(|error| error.to_string())?;
-        let built = Command::new("cc")
+        let status = Command::new("cc")
             .args(["-shared", "-fPIC", "-O", "-o"])
             .args([&cores.library, &source])
             .status()
             .map_err(|error| format!("cc: {error}; on Debian: apt-get install gcc"))?;
-        if !built.success() {
-            return Err(format!("cc failed with {built}"));
+        if !status.success() {
+            return Err(format!("cc failed with {status}"));
         }
         cores.set(number)?;
         Ok(cores)
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_process_sees_the_number_that_is_set() {
+    fn process_sees_the_configured_cpu_count() {
         let dir = tempfile::tempdir().unwrap();
         let mut cores = Cores::new(dir.path(), 16).unwrap();
         let seen = |cores: &Cores| {

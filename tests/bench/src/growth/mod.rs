@@ -7,12 +7,12 @@ mod cores;
 mod queue;
 mod report;
 
-use crate::bulk::{self, Writing};
-use crate::system::{Api, Figures, GrpcClient, Operation, Plan, Servers, Workload, connect, measure_with};
+use crate::bulk::{self, BulkLoad};
+use crate::system::{Api, Stats, GrpcClient, Operation, Plan, Servers, Workload, connect, measure_with};
 use clap::builder::RangedU64ValueParser;
 use cores::Cores;
 use mareedb_testbed::directory::{self, RunDirectory};
-use queue::FirstLook;
+use queue::FirstLookup;
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -28,7 +28,7 @@ const WARM_UP: Duration = Duration::from_secs(2);
 /// Maximum time to wait for compactions before measuring a stage.
 const SETTLE_LIMIT: Duration = Duration::from_secs(120);
 /// Interval between progress messages.
-const PROGRESS: Duration = Duration::from_secs(10);
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
@@ -82,7 +82,7 @@ struct Row {
     cores: u32,
     load: String,
     #[serde(flatten)]
-    figures: Figures,
+    figures: Stats,
 }
 
 /// Runs the benchmark and prints a table.
@@ -96,19 +96,19 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let mut results = Results::default();
-    let done = measure(args, &run_dir, &mut results).await;
+    let result = measure(args, &run_dir, &mut results).await;
     // Keep the logs after a failure, for diagnosis.
-    if done.is_ok() {
+    if result.is_ok() {
         run_dir.empty()?;
     }
-    if done.is_ok() || !results.loads.is_empty() {
+    if result.is_ok() || !results.loads.is_empty() {
         report::print(args, &results);
         if let Some(path) = &args.json {
             let text = serde_json::to_string_pretty(&results).map_err(|error| error.to_string())?;
             std::fs::write(path, text).map_err(|error| error.to_string())?;
         }
     }
-    done?;
+    result?;
     match results.loads.iter().map(|row| row.figures.errors).sum::<u64>() {
         0 => Ok(()),
         errors => Err(format!("{errors} requests failed")),
@@ -117,26 +117,26 @@ pub async fn run(args: &Args) -> Result<(), String> {
 
 /// Result of [`queue::measure_first_lookup`].
 #[derive(Debug, Serialize)]
-struct Look {
+struct LookupRow {
     #[serde(flatten)]
     stage: Stage,
     cores: u32,
     #[serde(flatten)]
-    look: FirstLook,
+    look: FirstLookup,
 }
 
 /// All results.
 #[derive(Debug, Default, Serialize)]
 struct Results {
     loads: Vec<Row>,
-    first_looks: Vec<Look>,
+    first_looks: Vec<LookupRow>,
 }
 
 async fn measure(args: &Args, run_dir: &RunDirectory, results: &mut Results) -> Result<(), String> {
     let cores = Cores::new(run_dir.path(), args.cores[0])?;
     let plan = Plan { nodes: args.nodes, launcher: cores.launcher(), ..Plan::new(Api::MareeGrpc, &args.config) };
     let mut run = Run { args, servers: Servers::start(&plan, run_dir).await?, cores, first: args.deletions, results };
-    queue::write(&run.servers, run.first..run.first + queue::LEFT).await?;
+    queue::write(&run.servers, run.first..run.first + queue::TAIL_KEYS).await?;
     let mut stage = Stage { keys: 0, deletions: 0 };
     for keys in &args.keys {
         stage.keys = fill(args, &run.servers, stage.keys..*keys).await?;
@@ -150,7 +150,7 @@ async fn measure(args: &Args, run_dir: &RunDirectory, results: &mut Results) -> 
         queue::write(&run.servers, 0..args.deletions).await?;
         queue::delete(&run.servers, args.deletions).await?;
         stage.deletions = args.deletions;
-        await_merges(&run.servers).await;
+        await_compactions(&run.servers).await;
         run.measure(stage).await?;
     }
     run.servers.stop().await
@@ -166,11 +166,11 @@ async fn fill(args: &Args, servers: &Servers, numbers: std::ops::Range<u64>) -> 
         clients: WRITERS,
         grpc: GrpcClient::Minimal,
     };
-    let began = Instant::now();
-    let mut writing = Writing::start(servers, plan).await?;
-    let mut last = (began, first);
-    let look = |writing: &Writing| {
-        let now = (Instant::now(), writing.reached());
+    let started = Instant::now();
+    let mut bulk_load = BulkLoad::start(servers, plan).await?;
+    let mut last = (started, first);
+    let on_progress = |bulk_load: &BulkLoad| {
+        let now = (Instant::now(), bulk_load.reached());
         let seconds = (now.0 - last.0).as_secs_f64();
         if seconds >= 1.0 {
             let rate = (now.1 - last.1) as f64 / seconds;
@@ -179,22 +179,22 @@ async fn fill(args: &Args, servers: &Servers, numbers: std::ops::Range<u64>) -> 
         }
     };
     let limit = Duration::from_secs(args.fill_seconds);
-    let in_time = tokio::time::timeout(limit, writing.finish(PROGRESS, look)).await;
+    let in_time = tokio::time::timeout(limit, bulk_load.finish(PROGRESS_INTERVAL, on_progress)).await;
     if let Ok(finished) = in_time {
         finished?;
     } else {
-        let reached = writing.stop();
-        writing.finish(PROGRESS, |_| {}).await?;
+        let reached = bulk_load.stop();
+        bulk_load.finish(PROGRESS_INTERVAL, |_| {}).await?;
         eprintln!("  time limit of {limit:?} reached: {reached} of {end} keys written");
     }
-    let keys = writing.reached();
-    let rate = (keys - first) as f64 / began.elapsed().as_secs_f64();
+    let keys = bulk_load.reached();
+    let rate = (keys - first) as f64 / started.elapsed().as_secs_f64();
     eprintln!("  {keys} keys written, {rate:.0} per second");
-    await_merges(servers).await;
+    await_compactions(servers).await;
     Ok(keys)
 }
 
-async fn await_merges(servers: &Servers) {
+async fn await_compactions(servers: &Servers) {
     eprintln!("  waiting for compactions");
     if bulk::await_settled(servers, SETTLE_LIMIT).await.is_none() {
         eprintln!("  still compacting after {SETTLE_LIMIT:?}; the results include this work");
@@ -224,12 +224,12 @@ impl Run<'_> {
             }
             self.cores.check(&self.servers)?;
             check_keys(&self.servers, stage.keys).await?;
-            let look = queue::look_first(&self.servers, self.first).await?;
+            let look = queue::measure_first_lookup(&self.servers, self.first).await?;
             eprintln!(
                 "{number} cores, {} keys, {} deletions: finding the queue's first key took {:.1} ms, and a concurrent get of another key took up to {:.1} ms",
                 stage.keys, stage.deletions, look.found_ms, look.others_wait_ms
             );
-            self.results.first_looks.push(Look { stage, cores: number, look });
+            self.results.first_looks.push(LookupRow { stage, cores: number, look });
             for operation in OPERATIONS {
                 let workload = Workload {
                     operation,
@@ -246,7 +246,7 @@ impl Run<'_> {
                 eprintln!("  {operation:<6}: {figures}");
                 self.results.loads.push(Row { stage, cores: number, load: operation.to_string(), figures });
             }
-            let figures = queue::take(&self.servers, &mut self.first, time).await?;
+            let figures = queue::consume(&self.servers, &mut self.first, time).await?;
             eprintln!("  take  : {figures}");
             self.results.loads.push(Row { stage, cores: number, load: "take".into(), figures });
         }
@@ -260,8 +260,8 @@ async fn check_keys(servers: &Servers, keys: u64) -> Result<(), String> {
     let mut client = node.client();
     for part in 0..100 {
         let key = bulk::scattered_key(keys * part / 100);
-        let answer = client.get(&format!("/v1/kv/{key}")).await;
-        let status = answer.map_err(|error| error.to_string())?.status;
+        let response = client.get(&format!("/v1/kv/{key}")).await;
+        let status = response.map_err(|error| error.to_string())?.status;
         if status != 200 {
             return Err(format!("key {key} was written, but reading it returned {status}"));
         }

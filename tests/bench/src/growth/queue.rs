@@ -1,7 +1,7 @@
 //! A queue workload, which appends keys at the tail and deletes them at the head.
 
-use crate::bulk::{self, Writing, scattered_key};
-use crate::system::{Figures, GrpcClient, QUEUE, Servers};
+use crate::bulk::{self, BulkLoad, scattered_key};
+use crate::system::{Stats, GrpcClient, QUEUE, Servers};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::http::Client;
@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 
 /// Number of keys at the tail of the queue, which only [`consume`] deletes.
-pub(super) const LEFT: u64 = 200_000;
+pub(super) const TAIL_KEYS: u64 = 200_000;
 const TXN_OPERATIONS: u64 = 100;
 const CLIENTS: usize = 8;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
@@ -35,8 +35,8 @@ pub(super) async fn write(servers: &Servers, numbers: Range<u64>) -> Result<(), 
         clients: CLIENTS,
         grpc: GrpcClient::Minimal,
     };
-    let mut writing = Writing::start(servers, plan).await?;
-    writing.finish(Duration::from_secs(10), |_| {}).await
+    let mut bulk_load = BulkLoad::start(servers, plan).await?;
+    bulk_load.finish(Duration::from_secs(10), |_| {}).await
 }
 
 /// Deletes the first `keys` keys of the queue, roughly in order.
@@ -55,16 +55,16 @@ pub(super) async fn delete(servers: &Servers, keys: u64) -> Result<(), String> {
                 }
                 let body = deletions(from..(from + TXN_OPERATIONS).min(keys));
                 let path = "/v1/txn?encoding=utf8";
-                let done = client.request(Method::POST, path, &[], body.into(), REQUEST_TIMEOUT);
-                let done = done.await.map_err(|error| error.to_string())?;
-                if done.status != 200 {
-                    return Err(format!("deletion failed: {}: {}", done.status, done.json()));
+                let result = client.request(Method::POST, path, &[], body.into(), REQUEST_TIMEOUT);
+                let result = result.await.map_err(|error| error.to_string())?;
+                if result.status != 200 {
+                    return Err(format!("deletion failed: {}: {}", result.status, result.json()));
                 }
             }
         });
     }
-    while let Some(ended) = clients.join_next().await {
-        ended.map_err(|error| error.to_string())??;
+    while let Some(joined) = clients.join_next().await {
+        joined.map_err(|error| error.to_string())??;
     }
     Ok(())
 }
@@ -81,7 +81,7 @@ fn deletions(numbers: Range<u64>) -> String {
 
 /// Timings of the first lookup of the queue's head after the queue changed or the nodes started.
 #[derive(Clone, Copy, Debug, Default, Serialize)]
-pub(super) struct FirstLook {
+pub(super) struct FirstLookup {
     /// Time until the key was found.
     pub(super) found_ms: f64,
     /// Maximum latency of another client's concurrent reads of a different key.
@@ -93,9 +93,9 @@ pub(super) struct FirstLook {
 ///
 /// # Errors
 /// Returns an error if a request fails or the first key does not have the given `number`.
-pub(super) async fn look_first(servers: &Servers, number: u64) -> Result<FirstLook, String> {
+pub(super) async fn measure_first_lookup(servers: &Servers, number: u64) -> Result<FirstLookup, String> {
     let cluster = servers.cluster().ok_or("this benchmark requires a Maree-DB cluster")?;
-    let mut longest = FirstLook::default();
+    let mut longest = FirstLookup::default();
     for node in &cluster.nodes {
         let (mut client, mut other) = (node.client(), node.client());
         let get = format!("/v1/kv/{}", scattered_key(0));
@@ -105,25 +105,25 @@ pub(super) async fn look_first(servers: &Servers, number: u64) -> Result<FirstLo
         }
         let path = format!("/v1/kv?prefix={QUEUE}&limit=1&encoding=utf8");
         let is_found = Cell::new(false);
-        let looking = async {
-            let began = Instant::now();
-            let answer = read(&mut client, &path).await;
+        let lookup = async {
+            let started = Instant::now();
+            let response = read(&mut client, &path).await;
             is_found.set(true);
-            Ok::<_, String>((answer?, ms(began.elapsed())))
+            Ok::<_, String>((response?, ms(started.elapsed())))
         };
-        let asking = async {
+        let concurrent_reads = async {
             let mut longest: f64 = 0.0;
             while !is_found.get() {
-                let began = Instant::now();
+                let started = Instant::now();
                 read(&mut other, &get).await?;
-                longest = longest.max(ms(began.elapsed()));
+                longest = longest.max(ms(started.elapsed()));
             }
             Ok(longest)
         };
-        let ((answer, found_ms), others_wait_ms) = tokio::try_join!(looking, asking)?;
+        let ((response, found_ms), others_wait_ms) = tokio::try_join!(lookup, concurrent_reads)?;
         longest.found_ms = longest.found_ms.max(found_ms);
         longest.others_wait_ms = longest.others_wait_ms.max(others_wait_ms);
-        check_first(&answer, number)?;
+        check_first(&response, number)?;
     }
     Ok(longest)
 }
@@ -133,19 +133,19 @@ fn ms(time: Duration) -> f64 {
 }
 
 async fn read(client: &mut Client, path: &str) -> Result<Value, String> {
-    let answer = client.get(path).await.map_err(|error| error.to_string())?;
-    match answer.status {
-        status if status == 200 => Ok(answer.json()),
-        status => Err(format!("{path}: {status}: {}", answer.json())),
+    let response = client.get(path).await.map_err(|error| error.to_string())?;
+    match response.status {
+        status if status == 200 => Ok(response.json()),
+        status => Err(format!("{path}: {status}: {}", response.json())),
     }
 }
 
-fn check_first(answer: &Value, number: u64) -> Result<(), String> {
+fn check_first(response: &Value, number: u64) -> Result<(), String> {
     let expected = key(number);
-    if answer["items"][0]["key"] == *expected {
+    if response["items"][0]["key"] == *expected {
         return Ok(());
     }
-    Err(format!("the queue's first key is not {expected}: {answer}"))
+    Err(format!("the queue's first key is not {expected}: {response}"))
 }
 
 /// Runs one consumer that repeatedly looks up and deletes the first key for the duration `time`.
@@ -155,28 +155,28 @@ fn check_first(answer: &Value, number: u64) -> Result<(), String> {
 ///
 /// # Errors
 /// Returns an error if a request fails or the first key is not the successor of the last deleted key.
-pub(super) async fn take(servers: &Servers, first: &mut u64, time: Duration) -> Result<Figures, String> {
+pub(super) async fn consume(servers: &Servers, first: &mut u64, time: Duration) -> Result<Stats, String> {
     let cluster = servers.cluster().ok_or("this benchmark requires a Maree-DB cluster")?;
     let mut client = cluster.nodes[0].client();
-    let look = format!("/v1/kv?prefix={QUEUE}&limit=1&encoding=utf8");
+    let lookup_path = format!("/v1/kv?prefix={QUEUE}&limit=1&encoding=utf8");
     let mut latencies = histogram();
-    let before = servers.used();
+    let before = servers.resource_usage();
     let end = Instant::now() + time;
     while Instant::now() < end {
-        let began = Instant::now();
-        let answer = read(&mut client, &look).await?;
-        latencies.saturating_record(micros(began.elapsed()).max(1));
-        check_first(&answer, *first)?;
+        let started = Instant::now();
+        let response = read(&mut client, &lookup_path).await?;
+        latencies.saturating_record(micros(started.elapsed()).max(1));
+        check_first(&response, *first)?;
         let body = deletions(*first..*first + 1);
         let path = "/v1/txn?encoding=utf8";
-        let done = client.request(Method::POST, path, &[], body.into(), REQUEST_TIMEOUT);
-        let done = done.await.map_err(|error| error.to_string())?;
-        if done.status != 200 {
-            return Err(format!("deletion failed: {}: {}", done.status, done.json()));
+        let result = client.request(Method::POST, path, &[], body.into(), REQUEST_TIMEOUT);
+        let result = result.await.map_err(|error| error.to_string())?;
+        if result.status != 200 {
+            return Err(format!("deletion failed: {}: {}", result.status, result.json()));
         }
         *first += 1;
     }
-    Ok(Figures::new(&latencies, time, (before, servers.used()), 0))
+    Ok(Stats::new(&latencies, time, (before, servers.resource_usage()), 0))
 }
 
 #[cfg(test)]

@@ -8,10 +8,10 @@ pub(super) fn print(args: &Args, results: &Results) {
     let rows = &results.loads;
     let mut stages: Vec<Stage> = rows.iter().map(|row| row.stage).collect();
     stages.dedup();
-    let heads = stages.iter().map(|stage| format!("{:>28}", title(*stage)));
-    println!("{:<12}{}", "", heads.collect::<String>());
-    let heads = format!("{:>10}{:>8}{:>10}", "p50 ms", "p99 ms", "CPU us/op");
-    println!("{:<5} {:<6}{}  CPU, last / first", "cores", "load", heads.repeat(stages.len()));
+    let headings = stages.iter().map(|stage| format!("{:>28}", title(*stage)));
+    println!("{:<12}{}", "", headings.collect::<String>());
+    let headings = format!("{:>10}{:>8}{:>10}", "p50 ms", "p99 ms", "CPU us/op");
+    println!("{:<5} {:<6}{}  CPU, last / first", "cores", "load", headings.repeat(stages.len()));
     for cores in &args.cores {
         for load in LOADS {
             let of_line = |row: &&Row| (row.cores, &*row.load) == (*cores, load);
@@ -33,10 +33,10 @@ pub(super) fn print(args: &Args, results: &Results) {
     println!(
         "first: look up the first key of a queue. take: one client repeatedly looks up and deletes that key; latency covers the lookup, CPU time covers both."
     );
-    for look in results.first_looks.iter().filter(|look| look.stage.deletions > 0) {
+    for lookup in results.first_looks.iter().filter(|lookup| lookup.stage.deletions > 0) {
         println!(
             "{} cores: the first lookup after the deletions took {:.0} ms and delayed a get of another key for {:.0} ms",
-            look.cores, look.look.found_ms, look.look.others_wait_ms
+            lookup.cores, lookup.look.found_ms, lookup.look.others_wait_ms
         );
     }
 }

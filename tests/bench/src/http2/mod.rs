@@ -16,7 +16,7 @@ const FRAME_HEADER: usize = 9;
 const FRAME_MAX: usize = 16 << 10;
 /// Increment of the connection's receive window beyond the initial 64 KiB. The server must never block on flow control
 /// in the middle of a response, since other clients also grant it megabytes.
-const WINDOW_MORE: u32 = 1 << 30;
+const WINDOW_INCREMENT: u32 = 1 << 30;
 /// Number of received bytes after which the client sends a WINDOW_UPDATE.
 const UNACKNOWLEDGED_MAX: u32 = 1 << 20;
 /// Maximum number of cached decoded responses. The date header changes their bytes every second.
@@ -85,9 +85,9 @@ struct RequestHeaders {
     /// Number of entries in the dynamic table.
     entries: usize,
     /// Header blocks without dynamic table references, by path. Set only when the dynamic table is disabled.
-    whole: Option<Vec<(&'static str, Vec<u8>)>>,
+    literal_blocks: Option<Vec<(&'static str, Vec<u8>)>>,
     /// Whether the next block must notify the server that the table size is now 0.
-    is_dropped: bool,
+    size_update_pending: bool,
 }
 
 impl RequestHeaders {
@@ -99,14 +99,14 @@ impl RequestHeaders {
 
     /// Stops using the server's dynamic table.
     fn drop_table(&mut self) {
-        (self.whole, self.is_dropped) = (Some(Vec::new()), true);
+        (self.literal_blocks, self.size_update_pending) = (Some(Vec::new()), true);
     }
 
     fn encode(&mut self, path: &'static str) -> Vec<u8> {
-        let Some(whole) = &mut self.whole else {
+        let Some(literal_blocks) = &mut self.literal_blocks else {
             return self.encode_with_table(path);
         };
-        if let Some((_, block)) = whole.iter().find(|(known, _)| *known == path) {
+        if let Some((_, block)) = literal_blocks.iter().find(|(known, _)| *known == path) {
             return block.clone();
         }
         let mut block = vec![0x83, 0x86];
@@ -120,11 +120,11 @@ impl RequestHeaders {
             put_text(&mut block, name);
             put_text(&mut block, value);
         }
-        if std::mem::take(&mut self.is_dropped) {
+        if std::mem::take(&mut self.size_update_pending) {
             // Prepend a one-time update of the table size to 0.
             return [&[0x20], &block[..]].concat();
         }
-        whole.push((path, block.clone()));
+        literal_blocks.push((path, block.clone()));
         block
     }
 
@@ -185,8 +185,8 @@ impl Http2 {
                 authority: addr.to_string(),
                 paths: Vec::new(),
                 entries: 0,
-                whole: None,
-                is_dropped: false,
+                literal_blocks: None,
+                size_update_pending: false,
             },
             in_flight: VecDeque::new(),
             first: 1,
@@ -203,7 +203,7 @@ impl Http2 {
         // window needs updates later.
         let settings = [0, 1, 0, 0, 0, 0, 0, 4, 0x7f, 0xff, 0xff, 0xff];
         http2.frame(kind::SETTINGS, 0, 0, &settings);
-        http2.frame(kind::WINDOW_UPDATE, 0, 0, &WINDOW_MORE.to_be_bytes());
+        http2.frame(kind::WINDOW_UPDATE, 0, 0, &WINDOW_INCREMENT.to_be_bytes());
         http2
     }
 
@@ -263,13 +263,13 @@ impl Http2 {
                 return;
             }
             let part = unsent.rest.split_to(part);
-            let is_whole = unsent.rest.is_empty();
-            let flags = if is_whole { flag::END_STREAM } else { 0 };
+            let is_last = unsent.rest.is_empty();
+            let flags = if is_last { flag::END_STREAM } else { 0 };
             self.frame(kind::DATA, flags, unsent.stream, &part);
             let bytes = i64::try_from(part.len()).expect("the frame size is bounded");
             self.window -= bytes;
             unsent.window -= bytes;
-            if !is_whole {
+            if !is_last {
                 self.unsent = Some(unsent);
             }
         }
@@ -294,7 +294,7 @@ impl Http2 {
     /// # Errors
     /// Returns an error if the server violates the protocol or uses an unsupported feature. The caller must then close
     /// the connection.
-    pub fn take(&mut self, bytes: &[u8], mut ended: impl FnMut(Instant, Outcome)) -> Result<(), String> {
+    pub fn receive(&mut self, bytes: &[u8], mut on_complete: impl FnMut(Instant, Outcome)) -> Result<(), String> {
         self.input.extend_from_slice(bytes);
         while self.input.len() >= FRAME_HEADER {
             let len = usize::try_from((&self.input[..3]).get_uint(3)).expect("three bytes");
@@ -308,7 +308,7 @@ impl Http2 {
             let (kind, flags) = (payload[3], payload[4]);
             let stream = (&payload[5..9]).get_u32() & 0x7fff_ffff;
             payload.advance(FRAME_HEADER);
-            self.handle(kind, flags, stream, &payload, &mut ended)?;
+            self.handle(kind, flags, stream, &payload, &mut on_complete)?;
         }
         Ok(())
     }
@@ -319,7 +319,7 @@ impl Http2 {
         flags: u8,
         stream: u32,
         payload: &[u8],
-        ended: &mut impl FnMut(Instant, Outcome),
+        on_complete: &mut impl FnMut(Instant, Outcome),
     ) -> Result<(), String> {
         match kind {
             kind::DATA => {
@@ -329,7 +329,7 @@ impl Http2 {
                     self.frame(kind::WINDOW_UPDATE, 0, 0, &unacknowledged);
                 }
                 if flags & flag::END_STREAM != 0 {
-                    self.end(stream, Outcome::Other("no trailers".into()), ended);
+                    self.complete(stream, Outcome::Other("no trailers".into()), on_complete);
                 }
             }
             kind::HEADERS if flags & flag::END_HEADERS == 0 => {
@@ -338,11 +338,11 @@ impl Http2 {
             // The status is in the trailers, not in the headers that precede a message.
             kind::HEADERS if flags & flag::END_STREAM != 0 => {
                 let outcome = self.outcome(without_padding(flags, payload)?);
-                self.end(stream, outcome, ended);
+                self.complete(stream, outcome, on_complete);
             }
             kind::RST_STREAM => {
                 self.drop_rest(stream);
-                self.end(stream, Outcome::Other("stream reset".into()), ended);
+                self.complete(stream, Outcome::Other("stream reset".into()), on_complete);
             }
             kind::SETTINGS if flags & flag::ACK == 0 => {
                 for setting in payload.chunks_exact(6) {
@@ -351,11 +351,11 @@ impl Http2 {
                         [0, 1] if value < TABLE_MIN => self.headers.drop_table(),
                         [0, 3] => self.streams_max = usize::try_from(value).unwrap_or(usize::MAX),
                         [0, 4] => {
-                            let more = i64::from(value) - self.stream_window;
-                            self.stream_window += more;
+                            let increment = i64::from(value) - self.stream_window;
+                            self.stream_window += increment;
                             // The setting also applies to open streams.
                             if let Some(unsent) = &mut self.unsent {
-                                unsent.window += more;
+                                unsent.window += increment;
                             }
                         }
                         _ => {}
@@ -368,10 +368,10 @@ impl Http2 {
             kind::GOAWAY => self.going_away = true,
             kind::WINDOW_UPDATE if payload.len() == 4 => {
                 let mut payload = payload;
-                let more = i64::from(payload.get_u32() & 0x7fff_ffff);
+                let increment = i64::from(payload.get_u32() & 0x7fff_ffff);
                 match &mut self.unsent {
-                    _ if stream == 0 => self.window += more,
-                    Some(unsent) if unsent.stream == stream => unsent.window += more,
+                    _ if stream == 0 => self.window += increment,
+                    Some(unsent) if unsent.stream == stream => unsent.window += increment,
                     _ => {}
                 }
                 self.send_rest();
@@ -393,11 +393,11 @@ impl Http2 {
         outcome
     }
 
-    fn end(&mut self, stream: u32, outcome: Outcome, ended: &mut impl FnMut(Instant, Outcome)) {
+    fn complete(&mut self, stream: u32, outcome: Outcome, on_complete: &mut impl FnMut(Instant, Outcome)) {
         // A stream may be reset after it has completed.
         let at = stream.checked_sub(self.first).map(|past| past / 2);
         let at = at.and_then(|at| self.in_flight.get_mut(at as usize));
-        let Some(began) = at.and_then(Option::take) else {
+        let Some(started) = at.and_then(Option::take) else {
             return;
         };
         self.outstanding -= 1;
@@ -405,7 +405,7 @@ impl Http2 {
             // The server responded before it received the whole message, and would otherwise wait for the rest.
             self.frame(kind::RST_STREAM, 0, stream, &CANCEL.to_be_bytes());
         }
-        ended(began, outcome);
+        on_complete(started, outcome);
         while self.in_flight.front().is_some_and(Option::is_none) {
             self.in_flight.pop_front();
             self.first += 2;
@@ -413,12 +413,12 @@ impl Http2 {
     }
 
     /// Fails all outstanding calls after the connection is lost.
-    pub fn fail_all(&mut self, mut ended: impl FnMut(Instant, Outcome)) {
+    pub fn fail_all(&mut self, mut on_complete: impl FnMut(Instant, Outcome)) {
         self.going_away = true;
         self.outstanding = 0;
         self.unsent = None;
-        for began in self.in_flight.drain(..).flatten() {
-            ended(began, Outcome::Other("connection lost".into()));
+        for started in self.in_flight.drain(..).flatten() {
+            on_complete(started, Outcome::Other("connection lost".into()));
         }
     }
 }

@@ -23,19 +23,19 @@ fn status(code: &str) -> Vec<u8> {
     loona_hpack::Encoder::new().encode([(&b"grpc-status"[..], code.as_bytes())])
 }
 
-fn ending(stream: u32, code: &str) -> Vec<u8> {
+fn trailers(stream: u32, code: &str) -> Vec<u8> {
     let flags = flag::END_HEADERS | flag::END_STREAM;
     frame(kind::HEADERS, flags, stream, &status(code))
 }
 
-fn taken(http2: &mut Http2, bytes: &[u8]) -> Vec<Outcome> {
-    let mut answers = Vec::new();
-    http2.take(bytes, |_, outcome| answers.push(outcome)).unwrap();
-    answers
+fn feed(http2: &mut Http2, bytes: &[u8]) -> Vec<Outcome> {
+    let mut outcomes = Vec::new();
+    http2.receive(bytes, |_, outcome| outcomes.push(outcome)).unwrap();
+    outcomes
 }
 
 #[test]
-fn the_headers_of_calls_are_short_from_the_second_on_and_mean_the_same() {
+fn repeated_headers_are_compressed_and_decode_identically() {
     let mut headers = http2().headers;
     let mut decoder = loona_hpack::Decoder::new();
     let cases = [("/a", None), ("/a", Some(6)), ("/b", None), ("/a", Some(6))];
@@ -46,8 +46,8 @@ fn the_headers_of_calls_are_short_from_the_second_on_and_mean_the_same() {
         let block = headers.encode(path);
         assert!(len.is_none_or(|len| block.len() == len));
         let mut fields = decoder.decode(&block).unwrap();
-        let colons = fields.iter().take_while(|(name, _)| name[0] == b':');
-        assert_eq!(colons.count(), 4, "pseudo-headers must come first");
+        let pseudo_headers = fields.iter().take_while(|(name, _)| name[0] == b':');
+        assert_eq!(pseudo_headers.count(), 4, "pseudo-headers must come first");
         fields.sort();
         let expected = [
             (":authority", "127.0.0.1:7001"),
@@ -79,7 +79,7 @@ fn sent(http2: &mut Http2) -> (Vec<u8>, bool) {
     (body, is_end)
 }
 
-fn more(stream: u32, bytes: u32) -> Vec<u8> {
+fn window_update(stream: u32, bytes: u32) -> Vec<u8> {
     frame(kind::WINDOW_UPDATE, 0, stream, &bytes.to_be_bytes())
 }
 
@@ -96,13 +96,13 @@ fn a_message_larger_than_the_windows_is_sent_as_they_open() {
     // Enlarge the initial window of all streams, then the windows of another stream, the connection and this stream.
     for (bytes, expected) in [
         (frame(kind::SETTINGS, 0, 0, &initial), 0),
-        (more(3, 50_000), 0),
-        (more(0, 2 << 20), 100_000 - 65_535),
-        (more(1, 1_000), 1_000),
-        (more(1, 2 << 20), (1 << 20) + 9 - 101_000),
+        (window_update(3, 50_000), 0),
+        (window_update(0, 2 << 20), 100_000 - 65_535),
+        (window_update(1, 1_000), 1_000),
+        (window_update(1, 2 << 20), (1 << 20) + 9 - 101_000),
     ] {
         assert!(!is_end);
-        taken(&mut http2, &bytes);
+        feed(&mut http2, &bytes);
         let (part, now_end) = sent(&mut http2);
         assert_eq!(part.len(), expected);
         body.extend(part);
@@ -115,95 +115,95 @@ fn a_message_larger_than_the_windows_is_sent_as_they_open() {
 }
 
 #[test]
-fn an_answer_before_the_whole_message_ends_the_stream() {
+fn early_response_closes_the_stream() {
     let cancelled = frame(kind::RST_STREAM, 0, 1, &CANCEL.to_be_bytes());
     // The client does not reset a stream that the server has already reset.
     let reset = frame(kind::RST_STREAM, 0, 1, &[0; 4]);
-    for (answer, expected) in [(ending(1, "8"), &cancelled[..]), (reset, &[])] {
+    for (response, expected) in [(trailers(1, "8"), &cancelled[..]), (reset, &[])] {
         let mut http2 = http2();
         http2.call("/a", &vec![7u8; 1 << 20], Instant::now());
         http2.out.clear();
-        assert_eq!(taken(&mut http2, &answer).len(), 1);
+        assert_eq!(feed(&mut http2, &response).len(), 1);
         assert_eq!(http2.out[..], *expected);
         http2.out.clear();
-        taken(&mut http2, &[more(1, 1 << 20), more(0, 1 << 20)].concat());
+        feed(&mut http2, &[window_update(1, 1 << 20), window_update(0, 1 << 20)].concat());
         assert!(http2.out.is_empty() && http2.can_start());
     }
 }
 
 #[test]
-fn answers_end_their_calls_in_any_order_and_any_pieces() {
+fn fragmented_out_of_order_responses_complete_their_calls() {
     let mut http2 = http2();
     for _ in 0..4 {
         start(&mut http2, "/a");
     }
     assert_eq!(http2.outstanding(), 4);
-    let bytes = [ending(7, "0"), ending(1, "0"), ending(3, "14")].concat();
-    let mut answers = Vec::new();
+    let bytes = [trailers(7, "0"), trailers(1, "0"), trailers(3, "14")].concat();
+    let mut outcomes = Vec::new();
     for byte in bytes {
-        answers.extend(taken(&mut http2, &[byte]));
+        outcomes.extend(feed(&mut http2, &[byte]));
     }
-    assert_eq!(answers, [Outcome::Accepted, Outcome::Accepted, Outcome::Other("Unavailable".into())]);
+    assert_eq!(outcomes, [Outcome::Accepted, Outcome::Accepted, Outcome::Other("Unavailable".into())]);
     assert_eq!(http2.outstanding(), 1);
     // Resets of streams that have ended, or were never started, are ignored.
     let code = [0; 4];
-    assert_eq!(taken(&mut http2, &frame(kind::RST_STREAM, 0, 3, &code)), []);
-    assert_eq!(taken(&mut http2, &frame(kind::RST_STREAM, 0, 99, &code)), []);
-    assert_eq!(taken(&mut http2, &frame(kind::RST_STREAM, 0, 5, &code)).len(), 1);
+    assert_eq!(feed(&mut http2, &frame(kind::RST_STREAM, 0, 3, &code)), []);
+    assert_eq!(feed(&mut http2, &frame(kind::RST_STREAM, 0, 99, &code)), []);
+    assert_eq!(feed(&mut http2, &frame(kind::RST_STREAM, 0, 5, &code)).len(), 1);
     assert_eq!((http2.outstanding(), http2.oldest()), (0, None));
 }
 
 #[test]
-fn the_servers_limits_are_kept() {
+fn server_limits_are_respected() {
     let mut http2 = http2();
     start(&mut http2, "/a");
     http2.out.clear();
     assert!(http2.can_start());
-    assert_eq!(taken(&mut http2, &frame(kind::SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 1])), []);
+    assert_eq!(feed(&mut http2, &frame(kind::SETTINGS, 0, 0, &[0, 3, 0, 0, 0, 1])), []);
     assert!(!http2.can_start(), "the server allows only one concurrent stream");
     assert_eq!(http2.out[..], frame(kind::SETTINGS, flag::ACK, 0, &[]));
-    taken(&mut http2, &ending(1, "0"));
+    feed(&mut http2, &trailers(1, "0"));
     assert!(http2.can_start());
     let before = http2.window;
     http2.window = 0;
     assert!(!http2.can_start());
-    taken(&mut http2, &frame(kind::WINDOW_UPDATE, 0, 0, &100_000u32.to_be_bytes()));
+    feed(&mut http2, &frame(kind::WINDOW_UPDATE, 0, 0, &100_000u32.to_be_bytes()));
     assert_eq!(http2.window, 100_000);
     assert!(http2.can_start() && before < 65_535);
-    taken(&mut http2, &frame(kind::GOAWAY, 0, 0, &[0; 8]));
+    feed(&mut http2, &frame(kind::GOAWAY, 0, 0, &[0; 8]));
     assert!(!http2.can_start() && http2.is_exhausted());
 }
 
 #[test]
-fn data_is_acknowledged_and_pings_are_answered() {
+fn data_and_pings_are_acknowledged() {
     let mut http2 = http2();
     // The initial window lets the server send a response of any length without blocking.
-    assert!(http2.out.ends_with(&more(0, WINDOW_MORE)));
+    assert!(http2.out.ends_with(&window_update(0, WINDOW_INCREMENT)));
     start(&mut http2, "/a");
     http2.out.clear();
     let data = frame(kind::DATA, 0, 1, &vec![0; FRAME_MAX]);
     for _ in 1..UNACKNOWLEDGED_MAX as usize / FRAME_MAX {
-        taken(&mut http2, &data);
+        feed(&mut http2, &data);
         assert!(http2.out.is_empty());
     }
-    taken(&mut http2, &data);
-    assert_eq!(http2.out[..], more(0, UNACKNOWLEDGED_MAX));
+    feed(&mut http2, &data);
+    assert_eq!(http2.out[..], window_update(0, UNACKNOWLEDGED_MAX));
     http2.out.clear();
-    taken(&mut http2, &frame(kind::PING, 0, 0, b"12345678"));
+    feed(&mut http2, &frame(kind::PING, 0, 0, b"12345678"));
     assert_eq!(http2.out[..], frame(kind::PING, flag::ACK, 0, b"12345678"));
 }
 
 #[test]
-fn a_lost_connection_ends_all_calls_and_broken_frames_are_errors() {
+fn lost_connection_fails_all_calls_and_malformed_frames_are_errors() {
     let mut http2 = http2();
     start(&mut http2, "/a");
     let mut lost = 0;
     http2.fail_all(|_, _| lost += 1);
     assert_eq!((lost, http2.outstanding()), (1, 0));
     let ignore = |_: Instant, _: Outcome| {};
-    assert!(self::http2().take(&[255; 20], ignore).is_err());
+    assert!(self::http2().receive(&[255; 20], ignore).is_err());
     let bare = frame(kind::HEADERS, flag::END_STREAM, 1, &status("0"));
-    assert!(self::http2().take(&bare, ignore).is_err());
+    assert!(self::http2().receive(&bare, ignore).is_err());
     let padded = flag::END_STREAM | flag::END_HEADERS | flag::PADDED;
-    assert!(self::http2().take(&frame(kind::HEADERS, padded, 1, &[9, 1]), ignore).is_err());
+    assert!(self::http2().receive(&frame(kind::HEADERS, padded, 1, &[9, 1]), ignore).is_err());
 }

@@ -22,7 +22,7 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// Number of clients in the light load that measures latency before and after the overload.
-const LIGHT: usize = 8;
+const LIGHT_CLIENTS: usize = 8;
 /// Length of the windows over which the light load's p99 is measured during recovery.
 const WINDOW: Duration = Duration::from_millis(250);
 const RECOVERY_LIMIT: Duration = Duration::from_secs(30);
@@ -123,7 +123,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         keys: args.keys,
         key,
     };
-    let unloaded = measure(&servers, &base(LIGHT)).await?;
+    let unloaded = measure(&servers, &base(LIGHT_CLIENTS)).await?;
     eprintln!("unloaded:{unloaded}");
     let capacity = measure(&servers, &base(args.clients)).await?;
     eprintln!("capacity:{capacity}");
@@ -143,13 +143,13 @@ pub async fn run(args: &Args) -> Result<(), String> {
         recovered_us,
         after: sampler.sample(&servers).await,
     };
-    let sound = print(args, &report, &offered.all);
+    let result = print(args, &report, &offered.all);
     if let Some(path) = &args.json {
         let text = serde_json::to_string_pretty(&report).map_err(|error| error.to_string())?;
         std::fs::write(path, text).map_err(|error| error.to_string())?;
     }
     servers.stop().await?;
-    sound
+    result
 }
 
 struct Totals {
@@ -206,7 +206,7 @@ fn second(counts: Counts, time: Duration, outstanding: usize, nodes: Sample) -> 
         others: counts.others,
         accepted_p50_us: counts.accepted_us.value_at_quantile(0.5),
         accepted_p99_us: counts.accepted_us.value_at_quantile(0.99),
-        refused_p99_us: counts.refused_us.value_at_quantile(0.99),
+        refused_p99_us: counts.rejected_us.value_at_quantile(0.99),
         nodes,
     }
 }
@@ -236,11 +236,11 @@ fn line(second: &Second) -> String {
 /// Returns the time in microseconds until the light load's p99 is at most `p99_ms`, or `None` if that takes longer than
 /// [`RECOVERY_LIMIT`].
 async fn await_recovery(servers: &Servers, args: &Args, p99_ms: f64) -> Result<Option<u64>, String> {
-    let began = Instant::now();
+    let started = Instant::now();
     let latencies = std::sync::Arc::new(std::sync::Mutex::new(histogram()));
     let value = Bytes::from(vec![b'v'; args.value_bytes]);
     let mut clients = tokio::task::JoinSet::new();
-    for number in 0..LIGHT {
+    for number in 0..LIGHT_CLIENTS {
         let addr = servers.addrs[number % servers.addrs.len()];
         let mut client = Client::connect(servers.api, addr).await?;
         let (latencies, value) = (latencies.clone(), value.clone());
@@ -248,18 +248,18 @@ async fn await_recovery(servers: &Servers, args: &Args, p99_ms: f64) -> Result<O
             loop {
                 let start = Instant::now();
                 // Rejections are fast, but must not count as low latency.
-                let done = client.put(format!("light-{number}"), value.clone()).await;
-                let took = if done.is_ok() { start.elapsed() } else { Duration::from_secs(60) };
-                let us = u64::try_from(took.as_micros()).unwrap_or(u64::MAX);
+                let result = client.put(format!("light-{number}"), value.clone()).await;
+                let elapsed = if result.is_ok() { start.elapsed() } else { Duration::from_secs(60) };
+                let us = u64::try_from(elapsed.as_micros()).unwrap_or(u64::MAX);
                 latencies.lock().expect("not poisoned").saturating_record(us);
             }
         });
     }
-    while began.elapsed() < RECOVERY_LIMIT {
+    while started.elapsed() < RECOVERY_LIMIT {
         tokio::time::sleep(WINDOW).await;
         let window = std::mem::replace(&mut *latencies.lock().expect("not poisoned"), histogram());
         if !window.is_empty() && window.value_at_quantile(0.99) as f64 / 1000.0 <= p99_ms {
-            return Ok(Some(u64::try_from(began.elapsed().as_micros()).unwrap_or(u64::MAX)));
+            return Ok(Some(u64::try_from(started.elapsed().as_micros()).unwrap_or(u64::MAX)));
         }
     }
     Ok(None)
@@ -300,7 +300,7 @@ fn print(args: &Args, report: &Report, all: &Counts) -> Result<(), String> {
     println!(
         "OVERLOADED {:.0}/s, p99 {:.1} ms, {} without retry-after; others: {:?}",
         rate(|second| second.overloaded),
-        ms(all.refused_us.value_at_quantile(0.99)),
+        ms(all.rejected_us.value_at_quantile(0.99)),
         all.without_retry_after,
         all.others
     );
@@ -315,14 +315,14 @@ fn print(args: &Args, report: &Report, all: &Counts) -> Result<(), String> {
         report.after.largest_node_kib() / 1024
     );
     for name in DAEMONS {
-        print!(", {name} {}", largest(&|moment| moment.largest_kib(name)));
+        print!(", {name} {}", largest(&|sample| sample.largest_kib(name)));
     }
     println!();
     let leaders: std::collections::BTreeSet<_> = [&report.before, &report.after]
         .into_iter()
         .chain(report.seconds.iter().map(|second| &second.nodes))
         .chain([&report.drained.nodes])
-        .filter_map(|moment| moment.leader.clone())
+        .filter_map(|sample| sample.leader.clone())
         .collect();
     println!("leaders and terms: {leaders:?}");
     match report.recovered_us {

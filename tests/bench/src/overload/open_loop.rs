@@ -43,7 +43,7 @@ pub struct Counts {
     /// Latency of accepted requests in microseconds, measured from when they were sent.
     pub accepted_us: Histogram<u64>,
     /// Latency of rejected requests in microseconds, measured from when they were sent.
-    pub refused_us: Histogram<u64>,
+    pub rejected_us: Histogram<u64>,
 }
 
 impl Default for Counts {
@@ -56,7 +56,7 @@ impl Default for Counts {
             without_retry_after: 0,
             others: BTreeMap::new(),
             accepted_us: histogram(),
-            refused_us: histogram(),
+            rejected_us: histogram(),
         }
     }
 }
@@ -72,7 +72,7 @@ impl Counts {
             Outcome::Overloaded { retry_after } => {
                 self.overloaded += 1;
                 self.without_retry_after += u64::from(!retry_after);
-                self.refused_us.saturating_record(us);
+                self.rejected_us.saturating_record(us);
             }
             Outcome::Other(code) => *self.others.entry(code).or_default() += 1,
         }
@@ -90,7 +90,7 @@ impl Counts {
         }
         // Adding cannot fail, because all histograms have the same bounds.
         let _ = self.accepted_us.add(&other.accepted_us);
-        let _ = self.refused_us.add(&other.refused_us);
+        let _ = self.rejected_us.add(&other.rejected_us);
     }
 }
 
@@ -155,8 +155,8 @@ impl OpenLoop {
         self.shared.stop.store(true, Ordering::Relaxed);
         let mut result = Ok(());
         for task in self.tasks.drain(..) {
-            let ended = task.await.map_err(|error| error.to_string());
-            result = result.and(ended.and_then(|ended| ended));
+            let joined = task.await.map_err(|error| error.to_string());
+            result = result.and(joined.and_then(|joined| joined));
         }
         result
     }
@@ -179,26 +179,26 @@ impl Connection {
 
     /// Sends one request per `interval` until the loop is stopped, then waits for all responses.
     async fn run(mut self, interval: Duration) -> Result<(), String> {
-        let began = Instant::now();
-        let mut done = 0u64;
-        let mut turns = tokio::time::interval(FLUSH_INTERVAL);
-        turns.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let started = Instant::now();
+        let mut scheduled = 0u64;
+        let mut ticker = tokio::time::interval(FLUSH_INTERVAL);
+        ticker.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let mut input = vec![0; 64 << 10];
         loop {
             let writing = !self.http2.out.is_empty();
             let lost = tokio::select! {
                 read = self.stream.readable() => read.and_then(|()| self.receive(&mut input)),
                 written = self.stream.writable(), if writing => written.and_then(|()| self.send()),
-                _ = turns.tick() => {
+                _ = ticker.tick() => {
                     if self.shared.stop.load(Ordering::Relaxed) {
                         if self.http2.outstanding() == 0 {
                             return Ok(());
                         }
                     } else {
-                        let due = began.elapsed().as_nanos() / interval.as_nanos().max(1);
+                        let due = started.elapsed().as_nanos() / interval.as_nanos().max(1);
                         let due = u64::try_from(due).unwrap_or(u64::MAX);
-                        self.start_requests(due - done)?;
-                        done = due;
+                        self.start_requests(due - scheduled)?;
+                        scheduled = due;
                     }
                     self.send().and_then(|()| self.check_oldest())
                 }
@@ -259,9 +259,9 @@ impl Connection {
         let shared = &self.shared;
         let mut counts = shared.counts.lock().expect("not poisoned");
         self.http2
-            .take(&input[..bytes], |began, outcome| {
+            .receive(&input[..bytes], |started, outcome| {
                 shared.outstanding.fetch_sub(1, Ordering::Relaxed);
-                counts.count(outcome, now - began);
+                counts.count(outcome, now - started);
             })
             .map_err(io::Error::other)
     }
@@ -271,7 +271,7 @@ impl Connection {
     fn check_oldest(&self) -> io::Result<()> {
         let limit = Duration::from_millis(self.shared.timeout_ms) + GRACE;
         match self.http2.oldest() {
-            Some(began) if began.elapsed() > limit => Err(io::ErrorKind::TimedOut.into()),
+            Some(started) if started.elapsed() > limit => Err(io::ErrorKind::TimedOut.into()),
             _ => Ok(()),
         }
     }
@@ -298,12 +298,12 @@ mod tests {
     fn counts_add_up() {
         let ms = Duration::from_millis;
         let mut all = Counts::default();
-        let mut some = Counts::default();
-        some.count(Outcome::Accepted, ms(5));
-        some.count(Outcome::Overloaded { retry_after: false }, ms(1));
-        some.count(Outcome::Other("NO_QUORUM".into()), ms(1));
-        all.add(&some);
-        all.add(&some);
+        let mut partial = Counts::default();
+        partial.count(Outcome::Accepted, ms(5));
+        partial.count(Outcome::Overloaded { retry_after: false }, ms(1));
+        partial.count(Outcome::Other("NO_QUORUM".into()), ms(1));
+        all.add(&partial);
+        all.add(&partial);
         assert_eq!((all.accepted, all.overloaded, all.without_retry_after), (2, 2, 2));
         assert_eq!(all.others["NO_QUORUM"], 2);
         assert_eq!(all.accepted_us.len(), 2);

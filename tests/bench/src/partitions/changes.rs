@@ -1,8 +1,8 @@
 //! Measures the client impact of splitting and spreading partitions, and of adding, draining, removing and killing
 //! nodes.
 
-use super::checked_load::{CheckedLoad, Counts, SLOTS, border};
-use super::{await_partitions, cli, is_at_rest, split, to_text};
+use super::checked_load::{CheckedLoad, Counts, SLOTS, boundary};
+use super::{await_partitions, cli, is_settled, split, to_text};
 use mareedb_api::v1::PartitionStatus;
 use mareedb_testbed::cluster::{Cluster, Node, Options};
 use mareedb_testbed::directory::RunDirectory;
@@ -38,7 +38,7 @@ async fn await_spread(nodes: &[&Node]) -> Result<(), String> {
     let share = 3 * PARTITIONS / nodes.len();
     let is_spread = |all: &[PartitionStatus]| {
         let held = || nodes.iter().map(|node| replicas_on(all, node));
-        all.iter().all(|it| is_at_rest(it) && it.voters.len() == 3 && it.learners.is_empty())
+        all.iter().all(|it| is_settled(it) && it.voters.len() == 3 && it.learners.is_empty())
             && held().sum::<usize>() == 3 * PARTITIONS
             && held().all(|count| count.abs_diff(share) <= 1)
     };
@@ -48,35 +48,35 @@ async fn await_spread(nodes: &[&Node]) -> Result<(), String> {
 /// Prints a row for each step.
 struct Table {
     load: CheckedLoad,
-    is_right: bool,
+    is_correct: bool,
 }
 
 impl Table {
     async fn step(&mut self, name: &str, change: impl Future<Output = Result<(), String>>) -> Result<(), String> {
-        let began = Instant::now();
-        let done = change.await;
-        let took = began.elapsed();
-        tokio::time::sleep(STEP_MIN.saturating_sub(took)).await;
-        self.print(name, took, began.elapsed());
-        done.map_err(|why| format!("{name}: {why}"))
+        let started = Instant::now();
+        let result = change.await;
+        let elapsed = started.elapsed();
+        tokio::time::sleep(STEP_MIN.saturating_sub(elapsed)).await;
+        self.print(name, elapsed, started.elapsed());
+        result.map_err(|reason| format!("{name}: {reason}"))
     }
 
-    fn print(&mut self, name: &str, took: Duration, lasted: Duration) {
+    fn print(&mut self, name: &str, elapsed: Duration, lasted: Duration) {
         let Counts { writes, reads, latency_us, failed, too_old, twice } = self.load.take();
         let ms = |quantile| latency_us.value_at_quantile(quantile) / 1_000;
         println!(
             "{name:<10} {:>7.1} {:>9.0} {reads:>7} {:>7} {:>7} {:>11} {:>7} {too_old:>14} {twice:>6}",
-            took.as_secs_f64(),
+            elapsed.as_secs_f64(),
             writes as f64 / lasted.as_secs_f64(),
             ms(0.5),
             ms(0.99),
             ms(1.0),
             failed.len()
         );
-        if let Some(why) = failed.first() {
-            println!("  {why}");
+        if let Some(reason) = failed.first() {
+            println!("  {reason}");
         }
-        self.is_right &= failed.is_empty() && too_old == 0 && twice == 0;
+        self.is_correct &= failed.is_empty() && too_old == 0 && twice == 0;
     }
 }
 
@@ -106,9 +106,9 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     let mut cluster = Cluster::prepare_at(&options, network.placements()).map_err(to_text)?;
     let endpoints: Vec<String> = cluster.nodes.iter().map(Node::grpc).collect();
     let mut new = cluster.nodes.pop().ok_or("there is no spare node to add")?;
-    let founders: Vec<_> = cluster.nodes.iter().map(|node| node.advertised).collect();
+    let initial_members: Vec<_> = cluster.nodes.iter().map(|node| node.advertised).collect();
     for node in cluster.nodes.iter().chain([&new]) {
-        node.set_peers(&founders).map_err(to_text)?;
+        node.set_peers(&initial_members).map_err(to_text)?;
         node.add_setting("cluster", "heal_after_ms = 5000").map_err(to_text)?;
     }
     new.add_setting("cluster", "placement = \"spread\"").map_err(to_text)?;
@@ -117,13 +117,13 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
 
     println!("step        took s  writes/s   reads  p50 ms  p99 ms  longest ms  failed  stale or lost  twice");
     let load = CheckedLoad::start(&endpoints, args.writers, args.rate * u32::from(NODES));
-    let (mut table, nodes) = (Table { load, is_right: true }, &mut cluster.nodes);
+    let (mut table, nodes) = (Table { load, is_correct: true }, &mut cluster.nodes);
     table.step("baseline", async { Ok(()) }).await?;
-    let borders = (1..PARTITIONS).map(|number| border(number * SLOTS / PARTITIONS));
+    let boundaries = (1..PARTITIONS).map(|number| boundary(number * SLOTS / PARTITIONS));
     table
         .step("split", async {
-            split(&nodes[0], borders)?;
-            await_partitions(&nodes[0], "partitions to settle", |all| all.iter().all(is_at_rest)).await.map(drop)
+            split(&nodes[0], boundaries)?;
+            await_partitions(&nodes[0], "partitions to settle", |all| all.iter().all(is_settled)).await.map(drop)
         })
         .await?;
     table.step("spread", spread(nodes)).await?;
@@ -148,9 +148,9 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
             await_spread(&[0, 3, 4, 5].map(|at| &nodes[at])).await
         })
         .await?;
-    let began = Instant::now();
+    let started = Instant::now();
     table.load.stop().await;
-    table.print("read all", began.elapsed(), began.elapsed());
+    table.print("read all", started.elapsed(), started.elapsed());
     cluster.stop_all(NODE_LIMIT).map_err(to_text)?;
-    table.is_right.then_some(()).ok_or_else(|| "requests failed or reads returned incorrect data".into())
+    table.is_correct.then_some(()).ok_or_else(|| "requests failed or reads returned incorrect data".into())
 }

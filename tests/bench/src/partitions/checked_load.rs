@@ -49,7 +49,7 @@ impl Shared {
 }
 
 /// Returns the first key of a slot.
-pub(super) fn border(slot: usize) -> String {
+pub(super) fn boundary(slot: usize) -> String {
     format!("load/{slot:02}/")
 }
 
@@ -64,7 +64,7 @@ struct Writer {
 
 impl Writer {
     fn key(&self, slot: usize) -> String {
-        format!("{}{:03}", border(slot), self.number)
+        format!("{}{:03}", boundary(slot), self.number)
     }
 
     fn value(version: u64) -> String {
@@ -72,11 +72,11 @@ impl Writer {
     }
 
     fn check(&self, slot: usize, item: Option<&v1::Item>) {
-        let (wanted, mut counts) = (self.versions[slot], self.shared.counts());
+        let (expected, mut counts) = (self.versions[slot], self.shared.counts());
         let version = item.map_or(0, |item| item.version);
-        let has_other_value = item.is_some_and(|item| item.value != Writer::value(wanted));
-        counts.twice += u64::from(version > wanted);
-        counts.too_old += u64::from(version < wanted || has_other_value);
+        let has_other_value = item.is_some_and(|item| item.value != Writer::value(expected));
+        counts.twice += u64::from(version > expected);
+        counts.too_old += u64::from(version < expected || has_other_value);
     }
 
     async fn scan(&self) -> Result<(), mareedb_client::Error> {
@@ -99,11 +99,11 @@ impl Writer {
             let slot = turn * 5 % SLOTS;
             self.versions[slot] += 1;
             self.clients[0].put(self.key(slot), Writer::value(self.versions[slot])).await?;
-            let took = micros(due.elapsed());
+            let elapsed = micros(due.elapsed());
             self.check(slot, self.clients[1].get(self.key(slot)).await?.as_ref());
             {
                 let mut counts = self.shared.counts();
-                counts.latency_us.saturating_record(took);
+                counts.latency_us.saturating_record(elapsed);
                 (counts.writes, counts.reads) = (counts.writes + 1, counts.reads + 1);
             }
             if turn % SCAN_EVERY == 0 {

@@ -1,7 +1,7 @@
 //! Compares write throughput with one partition and with several. Each node gets a fixed CPU quota, to simulate
 //! separate machines.
 
-use super::{await_partitions, is_at_rest, split};
+use super::{await_partitions, is_settled, split};
 use crate::system::{Api, GrpcClient, Operation, Plan, Servers, Workload, connect, key, measure_with};
 use mareedb_testbed::control_group::Limits;
 use mareedb_testbed::directory::RunDirectory;
@@ -26,7 +26,7 @@ pub(super) struct Args {
 }
 
 /// Prints the write throughput and how much of its CPU quota each node uses.
-async fn print_writes(servers: &Servers, args: &Args, what: &str) -> Result<(), String> {
+async fn print_writes(servers: &Servers, args: &Args, label: &str) -> Result<(), String> {
     let workload = Workload {
         operation: Operation::Put,
         clients: args.clients,
@@ -50,7 +50,7 @@ async fn print_writes(servers: &Servers, args: &Args, what: &str) -> Result<(), 
     };
     let used: Vec<String> = cpu().into_iter().zip(before).map(percent).collect();
     println!(
-        "{what}: {:.0} writes/s, p99 {:.0} ms, {} failed; the nodes use {} % of their CPU quotas",
+        "{label}: {:.0} writes/s, p99 {:.0} ms, {} failed; the nodes use {} % of their CPU quotas",
         figures.ops_per_s,
         figures.p99_ms,
         figures.errors,
@@ -72,7 +72,7 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     servers.restart().await?;
     let first = &servers.cluster().expect("the cluster runs Maree-DB").nodes[0];
     let has_three =
-        |it: &mareedb_api::v1::PartitionStatus| is_at_rest(it) && it.voters.len() == 3 && it.learners.is_empty();
+        |it: &mareedb_api::v1::PartitionStatus| is_settled(it) && it.voters.len() == 3 && it.learners.is_empty();
     await_partitions(first, "three replicas", |all| all.iter().all(has_three)).await?;
     print_writes(&servers, args, "1 partition").await?;
     let count = u64::from(args.nodes);

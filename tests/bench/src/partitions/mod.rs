@@ -17,8 +17,8 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 /// Maximum time to wait for partitions to settle.
-const REST_LIMIT: Duration = Duration::from_secs(180);
-const LOOK_PAUSE: Duration = Duration::from_millis(200);
+const SETTLE_LIMIT: Duration = Duration::from_secs(180);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
@@ -65,18 +65,18 @@ fn cli(node: &Node, arguments: &[&str]) -> Result<(), String> {
     let mut command = node.command(&sibling_executable("maree-db-cli").map_err(to_text)?);
     command.args(["--endpoint", &node.grpc()]).args(arguments);
     let output = tokio::task::block_in_place(|| command.output()).map_err(to_text)?;
-    let why = || format!("{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
-    output.status.success().then_some(()).ok_or_else(why)
+    let reason = || format!("{arguments:?}: {}", String::from_utf8_lossy(&output.stderr));
+    output.status.success().then_some(()).ok_or_else(reason)
 }
 
-fn split(node: &Node, borders: impl Iterator<Item = String>) -> Result<(), String> {
-    let borders: Vec<String> = borders.collect();
-    let arguments = ["partition", "split"].into_iter().chain(borders.iter().map(String::as_str));
+fn split(node: &Node, boundaries: impl Iterator<Item = String>) -> Result<(), String> {
+    let boundaries: Vec<String> = boundaries.collect();
+    let arguments = ["partition", "split"].into_iter().chain(boundaries.iter().map(String::as_str));
     cli(node, &arguments.collect::<Vec<_>>())
 }
 
 /// Returns whether a partition has no change in progress and is led by its preferred leader.
-fn is_at_rest(partition: &PartitionStatus) -> bool {
+fn is_settled(partition: &PartitionStatus) -> bool {
     ["serving", "asleep"].contains(&&*partition.state) && partition.leader == partition.preferred_leader
 }
 
@@ -84,20 +84,20 @@ fn is_at_rest(partition: &PartitionStatus) -> bool {
 /// notification.
 async fn await_partitions(
     node: &Node,
-    what: &str,
-    is_so: impl Fn(&[PartitionStatus]) -> bool,
+    label: &str,
+    accept: impl Fn(&[PartitionStatus]) -> bool,
 ) -> Result<Vec<PartitionStatus>, String> {
-    let end = Instant::now() + REST_LIMIT;
+    let deadline = Instant::now() + SETTLE_LIMIT;
     loop {
         let mut list = node.get_json("/v1/cluster/partitions").await.unwrap_or_default();
         let all: Vec<PartitionStatus> = serde_json::from_value(list["partitions"].take()).unwrap_or_default();
-        if !all.is_empty() && is_so(&all) {
+        if !all.is_empty() && accept(&all) {
             return Ok(all);
         }
-        if Instant::now() > end {
-            let busy = all.iter().find(|it| !is_at_rest(it));
-            return Err(format!("timed out waiting for {what} after {REST_LIMIT:?}; first unsettled partition: {busy:?}"));
+        if Instant::now() > deadline {
+            let busy = all.iter().find(|it| !is_settled(it));
+            return Err(format!("timed out waiting for {label} after {SETTLE_LIMIT:?}; first unsettled partition: {busy:?}"));
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -84,11 +84,11 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 impl Client {
     /// Connects to a node, with tonic if the API is gRPC.
     pub async fn connect(api: Api, addr: SocketAddr) -> Result<Client, String> {
-        Client::connect_by(GrpcClient::Tonic, api, addr).await
+        Client::connect_with(GrpcClient::Tonic, api, addr).await
     }
 
     /// Connects to a node with the given gRPC client implementation.
-    pub async fn connect_by(grpc: GrpcClient, api: Api, addr: SocketAddr) -> Result<Client, String> {
+    pub async fn connect_with(grpc: GrpcClient, api: Api, addr: SocketAddr) -> Result<Client, String> {
         let connection = match grpc {
             _ if api == Api::MareeRest => Connection::Rest(Box::new(http::Client::new(addr))),
             GrpcClient::Minimal => Connection::Minimal(Box::new(Minimal::connect(addr).await?)),
@@ -111,7 +111,7 @@ impl Client {
         match self.api {
             Api::MareeGrpc => {
                 if let Connection::Rust(client) = &self.connection {
-                    return ended(client.put(key, value).await);
+                    return discard_response(client.put(key, value).await);
                 }
                 let request = v1::PutRequest { key: key.into(), value, ..v1::PutRequest::default() };
                 self.call::<_, v1::PutResponse>("/mareedb.v1.Kv/Put", request).await
@@ -148,7 +148,7 @@ impl Client {
             Api::MareeGrpc => {
                 let request = v1::GetRequest { key: key.into(), max_staleness_ms, ..v1::GetRequest::default() };
                 if let Connection::Rust(client) = &self.connection {
-                    return ended(client.get_by(request).await);
+                    return discard_response(client.get_by(request).await);
                 }
                 self.call::<_, v1::GetResponse>("/mareedb.v1.Kv/Get", request).await
             }
@@ -180,7 +180,7 @@ impl Client {
                     ..v1::RangeRequest::default()
                 };
                 if let Connection::Rust(client) = &self.connection {
-                    return ended(client.list_by(request).await);
+                    return discard_response(client.list_by(request).await);
                 }
                 self.call::<_, v1::RangeResponse>("/mareedb.v1.Kv/Range", request).await
             }
@@ -235,7 +235,7 @@ impl Client {
 
     async fn maree_txn(&mut self, request: v1::TxnRequest) -> Result<(), String> {
         if let Connection::Rust(client) = &self.connection {
-            return ended(client.txn_by(request).await);
+            return discard_response(client.txn_by(request).await);
         }
         self.call::<_, v1::TxnResponse>("/mareedb.v1.Kv/Txn", request).await
     }
@@ -258,16 +258,16 @@ impl Client {
             Connection::Rust(_) => unreachable!("the Rust client has a dedicated method for each request"),
             Connection::Minimal(client) => {
                 let call = client.call(path, &request);
-                let done = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
-                done.unwrap_or_else(|_| Err(format!("no response within {REQUEST_TIMEOUT:?}")))
+                let result = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
+                result.unwrap_or_else(|_| Err(format!("no response within {REQUEST_TIMEOUT:?}")))
             }
             Connection::Tonic(client) => {
                 client.ready().await.map_err(|error| error.to_string())?;
                 let codec = tonic_prost::ProstCodec::<Q, A>::default();
                 let path = PathAndQuery::from_static(path);
                 let request = tonic::Request::new(request);
-                let answer = client.server_streaming(request, path, codec).await;
-                let mut messages = answer.map_err(to_text)?.into_inner();
+                let response = client.server_streaming(request, path, codec).await;
+                let mut messages = response.map_err(to_text)?.into_inner();
                 while messages.message().await.map_err(to_text)?.is_some() {}
                 Ok(())
             }
@@ -313,7 +313,7 @@ impl Minimal {
                 return match outcome {
                     Outcome::Accepted => Ok(()),
                     Outcome::Overloaded { .. } => Err("OVERLOADED".into()),
-                    Outcome::Other(why) => Err(why),
+                    Outcome::Other(reason) => Err(reason),
                 };
             }
         }
@@ -330,14 +330,14 @@ impl Minimal {
             0 => return Err(format!("{}: the connection was closed", self.addr)),
             bytes => bytes,
         };
-        let mut ended = None;
-        self.http2.take(&self.buffer[..bytes], |_, outcome| ended = Some(outcome))?;
-        Ok(ended)
+        let mut completed = None;
+        self.http2.receive(&self.buffer[..bytes], |_, outcome| completed = Some(outcome))?;
+        Ok(completed)
     }
 }
 
-fn ended<T>(answer: Result<T, mareedb_client::Error>) -> Result<(), String> {
-    answer.map(drop).map_err(|error| error.to_string())
+fn discard_response<T>(response: Result<T, mareedb_client::Error>) -> Result<(), String> {
+    response.map(drop).map_err(|error| error.to_string())
 }
 
 fn to_text(status: tonic::Status) -> String {

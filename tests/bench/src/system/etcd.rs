@@ -59,10 +59,10 @@ impl Drop for Etcd {
 pub(super) fn check_installed() -> Result<(), String> {
     let mut command = Command::new("etcd");
     command.arg("--version").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.status().map(drop).map_err(|error| not_started(&error))
+    command.status().map(drop).map_err(|error| start_error(&error))
 }
 
-fn not_started(error: &io::Error) -> String {
+fn start_error(error: &io::Error) -> String {
     format!("cannot start etcd: {error}; on Debian: apt-get install etcd-server")
 }
 
@@ -99,15 +99,15 @@ pub(super) fn start(
             ("--initial-cluster-state", "new".into()),
         ];
         let compaction = history.into_iter().flat_map(|history| {
-            let kept = format!("{}ms", history.as_millis());
+            let retention = format!("{}ms", history.as_millis());
             let mode = ("--auto-compaction-mode", "periodic".into());
-            [mode, ("--auto-compaction-retention", kept.into())]
+            [mode, ("--auto-compaction-retention", retention.into())]
         });
         let arguments = arguments.into_iter().chain(compaction).flat_map(|(option, value)| [option.into(), value]);
         let mut command = placement.launcher.clone();
         command.push("etcd".into());
         command.extend(arguments);
-        let node = Etcd::start(command, data).map_err(|error| not_started(&error))?;
+        let node = Etcd::start(command, data).map_err(|error| start_error(&error))?;
         nodes.push(node);
         addrs.push(SocketAddr::new(placement.host.into(), CLIENT_PORT));
     }
@@ -136,13 +136,13 @@ mod tests {
     use mareedb_testbed::cluster::{Addresses, REST_PORT};
 
     #[test]
-    fn a_port_that_is_taken_on_all_addresses_is_not_free() {
+    fn port_bound_on_the_wildcard_address_is_not_free() {
         let addresses = Addresses::claim(1);
         let host = addresses.hosts[0];
         assert_eq!(check_free(host, &[REST_PORT]), Ok(()));
         let other = TcpListener::bind((Ipv4Addr::UNSPECIFIED, 0)).unwrap();
         let port = other.local_addr().unwrap().port();
-        let why = check_free(host, &[REST_PORT, port]).unwrap_err();
-        assert!(why.contains(&format!("{host}:{port}")), "{why}");
+        let reason = check_free(host, &[REST_PORT, port]).unwrap_err();
+        assert!(reason.contains(&format!("{host}:{port}")), "{reason}");
     }
 }

@@ -11,7 +11,7 @@ mod workload;
 pub(crate) use client::etcd as etcd_api;
 pub use client::{Api, Client, GrpcClient};
 pub use servers::{Plan, Process, Servers, Stop, check_installed};
-pub use workload::{Figures, Operation, QUEUE, Workload, connect, connect_to, fill, key, measure, measure_with};
+pub use workload::{Stats, Operation, QUEUE, Workload, connect, connect_to, fill, key, measure, measure_with};
 
 use crate::bulk;
 use crate::uncached::Uncached;
@@ -46,8 +46,8 @@ pub struct Args {
     #[arg(long, value_delimiter = ',', default_values_t = [GrpcClient::Minimal, GrpcClient::Tonic])]
     pub grpc_clients: Vec<GrpcClient>,
     /// Nodes that the clients connect to.
-    #[arg(long, value_enum, default_value_t = To::All)]
-    pub to: To,
+    #[arg(long, value_enum, default_value_t = Target::All)]
+    pub to: Target,
     /// Allow reads that are stale by up to this many milliseconds (unbounded for etcd). By default, reads are
     /// linearizable.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
@@ -106,7 +106,7 @@ pub struct Args {
 
 /// Nodes that clients are connected to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
-pub enum To {
+pub enum Target {
     /// Only the leader for the keys, so that no request is forwarded.
     Leader,
     /// All nodes, with the clients spread evenly.
@@ -139,7 +139,7 @@ struct Row {
     clients: usize,
     grpc: GrpcClient,
     #[serde(flatten)]
-    figures: Figures,
+    figures: Stats,
 }
 
 /// Checks up front that all `systems` accept values of the given size. `config` is the value of `--config`.
@@ -177,15 +177,15 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let mut rows = Vec::new();
-    let done = repetitions(args, &run_dir, &mut rows).await;
-    if done.is_ok() || !rows.is_empty() {
+    let result = repetitions(args, &run_dir, &mut rows).await;
+    if result.is_ok() || !rows.is_empty() {
         print_table(args, &rows);
         if let Some(path) = &args.json {
             let text = serde_json::to_string_pretty(&rows).map_err(|error| error.to_string())?;
             std::fs::write(path, text).map_err(|error| error.to_string())?;
         }
     }
-    done?;
+    result?;
     match rows.iter().map(|row| row.figures.errors).sum::<u64>() {
         0 => Ok(()),
         errors => Err(format!("{errors} requests failed")),
@@ -248,8 +248,8 @@ async fn run_workloads(args: &Args, servers: &Servers, rows: &mut Vec<Row>) -> R
         };
         // Look up the leader for each workload, because leadership may have moved.
         let addrs = match args.to {
-            To::Leader => vec![servers.leader_of_keys().await?],
-            To::All => servers.addrs.clone(),
+            Target::Leader => vec![servers.leader_of_keys().await?],
+            Target::All => servers.addrs.clone(),
         };
         // Versions are retained for one eighth longer than the configured period.
         let history = Duration::from_millis(args.history_ms.unwrap_or(0)).mul_f64(1.5);
@@ -275,18 +275,18 @@ fn print_table(args: &Args, rows: &[Row]) {
     for (load, clients, grpc) in args.workloads() {
         let mut base = None;
         for system in args.systems.iter().rev() {
-            let some: Vec<&Figures> = rows
+            let matching: Vec<&Stats> = rows
                 .iter()
                 .filter(|row| (row.system, row.load, row.clients, row.grpc) == (*system, load, clients, grpc))
                 .map(|row| &row.figures)
                 .collect();
             // The run failed before it reached this workload.
-            if some.is_empty() {
+            if matching.is_empty() {
                 continue;
             }
-            let of = |get: fn(&Figures) -> f64| median(some.iter().map(|row| get(row)));
+            let of = |get: fn(&Stats) -> f64| median(matching.iter().map(|row| get(row)));
             let rate = of(|row| row.ops_per_s);
-            let (low, high) = some
+            let (low, high) = matching
                 .iter()
                 .fold((f64::MAX, 0.0_f64), |(low, high), row| (low.min(row.ops_per_s), high.max(row.ops_per_s)));
             println!(
@@ -295,7 +295,7 @@ fn print_table(args: &Args, rows: &[Row]) {
                 of(|row| row.p50_ms),
                 of(|row| row.p99_ms),
                 of(|row| row.cpu_us_per_op),
-                some.iter().map(|row| row.errors).sum::<u64>(),
+                matching.iter().map(|row| row.errors).sum::<u64>(),
                 rate / *base.get_or_insert(rate.max(1.0)),
             );
         }
@@ -314,12 +314,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn values_that_a_system_refuses_are_not_measured() {
+    fn oversized_values_are_rejected_before_the_run() {
         let check = |value_bytes, api, config| check_value_bytes(value_bytes, &[api], config);
         for api in [Api::MareeGrpc, Api::Etcd] {
             assert_eq!(check(1 << 20, api, ""), Ok(()));
-            let why = check(99_999_999, api, "").unwrap_err();
-            assert!(why.contains("1572864"), "{why}");
+            let reason = check(99_999_999, api, "").unwrap_err();
+            assert!(reason.contains("1572864"), "{reason}");
         }
         let larger = "[limits]\nvalue_bytes_max = 4000000";
         assert_eq!(check(3_000_000, Api::MareeRest, larger), Ok(()));
@@ -327,7 +327,7 @@ mod tests {
     }
 
     #[test]
-    fn the_systems_take_turns_in_being_first() {
+    fn system_order_rotates_between_repetitions() {
         let both = [Api::MareeGrpc, Api::Etcd];
         assert_eq!(rotated(&both, 0), both);
         assert_eq!(rotated(&both, 1), [Api::Etcd, Api::MareeGrpc]);

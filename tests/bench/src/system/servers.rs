@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 const START_LIMIT: Duration = Duration::from_secs(60);
 
 /// Interval between checks that all nodes are still running.
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Name and pid of a process; names are unique within a node.
 pub type Process = (&'static str, u32);
@@ -88,30 +88,30 @@ pub struct Servers {
     pub addrs: Vec<SocketAddr>,
     nodes: Nodes,
     dir: PathBuf,
-    _places: Places,
+    _networking: Networking,
     /// One cgroup per node, if limits are set. Dropped after the nodes.
     _groups: Vec<ControlGroup>,
 }
 
 /// The network resources that the nodes use. Dropped after the nodes.
-enum Places {
+enum Networking {
     Loopback { _addresses: Addresses },
     Namespaces { _network: Network },
 }
 
-impl Places {
-    fn new(nodes: u8, rtt: Duration) -> Result<(Places, Vec<Placement>), String> {
+impl Networking {
+    fn new(nodes: u8, rtt: Duration) -> Result<(Networking, Vec<Placement>), String> {
         if rtt.is_zero() {
             let addresses = Addresses::claim(nodes);
             let placements = addresses.hosts.iter().copied().map(Placement::on).collect();
-            return Ok((Places::Loopback { _addresses: addresses }, placements));
+            return Ok((Networking::Loopback { _addresses: addresses }, placements));
         }
         let network = Network::new(nodes).map_err(|error| format!("namespaces: {error}"))?;
         for (from, to) in (0..nodes).flat_map(|from| (0..nodes).map(move |to| (from, to))) {
             network.switch.change(from.into(), to.into(), |link| link.delay = rtt / 2);
         }
         let placements = network.placements().to_vec();
-        Ok((Places::Namespaces { _network: network }, placements))
+        Ok((Networking::Namespaces { _network: network }, placements))
     }
 }
 
@@ -147,7 +147,7 @@ impl Servers {
         tokio::task::yield_now().await;
         let to_text = |error: io::Error| error.to_string();
         let api = plan.api;
-        let (places, mut placements) = Places::new(plan.nodes, plan.rtt)?;
+        let (networking, mut placements) = Networking::new(plan.nodes, plan.rtt)?;
         let mut groups = Vec::new();
         for placement in &mut placements {
             placement.launcher.extend_from_slice(&plan.launcher);
@@ -189,7 +189,7 @@ impl Servers {
             cluster.start_all().map_err(with_server)?;
             tokio::select! {
                 healthy = cluster.await_healthy(START_LIMIT) => healthy?,
-                why = await_end(&cluster) => return Err(format!("{}: {why}", server.display())),
+                reason = await_any_exit(&cluster) => return Err(format!("{}: {reason}", server.display())),
             }
             let addrs = cluster.nodes.iter().map(|node| match api {
                 Api::MareeRest => Ok(node.rest()),
@@ -198,13 +198,13 @@ impl Servers {
             let addrs = addrs.collect::<Result<Vec<_>, _>>()?;
             (Nodes::Maree(cluster), addrs)
         };
-        let mut servers = Servers { api, addrs, nodes, dir, _places: places, _groups: groups };
+        let mut servers = Servers { api, addrs, nodes, dir, _networking: networking, _groups: groups };
         servers.await_service().await?;
         Ok(servers)
     }
 
     async fn await_service(&mut self) -> Result<(), String> {
-        let end = Instant::now() + START_LIMIT;
+        let deadline = Instant::now() + START_LIMIT;
         for addr in self.addrs.clone() {
             loop {
                 let write = async {
@@ -216,7 +216,7 @@ impl Servers {
                 self.check_running()?;
                 match written {
                     Ok(()) => break,
-                    Err(why) if Instant::now() > end => return Err(why),
+                    Err(reason) if Instant::now() > deadline => return Err(reason),
                     Err(_) => tokio::time::sleep(Duration::from_millis(100)).await,
                 }
             }
@@ -230,7 +230,7 @@ impl Servers {
             Nodes::Maree(cluster) => {
                 for node in &mut cluster.nodes {
                     if !node.is_running() {
-                        return Err(has_ended(node));
+                        return Err(exit_message(node));
                     }
                 }
                 Ok(())
@@ -299,7 +299,7 @@ impl Servers {
     /// Returns the first node, other than `except`, that reports itself as leader.
     pub async fn leader(&self, except: Option<usize>) -> Option<usize> {
         for node in (0..self.count()).filter(|node| Some(*node) != except) {
-            if self.says_it_leads(node).await {
+            if self.reports_leadership(node).await {
                 return Some(node);
             }
         }
@@ -328,7 +328,7 @@ impl Servers {
     }
 
     /// Returns whether a node reports itself as leader, in its status (Maree-DB) or its metrics (etcd).
-    async fn says_it_leads(&self, node: usize) -> bool {
+    async fn reports_leadership(&self, node: usize) -> bool {
         match &self.nodes {
             Nodes::Maree(cluster) => {
                 let node = &cluster.nodes[node];
@@ -369,7 +369,7 @@ impl Servers {
     }
 
     /// Returns the cumulative CPU time and bytes read from disk of all running processes.
-    pub fn used(&self) -> (Duration, u64) {
+    pub fn resource_usage(&self) -> (Duration, u64) {
         let read = self.pids().into_iter().filter_map(usage::disk_read);
         (self.cpu(), read.sum())
     }
@@ -388,15 +388,15 @@ impl Servers {
     ///
     /// # Errors
     /// Returns an error if this takes more than 20 s.
-    pub async fn stop_node(&mut self, node: usize, how: Stop) -> Result<(), String> {
+    pub async fn stop_node(&mut self, node: usize, stop_mode: Stop) -> Result<(), String> {
         let limit = Duration::from_secs(20);
         let processes = self.processes(node);
-        let signalled = match how {
+        let signalled = match stop_mode {
             // Signal only the first process, which is the supervisor or etcd.
             Stop::Graceful => 1,
             Stop::Kill => processes.len(),
         };
-        let signal = match how {
+        let signal = match stop_mode {
             Stop::Graceful => Signal::SIGTERM,
             Stop::Kill => Signal::SIGKILL,
         };
@@ -404,14 +404,14 @@ impl Servers {
             // The process may have exited already.
             let _ = kill(Pid::from_raw(pid.cast_signed()), signal);
         }
-        let end = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         match &mut self.nodes {
             Nodes::Maree(cluster) => {
                 cluster.nodes[node].await_exit(limit).map(drop).map_err(|error| error.to_string())?
             }
             Nodes::Etcd(nodes) => {
                 while nodes[node].child.try_wait().map_err(|error| error.to_string())?.is_none() {
-                    if Instant::now() > end {
+                    if Instant::now() > deadline {
                         return Err(format!("etcd did not exit within {limit:?}"));
                     }
                     tokio::time::sleep(Duration::from_millis(5)).await;
@@ -420,7 +420,7 @@ impl Servers {
         }
         // The daemons are not children of this process, so `wait` cannot be used.
         while processes.iter().any(|(_, pid)| usage::cpu(*pid).is_some()) {
-            if Instant::now() > end {
+            if Instant::now() > deadline {
                 return Err(format!("some processes are still running after {limit:?}"));
             }
             tokio::time::sleep(Duration::from_millis(1)).await;
@@ -467,23 +467,23 @@ impl Servers {
 }
 
 /// Waits until any node exits, and returns a message with the tail of its log.
-async fn await_end(cluster: &Cluster) -> String {
+async fn await_any_exit(cluster: &Cluster) -> String {
     loop {
         let mut nodes = cluster.nodes.iter();
         if let Some(node) = nodes.find(|node| node.pid().is_some_and(|pid| !is_running(pid))) {
-            return has_ended(node);
+            return exit_message(node);
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }
 
-fn has_ended(node: &Node) -> String {
-    let said = node.log_tail();
+fn exit_message(node: &Node) -> String {
+    let output = node.log_tail();
     // The first line is a heading.
-    if said.lines().nth(1).is_none() {
+    if output.lines().nth(1).is_none() {
         return format!("{} exited without any output", node.name);
     }
-    format!("{} exited\n{said}", node.name)
+    format!("{} exited\n{output}", node.name)
 }
 
 /// Returns whether a process exists and is not a zombie.
@@ -517,7 +517,7 @@ mod tests {
     use std::process::Command;
 
     #[test]
-    fn processes_that_ended_started_or_restarted_are_changed() {
+    fn exited_started_and_restarted_processes_are_detected() {
         let before = [("supervisor", 1), ("storaged", 2), ("gatewayd", 3)];
         assert!(changed(&before, &before).is_empty());
         let now = [("supervisor", 1), ("storaged", 9), ("consensusd", 4)];
@@ -526,27 +526,27 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_server_that_ends_at_once_is_not_waited_for() {
+    async fn startup_fails_fast_if_the_server_exits() {
         let dir = tempfile::tempdir().unwrap();
         let run_dir = mareedb_testbed::directory::lock_and_empty(&dir.path().join("run")).unwrap();
         for (server, expected) in [("/bin/true", "node1 exited without any output"), ("/no-such", "No such file")] {
             let plan = Plan { server: Some(Path::new(server)), nodes: 1, ..Plan::new(Api::MareeGrpc, "") };
             let started = Servers::start(&plan, &run_dir);
             let started = tokio::time::timeout(START_LIMIT / 2, started).await;
-            let why = started.expect("startup fails immediately").err().unwrap();
-            assert!(why.starts_with(&format!("{server}: {expected}")), "{why}");
+            let reason = started.expect("startup fails immediately").err().unwrap();
+            assert!(reason.starts_with(&format!("{server}: {expected}")), "{reason}");
         }
     }
 
     #[test]
-    fn a_zombie_does_not_run() {
+    fn zombie_is_not_reported_as_running() {
         assert!(is_running(std::process::id()));
         let mut child = Command::new("sleep").arg("60").spawn().unwrap();
         assert!(is_running(child.id()));
         child.kill().unwrap();
-        let end = Instant::now() + Duration::from_secs(20);
+        let deadline = Instant::now() + Duration::from_secs(20);
         while is_running(child.id()) {
-            assert!(Instant::now() < end, "the child did not exit");
+            assert!(Instant::now() < deadline, "the child did not exit");
             std::thread::sleep(Duration::from_millis(5));
         }
         child.wait().unwrap();

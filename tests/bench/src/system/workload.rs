@@ -2,7 +2,7 @@
 
 use super::client::{Api, Client, GrpcClient};
 use super::servers::Servers;
-use crate::bulk::{self, Writing};
+use crate::bulk::{self, BulkLoad};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use mareedb_testbed::load::histogram;
@@ -75,7 +75,7 @@ pub struct Workload {
 
 /// Results of a workload.
 #[derive(Clone, Debug, Serialize)]
-pub struct Figures {
+pub struct Stats {
     /// Successful requests per second.
     pub ops_per_s: f64,
     /// Median latency. In an open loop, latency is measured from the request's scheduled start.
@@ -93,7 +93,7 @@ pub struct Figures {
     /// Number of failed requests, including those during the warm-up.
     pub errors: u64,
 }
-impl Figures {
+impl Stats {
     /// Computes the results from latencies in microseconds that were recorded over `time`, and from
     /// [`Servers::resource_usage`] before and after.
     pub fn new(
@@ -101,11 +101,11 @@ impl Figures {
         time: Duration,
         (before, after): ((Duration, u64), (Duration, u64)),
         errors: u64,
-    ) -> Figures {
+    ) -> Stats {
         let cpu = after.0.saturating_sub(before.0);
         let read = after.1.saturating_sub(before.1);
         let ms = |quantile| latencies.value_at_quantile(quantile) as f64 / 1000.0;
-        Figures {
+        Stats {
             ops_per_s: latencies.len() as f64 / time.as_secs_f64(),
             p50_ms: ms(0.5),
             p99_ms: ms(0.99),
@@ -117,7 +117,7 @@ impl Figures {
         }
     }
 }
-impl fmt::Display for Figures {
+impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
@@ -143,7 +143,7 @@ pub fn key(number: u64) -> String {
     format!("key-{number:08}")
 }
 
-struct ClientFigures {
+struct ClientStats {
     /// Latencies within the measurement window, in microseconds.
     latencies: Histogram<u64>,
     errors: u64,
@@ -155,7 +155,7 @@ struct ClientFigures {
 /// # Errors
 /// Returns an error if a client cannot connect, no request succeeds, or a server process dies. Individual request
 /// failures are counted in [`Stats::errors`].
-pub async fn measure(servers: &Servers, workload: &Workload) -> Result<Figures, String> {
+pub async fn measure(servers: &Servers, workload: &Workload) -> Result<Stats, String> {
     let mut clients = connect(servers, workload).await?;
     measure_with(&mut clients, servers, workload, workload.time / 5).await
 }
@@ -176,7 +176,7 @@ pub async fn connect_to(addrs: &[SocketAddr], servers: &Servers, workload: &Work
     let mut clients = Vec::new();
     for client in 0..workload.clients {
         let addr = addrs[client % addrs.len()];
-        clients.push(Client::connect_by(workload.grpc, servers.api, addr).await?);
+        clients.push(Client::connect_with(workload.grpc, servers.api, addr).await?);
     }
     Ok(clients)
 }
@@ -190,7 +190,7 @@ pub async fn measure_with(
     servers: &Servers,
     workload: &Workload,
     warm_up: Duration,
-) -> Result<Figures, String> {
+) -> Result<Stats, String> {
     let start = Instant::now() + warm_up;
     let end = start + workload.time;
     let tasks: Vec<_> = clients
@@ -200,31 +200,31 @@ pub async fn measure_with(
         .collect();
     let processes = servers.all_processes();
     tokio::time::sleep_until(start).await;
-    let before = servers.used();
+    let before = servers.resource_usage();
     tokio::time::sleep_until(end).await;
-    let used = servers.used();
+    let used = servers.resource_usage();
     // If a process died, its CPU time is missing from the total.
     servers.check_unchanged(&processes)?;
     let mut latencies = histogram();
     let mut errors = 0;
     let mut last_error = None;
     for task in tasks {
-        let (client, figures) = task.await.map_err(|error| error.to_string())?;
+        let (client, stats) = task.await.map_err(|error| error.to_string())?;
         clients.push(client);
-        latencies.add(&figures.latencies).map_err(|error| error.to_string())?;
-        errors += figures.errors;
-        last_error = figures.last_error.or(last_error);
+        latencies.add(&stats.latencies).map_err(|error| error.to_string())?;
+        errors += stats.errors;
+        last_error = stats.last_error.or(last_error);
     }
     if latencies.is_empty() {
         return Err(last_error.map_or_else(
             || "no request completed during the measurement; increase its duration".to_owned(),
-            |why| format!("no request succeeded: {why}"),
+            |reason| format!("no request succeeded: {reason}"),
         ));
     }
-    if let Some(why) = last_error {
-        eprintln!("  {errors} requests failed, for example: {why}");
+    if let Some(reason) = last_error {
+        eprintln!("  {errors} requests failed, for example: {reason}");
     }
-    Ok(Figures::new(&latencies, workload.time, (before, used), errors))
+    Ok(Stats::new(&latencies, workload.time, (before, used), errors))
 }
 
 /// Writes every key once.
@@ -244,9 +244,9 @@ pub async fn fill(servers: &Servers, keys: u64, value_bytes: usize) -> Result<()
         clients: WRITERS,
         grpc: GrpcClient::Minimal,
     };
-    let mut writing = Writing::start(servers, plan).await?;
-    let written = writing.finish(Duration::from_secs(10), |_| {}).await;
-    written.map_err(|why| format!("cannot write the keys: {why}"))
+    let mut bulk_load = BulkLoad::start(servers, plan).await?;
+    let written = bulk_load.finish(Duration::from_secs(10), |_| {}).await;
+    written.map_err(|reason| format!("cannot write the keys: {reason}"))
 }
 
 async fn run_client(
@@ -255,10 +255,10 @@ async fn run_client(
     number: usize,
     start: Instant,
     end: Instant,
-) -> (Client, ClientFigures) {
+) -> (Client, ClientStats) {
     let mut random = Random(number as u64 * 0x9E37_79B9 + 0x1234_5677);
     let value = Bytes::from(vec![b'v'; workload.value_bytes]);
-    let mut figures = ClientFigures { latencies: histogram(), errors: 0, last_error: None };
+    let mut stats = ClientStats { latencies: histogram(), errors: 0, last_error: None };
     // In an open loop, the clients' schedules are staggered.
     let pace = (workload.rate > 0).then(|| Duration::from_secs_f64(workload.clients as f64 / f64::from(workload.rate)));
     let mut due =
@@ -267,12 +267,12 @@ async fn run_client(
         if pace.is_some() {
             tokio::time::sleep_until(due).await;
         }
-        let began = if pace.is_some() { due } else { Instant::now() };
+        let request_start = if pace.is_some() { due } else { Instant::now() };
         if Instant::now() >= end {
-            return (client, figures);
+            return (client, stats);
         }
         let name = (workload.key)(random.below(workload.keys));
-        let done = match workload.operation {
+        let result = match workload.operation {
             Operation::Put => client.put(name, value.clone()).await,
             Operation::Get => client.get(name).await,
             Operation::Scan => client.scan(name, SCAN_ITEMS).await,
@@ -282,15 +282,15 @@ async fn run_client(
             Operation::First => client.scan(QUEUE.into(), 1).await,
         };
         let now = Instant::now();
-        match done {
+        match result {
             Ok(()) if now >= start && now <= end => {
-                let us = u64::try_from((now - began).as_micros()).unwrap_or(u64::MAX);
-                figures.latencies.saturating_record(us.max(1));
+                let us = u64::try_from((now - request_start).as_micros()).unwrap_or(u64::MAX);
+                stats.latencies.saturating_record(us.max(1));
             }
             Ok(()) => {}
-            Err(why) => {
-                figures.errors += 1;
-                figures.last_error = Some(why);
+            Err(reason) => {
+                stats.errors += 1;
+                stats.last_error = Some(reason);
             }
         }
         if let Some(pace) = pace {

@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, mpsc};
-use trace::What;
+use trace::EventKind;
 
 const KEYS: u64 = 1_000;
 /// Number of requests to send before perf starts.
@@ -46,7 +46,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     crate::system::fill(&servers, KEYS, 256).await?;
     let leader = servers.leader(None).await.ok_or("no node reports a leader")?;
     let follower = (leader + 1) % servers.count();
-    for (what, node, is_put) in [
+    for (label, node, is_put) in [
         ("put through the leader", leader, true),
         ("put through a follower", follower, true),
         ("get through the leader", leader, false),
@@ -57,7 +57,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
             return Err("the leader changed during the measurement; run the benchmark again".into());
         }
         let names = names(&servers, leader, node);
-        print(what, &run_dir.path().join("perf.data"), &names)?;
+        print(label, &run_dir.path().join("perf.data"), &names)?;
     }
     servers.stop().await
 }
@@ -80,7 +80,7 @@ async fn record(
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(|error| error.to_string())?;
         runtime.block_on(async {
-            let mut client = Client::connect_by(GrpcClient::Minimal, api, addr).await?;
+            let mut client = Client::connect_with(GrpcClient::Minimal, api, addr).await?;
             let value = Bytes::from(vec![b'v'; 256]);
             for number in 0.. {
                 if number == WARM_UP {
@@ -119,12 +119,12 @@ async fn record(
 }
 
 /// Returns the display name of each thread, by thread id.
-fn names(servers: &Servers, leader: usize, asked: usize) -> HashMap<u32, String> {
+fn names(servers: &Servers, leader: usize, target: usize) -> HashMap<u32, String> {
     let mut names = HashMap::new();
     for (node, processes) in servers.all_processes().iter().enumerate() {
         let role = match node {
             node if node == leader => "leader",
-            node if node == asked => "target follower",
+            node if node == target => "target follower",
             _ => "follower",
         };
         for (process, pid) in processes {
@@ -152,39 +152,39 @@ fn thread_name(comm: &str) -> &str {
 }
 
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
-fn print(what: &str, record: &Path, names: &HashMap<u32, String>) -> Result<(), String> {
+fn print(label: &str, record: &Path, names: &HashMap<u32, String>) -> Result<(), String> {
     let events = trace::read(record)?;
-    let client = trace::thread_called(&events, path::CLIENT).ok_or("the perf recording does not contain the client thread")?;
+    let client = trace::find_thread(&events, path::CLIENT).ok_or("the perf recording does not contain the client thread")?;
     // Also name kernel threads, because kernel workers complete disk I/O.
     let mut all = names.clone();
     all.insert(client, path::CLIENT.into());
     for event in &events {
-        if let What::Wakes(thread, comm) = &event.what {
+        if let EventKind::Wakes(thread, comm) = &event.kind {
             let of_kernel = || format!("kernel: {}", thread_name(comm));
             all.entry(*thread).or_insert_with(of_kernel);
         }
     }
-    let ways = path::ways(&events, client, &all);
-    if ways.is_empty() {
+    let request_paths = path::request_paths(&events, client, &all);
+    if request_paths.is_empty() {
         return Err("the perf recording contains no complete request".into());
     }
-    let requests = ways.len();
+    let requests = request_paths.len();
     println!(
-        "\n{what}: {requests} requests; medians: {:.0} us, {:.0} sequential wake-ups",
-        median(ways.iter().map(|way| way.us())),
-        median(ways.iter().map(|way| way.hops.len() as f64)),
+        "\n{label}: {requests} requests; medians: {:.0} us, {:.0} sequential wake-ups",
+        median(request_paths.iter().map(|request_path| request_path.us())),
+        median(request_paths.iter().map(|request_path| request_path.hops.len() as f64)),
     );
     println!("    per req   delay us   run us  thread <- woken by");
-    for hop in path::common(&ways) {
-        if hop.each >= RARE {
-            println!("  {:>9.2} {:>10.0} {:>8.0}  {} <- {}", hop.each, hop.delay_us, hop.runs_us, hop.thread, hop.by);
+    for hop in path::common(&request_paths) {
+        if hop.per_request >= RARE {
+            println!("  {:>9.2} {:>10.0} {:>8.0}  {} <- {}", hop.per_request, hop.delay_us, hop.runs_us, hop.thread, hop.by);
         }
     }
     println!("  all wake-ups of node threads, per request:");
     for (thread, woken) in path::count(&events, names) {
-        let each = woken as f64 / requests as f64;
-        if each >= RARE {
-            println!("  {each:>9.2}  {thread}");
+        let per_request = woken as f64 / requests as f64;
+        if per_request >= RARE {
+            println!("  {per_request:>9.2}  {thread}");
         }
     }
     Ok(())

@@ -4,7 +4,7 @@
 //! woke. A thread woken by an interrupt was waiting for the disk or a timer, so the trace continues at that thread's
 //! previous wake-up.
 
-use super::trace::{Event, IDLE, What};
+use super::trace::{Event, IDLE, EventKind};
 use crate::system::median;
 use std::collections::{BTreeMap, HashMap};
 
@@ -30,11 +30,11 @@ pub(super) struct Hop {
 
 /// The wake-ups between a request and its response, in chronological order.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Way {
+pub(super) struct RequestPath {
     pub(super) hops: Vec<Hop>,
 }
 
-impl Way {
+impl RequestPath {
     /// Returns the time from the first wake-up until the client runs.
     pub(super) fn us(&self) -> f64 {
         self.hops.iter().map(|hop| hop.delay_us + hop.runs_us).sum()
@@ -43,40 +43,40 @@ impl Way {
 
 /// The events of one thread, as indices into the list of all events.
 #[derive(Default)]
-struct Life {
+struct ThreadEvents {
     woken: Vec<usize>,
     runs: Vec<usize>,
 }
 
 /// Returns the paths of all requests that were recorded completely.
-pub(super) fn ways(events: &[Event], client: u32, names: &HashMap<u32, String>) -> Vec<Way> {
-    let mut lives: HashMap<u32, Life> = HashMap::new();
+pub(super) fn request_paths(events: &[Event], client: u32, names: &HashMap<u32, String>) -> Vec<RequestPath> {
+    let mut by_thread: HashMap<u32, ThreadEvents> = HashMap::new();
     for (at, event) in events.iter().enumerate() {
-        match &event.what {
-            What::Wakes(thread, _) => lives.entry(*thread).or_default().woken.push(at),
-            What::Runs(thread) => lives.entry(*thread).or_default().runs.push(at),
-            What::DiskDone => {}
+        match &event.kind {
+            EventKind::Wakes(thread, _) => by_thread.entry(*thread).or_default().woken.push(at),
+            EventKind::Runs(thread) => by_thread.entry(*thread).or_default().runs.push(at),
+            EventKind::DiskDone => {}
         }
     }
-    let answers = lives.get(&client).map_or(&[][..], |life| &life.woken);
-    let ways = answers.iter().filter_map(|answer| way(events, &lives, client, *answer, names));
-    ways.collect()
+    let responses = by_thread.get(&client).map_or(&[][..], |thread_events| &thread_events.woken);
+    let request_paths = responses.iter().filter_map(|response| request_path(events, &by_thread, client, *response, names));
+    request_paths.collect()
 }
 
 /// Returns the path that ends with the given wake-up of the client, or `None` if it does not start at the client.
-fn way(
+fn request_path(
     events: &[Event],
-    lives: &HashMap<u32, Life>,
+    by_thread: &HashMap<u32, ThreadEvents>,
     client: u32,
-    answer: usize,
+    response: usize,
     names: &HashMap<u32, String>,
-) -> Option<Way> {
+) -> Option<RequestPath> {
     let mut hops = Vec::new();
-    let (mut woken, mut thread) = (answer, client);
+    let (mut woken, mut thread) = (response, client);
     let mut next_at = None;
     while hops.len() < HOPS_MAX {
-        let life = lives.get(&thread)?;
-        let ran = life.runs[life.runs.partition_point(|at| *at < woken)..].first()?;
+        let thread_events = by_thread.get(&thread)?;
+        let ran = thread_events.runs[thread_events.runs.partition_point(|at| *at < woken)..].first()?;
         let (woken_at, ran_at) = (events[woken].at, events[*ran].at);
         // Another thread may wake this thread again before or while it runs.
         let until = next_at.unwrap_or(ran_at);
@@ -89,12 +89,12 @@ fn way(
         });
         if waker == client {
             hops.reverse();
-            return Some(Way { hops });
+            return Some(RequestPath { hops });
         }
         next_at = Some(woken_at);
         // After an interrupt, continue with the same thread, since it initiated the wait.
         thread = if waker == IDLE { thread } else { waker };
-        let earlier = &lives.get(&thread)?.woken;
+        let earlier = &by_thread.get(&thread)?.woken;
         woken = *earlier[..earlier.partition_point(|at| *at < woken)].last()?;
     }
     None
@@ -112,7 +112,7 @@ fn by(events: &[Event], woken: usize, names: &HashMap<u32, String>) -> String {
     }
     let before = events[..woken].iter().rev();
     let mut recent = before.take_while(|other| event.at - other.at < INTERRUPT_NS);
-    if recent.any(|other| other.cpu == event.cpu && other.what == What::DiskDone) {
+    if recent.any(|other| other.cpu == event.cpu && other.kind == EventKind::DiskDone) {
         "the disk".into()
     } else {
         "a timer".into()
@@ -120,11 +120,11 @@ fn by(events: &[Event], woken: usize, names: &HashMap<u32, String>) -> String {
 }
 
 /// Statistics of a wake-up that occurs on many paths.
-pub(super) struct Common<'a> {
+pub(super) struct HopStats<'a> {
     pub(super) thread: &'a str,
     pub(super) by: &'a str,
     /// Mean number of occurrences per path.
-    pub(super) each: f64,
+    pub(super) per_request: f64,
     /// The median of [`Hop::delay_us`].
     pub(super) delay_us: f64,
     /// The median of [`Hop::runs_us`].
@@ -132,12 +132,12 @@ pub(super) struct Common<'a> {
 }
 
 /// Aggregates the wake-ups of all paths, ordered by their median position.
-pub(super) fn common(ways: &[Way]) -> Vec<Common<'_>> {
+pub(super) fn common(request_paths: &[RequestPath]) -> Vec<HopStats<'_>> {
     // Record each wake-up with its relative position on the path, from 0 to 1.
     let mut all: BTreeMap<(&str, &str), Vec<(f64, &Hop)>> = BTreeMap::new();
-    for way in ways {
-        for (at, hop) in way.hops.iter().enumerate() {
-            let position = at as f64 / way.hops.len() as f64;
+    for request_path in request_paths {
+        for (at, hop) in request_path.hops.iter().enumerate() {
+            let position = at as f64 / request_path.hops.len() as f64;
             let same = all.entry((&hop.thread, &hop.by)).or_default();
             same.push((position, hop));
         }
@@ -145,10 +145,10 @@ pub(super) fn common(ways: &[Way]) -> Vec<Common<'_>> {
     let mut all: Vec<_> = all.into_iter().collect();
     let position = |hops: &[(f64, &Hop)]| median(hops.iter().map(|(position, _)| *position));
     all.sort_by(|a, b| position(&a.1).total_cmp(&position(&b.1)));
-    let common = all.into_iter().map(|((thread, by), hops)| Common {
+    let common = all.into_iter().map(|((thread, by), hops)| HopStats {
         thread,
         by,
-        each: hops.len() as f64 / ways.len() as f64,
+        per_request: hops.len() as f64 / request_paths.len() as f64,
         delay_us: median(hops.iter().map(|(_, hop)| hop.delay_us)),
         runs_us: median(hops.iter().map(|(_, hop)| hop.runs_us)),
     });
@@ -159,7 +159,7 @@ pub(super) fn common(ways: &[Way]) -> Vec<Common<'_>> {
 pub(super) fn count(events: &[Event], names: &HashMap<u32, String>) -> Vec<(String, u64)> {
     let mut woken: HashMap<&str, u64> = HashMap::new();
     for event in events {
-        if let What::Wakes(thread, _) = &event.what
+        if let EventKind::Wakes(thread, _) = &event.kind
             && let Some(name) = names.get(thread)
         {
             *woken.entry(name).or_default() += 1;
@@ -174,38 +174,38 @@ pub(super) fn count(events: &[Event], names: &HashMap<u32, String>) -> Vec<(Stri
 mod tests {
     use super::*;
 
-    const ASKING: u32 = 1;
+    const REQUESTER: u32 = 1;
     const GATEWAY: u32 = 2;
     const LOG: u32 = 3;
 
-    fn event(us: u64, thread: u32, what: What) -> Event {
-        Event { at: us * 1000, cpu: 0, thread, what }
+    fn event(us: u64, thread: u32, kind: EventKind) -> Event {
+        Event { at: us * 1000, cpu: 0, thread, kind }
     }
 
     #[test]
-    fn a_way_leads_from_the_client_over_the_disk_and_back() {
-        let wakes = |thread| What::Wakes(thread, String::new());
+    fn path_is_traced_from_the_client_to_the_disk_and_back() {
+        let wakes = |thread| EventKind::Wakes(thread, String::new());
         let events = [
-            event(10, ASKING, wakes(GATEWAY)),
-            event(15, ASKING, What::Runs(GATEWAY)),
+            event(10, REQUESTER, wakes(GATEWAY)),
+            event(15, REQUESTER, EventKind::Runs(GATEWAY)),
             event(25, GATEWAY, wakes(LOG)),
-            event(27, GATEWAY, What::Runs(LOG)),
-            event(30, LOG, What::Runs(IDLE)),
-            event(129, IDLE, What::DiskDone),
+            event(27, GATEWAY, EventKind::Runs(LOG)),
+            event(30, LOG, EventKind::Runs(IDLE)),
+            event(129, IDLE, EventKind::DiskDone),
             event(130, IDLE, wakes(LOG)),
-            event(131, IDLE, What::Runs(LOG)),
+            event(131, IDLE, EventKind::Runs(LOG)),
             event(140, LOG, wakes(GATEWAY)),
-            event(142, LOG, What::Runs(GATEWAY)),
-            event(150, GATEWAY, wakes(ASKING)),
-            event(155, GATEWAY, What::Runs(ASKING)),
+            event(142, LOG, EventKind::Runs(GATEWAY)),
+            event(150, GATEWAY, wakes(REQUESTER)),
+            event(155, GATEWAY, EventKind::Runs(REQUESTER)),
         ];
-        let names = [(ASKING, "client"), (GATEWAY, "gateway"), (LOG, "log")];
+        let names = [(REQUESTER, "client"), (GATEWAY, "gateway"), (LOG, "log")];
         let names = HashMap::from(names.map(|(thread, name)| (thread, name.to_owned())));
-        let ways = ways(&events, ASKING, &names);
-        let [way] = &ways[..] else {
-            panic!("{ways:?}");
+        let request_paths = request_paths(&events, REQUESTER, &names);
+        let [request_path] = &request_paths[..] else {
+            panic!("{request_paths:?}");
         };
-        let hops: Vec<_> = way.hops.iter().map(|hop| (&*hop.thread, &*hop.by, hop.delay_us, hop.runs_us)).collect();
+        let hops: Vec<_> = request_path.hops.iter().map(|hop| (&*hop.thread, &*hop.by, hop.delay_us, hop.runs_us)).collect();
         assert_eq!(
             hops,
             [
@@ -216,10 +216,10 @@ mod tests {
                 ("client", "gateway", 5.0, 0.0),
             ]
         );
-        assert_eq!(way.us(), 145.0);
-        let common = common(&ways);
+        assert_eq!(request_path.us(), 145.0);
+        let common = common(&request_paths);
         assert_eq!(common.len(), 5);
-        assert_eq!((common[2].thread, common[2].by, common[2].each), ("log", "the disk", 1.0));
+        assert_eq!((common[2].thread, common[2].by, common[2].per_request), ("log", "the disk", 1.0));
         assert_eq!(count(&events, &names), [("gateway".into(), 2), ("log".into(), 2), ("client".into(), 1)]);
     }
 }

@@ -23,8 +23,8 @@ async fn open_all(addr: SocketAddr, ranges: Vec<KeyRange>, events: &watch::Sende
         let mut client = WatchClient::connect(format!("http://{addr}")).await.map_err(text)?;
         for (key, range_end) in ranges.iter().filter_map(KeyRange::bounds) {
             let request = WatchRequest { create_request: Some(WatchCreateRequest { key, range_end }) };
-            let answer = client.watch(stream::iter([request]).chain(stream::pending())).await;
-            let (mut messages, events) = (answer.map_err(text)?.into_inner(), events.clone());
+            let response = client.watch(stream::iter([request]).chain(stream::pending())).await;
+            let (mut messages, events) = (response.map_err(text)?.into_inner(), events.clone());
             // The first message confirms that the watch was created.
             messages.message().await.map_err(text)?;
             tasks.spawn(async move {

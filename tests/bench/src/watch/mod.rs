@@ -15,7 +15,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout};
 
 const HOT: &str = "hot";
-const PATIENCE: Duration = Duration::from_secs(60);
+const TIMEOUT: Duration = Duration::from_secs(60);
 /// Number of sequential writes to the hot key whose events are timed.
 const SAMPLES: usize = 200;
 /// Number of clients that write while nodes are killed.
@@ -89,21 +89,21 @@ async fn time_events(
     events: &watch::Sender<u64>,
     mut put: impl AsyncFnMut() -> Result<(), String>,
 ) -> Result<(), String> {
-    let mut took = Vec::new();
+    let mut latencies = Vec::new();
     for number in 1..=SAMPLES as u64 {
-        let (began, mut counted) = (Instant::now(), events.subscribe());
+        let (started, mut counted) = (Instant::now(), events.subscribe());
         put().await?;
         let all = counted.wait_for(|count| *count >= number * args.hot);
-        timeout(PATIENCE, all).await.map_err(text)?.map(drop).map_err(text)?;
-        took.push(began.elapsed());
+        timeout(TIMEOUT, all).await.map_err(text)?.map(drop).map_err(text)?;
+        latencies.push(started.elapsed());
         sleep(Duration::from_millis(10)).await;
     }
-    took.sort();
+    latencies.sort();
     println!(
         "  latency from a put to its event on all {} watches: p50 {:.1?}, p99 {:.1?}",
         args.hot,
-        took[SAMPLES / 2],
-        took[SAMPLES * 99 / 100]
+        latencies[SAMPLES / 2],
+        latencies[SAMPLES * 99 / 100]
     );
     Ok(())
 }
@@ -131,7 +131,7 @@ async fn write_under_kills(cluster: &mut Cluster, client: &Client, args: &Args) 
         node.kill9().map_err(text)?;
         sleep(Duration::from_secs(3)).await;
         cluster.start_all().map_err(text)?;
-        cluster.await_healthy(PATIENCE).await?;
+        cluster.await_healthy(TIMEOUT).await?;
     }
     stop.send_replace(true);
     writers.join_all().await.into_iter().sum::<Result<u64, _>>().map_err(|error| format!("a write failed: {error}"))
@@ -159,7 +159,7 @@ async fn measure(args: &Args) -> Result<(), String> {
     let cluster = &mut local.cluster;
     let leader = &cluster.nodes[cluster.leader().await.ok_or("no node reports a leader")?];
     let endpoints = cluster.nodes.iter().map(|node| node.grpc()).collect();
-    let client = Client::from(Connection::new(endpoints, PATIENCE).with_first(leader.grpc()));
+    let client = Client::from(Connection::new(endpoints, TIMEOUT).with_first(leader.grpc()));
     let memory = || Memory::sum(leader.daemon_pid("gatewayd")).pss_kib as f64 / 1024.0;
     let (before, events, mut idle, mut hot) = (memory(), watch::Sender::new(0), JoinSet::new(), JoinSet::new());
     for watch in open_all(&client, (0..args.idle).map(|number| prefix(format!("idle/{number}/")))).await? {
@@ -175,27 +175,27 @@ async fn measure(args: &Args) -> Result<(), String> {
         hot.spawn(follow(watch, events.clone()));
     }
     time_events(args, &events, async || client.put(HOT, "v").await.map(drop).map_err(text)).await?;
-    let began = Instant::now();
+    let started = Instant::now();
     let written = write_under_kills(cluster, &client, args).await?;
-    let (seconds, writing_ended) = (began.elapsed().as_secs_f64(), Instant::now());
+    let (seconds, writing_ended) = (started.elapsed().as_secs_f64(), Instant::now());
     client.delete(HOT).await.map_err(text)?;
-    for got in timeout(PATIENCE, hot.join_all()).await.map_err(|_| "timed out waiting for a watch to receive the last event")? {
+    for got in timeout(TIMEOUT, hot.join_all()).await.map_err(|_| "timed out waiting for a watch to receive the last event")? {
         if got? != written + SAMPLES as u64 {
             return Err("a watch did not receive exactly one event per write".into());
         }
     }
-    let behind = writing_ended.elapsed();
+    let lag = writing_ended.elapsed();
     for numbers in Vec::from_iter(0..args.idle).chunks(100) {
         let keys = || numbers.iter().map(|number| format!("idle/{number}/k"));
         keys().fold(client.txn(), |txn, key| txn.put(key, "v")).await.map_err(text)?;
         keys().fold(client.txn(), mareedb_client::Txn::delete).await.map_err(text)?;
     }
-    let all = timeout(PATIENCE, idle.join_all()).await.map_err(|_| "timed out waiting for an idle watch to receive its events")?;
+    let all = timeout(TIMEOUT, idle.join_all()).await.map_err(|_| "timed out waiting for an idle watch to receive its events")?;
     if let Some(wrong) = all.into_iter().find(|got| *got != Ok(1)) {
         return Err(format!("unexpected result from an idle watch: {wrong:?}"));
     }
     println!(
-        "  {} nodes killed, {:.0} writes/s: {} events, 0 missing, 0 duplicated, 0 out of order, 0 failed; the last event arrived {behind:.1?} after its write",
+        "  {} nodes killed, {:.0} writes/s: {} events, 0 missing, 0 duplicated, 0 out of order, 0 failed; the last event arrived {lag:.1?} after its write",
         args.kills,
         written as f64 / seconds,
         *events.borrow()

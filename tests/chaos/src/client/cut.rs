@@ -41,7 +41,7 @@ pub(super) async fn put(target: Target, key: &str, value: &str, random: &mut Ran
         Upload::Rest => http2(&rest_headers(addr, key), value.as_bytes()),
         Upload::Grpc => http2(&grpc_headers(addr), &message(key, value)),
     };
-    let end = match upload {
+    let trailer = match upload {
         Upload::Length | Upload::Chunks => Vec::new(),
         // Reset the stream with NO_ERROR or CANCEL, or just close the connection.
         Upload::Rest | Upload::Grpc => match random.below(3) {
@@ -53,16 +53,16 @@ pub(super) async fn put(target: Target, key: &str, value: &str, random: &mut Ran
     // A random delay aborts the upload before, while or after the node reads the value.
     let pause = Duration::from_millis(random.below(20));
     // An error only means that the put was not sent.
-    let _ = send(addr, &start, pause, &end).await;
+    let _ = send(addr, &start, pause, &trailer).await;
 }
 
-async fn send(addr: SocketAddr, start: &[u8], pause: Duration, end: &[u8]) -> io::Result<()> {
+async fn send(addr: SocketAddr, start: &[u8], pause: Duration, trailer: &[u8]) -> io::Result<()> {
     let (security, endpoint) = (mareedb_testbed::tls::security(addr), addr.to_string());
     let protocol: &[u8] = if start.starts_with(b"PRI") { b"h2" } else { b"http/1.1" };
     let mut stream = tokio::time::timeout(CONNECT_TIMEOUT, security.open(&endpoint, protocol)).await??;
     stream.write_all(start).await?;
     tokio::time::sleep(pause).await;
-    stream.write_all(end).await?;
+    stream.write_all(trailer).await?;
     stream.shutdown().await
 }
 

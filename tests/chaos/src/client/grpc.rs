@@ -1,6 +1,6 @@
 //! Sends requests over gRPC.
 
-use super::{ANSWER_TIMEOUT, Compare, Condition, Failure, Item, Reply, Request, Step, TIMEOUT_MS};
+use super::{RESPONSE_TIMEOUT, Compare, Condition, Failure, Item, Reply, Request, Step, TIMEOUT_MS};
 use bytes::Bytes;
 use mareedb_api::v1::kv_client::KvClient;
 use mareedb_api::{ApiError, v1};
@@ -23,8 +23,8 @@ impl Connection {
     /// Sends a request without retrying.
     pub(super) async fn send(&mut self, request: &Request, key: Option<&str>) -> Result<Reply, Failure> {
         let client = self.client().await?;
-        let answer = tokio::time::timeout(ANSWER_TIMEOUT, call(client, request, key)).await;
-        let status = match answer {
+        let response = tokio::time::timeout(RESPONSE_TIMEOUT, call(client, request, key)).await;
+        let status = match response {
             Ok(Ok(reply)) => return Ok(reply),
             Ok(Err(status)) => status,
             Err(_) => {
@@ -34,7 +34,7 @@ impl Connection {
         };
         match ApiError::from_status(&status) {
             Some(error) => Err(Failure::of(error.code)),
-            None if status.code() == tonic::Code::DataLoss => Err(Failure::Unreadable(status.message().to_owned())),
+            None if status.code() == tonic::Code::DataLoss => Err(Failure::Malformed(status.message().to_owned())),
             // Drop the channel: it would reconnect automatically and hide whether the next request was sent.
             None => {
                 self.client = None;
@@ -45,14 +45,14 @@ impl Connection {
 
     async fn client(&mut self) -> Result<&mut KvClient<Channel>, Failure> {
         if self.client.is_none() {
-            let unconnected =
-                |why: &dyn std::fmt::Display| Failure::NoEffect(format!("cannot connect to {}: {why}", self.addr));
+            let connect_error =
+                |reason: &dyn std::fmt::Display| Failure::NoEffect(format!("cannot connect to {}: {reason}", self.addr));
             let (security, endpoint) = (mareedb_testbed::tls::security(self.addr), self.addr.to_string());
             let connecting = security.connect(&endpoint, |endpoint| endpoint.connect_timeout(Duration::from_secs(1)));
-            let channel = tokio::time::timeout(ANSWER_TIMEOUT, connecting)
+            let channel = tokio::time::timeout(RESPONSE_TIMEOUT, connecting)
                 .await
-                .map_err(|error| unconnected(&error))?
-                .map_err(|error| unconnected(&error))?;
+                .map_err(|error| connect_error(&error))?
+                .map_err(|error| connect_error(&error))?;
             self.client = Some(KvClient::new(channel));
         }
         Ok(self.client.as_mut().expect("the client was created above"))
@@ -76,8 +76,8 @@ async fn call(client: &mut KvClient<Channel>, request: &Request, key: Option<&st
                 timeout_ms: TIMEOUT_MS,
                 ..v1::PutRequest::default()
             };
-            let done = client.put(request).await?.into_inner();
-            Ok(Reply::Written(done.revision))
+            let response = client.put(request).await?.into_inner();
+            Ok(Reply::Written(response.revision))
         }
         Request::Get { key, consistency } => {
             let (consistency, max_staleness_ms, revision) = freshness(consistency);
@@ -89,8 +89,8 @@ async fn call(client: &mut KvClient<Channel>, request: &Request, key: Option<&st
                 max_staleness_ms,
                 ..v1::GetRequest::default()
             };
-            let got = client.get(request).await?.into_inner();
-            let items = got.item.into_iter().map(item);
+            let fetched = client.get(request).await?.into_inner();
+            let items = fetched.item.into_iter().map(item);
             Ok(Reply::Items(items.collect::<Result<_, _>>()?))
         }
         Request::Delete(key) => {
@@ -101,8 +101,8 @@ async fn call(client: &mut KvClient<Channel>, request: &Request, key: Option<&st
                 idempotency_key,
                 timeout_ms: TIMEOUT_MS,
             };
-            let done = client.delete(request).await?.into_inner();
-            Ok(Reply::Deleted(done.deleted, done.revision.filter(|_| done.deleted)))
+            let response = client.delete(request).await?.into_inner();
+            Ok(Reply::Deleted(response.deleted, response.revision.filter(|_| response.deleted)))
         }
         Request::Range { prefix, consistency } => {
             let (consistency, max_staleness_ms, revision) = freshness(consistency);
@@ -117,8 +117,8 @@ async fn call(client: &mut KvClient<Channel>, request: &Request, key: Option<&st
             let mut parts = client.range(request).await?.into_inner();
             let mut items = Vec::new();
             while let Some(part) = parts.message().await? {
-                for got in part.items {
-                    items.push(item(got)?);
+                for fetched in part.items {
+                    items.push(item(fetched)?);
                 }
             }
             Ok(Reply::Items(items))
@@ -132,15 +132,15 @@ async fn call(client: &mut KvClient<Channel>, request: &Request, key: Option<&st
                 idempotency_key,
                 timeout_ms: TIMEOUT_MS,
             };
-            let done = client.txn(request).await?.into_inner();
+            let response = client.txn(request).await?.into_inner();
             let mut read = Vec::new();
-            for result in done.results {
+            for result in response.results {
                 read.push(match result.result {
-                    Some(v1::op_result::Result::Get(got)) => got.item.map(item).transpose()?,
+                    Some(v1::op_result::Result::Get(fetched)) => fetched.item.map(item).transpose()?,
                     _ => None,
                 });
             }
-            Ok(Reply::Done { succeeded: done.succeeded, revision: done.revision, read })
+            Ok(Reply::Txn { succeeded: response.succeeded, revision: response.revision, read })
         }
     }
 }

@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 /// The `timeout_ms` parameter of each request.
 pub const TIMEOUT_MS: u64 = 1500;
 /// Client-side timeout, which is needed because a stopped node never responds.
-pub const ANSWER_TIMEOUT: Duration = Duration::from_millis(2200);
+pub const RESPONSE_TIMEOUT: Duration = Duration::from_millis(2200);
 /// Time after which no further attempt is started.
 const RETRY_LIMIT: Duration = Duration::from_millis(3500);
 const ATTEMPTS: u32 = 4;
@@ -111,7 +111,7 @@ pub enum Reply {
     /// The keys that were read.
     Items(Vec<Item>),
     /// The result of a transaction.
-    Done {
+    Txn {
         /// Whether all comparisons succeeded.
         succeeded: bool,
         /// The transaction's revision.
@@ -131,7 +131,7 @@ pub enum Failure {
     /// The node refused the connection.
     Refused,
     /// The response does not conform to the API.
-    Unreadable(String),
+    Malformed(String),
 }
 
 impl Failure {
@@ -214,8 +214,8 @@ impl Client {
     }
 
     /// Reports a response that could be decoded but has invalid content.
-    pub fn report_unreadable(&self, what: String) {
-        self.acks.record_unreadable(what);
+    pub fn report_malformed(&self, message: String) {
+        self.acks.record_malformed(message);
     }
 
     /// Sends a request to the home node only, and retries until it succeeds.
@@ -223,14 +223,14 @@ impl Client {
     /// # Errors
     /// Returns the last failure if no attempt succeeds within `limit`.
     pub async fn send_home(&mut self, request: &Request, limit: Duration) -> Result<Reply, Failure> {
-        let began = Instant::now();
+        let started = Instant::now();
         self.connect_to(self.home);
         loop {
             match self.attempt(request, None).await {
-                Err(_) if began.elapsed() < limit => {
+                Err(_) if started.elapsed() < limit => {
                     tokio::time::sleep(Duration::from_millis(20)).await;
                 }
-                done => return done,
+                result => return result,
             }
         }
     }
@@ -244,13 +244,13 @@ impl Client {
             self.keys_used += 1;
             format!("{}-{}-{}", self.label, self.number, self.keys_used)
         });
-        let repeatable = key.is_some() || request.is_read();
-        let began = Instant::now();
+        let retryable = key.is_some() || request.is_read();
+        let started = Instant::now();
         let mut unknown = None;
         self.connect_to(self.home);
         for attempt in 1..=ATTEMPTS {
-            let answer = self.attempt(request, key.as_deref()).await;
-            let failure = match answer {
+            let response = self.attempt(request, key.as_deref()).await;
+            let failure = match response {
                 Ok(reply) => {
                     if !request.is_read() {
                         self.acks.record_write(self.at);
@@ -260,24 +260,24 @@ impl Client {
                 Err(failure) => failure,
             };
             let no_effect = match failure {
-                Failure::Refused | Failure::Unreadable(_) => {
+                Failure::Refused | Failure::Malformed(_) => {
                     unreachable!("`attempt` converts these failures to other variants")
                 }
-                Failure::Unknown(why) => {
-                    unknown = Some(why);
+                Failure::Unknown(reason) => {
+                    unknown = Some(reason);
                     false
                 }
                 // This outcome is stored with the idempotency key, so an attempt that is still in flight also fails.
                 Failure::NoEffect(code) if code == ErrorCode::PreconditionFailed.as_str() => {
                     return Err(Failure::NoEffect(code));
                 }
-                Failure::NoEffect(code) if attempt == ATTEMPTS || began.elapsed() > RETRY_LIMIT => {
+                Failure::NoEffect(code) if attempt == ATTEMPTS || started.elapsed() > RETRY_LIMIT => {
                     return Err(unknown.map_or(Failure::NoEffect(code), Failure::Unknown));
                 }
                 Failure::NoEffect(_) => true,
             };
-            let may_retry = repeatable || (no_effect && unknown.is_none());
-            if !may_retry || attempt == ATTEMPTS || began.elapsed() > RETRY_LIMIT {
+            let may_retry = retryable || (no_effect && unknown.is_none());
+            if !may_retry || attempt == ATTEMPTS || started.elapsed() > RETRY_LIMIT {
                 break;
             }
             let others = self.targets.len() as u64 - 1;
@@ -292,7 +292,7 @@ impl Client {
     }
 
     /// Starts a put on the home node and aborts the upload.
-    pub async fn put_and_cut(&mut self, key: &str, value: &str) {
+    pub async fn put_truncated(&mut self, key: &str, value: &str) {
         let home = self.targets[self.home];
         cut::put(home, key, value, &mut self.random).await;
     }
@@ -306,18 +306,18 @@ impl Client {
 
     /// Sends a request once. Records refused connections and malformed responses, which can be violations.
     async fn attempt(&mut self, request: &Request, key: Option<&str>) -> Result<Reply, Failure> {
-        let answer = match &mut self.connection {
+        let response = match &mut self.connection {
             Connection::Rest(client) => rest::send(client, request, key).await,
             Connection::Grpc(connection) => connection.send(request, key).await,
         };
-        answer.map_err(|failure| match failure {
+        response.map_err(|failure| match failure {
             Failure::Refused => {
                 self.acks.record_refusal(self.at);
                 Failure::NoEffect("connection refused".to_owned())
             }
-            Failure::Unreadable(why) => {
-                self.acks.record_unreadable(format!("{request:?}: {why}"));
-                Failure::Unknown(format!("malformed response: {why}"))
+            Failure::Malformed(reason) => {
+                self.acks.record_malformed(format!("{request:?}: {reason}"));
+                Failure::Unknown(format!("malformed response: {reason}"))
             }
             other => other,
         })

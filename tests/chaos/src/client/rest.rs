@@ -1,6 +1,6 @@
 //! Sends requests over REST.
 
-use super::{ANSWER_TIMEOUT, Compare, Condition, Failure, Item, Reply, Request, Step, TIMEOUT_MS};
+use super::{RESPONSE_TIMEOUT, Compare, Condition, Failure, Item, Reply, Request, Step, TIMEOUT_MS};
 use bytes::Bytes;
 use http::Method;
 use mareedb_api::rest;
@@ -42,34 +42,34 @@ pub(super) async fn send(client: &mut Client, request: &Request, key: Option<&st
                 failure: Vec::new(),
             };
             let path = format!("/v1/txn?encoding=utf8&timeout_ms={TIMEOUT_MS}");
-            let body = serde_json::to_vec(&body).map_err(unreadable)?;
+            let body = serde_json::to_vec(&body).map_err(malformed)?;
             (Method::POST, path, body.into())
         }
     };
     let headers: Vec<(&str, &str)> = headers.iter().map(|(name, value)| (*name, value.as_str())).collect();
-    let response = client.request(method, &path, &headers, body, ANSWER_TIMEOUT).await.map_err(no_response)?;
+    let response = client.request(method, &path, &headers, body, RESPONSE_TIMEOUT).await.map_err(no_response)?;
     if response.status == 404 && matches!(request, Request::Get { .. }) {
         return Ok(Reply::Items(Vec::new()));
     }
     check_status(&response)?;
     match request {
         Request::Put(..) => {
-            let done: rest::PutAnswer = parse(&response)?;
-            Ok(Reply::Written(done.revision.0))
+            let parsed: rest::PutAnswer = parse(&response)?;
+            Ok(Reply::Written(parsed.revision.0))
         }
         Request::Get { key, .. } => Ok(Reply::Items(vec![value_item(key, &response)?])),
         Request::Delete(_) => {
-            let done: rest::DeleteAnswer = parse(&response)?;
-            Ok(Reply::Deleted(done.deleted, done.revision.map(|at| at.0)))
+            let parsed: rest::DeleteAnswer = parse(&response)?;
+            Ok(Reply::Deleted(parsed.deleted, parsed.revision.map(|at| at.0)))
         }
         Request::Range { .. } => unreachable!("ranges are handled above"),
         Request::Txn(..) => {
-            let done: rest::TxnAnswer = parse(&response)?;
-            let read = done.results.into_iter().map(|result| match result {
+            let parsed: rest::TxnAnswer = parse(&response)?;
+            let read = parsed.results.into_iter().map(|result| match result {
                 rest::OpResult::Get { item } => item.map(to_item),
                 _ => None,
             });
-            Ok(Reply::Done { succeeded: done.succeeded, revision: done.revision.0, read: read.collect() })
+            Ok(Reply::Txn { succeeded: parsed.succeeded, revision: parsed.revision.0, read: read.collect() })
         }
     }
 }
@@ -85,7 +85,7 @@ async fn range(client: &mut Client, prefix: &str, consistency: Consistency) -> R
             freshness(consistency),
         );
         let response =
-            client.request(Method::GET, &path, &[], Bytes::new(), ANSWER_TIMEOUT).await.map_err(no_response)?;
+            client.request(Method::GET, &path, &[], Bytes::new(), RESPONSE_TIMEOUT).await.map_err(no_response)?;
         check_status(&response)?;
         let page: rest::RangeAnswer = parse(&response)?;
         items.extend(page.items.into_iter().map(to_item));
@@ -138,10 +138,10 @@ fn value_item(key: &str, response: &Response) -> Result<Item, Failure> {
         .headers
         .get(REVISION_HEADER)
         .and_then(|value| value.to_str().ok()?.parse().ok())
-        .ok_or_else(|| unreadable("the response has no revision"))?;
+        .ok_or_else(|| malformed("the response has no revision"))?;
     Ok(Item {
         key: key.to_owned(),
-        value: String::from_utf8(response.body.to_vec()).map_err(unreadable)?,
+        value: String::from_utf8(response.body.to_vec()).map_err(malformed)?,
         revision,
         version: 0,
     })
@@ -168,9 +168,9 @@ fn check_status(response: &Response) -> Result<(), Failure> {
 }
 
 fn parse<T: DeserializeOwned>(response: &Response) -> Result<T, Failure> {
-    serde_json::from_slice(&response.body).map_err(unreadable)
+    serde_json::from_slice(&response.body).map_err(malformed)
 }
 
-fn unreadable(why: impl std::fmt::Display) -> Failure {
-    Failure::Unreadable(why.to_string())
+fn malformed(reason: impl std::fmt::Display) -> Failure {
+    Failure::Malformed(reason.to_string())
 }

@@ -12,7 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(20);
 /// A segment with at least this many log batches contains acknowledged batches.
 const BATCHES_MIN: usize = 16;
 /// The magic bytes that start a log batch at a multiple of [`BLOCK`]. The segment number follows (docs/formats/log.md).
@@ -37,7 +37,7 @@ impl ActiveFault<'_> {
         self.wait_for_end().await;
         self.stop_and_hold_down(Signal::SIGKILL).await;
         let missing = *self.random.pick(&[Missing::Nothing, Missing::EndOfLog, Missing::State]);
-        let done = match block_in_place(|| copy_dir(&data, &copy).and_then(|()| remove_part(&copy, missing))) {
+        let result = match block_in_place(|| copy_dir(&data, &copy).and_then(|()| remove_part(&copy, missing))) {
             Ok(Missing::Nothing) => {
                 let moved = block_in_place(|| empty(&data) && move_all(&copy, &data, &files));
                 moved.then_some(()).ok_or("cannot move the copy into the data directory".to_owned())
@@ -46,8 +46,8 @@ impl ActiveFault<'_> {
                 let node = cluster.node(at).isolated_copy(&copy);
                 match node {
                     Ok(node) => {
-                        if let Err(why) = check_refused(node, missing).await {
-                            cluster.report_violation("DUR-2", why);
+                        if let Err(reason) = check_rejected(node, missing).await {
+                            cluster.report_violation("DUR-2", reason);
                         }
                         Ok(())
                     }
@@ -56,8 +56,8 @@ impl ActiveFault<'_> {
             }
             Err(error) => Err(error.to_string()),
         };
-        if let Err(why) = done {
-            cluster.report_violation("RUNNER", format!("{}: {why}", copy.display()));
+        if let Err(reason) = result {
+            cluster.report_violation("RUNNER", format!("{}: {reason}", copy.display()));
         }
         // Removal can fail if the copy was moved.
         let _ = block_in_place(|| fs::remove_dir_all(&copy));
@@ -125,15 +125,15 @@ fn count_batches(segment: &Path) -> io::Result<usize> {
 
 /// Starts a node on an incomplete copy. The node must either reject the copy with the expected exit code, or rebuild
 /// its state from a complete log.
-async fn check_refused(mut node: Node, missing: Missing) -> Result<(), String> {
+async fn check_rejected(mut node: Node, missing: Missing) -> Result<(), String> {
     let code = match missing {
         Missing::State => 82,
         _ => 81,
     };
     node.start().map_err(|error| error.to_string())?;
-    let end = Instant::now() + REFUSAL_LIMIT;
+    let deadline = Instant::now() + REJECTION_TIMEOUT;
     let mut complete = false;
-    while node.is_running() && !complete && Instant::now() < end {
+    while node.is_running() && !complete && Instant::now() < deadline {
         tokio::time::sleep(Duration::from_millis(50)).await;
         let log = fs::read_to_string(&node.log).unwrap_or_default();
         complete = missing == Missing::State && log.contains("the log, which has all entries");

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-const REFUSAL_LIMIT: Duration = Duration::from_secs(20);
+const REJECTION_TIMEOUT: Duration = Duration::from_secs(20);
 
 impl ActiveFault<'_> {
     pub(super) async fn remove_data(&self) -> Option<u64> {
@@ -23,16 +23,16 @@ impl ActiveFault<'_> {
             cluster.report_violation("RUNNER", format!("{} cannot be emptied", data.display()));
         }
         cluster.release(at);
-        let end = Instant::now() + REFUSAL_LIMIT;
-        let mut refused = false;
-        while !refused && Instant::now() < end {
+        let deadline = Instant::now() + REJECTION_TIMEOUT;
+        let mut rejected = false;
+        while !rejected && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(50)).await;
             let status = cluster.get_json(at, "/v1/node").await;
-            refused = status.is_some_and(|status| status["state"] == "refused");
+            rejected = status.is_some_and(|status| status["state"] == "refused");
         }
-        if !refused {
-            let why = format!("node{} restarted without its data and was not rejected", at + 1);
-            cluster.report_violation("FORM-1", why);
+        if !rejected {
+            let reason = format!("node{} restarted without its data and was not rejected", at + 1);
+            cluster.report_violation("FORM-1", reason);
         }
         self.wait_for_end().await;
         self.stop_and_hold_down(Signal::SIGKILL).await;

@@ -18,8 +18,8 @@ impl ActiveFault<'_> {
     /// Freezes and thaws the file system repeatedly.
     pub(super) async fn stutter_disk(&mut self) -> Option<u64> {
         let disk = self.cluster.disk(self.node)?;
-        let end = std::time::Instant::now() + self.duration;
-        while std::time::Instant::now() < end {
+        let deadline = std::time::Instant::now() + self.duration;
+        while std::time::Instant::now() < deadline {
             tokio::task::block_in_place(|| disk.freeze()).ok()?;
             tokio::time::sleep(Duration::from_millis(self.random.between((10, 250)))).await;
             let _ = tokio::task::block_in_place(|| disk.thaw());

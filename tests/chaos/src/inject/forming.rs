@@ -12,11 +12,11 @@ use tokio::task::block_in_place;
 
 const MEMBERS: u8 = 3;
 /// Maximum wait for the cluster to form, which may be impossible without the lost member.
-const FORMED_LIMIT: Duration = Duration::from_secs(5);
+const FORMED_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time for which nodes that have discovered each other wait for further nodes.
-const QUIET: Duration = Duration::from_secs(10);
-const SERVE_LIMIT: Duration = Duration::from_secs(20);
-const HEALTH_LIMIT: Duration = Duration::from_secs(60);
+const DISCOVERY_QUIET_PERIOD: Duration = Duration::from_secs(10);
+const SERVE_TIMEOUT: Duration = Duration::from_secs(20);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 
 impl ActiveFault<'_> {
     /// Kills or stops a member, either after the fault's duration or as soon as the other nodes know that the cluster
@@ -54,21 +54,21 @@ impl ActiveFault<'_> {
         });
         let mut forming = match forming {
             Ok(forming) => forming,
-            Err(why) => {
-                cluster.report_violation("RUNNER", format!("cannot start a cluster in {}: {why}", dir.display()));
+            Err(reason) => {
+                cluster.report_violation("RUNNER", format!("cannot start a cluster in {}: {reason}", dir.display()));
                 return None;
             }
         };
         if discovers {
-            tokio::time::sleep(QUIET).await;
+            tokio::time::sleep(DISCOVERY_QUIET_PERIOD).await;
         }
         if self.random.percent(50) {
             self.wait_for_end().await;
         } else {
             is_formed(&others(&forming, lost)).await;
         }
-        if let Err(Finding { promise, evidence }) = check_loss(&mut forming, lost, killed).await {
-            cluster.report_violation(&promise, evidence);
+        if let Err(Finding { invariant, evidence }) = check_loss(&mut forming, lost, killed).await {
+            cluster.report_violation(&invariant, evidence);
         } else {
             drop(forming);
             remove(&dir);
@@ -104,16 +104,16 @@ async fn check_loss(forming: &mut Cluster, lost: usize, killed: bool) -> Result<
     } else {
         signal_all(&forming.nodes[lost], Signal::SIGCONT);
     }
-    let healthy = forming.await_healthy(HEALTH_LIMIT).await;
-    healthy.map_err(|why| Finding::new("LIVE-4", format!("the new cluster did not recover after its member returned: {why}")))?;
+    let healthy = forming.await_healthy(HEALTH_TIMEOUT).await;
+    healthy.map_err(|reason| Finding::new("LIVE-4", format!("the new cluster did not recover after its member returned: {reason}")))?;
     let mut ids = Vec::new();
     for node in &forming.nodes {
         let status = node.get_json("/v1/cluster").await.unwrap_or_default();
         ids.push(status["cluster_id"].clone());
     }
     if ids.iter().any(|id| *id != ids[0]) {
-        let why = format!("nodes that were started together belong to different clusters: {ids:?}");
-        return Err(Finding::new("FORM-1", why));
+        let reason = format!("nodes that were started together belong to different clusters: {ids:?}");
+        return Err(Finding::new("FORM-1", reason));
     }
     Ok(())
 }
@@ -134,8 +134,8 @@ fn signal_all(node: &Node, signal: Signal) {
 
 /// Waits until one of `nodes` knows that the cluster has formed. Returns `false` after [`FORMED_TIMEOUT`].
 async fn is_formed(nodes: &[&Node]) -> bool {
-    let end = Instant::now() + FORMED_LIMIT;
-    while Instant::now() < end {
+    let deadline = Instant::now() + FORMED_TIMEOUT;
+    while Instant::now() < deadline {
         for node in nodes {
             let status = node.get_json("/v1/cluster").await.unwrap_or_default();
             if status["cluster_id"].is_string() {
@@ -148,9 +148,9 @@ async fn is_formed(nodes: &[&Node]) -> bool {
 }
 
 async fn check_serving(nodes: &[&Node], lost: &str) -> Result<(), Finding> {
-    let end = Instant::now() + SERVE_LIMIT;
+    let deadline = Instant::now() + SERVE_TIMEOUT;
     let mut last = String::new();
-    while Instant::now() < end {
+    while Instant::now() < deadline {
         for node in nodes {
             match node.client().put("formed", b"1").await {
                 Ok(response) if response.status == 200 => return Ok(()),
@@ -160,6 +160,6 @@ async fn check_serving(nodes: &[&Node], lost: &str) -> Result<(), Finding> {
         }
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let why = format!("{lost} was lost during bootstrap, and the other nodes do not accept writes: {last}");
-    Err(Finding::new("FORM-3", why))
+    let reason = format!("{lost} was lost during bootstrap, and the other nodes do not accept writes: {last}");
+    Err(Finding::new("FORM-3", reason))
 }

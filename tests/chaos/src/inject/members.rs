@@ -14,11 +14,11 @@ use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
 /// Timeout for a membership change. Allows for concurrent faults.
-const CHANGE_LIMIT: Duration = Duration::from_secs(90);
+const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for one request, which is needed because a leader that crashes never responds.
-const REQUEST_LIMIT: Duration = Duration::from_secs(5);
-const LOOK_PAUSE: Duration = Duration::from_millis(100);
-const STOP_LIMIT: Duration = Duration::from_secs(20);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// Finds a member by name in a cluster status.
 fn member<'a>(status: &'a Value, name: &str) -> Option<&'a Value> {
@@ -37,12 +37,12 @@ async fn change(
     path: &str,
     is_done: impl Fn(&str, &Value) -> bool,
 ) -> Result<(), Finding> {
-    let end = Instant::now() + CHANGE_LIMIT;
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
     let mut last = String::new();
     for at in (0..cluster.count()).cycle() {
         let mut client = cluster.node(at).client();
-        let answer = client.request(method.clone(), path, &[], Bytes::new(), REQUEST_LIMIT).await;
-        last = match answer {
+        let result = client.request(method.clone(), path, &[], Bytes::new(), REQUEST_TIMEOUT).await;
+        last = match result {
             Ok(response) => String::from_utf8_lossy(&response.body).into_owned(),
             Err(error) => error.to_string(),
         };
@@ -50,14 +50,14 @@ async fn change(
         if status.as_ref().is_some_and(|status| is_done(&last, status)) {
             return Ok(());
         }
-        if Instant::now() > end {
+        if Instant::now() > deadline {
             last = format!("{last}; {status:?}");
             break;
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let why = format!("{method} {path} had no effect within {CHANGE_LIMIT:?}: {last}");
-    Err(Finding::new("LIVE-4", why))
+    let reason = format!("{method} {path} had no effect within {CHANGE_TIMEOUT:?}: {last}");
+    Err(Finding::new("LIVE-4", reason))
 }
 
 impl ActiveFault<'_> {
@@ -66,16 +66,16 @@ impl ActiveFault<'_> {
         let cluster = self.cluster;
         let mut operator = cluster.operator.try_lock().ok()?;
         let spare = operator.as_mut()?;
-        let mut done = self.come(spare).await;
-        if done.is_ok() && moves {
-            done = self.relocate(spare).await;
+        let mut result = self.join(spare).await;
+        if result.is_ok() && moves {
+            result = self.relocate(spare).await;
         }
-        if done.is_ok() {
-            done = leave(cluster, &spare.node).await;
+        if result.is_ok() {
+            result = leave(cluster, &spare.node).await;
         }
-        if let Err(Finding { promise, evidence }) = done {
+        if let Err(Finding { invariant, evidence }) = result {
             let evidence = format!("{evidence}\n{}", spare.node.log_tail());
-            cluster.report_violation(&promise, evidence);
+            cluster.report_violation(&invariant, evidence);
         }
         let node = &mut spare.node;
         let cleared = block_in_place(|| {
@@ -83,15 +83,15 @@ impl ActiveFault<'_> {
             std::fs::remove_dir_all(&node.data)?;
             node.move_to(&spare.placements[0])
         });
-        if let Err(why) = cleared {
-            cluster.report_violation("RUNNER", format!("{}: {why}", node.data.display()));
+        if let Err(reason) = cleared {
+            cluster.report_violation("RUNNER", format!("{}: {reason}", node.data.display()));
         }
         // A move restarts every member.
         Some(if moves { u64::MAX } else { 0 })
     }
 
     /// Adds the spare node, and kills its consensusd after the fault's duration.
-    async fn come(&self, spare: &mut Spare) -> Result<(), Finding> {
+    async fn join(&self, spare: &mut Spare) -> Result<(), Finding> {
         let node = &mut spare.node;
         node.start().map_err(Finding::runner)?;
         let path = format!("/v1/cluster/nodes?addr={}&timeout_ms=2000", node.peer_addr());
@@ -109,7 +109,7 @@ impl ActiveFault<'_> {
         let cluster = self.cluster;
         let node = &mut spare.node;
         node.signal(Signal::SIGTERM);
-        block_in_place(|| node.await_exit(STOP_LIMIT)).map_err(Finding::runner)?;
+        block_in_place(|| node.await_exit(STOP_TIMEOUT)).map_err(Finding::runner)?;
         node.move_to(&spare.placements[1]).map_err(Finding::runner)?;
         let members: Vec<_> = (0..cluster.count()).map(|at| cluster.node(at).advertised).collect();
         let known = [&members[..], &[node.advertised]].concat();
@@ -159,10 +159,10 @@ impl ActiveFault<'_> {
         // Every partition must be fully replicated again before another disk may be lost.
         let healed = async {
             replaced.await?;
-            cluster.await_partitions_at_rest().await
+            cluster.await_partitions_settled().await
         };
-        if let Err(Finding { promise, evidence }) = healed.await {
-            cluster.report_violation(&promise, evidence);
+        if let Err(Finding { invariant, evidence }) = healed.await {
+            cluster.report_violation(&invariant, evidence);
         }
         Some(Self::node_bit(at))
     }
@@ -172,18 +172,18 @@ impl ActiveFault<'_> {
 async fn leave(cluster: &TestCluster, node: &Node) -> Result<(), Finding> {
     let path = format!("/v1/cluster/nodes/{}?timeout_ms=2000", node.name);
     // Rely on the leader's response, because another member may not yet know that the node had joined.
-    change(cluster, Method::DELETE, &path, |answer, _| answer.contains("NOT_FOUND")).await?;
-    let end = Instant::now() + CHANGE_LIMIT;
+    change(cluster, Method::DELETE, &path, |response, _| response.contains("NOT_FOUND")).await?;
+    let deadline = Instant::now() + CHANGE_TIMEOUT;
     loop {
         let status = node.get_json("/v1/cluster").await.unwrap_or_default();
         let mut reasons = status["reasons"].as_array().into_iter().flatten();
         if reasons.any(|reason| reason["code"] == "REMOVED") {
             return Ok(());
         }
-        if Instant::now() > end {
-            let why = format!("{} does not report that it was removed: {status}", node.name);
-            return Err(Finding::new("MEM-2", why));
+        if Instant::now() > deadline {
+            let evidence = format!("{} does not report that it was removed: {status}", node.name);
+            return Err(Finding::new("MEM-2", evidence));
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -19,7 +19,7 @@ pub(crate) use partitions::split_at;
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Requirement};
 use crate::gaps::InjectedFault;
-use crate::schedule::{Injection, Place};
+use crate::schedule::{Injection, NodeSelector};
 use crate::workload::Workload;
 use mareedb_history::Random;
 use requested::LogFault;
@@ -49,25 +49,25 @@ impl ActiveFault<'_> {
 }
 
 /// Returns the index of the node that a selector currently refers to.
-fn resolve(cluster: &TestCluster, place: Place) -> usize {
+fn resolve(cluster: &TestCluster, selector: NodeSelector) -> usize {
     let count = cluster.count();
-    match place {
-        Place::Leader => cluster.leader(),
-        Place::Follower(number) => (cluster.leader() + 1 + number) % count,
-        Place::Node(number) => number % count,
+    match selector {
+        NodeSelector::Leader => cluster.leader(),
+        NodeSelector::Follower(number) => (cluster.leader() + 1 + number) % count,
+        NodeSelector::Node(number) => number % count,
     }
 }
 
 /// Returns whether this machine and this executable support the fault.
 pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
-    if cluster.is_bft && !crate::liars::fits(injection.fault) {
+    if cluster.is_bft && !crate::liars::supports(injection.fault) {
         return false;
     }
     // This fault expects every node to have a replica of its key.
-    if cluster.has_partitions && injection.fault.action == Action::OddOutcome {
+    if cluster.has_partitions && injection.fault.action == Action::Diverge {
         return false;
     }
-    match injection.fault.need {
+    match injection.fault.requirement {
         Requirement::Partitions => cluster.has_partitions,
         Requirement::Nothing => true,
         Requirement::Network => cluster.network.is_some(),
@@ -84,10 +84,10 @@ pub async fn inject(
     cluster: Arc<TestCluster>,
     workload: Arc<Workload>,
     injection: Injection,
-    began: Instant,
+    started: Instant,
 ) -> Option<InjectedFault> {
-    tokio::time::sleep_until((began + Duration::from_millis(injection.at_ms)).into()).await;
-    let now_ms = || u64::try_from(began.elapsed().as_millis()).unwrap_or(u64::MAX);
+    tokio::time::sleep_until((started + Duration::from_millis(injection.at_ms)).into()).await;
+    let now_ms = || u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);
     let node = resolve(&cluster, injection.place);
     let mut fault = ActiveFault {
         cluster: &cluster,
@@ -96,7 +96,7 @@ pub async fn inject(
         random: Random::new(injection.salt),
         workload: &workload,
     };
-    let began_ms = now_ms();
+    let started_ms = now_ms();
     let victims = match injection.fault.action {
         Action::Kill(daemon) => fault.kill(daemon).await,
         Action::KillDaemons => fault.kill_daemons().await,
@@ -119,8 +119,8 @@ pub async fn inject(
         Action::StallDisk => fault.stall_disk().await,
         Action::StutterDisk => fault.stutter_disk().await,
         Action::FillDisk => fault.fill_disk().await,
-        Action::SlowWrites => fault.disturb_log(LogFault::SlowWrites).await,
-        Action::FailCreate => fault.disturb_log(LogFault::NoSegment).await,
+        Action::SlowWrites => fault.inject_log_fault(LogFault::SlowWrites).await,
+        Action::FailCreate => fault.inject_log_fault(LogFault::NoSegment).await,
         Action::FailWrite => fault.fail_write().await,
         Action::TearWrite => fault.kill_at_write("tear").await,
         Action::LoseWrite => fault.kill_at_write("lose").await,
@@ -131,21 +131,21 @@ pub async fn inject(
         Action::RemoveData => fault.remove_data().await,
         Action::CopyData => fault.copy_data().await,
         Action::EditTree => fault.edit_tree().await,
-        Action::OddOutcome => fault.odd_outcome().await,
+        Action::Diverge => fault.diverge().await,
         Action::KillForming => fault.lose_while_forming(true, false).await,
         Action::KillDiscovering => fault.lose_while_forming(true, true).await,
         Action::StopForming => fault.lose_while_forming(false, false).await,
         Action::Join => fault.join_and_leave(false).await,
         Action::Move => fault.join_and_leave(true).await,
         Action::Replace => fault.replace().await,
-        Action::Raise => fault.raise().await,
+        Action::Upgrade => fault.inject_upgrade().await,
         Action::SplitPartition => fault.split_partition().await,
         Action::MoveReplica => fault.move_replica().await,
         Action::MoveLeader => fault.move_leader().await,
         action => match &cluster.network {
-            Some(network) => fault.disturb(&network.switch, action).await,
+            Some(network) => fault.inject_network_fault(&network.switch, action).await,
             None => None,
         },
     }?;
-    Some(InjectedFault { kind: injection.fault.name, node, victims, began_ms, ended_ms: now_ms() })
+    Some(InjectedFault { kind: injection.fault.name, node, victims, started_ms, ended_ms: now_ms() })
 }

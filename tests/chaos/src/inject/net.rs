@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 impl ActiveFault<'_> {
     /// Injects a network fault.
-    pub(super) async fn disturb(&mut self, switch: &Switch, action: Action) -> Option<u64> {
+    pub(super) async fn inject_network_fault(&mut self, switch: &Switch, action: Action) -> Option<u64> {
         let count = self.cluster.count();
         if count < 2 {
             return None;
@@ -19,9 +19,9 @@ impl ActiveFault<'_> {
                 let size = 1 + self.random.below((count as u64 - 1) / 2);
                 let size = usize::try_from(size).expect("a node count fits in usize");
                 let inside: Vec<usize> = (0..size).map(|step| (at + step) % count).collect();
-                self.cut_off(switch, &inside).await
+                self.isolate(switch, &inside).await
             }
-            Action::IsolateLeader => self.cut_off(switch, &[self.cluster.leader()]).await,
+            Action::IsolateLeader => self.isolate(switch, &[self.cluster.leader()]).await,
             Action::OneWay => {
                 // Drop the packets to either one peer or all peers.
                 let deaf: Vec<usize> = if self.random.percent(50) {
@@ -105,7 +105,7 @@ impl ActiveFault<'_> {
                 self.change_links(switch, &links, begin, end).await;
                 Some(Self::node_bit(leader))
             }
-            Action::Far => {
+            Action::Wan => {
                 // Simulate at most 10 Mbit/s and a round-trip time of up to 100 ms.
                 let rate = self.random.between((600_000, 1_250_000));
                 let delay = Duration::from_millis(self.random.between((5, 50)));
@@ -131,16 +131,16 @@ impl ActiveFault<'_> {
     }
 
     /// Isolates the nodes in `inside` from the others.
-    async fn cut_off(&self, switch: &Switch, inside: &[usize]) -> Option<u64> {
+    async fn isolate(&self, switch: &Switch, inside: &[usize]) -> Option<u64> {
         let links = links_between(inside, self.cluster.count());
         self.change_links(switch, &links, |link| link.cut = true, |link| link.cut = false).await;
         Some(inside.iter().fold(0, |bits, at| bits | Self::node_bit(*at)))
     }
 
     /// Changes all links of the target node, in both directions, for the duration of the fault.
-    async fn change_node(&self, switch: &Switch, begin: impl Fn(&mut Link), end: impl Fn(&mut Link)) -> Option<u64> {
+    async fn change_node(&self, switch: &Switch, apply: impl Fn(&mut Link), undo: impl Fn(&mut Link)) -> Option<u64> {
         let links = links_between(&[self.node], self.cluster.count());
-        self.change_links(switch, &links, begin, end).await;
+        self.change_links(switch, &links, apply, undo).await;
         Some(Self::node_bit(self.node))
     }
 
@@ -149,15 +149,15 @@ impl ActiveFault<'_> {
         &self,
         switch: &Switch,
         links: &[(usize, usize)],
-        begin: impl Fn(&mut Link),
-        end: impl Fn(&mut Link),
+        apply: impl Fn(&mut Link),
+        undo: impl Fn(&mut Link),
     ) {
         for (from, to) in links {
-            switch.change(*from, *to, &begin);
+            switch.change(*from, *to, &apply);
         }
         self.wait_for_end().await;
         for (from, to) in links {
-            switch.change(*from, *to, &end);
+            switch.change(*from, *to, &undo);
         }
     }
 }

@@ -8,7 +8,7 @@ use std::fs::File;
 use std::time::{Duration, Instant};
 
 /// Maximum wait for a daemon to restart. The checks after the round show why a restart failed.
-const RESTART_LIMIT: Duration = Duration::from_secs(3);
+const RESTART_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of kills in a crash loop. The supervisor gives up after 20 in a minute, so this leaves a margin for
 /// other faults.
 const LOOP_KILLS: u32 = 12;
@@ -25,8 +25,8 @@ impl ActiveFault<'_> {
 
     /// Waits until a daemon is running with a new pid.
     async fn await_restart(&self, daemon: DaemonName, old: u32, limit: Duration) {
-        let end = Instant::now() + limit;
-        while Instant::now() < end {
+        let deadline = Instant::now() + limit;
+        while Instant::now() < deadline {
             let pid = self.cluster.node(self.node).daemon_pid(daemon);
             if pid.is_some_and(|pid| pid != old) {
                 return;
@@ -37,7 +37,7 @@ impl ActiveFault<'_> {
 
     pub(super) async fn kill(&self, daemon: DaemonName) -> Option<u64> {
         let pid = self.signal_daemon(daemon, Signal::SIGKILL)?;
-        self.await_restart(daemon, pid, RESTART_LIMIT).await;
+        self.await_restart(daemon, pid, RESTART_TIMEOUT).await;
         Some(0)
     }
 
@@ -47,7 +47,7 @@ impl ActiveFault<'_> {
             killed.extend(self.signal_daemon(daemon, Signal::SIGKILL).map(|pid| (daemon, pid)));
         }
         for (daemon, pid) in &killed {
-            self.await_restart(daemon, *pid, RESTART_LIMIT).await;
+            self.await_restart(daemon, *pid, RESTART_TIMEOUT).await;
         }
         (!killed.is_empty()).then_some(0)
     }
@@ -60,21 +60,21 @@ impl ActiveFault<'_> {
     }
 
     pub(super) async fn crash_loop(&self, daemon: DaemonName) -> Option<u64> {
-        let end = Instant::now() + self.duration;
+        let deadline = Instant::now() + self.duration;
         let mut killed = None;
         for _ in 0..LOOP_KILLS {
             if let Some(pid) = self.signal_daemon(daemon, Signal::SIGKILL) {
                 killed = Some(pid);
-                self.await_restart(daemon, pid, end.saturating_duration_since(Instant::now())).await;
+                self.await_restart(daemon, pid, deadline.saturating_duration_since(Instant::now())).await;
             } else {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 break;
             }
         }
         let pid = killed?;
-        self.await_restart(daemon, pid, RESTART_LIMIT).await;
+        self.await_restart(daemon, pid, RESTART_TIMEOUT).await;
         Some(Self::node_bit(self.node))
     }
 
@@ -113,20 +113,20 @@ impl ActiveFault<'_> {
         self.cluster.hold_down(self.node);
         self.cluster.node(self.node).signal(signal);
         // `restart_exited_nodes` detects the exit.
-        let end = Instant::now() + Duration::from_secs(12);
+        let deadline = Instant::now() + Duration::from_secs(12);
         // Daemons briefly outlive a killed supervisor, and hold its lock until they exit.
         let lock = self.cluster.node(self.node).data.join("LOCK");
         let is_locked = || File::open(&lock).is_ok_and(|file| file.try_lock().is_err());
-        while (self.cluster.node(self.node).pid().is_some() || is_locked()) && Instant::now() < end {
+        while (self.cluster.node(self.node).pid().is_some() || is_locked()) && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     }
 
     /// Waits up to 10 s for the nodes to become ready.
     pub(super) async fn await_serving(&self, nodes: &[usize]) {
-        let end = Instant::now() + Duration::from_secs(10);
+        let deadline = Instant::now() + Duration::from_secs(10);
         for at in nodes {
-            while Instant::now() < end && self.cluster.get_json(*at, "/readyz").await.is_none() {
+            while Instant::now() < deadline && self.cluster.get_json(*at, "/readyz").await.is_none() {
                 tokio::time::sleep(Duration::from_millis(20)).await;
             }
         }

@@ -10,9 +10,9 @@ use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
 const MEMBERS: u8 = 3;
-const STOP_LIMIT: Duration = Duration::from_secs(20);
-const HEALTH_LIMIT: Duration = Duration::from_secs(60);
-const LOOK_PAUSE: Duration = Duration::from_millis(50);
+const STOP_TIMEOUT: Duration = Duration::from_secs(20);
+const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
+const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The exit code of release 0.1.0 for data that only a later release can read.
 const NEWER_DATA: i32 = 82;
 /// The error code that release 0.1.0 logs for a record that only a later release can read.
@@ -25,7 +25,7 @@ pub(super) fn released() -> Option<PathBuf> {
 }
 
 impl ActiveFault<'_> {
-    pub(super) async fn raise(&mut self) -> Option<u64> {
+    pub(super) async fn inject_upgrade(&mut self) -> Option<u64> {
         let cluster = self.cluster;
         let _operator = cluster.operator.try_lock().ok()?;
         let dir = cluster.dir.join("raising");
@@ -34,48 +34,48 @@ impl ActiveFault<'_> {
         let _ = std::fs::remove_dir_all(&dir);
         let options =
             Options { server: released()?, dir: dir.clone(), hosts: addresses.hosts.clone(), config: String::new() };
-        let dies = usize::try_from(self.random.below(MEMBERS.into())).ok()?;
-        match self.upgrade(&options, &cluster.server, dies).await {
+        let victim = usize::try_from(self.random.below(MEMBERS.into())).ok()?;
+        match self.upgrade(&options, &cluster.server, victim).await {
             // If removal fails, the next fault of this kind retries it.
             Ok(()) => drop(std::fs::remove_dir_all(&dir)),
-            Err(Finding { promise, evidence }) => cluster.report_violation(&promise, evidence),
+            Err(Finding { invariant, evidence }) => cluster.report_violation(&invariant, evidence),
         }
         Some(0)
     }
 
-    async fn upgrade(&self, options: &Options, new: &Path, dies: usize) -> Result<(), Finding> {
-        let unhealthy = |why: String| Finding::new("LIVE-4", format!("during an upgrade: {why}"));
+    async fn upgrade(&self, options: &Options, new: &Path, victim: usize) -> Result<(), Finding> {
+        let unhealthy = |reason: String| Finding::new("LIVE-4", format!("during an upgrade: {reason}"));
         let mut cluster = Cluster::prepare(options).map_err(Finding::runner)?;
         cluster.start_all().map_err(Finding::runner)?;
-        let healthy = cluster.await_healthy(HEALTH_LIMIT).await;
+        let healthy = cluster.await_healthy(HEALTH_TIMEOUT).await;
         healthy.map_err(unhealthy)?;
         for at in 0..cluster.nodes.len() {
             let node = &mut cluster.nodes[at];
             node.signal(Signal::SIGTERM);
-            block_in_place(|| node.await_exit(STOP_LIMIT)).map_err(Finding::runner)?;
-            node.runs(new.to_owned());
+            block_in_place(|| node.await_exit(STOP_TIMEOUT)).map_err(Finding::runner)?;
+            node.set_executable(new.to_owned());
             node.start().map_err(Finding::runner)?;
-            let healthy = cluster.await_healthy(HEALTH_LIMIT).await;
+            let healthy = cluster.await_healthy(HEALTH_TIMEOUT).await;
             healthy.map_err(unhealthy)?;
         }
         let mut clients: Vec<Client> = cluster.nodes.iter().map(Node::client).collect();
-        let node = &mut cluster.nodes[dies];
+        let node = &mut cluster.nodes[victim];
         let killed = async {
             self.wait_for_end().await;
             block_in_place(|| node.kill9())?;
             node.start()
         };
-        let (finished, killed) = tokio::join!(finish(&mut clients), killed);
+        let (finished, killed) = tokio::join!(finalize(&mut clients), killed);
         finished?;
         killed.map_err(Finding::runner)?;
-        let healthy = cluster.await_healthy(HEALTH_LIMIT).await;
+        let healthy = cluster.await_healthy(HEALTH_TIMEOUT).await;
         healthy.map_err(unhealthy)?;
         // A node that has persisted the finalization cannot be downgraded.
         for node in &mut cluster.nodes {
             block_in_place(|| node.kill9()).map_err(Finding::runner)?;
-            node.runs(options.server.clone());
+            node.set_executable(options.server.clone());
             node.start().map_err(Finding::runner)?;
-            await_refusal(node).await?;
+            await_rejection(node).await?;
         }
         Ok(())
     }
@@ -83,39 +83,39 @@ impl ActiveFault<'_> {
 
 /// Waits for release 0.1.0 to reject the upgraded data. Depending on what was persisted, it either exits or serves no
 /// requests.
-async fn await_refusal(node: &mut Node) -> Result<(), Finding> {
-    let end = Instant::now() + STOP_LIMIT;
+async fn await_rejection(node: &mut Node) -> Result<(), Finding> {
+    let deadline = Instant::now() + STOP_TIMEOUT;
     loop {
         match node.await_exit(Duration::ZERO) {
             Ok(Some(NEWER_DATA)) => return Ok(()),
             Ok(code) => {
-                let why = format!("release 0.1.0 exited with unexpected code {code:?} on the data of a finalized upgrade");
-                return Err(Finding::new("MEM-6", format!("{why}\n{}", node.log_tail())));
+                let reason = format!("release 0.1.0 exited with unexpected code {code:?} on the data of a finalized upgrade");
+                return Err(Finding::new("MEM-6", format!("{reason}\n{}", node.log_tail())));
             }
             // The node is still running.
             Err(_) if node.log_tail().contains(UNREADABLE) => return Ok(()),
-            Err(_) if Instant::now() > end => {
-                let why = format!("release 0.1.0 accepted the data of a finalized upgrade\n{}", node.log_tail());
-                return Err(Finding::new("MEM-6", why));
+            Err(_) if Instant::now() > deadline => {
+                let reason = format!("release 0.1.0 accepted the data of a finalized upgrade\n{}", node.log_tail());
+                return Err(Finding::new("MEM-6", reason));
             }
-            Err(_) => tokio::time::sleep(LOOK_PAUSE).await,
+            Err(_) => tokio::time::sleep(POLL_INTERVAL).await,
         }
     }
 }
 
 /// Sends a finalize request to each node in turn until one succeeds.
-async fn finish(clients: &mut [Client]) -> Result<(), Finding> {
-    let end = Instant::now() + HEALTH_LIMIT;
+async fn finalize(clients: &mut [Client]) -> Result<(), Finding> {
+    let deadline = Instant::now() + HEALTH_TIMEOUT;
     loop {
         for client in &mut *clients {
             if client.finalize().await {
                 return Ok(());
             }
         }
-        if Instant::now() > end {
-            let why = format!("the upgrade was not finalized within {HEALTH_LIMIT:?}");
-            return Err(Finding::new("LIVE-4", why));
+        if Instant::now() > deadline {
+            let reason = format!("the upgrade was not finalized within {HEALTH_TIMEOUT:?}");
+            return Err(Finding::new("LIVE-4", reason));
         }
-        tokio::time::sleep(LOOK_PAUSE).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

@@ -9,8 +9,8 @@ use tokio::task::block_in_place;
 
 /// The marker file that storaged writes when the fault has prevented it from creating a segment.
 const ACTED: &str = "faults.acted";
-const WRITE_LIMIT: Duration = Duration::from_secs(2);
-const EXIT_LIMIT: Duration = Duration::from_secs(6);
+const WRITE_TIMEOUT: Duration = Duration::from_secs(2);
+const EXIT_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Requests a fault by writing a file. The write is atomic, because the server may read the file at any time. Blocks if
 /// the file system is frozen.
@@ -26,10 +26,10 @@ pub(super) fn withdraw(data: &Path, name: &str) {
 
 impl ActiveFault<'_> {
     /// Makes storaged delay its writes, or fail to create segments, for the duration of the fault.
-    pub(super) async fn disturb_log(&mut self, what: LogFault) -> Option<u64> {
+    pub(super) async fn inject_log_fault(&mut self, kind: LogFault) -> Option<u64> {
         let data = self.cluster.node(self.node).data.clone();
         withdraw(&data, ACTED);
-        let text = match what {
+        let text = match kind {
             LogFault::SlowWrites => format!("delay_ms={}\n", self.random.between((20, 2500))),
             LogFault::NoSegment => "fail_create\n".to_owned(),
         };
@@ -39,20 +39,20 @@ impl ActiveFault<'_> {
         self.wait_for_end().await;
         withdraw(&data, "faults");
         // Writes always occur, but the log may not need a new segment because it recycles old ones.
-        let took_place = what == LogFault::SlowWrites || block_in_place(|| data.join(ACTED).exists());
-        took_place.then_some(Self::node_bit(self.node))
+        let occurred = kind == LogFault::SlowWrites || block_in_place(|| data.join(ACTED).exists());
+        occurred.then_some(Self::node_bit(self.node))
     }
 
     /// Kills storaged at its next write, either halfway through (`tear`) or just before it (`lose`).
-    pub(super) async fn kill_at_write(&self, how: &str) -> Option<u64> {
+    pub(super) async fn kill_at_write(&self, mode: &str) -> Option<u64> {
         let data = self.cluster.node(self.node).data.clone();
         let before = self.cluster.node(self.node).daemon_pid("storaged")?;
-        if !request(&data, "faults", &format!("{how}\n")) {
+        if !request(&data, "faults", &format!("{mode}\n")) {
             return None;
         }
-        let end = Instant::now() + WRITE_LIMIT;
+        let deadline = Instant::now() + WRITE_TIMEOUT;
         let mut gone = false;
-        while !gone && Instant::now() < end {
+        while !gone && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(2)).await;
             gone = self.cluster.node(self.node).daemon_pid("storaged") != Some(before);
         }
@@ -69,29 +69,29 @@ impl ActiveFault<'_> {
         cluster.node(at).pid()?;
         cluster.hold_down(at);
         let requested = request(&data, "faults", "fail_write\n");
-        let end = Instant::now() + EXIT_LIMIT;
-        while cluster.node(at).pid().is_some() && Instant::now() < end {
+        let deadline = Instant::now() + EXIT_TIMEOUT;
+        while cluster.node(at).pid().is_some() && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
-        let ended = cluster.node(at).pid().is_none();
+        let exited = cluster.node(at).pid().is_none();
         self.wait_for_end().await;
         withdraw(&data, "faults");
         // Remove the marker, as an operator would after checking the disk.
         withdraw(&data, "DISK_FAULT");
         cluster.release(at);
         self.await_serving(&[at]).await;
-        (requested && ended).then_some(Self::node_bit(at))
+        (requested && exited).then_some(Self::node_bit(at))
     }
 
     /// Steps a node's wall clock, usually by a small amount, and restores it when the fault ends.
     pub(super) async fn jump_clock(&mut self) -> Option<u64> {
         let data = self.cluster.node(self.node).data.clone();
-        let far = match self.random.below(10) {
+        let step_ms = match self.random.below(10) {
             0..=5 => self.random.between((10, 900)),
             6..=8 => self.random.between((1_000, 60_000)),
             _ => self.random.between((60_000, 24 * 3_600_000)),
         };
-        let off_by_ms = if self.random.percent(50) { far.cast_signed() } else { -far.cast_signed() };
+        let off_by_ms = if self.random.percent(50) { step_ms.cast_signed() } else { -step_ms.cast_signed() };
         if !request(&data, "clock", &off_by_ms.to_string()) {
             return None;
         }

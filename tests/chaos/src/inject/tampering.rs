@@ -20,16 +20,16 @@ use tokio::task::block_in_place;
 
 /// The file that requests a divergent outcome from a node, and the extra key that the node then writes
 /// (storaged/src/state/store/tampering.rs).
-const ODD_REQUEST: &str = "odd-outcome";
-const ODD_KEY: &str = "~odd-outcome";
+const DIVERGE_REQUEST: &str = "odd-outcome";
+const DIVERGENT_KEY: &str = "~odd-outcome";
 /// Maximum wait for storaged to pick up the request file, which it polls once a second.
-const TAKE_LIMIT: Duration = Duration::from_secs(3);
+const PICKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum wait for a replica to be repaired. Allows for concurrent faults.
-const HEAL_LIMIT: Duration = Duration::from_secs(90);
-const REQUEST_LIMIT: Duration = Duration::from_secs(1);
-const LOOK_PAUSE: Duration = Duration::from_millis(200);
+const HEAL_TIMEOUT: Duration = Duration::from_secs(90);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time allowed for a seal or a rebuild before the runner requests another.
-const ORDER_PAUSE: Duration = Duration::from_secs(4);
+const OPERATOR_RETRY_INTERVAL: Duration = Duration::from_secs(4);
 /// Minimum age of a table to corrupt. A newer table may still be being written.
 const TABLE_AGE: Duration = Duration::from_secs(2);
 
@@ -43,26 +43,26 @@ enum Tampering {
 }
 
 /// Iterates over the elements of a JSON array.
-fn all(list: &Value) -> impl Iterator<Item = &Value> {
+fn elements(list: &Value) -> impl Iterator<Item = &Value> {
     list.as_array().into_iter().flatten()
 }
 
 /// Returns a node's replicas of all groups in a TamperLock status.
-fn copies<'a>(status: &'a Value, name: &'a str) -> impl Iterator<Item = &'a Value> {
-    let copies = all(&status["groups"]).flat_map(|chain| all(&chain["nodes"]));
-    copies.filter(move |copy| copy["node"] == name)
+fn replicas<'a>(status: &'a Value, name: &'a str) -> impl Iterator<Item = &'a Value> {
+    let replicas = elements(&status["groups"]).flat_map(|chain| elements(&chain["nodes"]));
+    replicas.filter(move |replica| replica["node"] == name)
 }
 
 fn rebuilds(status: &Value, name: &str) -> Vec<Value> {
-    let rebuilds = copies(status, name).map(|copy| copy["last_rebuild"].clone());
+    let rebuilds = replicas(status, name).map(|replica| replica["last_rebuild"].clone());
     rebuilds.filter(Value::is_object).collect()
 }
 
 /// Returns whether no replica differs or is quarantined, and every replica is confirmed and has computed a seal.
-fn is_whole(status: &Value) -> bool {
-    let mut copies = all(&status["groups"]).flat_map(|chain| all(&chain["nodes"]));
-    let is_witness = |copy: &Value| copy["is_unconfirmed"] != true && json_u64(&copy["seal_size"]) > Some(0);
-    status["state"] == "on" && copies.all(is_witness)
+fn is_intact(status: &Value) -> bool {
+    let mut replicas = elements(&status["groups"]).flat_map(|chain| elements(&chain["nodes"]));
+    let is_confirmed = |replica: &Value| replica["is_unconfirmed"] != true && json_u64(&replica["seal_size"]) > Some(0);
+    status["state"] == "on" && replicas.all(is_confirmed)
 }
 
 /// Returns the table files of a node's trees that are at least `age` old.
@@ -90,20 +90,20 @@ fn edit_one(files: &[PathBuf], random: &mut Random) -> Option<PathBuf> {
 
 async fn call(cluster: &TestCluster, at: usize, method: Method, path: &str) -> Option<(u16, Bytes)> {
     let mut client = cluster.node(at).client();
-    let response = client.request(method, path, &[], Bytes::new(), REQUEST_LIMIT);
+    let response = client.request(method, path, &[], Bytes::new(), REQUEST_TIMEOUT);
     let response = response.await.ok()?;
     Some((response.status.as_u16(), response.body))
 }
 
 /// Returns whether each node's state has diverged, or `None` for a node that does not respond. The state is read at the
 /// revision of a new write, which follows the request to diverge.
-async fn odd_states(cluster: &TestCluster) -> Vec<Option<bool>> {
+async fn diverged_states(cluster: &TestCluster) -> Vec<Option<bool>> {
     let written = call(cluster, cluster.leader(), Method::PUT, "/v1/kv/tampered").await;
     let written = written.and_then(|(_, body)| serde_json::from_slice::<Value>(&body).ok());
     let Some(revision) = written.and_then(|it| json_u64(&it["revision"])) else {
         return vec![None; cluster.count()];
     };
-    let path = format!("/v1/kv/{ODD_KEY}?consistency=stale&revision={revision}&timeout_ms=300");
+    let path = format!("/v1/kv/{DIVERGENT_KEY}?consistency=stale&revision={revision}&timeout_ms=300");
     let mut states = Vec::new();
     for at in 0..cluster.count() {
         states.push(match call(cluster, at, Method::GET, &path).await {
@@ -120,7 +120,7 @@ impl ActiveFault<'_> {
     pub(super) async fn edit_tree(&mut self) -> Option<u64> {
         let (cluster, at) = (self.cluster, self.node);
         let _operator = cluster.operator.try_lock().ok()?;
-        let before = self.whole_status().await?;
+        let before = self.intact_status().await?;
         let data = cluster.node(at).data.clone();
         let log = cluster.node(at).log.clone();
         let alarms = || block_in_place(|| fs::read_to_string(&log)).unwrap_or_default().matches(QUARANTINE).count();
@@ -146,34 +146,34 @@ impl ActiveFault<'_> {
     }
 
     /// Makes the node's state machine diverge at one entry.
-    pub(super) async fn odd_outcome(&mut self) -> Option<u64> {
+    pub(super) async fn diverge(&mut self) -> Option<u64> {
         let cluster = self.cluster;
         let _operator = cluster.operator.try_lock().ok()?;
-        let before = self.whole_status().await?;
+        let before = self.intact_status().await?;
         let data = cluster.node(self.node).data.clone();
         let (word, tampering) =
             if self.random.percent(50) { ("leaf", Tampering::Leaf) } else { ("pair", Tampering::Pair) };
-        cluster.has_odd_outcome.store(true, Ordering::Relaxed);
-        request(&data, ODD_REQUEST, word);
-        let end = Instant::now() + TAKE_LIMIT;
-        while block_in_place(|| data.join(ODD_REQUEST).exists()) && Instant::now() < end {
-            tokio::time::sleep(LOOK_PAUSE).await;
+        cluster.has_diverged.store(true, Ordering::Relaxed);
+        request(&data, DIVERGE_REQUEST, word);
+        let deadline = Instant::now() + PICKUP_TIMEOUT;
+        while block_in_place(|| data.join(DIVERGE_REQUEST).exists()) && Instant::now() < deadline {
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
-        withdraw(&data, ODD_REQUEST);
+        withdraw(&data, DIVERGE_REQUEST);
         let victims = self.await_healed(&tampering, &before).await;
-        cluster.has_odd_outcome.store(false, Ordering::Relaxed);
+        cluster.has_diverged.store(false, Ordering::Relaxed);
         victims
     }
 
     /// Returns the node's TamperLock status if all replicas are intact and the other nodes form a majority.
-    async fn whole_status(&self) -> Option<Value> {
-        let end = Instant::now() + TAKE_LIMIT;
-        while self.cluster.count() >= 3 && Instant::now() < end {
+    async fn intact_status(&self) -> Option<Value> {
+        let deadline = Instant::now() + PICKUP_TIMEOUT;
+        while self.cluster.count() >= 3 && Instant::now() < deadline {
             let status = self.cluster.get_json(self.node, "/v1/tamperlock").await;
-            if status.as_ref().is_some_and(is_whole) {
+            if status.as_ref().is_some_and(is_intact) {
                 return status;
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
         None
     }
@@ -184,41 +184,41 @@ impl ActiveFault<'_> {
     async fn await_healed(&self, tampering: &Tampering, before: &Value) -> Option<u64> {
         let (cluster, name) = (self.cluster, self.cluster.node(self.node).name.clone());
         let mut victims = Self::node_bit(self.node);
-        let (began, mut next_order) = (Instant::now(), Instant::now());
+        let (started, mut next_request) = (Instant::now(), Instant::now());
         loop {
             let is_file_gone = match tampering {
                 Tampering::Edited(file) => !block_in_place(|| file.exists()),
                 Tampering::Leaf | Tampering::Pair => true,
             };
-            let states = odd_states(cluster).await;
-            let odd = (0..cluster.count()).filter(|at| states[*at] == Some(true));
-            victims |= odd.map(Self::node_bit).sum::<u64>();
+            let states = diverged_states(cluster).await;
+            let diverged = (0..cluster.count()).filter(|at| states[*at] == Some(true));
+            victims |= diverged.map(Self::node_bit).sum::<u64>();
             let status = cluster.get_json(self.node, "/v1/tamperlock").await;
             let status = status.unwrap_or_default();
-            if is_file_gone && states.iter().all(|it| *it == Some(false)) && is_whole(&status) {
+            if is_file_gone && states.iter().all(|it| *it == Some(false)) && is_intact(&status) {
                 let earlier = rebuilds(before, &name);
                 let mut rebuilds = rebuilds(&status, &name).into_iter();
                 let rebuilt = rebuilds.find(|it| !earlier.contains(it));
-                if let Some(rebuilt) = rebuilt.as_ref().filter(|it| !is_named(it, tampering, cluster.has_partitions)) {
+                if let Some(rebuilt) = rebuilt.as_ref().filter(|it| !reports_cause(it, tampering, cluster.has_partitions)) {
                     cluster.report_violation("NAMED", format!("{name}: {rebuilt}"));
                 }
                 return (rebuilt.is_some() || victims.count_ones() > 1).then_some(victims);
             }
-            if began.elapsed() > HEAL_LIMIT {
-                let why = format!("{name} was not repaired; diverged nodes: {states:?}; {status}");
-                cluster.report_violation("HEALED", why);
+            if started.elapsed() > HEAL_TIMEOUT {
+                let reason = format!("{name} was not repaired; diverged nodes: {states:?}; {status}");
+                cluster.report_violation("HEALED", reason);
                 return Some(victims);
             }
-            if Instant::now() >= next_order && self.operate(tampering, &states, victims).await {
-                next_order = Instant::now() + ORDER_PAUSE;
+            if Instant::now() >= next_request && self.act_as_operator(tampering, &states, victims).await {
+                next_request = Instant::now() + OPERATOR_RETRY_INTERVAL;
             }
-            tokio::time::sleep(LOOK_PAUSE).await;
+            tokio::time::sleep(POLL_INTERVAL).await;
         }
     }
 
     /// Requests the rebuilds that need an operator, or a seal to reveal an undetected divergence. Returns whether any
     /// request was sent.
-    async fn operate(&self, tampering: &Tampering, states: &[Option<bool>], victims: u64) -> bool {
+    async fn act_as_operator(&self, tampering: &Tampering, states: &[Option<bool>], victims: u64) -> bool {
         let (cluster, names) = (self.cluster, self.cluster.names());
         let is_honest = |at: &usize| states[*at] == Some(false);
         // Avoid the target node: it can serve keys while its replica of the meta group is quarantined.
@@ -233,15 +233,15 @@ impl ActiveFault<'_> {
         let mut paths = Vec::new();
         for at in (0..cluster.count()).filter(|at| victims & Self::node_bit(*at) != 0) {
             let (name, from) = (&names[at], &names[honest]);
-            let waits = |copy: &Value| copy["quarantine"]["healing"] == "needs_operator";
-            if copies(&status, name).any(waits) || is_undecided && states[at] == Some(true) {
+            let waits = |replica: &Value| replica["quarantine"]["healing"] == "needs_operator";
+            if replicas(&status, name).any(waits) || is_undecided && states[at] == Some(true) {
                 // With partitions, omit the source, because no single node has all of them.
                 let from = if cluster.has_partitions { String::new() } else { format!("&from={from}") };
                 paths.push(format!("/v1/tamperlock/rebuild?node={name}{from}"));
             }
         }
-        let is_silent = status["state"] == "on" && states.contains(&Some(true));
-        if is_silent && matches!(tampering, Tampering::Pair) {
+        let is_undetected = status["state"] == "on" && states.contains(&Some(true));
+        if is_undetected && matches!(tampering, Tampering::Pair) {
             paths.push("/v1/tamperlock/seal".into());
         }
         for path in &paths {
@@ -254,7 +254,7 @@ impl ActiveFault<'_> {
 
 /// Returns whether a rebuild reports the correct cause. Only the tree is matched, because the error for a tree that
 /// cannot be opened does not name the file. `is_shared` means that other trees may link the same file.
-fn is_named(rebuilt: &Value, tampering: &Tampering, is_shared: bool) -> bool {
+fn reports_cause(rebuilt: &Value, tampering: &Tampering, is_shared: bool) -> bool {
     let text = rebuilt["cause_text"].as_str().unwrap_or_default();
     match (tampering, rebuilt["cause"].as_str()) {
         (Tampering::Edited(table), Some("damaged")) => {

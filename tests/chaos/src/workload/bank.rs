@@ -1,9 +1,9 @@
 //! The bank workload, with one bank per generation. Clients transfer money between accounts, and the total must remain
 //! constant.
 
-use super::{Object, Worker, lock, no_effect_yet, unreadable};
+use super::{Object, Worker, lock, no_effect_yet, malformed};
 use crate::client::{Compare, Failure, Reply, Request, Step};
-use mareedb_history::{Answer, Call, Consistency};
+use mareedb_history::{Response, Call, Consistency};
 use std::collections::BTreeMap;
 
 const ACCOUNTS: u64 = 5;
@@ -46,7 +46,7 @@ impl Worker {
                 0..=64 => self.transfer(generation).await,
                 65..=84 => self.read_bank(generation, Consistency::Linearizable).await,
                 85..=92 => {
-                    let limit = self.draw_staleness();
+                    let limit = self.pick_staleness();
                     self.read_bank(generation, limit).await
                 }
                 _ => self.read_bank(generation, Consistency::Stale).await,
@@ -63,9 +63,9 @@ impl Worker {
         let request = Request::Txn(Vec::new(), steps.collect());
         let call = Call::BankOpen { bank, accounts };
         self.record(call, &request, true, |worker, reply| match reply {
-            Reply::Done { revision, .. } => {
+            Reply::Txn { revision, .. } => {
                 lock(&worker.workload.banks).insert(generation, State::Open);
-                Some(Answer::Written { revision: Some(revision) })
+                Some(Response::Written { revision: Some(revision) })
             }
             _ => None,
         })
@@ -82,7 +82,7 @@ impl Worker {
                     let name = item.key.rsplit_once('/')?.1.to_owned();
                     Some((name, item.value.parse().ok()?))
                 });
-                Some(Answer::Accounts { balances: balances.collect::<Option<_>>()? })
+                Some(Response::Accounts { balances: balances.collect::<Option<_>>()? })
             }
             _ => None,
         })
@@ -97,23 +97,23 @@ impl Worker {
         let amount = 1 + self.random.below(30).cast_signed();
         let pending = self.start(Call::Transfer { bank: bank.clone(), from: from.clone(), to: to.clone(), amount });
         let keys = [from, to].map(|name| format!("{bank}/{name}"));
-        let done = self.move_money(&keys, amount).await;
-        self.finish(pending, done)
+        let result = self.move_money(&keys, amount).await;
+        self.finish(pending, result)
     }
 
-    async fn move_money(&mut self, keys: &[String; 2], amount: i64) -> Result<Answer, Failure> {
+    async fn move_money(&mut self, keys: &[String; 2], amount: i64) -> Result<Response, Failure> {
         for _ in 0..ATTEMPTS {
             let gets = keys.iter().cloned().map(Step::Get);
             let read = Request::Txn(Vec::new(), gets.collect());
             // Nothing was written yet, so a failure here has no effect.
             let reply = self.client.send(&read, false).await;
-            let Reply::Done { read, .. } = reply.map_err(no_effect_yet)? else {
-                return Err(unreadable());
+            let Reply::Txn { read, .. } = reply.map_err(no_effect_yet)? else {
+                return Err(malformed());
             };
             let [Some(payer), Some(payee)] = &read[..] else {
                 return Err(Failure::NoEffect("NO_ACCOUNT".to_owned()));
             };
-            let money = |text: &str| text.parse::<i64>().map_err(|_| unreadable());
+            let money = |text: &str| text.parse::<i64>().map_err(|_| malformed());
             let (has, gets) = (money(&payer.value)?, money(&payee.value)?);
             if has < amount {
                 return Err(Failure::NoEffect("NO_MONEY".to_owned()));
@@ -123,13 +123,13 @@ impl Worker {
                 Step::Put(payer.key.clone(), (has - amount).to_string()),
                 Step::Put(payee.key.clone(), (gets + amount).to_string()),
             ];
-            let keyed = self.draw_keyed();
+            let keyed = self.pick_keyed();
             match self.client.send(&Request::Txn(compare, steps), keyed).await? {
-                Reply::Done { succeeded: true, revision, .. } => {
-                    return Ok(Answer::Written { revision: Some(revision) });
+                Reply::Txn { succeeded: true, revision, .. } => {
+                    return Ok(Response::Written { revision: Some(revision) });
                 }
-                Reply::Done { .. } => {}
-                _ => return Err(unreadable()),
+                Reply::Txn { .. } => {}
+                _ => return Err(malformed()),
             }
         }
         Err(Failure::NoEffect("CONFLICT".to_owned()))

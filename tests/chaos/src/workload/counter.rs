@@ -2,7 +2,7 @@
 
 use super::{COUNTERS, Object, Worker};
 use crate::client::{Condition, Reply, Request};
-use mareedb_history::{Answer, Call, Consistency};
+use mareedb_history::{Response, Call, Consistency};
 
 impl Worker {
     pub(super) async fn counter(&mut self) -> bool {
@@ -17,7 +17,7 @@ impl Worker {
         // Usually use an idempotency key, because this workload is meant to detect retries that are applied twice.
         let keyed = self.random.percent(80);
         self.record(call, &request, keyed, |_, reply| match reply {
-            Reply::Written(revision) => Some(Answer::Incremented { value: None, revision: Some(revision) }),
+            Reply::Written(revision) => Some(Response::Incremented { value: None, revision: Some(revision) }),
             _ => None,
         })
         .await
@@ -28,7 +28,7 @@ impl Worker {
         // Use a range read, which returns the version in both APIs. No name is a prefix of another.
         let request = Request::Range { prefix: counter.to_owned(), consistency: Consistency::Linearizable };
         self.record(call, &request, false, |_, reply| match reply {
-            Reply::Items(items) => Some(Answer::Count { value: items.first().map_or(0, |item| item.version) }),
+            Reply::Items(items) => Some(Response::Count { value: items.first().map_or(0, |item| item.version) }),
             _ => None,
         })
         .await

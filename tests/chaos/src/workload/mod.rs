@@ -11,7 +11,7 @@ mod set;
 
 use crate::client::{Client, Failure, Reply, Request};
 use mareedb_history::Random;
-use mareedb_history::{Answer, Call, Consistency, Outcome, Pending, Recorder};
+use mareedb_history::{Response, Call, Consistency, Outcome, Pending, Recorder};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -22,7 +22,7 @@ const GENERATION: Duration = Duration::from_secs(2);
 /// Lifetime, in generations, of the set that spans a partition boundary.
 const LONG_SET_GENERATIONS: u64 = 5;
 /// Number of clients per node that the object counts below assume. The counts scale up with more clients.
-const USUAL_CLIENTS: u64 = 4;
+const DEFAULT_CLIENTS: u64 = 4;
 /// Number of objects of each kind in a generation.
 const REGISTERS: u64 = 10;
 const SETS: u64 = 2;
@@ -48,7 +48,7 @@ pub struct Workload {
     recorder: Recorder,
     names: Vec<String>,
     clients: u64,
-    began: Instant,
+    started: Instant,
     stop: AtomicBool,
     banks: Mutex<BTreeMap<u64, bank::State>>,
     /// All objects that were written. They are read back at the end of the round.
@@ -57,11 +57,11 @@ pub struct Workload {
     /// that both span a partition boundary for a long time.
     has_partitions: bool,
     planted: PlantedFault,
-    lost: Mutex<Option<Lost>>,
+    lost: Mutex<Option<LostWrite>>,
 }
 
 /// The put that is hidden from reads to simulate a lost write.
-struct Lost {
+struct LostWrite {
     key: String,
     value: String,
     at: Instant,
@@ -97,7 +97,7 @@ impl Workload {
             recorder,
             names,
             clients: u64::from(clients),
-            began: Instant::now(),
+            started: Instant::now(),
             stop: AtomicBool::new(false),
             banks: Mutex::default(),
             objects: Mutex::default(),
@@ -113,7 +113,7 @@ impl Workload {
     }
 
     fn generation(&self) -> u64 {
-        let passed = self.began.elapsed().as_millis() / GENERATION.as_millis();
+        let passed = self.started.elapsed().as_millis() / GENERATION.as_millis();
         u64::try_from(passed).unwrap_or(u64::MAX)
     }
 
@@ -122,14 +122,14 @@ impl Workload {
     }
 
     /// Returns a split key in the middle of each long-lived set of a round.
-    pub(crate) fn first_borders(&self, load: Duration) -> BTreeSet<String> {
+    pub(crate) fn initial_boundaries(&self, load: Duration) -> BTreeSet<String> {
         let generations = 0..load.as_secs().div_ceil(GENERATION.as_secs());
         generations.map(|generation| format!("{}/3", self.long_set(generation))).collect()
     }
 
     /// Picks a split key among the keys that are or will soon be in use: within the bank or a set, or among the
     /// counters, lists, registers or programs' keys.
-    pub(crate) fn draw_border(&self, random: &mut Random) -> String {
+    pub(crate) fn pick_boundary(&self, random: &mut Random) -> String {
         let (label, generation) = (&self.label, self.generation() + random.below(2));
         match random.below(10) {
             0..3 => format!("{label}/0/b/a2"),
@@ -148,9 +148,9 @@ impl Workload {
     /// Decides whether an acknowledged put becomes the lost write, and returns `true` if so.
     fn plant_loss(&self, key: &str, value: &str) -> bool {
         let mut lost = lock(&self.lost);
-        let since = lost.as_ref().map_or(self.began, |lost| lost.at);
+        let since = lost.as_ref().map_or(self.started, |lost| lost.at);
         if self.planted == PlantedFault::LostWrite && since.elapsed() > Duration::from_secs(1) {
-            *lost = Some(Lost { key: key.to_owned(), value: value.to_owned(), at: Instant::now(), was_hidden: false });
+            *lost = Some(LostWrite { key: key.to_owned(), value: value.to_owned(), at: Instant::now(), was_hidden: false });
             return true;
         }
         false
@@ -185,7 +185,7 @@ struct Worker {
     generation: u64,
     /// Whether the worker performs only bounded-staleness reads (LIN-4). Other operations block on an isolated node, so
     /// a mixed workload would rarely observe that node's data.
-    reads_recent: bool,
+    bounded_reads_only: bool,
     /// Last known value and revision of each register of the generation.
     seen: BTreeMap<String, (String, u64)>,
     written: u64,
@@ -208,11 +208,11 @@ pub async fn run_client(workload: Arc<Workload>, client: Client, random: Random,
 pub async fn read_all(workload: Arc<Workload>, client: Client, random: Random, limit: Duration) -> Vec<String> {
     let objects = std::mem::take(&mut *lock(&workload.objects));
     let mut worker = Worker::new(workload, client, random);
-    let began = Instant::now();
+    let started = Instant::now();
     let mut unread = Vec::new();
     for object in objects {
         while !worker.read(&object).await {
-            if began.elapsed() > limit {
+            if started.elapsed() > limit {
                 unread.push(format!("{object:?}"));
                 break;
             }
@@ -223,7 +223,7 @@ pub async fn read_all(workload: Arc<Workload>, client: Client, random: Random, l
 
 impl Worker {
     fn new(workload: Arc<Workload>, client: Client, random: Random) -> Worker {
-        Worker { workload, client, random, generation: 0, reads_recent: false, seen: BTreeMap::new(), written: 0 }
+        Worker { workload, client, random, generation: 0, bounded_reads_only: false, seen: BTreeMap::new(), written: 0 }
     }
 
     /// Reads an object of any generation. Returns whether the read succeeded.
@@ -242,16 +242,16 @@ impl Worker {
         let generation = self.workload.generation();
         if generation != self.generation {
             self.generation = generation;
-            self.reads_recent = self.random.percent(25);
+            self.bounded_reads_only = self.random.percent(25);
             self.seen.clear();
         }
         // Only range reads expose this bug, and the mixed workload would issue too few of them on a busy machine.
         if self.workload.planted == PlantedFault::ScanAtOldestClock {
             return self.set().await;
         }
-        if self.reads_recent {
+        if self.bounded_reads_only {
             let key = self.name("r", REGISTERS);
-            let limit = self.draw_staleness();
+            let limit = self.pick_staleness();
             return self.get(&key, limit).await;
         }
         match self.random.below(100) {
@@ -265,8 +265,8 @@ impl Worker {
 
     /// Picks a random object name in the current generation. With the default number of clients there are `count`
     /// names. All have the same length, so none is a prefix of another.
-    fn name(&mut self, family: &str, of: u64) -> String {
-        let number = self.random.below(of * self.workload.clients.max(USUAL_CLIENTS) / USUAL_CLIENTS);
+    fn name(&mut self, family: &str, count: u64) -> String {
+        let number = self.random.below(count * self.workload.clients.max(DEFAULT_CLIENTS) / DEFAULT_CLIENTS);
         let Workload { label, .. } = &*self.workload;
         format!("{label}/{}/{family}{number:04}", self.generation)
     }
@@ -278,13 +278,13 @@ impl Worker {
     }
 
     /// Decides whether a write gets an idempotency key, which makes it retryable. Half of the writes do.
-    fn draw_keyed(&mut self) -> bool {
+    fn pick_keyed(&mut self) -> bool {
         self.random.percent(50)
     }
 
     /// Picks a staleness bound (LIN-4). A longer bound would test nothing, because objects get new names before it
     /// elapses.
-    fn draw_staleness(&mut self) -> Consistency {
+    fn pick_staleness(&mut self) -> Consistency {
         Consistency::MaxStalenessMs(self.random.between((1, 1000)))
     }
 
@@ -294,30 +294,30 @@ impl Worker {
         call: Call,
         request: &Request,
         keyed: bool,
-        answer: impl FnOnce(&mut Worker, Reply) -> Option<Answer>,
+        convert: impl FnOnce(&mut Worker, Reply) -> Option<Response>,
     ) -> bool {
         let pending = self.start(call);
-        let done = match self.client.send(request, keyed).await {
-            Ok(reply) => answer(self, reply).ok_or_else(unreadable),
+        let result = match self.client.send(request, keyed).await {
+            Ok(reply) => convert(self, reply).ok_or_else(malformed),
             Err(failure) => Err(failure),
         };
-        self.finish(pending, done)
+        self.finish(pending, result)
     }
 
     /// Records the outcome of an operation. Returns whether it succeeded.
-    fn finish(&self, pending: Pending, done: Result<Answer, Failure>) -> bool {
-        let answered = done.is_ok();
-        pending.finish(match done {
-            Ok(answer) => Outcome::Ok(answer),
+    fn finish(&self, pending: Pending, result: Result<Response, Failure>) -> bool {
+        let succeeded = result.is_ok();
+        pending.finish(match result {
+            Ok(response) => Outcome::Ok(response),
             Err(Failure::NoEffect(code)) => Outcome::Failed(code),
             Err(Failure::Refused) => Outcome::Failed("connection refused".to_owned()),
-            Err(Failure::Unknown(why)) => Outcome::Unknown(why),
-            Err(Failure::Unreadable(why)) => {
-                self.client.report_unreadable(why.clone());
-                Outcome::Unknown(why)
+            Err(Failure::Unknown(reason)) => Outcome::Unknown(reason),
+            Err(Failure::Malformed(reason)) => {
+                self.client.report_malformed(reason.clone());
+                Outcome::Unknown(reason)
             }
         });
-        answered
+        succeeded
     }
 
     fn start(&self, call: Call) -> Pending {
@@ -327,14 +327,14 @@ impl Worker {
 }
 
 /// Returns the failure for a reply of the wrong kind, or with a value that no client has written.
-fn unreadable() -> Failure {
-    Failure::Unreadable("the response has an unexpected type or value".to_owned())
+fn malformed() -> Failure {
+    Failure::Malformed("the response has an unexpected type or value".to_owned())
 }
 
 /// Converts the failure of a read that precedes an operation's write. The operation cannot have taken effect yet.
 fn no_effect_yet(failure: Failure) -> Failure {
     match failure {
-        Failure::Unknown(why) => Failure::NoEffect(why),
+        Failure::Unknown(reason) => Failure::NoEffect(reason),
         other => other,
     }
 }

@@ -1,9 +1,9 @@
 //! The register workload: put, get, delete and compare-and-swap on single keys.
 
-use super::{Object, REGISTERS, Worker, unreadable};
+use super::{Object, REGISTERS, Worker, malformed};
 use crate::client::{Compare, Condition, Failure, Item, Reply, Request, Step};
 use mareedb_api::ErrorCode;
-use mareedb_history::{Answer, Call, Consistency};
+use mareedb_history::{Response, Call, Consistency};
 
 impl Worker {
     pub(super) async fn register(&mut self) -> bool {
@@ -12,7 +12,7 @@ impl Worker {
         match self.random.below(100) {
             0..=29 => self.get(&key, Consistency::Linearizable).await,
             30..=39 => {
-                let limit = self.draw_staleness();
+                let limit = self.pick_staleness();
                 self.get(&key, limit).await
             }
             40..=44 => self.get(&key, Consistency::Stale).await,
@@ -21,7 +21,7 @@ impl Worker {
                 None => self.get(&key, Consistency::Linearizable).await,
             },
             48..=70 => self.put(&key).await,
-            71..=74 => self.put_and_cut(&key).await,
+            71..=74 => self.put_truncated(&key).await,
             75..=79 => self.delete(&key).await,
             _ => self.swap(&key).await,
         }
@@ -41,7 +41,7 @@ impl Worker {
             }
             let revision = item.as_ref().map(|item| item.revision);
             let value = worker.workload.hide_lost(&name, item.map(|item| item.value));
-            Some(Answer::Value { revision: revision.filter(|_| value.is_some()), value })
+            Some(Response::Value { revision: revision.filter(|_| value.is_some()), value })
         })
         .await
     }
@@ -62,40 +62,40 @@ impl Worker {
         let value = self.unique().to_string();
         let call = Call::Put { key: key.to_owned(), value: value.clone() };
         let request = Request::Put(key.to_owned(), value.clone(), Condition::None);
-        let keyed = self.draw_keyed();
+        let keyed = self.pick_keyed();
         let (name, mut planted) = (key.to_owned(), false);
-        let done = self
+        let result = self
             .record(call, &request, keyed, |worker, reply| {
                 let Reply::Written(revision) = reply else {
                     return None;
                 };
                 planted = worker.workload.plant_loss(&name, &value);
                 worker.seen.insert(name, (value, revision));
-                Some(Answer::Written { revision: Some(revision) })
+                Some(Response::Written { revision: Some(revision) })
             })
             .await;
         if planted {
             self.get(key, Consistency::Linearizable).await;
             self.workload.plant_again_if_unseen();
         }
-        done
+        result
     }
 
     /// Sends a truncated put, which must have no effect.
-    async fn put_and_cut(&mut self, key: &str) -> bool {
+    async fn put_truncated(&mut self, key: &str) -> bool {
         let value = self.unique().to_string();
         let pending = self.start(Call::Put { key: key.to_owned(), value: value.clone() });
-        self.client.put_and_cut(key, &value).await;
+        self.client.put_truncated(key, &value).await;
         let cut = Failure::NoEffect("the upload was truncated".to_owned());
         self.finish(pending, Err(cut))
     }
 
     async fn delete(&mut self, key: &str) -> bool {
         let call = Call::Delete { key: key.to_owned() };
-        let keyed = self.draw_keyed();
+        let keyed = self.pick_keyed();
         let name = key.to_owned();
         self.record(call, &Request::Delete(name), keyed, |_, reply| match reply {
-            Reply::Deleted(deleted, revision) => Some(Answer::Deleted { deleted, revision }),
+            Reply::Deleted(deleted, revision) => Some(Response::Deleted { deleted, revision }),
             _ => None,
         })
         .await
@@ -106,7 +106,7 @@ impl Worker {
         let seen = self.seen.get(key).cloned();
         let new = self.unique().to_string();
         let by_value = self.random.percent(50);
-        let keyed = self.draw_keyed();
+        let keyed = self.pick_keyed();
         let name = key.to_owned();
         let (expected, request) = match seen {
             Some((value, _)) if by_value => {
@@ -128,8 +128,8 @@ impl Worker {
         let pending = self.start(Call::CompareAndSwap { key: key.to_owned(), expected, new: new.clone() });
         let swapped = match self.client.send(&request, keyed).await {
             Ok(Reply::Written(revision)) => Ok((true, Some(revision))),
-            Ok(Reply::Done { succeeded, revision, .. }) => Ok((succeeded, succeeded.then_some(revision))),
-            Ok(_) => Err(unreadable()),
+            Ok(Reply::Txn { succeeded, revision, .. }) => Ok((succeeded, succeeded.then_some(revision))),
+            Ok(_) => Err(malformed()),
             Err(Failure::NoEffect(code)) if code == ErrorCode::PreconditionFailed.as_str() => Ok((false, None)),
             Err(failure) => Err(failure),
         };
@@ -140,7 +140,7 @@ impl Worker {
                 None => self.seen.remove(key),
             };
         }
-        let done = swapped.map(|(succeeded, revision)| Answer::Swapped { succeeded, revision });
-        self.finish(pending, done)
+        let result = swapped.map(|(succeeded, revision)| Response::Swapped { succeeded, revision });
+        self.finish(pending, result)
     }
 }

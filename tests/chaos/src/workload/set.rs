@@ -2,7 +2,7 @@
 
 use super::{Object, SETS, Worker};
 use crate::client::{Condition, Reply, Request};
-use mareedb_history::{Answer, Call, Consistency};
+use mareedb_history::{Response, Call, Consistency};
 
 fn prefix(set: &str) -> String {
     format!("{set}/")
@@ -20,7 +20,7 @@ impl Worker {
             0..=69 => self.add(&set).await,
             70..=84 => self.read_set(&set, Consistency::Linearizable).await,
             85..=94 => {
-                let limit = self.draw_staleness();
+                let limit = self.pick_staleness();
                 self.read_set(&set, limit).await
             }
             _ => self.read_set(&set, Consistency::Stale).await,
@@ -32,9 +32,9 @@ impl Worker {
         let call = Call::SetAdd { set: set.to_owned(), element };
         let key = format!("{}{element}", prefix(set));
         let request = Request::Put(key, element.to_string(), Condition::None);
-        let keyed = self.draw_keyed();
+        let keyed = self.pick_keyed();
         self.record(call, &request, keyed, |_, reply| match reply {
-            Reply::Written(revision) => Some(Answer::Written { revision: Some(revision) }),
+            Reply::Written(revision) => Some(Response::Written { revision: Some(revision) }),
             _ => None,
         })
         .await
@@ -46,7 +46,7 @@ impl Worker {
         self.record(call, &request, false, |_, reply| match reply {
             Reply::Items(items) => {
                 let elements = items.iter().map(|item| item.value.parse().ok());
-                Some(Answer::Set { elements: elements.collect::<Option<_>>()? })
+                Some(Response::Set { elements: elements.collect::<Option<_>>()? })
             }
             _ => None,
         })

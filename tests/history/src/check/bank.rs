@@ -9,7 +9,7 @@
 //! (LIN-4). No read may reflect a transfer that failed or that started after the read ended.
 
 use super::sweep::Sums;
-use crate::{Answer, Call, History, Object, Operation, Outcome, Report};
+use crate::{Response, Call, History, Object, Operation, Outcome, Report};
 use std::collections::{BTreeMap, HashMap};
 
 /// The name of this checker.
@@ -27,7 +27,7 @@ struct Flows {
 
 /// The opening balance of an account, and the sums of its transfers over time.
 struct Account {
-    opened_with: i128,
+    opening_balance: i128,
     must_in: Sums,
     must_out: Sums,
     can_in: Sums,
@@ -60,14 +60,14 @@ fn check_bank(object: Object<'_>, operations: &[&Operation], report: &mut Report
             }
             (Call::Transfer { from, to, amount, .. }, outcome) => {
                 let amount = i128::from(*amount);
-                let (began, done) = (operation.start_ns, operation.end_ns);
-                let done = done.filter(|_| matches!(outcome, Outcome::Ok(_)));
+                let (started, acked_at) = (operation.start_ns, operation.end_ns);
+                let acked_at = acked_at.filter(|_| matches!(outcome, Outcome::Ok(_)));
                 let payer = flows.entry(from).or_default();
-                payer.can_out.push((began, amount));
-                payer.must_out.extend(done.map(|done| (done, amount)));
+                payer.can_out.push((started, amount));
+                payer.must_out.extend(acked_at.map(|acked_at| (acked_at, amount)));
                 let payee = flows.entry(to).or_default();
-                payee.can_in.push((began, amount));
-                payee.must_in.extend(done.map(|done| (done, amount)));
+                payee.can_in.push((started, amount));
+                payee.must_in.extend(acked_at.map(|acked_at| (acked_at, amount)));
             }
             _ => {}
         }
@@ -80,10 +80,10 @@ fn check_bank(object: Object<'_>, operations: &[&Operation], report: &mut Report
     };
     let accounts: BTreeMap<&str, Account> = accounts
         .iter()
-        .map(|(name, opened_with)| {
+        .map(|(name, opening_balance)| {
             let flows = flows.remove(name.as_str()).unwrap_or_default();
             let account = Account {
-                opened_with: i128::from(*opened_with),
+                opening_balance: i128::from(*opening_balance),
                 must_in: Sums::new(flows.must_in),
                 must_out: Sums::new(flows.must_out),
                 can_in: Sums::new(flows.can_in),
@@ -96,11 +96,11 @@ fn check_bank(object: Object<'_>, operations: &[&Operation], report: &mut Report
         return report.undecided(object, format!("a transfer uses account '{name}', which was never opened"));
     }
     for operation in operations {
-        if let (Call::BankRead { consistency, .. }, Outcome::Ok(Answer::Accounts { balances })) =
+        if let (Call::BankRead { consistency, .. }, Outcome::Ok(Response::Accounts { balances })) =
             (&operation.call, &operation.outcome)
         {
-            let shown_until = consistency.shown_until(operation.start_ns);
-            check_read(object, (operation, balances, shown_until), open, &accounts, report);
+            let freshness_cutoff = consistency.freshness_cutoff(operation.start_ns);
+            check_read(object, (operation, balances, freshness_cutoff), open, &accounts, report);
         }
     }
 }
@@ -109,14 +109,14 @@ fn check_bank(object: Object<'_>, operations: &[&Operation], report: &mut Report
 fn never_opened(object: Object<'_>, operations: &[&Operation], report: &mut Report) {
     let attempt = operations.iter().find(|operation| matches!(operation.call, Call::BankOpen { .. }));
     let found = operations.iter().find(|operation| match &operation.outcome {
-        Outcome::Ok(Answer::Accounts { balances }) => !balances.is_empty(),
+        Outcome::Ok(Response::Accounts { balances }) => !balances.is_empty(),
         Outcome::Ok(_) => true,
         Outcome::Failed(_) | Outcome::Unknown(_) => false,
     });
     match (attempt, found) {
         (Some(attempt), Some(found)) => {
-            let why = "accounts exist although opening the bank failed";
-            report.violate("dirty read", object, why, &[found, attempt]);
+            let explanation = "accounts exist although opening the bank failed";
+            report.add_violation("dirty read", object, explanation, &[found, attempt]);
         }
         (None, Some(_)) => report.undecided(object, "the bank is never opened in this history"),
         (_, None) => {}
@@ -126,41 +126,41 @@ fn never_opened(object: Object<'_>, operations: &[&Operation], report: &mut Repo
 /// Checks the set of accounts, their total, and the bounds of each balance.
 fn check_read(
     object: Object<'_>,
-    (operation, balances, shown_until): (&Operation, &BTreeMap<String, i64>, Option<u64>),
+    (operation, balances, freshness_cutoff): (&Operation, &BTreeMap<String, i64>, Option<u64>),
     open: &Operation,
     accounts: &BTreeMap<&str, Account>,
     report: &mut Report,
 ) {
-    let surely_open = open.done_ns().is_some_and(|end| Some(end) < shown_until);
-    if balances.is_empty() && !surely_open {
+    let definitely_open = open.done_ns().is_some_and(|end| Some(end) < freshness_cutoff);
+    if balances.is_empty() && !definitely_open {
         return;
     }
     if !balances.keys().map(String::as_str).eq(accounts.keys().copied()) {
-        let why = "the accounts read differ from the accounts opened";
-        return report.violate("wrong accounts", object, why, &[operation, open]);
+        let explanation = "the accounts read differ from the accounts opened";
+        return report.add_violation("wrong accounts", object, explanation, &[operation, open]);
     }
-    let expected: i128 = accounts.values().map(|account| account.opened_with).sum();
+    let expected: i128 = accounts.values().map(|account| account.opening_balance).sum();
     let total: i128 = balances.values().map(|balance| i128::from(*balance)).sum();
     if total != expected {
-        let why = format!("the balances add up to {total}, but the opening total was {expected}");
-        return report.violate("wrong total", object, why, &[operation, open]);
+        let explanation = format!("the balances add up to {total}, but the opening total was {expected}");
+        return report.add_violation("wrong total", object, explanation, &[operation, open]);
     }
     for (name, balance) in balances {
         if *balance < 0 {
-            let why = format!("'{name}' has a balance of {balance}");
-            report.violate("negative balance", object, why, &[operation]);
+            let explanation = format!("'{name}' has a balance of {balance}");
+            report.add_violation("negative balance", object, explanation, &[operation]);
         }
         let account = &accounts[name.as_str()];
         let balance = i128::from(*balance);
         let end = operation.end_ns.unwrap_or(u64::MAX);
-        let began = shown_until.unwrap_or(0);
-        let least = account.opened_with + account.must_in.before(began) - account.can_out.until(end);
-        let most = account.opened_with + account.can_in.until(end) - account.must_out.before(began);
-        if balance < least || balance > most {
-            let why = format!(
-                "'{name}' has a balance of {balance}, but the acknowledged and started transfers allow only {least} to {most}: a transfer was lost, applied twice, or applied although it failed"
+        let started = freshness_cutoff.unwrap_or(0);
+        let min = account.opening_balance + account.must_in.before(started) - account.can_out.until(end);
+        let max = account.opening_balance + account.can_in.until(end) - account.must_out.before(started);
+        if balance < min || balance > max {
+            let explanation = format!(
+                "'{name}' has a balance of {balance}, but the acknowledged and started transfers allow only {min} to {max}: a transfer was lost, applied twice, or applied although it failed"
             );
-            report.violate("wrong balance", object, why, &[operation]);
+            report.add_violation("wrong balance", object, explanation, &[operation]);
         }
     }
 }

@@ -13,7 +13,7 @@
 //! serve them.
 
 use super::source::{may_have_written, source};
-use crate::{Answer, Call, Consistency, History, Object, Operation, Outcome, Report};
+use crate::{Response, Call, Consistency, History, Object, Operation, Outcome, Report};
 use std::collections::HashMap;
 
 /// The name of this checker.
@@ -44,7 +44,7 @@ impl Version<'_> {
     /// Returns the version that an operation wrote or read, if its response included the revision.
     fn of(operation: &Operation) -> Option<Version<'_>> {
         let (revision, until) = match (&operation.call, &operation.outcome) {
-            (Call::Get { consistency, .. }, Outcome::Ok(Answer::Value { revision: Some(revision), .. })) => {
+            (Call::Get { consistency, .. }, Outcome::Ok(Response::Value { revision: Some(revision), .. })) => {
                 match consistency {
                     // A read that returns a version newer than the requested revision is a violation, so it is not used
                     // as evidence.
@@ -83,7 +83,7 @@ fn unnumbered_deletion(operations: &[&Operation]) -> Option<u64> {
     let unnumbered = operations.iter().filter(|operation| {
         matches!(operation.call, Call::Delete { .. })
             && (matches!(operation.outcome, Outcome::Unknown(_))
-                || matches!(operation.outcome, Outcome::Ok(Answer::Deleted { deleted: true, revision: None })))
+                || matches!(operation.outcome, Outcome::Ok(Response::Deleted { deleted: true, revision: None })))
     });
     unnumbered.map(|operation| operation.start_ns).min()
 }
@@ -93,7 +93,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
     let versions = versions(operations);
     let unnumbered_deletion = unnumbered_deletion(operations);
     for operation in operations {
-        let (Call::Get { consistency, .. }, Outcome::Ok(Answer::Value { value, revision })) =
+        let (Call::Get { consistency, .. }, Outcome::Ok(Response::Value { value, revision })) =
             (&operation.call, &operation.outcome)
         else {
             continue;
@@ -112,7 +112,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
                         known.insert(text, since.unwrap_or(end));
                     }
                     impossible => {
-                        impossible.violate(object, text, operation, report);
+                        impossible.report_if_impossible(object, text, operation, report);
                         continue;
                     }
                 }
@@ -127,7 +127,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
 /// Returns whether the operation was acknowledged and definitely changed the key.
 fn has_changed(operation: &Operation) -> bool {
     match &operation.outcome {
-        Outcome::Ok(Answer::Deleted { deleted, .. }) => *deleted,
+        Outcome::Ok(Response::Deleted { deleted, .. }) => *deleted,
         Outcome::Ok(_) => !operation.call.is_read() && may_have_written(operation),
         Outcome::Failed(_) | Outcome::Unknown(_) => false,
     }
@@ -136,24 +136,24 @@ fn has_changed(operation: &Operation) -> bool {
 /// Checks that a read at a revision returns the newest version up to that revision.
 fn check_read_at(
     object: Object<'_>,
-    (read, at, shown): (&Operation, u64, Option<u64>),
+    (read, at, observed): (&Operation, u64, Option<u64>),
     versions: &[Version<'_>],
     unnumbered_deletion: Option<u64>,
     report: &mut Report,
 ) {
-    if let Some(shown) = shown
-        && shown > at
+    if let Some(observed) = observed
+        && observed > at
     {
-        let why = format!("a read at revision {at} returned revision {shown}");
-        return report.violate("read of the future", object, why, &[read]);
+        let explanation = format!("a read at revision {at} returned revision {observed}");
+        return report.add_violation("read of the future", object, explanation, &[read]);
     }
     let until = versions.partition_point(|known| known.revision <= at);
     let Some(newest) = until.checked_sub(1).and_then(|last| versions.get(last)) else {
         return;
     };
     let deleted = matches!(newest.operation.call, Call::Delete { .. });
-    let missed = match shown {
-        Some(shown) => shown < newest.revision,
+    let missed = match observed {
+        Some(observed) => observed < newest.revision,
         None => {
             let gone = newest.until < at
                 && unnumbered_deletion.is_some_and(|start| read.end_ns.is_none_or(|end| start <= end));
@@ -161,14 +161,14 @@ fn check_read_at(
         }
     };
     if missed {
-        let what = shown.map_or("nothing".to_owned(), |shown| format!("revision {shown}"));
-        let why = format!(
-            "a read at revision {at} returned {what} and missed the write at revision {}",
+        let returned = observed.map_or("nothing".to_owned(), |observed| format!("revision {observed}"));
+        let explanation = format!(
+            "a read at revision {at} returned {returned} and missed the write at revision {}",
             newest.revision
         );
-        report.violate("missed write", object, why, &[read, newest.operation]);
-    } else if deleted && shown == Some(newest.revision) {
-        let why = format!("the read returned a value at revision {}, which is a deletion", newest.revision);
-        report.violate("deleted value", object, why, &[read, newest.operation]);
+        report.add_violation("missed write", object, explanation, &[read, newest.operation]);
+    } else if deleted && observed == Some(newest.revision) {
+        let explanation = format!("the read returned a value at revision {}, which is a deletion", newest.revision);
+        report.add_violation("deleted value", object, explanation, &[read, newest.operation]);
     }
 }

@@ -9,7 +9,7 @@
 //! The checker can miss a failed increment that was applied anyway, if other increments have an unknown outcome.
 
 use super::sweep::Sums;
-use crate::{Answer, Call, History, Object, Operation, Outcome, Report};
+use crate::{Response, Call, History, Object, Operation, Outcome, Report};
 
 /// The name of this checker.
 pub const NAME: &str = "counter";
@@ -21,7 +21,7 @@ struct Observation<'a> {
     /// The amount that the operation itself added to `value`.
     own: u64,
     /// The value must reflect all writes acknowledged before this time. It may be arbitrarily stale if this is `None`.
-    shown_until: Option<u64>,
+    freshness_cutoff: Option<u64>,
 }
 
 /// Checks all counters of a history.
@@ -47,24 +47,24 @@ fn check_counter(object: Object<'_>, operations: &[&Operation], report: &mut Rep
                 if !matches!(outcome, Outcome::Failed(_)) {
                     can.push((operation.start_ns, i128::from(*amount)));
                 }
-                if let (Outcome::Ok(answer), Some(end)) = (outcome, operation.end_ns) {
+                if let (Outcome::Ok(response), Some(end)) = (outcome, operation.end_ns) {
                     must.push((end, i128::from(*amount)));
-                    if let Answer::Incremented { value: Some(value), .. } = answer {
+                    if let Response::Incremented { value: Some(value), .. } = response {
                         observations.push(Observation {
                             operation,
                             value: *value,
                             own: *amount,
-                            shown_until: Some(operation.start_ns),
+                            freshness_cutoff: Some(operation.start_ns),
                         });
                     }
                 }
             }
-            (Call::CounterRead { consistency, .. }, Outcome::Ok(Answer::Count { value })) => {
+            (Call::CounterRead { consistency, .. }, Outcome::Ok(Response::Count { value })) => {
                 observations.push(Observation {
                     operation,
                     value: *value,
                     own: 0,
-                    shown_until: consistency.shown_until(operation.start_ns),
+                    freshness_cutoff: consistency.freshness_cutoff(operation.start_ns),
                 })
             }
             _ => {}
@@ -82,16 +82,16 @@ fn check_counter(object: Object<'_>, operations: &[&Operation], report: &mut Rep
 fn check_bounds(object: Object<'_>, observation: &Observation<'_>, must: &Sums, can: &Sums, report: &mut Report) {
     let operation = observation.operation;
     let value = i128::from(observation.value);
-    let least = observation.shown_until.map_or(0, |moment| must.before(moment) + i128::from(observation.own));
-    let most = can.until(operation.end_ns.unwrap_or(u64::MAX));
-    if value < least {
-        let why = format!("the counter was at {value}, but the acknowledged increments add up to {least}");
-        report.violate("lost increment", object, why, &[operation]);
-    } else if value > most {
-        let why = format!(
-            "the counter was at {value}, but the increments that may have been applied add up to {most}: an increment was applied twice, or applied although it failed"
+    let min = observation.freshness_cutoff.map_or(0, |time| must.before(time) + i128::from(observation.own));
+    let max = can.until(operation.end_ns.unwrap_or(u64::MAX));
+    if value < min {
+        let explanation = format!("the counter was at {value}, but the acknowledged increments add up to {min}");
+        report.add_violation("lost increment", object, explanation, &[operation]);
+    } else if value > max {
+        let explanation = format!(
+            "the counter was at {value}, but the increments that may have been applied add up to {max}: an increment was applied twice, or applied although it failed"
         );
-        report.violate("counted too often", object, why, &[operation]);
+        report.add_violation("counted too often", object, explanation, &[operation]);
     }
 }
 
@@ -100,12 +100,12 @@ fn check_order(object: Object<'_>, observations: &[Observation<'_>], report: &mu
     let mut by_end: Vec<&Observation<'_>> = observations.iter().collect();
     by_end.sort_by_key(|observation| observation.operation.end_ns);
     let mut by_start: Vec<&Observation<'_>> =
-        observations.iter().filter(|observation| observation.shown_until.is_some()).collect();
-    by_start.sort_by_key(|observation| observation.shown_until);
+        observations.iter().filter(|observation| observation.freshness_cutoff.is_some()).collect();
+    by_start.sort_by_key(|observation| observation.freshness_cutoff);
     let mut ended = by_end.into_iter().peekable();
     let mut highest: Option<&Observation<'_>> = None;
     for observation in by_start {
-        while let Some(earlier) = ended.next_if(|earlier| earlier.operation.end_ns < observation.shown_until) {
+        while let Some(earlier) = ended.next_if(|earlier| earlier.operation.end_ns < observation.freshness_cutoff) {
             if highest.is_none_or(|highest| highest.value < earlier.value) {
                 highest = Some(earlier);
             }
@@ -113,13 +113,13 @@ fn check_order(object: Object<'_>, observations: &[Observation<'_>], report: &mu
         if let Some(earlier) = highest
             && observation.value < earlier.value + observation.own
         {
-            let why = format!(
+            let explanation = format!(
                 "the counter was at {} and later at {}{}",
                 earlier.value,
                 observation.value,
                 if observation.own > 0 { format!(", after a further increment of {}", observation.own) } else { String::new() }
             );
-            report.violate("went backwards", object, why, &[earlier.operation, observation.operation]);
+            report.add_violation("went backwards", object, explanation, &[earlier.operation, observation.operation]);
         }
     }
 }
@@ -131,14 +131,14 @@ fn check_steps(object: Object<'_>, observations: &mut Vec<Observation<'_>>, repo
     for pair in observations.windows(2) {
         let [low, high] = pair else { continue };
         if high.value.saturating_sub(high.own) < low.value {
-            let why = format!(
+            let explanation = format!(
                 "one increment moved the counter from {} to {}, another from {} to {}",
                 low.value.saturating_sub(low.own),
                 low.value,
                 high.value.saturating_sub(high.own),
                 high.value
             );
-            report.violate("lost update", object, why, &[low.operation, high.operation]);
+            report.add_violation("lost update", object, explanation, &[low.operation, high.operation]);
         }
     }
 }

@@ -37,12 +37,12 @@ pub struct Watch {
 }
 
 impl Watch {
-    fn wants(&self, key: &[u8]) -> bool {
+    fn covers(&self, key: &[u8]) -> bool {
         self.prefixes.iter().any(|prefix| key.starts_with(prefix))
     }
 
     /// Returns the revision up to which the watch has received all changes.
-    pub fn told(&self) -> u64 {
+    pub fn progress(&self) -> u64 {
         self.messages.iter().map(|(revision, _)| *revision).fold(self.from, u64::max)
     }
 
@@ -65,32 +65,32 @@ pub fn check(watches: &[Watch], writes: &[Change]) -> Report {
     for watch in watches {
         report.objects += 1;
         report.operations += watch.changes().count() as u64;
-        if let Err((anomaly, why)) = check_one(watch, &known) {
-            report.violate(anomaly, format!("watch {}", watch.name), why, &[]);
+        if let Err((anomaly, explanation)) = check_one(watch, &known) {
+            report.add_violation(anomaly, format!("watch {}", watch.name), explanation, &[]);
         }
     }
     report
 }
 
 fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, String)> {
-    let mut due = known.iter().filter(|((revision, key), _)| *revision > watch.from && watch.wants(key)).peekable();
-    let (mut told, mut last, mut before) = (watch.from, (0, &[][..]), BTreeMap::new());
+    let mut pending = known.iter().filter(|((revision, key), _)| *revision > watch.from && watch.covers(key)).peekable();
+    let (mut progress, mut last, mut before) = (watch.from, (0, &[][..]), BTreeMap::new());
     let at = |(revision, key): (u64, &[u8])| format!("'{}' at revision {revision}", key.escape_ascii());
     for (revision, changes) in &watch.messages {
         for change in changes {
             let this = (change.revision, &change.key[..]);
-            if !watch.wants(&change.key) {
+            if !watch.covers(&change.key) {
                 return Err(("unwanted event", at(this)));
             }
             if this <= last {
                 return Err(("event twice or out of order", format!("{} after {}", at(this), at(last))));
             }
             // WATCH-3
-            if change.revision <= told {
-                return Err(("event after its progress", format!("{} after progress up to revision {told}", at(this))));
+            if change.revision <= progress {
+                return Err(("event after its progress", format!("{} after progress up to revision {progress}", at(this))));
             }
             // WATCH-1, WATCH-2
-            match due.next() {
+            match pending.next() {
                 Some((next, _)) if *next != this => {
                     return Err(("event missing", format!("{} before {}", at(*next), at(this))));
                 }
@@ -114,12 +114,12 @@ fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, Stri
             }
         }
         // WATCH-4
-        if *revision < told {
-            return Err(("progress goes back", format!("{revision} after {told}")));
+        if *revision < progress {
+            return Err(("progress goes back", format!("{revision} after {progress}")));
         }
-        told = *revision;
-        if let Some((next, _)) = due.peek().filter(|((revision, _), _)| *revision <= told.max(last.0)) {
-            return Err(("event missing", format!("{}, although the watch had reached revision {}", at(**next), told.max(last.0))));
+        progress = *revision;
+        if let Some((next, _)) = pending.peek().filter(|((revision, _), _)| *revision <= progress.max(last.0)) {
+            return Err(("event missing", format!("{}, although the watch had reached revision {}", at(**next), progress.max(last.0))));
         }
     }
     Ok(())
@@ -134,17 +134,17 @@ mod tests {
     }
 
     #[test]
-    fn each_planted_anomaly_is_named() {
+    fn detects_each_planted_anomaly() {
         let messages = vec![
             (2, vec![change(2, "a", None), change(2, "ab", None)]),
             (3, vec![]),
             (4, vec![change(4, "a", Some(2))]),
         ];
-        let right = Watch { name: "w".into(), prefixes: vec!["a".into()], from: 1, messages };
-        let writes: Vec<Change> = right.changes().cloned().chain([change(3, "b", None)]).collect();
+        let valid = Watch { name: "w".into(), prefixes: vec!["a".into()], from: 1, messages };
+        let writes: Vec<Change> = valid.changes().cloned().chain([change(3, "b", None)]).collect();
         type Messages = Vec<(u64, Vec<Change>)>;
         let found = |plant: &dyn Fn(&mut Messages)| {
-            let mut watch = right.clone();
+            let mut watch = valid.clone();
             plant(&mut watch.messages);
             check(&[watch], &writes).violations.pop().map(|it| it.anomaly).unwrap_or_default()
         };

@@ -5,7 +5,7 @@
 //! without a quorum the write can wait in a log, and later writes are still ordered after it.
 
 use super::source::{may_have_written, written};
-use crate::{Answer, History, Object, Operation, Outcome, Report};
+use crate::{Response, History, Object, Operation, Outcome, Report};
 use std::collections::HashMap;
 
 /// The name of this checker.
@@ -48,7 +48,7 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
         }
     }
     for read in operations {
-        let Outcome::Ok(Answer::Value { value: Some(value), revision: Some(revision) }) = &read.outcome else {
+        let Outcome::Ok(Response::Value { value: Some(value), revision: Some(revision) }) = &read.outcome else {
             continue;
         };
         // If several operations write the same value, the read cannot be attributed to one of them.
@@ -58,17 +58,17 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
         let (Outcome::Unknown(_), Some(end_ns)) = (&write.outcome, write.end_ns) else {
             continue;
         };
-        let over_ns = end_ns.saturating_add(ALLOWED_NS);
-        let after = later.partition_point(|(start_ns, ..)| *start_ns > over_ns);
+        let deadline_ns = end_ns.saturating_add(ALLOWED_NS);
+        let after = later.partition_point(|(start_ns, ..)| *start_ns > deadline_ns);
         let Some((_, lowest, newer)) = after.checked_sub(1).map(|last| later[last]) else {
             continue;
         };
         if lowest < *revision {
-            let why = format!(
+            let explanation = format!(
                 "the client abandoned the write at {end_ns} ns, but it took effect at revision {revision}, after the write at revision {lowest} that started at {} ns",
                 newer.start_ns
             );
-            report.violate("late write", object, why, &[write, newer, read]);
+            report.add_violation("late write", object, explanation, &[write, newer, read]);
             // Report the write once, even if several reads return it.
             writers.remove(value.as_str());
         }

@@ -14,14 +14,14 @@ pub struct Hold {
     /// The time at which the client learnt that it had acquired the lock.
     pub from_ns: u64,
     /// The last time at which the client was certain that it held the lock, or `None` if it never was.
-    pub sure_ns: Option<u64>,
+    pub held_until_ns: Option<u64>,
     /// The revisions of the client's fenced writes that took effect.
     pub writes: Vec<u64>,
 }
 
 /// An observed expiry of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct End {
+pub struct Expiry {
     /// The key.
     pub key: String,
     /// The time at which the put was sent, plus the TTL.
@@ -31,32 +31,32 @@ pub struct End {
 }
 
 /// Checks the holding periods of one lock, and key expiries.
-pub fn check(holds: &[Hold], ends: &[End]) -> Report {
+pub fn check(holds: &[Hold], expiries: &[Expiry]) -> Report {
     let mut report = Report::new(NAME);
-    (report.objects, report.operations) = (1 + ends.len() as u64, (holds.len() + ends.len()) as u64);
+    (report.objects, report.operations) = (1 + expiries.len() as u64, (holds.len() + expiries.len()) as u64);
     let mut holds: Vec<&Hold> = holds.iter().collect();
     holds.sort_by_key(|hold| hold.token);
     // The latest token, holding time and write revision among the holders with smaller tokens.
-    let (mut token, mut sure_ns, mut written) = (None, None, None);
+    let (mut token, mut held_until_ns, mut written) = (None, None, None);
     for hold in holds {
         let object = format!("token {}", hold.token);
         if token == Some(hold.token) {
-            report.violate("token twice", &object, "LEASE-5: two holders have the same token", &[]);
+            report.add_violation("token twice", &object, "LEASE-5: two holders have the same token", &[]);
         }
-        if hold.sure_ns.is_some() && sure_ns > Some(hold.from_ns) {
-            let why = format!("LEASE-4: the token was held from {} ns, but a smaller token was held until {sure_ns:?}", hold.from_ns);
-            report.violate("two holders", &object, why, &[]);
+        if hold.held_until_ns.is_some() && held_until_ns > Some(hold.from_ns) {
+            let explanation = format!("LEASE-4: the token was held from {} ns, but a smaller token was held until {held_until_ns:?}", hold.from_ns);
+            report.add_violation("two holders", &object, explanation, &[]);
         }
         if let Some(first) = hold.writes.iter().min().filter(|first| written > Some(**first)) {
-            let why = format!("the token was used to write at revision {first}, but a smaller token at {written:?}");
-            report.violate("write under an old token", &object, why, &[]);
+            let explanation = format!("the token was used to write at revision {first}, but a smaller token at {written:?}");
+            report.add_violation("write under an old token", &object, explanation, &[]);
         }
-        (token, sure_ns, written) =
-            (Some(hold.token), sure_ns.max(hold.sure_ns), written.max(hold.writes.iter().copied().max()));
+        (token, held_until_ns, written) =
+            (Some(hold.token), held_until_ns.max(hold.held_until_ns), written.max(hold.writes.iter().copied().max()));
     }
-    for end in ends.iter().filter(|end| end.seen_ns < end.not_before_ns) {
-        let why = format!("LEASE-1: the key had expired by {} ns, but should have lived until {}", end.seen_ns, end.not_before_ns);
-        report.violate("early end", &end.key, why, &[]);
+    for expiry in expiries.iter().filter(|expiry| expiry.seen_ns < expiry.not_before_ns) {
+        let explanation = format!("LEASE-1: the key had expired by {} ns, but should have lived until {}", expiry.seen_ns, expiry.not_before_ns);
+        report.add_violation("early end", &expiry.key, explanation, &[]);
     }
     report
 }
@@ -66,16 +66,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_planted_anomaly_is_named() {
-        let hold = |token: u64| Hold { token, from_ns: 10 * token, sure_ns: Some(10 * token + 5), writes: vec![token] };
-        let found = |first: Hold, ends: &[End]| {
-            check(&[hold(2), first], ends).violations.first().map(|it| it.anomaly.clone()).unwrap_or_default()
+    fn detects_each_planted_anomaly() {
+        let hold = |token: u64| Hold { token, from_ns: 10 * token, held_until_ns: Some(10 * token + 5), writes: vec![token] };
+        let found = |first: Hold, expiries: &[Expiry]| {
+            check(&[hold(2), first], expiries).violations.first().map(|it| it.anomaly.clone()).unwrap_or_default()
         };
         assert_eq!(found(hold(1), &[]), "");
-        assert_eq!(found(Hold { sure_ns: Some(21), ..hold(1) }, &[]), "two holders");
+        assert_eq!(found(Hold { held_until_ns: Some(21), ..hold(1) }, &[]), "two holders");
         assert_eq!(found(Hold { token: 3, ..hold(1) }, &[]), "two holders", "a token that does not increase");
         assert_eq!(found(Hold { writes: vec![1, 3], ..hold(1) }, &[]), "write under an old token");
         assert_eq!(found(hold(2), &[]), "token twice");
-        assert_eq!(found(hold(1), &[End { key: "k".into(), not_before_ns: 2, seen_ns: 1 }]), "early end");
+        assert_eq!(found(hold(1), &[Expiry { key: "k".into(), not_before_ns: 2, seen_ns: 1 }]), "early end");
     }
 }

@@ -24,12 +24,12 @@ pub struct Options {
     /// is reported as undecided.
     pub positions_max: usize,
     /// The scope in which revisions must increase in real-time order.
-    pub revisions_grow: Within,
+    pub revision_scope: RevisionScope,
 }
 
 /// The scope in which the order of revisions is checked.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Within {
+pub enum RevisionScope {
     /// All operations. Use this if all keys are in the same replication group.
     Group,
     /// The operations on each key. Use this if keys may be in different groups.
@@ -40,7 +40,7 @@ pub enum Within {
 
 impl Default for Options {
     fn default() -> Self {
-        Options { positions_max: 2_000_000, revisions_grow: Within::Group }
+        Options { positions_max: 2_000_000, revision_scope: RevisionScope::Group }
     }
 }
 

@@ -12,7 +12,7 @@
 use super::Options;
 use super::source::{Source, source};
 use crate::linear::{Conflict, Linearization, Model, Timed, linearize};
-use crate::{Answer, Call, History, Object, Operation, Outcome, Report};
+use crate::{Response, Call, History, Object, Operation, Outcome, Report};
 use std::collections::HashMap;
 
 /// Number of operations from the end of the order that are included in a violation.
@@ -82,7 +82,7 @@ impl<'a> Values<'a> {
         for operation in operations {
             let found = match (&operation.call, &operation.outcome) {
                 (Call::CompareAndSwap { expected, .. }, _) => expected.as_deref(),
-                (_, Outcome::Ok(Answer::Value { value, .. })) => value.as_deref(),
+                (_, Outcome::Ok(Response::Value { value, .. })) => value.as_deref(),
                 _ => None,
             };
             if let Some(text) = found {
@@ -100,7 +100,7 @@ impl<'a> Values<'a> {
         self.numbers.get(text).copied().unwrap_or(0)
     }
 
-    fn show(&self, value: Option<Value>) -> String {
+    fn describe(&self, value: Option<Value>) -> String {
         match value {
             Some(number) => format!("'{}'", self.texts[number as usize]),
             None => "absent".to_owned(),
@@ -124,45 +124,45 @@ pub fn check(history: &History, options: &Options) -> Report {
 fn check_key(object: Object<'_>, operations: &[&Operation], options: &Options, report: &mut Report) {
     let values = Values::new(operations);
     let mut timed: Vec<Timed<Step>> = Vec::with_capacity(operations.len());
-    let mut shown: Vec<&Operation> = Vec::with_capacity(operations.len());
+    let mut included: Vec<&Operation> = Vec::with_capacity(operations.len());
     for operation in operations {
         let start = match &operation.call {
-            Call::Get { consistency, .. } => consistency.shown_until(operation.start_ns),
+            Call::Get { consistency, .. } => consistency.freshness_cutoff(operation.start_ns),
             _ => Some(operation.start_ns),
         };
         if let (Some(start), Some(step)) = (start, step(operation, &values)) {
             timed.push(Timed { start, end: operation.done_ns(), step });
-            shown.push(operation);
+            included.push(operation);
         }
     }
     match linearize(&Register, &timed, options.positions_max) {
         Linearization::Exists => {}
-        Linearization::GivenUp(positions) => {
+        Linearization::LimitReached(positions) => {
             report.undecided(object, format!("the search found no valid order within {positions} positions"))
         }
         Linearization::Impossible(conflict) => {
-            explain(object, operations, &shown, &timed, &values, &conflict, report);
+            explain(object, operations, &included, &timed, &values, &conflict, report);
         }
     }
 }
 
 /// Converts an operation to a step of the model, or returns `None` if the search omits it.
 fn step(operation: &Operation, values: &Values<'_>) -> Option<Step> {
-    let answer = match &operation.outcome {
-        Outcome::Ok(answer) => Some(answer),
+    let response = match &operation.outcome {
+        Outcome::Ok(response) => Some(response),
         Outcome::Unknown(_) => None,
         Outcome::Failed(_) => return None,
     };
-    match (&operation.call, answer) {
-        (Call::Get { .. }, Some(Answer::Value { value, .. })) => {
+    match (&operation.call, response) {
+        (Call::Get { .. }, Some(Response::Value { value, .. })) => {
             Some(Step::Read(value.as_deref().map(|text| values.number(text))))
         }
         (Call::Put { value, .. }, _) => Some(Step::Write(values.number(value))),
-        (Call::Delete { .. }, Some(Answer::Deleted { deleted, .. })) => Some(Step::Delete(Some(*deleted))),
+        (Call::Delete { .. }, Some(Response::Deleted { deleted, .. })) => Some(Step::Delete(Some(*deleted))),
         (Call::Delete { .. }, None) => Some(Step::Delete(None)),
-        (Call::CompareAndSwap { expected, new, .. }, answer) => {
-            let succeeded = match answer {
-                Some(Answer::Swapped { succeeded, .. }) => Some(*succeeded),
+        (Call::CompareAndSwap { expected, new, .. }, response) => {
+            let succeeded = match response {
+                Some(Response::Swapped { succeeded, .. }) => Some(*succeeded),
                 _ => None,
             };
             let expected = expected.as_deref().map(|text| values.number(text));
@@ -185,22 +185,22 @@ fn value_read(step: Step) -> Option<Value> {
 fn explain(
     object: Object<'_>,
     all: &[&Operation],
-    shown: &[&Operation],
+    included: &[&Operation],
     timed: &[Timed<Step>],
     values: &Values<'_>,
     conflict: &Conflict<Option<Value>>,
     report: &mut Report,
 ) {
     let stuck = conflict.stuck;
-    let operation = shown[stuck];
+    let operation = included[stuck];
     let mut operations = vec![operation];
     let end_of_order = conflict.order.len().saturating_sub(ORDER_SHOWN);
     let order = conflict.order[end_of_order..].iter();
-    operations.extend(order.map(|&index| shown[index]));
+    operations.extend(order.map(|&index| included[index]));
     let mut explanation = format!(
         "no order that respects real time explains T1: an order that explains all operations that returned earlier ends with T2 to T{} and leaves the key {}",
         operations.len(),
-        values.show(conflict.state)
+        values.describe(conflict.state)
     );
     if operations.len() == 1 {
         explanation = "no order explains T1, the first operation to return".to_owned();
@@ -223,7 +223,7 @@ fn explain(
                     explanation += &format!("; the value that T1 observed was written by T{}", known + 1);
                 }
             }
-            impossible => return impossible.violate(object, text, operation, report),
+            impossible => return impossible.report_if_impossible(object, text, operation, report),
         }
     }
     let open = timed.iter().enumerate().filter(|&(index, other)| {
@@ -232,5 +232,5 @@ fn explain(
             && timed[stuck].end.is_none_or(|end| other.start <= end)
     });
     explanation += &format!("; none of the {} concurrent operations explains it", open.count());
-    report.violate("not linearizable", object, explanation, &operations);
+    report.add_violation("not linearizable", object, explanation, &operations);
 }

@@ -9,8 +9,8 @@
 //!   for any one revision, so two unexplained revisions require two such writes.
 
 use super::source::{may_have_written, written};
-use super::{Options, Within};
-use crate::{Answer, Call, Consistency, History, Object, Operation, Outcome, Report};
+use super::{Options, RevisionScope};
+use crate::{Response, Call, Consistency, History, Object, Operation, Outcome, Report};
 use std::collections::HashMap;
 
 /// The name of this checker.
@@ -27,13 +27,13 @@ pub fn check(history: &History, options: &Options) -> Report {
             check_freshness(*object, operations, &mut report);
         }
         // Only registers and counters are known to map to a single key.
-        if options.revisions_grow == Within::Key && matches!(object, Object::Register(_) | Object::Counter(_)) {
+        if options.revision_scope == RevisionScope::Key && matches!(object, Object::Register(_) | Object::Counter(_)) {
             let observations = operations.iter().copied().filter_map(Observation::of);
             check_order(&object.to_string(), observations.collect(), &mut report);
         }
     }
     report.operations = history.operations().len() as u64;
-    if options.revisions_grow == Within::Group {
+    if options.revision_scope == RevisionScope::Group {
         let observations = history.operations().iter().filter_map(Observation::of);
         check_order("the group", observations.collect(), &mut report);
     }
@@ -56,7 +56,7 @@ impl Observation {
     pub(crate) fn of(operation: &Operation) -> Option<Observation> {
         let write = operation.write_revision();
         let read = match &operation.outcome {
-            Outcome::Ok(Answer::Value { revision, .. }) => *revision,
+            Outcome::Ok(Response::Value { revision, .. }) => *revision,
             _ => None,
         };
         Some(Observation {
@@ -68,10 +68,10 @@ impl Observation {
         })
     }
 
-    fn show(&self) -> String {
-        let what = if self.write { "write" } else { "read" };
+    fn describe(&self) -> String {
+        let kind = if self.write { "write" } else { "read" };
         format!(
-            "the {what} of process {} from {} to {} ns (revision {})",
+            "the {kind} of process {} from {} to {} ns (revision {})",
             self.process, self.start_ns, self.end_ns, self.revision
         )
     }
@@ -93,15 +93,15 @@ pub(crate) fn check_order(group: &str, mut observations: Vec<Observation>, repor
         if let Some(earlier) = highest
             && earlier.revision >= write.revision
         {
-            let why = format!("{} ended before {} started", earlier.show(), write.show());
-            report.violate("revision went back", group, why, &[]);
+            let explanation = format!("{} ended before {} started", earlier.describe(), write.describe());
+            report.add_violation("revision went back", group, explanation, &[]);
         }
     }
     writes.sort_unstable_by_key(|observation| observation.revision);
     for pair in writes.windows(2) {
         if pair[0].revision == pair[1].revision {
-            let why = format!("{} and {} have the same revision", pair[0].show(), pair[1].show());
-            report.violate("revision used twice", group, why, &[]);
+            let explanation = format!("{} and {} have the same revision", pair[0].describe(), pair[1].describe());
+            report.add_violation("revision used twice", group, explanation, &[]);
         }
     }
 }
@@ -112,7 +112,7 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
     // The number of writes of each value whose revision is unknown. Each accounts for one revision (ONCE-1).
     let mut unnumbered: HashMap<&str, u64> = HashMap::new();
     for operation in operations {
-        let deleted = matches!(operation.outcome, Outcome::Ok(Answer::Deleted { deleted: true, .. }));
+        let deleted = matches!(operation.outcome, Outcome::Ok(Response::Deleted { deleted: true, .. }));
         let value = written(&operation.call).filter(|_| may_have_written(operation));
         match (operation.write_revision(), value) {
             (Some(revision), Some(value)) => {
@@ -126,15 +126,15 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
         }
     }
     for operation in operations {
-        let Outcome::Ok(Answer::Value { value: Some(value), revision: Some(revision) }) = &operation.outcome else {
+        let Outcome::Ok(Response::Value { value: Some(value), revision: Some(revision) }) = &operation.outcome else {
             continue;
         };
         match at.get(revision) {
             Some((found, _)) if *found == Some(value.as_str()) => {}
             Some((found, other)) => {
                 let found = found.map_or("no value".to_owned(), |found| format!("'{found}'"));
-                let why = format!("at revision {revision}, one operation has '{value}' and the other has {found}");
-                report.violate("two values at one revision", object, why, &[operation, other]);
+                let explanation = format!("at revision {revision}, one operation has '{value}' and the other has {found}");
+                report.add_violation("two values at one revision", object, explanation, &[operation, other]);
             }
             None => {
                 match unnumbered.get_mut(value.as_str()) {
@@ -143,20 +143,20 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
                         at.insert(*revision, (Some(value), operation));
                     }
                     Some(_) => {
-                        let why = format!(
+                        let explanation = format!(
                             "the read returned '{value}' at revision {revision}, but every write of '{value}' is known to have another revision: a write took effect twice"
                         );
-                        let mut shown = vec![*operation];
-                        shown.extend(operations.iter().copied().filter(|operation| {
+                        let mut involved = vec![*operation];
+                        involved.extend(operations.iter().copied().filter(|operation| {
                             written(&operation.call) == Some(value) && may_have_written(operation)
                         }));
-                        report.violate("written twice", object, why, &shown);
+                        report.add_violation("written twice", object, explanation, &involved);
                     }
                     None => {
-                        let why = format!(
+                        let explanation = format!(
                             "the read returned '{value}' at revision {revision}, but no write of '{value}' can have that revision"
                         );
-                        report.violate("revision of no write", object, why, &[operation]);
+                        report.add_violation("revision of no write", object, explanation, &[operation]);
                     }
                 }
             }
@@ -181,14 +181,14 @@ fn check_freshness(object: Object<'_>, operations: &[&Operation], report: &mut R
             }
         }
         if let Call::Get { consistency: Consistency::Linearizable, .. } = operation.call
-            && let Outcome::Ok(Answer::Value { revision: Some(revision), .. }) = operation.outcome
+            && let Outcome::Ok(Response::Value { revision: Some(revision), .. }) = operation.outcome
             && let Some((acknowledged, write)) = newest
             && revision < acknowledged
         {
-            let why = format!(
+            let explanation = format!(
                 "the read returned revision {revision}, although a write at revision {acknowledged} was acknowledged before the read started"
             );
-            report.violate("stale read", object, why, &[operation, write]);
+            report.add_violation("stale read", object, explanation, &[operation, write]);
         }
     }
 }

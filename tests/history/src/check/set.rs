@@ -9,7 +9,7 @@
 //!   started. Even a stale read observes a single revision.
 //! - For any two reads, one is a subset of the other.
 
-use crate::{Answer, Call, History, Object, Operation, Outcome, Report};
+use crate::{Response, Call, History, Object, Operation, Outcome, Report};
 use std::collections::HashMap;
 
 /// The name of this checker.
@@ -21,7 +21,7 @@ struct Read<'a> {
     /// The elements, sorted and deduplicated.
     elements: Vec<u64>,
     /// The read must reflect all writes acknowledged before this time. It may be arbitrarily stale if this is `None`.
-    shown_until: Option<u64>,
+    freshness_cutoff: Option<u64>,
 }
 
 /// Checks all sets of a history.
@@ -51,15 +51,15 @@ fn check_set(object: Object<'_>, operations: &[&Operation], report: &mut Report)
                     acknowledged.push((end, *element));
                 }
             }
-            (Call::SetRead { consistency, .. }, Outcome::Ok(Answer::Set { elements: unordered })) => {
+            (Call::SetRead { consistency, .. }, Outcome::Ok(Response::Set { elements: unordered })) => {
                 let mut elements = unordered.clone();
                 elements.sort_unstable();
                 if let Some(pair) = elements.windows(2).find(|pair| pair[0] == pair[1]) {
-                    let why = format!("{} is in the set twice", pair[0]);
-                    report.violate("duplicate", object, why, &[operation]);
+                    let explanation = format!("{} is in the set twice", pair[0]);
+                    report.add_violation("duplicate", object, explanation, &[operation]);
                     elements.dedup();
                 }
-                reads.push(Read { operation, elements, shown_until: consistency.shown_until(operation.start_ns) });
+                reads.push(Read { operation, elements, freshness_cutoff: consistency.freshness_cutoff(operation.start_ns) });
             }
             _ => {}
         }
@@ -77,16 +77,16 @@ fn check_set(object: Object<'_>, operations: &[&Operation], report: &mut Report)
 fn check_sources(object: Object<'_>, read: &Read<'_>, adds: &HashMap<u64, &Operation>, report: &mut Report) {
     for element in &read.elements {
         let Some(add) = adds.get(element) else {
-            let why = format!("{element} is in the set but was never added");
-            report.violate("element from nowhere", object, why, &[read.operation]);
+            let explanation = format!("{element} is in the set but was never added");
+            report.add_violation("element from nowhere", object, explanation, &[read.operation]);
             continue;
         };
         if matches!(add.outcome, Outcome::Failed(_)) {
-            let why = format!("{element} is in the set although its add failed");
-            report.violate("dirty read", object, why, &[read.operation, add]);
+            let explanation = format!("{element} is in the set although its add failed");
+            report.add_violation("dirty read", object, explanation, &[read.operation, add]);
         } else if read.operation.end_ns.is_some_and(|end| add.start_ns > end) {
-            let why = format!("{element} was in the set before its add started");
-            report.violate("read of the future", object, why, &[read.operation, add]);
+            let explanation = format!("{element} was in the set before its add started");
+            report.add_violation("read of the future", object, explanation, &[read.operation, add]);
         }
     }
 }
@@ -101,11 +101,11 @@ fn check_losses(
     report: &mut Report,
 ) {
     let newest = read.elements.iter().filter_map(|element| adds.get(element)).max_by_key(|add| add.start_ns);
-    let moment = read.shown_until.max(newest.map(|add| add.start_ns));
-    let Some(moment) = moment else {
+    let time = read.freshness_cutoff.max(newest.map(|add| add.start_ns));
+    let Some(time) = time else {
         return;
     };
-    let due = &acknowledged[..acknowledged.partition_point(|&(end, _)| end < moment)];
+    let due = &acknowledged[..acknowledged.partition_point(|&(end, _)| end < time)];
     let missing = |element: &u64| read.elements.binary_search(element).is_err();
     let mut lost = due.iter().filter(|(_, element)| missing(element));
     let Some((_, element)) = lost.next() else {
@@ -116,8 +116,8 @@ fn check_losses(
         more => format!(" (and {more} more)"),
     };
     let mut operations = vec![read.operation, adds[element]];
-    let why = match newest {
-        Some(newest) if read.shown_until < Some(moment) => {
+    let explanation = match newest {
+        Some(newest) if read.freshness_cutoff < Some(time) => {
             operations.push(newest);
             format!(
                 "{element}{more} is missing from the set, although it was acknowledged before the add of an element that is present started"
@@ -125,7 +125,7 @@ fn check_losses(
         }
         _ => format!("{element}{more} is missing from the set, although it was acknowledged early enough to be visible to this read"),
     };
-    report.violate("lost element", object, why, &operations);
+    report.add_violation("lost element", object, explanation, &operations);
 }
 
 /// Checks that for any two reads, one is a subset of the other.
@@ -135,11 +135,11 @@ fn check_forks(object: Object<'_>, reads: &mut [Read<'_>], report: &mut Report) 
         let [small, large] = pair else { continue };
         if let Some(element) = first_missing(&small.elements, &large.elements) {
             let other = first_missing(&large.elements, &small.elements);
-            let why = match other {
+            let explanation = match other {
                 Some(other) => format!("one read has {element} but not {other}, and the other has {other} but not {element}"),
                 None => format!("{element} is in one read but missing from another of the same size"),
             };
-            report.violate("fork", object, why, &[small.operation, large.operation]);
+            report.add_violation("fork", object, explanation, &[small.operation, large.operation]);
         }
     }
 }
@@ -149,12 +149,12 @@ fn check_forks(object: Object<'_>, reads: &mut [Read<'_>], report: &mut Report) 
 fn check_order(object: Object<'_>, reads: &[Read<'_>], report: &mut Report) {
     let mut by_end: Vec<&Read<'_>> = reads.iter().collect();
     by_end.sort_by_key(|read| read.operation.end_ns);
-    let mut by_start: Vec<&Read<'_>> = reads.iter().filter(|read| read.shown_until.is_some()).collect();
-    by_start.sort_by_key(|read| read.shown_until);
+    let mut by_start: Vec<&Read<'_>> = reads.iter().filter(|read| read.freshness_cutoff.is_some()).collect();
+    by_start.sort_by_key(|read| read.freshness_cutoff);
     let mut ended = by_end.into_iter().peekable();
     let mut largest: Option<&Read<'_>> = None;
     for read in by_start {
-        while let Some(earlier) = ended.next_if(|earlier| earlier.operation.end_ns < read.shown_until) {
+        while let Some(earlier) = ended.next_if(|earlier| earlier.operation.end_ns < read.freshness_cutoff) {
             if largest.is_none_or(|largest| largest.elements.len() < earlier.elements.len()) {
                 largest = Some(earlier);
             }
@@ -162,9 +162,9 @@ fn check_order(object: Object<'_>, reads: &[Read<'_>], report: &mut Report) {
         if let Some(earlier) = largest
             && let Some(element) = first_missing(&earlier.elements, &read.elements)
         {
-            let why = format!("{element} is in an earlier read but missing from a later one");
+            let explanation = format!("{element} is in an earlier read but missing from a later one");
             let operations = [earlier.operation, read.operation];
-            report.violate("vanished element", object, why, &operations);
+            report.add_violation("vanished element", object, explanation, &operations);
         }
     }
 }

@@ -1,6 +1,6 @@
 //! Finds the operations that may have written the value of a register.
 
-use crate::{Answer, Call, Object, Operation, Outcome, Report};
+use crate::{Response, Call, Object, Operation, Outcome, Report};
 
 /// The operations that tried to write a value.
 pub(super) enum Source<'a> {
@@ -23,16 +23,16 @@ pub(super) fn written(call: &Call) -> Option<&str> {
 
 /// Returns whether the operation may have written its value, given its outcome.
 pub(super) fn may_have_written(operation: &Operation) -> bool {
-    !matches!(operation.outcome, Outcome::Failed(_) | Outcome::Ok(Answer::Swapped { succeeded: false, .. }))
+    !matches!(operation.outcome, Outcome::Failed(_) | Outcome::Ok(Response::Swapped { succeeded: false, .. }))
 }
 
 /// Finds the operations that may have written the value that `read` observed. `all` holds all operations on the key.
-pub(super) fn source<'a>(text: &str, seen: &Operation, all: &[&'a Operation]) -> Source<'a> {
+pub(super) fn source<'a>(text: &str, read: &Operation, all: &[&'a Operation]) -> Source<'a> {
     let tried: Vec<&'a Operation> =
         all.iter().copied().filter(|operation| written(&operation.call) == Some(text)).collect();
     let (possible, never): (Vec<&Operation>, Vec<&Operation>) = tried
         .into_iter()
-        .partition(|tried| may_have_written(tried) && seen.end_ns.is_none_or(|end| tried.start_ns <= end));
+        .partition(|tried| may_have_written(tried) && read.end_ns.is_none_or(|end| tried.start_ns <= end));
     match (possible.is_empty(), never.is_empty()) {
         (false, _) => Source::Possible(possible),
         (true, false) => Source::Never(never),
@@ -42,16 +42,16 @@ pub(super) fn source<'a>(text: &str, seen: &Operation, all: &[&'a Operation]) ->
 
 impl Source<'_> {
     /// Reports a violation if no operation could have written the value.
-    pub(super) fn violate(self, object: Object<'_>, text: &str, seen: &Operation, report: &mut Report) {
+    pub(super) fn report_if_impossible(self, object: Object<'_>, text: &str, read: &Operation, report: &mut Report) {
         match self {
             Source::Nowhere => {
-                let why = format!("the operation observed '{text}', which was never written");
-                report.violate("value from nowhere", object, why, &[seen]);
+                let explanation = format!("the operation observed '{text}', which was never written");
+                report.add_violation("value from nowhere", object, explanation, &[read]);
             }
             Source::Never(writers) => {
-                let why = format!("the operation observed '{text}', but every write of that value failed or started after the response");
-                let operations: Vec<&Operation> = [seen].into_iter().chain(writers).collect();
-                report.violate("dirty read", object, why, &operations);
+                let explanation = format!("the operation observed '{text}', but every write of that value failed or started after the response");
+                let operations: Vec<&Operation> = [read].into_iter().chain(writers).collect();
+                report.add_violation("dirty read", object, explanation, &operations);
             }
             Source::Possible(_) => {}
         }

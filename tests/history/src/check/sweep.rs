@@ -19,13 +19,13 @@ impl Sums {
     }
 
     /// Returns the sum of all amounts before `time`.
-    pub(super) fn before(&self, moment: u64) -> i128 {
-        self.at(self.steps.partition_point(|&(at, _)| at < moment))
+    pub(super) fn before(&self, time: u64) -> i128 {
+        self.at(self.steps.partition_point(|&(at, _)| at < time))
     }
 
     /// Returns the sum of all amounts up to and including `time`.
-    pub(super) fn until(&self, moment: u64) -> i128 {
-        self.at(self.steps.partition_point(|&(at, _)| at <= moment))
+    pub(super) fn until(&self, time: u64) -> i128 {
+        self.at(self.steps.partition_point(|&(at, _)| at <= time))
     }
 
     fn at(&self, count: usize) -> i128 {
@@ -41,7 +41,7 @@ mod tests {
     use super::Sums;
 
     #[test]
-    fn amounts_at_the_moment_count_in_until_and_not_in_before() {
+    fn until_is_inclusive_and_before_is_exclusive() {
         let sums = Sums::new(vec![(20, 5), (10, 1), (20, 2)]);
         assert_eq!((sums.before(10), sums.until(10)), (0, 1));
         assert_eq!((sums.before(20), sums.until(20)), (1, 8));

@@ -1,23 +1,23 @@
 //! Chooses the clients' calls.
 
 use super::{Generator, Kind};
-use crate::{Call, Consistency, Micro};
+use crate::{Call, Consistency, MicroOp};
 use std::collections::BTreeMap;
 
 /// Approximate number of operations on an object before a new object replaces it.
-const LIFE: u64 = 240;
+const OPERATIONS_PER_OBJECT: u64 = 240;
 
 impl Generator {
     /// Generates a random call for the next operation.
     pub(super) fn next_call(&mut self) -> Call {
         let kinds = self.plan.kinds.len() as u64;
         let kind = self.plan.kinds[usize::try_from(self.random.below(kinds)).unwrap_or(0)];
-        let generation = self.started / (LIFE * self.plan.objects * kinds);
+        let generation = self.started / (OPERATIONS_PER_OBJECT * self.plan.objects * kinds);
         let object = generation * self.plan.objects + self.random.below(self.plan.objects);
         let unique = self.started;
         let consistency = match self.random.below(5) {
             0 => Consistency::Stale,
-            1 => Consistency::At(self.store.some_revision(&mut self.random)),
+            1 => Consistency::At(self.store.random_revision(&mut self.random)),
             _ => Consistency::Linearizable,
         };
         // The model supports reads at a revision only for registers.
@@ -33,7 +33,7 @@ impl Generator {
                     4..7 => Call::Put { key, value: format!("v{unique}") },
                     7 => Call::Delete { key },
                     _ => Call::CompareAndSwap {
-                        expected: self.store.some_value(&key, &mut self.random),
+                        expected: self.store.random_value(&key, &mut self.random),
                         key,
                         new: format!("v{unique}"),
                     },
@@ -53,9 +53,9 @@ impl Generator {
                 let steps = (0..steps).map(|at| {
                     let key = format!("list-{}", first + self.random.below(self.plan.objects * 4));
                     if self.random.below(2) == 0 {
-                        Micro::Append { key, element: unique * 8 + at }
+                        MicroOp::Append { key, element: unique * 8 + at }
                     } else {
-                        Micro::Read { key }
+                        MicroOp::Read { key }
                     }
                 });
                 Call::Lists(steps.collect())

@@ -11,7 +11,7 @@ mod store;
 pub use anomaly::Anomaly;
 
 use crate::Random;
-use crate::{Answer, Operation, Outcome};
+use crate::{Response, Operation, Outcome};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use store::Store;
@@ -76,13 +76,13 @@ impl Plan {
 enum Event {
     Call(u32),
     Effect(usize),
-    Answer(usize),
-    Repeat(usize),
+    Respond(usize),
+    Duplicate(usize),
 }
 
 /// The predetermined outcome of an operation.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Fate {
+enum PlannedOutcome {
     Done,
     Fails,
     Unknown,
@@ -92,11 +92,11 @@ enum Fate {
 /// An operation whose effect or response is still pending.
 struct Running {
     operation: Operation,
-    fate: Fate,
+    planned: PlannedOutcome,
     /// The store's response, once the operation has taken effect.
-    answer: Option<Answer>,
+    response: Option<Response>,
     /// Whether the client has received the outcome.
-    answered: bool,
+    responded: bool,
 }
 
 /// Generates the operations of a history, in the order in which their outcome becomes known.
@@ -152,9 +152,9 @@ impl Generator {
         match event {
             Event::Call(client) => self.start_call(now, client),
             Event::Effect(id) => self.effect(id),
-            Event::Answer(id) => self.answer(id),
-            Event::Repeat(id) => {
-                if let Some(running) = self.forget(id) {
+            Event::Respond(id) => self.respond(id),
+            Event::Duplicate(id) => {
+                if let Some(running) = self.remove(id) {
                     self.store.apply(&running.operation.call, &mut self.random);
                 }
             }
@@ -168,52 +168,52 @@ impl Generator {
         }
         self.started += 1;
         let call = self.next_call();
-        let fate = match self.random.below(1000) {
-            chance if chance < 10 => Fate::Fails,
-            chance if chance < 10 + self.plan.unknown_per_mille / 2 => Fate::Unknown,
-            chance if chance < 10 + self.plan.unknown_per_mille => Fate::Never,
-            _ => Fate::Done,
+        let planned = match self.random.below(1000) {
+            chance if chance < 10 => PlannedOutcome::Fails,
+            chance if chance < 10 + self.plan.unknown_per_mille / 2 => PlannedOutcome::Unknown,
+            chance if chance < 10 + self.plan.unknown_per_mille => PlannedOutcome::Never,
+            _ => PlannedOutcome::Done,
         };
         let id = self.first + self.running.len();
         let effect = now + 1 + self.random.below(100);
-        let end = match fate {
-            Fate::Done => effect + 1 + self.random.below(100),
-            Fate::Fails | Fate::Unknown | Fate::Never => now + 1 + self.random.below(200),
+        let end = match planned {
+            PlannedOutcome::Done => effect + 1 + self.random.below(100),
+            PlannedOutcome::Fails | PlannedOutcome::Unknown | PlannedOutcome::Never => now + 1 + self.random.below(200),
         };
-        let effect = match fate {
-            Fate::Unknown => now + 1 + self.random.below(2000),
+        let effect = match planned {
+            PlannedOutcome::Unknown => now + 1 + self.random.below(2000),
             _ => effect,
         };
-        let unanswered = matches!(fate, Fate::Unknown | Fate::Never) && self.random.below(3) == 0;
+        let no_response = matches!(planned, PlannedOutcome::Unknown | PlannedOutcome::Never) && self.random.below(3) == 0;
         self.running.push_back(Some(Running {
             operation: Operation {
                 process: u64::from(client),
                 node: format!("node-{}", self.random.below(3) + 1),
                 start_ns: now,
-                end_ns: (!unanswered).then_some(end),
+                end_ns: (!no_response).then_some(end),
                 call,
                 outcome: Outcome::Unknown("OUTCOME_UNKNOWN".to_owned()),
             },
-            fate,
-            answer: None,
-            answered: false,
+            planned,
+            response: None,
+            responded: false,
         }));
-        match fate {
-            Fate::Done => self.schedule(effect, Event::Effect(id)),
-            Fate::Unknown => {
-                self.schedule(end, Event::Answer(id));
+        match planned {
+            PlannedOutcome::Done => self.schedule(effect, Event::Effect(id)),
+            PlannedOutcome::Unknown => {
+                self.schedule(end, Event::Respond(id));
                 self.schedule(effect, Event::Effect(id));
             }
-            Fate::Fails | Fate::Never => self.schedule(end, Event::Answer(id)),
+            PlannedOutcome::Fails | PlannedOutcome::Never => self.schedule(end, Event::Respond(id)),
         }
         let pause = self.random.below(20);
-        let next = if fate == Fate::Done { effect.max(end) } else { end };
+        let next = if planned == PlannedOutcome::Done { effect.max(end) } else { end };
         self.schedule(next + 1 + pause, Event::Call(client));
-        if fate == Fate::Fails && self.is_affected(Anomaly::FailedWrite, id) {
+        if planned == PlannedOutcome::Fails && self.is_affected(Anomaly::FailedWrite, id) {
             self.copy_later(effect, id);
         }
-        if fate == Fate::Done {
-            self.schedule(end, Event::Answer(id));
+        if planned == PlannedOutcome::Done {
+            self.schedule(end, Event::Respond(id));
             if self.is_affected(Anomaly::Twice, id) {
                 let later = effect + 1 + self.random.below(300);
                 self.copy_later(later, id);
@@ -225,13 +225,13 @@ impl Generator {
     fn copy_later(&mut self, at: u64, id: usize) {
         let copy = self.running[id - self.first].as_ref().map(|running| Running {
             operation: running.operation.clone(),
-            fate: Fate::Never,
-            answer: None,
-            answered: false,
+            planned: PlannedOutcome::Never,
+            response: None,
+            responded: false,
         });
         let copied = self.first + self.running.len();
         self.running.push_back(copy);
-        self.schedule(at, Event::Repeat(copied));
+        self.schedule(at, Event::Duplicate(copied));
     }
 
     /// Decides whether to inject `anomaly` into this operation. Returns `false` unless it is the plan's anomaly.
@@ -252,46 +252,46 @@ impl Generator {
         let Some(running) = &mut self.running[id - self.first] else {
             return;
         };
-        let answer = match anomaly {
+        let response = match anomaly {
             Some(anomaly) => self.store.apply_faulty(&running.operation.call, anomaly, &mut self.random),
             None => self.store.apply(&running.operation.call, &mut self.random),
         };
-        running.answer = Some(answer);
+        running.response = Some(response);
         // If the client already has the outcome, the operation is now complete.
-        if running.answered && running.fate == Fate::Unknown {
-            self.forget(id);
+        if running.responded && running.planned == PlannedOutcome::Unknown {
+            self.remove(id);
         }
     }
 
-    fn answer(&mut self, id: usize) {
+    fn respond(&mut self, id: usize) {
         let Some(running) = &mut self.running[id - self.first] else {
             return;
         };
         let mut operation = running.operation.clone();
-        let had_effect = running.answer.is_some();
-        operation.outcome = match (running.fate, running.answer.take()) {
-            (Fate::Done, Some(answer)) => {
+        let had_effect = running.response.is_some();
+        operation.outcome = match (running.planned, running.response.take()) {
+            (PlannedOutcome::Done, Some(response)) => {
                 // The store returns the balances for a transfer with insufficient funds, which fails without effect.
-                match answer {
-                    Answer::Accounts { .. } if !operation.call.takes(&answer) => {
+                match response {
+                    Response::Accounts { .. } if !operation.call.accepts(&response) => {
                         Outcome::Failed("PRECONDITION_FAILED".to_owned())
                     }
-                    answer => Outcome::Ok(answer),
+                    response => Outcome::Ok(response),
                 }
             }
-            (Fate::Fails, _) => Outcome::Failed("NO_QUORUM".to_owned()),
+            (PlannedOutcome::Fails, _) => Outcome::Failed("NO_QUORUM".to_owned()),
             _ => operation.outcome,
         };
-        running.answered = true;
-        let waits = running.fate == Fate::Unknown && !had_effect;
+        running.responded = true;
+        let waits = running.planned == PlannedOutcome::Unknown && !had_effect;
         self.ready.push_back(operation);
         if !waits {
-            self.forget(id);
+            self.remove(id);
         }
     }
 
     /// Removes a completed operation.
-    fn forget(&mut self, id: usize) -> Option<Running> {
+    fn remove(&mut self, id: usize) -> Option<Running> {
         let running = self.running.get_mut(id.checked_sub(self.first)?)?.take();
         while matches!(self.running.front(), Some(None)) {
             self.running.pop_front();

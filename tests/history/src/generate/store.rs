@@ -2,7 +2,7 @@
 
 use super::Anomaly;
 use crate::Random;
-use crate::{Answer, Call, Consistency, Micro};
+use crate::{Response, Call, Consistency, MicroOp};
 use std::collections::{BTreeMap, HashMap};
 
 /// The versions of an object with their revisions, oldest first. The object is absent or empty at revision 0.
@@ -19,7 +19,7 @@ pub(super) struct Store {
     /// Banks for which [`Store::opens`] was called.
     opened: HashMap<String, ()>,
     /// The bank, payee and amount of a transfer that has not been credited yet.
-    half: Option<(String, String, i64)>,
+    pending_credit: Option<(String, String, i64)>,
 }
 
 /// Number of versions of each set, list, counter and bank that are retained for stale reads.
@@ -52,12 +52,12 @@ fn behind<T>(versions: &Versions<T>, back: u64) -> &(u64, T) {
 
 impl Store {
     /// Returns a random recent revision.
-    pub(super) fn some_revision(&self, random: &mut Random) -> u64 {
+    pub(super) fn random_revision(&self, random: &mut Random) -> u64 {
         self.revision.saturating_sub(random.below(200))
     }
 
     /// Picks the key's current or previous value, for a compare-and-swap to expect.
-    pub(super) fn some_value(&mut self, key: &str, random: &mut Random) -> Option<String> {
+    pub(super) fn random_value(&mut self, key: &str, random: &mut Random) -> Option<String> {
         let versions = versions(&mut self.registers, key);
         behind(versions, random.below(2)).1.clone()
     }
@@ -68,7 +68,7 @@ impl Store {
     }
 
     /// Applies a call. A transfer with insufficient funds returns the balances.
-    pub(super) fn apply(&mut self, call: &Call, random: &mut Random) -> Answer {
+    pub(super) fn apply(&mut self, call: &Call, random: &mut Random) -> Response {
         let back = match call {
             Call::Get { consistency, .. }
             | Call::SetRead { consistency, .. }
@@ -83,7 +83,7 @@ impl Store {
         if call.is_read() {
             return self.read(call, back);
         }
-        if let Some((bank, account, amount)) = self.half.take() {
+        if let Some((bank, account, amount)) = self.pending_credit.take() {
             let (revision, mut accounts) = newest(&mut self.banks, &bank).clone();
             *accounts.entry(account).or_default() += amount;
             push(&mut self.banks, &bank, revision, accounts);
@@ -92,7 +92,7 @@ impl Store {
         self.write(call, self.revision)
     }
 
-    fn read(&mut self, call: &Call, back: u64) -> Answer {
+    fn read(&mut self, call: &Call, back: u64) -> Response {
         match call {
             Call::Get { key, consistency } => {
                 let versions = versions(&mut self.registers, key);
@@ -103,92 +103,92 @@ impl Store {
                     }
                     _ => behind(versions, back),
                 };
-                Answer::Value { value: value.clone(), revision: value.is_some().then_some(*revision) }
+                Response::Value { value: value.clone(), revision: value.is_some().then_some(*revision) }
             }
             Call::SetRead { set, .. } => {
-                Answer::Set { elements: behind(versions(&mut self.sets, set), back).1.clone() }
+                Response::Set { elements: behind(versions(&mut self.sets, set), back).1.clone() }
             }
             Call::CounterRead { counter, .. } => {
-                Answer::Count { value: behind(versions(&mut self.counters, counter), back).1 }
+                Response::Count { value: behind(versions(&mut self.counters, counter), back).1 }
             }
             Call::BankRead { bank, .. } => {
-                Answer::Accounts { balances: behind(versions(&mut self.banks, bank), back).1.clone() }
+                Response::Accounts { balances: behind(versions(&mut self.banks, bank), back).1.clone() }
             }
             Call::Lists(steps) => {
                 let results = steps.iter().map(|step| match step {
-                    Micro::Read { key } => Some(behind(versions(&mut self.lists, key), back).1.clone()),
-                    Micro::Append { .. } => None,
+                    MicroOp::Read { key } => Some(behind(versions(&mut self.lists, key), back).1.clone()),
+                    MicroOp::Append { .. } => None,
                 });
-                Answer::Lists { results: results.collect(), revision: None }
+                Response::Lists { results: results.collect(), revision: None }
             }
-            _ => Answer::Written { revision: None },
+            _ => Response::Written { revision: None },
         }
     }
 
-    fn write(&mut self, call: &Call, revision: u64) -> Answer {
+    fn write(&mut self, call: &Call, revision: u64) -> Response {
         let returned = Some(revision);
         match call {
             Call::Put { key, value } => {
                 versions(&mut self.registers, key).push((revision, Some(value.clone())));
-                Answer::Written { revision: returned }
+                Response::Written { revision: returned }
             }
             Call::Delete { key } => {
                 let deleted = newest(&mut self.registers, key).1.is_some();
                 if deleted {
                     versions(&mut self.registers, key).push((revision, None));
                 }
-                Answer::Deleted { deleted, revision: returned.filter(|_| deleted) }
+                Response::Deleted { deleted, revision: returned.filter(|_| deleted) }
             }
             Call::CompareAndSwap { key, expected, new } => {
                 let succeeded = newest(&mut self.registers, key).1 == *expected;
                 if succeeded {
                     versions(&mut self.registers, key).push((revision, Some(new.clone())));
                 }
-                Answer::Swapped { succeeded, revision: returned }
+                Response::Swapped { succeeded, revision: returned }
             }
             Call::SetAdd { set, element } => {
                 let mut elements = newest(&mut self.sets, set).1.clone();
                 elements.push(*element);
                 push(&mut self.sets, set, revision, elements);
-                Answer::Written { revision: returned }
+                Response::Written { revision: returned }
             }
             Call::Increment { counter, amount } => {
                 let value = newest(&mut self.counters, counter).1 + amount;
                 push(&mut self.counters, counter, revision, value);
-                Answer::Incremented { value: Some(value), revision: returned }
+                Response::Incremented { value: Some(value), revision: returned }
             }
             Call::BankOpen { bank, accounts } => {
                 push(&mut self.banks, bank, revision, accounts.clone());
-                Answer::Written { revision: returned }
+                Response::Written { revision: returned }
             }
             Call::Transfer { bank, from, to, amount } => {
                 let mut accounts = newest(&mut self.banks, bank).1.clone();
                 if accounts.get(from).is_none_or(|balance| balance < amount) {
-                    return Answer::Accounts { balances: accounts };
+                    return Response::Accounts { balances: accounts };
                 }
                 *accounts.entry(from.clone()).or_default() -= amount;
                 *accounts.entry(to.clone()).or_default() += amount;
                 push(&mut self.banks, bank, revision, accounts);
-                Answer::Written { revision: returned }
+                Response::Written { revision: returned }
             }
-            Call::Lists(steps) => Answer::Lists { results: self.transact(steps, revision, 0), revision: returned },
-            _ => Answer::Written { revision: returned },
+            Call::Lists(steps) => Response::Lists { results: self.transact(steps, revision, 0), revision: returned },
+            _ => Response::Written { revision: returned },
         }
     }
 
     /// Applies a list transaction to the lists as they were `back` versions ago.
-    fn transact(&mut self, steps: &[Micro], revision: u64, back: u64) -> Vec<Option<Vec<u64>>> {
+    fn transact(&mut self, steps: &[MicroOp], revision: u64, back: u64) -> Vec<Option<Vec<u64>>> {
         let mut changed: HashMap<&str, Vec<u64>> = HashMap::new();
         let mut results = Vec::new();
         for step in steps {
-            let (Micro::Append { key, .. } | Micro::Read { key }) = step;
+            let (MicroOp::Append { key, .. } | MicroOp::Read { key }) = step;
             let now = changed.entry(key).or_insert_with(|| behind(versions(&mut self.lists, key), back).1.clone());
             results.push(match step {
-                Micro::Append { element, .. } => {
+                MicroOp::Append { element, .. } => {
                     now.push(*element);
                     None
                 }
-                Micro::Read { .. } => Some(now.clone()),
+                MicroOp::Read { .. } => Some(now.clone()),
             });
         }
         for (key, elements) in changed {
@@ -200,38 +200,38 @@ impl Store {
     }
 
     /// Applies a call with an anomaly.
-    pub(super) fn apply_faulty(&mut self, call: &Call, anomaly: Anomaly, random: &mut Random) -> Answer {
+    pub(super) fn apply_faulty(&mut self, call: &Call, anomaly: Anomaly, random: &mut Random) -> Response {
         match (anomaly, call) {
             (Anomaly::StaleRead, _) => self.read(call, 1 + random.below(3)),
             (Anomaly::Uncommitted, Call::Get { .. }) => {
-                Answer::Value { value: Some(format!("never-{}", random.below(1 << 30))), revision: Some(self.revision) }
+                Response::Value { value: Some(format!("never-{}", random.below(1 << 30))), revision: Some(self.revision) }
             }
             (Anomaly::BlindSwap, Call::CompareAndSwap { key, new, .. }) => {
                 self.revision += 1;
                 let put = Call::Put { key: key.clone(), value: new.clone() };
                 self.write(&put, self.revision);
-                Answer::Swapped { succeeded: true, revision: Some(self.revision) }
+                Response::Swapped { succeeded: true, revision: Some(self.revision) }
             }
             (Anomaly::LostUpdate, Call::Lists(steps)) => {
                 self.revision += 1;
-                Answer::Lists { results: self.transact(steps, self.revision, 1), revision: Some(self.revision) }
+                Response::Lists { results: self.transact(steps, self.revision, 1), revision: Some(self.revision) }
             }
             (Anomaly::HalfTransfer, Call::Transfer { bank, to, amount, .. }) => {
-                let answer = self.apply(call, random);
-                if matches!(answer, Answer::Written { .. }) {
+                let response = self.apply(call, random);
+                if matches!(response, Response::Written { .. }) {
                     let (revision, mut accounts) = newest(&mut self.banks, bank).clone();
                     *accounts.entry(to.clone()).or_default() -= amount;
                     push(&mut self.banks, bank, revision, accounts);
-                    self.half = Some((bank.clone(), to.clone(), *amount));
+                    self.pending_credit = Some((bank.clone(), to.clone(), *amount));
                 }
-                answer
+                response
             }
             (Anomaly::OldRevision, _) => self.write(call, self.revision),
             (Anomaly::LostWrite, _) => {
                 let before = self.revision;
-                let answer = self.apply(call, random);
+                let response = self.apply(call, random);
                 self.revert(call, before);
-                answer
+                response
             }
             _ => self.apply(call, random),
         }
@@ -239,20 +239,20 @@ impl Store {
 
     /// Removes all versions of the call's objects that are newer than `revision`.
     fn revert(&mut self, call: &Call, revision: u64) {
-        fn cut<T: Default>(of: &mut HashMap<String, Versions<T>>, name: &str, revision: u64) {
+        fn truncate<T: Default>(of: &mut HashMap<String, Versions<T>>, name: &str, revision: u64) {
             versions(of, name).retain(|(at, _)| *at <= revision);
         }
         match call {
             Call::Put { key, .. } | Call::Delete { key } | Call::CompareAndSwap { key, .. } => {
-                cut(&mut self.registers, key, revision);
+                truncate(&mut self.registers, key, revision);
             }
-            Call::SetAdd { set, .. } => cut(&mut self.sets, set, revision),
-            Call::Increment { counter, .. } => cut(&mut self.counters, counter, revision),
-            Call::Transfer { bank, .. } => cut(&mut self.banks, bank, revision),
+            Call::SetAdd { set, .. } => truncate(&mut self.sets, set, revision),
+            Call::Increment { counter, .. } => truncate(&mut self.counters, counter, revision),
+            Call::Transfer { bank, .. } => truncate(&mut self.banks, bank, revision),
             Call::Lists(steps) => {
                 for step in steps {
-                    let (Micro::Append { key, .. } | Micro::Read { key }) = step;
-                    cut(&mut self.lists, key, revision);
+                    let (MicroOp::Append { key, .. } | MicroOp::Read { key }) = step;
+                    truncate(&mut self.lists, key, revision);
                 }
             }
             _ => {}

@@ -60,7 +60,7 @@ pub enum Linearization<State> {
     /// No valid order exists.
     Impossible(Conflict<State>),
     /// The search reached its limit after this many positions.
-    GivenUp(usize),
+    LimitReached(usize),
 }
 
 /// The point in a history beyond which no order can be extended.

@@ -89,13 +89,13 @@ impl<'a, M: Model> Search<'a, M> {
     fn find_concurrent(&mut self) {
         let mut by_start: Vec<u32> = (0..narrow(self.returning)).collect();
         by_start.sort_by_key(|&index| self.operations[index as usize].start);
-        let mut begun = 0;
+        let mut started = 0;
         let mut running: Vec<u32> = Vec::new();
         for index in 0..self.returning {
             let now = self.operations[index].end.unwrap_or(u64::MAX);
-            while begun < by_start.len() && self.operations[by_start[begun] as usize].start <= now {
-                running.push(by_start[begun]);
-                begun += 1;
+            while started < by_start.len() && self.operations[by_start[started] as usize].start <= now {
+                running.push(by_start[started]);
+                started += 1;
             }
             running.retain(|&other| other as usize > index);
             self.concurrent.push(running.clone());
@@ -127,7 +127,7 @@ impl<'a, M: Model> Search<'a, M> {
                     return Linearization::Exists;
                 }
                 if self.count >= self.positions_max {
-                    return Linearization::GivenUp(self.count);
+                    return Linearization::LimitReached(self.count);
                 }
                 if self.visit(&frame) {
                     stack.push(frame);

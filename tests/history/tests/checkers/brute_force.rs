@@ -5,9 +5,9 @@
 //! or one timestamp is then mutated. The register checker must always agree with both references. The other checkers do
 //! not search, so they must accept every linearizable history and reject most of the others.
 
-use crate::support::{Sequential, has_an_order, history, unknown};
+use crate::support::{Sequential, is_linearizable, history, unknown};
 use mareedb_history::check::{self, Options};
-use mareedb_history::{Answer, Call, Consistency, Micro, Operation, Outcome, Verdict};
+use mareedb_history::{Response, Call, Consistency, MicroOp, Operation, Outcome, Verdict};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
@@ -40,7 +40,7 @@ fn draft(call: impl Strategy<Value = Call>) -> impl Strategy<Value = Draft> {
 }
 
 /// Applies the drafts and adds their responses. Each operation has its own process, so any two can overlap.
-fn answered(drafts: &[Draft]) -> Vec<Operation> {
+fn execute(drafts: &[Draft]) -> Vec<Operation> {
     let mut order: Vec<usize> = (0..drafts.len()).collect();
     order.sort_by_key(|&at| drafts[at].effect);
     let mut state = Sequential::default();
@@ -49,7 +49,7 @@ fn answered(drafts: &[Draft]) -> Vec<Operation> {
         let draft = &drafts[at];
         let outcome = if draft.known {
             match state.apply(&draft.call) {
-                Some(answer) => Outcome::Ok(answer),
+                Some(response) => Outcome::Ok(response),
                 None => Outcome::Failed("PRECONDITION_FAILED".to_owned()),
             }
         } else {
@@ -75,7 +75,7 @@ fn answered(drafts: &[Draft]) -> Vec<Operation> {
 enum Mutation {
     Nothing,
     /// Copies a response to another operation that accepts it and had a different response.
-    Answer(prop::sample::Index, prop::sample::Index),
+    Response(prop::sample::Index, prop::sample::Index),
     /// Moves an operation to another time.
     Time(prop::sample::Index, u64),
 }
@@ -84,7 +84,7 @@ fn mutation() -> impl Strategy<Value = Mutation> {
     let index = any::<prop::sample::Index>;
     prop_oneof![
         Just(Mutation::Nothing),
-        (index(), index()).prop_map(|(from, to)| Mutation::Answer(from, to)),
+        (index(), index()).prop_map(|(from, to)| Mutation::Response(from, to)),
         (index(), 0..60_u64).prop_map(|(which, to)| Mutation::Time(which, to)),
     ]
 }
@@ -93,15 +93,15 @@ impl Mutation {
     fn apply(&self, operations: &mut [Operation]) {
         match self {
             Mutation::Nothing => {}
-            Mutation::Answer(from, to) => {
+            Mutation::Response(from, to) => {
                 let outcome = operations[from.index(operations.len())].outcome.clone();
-                let Outcome::Ok(answer) = &outcome else {
+                let Outcome::Ok(response) = &outcome else {
                     return;
                 };
                 let middle = to.index(operations.len());
                 operations.rotate_left(middle);
                 if let Some(other) = operations.iter_mut().find(|other| {
-                    matches!(other.outcome, Outcome::Ok(_)) && other.outcome != outcome && other.call.takes(answer)
+                    matches!(other.outcome, Outcome::Ok(_)) && other.outcome != outcome && other.call.accepts(response)
                 }) {
                     other.outcome = outcome;
                 }
@@ -119,9 +119,9 @@ impl Mutation {
 /// Counts valid histories, invalid histories, and the invalid histories that a checker detected.
 #[derive(Default)]
 struct Tally {
-    right: Cell<u32>,
-    wrong: Cell<u32>,
-    found: Cell<u32>,
+    valid: Cell<u32>,
+    invalid: Cell<u32>,
+    detected: Cell<u32>,
 }
 
 fn increment(cell: &Cell<u32>) {
@@ -139,19 +139,19 @@ fn compare(
     let tally = Tally::default();
     let strategy = (prop::collection::vec(draft(call), length), mutation());
     // `CHECKER_CASES` overrides the number of cases for longer runs.
-    let asked = std::env::var("CHECKER_CASES").map(|cases| cases.parse().expect("CHECKER_CASES should be a number"));
+    let requested = std::env::var("CHECKER_CASES").map(|cases| cases.parse().expect("CHECKER_CASES should be a number"));
     let mut runner =
-        TestRunner::new(Config { cases: asked.unwrap_or(cases), failure_persistence: None, ..Config::default() });
+        TestRunner::new(Config { cases: requested.unwrap_or(cases), failure_persistence: None, ..Config::default() });
     let result = runner.run(&strategy, |(mut drafts, mutation)| {
         prepare(&mut drafts);
-        let mut operations = answered(&drafts);
+        let mut operations = execute(&drafts);
         mutation.apply(&mut operations);
-        let truth = has_an_order(&operations);
+        let truth = is_linearizable(&operations);
         let reports = check::all(&history(operations.clone()), &Options::default());
         let verdict = check::verdict(&reports);
-        increment(if truth { &tally.right } else { &tally.wrong });
+        increment(if truth { &tally.valid } else { &tally.invalid });
         if !truth && verdict == Verdict::Violated {
-            increment(&tally.found);
+            increment(&tally.detected);
         }
         if exact {
             let other = LinearizabilityTester::new(Reference::default());
@@ -171,7 +171,7 @@ fn compare(
 fn nothing(_: &mut Vec<Draft>) {}
 
 #[test]
-fn registers_agree_with_all_orders_and_with_stateright() {
+fn register_checker_agrees_with_brute_force_and_stateright() {
     let text = || prop::sample::select(vec!["a", "b", "c"]).prop_map(str::to_owned);
     let key = || "k".to_owned();
     let call = prop_oneof![
@@ -182,14 +182,14 @@ fn registers_agree_with_all_orders_and_with_stateright() {
             .prop_map(move |(expected, new)| Call::CompareAndSwap { key: key(), expected, new }),
     ];
     let tally = compare(4000, call, 1..8, true, nothing);
-    judge(&tally, 100);
+    assert_detection_rate(&tally, 100);
 }
 
 #[test]
-fn lists_are_never_accused_wrongly_and_seldom_missed() {
+fn list_checker_has_no_false_positives_and_few_misses() {
     let key = || prop::sample::select(vec!["x", "y"]).prop_map(str::to_owned);
     let step = || {
-        prop_oneof![key().prop_map(|key| Micro::Append { key, element: 0 }), key().prop_map(|key| Micro::Read { key }),]
+        prop_oneof![key().prop_map(|key| MicroOp::Append { key, element: 0 }), key().prop_map(|key| MicroOp::Read { key }),]
     };
     let call = prop::collection::vec(step(), 1..4).prop_map(Call::Lists);
     let tally = compare(3000, call, 2..7, false, |drafts| {
@@ -197,7 +197,7 @@ fn lists_are_never_accused_wrongly_and_seldom_missed() {
         for draft in drafts {
             if let Call::Lists(steps) = &mut draft.call {
                 for step in steps {
-                    if let Micro::Append { element, .. } = step {
+                    if let MicroOp::Append { element, .. } = step {
                         next += 1;
                         *element = next;
                     }
@@ -205,11 +205,11 @@ fn lists_are_never_accused_wrongly_and_seldom_missed() {
             }
         }
     });
-    judge(&tally, 90);
+    assert_detection_rate(&tally, 90);
 }
 
 #[test]
-fn sets_are_never_accused_wrongly_and_seldom_missed() {
+fn set_checker_has_no_false_positives_and_few_misses() {
     let set = || "s".to_owned();
     let call = prop_oneof![
         Just(Call::SetAdd { set: set(), element: 0 }),
@@ -222,22 +222,22 @@ fn sets_are_never_accused_wrongly_and_seldom_missed() {
             }
         }
     });
-    judge(&tally, 100);
+    assert_detection_rate(&tally, 100);
 }
 
 #[test]
-fn counters_are_never_accused_wrongly_and_seldom_missed() {
+fn counter_checker_has_no_false_positives_and_few_misses() {
     let counter = || "c".to_owned();
     let call = prop_oneof![
         (1..3_u64).prop_map(move |amount| Call::Increment { counter: counter(), amount }),
         Just(Call::CounterRead { counter: counter(), consistency: Consistency::Linearizable }),
     ];
     let tally = compare(3000, call, 2..8, false, nothing);
-    judge(&tally, 75);
+    assert_detection_rate(&tally, 75);
 }
 
 #[test]
-fn banks_are_never_accused_wrongly_and_seldom_missed() {
+fn bank_checker_has_no_false_positives_and_few_misses() {
     let bank = || "b".to_owned();
     let account = || prop::sample::select(vec!["x", "y", "z"]).prop_map(str::to_owned);
     let call = prop_oneof![
@@ -261,16 +261,16 @@ fn banks_are_never_accused_wrongly_and_seldom_missed() {
             draft.end += 1;
         }
     });
-    judge(&tally, 40);
+    assert_detection_rate(&tally, 40);
 }
 
 /// Asserts that enough valid and invalid histories occurred, and that at least `percent` percent of the invalid ones
 /// were detected.
-fn judge(tally: &Tally, percent: u32) {
-    let (right, wrong, found) = (tally.right.get(), tally.wrong.get(), tally.found.get());
-    eprintln!("{right} valid, {wrong} invalid, of which {found} detected");
-    assert!(right > 300 && wrong > 100, "{right} valid, {wrong} invalid: too few histories of one kind");
-    assert!(found * 100 >= wrong * percent, "only {found} of {wrong} invalid histories were detected");
+fn assert_detection_rate(tally: &Tally, percent: u32) {
+    let (valid, invalid, detected) = (tally.valid.get(), tally.invalid.get(), tally.detected.get());
+    eprintln!("{valid} valid, {invalid} invalid, of which {detected} detected");
+    assert!(valid > 300 && invalid > 100, "{valid} valid, {invalid} invalid: too few histories of one kind");
+    assert!(detected * 100 >= invalid * percent, "only {detected} of {invalid} invalid histories were detected");
 }
 
 /// The sequential specification of a register, for stateright.
@@ -319,9 +319,9 @@ fn stateright(mut tester: LinearizabilityTester<u64, Reference>, operations: &[O
     for (_, returns, operation) in events {
         if returns {
             let ret = match &operation.outcome {
-                Outcome::Ok(Answer::Value { value, .. }) => Ret::Value(value.clone()),
-                Outcome::Ok(Answer::Deleted { deleted, .. }) => Ret::Deleted(*deleted),
-                Outcome::Ok(Answer::Swapped { succeeded, .. }) => Ret::Swapped(*succeeded),
+                Outcome::Ok(Response::Value { value, .. }) => Ret::Value(value.clone()),
+                Outcome::Ok(Response::Deleted { deleted, .. }) => Ret::Deleted(*deleted),
+                Outcome::Ok(Response::Swapped { succeeded, .. }) => Ret::Swapped(*succeeded),
                 _ => Ret::Done,
             };
             tester.on_return(operation.process, ret).expect("the history should be valid");

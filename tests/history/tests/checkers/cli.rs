@@ -23,8 +23,8 @@ fn text(bytes: &[u8]) -> &str {
 
 #[test]
 fn the_exit_code_is_the_verdict() {
-    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-    let file = folder.path().join("h.jsonl");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let file = dir.path().join("h.jsonl");
     write(&file, Generator::new(Plan::new(1, 2000)));
     for arguments in [&["check"][..], &["check", "--pieces", "3"], &["check", "--many-groups"]] {
         let output = run(arguments, &file);
@@ -51,8 +51,8 @@ fn the_exit_code_is_the_verdict() {
 
 #[test]
 fn unreadable_files_and_wrong_arguments_are_errors() {
-    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-    let file = folder.path().join("h.jsonl");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let file = dir.path().join("h.jsonl");
     let output = run(&["check"], &file);
     assert_eq!(output.status.code(), Some(2));
     assert!(text(&output.stderr).starts_with(&format!("error: {}: ", file.display())));
@@ -70,8 +70,8 @@ fn unreadable_files_and_wrong_arguments_are_errors() {
 
 #[test]
 fn edn_of_everything_and_of_one_object() {
-    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-    let file = folder.path().join("h.jsonl");
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let file = dir.path().join("h.jsonl");
     write(&file, Generator::new(Plan::new(1, 500)));
     let all = run(&["edn"], &file);
     assert_eq!(all.status.code(), Some(0));

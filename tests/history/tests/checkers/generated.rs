@@ -10,7 +10,7 @@ fn plan(seed: u64) -> Plan {
 }
 
 #[test]
-fn a_correct_store_is_never_accused() {
+fn a_correct_store_has_no_violations() {
     let mut unknown = 0;
     for seed in 0..60 {
         let history = crate::support::history(Generator::new(plan(seed)).collect());
@@ -27,7 +27,7 @@ fn a_correct_store_is_never_accused() {
 }
 
 #[test]
-fn one_plan_makes_one_history() {
+fn generation_is_deterministic() {
     let one: Vec<_> = Generator::new(plan(7)).collect();
     let other: Vec<_> = Generator::new(plan(7)).collect();
     assert!(one == other);
@@ -55,15 +55,15 @@ fn caught(kind: Kind, anomaly: Anomaly, checkers: &[&str]) -> usize {
             let operations: Vec<_> = generator.by_ref().collect();
             assert!(generator.planted() > 0, "the anomaly was never injected");
             let reports = check::all(&crate::support::history(operations), &Options::default());
-            let accusing: Vec<&str> = reports
+            let reporting: Vec<&str> = reports
                 .iter()
                 .filter(|report| report.verdict() == Verdict::Violated)
                 .map(|report| report.checker)
                 .collect();
-            for checker in &accusing {
+            for checker in &reporting {
                 assert!(checkers.contains(checker), "{checker} unexpectedly reported a violation for {anomaly:?}: {reports:#?}");
             }
-            accusing.contains(&checkers[0])
+            reporting.contains(&checkers[0])
         })
         .count()
 }
@@ -106,9 +106,9 @@ fn each_planted_fault_is_caught() {
 }
 
 #[test]
-fn a_history_in_pieces_has_the_same_results() {
-    let folder = tempfile::tempdir().expect("failed to create a temporary directory");
-    let path = folder.path().join("history.jsonl");
+fn chunked_check_gives_the_same_results() {
+    let dir = tempfile::tempdir().expect("failed to create a temporary directory");
+    let path = dir.path().join("history.jsonl");
     for anomaly in [None, Some(Anomaly::OldRevision), Some(Anomaly::LostWrite)] {
         let operations: Vec<_> = Generator::new(Plan { anomaly, ..plan(3) }).collect();
         let mut bytes = Vec::new();
@@ -118,13 +118,13 @@ fn a_history_in_pieces_has_the_same_results() {
         std::fs::write(&path, &bytes).expect("write failed");
         let options = Options::default();
         let whole = check::all(&History::new(operations).expect("the history should be valid"), &options);
-        let in_pieces = pieces::check(&path, 5, &options).expect("the history should be valid");
-        for (one, other) in whole.iter().zip(&in_pieces) {
+        let chunked = pieces::check(&path, 5, &options).expect("the history should be valid");
+        for (one, other) in whole.iter().zip(&chunked) {
             assert_eq!(one.checker, other.checker);
             assert_eq!(one.objects, other.objects, "{}", one.checker);
             assert_eq!(one.operations, other.operations, "{}", one.checker);
             assert_eq!(one.violations_total, other.violations_total, "{}", one.checker);
         }
-        assert_eq!(anomaly.is_some(), check::verdict(&in_pieces) == Verdict::Violated);
+        assert_eq!(anomaly.is_some(), check::verdict(&chunked) == Verdict::Violated);
     }
 }

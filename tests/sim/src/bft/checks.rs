@@ -28,18 +28,18 @@ struct Decided {
 
 /// Checks the BFT invariants against the blocks and votes observed so far.
 #[derive(Default)]
-pub struct Watch {
+pub struct BftChecks {
     blocks: BTreeMap<u64, Decided>,
     /// The timestamp of the first block, minus the simulation time at which it was decided.
     epoch_ms: Option<u64>,
     /// The smallest difference so far between a block's monotonic time and the simulation time at which it was decided.
-    least_lead_ms: Option<u64>,
+    min_lead_ms: Option<u64>,
     /// The first vote in each slot, and the nodes that have received it.
     votes: BTreeMap<Slot, (Vote, BTreeSet<usize>)>,
 }
 
-fn require(holds: bool, id: &'static str, what: impl FnOnce() -> String) -> Result<(), Violation> {
-    holds.then_some(()).ok_or_else(|| Violation { id, what: what() })
+fn require(holds: bool, id: &'static str, message: impl FnOnce() -> String) -> Result<(), Violation> {
+    holds.then_some(()).ok_or_else(|| Violation { id, message: message() })
 }
 
 /// Converts a node id to its index. Nodes get their ids in the order of their names.
@@ -51,11 +51,11 @@ fn has_old_disk(plan: &Plan) -> bool {
     plan.kinds == [Kind::OldDisk]
 }
 
-impl Watch {
+impl BftChecks {
     /// Checks a validator's latest block and the amount of data that it buffers.
     pub fn check_validator(&mut self, number: usize, validator: &Validator, now_ms: u64) -> Result<(), Violation> {
         let (tip, node) = (validator.tip(), number + 1);
-        require(validator.fullness() <= 100, "BFT-14", || {
+        require(validator.buffer_usage_percent() <= 100, "BFT-14", || {
             format!("node{node} buffers more data from another node than the limit allows")
         })?;
         if let Some(known) = self.blocks.get(&tip.height) {
@@ -71,9 +71,9 @@ impl Watch {
             format!("the timestamp of block {} is {} ms in the future", tip.height, tip.time_ms - true_ms)
         })?;
         if let Some(lead_ms) = tip.monotonic_ms.map(|ms| ms - now_ms) {
-            let least_ms = *self.least_lead_ms.insert(self.least_lead_ms.map_or(lead_ms, |least| least.min(lead_ms)));
-            require(lead_ms - least_ms <= GRACE_MS, "BFT-22", || {
-                format!("block {} overstates the elapsed time by {} ms", tip.height, lead_ms - least_ms)
+            let min_ms = *self.min_lead_ms.insert(self.min_lead_ms.map_or(lead_ms, |least| least.min(lead_ms)));
+            require(lead_ms - min_ms <= GRACE_MS, "BFT-22", || {
+                format!("block {} overstates the elapsed time by {} ms", tip.height, lead_ms - min_ms)
             })?;
         }
         let before = self.blocks.get(&(tip.height - 1)).into_iter().flat_map(|it| &it.numbers);
@@ -85,7 +85,7 @@ impl Watch {
 
     /// Checks on each delivered frame that an honest node casts only one vote per slot.
     pub fn check_frame(&mut self, plan: &Plan, (from, to): (usize, usize), frame: &Bytes) -> Result<(), Violation> {
-        if plan.lie(from).is_some() {
+        if plan.misbehaviour(from).is_some() {
             return Ok(());
         }
         let Ok(Frame::Authenticated { frame, .. }) = decode_record(frame) else {
@@ -111,11 +111,11 @@ impl Watch {
     /// Checks an honest node's view. It must not accuse another honest node, and no honest node may have forgotten a
     /// vote.
     pub fn check_view(plan: &Plan, number: usize, view: &BftView) -> Result<(), Violation> {
-        let is_checked = plan.lie(number).is_none() && !has_old_disk(plan);
-        for validator in view.validators.iter().filter(|it| is_checked && plan.lie(number_of(it.node)).is_none()) {
+        let is_checked = plan.misbehaviour(number).is_none() && !has_old_disk(plan);
+        for validator in view.validators.iter().filter(|it| is_checked && plan.misbehaviour(number_of(it.node)).is_none()) {
             let (by, of) = (number + 1, validator.node.0);
             let is_accused =
-                validator.has_lied || validator.fault.is_some() || validator.abstains == Some(Abstention::Cloned);
+                validator.has_equivocated || validator.fault.is_some() || validator.abstains == Some(Abstention::Cloned);
             require(!is_accused, "ALARM", || {
                 format!("node{by} accuses node{of}, which is honest: {:?}, {:?}", validator.fault, validator.abstains)
             })?;

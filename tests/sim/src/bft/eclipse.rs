@@ -5,21 +5,21 @@ use crate::client::{self, Clients};
 use crate::cluster::Cluster;
 use std::rc::Rc;
 
-const LATE_NS: u64 = 400_000_000;
+const DELAY_NS: u64 = 400_000_000;
 
 /// Injects the fault. Returns `false` if the victim is itself Byzantine.
-pub fn strike(cluster: &Rc<Cluster>, clients: &Rc<Clients>, victim: usize, seed: u64) -> bool {
-    let honest = (0..cluster.plan.nodes).filter(|node| *node != victim && cluster.plan.lie(*node).is_none());
+pub fn inject(cluster: &Rc<Cluster>, clients: &Rc<Clients>, victim: usize, seed: u64) -> bool {
+    let honest = (0..cluster.plan.nodes).filter(|node| *node != victim && cluster.plan.misbehaviour(*node).is_none());
     let honest: Vec<usize> = honest.collect();
-    if cluster.plan.lie(victim).is_some() {
+    if cluster.plan.misbehaviour(victim).is_some() {
         return false;
     }
     let world = &cluster.world;
     world.spawn(None, client::write_twice(cluster.clone(), clients.clone(), seed, honest[0]));
-    world.spawn(None, client::read_at(cluster.clone(), clients.clone(), seed, victim, LATE_NS));
+    world.spawn(None, client::read_at(cluster.clone(), clients.clone(), seed, victim, DELAY_NS));
     let cluster = cluster.clone();
     let slow = move |ns| honest.iter().for_each(|node| cluster.network.borrow_mut().slow(*node, victim, ns));
-    slow(LATE_NS);
-    world.after(LATE_NS, move || slow(0));
+    slow(DELAY_NS);
+    world.after(DELAY_NS, move || slow(0));
     true
 }

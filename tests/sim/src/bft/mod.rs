@@ -5,13 +5,13 @@ mod eclipse;
 mod old_disk;
 mod operator;
 
-pub use checks::Watch;
-pub use eclipse::strike as eclipse;
-pub use old_disk::strike as put_disk_back;
+pub use checks::BftChecks;
+pub use eclipse::inject as eclipse;
+pub use old_disk::inject as put_disk_back;
 pub use operator::run as operate;
 
 use crate::plan::{Kind, Plan};
-use mareedb_consensusd::bft::byzantine::Lie;
+use mareedb_consensusd::bft::byzantine::Misbehaviour;
 use mareedb_history::Random;
 
 /// Number of validators in a new cluster.
@@ -19,17 +19,17 @@ const NODES: usize = 7;
 
 /// The nodes that may fail arbitrarily. Only these nodes misbehave, lose their disks, or have wrong clocks.
 #[derive(Clone, Debug)]
-pub struct Faulty(Vec<(usize, Option<Lie>)>);
+pub struct Faulty(Vec<(usize, Option<Misbehaviour>)>);
 
 impl Faulty {
     /// Returns a node's Byzantine behaviour, if it has one.
-    pub fn lie(&self, node: usize) -> Option<Lie> {
+    pub fn misbehaviour(&self, node: usize) -> Option<Misbehaviour> {
         self.0.iter().find(|(number, _)| *number == node)?.1
     }
 
     /// Returns whether any node has this Byzantine behaviour.
-    pub fn has_lie(&self, lie: Lie) -> bool {
-        self.0.iter().any(|(_, own)| *own == Some(lie))
+    pub fn has_misbehaviour(&self, misbehaviour: Misbehaviour) -> bool {
+        self.0.iter().any(|(_, own)| *own == Some(misbehaviour))
     }
 
     /// Picks a faulty node at random.
@@ -45,8 +45,8 @@ pub fn plan(seed: u64) -> Plan {
     let raft = Plan::of(seed);
     let first = rng.index(NODES);
     let second = (first + 1 + rng.index(NODES - 1)) % NODES;
-    let one = *rng.pick(&Lie::ALL);
-    let other = if rng.chance(600) { one } else { *rng.pick(&Lie::ALL) };
+    let one = *rng.pick(&Misbehaviour::ALL);
+    let other = if rng.chance(600) { one } else { *rng.pick(&Misbehaviour::ALL) };
     let mut faulty = vec![(first, Some(one)), (second, rng.chance(850).then_some(other))];
     let mut kinds = raft.kinds.clone();
     let needs_leader = [Kind::LateResponses, Kind::AfterElection, Kind::Transfer];
@@ -54,7 +54,7 @@ pub fn plan(seed: u64) -> Plan {
     if kinds.is_empty() {
         kinds = vec![Kind::Node, Kind::Slow, Kind::Partition];
     }
-    if faulty.iter().all(|(_, lie)| *lie == Some(Lie::Behind)) {
+    if faulty.iter().all(|(_, misbehaviour)| *misbehaviour == Some(Misbehaviour::Behind)) {
         kinds.resize(2 * kinds.len(), Kind::Eclipse);
     }
     // Use `OldDisk` without other faults, so that the other nodes remember the votes that the restored node forgets.
@@ -67,7 +67,7 @@ pub fn plan(seed: u64) -> Plan {
     Plan {
         nodes: NODES,
         spares,
-        honest: honest.filter(|_| !raft.calm && !has_old_disk && spares == 0 && rng.chance(60)),
+        honest: honest.filter(|_| !raft.fault_free && !has_old_disk && spares == 0 && rng.chance(60)),
         faulty_s: rng.within(3..10),
         gap_ms: *rng.pick(&[200, 500, 1_500]),
         kinds,

@@ -13,17 +13,17 @@ const SLOW: Duration = Duration::from_millis(700);
 
 /// Copies a node's disk now and restores the copy shortly afterwards. Returns `false` if this fault is already in
 /// progress.
-pub fn strike(cluster: &Rc<Cluster>, number: usize, rng: &mut Random) -> bool {
+pub fn inject(cluster: &Rc<Cluster>, number: usize, rng: &mut Random) -> bool {
     let node = &cluster.nodes[number];
-    let dir = Path::new(&node.first_config.server.data_dir).to_owned();
-    let kept = dir.with_extension("old");
-    if kept.exists() {
+    let dir = Path::new(&node.initial_config.server.data_dir).to_owned();
+    let backup = dir.with_extension("old");
+    if backup.exists() {
         return false;
     }
     let disk = LogDisk::new(0);
     disk.copy_from(&node.disk);
     disk.with(|disk| disk.crash());
-    copy_dir(&dir, &kept);
+    copy_dir(&dir, &backup);
     let (cluster, age) = (cluster.clone(), Duration::from_millis(rng.within(50..600)));
     cluster.world.clone().spawn(None, async move {
         Timer::after(age).await;
@@ -31,7 +31,7 @@ pub fn strike(cluster: &Rc<Cluster>, number: usize, rng: &mut Random) -> bool {
         cluster.kill_node(number, false);
         cluster.nodes[number].disk.copy_from(&disk);
         std::fs::remove_dir_all(&dir).expect("failed to remove the data directory");
-        copy_dir(&kept, &dir);
+        copy_dir(&backup, &dir);
         let slow = |by: Duration| {
             for other in 0..cluster.nodes.len() {
                 cluster.network.borrow_mut().slow(other, number, u64::try_from(by.as_nanos()).expect("the delay fits in a u64"));
@@ -41,7 +41,7 @@ pub fn strike(cluster: &Rc<Cluster>, number: usize, rng: &mut Random) -> bool {
         cluster.power_on(number);
         Timer::after(SLOW).await;
         slow(Duration::ZERO);
-        std::fs::remove_dir_all(&kept).expect("failed to remove the copy of the data directory");
+        std::fs::remove_dir_all(&backup).expect("failed to remove the copy of the data directory");
     });
     true
 }

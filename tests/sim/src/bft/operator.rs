@@ -24,7 +24,7 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     Timer::after(Duration::from_millis(rng.below(cluster.plan.faulty_s * 1_000))).await;
     cluster.power_on(spare);
     while cluster.nodes[spare].gateway.borrow().id().is_none() {
-        for node in (0..spare).filter(|node| faulty.lie(*node).is_none()) {
+        for node in (0..spare).filter(|node| faulty.misbehaviour(*node).is_none()) {
             let request = MembersRequest { by: String::new(), wait_ms: 900, action: action.clone() };
             let _ = gateway::call(&cluster, node, |call| ToConsensus::Members { call, request });
         }

@@ -5,7 +5,7 @@ use super::request::WriteResult;
 use super::routes::range;
 use super::{Client, EPOCH};
 use bytes::Bytes;
-use mareedb_history::{Answer, Call, Consistency, Outcome};
+use mareedb_history::{Response, Call, Consistency, Outcome};
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Item, Op, OpResult, Txn, TxnResult};
 use std::collections::BTreeMap;
 
@@ -15,7 +15,7 @@ const BANK: &str = "bank";
 const KEYS: (&str, &str) = ("bank.", "bank/");
 const ACCOUNTS: [&str; 4] = ["a", "b", "c", "d"];
 /// The initial balance of each account.
-const OPENED_WITH: i64 = 100;
+const OPENING_BALANCE: i64 = 100;
 /// Maximum number of attempts for a transfer whose accounts are modified concurrently.
 const ATTEMPTS: usize = 3;
 
@@ -54,20 +54,20 @@ impl Transfer<'_> {
     fn txn(&self) -> Txn {
         let (from, to) = self.names;
         let unchanged = |item: &Item| CompareTarget::ModRevision(item.mod_revision.0);
-        let look = Op::Get { key: key(from) };
+        let read_payer = Op::Get { key: key(from) };
         Txn {
             compare: vec![compare(from, unchanged(self.from)), compare(to, unchanged(self.to))],
             success: vec![
                 put(from, balance(self.from) - self.amount),
                 put(to, balance(self.to) + self.amount),
-                look.clone(),
+                read_payer.clone(),
             ],
-            failure: vec![look],
+            failure: vec![read_payer],
         }
     }
 
     /// Returns whether the result is valid. A transaction must read its own writes, at its own revision.
-    fn fits(&self, result: &TxnResult) -> bool {
+    fn is_valid_result(&self, result: &TxnResult) -> bool {
         match &result.results[..] {
             [OpResult::Put, OpResult::Put, OpResult::Get { item: Some(item) }] if result.succeeded => {
                 item.mod_revision == result.revision && balance(item) == balance(self.from) - self.amount
@@ -92,19 +92,19 @@ impl Client {
     pub(super) async fn open(&mut self) {
         let txn = Txn {
             compare: vec![compare(ACCOUNTS[0], CompareTarget::Version(0))],
-            success: ACCOUNTS.map(|name| put(name, OPENED_WITH)).into(),
+            success: ACCOUNTS.map(|name| put(name, OPENING_BALANCE)).into(),
             failure: Vec::new(),
         };
         let start_ns = self.cluster.world.now_ns();
         let result = self.send(txn, EPOCH, None).await;
         let outcome = match result {
-            WriteResult::Done(result) => Outcome::Ok(Answer::Written { revision: Some(result.revision.0) }),
-            WriteResult::Refused(why) => Outcome::Failed(why),
-            WriteResult::Unknown(why) => Outcome::Unknown(why),
+            WriteResult::Done(result) => Outcome::Ok(Response::Written { revision: Some(result.revision.0) }),
+            WriteResult::Rejected(reason) => Outcome::Failed(reason),
+            WriteResult::Unknown(reason) => Outcome::Unknown(reason),
         };
         let has_failed = matches!(outcome, Outcome::Failed(_));
         self.clients.opened.set(!has_failed);
-        let accounts = ACCOUNTS.map(|name| (name.to_owned(), OPENED_WITH));
+        let accounts = ACCOUNTS.map(|name| (name.to_owned(), OPENING_BALANCE));
         let call = Call::BankOpen { bank: BANK.into(), accounts: accounts.into() };
         self.record(start_ns, call, outcome);
     }
@@ -118,9 +118,9 @@ impl Client {
         let call = Call::Transfer { bank: BANK.into(), from: names.0.into(), to: names.1.into(), amount };
         let mut outcome = Outcome::Failed("too many conflicts".into());
         for _ in 0..ATTEMPTS {
-            let (done, again) = self.try_transfer(names, amount).await;
-            outcome = done;
-            if !again {
+            let (result, retry) = self.try_transfer(names, amount).await;
+            outcome = result;
+            if !retry {
                 break;
             }
         }
@@ -133,7 +133,7 @@ impl Client {
         let items = match self.scan(start, end).await {
             Ok(items) => items,
             // Nothing was written.
-            Err(why) => return (Outcome::Failed(why), false),
+            Err(reason) => return (Outcome::Failed(reason), false),
         };
         let find = |name| items.iter().find(|item| item.key == key(name));
         let (Some(from), Some(to)) = (find(names.0), find(names.1)) else {
@@ -145,18 +145,18 @@ impl Client {
         let transfer = Transfer { from, to, names, amount };
         let result = match self.send(transfer.txn(), EPOCH, None).await {
             WriteResult::Done(result) => result,
-            WriteResult::Refused(why) => return (Outcome::Failed(why), false),
-            WriteResult::Unknown(why) => return (Outcome::Unknown(why), false),
+            WriteResult::Rejected(reason) => return (Outcome::Failed(reason), false),
+            WriteResult::Unknown(reason) => return (Outcome::Unknown(reason), false),
         };
-        if !transfer.fits(&result) {
-            let what = format!("client{}: a transfer returned an invalid result: {result:?}", self.number);
-            self.cluster.violated("TXN-1", what);
+        if !transfer.is_valid_result(&result) {
+            let message = format!("client{}: a transfer returned an invalid result: {result:?}", self.number);
+            self.cluster.report_violation("TXN-1", message);
         }
         if !result.succeeded {
             return (Outcome::Failed("the accounts were modified concurrently".into()), true);
         }
         let revision = Some(result.revision.0);
-        (Outcome::Ok(Answer::Written { revision }), false)
+        (Outcome::Ok(Response::Written { revision }), false)
     }
 
     /// Reads all accounts at one revision.
@@ -177,9 +177,9 @@ impl Client {
                 // A probe may have written a key between the accounts.
                 let is_account = |item: &&Item| ACCOUNTS.iter().any(|name| item.key == key(name));
                 let balances: BTreeMap<String, i64> = items.iter().filter(is_account).map(named).collect();
-                Outcome::Ok(Answer::Accounts { balances })
+                Outcome::Ok(Response::Accounts { balances })
             }
-            Err(why) => Outcome::Unknown(why),
+            Err(reason) => Outcome::Unknown(reason),
         };
         let call = Call::BankRead { bank: BANK.into(), consistency };
         self.record(start_ns, call, outcome);
@@ -207,14 +207,14 @@ mod tests {
     fn txn_1_a_transaction_reads_what_it_wrote_at_its_revision() {
         let (from, to) = (item("a", 100, 5), item("b", 50, 7));
         let transfer = Transfer { from: &from, to: &to, names: ("a", "b"), amount: 30 };
-        let answer = |succeeded, results| TxnResult { succeeded, revision: Revision(9), results };
+        let response = |succeeded, results| TxnResult { succeeded, revision: Revision(9), results };
         let read = |item| OpResult::Get { item: Some(item) };
-        let wrote = |item| answer(true, vec![OpResult::Put, OpResult::Put, read(item)]);
-        assert!(transfer.fits(&wrote(item("a", 70, 9))));
-        assert!(!transfer.fits(&wrote(item("a", 100, 9))), "the transaction must read its own write");
-        assert!(!transfer.fits(&wrote(item("a", 70, 8))), "the read and the write must have the same revision");
-        assert!(transfer.fits(&answer(false, vec![read(item("a", 100, 6))])));
+        let wrote = |item| response(true, vec![OpResult::Put, OpResult::Put, read(item)]);
+        assert!(transfer.is_valid_result(&wrote(item("a", 70, 9))));
+        assert!(!transfer.is_valid_result(&wrote(item("a", 100, 9))), "the transaction must read its own write");
+        assert!(!transfer.is_valid_result(&wrote(item("a", 70, 8))), "the read and the write must have the same revision");
+        assert!(transfer.is_valid_result(&response(false, vec![read(item("a", 100, 6))])));
         let both = vec![OpResult::Put, OpResult::Put, read(item("a", 70, 9))];
-        assert!(!transfer.fits(&answer(false, both)), "a failed transaction must not write");
+        assert!(!transfer.is_valid_result(&response(false, both)), "a failed transaction must not write");
     }
 }

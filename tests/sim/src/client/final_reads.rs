@@ -1,55 +1,55 @@
 //! Reads all keys at the end of a run, after the replicas have converged. This exposes writes that were lost or applied
 //! twice late in the run.
 
-use super::{AT_BORDER, COUNTER, Client, Clients, LAST, ONCE, STRAY, get, value_and_revision};
+use super::{PROBE_SUFFIX, COUNTER, Client, Clients, FINAL_READER, ONCE, STRAY, get, value_and_revision};
 use crate::cluster::Cluster;
-use mareedb_consensusd::bft::byzantine::INVENTED;
-use mareedb_history::{Answer, Call, Consistency, Object, Outcome};
+use mareedb_consensusd::bft::byzantine::FORGED_KEY;
+use mareedb_history::{Response, Call, Consistency, Object, Outcome};
 use mareedb_ipc::wire::lasting::command::Item;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 
 /// Reads every key that appears in the history.
 pub async fn read_all(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64) {
-    let mut client = Client::new(cluster, clients.clone(), seed, LAST);
+    let mut client = Client::new(cluster, clients.clone(), seed, FINAL_READER);
     let mut keys: BTreeSet<String> = BTreeSet::from([STRAY.to_owned(), COUNTER.to_owned()]);
-    keys.extend(client.cluster.plan.bft.as_ref().map(|_| INVENTED.to_owned()));
+    keys.extend(client.cluster.plan.bft.as_ref().map(|_| FORGED_KEY.to_owned()));
     for operation in client.cluster.history.borrow().iter() {
         if let Object::Register(key) = operation.call.object() {
             keys.insert(key.to_owned());
         }
     }
     for key in keys {
-        client.read_finally(&key).await;
+        client.final_read(&key).await;
     }
     if client.is_partitioned() {
-        client.learn_borders();
+        client.refresh_routes();
     }
     if clients.opened.get() {
         client.accounts(Consistency::Linearizable).await;
     }
-    clients.read.set(true);
+    clients.final_reads_done.set(true);
 }
 
 /// Returns the violation that a key's final state proves, regardless of the responses that clients received.
 fn violation(key: &str, item: &Item) -> Option<(&'static str, String)> {
     if key == STRAY {
-        let what = "a write with the wrong range epoch took effect".to_owned();
-        return Some(("EPOCH", what));
+        let message = "a write with the wrong range epoch took effect".to_owned();
+        return Some(("EPOCH", message));
     }
-    if key == INVENTED {
+    if key == FORGED_KEY {
         return Some(("INVENTED", "a Byzantine node forged a write from another node".into()));
     }
     // These keys are written once and never deleted.
-    if key.starts_with(ONCE) && !key.ends_with(AT_BORDER) && item.version != 1 {
-        let what = format!("the write of {key} with an idempotency key took effect {} times", item.version);
-        return Some(("ONCE-1", what));
+    if key.starts_with(ONCE) && !key.ends_with(PROBE_SUFFIX) && item.version != 1 {
+        let message = format!("the write of {key} with an idempotency key took effect {} times", item.version);
+        return Some(("ONCE-1", message));
     }
     None
 }
 
 impl Client {
-    async fn read_finally(&mut self, key: &str) {
+    async fn final_read(&mut self, key: &str) {
         let start_ns = self.cluster.world.now_ns();
         let items = loop {
             // No timeout is needed here, because the run has a deadline for all final reads.
@@ -57,21 +57,21 @@ impl Client {
                 break items;
             }
         };
-        if let Some((id, what)) = items.first().and_then(|item| violation(key, item)) {
-            self.cluster.violated(id, what);
+        if let Some((id, message)) = items.first().and_then(|item| violation(key, item)) {
+            self.cluster.report_violation(id, message);
         }
         let (value, revision) = value_and_revision(items);
         let consistency = Consistency::Linearizable;
-        let (call, answer) = if key == COUNTER {
+        let (call, response) = if key == COUNTER {
             let value = value.map_or(0, |text| text.parse().unwrap_or(0));
             let counter = key.to_owned();
             let call = Call::CounterRead { counter, consistency };
-            (call, Answer::Count { value })
+            (call, Response::Count { value })
         } else {
             let key = key.to_owned();
-            (Call::Get { key, consistency }, Answer::Value { value, revision })
+            (Call::Get { key, consistency }, Response::Value { value, revision })
         };
-        self.record(start_ns, call, Outcome::Ok(answer));
+        self.record(start_ns, call, Outcome::Ok(response));
     }
 }
 
@@ -81,7 +81,7 @@ mod tests {
     use mareedb_ipc::wire::Revision;
 
     #[test]
-    fn a_repeated_or_forbidden_write_shows_in_its_key() {
+    fn final_state_reveals_duplicate_and_forbidden_writes() {
         let item = |version| Item {
             key: "any".into(),
             value: "any".into(),

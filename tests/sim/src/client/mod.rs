@@ -17,7 +17,7 @@ pub use final_reads::read_all;
 use crate::cluster::Cluster;
 use bytes::Bytes;
 use mareedb_history::Random;
-use mareedb_history::{Answer, Call, Consistency, Operation, Outcome};
+use mareedb_history::{Response, Call, Consistency, Operation, Outcome};
 use mareedb_ipc::wire::lasting::command::{IdempotencyKey, Item, Op, Txn};
 use mareedb_ipc::wire::lasting::forwarded::Query;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId, Revision};
@@ -32,20 +32,20 @@ use std::time::Duration;
 use txn::{outcome_of, txn_of};
 
 /// Total number of times that a write with an idempotency key is sent.
-const REPEATS: usize = 3;
+const IDEMPOTENT_SENDS: usize = 3;
 /// Maximum pause before a write with an idempotency key is resent, in milliseconds.
-const REPEAT_PAUSE_MS: u64 = 4_000;
+const RESEND_PAUSE_MS: u64 = 4_000;
 /// The key prefix for writes with an idempotency key. Each key's version counts how often its write took effect.
 const ONCE: &str = "once.";
 const COUNTER: &str = "counter";
 /// The key that only commands with a stale epoch write.
 const STRAY: &str = "stray";
 /// The suffix that turns a partition boundary into the partition's probe key. No other key sorts between the two.
-const AT_BORDER: char = ' ';
+const PROBE_SUFFIX: char = ' ';
 /// The id of the client that writes after the faults have ended.
 pub const PROBE: usize = 99;
 /// The id of the client that writes while no node can connect to the leader.
-pub const PROBE_PAST: usize = 97;
+pub const PROBE_UNREACHABLE: usize = 97;
 /// The id of the client that writes while the leader is isolated.
 const WRITER: usize = 96;
 /// The id of the client that reads from the isolated leader.
@@ -53,20 +53,20 @@ const READER: usize = 95;
 /// The first process number in the history for `WRITER` and `READER` clients.
 const TEMPORARY: u64 = 1_000;
 /// The id of the client that performs the final reads.
-const LAST: usize = 98;
+const FINAL_READER: usize = 98;
 /// The epoch of a range that was never split. For other ranges, only the keys are checked.
 const EPOCH: u64 = 1;
 /// Number of revisions that a client remembers for historical reads.
 const REVISIONS_MAX: usize = 32;
 
 /// Identifies a shared session: a group of clients, their node in BFT mode, and a partition.
-type Sharers = (usize, Option<NodeId>, GroupId);
+type SessionKey = (usize, Option<NodeId>, GroupId);
 
 /// State that the clients share.
 #[derive(Default)]
 pub struct Clients {
     /// Whether the clients should stop starting operations.
-    pub over: Cell<bool>,
+    pub stopping: Cell<bool>,
     /// Number of clients with an operation in progress.
     pub busy: Cell<usize>,
     /// When the last probe was acknowledged, in nanoseconds.
@@ -74,17 +74,17 @@ pub struct Clients {
     /// The next number for a temporary `WRITER` or `READER` client.
     temporary: Cell<u64>,
     /// Whether the final reads have completed.
-    pub read: Cell<bool>,
+    pub final_reads_done: Cell<bool>,
     /// Whether the bank was opened, or may have been.
     opened: Cell<bool>,
 
-    sessions: RefCell<BTreeMap<Sharers, Rc<Session>>>,
+    sessions: RefCell<BTreeMap<SessionKey, Rc<Session>>>,
 }
 
 impl Clients {
-    fn session(&self, sharers: Sharers) -> Rc<Session> {
+    fn session(&self, session_key: SessionKey) -> Rc<Session> {
         let mut sessions = self.sessions.borrow_mut();
-        sessions.entry(sharers).or_insert_with(|| Session::new(sharers.1)).clone()
+        sessions.entry(session_key).or_insert_with(|| Session::new(session_key.1)).clone()
     }
 
     /// Allocates a number for a temporary client, which writes at most two values.
@@ -115,10 +115,10 @@ struct Client {
 /// Runs a client until [`Clients::stopping`] is set.
 pub async fn run(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number: usize) {
     let mut client = Client::new(cluster, clients.clone(), seed, number);
-    while !clients.over.get() {
+    while !clients.stopping.get() {
         let think = client.rng.around(client.cluster.plan.think_ms * 1_000_000);
         Timer::after(Duration::from_nanos(think)).await;
-        if clients.over.get() {
+        if clients.stopping.get() {
             return;
         }
         clients.busy.set(clients.busy.get() + 1);
@@ -152,7 +152,7 @@ pub async fn read_at(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, node
         if let Some(items) = client.read_once(&get("k0", None)).await {
             let (value, revision) = value_and_revision(items);
             let call = Call::Get { key: "k0".into(), consistency: Consistency::Linearizable };
-            let outcome = Outcome::Ok(Answer::Value { value, revision });
+            let outcome = Outcome::Ok(Response::Value { value, revision });
             client.record(start_ns, call, outcome);
         }
         Timer::after(Duration::from_millis(5)).await;
@@ -165,9 +165,9 @@ pub async fn probe(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number
     let mut client = Client::new(cluster, clients.clone(), seed, number);
     client.write_until_acknowledged("probe").await;
     if client.is_partitioned() {
-        client.learn_borders();
-        for border in client.borders() {
-            let key = format!("{}{AT_BORDER}", String::from_utf8_lossy(&border));
+        client.refresh_routes();
+        for boundary in client.boundaries() {
+            let key = format!("{}{PROBE_SUFFIX}", String::from_utf8_lossy(&boundary));
             client.write_until_acknowledged(&key).await;
         }
     }
@@ -177,7 +177,7 @@ pub async fn probe(cluster: Rc<Cluster>, clients: Rc<Clients>, seed: u64, number
 /// Returns the first honest node at or after `from`. An ordinary client trusts the node that it connects to.
 fn trusted_node(cluster: &Cluster, from: usize) -> usize {
     let mut nodes = (0..cluster.nodes.len()).cycle().skip(from);
-    nodes.find(|node| cluster.plan.lie(*node).is_none()).expect("at least one node is honest")
+    nodes.find(|node| cluster.plan.misbehaviour(*node).is_none()).expect("at least one node is honest")
 }
 
 fn get(key: &str, revision: Option<u64>) -> Query {
@@ -220,30 +220,30 @@ impl Client {
         if self.number == 0 && !self.clients.opened.get() {
             return self.open().await;
         }
-        let which = self.rng.index(self.cluster.plan.keys);
+        let key_index = self.rng.index(self.cluster.plan.keys);
         match self.rng.below(100) {
-            0..2 if self.is_partitioned() => self.learn_borders(),
+            0..2 if self.is_partitioned() => self.refresh_routes(),
             0..2 => self.write_with_stale_epoch().await,
             2..10 => self.increment().await,
-            10..14 => self.repeat_write().await,
+            10..14 => self.idempotent_write().await,
             14..22 => self.bank().await,
-            22..50 => self.get(which, Consistency::Linearizable).await,
-            50..54 => self.get(which, Consistency::Stale).await,
+            22..50 => self.get(key_index, Consistency::Linearizable).await,
+            50..54 => self.get(key_index, Consistency::Stale).await,
             54..59 => {
                 let consistency = self.past_revision();
-                self.get(which, consistency).await;
+                self.get(key_index, consistency).await;
             }
-            59 => self.write_through_paused_gateway(which).await,
-            draw => self.put(which, draw).await,
+            59 => self.write_through_paused_gateway(key_index).await,
+            roll => self.put(key_index, roll).await,
         }
     }
 
-    async fn put(&mut self, which: usize, draw: u64) {
-        let key = format!("k{which}");
-        let call = match draw {
+    async fn put(&mut self, key_index: usize, roll: u64) {
+        let key = format!("k{key_index}");
+        let call = match roll {
             ..80 => Call::Put { key, value: self.value() },
             80..85 => Call::Delete { key },
-            _ => Call::CompareAndSwap { key, expected: self.known[which].clone(), new: self.value() },
+            _ => Call::CompareAndSwap { key, expected: self.known[key_index].clone(), new: self.value() },
         };
         let start_ns = self.cluster.world.now_ns();
         let outcome = self.change(&call).await;
@@ -277,8 +277,8 @@ impl Client {
         Consistency::At(revision - u64::from(self.rng.chance(300)))
     }
 
-    async fn get(&mut self, which: usize, consistency: Consistency) {
-        let key = format!("k{which}");
+    async fn get(&mut self, key_index: usize, consistency: Consistency) {
+        let key = format!("k{key_index}");
         let start_ns = self.cluster.world.now_ns();
         let at = match consistency {
             Consistency::At(revision) => Some(revision),
@@ -292,11 +292,11 @@ impl Client {
             Ok(items) => {
                 let (value, revision) = value_and_revision(items);
                 if consistency == Consistency::Linearizable {
-                    self.known[which].clone_from(&value);
+                    self.known[key_index].clone_from(&value);
                 }
-                Outcome::Ok(Answer::Value { value, revision })
+                Outcome::Ok(Response::Value { value, revision })
             }
-            Err(why) => Outcome::Unknown(why),
+            Err(reason) => Outcome::Unknown(reason),
         };
         self.record(start_ns, Call::Get { key, consistency }, outcome);
     }
@@ -318,7 +318,7 @@ impl Client {
             outcome,
         };
         let read = match operation.outcome {
-            Outcome::Ok(Answer::Value { revision, .. }) => revision,
+            Outcome::Ok(Response::Value { revision, .. }) => revision,
             _ => None,
         };
         if let Some(revision) = operation.write_revision().or(read) {
@@ -349,17 +349,17 @@ impl Client {
             let read = match self.read(&get(COUNTER, None)).await {
                 Ok(items) => value_and_revision(items).0,
                 // Nothing was written.
-                Err(why) => break Outcome::Failed(why),
+                Err(reason) => break Outcome::Failed(reason),
             };
             let value = read.as_ref().map_or(0, |text| text.parse().unwrap_or(0)) + 1_u64;
             let swap = Call::CompareAndSwap { key: COUNTER.into(), expected: read, new: value.to_string() };
             match self.send(txn_of(&swap), EPOCH, None).await {
                 WriteResult::Done(result) if result.succeeded => {
-                    break Outcome::Ok(Answer::Incremented { value: Some(value), revision: Some(result.revision.0) });
+                    break Outcome::Ok(Response::Incremented { value: Some(value), revision: Some(result.revision.0) });
                 }
                 WriteResult::Done(_) => {}
-                WriteResult::Refused(why) => break Outcome::Failed(why),
-                WriteResult::Unknown(why) => break Outcome::Unknown(why),
+                WriteResult::Rejected(reason) => break Outcome::Failed(reason),
+                WriteResult::Unknown(reason) => break Outcome::Unknown(reason),
             }
         };
         self.record(start_ns, call, outcome);
@@ -367,15 +367,15 @@ impl Client {
 
     /// Sends a write with an idempotency key several times, as separate requests. All replies must be equal, and the
     /// key's version reveals how often the write took effect. The history records a single operation.
-    async fn repeat_write(&mut self) {
+    async fn idempotent_write(&mut self) {
         let value = self.value();
         let number = format!("{}.{}", self.number, self.values);
         let call = Call::Put { key: format!("{ONCE}{number}"), value };
         let key = IdempotencyKey { key: number, fingerprint: 1 };
         let start_ns = self.cluster.world.now_ns();
         let mut first = None;
-        let mut unanswered = Outcome::Failed("every attempt was rejected".into());
-        for _ in 0..REPEATS {
+        let mut fallback = Outcome::Failed("every attempt was rejected".into());
+        for _ in 0..IDEMPOTENT_SENDS {
             match (self.send(txn_of(&call), EPOCH, Some(&key)).await, &first) {
                 (WriteResult::Done(result), None) => {
                     first = Some(result.clone());
@@ -383,21 +383,21 @@ impl Client {
                     self.record(start_ns, call.clone(), outcome);
                 }
                 (WriteResult::Done(result), Some(first)) if *first != result => {
-                    let what = format!("client{}: an idempotent write returned {first:?}, then {result:?}", self.number);
-                    self.cluster.violated("ONCE-1", what);
+                    let message = format!("client{}: an idempotent write returned {first:?}, then {result:?}", self.number);
+                    self.cluster.report_violation("ONCE-1", message);
                 }
-                (WriteResult::Unknown(why), _) => unanswered = Outcome::Unknown(why),
-                (WriteResult::Done(_) | WriteResult::Refused(_), _) => {}
+                (WriteResult::Unknown(reason), _) => fallback = Outcome::Unknown(reason),
+                (WriteResult::Done(_) | WriteResult::Rejected(_), _) => {}
             }
-            let pause = self.rng.below(REPEAT_PAUSE_MS);
+            let pause = self.rng.below(RESEND_PAUSE_MS);
             Timer::after(Duration::from_millis(pause)).await;
             // Without a refresh, the same partition would respond again, even after a split.
             if self.is_partitioned() && self.rng.chance(700) {
-                self.learn_borders();
+                self.refresh_routes();
             }
         }
         if first.is_none() {
-            self.record(start_ns, call, unanswered);
+            self.record(start_ns, call, fallback);
         }
     }
 
@@ -408,8 +408,8 @@ impl Client {
             ..Txn::default()
         };
         if let WriteResult::Done(_) = self.send(txn, EPOCH + 1, None).await {
-            let what = "a write with the wrong range epoch was executed".to_owned();
-            self.cluster.violated("EPOCH", what);
+            let message = "a write with the wrong range epoch was executed".to_owned();
+            self.cluster.report_violation("EPOCH", message);
         }
     }
 }

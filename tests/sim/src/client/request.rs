@@ -4,7 +4,7 @@ use super::{Client, EPOCH, trusted_node};
 use crate::gateway;
 use bytes::Bytes;
 use futures::future::{Either, select};
-use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus, Until};
+use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus, Deadline};
 use mareedb_ipc::wire::lasting::command::{Command, IdempotencyKey, Item, Outcome, Txn, TxnResult, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
 use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
@@ -14,15 +14,15 @@ use std::time::Duration;
 
 /// How long a client waits for a reply. This is often shorter than an election, so the client of an isolated leader
 /// tries other nodes while that node still believes that it leads.
-const PATIENCE_MS: std::ops::Range<u64> = 150..1_500;
+const REPLY_TIMEOUT_MS: std::ops::Range<u64> = 150..1_500;
 
 /// The time within which a command must be proposed, as in gatewayd.
-pub(super) const GOOD_FOR: Duration = Duration::from_secs(1);
+pub(super) const PROPOSAL_TTL: Duration = Duration::from_secs(1);
 
 /// How long a client normally retries before it gives up.
-const LONG_MS: std::ops::Range<u64> = 2_000..15_000;
+const LONG_DEADLINE_MS: std::ops::Range<u64> = 2_000..15_000;
 /// How long a client with a short deadline retries before it gives up.
-const SOON_MS: std::ops::Range<u64> = 10..1_000;
+const SHORT_DEADLINE_MS: std::ops::Range<u64> = 10..1_000;
 
 /// Maximum number of attempts for a write that partitions reject because of a split.
 const ROUTES_MAX: usize = 20;
@@ -42,7 +42,7 @@ fn first_key(query: &Query) -> &[u8] {
 pub(super) enum WriteResult {
     Done(TxnResult),
     /// The command had no effect and never will.
-    Refused(String),
+    Rejected(String),
     /// The command may have taken effect, or may still do so.
     Unknown(String),
 }
@@ -61,13 +61,13 @@ pub(super) enum Reply {
 struct Attempts {
     /// Whether any attempt may have reached a log.
     uncertain: bool,
-    refusal: String,
+    rejection: String,
 }
 
 impl Attempts {
-    fn refused(&mut self, error: &ConsensusError) {
+    fn rejected(&mut self, error: &ConsensusError) {
         self.uncertain |= !is_certain(error);
-        self.refusal = error.to_string();
+        self.rejection = error.to_string();
     }
 
     fn lost(&mut self) {
@@ -75,14 +75,14 @@ impl Attempts {
     }
 
     fn unsent(&mut self) {
-        self.refusal = "gatewayd is not running".into();
+        self.rejection = "gatewayd is not running".into();
     }
 
-    fn given_up(self) -> WriteResult {
+    fn into_result(self) -> WriteResult {
         if self.uncertain {
             WriteResult::Unknown("timed out".into())
         } else {
-            WriteResult::Refused(self.refusal)
+            WriteResult::Rejected(self.rejection)
         }
     }
 }
@@ -116,17 +116,17 @@ impl Client {
         let first = txn.ops().find_map(|op| Some(op.keys()?.0.clone())).unwrap_or_default();
         for _ in 0..ROUTES_MAX {
             if !txn.is_within(&self.route(&first)) {
-                return WriteResult::Refused("the transaction spans partitions".into());
+                return WriteResult::Rejected("the transaction spans partitions".into());
             }
             match self.send_in_session(txn.clone(), EPOCH, key).await {
-                WriteResult::Refused(why) if why == WRONG_EPOCH => {
+                WriteResult::Rejected(reason) if reason == WRONG_EPOCH => {
                     self.pause().await;
-                    self.learn_borders();
+                    self.refresh_routes();
                 }
                 result => return result,
             }
         }
-        WriteResult::Refused(WRONG_EPOCH.into())
+        WriteResult::Rejected(WRONG_EPOCH.into())
     }
 
     /// In BFT mode, pins the client to its current node, switches to a session of that node, and returns the node's id.
@@ -141,7 +141,7 @@ impl Client {
 
     async fn send_in_session(&mut self, txn: Txn, epoch: u64, key: Option<&IdempotencyKey>) -> WriteResult {
         if !self.open_session().await {
-            return WriteResult::Refused("failed to open a session".into());
+            return WriteResult::Rejected("failed to open a session".into());
         }
         let session = self.session.clone();
         let origin = session.begin();
@@ -150,17 +150,17 @@ impl Client {
         session.settle(origin);
         match outcome {
             Ok(Outcome::Done(result)) => WriteResult::Done(result),
-            Ok(Outcome::WrongEpoch { .. }) => WriteResult::Refused(WRONG_EPOCH.into()),
+            Ok(Outcome::WrongEpoch { .. }) => WriteResult::Rejected(WRONG_EPOCH.into()),
             Ok(Outcome::SessionUnknown) => {
                 // A run is too short for an idle session to expire.
-                session.forgotten(origin.session);
-                let what = format!("client{}: the group has lost the client's session", self.number);
-                self.cluster.violated("ONCE-1", what);
+                session.replace_unknown(origin.session);
+                let message = format!("client{}: the group has lost the client's session", self.number);
+                self.cluster.report_violation("ONCE-1", message);
                 WriteResult::Unknown("unknown session".into())
             }
             Ok(other) => {
-                let what = format!("client{} got an unexpected outcome: {other:?}", self.number);
-                self.cluster.violated("ANSWER", what);
+                let message = format!("client{} got an unexpected outcome: {other:?}", self.number);
+                self.cluster.report_violation("ANSWER", message);
                 WriteResult::Unknown("unexpected outcome".into())
             }
             Err(result) => result,
@@ -183,7 +183,7 @@ impl Client {
         });
         let open = matches!(self.propose(command).await, Ok(Outcome::SessionOpen));
         if open {
-            session.opened(id);
+            session.mark_open(id);
         }
         open
     }
@@ -191,7 +191,7 @@ impl Client {
     /// Proposes a command until it has an outcome or the client gives up. In the latter case, the command counts as
     /// rejected only if every attempt was rejected.
     pub(super) async fn propose(&mut self, command: Bytes) -> Result<Outcome, WriteResult> {
-        let limit = self.limit();
+        let deadline = self.deadline();
         let mut attempts = Attempts::default();
         loop {
             let now_us = self.cluster.world.up_us_of(self.leader);
@@ -200,14 +200,14 @@ impl Client {
                 call,
                 group,
                 command: command.clone(),
-                until: Until::after(now_us, GOOD_FOR),
+                deadline: Deadline::after(now_us, PROPOSAL_TTL),
             };
             match self.call(propose).await {
                 Reply::Received(FromConsensus::Proposed { result: Ok(bytes), .. }) => {
                     return decode::<Outcome>(&bytes).map_err(|error| WriteResult::Unknown(error.to_string()));
                 }
                 Reply::Received(FromConsensus::Proposed { result: Err(error), .. }) => {
-                    attempts.refused(&error);
+                    attempts.rejected(&error);
                     self.follow_error(&error);
                 }
                 Reply::Unsent => {
@@ -219,8 +219,8 @@ impl Client {
                     self.try_another_node();
                 }
             }
-            if self.cluster.world.now_ns() > limit || self.is_pinned && !attempts.uncertain {
-                return Err(attempts.given_up());
+            if self.cluster.world.now_ns() > deadline || self.is_pinned && !attempts.uncertain {
+                return Err(attempts.into_result());
             }
             self.pause().await;
         }
@@ -233,7 +233,7 @@ impl Client {
 
     /// Performs a linearizable read and returns the full response, including the partition's current revision.
     pub(super) async fn read_page(&mut self, query: &Query) -> Result<ReadResponse, String> {
-        let limit = self.limit();
+        let deadline = self.deadline();
         loop {
             self.route(first_key(query));
             let node = self.leader;
@@ -246,7 +246,7 @@ impl Client {
                 Reply::Received(FromConsensus::ReadIndex { result: Err(error), .. }) => self.follow_error(&error),
                 _ => self.try_another_node(),
             }
-            if self.cluster.world.now_ns() > limit {
+            if self.cluster.world.now_ns() > deadline {
                 return Err("timed out".into());
             }
             self.pause().await;
@@ -264,7 +264,7 @@ impl Client {
             match self.read_now(node, query, min_index)? {
                 Ok(page) => return Some(Ok(page)),
                 Err(error @ ReadError::WrongEpoch { .. }) if self.is_partitioned() => {
-                    self.learn_borders();
+                    self.refresh_routes();
                     // The range may now span more partitions.
                     return matches!(query, Query::Range { .. }).then(|| Err(error.to_string()));
                 }
@@ -278,7 +278,7 @@ impl Client {
                 Err(ReadError::NoReplica(_)) => return None,
                 // A replica that has applied the read index must have reached every revision that a client has seen.
                 Err(error) => {
-                    self.wrong_error(&error);
+                    self.report_unexpected_error(&error);
                     return None;
                 }
             }
@@ -312,7 +312,7 @@ impl Client {
             Some(Err(error @ (ReadError::NoReplica(_) | ReadError::FutureRevision { .. }))) => Err(error.to_string()),
             Some(Err(error)) if self.is_too_old(&error) => Err(error.to_string()),
             Some(Err(error)) => {
-                self.wrong_error(&error);
+                self.report_unexpected_error(&error);
                 Err(error.to_string())
             }
         }
@@ -334,9 +334,9 @@ impl Client {
         (self.cluster.plan.collects || self.cluster.plan.bft.is_some()) && matches!(error, ReadError::Compacted { .. })
     }
 
-    fn wrong_error(&self, error: &ReadError) {
-        let what = format!("client{} got an unexpected error: {error}", self.number);
-        self.cluster.violated("ANSWER", what);
+    fn report_unexpected_error(&self, error: &ReadError) {
+        let message = format!("client{} got an unexpected error: {error}", self.number);
+        self.cluster.report_violation("ANSWER", message);
     }
 
     pub(super) async fn call(&mut self, make: impl FnOnce(u64) -> ToConsensus) -> Reply {
@@ -344,9 +344,9 @@ impl Client {
             return Reply::Unsent;
         };
         // Retrying too soon would saturate a low-bandwidth link.
-        let patience_ms = self.rng.within(PATIENCE_MS) * self.cluster.plan.patience();
-        let patience = Duration::from_millis(patience_ms);
-        match select(reply, Timer::after(patience)).await {
+        let timeout_ms = self.rng.within(REPLY_TIMEOUT_MS) * self.cluster.plan.timeout_factor();
+        let timeout = Duration::from_millis(timeout_ms);
+        match select(reply, Timer::after(timeout)).await {
             Either::Left((Ok(reply), _)) => Reply::Received(reply),
             Either::Left((Err(_), _)) | Either::Right(_) => Reply::Lost,
         }
@@ -354,10 +354,10 @@ impl Client {
 
     /// Picks the time at which the client gives up, in nanoseconds. Some deadlines are short, because only then do
     /// operations fail with every attempt rejected.
-    fn limit(&mut self) -> u64 {
+    fn deadline(&mut self) -> u64 {
         let soon = self.rng.chance(150);
-        let ms = self.rng.within(if soon { SOON_MS } else { LONG_MS });
-        self.cluster.world.now_ns() + ms * self.cluster.plan.patience() * 1_000_000
+        let ms = self.rng.within(if soon { SHORT_DEADLINE_MS } else { LONG_DEADLINE_MS });
+        self.cluster.world.now_ns() + ms * self.cluster.plan.timeout_factor() * 1_000_000
     }
 
     /// Chooses the node for the next call after an error, which may name the leader.
@@ -387,21 +387,21 @@ impl Client {
 mod tests {
     use super::*;
 
-    fn after(what: &[&dyn Fn(&mut Attempts)]) -> bool {
+    fn after(steps: &[&dyn Fn(&mut Attempts)]) -> bool {
         let mut attempts = Attempts::default();
-        for attempt in what {
+        for attempt in steps {
             attempt(&mut attempts);
         }
-        matches!(attempts.given_up(), WriteResult::Refused(_))
+        matches!(attempts.into_result(), WriteResult::Rejected(_))
     }
 
     #[test]
-    fn a_command_counts_as_refused_only_if_no_attempt_may_be_in_a_log() {
+    fn a_command_counts_as_rejected_only_if_no_attempt_may_be_in_a_log() {
         let elsewhere: &dyn Fn(&mut Attempts) =
-            &|attempts| attempts.refused(&ConsensusError::NotLeader { leader: None });
+            &|attempts| attempts.rejected(&ConsensusError::NotLeader { leader: None });
         let unsent: &dyn Fn(&mut Attempts) = &Attempts::unsent;
         let lost: &dyn Fn(&mut Attempts) = &Attempts::lost;
-        let uncertain: &dyn Fn(&mut Attempts) = &|attempts| attempts.refused(&ConsensusError::Uncertain);
+        let uncertain: &dyn Fn(&mut Attempts) = &|attempts| attempts.rejected(&ConsensusError::Uncertain);
         assert!(after(&[elsewhere, unsent, elsewhere]));
         assert!(!after(&[elsewhere, lost, elsewhere]));
         assert!(!after(&[uncertain, elsewhere, unsent]));

@@ -22,7 +22,7 @@ pub(super) struct Routes {
 
 impl Default for Routes {
     fn default() -> Routes {
-        Routes { all: vec![(FIRST_DATA_GROUP, KeyRange::whole())], group: FIRST_DATA_GROUP, leaders: BTreeMap::new() }
+        Routes { all: vec![(FIRST_DATA_GROUP, KeyRange::full())], group: FIRST_DATA_GROUP, leaders: BTreeMap::new() }
     }
 }
 
@@ -37,7 +37,7 @@ impl Client {
     }
 
     /// Refreshes the partition boundaries from the view of the client's current node.
-    pub(super) fn learn_borders(&mut self) {
+    pub(super) fn refresh_routes(&mut self) {
         let gateway = self.cluster.nodes[self.leader].gateway.borrow();
         let all = gateway.view.iter().flat_map(|view| view.partitions());
         let all: Vec<_> = all.map(|it| (it.id, it.range.clone())).collect();
@@ -47,7 +47,7 @@ impl Client {
     }
 
     /// Returns the first key of each partition.
-    pub(super) fn borders(&self) -> Vec<Bytes> {
+    pub(super) fn boundaries(&self) -> Vec<Bytes> {
         self.routes.all.iter().map(|(_, range)| range.start.clone()).collect()
     }
 
@@ -60,8 +60,8 @@ impl Client {
             routes.leaders.insert(routes.group, self.leader);
             routes.group = group;
             self.leader = routes.leaders.get(&group).copied().unwrap_or(self.leader);
-            let sharers = self.number / self.cluster.plan.clients_per_session;
-            self.session = self.clients.session((sharers, None, group));
+            let client_group = self.number / self.cluster.plan.clients_per_session;
+            self.session = self.clients.session((client_group, None, group));
         }
         range
     }

@@ -26,7 +26,7 @@ struct State {
 
 impl State {
     fn new(owner: Option<NodeId>) -> State {
-        let id = RandomId::draw();
+        let id = RandomId::generate();
         State { id: owner.map_or(id, |node| id.owned_by(node)), open: false, last: 0, outstanding: BTreeSet::new() }
     }
 }
@@ -44,13 +44,13 @@ impl Session {
     }
 
     /// Marks the session as open if it still has this id.
-    pub(super) fn opened(&self, id: RandomId) {
+    pub(super) fn mark_open(&self, id: RandomId) {
         let mut state = self.state.borrow_mut();
         state.open |= state.id == id;
     }
 
     /// Replaces a session that the group no longer knows, unless it was already replaced.
-    pub(super) fn forgotten(&self, id: RandomId) {
+    pub(super) fn replace_unknown(&self, id: RandomId) {
         let mut state = self.state.borrow_mut();
         if state.id == id {
             *state = State::new(self.owner);
@@ -95,14 +95,14 @@ mod tests {
     fn a_forgotten_session_is_never_opened_again() {
         let session = Session::new(None);
         let before = session.begin();
-        session.opened(before.session);
+        session.mark_open(before.session);
         assert_eq!(session.unopened(), None);
-        session.forgotten(before.session);
+        session.replace_unknown(before.session);
         let next = session.unopened().expect("a new session should replace the old one");
         assert_ne!(next, before.session);
         // Late replies about the old session change nothing.
-        session.opened(before.session);
-        session.forgotten(before.session);
+        session.mark_open(before.session);
+        session.replace_unknown(before.session);
         session.settle(before);
         assert_eq!(session.unopened(), Some(next));
         assert_eq!((session.begin().sequence, session.begin().low_water), (1, 1));

@@ -2,7 +2,7 @@
 
 use super::request::WriteResult;
 use bytes::Bytes;
-use mareedb_history::{Answer, Call, Outcome};
+use mareedb_history::{Response, Call, Outcome};
 use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Op, OpResult, Txn};
 
 /// Builds the transaction for a single-key write.
@@ -33,15 +33,15 @@ pub(super) fn txn_of(call: &Call) -> Txn {
 pub(super) fn outcome_of(call: &Call, result: WriteResult) -> Outcome {
     let result = match result {
         WriteResult::Done(result) => result,
-        WriteResult::Refused(why) => return Outcome::Failed(why),
-        WriteResult::Unknown(why) => return Outcome::Unknown(why),
+        WriteResult::Rejected(reason) => return Outcome::Failed(reason),
+        WriteResult::Unknown(reason) => return Outcome::Unknown(reason),
     };
     let revision = Some(result.revision.0);
     Outcome::Ok(match call {
         Call::Delete { .. } => {
-            Answer::Deleted { deleted: matches!(result.results[..], [OpResult::Delete { deleted: true }]), revision }
+            Response::Deleted { deleted: matches!(result.results[..], [OpResult::Delete { deleted: true }]), revision }
         }
-        Call::CompareAndSwap { .. } => Answer::Swapped { succeeded: result.succeeded, revision },
-        _ => Answer::Written { revision },
+        Call::CompareAndSwap { .. } => Response::Swapped { succeeded: result.succeeded, revision },
+        _ => Response::Written { revision },
     })
 }

@@ -1,7 +1,7 @@
 //! Tests that invalid or oversized input is rejected or served, and never crashes a daemon.
 
 use super::*;
-use crate::support::peer::{Peer, stranger};
+use crate::support::peer::{Peer, non_member};
 use mareedb_gatewayd::peer::frame::{Call, Reply};
 use mareedb_ipc::wire::lasting::command::{Cause, Command, Rules, encode_command};
 use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
@@ -10,9 +10,9 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId};
 use tokio::net::TcpStream;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn input_that_would_end_a_daemon_is_refused_before_it() {
-    let bed = crate::support::healthy_three().await;
-    let node = &bed.cluster.nodes[0];
+async fn invalid_input_is_rejected_before_it_can_crash_a_daemon() {
+    let testbed = crate::support::healthy_three().await;
+    let node = &testbed.cluster.nodes[0];
     let pids = || ["consensusd", "storaged", "gatewayd"].map(|daemon| node.daemon_pid(daemon));
     let before = pids();
     // Each value in this transaction is within the limit, but their total size is not.
@@ -21,12 +21,12 @@ async fn input_that_would_end_a_daemon_is_refused_before_it() {
     let large = format!(r#"{{"compare":[{compare},{compare}],"success":[{{"get":{{"key":"x"}}}}],"failure":[]}}"#);
     assert_error(&txn(node, &large).await, 413, "VALUE_TOO_LARGE");
     // Use the peer protocol to send an undecodable command, and a command that only a leader may propose.
-    let member = open(&bed.cluster.nodes[1], stranger("stranger")).await.identity;
+    let member = open(&testbed.cluster.nodes[1], non_member("stranger")).await.identity;
     let lead = Command::Lead { node: NodeId(1), cause: Cause::NoLeader, rules: Rules::default() };
     for command in [Bytes::from_static(&[0xff]), encode_command(&lead)] {
         let propose = Call::Propose { group: FIRST_DATA_GROUP, command };
         let reply = open(node, member.clone()).await.call(propose).await.unwrap();
-        assert!(matches!(&reply, Reply::Proposed(Err(ConsensusError::Refused(_)))), "{reply:?}");
+        assert!(matches!(&reply, Reply::Proposed(Err(ConsensusError::Rejected(_)))), "{reply:?}");
     }
     let put = node.client().put("after", b"v").await.unwrap();
     assert_eq!(put.status, 200, "{put:?}");
@@ -40,9 +40,9 @@ async fn open(node: &Node, identity: NodeIdentity) -> Peer<TcpStream> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn many_large_responses_at_once_all_arrive_and_no_daemon_ends() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+async fn concurrent_large_responses_all_arrive_without_crashing_a_daemon() {
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let large = vec![b'v'; 1400 << 10];
     let put = node.client().put("large", &large).await.unwrap();
     assert_eq!(put.status, 200, "{put:?}");

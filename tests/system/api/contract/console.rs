@@ -26,7 +26,7 @@ impl Events {
         let event = format!("event: {name}\n");
         while self.text.matches(&event).count() < count {
             let mut bytes = vec![0; 64 << 10];
-            let read = tokio::time::timeout(PATIENCE, self.stream.read(&mut bytes));
+            let read = tokio::time::timeout(TIMEOUT, self.stream.read(&mut bytes));
             match read.await.expect("an event should arrive every second") {
                 Ok(0) | Err(_) => return None,
                 Ok(read) => self.text += &String::from_utf8_lossy(&bytes[..read]),
@@ -38,16 +38,16 @@ impl Events {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_page_and_the_manual_are_served() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let get = async |path, headers: &[(&str, &str)]| call(node, Method::GET, path, headers, b"").await;
-    let leads = get("/", &[]).await;
-    assert_eq!((leads.status.as_u16(), &leads.headers["location"]), (307, &"/cluster".parse().unwrap()));
+    let redirect = get("/", &[]).await;
+    assert_eq!((redirect.status.as_u16(), &redirect.headers["location"]), (307, &"/cluster".parse().unwrap()));
     let page = get("/cluster", &[]).await;
     assert!(page.body.starts_with(b"<!doctype html>"), "{page:?}");
-    let packed = get("/cluster", &[("accept-encoding", "gzip")]).await;
-    assert_eq!(packed.headers["content-encoding"], "gzip");
-    assert!(packed.body.len() < page.body.len() / 2);
+    let compressed = get("/cluster", &[("accept-encoding", "gzip")]).await;
+    assert_eq!(compressed.headers["content-encoding"], "gzip");
+    assert!(compressed.body.len() < page.body.len() / 2);
     let runbook = get("/docs/runbooks/lost-node.md", &[]).await;
     assert!(runbook.body.starts_with(b"# "), "{runbook:?}");
     assert_error(&get("/docs/../Cargo.toml", &[]).await, 404, "NOT_FOUND");
@@ -56,31 +56,31 @@ async fn the_page_and_the_manual_are_served() {
 
 /// A node reports on all members, and retains its metrics history after its gatewayd is killed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_console_knows_all_nodes_and_outlives_its_gateway() {
-    let bed = crate::support::healthy_three().await;
-    let node = &bed.cluster.nodes[0];
+async fn console_shows_all_nodes_and_survives_a_gateway_restart() {
+    let testbed = crate::support::healthy_three().await;
+    let node = &testbed.cluster.nodes[0];
     for number in 0..30 {
         let put = node.client().put(&format!("orders%2F{number}"), b"paid").await;
         assert_eq!(put.unwrap().status, 200);
     }
-    let overview = async |is: &dyn Fn(&Value) -> bool| {
-        let until = tokio::time::Instant::now() + PATIENCE;
+    let overview = async |condition: &dyn Fn(&Value) -> bool| {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             // The request can fail while gatewayd restarts.
             let overview = node.get_json("/v1/cluster/overview").await;
             if let Ok(overview) = &overview
-                && is(overview)
+                && condition(overview)
             {
                 return overview.clone();
             }
-            assert!(tokio::time::Instant::now() < until, "{overview:?}");
+            assert!(tokio::time::Instant::now() < deadline, "{overview:?}");
         }
     };
-    let all_tell = |overview: &Value| {
+    let all_reported = |overview: &Value| {
         let nodes = overview["nodes"].as_array().unwrap();
         nodes.len() == 3 && nodes.iter().all(|node| node["daemons"].as_array().unwrap().len() == 3)
     };
-    let first = overview(&all_tell).await;
+    let first = overview(&all_reported).await;
     assert_eq!(first["verdict"], "healthy", "{first}");
     assert_eq!(first["spare"]["nodes"], 1, "{first}");
     assert_eq!(first["links"].as_array().unwrap().len(), 6);
@@ -90,31 +90,31 @@ async fn the_console_knows_all_nodes_and_outlives_its_gateway() {
         let counts = points.flat_map(|point| point["write_counts"].as_array().unwrap());
         counts.map(|count| count.as_u64().unwrap()).sum::<u64>()
     };
-    let remembers = async || {
-        let until = tokio::time::Instant::now() + PATIENCE;
+    let await_history = async || {
+        let deadline = tokio::time::Instant::now() + TIMEOUT;
         loop {
             let history = node.get_json("/v1/cluster/history").await.unwrap();
             if writes(&history) >= 30 {
                 return;
             }
-            assert!(tokio::time::Instant::now() < until, "{history}");
+            assert!(tokio::time::Instant::now() < deadline, "{history}");
         }
     };
-    remembers().await;
+    await_history().await;
     let mut events = Events::open(node).await;
     events.wait_for("overview", 2).await.expect("the event stream should stay open");
     let killed = node.signal_daemon("gatewayd", Signal::SIGKILL);
     assert!(killed.is_some());
     assert!(events.wait_for("overview", 99).await.is_none(), "the stream should close when gatewayd is killed");
-    let again = overview(&all_tell).await;
+    let again = overview(&all_reported).await;
     assert_eq!(again["verdict"], "healthy", "{again}");
-    remembers().await;
+    await_history().await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_node_bears_64_viewers_and_their_streams_end_with_it() {
-    let mut bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+async fn node_accepts_64_viewers_and_closes_their_streams_on_shutdown() {
+    let mut testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let mut viewers = Vec::new();
     for _ in 0..64 {
         let mut events = Events::open(node).await;
@@ -125,10 +125,10 @@ async fn a_node_bears_64_viewers_and_their_streams_end_with_it() {
     let full = call(node, Method::GET, "/v1/cluster/events", &[], b"").await;
     assert_error(&full, 429, "OVERLOADED");
     drop(viewers.pop());
-    let began = tokio::time::Instant::now();
-    bed.cluster.nodes[0].signal(Signal::SIGTERM);
-    let code = bed.cluster.nodes[0].await_exit(PATIENCE).unwrap();
+    let start = tokio::time::Instant::now();
+    testbed.cluster.nodes[0].signal(Signal::SIGTERM);
+    let code = testbed.cluster.nodes[0].await_exit(TIMEOUT).unwrap();
     assert_eq!(code, Some(0));
-    assert!(began.elapsed() < Duration::from_secs(4), "open event streams delayed the shutdown");
+    assert!(start.elapsed() < Duration::from_secs(4), "open event streams delayed the shutdown");
     assert!(viewers[0].wait_for("overview", 999).await.is_none());
 }

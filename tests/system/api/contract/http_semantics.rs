@@ -17,11 +17,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
 /// Sends `text` over a new connection, and returns everything received until the node closes it.
-async fn exchange(node: &Node, port: String, text: &str) -> String {
-    let mut stream = TcpStream::connect(port).await.unwrap();
+async fn exchange(node: &Node, addr: String, text: &str) -> String {
+    let mut stream = TcpStream::connect(addr).await.unwrap();
     stream.write_all(text.as_bytes()).await.unwrap();
     let mut response = Vec::new();
-    tokio::time::timeout(PATIENCE, stream.read_to_end(&mut response))
+    tokio::time::timeout(TIMEOUT, stream.read_to_end(&mut response))
         .await
         .unwrap_or_else(|_| panic!("the node did not close the connection: {}", node.log_tail()))
         .unwrap();
@@ -30,8 +30,8 @@ async fn exchange(node: &Node, port: String, text: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn conditional_requests_work_for_reads_and_writes_in_every_form() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let path = "/v1/kv/k";
     let first = call(node, Method::PUT, path, &[("if-match", "*")], b"0").await;
     assert_error(&first, 412, "PRECONDITION_FAILED");
@@ -60,11 +60,11 @@ async fn conditional_requests_work_for_reads_and_writes_in_every_form() {
         }
     }
     // A retry with the same idempotency key gets the original response, although the condition no longer holds.
-    let once = [("if-match", &*both), ("idempotency-key", "list")];
-    let done = call(node, Method::PUT, path, &once, b"3").await;
-    assert_eq!(done.status, 200, "{done:?}");
-    let again = call(node, Method::PUT, path, &once, b"3").await;
-    assert_eq!(again.body, done.body);
+    let idempotent = [("if-match", &*both), ("idempotency-key", "list")];
+    let response = call(node, Method::PUT, path, &idempotent, b"3").await;
+    assert_eq!(response.status, 200, "{response:?}");
+    let again = call(node, Method::PUT, path, &idempotent, b"3").await;
+    assert_eq!(again.body, response.body);
     let late = call(node, Method::PUT, path, &[("if-match", &both)], b"4").await;
     assert_error(&late, 412, "PRECONDITION_FAILED");
     let others = [("if-none-match", &*both)];
@@ -73,9 +73,9 @@ async fn conditional_requests_work_for_reads_and_writes_in_every_form() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn responses_name_the_methods_of_a_path_and_forbid_caching() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+async fn responses_list_allowed_methods_and_forbid_caching() {
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     for (method, path, status, allowed) in [
         (Method::OPTIONS, "/v1/kv/k", 204, "GET,HEAD,PUT,DELETE,OPTIONS"),
         (Method::OPTIONS, "/v1/txn", 204, "POST,OPTIONS"),
@@ -105,26 +105,26 @@ async fn responses_name_the_methods_of_a_path_and_forbid_caching() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn cross_origin_requests_are_refused_unless_the_origin_is_allowed() {
+async fn cross_origin_requests_are_rejected_unless_the_origin_is_allowed() {
     let origin = "https://app.example";
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let cross_origin = [("origin", origin), ("content-type", "text/plain")];
-    let refused = call(node, Method::PUT, "/v1/kv/k", &cross_origin, b"1").await;
-    assert_error(&refused, 403, "FORBIDDEN");
+    let rejected = call(node, Method::PUT, "/v1/kv/k", &cross_origin, b"1").await;
+    assert_error(&rejected, 403, "FORBIDDEN");
     let get = call(node, Method::GET, "/v1/kv/k", &cross_origin, b"").await;
     assert_error(&get, 404, "NOT_FOUND");
     assert!(!get.headers.contains_key("access-control-allow-origin"));
-    drop(bed);
+    drop(testbed);
 
-    let mut bed = super::bed(1, "");
-    let file = &bed.cluster.nodes[0].config;
+    let mut testbed = super::test_cluster(1, "");
+    let file = &testbed.cluster.nodes[0].config;
     let text = std::fs::read_to_string(file).unwrap();
     let allowed = format!("[server]\norigins = [\"{origin}\"]\n");
     std::fs::write(file, text.replacen("[server]\n", &allowed, 1)).unwrap();
-    bed.cluster.start_all().unwrap();
-    bed.cluster.await_healthy(PATIENCE).await.unwrap();
-    let node = &bed.cluster.nodes[0];
+    testbed.cluster.start_all().unwrap();
+    testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
+    let node = &testbed.cluster.nodes[0];
     let put = call(node, Method::PUT, "/v1/kv/k", &cross_origin, b"1").await;
     assert_eq!(put.status, 200, "{put:?}");
     assert_eq!(put.headers["access-control-allow-origin"], origin);
@@ -142,17 +142,17 @@ async fn cross_origin_requests_are_refused_unless_the_origin_is_allowed() {
 /// Reads that wait for a revision do not count as requests in flight.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn reads_that_wait_for_a_revision_do_not_block_others() {
-    let bed = healthy(bed(1, "[limits]\nrequests_in_flight_max = 8\n")).await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = healthy(test_cluster(1, "[limits]\nrequests_in_flight_max = 8\n")).await;
+    let node = &testbed.cluster.nodes[0];
     let put = call(node, Method::PUT, "/v1/kv/k", &[], b"1").await.json();
     let newest: u64 = put["revision"].as_str().unwrap().parse().unwrap();
-    let never = format!("/v1/kv/k?consistency=stale&timeout_ms=3000&revision={}", newest << 1);
+    let future_read = format!("/v1/kv/k?consistency=stale&timeout_ms=3000&revision={}", newest << 1);
     let mut waits = Vec::new();
     for _ in 0..8 {
-        let (mut client, never) = (node.client(), never.clone());
+        let (mut client, future_read) = (node.client(), future_read.clone());
         waits.push(tokio::spawn(async move {
             loop {
-                let response = client.request(Method::GET, &never, &[], Bytes::new(), PATIENCE);
+                let response = client.request(Method::GET, &future_read, &[], Bytes::new(), TIMEOUT);
                 let response = response.await.unwrap();
                 // A read briefly counts as in flight, until the node knows that it has to wait.
                 if response.status != 429 {
@@ -161,13 +161,13 @@ async fn reads_that_wait_for_a_revision_do_not_block_others() {
             }
         }));
     }
-    let (began, mut served, mut refused) = (Instant::now(), 0, 0);
-    while began.elapsed() < Duration::from_secs(1) {
+    let (start, mut served, mut rejected) = (Instant::now(), 0, 0);
+    while start.elapsed() < Duration::from_secs(1) {
         let get = call(node, Method::GET, "/v1/kv/k", &[], b"").await;
         served += u32::from(get.status == 200);
-        refused += u32::from(get.status == 429);
+        rejected += u32::from(get.status == 429);
     }
-    assert!(served > 50 && refused < served / 10, "{served} served, {refused} rejected");
+    assert!(served > 50 && rejected < served / 10, "{served} served, {rejected} rejected");
     for wait in waits {
         let response = wait.await.unwrap();
         assert_error(&response, 503, "NOT_READY");
@@ -204,22 +204,22 @@ async fn raw_grpc_call(node: &Node, path: &str, headers: &[(&str, &str)], messag
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_accepts_compressed_messages_and_the_clients_deadline() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let put = PutRequest { key: "k".into(), value: vec![b'v'; 100_000].into(), ..PutRequest::default() };
     let mut gzip = GzEncoder::new(Vec::new(), Compression::default());
     gzip.write_all(&put.encode_to_vec()).unwrap();
-    let (packed, encoding) = (gzip.finish().unwrap(), [("grpc-encoding", "gzip")]);
-    let (metadata, _) = raw_grpc_call(node, "/mareedb.v1.Kv/Put", &encoding, &packed).await;
+    let (compressed, encoding) = (gzip.finish().unwrap(), [("grpc-encoding", "gzip")]);
+    let (metadata, _) = raw_grpc_call(node, "/mareedb.v1.Kv/Put", &encoding, &compressed).await;
     assert_eq!(metadata["grpc-status"], "0", "{metadata:?}");
     let get = GetRequest { key: "k".into(), ..GetRequest::default() };
     let (_, read) = raw_grpc_call(node, "/mareedb.v1.Kv/Get", &[], &get.encode_to_vec()).await;
     let read = GetResponse::decode(read).unwrap();
     assert_eq!(read.item.unwrap().value, put.value);
-    let never = GetRequest { revision: u64::MAX >> 1, consistency: mareedb_api::v1::Consistency::Stale.into(), ..get };
-    let (began, soon) = (Instant::now(), [("grpc-timeout", "400m")]);
-    let (metadata, _) = raw_grpc_call(node, "/mareedb.v1.Kv/Get", &soon, &never.encode_to_vec()).await;
-    assert!(began.elapsed() < Duration::from_secs(4), "the node ignored the client's deadline");
+    let future_read = GetRequest { revision: u64::MAX >> 1, consistency: mareedb_api::v1::Consistency::Stale.into(), ..get };
+    let (start, short_timeout) = (Instant::now(), [("grpc-timeout", "400m")]);
+    let (metadata, _) = raw_grpc_call(node, "/mareedb.v1.Kv/Get", &short_timeout, &future_read.encode_to_vec()).await;
+    assert!(start.elapsed() < Duration::from_secs(4), "the node ignored the client's deadline");
     assert_eq!(metadata["mareedb-error-code"], "NOT_READY", "{metadata:?}");
     assert_eq!(metadata["mareedb-error-retryable"], "true");
 }
@@ -227,25 +227,25 @@ async fn grpc_accepts_compressed_messages_and_the_clients_deadline() {
 /// A load balancer must see that the node is not ready before connections are refused.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stopping_node_is_not_ready_but_still_serves_while_its_readiness_is_polled() {
-    let mut bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
-    let mut kept = node.client();
-    assert_eq!(kept.put("k", b"1").await.unwrap().status, 200);
+    let mut testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
+    let mut persistent_client = node.client();
+    assert_eq!(persistent_client.put("k", b"1").await.unwrap().status, 200);
     let ready = async || call(node, Method::GET, "/readyz", &[], b"").await.status;
     assert_eq!(ready().await, 200);
     // A second request some time after the first counts as polling.
     tokio::time::sleep(Duration::from_millis(600)).await;
     assert_eq!(ready().await, 200);
     node.signal(Signal::SIGTERM);
-    let began = Instant::now();
+    let start = Instant::now();
     while ready().await == 200 {
-        assert!(began.elapsed() < PATIENCE, "/readyz still reports ready after SIGTERM");
+        assert!(start.elapsed() < TIMEOUT, "/readyz still reports ready after SIGTERM");
     }
-    let put = kept.put("k", b"2").await.unwrap();
+    let put = persistent_client.put("k", b"2").await.unwrap();
     assert_eq!(put.status, 200, "{put:?}");
     assert_eq!(put.headers["connection"], "close");
-    let node = &mut bed.cluster.nodes[0];
-    assert_eq!(node.await_exit(PATIENCE).unwrap(), Some(0));
-    let took = began.elapsed();
-    assert!(took > Duration::from_secs(4), "the node exited after only {took:?}");
+    let node = &mut testbed.cluster.nodes[0];
+    assert_eq!(node.await_exit(TIMEOUT).unwrap(), Some(0));
+    let elapsed = start.elapsed();
+    assert!(elapsed > Duration::from_secs(4), "the node exited after only {elapsed:?}");
 }

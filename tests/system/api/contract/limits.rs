@@ -11,8 +11,8 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tonic::transport::{Channel, Endpoint};
 
-async fn node_with(config: &str) -> Bed {
-    healthy(bed(1, config)).await
+async fn node_with(config: &str) -> TestCluster {
+    healthy(test_cluster(1, config)).await
 }
 
 fn message(response: &Response) -> String {
@@ -38,8 +38,8 @@ async fn read_some(stream: &mut TcpStream, within: Duration) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_transaction_whose_response_cannot_be_encoded_reports_whether_it_was_applied() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let put = call(node, Method::PUT, "/v1/kv/%FF?encoding=utf8", &[], b"1").await;
     assert_error(&put, 400, "BAD_REQUEST");
     let get = call(node, Method::GET, "/v1/kv/%FF", &[], b"").await;
@@ -62,9 +62,9 @@ async fn a_transaction_whose_response_cannot_be_encoded_reports_whether_it_was_a
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn errors_name_the_field_of_the_request_and_the_key() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
-    let (long, beyond) = ("k".repeat(4097), "k".repeat(32_002));
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
+    let (long, oversized_bound) = ("k".repeat(4097), "k".repeat(32_002));
     let get = r#"{"get":{"key":"a"}}"#;
     for (body, code, field) in [
         (
@@ -73,7 +73,7 @@ async fn errors_name_the_field_of_the_request_and_the_key() {
             "success[1].put.key",
         ),
         (
-            format!(r#"{{"failure":[{get},{get},{{"range":{{"end":"{beyond}"}}}}]}}"#),
+            format!(r#"{{"failure":[{get},{get},{{"range":{{"end":"{oversized_bound}"}}}}]}}"#),
             "KEY_TOO_LARGE",
             "the end of failure[2].range",
         ),
@@ -107,9 +107,9 @@ async fn errors_name_the_field_of_the_request_and_the_key() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn every_request_takes_a_timeout_and_an_encoding() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+async fn every_request_accepts_a_timeout_and_an_encoding() {
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let put = call(node, Method::PUT, "/v1/kv/a", &[], b"1").await;
     assert_eq!(put.status, 200, "{put:?}");
     for (method, path) in [
@@ -135,8 +135,8 @@ async fn every_request_takes_a_timeout_and_an_encoding() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_stale_read_of_a_future_revision_is_retryable() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let path = format!("/v1/kv/a?revision={}&timeout_ms=200", u64::MAX);
     let fresh = call(node, Method::GET, &path, &[], b"").await;
     assert_error(&fresh, 400, "BAD_REQUEST");
@@ -153,8 +153,8 @@ async fn a_stale_read_of_a_future_revision_is_retryable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_scan_continues_after_the_longest_key_and_waits_for_a_slow_reader() {
-    let bed = node_with("[limits]\npage_items_max = 1\n").await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = node_with("[limits]\npage_items_max = 1\n").await;
+    let node = &testbed.cluster.nodes[0];
     let longest = "k".repeat(4096);
     let value = vec![b'v'; 1 << 20];
     let keys = ["a", &longest, "l", "m", "n", "o", "p", "q"];
@@ -210,20 +210,20 @@ async fn pages_read(node: &Node) -> u64 {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn idle_connections_do_not_block_others_and_are_closed() {
-    let bed = node_with("[limits]\nconnections_max = 3\n").await;
-    let node = &bed.cluster.nodes[0];
-    let mut silent = Vec::new();
+    let testbed = node_with("[limits]\nconnections_max = 3\n").await;
+    let node = &testbed.cluster.nodes[0];
+    let mut idle = Vec::new();
     for bytes in [&b""[..], b"GET", b"PRI * HTTP/2.0", b"", b"P"] {
-        silent.push(connect_and_send(node, bytes).await);
+        idle.push(connect_and_send(node, bytes).await);
     }
     // This request's headers are incomplete.
-    silent.push(connect_and_send(node, b"GET /v1/cluster HTTP/1.1\r\nhost:").await);
+    idle.push(connect_and_send(node, b"GET /v1/cluster HTTP/1.1\r\nhost:").await);
     tokio::time::sleep(Duration::from_millis(200)).await;
     let put = call(node, Method::PUT, "/v1/kv/a", &[], b"1").await;
     assert_eq!(put.status, 200, "{put:?}");
-    let end = Instant::now() + Duration::from_secs(20);
-    for stream in &mut silent {
-        let left = end.saturating_duration_since(Instant::now());
+    let deadline = Instant::now() + Duration::from_secs(20);
+    for stream in &mut idle {
+        let left = deadline.saturating_duration_since(Instant::now());
         read_some(stream, left).await;
     }
 }
@@ -231,16 +231,16 @@ async fn idle_connections_do_not_block_others_and_are_closed() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn request_bodies_are_limited_in_time_and_memory() {
     let small = "[limits]\nrequest_bytes_max = 131072\nvalue_bytes_max = 65536\n";
-    let bed = node_with(small).await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = node_with(small).await;
+    let node = &testbed.cluster.nodes[0];
     let head =
         |path: &str, length: usize| format!("PUT {path} HTTP/1.1\r\nhost: a\r\ncontent-length: {length}\r\n\r\n");
-    let began = Instant::now();
+    let start = Instant::now();
     let mut slow = connect_and_send(node, head("/v1/kv/a?timeout_ms=200", 10).as_bytes()).await;
     slow.write_all(b"12345").await.unwrap();
-    let response = read_some(&mut slow, PATIENCE).await;
+    let response = read_some(&mut slow, TIMEOUT).await;
     assert!(response.starts_with("HTTP/1.1 400") && response.contains("timeout_ms"), "{response}");
-    assert!(began.elapsed() < Duration::from_secs(5));
+    assert!(start.elapsed() < Duration::from_secs(5));
 
     // Each connection sends all but one byte of a maximum-size body. The memory budget holds sixteen such bodies.
     let mut held = Vec::new();
@@ -252,7 +252,7 @@ async fn request_bodies_are_limited_in_time_and_memory() {
         let _ = stream.write_all(&body).await;
         held.push(stream);
     }
-    let refused = futures::future::join_all(held.iter_mut().map(|stream| async {
+    let rejected = futures::future::join_all(held.iter_mut().map(|stream| async {
         let response = tokio::time::timeout(Duration::from_secs(1), async {
             let mut bytes = vec![0; 4096];
             let count = stream.read(&mut bytes).await.unwrap_or_default();
@@ -261,17 +261,17 @@ async fn request_bodies_are_limited_in_time_and_memory() {
         response.await.is_ok_and(|text| text.contains("HTTP/1.1 429") && text.contains("retry-after: 1"))
     }))
     .await;
-    let refused = refused.into_iter().filter(|refused| *refused).count();
-    assert!((1..=12).contains(&refused), "{refused} of 24 requests were rejected");
+    let rejected = rejected.into_iter().filter(|rejected| *rejected).count();
+    assert!((1..=12).contains(&rejected), "{rejected} of 24 requests were rejected");
     drop(held);
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let put = call(node, Method::PUT, "/v1/kv/a", &[], &[b'v'; 65_536]).await;
         if put.status == 200 {
             break;
         }
         assert_error(&put, 429, "OVERLOADED");
-        assert!(Instant::now() < end, "the memory of rejected bodies was not released");
+        assert!(Instant::now() < deadline, "the memory of rejected bodies was not released");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
@@ -280,8 +280,8 @@ async fn request_bodies_are_limited_in_time_and_memory() {
 async fn responses_that_are_not_read_are_limited_in_memory_and_time() {
     // With these settings, responses may use 18 MiB and are dropped if they stay unread for five seconds.
     let small = "[limits]\nrequest_bytes_max = 270336\nvalue_bytes_max = 262144\ntimeout_ms_max = 5000\n";
-    let bed = node_with(small).await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = node_with(small).await;
+    let node = &testbed.cluster.nodes[0];
     for (key, bytes) in [("large", VALUE_BYTES), ("small", 1)] {
         let put = node.client().put(key, &vec![b'v'; bytes]).await.unwrap();
         assert_eq!(put.status, 200, "{put:?}");
@@ -289,21 +289,21 @@ async fn responses_that_are_not_read_are_limited_in_memory_and_time() {
     let streams = async {
         let mut clients = vec![client_without_window(node).await; 256];
         let gets = clients.iter_mut().map(|client| get(client, b"large"));
-        let results = tokio::time::timeout(PATIENCE, futures::future::join_all(gets)).await;
+        let results = tokio::time::timeout(TIMEOUT, futures::future::join_all(gets)).await;
         let results = results.expect("the node should close unread streams");
-        let refused = results.iter().filter(|result| {
+        let rejected = results.iter().filter(|result| {
             let error = result.as_ref().err().and_then(ApiError::from_status);
             error.is_some_and(|error| error.code == ErrorCode::Overloaded && error.message.contains("not read"))
         });
-        let refused = refused.count();
+        let rejected = rejected.count();
         // One connection may use a quarter of the memory budget.
-        assert!((224..=246).contains(&refused), "{refused} requests were rejected");
+        assert!((224..=246).contains(&rejected), "{rejected} requests were rejected");
         assert!(results.iter().all(Result::is_err), "a response arrived although the flow-control window was zero");
     };
     // A small response completes its stream, but remains buffered in the connection.
     let small_response = async {
         let mut client = client_without_window(node).await;
-        let result = tokio::time::timeout(PATIENCE, get(&mut client, b"small")).await;
+        let result = tokio::time::timeout(TIMEOUT, get(&mut client, b"small")).await;
         let result = result.expect("the node should close an unread connection");
         assert!(result.is_err(), "{result:?}");
     };
@@ -353,17 +353,17 @@ async fn await_closed_by_peer(stream: &TcpStream) {
     };
     let (own, other) = (stream.local_addr().unwrap(), stream.peer_addr().unwrap());
     let established = format!("{} {} 01", in_proc(other), in_proc(own));
-    let end = Instant::now() + PATIENCE;
+    let deadline = Instant::now() + TIMEOUT;
     while std::fs::read_to_string("/proc/net/tcp").unwrap().contains(&established) {
-        assert!(Instant::now() < end, "the node did not close an unread connection");
+        assert!(Instant::now() < deadline, "the node did not close an unread connection");
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_grpc_message_that_is_too_large_to_be_read_gets_the_same_error_code() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let mut client = KvClient::connect(format!("http://{}", node.grpc())).await.unwrap();
     for bytes in [(1536 << 10) + 1, 3 << 20, 6 << 20] {
         let large = client
@@ -382,44 +382,44 @@ async fn a_grpc_message_that_is_too_large_to_be_read_gets_the_same_error_code() 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_leadership_transfer_is_complete_when_the_response_comes() {
-    let bed = healthy_three().await;
-    let transfer = async |at: usize, query: &str| {
+async fn leadership_transfer_completes_before_it_responds() {
+    let testbed = healthy_three().await;
+    let transfer = async |index: usize, query: &str| {
         let path = format!("/v1/cluster/transfer-leadership{query}");
-        call(&bed.cluster.nodes[at], Method::POST, &path, &[], b"").await
+        call(&testbed.cluster.nodes[index], Method::POST, &path, &[], b"").await
     };
-    let leaders_of = async |at: usize| {
-        let status = bed.cluster.nodes[at].get_json("/v1/cluster").await.unwrap();
+    let leaders_of = async |index: usize| {
+        let status = testbed.cluster.nodes[index].get_json("/v1/cluster").await.unwrap();
         let groups = status["groups"].as_array().unwrap().clone();
         let leaders: Vec<_> = groups.iter().map(|group| group["leader"].clone()).collect();
         (status["leader"].as_str().map(str::to_owned), leaders)
     };
     let mut moved = 0;
-    let end = Instant::now() + PATIENCE;
-    for at in [0, 1, 2] {
-        let (before, _) = leaders_of(at).await;
-        let response = transfer(at, "").await;
+    let deadline = Instant::now() + TIMEOUT;
+    for index in [0, 1, 2] {
+        let (before, _) = leaders_of(index).await;
+        let response = transfer(index, "").await;
         if response.status != 200 {
             // No follower was up to date at this moment.
             assert_error(&response, 503, "NOT_READY");
             continue;
         }
         let name = response.json()["leader"].as_str().unwrap().to_owned();
-        assert_eq!(leaders_of(at).await.0.as_ref(), Some(&name), "{response:?}");
+        assert_eq!(leaders_of(index).await.0.as_ref(), Some(&name), "{response:?}");
         assert_ne!(Some(&name), before.as_ref());
         moved += 1;
     }
     assert!(moved > 0);
     // A transfer to a named node moves all groups.
-    for at in [0, 1, 2] {
-        let name = bed.cluster.nodes[at].name.clone();
+    for index in [0, 1, 2] {
+        let name = testbed.cluster.nodes[index].name.clone();
         loop {
             let response = transfer(0, &format!("?to={name}")).await;
             if response.status == 200 {
                 assert_eq!(response.json()["leader"], name.as_str());
                 break;
             }
-            assert!(Instant::now() < end, "{response:?}");
+            assert!(Instant::now() < deadline, "{response:?}");
             tokio::time::sleep(Duration::from_millis(100)).await;
         }
         let (_, leaders) = leaders_of(0).await;
@@ -428,21 +428,21 @@ async fn a_leadership_transfer_is_complete_when_the_response_comes() {
         let again = transfer(0, &format!("?to={name}")).await;
         assert_eq!(again.status, 200, "{again:?}");
     }
-    let nobody = transfer(0, "?to=nobody").await;
-    assert_error(&nobody, 404, "NOT_FOUND");
+    let unknown_node = transfer(0, "?to=nobody").await;
+    assert_error(&unknown_node, 404, "NOT_FOUND");
     // The request respects its timeout even if the leader hangs.
-    let leader = bed.cluster.leader().await.unwrap();
-    bed.cluster.nodes[leader].signal_daemon("consensusd", Signal::SIGSTOP);
-    let began = Instant::now();
+    let leader = testbed.cluster.leader().await.unwrap();
+    testbed.cluster.nodes[leader].signal_daemon("consensusd", Signal::SIGSTOP);
+    let start = Instant::now();
     let late = transfer((leader + 1) % 3, "?timeout_ms=300").await;
-    assert!(began.elapsed() < Duration::from_secs(2), "{late:?}");
+    assert!(start.elapsed() < Duration::from_secs(2), "{late:?}");
     assert_error(&late, 504, "OUTCOME_UNKNOWN");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_single_node_has_no_other_to_transfer_leadership_to() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+async fn single_node_cannot_transfer_leadership() {
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let path = "/v1/cluster/transfer-leadership";
     let alone = call(node, Method::POST, path, &[], b"").await;
     assert_error(&alone, 412, "PRECONDITION_FAILED");

@@ -2,92 +2,92 @@
 //! membership must stay unchanged.
 
 use super::*;
-use crate::support::description::Description;
+use crate::support::description::ApiSpec;
 use mareedb_api::v1::cluster_client::ClusterClient;
 use mareedb_api::v1::{AddNodeRequest, CancelJobRequest, DrainNodeRequest, FinalizeRequest, RemoveNodeRequest};
 use std::time::Instant;
 
 /// A membership request that can be sent over REST or gRPC.
 #[derive(Clone, Debug)]
-enum Ask {
+enum MembershipRequest {
     Add(AddNodeRequest),
     Remove(RemoveNodeRequest),
     Drain(DrainNodeRequest),
     Cancel(CancelJobRequest),
 }
 
-fn add(addr: impl Into<String>) -> Ask {
+fn add(addr: impl Into<String>) -> MembershipRequest {
     let addr = addr.into();
-    Ask::Add(AddNodeRequest { addr, ..AddNodeRequest::default() })
+    MembershipRequest::Add(AddNodeRequest { addr, ..AddNodeRequest::default() })
 }
 
-fn remove(name: &str, force: bool) -> Ask {
+fn remove(name: &str, force: bool) -> MembershipRequest {
     let name = name.into();
-    Ask::Remove(RemoveNodeRequest { name, force, timeout_ms: 0 })
+    MembershipRequest::Remove(RemoveNodeRequest { name, force, timeout_ms: 0 })
 }
 
-fn drain(name: &str, dry_run: bool) -> Ask {
+fn drain(name: &str, dry_run: bool) -> MembershipRequest {
     let name = name.into();
-    Ask::Drain(DrainNodeRequest { name, dry_run, ..DrainNodeRequest::default() })
+    MembershipRequest::Drain(DrainNodeRequest { name, dry_run, ..DrainNodeRequest::default() })
 }
 
-impl Ask {
+impl MembershipRequest {
     /// Returns the HTTP method, the path template in the OpenAPI description, and the actual path with its query.
-    fn over_rest(&self) -> (Method, &'static str, String) {
+    fn rest_route(&self) -> (Method, &'static str, String) {
         match self {
-            Ask::Add(ask) => {
-                let mut path = format!("/v1/cluster/nodes?addr={}", ask.addr);
-                if !ask.replace.is_empty() {
-                    path += &format!("&replace={}", ask.replace);
+            MembershipRequest::Add(request) => {
+                let mut path = format!("/v1/cluster/nodes?addr={}", request.addr);
+                if !request.replace.is_empty() {
+                    path += &format!("&replace={}", request.replace);
                 }
-                if ask.timeout_ms > 0 {
-                    path += &format!("&timeout_ms={}", ask.timeout_ms);
+                if request.timeout_ms > 0 {
+                    path += &format!("&timeout_ms={}", request.timeout_ms);
                 }
                 (Method::POST, "/v1/cluster/nodes", path)
             }
-            Ask::Remove(ask) => {
-                let path = format!("/v1/cluster/nodes/{}?force={}", ask.name, ask.force);
+            MembershipRequest::Remove(request) => {
+                let path = format!("/v1/cluster/nodes/{}?force={}", request.name, request.force);
                 (Method::DELETE, "/v1/cluster/nodes/{name}", path)
             }
-            Ask::Drain(ask) => {
-                let path = format!("/v1/cluster/nodes/{}/drain?dry_run={}", ask.name, ask.dry_run);
+            MembershipRequest::Drain(request) => {
+                let path = format!("/v1/cluster/nodes/{}/drain?dry_run={}", request.name, request.dry_run);
                 (Method::POST, "/v1/cluster/nodes/{name}/drain", path)
             }
-            Ask::Cancel(ask) => {
-                let path = format!("/v1/cluster/jobs/{}", ask.name);
+            MembershipRequest::Cancel(request) => {
+                let path = format!("/v1/cluster/jobs/{}", request.name);
                 (Method::DELETE, "/v1/cluster/jobs/{name}", path)
             }
         }
     }
 
-    async fn over_grpc(self, node: &Node) -> Result<(), tonic::Status> {
+    async fn send_grpc(self, node: &Node) -> Result<(), tonic::Status> {
         let mut client = ClusterClient::connect(format!("http://{}", node.grpc())).await.expect("failed to connect");
         match self {
-            Ask::Add(ask) => client.add_node(ask).await.map(drop),
-            Ask::Remove(ask) => client.remove_node(ask).await.map(drop),
-            Ask::Drain(ask) => client.drain_node(ask).await.map(drop),
-            Ask::Cancel(ask) => client.cancel_job(ask).await.map(drop),
+            MembershipRequest::Add(request) => client.add_node(request).await.map(drop),
+            MembershipRequest::Remove(request) => client.remove_node(request).await.map(drop),
+            MembershipRequest::Drain(request) => client.drain_node(request).await.map(drop),
+            MembershipRequest::Cancel(request) => client.cancel_job(request).await.map(drop),
         }
     }
 }
 
 /// An expected rejection: the request, the HTTP status, the error code, and substrings of the message and the remedy.
-type Refusal = (Ask, u16, &'static str, &'static str, &'static str);
+type Rejection = (MembershipRequest, u16, &'static str, &'static str, &'static str);
 
 /// Asserts that both REST and gRPC reject a request as expected.
-async fn assert_refused(node: &Node, description: &Description, refusal: Refusal) {
-    let (ask, status, code, reason, way_out) = refusal;
-    let (method, template, path) = ask.over_rest();
+async fn assert_rejected(node: &Node, description: &ApiSpec, rejection: Rejection) {
+    let (request, status, code, reason, remedy) = rejection;
+    let (method, template, path) = request.rest_route();
     let response = call(node, method.clone(), &path, &[], b"").await;
     assert_error(&response, status, code);
     description.check(&method, template, &response);
     let body = response.json();
     let text = |field: &str| body[field].as_str().expect("the field should be a string").to_owned();
     assert!(text("message").contains(reason), "{path}: {body}");
-    assert!(text("remedy").contains(way_out), "{path}: {body}");
-    let error = ask.over_grpc(node).await.expect_err(&path);
-    let code_there = error.metadata().get("mareedb-error-code");
-    assert_eq!(code_there.expect("the error should have a code"), code, "{error:?}");
+    assert!(text("remedy").contains(remedy), "{path}: {body}");
+    let error = request.send_grpc(node).await.expect_err(&path);
+    let grpc_code = error.metadata().get("mareedb-error-code");
+    assert_eq!(grpc_code.expect("the error should have a code"), code, "{error:?}");
     assert_eq!(error.message(), text("message"), "{path}");
 }
 
@@ -107,8 +107,8 @@ async fn members(node: &Node) -> Value {
 }
 
 /// Waits until a new cluster has finished its automatic jobs, and checks that finalizing it is then a no-op.
-async fn settle(node: &Node, description: &Description) {
-    let end = Instant::now() + PATIENCE;
+async fn settle(node: &Node, description: &ApiSpec) {
+    let deadline = Instant::now() + TIMEOUT;
     loop {
         let path = "/v1/cluster/finalize";
         let response = call(node, Method::POST, path, &[], b"").await;
@@ -117,7 +117,7 @@ async fn settle(node: &Node, description: &Description) {
         if response.json() == serde_json::json!({"jobs": []}) {
             break;
         }
-        assert!(Instant::now() < end, "{response:?}\n{}", node.log_tail());
+        assert!(Instant::now() < deadline, "{response:?}\n{}", node.log_tail());
         // Poll as an operator would, because the node sends no event to wait for.
         tokio::time::sleep(Duration::from_millis(20)).await;
     }
@@ -127,119 +127,119 @@ async fn settle(node: &Node, description: &Description) {
 }
 
 /// Starts three members, and a fourth node that waits to be added.
-async fn three_and_one_that_waits() -> Bed {
-    let mut bed = bed(4, "");
-    let members: Vec<_> = bed.cluster.nodes[..3].iter().map(|node| node.host).collect();
-    for (at, node) in bed.cluster.nodes.iter_mut().enumerate() {
+async fn three_members_and_a_spare() -> TestCluster {
+    let mut testbed = test_cluster(4, "");
+    let members: Vec<_> = testbed.cluster.nodes[..3].iter().map(|node| node.host).collect();
+    for (index, node) in testbed.cluster.nodes.iter_mut().enumerate() {
         node.set_peers(&members).expect("failed to set the peers");
-        if at < 3 {
+        if index < 3 {
             node.start().expect("failed to start the node");
         }
     }
     let formed = |status: &Value| status["verdict"] == "healthy" && status["members_online"] == 3;
-    let formed = bed.cluster.await_status(PATIENCE, formed).await;
-    formed.unwrap_or_else(|why| panic!("{why}"));
-    bed.cluster.nodes[3].start().expect("failed to start the node");
-    let command = format!("maree-db-cli cluster add-node {}", bed.cluster.nodes[3].grpc());
-    let is_named = |status: &Value| {
-        let told = [&status["notices"], &status["reasons"]].map(Value::as_array);
-        let mut told = told.into_iter().flatten().flatten();
-        told.any(|told| {
-            let message = told["message"].as_str().unwrap_or_default();
+    let formed = testbed.cluster.await_status(TIMEOUT, formed).await;
+    formed.unwrap_or_else(|reason| panic!("{reason}"));
+    testbed.cluster.nodes[3].start().expect("failed to start the node");
+    let command = format!("maree-db-cli cluster add-node {}", testbed.cluster.nodes[3].grpc());
+    let suggests_add_node = |status: &Value| {
+        let output = [&status["notices"], &status["reasons"]].map(Value::as_array);
+        let mut output = output.into_iter().flatten().flatten();
+        output.any(|output| {
+            let message = output["message"].as_str().unwrap_or_default();
             message.contains(&command)
         })
     };
-    let named = bed.cluster.await_status(PATIENCE, is_named).await;
-    named.unwrap_or_else(|why| panic!("{why}"));
-    bed
+    let suggested = testbed.cluster.await_status(TIMEOUT, suggests_add_node).await;
+    suggested.unwrap_or_else(|reason| panic!("{reason}"));
+    testbed
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn changes_of_the_members_that_cannot_be_are_refused_before_anything_changes() {
-    let (mut bed, other) = futures::join!(three_and_one_that_waits(), one_node());
-    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
-    let [asked, member] = [1, 2].map(|more| (leader + more) % 3);
-    let (node, alone) = (&bed.cluster.nodes[asked], &other.cluster.nodes[0]);
-    let description = Description::of(node).await;
-    futures::join!(settle(node, &description), settle(alone, &description));
-    let before = futures::join!(members(node), members(alone));
+async fn invalid_membership_changes_are_rejected_without_side_effects() {
+    let (mut testbed, other) = futures::join!(three_members_and_a_spare(), one_node());
+    let leader = testbed.cluster.leader().await.expect("the cluster should have a leader");
+    let [contacted, member] = [1, 2].map(|offset| (leader + offset) % 3);
+    let (node, single_node) = (&testbed.cluster.nodes[contacted], &other.cluster.nodes[0]);
+    let description = ApiSpec::fetch(node).await;
+    futures::join!(settle(node, &description), settle(single_node, &description));
+    let before = futures::join!(members(node), members(single_node));
 
-    let silent = Ask::Add(AddNodeRequest {
+    let add_unreachable = MembershipRequest::Add(AddNodeRequest {
         // The host address belongs to this test, and nothing listens on the port.
         addr: format!("{}:1", node.host),
         timeout_ms: 1_500,
         ..AddNodeRequest::default()
     });
-    let replaces_nobody = Ask::Add(AddNodeRequest {
-        addr: bed.cluster.nodes[3].grpc(),
+    let replace_unknown = MembershipRequest::Add(AddNodeRequest {
+        addr: testbed.cluster.nodes[3].grpc(),
         replace: "node9".into(),
         ..AddNodeRequest::default()
     });
-    let nothing_under_way = |name: &str| {
+    let cancel_job = |name: &str| {
         let name = name.into();
-        Ask::Cancel(CancelJobRequest { name, timeout_ms: 0 })
+        MembershipRequest::Cancel(CancelJobRequest { name, timeout_ms: 0 })
     };
-    let undrain = Ask::Drain(DrainNodeRequest { name: "node9".into(), undrain: true, ..DrainNodeRequest::default() });
+    let undrain = MembershipRequest::Drain(DrainNodeRequest { name: "node9".into(), undrain: true, ..DrainNodeRequest::default() });
     let precondition = "PRECONDITION_FAILED";
     let no_member = "no member is named 'node9'";
-    let refusals: [Refusal; 10] = [
-        (add(bed.cluster.nodes[member].grpc()), 412, precondition, "is already a member", "No action is needed"),
-        (silent, 412, precondition, "cannot reach a node at", "Start"),
+    let rejections: [Rejection; 10] = [
+        (add(testbed.cluster.nodes[member].grpc()), 412, precondition, "is already a member", "No action is needed"),
+        (add_unreachable, 412, precondition, "cannot reach a node at", "Start"),
         // This node belongs to another cluster.
-        (add(alone.grpc()), 412, precondition, "belongs to another cluster", "."),
-        (replaces_nobody, 404, "NOT_FOUND", no_member, "cluster status"),
+        (add(single_node.grpc()), 412, precondition, "belongs to another cluster", "."),
+        (replace_unknown, 404, "NOT_FOUND", no_member, "cluster status"),
         (remove("node9", false), 404, "NOT_FOUND", no_member, "cluster status"),
         (remove("node1", true), 412, precondition, "is online", "without --force"),
         (drain("node9", false), 404, "NOT_FOUND", no_member, "cluster status"),
         (undrain, 404, "NOT_FOUND", no_member, "cluster status"),
-        (nothing_under_way("node9"), 412, precondition, "no membership change is in progress for 'node9'", "cluster jobs"),
-        (nothing_under_way("node1"), 412, precondition, "no membership change is in progress for 'node1'", "cluster jobs"),
+        (cancel_job("node9"), 412, precondition, "no membership change is in progress for 'node9'", "cluster jobs"),
+        (cancel_job("node1"), 412, precondition, "no membership change is in progress for 'node1'", "cluster jobs"),
     ];
-    for refusal in refusals {
-        assert_refused(node, &description, refusal).await;
+    for rejection in rejections {
+        assert_rejected(node, &description, rejection).await;
     }
     for addr in
         ["", "127.0.0.1", "127.0.0.1:", "127.0.0.1:0", "127.0.0.1:65536", ":7001", "http://127.0.0.1:7001", "::1:7001"]
     {
-        let refusal = (add(addr), 400, "BAD_REQUEST", "HOST:PORT", "Correct");
-        assert_refused(node, &description, refusal).await;
+        let rejection = (add(addr), 400, "BAD_REQUEST", "HOST:PORT", "Correct");
+        assert_rejected(node, &description, rejection).await;
     }
     let last = remove("node1", false);
-    let refusal = (last, 412, precondition, "the last member", "stop the node");
-    assert_refused(alone, &description, refusal).await;
+    let rejection = (last, 412, precondition, "the last member", "stop the node");
+    assert_rejected(single_node, &description, rejection).await;
     for dry_run in [true, false] {
         let last = drain("node1", dry_run);
-        let refusal = (last, 412, precondition, "without node1", "First start the members");
-        assert_refused(alone, &description, refusal).await;
+        let rejection = (last, 412, precondition, "without node1", "First start the members");
+        assert_rejected(single_node, &description, rejection).await;
     }
-    assert_eq!(futures::join!(members(node), members(alone)), before);
+    assert_eq!(futures::join!(members(node), members(single_node)), before);
 
     // With one of three members down, the quorum needs both of the others.
-    for ends in [3, member] {
-        bed.cluster.nodes[ends].kill9().expect("failed to kill the node");
+    for victim in [3, member] {
+        testbed.cluster.nodes[victim].kill9().expect("failed to kill the node");
     }
-    let dead = bed.cluster.nodes[member].name.clone();
-    let is_seen = |status: &Value| crate::support::says(status, "MEMBER_DOWN", &dead) && !status["leader"].is_null();
-    let seen = bed.cluster.await_status(PATIENCE, is_seen).await;
-    seen.unwrap_or_else(|why| panic!("{why}"));
-    let node = &bed.cluster.nodes[asked];
-    for needed in [&node.name, &bed.cluster.nodes[leader].name] {
-        let refusal = (remove(needed, false), 503, "NO_QUORUM", "would leave no quorum", "Start the offline members first");
-        assert_refused(node, &description, refusal).await;
-        let refusal =
+    let dead = testbed.cluster.nodes[member].name.clone();
+    let is_seen = |status: &Value| crate::support::is_degraded_by(status, "MEMBER_DOWN", &dead) && !status["leader"].is_null();
+    let seen = testbed.cluster.await_status(TIMEOUT, is_seen).await;
+    seen.unwrap_or_else(|reason| panic!("{reason}"));
+    let node = &testbed.cluster.nodes[contacted];
+    for needed in [&node.name, &testbed.cluster.nodes[leader].name] {
+        let rejection = (remove(needed, false), 503, "NO_QUORUM", "would leave no quorum", "Start the offline members first");
+        assert_rejected(node, &description, rejection).await;
+        let rejection =
             (drain(needed, false), 412, precondition, "too few members would remain for a write quorum", "First start the members");
-        assert_refused(node, &description, refusal).await;
+        assert_rejected(node, &description, rejection).await;
     }
-    let refusal = (remove(&dead, false), 412, precondition, "is not responding", "--force");
-    assert_refused(node, &description, refusal).await;
+    let rejection = (remove(&dead, false), 412, precondition, "is not responding", "--force");
+    assert_rejected(node, &description, rejection).await;
     assert_eq!(members(node).await, before.0);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn malformed_requests_for_changes_of_the_members_are_refused_before_anything_changes() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
-    let description = Description::of(node).await;
+async fn malformed_membership_requests_are_rejected_without_side_effects() {
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
+    let description = ApiSpec::fetch(node).await;
     settle(node, &description).await;
     let before = members(node).await;
     let nodes = "/v1/cluster/nodes";

@@ -8,7 +8,7 @@ mod members;
 mod status;
 mod tamperlock;
 
-use crate::support::{Bed, PATIENCE, bed, cli};
+use crate::support::{TestCluster, TIMEOUT, test_cluster, cli};
 use bytes::Bytes;
 use http::Method;
 use mareedb_api::v1::kv_client::KvClient;
@@ -18,11 +18,11 @@ use mareedb_testbed::http::Response;
 use serde_json::Value;
 use std::time::Duration;
 
-async fn one_node() -> Bed {
-    let mut bed = bed(1, "");
-    bed.cluster.start_all().unwrap();
-    crate::support::await_healthy(&bed).await;
-    bed
+async fn one_node() -> TestCluster {
+    let mut testbed = test_cluster(1, "");
+    testbed.cluster.start_all().unwrap();
+    crate::support::await_healthy(&testbed).await;
+    testbed
 }
 
 async fn call(node: &Node, method: Method, path: &str, headers: &[(&str, &str)], body: &[u8]) -> Response {
@@ -55,9 +55,9 @@ fn assert_error(response: &Response, status: u16, code: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn rest_answers_with_the_names_and_codes_of_the_contract() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+async fn rest_fields_and_codes_match_the_contract() {
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
 
     let put = call(node, Method::PUT, "/v1/kv/a%2Fb", &[], b"1").await;
     assert_eq!(put.status, 200, "{put:?}");
@@ -87,8 +87,8 @@ async fn rest_answers_with_the_names_and_codes_of_the_contract() {
     let failed = call(node, Method::PUT, "/v1/kv/a%2Fb", &[("if-none-match", "*")], b"3").await;
     assert_error(&failed, 412, "PRECONDITION_FAILED");
     let absent = [("if-none-match", "*")];
-    let refused = call(node, Method::DELETE, "/v1/kv/a%2Fb", &absent, b"").await;
-    assert_error(&refused, 412, "PRECONDITION_FAILED");
+    let rejected = call(node, Method::DELETE, "/v1/kv/a%2Fb", &absent, b"").await;
+    assert_error(&rejected, 412, "PRECONDITION_FAILED");
 
     let deleted = call(node, Method::DELETE, "/v1/kv/a%2Fb", &[], b"").await;
     assert_eq!(deleted.json()["deleted"], true);
@@ -123,25 +123,25 @@ async fn rest_answers_with_the_names_and_codes_of_the_contract() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_transactions_response_has_the_structure_of_the_contract() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+async fn transaction_response_matches_the_contract() {
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let body = r#"{"compare":[{"key":"x","target":"mod_revision","op":"==","value":0}],
             "success":[{"put":{"key":"x","value":"1"}},{"get":{"key":"x"}},{"delete":{"key":"y"}},{"range":{"start":"a","end":"z","limit":5}}],
             "failure":[{"get":{"key":"x"}}]}"#;
-    let done = txn(node, body).await;
-    assert_eq!(done.status, 200, "{done:?}");
-    let done = done.json();
-    assert_fields(&done, &["succeeded", "revision", "results"]);
-    assert_eq!(done["succeeded"], true);
-    assert!(done["results"][0]["put"].is_object(), "{done}");
-    assert_eq!(done["results"][1]["get"]["item"]["value"], "1", "{done}");
-    assert_eq!(done["results"][2]["delete"]["deleted"], false, "{done}");
-    assert_eq!(done["results"][3]["range"]["more"], false, "{done}");
+    let response = txn(node, body).await;
+    assert_eq!(response.status, 200, "{response:?}");
+    let response = response.json();
+    assert_fields(&response, &["succeeded", "revision", "results"]);
+    assert_eq!(response["succeeded"], true);
+    assert!(response["results"][0]["put"].is_object(), "{response}");
+    assert_eq!(response["results"][1]["get"]["item"]["value"], "1", "{response}");
+    assert_eq!(response["results"][2]["delete"]["deleted"], false, "{response}");
+    assert_eq!(response["results"][3]["range"]["more"], false, "{response}");
     // A byte order mark is accepted, because some editors add one.
-    let done = txn(node, &format!("\u{feff}{body}")).await.json();
-    assert_eq!(done["succeeded"], false, "{done}");
-    assert_eq!(done["results"].as_array().unwrap().len(), 1);
+    let response = txn(node, &format!("\u{feff}{body}")).await.json();
+    assert_eq!(response["succeeded"], false, "{response}");
+    assert_eq!(response["results"].as_array().unwrap().len(), 1);
 
     let twice = r#"{"compare":[],"success":[{"put":{"key":"x","value":"1"}},{"delete":{"key":"x"}}],"failure":[]}"#;
     assert_error(&txn(node, twice).await, 400, "BAD_REQUEST");
@@ -154,9 +154,9 @@ async fn a_transactions_response_has_the_structure_of_the_contract() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn grpc_and_rest_return_the_same() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+async fn grpc_and_rest_return_the_same_results() {
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let mut client = KvClient::connect(format!("http://{}", node.grpc())).await.unwrap();
     let key = Bytes::from_static(b"g");
     let put = client
@@ -198,9 +198,9 @@ async fn grpc_and_rest_return_the_same() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_command_line_exits_with_the_codes_of_the_contract() {
-    let bed = one_node().await;
-    let endpoint = bed.cluster.nodes[0].grpc();
+async fn cli_exit_codes_match_the_contract() {
+    let testbed = one_node().await;
+    let endpoint = testbed.cluster.nodes[0].grpc();
     for (arguments, code) in [
         (&["cluster", "status"][..], 0),
         (&["put", "a", "b"], 0),
@@ -218,7 +218,7 @@ async fn the_command_line_exits_with_the_codes_of_the_contract() {
     assert_eq!(output.status.code(), Some(2), "{output:?}");
     let output = cli(&endpoint, &["-o", "json", "cluster", "status"]);
     let over_cli: Value = serde_json::from_slice(&output.stdout).unwrap();
-    let over_rest = bed.cluster.nodes[0].get_json("/v1/cluster").await.unwrap();
+    let over_rest = testbed.cluster.nodes[0].get_json("/v1/cluster").await.unwrap();
     assert_eq!(over_cli["cluster_id"], over_rest["cluster_id"]);
     assert_eq!(over_cli["verdict"], "healthy");
 }

@@ -10,8 +10,8 @@ use tonic_health::pb::health_client::HealthClient;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn status_documents_have_every_field_of_the_contract() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
     let cluster = node.get_json("/v1/cluster").await.unwrap();
     assert_fields(
         &cluster,
@@ -104,12 +104,12 @@ async fn health(node: &Node) -> [ServingStatus; 2] {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn grpc_health_shows_whether_a_node_can_serve() {
-    let mut bed = bed(3, "");
-    bed.cluster.nodes[0].start().unwrap();
-    bed.cluster.await_status(PATIENCE, |status| status["verdict"] == "forming").await.unwrap();
-    let alone = health(&bed.cluster.nodes[0]).await;
-    assert_eq!(alone, [ServingStatus::NotServing; 2]);
-    let bed = crate::support::healthy(bed).await;
-    let whole = health(&bed.cluster.nodes[0]).await;
-    assert_eq!(whole, [ServingStatus::Serving; 2]);
+    let mut testbed = test_cluster(3, "");
+    testbed.cluster.nodes[0].start().unwrap();
+    testbed.cluster.await_status(TIMEOUT, |status| status["verdict"] == "forming").await.unwrap();
+    let without_quorum = health(&testbed.cluster.nodes[0]).await;
+    assert_eq!(without_quorum, [ServingStatus::NotServing; 2]);
+    let testbed = crate::support::healthy(testbed).await;
+    let with_quorum = health(&testbed.cluster.nodes[0]).await;
+    assert_eq!(with_quorum, [ServingStatus::Serving; 2]);
 }

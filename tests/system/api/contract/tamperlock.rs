@@ -2,7 +2,7 @@
 //! input is rejected.
 
 use super::*;
-use crate::support::description::Description;
+use crate::support::description::ApiSpec;
 use crate::support::healthy_three;
 use mareedb_api::v1::trust_client::TrustClient;
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -20,13 +20,13 @@ use tonic::transport::Channel;
 /// A client for a node's `/v1/tamperlock` routes that validates responses against the OpenAPI description.
 struct Api<'a> {
     node: &'a Node,
-    description: Description,
+    description: ApiSpec,
 }
 
 impl<'a> Api<'a> {
     /// Creates a client, and waits until the node reports that all replicas of each group agree.
-    async fn of(node: &'a Node) -> Api<'a> {
-        let description = Description::of(node).await;
+    async fn connect(node: &'a Node) -> Api<'a> {
+        let description = ApiSpec::fetch(node).await;
         let api = Api { node, description };
         let agree = |chain: &v1::Chain| chain.agreeing as usize == chain.nodes.len();
         api.await_status(|status| status.groups.len() == 2 && status.groups.iter().all(agree)).await;
@@ -39,14 +39,14 @@ impl<'a> Api<'a> {
     }
 
     async fn send(&self, method: Method, path: &str) -> Response {
-        let whole = format!("/v1/tamperlock{path}");
-        let response = call(self.node, method.clone(), &whole, &[], b"").await;
+        let full_path = format!("/v1/tamperlock{path}");
+        let response = call(self.node, method.clone(), &full_path, &[], b"").await;
         let parts: Vec<&str> = path.split(['/', '?']).skip(1).collect();
         let template = match parts[..] {
             [] => String::new(),
-            [order, ..] if method == Method::POST => format!("/{order}"),
+            [action, ..] if method == Method::POST => format!("/{action}"),
             [_, "tile", ..] => "/{group}/tile/{level}/{index}".to_owned(),
-            [_, what, ..] => format!("/{{group}}/{what}"),
+            [_, resource, ..] => format!("/{{group}}/{resource}"),
             [_] => panic!("{path}"),
         };
         let template = format!("/v1/tamperlock{template}");
@@ -65,13 +65,13 @@ impl<'a> Api<'a> {
     }
 
     async fn await_status(&self, accept: impl Fn(&v1::TrustStatus) -> bool) -> v1::TrustStatus {
-        let end = Instant::now() + PATIENCE;
+        let deadline = Instant::now() + TIMEOUT;
         loop {
             let status = self.get("").await;
             if accept(&status) {
                 return status;
             }
-            assert!(Instant::now() < end, "{status:?}\n{}", self.node.log_tail());
+            assert!(Instant::now() < deadline, "{status:?}\n{}", self.node.log_tail());
             // Poll as an operator would, because the node sends no event to wait for.
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
@@ -103,12 +103,12 @@ fn hashes(path: &[Bytes]) -> Vec<Hash> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn what_one_node_has_acknowledged_the_others_prove() {
-    let bed = healthy_three().await;
-    let [first, second, third] = &bed.cluster.nodes[..] else {
+async fn write_acknowledged_by_one_node_is_proved_by_the_others() {
+    let testbed = healthy_three().await;
+    let [first, second, third] = &testbed.cluster.nodes[..] else {
         panic!("expected three nodes");
     };
-    let api = Api::of(second).await;
+    let api = Api::connect(second).await;
     let before: v1::Checkpoint = api.get("/1/checkpoint?format=json").await;
     assert_eq!((before.keys.len(), before.voters), (3, 3));
     let keys = Keys::parse(&before.keys, 3).unwrap();
@@ -124,15 +124,15 @@ async fn what_one_node_has_acknowledged_the_others_prove() {
     let leaf = Leaf::decode(&receipt.data).expect("failed to decode the leaf");
     let write = Write { key: b"order", value: Some(b"one bell") };
     assert_eq!((leaf.revision, leaf.writes), (revision, write.hash()));
-    let is_in = |head: &Checkpoint, path: &[Bytes]| {
+    let assert_included = |head: &Checkpoint, path: &[Bytes]| {
         let (leaf, tree) = ((receipt.leaf, &leaf.hash()), (head.size, &head.root));
         verify_inclusion(leaf, tree, &hashes(path)).expect("the leaf should be in the tree");
     };
-    is_in(&verified(&receipt.checkpoint, &keys), &receipt.path);
+    assert_included(&verified(&receipt.checkpoint, &keys), &receipt.path);
 
     let (index, from, to) = (receipt.leaf, before.size, after.size);
     let proof: v1::InclusionProof = api.get(&format!("/1/proof?index={index}&size={to}")).await;
-    is_in(&after, &proof.path);
+    assert_included(&after, &proof.path);
     let grown: v1::ConsistencyProof = api.get(&format!("/1/consistency?from={from}&to={to}")).await;
     assert_eq!((&grown.from_root[..], &grown.to_root[..]), (&before.root[..], &after.root[..]));
     verify_consistency((from, &before.root), (to, &after.root), &hashes(&grown.path)).unwrap();
@@ -152,17 +152,17 @@ async fn what_one_node_has_acknowledged_the_others_prove() {
 
     // The chain head in the status is signed only by its own node.
     let status = client.status(v1::TrustStatusRequest {}).await.unwrap().into_inner();
-    let own = &status.groups[1].nodes.iter().find(|copy| copy.node == third.name).unwrap();
+    let own = &status.groups[1].nodes.iter().find(|replica| replica.node == third.name).unwrap();
     let key = Keys::parse(std::slice::from_ref(&own.key), 1).unwrap();
     assert_eq!(verified(&own.signed_head, &key).size, own.size);
     assert_eq!(status.state, "on");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn the_root_of_a_checkpoint_follows_from_its_tiles() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
-    let api = Api::of(node).await;
+async fn checkpoint_root_can_be_recomputed_from_tiles() {
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
+    let api = Api::connect(node).await;
     for _ in 0..15 {
         futures::future::join_all((0..20).map(|_| put(node, "k", b"v"))).await;
     }
@@ -192,46 +192,46 @@ async fn the_root_of_a_checkpoint_follows_from_its_tiles() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_seal_and_a_rebuild_are_ordered_through_a_node_that_does_not_lead() {
-    let bed = healthy_three().await;
-    let leader = bed.cluster.leader().await.expect("the cluster should have a leader");
-    let [asked, rebuilt] = [1, 2].map(|next| &bed.cluster.nodes[(leader + next) % 3]);
-    put(asked, "order", b"one bell").await;
-    let api = Api::of(asked).await;
-    let begun: v1::SealResponse = api.document(Method::POST, "/seal").await;
-    assert_eq!(begun.seals.len(), 2);
+async fn seal_and_rebuild_can_be_requested_through_a_follower() {
+    let testbed = healthy_three().await;
+    let leader = testbed.cluster.leader().await.expect("the cluster should have a leader");
+    let [contacted, rebuilt] = [1, 2].map(|next| &testbed.cluster.nodes[(leader + next) % 3]);
+    put(contacted, "order", b"one bell").await;
+    let api = Api::connect(contacted).await;
+    let started: v1::SealResponse = api.document(Method::POST, "/seal").await;
+    assert_eq!(started.seals.len(), 2);
     api.await_status(|status| {
-        status.groups.iter().zip(&begun.seals).all(|(chain, begun)| {
+        status.groups.iter().zip(&started.seals).all(|(chain, started)| {
             let seal = chain.seal.as_ref();
-            seal.is_some_and(|seal| seal.size >= begun.size && seal.agreeing == 3)
+            seal.is_some_and(|seal| seal.size >= started.size && seal.agreeing == 3)
         })
     })
     .await;
 
-    let order = format!("/rebuild?node={}", rebuilt.name);
-    let taken: v1::OrderResponse = api.document(Method::POST, &order).await;
-    assert_eq!(taken.groups, [1]);
+    let action = format!("/rebuild?node={}", rebuilt.name);
+    let accepted: v1::OrderResponse = api.document(Method::POST, &action).await;
+    assert_eq!(accepted.groups, [1]);
     api.await_status(|status| {
-        let copies = status.groups[1].nodes.iter();
-        let mut rebuilds = copies.filter_map(|copy| Some((&copy.node, copy.last_rebuild.as_ref()?)));
+        let replicas = status.groups[1].nodes.iter();
+        let mut rebuilds = replicas.filter_map(|replica| Some((&replica.node, replica.last_rebuild.as_ref()?)));
         rebuilds.any(|(node, last)| {
             *node == rebuilt.name && last.cause == "ordered" && rebuilt.data.join(&last.old_files).exists()
         })
     })
     .await;
-    let is_told = |status: &Value| {
+    let is_reported = |status: &Value| {
         let mut notices = status["notices"].as_array().into_iter().flatten();
         status["verdict"] == "healthy" && notices.any(|notice| notice["code"] == "COPY_REBUILT")
     };
-    let told = bed.cluster.await_status(PATIENCE, is_told).await;
-    told.unwrap_or_else(|why| panic!("{why}"));
+    let output = testbed.cluster.await_status(TIMEOUT, is_reported).await;
+    output.unwrap_or_else(|reason| panic!("{reason}"));
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn bad_input_is_refused_and_ends_no_daemon() {
-    let bed = one_node().await;
-    let node = &bed.cluster.nodes[0];
-    let api = Api::of(node).await;
+async fn bad_input_is_rejected_without_crashing_a_daemon() {
+    let testbed = one_node().await;
+    let node = &testbed.cluster.nodes[0];
+    let api = Api::connect(node).await;
     let pids = || ["consensusd", "storaged", "gatewayd"].map(|daemon| node.daemon_pid(daemon));
     let before = pids();
     let (name, max) = (&node.name, u64::MAX);
@@ -262,9 +262,9 @@ async fn bad_input_is_refused_and_ends_no_daemon() {
         (post, &format!("/rebuild?node={name}"), "PRECONDITION_FAILED"),
         (post, &format!("/release?node={name}"), "PRECONDITION_FAILED"),
     ] {
-        let refused = api.send(method.clone(), path).await;
-        assert_eq!(refused.json()["code"], code, "{path}: {refused:?}");
-        assert_ne!(refused.json()["remedy"], "", "{path}");
+        let rejected = api.send(method.clone(), path).await;
+        assert_eq!(rejected.json()["code"], code, "{path}: {rejected:?}");
+        assert_ne!(rejected.json()["remedy"], "", "{path}");
     }
     let seal = async |headers, body| call(node, Method::POST, "/v1/tamperlock/seal", headers, body).await;
     assert_error(&seal(&[], b"{}").await, 400, "BAD_REQUEST");

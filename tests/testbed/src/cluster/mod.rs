@@ -226,19 +226,19 @@ impl Cluster {
     /// # Errors
     /// Returns an error after `limit`, with one node's last status and the tail of every log.
     pub async fn await_status(&self, limit: Duration, accept: impl Fn(&Value) -> bool) -> Result<(), String> {
-        let end = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         loop {
             let mut problem = None;
             for node in self.nodes.iter().filter(|node| node.child.is_some()) {
                 match node.get_json("/v1/cluster").await {
                     Ok(status) if accept(&status) => {}
                     Ok(status) => problem = Some(format!("{}: {status}", node.name)),
-                    Err(why) => problem = Some(format!("{}: {why}", node.name)),
+                    Err(reason) => problem = Some(format!("{}: {reason}", node.name)),
                 }
             }
             match problem {
                 None => return Ok(()),
-                Some(problem) if Instant::now() >= end => {
+                Some(problem) if Instant::now() >= deadline => {
                     let logs: Vec<String> = self.nodes.iter().map(Node::log_tail).collect();
                     return Err(format!("the cluster did not reach the expected status within {limit:?}: {problem}\n{}", logs.join("\n")));
                 }

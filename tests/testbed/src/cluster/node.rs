@@ -130,7 +130,7 @@ impl Node {
     }
 
     /// Sets the executable for the next start.
-    pub fn runs(&mut self, server: PathBuf) {
+    pub fn set_executable(&mut self, server: PathBuf) {
         self.server = server;
     }
 
@@ -201,12 +201,12 @@ impl Node {
     /// # Errors
     /// Returns an error if the daemon does not restart within `limit`.
     pub async fn await_restart(&self, daemon: &str, old: u32, limit: Duration) -> Result<u32, String> {
-        let end = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         loop {
             if let Some(pid) = self.daemon_pid(daemon).filter(|pid| *pid != old) {
                 return Ok(pid);
             }
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return Err(format!(
                     "{} did not restart {daemon} (pid {old}) within {limit:?}\n{}",
                     self.name,
@@ -240,13 +240,13 @@ impl Node {
         let Some(child) = self.child.as_mut() else {
             return Ok(None);
         };
-        let end = Instant::now() + limit;
+        let deadline = Instant::now() + limit;
         loop {
             if let Some(status) = child.try_wait()? {
                 self.child = None;
                 return Ok(status.code());
             }
-            if Instant::now() >= end {
+            if Instant::now() >= deadline {
                 return Err(io::Error::new(
                     io::ErrorKind::TimedOut,
                     format!("{} is still running after {limit:?}", self.name),

@@ -43,8 +43,8 @@ struct Args {
 async fn main() -> ExitCode {
     match run(&Args::parse()).await {
         Ok(()) => ExitCode::SUCCESS,
-        Err(why) => {
-            eprintln!("error: {why}");
+        Err(reason) => {
+            eprintln!("error: {reason}");
             ExitCode::FAILURE
         }
     }
@@ -70,7 +70,7 @@ async fn run(args: &Args) -> Result<(), String> {
     // Empty the directory only after the port check, because running nodes may still have their data in it.
     let run_dir = lock_and_empty(&directory(args))?;
     step("Starting three nodes");
-    let began = Instant::now();
+    let started = Instant::now();
     let mut cluster =
         Cluster::prepare(&Options { server, dir: run_dir.path().to_owned(), hosts, config: String::new() })
             .map_err(|error| format!("cannot write the configuration files: {error}"))?;
@@ -86,7 +86,7 @@ async fn run(args: &Args) -> Result<(), String> {
     }
     let mut interruption = std::pin::pin!(interrupted());
     let outcome = tokio::select! {
-        done = run_steps(args, &cluster, &cli, began) => done,
+        result = run_steps(args, &cluster, &cli, started) => result,
         () = &mut interruption => Err("interrupted".into()),
     };
     if outcome.is_ok() && !args.exit {
@@ -131,9 +131,9 @@ fn step(title: &str) {
 }
 
 #[allow(clippy::print_stdout, reason = "the demo prints its progress")]
-async fn run_steps(args: &Args, cluster: &Cluster, cli: &std::path::Path, began: Instant) -> Result<(), String> {
+async fn run_steps(args: &Args, cluster: &Cluster, cli: &std::path::Path, started: Instant) -> Result<(), String> {
     cluster.await_healthy(Duration::from_secs(60)).await?;
-    println!("  the nodes formed a healthy cluster in {} ms", began.elapsed().as_millis());
+    println!("  the nodes formed a healthy cluster in {} ms", started.elapsed().as_millis());
 
     step("maree-db-cli cluster status");
     let status = Command::new(cli)
@@ -155,15 +155,15 @@ async fn run_steps(args: &Args, cluster: &Cluster, cli: &std::path::Path, began:
     for (at, (key, value)) in [("greeting", "hello"), ("ship", "maree"), ("port", "7001")].into_iter().enumerate() {
         let (writer, reader) = (&cluster.nodes[at], &cluster.nodes[(at + 1) % 3]);
         println!("  curl -X PUT http://{}/v1/kv/{key} --data {value}", writer.rest());
-        let answer = writer.client().put(key, value.as_bytes()).await.map_err(|error| error.to_string())?;
-        println!("    {} {}", answer.status, String::from_utf8_lossy(&answer.body).trim_end());
-        if answer.status != 200 {
+        let response = writer.client().put(key, value.as_bytes()).await.map_err(|error| error.to_string())?;
+        println!("    {} {}", response.status, String::from_utf8_lossy(&response.body).trim_end());
+        if response.status != 200 {
             return Err(format!("writing the key {key} failed"));
         }
         println!("  curl http://{}/v1/kv/{key}", reader.rest());
-        let answer = reader.client().get(&format!("/v1/kv/{key}")).await.map_err(|error| error.to_string())?;
-        println!("    {} {}", answer.status, String::from_utf8_lossy(&answer.body).trim_end());
-        if answer.body != value.as_bytes() {
+        let response = reader.client().get(&format!("/v1/kv/{key}")).await.map_err(|error| error.to_string())?;
+        println!("    {} {}", response.status, String::from_utf8_lossy(&response.body).trim_end());
+        if response.body != value.as_bytes() {
             return Err(format!("reading the key {key} did not return the value that was written"));
         }
     }
@@ -203,8 +203,8 @@ async fn kill_daemons(args: &Args, cluster: &Cluster) -> Result<(Vec<Round>, Ver
     for daemon in DAEMONS {
         match fail_daemon(cluster, &load, daemon, Role::Leader, Failure::Crash).await {
             Ok(round) => rounds.push(round),
-            Err(why) => {
-                problem = Some(why);
+            Err(reason) => {
+                problem = Some(reason);
                 break;
             }
         }
@@ -223,7 +223,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_base_moves_the_nodes() {
+    fn base_determines_node_addresses() {
         let moved = hosts(Ipv4Addr::new(127, 0, 77, 0)).unwrap();
         assert_eq!(moved[2], Ipv4Addr::new(127, 0, 77, 3));
         assert!(hosts(Ipv4Addr::new(10, 0, 0, 0)).is_err());
@@ -231,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn another_base_has_another_directory() {
+    fn default_directory_depends_on_base() {
         let of = |options: &[&str]| directory(&Args::parse_from([&["demo"], options].concat()));
         assert_eq!(of(&[]), PathBuf::from("target/demo"));
         assert_eq!(of(&["--base", "127.0.0.0"]), PathBuf::from("target/demo"));

@@ -80,7 +80,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_taken_port_is_reported_with_its_owner() {
+    fn port_in_use_is_reported_with_its_owner() {
         let host = Ipv4Addr::new(127, 0, 0, 1);
         let listener = TcpListener::bind((host, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn an_address_that_the_machine_lacks_is_not_called_taken() {
+    fn unavailable_address_is_not_reported_as_in_use() {
         let addr = SocketAddrV4::new(Ipv4Addr::LOCALHOST, 1);
         let text = bind_problem(addr, &Error::from(ErrorKind::AddrNotAvailable));
         assert!(!text.contains("in use") && text.contains("lo up"), "{text}");

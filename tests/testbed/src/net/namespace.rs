@@ -68,8 +68,8 @@ impl Drop for Namespace {
 }
 
 fn next_number() -> u32 {
-    static MADE: AtomicU32 = AtomicU32::new(0);
-    MADE.fetch_add(1, Ordering::Relaxed)
+    static NEXT_ID: AtomicU32 = AtomicU32::new(0);
+    NEXT_ID.fetch_add(1, Ordering::Relaxed)
 }
 
 /// Returns the name of a host-side interface, which must not exceed 15 characters.
@@ -142,9 +142,9 @@ pub(super) fn tools_exist() -> bool {
 
 /// Runs `ip` in the host's namespace.
 pub(super) fn ip(arguments: &[&str]) -> io::Result<()> {
-    let done = Command::new("ip").args(arguments).stdin(Stdio::null()).output()?;
-    if done.status.success() {
+    let output = Command::new("ip").args(arguments).stdin(Stdio::null()).output()?;
+    if output.status.success() {
         return Ok(());
     }
-    Err(io::Error::other(format!("ip {}: {}", arguments.join(" "), String::from_utf8_lossy(&done.stderr).trim())))
+    Err(io::Error::other(format!("ip {}: {}", arguments.join(" "), String::from_utf8_lossy(&output.stderr).trim())))
 }

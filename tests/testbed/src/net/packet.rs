@@ -129,12 +129,12 @@ mod tests {
         assert!(is_syn(&segment(SYN)));
         assert_eq!(reset_segments(&segment(SYN)), None);
         assert_eq!(refusal(&segment(ACK)), None);
-        let answer = refusal(&segment(SYN)).unwrap();
-        assert_eq!(&answer[28..32], &[0, 0, 0, 8]);
+        let response = refusal(&segment(SYN)).unwrap();
+        assert_eq!(&response[28..32], &[0, 0, 0, 8]);
     }
 
     #[test]
-    fn the_initiator_is_known_by_the_port() {
+    fn initiator_is_identified_by_port() {
         let mut packet = segment(ACK);
         packet[22..24].copy_from_slice(&7001u16.to_be_bytes());
         assert!(is_from_initiator(&packet));
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_are_no_packet_have_no_addresses() {
+    fn invalid_packets_have_no_addresses() {
         assert_eq!(addresses(&[]), None);
         assert_eq!(addresses(&[0x60; 40]), None);
         assert_eq!(reset_segments(&[0x4f; 30]), None);

@@ -47,7 +47,7 @@ impl Segment {
     ///
     /// # Errors
     /// See [`Segment::new`].
-    pub fn apart(subnet: [u8; 3], numbers: RangeInclusive<u8>) -> io::Result<Segment> {
+    pub fn isolated(subnet: [u8; 3], numbers: RangeInclusive<u8>) -> io::Result<Segment> {
         let mut segment = Segment::empty()?;
         segment.subnet = subnet;
         segment.add_hosts(numbers)?;

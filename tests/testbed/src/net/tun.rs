@@ -29,7 +29,7 @@ const TUNSETIFF: libc::Ioctl = 0x4004_54ca;
 pub(super) fn open(namespace: &Namespace, addr: Ipv4Addr) -> io::Result<File> {
     let inside = File::open(namespace.path())?;
     // The interface is created in the namespace of the thread that opens the device.
-    let made = std::thread::spawn(move || {
+    let tun = std::thread::spawn(move || {
         setns(inside, CloneFlags::CLONE_NEWNET)?;
         let device =
             OpenOptions::new().read(true).write(true).custom_flags(OFlag::O_NONBLOCK.bits()).open("/dev/net/tun")?;
@@ -49,7 +49,7 @@ pub(super) fn open(namespace: &Namespace, addr: Ipv4Addr) -> io::Result<File> {
     namespace.ip(&["addr", "add", &net, "dev", NAME])?;
     let mtu = MTU.to_string();
     namespace.ip(&["link", "set", NAME, "mtu", &mtu, "txqueuelen", "4000", "up"])?;
-    Ok(made)
+    Ok(tun)
 }
 
 const _: () = assert!(size_of::<Request>() == 40);

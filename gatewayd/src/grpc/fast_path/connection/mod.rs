@@ -10,7 +10,7 @@
 //! - The advertised header table size is 0, because hyper's table would miss the entries of intercepted blocks.
 
 use super::frames::{
-    self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, code, data_bytes, flag, kind, setting, whole_frames,
+    self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, code, data_bytes, flag, kind, setting, complete_frame_len,
 };
 use super::headers::{Head, Headers, put_number};
 use bytes::{Buf, BufMut, Bytes, BytesMut};
@@ -20,7 +20,7 @@ use tokio::time::Instant;
 /// The maximum number of open fast-path calls per connection. hyper has the same limit for its streams.
 const STREAMS_MAX: usize = 256;
 /// The number of forwarded streams to remember. Most of them are already closed.
-const PASSED_MAX: usize = 4 * STREAMS_MAX;
+const FORWARDED_MAX: usize = 4 * STREAMS_MAX;
 /// Forwarding from hyper pauses when more than this many bytes are blocked by the client's window.
 const HELD_MAX: usize = 1 << 20;
 /// The default size of the client's HPACK dynamic table.
@@ -36,7 +36,7 @@ pub const WAITING_MAX: usize = 64 << 10;
 #[derive(Debug, PartialEq, Eq)]
 pub enum Event {
     /// The client started a call.
-    Begun {
+    Started {
         /// The stream ID.
         stream: u32,
         /// The parsed request headers.
@@ -75,16 +75,16 @@ pub struct Connection {
     /// Bytes to write to the client.
     pub out: BytesMut,
     /// Whether all input goes straight to hyper. Set after an oversized frame, for which hyper closes the connection.
-    is_given_up: bool,
+    is_passthrough: bool,
     /// The fast-path calls whose responses are not complete yet.
     streams: BTreeMap<u32, Stream>,
     /// The streams whose responses are blocked by flow control.
     waiting: VecDeque<u32>,
     /// The streams recently forwarded to hyper, and whether each is closed.
-    passed: BTreeMap<u32, bool>,
+    forwarded: BTreeMap<u32, bool>,
     /// The highest stream ID that the client has opened. `last_intercepted` is the highest on the fast path.
     last: u32,
-    last_taken: u32,
+    last_intercepted: u32,
     /// The highest stream ID that is still accepted, according to hyper's GOAWAY.
     last_allowed: u32,
     /// The remaining send window of the connection, in bytes.
@@ -120,7 +120,7 @@ struct Stream {
     window: i64,
     unacknowledged: u32,
     /// The unsent part of the response, and the time when it last made progress.
-    answer: Option<(Bytes, Instant)>,
+    response: Option<(Bytes, Instant)>,
 }
 
 /// The header block of a successful response: status 200 and the content type.
@@ -136,12 +136,12 @@ impl Default for Connection {
             to_hyper: BytesMut::new(),
             from_hyper: BytesMut::new(),
             out: BytesMut::new(),
-            is_given_up: false,
+            is_passthrough: false,
             streams: BTreeMap::new(),
             waiting: VecDeque::new(),
-            passed: BTreeMap::new(),
+            forwarded: BTreeMap::new(),
             last: 0,
-            last_taken: 0,
+            last_intercepted: 0,
             last_allowed: u32::MAX,
             window: WINDOW,
             stream_window: WINDOW,
@@ -165,15 +165,15 @@ impl Connection {
     /// Returns an error if the client violated the protocol. The caller must close the connection.
     pub fn next_event(&mut self) -> Result<Option<Event>, Violation> {
         loop {
-            if self.is_given_up {
+            if self.is_passthrough {
                 self.to_hyper.unsplit(self.from_client.split());
                 return Ok(None);
             }
-            let Some(header) = Header::of(&self.from_client) else {
+            let Some(header) = Header::parse(&self.from_client) else {
                 return Ok(None);
             };
             if header.len > PAYLOAD_BYTES_MAX {
-                self.is_given_up = true;
+                self.is_passthrough = true;
                 continue;
             }
             let end = HEADER_BYTES + header.len;
@@ -181,19 +181,19 @@ impl Connection {
                 return Ok(None);
             }
             let frame = self.from_client.split_to(end);
-            if let Some(event) = self.take(header, frame)? {
+            if let Some(event) = self.handle_frame(header, frame)? {
                 return Ok(Some(event));
             }
         }
     }
 
-    fn take(&mut self, header: Header, mut frame: BytesMut) -> Result<Option<Event>, Violation> {
+    fn handle_frame(&mut self, header: Header, mut frame: BytesMut) -> Result<Option<Event>, Violation> {
         let stream = header.stream;
         match header.kind {
             kind::HEADERS if self.streams.contains_key(&stream) => {
                 // The content of trailers is ignored, but they end the body.
                 let whole = flag::END_HEADERS | flag::END_STREAM;
-                if header.flags != whole || !self.headers.is_plain(&frame[HEADER_BYTES..]) {
+                if header.flags != whole || !self.headers.is_stateless(&frame[HEADER_BYTES..]) {
                     return Err(Violation("the request has trailers that the fast path does not support"));
                 }
                 return Ok(Some(Event::Body { stream, bytes: BytesMut::new(), is_end: true }));
@@ -205,13 +205,13 @@ impl Connection {
                 let block = frames::block(header, &frame[HEADER_BYTES..]);
                 if is_new && stream % 2 == 1 && header.flags & plain == flag::END_HEADERS {
                     if let Some(head) = self.headers.recognise(block) {
-                        return Ok(self.begin(stream, head));
+                        return Ok(self.start_call(stream, head));
                     }
                 } else if let Some(first) = block.first() {
-                    self.headers.pass(*first);
+                    self.headers.on_forwarded(*first);
                 }
-                self.passed.entry(stream).or_insert(false);
-                self.forget_passed();
+                self.forwarded.entry(stream).or_insert(false);
+                self.evict_forwarded();
             }
             kind::DATA if self.streams.contains_key(&stream) => {
                 self.acknowledge(stream, header);
@@ -226,7 +226,7 @@ impl Connection {
             kind::RST_STREAM if self.streams.remove(&stream).is_some() => {
                 return Ok(Some(Event::Reset { stream }));
             }
-            kind::RST_STREAM => self.on_ended(stream),
+            kind::RST_STREAM => self.on_stream_closed(stream),
             kind::WINDOW_UPDATE if header.len == 4 => {
                 let more = (&frame[HEADER_BYTES..]).get_u32() & (u32::MAX >> 1);
                 if stream == 0 {
@@ -246,14 +246,14 @@ impl Connection {
                     return Ok(None);
                 }
             }
-            kind::SETTINGS if !header.has(flag::ACK) => self.learn(&frame[HEADER_BYTES..]),
+            kind::SETTINGS if !header.has(flag::ACK) => self.queue_settings(&frame[HEADER_BYTES..]),
             _ => {}
         }
-        let is_over = stream != 0
+        let is_closed = stream != 0
             && stream <= self.last
-            && !self.passed.contains_key(&stream)
+            && !self.forwarded.contains_key(&stream)
             && !matches!(header.kind, kind::HEADERS | kind::CONTINUATION);
-        if !is_over {
+        if !is_closed {
             self.to_hyper.unsplit(frame);
             return Ok(None);
         }
@@ -267,7 +267,7 @@ impl Connection {
         Ok(None)
     }
 
-    fn begin(&mut self, stream: u32, head: Head) -> Option<Event> {
+    fn start_call(&mut self, stream: u32, head: Head) -> Option<Event> {
         if stream > self.last_allowed {
             // The GOAWAY tells the client to retry this call on another connection.
             return None;
@@ -276,10 +276,10 @@ impl Connection {
             frames::put_number(&mut self.out, kind::RST_STREAM, stream, code::REFUSED_STREAM);
             return None;
         }
-        self.last_taken = stream;
-        let open = Stream { window: self.stream_window, unacknowledged: 0, answer: None };
+        self.last_intercepted = stream;
+        let open = Stream { window: self.stream_window, unacknowledged: 0, response: None };
         self.streams.insert(stream, open);
-        Some(Event::Begun { stream, head })
+        Some(Event::Started { stream, head })
     }
 
     /// Accounts for received data and replenishes the client's send windows.
@@ -302,36 +302,36 @@ impl Connection {
     }
 
     /// Records that hyper or the client has closed a forwarded stream.
-    fn on_ended(&mut self, stream: u32) {
-        if let Some(is_over) = self.passed.get_mut(&stream) {
-            *is_over = true;
+    fn on_stream_closed(&mut self, stream: u32) {
+        if let Some(is_closed) = self.forwarded.get_mut(&stream) {
+            *is_closed = true;
         }
     }
 
     /// Evicts the oldest closed stream if too many are tracked. An open stream stays assigned to hyper however many
     /// others follow it.
-    fn forget_passed(&mut self) {
-        if self.passed.len() > PASSED_MAX {
-            let over = self.passed.iter().find(|(_, is_over)| **is_over);
-            if let Some(stream) = over.map(|(stream, _)| *stream) {
-                self.passed.remove(&stream);
+    fn evict_forwarded(&mut self) {
+        if self.forwarded.len() > FORWARDED_MAX {
+            let closed = self.forwarded.iter().find(|(_, is_closed)| **is_closed);
+            if let Some(stream) = closed.map(|(stream, _)| *stream) {
+                self.forwarded.remove(&stream);
             }
         }
     }
 
     /// Queues the client's settings, which take effect once hyper acknowledges them.
-    fn learn(&mut self, settings: &[u8]) {
-        let mut learnt = Settings::default();
+    fn queue_settings(&mut self, settings: &[u8]) {
+        let mut parsed = Settings::default();
         for mut entry in settings.chunks_exact(6) {
             match (entry.get_u16(), entry.get_u32()) {
                 (setting::INITIAL_WINDOW_SIZE, bytes) => {
-                    learnt.stream_window = Some(i64::from(bytes & (u32::MAX >> 1)));
+                    parsed.stream_window = Some(i64::from(bytes & (u32::MAX >> 1)));
                 }
-                (setting::HEADER_TABLE_SIZE, bytes) => learnt.table_bytes = Some(bytes),
+                (setting::HEADER_TABLE_SIZE, bytes) => parsed.table_bytes = Some(bytes),
                 _ => {}
             }
         }
-        self.settings.push_back(learnt);
+        self.settings.push_back(parsed);
     }
 
     fn on_acknowledged(&mut self) {
@@ -366,7 +366,7 @@ impl Connection {
 
     /// Responds to a call with a message of `len` bytes, which `encode` appends. Does nothing if the client has
     /// cancelled the call.
-    pub fn answer(&mut self, stream: u32, len: usize, encode: impl FnOnce(&mut BytesMut)) {
+    pub fn respond(&mut self, stream: u32, len: usize, encode: impl FnOnce(&mut BytesMut)) {
         if !self.streams.contains_key(&stream) {
             return;
         }
@@ -390,7 +390,7 @@ impl Connection {
         } else {
             let mut data = BytesMut::with_capacity(5 + len);
             put_message(&mut data);
-            open.answer = Some((data.freeze(), Instant::now()));
+            open.response = Some((data.freeze(), Instant::now()));
             self.waiting.push_back(stream);
             self.send_waiting();
         }
@@ -429,7 +429,7 @@ impl Connection {
                 let part = usize::try_from(self.window).unwrap_or(0);
                 if part > 0 {
                     self.held_since = Instant::now();
-                    let header = Header::of(&frame).expect("the frame is complete");
+                    let header = Header::parse(&frame).expect("the frame is complete");
                     let rest = frame.split_off(HEADER_BYTES + part);
                     frames::put(&mut self.out, kind::DATA, 0, header.stream, &frame[HEADER_BYTES..]);
                     self.window = 0;
@@ -443,7 +443,7 @@ impl Connection {
             self.held_since = Instant::now();
             self.held_bytes -= frame.len();
             self.window -= bytes;
-            let is_acknowledgement = Header::of(&frame).is_some_and(|of| of.kind == kind::SETTINGS);
+            let is_acknowledgement = Header::parse(&frame).is_some_and(|of| of.kind == kind::SETTINGS);
             self.out.unsplit(frame);
             if is_acknowledgement {
                 self.on_acknowledged();
@@ -481,7 +481,7 @@ impl Connection {
         let Some(open) = self.streams.get_mut(&stream) else {
             return false;
         };
-        let Some((data, progress)) = &mut open.answer else {
+        let Some((data, progress)) = &mut open.response else {
             return false;
         };
         let window = usize::try_from(open.window.min(self.window)).unwrap_or(0);
@@ -489,10 +489,10 @@ impl Connection {
         if !part.is_empty() {
             *progress = Instant::now();
             open.window -= i64::try_from(part.len()).expect("frame lengths are bounded");
-            let is_whole = data.is_empty();
+            let is_complete = data.is_empty();
             frames::put(&mut self.out, kind::DATA, 0, stream, &part);
             self.count_sent(part.len());
-            if is_whole {
+            if is_complete {
                 self.end(stream);
                 return false;
             }
@@ -501,16 +501,16 @@ impl Connection {
     }
 
     /// Inspects hyper's output and forwards it to the client.
-    pub fn pass_on(&mut self) {
+    pub fn forward_to_client(&mut self) {
         while self.out.len() <= WAITING_MAX
             && self.held_bytes <= HELD_MAX
-            && let Some(len) = whole_frames(&self.from_hyper)
+            && let Some(len) = complete_frame_len(&self.from_hyper)
         {
             let mut frame = self.from_hyper.split_to(len);
-            let header = Header::of(&frame).expect("the frame is complete");
+            let header = Header::parse(&frame).expect("the frame is complete");
             let has_end = matches!(header.kind, kind::DATA | kind::HEADERS) && header.has(flag::END_STREAM);
             if has_end || header.kind == kind::RST_STREAM {
-                self.on_ended(header.stream);
+                self.on_stream_closed(header.stream);
             }
             match header.kind {
                 // Held frames were produced under the old settings, so they must precede the acknowledgement.
@@ -535,7 +535,7 @@ impl Connection {
                     frame = settings;
                 }
                 kind::GOAWAY if header.len >= 4 => {
-                    let last = (&frame[HEADER_BYTES..]).get_u32().max(self.last_taken);
+                    let last = (&frame[HEADER_BYTES..]).get_u32().max(self.last_intercepted);
                     frame[HEADER_BYTES..HEADER_BYTES + 4].copy_from_slice(&last.to_be_bytes());
                     self.last_allowed = self.last_allowed.min(last);
                 }
@@ -571,8 +571,8 @@ impl Connection {
     }
 
     /// Stops accepting new calls, regardless of the last stream ID in any GOAWAY.
-    pub fn take_no_more(&mut self) {
-        self.last_allowed = self.last_allowed.min(self.last_taken);
+    pub fn stop_accepting(&mut self) {
+        self.last_allowed = self.last_allowed.min(self.last_intercepted);
     }
 
     /// Returns whether any fast-path call is open.
@@ -583,12 +583,12 @@ impl Connection {
     /// Returns whether part of the stream's response is blocked on the client.
     pub fn is_waiting(&self, stream: u32) -> bool {
         let open = self.streams.get(&stream);
-        open.is_some_and(|open| open.answer.is_some())
+        open.is_some_and(|open| open.response.is_some())
     }
 
     /// Returns the streams whose responses are blocked on the client, each with the time of its last progress.
     pub fn waiting(&self) -> impl Iterator<Item = (u32, Instant)> {
-        let since = |stream: &u32| Some((*stream, self.streams.get(stream)?.answer.as_ref()?.1));
+        let since = |stream: &u32| Some((*stream, self.streams.get(stream)?.response.as_ref()?.1));
         self.waiting.iter().filter_map(since)
     }
 }

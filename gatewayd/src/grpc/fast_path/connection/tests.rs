@@ -16,13 +16,13 @@ fn head(path: &str) -> BytesMut {
 }
 
 /// Returns the HEADERS frame of a put.
-fn begin(stream: u32) -> BytesMut {
+fn start_call(stream: u32) -> BytesMut {
     let block = head("/mareedb.v1.Kv/Put");
     frame(kind::HEADERS, flag::END_HEADERS, stream, &block)
 }
 
 /// Returns the HEADERS frame of a call that hyper serves.
-fn foreign(stream: u32) -> BytesMut {
+fn hyper_call(stream: u32) -> BytesMut {
     let block = head("/mareedb.v1.Cluster/Status");
     frame(kind::HEADERS, flag::END_HEADERS, stream, &block)
 }
@@ -41,14 +41,14 @@ fn events(connection: &mut Connection, bytes: &[u8]) -> Vec<Event> {
 }
 
 /// Drains the bytes that were forwarded to hyper.
-fn passed(connection: &mut Connection) -> BytesMut {
+fn forwarded(connection: &mut Connection) -> BytesMut {
     connection.to_hyper.split()
 }
 
 fn sent(connection: &mut Connection) -> Vec<(Header, BytesMut)> {
     let mut out = connection.out.split();
     let mut frames = Vec::new();
-    while let Some(header) = Header::of(&out) {
+    while let Some(header) = Header::parse(&out) {
         let mut frame = out.split_to(HEADER_BYTES + header.len);
         frame.advance(HEADER_BYTES);
         frames.push((header, frame));
@@ -57,8 +57,8 @@ fn sent(connection: &mut Connection) -> Vec<(Header, BytesMut)> {
     frames
 }
 
-fn answer(connection: &mut Connection, stream: u32, len: usize) {
-    connection.answer(stream, len, |out| out.put_bytes(7, len));
+fn respond(connection: &mut Connection, stream: u32, len: usize) {
+    connection.respond(stream, len, |out| out.put_bytes(7, len));
 }
 
 fn data_of(frames: &[(Header, BytesMut)], stream: u32) -> usize {
@@ -71,19 +71,19 @@ fn has_end(frames: &[(Header, BytesMut)], stream: u32) -> bool {
 }
 
 #[test]
-fn a_put_is_taken_out_and_answered_and_hyper_gets_the_rest() {
+fn put_is_intercepted_and_other_frames_are_forwarded() {
     let mut connection = Connection::default();
     let data = frame(kind::DATA, flag::END_STREAM, 1, b"message");
-    let all = [&begin(1)[..], &foreign(3), &data, &update(3, 9)].concat();
-    let taken = events(&mut connection, &all);
+    let all = [&start_call(1)[..], &hyper_call(3), &data, &update(3, 9)].concat();
+    let intercepted = events(&mut connection, &all);
     let head = Head { method: Method::Put, timeout_ms: None, token: None };
     assert_eq!(
-        taken,
-        [Event::Begun { stream: 1, head }, Event::Body { stream: 1, bytes: b"message"[..].into(), is_end: true }]
+        intercepted,
+        [Event::Started { stream: 1, head }, Event::Body { stream: 1, bytes: b"message"[..].into(), is_end: true }]
     );
-    let rest = [&foreign(3)[..], &update(3, 9)].concat();
-    assert_eq!(passed(&mut connection), rest);
-    answer(&mut connection, 1, 10);
+    let rest = [&hyper_call(3)[..], &update(3, 9)].concat();
+    assert_eq!(forwarded(&mut connection), rest);
+    respond(&mut connection, 1, 10);
     let frames = sent(&mut connection);
     let kinds: Vec<_> = frames.iter().map(|(header, _)| header.kind).collect();
     assert_eq!(kinds, [kind::HEADERS, kind::DATA, kind::HEADERS]);
@@ -92,42 +92,42 @@ fn a_put_is_taken_out_and_answered_and_hyper_gets_the_rest() {
     // Frames that arrive after the stream has closed are not forwarded to hyper.
     let late = [&update(1, 9)[..], &number(kind::RST_STREAM, 1, 8)].concat();
     assert_eq!(events(&mut connection, &late), []);
-    assert_eq!(passed(&mut connection), b""[..]);
+    assert_eq!(forwarded(&mut connection), b""[..]);
 }
 
 #[test]
-fn an_answer_waits_for_both_windows_and_hyper_learns_only_of_its_own_bytes() {
+fn response_needs_both_windows_and_hyper_gets_only_its_own_credit() {
     const LARGE: usize = 100_000;
     let mut connection = Connection::default();
-    events(&mut connection, &begin(1));
-    answer(&mut connection, 1, LARGE);
+    events(&mut connection, &start_call(1));
+    respond(&mut connection, 1, LARGE);
     assert_eq!(data_of(&sent(&mut connection), 1), 65_535);
     // Opening only the stream window is not enough, and hyper's data is blocked too.
     events(&mut connection, &update(1, 1_000_000));
-    let hypers = frame(kind::DATA, flag::END_STREAM, 3, &[1; 1000]);
+    let from_hyper = frame(kind::DATA, flag::END_STREAM, 3, &[1; 1000]);
     let ping = frame(6, 0, 0, &[0; 8]);
-    connection.from_hyper.extend_from_slice(&hypers);
+    connection.from_hyper.extend_from_slice(&from_hyper);
     connection.from_hyper.extend_from_slice(&ping);
-    connection.pass_on();
+    connection.forward_to_client();
     let frames = sent(&mut connection);
     assert_eq!(frames.len(), 1, "only frames exempt from flow control are sent");
     assert_eq!(frames[0].0.kind, 6);
     assert_eq!(events(&mut connection, &update(0, 1_000)), []);
-    assert_eq!(passed(&mut connection), b""[..], "the update is credited to the fast path");
+    assert_eq!(forwarded(&mut connection), b""[..], "the update is credited to the fast path");
     assert_eq!(data_of(&sent(&mut connection), 3), 1_000);
     events(&mut connection, &update(0, 100_000));
     let frames = sent(&mut connection);
     assert!(has_end(&frames, 1));
     assert_eq!(data_of(&frames, 1), LARGE + 5 - 65_535);
     events(&mut connection, &update(0, 500));
-    let told = sum_of_updates(&passed(&mut connection));
+    let reported = sum_of_updates(&forwarded(&mut connection));
     let own = i64::try_from(LARGE + 5).unwrap() - i64::from(connection.unreported);
-    assert_eq!(told, 1_000 + 100_000 + 500 - own);
+    assert_eq!(reported, 1_000 + 100_000 + 500 - own);
 }
 
 fn sum_of_updates(mut bytes: &[u8]) -> i64 {
     let mut sum = 0;
-    while let Some(header) = Header::of(bytes) {
+    while let Some(header) = Header::parse(bytes) {
         bytes.advance(HEADER_BYTES);
         if (header.kind, header.stream, header.len) == (kind::WINDOW_UPDATE, 0, 4) {
             sum += i64::from((&bytes[..4]).get_u32());
@@ -138,14 +138,14 @@ fn sum_of_updates(mut bytes: &[u8]) -> i64 {
 }
 
 #[test]
-fn hypers_data_takes_the_smallest_windows_before_answers_do() {
+fn hyper_data_has_priority_even_with_small_windows() {
     let mut connection = Connection::default();
-    events(&mut connection, &begin(1));
-    answer(&mut connection, 1, 200_000);
+    events(&mut connection, &start_call(1));
+    respond(&mut connection, 1, 200_000);
     sent(&mut connection);
-    let hypers = frame(kind::DATA, flag::END_STREAM, 3, &[1; 1000]);
-    connection.from_hyper.extend_from_slice(&hypers);
-    connection.pass_on();
+    let from_hyper = frame(kind::DATA, flag::END_STREAM, 3, &[1; 1000]);
+    connection.from_hyper.extend_from_slice(&from_hyper);
+    connection.forward_to_client();
     events(&mut connection, &update(1, 1_000_000));
     for _ in 0..9 {
         events(&mut connection, &update(0, 100));
@@ -160,9 +160,9 @@ fn hypers_data_takes_the_smallest_windows_before_answers_do() {
 }
 
 #[test]
-fn a_smaller_window_in_the_settings_holds_answers_back() {
+fn smaller_initial_window_blocks_responses() {
     let mut connection = Connection::default();
-    events(&mut connection, &begin(1));
+    events(&mut connection, &start_call(1));
     let window = |bytes: u32| {
         let entry = [&setting::INITIAL_WINDOW_SIZE.to_be_bytes()[..], &bytes.to_be_bytes()];
         frame(kind::SETTINGS, 0, 0, &entry.concat())
@@ -171,12 +171,12 @@ fn a_smaller_window_in_the_settings_holds_answers_back() {
     let acknowledge = |connection: &mut Connection| {
         let ack = frame(kind::SETTINGS, flag::ACK, 0, &[]);
         connection.from_hyper.extend_from_slice(&ack);
-        connection.pass_on();
+        connection.forward_to_client();
     };
     events(&mut connection, &window(10));
     acknowledge(&mut connection);
     sent(&mut connection);
-    answer(&mut connection, 1, 20);
+    respond(&mut connection, 1, 20);
     assert_eq!(data_of(&sent(&mut connection), 1), 10);
     assert_eq!(connection.waiting().count(), 1);
     events(&mut connection, &window(25));
@@ -190,10 +190,10 @@ fn a_smaller_window_in_the_settings_holds_answers_back() {
 
 /// Otherwise the client would treat data sent under the old settings as a protocol error.
 #[test]
-fn a_client_gets_what_was_sent_before_its_settings_were_acknowledged_first() {
+fn held_data_precedes_the_settings_acknowledgement() {
     let mut connection = Connection::default();
-    events(&mut connection, &begin(1));
-    answer(&mut connection, 1, 100_000);
+    events(&mut connection, &start_call(1));
+    respond(&mut connection, 1, 100_000);
     sent(&mut connection);
     let smaller = [&setting::INITIAL_WINDOW_SIZE.to_be_bytes()[..], &[0; 4]].concat();
     events(&mut connection, &frame(kind::SETTINGS, 0, 0, &smaller));
@@ -201,7 +201,7 @@ fn a_client_gets_what_was_sent_before_its_settings_were_acknowledged_first() {
     let acknowledged = frame(kind::SETTINGS, flag::ACK, 0, &[]);
     connection.from_hyper.extend_from_slice(&data);
     connection.from_hyper.extend_from_slice(&acknowledged);
-    connection.pass_on();
+    connection.forward_to_client();
     assert!(sent(&mut connection).is_empty(), "the window is exhausted");
     assert_eq!(connection.stream_window, WINDOW);
     events(&mut connection, &update(0, 1_000));
@@ -212,39 +212,39 @@ fn a_client_gets_what_was_sent_before_its_settings_were_acknowledged_first() {
 
 /// A client retries the calls that a GOAWAY does not cover, and an intercepted call must not take effect twice.
 #[test]
-fn once_2_a_goaway_covers_the_calls_that_hyper_does_not_know() {
+fn once_2_a_goaway_covers_intercepted_calls() {
     let mut connection = Connection::default();
-    events(&mut connection, &[&foreign(1)[..], &begin(5)].concat());
+    events(&mut connection, &[&hyper_call(1)[..], &start_call(5)].concat());
     let goaway = |last: u32| frame(kind::GOAWAY, 0, 0, &[last.to_be_bytes(), [0; 4]].concat());
-    for (said, told) in [(u32::MAX >> 1, u32::MAX >> 1), (1, 5)] {
-        connection.from_hyper.extend_from_slice(&goaway(said));
-        connection.pass_on();
+    for (original, reported) in [(u32::MAX >> 1, u32::MAX >> 1), (1, 5)] {
+        connection.from_hyper.extend_from_slice(&goaway(original));
+        connection.forward_to_client();
         let (_, payload) = sent(&mut connection).remove(0);
-        assert_eq!((&payload[..]).get_u32(), told);
+        assert_eq!((&payload[..]).get_u32(), reported);
     }
-    assert_eq!(events(&mut connection, &begin(7)), []);
+    assert_eq!(events(&mut connection, &start_call(7)), []);
     assert!(sent(&mut connection).is_empty(), "a call after the GOAWAY gets no response");
-    answer(&mut connection, 5, 1);
+    respond(&mut connection, 5, 1);
     assert!(has_end(&sent(&mut connection), 5));
 }
 
 #[test]
-fn clients_are_told_that_there_is_no_table_for_headers() {
+fn header_table_size_zero_is_advertised() {
     let mut connection = Connection::default();
     let settings = frame(kind::SETTINGS, 0, 0, &[0, 3, 0, 0, 1, 0]);
     for _ in 0..2 {
         connection.from_hyper.extend_from_slice(&settings);
     }
-    connection.pass_on();
+    connection.forward_to_client();
     let frames = sent(&mut connection);
     assert_eq!(frames[0].1[..], [0, 3, 0, 0, 1, 0, 0, 1, 0, 0, 0, 0]);
     assert_eq!(frames[1].1[..], [0, 3, 0, 0, 1, 0]);
 }
 
 #[test]
-fn received_data_is_acknowledged_and_a_refused_upload_is_stopped() {
+fn received_data_is_acknowledged_and_a_rejected_upload_is_reset() {
     let mut connection = Connection::default();
-    events(&mut connection, &begin(1));
+    events(&mut connection, &start_call(1));
     let part = frame(kind::DATA, 0, 1, &[0; PAYLOAD_BYTES_MAX]);
     events(&mut connection, &[&part[..], &part].concat());
     let frames = sent(&mut connection);
@@ -254,17 +254,17 @@ fn received_data_is_acknowledged_and_a_refused_upload_is_stopped() {
     assert!(has_end(&sent(&mut connection), 1));
     assert_eq!(events(&mut connection, &part), []);
     assert_eq!(sent(&mut connection)[0].0.kind, kind::RST_STREAM);
-    assert_eq!(passed(&mut connection), b""[..]);
+    assert_eq!(forwarded(&mut connection), b""[..]);
 }
 
 #[test]
-fn more_calls_than_allowed_are_refused_and_trailers_end_a_body() {
+fn excess_calls_are_rejected_and_trailers_end_a_body() {
     let mut connection = Connection::default();
     let streams = u32::try_from(2 * STREAMS_MAX + 1).unwrap();
     for stream in (1..streams).step_by(2) {
-        assert_eq!(events(&mut connection, &begin(stream)).len(), 1);
+        assert_eq!(events(&mut connection, &start_call(stream)).len(), 1);
     }
-    assert_eq!(events(&mut connection, &begin(streams)), []);
+    assert_eq!(events(&mut connection, &start_call(streams)), []);
     assert_eq!(sent(&mut connection)[0].1[..], code::REFUSED_STREAM.to_be_bytes());
     let trailers = |block: &[u8]| {
         let flags = flag::END_HEADERS | flag::END_STREAM;
@@ -279,36 +279,36 @@ fn more_calls_than_allowed_are_refused_and_trailers_end_a_body() {
 }
 
 #[test]
-fn a_stream_of_hypers_that_lasts_stays_its_own() {
+fn long_lived_forwarded_stream_is_not_evicted() {
     let mut connection = Connection::default();
-    events(&mut connection, &foreign(1));
+    events(&mut connection, &hyper_call(1));
     let end = |stream| frame(kind::HEADERS, flag::END_STREAM | flag::END_HEADERS, stream, b"\x88");
     for stream in (3..20_000).step_by(2) {
-        events(&mut connection, &foreign(stream));
+        events(&mut connection, &hyper_call(stream));
         connection.from_hyper.extend_from_slice(&end(stream));
-        connection.pass_on();
+        connection.forward_to_client();
         connection.out.clear();
-        passed(&mut connection);
+        forwarded(&mut connection);
     }
-    assert!(connection.passed.len() <= PASSED_MAX);
+    assert!(connection.forwarded.len() <= FORWARDED_MAX);
     events(&mut connection, &update(1, 9));
-    assert_eq!(passed(&mut connection), update(1, 9));
+    assert_eq!(forwarded(&mut connection), update(1, 9));
 }
 
 /// RFC 7541, 4.2: the first block after the acknowledgement announces the reduced size.
 #[test]
-fn a_smaller_table_of_the_clients_is_named_once() {
+fn reduced_table_size_is_announced_once() {
     let mut connection = Connection::default();
     let settings = [0, 1, 0, 0, 0, 40];
     events(&mut connection, &frame(kind::SETTINGS, 0, 0, &settings));
-    events(&mut connection, &[&begin(1)[..], &begin(3)].concat());
+    events(&mut connection, &[&start_call(1)[..], &start_call(3)].concat());
     let ack = frame(kind::SETTINGS, flag::ACK, 0, &[]);
     connection.from_hyper.extend_from_slice(&ack);
-    connection.pass_on();
+    connection.forward_to_client();
     sent(&mut connection);
-    answer(&mut connection, 1, 1);
+    respond(&mut connection, 1, 1);
     assert_eq!(sent(&mut connection)[0].1[..3], [0x3f, 9, 0x88]);
-    answer(&mut connection, 3, 1);
+    respond(&mut connection, 3, 1);
     assert_eq!(sent(&mut connection)[0].1[0], 0x88);
 }
 
@@ -320,12 +320,12 @@ fn headers_in_several_frames_stay_together() {
     assert_eq!(events(&mut connection, &first), []);
     assert_eq!(events(&mut connection, &second), []);
     let both = [&first[..], &second].concat();
-    assert_eq!(passed(&mut connection), both);
+    assert_eq!(forwarded(&mut connection), both);
     connection.from_hyper.extend_from_slice(&first);
-    connection.pass_on();
+    connection.forward_to_client();
     assert!(connection.out.is_empty());
     connection.from_hyper.extend_from_slice(&second);
-    connection.pass_on();
+    connection.forward_to_client();
     assert_eq!(connection.out, both);
 }
 
@@ -334,8 +334,8 @@ fn any_frame() -> impl Strategy<Value = BytesMut> {
     prop_oneof![
         (0..12u8, any::<u8>(), 0..12u32, payload)
             .prop_map(|(kind, flags, stream, payload)| frame(kind, flags, stream, &payload)),
-        (0..12u32).prop_map(begin),
-        (0..12u32).prop_map(foreign),
+        (0..12u32).prop_map(start_call),
+        (0..12u32).prop_map(hyper_call),
         (0..12u32, any::<u32>()).prop_map(|(stream, bytes)| update(stream, bytes)),
     ]
 }
@@ -348,28 +348,28 @@ proptest! {
     #[test]
     fn hostile_frames_never_panic_and_no_window_is_exceeded(
         frames in prop::collection::vec((any_frame(), any::<bool>(), 0..200_000usize), 0..60),
-        piece in 1..40usize,
+        chunk in 1..40usize,
     ) {
         let mut connection = Connection::default();
         let mut window = WINDOW;
-        for (mut frame, is_hypers, len) in frames {
-            if is_hypers {
+        for (mut frame, is_from_hyper, len) in frames {
+            if is_from_hyper {
                 // hyper always completes its header blocks.
                 frame[4] |= flag::END_HEADERS;
                 connection.from_hyper.extend_from_slice(&frame);
-                connection.pass_on();
+                connection.forward_to_client();
             } else {
-                for piece in frame.chunks(piece) {
-                    connection.from_client.extend_from_slice(piece);
+                for chunk in frame.chunks(chunk) {
+                    connection.from_client.extend_from_slice(chunk);
                     while let Ok(Some(event)) = connection.next_event() {
-                        if let Event::Begun { stream, .. } = event {
-                            answer(&mut connection, stream, len);
+                        if let Event::Started { stream, .. } = event {
+                            respond(&mut connection, stream, len);
                         }
                     }
                 }
                 window += sum_of_updates(&frame) & i64::from(u32::MAX >> 1);
             }
-            let whole = whole_frames(&connection.out);
+            let whole = complete_frame_len(&connection.out);
             prop_assert_eq!(whole.is_some(), !connection.out.is_empty());
             for (header, _) in sent(&mut connection) {
                 if header.kind == kind::DATA {

@@ -10,16 +10,16 @@ use bytes::Bytes;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::lasting::command::{Cause, Command, Op, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, SnapshotMeta};
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageAnswer, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use tempfile::TempDir;
 
 mod incomplete_copies;
 
 const GROUP: mareedb_ipc::wire::GroupId = FIRST_DATA_GROUP;
-const LANE: Lane = Lane::Log(SHARD);
+const CHANNEL: Channel = Channel::Log(SHARD);
 
-struct Scene {
+struct Fixture {
     dir: TempDir,
     node: NodeInProcess,
     shard: SimShard,
@@ -37,15 +37,15 @@ impl Consensus {
     fn attach(node: &NodeInProcess) -> Consensus {
         let mut inheritance = node.attach(Role::Consensus);
         Consensus {
-            sender: inheritance.sender(Role::Storage, LANE),
-            receiver: inheritance.receiver(Role::Storage, LANE),
+            sender: inheritance.sender(Role::Storage, CHANNEL),
+            receiver: inheritance.receiver(Role::Storage, CHANNEL),
             received: Vec::new(),
         }
     }
 }
 
 /// Creates a temporary directory, in memory if possible.
-fn scratch() -> TempDir {
+fn temp_dir() -> TempDir {
     let memory = Path::new("/dev/shm");
     if memory.is_dir() { TempDir::new_in(memory).unwrap() } else { TempDir::new().unwrap() }
 }
@@ -65,7 +65,7 @@ fn entries(indexes: std::ops::RangeInclusive<u64>) -> Vec<LogEntry> {
     let entry = |index| LogEntry {
         position: at(index),
         body: if index == 1 {
-            EntryBody::Normal(Stamp::at(Revision::from_unix_ms(1)).on(&encode_command(&lead)))
+            EntryBody::Normal(Stamp::at(Revision::from_unix_ms(1)).prepend_to(&encode_command(&lead)))
         } else {
             EntryBody::Blank
         },
@@ -81,7 +81,7 @@ fn open(node: &NodeInProcess, dir: &Path) -> SimShard {
     try_open(node, dir).unwrap()
 }
 
-fn try_open(node: &NodeInProcess, dir: &Path) -> Result<SimShard, Ended> {
+fn try_open(node: &NodeInProcess, dir: &Path) -> Result<SimShard, ExitReason> {
     let log_dir = dir.join("log");
     StdDisk::open(&log_dir).unwrap();
     let disks: Disks = Arc::new(move || Box::new(StdDisk::unlocked(&log_dir)));
@@ -89,11 +89,11 @@ fn try_open(node: &NodeInProcess, dir: &Path) -> Result<SimShard, Ended> {
     SimShard::open(&mut inheritance, &config(dir), disks)
 }
 
-impl Scene {
-    fn new() -> Scene {
-        let dir = scratch();
+impl Fixture {
+    fn new() -> Fixture {
+        let dir = temp_dir();
         let node = NodeInProcess::small("");
-        Scene {
+        Fixture {
             shard: open(&node, dir.path()),
             disk: StdDisk::unlocked(&dir.path().join("log")),
             consensus: Consensus::attach(&node),
@@ -103,20 +103,20 @@ impl Scene {
     }
 
     /// Drops the shard to simulate a crash, and starts a new one.
-    fn restart(self) -> Scene {
-        let Scene { dir, node, shard, disk, consensus } = self;
+    fn restart(self) -> Fixture {
+        let Fixture { dir, node, shard, disk, consensus } = self;
         drop(shard);
         let shard = open(&node, dir.path());
-        Scene { dir, node, shard, disk, consensus }
+        Fixture { dir, node, shard, disk, consensus }
     }
 
     /// Creates a shard with one replica whose log contains `entries`.
-    fn with_log(entries: Vec<LogEntry>) -> Scene {
-        let mut scene = Scene::new();
-        scene.send(&ToStorage::CreateReplica { group: GROUP, replica: ReplicaId(1), range: KeyRange::whole() });
-        scene.send(&ToStorage::Append { group: GROUP, entries });
-        scene.run(&Thread::ALL);
-        scene
+    fn with_log(entries: Vec<LogEntry>) -> Fixture {
+        let mut fixture = Fixture::new();
+        fixture.send(&ToStorage::CreateReplica { group: GROUP, replica: ReplicaId(1), range: KeyRange::full() });
+        fixture.send(&ToStorage::Append { group: GROUP, entries });
+        fixture.run(&Thread::ALL);
+        fixture
     }
 
     fn send(&mut self, message: &ToStorage) {
@@ -124,7 +124,7 @@ impl Scene {
         self.consensus.sender.publish();
     }
 
-    fn ask(&mut self, request: u64, body: StorageRequest) {
+    fn request(&mut self, request: u64, body: StorageRequest) {
         self.send(&ToStorage::Request { request, body });
     }
 
@@ -133,23 +133,23 @@ impl Scene {
         self.try_run(threads).unwrap();
     }
 
-    fn try_run(&mut self, threads: &[Thread]) -> Result<(), Ended> {
+    fn try_run(&mut self, threads: &[Thread]) -> Result<(), ExitReason> {
         loop {
-            let mut quiet = self.shard.turn()?;
-            for write in self.shard.begun() {
-                let place = &write.location;
-                let done = self.disk.write(place.segment, place.offset, &write.bytes);
-                self.shard.ended(write.lsn, done);
-                quiet = false;
+            let mut idle = self.shard.turn()?;
+            for write in self.shard.take_started_writes() {
+                let location = &write.location;
+                let result = self.disk.write(location.segment, location.offset, &write.bytes);
+                self.shard.complete_write(write.lsn, result);
+                idle = false;
             }
             for thread in threads {
-                quiet &= self.shard.work(*thread)? == Did::Nothing;
+                idle &= self.shard.work(*thread)? == WorkOutcome::Idle;
             }
             while let Some((message, end)) = self.consensus.receiver.try_recv().unwrap() {
                 self.consensus.receiver.release(end);
                 self.consensus.received.push(message);
             }
-            if quiet {
+            if idle {
                 return Ok(());
             }
         }
@@ -163,9 +163,9 @@ impl Scene {
         attachment
     }
 
-    fn answer(&self, wanted: u64) -> Option<&StorageAnswer> {
+    fn response(&self, wanted: u64) -> Option<&StorageResponse> {
         self.consensus.received.iter().find_map(|message| match message {
-            FromStorage::Answer { request, body } if *request == wanted => Some(body),
+            FromStorage::Response { request, body } if *request == wanted => Some(body),
             _ => None,
         })
     }
@@ -180,12 +180,12 @@ impl Scene {
 
 /// Sends a snapshot up to entry `last` to `target`, without calling `finish_install`.
 fn receive(target: &Store, last: u64) -> (RandomId, SnapshotMeta) {
-    let dir = scratch();
+    let dir = temp_dir();
     let source = Store::open(store_options(&config(dir.path()))).unwrap();
-    source.create_replica(GROUP, ReplicaId(2), KeyRange::whole()).unwrap();
+    source.create_replica(GROUP, ReplicaId(2), KeyRange::full()).unwrap();
     source.apply(GROUP, &entries(0..=last), u64::MAX).unwrap();
     let (snapshot, meta) = source.open_snapshot(GROUP).unwrap();
-    let install = RandomId::draw();
+    let install = RandomId::generate();
     target.begin_install(GROUP, install).unwrap();
     let chunk = source.read_snapshot(snapshot, &[], 1 << 20).unwrap();
     assert_eq!(chunk.next, None);
@@ -203,51 +203,51 @@ fn all_but_apply() -> Vec<Thread> {
 /// RAFT-2
 #[test]
 fn a_new_consensusd_gets_no_state_while_a_snapshot_is_being_installed() {
-    let mut scene = Scene::with_log(entries(0..=5));
-    let (install, meta) = receive(scene.shard.store(), 50);
-    scene.ask(1, StorageRequest::FinishInstall { group: GROUP, install, meta: meta.clone() });
-    scene.run(&all_but_apply());
-    let attachment = scene.restart_consensus();
-    scene.run(&all_but_apply());
-    assert_eq!(scene.recovered(), None, "the log is about to change");
+    let mut fixture = Fixture::with_log(entries(0..=5));
+    let (install, meta) = receive(fixture.shard.store(), 50);
+    fixture.request(1, StorageRequest::FinishInstall { group: GROUP, install, meta: meta.clone() });
+    fixture.run(&all_but_apply());
+    let attachment = fixture.restart_consensus();
+    fixture.run(&all_but_apply());
+    assert_eq!(fixture.recovered(), None, "the log is about to change");
     // The snapshot is installed, but not yet recorded in the log.
-    assert_eq!(scene.shard.work(Thread::Apply).unwrap(), Did::Work);
-    assert!(!scene.shard.turn().unwrap());
-    assert_eq!(scene.recovered(), None);
-    scene.run(&all_but_apply());
-    let state = scene.recovered().unwrap();
+    assert_eq!(fixture.shard.work(Thread::Apply).unwrap(), WorkOutcome::Worked);
+    assert!(!fixture.shard.turn().unwrap());
+    assert_eq!(fixture.recovered(), None);
+    fixture.run(&all_but_apply());
+    let state = fixture.recovered().unwrap();
     assert_eq!((state.last, state.purged), (Some(at(50)), Some(at(50))));
     assert_eq!(state.applied, meta);
     assert!(
-        scene
+        fixture
             .consensus
             .received
             .iter()
             .any(|message| matches!(message, FromStorage::Recovered { attachment: of, .. } if *of == attachment))
     );
     // The new consensusd's appends follow the snapshot.
-    scene.send(&ToStorage::Append { group: GROUP, entries: entries(51..=52) });
-    scene.run(&Thread::ALL);
-    assert_eq!(scene.shard.log().index.groups[&GROUP].last, Some(at(52)), "RAFT-2");
+    fixture.send(&ToStorage::Append { group: GROUP, entries: entries(51..=52) });
+    fixture.run(&Thread::ALL);
+    assert_eq!(fixture.shard.log().index.groups[&GROUP].last, Some(at(52)), "RAFT-2");
 }
 
 #[test]
 fn a_new_consensusd_gets_no_state_while_its_predecessors_entries_are_applied() {
-    let mut scene = Scene::with_log(entries(0..=5));
-    scene.ask(1, StorageRequest::Apply { group: GROUP, results_from: u64::MAX, upto: at(3) });
-    scene.run(&all_but_apply());
-    scene.restart_consensus();
-    scene.run(&all_but_apply());
-    assert_eq!(scene.recovered(), None);
-    scene.run(&Thread::ALL);
-    let applied = scene.recovered().unwrap().applied.last_applied;
+    let mut fixture = Fixture::with_log(entries(0..=5));
+    fixture.request(1, StorageRequest::Apply { group: GROUP, results_from: u64::MAX, upto: at(3) });
+    fixture.run(&all_but_apply());
+    fixture.restart_consensus();
+    fixture.run(&all_but_apply());
+    assert_eq!(fixture.recovered(), None);
+    fixture.run(&Thread::ALL);
+    let applied = fixture.recovered().unwrap().applied.last_applied;
     assert_eq!(applied, Some(at(3)));
     // The persisted state that consensusd receives later is no newer than the reported applied state.
-    scene.shard.store().flush(GROUP).unwrap();
-    scene.ask(2, StorageRequest::CurrentSnapshot { group: GROUP });
-    scene.run(&Thread::ALL);
-    let persisted = scene.consensus.received.iter().find_map(|message| match message {
-        FromStorage::Answer { request: 2, body: StorageAnswer::MaybeSnapshot(meta) } => meta.clone(),
+    fixture.shard.store().flush(GROUP).unwrap();
+    fixture.request(2, StorageRequest::CurrentSnapshot { group: GROUP });
+    fixture.run(&Thread::ALL);
+    let persisted = fixture.consensus.received.iter().find_map(|message| match message {
+        FromStorage::Response { request: 2, body: StorageResponse::MaybeSnapshot(meta) } => meta.clone(),
         _ => None,
     });
     assert_eq!(persisted.unwrap().last_applied, applied);
@@ -255,12 +255,12 @@ fn a_new_consensusd_gets_no_state_while_its_predecessors_entries_are_applied() {
 
 /// RAFT-2: the state is unsettled from the install request until its log record is durable.
 #[test]
-fn nothing_is_settled_while_an_installation_is_under_way() {
-    let mut scene = Scene::with_log(entries(0..=2));
+fn the_state_is_unsettled_during_an_installation() {
+    let mut fixture = Fixture::with_log(entries(0..=2));
     let meta = SnapshotMeta { last_applied: Some(at(2)), membership: None };
     let installed = || Installed { request: Some(1), group: GROUP, meta: meta.clone() };
     let durable = || AfterDurable::Installed(installed());
-    let main_loop = &mut scene.shard.main_loop;
+    let main_loop = &mut fixture.shard.main_loop;
     assert!(main_loop.is_settled(u64::MAX));
     main_loop.applies_sent += 1;
     assert!(!main_loop.is_settled(u64::MAX), "the apply thread has the request");
@@ -276,8 +276,8 @@ fn nothing_is_settled_while_an_installation_is_under_way() {
     main_loop.pending = Some(pending);
     assert!(!main_loop.is_settled(u64::MAX), "the record is waiting for a segment");
     main_loop.pending = None;
-    let (end, lsn, what) = (None, 7, durable());
-    main_loop.queue.push_back(Step { end, lsn, what });
+    let (end, lsn, action) = (None, 7, durable());
+    main_loop.queue.push_back(Step { end, lsn, action });
     assert!(!main_loop.is_settled(6), "the record is being written");
     assert!(main_loop.is_settled(7));
 }
@@ -285,45 +285,45 @@ fn nothing_is_settled_while_an_installation_is_under_way() {
 /// RAFT-2: if the shard responded that nothing was installed, consensusd would rely on a log that ends with the old
 /// state.
 #[test]
-fn an_installation_with_an_unknown_result_is_answered_by_the_next_shard() {
-    let mut scene = Scene::with_log(entries(0..=5));
-    let (install, meta) = receive(scene.shard.store(), 50);
+fn an_installation_with_an_unknown_result_completes_after_a_restart() {
+    let mut fixture = Fixture::with_log(entries(0..=5));
+    let (install, meta) = receive(fixture.shard.store(), 50);
     let finish = || StorageRequest::FinishInstall { group: GROUP, install, meta: meta.clone() };
-    scene.ask(1, finish());
-    scene.run(&all_but_apply());
+    fixture.request(1, finish());
+    fixture.run(&all_but_apply());
     // Use an error that is not a disk fault, because a fault would exit the process anyway.
     let failing = FailingSync::with(libc::ENOMEM);
-    match scene.shard.work(Thread::Apply) {
-        Err(Ended::Failed(ExitCode::Io, why)) => assert!(why.contains("state"), "{why}"),
+    match fixture.shard.work(Thread::Apply) {
+        Err(ExitReason::Failed(ExitCode::Io, reason)) => assert!(reason.contains("state"), "{reason}"),
         other => panic!("{other:?}"),
     }
     drop(failing);
-    let mut scene = scene.restart();
-    scene.ask(2, finish());
-    scene.run(&Thread::ALL);
-    assert_eq!(scene.answer(1), None);
-    assert_eq!(scene.answer(2), Some(&StorageAnswer::Snapshot(meta)));
-    let log = scene.shard.log();
+    let mut fixture = fixture.restart();
+    fixture.request(2, finish());
+    fixture.run(&Thread::ALL);
+    assert_eq!(fixture.response(1), None);
+    assert_eq!(fixture.response(2), Some(&StorageResponse::Snapshot(meta)));
+    let log = fixture.shard.log();
     assert_eq!(log.index.groups[&GROUP].last, Some(at(50)));
 }
 
 /// An error response would stop the group repeatedly.
 #[test]
-fn a_snapshot_is_built_when_the_disk_has_room_for_it() {
-    let mut scene = Scene::with_log(entries(0..=5));
-    scene.ask(1, StorageRequest::Apply { group: GROUP, results_from: u64::MAX, upto: at(5) });
-    scene.run(&Thread::ALL);
+fn building_a_snapshot_waits_for_disk_space() {
+    let mut fixture = Fixture::with_log(entries(0..=5));
+    fixture.request(1, StorageRequest::Apply { group: GROUP, results_from: u64::MAX, upto: at(5) });
+    fixture.run(&Thread::ALL);
     let full = FreeBytes::set(0);
-    scene.ask(2, StorageRequest::BuildSnapshot { group: GROUP });
-    scene.run(&Thread::ALL);
-    scene.shard.look().unwrap();
-    scene.run(&Thread::ALL);
-    assert_eq!(scene.answer(2), None);
+    fixture.request(2, StorageRequest::BuildSnapshot { group: GROUP });
+    fixture.run(&Thread::ALL);
+    fixture.shard.flush_due().unwrap();
+    fixture.run(&Thread::ALL);
+    assert_eq!(fixture.response(2), None);
     drop(full);
-    scene.shard.look().unwrap();
-    scene.run(&Thread::ALL);
-    match scene.answer(2) {
-        Some(StorageAnswer::Snapshot(meta)) => assert_eq!(meta.last_applied, Some(at(5))),
+    fixture.shard.flush_due().unwrap();
+    fixture.run(&Thread::ALL);
+    match fixture.response(2) {
+        Some(StorageResponse::Snapshot(meta)) => assert_eq!(meta.last_applied, Some(at(5))),
         other => panic!("{other:?}"),
     }
 }
@@ -331,11 +331,11 @@ fn a_snapshot_is_built_when_the_disk_has_room_for_it() {
 /// Outcomes that do not fit into one response are looked up later through their entries. consensusd therefore must not
 /// purge an entry whose outcome it still awaits, even if the entry is persisted.
 #[test]
-fn a_purged_entry_has_no_outcome_any_more() {
+fn the_outcome_of_a_purged_entry_is_unavailable() {
     const LAST: u64 = 9;
     let normal = |index, command: &Command| {
         let stamp = Stamp::at(Revision::from_unix_ms(index + 1));
-        LogEntry { position: at(index), body: EntryBody::Normal(stamp.on(&encode_command(command))) }
+        LogEntry { position: at(index), body: EntryBody::Normal(stamp.prepend_to(&encode_command(command))) }
     };
     let key = Bytes::from_static(b"k");
     let session = RandomId(1);
@@ -353,38 +353,38 @@ fn a_purged_entry_has_no_outcome_any_more() {
         let key = key.clone();
         log.push(normal(index, &write(index, Op::Get { key })));
     }
-    let mut scene = Scene::with_log(log);
+    let mut fixture = Fixture::with_log(log);
     let apply = |results_from| StorageRequest::Apply { group: GROUP, results_from, upto: at(LAST) };
-    let answered = |scene: &Scene, request| match scene.answer(request) {
-        Some(StorageAnswer::Applied { outcomes, .. }) => {
+    let outcome_indexes = |fixture: &Fixture, request| match fixture.response(request) {
+        Some(StorageResponse::Applied { outcomes, .. }) => {
             let indexes = outcomes.iter().map(|(index, _)| *index);
             indexes.collect::<Vec<u64>>()
         }
         other => panic!("{other:?}"),
     };
     let purge = |upto| ToStorage::Purge { group: GROUP, upto: at(upto) };
-    scene.ask(1, apply(0));
-    scene.ask(2, StorageRequest::BuildSnapshot { group: GROUP });
-    scene.run(&Thread::ALL);
+    fixture.request(1, apply(0));
+    fixture.request(2, StorageRequest::BuildSnapshot { group: GROUP });
+    fixture.run(&Thread::ALL);
     assert!(matches!(
-        scene.answer(2),
-        Some(StorageAnswer::Snapshot(meta)) if meta.last_applied == Some(at(LAST))
+        fixture.response(2),
+        Some(StorageResponse::Snapshot(meta)) if meta.last_applied == Some(at(LAST))
     ));
-    let first = answered(&scene, 1);
+    let first = outcome_indexes(&fixture, 1);
     let next = first.len() as u64;
     assert_eq!(first, (0..next).collect::<Vec<_>>());
     assert!(next < LAST, "the response should omit the last outcomes");
     // Purge the entries whose outcomes were returned.
-    scene.send(&purge(next - 1));
-    scene.ask(3, apply(next));
-    scene.run(&Thread::ALL);
-    assert_eq!(answered(&scene, 3).first(), Some(&next));
+    fixture.send(&purge(next - 1));
+    fixture.request(3, apply(next));
+    fixture.run(&Thread::ALL);
+    assert_eq!(outcome_indexes(&fixture, 3).first(), Some(&next));
     // Purge one more entry.
-    scene.send(&purge(next));
-    scene.ask(4, apply(next));
-    scene.run(&Thread::ALL);
-    match scene.answer(4) {
-        Some(StorageAnswer::Failed { message }) => {
+    fixture.send(&purge(next));
+    fixture.request(4, apply(next));
+    fixture.run(&Thread::ALL);
+    match fixture.response(4) {
+        Some(StorageResponse::Failed { message }) => {
             let gone = format!("entry {next} is not in the log");
             assert!(message.contains(&gone), "{message}");
         }
@@ -394,49 +394,49 @@ fn a_purged_entry_has_no_outcome_any_more() {
 
 #[test]
 fn a_replica_is_created_by_a_thread_and_later_messages_wait_for_it() {
-    let mut scene = Scene::new();
-    scene.send(&ToStorage::CreateReplica { group: GROUP, replica: ReplicaId(1), range: KeyRange::whole() });
-    scene.send(&ToStorage::Append { group: GROUP, entries: entries(0..=2) });
+    let mut fixture = Fixture::new();
+    fixture.send(&ToStorage::CreateReplica { group: GROUP, replica: ReplicaId(1), range: KeyRange::full() });
+    fixture.send(&ToStorage::Append { group: GROUP, entries: entries(0..=2) });
     let mut threads = Thread::ALL.to_vec();
     threads.retain(|thread| *thread != Thread::Create);
-    scene.run(&threads);
-    assert!(scene.shard.has_work(Thread::Create));
-    assert_eq!(scene.shard.store().replicas(), []);
-    assert!(scene.shard.log().index.groups.is_empty());
+    fixture.run(&threads);
+    assert!(fixture.shard.has_work(Thread::Create));
+    assert_eq!(fixture.shard.store().replicas(), []);
+    assert!(fixture.shard.log().index.groups.is_empty());
     // If creation takes too long, the disk is reported as stalled (LIVE-3).
-    scene.shard.main_loop.config.storage.stall_limit_ms = 1;
+    fixture.shard.main_loop.config.storage.stall_limit_ms = 1;
     std::thread::sleep(Duration::from_millis(5));
-    scene.run(&threads);
-    let board = scene.shard.shared.board.reader();
-    assert_eq!(board.get(Gauge::DiskStalled), 1);
-    scene.run(&Thread::ALL);
-    assert_eq!(board.get(Gauge::DiskStalled), 0);
-    assert!(scene.shard.store().has(GROUP, ReplicaId(1)));
-    let log = scene.shard.log();
+    fixture.run(&threads);
+    let status_page = fixture.shard.shared.status_page.reader();
+    assert_eq!(status_page.get(Gauge::DiskStalled), 1);
+    fixture.run(&Thread::ALL);
+    assert_eq!(status_page.get(Gauge::DiskStalled), 0);
+    assert!(fixture.shard.store().has(GROUP, ReplicaId(1)));
+    let log = fixture.shard.log();
     assert_eq!(log.index.groups[&GROUP].replica, ReplicaId(1));
     assert_eq!(log.index.groups[&GROUP].last, Some(at(2)));
 }
 
 #[test]
-fn damage_that_a_reader_meets_ends_the_shard() {
-    let mut scene = Scene::with_log(entries(0..=5));
-    scene.ask(1, StorageRequest::Apply { group: GROUP, results_from: u64::MAX, upto: at(5) });
-    scene.run(&Thread::ALL);
-    scene.shard.store().flush(GROUP).unwrap();
-    let tables = scene.dir.path().join("state/tree-0/tables");
+fn corruption_found_by_a_reader_stops_the_shard() {
+    let mut fixture = Fixture::with_log(entries(0..=5));
+    fixture.request(1, StorageRequest::Apply { group: GROUP, results_from: u64::MAX, upto: at(5) });
+    fixture.run(&Thread::ALL);
+    fixture.shard.store().flush(GROUP).unwrap();
+    let tables = fixture.dir.path().join("state/tree-0/tables");
     for table in std::fs::read_dir(tables).unwrap() {
         let path = table.unwrap().path();
         let bytes = std::fs::read(&path).unwrap();
         std::fs::write(&path, vec![0x55; bytes.len()]).unwrap();
     }
     // The read itself only returns an error.
-    let store = scene.shard.store();
+    let store = fixture.shard.store();
     let (snapshot, _) = store.open_snapshot(GROUP).unwrap();
     let read = store.read_snapshot(snapshot, &[], 1 << 20);
     assert!(matches!(read, Err(StoreError::Damaged(_))), "{read:?}");
-    match scene.try_run(&Thread::ALL) {
-        Err(Ended::Failed(ExitCode::StateDamaged, why)) => {
-            assert!(why.contains("tree-0"), "{why}");
+    match fixture.try_run(&Thread::ALL) {
+        Err(ExitReason::Failed(ExitCode::StateDamaged, reason)) => {
+            assert!(reason.contains("tree-0"), "{reason}");
         }
         other => panic!("{other:?}"),
     }

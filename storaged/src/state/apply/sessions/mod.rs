@@ -20,7 +20,7 @@ use std::ops::Bound;
 const OUTCOME_BYTES_MAX: usize = if cfg!(test) { 24 } else { 1 << 10 };
 
 /// Maximum capacity of the undo log that is retained between batches.
-const UNDO_KEPT_MAX: usize = 1 << 10;
+const UNDO_CAPACITY_MAX: usize = 1 << 10;
 
 /// The sessions of a replica.
 #[derive(Default)]
@@ -45,14 +45,14 @@ struct Record<T> {
     value: T,
     /// The pair's contribution to the digest.
     hash: u128,
-    tree: InTree,
+    tree: TreeStatus,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum InTree {
-    Nothing,
-    Older,
-    This,
+enum TreeStatus {
+    Absent,
+    Stale,
+    Current,
 }
 
 impl Sessions {
@@ -64,7 +64,7 @@ impl Sessions {
             let (key, value) = pair?;
             let id = keys::parse_session(&key).ok_or_else(damaged)?;
             sessions.sessions.entry(id).or_default().record =
-                Some(Record { value: records::read(&value)?, hash: pair_hash(&key, &value), tree: InTree::This });
+                Some(Record { value: records::read(&value)?, hash: pair_hash(&key, &value), tree: TreeStatus::Current });
         }
         for pair in pin.range(Bound::Included(b"r".to_vec()), after_prefix(b"r")) {
             let (key, value) = pair?;
@@ -73,7 +73,7 @@ impl Sessions {
                 // Copy the value so that it does not keep its whole block alive.
                 value: (!is_large(&value)).then(|| Bytes::copy_from_slice(&value)),
                 hash: pair_hash(&key, &value),
-                tree: InTree::This,
+                tree: TreeStatus::Current,
             };
             let entry = sessions.sessions.entry(id).or_default();
             entry.outcomes.insert(number, outcome);
@@ -88,16 +88,16 @@ impl Sessions {
             changes.insert(key, None);
         }
         for (id, entry) in &mut self.sessions {
-            if let Some(record) = entry.record.as_mut().filter(|it| it.tree != InTree::This) {
-                record.tree = InTree::This;
+            if let Some(record) = entry.record.as_mut().filter(|it| it.tree != TreeStatus::Current) {
+                record.tree = TreeStatus::Current;
                 changes.insert(keys::session(*id), Some(encode(&record.value).into()));
             }
             for (number, outcome) in &mut entry.outcomes {
-                if outcome.tree != InTree::This
+                if outcome.tree != TreeStatus::Current
                     && let Some(bytes) = &outcome.value
                 {
                     changes.insert(keys::result(*id, *number), Some(bytes.clone()));
-                    outcome.tree = InTree::This;
+                    outcome.tree = TreeStatus::Current;
                 }
             }
         }
@@ -105,18 +105,18 @@ impl Sessions {
     }
 
     /// Marks a pair as absent, and schedules its removal if `before` indicates that it is in the tree.
-    fn forget(&mut self, key: &[u8], before: InTree) {
-        if before != InTree::Nothing {
+    fn mark_absent(&mut self, key: &[u8], before: TreeStatus) {
+        if before != TreeStatus::Absent {
             self.removed.insert(key.to_vec());
         }
     }
 
     /// Cancels any pending removal of a pair that is about to be set, and returns its new status. `before` is its
     /// previous status, if it existed.
-    fn recall(&mut self, key: &[u8], before: Option<InTree>) -> InTree {
-        let in_tree = before.is_some_and(|tree| tree != InTree::Nothing)
+    fn mark_present(&mut self, key: &[u8], before: Option<TreeStatus>) -> TreeStatus {
+        let in_tree = before.is_some_and(|tree| tree != TreeStatus::Absent)
             || (!self.removed.is_empty() && self.removed.remove(key));
-        if in_tree { InTree::Older } else { InTree::Nothing }
+        if in_tree { TreeStatus::Stale } else { TreeStatus::Absent }
     }
 }
 
@@ -125,7 +125,7 @@ fn is_large(outcome: &[u8]) -> bool {
 }
 
 /// The session changes of a batch. Dropping this without calling [`SessionBatch::commit`] undoes them.
-pub(super) struct Changing<'a> {
+pub(super) struct SessionBatch<'a> {
     sessions: &'a mut Sessions,
     undo: Vec<Undo>,
     /// The batch's large outcomes. Only those that still exist when it commits are written.
@@ -138,9 +138,9 @@ enum Undo {
     Outcome(RandomId, u64, Option<Record<Option<Bytes>>>),
 }
 
-impl<'a> Changing<'a> {
-    pub(super) fn new(sessions: &'a mut Sessions) -> Changing<'a> {
-        Changing { undo: std::mem::take(&mut sessions.undo), sessions, large: BTreeMap::new() }
+impl<'a> SessionBatch<'a> {
+    pub(super) fn new(sessions: &'a mut Sessions) -> SessionBatch<'a> {
+        SessionBatch { undo: std::mem::take(&mut sessions.undo), sessions, large: BTreeMap::new() }
     }
 
     pub(super) fn session(&self, id: RandomId) -> Option<&Session> {
@@ -176,12 +176,12 @@ impl<'a> Changing<'a> {
         match session {
             Some(value) => {
                 new = pair_hash(&key, &encode(&value));
-                let tree = self.sessions.recall(&key, tree);
+                let tree = self.sessions.mark_present(&key, tree);
                 let record = Record { value, hash: new, tree };
                 self.sessions.sessions.entry(id).or_default().record = Some(record);
             }
             None => {
-                self.sessions.forget(&key, tree.unwrap_or(InTree::Nothing));
+                self.sessions.mark_absent(&key, tree.unwrap_or(TreeStatus::Absent));
                 self.drop_empty(id);
             }
         }
@@ -190,7 +190,7 @@ impl<'a> Changing<'a> {
     }
 
     /// Stores the outcome of a request. Returns the digest delta.
-    pub(super) fn keep_outcome(&mut self, id: RandomId, number: u64, outcome: &Bytes) -> u128 {
+    pub(super) fn store_outcome(&mut self, id: RandomId, number: u64, outcome: &Bytes) -> u128 {
         let key = keys::result(id, number);
         let hash = pair_hash(&key, outcome);
         let entry = self.sessions.sessions.entry(id).or_default();
@@ -199,7 +199,7 @@ impl<'a> Changing<'a> {
         let record = Record {
             value: (!is_large(outcome)).then(|| outcome.clone()),
             hash,
-            tree: self.sessions.recall(&key, tree),
+            tree: self.sessions.mark_present(&key, tree),
         };
         if record.value.is_none() {
             self.large.insert((id, number), outcome.clone());
@@ -212,21 +212,21 @@ impl<'a> Changing<'a> {
 
     /// Removes a session's outcomes for the request numbers in `[from, to)`. Returns the digest delta.
     pub(super) fn remove_outcomes(&mut self, id: RandomId, from: u64, to: Option<u64>) -> u128 {
-        let mut gained = 0u128;
+        let mut delta = 0u128;
         let range = (Bound::Included(from), to.map_or(Bound::Unbounded, Bound::Excluded));
         while let Some(entry) = self.sessions.sessions.get_mut(&id)
             && let Some(number) = entry.outcomes.range(range).next().map(|(number, _)| *number)
             && let Some(outcome) = entry.outcomes.remove(&number)
         {
-            gained = gained.wrapping_sub(outcome.hash);
-            if outcome.tree != InTree::Nothing {
+            delta = delta.wrapping_sub(outcome.hash);
+            if outcome.tree != TreeStatus::Absent {
                 let key = keys::result(id, number);
                 self.sessions.removed.insert(key);
             }
             self.undo.push(Undo::Outcome(id, number, Some(outcome)));
         }
         self.drop_empty(id);
-        gained
+        delta
     }
 
     fn drop_empty(&mut self, id: RandomId) {
@@ -237,16 +237,16 @@ impl<'a> Changing<'a> {
     }
 
     /// Commits the batch. Returns the large outcomes, which must be written to the tree with it.
-    pub(super) fn keep(mut self) -> Vec<(Vec<u8>, Option<Bytes>)> {
+    pub(super) fn commit(mut self) -> Vec<(Vec<u8>, Option<Bytes>)> {
         self.undo.clear();
-        self.undo.shrink_to(UNDO_KEPT_MAX);
+        self.undo.shrink_to(UNDO_CAPACITY_MAX);
         self.sessions.undo = std::mem::take(&mut self.undo);
         let mut written = Vec::new();
         for ((id, number), bytes) in std::mem::take(&mut self.large) {
             let entry = self.sessions.sessions.get_mut(&id);
             let outcome = entry.and_then(|entry| entry.outcomes.get_mut(&number));
             if let Some(outcome) = outcome.filter(|outcome| outcome.value.is_none()) {
-                outcome.tree = InTree::This;
+                outcome.tree = TreeStatus::Current;
                 written.push((keys::result(id, number), Some(bytes)));
             }
         }
@@ -254,27 +254,27 @@ impl<'a> Changing<'a> {
     }
 }
 
-impl Drop for Changing<'_> {
+impl Drop for SessionBatch<'_> {
     fn drop(&mut self) {
         while let Some(undo) = self.undo.pop() {
             match undo {
                 Undo::Session(id, before) => {
                     let key = keys::session(id);
                     let entry = self.sessions.sessions.entry(id).or_default();
-                    let is_there = before.is_some();
+                    let existed = before.is_some();
                     let after = std::mem::replace(&mut entry.record, before);
-                    self.restore(&key, is_there, after.map(|it| it.tree));
+                    self.restore(&key, existed, after.map(|it| it.tree));
                     self.drop_empty(id);
                 }
                 Undo::Outcome(id, number, before) => {
                     let key = keys::result(id, number);
                     let entry = self.sessions.sessions.entry(id).or_default();
-                    let is_there = before.is_some();
+                    let existed = before.is_some();
                     let after = match before {
                         Some(before) => entry.outcomes.insert(number, before),
                         None => entry.outcomes.remove(&number),
                     };
-                    self.restore(&key, is_there, after.map(|it| it.tree));
+                    self.restore(&key, existed, after.map(|it| it.tree));
                     self.drop_empty(id);
                 }
             }
@@ -282,13 +282,13 @@ impl Drop for Changing<'_> {
     }
 }
 
-impl Changing<'_> {
+impl SessionBatch<'_> {
     /// Undoes the effect of a change on the pending removals. `after` is the status of the pair after that change.
-    fn restore(&mut self, key: &[u8], is_there: bool, after: Option<InTree>) {
-        if is_there {
+    fn restore(&mut self, key: &[u8], existed: bool, after: Option<TreeStatus>) {
+        if existed {
             self.sessions.removed.remove(key);
         } else {
-            self.sessions.forget(key, after.unwrap_or(InTree::Nothing));
+            self.sessions.mark_absent(key, after.unwrap_or(TreeStatus::Absent));
         }
     }
 }

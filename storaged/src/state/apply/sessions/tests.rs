@@ -11,7 +11,7 @@ enum Step {
     RemoveSession { id: u8 },
     Outcome { id: u8, number: u64, bytes: usize },
     RemoveOutcomes { id: u8, from: u64, to: Option<u64> },
-    EndBatch { kept: bool },
+    EndBatch { committed: bool },
     WriteBack,
 }
 
@@ -24,7 +24,7 @@ fn step() -> impl Strategy<Value = Step> {
         (id.clone(), number.clone(), 0..40usize).prop_map(|(id, number, bytes)| Step::Outcome { id, number, bytes }),
         (id, number.clone(), prop::option::of(number))
             .prop_map(|(id, from, more)| { Step::RemoveOutcomes { id, from, to: more.map(|more| from + more) } }),
-        any::<bool>().prop_map(|kept| Step::EndBatch { kept }),
+        any::<bool>().prop_map(|committed| Step::EndBatch { committed }),
         Just(Step::WriteBack),
     ]
 }
@@ -38,24 +38,24 @@ fn digest(model: &Model) -> u128 {
 }
 
 /// Applies a step to both the sessions and the model. Returns the digest delta.
-fn change(changing: &mut Changing, model: &mut Model, step: &Step) -> u128 {
+fn change(session_batch: &mut SessionBatch, model: &mut Model, step: &Step) -> u128 {
     match *step {
         Step::Session { id, used } => {
             let session = Session { node: NodeId(1), low_water: 0, used };
             let id = RandomId(id.into());
             model.insert(keys::session(id), encode(&session).into());
-            changing.set_session(id, Some(session))
+            session_batch.set_session(id, Some(session))
         }
         Step::RemoveSession { id } => {
             let id = RandomId(id.into());
             model.remove(&keys::session(id));
-            changing.set_session(id, None)
+            session_batch.set_session(id, None)
         }
         Step::Outcome { id, number, bytes } => {
             let id = RandomId(id.into());
             let outcome = Bytes::from(vec![7; bytes]);
             model.insert(keys::result(id, number), outcome.clone());
-            changing.keep_outcome(id, number, &outcome)
+            session_batch.store_outcome(id, number, &outcome)
         }
         Step::RemoveOutcomes { id, from, to } => {
             let id = RandomId(id.into());
@@ -63,7 +63,7 @@ fn change(changing: &mut Changing, model: &mut Model, step: &Step) -> u128 {
                 keys::parse_result(key)
                     .is_none_or(|(of, number)| of != id || number < from || to.is_some_and(|to| number >= to))
             });
-            changing.remove_outcomes(id, from, to)
+            session_batch.remove_outcomes(id, from, to)
         }
         Step::EndBatch { .. } | Step::WriteBack => 0,
     }
@@ -74,7 +74,7 @@ proptest! {
 
     /// SM-8, DET-1: after any sequence of changes, rollbacks and write-backs, the tree and the digest match the model.
     #[test]
-    fn sessions_are_written_back_as_they_are(steps in prop::collection::vec(step(), 1..60)) {
+    fn written_back_sessions_match_the_model(steps in prop::collection::vec(step(), 1..60)) {
         let dir = tempfile::tempdir().unwrap();
         let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
         let tree = Tree::create(&dir.path().join("tree"), cache).unwrap();
@@ -83,8 +83,8 @@ proptest! {
         let mut steps = steps.as_slice();
         loop {
             let mut after = model.clone();
-            let mut gained = 0u128;
-            let mut changing = Changing::new(&mut sessions);
+            let mut delta = 0u128;
+            let mut session_batch = SessionBatch::new(&mut sessions);
             let mut last = None;
             while let Some((step, rest)) = steps.split_first() {
                 steps = rest;
@@ -92,21 +92,21 @@ proptest! {
                 if matches!(step, Step::EndBatch { .. } | Step::WriteBack) {
                     break;
                 }
-                gained = gained.wrapping_add(change(&mut changing, &mut after, step));
+                delta = delta.wrapping_add(change(&mut session_batch, &mut after, step));
                 let pin = tree.pin();
                 for id in 0..3 {
                     for number in 0..6 {
                         let id = RandomId(id);
-                        let known = changing.outcome(id, number, &pin).unwrap();
+                        let known = session_batch.outcome(id, number, &pin).unwrap();
                         prop_assert_eq!(known.as_ref(), after.get(&keys::result(id, number)));
                     }
                 }
             }
-            if let Some(Step::EndBatch { kept: false }) = last {
-                drop(changing);
+            if let Some(Step::EndBatch { committed: false }) = last {
+                drop(session_batch);
             } else {
-                tree.write(changing.keep()).publish();
-                prop_assert_eq!(digest(&model).wrapping_add(gained), digest(&after));
+                tree.write(session_batch.commit()).publish();
+                prop_assert_eq!(digest(&model).wrapping_add(delta), digest(&after));
                 model = after;
             }
             if last.is_none() || matches!(last, Some(Step::WriteBack)) {

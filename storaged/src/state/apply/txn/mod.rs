@@ -28,22 +28,22 @@ const _: () = assert!(OPERATIONS_MAX * WRITE_RESULT_BYTES <= RESULT_BYTES_MAX);
 const ITEM_EXTRA_BYTES: usize = 48;
 
 /// The reason why an operation was aborted.
-pub(super) enum Stop {
+pub(super) enum Abort {
     /// The transaction is rejected with this outcome and has no effect. An operation that must be alone in its
     /// transaction returns this before it changes anything.
-    Refused(Outcome),
+    Rejected(Outcome),
     Failed(StoreError),
 }
 
-impl From<StoreError> for Stop {
-    fn from(error: StoreError) -> Stop {
-        Stop::Failed(error)
+impl From<StoreError> for Abort {
+    fn from(error: StoreError) -> Abort {
+        Abort::Failed(error)
     }
 }
 
-impl Stop {
-    pub(super) fn invalid(message: impl Into<String>) -> Stop {
-        Stop::Refused(Outcome::Invalid { message: message.into() })
+impl Abort {
+    pub(super) fn invalid(message: impl Into<String>) -> Abort {
+        Abort::Rejected(Outcome::Invalid { message: message.into() })
     }
 }
 
@@ -63,14 +63,14 @@ pub(super) fn transact(
     {
         return Ok(Outcome::WrongEpoch { epoch: context.range.epoch });
     }
-    if batch.state.level < WATCH_LEVEL && (txn.needs_watch_level() || !batch.by.is_empty()) {
+    if batch.state.level < WATCH_LEVEL && (txn.needs_watch_level() || !batch.user.is_empty()) {
         return Ok(Outcome::Unsupported);
     }
     let is_adopting = |op: &Op| matches!(op, Op::AdoptLease { .. } | Op::ExpireLeases { .. });
-    if partition.has_leases() && txn.ops().any(is_adopting) {
+    if partition.owns_leases() && txn.ops().any(is_adopting) {
         return Ok(Outcome::Unsupported);
     }
-    if let Some(message) = validation::invalid_user(&batch.by).or_else(|| validation::invalid_reason(txn)) {
+    if let Some(message) = validation::invalid_user(&batch.user).or_else(|| validation::invalid_reason(txn)) {
         return Ok(Outcome::Invalid { message });
     }
     if batch.state.extension.is_restoring() && !matches!(txn.success[..], [Op::Restore(_) | Op::AbandonRestore]) {
@@ -78,7 +78,7 @@ pub(super) fn transact(
     }
     let mut succeeded = true;
     for compare in &txn.compare {
-        succeeded &= is_true(batch, compare)?;
+        succeeded &= evaluate(batch, compare)?;
     }
     let ops = if succeeded { &txn.success } else { &txn.failure };
     if !within_quota(batch, ops, context.rules.quota_bytes)? {
@@ -86,41 +86,41 @@ pub(super) fn transact(
     }
     // TXN-1: either all operations take effect at one revision, or none do. No savepoint is needed for plain puts and
     // deletes, which cannot be rejected, or for a group-wide operation, which is always alone.
-    let may_stop = |op: &Op| !matches!(op, Op::Put { .. } | Op::Delete { .. }) && op.keys().is_some();
-    let has_savepoint = ops.iter().any(may_stop);
+    let may_abort = |op: &Op| !matches!(op, Op::Put { .. } | Op::Delete { .. }) && op.keys().is_some();
+    let has_savepoint = ops.iter().any(may_abort);
     if has_savepoint {
         batch.set_savepoint();
     }
     match run_all(batch, ops, context) {
         Ok(results) => {
             batch.release_savepoint();
-            batch.keep_written();
+            batch.commit_writes();
             // A restore may have advanced the clock.
             let revision = batch.state.clock;
             Ok(Outcome::Done(TxnResult { succeeded, revision, results }))
         }
-        Err(Stop::Refused(outcome)) => {
+        Err(Abort::Rejected(outcome)) => {
             if has_savepoint {
                 batch.roll_back();
             }
             Ok(outcome)
         }
-        Err(Stop::Failed(error)) => Err(error),
+        Err(Abort::Failed(error)) => Err(error),
     }
 }
 
-fn run_all(batch: &mut Batch, ops: &[Op], context: &ApplyContext) -> Result<Vec<OpResult>, Stop> {
+fn run_all(batch: &mut Batch, ops: &[Op], context: &ApplyContext) -> Result<Vec<OpResult>, Abort> {
     let may_collide = ops.iter().any(Op::writes_unnamed_keys);
     let mut results = Vec::with_capacity(ops.len());
     let mut bytes = 0;
     for (at, op) in ops.iter().enumerate() {
-        if may_collide && op.written_key().is_some_and(|key| batch.written.has(key)) {
-            return Err(Stop::invalid(validation::WRITTEN_TWICE));
+        if may_collide && op.written_key().is_some_and(|key| batch.written.contains(key)) {
+            return Err(Abort::invalid(validation::WRITTEN_TWICE));
         }
         let result = run_op(batch, op, &ops[at + 1..], context)?;
         bytes += result_bytes(&result);
         if bytes > RESULT_BYTES_MAX {
-            return Err(Stop::invalid(format!(
+            return Err(Abort::invalid(format!(
                 "the transaction reads more than {RESULT_BYTES_MAX} bytes: nothing of it was done"
             )));
         }
@@ -135,24 +135,24 @@ fn within_quota(batch: &Batch, ops: &[Op], quota: u64) -> Result<bool, StoreErro
     if quota == 0 {
         return Ok(true);
     }
-    let (mut more, mut less) = (0, 0);
+    let (mut added, mut removed) = (0, 0);
     for op in ops {
         if let Op::Put { key, value } | Op::PutExpiring { key, value, .. } = op {
-            more += write::size(key, Some(value));
+            added += write::size(key, Some(value));
         }
     }
-    if batch.state.data_bytes + more <= quota {
+    if batch.state.data_bytes + added <= quota {
         return Ok(true);
     }
     for key in ops.iter().filter_map(Op::written_key) {
         if let Some(old) = batch.get(&keys::current(key))? {
-            less += write::size(key, VersionRef::decode(&old)?.value);
+            removed += write::size(key, VersionRef::decode(&old)?.value);
         }
     }
-    Ok(more <= less || batch.state.data_bytes + (more - less) <= quota)
+    Ok(added <= removed || batch.state.data_bytes + (added - removed) <= quota)
 }
 
-fn is_true(batch: &Batch, compare: &Compare) -> Result<bool, StoreError> {
+fn evaluate(batch: &Batch, compare: &Compare) -> Result<bool, StoreError> {
     let version = write::current(batch, &compare.key)?;
     if version.is_none() && compare.op.admits_absent() {
         return Ok(true);
@@ -176,14 +176,14 @@ fn is_true(batch: &Batch, compare: &Compare) -> Result<bool, StoreError> {
 }
 
 /// Executes one operation. `later` holds the operations that follow it in the transaction.
-fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> Result<OpResult, Stop> {
+fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> Result<OpResult, Abort> {
     Ok(match op {
         Op::Put { key, value } => {
             write::put(batch, key, value, None, Cause::Request)?;
             OpResult::Put
         }
-        Op::PutExpiring { key, value, life, on_expiry } => {
-            let expiry = expiry::begin(batch, *life, on_expiry.as_deref().cloned(), context)?;
+        Op::PutExpiring { key, value, lifetime: life, on_expiry } => {
+            let expiry = expiry::for_new_version(batch, *life, on_expiry.as_deref().cloned(), context)?;
             write::put(batch, key, value, Some(expiry), Cause::Request)?;
             OpResult::Put
         }
@@ -195,9 +195,9 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::DeleteRange { start, end, in_parts } => {
             match context.range.clip(start, end).filter(|(_, own)| own != end) {
                 // The range continues in the next partition.
-                Some((_, border)) => match ranges::delete(batch, start, &border, *in_parts, later)? {
+                Some((_, boundary)) => match ranges::delete(batch, start, &boundary, *in_parts, later)? {
                     OpResult::DeleteRange { deleted, next } => {
-                        OpResult::DeleteRange { deleted, next: next.or(Some(border)) }
+                        OpResult::DeleteRange { deleted, next: next.or(Some(boundary)) }
                     }
                     other => other,
                 },
@@ -208,7 +208,7 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::Grant { ttl_ms } => expiry::grant(batch, *ttl_ms, context)?,
         Op::Renew { leases } => expiry::renew(batch, leases, context)?,
         Op::Revoke { lease } => expiry::revoke(batch, *lease)?,
-        Op::EndDue => expiry::end_due(batch)?,
+        Op::ExpireDue => expiry::expire_due(batch)?,
         Op::Retain { prefix, history_ms } => retained_prefixes::set(&mut batch.state, prefix, *history_ms)?,
         Op::Restore(step) => restore::step(batch, step, context)?,
         Op::AbandonRestore => restore::abandon(batch),
@@ -228,6 +228,6 @@ fn result_bytes(result: &OpResult) -> usize {
         OpResult::DeleteRange { next, .. } => key(next),
         OpResult::Take { item: taken, moved_to } => key(moved_to) + taken.as_ref().map_or(0, item),
         // Each of these is the only result of its transaction, and is far below the limit.
-        OpResult::Done | OpResult::Renew { .. } | OpResult::End { .. } | OpResult::Restore { .. } => 0,
+        OpResult::Done | OpResult::Renew { .. } | OpResult::Expire { .. } | OpResult::Restore { .. } => 0,
     }
 }

@@ -1,13 +1,13 @@
 //! Reads and range operations within a transaction.
 
-use super::Stop;
+use super::Abort;
 use super::validation::{self, WRITTEN_TWICE};
 use crate::state::apply::batch::Batch;
 use crate::state::apply::write::{self, Cause};
 use crate::state::apply::{ApplyContext, expiry};
 use crate::state::error::StoreError;
 use crate::state::keys;
-use crate::state::read::sorted::FirstKeys;
+use crate::state::read::sorted::TopKeys;
 use crate::state::records::{Version, VersionRef};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
@@ -23,7 +23,7 @@ const SCAN_KEYS_MAX: usize = 100_000;
 /// Maximum size of the keys and values that one entry counts or sorts.
 const SCAN_BYTES_MAX: usize = 64 << 20;
 /// Number of keys that a range delete fetches at a time.
-const DELETE_AT_ONCE: usize = 64;
+const DELETE_BATCH_SIZE: usize = 64;
 
 /// Visits user keys with their encoded versions, until `visit` returns `false`.
 fn scan(
@@ -37,12 +37,12 @@ fn scan(
 }
 
 /// Visits all keys of a range, or rejects the transaction if it exceeds the scan limits.
-fn scan_whole(
+fn scan_all(
     batch: &mut Batch,
     start: &[u8],
     end: &[u8],
     mut visit: impl FnMut(&[u8], &VersionRef<'_>),
-) -> Result<(), Stop> {
+) -> Result<(), Abort> {
     let (mut count, mut bytes) = batch.written.scanned;
     let fits = |count, bytes| count <= SCAN_KEYS_MAX && bytes <= SCAN_BYTES_MAX;
     scan(batch, start, end, |key, raw| {
@@ -54,15 +54,15 @@ fn scan_whole(
     if fits(count, bytes) {
         return Ok(());
     }
-    Err(Stop::invalid(format!(
+    Err(Abort::invalid(format!(
         "the transaction counts or sorts more than {SCAN_KEYS_MAX} keys or {SCAN_BYTES_MAX} bytes: nothing of it was done"
     )))
 }
 
 fn item(batch: &Batch, key: &[u8], version: Version) -> Result<Option<Item>, StoreError> {
     let mut item = version.into_item(key);
-    if batch.state.partition.has_leases() {
-        expiry::show_leases(&mut item, |key| batch.get(key))?;
+    if batch.state.partition.owns_leases() {
+        expiry::fill_lease_deadlines(&mut item, |key| batch.get(key))?;
     }
     Ok(item)
 }
@@ -85,12 +85,12 @@ pub(super) fn range(batch: &Batch, start: &[u8], end: &[u8], limit: u32) -> Resu
     Ok(OpResult::Range { items, more })
 }
 
-pub(super) fn sorted(batch: &mut Batch, start: &[u8], end: &[u8], limit: u32, order: Order) -> Result<OpResult, Stop> {
+pub(super) fn sorted(batch: &mut Batch, start: &[u8], end: &[u8], limit: u32, order: Order) -> Result<OpResult, Abort> {
     if order == Order::Key {
         return Ok(range(batch, start, end, limit)?);
     }
-    let mut first = FirstKeys::new(order, limit as usize, None);
-    scan_whole(batch, start, end, |key, version| first.add(key, version.create, version.modified))?;
+    let mut first = TopKeys::new(order, limit as usize, None);
+    scan_all(batch, start, end, |key, version| first.add(key, version.create, version.modified))?;
     let (keys, mut more) = first.finish();
     let (mut items, mut bytes) = (Vec::new(), 0);
     for key in keys {
@@ -105,9 +105,9 @@ pub(super) fn sorted(batch: &mut Batch, start: &[u8], end: &[u8], limit: u32, or
     Ok(OpResult::Range { items, more })
 }
 
-pub(super) fn count(batch: &mut Batch, start: &[u8], end: &[u8]) -> Result<OpResult, Stop> {
+pub(super) fn count(batch: &mut Batch, start: &[u8], end: &[u8]) -> Result<OpResult, Abort> {
     let mut count = 0;
-    scan_whole(batch, start, end, |_, _| count += 1)?;
+    scan_all(batch, start, end, |_, _| count += 1)?;
     Ok(OpResult::Count { count })
 }
 
@@ -119,33 +119,33 @@ pub(super) fn delete(
     end: &[u8],
     in_parts: bool,
     later: &[Op],
-) -> Result<OpResult, Stop> {
-    let left: BTreeSet<&[u8]> = later.iter().filter_map(|op| Some(&op.written_key()?[..])).collect();
+) -> Result<OpResult, Abort> {
+    let skipped: BTreeSet<&[u8]> = later.iter().filter_map(|op| Some(&op.written_key()?[..])).collect();
     let (mut from, mut deleted) = (start.to_vec(), 0);
     loop {
         let mut found = Vec::new();
         scan(batch, &from, end, |key, _| {
-            if !left.contains(key) {
+            if !skipped.contains(key) {
                 found.push(Bytes::copy_from_slice(key));
             }
-            Ok(found.len() < DELETE_AT_ONCE)
+            Ok(found.len() < DELETE_BATCH_SIZE)
         })?;
         for key in &found {
             if batch.written.is_full() && in_parts {
                 return Ok(OpResult::DeleteRange { deleted, next: Some(key.clone()) });
             }
             if batch.written.is_full() {
-                return Err(Stop::invalid(
+                return Err(Abort::invalid(
                     "the range has more than one transaction deletes (4096 keys, 16 MiB): nothing of it was done",
                 ));
             }
-            if batch.written.has(key) {
-                return Err(Stop::invalid(WRITTEN_TWICE));
+            if batch.written.contains(key) {
+                return Err(Abort::invalid(WRITTEN_TWICE));
             }
             deleted += u64::from(write::delete(batch, key, Cause::Request)?);
         }
         match found.last() {
-            Some(last) if found.len() == DELETE_AT_ONCE => from = [&last[..], &[0]].concat(),
+            Some(last) if found.len() == DELETE_BATCH_SIZE => from = [&last[..], &[0]].concat(),
             _ => {
                 return Ok(OpResult::DeleteRange { deleted, next: None });
             }
@@ -153,10 +153,10 @@ pub(super) fn delete(
     }
 }
 
-pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Result<OpResult, Stop> {
+pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Result<OpResult, Abort> {
     // An expired lease is reported even if there is nothing to take.
-    let life = take.to.as_ref().and_then(|to| to.life);
-    let expiry = life.map(|life| expiry::begin(batch, life, None, context));
+    let life = take.to.as_ref().and_then(|to| to.lifetime);
+    let expiry = life.map(|life| expiry::for_new_version(batch, life, None, context));
     let mut expiry = expiry.transpose()?;
     let first = match sorted(batch, &take.start, &take.end, 1, take.order)? {
         OpResult::Range { mut items, .. } => items.pop(),
@@ -165,8 +165,8 @@ pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Re
     let Some(item) = first else {
         return Ok(OpResult::Take { item: None, moved_to: None });
     };
-    if batch.written.has(&item.key) {
-        return Err(Stop::invalid(WRITTEN_TWICE));
+    if batch.written.contains(&item.key) {
+        return Err(Abort::invalid(WRITTEN_TWICE));
     }
     write::delete(batch, &item.key, Cause::Request)?;
     let Some(to) = &take.to else {
@@ -175,18 +175,18 @@ pub(super) fn take(batch: &mut Batch, take: &Take, context: &ApplyContext) -> Re
     let rest = item.key.get(take.start.len()..).unwrap_or_default();
     let target = Bytes::from([&to.prefix[..], rest].concat());
     if let Some(reason) = validation::invalid_sizes(target.len(), 0) {
-        return Err(Stop::invalid(reason));
+        return Err(Abort::invalid(reason));
     }
     if !context.range.contains(&target) {
-        return Err(Stop::invalid("a key is moved out of its partition"));
+        return Err(Abort::invalid("a key is moved out of its partition"));
     }
-    if batch.written.has(&target) {
-        return Err(Stop::invalid(WRITTEN_TWICE));
+    if batch.written.contains(&target) {
+        return Err(Abort::invalid(WRITTEN_TWICE));
     }
     if let Some(expiry) = expiry.as_mut().filter(|_| to.puts_back) {
         let put = OnExpiry { key: item.key.clone(), value: None };
         if let Some(reason) = validation::invalid_on_expiry(&put) {
-            return Err(Stop::invalid(reason));
+            return Err(Abort::invalid(reason));
         }
         expiry.on_expiry = Some(put);
     }

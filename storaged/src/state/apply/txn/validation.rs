@@ -8,7 +8,7 @@
 use crate::state::keys::KEY_BYTES_MAX;
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX};
 use mareedb_ipc::wire::lasting::command::{CompareTarget, Op, Txn};
-use mareedb_ipc::wire::lasting::expiry::{Life, OnExpiry};
+use mareedb_ipc::wire::lasting::expiry::{KeyLifetime, OnExpiry};
 use std::collections::BTreeSet;
 
 /// Maximum total size of a transaction's keys and values.
@@ -22,15 +22,15 @@ pub(crate) fn invalid_ttl(ttl_ms: u64) -> Option<String> {
     (!is_valid).then(|| format!("a TTL of {ttl_ms} ms, {TTL_MS_MIN} to {TTL_MS_MAX}"))
 }
 
-pub(crate) fn invalid_user(by: &str) -> Option<String> {
-    let is_valid = by.len() <= USER_BYTES_MAX && by.bytes().all(|byte| byte.is_ascii_graphic());
+pub(crate) fn invalid_user(user: &str) -> Option<String> {
+    let is_valid = user.len() <= USER_BYTES_MAX && user.bytes().all(|byte| byte.is_ascii_graphic());
     (!is_valid).then(|| "an impossible name of a user".into())
 }
 
-fn invalid_life(life: Life) -> Option<String> {
+fn invalid_life(life: KeyLifetime) -> Option<String> {
     match life {
-        Life::Ttl(ttl_ms) => invalid_ttl(ttl_ms),
-        Life::Lease(_) => None,
+        KeyLifetime::Ttl(ttl_ms) => invalid_ttl(ttl_ms),
+        KeyLifetime::Lease(_) => None,
     }
 }
 
@@ -51,10 +51,10 @@ pub(crate) fn invalid_sizes(key: usize, value: usize) -> Option<String> {
 
 fn invalid_op(op: &Op) -> Option<String> {
     match op {
-        Op::PutExpiring { life, on_expiry, .. } => {
+        Op::PutExpiring { lifetime: life, on_expiry, .. } => {
             invalid_life(*life).or_else(|| invalid_on_expiry(on_expiry.as_deref()?))
         }
-        Op::Take(take) => invalid_life(take.to.as_ref()?.life?),
+        Op::Take(take) => invalid_life(take.to.as_ref()?.lifetime?),
         Op::Grant { ttl_ms } => invalid_ttl(*ttl_ms),
         Op::Renew { leases } | Op::ExpireLeases { leases } if leases.len() > OPERATIONS_MAX => {
             Some(format!("{} leases, at most {OPERATIONS_MAX}", leases.len()))

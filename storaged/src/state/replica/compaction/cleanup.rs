@@ -27,7 +27,7 @@ const PAUSE_MAX: Duration = Duration::from_secs(60);
 const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum size of a tree that is compacted whole. A full compaction blocks all others, and writes stall if too many
 /// flushes queue up.
-const MERGE_ALL_BYTES_MAX: u64 = 1 << 30;
+const COMPACT_ALL_BYTES_MAX: u64 = 1 << 30;
 /// A cleanup starts only after writes have stayed below this rate for [`QUIET_TIME`]. Under more load, ordinary
 /// compactions do the work.
 const QUIET_BYTES_PER_SECOND: u64 = 8 << 20;
@@ -51,11 +51,11 @@ pub(crate) struct Cleanup {
     /// Whether the disk is so full that puts are rejected.
     is_urgent: bool,
     /// Whether the last cleanup ran out of disk space.
-    lacks_space: bool,
+    is_out_of_space: bool,
     /// The tables that the running cleanup has yet to check, with the next one last.
     unchecked: Vec<u64>,
     /// The start of the current write rate measurement, and the bytes written before it.
-    watched: Option<(Instant, u64)>,
+    rate_window: Option<(Instant, u64)>,
     paused_until: Option<Instant>,
 }
 
@@ -111,26 +111,26 @@ impl Cleanup {
 
     /// Whether a nearly full disk will get space back without further deletes.
     pub(crate) fn is_pending(&self, disk_bytes: u64) -> bool {
-        let expired = if self.lacks_space { 0 } else { self.expired };
+        let expired = if self.is_out_of_space { 0 } else { self.expired };
         // Deletes wait while this is true, so count only bytes that will actually trigger a cleanup.
         let due_bytes = self.due_bytes(disk_bytes);
         let unmarked = if self.unmarked >= due_bytes / MARKS { self.unmarked } else { 0 };
-        unmarked + self.marked() + expired >= due_bytes || !self.lacks_space && !self.unchecked.is_empty()
+        unmarked + self.marked() + expired >= due_bytes || !self.is_out_of_space && !self.unchecked.is_empty()
     }
 
     /// Whether the last cleanup failed for lack of disk space.
-    pub(crate) fn lacks_space(&self) -> bool {
-        self.lacks_space
+    pub(crate) fn is_out_of_space(&self) -> bool {
+        self.is_out_of_space
     }
 
     /// Returns whether the write rate has been low for long enough. `written` must be monotonic.
     fn is_quiet(&mut self, now: Instant, written: u64) -> bool {
-        let (since, before) = *self.watched.get_or_insert((now, written));
+        let (since, before) = *self.rate_window.get_or_insert((now, written));
         let passed = now.saturating_duration_since(since);
         if passed < QUIET_TIME {
             return false;
         }
-        self.watched = None;
+        self.rate_window = None;
         written - before <= QUIET_BYTES_PER_SECOND * passed.as_secs()
     }
 
@@ -164,7 +164,7 @@ impl Replica {
 
     /// Runs the next cleanup step, if one is due. Returns whether there may be more work. Blocks on disk I/O.
     pub(crate) fn clean_up(&self, pressure: Pressure) -> Result<bool, StoreError> {
-        let (horizon, disk_bytes) = (self.collected.lock().horizon().revision, self.disk_bytes());
+        let (horizon, disk_bytes) = (self.gc_progress.lock().horizon().revision, self.disk_bytes());
         let mut cleanup = self.cleanup.lock();
         cleanup.is_urgent = pressure == Pressure::Full;
         cleanup.advance(horizon, disk_bytes);
@@ -184,7 +184,7 @@ impl Replica {
             Ok(is_dropped) => cleanup.is_requested |= is_dropped,
             // Other tables may need less space. The next pass tries this one again.
             Err(error) if error.is_disk_full() => {
-                (cleanup.is_requested, cleanup.lacks_space) = (true, true);
+                (cleanup.is_requested, cleanup.is_out_of_space) = (true, true);
                 cleanup.paused_until = Some(now() + NO_SPACE_PAUSE);
             }
             Err(error) => return Err(error),
@@ -196,22 +196,22 @@ impl Replica {
     fn start_cleanup(&self) -> Result<bool, StoreError> {
         let (tree, started) = (self.tree(), now());
         // Compaction sees the deletions and the new horizon only after a flush.
-        self.flush_for_cleanup().inspect_err(|_| self.cleanup.lock().lacks_space = true)?;
+        self.flush_for_cleanup().inspect_err(|_| self.cleanup.lock().is_out_of_space = true)?;
         let was_requested = std::mem::take(&mut self.cleanup.lock().is_requested);
-        let is_small = || tree.table_bytes() <= MERGE_ALL_BYTES_MAX;
-        let merge_all = || if is_small() { tree.merge_all() } else { Ok(false) };
-        let merge = || Ok::<_, StoreError>(merge_all()? || tree.merge_newest()? && merge_all()?);
-        let is_done = merge().inspect_err(|_| self.cleanup.lock().is_requested |= was_requested)?;
-        let (lacks_space, unchecked) = if is_done { (false, Vec::new()) } else { (is_small(), tree.table_ids()) };
+        let is_small = || tree.table_bytes() <= COMPACT_ALL_BYTES_MAX;
+        let compact_all = || if is_small() { tree.compact_all() } else { Ok(false) };
+        let compact = || Ok::<_, StoreError>(compact_all()? || tree.compact_newest()? && compact_all()?);
+        let is_done = compact().inspect_err(|_| self.cleanup.lock().is_requested |= was_requested)?;
+        let (is_out_of_space, unchecked) = if is_done { (false, Vec::new()) } else { (is_small(), tree.table_ids()) };
         let (ended, mut cleanup) = (now(), self.cleanup.lock());
         let mut pause = PAUSE_MAX.min(ended.saturating_duration_since(started) * PAUSE_FACTOR);
-        if lacks_space {
+        if is_out_of_space {
             cleanup.is_requested |= was_requested;
             pause += NO_SPACE_PAUSE;
         } else {
             cleanup.expired = 0;
         }
-        (cleanup.lacks_space, cleanup.unchecked, cleanup.paused_until) = (lacks_space, unchecked, Some(ended + pause));
+        (cleanup.is_out_of_space, cleanup.unchecked, cleanup.paused_until) = (is_out_of_space, unchecked, Some(ended + pause));
         Ok(true)
     }
 }
@@ -223,7 +223,7 @@ mod tests {
     const MIB: u64 = 1 << 20;
 
     #[test]
-    fn superseded_bytes_count_when_they_have_left_the_history() {
+    fn superseded_bytes_count_once_their_history_expires() {
         let mut cleanup = Cleanup::new(80 * MIB, 70 * MIB, Revision(1));
         for (revision, awaits_history) in [(10, false), (20, true)] {
             cleanup.add(6 * MIB, 0, Revision(revision));
@@ -250,8 +250,8 @@ mod tests {
     #[test]
     fn a_cleanup_waits_until_little_is_written() {
         let (mut cleanup, start) = (Cleanup::default(), Instant::now());
-        let looks = [(0, 0), (2, 100), (3, 100), (4, 101), (5, 102)];
-        let quiet = looks.map(|(seconds, mib)| cleanup.is_quiet(start + Duration::from_secs(seconds), mib * MIB));
+        let samples = [(0, 0), (2, 100), (3, 100), (4, 101), (5, 102)];
+        let quiet = samples.map(|(seconds, mib)| cleanup.is_quiet(start + Duration::from_secs(seconds), mib * MIB));
         assert_eq!(quiet, [false, false, false, false, true]);
     }
 }

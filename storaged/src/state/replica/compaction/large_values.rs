@@ -8,12 +8,12 @@ use super::Pressure;
 use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::tree::Changes;
-use crate::state::values::Users;
+use crate::state::values::References;
 
 /// Maximum number of files checked per call.
-const AT_ONCE: usize = 8;
+const FILES_PER_CALL_MAX: usize = 8;
 /// Size of the chunks in which values are rewritten. Other batches can be written between chunks.
-const PART_BYTES: u64 = 1 << 20;
+const CHUNK_BYTES: u64 = 1 << 20;
 /// Size of unused files or rewritten values that triggers a flush.
 const FLUSH_BYTES: u64 = 16 << 20;
 
@@ -22,20 +22,20 @@ impl Replica {
     pub(crate) fn reclaim(&self, pressure: Pressure) -> Result<bool, StoreError> {
         let (values, mut has_more) = (self.tree().values(), true);
         values.set_space_scarce(pressure >= Pressure::Scarce);
-        for at in 0..AT_ONCE {
+        for at in 0..FILES_PER_CALL_MAX {
             let Some(file) = values.next_due(at == 0) else {
                 has_more = false;
                 break;
             };
             let pin = self.tree().pin();
-            let (users, is_due) = values.users(file, pin.number())?;
-            if users.is_empty() {
-                values.set_unused(file, pin.number())?;
+            let (references, is_due) = values.references(file, pin.seqno())?;
+            if references.is_empty() {
+                values.set_unused(file, pin.seqno())?;
             } else if is_due {
                 drop(pin);
                 // Copies that cannot be flushed would block every later flush, including those that free space.
-                if self.tree().can_flush(self.unflushed() + users.iter().map(|(_, bytes)| bytes).sum::<u64>()) {
-                    self.write_anew(file, &users)?;
+                if self.tree().can_flush(self.unflushed() + references.iter().map(|(_, bytes)| bytes).sum::<u64>()) {
+                    self.rewrite_values(file, &references)?;
                 } else {
                     has_more = false;
                 }
@@ -49,8 +49,8 @@ impl Replica {
     }
 
     /// Rewrites the live values of a file, which moves them into a new file.
-    fn write_anew(&self, file: u64, users: &Users) -> Result<(), StoreError> {
-        let mut rest = &users[..];
+    fn rewrite_values(&self, file: u64, references: &References) -> Result<(), StoreError> {
+        let mut rest = &references[..];
         while !rest.is_empty() {
             // On a full disk the flush fails, which stops more values from being loaded into memory.
             if self.unflushed() >= FLUSH_BYTES {
@@ -59,7 +59,7 @@ impl Replica {
             let mut bytes = 0;
             let fits = |(_, more): &&(Vec<u8>, u64)| {
                 bytes += more;
-                bytes <= PART_BYTES
+                bytes <= CHUNK_BYTES
             };
             let (part, others) = rest.split_at(rest.iter().take_while(fits).count().max(1));
             rest = others;
@@ -77,8 +77,8 @@ impl Replica {
             let now = self.tree().pin();
             let mut kept = Changes::new();
             for (key, value) in changes {
-                if let Some(place) = now.place_of(&key)?.filter(|at| at.file == file) {
-                    self.tree().values().forget(&place);
+                if let Some(pointer) = now.pointer_of(&key)?.filter(|at| at.file == file) {
+                    self.tree().values().release(&pointer);
                     kept.insert(key, value);
                 }
             }

@@ -5,7 +5,7 @@
 //! a newer version or a deletion hides it. The compaction horizon may therefore advance only as far as these removals
 //! have been flushed. After a crash, the log is replayed from that flush, with the horizon of that point.
 
-use crate::state::engine::compaction_horizon::Horizon;
+use crate::state::engine::compaction_horizon::CompactionHorizon;
 use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::tree::{Changes, Pin};
@@ -16,24 +16,24 @@ use std::collections::VecDeque;
 use std::ops::Bound;
 
 /// Approximate number of superseded versions removed per round.
-const COLLECT_AT_ONCE: usize = 4096;
+const GC_BATCH_SIZE: usize = 4096;
 /// A flush is triggered when making the horizon durable would allow this many bytes of files to be dropped.
 const FLUSH_BYTES: u64 = 16 << 20;
 
 /// The progress of garbage collection.
 #[derive(Default)]
-pub(crate) struct Collected {
+pub(crate) struct GcProgress {
     /// Versions superseded before this revision have been removed, or may be dropped by compaction.
     upto: Revision,
     /// Ascending pairs of revision and sequence number. Batches below the sequence number contain no later revision.
     marks: VecDeque<(Revision, u64)>,
 }
 
-impl Collected {
+impl GcProgress {
     /// Returns the compaction horizon that applies once all writes so far are durable.
-    pub(crate) fn horizon(&self) -> Horizon {
+    pub(crate) fn horizon(&self) -> CompactionHorizon {
         let passed = self.marks.iter().rev().find(|(at, _)| *at < self.upto);
-        Horizon { revision: self.upto, number: passed.map_or(0, |(_, number)| *number) }
+        CompactionHorizon { revision: self.upto, seqno: passed.map_or(0, |(_, seqno)| *seqno) }
     }
 
     fn advance(&mut self, upto: Revision, mark: (Revision, u64)) {
@@ -53,12 +53,12 @@ pub(crate) struct Garbage {
 
 impl Replica {
     /// Removes the expired versions that have a garbage pair, and lets compaction drop the others.
-    pub(crate) fn collect(&self) -> Result<(), StoreError> {
-        let _one = self.collecting.lock();
+    pub(crate) fn collect_old_versions(&self) -> Result<(), StoreError> {
+        let _guard = self.gc_lock.lock();
         let (oldest, newest, pin) = self.readable();
-        let number = pin.number();
+        let seqno = pin.seqno();
         drop(pin);
-        let mut from = self.collected.lock().upto;
+        let mut from = self.gc_progress.lock().upto;
         if from < oldest {
             while from < oldest {
                 let Some(upto) = self.remove_garbage(from, oldest)? else {
@@ -66,14 +66,14 @@ impl Replica {
                 };
                 from = upto;
             }
-            self.collected.lock().advance(oldest, (newest, number));
+            self.gc_progress.lock().advance(oldest, (newest, seqno));
         }
         if failpoint(Failpoint::HistoryEarly) {
             let revision = newest;
-            self.tree().set_horizon(Horizon { revision, number });
+            self.tree().set_horizon(CompactionHorizon { revision, seqno });
         }
-        let horizon = self.collected.lock().horizon();
-        if self.tree().more_expired(horizon) >= FLUSH_BYTES {
+        let horizon = self.gc_progress.lock().horizon();
+        if self.tree().newly_expired_bytes(horizon) >= FLUSH_BYTES {
             self.flush_for_cleanup()?;
         }
         Ok(())
@@ -89,11 +89,11 @@ impl Replica {
         let pin = self.tree().pin();
         let (old, upto) = garbage(&pin, from, horizon)?;
         let mut changes = Changes::new();
-        let mut forgotten = Vec::new();
+        let mut released = Vec::new();
         for Garbage { key, is_large } in old {
             let (_, history) = keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("invalid garbage key".into()))?;
             if is_large {
-                forgotten.extend(pin.place_of(history)?);
+                released.extend(pin.pointer_of(history)?);
             }
             changes.insert(history.to_vec(), None);
             changes.insert(key, None);
@@ -108,8 +108,8 @@ impl Replica {
             }
             self.write(changes);
         }
-        for place in forgotten {
-            self.tree().values().forget(&place);
+        for pointer in released {
+            self.tree().values().release(&pointer);
         }
         Ok(Some(upto))
     }
@@ -126,7 +126,7 @@ pub(crate) fn garbage(pin: &Pin, from: Revision, horizon: Revision) -> Result<(V
         let (revision, _) = keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("invalid garbage key".into()))?;
         // Stop only between revisions. A deletion must be removed together with the version that it hides, or that
         // version would reappear (SM-6).
-        if found.len() >= COLLECT_AT_ONCE && last != Some(revision) {
+        if found.len() >= GC_BATCH_SIZE && last != Some(revision) {
             return Ok((found, revision));
         }
         last = Some(revision);

@@ -1,7 +1,7 @@
 //! Garbage-collects the expired history of retained prefixes.
 
 use crate::state::error::StoreError;
-use crate::state::keys::{self, Past};
+use crate::state::keys::{self, HistorySpace};
 use crate::state::records;
 use crate::state::records::change_list::RetainedChange;
 use crate::state::replica::Replica;
@@ -11,11 +11,11 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 
 /// Maximum number of changes removed per batch.
-const COLLECT_AT_ONCE: usize = 4096;
+const GC_BATCH_SIZE: usize = 4096;
 
 /// The progress of garbage collection for retained prefixes. It avoids slow rescans of tombstones.
 #[derive(Default)]
-pub(crate) struct Collected {
+pub(crate) struct GcProgress {
     /// For each prefix id, the revision before which all changes have been removed.
     upto: BTreeMap<Revision, Revision>,
     /// Whether the changes of prefixes that are no longer retained have been removed. Valid only while `upto` lists
@@ -26,11 +26,11 @@ pub(crate) struct Collected {
 impl Replica {
     /// Removes the changes and versions of retained prefixes that are no longer readable.
     pub(crate) fn collect_retained(&self) -> Result<(), StoreError> {
-        let mut collected = self.collected_retained.lock();
+        let mut gc_progress = self.retained_gc_progress.lock();
         let (newest, all) = self.with_state(|state| (state.clock, state.extension.retained.clone()));
         let first_of = |id: Revision| keys::retained_change(id, Revision(0), b"");
-        collected.is_swept &= collected.upto.keys().eq(all.iter().map(|it| &it.id));
-        if !collected.is_swept {
+        gc_progress.is_swept &= gc_progress.upto.keys().eq(all.iter().map(|it| &it.id));
+        if !gc_progress.is_swept {
             // A concurrently added prefix has an id above `newest`.
             let begins = [Revision(0)].into_iter().chain(all.iter().map(|it| it.id.next()));
             let ends = all.iter().map(|it| it.id).chain([Revision(newest.0.saturating_add(1))]);
@@ -38,11 +38,11 @@ impl Replica {
                 self.remove_changes(first_of(begin), &first_of(end))?;
             }
             // A prefix that is added and removed between two calls is swept after the next prefix change or restart.
-            collected.is_swept = true;
-            collected.upto.retain(|id, _| all.iter().any(|it| it.id == *id));
+            gc_progress.is_swept = true;
+            gc_progress.upto.retain(|id, _| all.iter().any(|it| it.id == *id));
         }
         for retained in &all {
-            let upto = collected.upto.entry(retained.id).or_default();
+            let upto = gc_progress.upto.entry(retained.id).or_default();
             let at = |revision| keys::retained_change(retained.id, revision, b"");
             self.remove_changes(at(*upto), &at(retained.oldest))?;
             *upto = retained.oldest;
@@ -59,14 +59,14 @@ impl Replica {
                 pin.range(Bound::Included(std::mem::replace(&mut from, to.to_vec())), Bound::Excluded(to.to_vec()));
             for (number, pair) in pairs.enumerate() {
                 let (pair, change) = pair?;
-                if number == COLLECT_AT_ONCE {
+                if number == GC_BATCH_SIZE {
                     from = pair;
                     break;
                 }
                 let (revision, key) = keys::parse_retained_change(&pair)
                     .ok_or_else(|| StoreError::Damaged("invalid change key".into()))?;
                 if let (_, Some(before), _) = records::read::<RetainedChange<'_>>(&change)? {
-                    let version = Past::Retained.key(keys::superseded(key, before, revision));
+                    let version = HistorySpace::Retained.key(keys::superseded(key, before, revision));
                     bytes += pin.get(&version)?.map_or(0, |value| version.len() + value.len());
                     removals.insert(version, None);
                 }

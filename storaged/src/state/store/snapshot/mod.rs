@@ -17,12 +17,12 @@ use crate::state::records::chunk::chunk;
 use crate::state::records::{self, StateRecord};
 use crate::state::replica::Replica;
 use crate::state::seal::totals::Totals;
-use crate::state::tree::{Changes, Held, Tree};
+use crate::state::tree::{Changes, TreeSnapshot, Tree};
 use crate::state::{engine, keys};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::command::Rules;
 use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::lasting::tamperlock::Standing;
+use mareedb_ipc::wire::lasting::tamperlock::IntegrityStatus;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint, now};
 use parking_lot::Mutex;
@@ -43,7 +43,7 @@ pub(super) const IDLE_MAX: Duration = Duration::from_secs(600);
 
 /// An open snapshot.
 pub(super) struct OpenSnapshot {
-    pub(super) state: Arc<Held>,
+    pub(super) state: Arc<TreeSnapshot>,
     /// Set for a sealed snapshot.
     hashing: Option<Mutex<Hashing>>,
     /// The replica that the snapshot was taken from.
@@ -98,7 +98,7 @@ impl IncomingSnapshot {
     fn add_chunk(&mut self, number: u64, chunk: &SnapshotChunk) -> Result<(), StoreError> {
         self.last_used = now();
         if number > self.next_chunk {
-            return Err(StoreError::Refused(format!("received chunk {number}, but expected chunk {}", self.next_chunk)));
+            return Err(StoreError::Rejected(format!("received chunk {number}, but expected chunk {}", self.next_chunk)));
         }
         if number == self.next_chunk {
             // If an earlier flush ran out of space, further chunks must not pile up in memory.
@@ -128,7 +128,7 @@ impl IncomingSnapshot {
                 return Err(invalid_snapshot("keys are not in order"));
             }
             let counted = totals.add(key, value, &self.range);
-            counted.map_err(|what| invalid_snapshot(&what))?;
+            counted.map_err(|message| invalid_snapshot(&message))?;
             last_key = key.to_vec();
             // A snapshot does not indicate which versions are large, so each one is checked when it is
             // garbage-collected.
@@ -175,7 +175,7 @@ impl IncomingSnapshot {
         }
         if !failpoint(Failpoint::SnapshotWithoutSessions) {
             let checked = self.totals.check(&state);
-            checked.map_err(|what| invalid_snapshot(&what))?;
+            checked.map_err(|message| invalid_snapshot(&message))?;
         }
         if let Some(seal) = &self.seal {
             seal.check(&state).map_err(invalid_snapshot)?;
@@ -187,7 +187,7 @@ impl IncomingSnapshot {
     fn finish(&mut self, meta: &SnapshotMeta) -> Result<(), StoreError> {
         let state = self.check()?;
         if state.meta != *meta {
-            return Err(StoreError::Refused(format!(
+            return Err(StoreError::Rejected(format!(
                 "the received state is at {:?}, but the snapshot metadata specifies {:?}",
                 state.meta.last_applied, meta.last_applied
             )));
@@ -197,7 +197,7 @@ impl IncomingSnapshot {
         // replica's first flush adds an overlapping table, after which all of them would have to be rewritten.
         match self.tree.compact() {
             Err(error) if error.is_disk_full() => Ok(()),
-            done => done.map(drop),
+            result => result.map(drop),
         }
     }
 }
@@ -216,8 +216,8 @@ fn without_level(entries: &[(Bytes, Bytes)]) -> Result<&[(Bytes, Bytes)], StoreE
     }
 }
 
-fn invalid_snapshot(what: &str) -> StoreError {
-    StoreError::Refused(format!("DET-1: invalid snapshot: {what}"))
+fn invalid_snapshot(message: &str) -> StoreError {
+    StoreError::Rejected(format!("DET-1: invalid snapshot: {message}"))
 }
 
 impl Store {
@@ -235,10 +235,10 @@ impl Store {
         is_sealed: bool,
     ) -> Result<(RandomId, SnapshotMeta), StoreError> {
         let replica = self.replica(group)?;
-        replica.standing.check()?;
+        replica.integrity.check()?;
         let (pin, state) = replica.pin();
-        let id = RandomId::draw();
-        let pairs = Arc::new(pin.hold());
+        let id = RandomId::generate();
+        let pairs = Arc::new(pin.snapshot());
         let snapshot = Arc::new(OpenSnapshot {
             hashing: is_sealed.then(|| Mutex::new(Hashing::new(pairs.clone(), state.clone()))),
             state: pairs,
@@ -253,8 +253,8 @@ impl Store {
     /// Returns an open snapshot and resets its idle timer.
     pub(super) fn use_snapshot(&self, id: RandomId) -> Result<Arc<OpenSnapshot>, StoreError> {
         let snapshot = self.0.open_snapshots.lock().get(&id).cloned();
-        let snapshot = snapshot.ok_or_else(|| StoreError::Refused(format!("snapshot {id} is not open")))?;
-        snapshot.replica.standing.check()?;
+        let snapshot = snapshot.ok_or_else(|| StoreError::Rejected(format!("snapshot {id} is not open")))?;
+        snapshot.replica.integrity.check()?;
         *snapshot.last_used.lock() = now();
         Ok(snapshot)
     }
@@ -265,7 +265,7 @@ impl Store {
     /// Returns an error if the snapshot is not open, its replica is in quarantine, or disk I/O fails.
     pub fn read_snapshot(&self, id: RandomId, cursor: &[u8], max_bytes: u32) -> Result<SnapshotChunk, StoreError> {
         if cursor.len() > engine::KEY_BYTES_MAX {
-            return Err(StoreError::Refused("the snapshot cursor is too long".into()));
+            return Err(StoreError::Rejected("the snapshot cursor is too long".into()));
         }
         let snapshot = self.use_snapshot(id)?;
         let replica = &snapshot.replica;
@@ -274,8 +274,8 @@ impl Store {
             Some(_) => Box::new(sealed::pairs(&snapshot.state, cursor)),
             None => Box::new(snapshot.state.range(from, Bound::Unbounded)),
         };
-        let read = self.contain(replica, chunk(pairs, max_bytes as usize));
-        let (pairs, next) = self.keep_damage(read)?;
+        let read = self.quarantine_on_damage(replica, chunk(pairs, max_bytes as usize));
+        let (pairs, next) = self.record_damage(read)?;
         let mut entries = Vec::with_capacity(pairs.len() + 1);
         if cursor.is_empty() && snapshot.record.level > 0 {
             let level = encode(&snapshot.record.level);
@@ -315,7 +315,7 @@ impl Store {
             return Ok(());
         }
         self.drop_incoming(|_, received| (received.group, received.purpose) == (group, purpose));
-        let number = self.take_tree_number()?;
+        let number = self.allocate_tree_number()?;
         let tree = Tree::create(&tree_dir(&self.0.options.dir, number), self.0.cache.clone())?;
         let incoming = IncomingSnapshot {
             group,
@@ -344,13 +344,13 @@ impl Store {
     /// The chunk may then be resent. The last chunk also fails if the snapshot does not match its state record. A
     /// snapshot from a newer version makes the process exit.
     pub fn install_chunk(&self, install: RandomId, number: u64, chunk: &SnapshotChunk) -> Result<(), StoreError> {
-        let incoming = self.0.incoming.lock().get(&install).cloned().ok_or_else(|| not_begun(install))?;
+        let incoming = self.0.incoming.lock().get(&install).cloned().ok_or_else(|| not_started(install))?;
         let mut incoming = incoming.lock();
         match incoming.add_chunk(number, chunk) {
             // The sender may be Byzantine, so its claim must not stop this process.
-            Err(StoreError::Newer(what)) if incoming.seal.is_some() => Err(invalid_snapshot(&what)),
-            newer @ Err(StoreError::Newer(_)) => self.keep_damage(newer),
-            done => done,
+            Err(StoreError::Newer(message)) if incoming.seal.is_some() => Err(invalid_snapshot(&message)),
+            newer @ Err(StoreError::Newer(_)) => self.record_damage(newer),
+            result => result,
         }
     }
 
@@ -384,39 +384,39 @@ impl Store {
         old: &Replica,
         install: RandomId,
         (meta, from): (&SnapshotMeta, Option<NodeId>),
-        is_due: impl Fn(&Replica) -> bool,
+        is_needed: impl Fn(&Replica) -> bool,
     ) -> Result<bool, StoreError> {
         let received = self.0.incoming.lock().remove(&install);
-        if !is_due(old) {
+        if !is_needed(old) {
             if let Some(received) = received {
                 received.lock().tree.abandon();
             }
             return Ok(false);
         }
-        let received = received.ok_or_else(|| not_begun(install))?;
+        let received = received.ok_or_else(|| not_started(install))?;
         let mut received = received.lock();
-        let done = if received.group == old.group {
+        let result = if received.group == old.group {
             received.finish(meta)
         } else {
-            Err(StoreError::Refused(format!("transfer {install} is for {}", received.group)))
+            Err(StoreError::Rejected(format!("transfer {install} is for {}", received.group)))
         };
-        if let Err(error) = done {
+        if let Err(error) = result {
             received.tree.abandon();
             return Err(match error {
                 // Durability does not matter for a tree that is not in the manifest.
-                StoreError::Unsettled(what) => StoreError::Refused(what),
+                StoreError::DurabilityUnknown(message) => StoreError::Rejected(message),
                 other => other,
             });
         }
-        let standing = |new: &Replica| {
-            let mut standing = rebuild::standing_of_copy(old, new.chain_state().0.is_some(), from);
+        let integrity = |new: &Replica| {
+            let mut integrity = rebuild::integrity_after_install(old, new.chain_state().0.is_some(), from);
             if let Some(seal) = &received.seal {
                 // This root was computed by more nodes than can be Byzantine.
-                (standing.is_unconfirmed, standing.seal) = (false, Some(seal.expected));
+                (integrity.is_unconfirmed, integrity.seal) = (false, Some(seal.expected));
             }
-            standing
+            integrity
         };
-        self.activate(old, (received.tree_number, &received.tree), standing, is_due)
+        self.activate(old, (received.tree_number, &received.tree), integrity, is_needed)
     }
 
     /// Assigns a durable tree to the replica with the given integrity status, or discards the tree. Returns `false` if
@@ -425,19 +425,19 @@ impl Store {
         &self,
         old: &Replica,
         (number, tree): (u64, &Arc<Tree>),
-        standing: impl FnOnce(&Replica) -> Standing,
-        is_due: impl Fn(&Replica) -> bool,
+        integrity: impl FnOnce(&Replica) -> IntegrityStatus,
+        is_needed: impl Fn(&Replica) -> bool,
     ) -> Result<bool, StoreError> {
-        let is_active = self.list_tree(old, (number, tree), standing, is_due);
+        let is_active = self.commit_tree(old, (number, tree), integrity, is_needed);
         match is_active {
             Ok(true) => {
                 self.notify_applied();
-                self.announce_chain_news(old.group);
-                self.announce_partition_news();
+                self.mark_chain_changed(old.group);
+                self.mark_partitions_changed();
                 tracing::info!(group = %old.group, tree = number, before = old.tree_number, "snapshot installed");
             }
             // Keep both trees, because either may be in effect after a crash.
-            Err(StoreError::Unsettled(_)) => {}
+            Err(StoreError::DurabilityUnknown(_)) => {}
             Ok(false) | Err(_) => tree.abandon(),
         }
         is_active
@@ -446,7 +446,7 @@ impl Store {
     /// Makes a replica durable up to `meta`, which it has already applied. Flushes only if necessary: the disk may be
     /// full, and after an installation whose response was lost the state is already durable.
     fn persist_upto(&self, group: GroupId, meta: &SnapshotMeta) -> Result<SnapshotMeta, StoreError> {
-        self.0.check_settled()?;
+        self.0.check_durability_known()?;
         let persisted = self.replica(group)?.persisted();
         if persisted.last_applied >= meta.last_applied {
             return Ok(persisted);
@@ -456,31 +456,31 @@ impl Store {
 
     /// Assigns a received tree to the replica with a single manifest update (SM-7). Returns `false` if `is_needed` no
     /// longer holds.
-    fn list_tree(
+    fn commit_tree(
         &self,
         old: &Replica,
         (number, tree): (u64, &Arc<Tree>),
-        standing: impl FnOnce(&Replica) -> Standing,
-        is_due: impl Fn(&Replica) -> bool,
+        integrity: impl FnOnce(&Replica) -> IntegrityStatus,
+        is_needed: impl Fn(&Replica) -> bool,
     ) -> Result<bool, StoreError> {
         let mut listed = ListedReplica {
             group: old.group,
             replica: old.id,
             range: old.range.clone(),
             tree: number,
-            standing: Standing::default(),
+            integrity: IntegrityStatus::default(),
         };
         let replica = Replica::new(&listed, tree.clone(), &self.0.options)?;
         let mut manifest = self.0.manifest.lock();
         // From here on nothing is applied to the old tree.
         let mut writer = old.lock_writer();
-        if !is_due(old) {
+        if !is_needed(old) {
             return Ok(false);
         }
-        let earlier = old.standing.get().rebuilt;
-        listed.standing = standing(&replica);
-        let is_suspect = listed.standing.rebuilt != earlier;
-        replica.standing.change(|it| it.clone_from(&listed.standing));
+        let earlier = old.integrity.get().rebuilt;
+        listed.integrity = integrity(&replica);
+        let is_suspect = listed.integrity.rebuilt != earlier;
+        replica.integrity.change(|it| it.clone_from(&listed.integrity));
         let mut next = manifest.clone();
         for other in next.replicas.iter_mut().filter(|it| it.group == old.group) {
             other.clone_from(&listed);
@@ -491,7 +491,7 @@ impl Store {
         drop((writer, manifest));
         if !is_suspect {
             old.abandon();
-        } else if rebuild::keep_suspect(self.dir(), old.tree_number)
+        } else if rebuild::preserve_suspect(self.dir(), old.tree_number)
             && let Some(earlier) = earlier
         {
             rebuild::remove_suspect(self.dir(), earlier.suspect);
@@ -504,11 +504,11 @@ impl Store {
         self.drop_incoming(|_, received| received.group == group);
     }
 
-    fn drop_incoming(&self, which: impl Fn(RandomId, &IncomingSnapshot) -> bool) {
+    fn drop_incoming(&self, should_drop: impl Fn(RandomId, &IncomingSnapshot) -> bool) {
         // This waits for any transfer that is currently processing a chunk.
         self.0.incoming.lock().retain(|id, received| {
             let received = received.lock();
-            let drop = which(*id, &received);
+            let drop = should_drop(*id, &received);
             if drop {
                 received.tree.abandon();
             }
@@ -523,8 +523,8 @@ impl Store {
     }
 }
 
-pub(super) fn not_begun(install: RandomId) -> StoreError {
-    StoreError::Refused(format!("transfer {install} was not started"))
+pub(super) fn not_started(install: RandomId) -> StoreError {
+    StoreError::Rejected(format!("transfer {install} was not started"))
 }
 
 #[cfg(test)]

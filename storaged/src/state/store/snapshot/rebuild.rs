@@ -1,12 +1,12 @@
 //! Replaces the tree of a quarantined replica with a snapshot from another node, and preserves the old tree for
 //! investigation.
 
-use super::{Purpose, not_begun};
+use super::{Purpose, not_started};
 use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::store::{Store, tree_dir};
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
-use mareedb_ipc::wire::lasting::tamperlock::{Head, Rebuilt, Standing};
+use mareedb_ipc::wire::lasting::tamperlock::{Head, Rebuilt, IntegrityStatus};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use mareedb_ipc::world::wall_ms;
 use std::path::{Path, PathBuf};
@@ -16,22 +16,22 @@ fn suspect_dir(dir: &Path, tree: u64) -> PathBuf {
 }
 
 /// Returns the integrity status of a received tree that replaces `old`.
-pub(super) fn standing_of_copy(old: &Replica, has_chain: bool, from: Option<NodeId>) -> Standing {
-    let mut standing = old.standing.get();
+pub(super) fn integrity_after_install(old: &Replica, has_chain: bool, from: Option<NodeId>) -> IntegrityStatus {
+    let mut integrity = old.integrity.get();
     // An operator who names the source vouches for it.
-    let order = standing.quarantine.as_ref().and_then(|it| it.order);
+    let order = integrity.quarantine.as_ref().and_then(|it| it.order);
     let named = order.and_then(|order| order.from);
-    standing.is_unconfirmed = has_chain && (named.is_none() || from != named);
-    standing.seal = None;
-    if let Some(quarantine) = standing.quarantine.take() {
-        standing.rebuilt = Some(Rebuilt { quarantine, unix_ms: wall_ms(), from, suspect: old.tree_number });
+    integrity.is_unconfirmed = has_chain && (named.is_none() || from != named);
+    integrity.seal = None;
+    if let Some(quarantine) = integrity.quarantine.take() {
+        integrity.rebuilt = Some(Rebuilt { quarantine, unix_ms: wall_ms(), from, suspect: old.tree_number });
     }
-    standing
+    integrity
 }
 
 /// Renames the directory of a tree that is no longer in the manifest, so that startup does not remove it. Returns
 /// whether it was renamed.
-pub(crate) fn keep_suspect(dir: &Path, tree: u64) -> bool {
+pub(crate) fn preserve_suspect(dir: &Path, tree: u64) -> bool {
     let suspect = suspect_dir(dir, tree);
     // The rename fails if the tree was deleted or has already been preserved.
     let is_kept = std::fs::rename(tree_dir(dir, tree), &suspect).is_ok();
@@ -62,9 +62,9 @@ impl Store {
     /// Returns an error if the transfer was not started, or if the snapshot is incomplete or has no chain.
     pub fn received_head(&self, install: RandomId) -> Result<Head, StoreError> {
         let received = self.0.incoming.lock().get(&install).cloned();
-        let state = received.ok_or_else(|| not_begun(install))?.lock().check()?;
+        let state = received.ok_or_else(|| not_started(install))?.lock().check()?;
         let head = state.chain.map(|chain| chain.head());
-        head.ok_or_else(|| StoreError::Refused("the received snapshot has no chain".into()))
+        head.ok_or_else(|| StoreError::Rejected("the received snapshot has no chain".into()))
     }
 
     /// Installs a received snapshot on a quarantined replica, regardless of its applied position. The caller must
@@ -81,10 +81,10 @@ impl Store {
         from: NodeId,
     ) -> Result<(), StoreError> {
         let old = self.replica(group)?;
-        let is_due = |old: &Replica| old.standing.is_quarantined();
-        if self.replace_tree(&old, install, (meta, Some(from)), is_due)? {
+        let is_needed = |old: &Replica| old.integrity.is_quarantined();
+        if self.replace_tree(&old, install, (meta, Some(from)), is_needed)? {
             return Ok(());
         }
-        Err(StoreError::Refused("the replica is not in quarantine".into()))
+        Err(StoreError::Rejected("the replica is not in quarantine".into()))
     }
 }

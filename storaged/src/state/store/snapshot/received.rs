@@ -11,7 +11,7 @@ impl Store {
     /// # Errors
     /// Returns an error if the replica does not exist, is damaged or cannot be read.
     pub fn is_received_snapshot(&self, group: GroupId) -> Result<bool, StoreError> {
-        self.keep_damage(self.replica(group)?.is_received_snapshot())
+        self.record_damage(self.replica(group)?.is_received_snapshot())
     }
 
     /// Marks an installed snapshot as durably recorded in the log. From then on, a log that is behind the state counts
@@ -20,7 +20,7 @@ impl Store {
     /// # Errors
     /// Returns an error if disk I/O fails.
     pub fn snapshot_logged(&self, group: GroupId, meta: &SnapshotMeta) -> Result<(), StoreError> {
-        self.0.check_settled()?;
+        self.0.check_durability_known()?;
         let Ok(replica) = self.replica(group) else {
             // The replica has been dropped in the meantime.
             return Ok(());
@@ -30,10 +30,10 @@ impl Store {
         if replica.persisted() != *meta {
             return Ok(());
         }
-        match self.keep_damage(self.contain(&replica, replica.rewrite_state_record())) {
+        match self.record_damage(self.quarantine_on_damage(&replica, replica.rewrite_state_record())) {
             Err(StoreError::Quarantined(_)) => Ok(()),
             Err(error) if error.is_disk_full() => Ok(()),
-            done => done,
+            result => result,
         }
     }
 }

@@ -12,7 +12,7 @@ use crate::state::keys;
 use crate::state::records::StateRecord;
 use crate::state::seal::{SealTree, Sealing, is_sealed};
 use crate::state::store::Store;
-use crate::state::tree::{Change, Held};
+use crate::state::tree::{Change, TreeSnapshot};
 use bytes::Bytes;
 use mareedb_ipc::wire::lasting::log::SnapshotMeta;
 use mareedb_ipc::wire::lasting::tamperlock::Head;
@@ -22,7 +22,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// Returns the pairs of a sealed snapshot starting at `from`, which excludes keyspaces `a` to `c` and `f` to `h`.
-pub(super) fn pairs<'a>(state: &'a Held, from: &[u8]) -> impl Iterator<Item = Result<Pair, StoreError>> + 'a {
+pub(super) fn pairs<'a>(state: &'a TreeSnapshot, from: &[u8]) -> impl Iterator<Item = Result<Pair, StoreError>> + 'a {
     let (first, gap, after) = (&b"d"[..], &b"f"[..], &b"i"[..]);
     let before =
         (from < gap).then(|| state.range(Bound::Included(from.max(first).to_vec()), Bound::Excluded(gap.to_vec())));
@@ -32,14 +32,14 @@ pub(super) fn pairs<'a>(state: &'a Held, from: &[u8]) -> impl Iterator<Item = Re
 
 /// The root computation for an outgoing snapshot.
 pub(super) enum Hashing {
-    UnderWay(Box<Sealing>),
+    InProgress(Box<Sealing>),
     /// The root and the size of the pairs that it covers.
     Done(Head, u64),
 }
 
 impl Hashing {
-    pub(super) fn new(pairs: Arc<Held>, state: StateRecord) -> Hashing {
-        Hashing::UnderWay(Box::new(Sealing::new(pairs, state)))
+    pub(super) fn new(pairs: Arc<TreeSnapshot>, state: StateRecord) -> Hashing {
+        Hashing::InProgress(Box::new(Sealing::new(pairs, state)))
     }
 }
 
@@ -90,16 +90,16 @@ impl Store {
     /// Returns an error if the snapshot does not exist, the state is damaged, or disk I/O fails.
     pub fn hash_snapshot(&self, id: RandomId) -> Result<Option<(Head, u64)>, StoreError> {
         let snapshot = self.use_snapshot(id)?;
-        let not_sealed = || StoreError::Refused(format!("snapshot {id} is not sealed"));
+        let not_sealed = || StoreError::Rejected(format!("snapshot {id} is not sealed"));
         let mut hashing = snapshot.hashing.as_ref().ok_or_else(not_sealed)?.lock();
-        if let Hashing::UnderWay(sealing) = &mut *hashing {
+        if let Hashing::InProgress(sealing) = &mut *hashing {
             let stepped = sealing.step(&snapshot.replica.range).and_then(|sealed| match sealed {
-                Some(crate::state::seal::Sealed { flaw: Some(flaw), .. }) => {
-                    Err(StoreError::Damaged(format!("inconsistent replica state: {flaw}")))
+                Some(crate::state::seal::Sealed { inconsistency: Some(inconsistency), .. }) => {
+                    Err(StoreError::Damaged(format!("inconsistent replica state: {inconsistency}")))
                 }
                 sealed => Ok(sealed),
             });
-            match self.keep_damage(self.contain(&snapshot.replica, stepped)) {
+            match self.record_damage(self.quarantine_on_damage(&snapshot.replica, stepped)) {
                 Ok(Some(sealed)) => *hashing = Hashing::Done(sealed.head, sealed.bytes),
                 Ok(None) => {}
                 Err(error) => {
@@ -111,7 +111,7 @@ impl Store {
         }
         Ok(match *hashing {
             Hashing::Done(head, bytes) => Some((head, bytes)),
-            Hashing::UnderWay(_) => None,
+            Hashing::InProgress(_) => None,
         })
     }
 

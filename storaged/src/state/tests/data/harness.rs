@@ -6,7 +6,7 @@ use mareedb_ipc::wire::lasting::inquiry::ReplicaStatus;
 
 pub(super) const HISTORY_MS: u64 = 2_000;
 
-pub(super) struct Rig {
+pub(super) struct Harness {
     pub(super) store: Store,
     dir: TempDir,
     pub(super) model: Model,
@@ -17,20 +17,20 @@ pub(super) struct Rig {
 }
 
 fn rules() -> Rules {
-    Rules { history_ms: HISTORY_MS, idempotency_ttl_ms: 1 << 40, ..options(Path::new("")).first_rules }
+    Rules { history_ms: HISTORY_MS, idempotency_ttl_ms: 1 << 40, ..options(Path::new("")).initial_rules }
 }
 
 fn open(dir: &Path) -> Store {
-    let store = Store::open(StoreOptions { first_rules: rules(), ..options(dir) }).unwrap();
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
+    let store = Store::open(StoreOptions { initial_rules: rules(), ..options(dir) }).unwrap();
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::full()).unwrap();
     store
 }
 
-impl Rig {
+impl Harness {
     /// Creates an empty group at format level 3.
-    pub(super) fn new() -> Rig {
+    pub(super) fn new() -> Harness {
         let dir = TempDir::new().unwrap();
-        let mut rig = Rig {
+        let mut harness = Harness {
             store: open(dir.path()),
             dir,
             model: Model::default(),
@@ -39,10 +39,10 @@ impl Rig {
             outcomes: Vec::new(),
         };
         let level = WATCH_LEVEL;
-        rig.log(0, &Command::Raise { level }, Outcome::Raised { level });
-        rig.model.since = rig.model.revision;
-        rig.log(0, &open_session(), Outcome::SessionOpen);
-        rig
+        harness.log(0, &Command::Raise { level }, Outcome::Raised { level });
+        harness.model.since = harness.model.revision;
+        harness.log(0, &open_session(), Outcome::SessionOpen);
+        harness
     }
 
     pub(super) fn raise(&mut self, level: u32) {
@@ -50,8 +50,8 @@ impl Rig {
     }
 
     fn append(&mut self, elapsed_ms: u32, command: &Command) {
-        self.model.pass(self.unix_ms, elapsed_ms);
-        self.log.push(later(self.log.len() as u64, self.unix_ms, elapsed_ms, command));
+        self.model.advance(self.unix_ms, elapsed_ms);
+        self.log.push(entry_after(self.log.len() as u64, self.unix_ms, elapsed_ms, command));
     }
 
     fn append_write(&mut self, elapsed_ms: u32, idempotency: Option<IdempotencyKey>, txn: Txn) {
@@ -76,10 +76,10 @@ impl Rig {
         let txn = txn.into();
         self.unix_ms += u64::from(elapsed_ms);
         let number = self.log.len();
-        self.model.by = ["", "anna", "bob"][number % 3].into();
+        self.model.user = ["", "anna", "bob"][number % 3].into();
         match write(number as u64, number as u64, None, txn.clone()) {
-            Command::Write { origin, epoch, idempotency, txn } if !self.model.by.is_empty() => {
-                let by = self.model.by.clone();
+            Command::Write { origin, epoch, idempotency, txn } if !self.model.user.is_empty() => {
+                let by = self.model.user.clone();
                 self.append(elapsed_ms, &Command::WriteBy { origin, epoch, idempotency, txn, by });
             }
             command => self.append(elapsed_ms, &command),
@@ -92,16 +92,16 @@ impl Rig {
     /// Applies an operation, checks that the store and the model agree, and returns the result.
     pub(super) fn run(&mut self, elapsed_ms: u32, op: Op) -> OpResult {
         let outcome = self.propose(elapsed_ms, op);
-        self.settle();
+        self.apply_pending();
         match outcome {
-            Outcome::Done(mut done) => done.results.remove(0),
-            refused => panic!("{refused:?}"),
+            Outcome::Done(mut result) => result.results.remove(0),
+            rejected => panic!("{rejected:?}"),
         }
     }
 
     /// Applies a write to the store only. The model just advances its time.
     pub(super) fn run_unmodelled(&mut self, elapsed_ms: u32, idempotency: Option<IdempotencyKey>, op: Op) -> Outcome {
-        self.settle();
+        self.apply_pending();
         self.append_write(elapsed_ms, idempotency, op.into());
         let outcome = outcome(&self.store, self.log.last().unwrap());
         self.outcomes.push(outcome.clone());
@@ -109,7 +109,7 @@ impl Rig {
     }
 
     /// Applies all pending entries to the store in one batch, and checks their outcomes.
-    pub(super) fn settle(&self) {
+    pub(super) fn apply_pending(&self) {
         let applied = self.store.applied(GROUP).unwrap().last_applied;
         let next = applied.map_or(0, |at| at.index + 1);
         let at = |index: u64| usize::try_from(index).unwrap();
@@ -124,7 +124,7 @@ impl Rig {
         // Drop the old store before reopening its directory.
         self.store = Store::open(options(TempDir::new().unwrap().path())).unwrap();
         self.store = open(self.dir.path());
-        self.settle();
+        self.apply_pending();
     }
 
     /// Replaces the store with a new one that is initialised from its snapshot.
@@ -140,7 +140,7 @@ impl Rig {
     /// contains no history.
     pub(super) fn move_by_sealed_snapshot(&mut self) {
         let dir = TempDir::new().unwrap();
-        let (other, install) = (open(dir.path()), RandomId::draw());
+        let (other, install) = (open(dir.path()), RandomId::generate());
         let (snapshot, meta) = self.store.open_sealed(GROUP).unwrap();
         let seal = super::super::bft::root(&self.store, snapshot);
         let chunk = self.store.read_snapshot(snapshot, &[], u32::MAX).unwrap();
@@ -149,12 +149,12 @@ impl Rig {
         other.finish_install(GROUP, install, &meta).unwrap();
         self.store = other;
         self.dir = dir;
-        self.model.forget_the_past();
+        self.model.discard_history();
     }
 
     /// Randomly crashes, copies, flushes or compacts the store. None of these may change what it returns.
-    pub(super) fn disturb(&mut self, dice: &mut Dice) {
-        match dice.below(16) {
+    pub(super) fn disturb(&mut self, rng: &mut SeededRng) {
+        match rng.below(16) {
             0 => self.crash(),
             1 => self.move_by_snapshot(),
             2..=9 => {
@@ -174,14 +174,14 @@ impl Rig {
         assert_eq!(other.digest(GROUP), self.store.digest(GROUP), "DET-1");
     }
 
-    pub(super) fn ask(&self, question: Question, message_bytes: usize) -> Result<Answer, InquiryError> {
-        let inquiry = Inquiry { group: GROUP, min_index: 0, question, epoch: 0 };
-        self.store.inquire(&inquiry, message_bytes)
+    pub(super) fn query(&self, query: LocalQueryKind, message_bytes: usize) -> Result<LocalQueryResponse, LocalQueryError> {
+        let request = LocalQuery { group: GROUP, min_index: 0, kind: query, epoch: 0 };
+        self.store.local_query(&request, message_bytes)
     }
 
     pub(super) fn status(&self) -> ReplicaStatus {
-        match self.ask(Question::Status, usize::MAX) {
-            Ok(Answer::Status(status)) => status,
+        match self.query(LocalQueryKind::Status, usize::MAX) {
+            Ok(LocalQueryResponse::Status(status)) => status,
             other => panic!("{other:?}"),
         }
     }
@@ -192,8 +192,8 @@ impl Rig {
         let (status, model) = (self.status(), &self.model);
         let retained = status.retained.iter().find(|(own, ..)| prefix.starts_with(own));
         let oldest = retained.map_or(status.oldest, |(.., oldest)| *oldest);
-        let promises = model.retained.iter().filter(|(own, _)| prefix.starts_with(own));
-        for (ms, since) in promises.map(|(_, it)| it).chain([&(HISTORY_MS, model.since)]) {
+        let retentions = model.retained.iter().filter(|(own, _)| prefix.starts_with(own));
+        for (ms, since) in retentions.map(|(_, it)| it).chain([&(HISTORY_MS, model.since)]) {
             assert!(oldest <= model.revision_before(*ms).max(*since), "SM-6");
         }
         oldest

@@ -3,12 +3,12 @@
 
 use super::*;
 use crate::state::failpoint::{Failpoint, PLANTED};
-use harness::Rig;
+use harness::Harness;
 use mareedb_ipc::wire::lasting::command::{Item, Move, Order, Take};
-use mareedb_ipc::wire::lasting::expiry::{Expiry, Life, OnExpiry};
-use mareedb_ipc::wire::lasting::inquiry::{Answer, Change, ChangeKind, Inquiry, InquiryError, Question};
+use mareedb_ipc::wire::lasting::expiry::{Expiry, KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, Change, ChangeKind, LocalQuery, LocalQueryError, LocalQueryKind};
 use reference::{GRACE_MS, Model, is_within};
-use steps::Dice;
+use steps::SeededRng;
 
 mod backup;
 mod changes;
@@ -19,30 +19,30 @@ mod reference;
 mod steps;
 
 /// Applies random entries, and periodically compares all readable state with the model.
-fn wander(rig: &mut Rig, dice: &mut Dice, rounds: usize) {
+fn run_random_rounds(harness: &mut Harness, rng: &mut SeededRng, rounds: usize) {
     for _ in 0..rounds {
         for _ in 0..4 {
-            for _ in 0..=dice.below(8) {
-                steps::next(rig, dice);
+            for _ in 0..=rng.below(8) {
+                steps::next(harness, rng);
             }
-            rig.settle();
-            expiry::check(rig);
-            rig.disturb(dice);
+            harness.apply_pending();
+            expiry::check(harness);
+            harness.disturb(rng);
         }
-        changes::check(rig, dice);
-        reads::check(rig, dice);
+        changes::check(harness, rng);
+        reads::check(harness, rng);
     }
 }
 
 fn run_seed(seed: u64) {
     eprintln!("seed {seed}");
-    let mut rig = Rig::new();
-    wander(&mut rig, &mut Dice(seed), 8);
-    rig.check_digest();
+    let mut harness = Harness::new();
+    run_random_rounds(&mut harness, &mut SeededRng(seed), 8);
+    harness.check_digest();
 }
 
 /// Asserts that a test fails with this failpoint.
-fn finds(failpoint: Failpoint, test: fn()) {
+fn assert_detects(failpoint: Failpoint, test: fn()) {
     PLANTED.set(Some(failpoint));
     let failed = std::panic::catch_unwind(test).is_err();
     PLANTED.set(None);
@@ -50,29 +50,29 @@ fn finds(failpoint: Failpoint, test: fn()) {
 }
 
 #[test]
-fn all_that_is_answered_is_what_the_model_has() {
+fn all_responses_match_the_model() {
     (0..12).for_each(run_seed);
 }
 
 /// BFT-6, WATCH-1: a sealed snapshot includes leases and TTLs. A watch from an earlier revision gets a compaction
 /// error.
 #[test]
-fn a_sealed_snapshot_has_all_but_the_past() {
+fn sealed_snapshot_contains_everything_except_history() {
     for seed in 200..203 {
-        let (mut rig, dice) = (Rig::new(), &mut Dice(seed));
-        wander(&mut rig, dice, 2);
-        rig.move_by_sealed_snapshot();
-        changes::check(&rig, dice);
-        wander(&mut rig, dice, 2);
-        rig.check_digest();
+        let (mut harness, rng) = (Harness::new(), &mut SeededRng(seed));
+        run_random_rounds(&mut harness, rng, 2);
+        harness.move_by_sealed_snapshot();
+        changes::check(&harness, rng);
+        run_random_rounds(&mut harness, rng, 2);
+        harness.check_digest();
     }
 }
 
 #[test]
-fn the_checks_of_changes_find_what_is_planted() {
+fn change_checks_detect_planted_faults() {
     for failpoint in
         [Failpoint::ChangesUnchecked, Failpoint::ChangesEarly, Failpoint::ProgressByClock, Failpoint::CursorGoesBack]
     {
-        finds(failpoint, all_that_is_answered_is_what_the_model_has);
+        assert_detects(failpoint, all_responses_match_the_model);
     }
 }

@@ -8,9 +8,9 @@ pub(super) const ORDERS: [Order; 4] = [Order::Key, Order::KeyDescending, Order::
 const RETAINED_MS: u64 = 6_000;
 
 /// A SplitMix64 random number generator.
-pub(super) struct Dice(pub(super) u64);
+pub(super) struct SeededRng(pub(super) u64);
 
-impl Dice {
+impl SeededRng {
     pub(super) fn below(&mut self, bound: u32) -> u32 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -34,7 +34,7 @@ impl Dice {
 
     /// Returns a random, possibly empty, key range under `prefix`.
     pub(super) fn range(&mut self, prefix: &'static str) -> (Bytes, Bytes) {
-        let (start, end) = whole(prefix);
+        let (start, end) = prefix_range(prefix);
         let start = if self.one_in(3) { self.key(prefix) } else { start };
         (start, if self.one_in(3) { self.key(prefix) } else { end })
     }
@@ -54,8 +54,8 @@ impl Dice {
         if all.is_empty() || self.one_in(10) { 1 } else { self.pick(&all) }
     }
 
-    fn life(&mut self, model: &Model) -> Life {
-        if self.one_in(2) { Life::Ttl(self.ttl_ms()) } else { Life::Lease(self.lease(model)) }
+    fn lifetime(&mut self, model: &Model) -> KeyLifetime {
+        if self.one_in(2) { KeyLifetime::Ttl(self.ttl_ms()) } else { KeyLifetime::Lease(self.lease(model)) }
     }
 
     fn op(&mut self, model: &Model) -> Op {
@@ -66,9 +66,9 @@ impl Dice {
         match self.below(24) {
             0..=5 => Op::Put { key, value },
             6..=13 => {
-                let then = OnExpiry { key: self.key(""), value: self.one_in(2).then(|| self.value()) };
-                let on_expiry = self.one_in(2).then(|| Box::new(then));
-                Op::PutExpiring { key, value, life: self.life(model), on_expiry }
+                let action = OnExpiry { key: self.key(""), value: self.one_in(2).then(|| self.value()) };
+                let on_expiry = self.one_in(2).then(|| Box::new(action));
+                Op::PutExpiring { key, value, lifetime: self.lifetime(model), on_expiry }
             }
             14 | 15 => Op::Delete { key },
             16 => Op::Get { key },
@@ -77,9 +77,9 @@ impl Dice {
             20 => Op::Count { start, end },
             21 => Op::DeleteRange { start, end, in_parts: self.one_in(2) },
             _ => {
-                let life = (!self.one_in(4)).then(|| self.life(model));
-                let to = Move { prefix: self.pick(&PREFIXES).into(), life, puts_back: !self.one_in(3) };
-                let (start, end) = whole(prefix);
+                let lifetime = (!self.one_in(4)).then(|| self.lifetime(model));
+                let to = Move { prefix: self.pick(&PREFIXES).into(), lifetime, puts_back: !self.one_in(3) };
+                let (start, end) = prefix_range(prefix);
                 Op::Take(Box::new(Take { start, end, order, to: (!self.one_in(4)).then_some(to) }))
             }
         }
@@ -95,7 +95,7 @@ impl Dice {
     fn compare(&mut self, model: &Model) -> Compare {
         use CompareOp::*;
         let key = self.key("");
-        let revision = model.now.get(&key).map_or(1, |item| item.mod_revision.0);
+        let revision = model.current.get(&key).map_or(1, |item| item.mod_revision.0);
         let target = match self.below(4) {
             0 => CompareTarget::Value(self.value()),
             1 => CompareTarget::Version(self.below(3).into()),
@@ -117,31 +117,31 @@ impl Dice {
 }
 
 /// Returns the key range of one of `PREFIXES`, or of the empty prefix.
-pub(super) fn whole(prefix: &'static str) -> (Bytes, Bytes) {
+pub(super) fn prefix_range(prefix: &'static str) -> (Bytes, Bytes) {
     (prefix.into(), prefix.replace('/', "0").into())
 }
 
 /// Logs one random entry.
-pub(super) fn next(rig: &mut Rig, dice: &mut Dice) {
-    let model = &rig.model;
-    let txn = match dice.below(40) {
-        0 => return rig.lead(),
-        1..=3 => Op::Grant { ttl_ms: dice.ttl_ms() }.into(),
-        4..=7 => Op::Renew { leases: vec![dice.lease(model), dice.lease(model)] }.into(),
-        8 => Op::Revoke { lease: dice.lease(model) }.into(),
-        9..=15 => Op::EndDue.into(),
+pub(super) fn next(harness: &mut Harness, rng: &mut SeededRng) {
+    let model = &harness.model;
+    let txn = match rng.below(40) {
+        0 => return harness.lead(),
+        1..=3 => Op::Grant { ttl_ms: rng.ttl_ms() }.into(),
+        4..=7 => Op::Renew { leases: vec![rng.lease(model), rng.lease(model)] }.into(),
+        8 => Op::Revoke { lease: rng.lease(model) }.into(),
+        9..=15 => Op::ExpireDue.into(),
         16 | 17 => Op::Retain {
-            prefix: dice.pick(&PREFIXES[1..]).into(),
-            history_ms: if dice.one_in(4) { 0 } else { RETAINED_MS },
+            prefix: rng.pick(&PREFIXES[1..]).into(),
+            history_ms: if rng.one_in(4) { 0 } else { RETAINED_MS },
         }
         .into(),
         _ => Txn {
-            compare: Vec::from_iter(dice.one_in(2).then(|| dice.compare(model))),
-            success: dice.branch(model),
-            failure: dice.branch(model),
+            compare: Vec::from_iter(rng.one_in(2).then(|| rng.compare(model))),
+            success: rng.branch(model),
+            failure: rng.branch(model),
         },
     };
     // Time advances in the same units as TTLs, so that some entries fall exactly on an expiry time.
-    let elapsed_ms = if dice.one_in(150) { 20_000 } else { 100 * dice.below(3) };
-    rig.propose(elapsed_ms, txn);
+    let elapsed_ms = if rng.one_in(150) { 20_000 } else { 100 * rng.below(3) };
+    harness.propose(elapsed_ms, txn);
 }

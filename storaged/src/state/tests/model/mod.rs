@@ -3,7 +3,7 @@
 use super::*;
 use mareedb_ipc::wire::lasting::command::{Cause, Election, Item, TxnResult};
 use reference::{Model, Version, item};
-use steps::{Do, Event, a_step};
+use steps::{Action, Event, arb_step};
 
 mod reference;
 mod steps;
@@ -15,7 +15,7 @@ const HISTORY_MS: u64 = 2_000;
 
 /// Returns one of the rule sets that leaders log. Set 0 applies until a leader has logged one. Switching between sets
 /// raises some limits and lowers others.
-fn declared(number: u8) -> Rules {
+fn rule_set(number: u8) -> Rules {
     let by = u64::from(number % 3);
     Rules {
         history_ms: HISTORY_MS / 2 * (2 - by % 2),
@@ -27,26 +27,26 @@ fn declared(number: u8) -> Rules {
 }
 
 fn rules(dir: &Path) -> StoreOptions {
-    StoreOptions { first_rules: declared(0), ..options(dir) }
+    StoreOptions { initial_rules: rule_set(0), ..options(dir) }
 }
 
 fn fresh(dir: &Path) -> Store {
     let store = Store::open(rules(dir)).unwrap();
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::whole()).unwrap();
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::full()).unwrap();
     store
 }
 
-fn command(action: &Do, model: &mut Model) -> Option<Command> {
+fn command(action: &Action, model: &mut Model) -> Option<Command> {
     Some(match action {
-        Do::Blank | Do::Membership(_) => return None,
-        Do::Tick => Command::Tick,
-        Do::Raise(level) => Command::Raise { level: *level },
-        Do::Lead { rules, restored } => {
+        Action::Blank | Action::Membership(_) => return None,
+        Action::Tick => Command::Tick,
+        Action::Raise(level) => Command::Raise { level: *level },
+        Action::Lead { rules, restored } => {
             model.term += u64::from(!restored);
-            Command::Lead { node: NodeId(u64::from(*rules)), cause: Cause::Silence(NodeId(1)), rules: declared(*rules) }
+            Command::Lead { node: NodeId(u64::from(*rules)), cause: Cause::Silence(NodeId(1)), rules: rule_set(*rules) }
         }
-        Do::Open(session) => Command::OpenSession { session: RandomId(*session), node: NodeId(1) },
-        Do::Write { session, back, window, idempotent, wrong_epoch, txn } => {
+        Action::Open(session) => Command::OpenSession { session: RandomId(*session), node: NodeId(1) },
+        Action::Write { session, back, window, idempotent, wrong_epoch, txn } => {
             let next = model.next.entry(*session).or_insert(0);
             if *back == 0 {
                 *next += 1;
@@ -73,12 +73,12 @@ fn all_items(store: &Store, revision: Option<Revision>) -> Result<Vec<Item>, Rea
     read_all(store, revision).map(|response| response.items)
 }
 
-fn items(of: &BTreeMap<Bytes, Version>) -> Vec<Item> {
-    of.iter().map(|(key, version)| item(key, version)).collect()
+fn items(versions: &BTreeMap<Bytes, Version>) -> Vec<Item> {
+    versions.iter().map(|(key, version)| item(key, version)).collect()
 }
 
-fn copy_of(from: &Store, to: &Store, snapshot: RandomId, meta: &SnapshotMeta) {
-    let install = RandomId::draw();
+fn install_snapshot(from: &Store, to: &Store, snapshot: RandomId, meta: &SnapshotMeta) {
+    let install = RandomId::generate();
     to.begin_install(GROUP, install).unwrap();
     let mut cursor = Bytes::new();
     for number in 0.. {
@@ -93,7 +93,7 @@ fn copy_of(from: &Store, to: &Store, snapshot: RandomId, meta: &SnapshotMeta) {
     assert_eq!(to.finish_install(GROUP, install, meta).unwrap(), *meta);
 }
 
-fn check_past(
+fn check_history(
     store: &Store,
     past: &[(Revision, BTreeMap<Bytes, Version>)],
     oldest: Revision,
@@ -106,13 +106,13 @@ fn check_past(
 }
 
 /// An open snapshot: its id, its metadata, the expected history, and its oldest readable revision.
-type Held = (RandomId, SnapshotMeta, Vec<(Revision, BTreeMap<Bytes, Version>)>, Revision);
+type OpenSnapshot = (RandomId, SnapshotMeta, Vec<(Revision, BTreeMap<Bytes, Version>)>, Revision);
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(60))]
 
     #[test]
-    fn a_store_is_a_map_with_a_memory(steps in prop::collection::vec(a_step(), 1..80), batch in 1usize..9) {
+    fn store_matches_a_versioned_map(steps in prop::collection::vec(arb_step(), 1..80), batch in 1usize..9) {
         let (first_dir, second_dir) = (TempDir::new().unwrap(), TempDir::new().unwrap());
         // The first store is flushed, compacted, restarted or copied between entries. The second only applies entries,
         // in batches.
@@ -123,15 +123,15 @@ proptest! {
         let mut membership = None;
         let mut wall_ms = 1u64;
         let mut sent = 0;
-        let mut pinned: Vec<Held> = Vec::new();
+        let mut pinned: Vec<OpenSnapshot> = Vec::new();
         for (at, (action, elapsed_ms, jump, event)) in steps.iter().enumerate() {
             wall_ms = wall_ms.saturating_add_signed(jump + i64::from(*elapsed_ms));
             let stamp = Stamp { revision: Revision::from_unix_ms(wall_ms), elapsed_ms: *elapsed_ms };
             let command = command(action, &mut model);
             let position = LogPosition { term: model.term, index: at as u64 };
             let body = match (&command, action) {
-                (Some(command), _) => EntryBody::Normal(stamp.on(&encode_command(command))),
-                (None, Do::Membership(number)) => {
+                (Some(command), _) => EntryBody::Normal(stamp.prepend_to(&encode_command(command))),
+                (None, Action::Membership(number)) => {
                     membership = Some((position, Bytes::copy_from_slice(&[*number])));
                     EntryBody::Membership(Bytes::copy_from_slice(&[*number]))
                 }
@@ -143,7 +143,7 @@ proptest! {
                 let expected = model.apply(stamp, command);
                 let outcome: Outcome = decode(&got[0].1).unwrap();
                 prop_assert_eq!(&outcome, &expected, "ONCE-1: {:?}", command);
-                model.past.push((Revision(model.clock), model.now.clone()));
+                model.history.push((Revision(model.clock), model.current.clone()));
             } else {
                 prop_assert!(got.is_empty());
             }
@@ -161,16 +161,16 @@ proptest! {
                 }
                 Event::Pin => {
                     let (id, meta) = first.open_snapshot(GROUP).unwrap();
-                    pinned.push((id, meta, model.past.clone(), model.oldest));
+                    pinned.push((id, meta, model.history.clone(), model.oldest));
                 }
                 Event::Unpin => if let Some((id, meta, past, oldest)) = pinned.pop() {
                     let dir = TempDir::new().unwrap();
                     let third = fresh(dir.path());
-                    copy_of(&first, &third, id, &meta);
-                    check_past(&third, &past, oldest)?;
+                    install_snapshot(&first, &third, id, &meta);
+                    check_history(&third, &past, oldest)?;
                     for _ in 0..4 { third.replica(GROUP).unwrap().rewrite_state_record().unwrap(); }
                     for _ in 0..3 { third.maintain().unwrap(); }
-                    check_past(&third, &past, oldest)?;
+                    check_history(&third, &past, oldest)?;
                 }
                 Event::Crash => {
                     // SM-8: the new store has exactly what was persisted, and the log has the rest.
@@ -180,7 +180,7 @@ proptest! {
                     first = Store::open(rules(first_dir.path())).unwrap();
                     prop_assert_eq!(first.applied(GROUP).unwrap(), persisted.clone());
                     prop_assert_eq!(first.persisted(GROUP).unwrap(), persisted.clone());
-                    for (revision, state) in &model.past {
+                    for (revision, state) in &model.history {
                         let found = all_items(&first, Some(*revision));
                         if !matches!(found, Err(ReadError::Compacted { .. } | ReadError::FutureRevision { .. })) {
                             prop_assert_eq!(found, Ok(items(state)), "SM-6: {}, before the log is replayed", revision);
@@ -194,8 +194,8 @@ proptest! {
                     let third = fresh(dir.path());
                     copy(&first, &third);
                     prop_assert_eq!(third.digest(GROUP), first.digest(GROUP), "DET-1, SM-8");
-                    prop_assert_eq!(all_items(&third, None).unwrap(), items(&model.now));
-                    check_past(&third, &model.past, model.oldest)?;
+                    prop_assert_eq!(all_items(&third, None).unwrap(), items(&model.current));
+                    check_history(&third, &model.history, model.oldest)?;
                     drop(third);
                     let third = Store::open(rules(dir.path())).unwrap();
                     prop_assert_eq!(third.digest(GROUP), first.digest(GROUP), "an installed snapshot should be durable");
@@ -203,7 +203,7 @@ proptest! {
                 }
             }
             prop_assert_eq!(&first.applied(GROUP).unwrap().membership, &membership);
-            check_past(&first, &model.past, model.oldest)?;
+            check_history(&first, &model.history, model.oldest)?;
             if log.len() - sent == batch || at + 1 == steps.len() {
                 second.apply(GROUP, &log[sent..], u64::MAX).unwrap();
                 sent = log.len();
@@ -214,10 +214,10 @@ proptest! {
         let oldest = model.oldest;
         let elections: Vec<_> = model.elections.iter().rev().cloned().collect();
         for store in [&first, &second] {
-            prop_assert_eq!(all_items(store, None).unwrap(), items(&model.now));
+            prop_assert_eq!(all_items(store, None).unwrap(), items(&model.current));
             let request = ReadRequest { group: GROUP, epoch: 0, min_index: 0, query: Query::Elections };
             prop_assert_eq!(&store.read(&request).unwrap().elections, &elections);
-            for (revision, state) in &model.past {
+            for (revision, state) in &model.history {
                 let expected = if *revision < oldest { Err(ReadError::Compacted { oldest }) } else { Ok(items(state)) };
                 prop_assert_eq!(&all_items(store, Some(*revision)), &expected, "SM-6: {}", revision);
                 for number in 0..6 {

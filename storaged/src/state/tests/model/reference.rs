@@ -27,8 +27,8 @@ pub(super) struct Model {
     pub(super) oldest: Revision,
     marks: Vec<(u64, Revision)>,
     pub(super) elections: Vec<(Revision, Election)>,
-    pub(super) now: BTreeMap<Bytes, Version>,
-    pub(super) past: Vec<(Revision, BTreeMap<Bytes, Version>)>,
+    pub(super) current: BTreeMap<Bytes, Version>,
+    pub(super) history: Vec<(Revision, BTreeMap<Bytes, Version>)>,
     sessions: BTreeMap<u128, Session>,
     keys: BTreeMap<String, (u64, u128, Outcome)>,
     uses: Vec<(u64, String)>,
@@ -54,12 +54,12 @@ impl Model {
             logged_ms: 0,
             term: 1,
             level: 0,
-            rules: declared(0),
+            rules: rule_set(0),
             oldest: Revision(0),
             marks: Vec::new(),
             elections: Vec::new(),
-            now: BTreeMap::new(),
-            past: Vec::new(),
+            current: BTreeMap::new(),
+            history: Vec::new(),
             sessions: BTreeMap::new(),
             keys: BTreeMap::new(),
             uses: Vec::new(),
@@ -189,8 +189,8 @@ impl Model {
         outcome
     }
 
-    fn bytes(of: &BTreeMap<Bytes, Version>) -> usize {
-        of.iter().map(|(key, current)| key.len() + current.value.len()).sum()
+    fn bytes(versions: &BTreeMap<Bytes, Version>) -> usize {
+        versions.iter().map(|(key, current)| key.len() + current.value.len()).sum()
     }
 
     fn transact(&mut self, epoch: u64, txn: &Txn) -> Outcome {
@@ -208,7 +208,7 @@ impl Model {
             }
         }
         let succeeded = txn.compare.iter().all(|compare| {
-            let current = self.now.get(&compare.key);
+            let current = self.current.get(&compare.key);
             let (left, right) = match &compare.target {
                 CompareTarget::Value(value) => {
                     return current.is_some_and(|current| match compare.op {
@@ -233,7 +233,7 @@ impl Model {
         });
         let ops = if succeeded { &txn.success } else { &txn.failure };
         let revision = Revision(self.clock);
-        let mut next = self.now.clone();
+        let mut next = self.current.clone();
         let mut results = Vec::new();
         for op in ops {
             results.push(match op {
@@ -264,11 +264,11 @@ impl Model {
                 other => unreachable!("{other:?} is tested in `data`"),
             });
         }
-        let (before, after) = (Self::bytes(&self.now), Self::bytes(&next));
+        let (before, after) = (Self::bytes(&self.current), Self::bytes(&next));
         if after > before && after as u64 > self.rules.quota_bytes {
             return Outcome::QuotaExceeded;
         }
-        self.now = next;
+        self.current = next;
         Outcome::Done(TxnResult { succeeded, revision, results })
     }
 }

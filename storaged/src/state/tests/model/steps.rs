@@ -4,7 +4,7 @@ use super::*;
 use mareedb_ipc::wire::lasting::command::LEVEL;
 
 #[derive(Clone, Debug)]
-pub(super) enum Do {
+pub(super) enum Action {
     Open(u128),
     Tick,
     Raise(u32),
@@ -44,7 +44,7 @@ fn small_key() -> impl Strategy<Value = Bytes> {
     (0u8..6).prop_map(|number| Bytes::from(key(number)))
 }
 
-fn an_op() -> impl Strategy<Value = Op> {
+fn arb_op() -> impl Strategy<Value = Op> {
     // The longer values are large enough to be stored in a value file.
     let value = prop_oneof![
         4 => prop::collection::vec(any::<u8>(), 0..4),
@@ -61,7 +61,7 @@ fn an_op() -> impl Strategy<Value = Op> {
     ]
 }
 
-fn a_compare() -> impl Strategy<Value = Compare> {
+fn arb_compare() -> impl Strategy<Value = Compare> {
     let target = prop_oneof![
         prop::collection::vec(any::<u8>(), 0..2).prop_map(|value| CompareTarget::Value(value.into())),
         (0u64..3).prop_map(CompareTarget::Version),
@@ -73,33 +73,33 @@ fn a_compare() -> impl Strategy<Value = Compare> {
     (small_key(), target, op).prop_map(|(key, target, op)| Compare { key, target, op })
 }
 
-fn a_txn() -> impl Strategy<Value = Txn> {
+fn arb_txn() -> impl Strategy<Value = Txn> {
     (
-        prop::collection::vec(a_compare(), 0..2),
-        prop::collection::vec(an_op(), 0..5),
-        prop::collection::vec(an_op(), 0..3),
+        prop::collection::vec(arb_compare(), 0..2),
+        prop::collection::vec(arb_op(), 0..5),
+        prop::collection::vec(arb_op(), 0..3),
     )
         .prop_map(|(compare, success, failure)| Txn { compare, success, failure })
 }
 
 /// Generates an entry, the logged time that elapses before it, a wall-clock jump, and an event that follows it.
-pub(super) fn a_step() -> impl Strategy<Value = (Do, u32, i64, Event)> {
+pub(super) fn arb_step() -> impl Strategy<Value = (Action, u32, i64, Event)> {
     let action = prop_oneof![
-        2 => (0..SESSIONS).prop_map(Do::Open),
-        1 => Just(Do::Tick),
-        1 => (0..=LEVEL).prop_map(Do::Raise),
-        1 => Just(Do::Blank),
-        1 => any::<u8>().prop_map(Do::Membership),
-        1 => (any::<u8>(), any::<bool>()).prop_map(|(rules, restored)| Do::Lead { rules, restored }),
+        2 => (0..SESSIONS).prop_map(Action::Open),
+        1 => Just(Action::Tick),
+        1 => (0..=LEVEL).prop_map(Action::Raise),
+        1 => Just(Action::Blank),
+        1 => any::<u8>().prop_map(Action::Membership),
+        1 => (any::<u8>(), any::<bool>()).prop_map(|(rules, restored)| Action::Lead { rules, restored }),
         16 => (
             0..SESSIONS,
             prop_oneof![3 => Just(0u64), 1 => 1u64..6],
             0u64..4,
             prop::option::weighted(0.4, (0u8..8, prop::bool::weighted(0.2))),
             prop::bool::weighted(0.05),
-            a_txn(),
+            arb_txn(),
         )
-            .prop_map(|(session, back, window, idempotent, wrong_epoch, txn)| Do::Write {
+            .prop_map(|(session, back, window, idempotent, wrong_epoch, txn)| Action::Write {
                 session, back, window, idempotent, wrong_epoch, txn,
             }),
     ];

@@ -16,7 +16,7 @@ const WR: u8 = Kind::Wr as u8;
 const RW: u8 = Kind::Rw as u8;
 
 /// Masks of the time-based edges that a cycle may use, from none to all. A cycle without them is simpler.
-const TIMES: [u8; 3] = [0, Kind::Process as u8, Kind::Process as u8 | Kind::Realtime as u8];
+const TIME_MASKS: [u8; 3] = [0, Kind::Process as u8, Kind::Process as u8 | Kind::Realtime as u8];
 
 /// The transactions of a cycle, each with its edge to the next. The last edge leads back to the first transaction.
 type Cycle = Vec<(Txn, Edge)>;
@@ -24,12 +24,12 @@ type Cycle = Vec<(Txn, Edge)>;
 /// Reports one cycle for each strongly connected component.
 pub(super) fn find(graph: &Graph, operations: &[&Operation], observed: &Observed<'_>, report: &mut Report) {
     let everything: Vec<Txn> = (0..graph.len()).collect();
-    let all = WW | WR | RW | TIMES[2];
+    let all = WW | WR | RW | TIME_MASKS[2];
     let components = components(graph, &everything, all, |_| true);
     for (count, component) in components.into_iter().enumerate() {
         if count >= KEPT_MAX {
             // The report is full, so further cycles are only counted.
-            report.violate("cycle", Object::Lists, String::new(), &[]);
+            report.add_violation("cycle", Object::Lists, String::new(), &[]);
             continue;
         }
         if let Some(cycle) = simplest_cycle(graph, &component) {
@@ -43,7 +43,7 @@ fn simplest_cycle(graph: &Graph, component: &[Txn]) -> Option<Cycle> {
     let member: HashMap<Txn, ()> = component.iter().map(|txn| (*txn, ())).collect();
     let inside = |txn: Txn| member.contains_key(&txn);
     let mut steps = 0;
-    for time in TIMES {
+    for time in TIME_MASKS {
         for mask in [WW | time, WW | WR | time] {
             if let Some(cycle) = any_cycle(graph, component, mask, inside) {
                 return Some(cycle);
@@ -110,28 +110,28 @@ fn shortest_path(
     inside: impl Fn(Txn) -> bool,
     steps: &mut usize,
 ) -> Option<Cycle> {
-    let mut came: HashMap<Txn, (Txn, Edge)> = HashMap::new();
+    let mut predecessors: HashMap<Txn, (Txn, Edge)> = HashMap::new();
     let mut queue = VecDeque::from([from]);
     while let Some(txn) = queue.pop_front() {
         for edge in graph.from(txn) {
             *steps += 1;
-            if edge.kind as u8 & mask == 0 || !inside(edge.to) || came.contains_key(&edge.to) {
+            if edge.kind as u8 & mask == 0 || !inside(edge.to) || predecessors.contains_key(&edge.to) {
                 continue;
             }
-            came.insert(edge.to, (txn, *edge));
+            predecessors.insert(edge.to, (txn, *edge));
             if edge.to == to {
-                let mut way = Vec::new();
+                let mut path = Vec::new();
                 let mut at = to;
                 loop {
-                    let (before, edge) = came[&at];
-                    way.push((before, edge));
+                    let (before, edge) = predecessors[&at];
+                    path.push((before, edge));
                     at = before;
                     if at == from {
                         break;
                     }
                 }
-                way.reverse();
-                return Some(way);
+                path.reverse();
+                return Some(path);
             }
             queue.push_back(edge.to);
         }
@@ -229,12 +229,12 @@ fn anomaly_name(cycle: &[(Txn, Edge)]) -> String {
 }
 
 fn report_cycle(cycle: &[(Txn, Edge)], operations: &[&Operation], observed: &Observed<'_>, report: &mut Report) {
-    let mut words = Vec::new();
+    let mut clauses = Vec::new();
     for (at, (_, edge)) in cycle.iter().enumerate() {
         let (from, to) = (at + 1, (at + 1) % cycle.len() + 1);
         let list = observed.lists.get(edge.list).map_or("", |list| list.name);
         let element = edge.element;
-        words.push(match edge.kind {
+        clauses.push(match edge.kind {
             Kind::Ww => format!("T{to} appended {element} to '{list}' after T{from} had appended to it (ww)"),
             Kind::Wr => format!("T{to} read {element} in '{list}', which T{from} appended (wr)"),
             Kind::Rw => {
@@ -246,7 +246,7 @@ fn report_cycle(cycle: &[(Txn, Edge)], operations: &[&Operation], observed: &Obs
             Kind::Realtime => format!("T{to} started after T{from} was acknowledged (realtime)"),
         });
     }
-    let why = format!("T1 would precede itself: {}", words.join("; "));
-    let shown: Vec<&Operation> = cycle.iter().map(|(txn, _)| operations[*txn]).collect();
-    report.violate(anomaly_name(cycle), Object::Lists, why, &shown);
+    let explanation = format!("T1 would precede itself: {}", clauses.join("; "));
+    let involved: Vec<&Operation> = cycle.iter().map(|(txn, _)| operations[*txn]).collect();
+    report.add_violation(anomaly_name(cycle), Object::Lists, explanation, &involved);
 }

@@ -34,7 +34,7 @@ pub(super) struct Edge {
 pub(super) struct Graph {
     edges: Vec<Edge>,
     /// The index of each transaction's first edge, followed by the total number of edges.
-    begins: Vec<usize>,
+    offsets: Vec<usize>,
 }
 
 impl Graph {
@@ -47,24 +47,24 @@ impl Graph {
         add_real_time_order(operations, observed, &mut pairs);
         pairs.retain(|(from, edge)| *from != edge.to);
         pairs.sort_by_key(|(from, edge)| (*from, edge.kind, edge.to));
-        let mut begins = vec![0; operations.len() + 1];
+        let mut offsets = vec![0; operations.len() + 1];
         for (from, _) in &pairs {
-            begins[from + 1] += 1;
+            offsets[from + 1] += 1;
         }
-        for index in 1..begins.len() {
-            begins[index] += begins[index - 1];
+        for index in 1..offsets.len() {
+            offsets[index] += offsets[index - 1];
         }
-        Graph { edges: pairs.into_iter().map(|(_, edge)| edge).collect(), begins }
+        Graph { edges: pairs.into_iter().map(|(_, edge)| edge).collect(), offsets }
     }
 
     /// Returns the edges from `txn` to later transactions.
     pub(super) fn from(&self, txn: Txn) -> &[Edge] {
-        &self.edges[self.begins[txn]..self.begins[txn + 1]]
+        &self.edges[self.offsets[txn]..self.offsets[txn + 1]]
     }
 
     /// Returns the number of transactions.
     pub(super) fn len(&self) -> usize {
-        self.begins.len() - 1
+        self.offsets.len() - 1
     }
 }
 

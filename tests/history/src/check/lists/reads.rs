@@ -1,6 +1,6 @@
 //! Collects appends and reads, checks each read individually, and derives the version order of each list.
 
-use crate::{Answer, Call, Micro, Object, Operation, Outcome, Report};
+use crate::{Response, Call, MicroOp, Object, Operation, Outcome, Report};
 use std::collections::{HashMap, HashSet};
 
 /// Index of a transaction among the operations.
@@ -50,19 +50,19 @@ impl<'a> Observed<'a> {
                 continue;
             };
             for (at, step) in steps.iter().enumerate() {
-                let (Micro::Append { key, .. } | Micro::Read { key }) = step;
+                let (MicroOp::Append { key, .. } | MicroOp::Read { key }) = step;
                 let list = *names.entry(key).or_insert_with(|| {
                     lists.push(List { name: key, ..List::default() });
                     lists.len() - 1
                 });
-                if let Micro::Append { element, .. } = step {
+                if let MicroOp::Append { element, .. } = step {
                     let more_follow = steps[at + 1..]
                         .iter()
-                        .any(|later| matches!(later, Micro::Append { key: other, .. } if other == key));
+                        .any(|later| matches!(later, MicroOp::Append { key: other, .. } if other == key));
                     let append = Append { txn, more_follow };
                     if lists[list].appends.insert(*element, append).is_some() {
-                        let why = format!("clients appended {element} to '{key}' twice");
-                        report.undecided(Object::Lists, why);
+                        let explanation = format!("clients appended {element} to '{key}' twice");
+                        report.undecided(Object::Lists, explanation);
                         return None;
                     }
                 }
@@ -93,34 +93,34 @@ fn collect<'a>(
     lists: &mut [List<'a>],
     report: &mut Report,
 ) {
-    let (Call::Lists(steps), Outcome::Ok(Answer::Lists { results, .. })) = (&operation.call, &operation.outcome) else {
+    let (Call::Lists(steps), Outcome::Ok(Response::Lists { results, .. })) = (&operation.call, &operation.outcome) else {
         return;
     };
     let mut own: HashMap<&str, Vec<u64>> = HashMap::new();
     let mut before: HashMap<&str, &[u64]> = HashMap::new();
     for (step, result) in steps.iter().zip(results) {
         let key = match step {
-            Micro::Append { key, element } => {
+            MicroOp::Append { key, element } => {
                 own.entry(key).or_default().push(*element);
                 continue;
             }
-            Micro::Read { key } => key.as_str(),
+            MicroOp::Read { key } => key.as_str(),
         };
         let Some(elements) = result else { continue };
         let appended = own.get(key).map_or(&[][..], Vec::as_slice);
         let Some(earlier) = elements.strip_suffix(appended) else {
-            let why = format!("the transaction appended {appended:?} to '{key}', then read {elements:?}");
-            report.violate("internal", Object::Lists, why, &[operation]);
+            let explanation = format!("the transaction appended {appended:?} to '{key}', then read {elements:?}");
+            report.add_violation("internal", Object::Lists, explanation, &[operation]);
             continue;
         };
         match before.insert(key, earlier) {
             Some(first) if first != earlier => {
-                let why = format!("within one transaction '{key}' was {first:?}, then {earlier:?}");
-                report.violate("internal", Object::Lists, why, &[operation]);
+                let explanation = format!("within one transaction '{key}' was {first:?}, then {earlier:?}");
+                report.add_violation("internal", Object::Lists, explanation, &[operation]);
             }
             Some(_) => {}
             None => {
-                let updates = steps.iter().any(|step| matches!(step, Micro::Append { key: other, .. } if other == key));
+                let updates = steps.iter().any(|step| matches!(step, MicroOp::Append { key: other, .. } if other == key));
                 lists[names[key]].reads.push(Read { txn, elements: earlier, updates });
             }
         }
@@ -141,14 +141,14 @@ fn derive_order<'a>(list: &mut List<'a>, operations: &[&'a Operation], report: &
         if !order.starts_with(read.elements) {
             incompatible.insert(at);
             let same = order.iter().zip(read.elements).take_while(|(a, b)| a == b).count();
-            let why = format!(
+            let explanation = format!(
                 "after the first {same} elements of '{}' one read has {:?} and the other {:?}",
                 list.name,
                 read.elements.get(same),
                 order.get(same)
             );
-            let shown = [operations[read.txn], operations[reader]];
-            report.violate("incompatible order", Object::Lists, why, &shown);
+            let involved = [operations[read.txn], operations[reader]];
+            report.add_violation("incompatible order", Object::Lists, explanation, &involved);
             check_sources(list, read.elements, read.txn, operations, report);
             continue;
         }
@@ -156,13 +156,13 @@ fn derive_order<'a>(list: &mut List<'a>, operations: &[&'a Operation], report: &
         if read.updates
             && let Some(other) = updates.insert(read.elements.len(), read.txn)
         {
-            let why = format!(
+            let explanation = format!(
                 "both transactions read '{}' when it had {} elements, and both appended to it",
                 list.name,
                 read.elements.len()
             );
-            let shown = [operations[other], operations[read.txn]];
-            report.violate("lost update", Object::Lists, why, &shown);
+            let involved = [operations[other], operations[read.txn]];
+            report.add_violation("lost update", Object::Lists, explanation, &involved);
         }
     }
     let mut at = 0;
@@ -177,19 +177,19 @@ fn check_sources(list: &List<'_>, elements: &[u64], reader: Txn, operations: &[&
     let mut seen = HashSet::new();
     for element in elements {
         if !seen.insert(element) {
-            let why = format!("{element} is in '{}' twice", list.name);
-            report.violate("duplicate", Object::Lists, why, &[operations[reader]]);
+            let explanation = format!("{element} is in '{}' twice", list.name);
+            report.add_violation("duplicate", Object::Lists, explanation, &[operations[reader]]);
         }
         match list.appends.get(element) {
             None => {
-                let why = format!("{element} is in '{}' but was never appended", list.name);
-                let shown = [operations[reader]];
-                report.violate("element from nowhere", Object::Lists, why, &shown);
+                let explanation = format!("{element} is in '{}' but was never appended", list.name);
+                let involved = [operations[reader]];
+                report.add_violation("element from nowhere", Object::Lists, explanation, &involved);
             }
             Some(append) if matches!(operations[append.txn].outcome, Outcome::Failed(_)) => {
-                let why = format!("{element} is in '{}' although its append failed", list.name);
-                let shown = [operations[reader], operations[append.txn]];
-                report.violate("dirty read (G1a)", Object::Lists, why, &shown);
+                let explanation = format!("{element} is in '{}' although its append failed", list.name);
+                let involved = [operations[reader], operations[append.txn]];
+                report.add_violation("dirty read (G1a)", Object::Lists, explanation, &involved);
             }
             Some(_) => {}
         }
@@ -203,9 +203,9 @@ fn check_intermediate(list: &List<'_>, read: &Read<'_>, operations: &[&Operation
         && append.more_follow
         && append.txn != read.txn
     {
-        let why =
+        let explanation =
             format!("a read of '{}' ends with {last}, but the transaction that appended it also appended further elements", list.name);
-        let shown = [operations[read.txn], operations[append.txn]];
-        report.violate("intermediate read (G1b)", Object::Lists, why, &shown);
+        let involved = [operations[read.txn], operations[append.txn]];
+        report.add_violation("intermediate read (G1b)", Object::Lists, explanation, &involved);
     }
 }

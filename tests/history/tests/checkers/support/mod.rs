@@ -3,16 +3,16 @@
 // Each test uses only some of these helpers.
 #![allow(dead_code)]
 
-use mareedb_history::{Answer, Call, Consistency, History, Micro, Operation, Outcome, Report};
+use mareedb_history::{Response, Call, Consistency, History, MicroOp, Operation, Outcome, Report};
 use std::collections::BTreeMap;
 
 /// Creates an acknowledged operation.
-pub fn ok(process: u64, start_ns: u64, end_ns: u64, call: Call, answer: Answer) -> Operation {
-    done(process, start_ns, end_ns, call, Outcome::Ok(answer))
+pub fn ok(process: u64, start_ns: u64, end_ns: u64, call: Call, response: Response) -> Operation {
+    with_outcome(process, start_ns, end_ns, call, Outcome::Ok(response))
 }
 
 /// Creates an operation with the given outcome.
-pub fn done(process: u64, start_ns: u64, end_ns: u64, call: Call, outcome: Outcome) -> Operation {
+pub fn with_outcome(process: u64, start_ns: u64, end_ns: u64, call: Call, outcome: Outcome) -> Operation {
     Operation { process, node: "node-1".to_owned(), start_ns, end_ns: Some(end_ns), call, outcome }
 }
 
@@ -44,32 +44,32 @@ pub fn swap(key: &str, expected: Option<&str>, new: &str) -> Call {
     Call::CompareAndSwap { key: key.to_owned(), expected: expected.map(str::to_owned), new: new.to_owned() }
 }
 
-pub fn value(value: Option<&str>, revision: Option<u64>) -> Answer {
-    Answer::Value { value: value.map(str::to_owned), revision }
+pub fn value(value: Option<&str>, revision: Option<u64>) -> Response {
+    Response::Value { value: value.map(str::to_owned), revision }
 }
 
-pub fn written(revision: u64) -> Answer {
-    Answer::Written { revision: Some(revision) }
+pub fn written(revision: u64) -> Response {
+    Response::Written { revision: Some(revision) }
 }
 
-pub fn append(key: &str, element: u64) -> Micro {
-    Micro::Append { key: key.to_owned(), element }
+pub fn append(key: &str, element: u64) -> MicroOp {
+    MicroOp::Append { key: key.to_owned(), element }
 }
 
-pub fn read(key: &str) -> Micro {
-    Micro::Read { key: key.to_owned() }
+pub fn read(key: &str) -> MicroOp {
+    MicroOp::Read { key: key.to_owned() }
 }
 
-pub fn lists(results: Vec<Option<Vec<u64>>>) -> Answer {
-    Answer::Lists { results, revision: None }
+pub fn lists(results: Vec<Option<Vec<u64>>>) -> Response {
+    Response::Lists { results, revision: None }
 }
 
 /// Asserts that the report contains this anomaly with `count` operations.
-pub fn finds(report: &Report, anomaly: &str, shown: usize) {
+pub fn assert_finds(report: &Report, anomaly: &str, count: usize) {
     let found: Vec<_> = report.violations.iter().map(|v| (v.anomaly.as_str(), v.operations.len())).collect();
     assert!(
-        found.contains(&(anomaly, shown)),
-        "expected {anomaly} with {shown} operations from checker {}, found {found:?}: {report:#?}",
+        found.contains(&(anomaly, count)),
+        "expected {anomaly} with {count} operations from checker {}, found {found:?}: {report:#?}",
         report.checker
     );
     assert_eq!(report.violations_total, report.violations.len() as u64);
@@ -87,70 +87,70 @@ pub struct Sequential {
 
 impl Sequential {
     /// Applies a call. Returns `None` if a transfer fails because of insufficient funds.
-    pub fn apply(&mut self, call: &Call) -> Option<Answer> {
+    pub fn apply(&mut self, call: &Call) -> Option<Response> {
         let revision = None;
         Some(match call {
             Call::Get { key, .. } => value(self.registers.get(key).map(String::as_str), None),
             Call::Put { key, value } => {
                 self.registers.insert(key.clone(), value.clone());
-                Answer::Written { revision }
+                Response::Written { revision }
             }
-            Call::Delete { key } => Answer::Deleted { deleted: self.registers.remove(key).is_some(), revision },
+            Call::Delete { key } => Response::Deleted { deleted: self.registers.remove(key).is_some(), revision },
             Call::CompareAndSwap { key, expected, new } => {
                 let succeeded = self.registers.get(key) == expected.as_ref();
                 if succeeded {
                     self.registers.insert(key.clone(), new.clone());
                 }
-                Answer::Swapped { succeeded, revision }
+                Response::Swapped { succeeded, revision }
             }
             Call::Lists(steps) => {
                 let mut results = Vec::new();
                 for step in steps {
                     results.push(match step {
-                        Micro::Append { key, element } => {
+                        MicroOp::Append { key, element } => {
                             self.lists.entry(key.clone()).or_default().push(*element);
                             None
                         }
-                        Micro::Read { key } => Some(self.lists.get(key).cloned().unwrap_or_default()),
+                        MicroOp::Read { key } => Some(self.lists.get(key).cloned().unwrap_or_default()),
                     });
                 }
-                Answer::Lists { results, revision }
+                Response::Lists { results, revision }
             }
             Call::SetAdd { set, element } => {
                 let elements = self.sets.entry(set.clone()).or_default();
                 elements.push(*element);
                 elements.sort_unstable();
-                Answer::Written { revision }
+                Response::Written { revision }
             }
-            Call::SetRead { set, .. } => Answer::Set { elements: self.sets.get(set).cloned().unwrap_or_default() },
+            Call::SetRead { set, .. } => Response::Set { elements: self.sets.get(set).cloned().unwrap_or_default() },
             Call::Increment { counter, amount } => {
                 let value = self.counters.entry(counter.clone()).or_default();
                 *value += amount;
-                Answer::Incremented { value: Some(*value), revision }
+                Response::Incremented { value: Some(*value), revision }
             }
             Call::CounterRead { counter, .. } => {
-                Answer::Count { value: self.counters.get(counter).copied().unwrap_or_default() }
+                Response::Count { value: self.counters.get(counter).copied().unwrap_or_default() }
             }
             Call::BankOpen { bank, accounts } => {
                 self.banks.insert(bank.clone(), accounts.clone());
-                Answer::Written { revision }
+                Response::Written { revision }
             }
             Call::Transfer { bank, from, to, amount } => {
                 let accounts = self.banks.get_mut(bank)?;
                 let payer = accounts.get_mut(from).filter(|balance| **balance >= *amount)?;
                 *payer -= amount;
                 *accounts.get_mut(to)? += amount;
-                Answer::Written { revision }
+                Response::Written { revision }
             }
             Call::BankRead { bank, .. } => {
-                Answer::Accounts { balances: self.banks.get(bank).cloned().unwrap_or_default() }
+                Response::Accounts { balances: self.banks.get(bank).cloned().unwrap_or_default() }
             }
         })
     }
 }
 
 /// Returns whether some order of the operations respects real time and explains every response, by trying all orders.
-pub fn has_an_order(operations: &[Operation]) -> bool {
+pub fn is_linearizable(operations: &[Operation]) -> bool {
     let left: Vec<&Operation> =
         operations.iter().filter(|operation| !matches!(operation.outcome, Outcome::Failed(_))).collect();
     search(&left, &Sequential::default())
@@ -168,9 +168,9 @@ fn search(left: &[&Operation], state: &Sequential) -> bool {
             return false;
         }
         let mut after = state.clone();
-        let answer = after.apply(&next.call);
+        let response = after.apply(&next.call);
         let fits = match &next.outcome {
-            Outcome::Ok(expected) => answer.as_ref() == Some(expected),
+            Outcome::Ok(expected) => response.as_ref() == Some(expected),
             Outcome::Failed(_) | Outcome::Unknown(_) => true,
         };
         let mut rest = left.to_vec();

@@ -1,5 +1,5 @@
-# Three nodes on three machines of a Kubernetes cluster: docs/containers.md.
-# To be put in: the addresses of the machines (peers), the image, and the class of volumes that stay with a machine (storageClassName).
+# Runs three Maree-DB nodes on three machines of a Kubernetes cluster. See docs/containers.md.
+# Set the machines' addresses (peers), the image and a storage class for local volumes (storageClassName).
 apiVersion: v1
 kind: ConfigMap
 metadata:
@@ -10,7 +10,7 @@ data:
     enabled = true
     peers = ["192.168.1.10:7001", "192.168.1.11:7001", "192.168.1.12:7001"]
 ---
-# Clients come here; only nodes that are ready get them.
+# The client endpoint. It routes only to nodes that are ready.
 apiVersion: v1
 kind: Service
 metadata:
@@ -41,7 +41,7 @@ metadata:
 spec:
   serviceName: mareedb
   replicas: 3
-  # A cluster forms when all are there.
+  # Start the pods in parallel, because the cluster forms only when all nodes are running.
   podManagementPolicy: Parallel
   selector:
     matchLabels:
@@ -51,7 +51,7 @@ spec:
       labels:
         app: mareedb
     spec:
-      # A pod's own address would change with it.
+      # Use the host's address, because a pod's address changes when the pod is recreated.
       hostNetwork: true
       dnsPolicy: ClusterFirstWithHostNet
       affinity:
@@ -61,7 +61,7 @@ spec:
               labelSelector:
                 matchLabels:
                   app: mareedb
-      # 5 s to be seen, 10 s to stop, and some to spare.
+      # Allow 5 s to drain and 10 s to stop, plus a margin.
       terminationGracePeriodSeconds: 30
       securityContext:
         runAsNonRoot: true

@@ -1,8 +1,8 @@
-# What takes hours or days: apart from alerts-test.yml, since all of a file is evaluated at one interval.
+# Scenarios that span hours or days. They are separate from alerts-test.yml because a file has one evaluation interval.
 rule_files: [alerts.yml]
 evaluation_interval: 5m
 tests:
-- name: one disk fills by 60 GB an hour, one has 1.5 GB left, one took a copy of 80 GB in ten minutes and rests
+- name: one disk fills at 60 GB per hour, one has 1.5 GB left, and one is idle after receiving 80 GB in ten minutes
   interval: 1m
   input_series:
   - {series: 'mareedb_free_bytes{job="mareedb",instance="fills"}', values: '300000000000-1000000000x200'}
@@ -17,15 +17,15 @@ tests:
     - {labels: '{alertname="MareeDiskFills",instance="fills",severity="page"}', value: 1}
   - {expr: 'count_over_time(ALERTS{alertstate="firing",instance="copy"}[200m])', eval_time: 200m, exp_samples: []}
 
-- name: a disk fills by 10 GB a day, another one by nothing
+- name: one disk fills at 10 GB per day, and another is idle
   interval: 5m
   input_series:
   - {series: 'mareedb_free_bytes{job="mareedb",instance="fills"}', values: '60000000000-34722222x300'}
-  - {series: 'mareedb_free_bytes{job="mareedb",instance="rests"}', values: '60000000000x300'}
+  - {series: 'mareedb_free_bytes{job="mareedb",instance="idle"}', values: '60000000000x300'}
   promql_expr_test:
   - {expr: 'count by (instance, severity) (ALERTS{alertstate="firing"})', eval_time: 20h, exp_samples: [{labels: '{instance="fills",severity="ticket"}', value: 1}]}
 
-- name: a rebuild is told for a day
+- name: a rebuild is reported for a day
   interval: 5m
   input_series:
   - {series: 'mareedb_tamperlock_last_rebuild_timestamp_seconds{job="mareedb",group="1",instance="never"}', values: '0x320'}

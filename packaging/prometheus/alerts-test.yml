@@ -1,9 +1,9 @@
 # Run with: promtool test rules alerts-test.yml
-# Each case says what happens to a cluster, then which alerts fire. "stale" is what Prometheus notes when a scrape fails.
+# Each case describes a scenario and the alerts that must fire. Prometheus records "stale" when a scrape fails.
 rule_files: [alerts.yml]
 evaluation_interval: 15s
 tests:
-- name: three nodes are updated one by one, each down for 3 minutes, in an order that moves the leader each time
+- name: a rolling upgrade stops each of three nodes for 3 minutes and moves the leader each time
   interval: 15s
   input_series:
   - {series: 'up{job="mareedb",instance="n1"}', values: '1x19 0x11 1x140'}
@@ -20,10 +20,10 @@ tests:
   - {series: 'mareedb_daemon_restarts_total{job="mareedb",daemon="storaged",instance="n1"}', values: '9x19 stale _x11 0x140'}
   - {series: 'mareedb_requests_total{job="mareedb",code="OK",operation="put",instance="n2"}', values: '0+1500x31 stale _x11 0+1500x128'}
   promql_expr_test:
-  # Nothing ever fires: at no evaluation of half an hour.
+  # No alert fires at any evaluation in 30 minutes.
   - {expr: 'count_over_time(ALERTS{alertstate="firing"}[40m])', eval_time: 40m, exp_samples: []}
 
-- name: the leader's node dies, and Prometheus scrapes once a minute. Its successor leads at once, and is seen to a minute later
+- name: the leader fails and is replaced immediately, but Prometheus scrapes the new leader only a minute later
   interval: 1m
   input_series:
   - {series: 'up{job="mareedb",instance="n1"}', values: '1x4 0x9'}
@@ -35,7 +35,7 @@ tests:
   promql_expr_test:
   - {expr: 'count_over_time(ALERTS{alertstate="firing"}[14m])', eval_time: 14m, exp_samples: []}
 
-- name: two of three are down, one keeps the data
+- name: two of three nodes are down, and one still has the data
   interval: 15s
   input_series:
   - {series: 'up{job="mareedb",instance="n1"}', values: '1x60'}
@@ -52,24 +52,24 @@ tests:
     exp_alerts:
     - exp_labels: {severity: page, job: mareedb}
       exp_annotations:
-        summary: "Nodes of mareedb that answer: 1, which is no majority. Reads and writes wait."
+        summary: "Reachable nodes in mareedb: 1, which is not a majority. Reads and writes are blocked."
         runbook: docs/runbooks/lost-node.md
   - eval_time: 5m
     alertname: MareeNoLeader
     exp_alerts:
     - exp_labels: {severity: page, job: mareedb, group: "1"}
       exp_annotations:
-        summary: "Nobody leads group 1 of mareedb: reads and writes wait."
+        summary: "There is no leader for group 1 of mareedb: reads and writes are blocked."
         runbook: docs/runbooks/no-leader.md
   - eval_time: 10m
     alertname: MareeRequestsFail
     exp_alerts:
     - exp_labels: {severity: page, job: mareedb}
       exp_annotations:
-        summary: "100% of the requests to mareedb fail, and not by what they ask for."
+        summary: "100% of the requests to mareedb are failing with server-side errors or timeouts."
         runbook: docs/runbooks/requests-fail.md
 
-- name: all three are down and tell nothing; another cluster of the same Prometheus is well
+- name: all three nodes are down and export no metrics, while another cluster is healthy
   interval: 15s
   input_series:
   - {series: 'up{job="mareedb",cluster="a",instance="a1"}', values: '1x10 0x49'}
@@ -84,7 +84,7 @@ tests:
   promql_expr_test:
   - {expr: 'count by (cluster, alertname) (ALERTS{alertstate="firing"})', eval_time: 6m, exp_samples: [{labels: '{cluster="a",alertname="MareeQuorumGone"}', value: 1}]}
 
-- name: a cluster without a leader beside one that has its own
+- name: one cluster has no leader, while another has one
   interval: 15s
   input_series:
   - {series: 'mareedb_raft_leader{job="mareedb",cluster="a",group="1",instance="a1"}', values: '0x60'}
@@ -92,7 +92,7 @@ tests:
   promql_expr_test:
   - {expr: 'count by (cluster, alertname) (ALERTS{alertstate="firing"})', eval_time: 6m, exp_samples: [{labels: '{cluster="a",alertname="MareeNoLeader"}', value: 1}]}
 
-- name: Prometheus reaches one follower only, and the cluster works
+- name: Prometheus reaches only one follower of a working cluster
   interval: 15s
   input_series:
   - {series: 'up{job="mareedb",instance="n1"}', values: '0x60'}
@@ -103,7 +103,7 @@ tests:
   promql_expr_test:
   - {expr: 'count(ALERTS{alertstate="firing",severity="page"})', eval_time: 10m, exp_samples: []}
 
-- name: one node alone, which is restarted twice in a quarter of an hour, and then stays down
+- name: a standalone node restarts twice in 15 minutes and then stays down
   interval: 15s
   input_series:
   - {series: 'up{job="mareedb",instance="n1"}', values: '1x10 0x1 1x10 0x1 1x60 0x30'}
@@ -114,7 +114,7 @@ tests:
   - {expr: 'count_over_time(ALERTS{alertstate="firing"}[20m])', eval_time: 20m, exp_samples: []}
   - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 26m, exp_samples: [{labels: '{alertname="MareeQuorumGone"}', value: 1}]}
 
-- name: one of three is down for longer than an update takes, and another one is flapping
+- name: one of three nodes is down for longer than an upgrade takes, and another is flapping
   interval: 1m
   input_series:
   - {series: 'up{job="mareedb",instance="n1"}', values: '1x40'}
@@ -130,15 +130,15 @@ tests:
     exp_alerts:
     - exp_labels: {severity: page, job: mareedb}
       exp_annotations:
-        summary: "Nodes of mareedb that work: 2. No other one may fail: reads and writes need a majority."
+        summary: "Working nodes in mareedb: 2. One more failure would break the quorum and block reads and writes."
         runbook: docs/runbooks/lost-node.md
   - eval_time: 25m
     alertname: MareeNodeDown
     exp_alerts:
     - exp_labels: {severity: ticket, job: mareedb, instance: n3}
-      exp_annotations: {summary: n3 does not answer., runbook: docs/runbooks/lost-node.md}
+      exp_annotations: {summary: n3 is unreachable., runbook: docs/runbooks/lost-node.md}
 
-- name: one of three is down for half an hour, then a second one. Reads and writes stop, and the alert of what would stop them ends. Elections do not end it
+- name: one of three nodes is down for 30 minutes; MareeNothingToSpare survives elections and resolves when a second node fails
   interval: 15s
   input_series:
   - {series: 'up{job="mareedb",instance="n1"}', values: '1x200'}
@@ -152,7 +152,7 @@ tests:
   - {expr: 'count(ALERTS{alertstate="firing",alertname="MareeNothingToSpare"})', eval_time: 16m, exp_samples: [{labels: '{}', value: 1}]}
   - {expr: 'count by (alertname) (ALERTS{alertstate="firing",severity="page"})', eval_time: 35m, exp_samples: [{labels: '{alertname="MareeNoLeader"}', value: 1}, {labels: '{alertname="MareeQuorumGone"}', value: 1}]}
 
-- name: three nodes answer, and one counts for nothing. In a its disk hangs, in b it came back with an empty directory
+- name: one of three reachable nodes does not count, because of a stalled disk (cluster a) or an empty directory (b)
   interval: 1m
   input_series:
   - {series: 'up{job="mareedb-a",instance="a1"}', values: '1x40'}
@@ -166,7 +166,7 @@ tests:
   - {series: 'mareedb_raft_leader{job="mareedb-a",group="0",instance="a3"}', values: '0x40'}
   - {series: 'mareedb_disk_stalled{job="mareedb-a",instance="a2"}', values: '0x40'}
   - {series: 'mareedb_disk_stalled{job="mareedb-a",instance="a3"}', values: '1x40'}
-  # A disk that hangs completes no write.
+  # A stalled disk completes no writes.
   - {series: 'mareedb_log_write_seconds_bucket{job="mareedb-a",instance="a3",le="0.0512"}', values: '88x40'}
   - {series: 'mareedb_log_write_seconds_bucket{job="mareedb-a",instance="a3",le="+Inf"}', values: '88x40'}
   - {series: 'mareedb_raft_leader{job="mareedb-b",group="0",instance="b1"}', values: '1x40'}
@@ -179,7 +179,7 @@ tests:
     - {labels: '{job="mareedb-a",instance="a3",alertname="MareeDiskSlow"}', value: 1}
     - {labels: '{job="mareedb-b",alertname="MareeNothingToSpare"}', value: 1}
 
-- name: of four nodes one is down, of five one, of six two. Each cluster can lose one more, or two
+- name: clusters with one of four, one of five and two of six nodes down can still tolerate a failure
   interval: 1m
   input_series:
   - {series: 'up{job="mareedb",cluster="4",instance="1"}', values: '0x40'}
@@ -210,10 +210,10 @@ tests:
   - {series: 'mareedb_raft_leader{job="mareedb",cluster="6",group="0",instance="6"}', values: '0x40'}
   promql_expr_test:
   - {expr: 'count(ALERTS{alertstate="firing",severity="page"})', eval_time: 20m, exp_samples: []}
-  # The second of five is gone.
+  # A second node of the five is down.
   - {expr: 'count by (cluster) (ALERTS{alertstate="firing",alertname="MareeNothingToSpare"})', eval_time: 40m, exp_samples: [{labels: '{cluster="5"}', value: 1}]}
 
-- name: two of four are down, one after the other. The learner has taken the place of the first, and a majority of the voters is there
+- name: two of four nodes fail in sequence; the learner replaces the first, so a majority of the voters remains
   interval: 1m
   input_series:
   - {series: 'up{job="mareedb",instance="1"}', values: '0x40'}
@@ -225,19 +225,19 @@ tests:
   promql_expr_test:
   - {expr: 'count(ALERTS{alertstate="firing",alertname="MareeQuorumGone"})', eval_time: 20m, exp_samples: []}
 
-- name: requests fail in one moment, all of them for 5 seconds; later clients with short timeouts give up one of ten
+- name: all requests fail for 5 seconds; later, clients with short timeouts cancel one request in ten
   interval: 15s
   input_series:
   - {series: 'mareedb_requests_total{job="mareedb",instance="n1",code="OK",operation="put"}', values: '0+15000x20 310000+15000x100'}
   - {series: 'mareedb_requests_total{job="mareedb",instance="n1",code="NO_QUORUM",operation="put"}', values: '0x20 5000x100'}
   - {series: 'mareedb_requests_total{job="mareedb",instance="n1",code="CANCELLED",operation="put"}', values: '0x60 0+1500x60'}
-  # Not the cluster's fault.
+  # These are client errors.
   - {series: 'mareedb_requests_total{job="mareedb",instance="n1",code="PRECONDITION_FAILED",operation="txn"}', values: '0+9000x120'}
   promql_expr_test:
   - {expr: 'count_over_time(ALERTS{alertstate="firing"}[15m])', eval_time: 15m, exp_samples: []}
   - {expr: 'count by (alertname) (ALERTS{alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{alertname="MareeRequestsFail"}', value: 1}]}
 
-- name: a copy that is behind, one that is not, one of a cluster at rest, and one of another cluster with fewer writes
+- name: replicas that are lagging, up to date, in an idle cluster, and in another cluster with fewer writes
   interval: 15s
   input_series:
   - {series: 'mareedb_raft_commit_index{job="mareedb",cluster="a",group="1",instance="n1"}', values: '0+1000x80'}
@@ -252,9 +252,9 @@ tests:
     alertname: MareeCopyBehind
     exp_alerts:
     - exp_labels: {severity: ticket, job: mareedb, cluster: a, group: "1", instance: n2}
-      exp_annotations: {summary: n2 lacks writes that are older than a minute., runbook: docs/runbooks/copy-behind.md}
+      exp_annotations: {summary: n2 has a replication lag of more than one minute., runbook: docs/runbooks/copy-behind.md}
 
-- name: a disk whose log writes take more than 51.2 ms in 2 of 100 cases, one in 1 of 1000, one that nobody writes to
+- name: disks on which 2% and 0.1% of log writes exceed 51.2 ms, and an idle disk
   interval: 1m
   input_series:
   - {series: 'mareedb_log_write_seconds_bucket{job="mareedb",instance="n1",le="0.0512"}', values: '0+980x50'}
@@ -268,7 +268,7 @@ tests:
   promql_expr_test:
   - {expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})', eval_time: 30m, exp_samples: [{labels: '{alertname="MareeDiskSlow",instance="n1"}', value: 1}]}
 
-- name: daemons that died three times, that die each minute, also over restarts of their node, and that cannot be started
+- name: daemons that crash three times, crash every minute (also across node restarts), or fail to start
   interval: 1m
   input_series:
   - {series: 'mareedb_daemon_restarts_total{job="mareedb",daemon="storaged",instance="three"}', values: '0x14 1x2 2x2 3x30'}
@@ -283,7 +283,7 @@ tests:
     - {labels: '{alertname="MareeDaemonKeepsDying",daemon="storaged",instance="dies"}', value: 1}
     - {labels: '{alertname="MareeDaemonKeepsDying",daemon="gatewayd",instance="stays"}', value: 1}
 
-- name: in a the leader changes each minute; in b a node comes back with the term of last week; c is as large as both
+- name: the leader changes every minute in cluster a; a node returns with an old term in b; c is as large as both
   interval: 1m
   input_series:
   - {series: 'up{job="mareedb",cluster="a",instance="a1"}', values: '1x60'}
@@ -303,7 +303,7 @@ tests:
   - {expr: 'count_over_time(ALERTS{alertstate="firing",cluster!="a",alertname!="MareeNodeDown"}[60m])', eval_time: 60m, exp_samples: []}
   - {expr: 'count by (alertname, cluster) (ALERTS{alertstate="firing"})', eval_time: 34m, exp_samples: [{labels: '{alertname="MareeLeaderKeepsChanging",cluster="a"}', value: 1}]}
 
-- name: a clock that is ahead for a moment, and one that stays so
+- name: one clock is briefly ahead, and another stays ahead
   interval: 1m
   input_series:
   - {series: 'mareedb_clock_ahead{job="mareedb",instance="n1"}', values: '0x5 1x2 0x30'}
@@ -312,7 +312,7 @@ tests:
   - {expr: 'count by (alertname, instance) (ALERTS{alertstate="firing"})', eval_time: 20m, exp_samples: [{labels: '{alertname="MareeClockAhead",instance="n2"}', value: 1}]}
   - {expr: 'count_over_time(ALERTS{alertstate="firing",instance="n1"}[30m])', eval_time: 30m, exp_samples: []}
 
-- name: in a a copy is outvoted at once; in b no majority agrees
+- name: a replica is outvoted immediately in cluster a; no majority agrees in b
   interval: 1m
   input_series:
   - {series: 'mareedb_tamperlock_mismatch{job="mareedb",group="1",cluster="a",instance="a1"}', values: '0x5 1 0x20'}
@@ -325,7 +325,7 @@ tests:
     - {labels: '{alertname="MareeCopiesDiffer",cluster="b"}', value: 1}
   - {expr: 'count_over_time(ALERTS{alertstate="firing",cluster="a"}[25m])', eval_time: 25m, exp_samples: []}
 
-- name: a copy that heals in ten minutes, one that takes long, and one that waits for an operator
+- name: replicas that are repaired in ten minutes, are repaired slowly, or need an operator
   interval: 1m
   input_series:
   - {series: 'mareedb_tamperlock_quarantined{job="mareedb",group="1",instance="heals"}', values: '1x10 0x40'}
@@ -343,7 +343,7 @@ tests:
     - {labels: '{alertname="MareeCopyInQuarantine",instance="waits"}', value: 1}
     - {labels: '{alertname="MareeCopyInQuarantine",instance="slow"}', value: 1}
 
-- name: in BFT mode n3 lies, accuses n1, and says that the cluster has halted. Later it has
+- name: Byzantine node n3 accuses n1 and falsely reports a halt; later, the cluster does halt
   interval: 1m
   input_series:
   - {series: 'mareedb_bft_has_quorum{job="mareedb",instance="n1"}', values: '1x20 0x5'}
@@ -368,12 +368,12 @@ tests:
     - {labels: '{alertname="MareeValidatorSilent",validator="n3"}', value: 1}
     - {labels: '{alertname="MareeBftHalted"}', value: 1}
 
-- name: the certificate of n1 ends in twenty days, and n2 cannot write its audit log
+- name: the certificate of n1 expires in twenty days, and n2 cannot write its audit log
   interval: 1m
   input_series:
   - {series: 'mareedb_certificate_expiry_seconds{job="mareedb",instance="n1"}', values: '1728000-60x10'}
   - {series: 'mareedb_certificate_expiry_seconds{job="mareedb",instance="n2"}', values: '2592000-60x10'}
-  # A new certificate for one day.
+  # A new certificate that is valid for one day.
   - {series: 'mareedb_certificate_expiry_seconds{job="mareedb",instance="n3"}', values: '86000-60x10'}
   - {series: 'mareedb_certificate_lifetime_seconds{job="mareedb",instance="n3"}', values: '86400x10'}
   - {series: 'mareedb_audit_failing{job="mareedb",instance="n1"}', values: '0x10'}

@@ -1,12 +1,12 @@
-# Alerts of Maree-DB for Prometheus; how to use them: docs/metrics.md, section "Alerts and the board".
-# severity "page" wakes somebody, "ticket" waits for the morning. Each has its runbook.
-# Targets with the same labels `job` and `cluster` are one cluster; `cluster` may be missing. Jobs are called mareedb, or begin with it.
-# Scrape every 15 s. Every minute works, too: nothing fires falsely by it, and some alerts come a minute or two later.
+# Prometheus alerts for Maree-DB. See docs/metrics.md for setup instructions.
+# Severity "page" needs immediate attention, and "ticket" can wait for working hours. Each alert has a runbook.
+# Targets with the same `job` and optional `cluster` labels form one cluster. Job names must start with mareedb.
+# Scrape every 15 s. A one-minute interval causes no false alerts, but delays some by a minute or two.
 groups:
 - name: mareedb
   rules:
-  # 1: the group has a leader. Either a node says that it leads, or commits go on: then the leader's node is one that Prometheus does not reach.
-  # Group 0 has no keys.
+  # The value is 1 if the group has a leader: either a node reports that it leads, or the commit index is advancing
+  # under a leader that Prometheus cannot reach. Group 0 is excluded because it stores no keys.
   - record: mareedb:has_leader
     expr: |
       max by (job, cluster, group) (mareedb_raft_commit_index{group!="0"})
@@ -15,13 +15,14 @@ groups:
 
   - alert: MareeNoLeader
     expr: mareedb:has_leader == 0
-    for: 1m # after a change of leader, until the new one is scraped
+    for: 1m # allows time to scrape a new leader
     labels: {severity: page}
     annotations:
-      summary: "Nobody leads group {{ $labels.group }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }}: reads and writes wait."
+      summary: "There is no leader for group {{ $labels.group }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }}: reads and writes are blocked."
       runbook: docs/runbooks/no-leader.md
 
-  # Also when all nodes are down, and tell nothing. A minority that is left may have a leader: learners take the place of voters.
+  # This also fires when all nodes are down and export no metrics. A minority of the nodes can still have a leader,
+  # because learners replace failed voters.
   - alert: MareeQuorumGone
     expr: |
       sum by (job, cluster) (up{job=~"mareedb.*"}) <= count by (job, cluster) (up{job=~"mareedb.*"}) / 2
@@ -29,24 +30,25 @@ groups:
     for: 1m
     labels: {severity: page}
     annotations:
-      summary: "Nodes of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} that answer: {{ $value }}, which is no majority. Reads and writes wait."
+      summary: "Reachable nodes in {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }}: {{ $value }}, which is not a majority. Reads and writes are blocked."
       runbook: docs/runbooks/lost-node.md
 
-  # CANCELLED: the client gave up first, as those with short timeouts do when the cluster hangs.
+  # CANCELLED means that the client gave up first, which clients with short timeouts do when the cluster hangs.
   - alert: MareeRequestsFail
     expr: |
       sum by (job, cluster) (rate(mareedb_requests_total{code=~"NO_QUORUM|NOT_READY|OUTCOME_UNKNOWN|OVERLOADED|QUOTA_EXCEEDED|CANCELLED"}[2m]))
         / sum by (job, cluster) (rate(mareedb_requests_total[2m])) > 0.01
-    for: 3m # longer than the range: a single bad moment does not count
+    for: 3m # longer than the range, so a brief spike does not fire
     labels: {severity: page}
     annotations:
-      summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} fail, and not by what they ask for."
+      summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} are failing with server-side errors or timeouts."
       runbook: docs/runbooks/requests-fail.md
 
-  # Left: the nodes that have a copy and write it to disk. One with an empty directory or a disk that hangs answers, too, but counts for nothing.
-  # Right: a majority of the voters, of which there are seven at most. With an even number of nodes one is a learner, and takes a voter's place.
-  # Once nobody leads any more, reads and writes have stopped already, which MareeQuorumGone and MareeNoLeader say. 2 minutes: an election is no reason
-  # to begin anew with `for`.
+  # The left side counts the nodes that have a replica and can write it to disk. A node with an empty data directory or
+  # a stalled disk responds to scrapes but does not count. The right side is a majority of the voters, of which there
+  # are at most seven. With an even number of nodes, one is a learner that can replace a voter.
+  # Without a leader, reads and writes have already stopped, which MareeQuorumGone and MareeNoLeader report. The
+  # two-minute range prevents an election from resetting the `for` timer.
   - alert: MareeNothingToSpare
     expr: |
       count by (job, cluster) (
@@ -55,10 +57,10 @@ groups:
         ) <= clamp_max(ceil(count by (job, cluster) (up{job=~"mareedb.*"}) / 2), 4)
         and on (job, cluster) count by (job, cluster) (up{job=~"mareedb.*"}) > 2
         unless on (job, cluster) max by (job, cluster) (max_over_time(mareedb:has_leader[2m])) == 0
-    for: 15m # an update of all nodes takes less
+    for: 15m # longer than a rolling upgrade
     labels: {severity: page}
     annotations:
-      summary: "Nodes of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} that work: {{ $value }}. No other one may fail: reads and writes need a majority."
+      summary: "Working nodes in {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }}: {{ $value }}. One more failure would break the quorum and block reads and writes."
       runbook: docs/runbooks/lost-node.md
 
   - alert: MareeDiskFull
@@ -66,25 +68,25 @@ groups:
     for: 1m
     labels: {severity: page}
     annotations:
-      summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B left on its disk. On a full one it writes nothing."
+      summary: "{{ $labels.instance }} has {{ $value | humanize1024 }}B of free disk space. The node cannot write once its disk is full."
       runbook: docs/runbooks/disk-full.md
-  # `for` is longer than the range, so that what ends by itself, as a bulk load or a copy to a new node, does not count.
+  # `for` is longer than the range, so temporary growth, such as a bulk load or a snapshot transfer, does not fire.
   - alert: MareeDiskFills
     expr: predict_linear(mareedb_free_bytes[30m], 4 * 3600) < 0
     for: 45m
     labels: {severity: page}
     annotations:
-      summary: "The disk of {{ $labels.instance }} is full within 4 hours."
+      summary: "The disk of {{ $labels.instance }} will be full within 4 hours."
       runbook: docs/runbooks/disk-full.md
   - alert: MareeDiskFills
     expr: predict_linear(mareedb_free_bytes[6h], 7 * 86400) < 0
     for: 12h
     labels: {severity: ticket}
     annotations:
-      summary: "The disk of {{ $labels.instance }} is full within a week."
+      summary: "The disk of {{ $labels.instance }} will be full within a week."
       runbook: docs/runbooks/disk-full.md
 
-  # 51.2 ms is the bound of a bucket, so that the comparison is exact. A disk that hangs completes no write, and has no percentile.
+  # 51.2 ms is a bucket boundary, so the comparison is exact. A stalled disk completes no writes and has no percentile.
   - alert: MareeDiskSlow
     expr: |
       histogram_quantile(0.99, rate(mareedb_log_write_seconds_bucket[5m])) > 0.0512
@@ -92,20 +94,21 @@ groups:
     for: 10m
     labels: {severity: ticket}
     annotations:
-      summary: "The disk of {{ $labels.instance }} is slow: 1 of 100 log writes takes more than 50 ms, or one hangs."
+      summary: "The disk of {{ $labels.instance }} is slow: p99 log write latency exceeds 50 ms, or a write has stalled."
       runbook: docs/runbooks/disk-fault.md
 
-  # One death costs nothing. 3.5, since increase() makes a little more than 3 of three.
+  # A single crash is harmless. The threshold is 3.5 because increase() extrapolates three restarts to just over 3.
   - alert: MareeDaemonKeepsDying
     expr: |
       increase(mareedb_daemon_restarts_total[10m]) > 3.5
         or max_over_time(mareedb_daemon_running[5m]) == 0
     labels: {severity: ticket}
     annotations:
-      summary: "{{ $labels.daemon }} on {{ $labels.instance }} dies again and again, or does not come back."
+      summary: "{{ $labels.daemon }} on {{ $labels.instance }} is crashing repeatedly or has failed to restart."
       runbook: docs/runbooks/crash-loop.md
 
-  # More elections than a restart of all nodes, one by one, can cause. The highest term that any node knows: one that was away comes back with an old one.
+  # Fires on more elections than a rolling restart can cause. It uses the highest term on any node, because a node that
+  # was offline returns with an old term.
   - alert: MareeLeaderKeepsChanging
     expr: |
       max by (job, cluster, group) (mareedb_raft_term{group!="0"})
@@ -113,7 +116,7 @@ groups:
         > on (job, cluster) group_left () clamp_min(count by (job, cluster) (up{job=~"mareedb.*"}), 3)
     labels: {severity: ticket}
     annotations:
-      summary: "{{ $value }} elections of group {{ $labels.group }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} in 15 minutes."
+      summary: "{{ $value }} leader elections in group {{ $labels.group }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} in 15 minutes."
       runbook: docs/runbooks/elections.md
 
   - alert: MareeCopyBehind
@@ -123,16 +126,17 @@ groups:
     for: 5m
     labels: {severity: ticket}
     annotations:
-      summary: "{{ $labels.instance }} lacks writes that are older than a minute."
+      summary: "{{ $labels.instance }} has a replication lag of more than one minute."
       runbook: docs/runbooks/copy-behind.md
 
-  # Down for most of 15 minutes, also in pieces. With enough other nodes nothing waits for it.
+  # The node was down for most of the last 15 minutes, possibly intermittently. Requests are not blocked as long as
+  # enough other nodes are up.
   - alert: MareeNodeDown
     expr: avg_over_time(up{job=~"mareedb.*"}[15m]) < 0.5
     for: 5m
     labels: {severity: ticket}
     annotations:
-      summary: "{{ $labels.instance }} does not answer."
+      summary: "{{ $labels.instance }} is unreachable."
       runbook: docs/runbooks/lost-node.md
 
   - alert: MareeClockAhead
@@ -140,19 +144,20 @@ groups:
     for: 5m
     labels: {severity: ticket}
     annotations:
-      summary: "The clock of {{ $labels.instance }} is ahead of a majority's: it leads nothing."
+      summary: "The clock of {{ $labels.instance }} is ahead of the majority's, so the node does not lead any group."
       runbook: docs/runbooks/clock.md
 
-  # With a majority the odd copy is in quarantine within seconds. What lasts has none, and answers may differ.
+  # If a majority agrees, the diverged replica is quarantined within seconds. A persistent mismatch means that there is
+  # no majority, and nodes may return different results.
   - alert: MareeCopiesDiffer
     expr: max by (job, cluster, group) (mareedb_tamperlock_mismatch) == 1
     for: 2m
     labels: {severity: page}
     annotations:
-      summary: "The copies of group {{ $labels.group }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} differ, and no majority agrees."
+      summary: "The replicas of group {{ $labels.group }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} have diverged, and no majority agrees."
       runbook: docs/runbooks/chain-mismatch.md
 
-  # It waits for somebody, or has not healed for half an hour.
+  # The replica needs an operator, or has not been repaired within 30 minutes.
   - alert: MareeCopyInQuarantine
     expr: |
       mareedb_tamperlock_needs_operator == 1
@@ -160,24 +165,24 @@ groups:
     for: 2m
     labels: {severity: page}
     annotations:
-      summary: "The copy of group {{ $labels.group }} on {{ $labels.instance }} stays in quarantine."
+      summary: "The replica of group {{ $labels.group }} on {{ $labels.instance }} is still quarantined."
       runbook: docs/runbooks/chain-mismatch.md
 
-  # A quarantine may be over between two scrapes. Its cause is not.
+  # A quarantine can start and end between two scrapes, but its cause still needs investigation.
   - alert: MareeCopyRebuilt
     expr: mareedb_tamperlock_last_rebuild_timestamp_seconds > 0 and time() - mareedb_tamperlock_last_rebuild_timestamp_seconds < 86400
     labels: {severity: ticket}
     annotations:
-      summary: "The copy of group {{ $labels.group }} on {{ $labels.instance }} was rebuilt: find out why."
+      summary: "The replica of group {{ $labels.group }} on {{ $labels.instance }} was rebuilt. Investigate the cause."
       runbook: docs/runbooks/chain-mismatch.md
 
-  # BFT mode. A node that lies may say anything, so that these go by what most nodes say.
+  # BFT mode. A Byzantine node can export arbitrary metrics, so these alerts use what the majority reports.
   - alert: MareeBftHalted
     expr: avg by (job, cluster) (mareedb_bft_has_quorum) < 0.5
     for: 1m
     labels: {severity: page}
     annotations:
-      summary: "Too few validators of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} vote: reads and writes wait."
+      summary: "Too few validators of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} are voting: reads and writes are blocked."
       runbook: docs/runbooks/validator.md
 
   - alert: MareeValidatorLies
@@ -186,7 +191,7 @@ groups:
         or quantile by (job, cluster, validator, kind) (0.5, increase(mareedb_bft_evidence_total{kind="invalid_message"}[10m])) > 0
     labels: {severity: page}
     annotations:
-      summary: "{{ $labels.validator }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} does what no honest node does: {{ $labels.kind }}."
+      summary: "{{ $labels.validator }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} shows Byzantine behaviour: {{ $labels.kind }}."
       runbook: docs/runbooks/validator.md
 
   - alert: MareeValidatorSilent
@@ -194,7 +199,7 @@ groups:
     for: 15m
     labels: {severity: ticket}
     annotations:
-      summary: "{{ $labels.validator }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} does not vote."
+      summary: "{{ $labels.validator }} of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} is not voting."
       runbook: docs/runbooks/validator.md
 
   - alert: MareeCertificateExpires
@@ -203,7 +208,7 @@ groups:
       unless mareedb_certificate_expiry_seconds > mareedb_certificate_lifetime_seconds / 4
     labels: {severity: ticket}
     annotations:
-      summary: "The certificate of {{ $labels.instance }} ends in {{ $value | humanizeDuration }}."
+      summary: "The certificate of {{ $labels.instance }} expires in {{ $value | humanizeDuration }}."
       runbook: docs/runbooks/certificate.md
 
   - alert: MareeAuditFails

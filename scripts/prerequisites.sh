@@ -1,5 +1,5 @@
 # shellcheck shell=bash
-# Sourced by ./demo, ./test and other scripts. It installs a C compiler, make, git, curl and Rust where they are missing, and says so.
+# Sourced by ./demo, ./test and other scripts. Installs a C compiler, make, git, curl and Rust if they are missing.
 # A script that needs more calls need_packages, or sets needs=(COMMAND:PACKAGE ...) before it sources this file.
 
 # Debian keeps ip, nginx and others here, which is not in every user's PATH.
@@ -60,34 +60,34 @@ if command -v apt-get >/dev/null 2>&1; then
     needs+=("${SSL_CERT_FILE:-/etc/ssl/certs/ca-certificates.crt}:ca-certificates")
 fi
 need_packages "${needs[@]}"
-# Both rustup and cargo look for it.
+# Both rustup and cargo need HOME.
 if [ -z "${HOME:-}" ]; then
-    # Bash asks the system for it only if there is no variable.
+    # Bash looks up the home directory in the user database only if HOME is unset.
     unset HOME
     HOME=~
     export HOME
 fi
 cargo_home=${CARGO_HOME:-$HOME/.cargo}
-# Before a cargo of the distribution, which does not follow rust-toolchain.toml.
+# Prefer rustup's cargo to the distribution's, which ignores rust-toolchain.toml.
 [ -x "$cargo_home/bin/cargo" ] && PATH="$cargo_home/bin:$PATH"
 rust_needed=$(sed -n 's/^channel = "\(.*\)"$/\1/p' rust-toolchain.toml)
-# Whether there is a cargo, and a compiler that is new enough. Sets rust_found.
-rust_serves() {
+# Succeeds if cargo and a recent enough compiler are installed. Sets rust_found.
+has_required_rust() {
     rust_found=$(command -v cargo >/dev/null 2>&1 && rustc --version | cut -d' ' -f2) || return 1
     [ "$(printf '%s\n' "$rust_needed" "$rust_found" | sort -V | head -n 1)" = "$rust_needed" ]
 }
-if ! rust_serves; then
-    echo "missing: Rust $rust_needed${rust_found:+ (there is $rust_found)}; installing it with rustup"
+if ! has_required_rust; then
+    echo "missing: Rust $rust_needed${rust_found:+ (found $rust_found)}; installing it with rustup"
     if command -v rustup >/dev/null 2>&1; then
         rustup toolchain install "$rust_needed" --profile minimal --component rustfmt,clippy
     else
-        # Without a toolchain: what rust-toolchain.toml pins comes by itself.
+        # Skip the default toolchain, because rustup installs the one in rust-toolchain.toml on first use.
         curl --proto '=https' --tlsv1.2 -sSf https://sh.rustup.rs | sh -s -- -y --profile minimal --default-toolchain none
         PATH="$cargo_home/bin:$PATH"
     fi
-    rust_serves || {
-        echo "error: rustc is ${rust_found:-still missing}, $rust_needed is needed: is RUSTUP_TOOLCHAIN set, or another cargo before" \
-            "$cargo_home/bin in PATH?" >&2
+    has_required_rust || {
+        echo "error: rustc is ${rust_found:-still missing}, but $rust_needed is required. Check whether RUSTUP_TOOLCHAIN" \
+            "is set or another cargo precedes $cargo_home/bin in PATH." >&2
         exit 69
     }
 fi

@@ -27,7 +27,7 @@ need_python_tools() {
     PATH=$prefix/bin:$PATH
 }
 
-# Installs the console's npm packages, unless they are those of its lock file.
+# Installs the console's npm packages, unless the installed ones match the lock file.
 need_web_packages() {
     cmp -s gatewayd/web/package-lock.json gatewayd/web/node_modules/.installed && return
     (cd gatewayd/web && npm ci --loglevel=error --no-progress && cp package-lock.json node_modules/.installed)

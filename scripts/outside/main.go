@@ -1,6 +1,6 @@
 // Checks the proofs of real nodes with golang.org/x/mod/sumdb. scripts/outside-verifier runs it.
 //
-// Signatures, proofs and tiles are verified by that library alone. This program knows the layout of a leaf, and where to ask.
+// That library verifies all signatures, proofs and tiles. This program only knows the leaf format and the REST paths.
 package main
 
 import (
@@ -20,7 +20,7 @@ import (
 	"golang.org/x/mod/sumdb/tlog"
 )
 
-// chain is the data group's log in the REST API.
+// chain is the REST path of the data group's Merkle log.
 const chain = "/v1/tamperlock/1/"
 
 // receipt is a receipt file (docs/receipts.md).
@@ -34,7 +34,7 @@ type receipt struct {
 }
 
 func main() {
-	// The nodes get their signal when the thread that started them ends.
+	// Pdeathsig is delivered to the nodes when the thread that started them exits.
 	runtime.LockOSThread()
 	nodes := cluster{bin: os.Args[1], folder: os.Args[2]}
 	defer func() {
@@ -49,61 +49,61 @@ func main() {
 		}
 	}()
 	nodes.start()
-	// Both trees have whole tiles and a partial one.
+	// Both trees have full tiles and a partial one.
 	nodes.nodes[1].write(300)
 	file := filepath.Join(nodes.folder, "order.json")
 	nodes.cli("put", "order", "one bell", "--receipt", file)
 	nodes.nodes[1].write(300)
 
-	var kept receipt
-	check(json.Unmarshal(must(os.ReadFile(file)), &kept))
-	old := checkReceipt(kept, "order", "one bell")
-	// Another node than the one that gave the receipt.
-	checkHistory(nodes.nodes[2], kept, old)
+	var saved receipt
+	check(json.Unmarshal(must(os.ReadFile(file)), &saved))
+	old := checkReceipt(saved, "order", "one bell")
+	// Query a different node from the one that issued the receipt.
+	checkHistory(nodes.nodes[2], saved, old)
 }
 
-// checkReceipt needs no node. It returns the receipt's tree.
-func checkReceipt(kept receipt, key, value string) tlog.Tree {
-	tree := must(open([]byte(kept.Checkpoint), kept.Keys))
-	holds("the receipt's signed checkpoint", []byte(kept.Checkpoint), func(text []byte) error {
-		_, err := open(text, kept.Keys)
+// checkReceipt verifies a receipt offline and returns its tree.
+func checkReceipt(saved receipt, key, value string) tlog.Tree {
+	tree := must(open([]byte(saved.Checkpoint), saved.Keys))
+	checkVerifier("the receipt's signed checkpoint", []byte(saved.Checkpoint), func(text []byte) error {
+		_, err := open(text, saved.Keys)
 		return err
 	})
-	holds("the proof that its leaf is in that tree", kept.Data, func(data []byte) error {
-		return tlog.CheckRecord(kept.Path, tree.N, tree.Hash, kept.Leaf, tlog.RecordHash(data))
+	checkVerifier("the proof that its leaf is in that tree", saved.Data, func(data []byte) error {
+		return tlog.CheckRecord(saved.Path, tree.N, tree.Hash, saved.Leaf, tlog.RecordHash(data))
 	})
-	holds("the key, value and revision in that leaf", []byte(value), func(value []byte) error {
+	checkVerifier("the key, value and revision in that leaf", []byte(value), func(value []byte) error {
 		put := binary.BigEndian.AppendUint32([]byte{1}, uint32(len(key)))
 		writes := tlog.RecordHash(append(append(put, key...), value...))
-		if binary.BigEndian.Uint64(kept.Data[2:]) != kept.Revision || !bytes.Equal(kept.Data[18:], writes[:]) {
-			return errors.New("the leaf is that of another write")
+		if binary.BigEndian.Uint64(saved.Data[2:]) != saved.Revision || !bytes.Equal(saved.Data[18:], writes[:]) {
+			return errors.New("the leaf belongs to a different write")
 		}
 		return nil
 	})
 	return tree
 }
 
-// checkHistory verifies today's tree with the receipt's keys, and that it begins with the old one.
-func checkHistory(asked node, kept receipt, old tlog.Tree) {
-	today := must(open(must(asked.request("GET", chain+"checkpoint", "")), kept.Keys))
+// checkHistory verifies the current tree with the receipt's keys, and checks that it extends the old tree.
+func checkHistory(source node, saved receipt, old tlog.Tree) {
+	current := must(open(must(source.request("GET", chain+"checkpoint", "")), saved.Keys))
 	var proof struct{ Path tlog.TreeProof }
-	asked.get(fmt.Sprintf("%sconsistency?from=%d&to=%d", chain, old.N, today.N), &proof)
-	holds(fmt.Sprintf("the proof that %d entries begin with those %d", today.N, old.N), old.Hash[:], func(root []byte) error {
-		return tlog.CheckTree(proof.Path, today.N, today.Hash, old.N, *(*tlog.Hash)(root))
+	source.get(fmt.Sprintf("%sconsistency?from=%d&to=%d", chain, old.N, current.N), &proof)
+	checkVerifier(fmt.Sprintf("the proof that the tree of %d entries extends the tree of %d", current.N, old.N), old.Hash[:], func(root []byte) error {
+		return tlog.CheckTree(proof.Path, current.N, current.Hash, old.N, *(*tlog.Hash)(root))
 	})
 
-	first := tlog.Tile{H: 8, L: 1, N: 0, W: int(today.N / 256)}
-	holds("the same proof, made from the tiles", must(asked.tile(first)), func(data []byte) error {
-		hashes := tlog.TileHashReader(today, tiles{asked, first, data})
-		made, err := tlog.ProveTree(today.N, old.N, hashes)
-		if err == nil && !reflect.DeepEqual(made, proof.Path) {
-			return errors.New("the tiles give another proof")
+	first := tlog.Tile{H: 8, L: 1, N: 0, W: int(current.N / 256)}
+	checkVerifier("the same proof, computed from the tiles", must(source.tile(first)), func(data []byte) error {
+		hashes := tlog.TileHashReader(current, tiles{source, first, data})
+		computed, err := tlog.ProveTree(current.N, old.N, hashes)
+		if err == nil && !reflect.DeepEqual(computed, proof.Path) {
+			return errors.New("the tiles produce a different proof")
 		}
 		return err
 	})
-	holds("the root, made from all leaves", asked.leaves(today.N), func(leaves []byte) error {
-		if rootOf(leaves) != today.Hash {
-			return errors.New("the leaves have another root")
+	checkVerifier("the root, computed from all leaves", source.leaves(current.N), func(leaves []byte) error {
+		if rootOf(leaves) != current.Hash {
+			return errors.New("the leaves produce a different root")
 		}
 		return nil
 	})
@@ -126,8 +126,8 @@ func open(signed []byte, keys []string) (tlog.Tree, error) {
 	return tlog.Tree{N: must(strconv.ParseInt(lines[1], 10, 64)), Hash: must(tlog.ParseHash(lines[2]))}, nil
 }
 
-// holds checks that verify accepts the bytes, and refuses them with the fourth one changed.
-func holds(what string, input []byte, verify func([]byte) error) {
+// checkVerifier checks that verify accepts the input, and rejects it when the fourth byte is changed.
+func checkVerifier(what string, input []byte, verify func([]byte) error) {
 	if err := verify(input); err != nil {
 		panic(fmt.Errorf("%s: %w", what, err))
 	}

@@ -14,11 +14,11 @@ import (
 	"time"
 )
 
-// patience is generous: a loaded machine is slow, a hang is for ever.
-const patience = time.Minute
+// timeout is generous, because it must detect hangs without failing on a loaded machine.
+const timeout = time.Minute
 
 // client uses no proxy.
-var client = http.Client{Timeout: patience, Transport: &http.Transport{}}
+var client = http.Client{Timeout: timeout, Transport: &http.Transport{}}
 
 // node is a real node on loopback.
 type node struct {
@@ -58,12 +58,12 @@ func (c *cluster) start() {
 		check(os.WriteFile(path+".toml", []byte(config), 0o600))
 		process := exec.Command(filepath.Join(c.bin, "maree-db-server"), "--config", path+".toml")
 		process.Stderr = must(os.Create(path + ".log"))
-		// A node ends with this program, however that ends.
+		// Kill the node when this program exits for any reason.
 		process.SysProcAttr = &syscall.SysProcAttr{Pdeathsig: syscall.SIGKILL}
 		check(process.Start())
 		c.nodes = append(c.nodes, node{fmt.Sprint("http://127.0.0.1:", ports[at]), peer, process})
 	}
-	end := time.Now().Add(patience)
+	end := time.Now().Add(timeout)
 	for _, each := range c.nodes {
 		for {
 			text, err := each.request("GET", chain+"checkpoint", "")
@@ -71,14 +71,14 @@ func (c *cluster) start() {
 				break
 			}
 			if time.Now().After(end) {
-				panic(fmt.Errorf("not all nodes sign: %s %v", text, err))
+				panic(fmt.Errorf("timed out waiting for all nodes to sign a checkpoint: %s %v", text, err))
 			}
 			time.Sleep(50 * time.Millisecond)
 		}
 	}
 }
 
-// stop returns once all nodes have ended.
+// stop terminates all nodes and waits for them to exit.
 func (c *cluster) stop() {
 	for _, each := range c.nodes {
 		_ = each.process.Process.Signal(syscall.SIGTERM)
@@ -88,7 +88,7 @@ func (c *cluster) stop() {
 	}
 }
 
-// printLogs shows how the nodes' logs end.
+// printLogs prints the end of each node's log.
 func (c *cluster) printLogs() {
 	for _, path := range must(filepath.Glob(filepath.Join(c.folder, "*.log"))) {
 		log := must(os.ReadFile(path))
@@ -101,13 +101,13 @@ func (c *cluster) printLogs() {
 
 // cli runs maree-db-cli against the first node.
 func (c *cluster) cli(arguments ...string) {
-	options := []string{"--endpoint", c.nodes[0].grpc, "--timeout", fmt.Sprint(patience.Seconds())}
+	options := []string{"--endpoint", c.nodes[0].grpc, "--timeout", fmt.Sprint(timeout.Seconds())}
 	command := exec.Command(filepath.Join(c.bin, "maree-db-cli"), append(options, arguments...)...)
 	command.Stderr = os.Stderr
 	check(command.Run())
 }
 
-// write puts so many keys.
+// write puts count keys.
 func (n node) write(count int) {
 	for number := 0; number < count; number++ {
 		must(n.request("PUT", fmt.Sprint("/v1/kv/key", number, "?timeout_ms=50000"), "value"))
@@ -120,14 +120,14 @@ func (n node) get(path string, document any) {
 }
 
 func (n node) request(method, path, body string) ([]byte, error) {
-	answer, err := client.Do(must(http.NewRequest(method, n.rest+path, strings.NewReader(body))))
+	response, err := client.Do(must(http.NewRequest(method, n.rest+path, strings.NewReader(body))))
 	if err != nil {
 		return nil, err
 	}
-	defer answer.Body.Close()
-	text, err := io.ReadAll(answer.Body)
-	if answer.StatusCode >= 300 {
-		return nil, fmt.Errorf("%s: %s: %s", path, answer.Status, text)
+	defer response.Body.Close()
+	text, err := io.ReadAll(response.Body)
+	if response.StatusCode >= 300 {
+		return nil, fmt.Errorf("%s: %s: %s", path, response.Status, text)
 	}
 	return text, err
 }

@@ -7,11 +7,11 @@ import (
 	"golang.org/x/mod/sumdb/tlog"
 )
 
-// tiles is a tlog.TileReader that asks a node for all tiles but one, whose data is given.
+// tiles is a tlog.TileReader that fetches tiles from a node, except for one tile whose data is given.
 type tiles struct {
-	asked node
-	given tlog.Tile
-	data  []byte
+	source node
+	given  tlog.Tile
+	data   []byte
 }
 
 func (tiles) Height() int                     { return 8 }
@@ -21,7 +21,7 @@ func (t tiles) ReadTiles(wanted []tlog.Tile) (all [][]byte, err error) {
 	for _, tile := range wanted {
 		data := t.data
 		if tile != t.given {
-			data = must(t.asked.tile(tile))
+			data = must(t.source.tile(tile))
 		}
 		all = append(all, data)
 	}
@@ -34,7 +34,7 @@ func (n node) tile(tile tlog.Tile) ([]byte, error) {
 	return n.request("GET", chain+path, "")
 }
 
-// leaves gets the leaves of a tree, each after its length as a big-endian uint16.
+// leaves fetches the leaves of a tree, each prefixed with its length as a big-endian uint16.
 func (n node) leaves(size int64) (all []byte) {
 	for start := int64(0); start < size; start += 256 {
 		tile := tlog.Tile{H: 8, L: -1, N: start / 256, W: 256}
@@ -46,7 +46,7 @@ func (n node) leaves(size int64) (all []byte) {
 	return all
 }
 
-// rootOf builds the tree of what leaves has returned.
+// rootOf computes the root hash from the output of leaves.
 func rootOf(leaves []byte) tlog.Hash {
 	var stored []tlog.Hash
 	read := tlog.HashReaderFunc(func(indexes []int64) (hashes []tlog.Hash, err error) {

@@ -17,7 +17,7 @@ from report import Status
 BIN = Path(os.environ.get("CARGO_TARGET_DIR", "target")) / "debug"
 # A step that would get less time than this is not started.
 STEP_MIN_S = 10
-# An open-ended step finishes its current seed or round after its time is over. If that takes longer than this, it hangs.
+# An open-ended step finishes its current seed or round after its deadline. Beyond this overrun, it is considered hung.
 OVERRUN_S = 600
 
 
@@ -35,7 +35,7 @@ def fixed(name: str, command: str) -> Step:
 
 
 def planted(_: int) -> list[Step]:
-    """Searches for each planted fault anew. Those whose recorded seed is small are found soonest, and come first."""
+    """Repeats the search for each planted fault. Faults with a low recorded seed are found fastest and run first."""
     recorded = [line.split() for line in Path("tests/sim/planted-seeds.txt").read_text().splitlines()]
     faults = [fault for fault, _ in sorted(recorded, key=lambda line: int(line[1]))]
     return [fixed(fault, f"{BIN}/mareedb-sim --planted {fault}") for fault in faults]
@@ -49,7 +49,7 @@ def seeds(first: int) -> list[Step]:
 
 
 def crash(_: int) -> list[Step]:
-    """Runs the crash suite of storaged with ever more seeds."""
+    """Runs the crash suite of storaged with increasing numbers of seeds."""
     suite = "./test --profile long -E 'package(mareedb-storaged) & (binary(crash) | test(crash))'"
     return [fixed(f"{count} seeds", f"env CRASH_SEEDS={count} {suite}") for count in (100, 1000, 5000)]
 

@@ -51,7 +51,7 @@ def read_phases(directory: Path) -> list[Result]:
 
 
 def read_junit(path: Path) -> list[Result]:
-    """A test that lacks a tool or a privilege prints a line that starts with SKIPPED, and returns."""
+    """Parses the JUnit report. A test that is missing a tool or privilege prints a line that starts with SKIPPED."""
     try:
         cases = ElementTree.parse(path).iter("testcase")
     except FileNotFoundError:

@@ -35,6 +35,6 @@ def scratch_directory(parent: str | None = None) -> Iterator[Path]:
 
 
 def memory_directory() -> contextlib.AbstractContextManager[Path]:
-    """A scratch directory in which fsync costs nothing, if the machine has a file system in memory that is large enough."""
+    """Returns a scratch directory in memory, where fsync is free, or on disk if there is not enough memory."""
     is_usable = os.access(MEMORY, os.W_OK) and shutil.disk_usage(MEMORY).free >= MEMORY_BYTES_MIN
     return scratch_directory(MEMORY if is_usable else None)

@@ -1,4 +1,4 @@
-"""Runs a test script within a time limit, leaves no process or file of it behind, and prints the summary.
+"""Runs a test script with a time limit, cleans up its processes and files, and prints the summary.
 
 Usage: supervise.py SECONDS COMMAND [ARGUMENT ...]
 """
@@ -21,7 +21,7 @@ STOP_SIGNALS = {signal.SIGINT, signal.SIGTERM, signal.SIGHUP}
 
 
 class Stopped(Exception):
-    """The script has to be stopped before its end."""
+    """Raised when the script must be stopped early."""
 
 
 def wait_for_exit(pid: int, limit_s: float) -> int:
@@ -70,7 +70,7 @@ def supervise(limit_s: float, command: list[str]) -> bool:
             problems.append(str(why))
             print_processes(problems[-1], processes.descendants())
         finally:
-            # Also when printing has failed, for example because the terminal was closed.
+            # Clean up even if printing failed, for example because the terminal was closed.
             scratch.unmount_below(directory)
             processes.stop_descendants(GRACE_S)
         return report.print_summary(results, time.monotonic() - started, problems)

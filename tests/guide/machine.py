@@ -1,4 +1,4 @@
-"""A Debian machine with systemd, in a container of systemd-nspawn."""
+"""A Debian machine that runs systemd in a systemd-nspawn container."""
 import os
 import subprocess
 import sys
@@ -14,7 +14,7 @@ class Machine:
         self.cgroup = f"{cgroup}/{self.name}"
 
     def boot(self):
-        """Over the shared files, which it does not change."""
+        """Boots the machine on an overlay, which leaves the shared root file system unchanged."""
         for folder in ("changed", "work", "root"):
             os.makedirs(f"{self.files}/{folder}")
         overlay = f"lowerdir={self.base},upperdir={self.files}/changed,workdir={self.files}/work"
@@ -23,9 +23,9 @@ class Machine:
         self.write("/etc/systemd/network/10-guide.network", f"[Match]\nName=host0\n[Network]\nAddress={self.host}/24\n")
         os.makedirs(self.cgroup)
         command = ["systemd-nspawn", "--quiet", "--boot", f"--directory={self.files}/root", f"--machine={self.name}", "--network-bridge=guide",
-                   # Its own filter does not know these calls, which a real machine has.
+                   # nspawn's default filter blocks these calls, which are available on a real machine.
                    "--system-call-filter=landlock_create_ruleset landlock_add_rule landlock_restrict_self",
-                   # There may be no systemd here that keeps account of machines.
+                   # The host may not run systemd, so do not register the machine.
                    "--keep-unit", "--register=no", "--link-journal=no", "--resolv-conf=off", "--timezone=off", "--console=pipe"]
         with open(f"{self.files}/console", "wb") as console:
             self.nspawn = subprocess.Popen(
@@ -50,25 +50,25 @@ class Machine:
             sys.exit(f"error: {self.name} did not boot:\n{file.read()}")
 
     def halt(self):
-        """Ends the machine, and frees its name and address."""
+        """Shuts down the machine and releases its name and address."""
         self.nspawn.terminate()
         self.nspawn.wait(60)
         subprocess.run(["umount", f"{self.files}/root"], check=True)
 
     def write(self, path, text):
-        """A file of the machine. Only before it boots, since an overlay is not to be written from two sides."""
+        """Writes a file. Use this only before boot, because the host and the machine must not both write the overlay."""
         os.makedirs(os.path.dirname(f"{self.files}/root{path}"), exist_ok=True)
         with open(f"{self.files}/root{path}", "w") as file:
             file.write(text)
 
-    def run(self, command, given=None):
+    def run(self, command, stdin_text=None):
         """Runs a command as the machine's root."""
         path = "PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin"
         return subprocess.run(["nsenter", "--all", f"--target={self.init}", "env", "-i", path, "sh", "-c", command], capture_output=True,
-                              text=True, errors="replace", input=given, stdin=None if given else subprocess.DEVNULL, timeout=300)
+                              text=True, errors="replace", input=stdin_text, stdin=None if stdin_text else subprocess.DEVNULL, timeout=300)
 
     def copy(self, file, path):
-        """Brings a file into the machine, by its own hand: nothing else may write where it is mounted."""
+        """Copies a file in through a process inside the machine, because the host must not write to the overlay."""
         with open(file, "rb") as here:
             enter = ["nsenter", "--all", f"--target={self.init}", "install", "-m", "0755", "/dev/stdin", path]
             subprocess.run(enter, stdin=here, check=True)

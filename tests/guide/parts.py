@@ -1,4 +1,4 @@
-"""The clustering guide from its first line to its last. scripts/guide runs this as the first process of new namespaces."""
+"""Runs every step of the clustering guide. scripts/guide starts this as the init process of new namespaces."""
 import os
 import re
 import subprocess
@@ -23,18 +23,18 @@ def section(title):
     print(f"\n== {title}", flush=True)
 
 
-def raft(walk, machines, later):
+def raft(walk, machines, next_server):
     node1, node2, node3, node4 = machines
-    founders = machines[:3]
+    initial_members = machines[:3]
 
     section("Setting up a 3-node cluster")
-    for machine in founders:
-        walk.install(machine, settings(machine, founders))
-    walk.start_together(founders)
-    if walk.is_locked:
-        close(walk, founders)
-    for machine in founders:
-        walk.anna(machine, "maree-db-cli cluster status", """
+    for machine in initial_members:
+        walk.install(machine, settings(machine, initial_members))
+    walk.start_together(initial_members)
+    if walk.is_secure:
+        require_authentication(walk, initial_members)
+    for machine in initial_members:
+        walk.type_as_user(machine, "maree-db-cli cluster status", """
 Cluster: HEALTHY
 Leader: node1 (192.168.1.10)
 Members: 3/3 online
@@ -44,15 +44,15 @@ node3 192.168.1.12:7001 follower ok
 Replication lag: max 2ms
 Cluster operational. Quorum: 2/3.
 """)
-    load = walk.load(founders)
-    # So that there is something to copy.
+    load = walk.load(initial_members)
+    # Write some data for a new node to sync.
     for number in range(100):
-        load.request(number, "PUT", f"guide-large-{number}", os.urandom(100_000).hex(), lambda answer: True)
+        load.request(number, "PUT", f"guide-large-{number}", os.urandom(100_000).hex(), lambda response: True)
 
-    # The guide's last section, while the cluster has the members of its screen.
+    # Run the guide's last section now, while the membership still matches its screen.
     section("Cluster monitoring dashboard")
-    walk.look_at_console(node1, founders, is_bft=False)
-    said = walk.anna(node1, "maree-db-cli cluster monitor --interval 2s --count 2")
+    walk.check_console(node1, initial_members, is_bft=False)
+    output = walk.type_as_user(node1, "maree-db-cli cluster monitor --interval 2s --count 2")
     walk.compare("""
 ┌─────────────────────────────────────────────────────────┐
 │ Maree-DB Cluster Monitor — refreshes every 2s │
@@ -63,14 +63,14 @@ Cluster operational. Quorum: 2/3.
 │ node2 │ follower │ 1ms │ — │ ok │
 │ node3 │ follower │ 2ms │ — │ ok │
 └──────────┴───────────┴──────────┴───────────┴───────────┘
-""", said[said.rfind("┌"):])
+""", output[output.rfind("┌"):])
 
     section("Adding a node")
-    walk.install(node4, settings(node4, founders))
-    if walk.is_locked:
+    walk.install(node4, settings(node4, initial_members))
+    if walk.is_secure:
         walk.log_in(node4)
     walk.type(node4, "systemctl start mareedb")
-    walk.anna(node1, "maree-db-cli cluster add-node 192.168.1.13:7001", """
+    walk.type_as_user(node1, "maree-db-cli cluster add-node 192.168.1.13:7001", """
 Node 192.168.1.13 joining cluster...
 Syncing data (12.4 GB)...
 Node node4 (192.168.1.13) joined. Cluster: 4 nodes.
@@ -79,78 +79,78 @@ Node node4 (192.168.1.13) joined. Cluster: 4 nodes.
     load.hosts = [machine.host for machine in members]
 
     section("Removing a node")
-    walk.anna(node1, "maree-db-cli cluster remove-node node3", """
+    walk.type_as_user(node1, "maree-db-cli cluster remove-node node3", """
 Draining node3... reassigning partitions...
 node3 removed. Cluster: 3 nodes.
 """)
-    # It comes back as a new node, to die.
+    # Add node3 again as a new node, then kill it to test forced removal.
     walk.type(node3, "systemctl stop mareedb && rm -r /var/lib/mareedb/* && systemctl start mareedb")
-    walk.anna(node1, "maree-db-cli cluster add-node 192.168.1.12:7001")
+    walk.type_as_user(node1, "maree-db-cli cluster add-node 192.168.1.12:7001")
     walk.type(node3, "systemctl kill --signal KILL mareedb; systemctl stop mareedb")
-    walk.anna(node1, "maree-db-cli cluster remove-node node3 --force", """
+    walk.type_as_user(node1, "maree-db-cli cluster remove-node node3 --force", """
 node3 forcefully removed from cluster membership.
 Warning: Forcing removal of a node that may still be running (network partition, not a crash) can cause a split-brain scenario. \
 Only use --force when you are certain the node is permanently unavailable.
 """)
 
     section("Rolling upgrades")
-    upgrade(walk, members, later)
-    section("Backups, which the guide does not have")
+    upgrade(walk, members, next_server)
+    section("Backups (not in the guide)")
     back_up(walk, node1)
-    section("TLS and users are turned " + ("off" if walk.is_locked else "on") + " under load, which the guide does not have")
-    (unlock if walk.is_locked else lock_up)(walk, members, load)
+    section("Turning TLS and authentication " + ("off" if walk.is_secure else "on") + " under load (not in the guide)")
+    (disable_security if walk.is_secure else enable_security)(walk, members, load)
     failed = load.finish()
-    section("Uninstalling, with the data on a volume of its own")
+    section("Uninstalling, with the data on a separate volume")
     walk.type(node1, "systemctl stop mareedb && mount -t tmpfs data /var/lib/mareedb && touch /var/lib/mareedb/LOCK && dpkg --purge maree-db")
     walk.type(node1, "find /etc/mareedb /var/lib/mareedb /var/log/mareedb -type f 2>/dev/null || true", "/etc/mareedb/backup.key")
     return failed
 
 
-def upgrade(walk, members, later):
-    version = subprocess.run([later, "--version"], check=True, text=True, capture_output=True).stdout.split()[1]
+def upgrade(walk, members, next_server):
+    version = subprocess.run([next_server, "--version"], check=True, text=True, capture_output=True).stdout.split()[1]
     leader, *followers = members
 
     def replace(machine, more):
-        machine.copy(later, f"maree-db-server-{version}")
+        machine.copy(next_server, f"maree-db-server-{version}")
         walk.type(machine, "systemctl stop mareedb")
         walk.type(machine, f"cp maree-db-server-{version} /usr/local/bin/maree-db-server")
         walk.type(machine, "systemctl start mareedb")
         screen = f"{machine.name} upgraded to {version} and rejoined cluster.\n{more}"
         walk.type(machine, f"maree-db-cli cluster wait --node {machine.name} --version {version} --limit 2m", screen)
 
-    # In the guide node1 leads.
+    # The guide assumes that node1 is the leader.
     if "Leader: node1 " not in walk.type(leader, "maree-db-cli cluster status"):
         walk.type(leader, "maree-db-cli cluster transfer-leadership --to node1")
     for machine in followers:
         walk.type(leader, f"maree-db-cli cluster drain {machine.name}")
         replace(machine, "")
-    said = walk.type(leader, "maree-db-cli cluster transfer-leadership")
-    # The guide's node2 may be the other follower.
-    walk.compare("Leader transferred to node2. node1 is now follower.", said.replace("to node4", "to node2"))
+    output = walk.type(leader, "maree-db-cli cluster transfer-leadership")
+    # The guide shows node2, but either follower may become the leader.
+    walk.compare("Leader transferred to node2. node1 is now follower.", output.replace("to node4", "to node2"))
     replace(leader, f"All nodes running {version}. Rolling upgrade complete.")
     if "UPGRADE_CAN_BE_FINISHED" in walk.type(leader, "maree-db-cli cluster status"):
         walk.type(leader, "maree-db-cli cluster finalize")
 
 
 def back_up(walk, machine):
-    """The timer of docs/backup.md: it is off at first, and keeps seven encrypted backups."""
+    """Checks that the backup timer (docs/backup.md) is disabled by default and keeps seven encrypted backups."""
     walk.type(machine, "systemctl list-timers --all | grep -c mareedb || true", "0")
     walk.type(machine, "systemctl enable --now /usr/share/mareedb/mareedb-backup.timer && systemctl is-active mareedb-backup.timer", "active")
     walk.type(machine, "head -c 32 /dev/urandom | base64 | install -g mareedb -m 0640 /dev/stdin /etc/mareedb/backup.key")
     walk.type(machine, "echo MAREEDB_BACKUP_KEY_FILE=/etc/mareedb/backup.key >> /etc/mareedb/backup.env")
-    # The unit may start five times an hour.
+    # Reset the unit's limit of five starts per hour before each run.
     walk.type(machine, "for day in $(seq 8); do systemctl reset-failed mareedb-backup; systemctl start mareedb-backup || exit; done")
     walk.type(machine, "ls /var/backups/mareedb | wc -l", "7")
     walk.type(machine, "maree-db-cli backup verify --key-file /etc/mareedb/backup.key /var/backups/mareedb/$(ls /var/backups/mareedb | tail -1)")
 
 
-def close(walk, members):
-    """docs/users.md, for a new cluster that requires TLS."""
+def require_authentication(walk, members):
+    """Requires authentication on a new cluster that already requires TLS, following docs/users.md."""
     walk.add_users(members[0])
     walk.type(members[0], "maree-db-cli auth close")
     for machine in members:
         walk.log_in(machine)
-        walk.is_closed(machine)
+        walk.check_secure(machine)
 
 
 def set_everywhere(walk, members, old, new):
@@ -159,8 +159,8 @@ def set_everywhere(walk, members, old, new):
         walk.restart(machine)
 
 
-def lock_up(walk, members, load):
-    """docs/tls.md, docs/users.md and docs/sandbox.md, for a cluster that serves."""
+def enable_security(walk, members, load):
+    """Secures a running cluster, following docs/tls.md, docs/users.md and docs/sandbox.md."""
     first = members[0]
     for machine in members:
         walk.certify(machine, "permissive")
@@ -171,18 +171,18 @@ def lock_up(walk, members, load):
     load.credentials = walk.credentials
     walk.type(first, "maree-db-cli auth show")
     walk.type(first, "maree-db-cli auth close")
-    walk.is_closed(first)
+    walk.check_secure(first)
     walk.type(first, "grep -c 'close the cluster' /var/log/mareedb/audit.jsonl", "1")
     walk.type(first, "mkdir /etc/systemd/system/mareedb.service.d")
     first.run("cat >/etc/systemd/system/mareedb.service.d/port.conf && systemctl daemon-reload", "[Service]\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n")
     walk.restart(first)
     exposure = walk.type(first, "systemd-analyze security mareedb | tail -1")
     if float(re.search(r"\d+\.\d", exposure)[0]) >= 2:
-        sys.exit("error: the unit's exposure is to be below 2")
+        sys.exit("error: the unit's exposure score must be below 2")
 
 
-def unlock(walk, members, load):
-    """The way back, of docs/tls.md."""
+def disable_security(walk, members, load):
+    """Disables authentication and TLS on a running cluster, following docs/tls.md."""
     first = members[0]
     walk.type(first, "maree-db-cli auth off")
     load.credentials = {}
@@ -190,10 +190,10 @@ def unlock(walk, members, load):
     set_everywhere(walk, members, "required", "permissive")
     load.tls = None
     set_everywhere(walk, members, "permissive", "off")
-    walk.type(walk.desk, f"maree-db-cli --endpoint {first.host} put guide-open yes")
+    walk.type(walk.workstation, f"maree-db-cli --endpoint {first.host} put guide-open yes")
 
 
-def bft(walk, machines, later):
+def bft(walk, machines, next_server):
     section("Byzantine fault tolerant mode")
     first = machines[0]
     for machine in machines:
@@ -207,8 +207,8 @@ peers = [
 ]
 """)
     walk.start_together(machines)
-    if walk.is_locked:
-        # Each node has users of its own.
+    if walk.is_secure:
+        # In BFT mode, each node stores its own users.
         walk.add_users(first)
         walk.type(first, "maree-db-cli auth close")
         users = first.run("maree-db-cli auth export").stdout
@@ -217,87 +217,87 @@ peers = [
             walk.type(machine, "maree-db-cli auth import users.json")
         for machine in machines:
             walk.log_in(machine)
-            walk.is_closed(machine)
+            walk.check_secure(machine)
     load = walk.load(machines)
 
-    def is_healthy():
+    def check_healthy():
         for machine in machines:
-            walk.await_status(machine, lambda said: "HEALTHY" in said and "7/7" in said and "MEMBER_OPEN" not in said)
-            walk.anna(machine, "maree-db-cli cluster status", """
+            walk.await_status(machine, lambda output: "HEALTHY" in output and "7/7" in output and "MEMBER_OPEN" not in output)
+            walk.type_as_user(machine, "maree-db-cli cluster status", """
 Cluster: HEALTHY (BFT mode active)
 Members: 7/7 online
 BFT tolerance: 2 Byzantine faults
 All safety properties guaranteed.
 """)
 
-    is_healthy()
-    walk.look_at_console(first, machines, is_bft=True)
-    walk.anna(first, "maree-db-cli cluster monitor --interval 2s --count 2")
-    section("The table of the overview: seven nodes serve without two")
+    check_healthy()
+    walk.check_console(first, machines, is_bft=True)
+    walk.type_as_user(first, "maree-db-cli cluster monitor --interval 2s --count 2")
+    section("Overview table: a seven-node cluster tolerates two failures")
     for machine in machines[5:]:
         walk.type(machine, "systemctl kill --signal KILL mareedb; systemctl stop mareedb")
     for number in range(5):
-        load.request(number, "PUT", "guide-five", "of seven", lambda answer: True)
+        load.request(number, "PUT", "guide-five", "of seven", lambda response: True)
     for machine in machines[5:]:
         walk.type(machine, "systemctl start mareedb")
-    is_healthy()
+    check_healthy()
     return load.finish()
 
 
-def discovery(walk, machines, later):
-    """Another program on the machines speaks multicast DNS, too, and sees the nodes."""
+def discovery(walk, machines, next_server):
+    """Checks that discovery works alongside Avahi, which also uses multicast DNS, and that Avahi finds the nodes."""
     section("Auto-discovery")
-    *founders, other = machines
-    for machine in founders:
+    *initial_members, other = machines
+    for machine in initial_members:
         walk.install(machine, """[cluster]
 enabled = true
 auto_discover = true
 # peers = [] — not needed when auto_discover is true
 """)
-    took = walk.start_together(founders)
+    took = walk.start_together(initial_members)
     print(f"\nHEALTHY after {took:.1f} s", flush=True)
-    if walk.is_locked:
-        close(walk, founders)
-    walk.anna(founders[0], "maree-db-cli cluster status | grep Members", "Members: 3/3 online")
-    load = walk.load(founders)
+    if walk.is_secure:
+        require_authentication(walk, initial_members)
+    walk.type_as_user(initial_members[0], "maree-db-cli cluster status | grep Members", "Members: 3/3 online")
+    load = walk.load(initial_members)
     seen = walk.type(other, "avahi-browse -rtp _mareedb._tcp")
-    found = {machine.name for machine in founders if f'"name={machine.name}"' in seen and machine.host in seen}
+    found = {machine.name for machine in initial_members if f'"name={machine.name}"' in seen and machine.host in seen}
     if took > 20 or len(found) < 3:
-        for machine in founders:
+        for machine in initial_members:
             walk.type(machine, "journalctl -u mareedb -o short-precise")
         sys.exit(f"error: after {took:.1f} s, avahi-browse has seen {sorted(found)}")
     return load.finish()
 
 
-# With the machines that each needs.
+# Each part's function and the number of machines that it needs.
 PARTS = {"raft": (raft, 4), "bft": (bft, 7), "discovery": (discovery, 4)}
 
 
-def main(package, later, base, scratch, cgroup, *parts):
-    # What the machines' host keeps there ends with this namespace, too.
+def main(package, next_server, base, scratch, cgroup, *parts):
+    # Mount a private /run so that nspawn's state is discarded with this namespace.
     subprocess.run("mount -t tmpfs tmpfs /run; ip link set lo up; ip link add guide type bridge; ip address add 192.168.1.1/24 dev guide; ip link set guide up",
                    shell=True, check=True)
     results = []
-    for is_locked in (True, False):
+    for is_secure in (True, False):
         for name in parts:
             part, count = PARTS[name]
-            title = f"{name}, with TLS, users and sandboxes {'on' if is_locked else 'off'}"
+            title = f"{name}, with TLS, authentication and sandboxes {'on' if is_secure else 'off'}"
             print(f"\n==== {title}", flush=True)
-            run = f"{name}-{is_locked}"
+            run = f"{name}-{is_secure}"
             booted = [Machine(number, base, f"{scratch}/{run}", f"{cgroup}/{run}") for number in (*range(1, count + 1), 99)]
             for machine in booted:
                 machine.boot()
             for machine in booted:
                 machine.await_boot()
-            *machines, desk = booted
-            walk = Walk(package, desk, is_locked)
-            failed = part(walk, machines, later)
+            *machines, workstation = booted
+            walk = Walk(package, workstation, is_secure)
+            failed = part(walk, machines, next_server)
             for request in failed[:20]:
                 print(f"    {request}")
             results.append((title, walk.differences, len(failed)))
             for machine in booted:
                 machine.halt()
-            # The next machines have these addresses.
+            # Flush the ARP cache, because the next machines reuse these addresses.
             subprocess.run("ip neighbour flush dev guide", shell=True, check=True)
     print()
     for title, differences, failed in results:

@@ -6,8 +6,8 @@
 use bytes::Bytes;
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::gateway::{FromConsensus, WriteSteps};
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::lasting::members::MembersReply;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::members::MembersReply;
 use mareedb_ipc::wire::tamperlock::{ChainError, ChainReply};
 use mareedb_ipc::{Outbox, PushError};
 use std::sync::Arc;

@@ -14,9 +14,9 @@ use crate::rt;
 use crate::storage::log_link::LogLink;
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::lasting::command::Rules;
-use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
-use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
+use mareedb_ipc::wire::stable::command::Rules;
+use mareedb_ipc::wire::stable::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
+use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::peer::PeerOut;
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{

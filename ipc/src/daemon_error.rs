@@ -1,6 +1,6 @@
 //! Fatal errors of a daemon.
 
-use crate::board::StatusPageWriter;
+use crate::status_page::StatusPageWriter;
 use crate::exit::ExitCode;
 use crate::ring::RingError;
 use std::fmt::Display;

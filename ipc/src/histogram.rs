@@ -1,6 +1,6 @@
 //! Lock-free duration histograms for status pages and `/metrics`.
 
-use crate::board::CELL_BYTES_MAX;
+use crate::status_page::CELL_BYTES_MAX;
 use serde::{Deserialize, Serialize};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Tests with shared memory that a faulty peer has overwritten. The other end must return `Corrupt` and must never
 //! panic, loop forever or read out of bounds.
 
-use crate::bell::{Doorbell, DoorbellKind};
-use crate::board::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Cell, SLOT_BYTES};
+use crate::doorbell::{Doorbell, DoorbellKind};
+use crate::status_page::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Cell, SLOT_BYTES};
 use crate::inherit::Manifest;
 use crate::mapping::{Mapping, read_only, sealed_memfd};
 use crate::memory::{ExtraFds, NodeMemory};

@@ -1,8 +1,8 @@
 //! The resources that a daemon inherits from the supervisor at exec: rings, doorbells, status pages and the
 //! configuration. Each is claimed once.
 
-use crate::bell::Doorbell;
-use crate::board::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Gauge};
+use crate::doorbell::Doorbell;
+use crate::status_page::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Gauge};
 use crate::mapping::Mapping;
 use crate::memory::doorbell_kind;
 use crate::receiver::Receiver;
@@ -420,7 +420,7 @@ fn read_config(fd: OwnedFd, bytes: u64) -> Result<String, InheritError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::board::Cell;
+    use crate::status_page::Cell;
     use crate::memory::ExtraFds;
     use crate::ring::AT_MAGIC;
     use crate::status::CorruptLink;

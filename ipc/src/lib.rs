@@ -6,8 +6,8 @@
 //! docs/formats/ring.md lists the invariants. The crate has no async runtime and does not interpret messages.
 
 mod backlog;
-mod bell;
-mod board;
+mod doorbell;
+mod status_page;
 mod daemon_error;
 mod exit;
 mod histogram;
@@ -20,7 +20,7 @@ mod memory;
 #[cfg(test)]
 mod model;
 mod outbox;
-pub mod posted;
+pub mod file_broker;
 mod protocol;
 mod receiver;
 mod ring;
@@ -33,8 +33,8 @@ pub mod wire;
 pub mod world;
 
 pub use backlog::Backlog;
-pub use bell::Doorbell;
-pub use board::{StatusPageReader, StatusPageWriter, CELL_BYTES_MAX, Cell, Gauge};
+pub use doorbell::Doorbell;
+pub use status_page::{StatusPageReader, StatusPageWriter, CELL_BYTES_MAX, Cell, Gauge};
 pub use daemon_error::DaemonError;
 pub use exit::ExitCode;
 pub use histogram::{BOUNDS_US, HistogramSnapshot, Histogram};

@@ -1,7 +1,7 @@
 //! The supervisor's side of IPC: creates all shared memory and doorbells, and holds them across daemon restarts.
 
-use crate::bell::DoorbellKind;
-use crate::board::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter};
+use crate::doorbell::DoorbellKind;
+use crate::status_page::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter};
 use crate::inherit::{DoorbellFds, CONFIG_BYTES_MAX, Manifest, RingFd};
 use crate::mapping::{Mapping, frozen_memfd, read_only, sealed_memfd};
 use crate::ring::{AT_HEAD, AT_TAIL, HEADER_BYTES, Ring};

@@ -1,6 +1,6 @@
 //! The consumer end of a ring.
 
-use crate::bell::Doorbell;
+use crate::doorbell::Doorbell;
 use crate::protocol::{Real, announce, arm};
 use crate::ring::{
     AT_HEAD, AT_RECEIVER_ATTACHMENT, AT_SLEEPING, AT_WAITING, POSITION_MAX, RECORD_HEADER_BYTES, Ring, RingError,

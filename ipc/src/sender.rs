@@ -1,6 +1,6 @@
 //! The producer end of a ring.
 
-use crate::bell::Doorbell;
+use crate::doorbell::Doorbell;
 use crate::protocol::{Real, announce, arm};
 use crate::ring::{
     AT_SENDER_ATTACHMENT, AT_SLEEPING, AT_TAIL, AT_WAITING, PAGE_BYTES, POSITION_MAX, RECORD_HEADER_BYTES, Ring,
@@ -300,7 +300,7 @@ mod tests {
 
     fn doorbell() -> Arc<Doorbell> {
         let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).unwrap();
-        Arc::new(Doorbell::new(event.into(), crate::bell::DoorbellKind::Event))
+        Arc::new(Doorbell::new(event.into(), crate::doorbell::DoorbellKind::Event))
     }
 
     fn message(number: u64) -> Vec<u8> {

@@ -1,8 +1,8 @@
 //! A node's shared memory within a single process, for daemon tests. Attaching a role again simulates a restart of that
 //! daemon on the same memory.
 
-use crate::bell::{Doorbell, DoorbellKind};
-use crate::board::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Cell, SLOT_BYTES, slot_at};
+use crate::doorbell::{Doorbell, DoorbellKind};
+use crate::status_page::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Cell, SLOT_BYTES, slot_at};
 use crate::inherit::Manifest;
 use crate::inherit::{InheritError, Inheritance};
 use crate::mapping::{Mapping, sealed_memfd};

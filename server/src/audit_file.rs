@@ -5,7 +5,7 @@
 
 use super::threads;
 use mareedb_config::Config;
-use mareedb_ipc::posted::{AUDIT_FD, AUDIT_PIPE_BYTES, AUDIT_PROBLEM_FD, AuditProblem, SharedValue};
+use mareedb_ipc::file_broker::{AUDIT_FD, AUDIT_PIPE_BYTES, AUDIT_PROBLEM_FD, AuditProblem, SharedValue};
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use std::fs::File;
 use std::io::{self, PipeReader, Read, Write};

@@ -6,7 +6,7 @@
 use super::threads;
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::ExitCode;
-use mareedb_ipc::posted::{Certificates, SharedValue};
+use mareedb_ipc::file_broker::{Certificates, SharedValue};
 use mareedb_ipc::world::wall_ms;
 use mareedb_tls::{FILE_BYTES_MAX, NodeTls, PemFile, PemError};
 use std::io::{self, Read};

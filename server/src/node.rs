@@ -5,7 +5,7 @@ use super::{audit_file, certificates, logging, settings, verify};
 use clap::Parser;
 use mareedb_config::Config;
 use mareedb_ipc::ExitCode;
-use mareedb_ipc::posted::CERTIFICATES_FD;
+use mareedb_ipc::file_broker::CERTIFICATES_FD;
 use mareedb_supervisor::{Options, Reload};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Write;

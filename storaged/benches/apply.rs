@@ -4,8 +4,8 @@
 //! batches of several sizes. Pass `-- 64` to run only that batch size.
 
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{Command, LEVEL, Op, Rules, SessionRef, Stamp, Txn, encode_command};
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::command::{Command, LEVEL, Op, Rules, SessionRef, Stamp, Txn, encode_command};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_storaged::state::{Store, StoreOptions};
 use std::io::Write;

@@ -2,7 +2,7 @@
 //! read an existing log.
 
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, OperationId, RandomId, ReplicaId};
 use mareedb_storaged::io::{Disk, StdDisk};
 use mareedb_storaged::log::batch::{Change, Record};

@@ -4,7 +4,7 @@ use crate::io::StdDisk;
 use crate::log::{LogOptions, Unsealed};
 use bytes::Bytes;
 use mareedb_config::Config;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::fs::{self, File};
 use std::io::{self, Write};

@@ -11,7 +11,7 @@ use crate::state::{Store, StoreError, verify_tables};
 use mareedb_config::Config;
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::GroupId;
-use mareedb_ipc::wire::lasting::tamperlock::Head;
+use mareedb_ipc::wire::stable::tamperlock::Head;
 use std::path::Path;
 
 /// Maximum size of the entries in one log read.

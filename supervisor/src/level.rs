@@ -31,7 +31,7 @@ impl SharedLevel {
 
     /// Returns the level that this daemon inherited, or `None` if it runs without a supervisor.
     pub fn from_env() -> Option<SharedLevel> {
-        let file = mareedb_ipc::posted::inherited(LEVEL_FD)?.into();
+        let file = mareedb_ipc::file_broker::inherited(LEVEL_FD)?.into();
         Some(SharedLevel { file })
     }
 

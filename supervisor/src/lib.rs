@@ -180,7 +180,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         tracing::warn!("cannot create {ADMIN_SOCKET} in the data directory; it is needed to create the first admin user: {error}");
     });
     match users_marker::open(data_dir) {
-        Ok(marker) => options.for_gateway.push((mareedb_ipc::posted::USERS_MARKER_FD, marker)),
+        Ok(marker) => options.for_gateway.push((mareedb_ipc::file_broker::USERS_MARKER_FD, marker)),
         Err(error) => tracing::warn!("cannot open the file has-users in the data directory: {error}"),
     }
     let resources = Resources {

@@ -17,7 +17,7 @@ use crate::sockets::Sockets;
 use crate::spawn::{Executable, ExitStatus, Process, spawn};
 use crate::start_error::error_text;
 use crate::{Options, Reload};
-use mareedb_ipc::posted::ADMIN_FD;
+use mareedb_ipc::file_broker::ADMIN_FD;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{StatusPageWriter, Cell, ExitCode, ExtraFds, Gauge, NodeMemory, NodeStatus, Role, SandboxStatus};

@@ -16,7 +16,7 @@ mod number;
 mod path;
 mod text;
 mod txn;
-mod txn_answer;
+mod txn_response;
 mod watch;
 
 pub use crate::v1::{History, Overview, Reason, Step};
@@ -32,5 +32,5 @@ pub use number::{Decimal, Scalar, lenient_u64};
 pub use path::{PathError, decode_key, encode_key};
 pub use text::{Encoding, TextError};
 pub use txn::{Compare, CompareOp, CompareTarget, GetOp, KeyOp, KeysOp, Op, PutOp, RangeOp, TakeOp, TxnBody, TxnError};
-pub use txn_answer::{OpResult, TxnAnswer};
+pub use txn_response::{OpResult, TxnAnswer};
 pub use watch::{Change, ChangeKind, Changes, Versions};

@@ -1,6 +1,6 @@
 //! The `auth`, `user` and `role` commands. See docs/users.md.
 
-mod screens;
+mod render;
 mod users;
 
 pub use users::{RoleCommand, UserCommand};
@@ -146,7 +146,7 @@ impl Command {
                 "Authentication is enabled. Anonymous clients can still read and write all keys.\nNext: maree-db-cli auth show, then maree-db-cli auth close".into()
             }
             Command::Close(permissions) => {
-                let retained = screens::permissions(Some(request.close.insert(permissions.into())));
+                let retained = render::permissions(Some(request.close.insert(permissions.into())));
                 format!("Authentication is now required. Anonymous clients keep: {retained}")
             }
             Command::Off => {
@@ -168,13 +168,13 @@ impl Command {
                 )
             }
             Command::Export => return output::json(&policy(connection, true).await?),
-            Command::Show => return show(&get(connection, false).await?, screens::status, format),
-            Command::Whoami => return show(&caller(connection).await?, screens::caller, format),
+            Command::Show => return show(&get(connection, false).await?, render::status, format),
+            Command::Whoami => return show(&caller(connection).await?, render::caller, format),
             Command::Log { limit } => {
                 let call = connection.call(Repeat::Read, async |channel, timeout_ms| {
                     Connection::auth(channel).acts(v1::ActsRequest { limit, timeout_ms }).await
                 });
-                return show(call.await?.get_ref(), screens::audit_events, format);
+                return show(call.await?.get_ref(), render::audit_events, format);
             }
         };
         change(connection, request, &message, format).await

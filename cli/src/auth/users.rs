@@ -1,6 +1,6 @@
 //! The `user` and `role` commands.
 
-use super::{PermissionArgs, change, policy, screens, show};
+use super::{PermissionArgs, change, policy, render, show};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::password;
@@ -89,13 +89,13 @@ impl GrantArgs {
                 "note: the * in '{prefix}' is not a wildcard. A prefix already matches all keys that start with it.\n"
             ));
         }
-        let message = format!("{verb} {}: {}", self.name, screens::permissions(Some(&permissions)));
+        let message = format!("{verb} {}: {}", self.name, render::permissions(Some(&permissions)));
         (v1::RoleChange { name: self.name, grant: Some(permissions), revoke: None }, message)
     }
 
     fn into_revoke(self) -> (v1::RoleChange, String) {
         let permissions = v1::Rights::from(self.rights);
-        let message = format!("revoked from {}: {}", self.name, screens::permissions(Some(&permissions)));
+        let message = format!("revoked from {}: {}", self.name, render::permissions(Some(&permissions)));
         (v1::RoleChange { name: self.name, grant: None, revoke: Some(permissions) }, message)
     }
 
@@ -120,7 +120,7 @@ impl UserCommand {
         let message;
         match self {
             UserCommand::List => {
-                return show(&policy(connection, false).await?.users, |users| screens::users(users), format);
+                return show(&policy(connection, false).await?.users, |users| render::users(users), format);
             }
             UserCommand::Add { user, no_password } => {
                 let password = (!no_password).then(|| password::new(&user.name)).transpose()?;
@@ -156,7 +156,7 @@ impl RoleCommand {
         match self {
             RoleCommand::List => {
                 let policy = policy(connection, false).await?;
-                return show(&policy.roles, |_| screens::roles(&policy), format);
+                return show(&policy.roles, |_| render::roles(&policy), format);
             }
             RoleCommand::Add(role) => (request.add_role, message) = some(role.into_grant("added the role")),
             RoleCommand::Grant(role) => (request.change_role, message) = some(role.require_permissions()?.into_grant("granted to")),

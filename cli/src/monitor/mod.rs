@@ -5,7 +5,7 @@
 
 mod chart;
 mod keys;
-mod look;
+mod sample;
 mod screen;
 #[cfg(test)]
 mod screen_tests;

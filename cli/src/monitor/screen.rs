@@ -2,7 +2,7 @@
 
 use super::chart;
 use super::keys::{Controls, View};
-use super::look::Sample;
+use super::sample::Sample;
 use super::table;
 use super::views::{self, Page, Row, headers, page};
 use crate::failure::Failure;

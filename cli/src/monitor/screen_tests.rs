@@ -1,7 +1,7 @@
 //! Tests of the rendered monitor, on a terminal of 80 by 24 and at other sizes.
 
 use super::keys::Controls;
-use super::look::Sample;
+use super::sample::Sample;
 use super::screen::{FrameInput, draw};
 use crate::failure::Failure;
 use crossterm::event::{KeyCode, KeyEvent, KeyModifiers};

@@ -1,7 +1,7 @@
 //! The interactive monitor. It restores the terminal however it exits.
 
 use super::keys::{Controls, Action};
-use super::look::{Sample, sample};
+use super::sample::{Sample, sample};
 use super::screen::{self, FrameInput};
 use super::table::{self, WriteRate};
 use crate::failure::{Exit, Failure};

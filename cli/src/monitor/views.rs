@@ -1,7 +1,7 @@
 //! Builds, filters and sorts the rows of each view.
 
 use super::keys::{Controls, View};
-use super::look::Sample;
+use super::sample::Sample;
 use super::table;
 use crate::table::{ago, size, thousands};
 use mareedb_api::v1;

@@ -110,7 +110,7 @@ impl SignedCheckpoint {
             root: base64(&checkpoint.root),
             signed_by: signers.iter().map(|key| key.name().to_owned()).collect(),
             voters: evidence.keys.as_ref().map_or(0, Keys::voters),
-            others: evidence.others.iter().map(SignedCheckpoint::from_evidence).collect(),
+            others: evidence.others.iter().map(SignedCheckpoint::new).collect(),
         }
     }
 

@@ -12,7 +12,7 @@ use crate::bft_types::keys::{Keys, Purpose, Signature};
 use crate::members::{InitialCluster, Metadata, incarnation_of};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{NodeId, encode};
 use mareedb_trust::hash::sha256;
 use serde::{Deserialize, Serialize};

@@ -8,7 +8,7 @@
 
 use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::tip::Tip;
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@ use bytes::Bytes;
 use ed25519_dalek::VerifyingKey;
 use mareedb_config::Config;
 use mareedb_config::bounds::{BFT_VALIDATORS_MAX, BFT_VALIDATORS_MIN};
-use mareedb_ipc::wire::lasting::command::{LEVEL, Rules, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::command::{LEVEL, Rules, WATCH_LEVEL};
 use mareedb_ipc::wire::{NodeId, encode};
 use mareedb_trust::hash::{Hash, sha256};
 use serde::{Deserialize, Serialize};

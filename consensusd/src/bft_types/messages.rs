@@ -7,8 +7,8 @@ use super::keys::Signature;
 use super::tip::Tip;
 use super::vote::{Certificate, Proof, SignedVote};
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::wire::lasting::bft::Abstention;
-use mareedb_ipc::wire::lasting::tamperlock::Head;
+use mareedb_ipc::wire::stable::bft::Abstention;
+use mareedb_ipc::wire::stable::tamperlock::Head;
 use serde::{Deserialize, Serialize};
 
 /// A message between two members. The sender may be Byzantine, so the content is untrusted.

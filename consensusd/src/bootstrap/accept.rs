@@ -8,7 +8,7 @@
 use super::{ACCEPTED, Action, Bootstrap, IDENTITY, Message, Pending, REJECTED};
 use crate::members::{NodeInfo, InitialCluster, Member};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, encode};
 
 /// Maximum number of remembered rejections. A limit is needed because any node can send proposals.

@@ -5,7 +5,7 @@ use super::{Action, Bootstrap};
 use crate::members::NodeInfo;
 use crate::rpc::peers::PEERS_MAX;
 use mareedb_config::Cluster;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::view::Forming;
 use mareedb_ipc::wire::{RandomId, decode, encode};
 use std::collections::BTreeSet;

@@ -5,7 +5,7 @@ use super::{Action, Bootstrap, LastHello, Message};
 use crate::members::{NodeInfo, NodeState, Metadata};
 use crate::rpc::peers::PEERS_MAX;
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::wire::lasting::hello::Reason;
+use mareedb_ipc::wire::stable::hello::Reason;
 use mareedb_ipc::wire::view::Forming;
 use std::collections::{BTreeMap, BTreeSet};
 

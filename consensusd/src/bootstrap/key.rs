@@ -3,8 +3,8 @@
 use super::{Action, Bootstrap, IDENTITY, Identity, Pending};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use mareedb_ipc::wire::lasting::command::LEVEL;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, WireError, decode, decode_first, encode};
 use serde::{Deserialize, Serialize};
 use std::sync::Arc;

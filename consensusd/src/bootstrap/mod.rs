@@ -25,9 +25,9 @@ use crate::members::{NodeInfo, InitialCluster, Member, Metadata, incarnation_of}
 use crate::rpc::peers::PEERS_MAX;
 use discovery::Discovery;
 use mareedb_config::Config;
-use mareedb_ipc::wire::lasting::command::LEVEL;
-use mareedb_ipc::wire::lasting::hello::Reason;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::hello::Reason;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{NodeId, RandomId, decode};
 use recovery::Recovery;
 use serde::{Deserialize, Serialize};

@@ -6,8 +6,8 @@ use bytes::Bytes;
 use mareedb_config::Cluster;
 use mareedb_config::bounds::BFT_VALIDATORS_MIN;
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
+use mareedb_ipc::wire::stable::log::NodeRecord;
 
 /// Name of the mode record, which holds the byte 1 in BFT mode.
 pub const BFT_MODE: &str = "bft-mode";

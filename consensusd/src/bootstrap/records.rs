@@ -2,7 +2,7 @@
 
 use crate::members::InitialCluster;
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::wire::lasting::hello::Reason;
+use mareedb_ipc::wire::stable::hello::Reason;
 use serde::{Deserialize, Serialize};
 
 /// Name of the record with the node's [`Identity`].

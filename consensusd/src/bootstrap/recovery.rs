@@ -9,7 +9,7 @@
 
 use super::{Bootstrap, Identity};
 use crate::members::InitialCluster;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, decode, encode};
 use serde::{Deserialize, Serialize};
 

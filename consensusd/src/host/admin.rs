@@ -11,7 +11,7 @@ use crate::partitions::requests::Decision;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::NodeId;
 
-use mareedb_ipc::wire::lasting::members::{
+use mareedb_ipc::wire::stable::members::{
     AuditRecord, Job, JobKind, MembersAction, MembersError, MembersReply, MembersRequest, MembersErrorKind,
 };
 use mareedb_ipc::wire::peer::DownReason;

@@ -9,7 +9,7 @@ use crate::rpc::frame::{Frame, LeaderReport};
 use mareedb_ipc::HistogramSnapshot;
 use mareedb_ipc::wire::bft::{ValidatorVotes, Votes};
 use mareedb_ipc::wire::gateway::{FromConsensus, Target};
-use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
+use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, RandomId, ReplicaId};
 use std::collections::BTreeMap;

@@ -6,7 +6,7 @@ use crate::rt;
 use mareedb_ipc::RingError;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus};
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use std::collections::BTreeMap;
 
 impl Host {

@@ -9,7 +9,7 @@ use crate::replica::Replica;
 use crate::rpc::peers::{EntryAges, SAMPLE_MS};
 use crate::{bft, rt};
 use mareedb_ipc::Gauge;
-use mareedb_ipc::wire::lasting::command::Rules;
+use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, META_GROUP, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;

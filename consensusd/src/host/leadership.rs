@@ -6,7 +6,7 @@ use crate::messages::raft::VoteRequest;
 use crate::replica::{Candidacy, Replica};
 use crate::rt;
 use mareedb_ipc::Gauge;
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -6,7 +6,7 @@ use crate::messages::node_report::NodeReport;
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::RingError;
-use mareedb_ipc::wire::lasting::hello::PeerHello;
+use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerChannel};
 use mareedb_ipc::wire::{decode, decode_record};
 

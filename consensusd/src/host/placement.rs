@@ -10,7 +10,7 @@ use crate::replica::start::{Start, has_no_log, start_replica};
 use crate::rt;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::gateway::FromConsensus;
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
 use std::time::Duration;

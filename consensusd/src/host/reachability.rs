@@ -14,7 +14,7 @@ use crate::rpc::peers::PEERS_MAX;
 use mareedb_config::TlsMode;
 use mareedb_ipc::world::{Failpoint, failpoint};
 
-use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PeerHello};
+use mareedb_ipc::wire::stable::hello::{NodeIdentity, PeerHello};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{META_GROUP, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -269,7 +269,7 @@ mod tests {
     use crate::members::{NodeState, Metadata};
     use crate::testing::{formed, hello};
     use mareedb_ipc::testing::NodeInProcess;
-    use mareedb_ipc::wire::lasting::log::NodeRecord;
+    use mareedb_ipc::wire::stable::log::NodeRecord;
     use mareedb_ipc::wire::{RandomId, encode};
 
     /// The hello of a node of [`formed`].

@@ -4,7 +4,7 @@ use super::{BATCH, Host};
 use crate::rt;
 use crate::storage::log_link::OnDurable;
 use mareedb_ipc::RingError;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, ToStorage};
 use mareedb_ipc::wire::{GroupId, RandomId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};

@@ -4,7 +4,7 @@ use super::*;
 use crate::bootstrap::{IDENTITY, Identity};
 use crate::testing::{self, END};
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, RandomId, encode};
 use mareedb_ipc::{Channel, Role};

@@ -1,6 +1,6 @@
 //! The initial members of a cluster, as bootstrap agrees on them, and the identity of each.
 
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, RandomId, ReplicaId};
 use mareedb_trust::hash::sha256;
 use serde::{Deserialize, Serialize};

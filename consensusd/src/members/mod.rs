@@ -19,7 +19,7 @@ pub use records::{ClusterRecord, MemberRecord, NodeState, Metadata};
 
 use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
+use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use std::collections::BTreeMap;
 
 /// The state of a node as the coordinator currently observes it.

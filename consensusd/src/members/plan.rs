@@ -3,8 +3,8 @@
 use super::{Observations, MemberRecord, NodeState, Metadata, Observation, is_known_to_all};
 use mareedb_config::is_loopback;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::command::LEVEL;
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
+use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::world::{Failpoint, failpoint};
 
 /// How long a joining node may be offline before its addition is abandoned.

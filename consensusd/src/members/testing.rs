@@ -3,7 +3,7 @@
 use super::{Observations, NodeInfo, InitialCluster, Member, MemberRecord, NodeState, Metadata, Observation};
 use crate::messages::node_report::NodeReport;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{Compare, CompareTarget, LEVEL, Op, Txn};
+use mareedb_ipc::wire::stable::command::{Compare, CompareTarget, LEVEL, Op, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use std::collections::BTreeMap;
 

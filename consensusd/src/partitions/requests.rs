@@ -5,8 +5,8 @@ use super::{Reports, splits};
 use crate::members::requests::{precondition_failed, unknown_member};
 use crate::members::{Observations, PartitionRecord, Role, Metadata};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::members::{MembersError, MembersErrorKind};
-use mareedb_ipc::wire::lasting::partition::{BOUNDARY_BYTES_MAX, PARTITIONS_MAX, PartitionAction, SplitRejection};
+use mareedb_ipc::wire::stable::members::{MembersError, MembersErrorKind};
+use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, PARTITIONS_MAX, PartitionAction, SplitRejection};
 use mareedb_ipc::wire::{GroupId, NodeId};
 
 /// The result of evaluating a request.

@@ -3,7 +3,7 @@
 use super::Reports;
 use crate::members::{PartitionRecord, Role, ReplicaAssignment, Metadata};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::partition::{PARTITIONS_MAX, SplitRejection};
+use mareedb_ipc::wire::stable::partition::{PARTITIONS_MAX, SplitRejection};
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 

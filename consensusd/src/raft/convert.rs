@@ -7,7 +7,7 @@ use crate::messages::raft::{
     VoteResponse,
 };
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry, SnapshotMeta};
+use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::{self, LogPosition, ReplicaId, Vote};
 use openraft::EntryPayload;
 use openraft::alias::{EntryOf, LogIdOf, SnapshotMetaOf, StoredMembershipOf, VoteOf};

@@ -12,7 +12,7 @@ use super::log_size::Marks;
 use super::timeline::Timeline;
 use crate::rpc::PeerRpc;
 use crate::storage::log_link::{LogLink, OnDurable};
-use mareedb_ipc::wire::lasting::log::LogEntry;
+use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::storage::{ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -491,7 +491,7 @@ mod tests {
     use crate::storage::empty_replica;
     use futures::FutureExt;
     use mareedb_ipc::testing::NodeInProcess;
-    use mareedb_ipc::wire::lasting::log::KeyRange;
+    use mareedb_ipc::wire::stable::log::KeyRange;
     use mareedb_ipc::wire::{FIRST_DATA_GROUP, ReplicaId};
     use mareedb_ipc::{Channel, Role, Sender};
     use std::panic::AssertUnwindSafe;

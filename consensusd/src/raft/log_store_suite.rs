@@ -11,7 +11,7 @@ use crate::storage::log_link::LogLink;
 use futures::{Stream, TryStreamExt};
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::storage::{FromStorage, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId};
 use mareedb_ipc::{Doorbell, ExitCode, Channel, Receiver, RingSizes, Role, Topology, Waiter};

@@ -19,7 +19,7 @@ use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
-use mareedb_ipc::wire::lasting::log::SnapshotChunk;
+use mareedb_ipc::wire::stable::log::SnapshotChunk;
 use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{GroupId, RandomId, ReplicaId};
@@ -311,7 +311,7 @@ impl Connection {
         &self,
         vote: VoteOf<C>,
         snapshot: RandomId,
-        meta: &mareedb_ipc::wire::lasting::log::SnapshotMeta,
+        meta: &mareedb_ipc::wire::stable::log::SnapshotMeta,
     ) -> Result<SnapshotResponse<C>, StreamingError<C>> {
         // Validate the metadata first, because the receiver could not install an invalid snapshot.
         to_snapshot_meta(meta).map_err(|error| StreamingError::from(invalid(error)))?;
@@ -492,7 +492,7 @@ mod tests {
     use crate::rpc::command_limit::CommandLimit;
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
-    use mareedb_ipc::wire::lasting::log::SnapshotMeta;
+    use mareedb_ipc::wire::stable::log::SnapshotMeta;
     use mareedb_ipc::wire::storage::{FromStorage, ToStorage};
     use mareedb_ipc::{Channel, Outbox, Receiver, Role};
 

@@ -3,7 +3,7 @@
 
 use crate::rt;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::command::Cause;
+use mareedb_ipc::wire::stable::command::Cause;
 use parking_lot::Mutex;
 use std::time::{Duration, Instant};
 

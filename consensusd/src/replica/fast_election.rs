@@ -14,7 +14,7 @@ use super::{Candidacy, Replica};
 use crate::raft::State;
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
-use mareedb_ipc::wire::lasting::command::Cause;
+use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::{LogPosition, ReplicaId};
 use std::cmp::Reverse;

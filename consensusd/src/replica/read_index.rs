@@ -11,7 +11,7 @@ use futures::future::{BoxFuture, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use mareedb_ipc::wire::ReplicaId;
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;

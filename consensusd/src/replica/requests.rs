@@ -5,9 +5,9 @@ use super::{Candidacy, AcceptPolicy, Replica, SnapshotSources};
 use crate::messages::raft::{AppendRequest, Membership};
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
-use mareedb_ipc::wire::lasting::command::Cause;
-use mareedb_ipc::wire::lasting::hello::PeerHello;
-use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::command::Cause;
+use mareedb_ipc::wire::stable::hello::PeerHello;
+use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{LogPosition, NodeId, RandomId, ReplicaId, Vote};
 

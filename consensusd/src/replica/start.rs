@@ -14,8 +14,8 @@ use crate::storage::empty_replica;
 use crate::storage::log_link::LogLink;
 use crate::storage::session::StorageSession;
 use mareedb_config::Config;
-use mareedb_ipc::wire::lasting::command::{Command, PARTITION_LEVEL, Stamp, encode_command};
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::command::{Command, PARTITION_LEVEL, Stamp, encode_command};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::storage::{ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{
     FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Revision, Vote, encode,

@@ -11,7 +11,7 @@ use crate::messages::raft::{
 };
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote};
 use serde::{Deserialize, Serialize};
 

@@ -22,7 +22,7 @@ use bytes::Bytes;
 use command_limit::CommandLimit;
 use down_nodes::DownNodes;
 use frame::{Frame, Request, Response, Route, IN_FLIGHT_MAX};
-use mareedb_ipc::wire::lasting::hello::PeerHello;
+use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::peer::{PeerOut, PeerChannel};
 use mareedb_ipc::wire::{Encoded, RandomId, ReplicaId};
 use mareedb_ipc::{Outbox, PushError};

@@ -4,7 +4,7 @@ pub(crate) mod apply;
 pub mod log_link;
 pub mod session;
 
-use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotMeta};
+use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
 use mareedb_ipc::wire::storage::ReplicaState;
 use mareedb_ipc::wire::{GroupId, ReplicaId};
 

@@ -54,7 +54,7 @@ impl StorageSession {
 mod tests {
     use super::*;
     use mareedb_ipc::testing::NodeInProcess;
-    use mareedb_ipc::wire::lasting::log::SnapshotMeta;
+    use mareedb_ipc::wire::stable::log::SnapshotMeta;
     use mareedb_ipc::wire::storage::{FromStorage, ToStorage};
     use mareedb_ipc::wire::{FIRST_DATA_GROUP, RandomId};
     use mareedb_ipc::{Channel, Receiver, Role};

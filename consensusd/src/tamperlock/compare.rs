@@ -4,7 +4,7 @@
 use super::vote::{self, Ballot};
 use super::{Group, Member, RootError, Tree, majority};
 use futures::future::join_all;
-use mareedb_ipc::wire::lasting::tamperlock::{Difference, Head};
+use mareedb_ipc::wire::stable::tamperlock::{Difference, Head};
 use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainQuery, ChainState, Mismatch};
 use mareedb_ipc::wire::{NodeId, Revision};
 use mareedb_trust::leaf::Leaf;

@@ -10,7 +10,7 @@ use crate::rt;
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
-use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
+use mareedb_ipc::wire::stable::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::tamperlock::{ChainError, Cosigned, Signer};
 use std::time::Duration;
 

@@ -3,7 +3,7 @@
 use super::{Member, majority, signed_size};
 use crate::messages::tamperlock::ChainReport;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::tamperlock::{Difference, Quarantine, QuarantineCause, IntegrityStatus};
+use mareedb_ipc::wire::stable::tamperlock::{Difference, Quarantine, QuarantineCause, IntegrityStatus};
 use mareedb_ipc::wire::tamperlock::Healing;
 
 /// A replica that is quarantined again within this time waits for an operator, because the rebuild did not fix it.
@@ -142,7 +142,7 @@ fn check_needs_no_operator<'a>(
 mod tests {
     use super::super::testing::{SEAL, change, members, outvoted, signed};
     use super::*;
-    use mareedb_ipc::wire::lasting::tamperlock::{RebuildOrder, Rebuilt};
+    use mareedb_ipc::wire::stable::tamperlock::{RebuildOrder, Rebuilt};
     use mareedb_ipc::wire::tamperlock::Mismatch;
 
     const NOW: u64 = 1 << 40;

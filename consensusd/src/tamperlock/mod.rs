@@ -27,7 +27,7 @@ use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
+use mareedb_ipc::wire::stable::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, ChainStatus};

@@ -3,7 +3,7 @@
 use super::vote::{self, Ballot};
 use super::{Member, majority};
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::tamperlock::{Difference, SealMark};
+use mareedb_ipc::wire::stable::tamperlock::{Difference, SealMark};
 use mareedb_ipc::wire::tamperlock::Mismatch;
 
 /// Returns the roots that the serving replicas reported for a seal. Their signatures were verified on receipt.

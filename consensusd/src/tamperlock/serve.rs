@@ -4,7 +4,7 @@ use super::cosign::{Signatories, cosign, countersign};
 use super::{Group, Member, RootError, unexpected};
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::raft::network::snapshot_chunk_bytes;
-use mareedb_ipc::wire::lasting::tamperlock::OperatorOrder;
+use mareedb_ipc::wire::stable::tamperlock::OperatorOrder;
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainCall, ChainError, ChainQuery, ChainReply, IntegrityChange};
 use mareedb_ipc::wire::{NodeId, Revision};

@@ -9,8 +9,8 @@ use crate::replica::{AcceptPolicy, Replica, SnapshotSources};
 use crate::rt;
 use bytes::Bytes;
 use futures::future::join;
-use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::lasting::tamperlock::{Difference, Head, Quarantine};
+use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::tamperlock::{Difference, Head, Quarantine};
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use std::sync::Arc;
@@ -211,7 +211,7 @@ async fn check_history(replica: &Replica, meta: &SnapshotMeta) -> Result<(), Str
 mod tests {
     use super::*;
     use crate::tamperlock::testing::{SEAL, ballots, signed};
-    use mareedb_ipc::wire::lasting::tamperlock::{QuarantineCause, RebuildOrder};
+    use mareedb_ipc::wire::stable::tamperlock::{QuarantineCause, RebuildOrder};
 
     fn fetch(cause: QuarantineCause, order: Option<RebuildOrder>) -> Arc<SnapshotFetch> {
         let quarantine = Quarantine { cause, since_unix_ms: 0, order };

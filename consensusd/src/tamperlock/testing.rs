@@ -4,7 +4,7 @@ use super::Member;
 use super::vote::Ballot;
 use crate::messages::tamperlock::ChainReport;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::tamperlock::{
+use mareedb_ipc::wire::stable::tamperlock::{
     Difference, Head, Quarantine, QuarantineCause, SealMark, SignedHead, IntegrityStatus,
 };
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, Revision};

@@ -1,7 +1,7 @@
 //! Tallies the replicas' roots for one tree and identifies the replicas that differ from the majority (TL-2, TL-3).
 
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::tamperlock::{Difference, Hash};
+use mareedb_ipc::wire::stable::tamperlock::{Difference, Hash};
 use mareedb_ipc::wire::tamperlock::Mismatch;
 use mareedb_ipc::world::{Failpoint, failpoint};
 

@@ -4,7 +4,7 @@
 use crate::cluster::{TIMEOUT, lock};
 use mareedb_consensusd::rpc::frame::Frame;
 use mareedb_ipc::wire::gateway::{FromConsensus, Target, ToConsensus};
-use mareedb_ipc::wire::lasting::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
+use mareedb_ipc::wire::stable::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, PeerChannel};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{RandomId, decode};

@@ -8,7 +8,7 @@ use mareedb_consensusd::partitions::plan::{self, BASE_BYTES, COPIES_MAX, Input};
 use mareedb_consensusd::partitions::requests::{self, Decision};
 use mareedb_consensusd::partitions::steps::{self, Step};
 use mareedb_consensusd::partitions::{Reports, splits};
-use mareedb_ipc::wire::lasting::partition::{PartitionAction, SplitRejection};
+use mareedb_ipc::wire::stable::partition::{PartitionAction, SplitRejection};
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -368,7 +368,7 @@ fn stale_metadata_drops_no_replica_and_recovery_keeps_local_replicas() {
     let (group, later) = (GroupId(2), ReplicaId(2 << 32 | u64::from(metadata.cluster.next_replica + 5)));
     // PART-5
     assert!(!metadata.has_dropped(group, later) && metadata.has_dropped(group, ReplicaId(2 << 32 | 4)));
-    let range = mareedb_ipc::wire::lasting::log::KeyRange::full();
+    let range = mareedb_ipc::wire::stable::log::KeyRange::full();
     let state = PartitionState {
         group,
         level: 4,

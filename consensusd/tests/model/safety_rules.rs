@@ -6,7 +6,7 @@ use crate::cluster::{Cluster, DEFAULT, TIMEOUT, Timing, data_group};
 use mareedb_consensusd::rpc::frame::{Frame, Response};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::gateway::Deadline;
-use mareedb_ipc::wire::lasting::command::LEVEL;
+use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::world::Failpoint;
 use std::time::{Duration, Instant};
 

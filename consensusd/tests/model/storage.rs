@@ -7,10 +7,10 @@
 use crate::cluster::{TIMEOUT, lock};
 use bytes::Bytes;
 use mareedb_consensusd::members::testing::apply_txn;
-use mareedb_ipc::wire::lasting::command::{Command, Item, Outcome, TxnResult, unstamp};
-use mareedb_ipc::wire::lasting::forwarded::ReadResponse;
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::lasting::tamperlock::{Head, SealMark, IntegrityStatus};
+use mareedb_ipc::wire::stable::command::{Command, Item, Outcome, TxnResult, unstamp};
+use mareedb_ipc::wire::stable::forwarded::ReadResponse;
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::tamperlock::{Head, SealMark, IntegrityStatus};
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::tamperlock::{ChainState, ChainStatus};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, RandomId, ReplicaId, Revision, Vote, encode};

@@ -7,7 +7,7 @@
 use super::{AuditContext, Operation, Transport, Caller};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
-use mareedb_ipc::wire::lasting::command::{OpResult, TxnResult};
+use mareedb_ipc::wire::stable::command::{OpResult, TxnResult};
 use mareedb_ipc::world::wall_ms;
 use nix::fcntl::{FcntlArg, fcntl};
 use parking_lot::Mutex;

@@ -4,8 +4,8 @@ use bytes::Bytes;
 use mareedb_api::keys::after_prefix;
 use mareedb_api::v1;
 use mareedb_api::values::Power;
-use mareedb_ipc::wire::lasting::command::{Op, Txn};
-use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::stable::command::{Op, Txn};
+use mareedb_ipc::wire::stable::forwarded::Query;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 

@@ -5,7 +5,7 @@
 
 use super::Access;
 use mareedb_api::values::AuthMode;
-use mareedb_ipc::posted::{SharedValue, USERS_MARKER_FD, inherited};
+use mareedb_ipc::file_broker::{SharedValue, USERS_MARKER_FD, inherited};
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;

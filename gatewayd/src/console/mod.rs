@@ -23,7 +23,7 @@ use first_seen::FirstSeen;
 use history::{HOUR, Window};
 use mareedb_api::values::Verdict;
 use mareedb_api::{ApiError, v1};
-use mareedb_ipc::wire::lasting::members::MembersAction;
+use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{StatusPageWriter, Gauge, Series};

@@ -3,7 +3,7 @@
 use super::*;
 use crate::peer::deliver;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::peer::PeerIn;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, encode};
 use mareedb_ipc::{Inheritance, Channel, Receiver, Role, Sender};
@@ -332,11 +332,11 @@ fn stream_events_are_delivered_even_if_the_ring_is_full() {
     assert_eq!(last, Some(up));
 }
 
-fn hello() -> mareedb_ipc::wire::lasting::hello::PeerHello {
-    mareedb_ipc::wire::lasting::hello::PeerHello {
-        protocol: mareedb_ipc::wire::lasting::hello::PEER_PROTOCOL,
+fn hello() -> mareedb_ipc::wire::stable::hello::PeerHello {
+    mareedb_ipc::wire::stable::hello::PeerHello {
+        protocol: mareedb_ipc::wire::stable::hello::PEER_PROTOCOL,
         start: RandomId(1),
-        identity: mareedb_ipc::wire::lasting::hello::NodeIdentity {
+        identity: mareedb_ipc::wire::stable::hello::NodeIdentity {
             name: "node1".into(),
             id: None,
             incarnation: RandomId(1),

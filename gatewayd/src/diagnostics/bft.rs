@@ -7,7 +7,7 @@ use crate::view::node_name;
 use mareedb_api::v1;
 use mareedb_api::values::{TrustState, ValidatorState};
 use mareedb_ipc::wire::bft::{BftView, ValidatorView};
-use mareedb_ipc::wire::lasting::bft::Abstention;
+use mareedb_ipc::wire::stable::bft::Abstention;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
 const RUNBOOK: &str = "docs/runbooks/validator.md";

@@ -6,8 +6,8 @@ use crate::text::{count, list, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::{MemberStatus, Verdict};
 use mareedb_ipc::wire::META_GROUP;
-use mareedb_ipc::wire::lasting::command::LEVEL;
-use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
+use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 

@@ -6,7 +6,7 @@ use crate::peer::Peers;
 use mareedb_config::Config;
 use mareedb_ipc::interfaces::Interface;
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
+use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mdns_sd::{DaemonEvent, Error, IfKind, Receiver, ResolvedService, ServiceDaemon, ServiceEvent, ServiceInfo};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;

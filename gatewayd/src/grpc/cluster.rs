@@ -6,7 +6,7 @@ use crate::service::licence;
 use crate::status::elections;
 use mareedb_api::v1;
 use mareedb_api::v1::cluster_server::Cluster;
-use mareedb_ipc::wire::lasting::members::MembersAction;
+use mareedb_ipc::wire::stable::members::MembersAction;
 use tonic::{Request, Response, Status};
 
 #[tonic::async_trait]

@@ -13,7 +13,7 @@ use axum::http::request::Parts;
 use axum::response::Response;
 use mareedb_api::ApiError;
 use mareedb_api::rest::{Jobs, Licence};
-use mareedb_ipc::wire::lasting::members::MembersAction;
+use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_licence::BYTES_MAX;
 
 /// Extracts the query parameters and rejects any request body. If the body were silently ignored, a request with

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use futures::future::join_all;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::bft::Attested;
-use mareedb_ipc::wire::lasting::command::{Command, Outcome, encode_command};
+use mareedb_ipc::wire::stable::command::{Command, Outcome, encode_command};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainQuery, ChainReply, ChainView, ReplicaChain};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
 use std::collections::BTreeMap;

@@ -7,7 +7,7 @@ use super::Router;
 use crate::daemons::StatusPages;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::Gauge;
-use mareedb_ipc::wire::lasting::command::{Op, Txn};
+use mareedb_ipc::wire::stable::command::{Op, Txn};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};

@@ -3,9 +3,9 @@
 use super::AttemptError;
 use crate::text::sanitize;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::lasting::command::Outcome;
-use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, ReadError};
-use mareedb_ipc::wire::lasting::inquiry::LocalQueryError;
+use mareedb_ipc::wire::stable::command::Outcome;
+use mareedb_ipc::wire::stable::forwarded::{ConsensusError, ReadError};
+use mareedb_ipc::wire::stable::local_query::LocalQueryError;
 use mareedb_ipc::wire::tamperlock::ChainError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 

@@ -7,7 +7,7 @@ use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::gateway::Deadline;
-use mareedb_ipc::wire::lasting::hello::is_at_least_release;
+use mareedb_ipc::wire::stable::hello::is_at_least_release;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::pin::Pin;
 use std::time::Duration;

@@ -10,7 +10,7 @@ use crate::limits::admission::Kind;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
 use std::pin::pin;
 use std::sync::Arc;

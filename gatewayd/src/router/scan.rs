@@ -1,8 +1,8 @@
 //! Merges the pages that several partitions return for one range.
 
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{Item, Order};
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadResponse, Sorted};
+use mareedb_ipc::wire::stable::command::{Item, Order};
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadResponse, Sorted};
 use std::cmp::Ordering;
 
 /// Returns the bounds of a range query.

@@ -3,7 +3,7 @@
 //! The gateway has one session per group. A session that its group no longer knows is replaced and never reopened. The
 //! group has discarded its outcomes too, so a retried command would take effect twice.
 
-use mareedb_ipc::wire::lasting::command::SessionRef;
+use mareedb_ipc::wire::stable::command::SessionRef;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};

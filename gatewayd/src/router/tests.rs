@@ -10,10 +10,10 @@ use bytes::Bytes;
 use mareedb_api::v1;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::gateway::{DiskTime, FromConsensus, ToConsensus, WriteSteps};
-use mareedb_ipc::wire::lasting::command::{Command, Op, Outcome, Txn};
-use mareedb_ipc::wire::lasting::forwarded::{ConsensusError, Query, ReadResponse};
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::command::{Command, Op, Outcome, Txn};
+use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadResponse};
+use mareedb_ipc::wire::stable::hello::NodeIdentity;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::read::{ReadReply, SentReadCall};
 use mareedb_ipc::wire::view::{GroupView, MemberView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, NodeId, RandomId, decode, encode};
@@ -164,7 +164,7 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         can_finalize: false,
         licence: String::new(),
         bft: None,
-        level: mareedb_ipc::wire::lasting::command::LEVEL,
+        level: mareedb_ipc::wire::stable::command::LEVEL,
         access: None,
         partition_settings: Default::default(),
         other_settings: Vec::new(),

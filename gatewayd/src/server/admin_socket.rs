@@ -4,7 +4,7 @@ use super::middleware::Gate;
 use super::{Port, ServerContext, serve_admin};
 use crate::auth::{Client, Transport};
 use crate::daemons::StatusPages;
-use mareedb_ipc::posted::{ADMIN_FD, inherited};
+use mareedb_ipc::file_broker::{ADMIN_FD, inherited};
 use mareedb_ipc::{Cell, DaemonStatus, Role};
 use nix::unistd::{Pid, getpgid};
 use std::sync::Arc;

@@ -11,7 +11,7 @@ use bytes::Bytes;
 use mareedb_api::{ApiError, SCHEMA_VERSION, v1};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::bft::ValidatorView;
-use mareedb_ipc::wire::lasting::members::MembersAction;
+use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::view::ClusterView;
 use std::sync::Arc;
 use std::time::Duration;

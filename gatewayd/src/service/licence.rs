@@ -7,7 +7,7 @@ use crate::auth::Caller;
 use crate::service::cluster::ClusterAdmin;
 use mareedb_api::values::LicenceState;
 use mareedb_api::{ApiError, v1};
-use mareedb_ipc::wire::lasting::members::MembersAction;
+use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_licence::{Licence, LicenceError, as_text};
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use crate::router::Router;
 use crate::tls::PlaintextKind;
 use mareedb_api::v1;
 use mareedb_config::{TlsMode, is_loopback};
-use mareedb_ipc::posted::{AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, SharedValue, inherited};
+use mareedb_ipc::file_broker::{AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, SharedValue, inherited};
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{DaemonError, ExitCode};
 use mareedb_tls::{Expiring, Validity};

@@ -3,8 +3,8 @@
 use crate::router::Router;
 use mareedb_api::{ApiError, v1};
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::command::{Cause, Election};
-use mareedb_ipc::wire::lasting::forwarded::Query;
+use mareedb_ipc::wire::stable::command::{Cause, Election};
+use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::view::ClusterView;
 use std::time::Duration;
 use tokio::time::Instant;

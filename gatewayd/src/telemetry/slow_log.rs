@@ -4,7 +4,7 @@
 //! the write's session and sequence number, so they can be joined across nodes.
 
 use mareedb_api::v1;
-use mareedb_ipc::wire::lasting::command::SessionRef;
+use mareedb_ipc::wire::stable::command::SessionRef;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_ipc::world;
 use parking_lot::Mutex;

@@ -8,7 +8,7 @@ pub(crate) use plaintext::{PlaintextStats, PlaintextConnection, PlaintextKind};
 use crate::limits::rate::{RateLimit, network};
 use mareedb_api::ApiError;
 use mareedb_config::{Config, TlsMode};
-use mareedb_ipc::posted::Certificates;
+use mareedb_ipc::file_broker::Certificates;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::server::Acceptor;
 use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemFile, PemError};

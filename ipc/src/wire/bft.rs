@@ -1,9 +1,9 @@
 //! The BFT status that consensusd reports to gatewayd, and the results of attested reads.
 
 use super::NodeId;
-use super::lasting::bft::Abstention;
-use super::lasting::command::Item;
-use super::lasting::tamperlock::Hash;
+use super::stable::bft::Abstention;
+use super::stable::command::Item;
+use super::stable::tamperlock::Hash;
 use super::tamperlock::Signer;
 use crate::HistogramSnapshot;
 use bytes::Bytes;

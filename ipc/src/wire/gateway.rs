@@ -5,9 +5,9 @@
 //! gatewayd, consensusd resends its view and targets.
 
 use super::bft::Attested;
-use super::lasting::forwarded::ConsensusError;
-use super::lasting::hello::NodeIdentity;
-use super::lasting::members::{MembersReply, MembersRequest};
+use super::stable::forwarded::ConsensusError;
+use super::stable::hello::NodeIdentity;
+use super::stable::members::{MembersReply, MembersRequest};
 use super::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use super::view::ClusterView;
 use super::{GroupId, NodeId, RandomId};

@@ -20,7 +20,7 @@ pub mod bft;
 pub mod gateway;
 pub mod ids;
 pub mod large;
-pub mod lasting;
+pub mod stable;
 pub mod partition;
 pub mod peer;
 pub mod read;

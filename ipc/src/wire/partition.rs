@@ -1,7 +1,7 @@
 //! Partition status that the daemons of a node exchange.
 
-use super::lasting::log::KeyRange;
-use super::lasting::partition::SplitRejection;
+use super::stable::log::KeyRange;
+use super::stable::partition::SplitRejection;
 use super::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 

@@ -4,7 +4,7 @@
 //! fails, its in-flight frames are lost, and consensusd either retries or treats the loss as a network error. Frames on
 //! the peer channel have priority, and the bulk channel uses a separate connection.
 
-use super::lasting::hello::PeerHello;
+use super::stable::hello::PeerHello;
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! State machine reads, which gatewayd sends to storaged's reader threads.
 
-use super::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
-use super::lasting::inquiry::{LocalQueryResponse, LocalQuery, LocalQueryError};
+use super::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
+use super::stable::local_query::{LocalQueryResponse, LocalQuery, LocalQueryError};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 

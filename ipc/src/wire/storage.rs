@@ -7,9 +7,9 @@
 //! Requests carry an id, and storaged responds on the opposite ring. All requests are idempotent, and consensusd
 //! resends the pending ones after [`FromStorage::Up`].
 
-use super::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
-use super::lasting::log::{KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
-use super::lasting::tamperlock::Head;
+use super::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
+use super::stable::log::{KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
+use super::stable::tamperlock::Head;
 use super::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, ChainStatus, IntegrityChange};
 use super::{GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote};
 use bytes::Bytes;

@@ -4,8 +4,8 @@
 //! Since level 4, [`ChainCall`], [`ChainReply`], [`ChainError`] and [`ChainView`] are also sent between nodes, so they
 //! follow the rules of [`stable`](super::stable).
 
-use super::lasting::tamperlock::{Hash, Head, OperatorOrder, QuarantineCause, SealMark, SignedHead, IntegrityStatus};
-pub use super::lasting::tamperlock::{Healing, Mismatch};
+use super::stable::tamperlock::{Hash, Head, OperatorOrder, QuarantineCause, SealMark, SignedHead, IntegrityStatus};
+pub use super::stable::tamperlock::{Healing, Mismatch};
 use super::{GroupId, NodeId, Revision};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

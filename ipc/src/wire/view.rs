@@ -1,8 +1,8 @@
 //! The cluster view that consensusd reports to gatewayd for routing, status and peer connections.
 
 use super::bft::BftView;
-use super::lasting::hello::{NodeIdentity, Reason};
-use super::lasting::log::KeyRange;
+use super::stable::hello::{NodeIdentity, Reason};
+use super::stable::log::KeyRange;
 use super::partition::{PartitionSettings, PartitionView};
 use super::{GroupId, LogPosition, NodeId, ReplicaId};
 use serde::{Deserialize, Serialize};

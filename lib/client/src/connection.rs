@@ -3,7 +3,7 @@
 //! An unresponsive node consumes only its share of the timeout. [`Repeat`] determines whether the request may then be
 //! retried.
 
-use crate::tries::{Repeat, Attempts};
+use crate::attempts::{Repeat, Attempts};
 use crate::{Channel, Error, Security, TLS_FAILS, millis};
 use mareedb_api::ErrorCode;
 use mareedb_api::v1::auth_client::AuthClient;

@@ -28,7 +28,7 @@ mod kv;
 mod lease;
 mod lock;
 mod security;
-mod tries;
+mod attempts;
 mod txn;
 mod watch;
 
@@ -40,7 +40,7 @@ pub use lease::Lease;
 pub use lock::Lock;
 pub use mareedb_api::{ApiError, ErrorCode, time, v1};
 pub use security::{Channel, Io, Security, TLS_FAILS, read_pem_file};
-pub use tries::Repeat;
+pub use attempts::Repeat;
 pub use txn::{Txn, compare};
 pub use watch::{Event, Watch};
 

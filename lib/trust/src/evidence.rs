@@ -1,6 +1,6 @@
 //! The evidence that a client stores: a signed checkpoint, the trusted keys and an optional receipt.
 
-use crate::broken::VerifyError;
+use crate::error::VerifyError;
 use crate::checkpoint::Checkpoint;
 use crate::hash::Hash;
 use crate::keys::Keys;

@@ -1,6 +1,6 @@
 //! The public keys of a group's voters, and the check that a majority of them signed a note.
 
-use crate::broken::VerifyError;
+use crate::error::VerifyError;
 use crate::note::{Malformed, Note, SIGNATURES_MAX, VerifierKey};
 
 /// The public keys of a group's voters. There may be fewer keys than voters, because a node may not have received every

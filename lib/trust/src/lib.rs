@@ -4,7 +4,7 @@
 //! I/O. The entry point for clients is [`evidence::Evidence`], which they store in a file (docs/receipts.md).
 
 pub mod attested;
-mod broken;
+mod error;
 pub mod checkpoint;
 pub mod evidence;
 mod file;
@@ -19,7 +19,7 @@ pub mod signed_write;
 mod tests;
 pub mod tiles;
 
-pub use broken::VerifyError;
+pub use error::VerifyError;
 pub use file::FILE_BYTES_MAX;
 pub use hash::Hash;
 pub use note::Malformed;

@@ -1,6 +1,6 @@
 //! Receipts, which prove that a write is included in a checkpoint's tree.
 
-use crate::broken::VerifyError;
+use crate::error::VerifyError;
 use crate::checkpoint::Checkpoint;
 use crate::hash::Hash;
 use crate::leaf::{Kind, Leaf, Write, writes_root};

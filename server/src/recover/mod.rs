@@ -1,7 +1,7 @@
 //! Implements `maree-db-server recover`, which recovers a cluster that has permanently lost a majority of its members.
 //! See docs/runbooks/lost-majority.md.
 
-mod others;
+mod quorum;
 
 use super::node::DEFAULT_FILE;
 use clap::{Args, Subcommand, ValueEnum};
@@ -12,7 +12,7 @@ use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, RandomId, decode, encode};
 use mareedb_storaged::offline_recovery;
 use mareedb_tls::PemFile;
-use others::{OtherMembers, Quorum};
+use quorum::{OtherMembers, Quorum};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;
 use std::io::Write;

@@ -4,7 +4,7 @@ use crate::report::{Measurement, percentile};
 use bytes::Bytes;
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, ReplicaId};
 use mareedb_ipc::{Doorbell, StatusPageReader, ExtraFds, Gauge, Channel, Receiver, RingSizes, Role, Sender, Topology, Waiter};

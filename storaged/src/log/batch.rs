@@ -10,7 +10,7 @@
 //! payloads, and the key ensures that they are never mistaken for a batch.
 
 use super::failpoint::{Failpoint, failpoint};
-use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, NodeRecord};
+use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId, Vote, decode, encode_into};
 use serde::{Deserialize, Serialize};
 
@@ -269,7 +269,7 @@ mod tests {
     const KEY: u64 = 0x1234_5678_9ABC;
     use bytes::Bytes;
     use mareedb_ipc::wire::RandomId;
-    use mareedb_ipc::wire::lasting::log::EntryBody;
+    use mareedb_ipc::wire::stable::log::EntryBody;
     use proptest::prelude::*;
 
     fn position() -> impl Strategy<Value = LogPosition> {

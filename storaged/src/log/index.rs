@@ -3,7 +3,7 @@
 use super::batch::{Change, Checkpoint, GroupCheckpoint, Record};
 use super::failpoint::{Failpoint, failpoint};
 use super::live_bytes::LiveBytes;
-use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, NodeRecord};
+use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId, Vote};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

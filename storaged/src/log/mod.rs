@@ -32,7 +32,7 @@ use crate::io::Disk;
 use batch::{LogBatch, Record};
 use failpoint::{Failpoint, failpoint};
 use index::{Index, Location};
-use mareedb_ipc::wire::lasting::log::LogEntry;
+use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId};
 use read::Pins;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

@@ -8,7 +8,7 @@ use super::batch::{Change, Decoded, LogBatch, Record};
 use super::index::Location;
 use super::recover::LogError;
 use crate::io::Disk;
-use mareedb_ipc::wire::lasting::log::LogEntry;
+use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;

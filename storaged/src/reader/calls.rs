@@ -4,8 +4,8 @@
 //! change, and then checks `has_parked`. Calls may complete in any order, and every wait has a deadline.
 
 use crate::state::Store;
-use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadResponse};
-use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQueryError, LocalQueryKind};
+use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadResponse};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQueryError, LocalQueryKind};
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::{Encoded, GroupId, Revision};
 use mareedb_ipc::{Backlog, Receiver, RingError, Sender};

@@ -12,8 +12,8 @@ mod calls;
 
 use crate::state::Store;
 use calls::{Call, Calls, CallResult};
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError};
-use mareedb_ipc::wire::lasting::inquiry::{ChangesQuery, Detail, LocalQueryKind};
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadError};
+use mareedb_ipc::wire::stable::local_query::{ChangesQuery, Detail, LocalQueryKind};
 use mareedb_ipc::wire::read::Read;
 use mareedb_ipc::{Doorbell, Receiver, RingError, Sender};
 use nix::sys::time::TimeSpec;

@@ -4,12 +4,12 @@ use super::*;
 use crate::state::StoreOptions;
 use bytes::Bytes;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::lasting::command::{
+use mareedb_ipc::wire::stable::command::{
     Command, Op, Outcome, Rules, SessionRef, Stamp, Txn, WATCH_LEVEL, encode_command,
 };
-use mareedb_ipc::wire::lasting::forwarded::{ReadRequest, ReadResponse};
-use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, ChangesPage, Filter, LocalQuery, Position};
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::forwarded::{ReadRequest, ReadResponse};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, ChangesPage, Filter, LocalQuery, Position};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
 use mareedb_ipc::{Channel, Role, Waiter};

@@ -5,7 +5,7 @@ use crate::exit::ExitReason;
 use crate::state::StoreError;
 use flume::Receiver;
 use mareedb_ipc::Gauge;
-use mareedb_ipc::wire::lasting::log::SnapshotMeta;
+use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};

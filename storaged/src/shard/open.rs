@@ -9,7 +9,7 @@ use crate::log::recover::LogError;
 use crate::log::{Log, LogOptions, Unsealed};
 use crate::state::{Store, StoreOptions};
 use mareedb_config::Config;
-use mareedb_ipc::wire::lasting::command::Rules;
+use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::{StatusPageWriter, ExitCode, Gauge};
 use nix::sys::signalfd::SignalFd;
 use std::cell::{Cell, RefCell};

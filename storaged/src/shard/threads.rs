@@ -22,7 +22,7 @@ use crate::io::Disk;
 use crate::log::{FileWork, Log, Plan};
 use crate::state::{Store, StoreError};
 use flume::{Receiver, Sender, unbounded};
-use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
+use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{GroupId, ReplicaId};
 use mareedb_ipc::{Doorbell, StatusPageWriter};

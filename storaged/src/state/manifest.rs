@@ -6,8 +6,8 @@
 use super::error::StoreError;
 use crate::disk_error;
 use crate::io::sync_dir;
-use mareedb_ipc::wire::lasting::log::KeyRange;
-use mareedb_ipc::wire::lasting::tamperlock::IntegrityStatus;
+use mareedb_ipc::wire::stable::log::KeyRange;
+use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
 use mareedb_ipc::wire::{GroupId, ReplicaId, decode, encode};
 use serde::{Deserialize, Serialize};
 use std::collections::BTreeSet;

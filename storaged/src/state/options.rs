@@ -1,6 +1,6 @@
 //! The settings with which the store is opened.
 
-use mareedb_ipc::wire::lasting::command::Rules;
+use mareedb_ipc::wire::stable::command::Rules;
 use std::path::PathBuf;
 
 /// Options for opening a store.

@@ -2,11 +2,11 @@
 
 use crate::file_system::Rng;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{
+use mareedb_ipc::wire::stable::command::{
     Command, IdempotencyKey, LEVEL, Op, Rules, SessionRef, Stamp, Txn, encode_command,
 };
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest};
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_storaged::state::{Store, StoreError, StoreOptions};
 use std::collections::BTreeMap;

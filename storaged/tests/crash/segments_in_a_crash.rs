@@ -3,7 +3,7 @@
 use crate::file_system::{Rng, Files, Op};
 use crate::recorder::{History, Recorder, FaultPlan};
 use crate::syscalls;
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, OperationId, RandomId, ReplicaId, Vote, encode};
 use mareedb_storaged::io::{Disk, StdDisk};
 use mareedb_storaged::log::batch::{Change, RECORD_EXTRA_BYTES, Record};

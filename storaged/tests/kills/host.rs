@@ -2,7 +2,7 @@
 
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::{Doorbell, StatusPageReader, Cell, ExtraFds, Gauge, Channel, Receiver, Role, Sender, Waiter};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};

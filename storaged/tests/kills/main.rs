@@ -8,7 +8,7 @@ mod model;
 
 use host::Host;
 use libtest_mimic::{Arguments, Trial};
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, RandomId, ReplicaId};
 use mareedb_ipc::{Cell, ExitCode, Gauge, Inheritance, LogEnd};

@@ -5,10 +5,10 @@
 //! them between fork and exec, before the allocator starts its thread. The daemon installs the seccomp filter itself,
 //! because the filter forbids exec.
 
-mod calls;
+mod syscalls;
 mod paths;
 
-pub use calls::filter_syscalls;
+pub use syscalls::filter_syscalls;
 
 use mareedb_config::Config;
 use mareedb_ipc::{Role, SandboxStatus};
@@ -43,7 +43,7 @@ pub fn status(config: &Config) -> SandboxStatus {
     SandboxStatus {
         is_on: config.server.sandbox,
         landlock: paths::landlock_version(),
-        has_seccomp: calls::has_seccomp(),
+        has_seccomp: syscalls::has_seccomp(),
     }
 }
 

@@ -3,7 +3,7 @@
 use crate::cluster::{BackgroundTasks, Setup, TestCluster, copy_dir};
 use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
-use crate::judge::{Finding, LogCursors};
+use crate::checks::{Finding, LogCursors};
 use crate::partitions;
 use crate::results::{append, read};
 use crate::round::{Plan, Round, recheck_retained, run};

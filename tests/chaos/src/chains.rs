@@ -4,7 +4,7 @@
 use crate::cluster::TestCluster;
 use crate::fault::{self, Action};
 use crate::gaps::InjectedFault;
-use crate::judge::{Finding, HEAL_TIMEOUT};
+use crate::checks::{Finding, HEAL_TIMEOUT};
 use mareedb_testbed::http::json_u64;
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -1,7 +1,7 @@
 //! The cluster under test. Starts real nodes, restarts them when they exit, and tracks the leader.
 
-use crate::judge::{Finding, Leaders};
-use crate::{liars, partitions};
+use crate::checks::{Finding, Leaders};
+use crate::{byzantine, partitions};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::directory::{self, RunDirectory};
 use mareedb_testbed::disk::{Disk, unmount_stale};
@@ -280,7 +280,7 @@ impl TestCluster {
 
     /// Returns the number of honest nodes, which have the lowest indexes.
     pub fn honest(&self) -> usize {
-        self.count() - if self.is_bft { liars::COUNT } else { 0 }
+        self.count() - if self.is_bft { byzantine::COUNT } else { 0 }
     }
 
     /// Locks a node. Never hold the guard across an await, or call this twice in one statement.
@@ -363,7 +363,7 @@ impl TestCluster {
             for at in 0..self.count() {
                 match self.get_json(at, "/v1/cluster").await {
                     Some(status)
-                        if (status["verdict"] == "healthy" || liars::explains_status(self, &status))
+                        if (status["verdict"] == "healthy" || byzantine::explains_status(self, &status))
                             && status["members_online"] == self.count() => {}
                     Some(status) => {
                         unhealthy.push(format!("node{}: {} {}", at + 1, status["verdict"], status["reasons"]))
@@ -396,7 +396,7 @@ impl TestCluster {
                 node.signal_daemon(daemon, Signal::SIGCONT);
             }
             node.signal(Signal::SIGCONT);
-            for request in ["faults", "clock", liars::FILE] {
+            for request in ["faults", "clock", byzantine::FILE] {
                 // The file is missing if no fault was requested.
                 let _ = std::fs::remove_file(node.data.join(request));
             }

@@ -5,7 +5,7 @@
 
 use crate::client::{Client, Item, Reply, Request};
 use crate::cluster::TestCluster;
-use crate::judge::{Finding, HEAL_TIMEOUT, await_equal_replicas};
+use crate::checks::{Finding, HEAL_TIMEOUT, await_equal_replicas};
 use mareedb_history::Consistency;
 
 /// Number of comparisons before a difference counts as a violation. A restarted storaged briefly serves only its

@@ -4,7 +4,7 @@
 //! The `events` and `locks` checkers validate their observations. A backup must match the state that a watch observed
 //! at the backup's revision.
 
-use crate::judge::{Finding, HEAL_TIMEOUT, violations};
+use crate::checks::{Finding, HEAL_TIMEOUT, violations};
 use mareedb_client::{Client, Connection, Error, ErrorCode, Event, backup, prefix, v1};
 
 use mareedb_history::check::{events, locks};
@@ -195,7 +195,7 @@ impl Programs {
             // Retry, because on a busy machine a newly split partition may not be ready within one request timeout.
             let watch = loop {
                 match client(number).watch_by(request.clone()).await {
-                    Err(error) if error.is_temporary() && shared.started.elapsed() < crate::judge::HEAL_TIMEOUT => {
+                    Err(error) if error.is_temporary() && shared.started.elapsed() < crate::checks::HEAL_TIMEOUT => {
                         tokio::time::sleep(Duration::from_millis(50)).await;
                     }
                     opened => break opened.map_err(|error| format!("cannot open a watch: {error}"))?,

@@ -2,7 +2,7 @@
 
 use crate::fault;
 use crate::gaps::InjectedFault;
-use crate::judge::Finding;
+use crate::checks::Finding;
 use crate::round::Plan;
 use crate::schedule::{Pattern, Schedule};
 use mareedb_history::Report;

@@ -7,8 +7,8 @@ use crate::contents::{self, RetainedKeys};
 use crate::fault::{Fault, Requirement};
 use crate::gaps::{AckLog, InjectedFault};
 use crate::inject;
-use crate::judge::{self, Finding, LogCursors};
-use crate::liars;
+use crate::checks::{self, Finding, LogCursors};
+use crate::byzantine;
 use crate::programs::Programs;
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
@@ -77,7 +77,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     faults.retain(|fault| cluster.has_partitions || fault.requirement != Requirement::Partitions);
     let mut schedule = Schedule::new(plan.seed, cluster.count(), load_ms, &faults);
     schedule.injections.retain(|injection| inject::is_possible(cluster, injection));
-    let byzantine_behaviour = liars::start(cluster, plan.seed).map_err(|error| error.to_string())?;
+    let byzantine_behaviour = byzantine::start(cluster, plan.seed).map_err(|error| error.to_string())?;
     if plan.planted_fault == PlantedFault::ScanAtOldestClock {
         for at in 0..cluster.count() {
             std::fs::write(cluster.node(at).data.join("scans-unsynchronized"), "")
@@ -144,10 +144,10 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let mut findings = Vec::new();
     let mut retained = None;
     let mut program_counts = std::collections::BTreeMap::new();
-    let healed = judge::await_recovery(cluster, &label).await;
+    let healed = checks::await_recovery(cluster, &label).await;
     let random = root.fork("client", clients as u64);
     if healed.is_ok() {
-        let unread = read_all(workload, new_client(clients), random, judge::HEAL_TIMEOUT).await;
+        let unread = read_all(workload, new_client(clients), random, checks::HEAL_TIMEOUT).await;
         findings.extend(unread.into_iter().map(|message| {
             let reason = format!("cannot read {message} after the cluster was healed");
             Finding::new("LIVE-4", reason)
@@ -157,8 +157,8 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         (found, program_counts) = programs.check(is_tampered).await;
         findings.extend(found);
         findings.extend(heads.check(cluster).await.err());
-        findings.extend(judge::check_leaders(cluster).await);
-        findings.extend(liars::check_no_forged_writes(cluster).await);
+        findings.extend(checks::check_leaders(cluster).await);
+        findings.extend(byzantine::check_no_forged_writes(cluster).await);
         match contents::check_equal(cluster, &mut readers(cluster, &label), &label).await {
             Ok(keys) => retained = Some(keys),
             Err(finding) => findings.push(finding),
@@ -173,26 +173,26 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     };
     findings.extend(cluster.take_findings());
     let exits = cluster.take_exits();
-    findings.extend(judge::check_exits(&exits));
+    findings.extend(checks::check_exits(&exits));
     injected_faults.sort_by_key(|fault| fault.started_ms);
     let (log_findings, daemon_exits) = cursors.check_logs(cluster, &injected_faults);
     findings.extend(log_findings);
     let (refused, malformed) = acks.refused_and_malformed();
-    findings.extend(judge::check_refusals(&refused, &exits, &injected_faults));
+    findings.extend(checks::check_refusals(&refused, &exits, &injected_faults));
     findings.extend(malformed.into_iter().map(|message| Finding::new("ANSWER", message)));
     let history = recorder.take().map_err(|error| error.to_string())?;
     // Use a blocking thread, so that the cluster's background tasks keep running.
     let (copy, has_partitions) = (history.clone(), cluster.has_partitions);
-    let reports = tokio::task::spawn_blocking(move || judge::check_history(&copy, has_partitions))
+    let reports = tokio::task::spawn_blocking(move || checks::check_history(&copy, has_partitions))
         .await
         .map_err(|error| error.to_string())?;
-    findings.extend(judge::violations(&reports));
+    findings.extend(checks::violations(&reports));
 
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &injected_faults);
     for (at, gap_ms) in acks.gaps(&injected_faults, end_ms) {
         line.add_gap(injected_faults[at].kind, gap_ms);
         // With two Byzantine nodes, any further fault exceeds what the cluster tolerates, so pauses are expected.
-        findings.extend(judge::check_gap(&injected_faults[at], gap_ms).filter(|_| byzantine_behaviour.is_none()));
+        findings.extend(checks::check_gap(&injected_faults[at], gap_ms).filter(|_| byzantine_behaviour.is_none()));
     }
     for (_, daemon, code) in daemon_exits {
         line.count_exit(&daemon, code);

@@ -3,16 +3,16 @@
 
 use super::{next, stream};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{
+use mareedb_ipc::wire::stable::command::{
     Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, LEVEL, Move, Op, Order, Rules, SessionRef,
     Stamp, Take, Txn, WATCH_LEVEL, encode_command,
 };
-use mareedb_ipc::wire::lasting::expiry::{KeyLifetime, OnExpiry};
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::lasting::inquiry::{ChangesQuery, Detail, Filter, LocalQuery, Position, LocalQueryKind};
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
-use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
-use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
+use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::stable::local_query::{ChangesQuery, Detail, Filter, LocalQuery, Position, LocalQueryKind};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
+use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Head};
 use mareedb_ipc::wire::tamperlock::ChainQuery;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_storaged::state::{Store, StoreOptions};

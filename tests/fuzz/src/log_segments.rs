@@ -3,7 +3,7 @@
 
 use super::{log_unit, next, stream};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
+use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, OperationId, RandomId};
 use mareedb_storaged::io::{Disk, SimDisk};
 use mareedb_storaged::log::batch::{BLOCK, Change, LogBatch, Record};

@@ -2,7 +2,7 @@
 //! batch.
 
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, OperationId, RandomId, ReplicaId, Vote, encode};
 use mareedb_storaged::log::batch::{Change, Checkpoint, Decoded, GroupCheckpoint, LogBatch, Record};
 

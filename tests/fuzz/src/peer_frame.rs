@@ -12,8 +12,8 @@ use mareedb_consensusd::messages::raft::{
 use mareedb_consensusd::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
 use mareedb_consensusd::rpc::frame::{Frame, LeaderReport, Request, Response, Route};
 use mareedb_consensusd::raft::Append;
-use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::lasting::tamperlock::{Healing, SignedHead};
+use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::tamperlock::{Healing, SignedHead};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote, decode, encode};
 use std::collections::BTreeMap;
 

@@ -7,8 +7,8 @@ use super::{next, stream, wire};
 use bytes::{Bytes, BytesMut};
 use mareedb_gatewayd::peer::frame::{Call, Codec, Frame, Purpose, Reply};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest};
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest};
 use tokio_util::codec::{Decoder, Encoder};
 
 pub fn run(mut bytes: &[u8]) {

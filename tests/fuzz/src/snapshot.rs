@@ -6,11 +6,11 @@
 
 use super::{command, next, stream};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{Command, Election, Outcome, Rules, Stamp, encode_command};
-use mareedb_ipc::wire::lasting::forwarded::Query;
-use mareedb_ipc::wire::lasting::inquiry::LocalQuery;
-use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry, SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
+use mareedb_ipc::wire::stable::command::{Command, Election, Outcome, Rules, Stamp, encode_command};
+use mareedb_ipc::wire::stable::forwarded::Query;
+use mareedb_ipc::wire::stable::local_query::LocalQuery;
+use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry, SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, SealMark};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, Revision, encode};
 use mareedb_trust::leaf::{Kind, Leaf};
 use mareedb_trust::merkle::{Frontier, root_of};
@@ -406,7 +406,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             Element::Result(1, 2, Outcome::SessionOpen),
             Element::Election(
                 1 << 18,
-                Election { term: 2, node: NodeId(1), cause: mareedb_ipc::wire::lasting::command::Cause::NoLeader },
+                Election { term: 2, node: NodeId(1), cause: mareedb_ipc::wire::stable::command::Cause::NoLeader },
             ),
             Element::End,
         ]

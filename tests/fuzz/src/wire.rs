@@ -4,14 +4,14 @@ use super::stream;
 use bytes::Bytes;
 use mareedb_gatewayd::service::backup::partitions::Progress;
 use mareedb_ipc::wire::gateway::{AdminRequest, DiskTime, FromConsensus, Target, ToConsensus, Deadline, WriteSteps};
-use mareedb_ipc::wire::lasting::command::{Cause, Command, Election, Item, OpResult, Outcome, Rules, TxnResult};
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
-use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersRequest};
-use mareedb_ipc::wire::lasting::tamperlock::{
+use mareedb_ipc::wire::stable::command::{Cause, Command, Election, Item, OpResult, Outcome, Rules, TxnResult};
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
+use mareedb_ipc::wire::stable::hello::{PEER_PROTOCOL, PeerHello};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::members::{Job, JobKind, MembersAction, MembersRequest};
+use mareedb_ipc::wire::stable::tamperlock::{
     Difference, Head, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, IntegrityStatus,
 };
 use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};

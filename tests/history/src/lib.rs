@@ -21,7 +21,7 @@ pub mod edn;
 pub mod generate;
 pub mod json;
 pub mod linear;
-pub mod pieces;
+pub mod chunks;
 
 mod history;
 mod operation;

@@ -6,7 +6,7 @@
 use clap::{Parser, Subcommand, ValueEnum};
 use mareedb_history::check::{self, Options, RevisionScope};
 use mareedb_history::generate::{Generator, Plan};
-use mareedb_history::{Object, Report, Verdict, edn, json, pieces};
+use mareedb_history::{Object, Report, Verdict, edn, json, chunks};
 use serde::Serialize;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -111,9 +111,9 @@ fn run(command: Command) -> Result<ExitCode, Box<dyn std::error::Error>> {
             };
             let count = match count {
                 Some(count) => usize::from(count),
-                None => pieces::default_count(&file).map_err(|error| format!("{}: {error}", file.display()))?,
+                None => chunks::default_count(&file).map_err(|error| format!("{}: {error}", file.display()))?,
             };
-            let reports = pieces::check(&file, count, &options)?;
+            let reports = chunks::check(&file, count, &options)?;
             let verdict = check::verdict(&reports);
             match output {
                 Format::Text => text(&reports, verdict),

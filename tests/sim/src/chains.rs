@@ -8,8 +8,8 @@ use crate::checks::Violation;
 use crate::node::Node;
 use crate::tamper::Tampered;
 use mareedb_ipc::wire::GroupId;
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadRequest};
-use mareedb_ipc::wire::lasting::tamperlock::{Hash, Head, QuarantineCause};
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest};
+use mareedb_ipc::wire::stable::tamperlock::{Hash, Head, QuarantineCause};
 use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainQuery, ChainStatus};
 use mareedb_storaged::state::Store;
 use std::collections::BTreeMap;
@@ -179,7 +179,7 @@ fn serves(store: &Store, group: GroupId) -> bool {
 mod tests {
     use super::*;
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
-    use mareedb_ipc::wire::lasting::tamperlock::Difference;
+    use mareedb_ipc::wire::stable::tamperlock::Difference;
 
     #[test]
     fn a_size_has_one_root() {

@@ -2,7 +2,7 @@
 //! daemon.
 
 use crate::chains::is_honest;
-use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
+use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId};
 use mareedb_storaged::io::Disk;
 use mareedb_storaged::log::Log;

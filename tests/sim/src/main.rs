@@ -19,7 +19,7 @@ mod early_loss;
 mod executor;
 mod failpoint;
 mod gateway;
-mod judge;
+mod history_check;
 mod nemesis;
 mod network;
 mod node;

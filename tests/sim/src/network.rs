@@ -6,7 +6,7 @@
 
 use bytes::Bytes;
 use mareedb_history::Random;
-use mareedb_ipc::wire::lasting::hello::PeerHello;
+use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::peer::DownReason;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;

@@ -3,8 +3,8 @@
 
 use crate::executor::Executor;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{Command, Op, Rules, SessionRef, Stamp, Txn, encode_command};
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::command::{Command, Op, Rules, SessionRef, Stamp, Txn, encode_command};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_ipc::world::{self, Failpoint};
 use mareedb_storaged::state::{Store, StoreOptions};

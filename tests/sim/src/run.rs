@@ -146,7 +146,7 @@ pub fn run(seed: u64, options: &Options) -> Report {
         let origin = panicked.process.map_or_else(|| "the simulation".to_owned(), |process| process.to_string());
         cluster.report_violation("PANIC", format!("{origin}: {}", panicked.message));
     }
-    let undecided = if cluster.violation().is_none() { crate::judge::check_history(&cluster) } else { Vec::new() };
+    let undecided = if cluster.violation().is_none() { crate::history_check::check_history(&cluster) } else { Vec::new() };
     let report = {
         let history = cluster.history.borrow();
         let checks = cluster.checks.borrow();

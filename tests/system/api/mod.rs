@@ -7,4 +7,4 @@ mod licence;
 mod receipts;
 mod staleness;
 mod unary;
-mod vertical;
+mod end_to_end;

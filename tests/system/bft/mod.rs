@@ -4,13 +4,13 @@
 mod timing;
 mod upgrade;
 
-use crate::support::description::ApiSpec;
+use crate::support::api_spec::ApiSpec;
 use crate::support::{
     TestCluster, TIMEOUT, test_cluster, test_cluster_at, test_cluster_of, block_on, cli, cli_path, healthy, put_file, is_degraded_by, server_with_faults, stop_and_verify,
 };
 use crate::support::{run, await_json, poll_until};
 use http::Method;
-use mareedb_chaos::liars::{FILE, FORGED_KEY, BEHAVIOURS};
+use mareedb_chaos::byzantine::{FILE, FORGED_KEY, BEHAVIOURS};
 use mareedb_testbed::cluster::{DAEMONS, Node, Placement};
 use mareedb_testbed::http::{Response, json_u64};
 use mareedb_testbed::load::{Load, Plan, check};

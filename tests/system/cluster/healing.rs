@@ -4,8 +4,8 @@
 use crate::support::stop;
 use crate::support::{TestCluster, TIMEOUT, test_cluster, healthy, is_degraded_by, stop_and_verify};
 use http::Method;
-use mareedb_ipc::wire::lasting::command::Rules;
-use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
+use mareedb_ipc::wire::stable::command::Rules;
+use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition};
 use mareedb_storaged::state::{Store, StoreOptions};
 use mareedb_testbed::cluster::Node;

@@ -6,4 +6,4 @@ mod healing;
 pub mod members;
 mod node_states;
 mod replicas;
-mod steps;
+mod slow_writes;

@@ -4,7 +4,7 @@ mod backup;
 mod disk_space;
 mod expiry;
 mod locks;
-mod past;
+mod history;
 mod programs;
 mod slow_watchers;
 mod transfer;

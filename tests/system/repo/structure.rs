@@ -80,7 +80,7 @@ fn the_licence_is_only_displayed() {
         "gatewayd/src/rest/mod.rs",
         "gatewayd/src/rest/pages.rs",
         "gatewayd/src/status/mod.rs",
-        "ipc/src/wire/lasting/members.rs",
+        "ipc/src/wire/stable/members.rs",
         "ipc/src/wire/view.rs",
     ];
     let server_folders = ["config/", "ipc/", "supervisor/", "consensusd/", "storaged/", "gatewayd/", "server/src/"];

@@ -1,6 +1,6 @@
 //! Shared helpers for the system tests. They run a cluster of the executable under test on reserved addresses.
 
-pub mod description;
+pub mod api_spec;
 pub mod peer;
 pub mod releases;
 

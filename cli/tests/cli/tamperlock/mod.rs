@@ -1,6 +1,6 @@
 //! Tests the `tamperlock` commands and `--receipt` against a fake node that has a real chain and can be made dishonest.
 
-mod care;
+mod admin;
 mod history;
 mod ledger;
 mod receipts;

@@ -11,7 +11,7 @@ use crate::bft_types::tip::Tip;
 use crate::gateway_replies::{Call, GatewayReplies};
 use crate::group::Proposal;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::VecDeque;
 use std::sync::Arc;

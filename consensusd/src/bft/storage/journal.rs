@@ -9,7 +9,7 @@ use crate::bft::core::Input;
 use crate::bft::io::{JOURNAL, To};
 use crate::bft_types::block::Block;
 use crate::bft_types::messages::Message;
-use mareedb_ipc::wire::lasting::log::{EntryBody, LogEntry};
+use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{LogPosition, decode_record, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};

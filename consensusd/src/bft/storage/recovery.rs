@@ -8,7 +8,7 @@ use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::tip::{Tip, block_end, first_block};
 use crate::members::InitialCluster;
 use crate::storage::log_link::LogLink;
-use mareedb_ipc::wire::lasting::log::{KeyRange, NodeRecord};
+use mareedb_ipc::wire::stable::log::{KeyRange, NodeRecord};
 use mareedb_ipc::wire::storage::{ReplicaState, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, encode};
 use serde::{Deserialize, Serialize};

@@ -13,7 +13,7 @@ use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::SnapshotChunk;
+use mareedb_ipc::wire::stable::log::SnapshotChunk;
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use std::collections::{BTreeMap, BTreeSet};

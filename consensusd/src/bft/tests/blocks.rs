@@ -3,7 +3,7 @@
 use super::*;
 use crate::bft::validation::signed_write;
 use crate::bft_types::tip::blocks_of;
-use mareedb_ipc::wire::lasting::command::ClientSignature;
+use mareedb_ipc::wire::stable::command::ClientSignature;
 
 /// BFT-5
 #[test]

@@ -10,10 +10,10 @@ use crate::bft_types::genesis::{GenesisMessage, GenesisParams};
 use crate::bft_types::messages::{Message, Offer, OfferStatus, Status};
 use crate::bft_types::vote::{Evidence, Proof, ProofKind};
 use mareedb_ipc::wire::encode;
-use mareedb_ipc::wire::lasting::bft::Abstention;
-use mareedb_ipc::wire::lasting::command::unstamp;
-use mareedb_ipc::wire::lasting::log::EntryBody;
-use mareedb_ipc::wire::lasting::tamperlock::Head;
+use mareedb_ipc::wire::stable::bft::Abstention;
+use mareedb_ipc::wire::stable::command::unstamp;
+use mareedb_ipc::wire::stable::log::EntryBody;
+use mareedb_ipc::wire::stable::tamperlock::Head;
 use mareedb_trust::hash::sha256;
 
 /// Returns a short hash of a value's encoding, which is too long to list here.

@@ -3,9 +3,9 @@
 use super::*;
 use crate::bft::validation::{ValidationError, guards, signed_write};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Item, Move, Order, Take};
-use mareedb_ipc::wire::lasting::expiry::{Expiry, KeyLifetime, OnExpiry};
-use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
+use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Item, Move, Order, Take};
+use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 
 const GUARD: u64 = 20;
 

@@ -18,7 +18,7 @@ use crate::bft_types::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vo
 use crate::members::{NodeInfo, MemberRecord, NodeState, incarnation_of};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use mareedb_ipc::wire::lasting::command::{Command, MONOTONIC_LEVEL, Op, Rules, SessionRef, Txn, encode_command};
+use mareedb_ipc::wire::stable::command::{Command, MONOTONIC_LEVEL, Op, Rules, SessionRef, Txn, encode_command};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_trust::hash::Hash;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use super::*;
 use crate::bft::monotonic_time::{CREDIT_MS, MonotonicClock};
 use crate::bft_types::messages::LimitReport;
-use mareedb_ipc::wire::lasting::command::LEVEL;
+use mareedb_ipc::wire::stable::command::LEVEL;
 use std::time::Duration;
 
 #[test]

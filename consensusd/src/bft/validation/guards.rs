@@ -6,9 +6,9 @@
 
 use super::ValidationError;
 use crate::bft_types::config::ClusterConfig;
-use mareedb_ipc::wire::lasting::command::{Op, Txn};
-use mareedb_ipc::wire::lasting::expiry::KeyLifetime;
-use mareedb_ipc::wire::lasting::restore::Record;
+use mareedb_ipc::wire::stable::command::{Op, Txn};
+use mareedb_ipc::wire::stable::expiry::KeyLifetime;
+use mareedb_ipc::wire::stable::restore::Record;
 
 /// Returns whether `[start, end)` contains keys with `prefix`.
 fn overlaps(start: &[u8], end: &[u8], prefix: &[u8]) -> bool {

@@ -10,7 +10,7 @@ use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::keys::{Keys, Purpose};
 use crate::bft_types::tip::{ELAPSED_MS_MAX, Tip};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{ClientSignature, Command, Op, SessionRef, Txn};
+use mareedb_ipc::wire::stable::command::{ClientSignature, Command, Op, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, decode_record};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::ops::RangeInclusive;

@@ -2,8 +2,8 @@
 //! signing.
 
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::wire::lasting::command::{ClientSignature, CompareOp, CompareTarget, Op, Txn};
-use mareedb_ipc::wire::lasting::expiry::KeyLifetime;
+use mareedb_ipc::wire::stable::command::{ClientSignature, CompareOp, CompareTarget, Op, Txn};
+use mareedb_ipc::wire::stable::expiry::KeyLifetime;
 use mareedb_trust::signed_write::{Branch, Operand, Operator, SignedText};
 
 /// Returns the text that a client signs for this write, or `None` if the format cannot express the transaction.

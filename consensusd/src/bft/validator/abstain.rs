@@ -5,7 +5,7 @@ use super::Validator;
 use crate::bft_types::block::{Block, block_capacity};
 use crate::bft_types::vote::SignedVote;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::bft::Abstention;
+use mareedb_ipc::wire::stable::bft::Abstention;
 
 impl Validator {
     /// Returns the reason why this node abstains at the next height, or `None` if it votes.

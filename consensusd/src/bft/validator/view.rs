@@ -9,8 +9,8 @@ use crate::members::InitialCluster;
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use mareedb_ipc::wire::bft::{BftView, EvidenceView, PendingChange, ValidatorView, ValidatorVotes, Votes};
-use mareedb_ipc::wire::lasting::bft::Abstention;
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::bft::Abstention;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::{GroupView, LocalReplica};
 use mareedb_ipc::wire::{NodeId, encode};
 

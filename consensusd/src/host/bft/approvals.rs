@@ -9,8 +9,8 @@ use crate::members::requests::is_next_policy;
 use crate::members::{NodeInfo, incarnation_of};
 use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::Gauge;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
-use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, MembersErrorKind};
+use mareedb_ipc::wire::stable::log::NodeRecord;
+use mareedb_ipc::wire::stable::members::{Job, JobKind, MembersAction, MembersError, MembersErrorKind};
 use mareedb_ipc::wire::{NodeId, encode};
 use std::collections::BTreeSet;
 

@@ -7,7 +7,7 @@ use crate::gateway_replies::Call;
 use crate::rpc::frame::{Frame, Response, Route};
 use crate::rt;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::tamperlock::ChainError;
 
 impl Host {

@@ -7,7 +7,7 @@ use crate::bft_types::messages::Message;
 use crate::members::InitialCluster;
 use crate::messages::tamperlock::ChainRequest;
 use crate::rpc::frame::{Frame, Request};
-use mareedb_ipc::wire::lasting::hello::PeerHello;
+use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::{NodeId, decode_record};
 
 /// Returns whether a member may send this frame to another member.

@@ -18,7 +18,7 @@ use crate::bft_types::genesis::GenesisParams;
 
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::decode;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::view::{ClusterView, Forming};
 use serde::de::DeserializeOwned;
 

@@ -5,8 +5,8 @@
 use super::super::Host;
 use crate::bft_types::config::Change;
 use crate::members::{Observations, Metadata, plan, requests};
-use mareedb_ipc::wire::lasting::command::LEVEL;
-use mareedb_ipc::wire::lasting::members::MembersError;
+use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::members::MembersError;
 
 impl Host {
     /// Returns the highest format level supported by all members that have reported theirs.

@@ -14,7 +14,7 @@ use super::events::Event;
 use super::timer::Timer;
 use crate::partitions::leaders::Leaders;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
+use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};

@@ -3,7 +3,7 @@
 use crate::messages::tamperlock::ChainReport;
 use crate::tamperlock::{Group, Member, Tree, seals};
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
+use mareedb_ipc::wire::stable::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::tamperlock::{Agreement, ChainState, ChainStatus, ChainView, Healing, Mismatch, ReplicaChain};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

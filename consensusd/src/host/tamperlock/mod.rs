@@ -18,8 +18,8 @@ use crate::tamperlock::seals::SealAge;
 use crate::tamperlock::{Group, Member, Tree};
 use bytes::Bytes;
 use mareedb_ipc::wire::gateway::FromConsensus;
-use mareedb_ipc::wire::lasting::log::SnapshotMeta;
-use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Quarantine};
+use mareedb_ipc::wire::stable::log::SnapshotMeta;
+use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Quarantine};
 
 use chain_monitor::ChainMonitor;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, ChainView};

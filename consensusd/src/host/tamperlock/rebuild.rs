@@ -10,8 +10,8 @@ use crate::replica::{AcceptPolicy, SnapshotSources};
 use crate::tamperlock::snapshot_fetch::SnapshotFetch;
 use crate::tamperlock::{Group, healing};
 use mareedb_ipc::wire::GroupId;
-use mareedb_ipc::wire::lasting::log::SnapshotMeta;
-use mareedb_ipc::wire::lasting::tamperlock::{Quarantine, IntegrityStatus};
+use mareedb_ipc::wire::stable::log::SnapshotMeta;
+use mareedb_ipc::wire::stable::tamperlock::{Quarantine, IntegrityStatus};
 use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
 use mareedb_ipc::wire::tamperlock::Healing;
 use mareedb_ipc::world::wall_ms;
@@ -193,7 +193,7 @@ impl Host {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mareedb_ipc::wire::lasting::tamperlock::{QuarantineCause, RebuildOrder};
+    use mareedb_ipc::wire::stable::tamperlock::{QuarantineCause, RebuildOrder};
 
     #[test]
     fn repeated_failures_alert_an_operator_and_a_new_order_resets_them() {

@@ -6,7 +6,7 @@ use crate::host::Host;
 use crate::host::events::Event;
 use crate::tamperlock::seals::{self, Due};
 use crate::tamperlock::{Group, Member};
-use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, QuarantineCause};
+use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, QuarantineCause};
 use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, Mismatch, IntegrityChange};
 use mareedb_ipc::wire::{GroupId, NodeId};

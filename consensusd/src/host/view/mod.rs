@@ -11,8 +11,8 @@ use crate::replica::Replica;
 use crate::rpc::addresses::Addresses;
 use crate::rpc::peers::{EntryAges, Peers};
 use crate::rpc::round_trips::RoundTrips;
-use mareedb_ipc::wire::lasting::command::LEVEL;
-use mareedb_ipc::wire::lasting::hello::{NodeIdentity, Reason};
+use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::view::{ClusterView, GroupView, LocalReplica, MemberView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
 use std::collections::BTreeMap;
@@ -305,7 +305,7 @@ mod tests {
     use super::*;
     use Health::{Dead, Healthy, Stalled};
     use mareedb_ipc::wire::RandomId;
-    use mareedb_ipc::wire::lasting::hello::{PEER_PROTOCOL, PeerHello};
+    use mareedb_ipc::wire::stable::hello::{PEER_PROTOCOL, PeerHello};
 
     #[derive(Clone, Copy, PartialEq, Eq)]
     enum Health {

@@ -5,7 +5,7 @@ use super::{Sources, group, local};
 use crate::members::{PartitionRecord, Role, ReplicaAssignment, Metadata};
 use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::GroupId;
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::partition::PartitionView;
 use mareedb_ipc::wire::view::GroupView;
 

@@ -8,8 +8,8 @@ pub(super) mod partition;
 
 use super::{NodeInfo, InitialCluster, Member, PartitionRecord};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Op, Txn};
-use mareedb_ipc::wire::lasting::members::{AUDIT_RECORD_PREFIX, AuditRecord, POLICY_RECORD_KEY};
+use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, Txn};
+use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, POLICY_RECORD_KEY};
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, WireError, decode_first, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -36,7 +36,7 @@ pub struct ClusterRecord {
     /// Number of metadata changes so far. Every change compares this record, which ensures that it is based on the
     /// current metadata (MEM-3).
     pub changes: u64,
-    /// The format level of all groups' logs. See [`LEVEL`](mareedb_ipc::wire::lasting::command::LEVEL).
+    /// The format level of all groups' logs. See [`LEVEL`](mareedb_ipc::wire::stable::command::LEVEL).
     pub level: u32,
     /// The target format level. It equals `level` unless the level is being raised.
     pub next_level: u32,

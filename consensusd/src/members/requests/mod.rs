@@ -5,9 +5,9 @@ use super::plan::nodes_without_level_support;
 use super::voters::voter_count;
 use super::{Observations, NodeInfo, MemberRecord, NodeState, Metadata, Observation};
 use crate::messages::node_report::NodeReport;
-use mareedb_ipc::wire::lasting::command::LEVEL;
-use mareedb_ipc::wire::lasting::hello::PeerHello;
-use mareedb_ipc::wire::lasting::members::{MembersError, MembersErrorKind};
+use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::hello::PeerHello;
+use mareedb_ipc::wire::stable::members::{MembersError, MembersErrorKind};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use std::collections::BTreeSet;
 

@@ -13,9 +13,9 @@ use crate::rpc::clock_offsets::ClockEcho;
 use crate::rpc::frame::{Frame, LeaderReport, Request, Response, Route};
 use bytes::Bytes;
 use mareedb_ipc::testing::hex;
-use mareedb_ipc::wire::lasting::hello::Reason;
-use mareedb_ipc::wire::lasting::log::{SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::lasting::tamperlock::{
+use mareedb_ipc::wire::stable::hello::Reason;
+use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::tamperlock::{
     Difference, Head, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, SignedHead, IntegrityStatus,
 };
 use mareedb_ipc::wire::tamperlock::{Cosigned, Healing, Mismatch, Signer};
@@ -129,7 +129,7 @@ fn chain_reports() {
 #[test]
 fn reports_and_requests_about_partitions() {
     use crate::messages::partition_report::{PartitionReports, PartitionReport, ReportedReplica};
-    use mareedb_ipc::wire::lasting::partition::SplitRejection;
+    use mareedb_ipc::wire::stable::partition::SplitRejection;
     use mareedb_ipc::wire::partition::PartitionSettings;
 
     let report = PartitionReport {

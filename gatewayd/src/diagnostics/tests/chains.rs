@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::service::tamperlock::tests::{quarantine, healthy_chain};
-use mareedb_ipc::wire::lasting::tamperlock::{Difference, Quarantine, QuarantineCause, Rebuilt};
+use mareedb_ipc::wire::stable::tamperlock::{Difference, Quarantine, QuarantineCause, Rebuilt};
 use mareedb_ipc::wire::tamperlock::{Healing, Mismatch};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
 

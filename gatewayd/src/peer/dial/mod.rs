@@ -8,7 +8,7 @@ use crate::tls::Socket;
 use futures::stream::SplitSink;
 use futures::{SinkExt, StreamExt};
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::lasting::hello::PeerHello;
+use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::peer::{DownReason, PeerIn};
 use mareedb_tls::Certificate;
 use parking_lot::Mutex;

@@ -3,14 +3,14 @@
 
 use super::*;
 use mareedb_ipc::testing::hex;
-use mareedb_ipc::wire::lasting::command::{Cause, Election, Item};
-use mareedb_ipc::wire::lasting::forwarded::Query;
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
-use mareedb_ipc::wire::lasting::inquiry::{
+use mareedb_ipc::wire::stable::command::{Cause, Election, Item};
+use mareedb_ipc::wire::stable::forwarded::Query;
+use mareedb_ipc::wire::stable::hello::NodeIdentity;
+use mareedb_ipc::wire::stable::local_query::{
     BackupPoint, Change, ChangeKind, ChangesPage, ChangesQuery, Detail, Filter, LeaseStatus, ChangeTypeFilter, Position,
     LocalQueryKind, ReplicaStatus,
 };
-use mareedb_ipc::wire::lasting::members::{Job, JobKind, MembersAction, MembersError, MembersRequest, MembersErrorKind};
+use mareedb_ipc::wire::stable::members::{Job, JobKind, MembersAction, MembersError, MembersRequest, MembersErrorKind};
 use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainQuery, ReplicaChain};
 use mareedb_ipc::wire::{NodeId, RandomId, Revision};
 

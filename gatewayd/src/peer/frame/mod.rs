@@ -5,11 +5,11 @@ mod format;
 
 use bytes::{Buf, Bytes, BytesMut};
 use mareedb_config::{MESSAGE_EXTRA_BYTES, bounds};
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::lasting::forwarded::{ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::lasting::hello::PeerHello;
-use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQuery, LocalQueryError};
-use mareedb_ipc::wire::lasting::members::{MembersReply, MembersRequest};
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::stable::hello::PeerHello;
+use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQuery, LocalQueryError};
+use mareedb_ipc::wire::stable::members::{MembersReply, MembersRequest};
 use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::{Encoded, GroupId, decode, decode_record};
@@ -319,7 +319,7 @@ impl Decoder for Codec {
 mod tests {
     use super::*;
     use mareedb_ipc::wire::Revision;
-    use mareedb_ipc::wire::lasting::command::Item;
+    use mareedb_ipc::wire::stable::command::Item;
     use proptest::prelude::*;
 
     #[test]

@@ -5,8 +5,8 @@ use crate::router::session::Sessions;
 use crate::service::Services;
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::hello::NodeIdentity;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, RandomId};
 use mareedb_ipc::{Channel, Outbox, Role};
@@ -82,7 +82,7 @@ fn leader_without_a_quorum_is_not_reported_as_leader() {
         can_finalize: false,
         licence: String::new(),
         bft: None,
-        level: mareedb_ipc::wire::lasting::command::LEVEL,
+        level: mareedb_ipc::wire::stable::command::LEVEL,
         access: None,
         partition_settings: Default::default(),
         other_settings: Vec::new(),
@@ -138,7 +138,7 @@ fn fullest_ring_between_two_daemons_is_reported() {
 #[test]
 fn only_the_affected_node_reports_a_quarantine() {
     use crate::service::tamperlock::tests::{document, quarantine, healthy_chain};
-    use mareedb_ipc::wire::lasting::tamperlock::QuarantineCause;
+    use mareedb_ipc::wire::stable::tamperlock::QuarantineCause;
     use mareedb_ipc::wire::tamperlock::Healing;
     let mut chain = healthy_chain(FIRST_DATA_GROUP);
     let waits = Healing::NeedsOperator("it was rebuilt today".into());

@@ -7,7 +7,7 @@ use crate::router::errors::{consensus_error, no_leader};
 use crate::router::{AttemptError, RETRY_DELAY};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::gateway::AdminRequest;
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId};
 use std::collections::BTreeSet;

@@ -11,9 +11,9 @@ use http::uri::Authority;
 use mareedb_api::values::{AuthMode, JobKind, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::gateway::AdminRequest;
-use mareedb_ipc::wire::lasting::command::LEVEL;
-use mareedb_ipc::wire::lasting::members;
-use mareedb_ipc::wire::lasting::members::{
+use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::members;
+use mareedb_ipc::wire::stable::members::{
     Job, MembersAction, MembersError, MembersReply, MembersRequest, MembersErrorKind,
 };
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};

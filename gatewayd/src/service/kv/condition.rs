@@ -4,7 +4,7 @@ use super::Router;
 use crate::text::display_key;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget};
+use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget};
 
 /// A set of versions of a key.
 #[derive(Clone, Debug, PartialEq, Eq)]

@@ -4,9 +4,9 @@ use super::KvService;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
-use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult, Order};
-use mareedb_ipc::wire::lasting::expiry::{KeyLifetime, OnExpiry};
-use mareedb_ipc::wire::lasting::inquiry::Change;
+use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, Order};
+use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::local_query::Change;
 use std::fmt::Arguments;
 
 /// The expiry settings that a request specifies for a key.

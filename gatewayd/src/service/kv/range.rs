@@ -9,8 +9,8 @@ use bytes::Bytes;
 use mareedb_api::keys::{after_prefix, next_key};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult, Order};
-use mareedb_ipc::wire::lasting::forwarded::{Query, Sorted};
+use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, Order};
+use mareedb_ipc::wire::stable::forwarded::{Query, Sorted};
 use std::fmt::Arguments;
 use tokio::time::Instant;
 

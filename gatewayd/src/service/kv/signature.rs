@@ -3,8 +3,8 @@
 use super::KvService;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::lasting::command::{ClientSignature, Op, Txn};
-use mareedb_ipc::wire::lasting::expiry::KeyLifetime;
+use mareedb_ipc::wire::stable::command::{ClientSignature, Op, Txn};
+use mareedb_ipc::wire::stable::expiry::KeyLifetime;
 use mareedb_trust::signed_write::WriteSignature;
 
 /// The request fields that identify a write and its author. Either may be empty.

@@ -6,7 +6,7 @@ use super::{Identity, KvService, TXN_BOUND_BYTES_MAX, check_bounds};
 use crate::auth::Caller;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
-use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn};
+use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Move, Op, Order, Take, Txn};
 use prost::Message;
 use std::collections::BTreeMap;
 use tokio::time::Instant;
@@ -280,7 +280,7 @@ mod tests {
     use mareedb_config::Config;
     use mareedb_config::bounds::KEY_BYTES_MAX;
     use mareedb_ipc::wire::decode;
-    use mareedb_ipc::wire::lasting::command::Command;
+    use mareedb_ipc::wire::stable::command::Command;
     use std::pin::pin;
     use std::task::Poll;
 

@@ -3,8 +3,8 @@
 use super::{LeaseService, PROPOSAL_TIMEOUT, adopted};
 use crate::router::{PartitionRef, Router};
 use futures::future::join_all;
-use mareedb_ipc::wire::lasting::command::{Op, OpResult, WATCH_LEVEL};
-use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQuery, LocalQueryKind, ReplicaStatus};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQuery, LocalQueryKind, ReplicaStatus};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
 use mareedb_ipc::world::wall_ms;
 use std::collections::BTreeMap;

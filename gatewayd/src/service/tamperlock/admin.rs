@@ -6,7 +6,7 @@ use crate::service::cluster::no_member;
 use crate::view::is_quarantined;
 use futures::{StreamExt, TryStreamExt, stream};
 use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::lasting::tamperlock::{OperatorOrder, RebuildOrder};
+use mareedb_ipc::wire::stable::tamperlock::{OperatorOrder, RebuildOrder};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainView};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId};

@@ -2,7 +2,7 @@
 
 use crate::view::node_name;
 use mareedb_api::v1;
-use mareedb_ipc::wire::lasting::tamperlock::{Head, SignedHead};
+use mareedb_ipc::wire::stable::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::tamperlock::Cosigned;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId};

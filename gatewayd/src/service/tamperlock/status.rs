@@ -9,7 +9,7 @@ use crate::view::node_name;
 use bytes::Bytes;
 use mareedb_api::values::{DifferenceKind, GroupKind};
 use mareedb_api::{ApiError, SCHEMA_VERSION, v1, values};
-use mareedb_ipc::wire::lasting::tamperlock::{
+use mareedb_ipc::wire::stable::tamperlock::{
     Difference, Hash, Quarantine, QuarantineCause, Rebuilt, SealMark, SignedHead,
 };
 use mareedb_ipc::wire::tamperlock::{Agreement, ChainView, Healing, ReplicaChain};

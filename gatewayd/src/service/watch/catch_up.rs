@@ -6,7 +6,7 @@ use super::{MESSAGE_BYTES_TARGET, RANGES_BYTES_MAX, RANGES_MAX, WatchService};
 use crate::router::about_to_stop;
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::inquiry::{ChangesPage, ChangesQuery, Detail, Filter, Position};
+use mareedb_ipc::wire::stable::local_query::{ChangesPage, ChangesQuery, Detail, Filter, Position};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;

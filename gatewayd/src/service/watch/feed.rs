@@ -14,8 +14,8 @@ use bytes::Bytes;
 use mareedb_api::ApiError;
 use mareedb_api::keys::next_key;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::forwarded::ReadError;
-use mareedb_ipc::wire::lasting::inquiry::{
+use mareedb_ipc::wire::stable::forwarded::ReadError;
+use mareedb_ipc::wire::stable::local_query::{
     Change, ChangesPage, ChangesQuery, Detail, Filter, LocalQueryError, Position,
 };
 use parking_lot::Mutex;

@@ -2,7 +2,7 @@
 
 use super::WatchService;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::lasting::inquiry::Filter;
+use mareedb_ipc::wire::stable::local_query::Filter;
 use std::sync::Arc;
 
 /// The memory overhead of a range in the filter and the index, excluding its bounds.

@@ -25,7 +25,7 @@ use feed::{Feeds, STALE_AFTER};
 use limits::Reservation;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::inquiry::{Change, ChangesQuery, Detail, Filter, ChangeTypeFilter, Position};
+use mareedb_ipc::wire::stable::local_query::{Change, ChangesQuery, Detail, Filter, ChangeTypeFilter, Position};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -9,8 +9,8 @@ use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError};
-use mareedb_ipc::wire::lasting::inquiry::{
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadError};
+use mareedb_ipc::wire::stable::local_query::{
     LocalQueryResponse, Change, ChangesPage, ChangesQuery, LocalQuery, LocalQueryError, Position, LocalQueryKind,
 };
 use std::time::Duration;
@@ -212,7 +212,7 @@ impl WatchService {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mareedb_ipc::wire::lasting::inquiry::ChangeKind;
+    use mareedb_ipc::wire::stable::local_query::ChangeKind;
 
     fn page(revision: u64, key: &'static str, upto: Position) -> ChangesPage {
         let change = Change {

@@ -5,8 +5,8 @@
 
 use super::WatchService;
 use futures::future::join_all;
-use mareedb_ipc::wire::lasting::forwarded::ReadError;
-use mareedb_ipc::wire::lasting::inquiry::{
+use mareedb_ipc::wire::stable::forwarded::ReadError;
+use mareedb_ipc::wire::stable::local_query::{
     LocalQueryResponse, ChangesQuery, Detail, Filter, LocalQuery, LocalQueryError, Position, LocalQueryKind,
 };
 use mareedb_ipc::wire::{GroupId, NodeId, Revision};

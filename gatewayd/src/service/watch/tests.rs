@@ -6,7 +6,7 @@ use crate::router::Authorized;
 use bytes::Bytes;
 use mareedb_api::ErrorCode;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, Filter, ChangeTypeFilter, Position};
+use mareedb_ipc::wire::stable::local_query::{Change, ChangeKind, Filter, ChangeTypeFilter, Position};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -5,7 +5,7 @@ use super::index::RangeIndex;
 use crate::router::Authorized;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::inquiry::{Change, Filter, Position};
+use mareedb_ipc::wire::stable::local_query::{Change, Filter, Position};
 use std::collections::{HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;

@@ -3,7 +3,7 @@
 use super::batch::{Change, Checkpoint, Decoded, GroupCheckpoint, LogBatch, Record};
 use bytes::Bytes;
 use mareedb_ipc::testing::hex;
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, RandomId, ReplicaId, Vote, decode, encode};
 
 const GROUP: GroupId = GroupId(1);

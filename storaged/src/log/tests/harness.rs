@@ -6,7 +6,7 @@ use super::super::{FileWork, Log, Plan, Write};
 use super::model::{Input, body};
 use super::{GROUPS, open};
 use crate::io::{Disk, SimDisk};
-use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, RandomId, ReplicaId};
 use std::collections::{BTreeMap, VecDeque};
 

@@ -5,7 +5,7 @@ use crate::log::batch::{self, Change};
 use crate::log::failpoint::{Failpoint, plant};
 use crate::log::index::Index;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, NodeRecord};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, NodeRecord};
 use mareedb_ipc::wire::{RandomId, ReplicaId};
 use std::panic::{AssertUnwindSafe, catch_unwind};
 

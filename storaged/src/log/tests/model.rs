@@ -3,7 +3,7 @@
 use super::super::batch::Change;
 use super::super::index::{self, Index};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::EntryBody;
+use mareedb_ipc::wire::stable::log::EntryBody;
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId, Vote};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -70,7 +70,7 @@ impl Input {
     pub(super) fn describe(&self) -> String {
         match self {
             Input::Operation(id, Change::Append { group, entries }) => {
-                let at = |entry: Option<&mareedb_ipc::wire::lasting::log::LogEntry>| {
+                let at = |entry: Option<&mareedb_ipc::wire::stable::log::LogEntry>| {
                     entry.map_or_else(String::new, |entry| entry.position.to_string())
                 };
                 format!("[{}] append {}..={} to {group}", id.position, at(entries.first()), at(entries.last()))

@@ -5,7 +5,7 @@ use super::model::Input;
 use super::{GROUPS, SEGMENT};
 use crate::log::batch::Change;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::NodeRecord;
+use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, ReplicaId, Vote};
 
 impl Harness {

@@ -16,7 +16,7 @@ use crate::log::{Log, Write};
 use crate::state::Store;
 use latencies::Latencies;
 use mareedb_config::Config;
-use mareedb_ipc::wire::lasting::log::LogEntry;
+use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint, now};

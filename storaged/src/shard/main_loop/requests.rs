@@ -6,7 +6,7 @@ use crate::log::batch::{Change, Record};
 use crate::shard::threads::{ApplyJob, MaintenanceJob, ReadJob, Request};
 use crate::shard::writer::BatchWriter;
 use flume::Sender;
-use mareedb_ipc::wire::lasting::log::SnapshotMeta;
+use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 

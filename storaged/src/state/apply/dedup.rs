@@ -13,7 +13,7 @@ use crate::state::records::{self, IdempotencyRecord, NEVER, Session, StateRecord
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_config::bounds::IDEMPOTENCY_KEY_BYTES_MAX;
-use mareedb_ipc::wire::lasting::command::{IdempotencyKey, MONOTONIC_LEVEL, Outcome, SessionRef, Txn};
+use mareedb_ipc::wire::stable::command::{IdempotencyKey, MONOTONIC_LEVEL, Outcome, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use mareedb_trust::hash::sha256;

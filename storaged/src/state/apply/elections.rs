@@ -5,7 +5,7 @@ use super::batch::Batch;
 use crate::state::error::StoreError;
 use crate::state::tree::{Pin, after_prefix};
 use crate::state::{keys, records};
-use mareedb_ipc::wire::lasting::command::{Cause, Election};
+use mareedb_ipc::wire::stable::command::{Cause, Election};
 use mareedb_ipc::wire::{NodeId, Revision};
 use std::ops::Bound;
 

@@ -14,8 +14,8 @@ use crate::state::keys::{self, Due};
 use crate::state::records::{self, Lease, NEVER, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{Item, OpResult, Outcome, PARTITION_LEVEL, WATCH_LEVEL};
-use mareedb_ipc::wire::lasting::expiry::{Expiry, KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
 use std::ops::Bound;
 
 /// Grace period added to every TTL, for clients that count from the response rather than from their request.

@@ -25,11 +25,11 @@ use super::records::{StateRecord, retention};
 use batch::Batch;
 use bytes::Bytes;
 use mareedb_config::bounds::TTL_MS_MAX;
-use mareedb_ipc::wire::lasting::command::{
+use mareedb_ipc::wire::stable::command::{
     Command, IdempotencyKey, LEVEL, Outcome, PARTITION_LEVEL, Rules, Stamp, WATCH_LEVEL, is_from_newer_version, unstamp,
 };
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
-use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, SealMark};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, SealMark};
 use mareedb_ipc::wire::{Revision, encode};
 use mareedb_ipc::world::{Failpoint, failpoint, wall_ms};
 use mareedb_trust::leaf::Kind;

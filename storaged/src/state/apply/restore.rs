@@ -14,8 +14,8 @@ use crate::state::keys;
 use crate::state::records::{self, Restore, Version};
 use mareedb_config::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::command::{Item, OpResult, Outcome, PARTITION_LEVEL};
-use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
+use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL};
+use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use std::collections::BTreeSet;
 
 /// Margin by which new revisions start ahead of the clocks of both the old and the new cluster, since either may be

@@ -13,7 +13,7 @@ use crate::state::records::{Retained, StateRecord, VersionRef};
 use bytes::Bytes;
 use mareedb_config::bounds::TTL_MS_MAX;
 use mareedb_ipc::wire::encode;
-use mareedb_ipc::wire::lasting::command::OpResult;
+use mareedb_ipc::wire::stable::command::OpResult;
 
 /// Maximum number of retained prefixes per group.
 const PREFIXES_MAX: usize = 16;

@@ -10,8 +10,8 @@ use crate::state::keys::{self, Due};
 use crate::state::records::{Partitioning, Splitting, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::log::{KeyRange, SnapshotMeta};
-use mareedb_ipc::wire::lasting::partition::{BOUNDARY_BYTES_MAX, Split, SplitRejection};
+use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
+use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split, SplitRejection};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::ops::Bound;
 

@@ -10,9 +10,9 @@ use crate::state::records::{self, Version, VersionRef};
 use crate::state::values::large_bytes;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
-use mareedb_ipc::wire::lasting::expiry::Expiry;
-use mareedb_ipc::wire::lasting::inquiry::ChangeKind;
+use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
+use mareedb_ipc::wire::stable::expiry::Expiry;
+use mareedb_ipc::wire::stable::local_query::ChangeKind;
 use std::collections::BTreeSet;
 
 /// Maximum number of keys that one entry deletes or expires without naming them individually.

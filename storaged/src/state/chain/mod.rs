@@ -17,7 +17,7 @@ use super::keys;
 use super::tree::{Change, Changes, Pin, after_prefix};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::tamperlock::{Head, SealMark};
+use mareedb_ipc::wire::stable::tamperlock::{Head, SealMark};
 use mareedb_trust::leaf::LEAF_BYTES;
 use mareedb_trust::merkle::Frontier;
 use mareedb_trust::tiles::{HEIGHT, WIDTH};

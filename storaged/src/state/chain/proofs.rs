@@ -6,7 +6,7 @@ use crate::state::keys;
 use crate::state::tree::Pin;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::tamperlock::Head;
+use mareedb_ipc::wire::stable::tamperlock::Head;
 use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, Inclusion};
 use mareedb_trust::Hash;
 use mareedb_trust::hash::leaf_hash;

@@ -14,9 +14,9 @@ use crate::state::records::change_list::{ListedChange, RetainedChange, decode_ch
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::command::Item;
-use mareedb_ipc::wire::lasting::forwarded::ReadError;
-use mareedb_ipc::wire::lasting::inquiry::{Change, ChangeKind, ChangesPage, ChangesQuery, Detail, Position};
+use mareedb_ipc::wire::stable::command::Item;
+use mareedb_ipc::wire::stable::forwarded::ReadError;
+use mareedb_ipc::wire::stable::local_query::{Change, ChangeKind, ChangesPage, ChangesQuery, Detail, Position};
 use std::ops::{Bound, ControlFlow};
 
 /// Number of scanned changes, matching or not, after which a page stops at the end of the current revision. The scan

@@ -2,7 +2,7 @@
 
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::lasting::command::Order;
+use mareedb_ipc::wire::stable::command::Order;
 use std::collections::BinaryHeap;
 
 /// Collects the first `limit` keys in sort order. Keys must be added in key order.

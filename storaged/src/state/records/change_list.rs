@@ -2,7 +2,7 @@
 
 use crate::state::error::StoreError;
 use crate::state::{keys, tree};
-use mareedb_ipc::wire::lasting::inquiry::ChangeKind;
+use mareedb_ipc::wire::stable::local_query::ChangeKind;
 use mareedb_ipc::wire::{Revision, decode_first, encode_into};
 
 /// Size at which a new `c` pair is started. Tests use a low value to produce several pairs.

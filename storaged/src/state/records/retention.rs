@@ -69,7 +69,7 @@ fn advance_one(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use mareedb_ipc::wire::lasting::command::Rules;
+    use mareedb_ipc::wire::stable::command::Rules;
 
     /// For any timing of entries, the whole retention period is readable, and at most an eighth more is retained.
     #[test]

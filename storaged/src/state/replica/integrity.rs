@@ -1,7 +1,7 @@
 //! Holds a replica's integrity status in memory, including whether it is quarantined (TL-4).
 
 use crate::state::error::StoreError;
-use mareedb_ipc::wire::lasting::tamperlock::IntegrityStatus;
+use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -27,7 +27,7 @@ use compaction::cleanup::Cleanup;
 use compaction::old_versions::GcProgress;
 use compaction::retained_prefixes;
 use integrity::SharedIntegrity;
-use mareedb_ipc::wire::lasting::log::{KeyRange, LogEntry, SnapshotMeta};
+use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::tamperlock::ChainState;
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId, Revision};
 use parking_lot::{Mutex, MutexGuard, RwLock};

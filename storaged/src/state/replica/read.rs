@@ -6,7 +6,7 @@ use crate::state::error::StoreError;
 use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
 use crate::state::read::query::{self, ReadPoint, Limits, View};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::world::{Failpoint, failpoint};
 
 /// Maximum size of a range response, regardless of the requested limit.

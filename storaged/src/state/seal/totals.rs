@@ -4,7 +4,7 @@
 use crate::state::chain::TilesCheck;
 use crate::state::engine;
 use crate::state::records::{self, StateRecord, VersionRef, digest};
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::log::KeyRange;
 
 /// Totals over the pairs of a state, which must match its state record.
 #[derive(Clone, Default)]

@@ -5,7 +5,7 @@
 use super::Store;
 use crate::io::free_bytes;
 use crate::state::replica::compaction::Pressure;
-use mareedb_ipc::wire::lasting::command::WATCH_LEVEL;
+use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use std::sync::atomic::Ordering;
 
 /// Space for a log segment, a flush, and the bytes that flushes leave free.

@@ -4,7 +4,7 @@ use super::Store;
 use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::seal::Sealed;
-use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, IntegrityStatus};
+use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, IntegrityStatus};
 use std::sync::atomic::Ordering;
 
 /// Maximum number of replicas scrubbed per round. If there are more, they are visited round-robin.

@@ -5,8 +5,8 @@ use crate::state::error::StoreError;
 use crate::state::manifest::ListedReplica;
 use crate::state::replica::Replica;
 use crate::state::tree::Tree;
-use mareedb_ipc::wire::lasting::log::KeyRange;
-use mareedb_ipc::wire::lasting::tamperlock::IntegrityStatus;
+use mareedb_ipc::wire::stable::log::KeyRange;
+use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
 use mareedb_ipc::wire::{GroupId, ReplicaId};
 use std::sync::Arc;
 

@@ -10,9 +10,9 @@ use crate::state::records::{self, Lease};
 use crate::state::replica::{Replica, check_length};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{PARTITION_LEVEL, WATCH_LEVEL};
-use mareedb_ipc::wire::lasting::forwarded::ReadError;
-use mareedb_ipc::wire::lasting::inquiry::{LocalQueryResponse, LocalQuery, LocalQueryError, LeaseStatus, LocalQueryKind, ReplicaStatus};
+use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::forwarded::ReadError;
+use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQuery, LocalQueryError, LeaseStatus, LocalQueryKind, ReplicaStatus};
 use std::ops::Bound;
 
 /// Maximum size of a response with more than one item.

@@ -9,7 +9,7 @@ use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::replica::integrity::VERSION;
 use mareedb_ipc::wire::GroupId;
-use mareedb_ipc::wire::lasting::tamperlock::{OperatorOrder, Quarantine, QuarantineCause, IntegrityStatus};
+use mareedb_ipc::wire::stable::tamperlock::{OperatorOrder, Quarantine, QuarantineCause, IntegrityStatus};
 use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, ChainStatus, IntegrityChange};
 use mareedb_ipc::world::wall_ms;
 use std::sync::atomic::Ordering;

@@ -5,7 +5,7 @@ use super::Store;
 use crate::state::error::StoreError;
 use crate::state::records::{self, StateRecord, Version, digest};
 use mareedb_ipc::wire::GroupId;
-use mareedb_ipc::wire::lasting::command::Rules;
+use mareedb_ipc::wire::stable::command::Rules;
 use std::ops::Bound;
 
 impl Store {

@@ -2,8 +2,8 @@
 
 use super::*;
 use crate::state::keys;
-use mareedb_ipc::wire::lasting::command::{ClientSignature, MONOTONIC_LEVEL};
-use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
+use mareedb_ipc::wire::stable::command::{ClientSignature, MONOTONIC_LEVEL};
+use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Head};
 
 /// Creates a store that has applied a block, which puts its group in BFT mode.
 fn store_with_block(dir: &TempDir) -> Store {

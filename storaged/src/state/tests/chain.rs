@@ -1,7 +1,7 @@
 //! Tests that chains and seals are identical on all replicas, and that proofs verify even after pruning.
 
 use super::*;
-use mareedb_ipc::wire::lasting::tamperlock::{CHAIN_LEVEL, Head};
+use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Head};
 use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery};
 use mareedb_trust::hash::{EMPTY, leaf_hash};
 use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf, Write, writes_root};

@@ -8,7 +8,7 @@ use crate::state::records::chunk::chunk;
 use crate::state::replica::Replica;
 use crate::state::tree::Tree;
 use lsm_tree::Cache;
-use mareedb_ipc::wire::lasting::tamperlock::IntegrityStatus;
+use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
 use std::io;
 use std::ops::Bound;
 use std::path::PathBuf;

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::state::apply::elections::ELECTIONS_MAX;
-use mareedb_ipc::wire::lasting::command::Cause;
+use mareedb_ipc::wire::stable::command::Cause;
 
 fn lead(term: u64, index: u64) -> LogEntry {
     let command = Command::Lead { node: NodeId(term % 3), cause: Cause::HandOver(NodeId(9)), rules: Rules::default() };

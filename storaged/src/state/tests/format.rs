@@ -8,9 +8,9 @@ use crate::state::records::{
 };
 use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::encode;
-use mareedb_ipc::wire::lasting::command::{Cause, LEVEL, WATCH_LEVEL};
-use mareedb_ipc::wire::lasting::expiry::{Expiry, KeyLifetime};
-use mareedb_ipc::wire::lasting::tamperlock::SealMark;
+use mareedb_ipc::wire::stable::command::{Cause, LEVEL, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime};
+use mareedb_ipc::wire::stable::tamperlock::SealMark;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use std::fmt::Debug;

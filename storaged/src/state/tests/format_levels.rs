@@ -5,7 +5,7 @@ use super::*;
 use crate::exit::ExitReason;
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::wire::encode;
-use mareedb_ipc::wire::lasting::command::LEVEL;
+use mareedb_ipc::wire::stable::command::LEVEL;
 
 fn raise(index: u64, level: u32) -> LogEntry {
     entry(index, index + 1, &Command::Raise { level })

@@ -3,12 +3,12 @@
 
 use super::*;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{
+use mareedb_ipc::wire::stable::command::{
     Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Op, OpResult, Outcome, Rules, SessionRef, Stamp, Txn,
     encode_command,
 };
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry, SnapshotChunk, SnapshotMeta};
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
 use proptest::prelude::*;
 use std::collections::BTreeMap;

@@ -4,7 +4,7 @@ use super::chain::{head, log, seal};
 use super::*;
 use crate::state::engine::corruption;
 use crate::state::store::tree_dir;
-use mareedb_ipc::wire::lasting::tamperlock::{OperatorOrder, QuarantineCause};
+use mareedb_ipc::wire::stable::tamperlock::{OperatorOrder, QuarantineCause};
 use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainStatus, IntegrityChange};
 use std::path::PathBuf;
 

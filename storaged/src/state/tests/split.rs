@@ -3,12 +3,12 @@
 
 use crate::state::{Store, StoreOptions};
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{
+use mareedb_ipc::wire::stable::command::{
     Command, IdempotencyKey, LEVEL, Op, Outcome, Rules, SessionRef, Stamp, encode_command,
 };
-use mareedb_ipc::wire::lasting::forwarded::{Query, ReadError, ReadRequest};
-use mareedb_ipc::wire::lasting::log::{EntryBody, KeyRange, LogEntry};
-use mareedb_ipc::wire::lasting::partition::Split;
+use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest};
+use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
+use mareedb_ipc::wire::stable::partition::Split;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
 use std::path::Path;
 

@@ -2,7 +2,7 @@
 //!
 //! Invariant: it retries writes only with the same idempotency key, and returns [`Failure::NoEffect`] only if no attempt can have an effect.
 
-mod cut;
+mod truncated;
 mod grpc;
 mod rest;
 
@@ -294,7 +294,7 @@ impl Client {
     /// Starts a put on the home node and aborts the upload.
     pub async fn put_truncated(&mut self, key: &str, value: &str) {
         let home = self.targets[self.home];
-        cut::put(home, key, value, &mut self.random).await;
+        truncated::put(home, key, value, &mut self.random).await;
     }
 
     fn connect_to(&mut self, node: usize) {

@@ -2,7 +2,7 @@
 //! cluster must serve requests without that member.
 
 use super::ActiveFault;
-use crate::judge::Finding;
+use crate::checks::Finding;
 use mareedb_testbed::cluster::{Addresses, Cluster, DAEMONS, Node, Options};
 use mareedb_testbed::net::Segment;
 use nix::sys::signal::Signal;

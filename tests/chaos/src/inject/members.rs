@@ -4,7 +4,7 @@
 use super::ActiveFault;
 use super::data::empty;
 use crate::cluster::{Spare, TestCluster};
-use crate::judge::Finding;
+use crate::checks::Finding;
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::cluster::Node;

@@ -9,7 +9,7 @@ mod memory;
 mod net;
 mod partitions;
 mod process;
-mod raising;
+mod upgrade;
 mod requested;
 mod ring;
 mod tampering;
@@ -60,7 +60,7 @@ fn resolve(cluster: &TestCluster, selector: NodeSelector) -> usize {
 
 /// Returns whether this machine and this executable support the fault.
 pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
-    if cluster.is_bft && !crate::liars::supports(injection.fault) {
+    if cluster.is_bft && !crate::byzantine::supports(injection.fault) {
         return false;
     }
     // This fault expects every node to have a replica of its key.
@@ -74,7 +74,7 @@ pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
         Requirement::Disk => cluster.disk(0).is_some(),
         Requirement::ControlGroups => memory::is_available(),
         Requirement::InjectableFaults => cluster.injects_faults,
-        Requirement::FirstRelease => raising::released().is_some(),
+        Requirement::FirstRelease => upgrade::released().is_some(),
     }
 }
 

@@ -8,7 +8,7 @@
 //! that was acknowledged before the read started, and `max_staleness_ms` moves that cutoff back by the given time
 //! (LIN-4). No read may reflect a transfer that failed or that started after the read ended.
 
-use super::sweep::Sums;
+use super::sums::Sums;
 use crate::{Response, Call, History, Object, Operation, Outcome, Report};
 use std::collections::{BTreeMap, HashMap};
 

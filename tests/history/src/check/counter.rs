@@ -8,7 +8,7 @@
 //!
 //! The checker can miss a failed increment that was applied anyway, if other increments have an unknown outcome.
 
-use super::sweep::Sums;
+use super::sums::Sums;
 use crate::{Response, Call, History, Object, Operation, Outcome, Report};
 
 /// The name of this checker.

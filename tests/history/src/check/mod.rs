@@ -13,7 +13,7 @@ pub mod revisions;
 pub mod set;
 
 mod source;
-mod sweep;
+mod sums;
 
 use crate::{History, Report, Verdict};
 

@@ -3,7 +3,7 @@
 
 use mareedb_history::check::{self, Options};
 use mareedb_history::generate::{Anomaly, Generator, Kind, Plan};
-use mareedb_history::{History, Outcome, Verdict, json, pieces};
+use mareedb_history::{History, Outcome, Verdict, json, chunks};
 
 fn plan(seed: u64) -> Plan {
     Plan { unknown_per_mille: 60, ..Plan::new(seed, 4000) }
@@ -118,7 +118,7 @@ fn chunked_check_gives_the_same_results() {
         std::fs::write(&path, &bytes).expect("write failed");
         let options = Options::default();
         let whole = check::all(&History::new(operations).expect("the history should be valid"), &options);
-        let chunked = pieces::check(&path, 5, &options).expect("the history should be valid");
+        let chunked = chunks::check(&path, 5, &options).expect("the history should be valid");
         for (one, other) in whole.iter().zip(&chunked) {
             assert_eq!(one.checker, other.checker);
             assert_eq!(one.objects, other.objects, "{}", one.checker);

@@ -8,8 +8,8 @@ use mareedb_consensusd::bft_types::messages::Message;
 use mareedb_consensusd::bft_types::vote::{Slot, Vote};
 use mareedb_consensusd::rpc::frame::Frame;
 use mareedb_ipc::wire::bft::BftView;
-use mareedb_ipc::wire::lasting::bft::Abstention;
-use mareedb_ipc::wire::lasting::tamperlock::Hash;
+use mareedb_ipc::wire::stable::bft::Abstention;
+use mareedb_ipc::wire::stable::tamperlock::Hash;
 use mareedb_ipc::wire::{NodeId, decode_record};
 use std::collections::{BTreeMap, BTreeSet};
 

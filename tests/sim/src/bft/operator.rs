@@ -4,7 +4,7 @@ use crate::cluster::Cluster;
 use crate::gateway;
 use mareedb_history::Random;
 use mareedb_ipc::wire::gateway::ToConsensus;
-use mareedb_ipc::wire::lasting::members::{MembersAction, MembersRequest};
+use mareedb_ipc::wire::stable::members::{MembersAction, MembersRequest};
 use mareedb_ipc::world::Timer;
 use std::rc::Rc;
 use std::time::Duration;

@@ -6,7 +6,7 @@ use super::routes::range;
 use super::{Client, EPOCH};
 use bytes::Bytes;
 use mareedb_history::{Response, Call, Consistency, Outcome};
-use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Item, Op, OpResult, Txn, TxnResult};
+use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Item, Op, OpResult, Txn, TxnResult};
 use std::collections::BTreeMap;
 
 /// Name of the bank in the history.

@@ -5,7 +5,7 @@ use super::{PROBE_SUFFIX, COUNTER, Client, Clients, FINAL_READER, ONCE, STRAY, g
 use crate::cluster::Cluster;
 use mareedb_consensusd::bft::byzantine::FORGED_KEY;
 use mareedb_history::{Response, Call, Consistency, Object, Outcome};
-use mareedb_ipc::wire::lasting::command::Item;
+use mareedb_ipc::wire::stable::command::Item;
 use std::collections::BTreeSet;
 use std::rc::Rc;
 

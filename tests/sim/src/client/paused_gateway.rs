@@ -7,7 +7,7 @@ use super::{Client, EPOCH, txn_of};
 use mareedb_history::{Call, Outcome};
 
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus, Deadline};
-use mareedb_ipc::wire::lasting::command::{Command, encode_command};
+use mareedb_ipc::wire::stable::command::{Command, encode_command};
 use mareedb_ipc::world::Timer;
 use std::time::Duration;
 

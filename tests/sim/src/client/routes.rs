@@ -5,9 +5,9 @@
 
 use super::Client;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{Command, Item, encode_command};
-use mareedb_ipc::wire::lasting::forwarded::Query;
-use mareedb_ipc::wire::lasting::log::KeyRange;
+use mareedb_ipc::wire::stable::command::{Command, Item, encode_command};
+use mareedb_ipc::wire::stable::forwarded::Query;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, Revision};
 use std::collections::BTreeMap;
 

@@ -1,7 +1,7 @@
 //! A session that clients share, as the requests of a gateway do (`gatewayd/src/router/session.rs`). The low-water mark
 //! never passes an outstanding request.
 
-use mareedb_ipc::wire::lasting::command::SessionRef;
+use mareedb_ipc::wire::stable::command::SessionRef;
 use mareedb_ipc::wire::{NodeId, RandomId};
 use std::cell::RefCell;
 use std::collections::BTreeSet;

@@ -3,7 +3,7 @@
 use super::request::WriteResult;
 use bytes::Bytes;
 use mareedb_history::{Response, Call, Outcome};
-use mareedb_ipc::wire::lasting::command::{Compare, CompareOp, CompareTarget, Op, OpResult, Txn};
+use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, OpResult, Txn};
 
 /// Builds the transaction for a single-key write.
 pub(super) fn txn_of(call: &Call) -> Txn {

@@ -3,9 +3,9 @@
 use super::*;
 use crate::support::peer::{Peer, non_member};
 use mareedb_gatewayd::peer::frame::{Call, Reply};
-use mareedb_ipc::wire::lasting::command::{Cause, Command, Rules, encode_command};
-use mareedb_ipc::wire::lasting::forwarded::ConsensusError;
-use mareedb_ipc::wire::lasting::hello::NodeIdentity;
+use mareedb_ipc::wire::stable::command::{Cause, Command, Rules, encode_command};
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
+use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId};
 use tokio::net::TcpStream;
 

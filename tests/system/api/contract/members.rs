@@ -2,7 +2,7 @@
 //! membership must stay unchanged.
 
 use super::*;
-use crate::support::description::ApiSpec;
+use crate::support::api_spec::ApiSpec;
 use mareedb_api::v1::cluster_client::ClusterClient;
 use mareedb_api::v1::{AddNodeRequest, CancelJobRequest, DrainNodeRequest, FinalizeRequest, RemoveNodeRequest};
 use std::time::Instant;

@@ -2,7 +2,7 @@
 //! input is rejected.
 
 use super::*;
-use crate::support::description::ApiSpec;
+use crate::support::api_spec::ApiSpec;
 use crate::support::healthy_three;
 use mareedb_api::v1::trust_client::TrustClient;
 use mareedb_api::{ApiError, ErrorCode, v1};

@@ -11,7 +11,7 @@ use crate::state::error::StoreError;
 use crate::state::keys;
 use crate::state::records::{Version, VersionRef};
 use mareedb_config::bounds;
-use mareedb_ipc::wire::lasting::command::{
+use mareedb_ipc::wire::stable::command::{
     Compare, CompareOp, CompareTarget, Item, Op, OpResult, Outcome, Txn, TxnResult, WATCH_LEVEL,
 };
 use mareedb_ipc::world::{Failpoint, failpoint};

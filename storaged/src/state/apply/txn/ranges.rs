@@ -11,8 +11,8 @@ use crate::state::read::sorted::TopKeys;
 use crate::state::records::{Version, VersionRef};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::wire::lasting::command::{Item, Op, OpResult, Order, Take};
-use mareedb_ipc::wire::lasting::expiry::OnExpiry;
+use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, Order, Take};
+use mareedb_ipc::wire::stable::expiry::OnExpiry;
 use std::collections::BTreeSet;
 use std::ops::Bound;
 

@@ -7,8 +7,8 @@
 
 use crate::state::keys::KEY_BYTES_MAX;
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN, USER_BYTES_MAX, VALUE_BYTES_MAX};
-use mareedb_ipc::wire::lasting::command::{CompareTarget, Op, Txn};
-use mareedb_ipc::wire::lasting::expiry::{KeyLifetime, OnExpiry};
+use mareedb_ipc::wire::stable::command::{CompareTarget, Op, Txn};
+use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use std::collections::BTreeSet;
 
 /// Maximum total size of a transaction's keys and values.

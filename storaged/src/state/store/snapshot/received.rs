@@ -3,7 +3,7 @@
 use crate::state::error::StoreError;
 use crate::state::store::Store;
 use mareedb_ipc::wire::GroupId;
-use mareedb_ipc::wire::lasting::log::SnapshotMeta;
+use mareedb_ipc::wire::stable::log::SnapshotMeta;
 
 impl Store {
     /// Returns whether a replica's tree is a received snapshot that its log may not have recorded yet.

@@ -1,8 +1,8 @@
 //! Tests that a backup captures a single point in time, and that a restore reproduces it completely.
 
 use super::*;
-use mareedb_ipc::wire::lasting::inquiry::BackupPoint;
-use mareedb_ipc::wire::lasting::restore::{Record, RestoreStep};
+use mareedb_ipc::wire::stable::local_query::BackupPoint;
+use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 
 /// A backup page, with the cursor that fetches it.
 type Page = (Bytes, Vec<Record>);
@@ -208,7 +208,7 @@ fn invalid_restore_step_changes_nothing() {
 /// Creates a group at format level 4 with an abandoned restore. The restored key `timed` has since expired.
 fn abandoned() -> Harness {
     let mut harness = Harness::new();
-    harness.raise(mareedb_ipc::wire::lasting::command::PARTITION_LEVEL);
+    harness.raise(mareedb_ipc::wire::stable::command::PARTITION_LEVEL);
     let expiring = |key, lease| Item { expiry: Some(Box::new(Expiry { lease, ..Expiry::default() })), ..item(key) };
     let outcome = mareedb_ipc::wire::encode(&harness.run_unmodelled(0, None, Op::ExpireDue)).into();
     let mut records = vec![

@@ -1,13 +1,13 @@
 //! Tests the change queries behind watches. They return each change once and in order, or report that it was compacted.
 
 use super::*;
-use mareedb_ipc::wire::lasting::inquiry::{ChangesPage, ChangesQuery, Detail, ChangeTypeFilter, Position};
+use mareedb_ipc::wire::stable::local_query::{ChangesPage, ChangesQuery, Detail, ChangeTypeFilter, Position};
 
 pub(super) fn query(after: Revision, ranges: Vec<(Bytes, Bytes)>, only: Option<ChangeTypeFilter>) -> ChangesQuery {
     ChangesQuery {
         after: Position::after(after),
         until: Revision(u64::MAX),
-        filter: mareedb_ipc::wire::lasting::inquiry::Filter::new(ranges, only),
+        filter: mareedb_ipc::wire::stable::local_query::Filter::new(ranges, only),
         detail: Detail::Index,
         target_bytes: u32::MAX,
     }

@@ -2,8 +2,8 @@
 
 use super::reference::KEYS_PER_ENTRY_MAX;
 use super::*;
-use mareedb_ipc::wire::lasting::command::PARTITION_LEVEL;
-use mareedb_ipc::wire::lasting::inquiry::LeaseStatus;
+use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
+use mareedb_ipc::wire::stable::local_query::LeaseStatus;
 
 /// A TTL of 1,000 ms plus the grace period.
 const LIFETIME_MS: u32 = 1_500;

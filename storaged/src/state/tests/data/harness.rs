@@ -1,8 +1,8 @@
 //! A harness that applies the same entries to a store and to its model.
 
 use super::*;
-use mareedb_ipc::wire::lasting::command::{Cause, WATCH_LEVEL};
-use mareedb_ipc::wire::lasting::inquiry::ReplicaStatus;
+use mareedb_ipc::wire::stable::command::{Cause, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::local_query::ReplicaStatus;
 
 pub(super) const HISTORY_MS: u64 = 2_000;
 

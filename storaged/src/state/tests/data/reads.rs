@@ -2,7 +2,7 @@
 
 use super::reference::KEYS_PER_ENTRY_MAX;
 use super::*;
-use mareedb_ipc::wire::lasting::forwarded::Sorted;
+use mareedb_ipc::wire::stable::forwarded::Sorted;
 
 fn read(harness: &Harness, sorted: &Sorted) -> Result<ReadResponse, ReadError> {
     let query = Query::Sorted(Box::new(sorted.clone()));

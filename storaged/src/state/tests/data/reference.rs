@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::state::apply::txn::validation::WRITTEN_TWICE;
-use mareedb_ipc::wire::lasting::command::TxnResult;
+use mareedb_ipc::wire::stable::command::TxnResult;
 use std::cmp::Reverse;
 
 pub(super) const GRACE_MS: u64 = 500;

@@ -1,7 +1,7 @@
 //! Tests the store against a model that keeps every version of every key in maps: transactions, ONCE-1 and DET-1.
 
 use super::*;
-use mareedb_ipc::wire::lasting::command::{Cause, Election, Item, TxnResult};
+use mareedb_ipc::wire::stable::command::{Cause, Election, Item, TxnResult};
 use reference::{Model, Version, item};
 use steps::{Action, Event, arb_step};
 

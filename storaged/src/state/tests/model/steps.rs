@@ -1,7 +1,7 @@
 //! Generates random entries, and random events between them.
 
 use super::*;
-use mareedb_ipc::wire::lasting::command::LEVEL;
+use mareedb_ipc::wire::stable::command::LEVEL;
 
 #[derive(Clone, Debug)]
 pub(super) enum Action {

@@ -3,7 +3,7 @@
 
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Fault};
-use crate::judge::Finding;
+use crate::checks::Finding;
 use serde_json::Value;
 
 /// The names of the Byzantine behaviours that consensusd can simulate.

@@ -1,7 +1,7 @@
 //! Performs a rolling upgrade of a separate cluster from release 0.1.0, and kills a member during finalization (MEM-6).
 
 use super::ActiveFault;
-use crate::judge::Finding;
+use crate::checks::Finding;
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options};
 use mareedb_testbed::http::Client;
 use nix::sys::signal::Signal;

@@ -11,7 +11,7 @@ pub mod expiry;
 mod format;
 pub mod forwarded;
 pub mod hello;
-pub mod inquiry;
+pub mod local_query;
 mod item;
 pub mod log;
 pub mod members;

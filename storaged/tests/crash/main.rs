@@ -2,7 +2,7 @@
 //!
 //! The log's own crash tests are in `storaged/src/log/tests`. Run all of them, with any number of seeds, as
 //! `CRASH_SEEDS=5000 cargo test --release -p mareedb-storaged crash`. `CRASH_SEED=n` runs a single seed. See
-//! docs/crash-suite.md.
+//! docs/internals/crash-suite.md.
 
 mod bit_rot;
 mod file_system;

@@ -31,7 +31,7 @@ const UNEXPLAINED: [i32; 6] = [64, 70, 77, 78, 81, 82];
 /// A violated guarantee and the evidence for it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Finding {
-    /// An id from docs/invariants.md or docs/chaos.md, or the name of a checker.
+    /// An id from docs/invariants.md or docs/internals/chaos.md, or the name of a checker.
     pub invariant: String,
     /// A human-readable description of what was observed.
     pub evidence: String,

@@ -13,7 +13,7 @@ use std::fs::File;
 use std::io::Write as _;
 use std::path::Path;
 
-/// The result of a round, stored as one line of the results file. See docs/chaos.md.
+/// The result of a round, stored as one line of the results file. See docs/internals/chaos.md.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RoundResult {
     /// Seed of the round.

@@ -13,7 +13,7 @@
 //! unmaintained. [`linear`] builds on the ideas of these checkers and the papers behind them. Tests compare it with
 //! stateright and with an exhaustive search on small histories.
 //!
-//! `docs/reliability-checkers.md` lists what each checker finds, and how to run external checkers on the same
+//! `docs/internals/reliability-checkers.md` lists what each checker finds, and how to run external checkers on the same
 //! histories.
 
 pub mod check;

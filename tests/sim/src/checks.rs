@@ -12,7 +12,7 @@ use std::collections::{BTreeMap, HashMap};
 /// A violated invariant.
 #[derive(Clone, Debug)]
 pub struct Violation {
-    /// The id of the invariant. See docs/simulation.md.
+    /// The id of the invariant. See docs/internals/simulation.md.
     pub id: &'static str,
     /// A description of the violation.
     pub message: String,

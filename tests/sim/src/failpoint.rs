@@ -7,7 +7,7 @@ use mareedb_consensusd::bft::byzantine::Misbehaviour;
 use mareedb_ipc::world::Failpoint;
 
 /// Returns the ids of the invariants that a failpoint breaks, and substrings of the exit or alarm messages that it
-/// causes. The table in docs/simulation.md must match.
+/// causes. The table in docs/internals/simulation.md must match.
 pub fn symptoms(fault: Failpoint) -> &'static [&'static str] {
     match fault {
         Failpoint::RestoreAlways | Failpoint::AppendNotAwaited => &["RAFT-2", "RAFT-7"],
@@ -185,8 +185,8 @@ mod tests {
 
     #[test]
     fn docs_list_the_symptoms_of_each_failpoint() {
-        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/simulation.md");
-        let page = std::fs::read_to_string(page).expect("failed to read docs/simulation.md");
+        let page = concat!(env!("CARGO_MANIFEST_DIR"), "/../../docs/internals/simulation.md");
+        let page = std::fs::read_to_string(page).expect("failed to read docs/internals/simulation.md");
         for fault in Failpoint::ALL {
             let name = format!("| `{fault:?}` |");
             let row = page.lines().find(|line| line.starts_with(&name));

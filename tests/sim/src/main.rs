@@ -1,5 +1,5 @@
 //! `cargo sim` runs clusters of real consensus hosts, logs and state machines on one thread, with virtual time, a
-//! simulated network and disk, and seeded faults (docs/simulation.md). It prints a summary, and a command to reproduce
+//! simulated network and disk, and seeded faults (docs/internals/simulation.md). It prints a summary, and a command to reproduce
 //! each failure.
 //!
 //! A run depends only on its seed and the code. The simulation does not cover gatewayd, the supervisor, the kernel, or

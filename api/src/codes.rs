@@ -161,7 +161,8 @@ impl ErrorCode {
                 "Provide a token, a user name and password, or a client certificate. See docs/users.md."
             }
             ErrorCode::PermissionDenied => {
-                "Check your permissions with maree-db-cli auth whoami. An admin can add more with maree-db-cli user grant."
+                "Check your permissions with maree-db-cli auth whoami. An admin can add more with maree-db-cli user \
+                 grant."
             }
             ErrorCode::PreconditionFailed => "Nothing was written. Read the key again before you retry.",
             ErrorCode::RevisionCompacted => {
@@ -171,18 +172,24 @@ impl ErrorCode {
             ErrorCode::Overloaded => "The request was not executed. Retry after a short delay.",
             ErrorCode::QuotaExceeded => "Delete keys, or raise storage.quota_bytes.",
             ErrorCode::TxnSpansPartitions => {
-                "Keep keys that change together under a prefix that lies within one partition, or send one transaction per partition. Run maree-db-cli partition list to see the boundaries."
+                "Keep keys that change together under a prefix that lies within one partition, or send one \
+                 transaction per partition. Run maree-db-cli partition list to see the boundaries."
             }
             ErrorCode::Forbidden => "Add the site to server.origins if its pages are meant to use this database.",
-            ErrorCode::Unsupported => "This version does not support the request. See README.md for current limitations.",
+            ErrorCode::Unsupported => {
+                "This version does not support the request. See README.md for current limitations."
+            }
             ErrorCode::NoQuorum => {
-                "Start the members that are down, then retry. Run maree-db-cli cluster status to see which members are down or what else prevents a quorum."
+                "Start the members that are down, then retry. Run maree-db-cli cluster status to see which members \
+                 are down or what else prevents a quorum."
             }
             ErrorCode::NotReady => {
-                "Wait until the node is ready, or use another node. Run maree-db-cli cluster status to see what it is waiting for."
+                "Wait until the node is ready, or use another node. Run maree-db-cli cluster status to see what it \
+                 is waiting for."
             }
             ErrorCode::OutcomeUnknown => {
-                "Retry the request with the same idempotency key, or read the key to check whether the write took effect."
+                "Retry the request with the same idempotency key, or read the key to check whether the write took \
+                 effect."
             }
         }
     }

@@ -7,7 +7,10 @@ const COUNTER_BITS: u32 = 18;
 
 /// The error returned for an invalid timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-#[error("invalid time '{0}': use a time after 1970 with a time zone, such as 2026-12-18T10:00Z or 2026-12-18T11:00:30.5+01:00")]
+#[error(
+    "invalid time '{0}': use a time after 1970 with a time zone, such as 2026-12-18T10:00Z or \
+     2026-12-18T11:00:30.5+01:00"
+)]
 pub struct NoTime(String);
 
 /// Parses an RFC 3339 timestamp into Unix milliseconds.

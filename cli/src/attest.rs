@@ -12,7 +12,8 @@ use mareedb_trust::checkpoint::chain_origin;
 use mareedb_trust::keys::Keys;
 use std::path::PathBuf;
 
-const UNKNOWN_VALIDATORS: &str = "the response lists validators that are not in the trust file\nIf the membership has changed, pin the new keys: maree-db-cli tamperlock verify --since FILE --save NEW_FILE";
+const UNKNOWN_VALIDATORS: &str = "the response lists validators that are not in the trust file\nIf the membership has changed, pin the new \
+     keys: maree-db-cli tamperlock verify --since FILE --save NEW_FILE";
 
 /// Maximum number of signatures to verify. No cluster has more validators than this.
 const SIGNATURES_MAX: usize = mareedb_config::bounds::BFT_VALIDATORS_MAX;
@@ -31,12 +32,21 @@ pub struct VerifyOption {
 
 /// Verifies an attestation against the keys of the trusted checkpoint or, if there is none, against the keys in the
 /// attestation itself.
-fn verify(attestation: &v1::Attestation, key: &[u8], nonce: &str, trusted: Option<&EvidenceFile>) -> Result<(), String> {
+fn verify(
+    attestation: &v1::Attestation,
+    key: &[u8],
+    nonce: &str,
+    trusted: Option<&EvidenceFile>,
+) -> Result<(), String> {
     let keys = match trusted {
         Some(checkpoint) if checkpoint.evidence.checkpoint().origin != chain_origin(&attestation.cluster_id, 1) => {
             return Err(format!("it comes from a different cluster than {}", checkpoint.path.display()));
         }
-        Some(checkpoint) => checkpoint.evidence.keys.clone().ok_or_else(|| format!("{} contains no validator keys", checkpoint.path.display()))?,
+        Some(checkpoint) => checkpoint
+            .evidence
+            .keys
+            .clone()
+            .ok_or_else(|| format!("{} contains no validator keys", checkpoint.path.display()))?,
         None => {
             let listed: Vec<String> = attestation.validators.iter().map(|it| it.key.clone()).collect();
             Keys::parse(&listed, 0).map_err(|reason| format!("its validator keys are malformed: {reason}"))?
@@ -52,9 +62,7 @@ fn verify(attestation: &v1::Attestation, key: &[u8], nonce: &str, trusted: Optio
     let signatures = attestation.validators.iter().map(|it| &it.signature[..]);
     let signatures: Vec<&[u8]> = signatures.filter(|it| !it.is_empty()).take(SIGNATURES_MAX).collect();
     let verified = text.verify(&keys, &signatures);
-    verified
-        .map(drop)
-        .map_err(|(signed, needed)| format!("{signed} validators signed it, but {needed} are required"))
+    verified.map(drop).map_err(|(signed, needed)| format!("{signed} validators signed it, but {needed} are required"))
 }
 
 /// Returns whether the attestation lists a validator whose key is not pinned.
@@ -82,7 +90,9 @@ impl VerifyOption {
         })?;
         if trusted.is_none() {
             output::to_stderr(
-                "note: the validator keys came from the responding node. To avoid trusting a single node, save them once and pass the file:\n      maree-db-cli tamperlock checkpoint FILE; maree-db-cli get --verify --trust FILE KEY\n",
+                "note: the validator keys came from the responding node. To avoid trusting a single node, save them \
+                 once and pass the file:\n      maree-db-cli tamperlock checkpoint FILE; maree-db-cli get --verify \
+                 --trust FILE KEY\n",
             );
         }
         Ok(attestation.exists.then_some(v1::Item {

@@ -107,7 +107,8 @@ pub fn print_approval(status: &v1::BftStatus, format: Format) -> Result<Exit, Fa
         return output::json(status);
     }
     output::line(&format!(
-        "{} approved the change; the approval is valid for one hour. The change takes effect once {} validators approve it: run the same command on the others.\n{}",
+        "{} approved the change; the approval is valid for one hour. The change takes effect once {} validators \
+         approve it: run the same command on the others.\n{}",
         status.observed_by,
         status.quorum,
         pending(status).trim_end()

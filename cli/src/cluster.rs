@@ -144,12 +144,8 @@ impl Command {
             Command::TransferLeadership { to } => transfer(&connection, to, format).await,
             Command::Wait { healthy, node, version, limit, timeout } => {
                 let only_healthy = healthy && node.is_none() && version.is_none();
-                let condition = Condition {
-                    only_healthy,
-                    node,
-                    version,
-                    limit: timeout.filter(|_| healthy).unwrap_or(limit),
-                };
+                let condition =
+                    Condition { only_healthy, node, version, limit: timeout.filter(|_| healthy).unwrap_or(limit) };
                 if healthy {
                     let connection = connection.with_timeout(crate::TIMEOUT);
                     return condition.run(&connection, format).await;
@@ -250,7 +246,8 @@ fn bft_lines(status: &v1::ClusterStatusResponse, bft: &v1::BftStatus) -> String 
         "Cluster not operational: writes and linearizable reads wait."
     };
     format!(
-        "Cluster: {} (BFT mode active)\nMembers: {}/{} online\nBFT tolerance: {} Byzantine faults\n{safety}\nQuorum: {}/{}.\n",
+        "Cluster: {} (BFT mode active)\nMembers: {}/{} online\nBFT tolerance: {} Byzantine \
+         faults\n{safety}\nQuorum: {}/{}.\n",
         status.verdict.to_uppercase().replace('_', " "),
         status.members_online,
         status.members_total,

@@ -59,13 +59,17 @@ impl Target {
 
 /// Normalizes `HOST` or `HOST:PORT` to `HOST:PORT`, adding the default port if needed.
 pub fn endpoint(text: &str) -> Result<String, Failure> {
-    let bad =
-        || Failure::Usage(format!("'{text}' is not a valid endpoint: use HOST or HOST:PORT, for example 192.168.1.10:7001"));
+    let bad = || {
+        Failure::Usage(format!(
+            "'{text}' is not a valid endpoint: use HOST or HOST:PORT, for example 192.168.1.10:7001"
+        ))
+    };
     // Tolerate quotes copied from a file, and a scheme and trailing slash copied from a browser.
     let text = text.trim().trim_matches(['"', '\'']);
     if text.is_empty() {
         return Err(Failure::Usage(format!(
-            "an endpoint is empty: --endpoint and MAREEDB_ENDPOINT expect HOST or HOST:PORT, for example {DEFAULT_ENDPOINT}"
+            "an endpoint is empty: --endpoint and MAREEDB_ENDPOINT expect HOST or HOST:PORT, for example \
+             {DEFAULT_ENDPOINT}"
         )));
     }
     let text = text.strip_prefix("http://").or(text.strip_prefix("https://")).unwrap_or(text);
@@ -119,7 +123,8 @@ fn unreadable(path: &Path, is_explicit: bool, error: &Error) -> Result<Option<St
         ErrorKind::NotFound if !is_explicit => Ok(None),
         // Only the node's user may read the file, and most nodes listen on the default address.
         ErrorKind::PermissionDenied if !is_explicit => Ok(Some(format!(
-            "note: {reason}; using {DEFAULT_ENDPOINT}. To select a node, use --endpoint HOST:7001 or MAREEDB_ENDPOINT.\n"
+            "note: {reason}; using {DEFAULT_ENDPOINT}. To select a node, use \
+             --endpoint HOST:7001 or MAREEDB_ENDPOINT.\n"
         ))),
         _ => Err(unusable(&reason)),
     }

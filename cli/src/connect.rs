@@ -85,11 +85,17 @@ impl Options {
             Security::new(&credentials).map(|it| if is_required { it } else { it.or_plain() })
         };
         let security = security.map_err(usage)?;
-        Ok(match local.filter(|_| access == AccessKind::Administration && !target.is_explicit && !credentials.name_a_user()) {
-            Some(local) => security
-                .through_socket(&config::node_endpoint(local), Path::new(&local.server.data_dir).join(ADMIN_SOCKET)),
-            None => security,
-        })
+        Ok(
+            match local
+                .filter(|_| access == AccessKind::Administration && !target.is_explicit && !credentials.name_a_user())
+            {
+                Some(local) => security.through_socket(
+                    &config::node_endpoint(local),
+                    Path::new(&local.server.data_dir).join(ADMIN_SOCKET),
+                ),
+                None => security,
+            },
+        )
     }
 }
 

@@ -168,7 +168,10 @@ impl Bundle {
         self.versions(status.as_ref().ok());
         let Ok(status) = status else {
             let reason = "no node responded";
-            self.record_missing("cluster/overview.json, cluster/history-*.json, cluster/tamperlock.json, nodes/", reason);
+            self.record_missing(
+                "cluster/overview.json, cluster/history-*.json, cluster/tamperlock.json, nodes/",
+                reason,
+            );
             return;
         };
         progress("cluster overview and history");
@@ -344,7 +347,9 @@ fn journal() -> Result<Vec<u8>, String> {
     ];
     let text = program::output("journalctl", &arguments, JOURNAL_BYTES_MAX, JOURNAL_TIMEOUT)?;
     if text.is_empty() {
-        return Err("the journal has no entries for the mareedb unit, or you do not have permission to read them".into());
+        return Err(
+            "the journal has no entries for the mareedb unit, or you do not have permission to read them".into()
+        );
     }
     Ok(text)
 }

@@ -130,14 +130,21 @@ impl Failure {
 fn remedy(tried: &[(String, String)]) -> &'static str {
     let tls_error = tried.iter().find_map(|(_, reason)| reason.strip_prefix(TLS_FAILS));
     match tls_error {
-        None => "Check that a node is running there (systemctl status mareedb), or specify another with --endpoint HOST:7001.",
+        None => {
+            "Check that a node is running there (systemctl status mareedb), or specify another with --endpoint \
+             HOST:7001."
+        }
         Some(reason) if reason.contains("that it was shown") => {
-            "The node rejected your client certificate. Get a new one from the cluster's current CA: maree-db-cli cert renew FILE."
+            "The node rejected your client certificate. Get a new one from the cluster's current CA: maree-db-cli \
+             cert renew FILE."
         }
         Some(reason) if reason.contains("not valid for name") => {
             "Connect using one of those names, or reissue the node's certificate with this address: see docs/tls.md."
         }
-        Some(_) => "Inspect the node's certificate with maree-db-cli cert show HOST:7001, and specify its CA with --ca FILE: see docs/tls.md.",
+        Some(_) => {
+            "Inspect the node's certificate with maree-db-cli cert show HOST:7001, and specify its CA with --ca \
+             FILE: see docs/tls.md."
+        }
     }
 }
 
@@ -159,7 +166,10 @@ impl From<Error> for Failure {
             Error::Api(error) | Error::OutcomeUnknown { error, idempotency_key: None } => Failure::Api(error),
             Error::OutcomeUnknown { error, idempotency_key: Some(key) } => {
                 let remedy = format!(
-                    "Retry the same command with --idempotency-key {key}\n       The write is applied only once: if it already was, you get the original response and revision. The idempotency key is retained for 5 minutes after the write (limits.idempotency_ttl_ms); after that, read the key that you wrote to check its value."
+                    "Retry the same command with --idempotency-key {key}\n       The write is applied only once: if \
+                     it already was, you get the original response and revision. The idempotency key is retained \
+                     for 5 minutes after the write (limits.idempotency_ttl_ms); after that, read the key that you \
+                     wrote to check its value."
                 );
                 Failure::Api(error.with_remedy(remedy))
             }
@@ -167,7 +177,8 @@ impl From<Error> for Failure {
             Error::NotGrpc(endpoint) => {
                 let host = endpoint.rsplit_once(':').map_or(&*endpoint, |(host, _)| host);
                 Failure::Usage(format!(
-                    "{endpoint} responded but is not a gRPC server; nothing was done\n       If this is a node's REST port, use its gRPC port (cluster.consensus_port) instead: --endpoint {host}:{GRPC_PORT}"
+                    "{endpoint} responded but is not a gRPC server; nothing was done\n       If this is a node's \
+                     REST port, use its gRPC port (cluster.consensus_port) instead: --endpoint {host}:{GRPC_PORT}"
                 ))
             }
             Error::Other(reason) => Failure::Local(reason),
@@ -180,8 +191,7 @@ impl Failure {
     pub fn rerunnable(error: Error) -> Failure {
         match error {
             Error::OutcomeUnknown { error, .. } => {
-                let remedy =
-                    "Check that enough nodes are up (maree-db-cli cluster status), and run the command again.";
+                let remedy = "Check that enough nodes are up (maree-db-cli cluster status), and run the command again.";
                 Failure::Api(error.with_remedy(remedy))
             }
             error => error.into(),

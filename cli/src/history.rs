@@ -51,8 +51,7 @@ impl History {
             });
             let page = page.await?.into_inner();
             if page.changes.is_empty() && request.before_revision == 0 {
-                let reason =
-                    format!("the key '{}' does not exist and has no retained history", readable(&request.key));
+                let reason = format!("the key '{}' does not exist and has no retained history", readable(&request.key));
                 return Err(ApiError::new(ErrorCode::NotFound, reason).into());
             }
             for change in &page.changes {

@@ -117,8 +117,9 @@ impl Command {
                 }
             }
             Command::Show { id } => {
-                let lease = connection
-                    .call(Repeat::Read, async |channel, ms| Connection::leases(channel).look(request(id, "", ms)).await);
+                let lease = connection.call(Repeat::Read, async |channel, ms| {
+                    Connection::leases(channel).look(request(id, "", ms)).await
+                });
                 let lease = lease.await?.into_inner();
                 let keys = lease.keys.iter().map(|key| format!("\n  {}", readable(key)));
                 let more = if lease.more { "\n  and more" } else { "" };

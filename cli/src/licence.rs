@@ -36,7 +36,9 @@ impl Command {
         match (format, licence) {
             (Format::Json, licence) => output::json(&licence.as_ref().map(Licence::from)),
             (Format::Table, Some(licence)) => output::bytes(render(&licence).as_bytes()),
-            (Format::Table, None) => output::line("No licence to show: the node is standalone, or its cluster is still forming."),
+            (Format::Table, None) => {
+                output::line("No licence to show: the node is standalone, or its cluster is still forming.")
+            }
         }
     }
 }

@@ -2,7 +2,7 @@
 
 use crate::failure::{Exit, Failure};
 use crate::output::{self, readable};
-use crate::process::{Signals, signal_on_parent_death, exit_code, kill_all, send_to_all};
+use crate::process::{Signals, exit_code, kill_all, send_to_all, signal_on_parent_death};
 use clap::Args;
 use mareedb_api::v1;
 use mareedb_client::{Client, Connection, ErrorCode, Lease};

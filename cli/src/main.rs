@@ -166,18 +166,20 @@ impl Command {
 
 /// Parses a duration up to 60 s.
 fn duration(text: &str) -> Result<Duration, String> {
-    parse_duration(text).ok_or_else(|| format!("'{text}' is not a valid duration: use a value such as 500ms, 5s or 1m")).and_then(|time| {
-        match time.as_millis() {
+    parse_duration(text)
+        .ok_or_else(|| format!("'{text}' is not a valid duration: use a value such as 500ms, 5s or 1m"))
+        .and_then(|time| match time.as_millis() {
             1..=60_000 => Ok(time),
             _ => Err(format!("'{text}' is not between 1ms and 60s")),
-        }
-    })
+        })
 }
 
 /// Parses a staleness limit. Zero is rejected, because the API treats it as unset.
 fn staleness(text: &str) -> Result<Duration, String> {
     match long_duration(text)? {
-        Duration::ZERO => Err("must be greater than zero; omit the option for a read that reflects every acknowledged write".into()),
+        Duration::ZERO => {
+            Err("must be greater than zero; omit the option for a read that reflects every acknowledged write".into())
+        }
         time => Ok(time),
     }
 }
@@ -201,7 +203,8 @@ fn time_ms(text: &str) -> Result<u64, String> {
     // Require a unit, because a bare number could be a revision or a Unix timestamp.
     match parse_duration(ago).filter(|_| ago.ends_with(char::is_alphabetic)) {
         Some(ago) => Ok(now_ms().saturating_sub(u64::try_from(ago.as_millis()).unwrap_or(u64::MAX)).max(1)),
-        None => mareedb_api::time::parse(text).map_err(|error| format!("{error}; or use a relative time, such as 10m for ten minutes ago")),
+        None => mareedb_api::time::parse(text)
+            .map_err(|error| format!("{error}; or use a relative time, such as 10m for ten minutes ago")),
     }
 }
 

@@ -207,7 +207,8 @@ pub async fn add(connection: &Connection, request: v1::AddNodeRequest, format: F
         // The new node may already be leaving again.
         let transitional = [MemberStatus::Syncing, MemberStatus::Draining].map(|status| status.as_str());
         let mut members = status.members.iter();
-        let has_joined = members.any(|member| is_new_member(&member) && !transitional.contains(&member.status.as_str()));
+        let has_joined =
+            members.any(|member| is_new_member(&member) && !transitional.contains(&member.status.as_str()));
         let replaced = |member: &v1::Member| member.name == request.replace && !is_new_member(&member);
         has_joined && !status.members.iter().any(replaced)
     };
@@ -268,7 +269,9 @@ pub async fn cancel(connection: &Connection, node: String, format: Format) -> Re
         })
         .await?
         .into_inner();
-    if let Some(status) = pending_approvals(connection, remaining.jobs.iter().find(|job| is_removal(job) && !cancels_removal)).await? {
+    if let Some(status) =
+        pending_approvals(connection, remaining.jobs.iter().find(|job| is_removal(job) && !cancels_removal)).await?
+    {
         return bft::print_approval(&status, format);
     }
     match format {
@@ -279,8 +282,8 @@ pub async fn cancel(connection: &Connection, node: String, format: Format) -> Re
 }
 
 /// The warning about `--force` from the clustering guide.
-const FORCE_WARNING: &str = "Warning: Forcing removal of a node that may still be running (network partition, not a crash) can cause a split-brain \
-     scenario. Only use --force when you are certain the node is permanently unavailable.";
+const FORCE_WARNING: &str = "Warning: Forcing removal of a node that may still be running (network partition, not a crash) can cause a \
+     split-brain scenario. Only use --force when you are certain the node is permanently unavailable.";
 
 /// Runs `cluster remove-node`.
 pub async fn remove(connection: &Connection, name: String, force: bool, format: Format) -> Result<Exit, Failure> {
@@ -444,7 +447,9 @@ pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, F
     }
     match format {
         Format::Json => output::json(&document(&get_status(connection).await?)?),
-        Format::Table => output::line("The upgrade is finished: nodes can no longer be downgraded to the previous release."),
+        Format::Table => {
+            output::line("The upgrade is finished: nodes can no longer be downgraded to the previous release.")
+        }
     }
 }
 

@@ -55,15 +55,22 @@ fn security(status: &v1::Security) -> String {
         ));
         let since = |caller: &v1::PlainCaller| ago(crate::now_ms().saturating_sub(caller.at_unix_ms));
         lines.extend(
-            status.plain_callers
+            status
+                .plain_callers
                 .iter()
                 .map(|caller| format!("  {} connected without TLS {} ago", caller.address, since(caller))),
         );
     }
     // SEC-12: warn if the node is open to anonymous clients.
-    let open =
-        if status.is_open { "; anyone who can reach the node's ports can read and write all keys (docs/users.md)" } else { "" };
-    lines.push(format!("Authentication: {}{open}", if status.auth_mode.is_empty() { "not loaded yet" } else { &status.auth_mode }));
+    let open = if status.is_open {
+        "; anyone who can reach the node's ports can read and write all keys (docs/users.md)"
+    } else {
+        ""
+    };
+    lines.push(format!(
+        "Authentication: {}{open}",
+        if status.auth_mode.is_empty() { "not loaded yet" } else { &status.auth_mode }
+    ));
     lines.push(format!("Sandbox: {}", if status.sandbox_gap.is_empty() { "on" } else { &status.sandbox_gap }));
     if !status.audit_problem.is_empty() {
         lines.push(format!("The audit log is not being written: {}", status.audit_problem));

@@ -17,7 +17,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const BOUNDARY_BYTES_MAX: usize = 256;
 /// Maximum number of bytes of a boundary key shown in the table.
 const SHOWN_BYTES: usize = 32;
-const NO_MERGE: &str = "partitions cannot be merged: each has its own log and TamperLock chain, and these cannot be combined.\n       An idle partition uses almost no resources. To return to a single partition, restore a backup into a new cluster: see docs/partitions.md.";
+const NO_MERGE: &str = "partitions cannot be merged: each has its own log and TamperLock chain, and these cannot be \
+     combined.\n       An idle partition uses almost no resources. To return to a single partition, restore a \
+     backup into a new cluster: see docs/partitions.md.";
 
 /// Subcommands of `partition`.
 #[derive(Subcommand)]
@@ -69,7 +71,8 @@ impl Command {
             }
             Command::Move { id, from, to, leader, unpin } => {
                 let [from, to, leader] = [from, to, leader].map(Option::unwrap_or_default);
-                move_one(&connection, v1::MoveRequest { id, from, to, leader, unpin, timeout_ms: 0 }, &mut report).await?
+                move_one(&connection, v1::MoveRequest { id, from, to, leader, unpin, timeout_ms: 0 }, &mut report)
+                    .await?
             }
             Command::Merge { .. } => return Err(Failure::Local(NO_MERGE.into())),
         };
@@ -98,9 +101,8 @@ pub async fn is_unsupported(connection: &Connection) -> bool {
 
 async fn split(connection: &Connection, keys: &[OsString], report: &mut String) -> Result<v1::PartitionList, Failure> {
     if let Some(bytes) = keys.iter().map(|key| key.len()).find(|bytes| !(1..=BOUNDARY_BYTES_MAX).contains(bytes)) {
-        let reason = format!(
-            "a split key has {bytes} bytes, but must have 1 to {BOUNDARY_BYTES_MAX}; nothing was split"
-        );
+        let reason =
+            format!("a split key has {bytes} bytes, but must have 1 to {BOUNDARY_BYTES_MAX}; nothing was split");
         return Err(Failure::Api(mareedb_api::ApiError::bad_request(reason)));
     }
     let (mut progress, mut list) = (Progress::new(), v1::PartitionList::default());
@@ -149,10 +151,12 @@ async fn move_one(
             break format!("Partition {id} has moved from {from} to {to}.\n");
         } else if is_abandoned {
             return Err(Failure::Local(format!(
-                "the move of partition {id} was abandoned because {to}{leader} cannot accept it: see maree-db-cli cluster status"
+                "the move of partition {id} was abandoned because {to}{leader} cannot accept it: see maree-db-cli \
+                 cluster status"
             )));
         }
-        progress.show(&format!("moving partition {id} to {to}{leader}; the move continues if this command is interrupted"));
+        progress
+            .show(&format!("moving partition {id} to {to}{leader}; the move continues if this command is interrupted"));
         tokio::time::sleep(POLL_INTERVAL).await;
         current = list(connection).await?;
     };

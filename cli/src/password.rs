@@ -26,7 +26,8 @@ pub fn new(user: &str) -> Result<String, Failure> {
         line.unwrap_or_default().trim_start_matches('\u{feff}').to_owned()
     };
     if password.is_empty() {
-        let reason = "no password given: type one, or send it to standard input. Use --no-password for users with a token or a certificate";
+        let reason = "no password given: type one, or send it to standard input. Use --no-password for users with a \
+             token or a certificate";
         return Err(Failure::Usage(reason.into()));
     }
     Ok(password)

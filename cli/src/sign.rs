@@ -42,7 +42,8 @@ fn load(path: &Path) -> Result<SigningKey, Failure> {
     let lines: Vec<&str> = text.trim_start_matches('\u{feff}').trim().lines().map(str::trim).collect();
     SigningKey::from_pkcs8_pem(&lines.join("\n")).map_err(|_| {
         Failure::Usage(format!(
-            "{} is not an unencrypted Ed25519 private key in PEM format\n       To generate one: maree-db-cli key create FILE",
+            "{} is not an unencrypted Ed25519 private key in PEM format\n       To generate one: maree-db-cli key \
+             create FILE",
             path.display()
         ))
     })
@@ -96,7 +97,8 @@ impl SignOption {
         };
         let key = load(path)?;
         let cluster = get_bft(connection).await?.cluster_id.unwrap_or_default();
-        let expires = (SystemTime::now() + connection.timeout() + CLOCK_SKEW_ALLOWANCE).duration_since(SystemTime::UNIX_EPOCH);
+        let expires =
+            (SystemTime::now() + connection.timeout() + CLOCK_SKEW_ALLOWANCE).duration_since(SystemTime::UNIX_EPOCH);
         let expires_unix_ms = expires.map_or(0, |since| u64::try_from(since.as_millis()).unwrap_or(u64::MAX));
         let mut text = SignedText::new(&cluster, idempotency_key, expires_unix_ms);
         add(&mut text);

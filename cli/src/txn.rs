@@ -1,7 +1,7 @@
 //! The `txn` command, which runs a transaction from a JSON document.
 
 use crate::failure::{Exit, Failure};
-use crate::kv::{read_input, key_or_random};
+use crate::kv::{key_or_random, read_input};
 use crate::output::{self, Format};
 use crate::sign::{SignOption, add_txn};
 use crate::tamperlock::ReceiptOption;
@@ -41,7 +41,8 @@ impl Txn {
         let mut ops = request.success.iter().chain(&request.failure);
         if receipt.is_some() && ops.any(|op| matches!(op.op, Some(v1::op::Op::DeleteRange(_) | v1::op::Op::Take(_)))) {
             return Err(usage_error(
-                &"a receipt requires a transaction that lists every key it writes: delete_range and take are not supported",
+                &"a receipt requires a transaction that lists every key it writes: delete_range and take are \
+                     not supported",
             ));
         }
         let key = key_or_random(self.idempotency_key)?;

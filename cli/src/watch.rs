@@ -5,7 +5,7 @@ use crate::failure::{Exit, Failure};
 use crate::history::show_change;
 use crate::kv::bytes_of;
 use crate::output::{self, Format};
-use crate::process::{signal_on_parent_death, exit_code};
+use crate::process::{exit_code, signal_on_parent_death};
 use clap::{Args, ValueEnum};
 use mareedb_api::v1;
 use mareedb_client::{Client, Connection, Event};
@@ -105,7 +105,10 @@ fn run_for(command: &[OsString], change: &v1::Change) -> Result<(), Failure> {
             let from = change.revision - 1;
             Err(Failure::Command(
                 code,
-                format!("error: {name} exited with code {code}\n       To resume at the failed revision, use --from {from}\n"),
+                format!(
+                    "error: {name} exited with code {code}\n       To resume at the \
+                     failed revision, use --from {from}\n"
+                ),
             ))
         }
     }

@@ -85,7 +85,9 @@ pub(crate) fn check_loopback(config: &Config, findings: &mut Findings) {
     };
     if config.cluster.auto_discover && peers.is_empty() && is_loopback(own) {
         let message = format!(
-            "is '{own}', but discovery does not work on a loopback address: use this machine's address on the cluster network, or remove the setting. To run several nodes on one machine, list them in cluster.peers instead"
+            "is '{own}', but discovery does not work on a loopback address: use this machine's address on the \
+             cluster network, or remove the setting. To run several nodes on one machine, list them in \
+             cluster.peers instead"
         );
         add_finding(findings, key, message);
     }
@@ -103,7 +105,8 @@ pub(crate) fn check_loopback(config: &Config, findings: &mut Findings) {
             findings,
             key,
             format!(
-                "is '{own}', a loopback address, but cluster.peers lists the remote peer '{other}': use an address of this machine that the other nodes can reach"
+                "is '{own}', a loopback address, but cluster.peers lists the remote peer '{other}': use an address \
+                 of this machine that the other nodes can reach"
             ),
         );
     }
@@ -116,7 +119,8 @@ pub(crate) fn check_loopback(config: &Config, findings: &mut Findings) {
             findings,
             "cluster.peers",
             format!(
-                "'{peer}' is a loopback address, but '{other}' is a remote peer: list each node by an address that the others can reach; this node may be omitted"
+                "'{peer}' is a loopback address, but '{other}' is a remote peer: list each node by an address that \
+                 the others can reach; this node may be omitted"
             ),
         );
     }

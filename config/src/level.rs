@@ -21,12 +21,14 @@ pub(crate) fn check_level(text: &str, findings: &mut Findings) {
         if part.trim() != part || part.contains(char::is_control) {
             add_finding(findings, KEY, format!("contains {part:?}: remove spaces and control characters"));
         } else if !part.contains(['=', '[']) && !LEVELS.iter().any(|level| level.eq_ignore_ascii_case(part)) {
-            let intended = nearest(part, &LEVELS).map(|level| format!(" (did you mean '{level}'?)")).unwrap_or_default();
+            let intended =
+                nearest(part, &LEVELS).map(|level| format!(" (did you mean '{level}'?)")).unwrap_or_default();
             add_finding(
                 findings,
                 KEY,
                 format!(
-                    "'{part}' is not a log level{intended}: expected one of {}, or a per-component level such as consensusd=debug",
+                    "'{part}' is not a log level{intended}: expected one of {}, or a per-component level such as \
+                     consensusd=debug",
                     LEVELS.join(", ")
                 ),
             );

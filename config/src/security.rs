@@ -16,6 +16,10 @@ pub(crate) fn check_security(config: &Config, findings: &mut Findings) {
         }
     }
     if audit.strict && audit.file.is_none() {
-        add_finding(findings, "audit.strict", "requires audit.file, because the node's regular log drops lines when its reader falls behind");
+        add_finding(
+            findings,
+            "audit.strict",
+            "requires audit.file, because the node's regular log drops lines when its reader falls behind",
+        );
     }
 }

@@ -84,7 +84,9 @@ fn check_server(server: &Server, findings: &mut Findings) {
             add_finding(
                 findings,
                 "server.origins",
-                format!("'{origin}' is not a valid origin: expected https://HOST or http://HOST:PORT without a path, or *"),
+                format!(
+                    "'{origin}' is not a valid origin: expected https://HOST or http://HOST:PORT without a path, or *"
+                ),
             );
         }
     }
@@ -133,14 +135,18 @@ fn check_bft(cluster: &Cluster, findings: &mut Findings) {
     let reason = if !cluster.enabled {
         "requires cluster.enabled = true".to_owned()
     } else if cluster.auto_discover {
-        "cannot be combined with cluster.auto_discover, because any host on the network could become a validator. List the nodes in cluster.peers instead".to_owned()
+        "cannot be combined with cluster.auto_discover, because any host on the network could become a validator. \
+         List the nodes in cluster.peers instead"
+            .to_owned()
     } else if peers < others {
         format!(
-            "needs at least {BFT_VALIDATORS_MIN} nodes (3f+1, to tolerate f = 2 Byzantine nodes), but cluster.peers has {peers} addresses: list {others} or more, or remove bft_mode"
+            "needs at least {BFT_VALIDATORS_MIN} nodes (3f+1, to tolerate f = 2 Byzantine nodes), but cluster.peers \
+             has {peers} addresses: list {others} or more, or remove bft_mode"
         )
     } else if cluster.max_clock_offset_ms > bounds::BFT_CLOCK_OFFSET_MS_MAX {
         format!(
-            "requires cluster.max_clock_offset_ms to be at most {}; otherwise a node that reports a false time could expire leases early",
+            "requires cluster.max_clock_offset_ms to be at most {}; otherwise a node that reports a false time \
+             could expire leases early",
             bounds::BFT_CLOCK_OFFSET_MS_MAX
         )
     } else {
@@ -156,7 +162,9 @@ fn check_name(name: Option<&str>, key: &str, findings: &mut Findings) {
             && name.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '-' | '_' | '.'))
     };
     if let Some(name) = name.filter(|name| !is_valid(name)) {
-        let message = format!("is '{name}', but must consist of 1 to {NAME_BYTES_MAX} letters, digits, hyphens, underscores or dots");
+        let message = format!(
+            "is '{name}', but must consist of 1 to {NAME_BYTES_MAX} letters, digits, hyphens, underscores or dots"
+        );
         add_finding(findings, key, message);
     }
 }
@@ -180,7 +188,10 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
         add_finding(
             findings,
             "cluster.split_bytes",
-            format!("is {}, but must be 0 or at least {SPLIT_BYTES_MIN}; 268435456 (256 MiB) suits most workloads", cluster.split_bytes),
+            format!(
+                "is {}, but must be 0 or at least {SPLIT_BYTES_MIN}; 268435456 (256 MiB) suits most workloads",
+                cluster.split_bytes
+            ),
         );
     }
     if !cluster.enabled {
@@ -188,14 +199,16 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
             add_finding(
                 findings,
                 "cluster.enabled",
-                "must be true when cluster.peers is set; otherwise this node would permanently form its own cluster. To run a standalone node, remove peers",
+                "must be true when cluster.peers is set; otherwise this node would permanently form its own \
+                 cluster. To run a standalone node, remove peers",
             );
         }
         if cluster.auto_discover {
             add_finding(
                 findings,
                 "cluster.enabled",
-                "must be true when cluster.auto_discover is set; otherwise this node would permanently form its own cluster. To run a standalone node, remove auto_discover",
+                "must be true when cluster.auto_discover is set; otherwise this node would permanently form its own \
+                 cluster. To run a standalone node, remove auto_discover",
             );
         }
         return;
@@ -208,13 +221,20 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
         );
     }
     if cluster.bft_mode && cluster.split_bytes > 0 {
-        add_finding(findings, "cluster.split_bytes", "is not supported in BFT mode, which has only one partition: remove the setting");
+        add_finding(
+            findings,
+            "cluster.split_bytes",
+            "is not supported in BFT mode, which has only one partition: remove the setting",
+        );
     }
     if cluster.heal_after_ms < HEAL_AFTER_MS_MIN {
         add_finding(
             findings,
             "cluster.heal_after_ms",
-            format!("is {}, but must be at least {HEAL_AFTER_MS_MIN} and should exceed the time needed to restart a node", cluster.heal_after_ms),
+            format!(
+                "is {}, but must be at least {HEAL_AFTER_MS_MIN} and should exceed the time needed to restart a node",
+                cluster.heal_after_ms
+            ),
         );
     }
     if cluster.replication_factor == 0 || cluster.replication_factor > 7 || cluster.replication_factor.is_multiple_of(2)
@@ -223,7 +243,8 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
             findings,
             "cluster.replication_factor",
             format!(
-                "is {}, but must be 1, 3, 5 or 7; an even number tolerates no more failures than the odd number below it",
+                "is {}, but must be 1, 3, 5 or 7; an even number tolerates no more \
+                 failures than the odd number below it",
                 cluster.replication_factor
             ),
         );
@@ -235,7 +256,8 @@ fn check_peers(cluster: &Cluster, findings: &mut Findings) {
 pub fn missing_peers_problem(cluster: &Cluster) -> Option<(String, String)> {
     let has_no_peers = cluster.peers.is_empty() && !cluster.auto_discover;
     (cluster.enabled && cluster.replication_factor > 1 && has_no_peers).then(|| {
-        let message = "is empty: list the other nodes as \"HOST:7001\", set auto_discover = true on a trusted network, or remove cluster.enabled to run a standalone node";
+        let message = "is empty: list the other nodes as \"HOST:7001\", set auto_discover = true on a trusted network, or \
+             remove cluster.enabled to run a standalone node";
         ("cluster.peers".to_owned(), message.to_owned())
     })
 }
@@ -251,7 +273,8 @@ fn check_timing(cluster: &Cluster, findings: &mut Findings) {
             findings,
             "cluster.election_timeout_min_ms",
             format!(
-                "is {}, but must be at least twice heartbeat_ms ({heartbeat}); otherwise one late heartbeat triggers an election",
+                "is {}, but must be at least twice heartbeat_ms ({heartbeat}); otherwise one late heartbeat \
+                 triggers an election",
                 cluster.election_timeout_min_ms
             ),
         );
@@ -282,7 +305,10 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
         add_finding(
             findings,
             "storage.segment_bytes",
-            format!("is {}, but must be at least {minimum}, twice the space for the largest request or batch", storage.segment_bytes),
+            format!(
+                "is {}, but must be at least {minimum}, twice the space for the largest request or batch",
+                storage.segment_bytes
+            ),
         );
     }
     let minimum = storage.segment_bytes.saturating_mul(2);
@@ -305,7 +331,8 @@ fn check_storage(storage: &Storage, limits: &Limits, findings: &mut Findings) {
             findings,
             "storage.history_ms",
             format!(
-                "is {}, but must be at least {HISTORY_MS_MIN}; otherwise a write between two pages aborts a scan with REVISION_COMPACTED",
+                "is {}, but must be at least {HISTORY_MS_MIN}; otherwise a write between two pages aborts a scan \
+                 with REVISION_COMPACTED",
                 storage.history_ms
             ),
         );
@@ -357,7 +384,10 @@ fn check_limits(limits: &Limits, findings: &mut Findings) {
         add_finding(
             findings,
             "limits.request_bytes_max",
-            format!("is {}, but must be at least key_bytes_max + value_bytes_max ({minimum})", limits.request_bytes_max),
+            format!(
+                "is {}, but must be at least key_bytes_max + value_bytes_max ({minimum})",
+                limits.request_bytes_max
+            ),
         );
     }
     check_range(findings, "limits.txn_operations_max", limits.txn_operations_max, 1, 4096);
@@ -378,7 +408,11 @@ fn check_limits(limits: &Limits, findings: &mut Findings) {
         [("limits.idempotency_ttl_ms", limits.idempotency_ttl_ms), ("limits.session_ttl_ms", limits.session_ttl_ms)]
     {
         if ttl_ms < minimum {
-            add_finding(findings, key, format!("is {ttl_ms}, but must be at least {minimum}, twice limits.timeout_ms_max"));
+            add_finding(
+                findings,
+                key,
+                format!("is {ttl_ms}, but must be at least {minimum}, twice limits.timeout_ms_max"),
+            );
         }
     }
 }

@@ -14,7 +14,8 @@ fn clustering_guide_snippets_parse_unchanged() {
         ("node2", "\"192.168.1.10:7001\", \"192.168.1.12:7001\""),
     ] {
         let text = format!(
-            "[cluster]\nenabled = true\nnode_id = \"{node}\"\npeers = [{peers}]\nconsensus_port = 7001\nreplication_factor = 3\n"
+            "[cluster]\nenabled = true\nnode_id = \"{node}\"\npeers = [{peers}]\nconsensus_port = \
+             7001\nreplication_factor = 3\n"
         );
         let config = parse(&text, "x").unwrap();
         assert_eq!(config.cluster.node_id.as_deref(), Some(node));
@@ -140,7 +141,11 @@ fn values_that_would_fail_at_runtime_are_rejected() {
     for (section, line, expected) in [
         ("cluster", "enabled = true\nconsensus_port = 0", "is 0, but must be between 1"),
         ("cluster", "enabled = true\npeers = [\"192.168.1.1111:7001\"]", "is not a valid IPv4 address"),
-        ("cluster", "enabled = true\npeers = [\"0.0.0.0:7001\"]", "is a wildcard address, which other nodes cannot reach"),
+        (
+            "cluster",
+            "enabled = true\npeers = [\"0.0.0.0:7001\"]",
+            "is a wildcard address, which other nodes cannot reach",
+        ),
         ("storage", "history_ms = 0", "is 0, but must be at least 1000"),
         (
             "storage",
@@ -154,21 +159,34 @@ fn values_that_would_fail_at_runtime_are_rejected() {
             "is 2097152, but must be at least 2228224, twice the space for the largest request or batch",
         ),
         ("ipc", "read_ring_bytes = 4194304", "is 4194304, but must be at least 6815744"),
-        ("ipc", "log_ring_bytes = 4194304", "is 4194304, but must be at least 6815744, four times the space for the largest outcome"),
+        (
+            "ipc",
+            "log_ring_bytes = 4194304",
+            "is 4194304, but must be at least 6815744, four times the space for the largest outcome",
+        ),
         (
             "ipc",
             "client_ring_bytes = 4194304",
             "is 4194304, but must be at least 6815744, four times the space for the largest outcome",
         ),
-        ("ipc", "bulk_ring_bytes = 4194304", "is 4194304, but must be at least 6815744, four times the space for the largest key-value pair"),
+        (
+            "ipc",
+            "bulk_ring_bytes = 4194304",
+            "is 4194304, but must be at least 6815744, four times the space for the largest key-value pair",
+        ),
         (
             "limits",
             "value_bytes_max = 2093056",
-            "ipc.bulk_ring_bytes: is 8388608, but must be at least 8650752, four times the space for the largest key-value pair",
+            "ipc.bulk_ring_bytes: is 8388608, but must be at least 8650752, four times the space for the largest \
+             key-value pair",
         ),
         ("ipc", "bulk_ring_bytes = 8589934592", "is 8589934592, but must be between 1048576 and 4294967296"),
         ("limits", "timeout_ms_max = 4500", "is 4500, but must be between 5000 and 3600000"),
-        ("limits", "idempotency_ttl_ms = 119999", "is 119999, but must be at least 120000, twice limits.timeout_ms_max"),
+        (
+            "limits",
+            "idempotency_ttl_ms = 119999",
+            "is 119999, but must be at least 120000, twice limits.timeout_ms_max",
+        ),
         (
             "limits",
             "session_ttl_ms = 600000\ntimeout_ms_max = 300001\nidempotency_ttl_ms = 900000",
@@ -256,7 +274,10 @@ rest_port = \"80800\"
          maree-db.toml:4: server.rest_prt: unknown key; did you mean 'rest_port'?"
     );
     let json = problems("{\n  \"cluster\": {\"enabled\": true}\n}\n");
-    assert_eq!(json, "maree-db.toml:1: expected TOML, found JSON: write sections as [name] and settings as name = value");
+    assert_eq!(
+        json,
+        "maree-db.toml:1: expected TOML, found JSON: write sections as [name] and settings as name = value"
+    );
 }
 
 #[test]

@@ -204,8 +204,9 @@ mod tests {
     fn unobserved_jump_and_known_skew_are_not_followed() {
         let started = rt::now();
         let mut state = state(started);
-        let at =
-            |state: &mut State, wall: u64, seconds: u64| state.follow(wall, started + Duration::from_secs(seconds), 500);
+        let at = |state: &mut State, wall: u64, seconds: u64| {
+            state.follow(wall, started + Duration::from_secs(seconds), 500)
+        };
         assert_eq!(at(&mut state, 9_000_000, 1), 1_001_000);
         // The process was paused.
         assert_eq!(at(&mut state, 9_000_000, 60), 1_060_000);

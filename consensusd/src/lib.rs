@@ -23,9 +23,9 @@ mod tasks;
 #[cfg(test)]
 mod testing;
 
-use host::{Host, Channels};
+use host::{Channels, Host};
 use mareedb_config::Config;
-use mareedb_ipc::{DaemonError, ExitCode, Gauge, Inheritance, Channel, Role, Waiter};
+use mareedb_ipc::{Channel, DaemonError, ExitCode, Gauge, Inheritance, Role, Waiter};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::Interest;

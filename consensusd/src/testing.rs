@@ -14,11 +14,11 @@ use crate::rt;
 use crate::storage::log_link::LogLink;
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
+use mareedb_ipc::wire::peer::PeerOut;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, SnapshotMeta};
-use mareedb_ipc::wire::peer::PeerOut;
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{
     FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote, decode, encode,
 };

@@ -23,11 +23,11 @@ pub mod tls;
 mod view;
 
 use console::Console;
-use daemons::{StatusPages, Calls, Channels, Pump};
+use daemons::{Calls, Channels, Pump, StatusPages};
 use discovery::{Discovery, SearchContext};
 use mareedb_config::Config;
 use mareedb_ipc::{
-    Doorbell, StatusPageWriter, Cell, DaemonError, ExitCode, Gauge, Inheritance, Channel, Outbox, Role, Sender, Waiter,
+    Cell, Channel, DaemonError, Doorbell, ExitCode, Gauge, Inheritance, Outbox, Role, Sender, StatusPageWriter, Waiter,
 };
 use peer::Peers;
 use router::Router;
@@ -71,7 +71,8 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
     let mut reader_channels = Vec::new();
     for number in 0..inheritance.topology().readers {
         let channel = Channel::Read(number);
-        reader_channels.push((inheritance.sender(Role::Storage, channel), inheritance.receiver(Role::Storage, channel)));
+        reader_channels
+            .push((inheritance.sender(Role::Storage, channel), inheritance.receiver(Role::Storage, channel)));
     }
     let channels = Channels {
         to_client: inheritance.sender(Role::Consensus, Channel::Client),

@@ -15,7 +15,11 @@ pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
 }
 
 /// Returns the number of a group's voters that satisfy `predicate`, and the size of its quorum.
-pub(crate) fn count_voters(view: &ClusterView, group: &GroupView, predicate: impl Fn(&MemberView) -> bool) -> (usize, usize) {
+pub(crate) fn count_voters(
+    view: &ClusterView,
+    group: &GroupView,
+    predicate: impl Fn(&MemberView) -> bool,
+) -> (usize, usize) {
     let voters = || group.replicas.iter().filter(|(.., votes)| *votes);
     let quorum = view.bft.as_ref().map_or(voters().count() / 2 + 1, |bft| bft.quorum);
     (voters().filter(|(_, node, _)| view.member(*node).is_some_and(&predicate)).count(), quorum)

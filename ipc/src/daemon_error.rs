@@ -1,8 +1,8 @@
 //! Fatal errors of a daemon.
 
-use crate::status_page::StatusPageWriter;
 use crate::exit::ExitCode;
 use crate::ring::RingError;
+use crate::status_page::StatusPageWriter;
 use std::fmt::Display;
 
 /// An error that makes a daemon exit. The main thread reports it on the status page.

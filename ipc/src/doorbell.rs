@@ -62,7 +62,9 @@ impl Doorbell {
                 DoorbellKind::Event => nix::unistd::write(&self.fd, &1u64.to_ne_bytes()),
                 // Do not block, even if an event loop has made the socket blocking. Do not raise SIGPIPE if the other
                 // end is closed.
-                DoorbellKind::Socket => send(self.fd.as_raw_fd(), &[1], MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL),
+                DoorbellKind::Socket => {
+                    send(self.fd.as_raw_fd(), &[1], MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL)
+                }
             };
             match result {
                 Ok(_) | Err(Errno::EAGAIN) => return,

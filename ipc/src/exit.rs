@@ -128,14 +128,19 @@ impl ExitCode {
             ExitCode::Failed => "read the last lines of the journal: journalctl -u mareedb -n 50",
             ExitCode::Usage => "see maree-db-server --help",
             ExitCode::Unavailable => {
-                "follow the error message: free the port, correct server.listen_addr or server.advertise_addr, or install a certificate"
+                "follow the error message: free the port, correct server.listen_addr or server.advertise_addr, or \
+                 install a certificate"
             }
-            ExitCode::Internal => "report the bug with the exit reason from the journal; the node restarts automatically",
+            ExitCode::Internal => {
+                "report the bug with the exit reason from the journal; the node restarts automatically"
+            }
             ExitCode::OsUnfit => "follow the error message, or set storage.io = \"threads\"",
             ExitCode::CannotCreate => "check the path and permissions of server.data_dir",
             ExitCode::Io => "check server.data_dir and its file system; the error message has the details",
             ExitCode::Locked => "each node needs its own data directory: stop the other node or change server.data_dir",
-            ExitCode::LinkCorrupt => "no action is needed: both daemons restart with new shared memory; report a bug if this recurs",
+            ExitCode::LinkCorrupt => {
+                "no action is needed: both daemons restart with new shared memory; report a bug if this recurs"
+            }
             ExitCode::NoPermission => {
                 "run the server as the owner of server.data_dir; ports below 1024 need CAP_NET_BIND_SERVICE"
             }
@@ -144,7 +149,8 @@ impl ExitCode {
             ExitCode::LogDamaged => "keep the node stopped and its files as they are: see docs/runbooks/lost-node.md",
             ExitCode::StateDamaged => "keep the node stopped and its files as they are: see docs/runbooks/lost-node.md",
             ExitCode::DiskFault => {
-                "check the disk (dmesg, smartctl) and see docs/runbooks/disk-fault.md; the other nodes still have the data"
+                "check the disk (dmesg, smartctl) and see docs/runbooks/disk-fault.md; the other nodes still have \
+                 the data"
             }
             ExitCode::NewerData => "start the version that last ran on this node, or a newer one; the data is intact",
         }

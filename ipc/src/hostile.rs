@@ -2,13 +2,13 @@
 //! panic, loop forever or read out of bounds.
 
 use crate::doorbell::{Doorbell, DoorbellKind};
-use crate::status_page::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Cell, SLOT_BYTES};
 use crate::inherit::Manifest;
 use crate::mapping::{Mapping, read_only, sealed_memfd};
 use crate::memory::{ExtraFds, NodeMemory};
 use crate::receiver::Receiver;
 use crate::ring::{AT_GENERATION, AT_HEAD, AT_MAGIC, AT_TAIL, HEADER_BYTES, Ring, RingError};
 use crate::sender::Sender;
+use crate::status_page::{Cell, SLOT_BYTES, STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter};
 use crate::testing::{NodeInProcess, parse_inheritance, receive_from_image};
 use crate::topology::{Channel, LinkId, RingSizes, Role, Topology};
 use crate::wire::RandomId;

@@ -2,13 +2,13 @@
 //! configuration. Each is claimed once.
 
 use crate::doorbell::Doorbell;
-use crate::status_page::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Gauge};
 use crate::mapping::Mapping;
 use crate::memory::doorbell_kind;
 use crate::receiver::Receiver;
 use crate::ring::{HEADER_BYTES, Ring, RingError};
 use crate::samples::SampleStore;
 use crate::sender::Sender;
+use crate::status_page::{Gauge, STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter};
 use crate::topology::{Channel, LinkId, Role, Topology, Waiter};
 use crate::wire::{RandomId, decode, encode};
 use serde::{Deserialize, Serialize};
@@ -149,7 +149,9 @@ impl Manifest {
     pub(crate) fn fds(&self) -> Vec<RawFd> {
         let mut fds = vec![self.config, self.status_page];
         fds.extend(self.rings.iter().map(|ring| ring.fd));
-        fds.extend(self.doorbells.iter().flat_map(|doorbell| [Some(doorbell.ring), doorbell.wait].into_iter().flatten()));
+        fds.extend(
+            self.doorbells.iter().flat_map(|doorbell| [Some(doorbell.ring), doorbell.wait].into_iter().flatten()),
+        );
         fds.extend(self.status_pages.iter().map(|(_, fd)| *fd));
         fds.extend([self.samples, self.rest, self.grpc, self.lock].into_iter().flatten());
         fds
@@ -233,7 +235,8 @@ impl Inheritance {
         mut take_fd: impl FnMut(RawFd) -> OwnedFd,
     ) -> Result<Inheritance, InheritError> {
         let status_page = take_fd(manifest.status_page);
-        let status_page = Mapping::new(status_page.as_fd(), STATUS_PAGE_BYTES, true).map_err(descriptor_error("own status page".into()))?;
+        let status_page = Mapping::new(status_page.as_fd(), STATUS_PAGE_BYTES, true)
+            .map_err(descriptor_error("own status page".into()))?;
         let status_page = StatusPageWriter::new(status_page);
         let (doorbells, ringers) = take_doorbells(manifest, &mut take_fd);
         let (senders, receivers) = take_rings(manifest, &ringers, &mut take_fd).inspect_err(|error| {
@@ -244,8 +247,8 @@ impl Inheritance {
         let mut status_pages = BTreeMap::new();
         for (owner, fd) in &manifest.status_pages {
             let fd = take_fd(*fd);
-            let map =
-                Mapping::new(fd.as_fd(), STATUS_PAGE_BYTES, false).map_err(descriptor_error(format!("status page of {owner}")))?;
+            let map = Mapping::new(fd.as_fd(), STATUS_PAGE_BYTES, false)
+                .map_err(descriptor_error(format!("status page of {owner}")))?;
             status_pages.insert(*owner, StatusPageReader::new(map));
         }
         let config = read_config(take_fd(manifest.config), manifest.config_bytes)?;
@@ -293,7 +296,9 @@ impl Inheritance {
     /// # Panics
     /// Panics if the ring does not exist or its sender was already taken.
     pub fn sender(&mut self, to: Role, channel: Channel) -> Sender {
-        self.senders.remove(&(to, channel)).unwrap_or_else(|| panic!("the sender to {to} on {channel} does not exist or was already taken"))
+        self.senders
+            .remove(&(to, channel))
+            .unwrap_or_else(|| panic!("the sender to {to} on {channel} does not exist or was already taken"))
     }
 
     /// Takes the consumer end of a ring.
@@ -301,7 +306,9 @@ impl Inheritance {
     /// # Panics
     /// Panics if the ring does not exist or its receiver was already taken.
     pub fn receiver(&mut self, from: Role, channel: Channel) -> Receiver {
-        self.receivers.remove(&(from, channel)).unwrap_or_else(|| panic!("the receiver from {from} on {channel} does not exist or was already taken"))
+        self.receivers
+            .remove(&(from, channel))
+            .unwrap_or_else(|| panic!("the receiver from {from} on {channel} does not exist or was already taken"))
     }
 
     /// Takes the waiting end of one of this daemon's doorbells.
@@ -309,7 +316,9 @@ impl Inheritance {
     /// # Panics
     /// Panics if the doorbell does not belong to this daemon or was already taken.
     pub fn doorbell(&mut self, waiter: Waiter) -> Doorbell {
-        self.doorbells.remove(&waiter).unwrap_or_else(|| panic!("the doorbell of {waiter:?} does not exist or was already taken"))
+        self.doorbells
+            .remove(&waiter)
+            .unwrap_or_else(|| panic!("the doorbell of {waiter:?} does not exist or was already taken"))
     }
 
     /// Returns the ringing end of a doorbell, which lets this daemon's threads wake each other.
@@ -337,7 +346,10 @@ impl Inheritance {
     /// # Panics
     /// Panics if `role` is this daemon's own role.
     pub fn peer_status_page(&self, role: Role) -> StatusPageReader {
-        self.status_pages.get(&role).unwrap_or_else(|| panic!("{role} requested its own status page as a peer's")).clone()
+        self.status_pages
+            .get(&role)
+            .unwrap_or_else(|| panic!("{role} requested its own status page as a peer's"))
+            .clone()
     }
 
     /// Takes the sample store. Returns `None` if this daemon is not gatewayd or the store was already taken.
@@ -420,10 +432,10 @@ fn read_config(fd: OwnedFd, bytes: u64) -> Result<String, InheritError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::status_page::Cell;
     use crate::memory::ExtraFds;
     use crate::ring::AT_MAGIC;
     use crate::status::CorruptLink;
+    use crate::status_page::Cell;
     use crate::testing::NodeInProcess;
     use std::sync::atomic::Ordering;
 

@@ -6,10 +6,10 @@
 //! docs/formats/ring.md lists the invariants. The crate has no async runtime and does not interpret messages.
 
 mod backlog;
-mod doorbell;
-mod status_page;
 mod daemon_error;
+mod doorbell;
 mod exit;
+pub mod file_broker;
 mod histogram;
 #[cfg(test)]
 mod hostile;
@@ -20,24 +20,23 @@ mod memory;
 #[cfg(test)]
 mod model;
 mod outbox;
-pub mod file_broker;
 mod protocol;
 mod receiver;
 mod ring;
 mod samples;
 mod sender;
 mod status;
+mod status_page;
 pub mod testing;
 mod topology;
 pub mod wire;
 pub mod world;
 
 pub use backlog::Backlog;
-pub use doorbell::Doorbell;
-pub use status_page::{StatusPageReader, StatusPageWriter, CELL_BYTES_MAX, Cell, Gauge};
 pub use daemon_error::DaemonError;
+pub use doorbell::Doorbell;
 pub use exit::ExitCode;
-pub use histogram::{BOUNDS_US, HistogramSnapshot, Histogram};
+pub use histogram::{BOUNDS_US, Histogram, HistogramSnapshot};
 pub use inherit::{ENV, InheritError, Inheritance, Listeners};
 pub use memory::{ExtraFds, InheritPlan, NodeMemory};
 pub use outbox::{Outbox, PushError};
@@ -48,4 +47,5 @@ pub use sender::Sender;
 pub use status::{
     CorruptLink, DaemonState, DaemonStatus, GroupDigest, LastExit, LinkUsage, LogEnd, NodeStatus, SandboxStatus,
 };
+pub use status_page::{CELL_BYTES_MAX, Cell, Gauge, StatusPageReader, StatusPageWriter};
 pub use topology::{Channel, LinkId, RING_BYTES, RingSizes, Role, Topology, Waiter};

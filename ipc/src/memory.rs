@@ -1,12 +1,12 @@
 //! The supervisor's side of IPC: creates all shared memory and doorbells, and holds them across daemon restarts.
 
 use crate::doorbell::DoorbellKind;
-use crate::status_page::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter};
-use crate::inherit::{DoorbellFds, CONFIG_BYTES_MAX, Manifest, RingFd};
+use crate::inherit::{CONFIG_BYTES_MAX, DoorbellFds, Manifest, RingFd};
 use crate::mapping::{Mapping, frozen_memfd, read_only, sealed_memfd};
 use crate::ring::{AT_HEAD, AT_TAIL, HEADER_BYTES, Ring};
 use crate::samples;
 use crate::status::LinkUsage;
+use crate::status_page::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter};
 use crate::topology::{LinkId, Role, Topology, Waiter};
 use crate::wire::RandomId;
 use nix::sys::eventfd::{EfdFlags, EventFd};
@@ -85,7 +85,8 @@ impl NodeMemory {
             let read_only = read_only(&fd)?;
             status_pages.insert(role, SharedStatusPage { fd, read_only });
         }
-        let status_page = StatusPageWriter::new(Mapping::new(&status_pages[&Role::Supervisor].fd, STATUS_PAGE_BYTES, true)?);
+        let status_page =
+            StatusPageWriter::new(Mapping::new(&status_pages[&Role::Supervisor].fd, STATUS_PAGE_BYTES, true)?);
         if config_json.len() as u64 > CONFIG_BYTES_MAX {
             return Err(io::Error::new(
                 io::ErrorKind::InvalidInput,

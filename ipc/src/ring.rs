@@ -102,8 +102,10 @@ impl Ring {
         if valid {
             return Ok(head);
         }
-        Err(self
-            .corrupt(self.link.to, format!("invalid head {head}: previous head {seen}, tail {published}, capacity {}", self.capacity)))
+        Err(self.corrupt(
+            self.link.to,
+            format!("invalid head {head}: previous head {seen}, tail {published}, capacity {}", self.capacity),
+        ))
     }
 
     /// Loads and validates the producer's tail (RING-3). It must be aligned, at least `seen`, and at most one capacity
@@ -114,7 +116,10 @@ impl Ring {
         if valid {
             return Ok(tail);
         }
-        Err(self.corrupt(self.link.from, format!("invalid tail {tail}: previous tail {seen}, head {head}, capacity {}", self.capacity)))
+        Err(self.corrupt(
+            self.link.from,
+            format!("invalid tail {tail}: previous tail {seen}, head {head}, capacity {}", self.capacity),
+        ))
     }
 
     pub(crate) fn tail(&self) -> u64 {

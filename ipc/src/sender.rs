@@ -262,7 +262,7 @@ impl Sender {
 
 #[cfg(test)]
 mod tests {
-    use super::{BUSY_THRESHOLD, RECLAIM_INTERVAL_BYTES, IDLE_TIMEOUT};
+    use super::{BUSY_THRESHOLD, IDLE_TIMEOUT, RECLAIM_INTERVAL_BYTES};
     use crate::mapping::{Mapping, sealed_memfd};
     use crate::ring::{HEADER_BYTES, PAGE_BYTES, Ring};
     use crate::topology::{Channel, LinkId, Role};

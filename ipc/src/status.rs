@@ -100,10 +100,12 @@ impl SandboxStatus {
                 "each daemon can open all files of the node's user: Landlock is not available"
             }
             SandboxStatus { landlock: 1, .. } => {
-                "storaged can open all files of the node's user: restricting it with Landlock requires Linux 5.19 or later"
+                "storaged can open all files of the node's user: restricting it with Landlock requires Linux 5.19 \
+                 or later"
             }
             SandboxStatus { landlock: ..4, .. } => {
-                "storaged can reach the network through io_uring: blocking TCP with Landlock requires Linux 6.7 or later"
+                "storaged can reach the network through io_uring: blocking TCP \
+                 with Landlock requires Linux 6.7 or later"
             }
             _ => return None,
         })

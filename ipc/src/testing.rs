@@ -2,7 +2,6 @@
 //! daemon on the same memory.
 
 use crate::doorbell::{Doorbell, DoorbellKind};
-use crate::status_page::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, Cell, SLOT_BYTES, slot_at};
 use crate::inherit::Manifest;
 use crate::inherit::{InheritError, Inheritance};
 use crate::mapping::{Mapping, sealed_memfd};
@@ -10,6 +9,7 @@ use crate::memory::{ExtraFds, NodeMemory};
 use crate::receiver::Receiver;
 use crate::ring::{AT_HEAD, AT_TAIL, HEADER_BYTES, Ring, RingError};
 use crate::status::LinkUsage;
+use crate::status_page::{Cell, SLOT_BYTES, STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter, slot_at};
 use crate::topology::{Channel, LinkId, RingSizes, Role, Topology};
 use crate::wire::RandomId;
 use bytes::Bytes;
@@ -31,7 +31,8 @@ impl NodeInProcess {
     /// Panics if the topology is invalid or the memory cannot be allocated.
     pub fn new(topology: Topology, config_json: &str) -> NodeInProcess {
         NodeInProcess {
-            memory: NodeMemory::create(topology, config_json, RandomId::generate()).expect("cannot create shared memory"),
+            memory: NodeMemory::create(topology, config_json, RandomId::generate())
+                .expect("cannot create shared memory"),
         }
     }
 

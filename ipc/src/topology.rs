@@ -204,8 +204,9 @@ impl Topology {
         }
         self.links().into_iter().find_map(|link| {
             let bytes = self.capacity(link.channel);
-            (!bytes.is_power_of_two() || !RING_BYTES.contains(&bytes))
-                .then(|| format!("ring {link}: the size must be a power of two from 4 KiB to 4 GiB, but is {bytes} bytes"))
+            (!bytes.is_power_of_two() || !RING_BYTES.contains(&bytes)).then(|| {
+                format!("ring {link}: the size must be a power of two from 4 KiB to 4 GiB, but is {bytes} bytes")
+            })
         })
     }
 }

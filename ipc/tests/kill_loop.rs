@@ -12,7 +12,9 @@
 
 use libtest_mimic::{Arguments, Trial};
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::{StatusPageReader, Cell, ExtraFds, Gauge, Inheritance, Channel, NodeMemory, RingSizes, Role, Topology, Waiter};
+use mareedb_ipc::{
+    Cell, Channel, ExtraFds, Gauge, Inheritance, NodeMemory, RingSizes, Role, StatusPageReader, Topology, Waiter,
+};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::eventfd::{EfdFlags, EventFd};
 use std::collections::BTreeMap;
@@ -45,8 +47,10 @@ fn main() {
         }
         return;
     }
-    let tests: [(&str, fn()); 2] =
-        [("a_wrong_inheritance_is_rejected", check_invalid_manifests), ("no_record_is_lost_when_either_side_is_killed", parent)];
+    let tests: [(&str, fn()); 2] = [
+        ("a_wrong_inheritance_is_rejected", check_invalid_manifests),
+        ("no_record_is_lost_when_either_side_is_killed", parent),
+    ];
     let trials = tests.map(|(name, test)| {
         Trial::test(name, move || {
             test();
@@ -411,7 +415,8 @@ fn parent() {
     assert!(redelivered > 0, "seed {seed}: no record was redelivered, so the kills interrupted nothing");
     assert!(seen && memory.usage().iter().all(|usage| usage.used == 0));
     eprintln!(
-        "kill_loop seed {seed}: killed {} consumers, {} producers, {} status page writers in {:.1?}; {} records, {redelivered} redelivered: ok",
+        "kill_loop seed {seed}: killed {} consumers, {} producers, {} status page writers in {:.1?}; {} records, \
+         {redelivered} redelivered: ok",
         killed[0],
         killed[1],
         killed[2],

@@ -2,7 +2,7 @@
 
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::{
-    Cell, ExitCode, Gauge, InheritError, Channel, Receiver, RingError, RingSizes, Role, Sender, Topology, Waiter,
+    Cell, Channel, ExitCode, Gauge, InheritError, Receiver, RingError, RingSizes, Role, Sender, Topology, Waiter,
 };
 use proptest::prelude::*;
 use std::collections::VecDeque;
@@ -202,7 +202,11 @@ fn status_pages_outlive_their_writers() {
     successor.put(Cell::ExitReason, &"third".to_owned());
     assert_eq!(reader.read::<String>(Cell::ExitReason).as_deref(), Some("third"));
     successor.put(Cell::ExitReason, &"x".repeat(10_000));
-    assert_eq!(reader.read::<String>(Cell::ExitReason).as_deref(), Some("third"), "an oversized record should be dropped");
+    assert_eq!(
+        reader.read::<String>(Cell::ExitReason).as_deref(),
+        Some("third"),
+        "an oversized record should be dropped"
+    );
 }
 
 #[test]

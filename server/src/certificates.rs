@@ -8,7 +8,7 @@ use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::ExitCode;
 use mareedb_ipc::file_broker::{Certificates, SharedValue};
 use mareedb_ipc::world::wall_ms;
-use mareedb_tls::{FILE_BYTES_MAX, NodeTls, PemFile, PemError};
+use mareedb_tls::{FILE_BYTES_MAX, NodeTls, PemError, PemFile};
 use std::io::{self, Read};
 use std::os::fd::OwnedFd;
 use std::time::Duration;
@@ -33,7 +33,8 @@ fn read_file(setting: &str, path: &str) -> Result<Vec<u8>, Problem> {
     let read = std::fs::File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     read.map(|_| bytes).map_err(|error| {
         let reason = format!(
-            "cannot be read: {error}. Run maree-db-cli cert install FILE to install a certificate that the node's user can read"
+            "cannot be read: {error}. Run maree-db-cli cert install FILE to install a certificate that the node's \
+             user can read"
         );
         problem(setting, path, &PemError::Other(reason))
     })

@@ -9,7 +9,7 @@ use super::logging::{self, Level};
 use super::output::Output;
 use super::threads;
 use mareedb_config::Config;
-use mareedb_ipc::{StatusPageWriter, Cell, DaemonError, ExitCode, Gauge, InheritError, Inheritance, NodeStatus, Role};
+use mareedb_ipc::{Cell, DaemonError, ExitCode, Gauge, InheritError, Inheritance, NodeStatus, Role, StatusPageWriter};
 use mareedb_supervisor::level::SharedLevel;
 use mareedb_supervisor::sandbox;
 use nix::sys::prctl;
@@ -72,8 +72,9 @@ fn prepare(role: Role, inheritance: &Inheritance) -> Result<Config, String> {
         disable_core_dumps();
     }
     if config.server.sandbox {
-        sandbox::filter_syscalls(role)
-            .map_err(|error| format!("cannot enter the sandbox: {error}. Set server.sandbox = false to run without it"))?;
+        sandbox::filter_syscalls(role).map_err(|error| {
+            format!("cannot enter the sandbox: {error}. Set server.sandbox = false to run without it")
+        })?;
     }
     init_logging(role, &config)?;
     Ok(config)
@@ -164,7 +165,10 @@ fn follow_log_level(shared: &SharedLevel, level: &Level) {
 
 /// Returns a panic hook that aborts the process without blocking. The standard hook could block on a full stderr, which
 /// would keep the process running with a broken invariant.
-fn panic_hook(status_page: StatusPageWriter, output: Option<Output>) -> impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static {
+fn panic_hook(
+    status_page: StatusPageWriter,
+    output: Option<Output>,
+) -> impl Fn(&PanicHookInfo<'_>) + Send + Sync + 'static {
     move |info| {
         let thread = std::thread::current();
         let name = thread.name().unwrap_or("unnamed");

@@ -43,7 +43,9 @@ pub fn main() -> std::process::ExitCode {
     // The feature applies to every executable in the package, including the regular server. ./test enables it for both
     // in order to compile the daemons only once.
     if cfg!(all(feature = "faults", not(debug_assertions))) && !env!("CARGO_BIN_NAME").ends_with("-faults") {
-        eprintln!("error: this executable was built with fault injection for tests; rebuild it without --features faults");
+        eprintln!(
+            "error: this executable was built with fault injection for tests; rebuild it without --features faults"
+        );
         return mareedb_ipc::ExitCode::Usage.into();
     }
     if Inheritance::present() { daemon::run().into() } else { node::run().into() }

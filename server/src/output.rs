@@ -62,8 +62,8 @@ impl Write for Output {
     /// Always reports a complete write. Lines that do not fit are counted as dropped.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         let dropped = self.shared.dropped.swap(0, Ordering::Relaxed);
-        let reported = dropped == 0
-            || self.try_write(format!("[{dropped} log lines were dropped: stderr was full]\n").as_bytes());
+        let reported =
+            dropped == 0 || self.try_write(format!("[{dropped} log lines were dropped: stderr was full]\n").as_bytes());
         if !reported {
             self.shared.dropped.fetch_add(dropped + 1, Ordering::Relaxed);
         } else if !self.try_write(bytes) {

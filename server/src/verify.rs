@@ -12,8 +12,12 @@ use std::io::{ErrorKind, IsTerminal, Write};
 use std::path::Path;
 
 /// The message for a directory without findings, which also states the limits of an offline check.
-const INTACT_MESSAGE: &str = "ok: no file is modified, truncated or corrupt, and the log matches the state.\nTampering that also recomputed all checksums can be detected only by comparing nodes: start this node and run maree-db-cli tamperlock seal";
-const REMEDY_MESSAGE: &str = "Nothing was changed. A node with a TamperLock chain rebuilds damaged state from its peers when it starts: see docs/runbooks/chain-mismatch.md\nFor a damaged log or manifest, or a standalone node, see docs/runbooks/lost-node.md";
+const INTACT_MESSAGE: &str = "ok: no file is modified, truncated or corrupt, and the log matches the state.\nTampering that also \
+     recomputed all checksums can be detected only by comparing nodes: start this node and run maree-db-cli \
+     tamperlock seal";
+const REMEDY_MESSAGE: &str = "Nothing was changed. A node with a TamperLock chain rebuilds damaged state from its peers when it starts: \
+     see docs/runbooks/chain-mismatch.md\nFor a damaged log or manifest, or a standalone node, see \
+     docs/runbooks/lost-node.md";
 
 /// Locks the data directory so that no node can start on it. Returns `None` if the lock file does not exist, as in some
 /// copied directories.
@@ -38,7 +42,8 @@ pub fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
     match file.try_lock() {
         Ok(()) => Ok(Some(file)),
         Err(TryLockError::WouldBlock) => {
-            let reason = "the node is running: stop it first (systemctl stop mareedb), or verify all nodes online with maree-db-cli tamperlock seal";
+            let reason = "the node is running: stop it first (systemctl stop mareedb), or verify all nodes online with \
+                 maree-db-cli tamperlock seal";
             Err((ExitCode::Locked, reason.into()))
         }
         Err(TryLockError::Error(error)) => Err(failed(&path, error)),

@@ -42,11 +42,13 @@ fn main() {
                 log.prepared();
             }
             let begin = log.begin_segment().expect("the next segment file should be ready");
-            disk.write(begin.location.segment, begin.location.offset, &begin.bytes).expect("failed to write the checkpoint");
+            disk.write(begin.location.segment, begin.location.offset, &begin.bytes)
+                .expect("failed to write the checkpoint");
             log.written(begin.lsn);
         }
         let id = OperationId { generation: RandomId(1), position: number };
-        let write = log.append(vec![Record::Operation { id, change }]).expect("the record should be consistent with the log");
+        let write =
+            log.append(vec![Record::Operation { id, change }]).expect("the record should be consistent with the log");
         disk.write(write.location.segment, write.location.offset, &write.bytes).expect("failed to write the batch");
         log.written(write.lsn);
     }

@@ -16,7 +16,8 @@ use std::path::Path;
 
 /// Remedy for an incomplete data directory. It does not suggest emptying the directory, because the cluster rejects a
 /// member that has lost its durable state.
-const REMEDY: &str = "copy the whole data directory again, as it was when this node last stopped. If that is not possible, the member is lost and must be replaced: see docs/runbooks/lost-node.md";
+const REMEDY: &str = "copy the whole data directory again, as it was when this node last stopped. If that is not possible, the \
+     member is lost and must be replaced: see docs/runbooks/lost-node.md";
 
 /// Returns the exit reason, including the remedy, for data that is missing from `path`.
 pub fn incomplete(exit: ExitCode, path: &Path, message: &str) -> ExitReason {
@@ -35,7 +36,8 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), ExitReaso
             && persisted.is_none_or(|at| at.index < purged.index)
         {
             let has = persisted.map_or("nothing".to_owned(), |at| format!("entries up to {at}"));
-            let message = format!("state is missing: the state of {group} contains {has}, but the log starts after {purged}");
+            let message =
+                format!("state is missing: the state of {group} contains {has}, but the log starts after {purged}");
             return Err(incomplete(ExitCode::StateDamaged, store.dir(), &message));
         }
         // LOG-10: the exception is an interrupted snapshot installation, after which only the state machine has the
@@ -47,7 +49,8 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), ExitReaso
         {
             let last = state.last.map_or("nothing".to_owned(), |last| last.to_string());
             let message = format!(
-                "the end of the log is missing: {group} has acknowledged and applied entries up to {applied}, but the log ends with {last}"
+                "the end of the log is missing: {group} has acknowledged and applied entries up to {applied}, but \
+                 the log ends with {last}"
             );
             return Err(incomplete(ExitCode::LogDamaged, log_dir, &message));
         }

@@ -1,6 +1,6 @@
 //! Distinguishes a failing disk from a full disk or a missing file, and records the first fault (STO-FAULT).
 
-use mareedb_ipc::{StatusPageWriter, Gauge};
+use mareedb_ipc::{Gauge, StatusPageWriter};
 use std::error::Error;
 use std::io;
 use std::path::Path;

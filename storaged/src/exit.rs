@@ -62,7 +62,8 @@ impl ExitReason {
         ExitReason::Failed(
             ExitCode::Failed,
             format!(
-                "cannot start a thread: {error}. Raise the process limit (the unit's TasksMax, the container's pids limit, ulimit -u) or the memory limit (MemoryMax, ulimit -d), whichever was reached"
+                "cannot start a thread: {error}. Raise the process limit (the unit's TasksMax, the container's pids \
+                 limit, ulimit -u) or the memory limit (MemoryMax, ulimit -d), whichever was reached"
             ),
         )
     }
@@ -134,8 +135,13 @@ mod tests {
     /// STO-FAULT
     #[test]
     fn a_disk_fault_overrides_any_exit_reason() {
-        let reasons =
-            || [ExitReason::Stopped, ExitReason::internal("a test"), ExitReason::Failed(ExitCode::DiskFault, "EIO".to_owned())];
+        let reasons = || {
+            [
+                ExitReason::Stopped,
+                ExitReason::internal("a test"),
+                ExitReason::Failed(ExitCode::DiskFault, "EIO".to_owned()),
+            ]
+        };
         for exit_reason in reasons() {
             let ExitReason::Failed(ExitCode::DiskFault, reason) = exit_reason.after_fault(Some("EIO")) else {
                 panic!("expected the disk fault exit code");

@@ -33,7 +33,9 @@ fn reject_if_marked(data_dir: &Path, read: io::Result<Vec<u8>>) -> Result<(), Ex
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied => {
             let (dir, marker_path) = (data_dir.display(), marker_path.display());
-            let reason = format!("cannot check for {marker_path}: {error}. Make the node's user the owner of {dir}: chown -R USER {dir}");
+            let reason = format!(
+                "cannot check for {marker_path}: {error}. Make the node's user the owner of {dir}: chown -R USER {dir}"
+            );
             return Err(ExitReason::Failed(ExitCode::NoPermission, reason));
         }
         Err(error) => error.to_string().into_bytes(),
@@ -43,7 +45,9 @@ fn reject_if_marked(data_dir: &Path, read: io::Result<Vec<u8>>) -> Result<(), Ex
     Err(ExitReason::Failed(
         ExitCode::DiskFault,
         format!(
-            "the disk failed earlier ({}), so the data in {} may be corrupt. Check the disk. Then either remove {} to use the existing data, which is verified as it is read, or treat the node as lost; see docs/runbooks/disk-fault.md",
+            "the disk failed earlier ({}), so the data in {} may be corrupt. Check the disk. Then either remove {} \
+             to use the existing data, which is verified as it is read, or treat the node as lost; see \
+             docs/runbooks/disk-fault.md",
             String::from_utf8_lossy(excerpt).trim_end(),
             data_dir.display(),
             marker_path.display()

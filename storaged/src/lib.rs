@@ -20,11 +20,11 @@ pub mod verify;
 
 use exit::ExitReason;
 use mareedb_config::Config;
-use mareedb_ipc::{StatusPageWriter, ExitCode, Gauge, Inheritance, Channel, RingError, Role, Waiter};
+use mareedb_ipc::{Channel, ExitCode, Gauge, Inheritance, RingError, Role, StatusPageWriter, Waiter};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use shard::open::{log_options, open_shard_log, store_options};
-use shard::{Acknowledged, Responder, Parts};
+use shard::{Acknowledged, Parts, Responder};
 use state::Store;
 use status_page::StatusPublisher;
 use std::path::{Path, PathBuf};
@@ -98,7 +98,11 @@ struct Running {
     signals: SignalFd,
 }
 
-fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Option<PathBuf>) -> Result<Running, ExitReason> {
+fn start(
+    inheritance: &mut Inheritance,
+    config: &Config,
+    checked_dir: &mut Option<PathBuf>,
+) -> Result<Running, ExitReason> {
     let status_page = inheritance.status_page();
     // Block SIGTERM before spawning any thread, so that only the main thread handles it.
     let mut mask = SigSet::empty();
@@ -171,7 +175,14 @@ fn start(inheritance: &mut Inheritance, config: &Config, checked_dir: &mut Optio
     }
     let status = status_page::start(status_page.clone(), store, data_dir);
     inheritance.ring_all_doorbells();
-    Ok(Running { status_page, status: status.map_err(|error| ExitReason::spawn_failed(&error))?, shards, readers, stop, signals })
+    Ok(Running {
+        status_page,
+        status: status.map_err(|error| ExitReason::spawn_failed(&error))?,
+        shards,
+        readers,
+        stop,
+        signals,
+    })
 }
 
 impl Running {

@@ -7,7 +7,7 @@
 use crate::state::Store;
 use crate::{disk_error, io};
 use flume::{RecvTimeoutError, Sender, bounded};
-use mareedb_ipc::{StatusPageWriter, Cell, Gauge, GroupDigest};
+use mareedb_ipc::{Cell, Gauge, GroupDigest, StatusPageWriter};
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -106,7 +106,8 @@ mod tests {
     #[test]
     fn unresponsive_state_machines_are_detected_after_30_seconds() {
         let updates = Arc::new(AtomicU64::new(0));
-        let mut status = StatusPublisher { _stop: bounded(0).0, updates: updates.clone(), last_updates: 0, silent_turns: 0 };
+        let mut status =
+            StatusPublisher { _stop: bounded(0).0, updates: updates.clone(), last_updates: 0, silent_turns: 0 };
         for _ in 1..SILENT_TURNS_MAX {
             assert!(status.is_recent());
         }

@@ -142,7 +142,12 @@ fn log_failure(disk: &StdDisk, dir: &Path, error: LogError) -> ExitReason {
     }
 }
 
-fn verify_replica(store: &Store, group: GroupId, log: Option<&Unsealed>, log_dir: &Path) -> Result<Verified, ExitReason> {
+fn verify_replica(
+    store: &Store,
+    group: GroupId,
+    log: Option<&Unsealed>,
+    log_dir: &Path,
+) -> Result<Verified, ExitReason> {
     let status = store.chain_status(group, None)?;
     let quarantine = status.integrity.quarantine.map(|quarantine| {
         let message = format!("{group} is in quarantine: {}", quarantine.cause);

@@ -205,7 +205,8 @@ fn check_reachable(host: &str, peers: &[Peer<'_>]) -> Result<String, StartFailur
             message: format!("other nodes cannot reach this node at {host}"),
             reason: format!("it is a loopback address, but {other} in cluster.peers is a remote host"),
             remedy:
-                "set server.advertise_addr to an address of this machine that the other nodes can reach, and either list this node in cluster.peers by that address or omit it"
+                "set server.advertise_addr to an address of this machine that the other nodes can reach, and either \
+                 list this node in cluster.peers by that address or omit it"
                     .to_owned(),
         }),
         _ => Ok(host.to_owned()),
@@ -246,8 +247,7 @@ fn discovery_address(listen_addr: &str, network: &impl Network) -> Result<String
     let candidates = if v4.is_empty() { usable.iter().collect() } else { v4 };
     match candidates[..] {
         [] => Err(StartFailure {
-            remedy: "connect this machine to the network of the other nodes, or list them in cluster.peers"
-                .to_owned(),
+            remedy: "connect this machine to the network of the other nodes, or list them in cluster.peers".to_owned(),
             ..undetermined(
                 "cluster.auto_discover needs an interface with multicast and an address, but no such interface is up"
                     .into(),

@@ -3,7 +3,7 @@
 use crate::plan::{ExitCause, KillReason};
 use crate::spawn::ExitStatus;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{StatusPageReader, Cell, CorruptLink, ExitCode, Gauge, LastExit, Role};
+use mareedb_ipc::{Cell, CorruptLink, ExitCode, Gauge, LastExit, Role, StatusPageReader};
 use nix::libc;
 use nix::sys::signal::Signal;
 
@@ -49,7 +49,10 @@ fn has_disk_fault(status_page: &StatusPageReader) -> bool {
 
 /// Returns the node's exit code, which is `decided` unless a disk failed. A daemon that has so far survived SIGKILL has
 /// no exit to classify, but its status page shows the fault (STO-FAULT).
-pub(crate) fn final_code<'a>(decided: ExitCode, mut status_pages: impl Iterator<Item = &'a StatusPageReader>) -> ExitCode {
+pub(crate) fn final_code<'a>(
+    decided: ExitCode,
+    mut status_pages: impl Iterator<Item = &'a StatusPageReader>,
+) -> ExitCode {
     if status_pages.any(has_disk_fault) { ExitCode::DiskFault } else { decided }
 }
 
@@ -57,9 +60,9 @@ fn cause_of(role: Role, code: i32, attached: bool, status_page: &StatusPageReade
     match ExitCode::from_code(code) {
         // Without a heartbeat, the cell may belong to the previous run.
         Some(ExitCode::LinkCorrupt) if !attached => ExitCause::CorruptAttach,
-        Some(ExitCode::LinkCorrupt) => {
-            status_page.read::<CorruptLink>(Cell::CorruptLink).map_or(ExitCause::CorruptAttach, |report| blame(role, &report))
-        }
+        Some(ExitCode::LinkCorrupt) => status_page
+            .read::<CorruptLink>(Cell::CorruptLink)
+            .map_or(ExitCause::CorruptAttach, |report| blame(role, &report)),
         Some(code) if code.needs_operator() => ExitCause::NeedsOperator(code),
         _ => ExitCause::Crash,
     }
@@ -142,8 +145,7 @@ mod tests {
         assert_eq!(blamed(to, to), cause(to, from));
         assert_eq!(blamed(from, to), cause(to, from));
         assert_eq!(blamed(to, Role::Supervisor), ExitCause::CorruptAttach);
-        for invalid in
-            [blamed(Role::Gateway, from), blamed(Role::Gateway, Role::Supervisor), blamed(to, Role::Gateway)]
+        for invalid in [blamed(Role::Gateway, from), blamed(Role::Gateway, Role::Supervisor), blamed(to, Role::Gateway)]
         {
             assert_eq!(invalid, ExitCause::Crash);
         }

@@ -39,7 +39,10 @@ impl SharedLevel {
     /// A valid configuration never has such a level.
     pub fn set(&self, text: &str) -> io::Result<()> {
         if text.len() > LEVEL_BYTES_MAX || text.contains('\0') {
-            let reason = format!("log.level ({} bytes) must be at most {LEVEL_BYTES_MAX} bytes long and contain no NUL bytes", text.len());
+            let reason = format!(
+                "log.level ({} bytes) must be at most {LEVEL_BYTES_MAX} bytes long and contain no NUL bytes",
+                text.len()
+            );
             return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
         }
         let mut bytes = [0u8; LEVEL_BYTES_MAX];

@@ -115,7 +115,8 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     let log_io = os_checks::choose_log_io(config, topology.shards)?;
     if let Some(reason) = &log_io.io_uring_unusable {
         tracing::warn!(
-            "io_uring is unavailable, so the log is written by threads (see docs/containers.md for the performance impact): {reason}"
+            "io_uring is unavailable, so the log is written by threads (see docs/containers.md for the performance \
+             impact): {reason}"
         );
     }
     if let Some(warning) = os_checks::raise_descriptor_limit(config.limits.connections_max) {
@@ -150,11 +151,12 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         topology.sizes.may_retain_memory = false;
         let mib = limit >> 20;
         tracing::info!(
-            "the node is limited to {mib} MiB of memory, so the default cache sizes were reduced (see docs/containers.md)"
+            "the node is limited to {mib} MiB of memory, so the default cache sizes were reduced (see \
+             docs/containers.md)"
         );
     }
-    let json =
-        serde_json::to_string(&inherited).map_err(|error| internal("cannot serialize the configuration for the daemons", &error))?;
+    let json = serde_json::to_string(&inherited)
+        .map_err(|error| internal("cannot serialize the configuration for the daemons", &error))?;
     let memory = NodeMemory::create(topology, &json, start)
         .map_err(|error| internal("cannot create the shared memory of the node", &error))?;
     let level =
@@ -167,7 +169,8 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     if config.cluster.auto_discover {
         tracing::warn!(
             cluster = config.cluster.name,
-            "cluster.auto_discover is on: any host on this network segment can join while the cluster forms. Disable it on untrusted networks; in production, list the nodes in cluster.peers"
+            "cluster.auto_discover is on: any host on this network segment can join while the cluster forms. \
+             Disable it on untrusted networks; in production, list the nodes in cluster.peers"
         );
     }
     let sandbox = sandbox::status(config);
@@ -177,7 +180,9 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     options.policy.stop_limit_ms = config.server.stop_limit_ms;
     options.policy.drain_ms = config.server.drain_ms;
     let admin_socket = admin_socket::AdminSocket::bind(data_dir).inspect_err(|error| {
-        tracing::warn!("cannot create {ADMIN_SOCKET} in the data directory; it is needed to create the first admin user: {error}");
+        tracing::warn!(
+            "cannot create {ADMIN_SOCKET} in the data directory; it is needed to create the first admin user: {error}"
+        );
     });
     match users_marker::open(data_dir) {
         Ok(marker) => options.for_gateway.push((mareedb_ipc::file_broker::USERS_MARKER_FD, marker)),

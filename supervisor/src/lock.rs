@@ -51,27 +51,24 @@ impl DirLock {
 }
 
 fn create_dir(dir: &Path) -> Result<(), StartFailure> {
-    DirBuilder::new()
-        .recursive(true)
-        .mode(0o700)
-        .create(dir)
-        .map_err(|error| {
-            // `AlreadyExists` means that a file occupies the path.
-            let reason = if error.kind() == ErrorKind::AlreadyExists {
-                "it exists and is not a directory".to_owned()
-            } else {
-                error_text(&error)
-            };
-            StartFailure {
-                code: code_of(&error, ExitCode::CannotCreate),
-                message: format!("cannot create the data directory {}", dir.display()),
-                reason,
-                remedy: format!(
-                    "create it and make the node's user its owner (mkdir -p {0} && chown <user> {0}), or change server.data_dir",
-                    dir.display()
-                ),
-            }
-        })
+    DirBuilder::new().recursive(true).mode(0o700).create(dir).map_err(|error| {
+        // `AlreadyExists` means that a file occupies the path.
+        let reason = if error.kind() == ErrorKind::AlreadyExists {
+            "it exists and is not a directory".to_owned()
+        } else {
+            error_text(&error)
+        };
+        StartFailure {
+            code: code_of(&error, ExitCode::CannotCreate),
+            message: format!("cannot create the data directory {}", dir.display()),
+            reason,
+            remedy: format!(
+                "create it and make the node's user its owner (mkdir -p {0} && chown <user> {0}), or change \
+                     server.data_dir",
+                dir.display()
+            ),
+        }
+    })
 }
 
 fn open(path: &PathBuf) -> Result<File, StartFailure> {
@@ -92,7 +89,8 @@ fn file_failure(path: &Path, verb: &str, error: &io::Error) -> StartFailure {
         message: format!("cannot {verb} {}", path.display()),
         reason: error_text(error),
         remedy: format!(
-            "make sure that server.data_dir is on a local file system that is not mounted read-only, and that the node's user can write to it: {}",
+            "make sure that server.data_dir is on a local file system that is not mounted read-only, and that the \
+             node's user can write to it: {}",
             chown_command(path.parent().unwrap_or(path))
         ),
     }
@@ -166,7 +164,8 @@ fn already_locked(path: &Path, timeout: Duration, file: &mut File) -> StartFailu
             timeout.as_millis()
         ),
         remedy: format!(
-            "stop the other node (systemctl stop mareedb), or use a different server.data_dir; `fuser {}` shows which process holds the lock",
+            "stop the other node (systemctl stop mareedb), or use a different server.data_dir; `fuser {}` shows \
+             which process holds the lock",
             path.display()
         ),
     }
@@ -219,7 +218,8 @@ mod tests {
         inheritor.wait().unwrap();
         let Err(StartError::Failed(failure)) = result else { panic!("acquired a lock that a running process holds") };
         assert_eq!(failure.code, ExitCode::Locked);
-        DirLock::acquire(dir.path(), RELEASE_TIMEOUT, &signals()).expect("the lock should be released when the child exits");
+        DirLock::acquire(dir.path(), RELEASE_TIMEOUT, &signals())
+            .expect("the lock should be released when the child exits");
     }
 
     #[test]

@@ -20,7 +20,7 @@ use crate::{Options, Reload};
 use mareedb_ipc::file_broker::ADMIN_FD;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{StatusPageWriter, Cell, ExitCode, ExtraFds, Gauge, NodeMemory, NodeStatus, Role, SandboxStatus};
+use mareedb_ipc::{Cell, ExitCode, ExtraFds, Gauge, NodeMemory, NodeStatus, Role, SandboxStatus, StatusPageWriter};
 use nix::sys::epoll::{Epoll, EpollCreateFlags, EpollEvent, EpollFlags, EpollTimeout};
 use nix::sys::signal::Signal;
 use nix::sys::time::TimeSpec;
@@ -257,7 +257,8 @@ impl Node {
         if slot.start_error.as_ref() != Some(&reason) {
             tracing::error!(
                 child = %role,
-                "cannot start {role}: {reason}. The supervisor keeps retrying, and the other daemons keep running. What to do: free up file descriptors, memory or processes, or raise the service's limits"
+                "cannot start {role}: {reason}. The supervisor keeps retrying, and the other daemons keep running. \
+                 What to do: free up file descriptors, memory or processes, or raise the service's limits"
             );
             slot.start_error = Some(reason);
         }

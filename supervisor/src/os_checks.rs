@@ -103,11 +103,13 @@ fn memlock_failure(shards: u16, needed: u64, available: u64) -> StartFailure {
         code: ExitCode::OsUnfit,
         message: IO_URING_FAILURE.to_owned(),
         reason: format!(
-            "io_uring needs {} KiB of locked memory for {shards} shard(s), but this process may lock only {} KiB (RLIMIT_MEMLOCK, hard limit)",
+            "io_uring needs {} KiB of locked memory for {shards} shard(s), but this process may lock only {} KiB \
+             (RLIMIT_MEMLOCK, hard limit)",
             needed >> 10,
             available >> 10
         ),
-        remedy: "set LimitMEMLOCK=64M in the systemd unit (as packaging/mareedb.service does), raise `ulimit -Hl` in a shell, or pass --ulimit memlock=67108864 to Docker"
+        remedy: "set LimitMEMLOCK=64M in the systemd unit (as packaging/mareedb.service does), raise `ulimit -Hl` \
+             in a shell, or pass --ulimit memlock=67108864 to Docker"
             .to_owned(),
     }
 }
@@ -120,7 +122,8 @@ pub fn raise_descriptor_limit(connections_max: u64) -> Option<String> {
     let available = raise_limit(Resource::RLIMIT_NOFILE, needed.max(1 << 20));
     (available < needed).then(|| {
         format!(
-            "this process may open only {available} file descriptors, but limits.connections_max = {connections_max} on two ports may need {needed}: set LimitNOFILE={needed} in the systemd unit"
+            "this process may open only {available} file descriptors, but limits.connections_max = \
+             {connections_max} on two ports may need {needed}: set LimitNOFILE={needed} in the systemd unit"
         )
     })
 }
@@ -207,7 +210,8 @@ fn check_direct(data_dir: &Path) -> Result<(), Unusable> {
     if !is_unsupported || statfs(data_dir).is_ok_and(|it| it.filesystem_type() == TMPFS_MAGIC) {
         return Ok(());
     }
-    let (reason, remedy) = ("the file system does not support O_DIRECT".into(), "put server.data_dir on ext4 or XFS".into());
+    let (reason, remedy) =
+        ("the file system does not support O_DIRECT".into(), "put server.data_dir on ext4 or XFS".into());
     Err(StartFailure { code: ExitCode::OsUnfit, message: IO_URING_FAILURE.to_owned(), reason, remedy }.into())
 }
 
@@ -249,34 +253,42 @@ fn io_uring_failure(errno: Errno, disabled: Option<u32>, seccomp: Option<u32>) -
             "run sysctl -w kernel.io_uring_disabled=0, and persist the setting in /etc/sysctl.d".to_owned(),
         ),
         (Errno::EPERM, Some(1), _) => (
-            "the sysctl kernel.io_uring_disabled is 1, which restricts io_uring to privileged processes and members of kernel.io_uring_group".to_owned(),
-            "set kernel.io_uring_group to a group of the node's user, or run sysctl -w kernel.io_uring_disabled=0".to_owned(),
+            "the sysctl kernel.io_uring_disabled is 1, which restricts io_uring to privileged processes and members \
+             of kernel.io_uring_group"
+                .to_owned(),
+            "set kernel.io_uring_group to a group of the node's user, or run sysctl -w kernel.io_uring_disabled=0"
+                .to_owned(),
         ),
         // Seccomp mode 2 alone is inconclusive, because a filter may allow io_uring, as the systemd unit's filter does.
         (Errno::EPERM | Errno::EACCES, _, Some(2)) => (
-            format!("a seccomp filter blocks io_uring ({}), as the default profiles of Docker and Kubernetes do", errno.desc()),
-            "run the container with a profile that allows io_uring_setup, io_uring_enter and io_uring_register (docker run \
-             --security-opt seccomp=profile.json); in systemd check SystemCallFilter"
+            format!(
+                "a seccomp filter blocks io_uring ({}), as the default \
+                 profiles of Docker and Kubernetes do",
+                errno.desc()
+            ),
+            "run the container with a profile that allows io_uring_setup, io_uring_enter and io_uring_register \
+             (docker run --security-opt seccomp=profile.json); in systemd check SystemCallFilter"
                 .to_owned(),
         ),
         (Errno::ENOSYS, _, Some(2)) => (
-            "a seccomp filter hides io_uring, as Podman's default profile does, or the kernel does not support it".to_owned(),
+            "a seccomp filter hides io_uring, as Podman's default profile does, or the kernel does not support it"
+                .to_owned(),
             "allow io_uring_setup, io_uring_enter and io_uring_register in the profile (podman run --security-opt \
              seccomp=profile.json)"
                 .to_owned(),
         ),
-        (Errno::ENOSYS, _, _) => (
-            "this kernel does not support io_uring".to_owned(),
-            "use Linux 5.15 or later".to_owned(),
-        ),
+        (Errno::ENOSYS, _, _) => {
+            ("this kernel does not support io_uring".to_owned(), "use Linux 5.15 or later".to_owned())
+        }
         (Errno::ENOMEM, _, _) => (
             "not enough locked memory is left for this user (io_uring_setup: ENOMEM)".to_owned(),
-            "set LimitMEMLOCK=64M in the systemd unit; other processes of the same user also count against the limit".to_owned(),
+            "set LimitMEMLOCK=64M in the systemd unit; other processes of the \
+             same user also count against the limit"
+                .to_owned(),
         ),
-        (Errno::EMFILE | Errno::ENFILE, _, _) => (
-            errno.desc().to_owned(),
-            "raise LimitNOFILE in the systemd unit, or the sysctl fs.file-max".to_owned(),
-        ),
+        (Errno::EMFILE | Errno::ENFILE, _, _) => {
+            (errno.desc().to_owned(), "raise LimitNOFILE in the systemd unit, or the sysctl fs.file-max".to_owned())
+        }
         _ => (
             errno.desc().to_owned(),
             "inspect the failing call with `strace -e io_uring_setup`; a security module may be blocking it".to_owned(),

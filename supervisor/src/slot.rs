@@ -4,7 +4,7 @@ use crate::plan::{Heartbeats, KillReason, Limits};
 use crate::spawn::Process;
 use crate::threads::Threads;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{StatusPageReader, DaemonState, DaemonStatus, Gauge, LastExit, Role};
+use mareedb_ipc::{DaemonState, DaemonStatus, Gauge, LastExit, Role, StatusPageReader};
 use std::fs;
 
 /// The state of one daemon across restarts.

@@ -1,4 +1,5 @@
-//! The listening sockets. They belong to the supervisor, so that connections queue while gatewayd restarts (invariant SUP-1).
+//! The listening sockets. They belong to the supervisor, so that connections queue while gatewayd restarts (invariant
+//! SUP-1).
 
 use crate::retry::{Attempt, retry};
 use crate::signals::Signals;
@@ -128,7 +129,10 @@ fn bind_failure(address: SocketAddr, setting: &str, errno: Errno, timeout: Durat
         Errno::EACCES | Errno::EPERM => (
             ExitCode::NoPermission,
             errno.desc().to_owned(),
-            format!("ports below 1024 need CAP_NET_BIND_SERVICE: change {setting}, or grant the capability in the systemd unit"),
+            format!(
+                "ports below 1024 need CAP_NET_BIND_SERVICE: change {setting}, or grant the capability in the \
+                 systemd unit"
+            ),
         ),
         other => (
             ExitCode::Unavailable,

@@ -155,7 +155,10 @@ pub struct DeleteAnswer {
 
 impl From<&v1::DeleteResponse> for DeleteAnswer {
     fn from(response: &v1::DeleteResponse) -> Self {
-        DeleteAnswer { deleted: response.deleted, revision: response.revision.filter(|_| response.deleted).map(Decimal) }
+        DeleteAnswer {
+            deleted: response.deleted,
+            revision: response.revision.filter(|_| response.deleted).map(Decimal),
+        }
     }
 }
 

@@ -237,7 +237,8 @@ impl TxnBody {
         serde_json::from_slice(bytes.strip_prefix(mark).unwrap_or(bytes))
     }
 
-    /// Converts to the gRPC message. `idempotency_key` and `timeout_ms` are not part of the document and are left empty.
+    /// Converts to the gRPC message. `idempotency_key` and `timeout_ms` are not part of the document and are left
+    /// empty.
     pub fn to_proto(&self, encoding: Encoding) -> Result<v1::TxnRequest, TxnError> {
         let ops = |list: &[Op], name: &str| {
             list.iter()
@@ -324,7 +325,11 @@ fn ttl_and_lease(ttl_ms: Option<Decimal>, lease: Option<Decimal>, at: &str) -> R
 }
 
 /// Converts the `prefix`, `start` and `end` fields of an operation to a key range.
-fn key_range([prefix, start, end]: [&Option<String>; 3], encoding: Encoding, at: &str) -> Result<v1::KeyRange, TxnError> {
+fn key_range(
+    [prefix, start, end]: [&Option<String>; 3],
+    encoding: Encoding,
+    at: &str,
+) -> Result<v1::KeyRange, TxnError> {
     if prefix.is_some() && (start.is_some() || end.is_some()) {
         return Err(TxnError::PrefixAndBounds { at: at.to_owned() });
     }
@@ -340,7 +345,8 @@ fn key_range([prefix, start, end]: [&Option<String>; 3], encoding: Encoding, at:
 impl Op {
     fn to_proto(&self, encoding: Encoding, at: &str) -> Result<v1::Op, TxnError> {
         use v1::op;
-        let keys_of = |op: &KeysOp, name| key_range([&op.prefix, &op.start, &op.end], encoding, &format!("{at}.{name}"));
+        let keys_of =
+            |op: &KeysOp, name| key_range([&op.prefix, &op.start, &op.end], encoding, &format!("{at}.{name}"));
         let op = match self {
             Op::Put(put) => {
                 let (ttl_ms, lease) = ttl_and_lease(put.ttl_ms, put.lease, &format!("{at}.put"))?;

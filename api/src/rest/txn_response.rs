@@ -81,7 +81,9 @@ impl OpResult {
             Kind::Put(_) => OpResult::Put {},
             Kind::Get(get) => OpResult::Get { item: Item::from_optional(get.item.as_ref(), encoding)? },
             Kind::Delete(delete) => OpResult::Delete { deleted: delete.deleted },
-            Kind::Range(range) => OpResult::Range { items: Item::from_slice(&range.items, encoding)?, more: range.more },
+            Kind::Range(range) => {
+                OpResult::Range { items: Item::from_slice(&range.items, encoding)?, more: range.more }
+            }
             Kind::Count(count) => OpResult::Count { count: count.count },
             Kind::DeleteRange(range) => OpResult::DeleteRange { deleted: range.deleted },
             Kind::Take(take) => OpResult::Take {

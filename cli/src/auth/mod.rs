@@ -105,12 +105,15 @@ pub async fn change(
     };
     if !changed.behind.is_empty() {
         output::to_stderr(&format!(
-            "note: the change is not in effect on {} until it is replicated there. Stop any node that is cut off from the cluster.\n",
+            "note: the change is not in effect on {} until it is replicated there. Stop any node that is cut off \
+             from the cluster.\n",
             changed.behind.join(", ")
         ));
     }
     if changed.is_local {
-        output::to_stderr("note: in BFT mode each node has its own users. This change applies only to the node that received it.\n");
+        output::to_stderr(
+            "note: in BFT mode each node has its own users. This change applies only to the node that received it.\n",
+        );
     }
     match format {
         Format::Json => output::json(&changed),
@@ -140,10 +143,14 @@ impl Command {
                         ErrorCode::PreconditionFailed,
                         "the cluster requires authentication, and this command would reopen it to anonymous clients",
                     );
-                    return Err(error.with_remedy("If you intend to reopen it, run: maree-db-cli auth on --reopen").into());
+                    return Err(error
+                        .with_remedy("If you intend to reopen it, run: maree-db-cli auth on --reopen")
+                        .into());
                 }
                 request.turn_on = Some(true);
-                "Authentication is enabled. Anonymous clients can still read and write all keys.\nNext: maree-db-cli auth show, then maree-db-cli auth close".into()
+                "Authentication is enabled. Anonymous clients can still read and write all keys.\nNext: \
+                 maree-db-cli auth show, then maree-db-cli auth close"
+                    .into()
             }
             Command::Close(permissions) => {
                 let retained = render::permissions(Some(request.close.insert(permissions.into())));
@@ -157,7 +164,10 @@ impl Command {
                 let bytes = read_input(&file)?;
                 let parsed = serde_json::from_slice(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes));
                 let invalid_export = |error| {
-                    Failure::Local(format!("{} is not valid output of maree-db-cli auth export: {error}", file.display()))
+                    Failure::Local(format!(
+                        "{} is not valid output of maree-db-cli auth export: {error}",
+                        file.display()
+                    ))
                 };
                 let policy: &v1::Policy = request.import.insert(parsed.map_err(invalid_export)?);
                 format!(

@@ -93,7 +93,8 @@ pub(super) fn status(status: &v1::AuthStatus) -> String {
 
 pub(super) fn caller(caller: &v1::Caller) -> String {
     let (user, by) = (if caller.user.is_empty() { "none" } else { &caller.user }, &caller.by);
-    let note = if caller.mode == AuthMode::Off.as_str() { "; credentials apply only to the admin privilege" } else { "" };
+    let note =
+        if caller.mode == AuthMode::Off.as_str() { "; credentials apply only to the admin privilege" } else { "" };
     format!(
         "User: {user}\nAuthenticated by: {by}\nPermissions: {}\nMode: {}{note}\n",
         permissions(caller.rights.as_ref()),

@@ -109,7 +109,10 @@ impl GrantArgs {
     }
 }
 
-fn to_user_change((change, message): (v1::RoleChange, String), password: Option<String>) -> (Option<v1::UserChange>, String) {
+fn to_user_change(
+    (change, message): (v1::RoleChange, String),
+    password: Option<String>,
+) -> (Option<v1::UserChange>, String) {
     let v1::RoleChange { name, grant, revoke } = change;
     (Some(v1::UserChange { name, password, grant, revoke }), message)
 }
@@ -132,9 +135,12 @@ impl UserCommand {
                 request.change_user = Some(v1::UserChange { name, password, ..v1::UserChange::default() });
             }
             UserCommand::Grant(user) => {
-                (request.change_user, message) = to_user_change(user.require_permissions()?.into_grant("granted to"), None)
+                (request.change_user, message) =
+                    to_user_change(user.require_permissions()?.into_grant("granted to"), None)
             }
-            UserCommand::Revoke(user) => (request.change_user, message) = to_user_change(user.require_permissions()?.into_revoke(), None),
+            UserCommand::Revoke(user) => {
+                (request.change_user, message) = to_user_change(user.require_permissions()?.into_revoke(), None)
+            }
             UserCommand::Remove { name } => {
                 (message, request.remove_user) = (format!("removed the user {name}"), Some(name))
             }
@@ -159,8 +165,12 @@ impl RoleCommand {
                 return show(&policy.roles, |_| render::roles(&policy), format);
             }
             RoleCommand::Add(role) => (request.add_role, message) = some(role.into_grant("added the role")),
-            RoleCommand::Grant(role) => (request.change_role, message) = some(role.require_permissions()?.into_grant("granted to")),
-            RoleCommand::Revoke(role) => (request.change_role, message) = some(role.require_permissions()?.into_revoke()),
+            RoleCommand::Grant(role) => {
+                (request.change_role, message) = some(role.require_permissions()?.into_grant("granted to"))
+            }
+            RoleCommand::Revoke(role) => {
+                (request.change_role, message) = some(role.require_permissions()?.into_revoke())
+            }
             RoleCommand::Remove { name } => {
                 (message, request.remove_role) = (format!("removed the role {name}"), Some(name))
             }

@@ -45,7 +45,8 @@ impl KeyOption {
         let secret = bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes).trim_ascii();
         if secret.len() < KEY_BYTES_MIN {
             return Err(Failure::Usage(format!(
-                "{}: the key has {} bytes, but at least {KEY_BYTES_MIN} are required\n       To generate one: head -c 32 /dev/urandom | base64 > FILE",
+                "{}: the key has {} bytes, but at least {KEY_BYTES_MIN} are required\n       To generate one: head \
+                 -c 32 /dev/urandom | base64 > FILE",
                 path.display(),
                 secret.len()
             )));
@@ -172,7 +173,8 @@ fn show(label: &str, path: &Path, summary: &Summary, format: Format) -> Result<E
 fn backups_in(dir: &Path, suffix: &str) -> Vec<PathBuf> {
     let has_generated_name = |path: &PathBuf| {
         let name = path.file_name().unwrap_or_default().to_string_lossy();
-        let time = name.strip_prefix(NAME_AFFIXES.0).and_then(|rest| rest.strip_suffix(suffix)?.strip_suffix(NAME_AFFIXES.1));
+        let time =
+            name.strip_prefix(NAME_AFFIXES.0).and_then(|rest| rest.strip_suffix(suffix)?.strip_suffix(NAME_AFFIXES.1));
         time.is_some_and(|time| {
             time.len() == "20261218T100000.000Z".len()
                 && time.ends_with('Z')
@@ -232,7 +234,10 @@ async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) ->
         }
         Err(BackupError::File(FileError::Io(error))) if error.kind() == ErrorKind::AlreadyExists => {
             let _ = std::fs::remove_file(&part);
-            Err(Failure::Usage(format!("{}: {error}\n       Move the existing file, or choose another name.", path.display())))
+            Err(Failure::Usage(format!(
+                "{}: {error}\n       Move the existing file, or choose another name.",
+                path.display()
+            )))
         }
         Err(BackupError::File(FileError::Io(error)))
             if matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::FileTooLarge) =>
@@ -241,7 +246,8 @@ async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) ->
             let written = std::fs::metadata(&part).map_or(0, |it| it.len());
             let _ = std::fs::remove_file(&part);
             Err(Failure::Local(format!(
-                "{}: {error} after {}; no backup was created, and the partial file was removed\n       Free up space, or write to another disk.",
+                "{}: {error} after {}; no backup was created, and the partial file was removed\n       Free up \
+                 space, or write to another disk.",
                 path.display(),
                 megabytes(written)
             )))
@@ -263,7 +269,12 @@ async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) ->
 
 /// Writes a backup to a stream. The backup is staged in a temporary file, because it may have to restart from the
 /// beginning.
-async fn back_up_to_stream(client: &Client, mut stream: File, name: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
+async fn back_up_to_stream(
+    client: &Client,
+    mut stream: File,
+    name: &Path,
+    secret: Option<&[u8]>,
+) -> Result<Summary, Failure> {
     let (summary, mut file) = until_signal(async {
         let dir = tempfile::tempdir().map_err(|error| local(&std::env::temp_dir(), error))?;
         let path = dir.path().join("backup");
@@ -351,7 +362,8 @@ impl Backup {
                 return Err(Failure::Usage("cannot write a backup to a terminal: specify a file or use a pipe".into()));
             }
             Some(Destination::Stream(stream)) => {
-                let summary = back_up_to_stream(&with_members(connect()?).await?, stream, &given, secret.as_deref()).await?;
+                let summary =
+                    back_up_to_stream(&with_members(connect()?).await?, stream, &given, secret.as_deref()).await?;
                 output::to_stderr(&(summary_text("backed up", &given, &summary) + "\n"));
                 return Ok(Exit::Success);
             }

@@ -1,6 +1,6 @@
 //! The `restore` command.
 
-use super::{KeyOption, file_failure, summary_json, progress, summary_text, with_members};
+use super::{KeyOption, file_failure, progress, summary_json, summary_text, with_members};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::streams::Input;
@@ -38,7 +38,9 @@ async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
         (Format::Table, None) => output::line("no restore is in progress"),
         (Format::Table, Some(records)) => {
             let part = keys.map_or(format!("{records} records"), |keys| format!("{keys} keys"));
-            output::to_stderr("note: a new restore can replace the partial data until a client writes to this cluster\n");
+            output::to_stderr(
+                "note: a new restore can replace the partial data until a client writes to this cluster\n",
+            );
             output::line(&format!("abandoned: the cluster is serving again, with only {part} from the backup"))
         }
     }
@@ -52,7 +54,9 @@ fn check_failure(error: mareedb_client::Error, backup: &backup::Inspected) -> Fa
         Failure::Api(error) if matches!(error.code, KeyTooLarge | ValueTooLarge | QuotaExceeded) => {
             let settings = backup.required_settings().map(|(name, value)| format!("{name} = {value}")).join(", ");
             Failure::Api(error.with_remedy(format!(
-                "Nothing was restored. This backup needs at least {settings} (or no quota). Raise any lower settings on all nodes; maree-db-server --check reports other settings that must be raised with them. Restart the nodes, and restore again. You can lower the settings afterwards."
+                "Nothing was restored. This backup needs at least {settings} (or no quota). Raise any lower \
+                 settings on all nodes; maree-db-server --check reports other settings that must be raised with \
+                 them. Restart the nodes, and restore again. You can lower the settings afterwards."
             )))
         }
         other => other,
@@ -82,7 +86,8 @@ impl Restore {
                     Some(ErrorCode::PreconditionFailed | ErrorCode::Unauthenticated | ErrorCode::PermissionDenied)
                 ) {
                     output::to_stderr(
-                        "note: the restore is incomplete. Run the same command to resume it. maree-db-cli cluster status may show the cause.\n",
+                        "note: the restore is incomplete. Run the same command to resume it. maree-db-cli cluster \
+                         status may show the cause.\n",
                     );
                 }
                 return Err(error.into());
@@ -91,9 +96,11 @@ impl Restore {
         let policy = <v1::Policy as prost::Message>::decode(summary.moment.policy.clone()).unwrap_or_default();
         let users_skipped = keeps_own_users || (self.without_users && !policy.users.is_empty());
         if users_skipped {
-            let reason = if keeps_own_users { "this cluster has users of its own" } else { "--without-users was specified" };
+            let reason =
+                if keeps_own_users { "this cluster has users of its own" } else { "--without-users was specified" };
             output::to_stderr(&format!(
-                "note: the users in the backup were not restored, because {reason}. To replace this cluster's users with them:\n      maree-db-cli backup users FILE | maree-db-cli auth import -\n"
+                "note: the users in the backup were not restored, because {reason}. To replace this cluster's users \
+                 with them:\n      maree-db-cli backup users FILE | maree-db-cli auth import -\n"
             ));
         }
         if format == Format::Json {

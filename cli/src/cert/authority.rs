@@ -45,7 +45,9 @@ fn identity(kind: Kind, cluster: &str, name: &str) -> Result<Identity, Failure> 
     for text in [cluster, name] {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
         if !(1..=64).contains(&text.len()) || !text.bytes().all(is_allowed) {
-            return Err(Failure::Usage(format!("'{text}' is not a valid name: use 1 to 64 letters, digits and - _ . @")));
+            return Err(Failure::Usage(format!(
+                "'{text}' is not a valid name: use 1 to 64 letters, digits and - _ . @"
+            )));
         }
     }
     Ok(Identity { kind, cluster: cluster.into(), name: name.into() })
@@ -113,7 +115,8 @@ pub fn create(dir: &Path, cluster: &str, valid_for: Duration) -> Result<[PathBuf
     for path in &paths {
         files::ensure_absent(
             path,
-            "maree-db-cli cert issue uses the existing CA. To create a second one, choose another directory with --dir DIR.",
+            "maree-db-cli cert issue uses the existing CA. To create a second one, choose another directory with \
+             --dir DIR.",
         )?;
     }
     // Two CAs of the same cluster must have different names.

@@ -9,7 +9,7 @@ use clap::Args;
 use mareedb_api::time;
 use mareedb_client::read_pem_file;
 use mareedb_config::{Config, TlsMode};
-use mareedb_tls::{NodeTls, PemFile, PemError};
+use mareedb_tls::{NodeTls, PemError, PemFile};
 use nix::unistd::{User, geteuid};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
@@ -75,7 +75,9 @@ impl Install {
             return Ok(());
         }
         Err(Failure::Local(format!(
-            "{} was issued by a CA that this node does not trust yet, so other nodes would reject it; nothing was changed\n       See docs/tls.md for how to replace a CA without downtime, or use --force to install it anyway.",
+            "{} was issued by a CA that this node does not trust yet, so other nodes would reject it; nothing was \
+             changed\n       See docs/tls.md for how to replace a CA without downtime, or use --force to install it \
+             anyway.",
             self.file.display()
         )))
     }
@@ -94,9 +96,11 @@ impl Install {
             config.cluster.name.clone_from(&identity.cluster);
             changes.push(("cluster", "name", &*identity.cluster));
         }
-        let invalid =
-            |reason: &dyn std::fmt::Display| Failure::Local(format!("{} {reason}; nothing was changed", self.file.display()));
-        let until_ms = check(&pem_file, &config).map_err(|reason| invalid(&reason))?.expires_unix_s.saturating_mul(1_000);
+        let invalid = |reason: &dyn std::fmt::Display| {
+            Failure::Local(format!("{} {reason}; nothing was changed", self.file.display()))
+        };
+        let until_ms =
+            check(&pem_file, &config).map_err(|reason| invalid(&reason))?.expires_unix_s.saturating_mul(1_000);
         if until_ms < crate::now_ms() {
             return Err(invalid(&"contains an expired certificate: renew it with maree-db-cli cert renew"));
         }
@@ -118,10 +122,12 @@ impl Install {
         let installed = read_pem_file(&path).ok().map(|(installed, _)| installed);
         let replaced =
             installed.as_ref().and_then(|it| it.certificate().ok()).filter(|it| Ok(*it) != pem_file.certificate());
-        if let Some(other) = replaced.and_then(|it| it.identity.as_ref()).filter(|it| Some(*it) != identity && !self.force)
+        if let Some(other) =
+            replaced.and_then(|it| it.identity.as_ref()).filter(|it| Some(*it) != identity && !self.force)
         {
             return Err(Failure::Local(format!(
-                "{name} belongs to {other}; nothing was changed\n       Set tls.file to another path, or use --force to replace the file."
+                "{name} belongs to {other}; nothing was changed\n       Set tls.file to another path, or use \
+                 --force to replace the file."
             )));
         }
         files::write(&path, &bytes, 0o600, owner(&config))?;
@@ -146,7 +152,8 @@ impl Install {
         let addresses = pem_file.certificates().next().map(super::show::addresses).unwrap_or_default();
         if config.tls.public_file.is_none() && addresses.iter().all(|it| it != host) {
             output::to_stderr(&format!(
-                "note: the certificate is not valid for {host}, so clients that connect to that address, including maree-db-cli, will reject it\n"
+                "note: the certificate is not valid for {host}, so clients that connect to that address, including \
+                 maree-db-cli, will reject it\n"
             ));
         }
         if format == Format::Json {

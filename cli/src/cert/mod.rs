@@ -100,7 +100,10 @@ fn issue(
 ) -> Result<Exit, Failure> {
     let has = |kind| subjects.iter().any(|(_, subject)| subject.identity.kind == kind);
     let next = [
-        (Kind::Node, "Copy each node's file to its machine, then run this there as root: maree-db-cli cert install FILE"),
+        (
+            Kind::Node,
+            "Copy each node's file to its machine, then run this there as root: maree-db-cli cert install FILE",
+        ),
         (Kind::User, "Use a user's file with maree-db-cli --cert FILE or curl --cert FILE."),
     ];
     let mut next: Vec<String> = next.into_iter().filter(|(kind, _)| has(*kind)).map(|(_, text)| text.into()).collect();
@@ -113,7 +116,8 @@ fn issue(
         files::write(path, text.as_bytes(), 0o600, None)?;
         if let Some(old) = &replaces {
             next.push(format!(
-                "{} replaces a certificate that remains valid. If the old one was stolen, run: maree-db-cli cert refuse {old}",
+                "{} replaces a certificate that remains valid. If the old one was stolen, run: maree-db-cli cert \
+                 refuse {old}",
                 path.display()
             ));
         }
@@ -142,7 +146,8 @@ fn new_subjects(
         }
         files::ensure_absent(
             &path,
-            "To extend its validity, run maree-db-cli cert renew FILE. To change its addresses, move the file away first.",
+            "To extend its validity, run maree-db-cli cert renew FILE. To change its addresses, move the file away \
+             first.",
         )?;
         all.push((path, subject));
     }
@@ -162,7 +167,9 @@ fn fingerprint(text: &str) -> Result<String, Failure> {
     }
     let own = show::from_file(Path::new(text))?.into_iter().find(|info| !info.is_ca);
     own.map(|info| info.sha256).ok_or_else(|| {
-        Failure::Usage(format!("{text} contains only CA certificates. To stop trusting a CA, install files that omit it: see docs/tls.md"))
+        Failure::Usage(format!(
+            "{text} contains only CA certificates. To stop trusting a CA, install files that omit it: see docs/tls.md"
+        ))
     })
 }
 
@@ -178,7 +185,8 @@ impl Command {
             Command::Init { dir, cluster, valid_for } => {
                 let [certificate, key] = authority::create(&dir, &cluster, valid_for)?;
                 let next = format!(
-                    "The CA's private key is {}: keep it safe and off the nodes.\nNext: maree-db-cli cert issue node1=ADDRESS node2=ADDRESS node3=ADDRESS",
+                    "The CA's private key is {}: keep it safe and off the nodes.\nNext: maree-db-cli cert issue \
+                     node1=ADDRESS node2=ADDRESS node3=ADDRESS",
                     key.display()
                 );
                 print_written(&show::from_file(&certificate)?, &next, format)
@@ -198,7 +206,8 @@ impl Command {
             Command::Show { what: source } => show::run(&source, format),
             Command::Refuse { certificate, undo } => {
                 let (sha256, mut change) = (fingerprint(&certificate)?, v1::AuthChange::default());
-                let confirmation = format!("the certificate {sha256} is {}", if undo { "no longer revoked" } else { "revoked" });
+                let confirmation =
+                    format!("the certificate {sha256} is {}", if undo { "no longer revoked" } else { "revoked" });
                 *if undo { &mut change.allow_certificate } else { &mut change.refuse_certificate } = Some(sha256);
                 crate::auth::change(&connect()?, change, &confirmation, format).await
             }

@@ -53,7 +53,10 @@ pub fn addresses(der: &CertificateDer<'_>) -> Vec<String> {
     names.iter().flat_map(|names| &names.value.general_names).filter_map(address).collect()
 }
 
-fn describe<'a>(source: &str, all: impl Iterator<Item = &'a CertificateDer<'static>>) -> Result<Vec<CertificateInfo>, Failure> {
+fn describe<'a>(
+    source: &str,
+    all: impl Iterator<Item = &'a CertificateDer<'static>>,
+) -> Result<Vec<CertificateInfo>, Failure> {
     let info = |der| {
         let (read, (_, parsed)) = (Certificate::read(der)?, parse_x509_certificate(der).ok()?);
         let names = read.identity.map_or_else(|| parsed.subject().to_string(), |it| it.to_string());

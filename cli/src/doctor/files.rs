@@ -37,8 +37,9 @@ pub fn directory(machine: &Machine) -> Vec<Finding> {
 }
 
 fn directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
-    let finding =
-        |level, message: String, impact: &str, remedy: String| Finding::new("data directory", level, message, impact, remedy);
+    let finding = |level, message: String, impact: &str, remedy: String| {
+        Finding::new("data directory", level, message, impact, remedy)
+    };
     let name = dir.display();
     let data = match fs::metadata(dir) {
         Ok(data) => data,
@@ -55,7 +56,8 @@ fn directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
         let (owner, current_user) = (user_name(owner), user_name(current_user));
         let message = format!("{name} is owned by {owner}, but you are {current_user}");
         let impact = "A node started under your user cannot read or write this directory.";
-        let remedy = format!("Start the node as {owner}, and run the checks as that user: sudo -u {owner} maree-db-cli doctor");
+        let remedy =
+            format!("Start the node as {owner}, and run the checks as that user: sudo -u {owner} maree-db-cli doctor");
         return finding(Severity::Warn, message, impact, remedy);
     }
     // Without a running node or a systemd unit, assume that the node runs as the directory's owner.
@@ -85,12 +87,16 @@ fn missing_directory_finding(dir: &Path, node_user: Option<Uid>) -> Finding {
     let ancestor = existing_ancestor(dir);
     let current_user = geteuid();
     // This process cannot test another user's permissions, so assume that they are sufficient.
-    let can_create =
-        node_user.is_some_and(|user| user != current_user) || eaccess(&ancestor, AccessFlags::W_OK | AccessFlags::X_OK).is_ok();
+    let can_create = node_user.is_some_and(|user| user != current_user)
+        || eaccess(&ancestor, AccessFlags::W_OK | AccessFlags::X_OK).is_ok();
     if can_create {
         return Finding::ok("data directory", format!("{name} will be created on the first start"));
     }
-    let message = format!("{name} does not exist, and {} has no permission to create it in {}", user_name(current_user), ancestor.display());
+    let message = format!(
+        "{name} does not exist, and {} has no permission to create it in {}",
+        user_name(current_user),
+        ancestor.display()
+    );
     let remedy = format!("mkdir -p {name} && {}", chown(current_user, dir));
     Finding::new("data directory", Severity::Bad, message, "The node cannot start.", remedy)
 }
@@ -113,7 +119,8 @@ pub fn space(machine: &Machine) -> Vec<Finding> {
             Severity::Bad,
             format!("{} is mounted read-only", dir.display()),
             "The node cannot write. The kernel remounts a file system read-only after disk errors.",
-            "Check dmesg | tail. If it shows errors, unmount the volume and run fsck. Otherwise: mount -o remount,rw ".to_owned()
+            "Check dmesg | tail. If it shows errors, unmount the volume and run fsck. Otherwise: mount -o remount,rw "
+                .to_owned()
                 + &dir.display().to_string(),
         ),
         Ok(stats) => space_finding(stats.blocks_available() * stats.fragment_size(), needed, &dir),
@@ -198,12 +205,8 @@ fn speed_finding(mut times: Vec<Duration>, stall_limit: Duration) -> Finding {
         times.get(at).copied().unwrap_or_default()
     };
     let (p50, p99) = (percentile(50), percentile(99));
-    let message = format!(
-        "{} durable writes of 4 KiB: p50 {} us, p99 {} us",
-        times.len(),
-        p50.as_micros(),
-        p99.as_micros()
-    );
+    let message =
+        format!("{} durable writes of 4 KiB: p50 {} us, p99 {} us", times.len(), p50.as_micros(), p99.as_micros());
     let level = if p50 >= stall_limit {
         Severity::Bad
     } else if p99 >= SLOW_WRITE {

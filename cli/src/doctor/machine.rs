@@ -80,8 +80,17 @@ impl Machine {
             (None, Some(unit)) => Limits::from_unit(unit),
             (None, None) => Limits::from_process("self", "this shell"),
         };
-        let machine =
-            Machine { config, is_configured, node, is_denied, unresponsive, pid, user, limits, security: security.clone() };
+        let machine = Machine {
+            config,
+            is_configured,
+            node,
+            is_denied,
+            unresponsive,
+            pid,
+            user,
+            limits,
+            security: security.clone(),
+        };
         (machine, findings)
     }
 

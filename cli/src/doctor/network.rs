@@ -208,7 +208,8 @@ fn unreachable(probe: &Probe) -> Option<Finding> {
         Unreachable::Refused => (
             Severity::Warn,
             format!("{peer} refused the connection: the host is up, but no node is listening"),
-            "A cluster needs a majority of its nodes to form and to acknowledge writes (more than two thirds in BFT mode).",
+            "A cluster needs a majority of its nodes to form and to acknowledge writes (more than two thirds in BFT \
+             mode).",
             "Run systemctl start mareedb on that host, or correct the port in cluster.peers".into(),
         ),
         Unreachable::NoResponse(error) => (
@@ -242,7 +243,8 @@ fn clocks(probed: &[Probe], max_offset_ms: u64) -> Vec<Finding> {
             close.push(format!("{peer} by {:.0} ms", clock_offset.abs()));
             continue;
         };
-        let impact = format!("A node whose clock is more than {max_offset_ms} ms ahead of a majority cannot be a leader.");
+        let impact =
+            format!("A node whose clock is more than {max_offset_ms} ms ahead of a majority cannot be a leader.");
         let remedy = "Run chronyc makestep on the machine with the wrong clock; see docs/runbooks/clock.md";
         findings.push(Finding::new("clock", level, message, impact, remedy));
     }
@@ -250,7 +252,8 @@ fn clocks(probed: &[Probe], max_offset_ms: u64) -> Vec<Finding> {
     let unreported: Vec<&str> = unreported.collect();
     if !unreported.is_empty() {
         let message = format!("could not be compared with {}", unreported.join(", "));
-        let impact = "Release 0.1 does not report its time. If authentication is required, you need the monitor privilege.";
+        let impact =
+            "Release 0.1 does not report its time. If authentication is required, you need the monitor privilege.";
         findings.push(Finding::new(
             "clock",
             Severity::Unknown,
@@ -342,13 +345,12 @@ mod tests {
 
     #[test]
     fn clock_check_allows_for_measurement_error() {
-        let probe = |peer: &str, clock_offset: f64, error: f64| Probe { peer: peer.into(), clock_offset: Ok(Some((clock_offset, error))) };
-        let others = [
-            probe("a:1", 700.0, 5.0),
-            probe("b:1", -400.0, 5.0),
-            probe("c:1", 700.0, 600.0),
-            probe("d:1", 3.0, 1.0),
-        ];
+        let probe = |peer: &str, clock_offset: f64, error: f64| Probe {
+            peer: peer.into(),
+            clock_offset: Ok(Some((clock_offset, error))),
+        };
+        let others =
+            [probe("a:1", 700.0, 5.0), probe("b:1", -400.0, 5.0), probe("c:1", 700.0, 600.0), probe("d:1", 3.0, 1.0)];
         let found = clocks(&others, 500);
         assert_eq!(levels(&found), [Severity::Bad, Severity::Warn, Severity::Ok]);
         assert!(found[0].what.contains("a:1 is 700 ms ahead of"), "{found:?}");

@@ -15,7 +15,10 @@ const RECENT_MS: u64 = 3_600_000;
 /// Checks that the local node responds, if it is running.
 pub fn responsiveness(machine: &Machine) -> Vec<Finding> {
     if machine.is_denied {
-        let (message, impact) = ("this node responds, but denies you access to its status", "Reading the status requires the monitor privilege.");
+        let (message, impact) = (
+            "this node responds, but denies you access to its status",
+            "Reading the status requires the monitor privilege.",
+        );
         return vec![Finding::new(
             "node",
             Severity::Unknown,

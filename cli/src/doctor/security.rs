@@ -36,7 +36,13 @@ pub fn findings(machine: &Machine) -> Vec<Finding> {
     // SEC-12
     if reported.is_open {
         let message = "anyone who can reach this node's ports can read and write all keys";
-        findings.push(Finding::new("users", Severity::Note, message, "", "To require authentication, see docs/users.md"));
+        findings.push(Finding::new(
+            "users",
+            Severity::Note,
+            message,
+            "",
+            "To require authentication, see docs/users.md",
+        ));
     }
     if !reported.sandbox_gap.is_empty() {
         findings.push(Finding::new("sandbox", Severity::Note, &*reported.sandbox_gap, "", "See docs/sandbox.md"));

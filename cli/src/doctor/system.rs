@@ -245,7 +245,8 @@ fn unsynchronised_clock() -> Finding {
         "clock",
         Severity::Note,
         "no time synchronisation service detected",
-        "A container uses its host's clock. Otherwise, clocks drift by seconds per day, and a node whose clock is ahead of the others cannot be a leader.",
+        "A container uses its host's clock. Otherwise, clocks drift by seconds per day, and a node whose clock is \
+         ahead of the others cannot be a leader.",
         "Run timedatectl set-ntp true, or apt-get install chrony",
     )
 }

@@ -206,7 +206,11 @@ mod tests {
         write(&mut controls, "s/x");
         press(&mut controls, KeyCode::Enter);
         assert_eq!(press(&mut controls, KeyCode::Char('4')), Action::Refresh);
-        assert_eq!((controls.view, controls.sort, &*controls.filter), (View::Slow, None, ""), "switching views should reset the sort order and the filter");
+        assert_eq!(
+            (controls.view, controls.sort, &*controls.filter),
+            (View::Slow, None, ""),
+            "switching views should reset the sort order and the filter"
+        );
         assert_eq!(press(&mut controls, KeyCode::Char('4')), Action::Draw);
     }
 

@@ -87,7 +87,10 @@ fn degraded() -> Sample {
                 leader: Some("node1".into()),
                 bytes: Some(12_400_000_000),
                 writes_per_s: Some(14_203.0),
-                copies: vec![replica("node1", "leads", "leads it, 12.4 GB"), replica("node3", "down", "down for 5 min")],
+                copies: vec![
+                    replica("node1", "leads", "leads it, 12.4 GB"),
+                    replica("node3", "down", "down for 5 min"),
+                ],
                 ..v1::Partition::default()
             }],
         }),

@@ -1,6 +1,6 @@
 //! The interactive monitor. It restores the terminal however it exits.
 
-use super::keys::{Controls, Action};
+use super::keys::{Action, Controls};
 use super::sample::{Sample, sample};
 use super::screen::{self, FrameInput};
 use super::table::{self, WriteRate};

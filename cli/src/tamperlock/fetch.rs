@@ -22,7 +22,8 @@ const CONCURRENT_REQUESTS_MAX: usize = 16;
 /// Returns the failure for a response that is malformed or fails verification.
 pub fn invalid_response(connection: &Connection, reason: impl Display) -> Failure {
     Failure::InvalidProof(format!(
-        "invalid response from {}: {reason}\nTry another node with --endpoint, and check: maree-db-cli tamperlock status",
+        "invalid response from {}: {reason}\nTry another node with --endpoint, \
+         and check: maree-db-cli tamperlock status",
         connection.endpoint()
     ))
 }
@@ -99,7 +100,8 @@ pub async fn refresh_receipt(connection: &Connection, old: Evidence) -> Result<E
 /// Fetches the root of the checkpoint's first `size` leaves and its consistency proof. The caller must verify it.
 pub async fn prefix(connection: &Connection, size: u64, tree: &Checkpoint) -> Result<Prefix, Failure> {
     let call = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        let request = v1::ConsistencyRequest { group: tree.group().map(u64::from), from: size, to: tree.size, timeout_ms };
+        let request =
+            v1::ConsistencyRequest { group: tree.group().map(u64::from), from: size, to: tree.size, timeout_ms };
         Connection::trust(channel).consistency(request).await
     });
     let response = call.await?.into_inner();

@@ -39,7 +39,8 @@ impl EvidenceFile {
         }
         evidence.verify().map_err(|reason| {
             Failure::InvalidProof(format!(
-                "{} is not self-consistent: {reason}\nThe file was modified or was never a valid proof. This does not indicate a problem with the cluster.",
+                "{} is not self-consistent: {reason}\nThe file was modified or was never a valid proof. This does \
+                 not indicate a problem with the cluster.",
                 path.display()
             ))
         })?;

@@ -1,7 +1,7 @@
 //! The `tamperlock rebuild` and `tamperlock release` commands.
 
 use super::status::{agrees, get_status};
-use super::watch::{replicas, rebuilt_since, watch};
+use super::watch::{rebuilt_since, replicas, watch};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use clap::Args;
@@ -117,7 +117,10 @@ impl Release {
             return output::json(&response);
         }
         for group in &response.groups {
-            output::line(&format!("Group {group}: {} is released from quarantine. Its replica is unchanged.", response.node))?;
+            output::line(&format!(
+                "Group {group}: {} is released from quarantine. Its replica is unchanged.",
+                response.node
+            ))?;
         }
         Ok(Exit::Success)
     }

@@ -43,8 +43,8 @@ impl PendingReceipt {
     /// Fetches, verifies and saves the receipt after the write has succeeded.
     ///
     /// # Errors
-    /// Returns only [`Failure::InvalidProof`] or [`Failure::ProofUnavailable`], so that scripts do not mistake the error for a failed
-    /// write.
+    /// Returns only [`Failure::InvalidProof`] or [`Failure::ProofUnavailable`], so that scripts do not mistake the
+    /// error for a failed write.
     pub async fn save(
         self,
         connection: &Connection,
@@ -74,14 +74,16 @@ impl PendingReceipt {
                 }
                 Ok(())
             }
-            Err(Failure::InvalidProof(reason)) => {
-                Err(Failure::InvalidProof(format!("{succeeded}, but its receipt is invalid and was not saved\n{reason}")))
-            }
-            // There is no chain yet.
-            Err(Failure::Api(error)) if error.code == ErrorCode::PreconditionFailed => Err(Failure::ProofUnavailable(format!(
-                "{succeeded}, but it has no receipt\n{}",
-                Failure::Api(error).text().trim_start_matches("error: ").trim_end()
+            Err(Failure::InvalidProof(reason)) => Err(Failure::InvalidProof(format!(
+                "{succeeded}, but its receipt is invalid and was not saved\n{reason}"
             ))),
+            // There is no chain yet.
+            Err(Failure::Api(error)) if error.code == ErrorCode::PreconditionFailed => {
+                Err(Failure::ProofUnavailable(format!(
+                    "{succeeded}, but it has no receipt\n{}",
+                    Failure::Api(error).text().trim_start_matches("error: ").trim_end()
+                )))
+            }
             Err(other) => Err(Failure::ProofUnavailable(format!(
                 "{succeeded}, but its receipt was not saved\n{}\
                  Do not retry the write. Fetch the receipt with: \

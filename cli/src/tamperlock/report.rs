@@ -9,7 +9,7 @@ use mareedb_api::rest::Decimal;
 use mareedb_trust::evidence::Evidence;
 use mareedb_trust::keys::{KeyChange, Keys};
 use mareedb_trust::note::VerifierKey;
-use mareedb_trust::receipt::{Receipt, OwnedWrite};
+use mareedb_trust::receipt::{OwnedWrite, Receipt};
 use serde::{Serialize, Serializer};
 use serde_json::json;
 use std::path::Path;
@@ -255,13 +255,18 @@ impl Report {
         let mut lines = Vec::from(self.checkpoint.lines());
         lines.push(match &self.keys_from {
             Some(file) => format!("Keys: signed by a majority of the keys pinned in {file}"),
-            None if self.is_offline => "Keys: from the receipt itself; use --since FILE to check them against your pinned keys".into(),
+            None if self.is_offline => {
+                "Keys: from the receipt itself; use --since FILE to check them against your pinned keys".into()
+            }
             None => "Keys: reported by the node and trusted without verification".into(),
         });
         if let Some(members) = &self.members {
             lines.extend(members.lines());
             if self.saved.is_none() {
-                lines.push("  If you made this change, pin the new keys: --save to a new file, and use that file from now on.".into());
+                lines.push(
+                    "  If you made this change, pin the new keys: --save to a new file, and use that file from now on."
+                        .into(),
+                );
             }
         }
         lines.extend(self.files.iter().map(Comparison::line));
@@ -280,7 +285,9 @@ impl Report {
             if self.members.is_some() {
                 return format!("Not saved: the keys pinned in {file} were not replaced.");
             }
-            format!("Not saved: {file} is the only evidence of the unchecked entries. Keep it, and --save to another file.")
+            format!(
+                "Not saved: {file} is the only evidence of the unchecked entries. Keep it, and --save to another file."
+            )
         }));
         lines.extend(self.last_line().map(str::to_owned));
         lines
@@ -307,7 +314,8 @@ fn entries(count: u64) -> String {
 }
 
 fn in_base64<S: Serializer>(writes: &Option<Vec<OwnedWrite>>, serializer: S) -> Result<S::Ok, S::Error> {
-    let write = |OwnedWrite { key, value }: &OwnedWrite| json!({"key": base64(key), "value": value.as_deref().map(base64)});
+    let write =
+        |OwnedWrite { key, value }: &OwnedWrite| json!({"key": base64(key), "value": value.as_deref().map(base64)});
     let writes = writes.as_ref().map(|all| Vec::from_iter(all.iter().map(write)));
     writes.serialize(serializer)
 }

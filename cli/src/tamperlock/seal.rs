@@ -1,7 +1,7 @@
 //! The `tamperlock seal` command.
 
 use super::status::{get_status, short_root};
-use super::watch::{replicas, rebuilt_since, watch};
+use super::watch::{rebuilt_since, replicas, watch};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use clap::Args;
@@ -109,8 +109,10 @@ impl Tally {
 
     fn text(&self) -> String {
         let roots = self.roots.iter().map(|(root, nodes)| (format!("root {}", short_root(root)), nodes));
-        let others =
-            [("no root, in quarantine or rebuilt".into(), &self.excluded), ("no root, not responding".into(), &self.unresponsive)];
+        let others = [
+            ("no root, in quarantine or rebuilt".into(), &self.excluded),
+            ("no root, not responding".into(), &self.unresponsive),
+        ];
         let parts = roots.chain(others).filter(|(_, nodes)| !nodes.is_empty());
         parts.map(|(label, nodes)| format!("Group {}: {label}: {}\n", self.group, nodes.join(", "))).collect()
     }

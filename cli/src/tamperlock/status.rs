@@ -81,12 +81,9 @@ fn row(replica: &v1::ChainCopy) -> Vec<String> {
 
 fn details(chain: &v1::Chain) -> Vec<String> {
     let mut lines = vec![match &chain.seal {
-        Some(seal) => format!(
-            "Last seal: {}, {} of {} nodes agree",
-            time(seal.at_unix_ms),
-            seal.agreeing,
-            chain.nodes.len()
-        ),
+        Some(seal) => {
+            format!("Last seal: {}, {} of {} nodes agree", time(seal.at_unix_ms), seal.agreeing, chain.nodes.len())
+        }
         None => "Last seal: none known to this node".into(),
     }];
     if chain.oldest_leaf > 0 {

@@ -113,7 +113,11 @@ fn offline(receipt: &EvidenceFile, since: Option<&EvidenceFile>) -> Result<Repor
 }
 
 /// Verifies `files` against the cluster. The trusted keys come from the first file that pins any.
-async fn online(connection: &Connection, files: &[EvidenceFile], target: Option<OutputFile>) -> Result<Report, Failure> {
+async fn online(
+    connection: &Connection,
+    files: &[EvidenceFile],
+    target: Option<OutputFile>,
+) -> Result<Report, Failure> {
     let first = files.first().map(|saved| &saved.evidence);
     let group = first.map_or(FIRST_PARTITION, group_of);
     let (mut current, mut partitions) = fetch::checkpoint(connection, group).await?;
@@ -145,8 +149,11 @@ async fn online(connection: &Connection, files: &[EvidenceFile], target: Option<
             && keys.verify(&saved.evidence.note).is_err()
         {
             failures.push(Failure::ProofUnavailable(format!(
-                "the write in {} is among the pruned entries, and is not signed by a majority of the keys in {}\nThe receipt is forged, or its signers have since been replaced. In that case, use a file that pins their keys.",
-                saved.path.display(), pinning.path.display()
+                "the write in {} is among the pruned entries, and is not signed by a majority of the keys in \
+                 {}\nThe receipt is forged, or its signers have since been replaced. In that case, use a file that \
+                 pins their keys.",
+                saved.path.display(),
+                pinning.path.display()
             )));
         }
     }
@@ -190,13 +197,19 @@ async fn online(connection: &Connection, files: &[EvidenceFile], target: Option<
 }
 
 /// Compares each chain in a file with its current checkpoint, skipping those that could not be fetched.
-async fn compare(connection: &Connection, saved: &EvidenceFile, current: &Evidence, failures: &mut Vec<Failure>) -> Comparison {
+async fn compare(
+    connection: &Connection,
+    saved: &EvidenceFile,
+    current: &Evidence,
+    failures: &mut Vec<Failure>,
+) -> Comparison {
     let pairs = saved.evidence.chains().filter_map(|chain| {
         let current = current.chains().find(|current| group_of(current) == group_of(chain))?;
         Some((chain, current.checkpoint()))
     });
-    let proofs =
-        fetch::concurrently(pairs, async |(chain, current)| (proved_entries(connection, saved, chain, current).await, current.size));
+    let proofs = fetch::concurrently(pairs, async |(chain, current)| {
+        (proved_entries(connection, saved, chain, current).await, current.size)
+    });
     let (mut proved, mut current_size) = (0u64, 0u64);
     for (proof, size) in proofs.await {
         current_size = current_size.saturating_add(size);
@@ -256,7 +269,8 @@ fn check_signers(saved: &EvidenceFile, pinned: &Keys, presented: &Evidence) -> R
     let summary = format!("only {signed} of the {voters} voters pinned in {file} have signed the checkpoint");
     if presented.keys.as_ref().is_some_and(|keys| pinned.has_majority_in(keys)) {
         return Err(Failure::ProofUnavailable(format!(
-            "{summary}\nEnough of them may still be members. Retry when they are back online: maree-db-cli cluster status"
+            "{summary}\nEnough of them may still be members. Retry when they are back online: maree-db-cli cluster \
+             status"
         )));
     }
     Err(Failure::InvalidProof(format!(

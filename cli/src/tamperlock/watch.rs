@@ -41,7 +41,8 @@ pub async fn watch<T>(
         () = tokio::time::sleep(limit) => Exit::Degraded,
     };
     output::to_stderr(&format!(
-        "error: gave up waiting: {pending}\n       The operation continues. To follow it, run: maree-db-cli tamperlock status\n"
+        "error: gave up waiting: {pending}\n       The operation continues. To follow it, run: maree-db-cli \
+         tamperlock status\n"
     ));
     Ok(Err(exit))
 }

@@ -89,7 +89,8 @@ async fn unary_call<Q: Message + 'static, A: Message + Default + 'static>(
 
 /// Returns a lease's expiry time in Unix milliseconds.
 async fn lease_expiry(etcd: &mut Grpc<Channel>, id: i64) -> Result<u64, Status> {
-    let remaining: TimeToLiveResponse = unary_call(etcd, "/etcdserverpb.Lease/LeaseTimeToLive", TimeToLiveRequest { id }).await?;
+    let remaining: TimeToLiveResponse =
+        unary_call(etcd, "/etcdserverpb.Lease/LeaseTimeToLive", TimeToLiveRequest { id }).await?;
     // Round up, so that keys never expire early.
     Ok(crate::now_ms() + u64::try_from(remaining.ttl + 1).unwrap_or(0) * 1000)
 }
@@ -104,7 +105,9 @@ pub(super) async fn copy(
     if url.contains('@') {
         // Do not print the URL, because it may contain a password.
         return Err(Failure::Usage(
-            "a user name or password in the --etcd URL is not supported: pass a user's certificate with --etcd-cert, or start an etcd from a snapshot".into(),
+            "a user name or password in the --etcd URL is not supported: pass a user's certificate with \
+             --etcd-cert, or start an etcd from a snapshot"
+                .into(),
         ));
     }
     let failed = |reason: &dyn std::fmt::Display, remedy: &str| {
@@ -116,14 +119,13 @@ pub(super) async fn copy(
                 "Retry while etcd is not compacting, or import one prefix at a time with --prefix."
             }
             reason if reason.contains("user name") || reason.contains("permission") => {
-                "Password authentication is not supported: pass a user's certificate with --etcd-cert, or start an etcd from a snapshot."
+                "Password authentication is not supported: pass a user's certificate with --etcd-cert, or start an \
+                 etcd from a snapshot."
             }
             reason if reason.contains("TLS") || url.starts_with("https://") => {
                 "You may need --etcd-ca FILE, and --etcd-cert with a file that contains a client key and certificate."
             }
-            _ => {
-                "Specify the client URL of a running etcd 3, for example http://10.0.0.5:2379. Use https:// for TLS."
-            }
+            _ => "Specify the client URL of a running etcd 3, for example http://10.0.0.5:2379. Use https:// for TLS.",
         };
         match status.message() {
             _ if status.code() == Code::Unimplemented => {
@@ -172,7 +174,9 @@ pub(super) async fn copy(
         for KeyValue { key, value, lease } in page.kvs {
             let expires_unix_ms = match expiries.entry(lease) {
                 Entry::Occupied(known) => *known.get(),
-                Entry::Vacant(unknown) => *unknown.insert(lease_expiry(&mut etcd, lease).await.map_err(status_failure)?),
+                Entry::Vacant(unknown) => {
+                    *unknown.insert(lease_expiry(&mut etcd, lease).await.map_err(status_failure)?)
+                }
             };
             (request.key, keys) = (next_key(&key), keys + 1);
             super::json_line(&mut lines, &v1::Item { key, value, expires_unix_ms, ..v1::Item::default() })

@@ -149,11 +149,14 @@ impl Export {
             output::to_stderr("note: there are no keys, and the empty export replaced one that contained keys\n");
         }
         if expired > 0 {
-            output::to_stderr(&format!("note: {expired} keys were exported as expired because their lease no longer exists\n"));
+            output::to_stderr(&format!(
+                "note: {expired} keys were exported as expired because their lease no longer exists\n"
+            ));
         }
         if too_long > 0 {
             output::to_stderr(&format!(
-                "note: {too_long} values are too long for a spreadsheet cell and would be truncated if a spreadsheet saved the file\n"
+                "note: {too_long} values are too long for a spreadsheet cell and would be truncated if a \
+                 spreadsheet saved the file\n"
             ));
         }
         output::to_stderr(&format!("exported {keys} keys at revision {}\n", request.revision));
@@ -192,7 +195,8 @@ async fn lease_expiry(connection: &Connection, lease: u64) -> Result<u64, Failur
     let found = connection.call(Repeat::Read, async |channel, timeout_ms| {
         Connection::leases(channel).look(v1::LeaseRequest { lease, timeout_ms, ..Default::default() }).await
     });
-    let remedy = "A key is attached to that lease, so its expiry time is unknown. Export as a user who may read all keys.";
+    let remedy =
+        "A key is attached to that lease, so its expiry time is unknown. Export as a user who may read all keys.";
     match found.await.map_err(Failure::from) {
         Ok(found) => Ok(live_lease_expiry(found.get_ref())),
         Err(Failure::Api(error)) if error.code == ErrorCode::NotFound => Ok(ALREADY_EXPIRED),

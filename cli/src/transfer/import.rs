@@ -232,8 +232,10 @@ impl Import {
             Some(_) => format!("key number {line} of {}", name.display()),
             None => format!("{}:{line}", name.display()),
         };
-        let input_error = |(line, reason), remedy| Failure::Local(format!("{}: {reason}\n       {remedy}", location(line)));
-        let validation_error = |error| input_error(error, "Nothing was imported. Fix the input and run the command again.");
+        let input_error =
+            |(line, reason), remedy| Failure::Local(format!("{}: {reason}\n       {remedy}", location(line)));
+        let validation_error =
+            |error| input_error(error, "Nothing was imported. Fix the input and run the command again.");
         let (total, longest) = self.check(&input).map_err(validation_error)?;
         if total == 0 {
             output::to_stderr(&format!("note: {} is empty: it has no keys\n", name.display()));
@@ -264,7 +266,8 @@ impl Import {
             if let Err(failure) = until_signal(writer.write_all(entries.map(|entry| entry.map_err(changed)))).await {
                 writer.progress.show("");
                 output::to_stderr(&format!(
-                    "error: the import is incomplete: it stopped at {}. The {} preceding keys were written.\n       Fix the cause and run the command again. It will overwrite those keys.\n",
+                    "error: the import is incomplete: it stopped at {}. The {} preceding keys were written.\n       \
+                     Fix the cause and run the command again. It will overwrite those keys.\n",
                     location(writer.line),
                     writer.written
                 ));
@@ -279,9 +282,9 @@ impl Import {
             ));
         }
         match format {
-            Format::Json => {
-                output::json(&serde_json::json!({ "read": total, "imported": written, "expired": expired, "kept": kept }))
-            }
+            Format::Json => output::json(
+                &serde_json::json!({ "read": total, "imported": written, "expired": expired, "kept": kept }),
+            ),
             Format::Table if self.dry_run => output::line(&format!("validated {total} keys; nothing was imported")),
             Format::Table if expired > 0 => output::line(&format!(
                 "imported {written} keys; skipped {expired} that had expired or had a lease but no expiry time"

@@ -35,7 +35,8 @@ fn free_port() -> u16 {
 /// Returns the configuration of a single node on loopback.
 fn settings(data_dir: &Path, rest_port: u16) -> String {
     format!(
-        "[server]\ndata_dir = \"{}\"\nlisten_addr = \"127.0.0.1\"\nrest_port = {rest_port}\n[cluster]\nconsensus_port = {}\n",
+        "[server]\ndata_dir = \"{}\"\nlisten_addr = \"127.0.0.1\"\nrest_port = \
+         {rest_port}\n[cluster]\nconsensus_port = {}\n",
         data_dir.display(),
         free_port()
     )
@@ -46,7 +47,8 @@ fn cluster_settings(endpoint: &str, data_dir: &Path, other: &str) -> String {
     let (_, port) = endpoint.rsplit_once(':').unwrap();
     let rest_port = free_port();
     format!(
-        "[server]\ndata_dir = \"{}\"\nlisten_addr = \"127.0.0.1\"\nrest_port = {rest_port}\n[cluster]\nenabled = true\nconsensus_port = {port}\npeers = [\"{endpoint}\", \"{other}\"]\n",
+        "[server]\ndata_dir = \"{}\"\nlisten_addr = \"127.0.0.1\"\nrest_port = {rest_port}\n[cluster]\nenabled = \
+         true\nconsensus_port = {port}\npeers = [\"{endpoint}\", \"{other}\"]\n",
         data_dir.display(),
     )
 }

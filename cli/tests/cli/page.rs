@@ -35,7 +35,10 @@ fn options(help: &str) -> BTreeSet<String> {
 /// Returns the long options mentioned anywhere in `text`.
 fn mentioned_options(text: &str) -> BTreeSet<String> {
     let is_option_char = |c: char| c == '-' || c.is_ascii_alphanumeric();
-    text.split(|c| !is_option_char(c)).filter(|word| word.starts_with("--") && word.len() > 3).map(str::to_owned).collect()
+    text.split(|c| !is_option_char(c))
+        .filter(|word| word.starts_with("--") && word.len() > 3)
+        .map(str::to_owned)
+        .collect()
 }
 
 /// docs/cli.md lists exactly the existing commands and options, each option in the row of its command.

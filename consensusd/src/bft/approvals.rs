@@ -127,7 +127,9 @@ impl Approvals {
             let signed = (node, approval.signature);
             match all.iter_mut().find(|known| known.change == approval.change) {
                 Some(known) => known.approvals.0.push(signed),
-                None => all.push(ApprovedChange { change: approval.change.clone(), approvals: Signatures(vec![signed]) }),
+                None => {
+                    all.push(ApprovedChange { change: approval.change.clone(), approvals: Signatures(vec![signed]) })
+                }
             }
         }
         all

@@ -5,7 +5,7 @@
 //! it is at least as new as its own first read.
 
 use super::io::{GROUP, Io};
-use crate::bft_types::attest::{AttestResponse, Floor, AttestRequest};
+use crate::bft_types::attest::{AttestRequest, AttestResponse, Floor};
 use crate::bft_types::keys::{Keys, Purpose};
 use crate::rpc::frame::{Request, Response};
 use crate::rt;
@@ -13,10 +13,10 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
 use mareedb_ipc::wire::bft::Attested;
+use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::peer::PeerChannel;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::tamperlock::{ChainError, Signer};
 use mareedb_ipc::wire::{NodeId, Revision};
 use mareedb_trust::attested::{AttestedText, KeyState, tolerance};

@@ -147,7 +147,8 @@ impl ByzantineNode {
     pub(super) fn intercept(&mut self, to: To, message: Message, context: ValidationContext<'_>) -> Vec<(To, Message)> {
         let honest = (!self.has_misbehaved).then(|| (to, message.clone()));
         let sent = self.misbehave(to, message, context);
-        let is_withheld = sent.len() + 1 < context.config.members().count() && sent.iter().all(|(to, _)| *to != To::All);
+        let is_withheld =
+            sent.len() + 1 < context.config.members().count() && sent.iter().all(|(to, _)| *to != To::All);
         if honest.is_some_and(|(to, honest)| {
             sent.is_empty() || to == To::All && is_withheld || sent.iter().any(|(_, sent)| *sent != honest)
         }) {
@@ -181,7 +182,8 @@ impl ByzantineNode {
             (Misbehaviour::Forge, Message::Vote(signed))
                 if signed.slot().step == Step::Precommit && self.for_swapped(signed.vote).is_none() =>
             {
-                let forged = (0..2).flat_map(|offset| ByzantineNode::impersonate_next_proposer(signed, offset, context));
+                let forged =
+                    (0..2).flat_map(|offset| ByzantineNode::impersonate_next_proposer(signed, offset, context));
                 [(to, Message::Vote(signed))].into_iter().chain(forged).collect()
             }
             (Misbehaviour::Forge, Message::Status(status)) => {
@@ -223,7 +225,10 @@ impl ByzantineNode {
                 vec![(to, self.proposal_of(signed, block, context))]
             }
             (_, Message::Vote(signed)) => {
-                vec![(to, Message::Vote(self.for_swapped(signed.vote).map_or(signed, |vote| vote.signed(context.keys))))]
+                vec![(
+                    to,
+                    Message::Vote(self.for_swapped(signed.vote).map_or(signed, |vote| vote.signed(context.keys))),
+                )]
             }
             (_, message) => vec![(to, message)],
         }
@@ -236,7 +241,11 @@ impl ByzantineNode {
     }
 
     /// Forges a proposal in the name of the next height's proposer, and addresses it to that proposer.
-    fn impersonate_next_proposer(signed: SignedVote, time_ms: u64, context: ValidationContext<'_>) -> Option<(To, Message)> {
+    fn impersonate_next_proposer(
+        signed: SignedVote,
+        time_ms: u64,
+        context: ValidationContext<'_>,
+    ) -> Option<(To, Message)> {
         let height = signed.slot().height + 1;
         let validator = *Tip { height: height - 1, ..context.tip.clone() }.proposers(context.config).first()?;
         let block = Block { header: Header { height, time_ms, ..Header::default() }, bodies: Vec::new() };
@@ -345,7 +354,8 @@ impl ByzantineNode {
         if commands.is_empty() {
             return block;
         }
-        let bundle = ByzantineNode::bundle(author, context.tip.last_bundle_number(author) + 1, time_ms, &commands, context);
+        let bundle =
+            ByzantineNode::bundle(author, context.tip.last_bundle_number(author) + 1, time_ms, &commands, context);
         let others = block.bundles().filter(|(signed, _)| signed.head.author != author);
         let all =
             [(bundle.signed, bundle.body)].into_iter().chain(others.map(|(signed, body)| (*signed, body.clone())));
@@ -355,7 +365,11 @@ impl ByzantineNode {
 
     /// Replaces `blocks` with a forgery of the first one. Its certificate has this node's precommit and fake precommits
     /// of the other validators.
-    fn forge_blocks(&self, mut blocks: Vec<(Block, Certificate)>, context: ValidationContext<'_>) -> Vec<(Block, Certificate)> {
+    fn forge_blocks(
+        &self,
+        mut blocks: Vec<(Block, Certificate)>,
+        context: ValidationContext<'_>,
+    ) -> Vec<(Block, Certificate)> {
         blocks.truncate(1);
         for (block, certificate) in &mut blocks {
             *block = self.corrupt_block(block.clone(), context);
@@ -382,9 +396,10 @@ impl ByzantineNode {
             };
             // The bundle expires before any proposer can include it.
             let open = encode_command(&Command::OpenSession { session: RandomId(0).owned_by(me), node: me });
-            let mut bundle = ByzantineNode::bundle(me, tip.last_bundle_number(me) + 1_000 + offset, tip.time_ms, &[open], context);
-            bundle.signed =
-                BundleHead { from_ms: tip.time_ms + 1, until_ms: tip.time_ms, ..bundle.signed.head }.signed(context.keys);
+            let mut bundle =
+                ByzantineNode::bundle(me, tip.last_bundle_number(me) + 1_000 + offset, tip.time_ms, &[open], context);
+            bundle.signed = BundleHead { from_ms: tip.time_ms + 1, until_ms: tip.time_ms, ..bundle.signed.head }
+                .signed(context.keys);
             let far_round = u32::try_from(1_000 * offset).unwrap_or(u32::MAX);
             let requests = (offset == 1).then(|| {
                 [

@@ -155,7 +155,9 @@ impl GenesisBuilder {
         let names = names.collect::<Vec<_>>().join(", ");
         if missing.clone().any(|member| self.conflicting.contains(&member.id)) {
             let reason = format!(
-                "the members disagree on the genesis: no signature from {names} matches this node's. A member sent conflicting parameters to different nodes. Stop all nodes, empty their data directories (they hold no data yet), and start only the nodes that you trust"
+                "the members disagree on the genesis: no signature from {names} matches this node's. A member sent \
+                 conflicting parameters to different nodes. Stop all nodes, empty their data directories (they hold \
+                 no data yet), and start only the nodes that you trust"
             );
             return Some((reason, Vec::new()));
         }

@@ -24,7 +24,12 @@ pub(super) struct LastVoteCheck {
 impl LastVoteCheck {
     pub(super) fn new(me: NodeId, abstains_until: u64) -> LastVoteCheck {
         let query_id = u64::try_from(RandomId::generate().0 >> 64).expect("the value fits in 64 bits");
-        LastVoteCheck { query_id, responded: BTreeSet::from([me]), is_complete: failpoint(Failpoint::NotAsked), abstains_until }
+        LastVoteCheck {
+            query_id,
+            responded: BTreeSet::from([me]),
+            is_complete: failpoint(Failpoint::NotAsked),
+            abstains_until,
+        }
     }
 
     pub(super) fn is_complete(&self) -> bool {

@@ -51,10 +51,7 @@ impl Reads {
     /// Returns the number of a query that must be sent or resent now.
     pub(super) fn next_query(&mut self, config: &ClusterConfig, now: u64) -> Option<u64> {
         let has_quorum = |last: &Query| last.heights.len() >= config.quorum();
-        if !self.waiting.is_empty()
-            && self.queries.len() < QUERIES_MAX
-            && self.queries.last().is_none_or(has_quorum)
-        {
+        if !self.waiting.is_empty() && self.queries.len() < QUERIES_MAX && self.queries.last().is_none_or(has_quorum) {
             self.last_number += 1;
             let (number, readers) = (self.last_number, std::mem::take(&mut self.waiting));
             self.queries.push(Query { number, readers, heights: BTreeMap::new(), requested_at: now, sent_at: now });

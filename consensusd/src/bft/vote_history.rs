@@ -133,7 +133,11 @@ impl<'a> VoteSigner<'a> {
 impl Signer for VoteSigner<'_> {
     fn sign(&mut self, vote: Vote) -> SignedVote {
         if let Some(stored) = self.history.votes.get(&vote.slot) {
-            assert!(stored.signed.vote == vote, "BFT-1: attempted to sign {vote:?}, which conflicts with {:?}", stored.signed.vote);
+            assert!(
+                stored.signed.vote == vote,
+                "BFT-1: attempted to sign {vote:?}, which conflicts with {:?}",
+                stored.signed.vote
+            );
             return stored.signed;
         }
         let signed = vote.signed(self.keys);

@@ -2,7 +2,7 @@
 //! can change it.
 
 use super::optional_field::extended_format;
-use crate::members::{ClusterRecord, NodeInfo, MemberRecord, NodeState, Metadata};
+use crate::members::{ClusterRecord, MemberRecord, Metadata, NodeInfo, NodeState};
 use bytes::Bytes;
 use ed25519_dalek::VerifyingKey;
 use mareedb_config::Config;
@@ -266,12 +266,15 @@ impl ClusterConfig {
         for (id, record) in &self.nodes {
             let name = &record.info.name;
             if record.public_key == key[..] || record.info.incarnation == facts.incarnation {
-                return Err(format!("the new node uses the data directory of {name}: start it with an empty data directory"));
+                return Err(format!(
+                    "the new node uses the data directory of {name}: start it with an empty data directory"
+                ));
             }
             let stays = record.state != NodeState::Removed && Some(*id) != replaces;
             if stays && (*name == facts.name || record.info.addr == facts.addr) {
                 return Err(format!(
-                    "the new node has the same name or address as {name}: change it, or add the node with --replace {name}"
+                    "the new node has the same name or address as {name}: change it, or add the node with --replace \
+                     {name}"
                 ));
             }
         }
@@ -282,7 +285,8 @@ impl ClusterConfig {
 fn check_guard(prefix: &[u8], keys: &[PublicKey], guards: usize) -> Result<(), String> {
     if guards > GUARDS_MAX || keys.len() > GUARD_KEYS_MAX || prefix.len() > GUARD_PREFIX_BYTES_MAX {
         return Err(format!(
-            "a cluster can have at most {GUARDS_MAX} guards, each with up to {GUARD_KEYS_MAX} keys and a prefix of up to {GUARD_PREFIX_BYTES_MAX} bytes"
+            "a cluster can have at most {GUARDS_MAX} guards, each with up to {GUARD_KEYS_MAX} keys and a prefix of \
+             up to {GUARD_PREFIX_BYTES_MAX} bytes"
         ));
     }
     if keys.iter().any(|key| strong_key(key).is_none()) {

@@ -6,7 +6,7 @@
 //! crashes.
 
 use super::{ACCEPTED, Action, Bootstrap, IDENTITY, Message, Pending, REJECTED};
-use crate::members::{NodeInfo, InitialCluster, Member};
+use crate::members::{InitialCluster, Member, NodeInfo};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, encode};
@@ -24,7 +24,10 @@ impl Bootstrap {
     /// Whether this node is free to accept a cluster.
     pub fn may_accept(&self) -> bool {
         let is_writing = |name: &str| self.pending.contains_key(name);
-        self.viable_cluster().is_none() && self.identity.formed.is_none() && !is_writing(ACCEPTED) && !is_writing(IDENTITY)
+        self.viable_cluster().is_none()
+            && self.identity.formed.is_none()
+            && !is_writing(ACCEPTED)
+            && !is_writing(IDENTITY)
     }
 
     /// Accepts a proposal. Returns the action that saves the acceptance, which must be durable before `respond_to` gets

@@ -93,7 +93,10 @@ impl Bootstrap {
             return None;
         }
         discovery.existing_cluster = Some(cluster);
-        Some(Action::Save(NodeRecord { name: EXISTING_CLUSTER.into(), value: encode(&(&discovery.name, cluster)).into() }))
+        Some(Action::Save(NodeRecord {
+            name: EXISTING_CLUSTER.into(),
+            value: encode(&(&discovery.name, cluster)).into(),
+        }))
     }
 
     /// Records the arrival of a hello. An unknown sender restarts the quiet period.

@@ -2,7 +2,7 @@
 
 use super::mode::where_to_run;
 use super::{Action, Bootstrap, LastHello, Message};
-use crate::members::{NodeInfo, NodeState, Metadata};
+use crate::members::{Metadata, NodeInfo, NodeState};
 use crate::rpc::peers::PEERS_MAX;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::stable::hello::Reason;
@@ -19,7 +19,9 @@ fn not_a_member(cluster: RandomId, node: &NodeInfo, is_bft: bool) -> Reason {
     Reason {
         code: "WAITING_FOR_ADD_NODE".into(),
         message: format!(
-            "'{name}' is not a member of the existing cluster {cluster}. To add it, run on {where_to_run}: maree-db-cli cluster add-node {addr}. If it should form a separate cluster, correct its cluster.peers, or its cluster.name if discovery is enabled"
+            "'{name}' is not a member of the existing cluster {cluster}. To add it, run on {where_to_run}: \
+             maree-db-cli cluster add-node {addr}. If it should form a separate cluster, correct its cluster.peers, \
+             or its cluster.name if discovery is enabled"
         ),
     }
 }
@@ -29,7 +31,8 @@ fn absent_cluster(cluster: RandomId, by: &NodeInfo) -> Reason {
     Reason {
         code: "WAITING_FOR_ADD_NODE".into(),
         message: format!(
-            "{} is waiting to be added to cluster {cluster}, but no member responds: start the members. If that cluster is permanently lost, stop all waiting nodes, empty their data directories, and start them again",
+            "{} is waiting to be added to cluster {cluster}, but no member responds: start the members. If that \
+             cluster is permanently lost, stop all waiting nodes, empty their data directories, and start them again",
             label(by)
         ),
     }
@@ -97,7 +100,8 @@ impl Bootstrap {
         let missing: Vec<String> = missing.map(label).collect();
         // The missing members may have accepted the cluster without any other node knowing.
         let message = format!(
-            "cluster {} is accepted by this node; waiting for acceptance by {}. If one of these is permanently lost, stop all nodes, empty their data directories (which hold no data yet), and start them again",
+            "cluster {} is accepted by this node; waiting for acceptance by {}. If one of these is permanently \
+             lost, stop all nodes, empty their data directories (which hold no data yet), and start them again",
             accepted.cluster,
             missing.join(", ")
         );
@@ -177,14 +181,16 @@ impl Bootstrap {
             let copy = |other: &&NodeInfo| other.incarnation == one.incarnation;
             if let Some(other) = members[at + 1..].iter().find(copy) {
                 return Err(waiting(format!(
-                    "{} and {} are running on copies of the same data directory: stop one of them and empty its directory",
+                    "{} and {} are running on copies of the same data directory: stop one of them and empty its \
+                     directory",
                     label(one),
                     label(other)
                 )));
             }
             if !self.is_reachable(one) {
                 return Err(waiting(format!(
-                    "{} cannot reach {} at its advertised address: correct server.advertise_addr on that node, or check the network",
+                    "{} cannot reach {} at its advertised address: correct server.advertise_addr on that node, or \
+                     check the network",
                     self.me.name,
                     label(one)
                 )));
@@ -222,7 +228,11 @@ impl Bootstrap {
             }
         }
         match members.windows(2).find(|two| two[0].name == two[1].name) {
-            Some(two) => Err(waiting(format!("{} and {} have the same cluster.node_id: change it on one of them", label(&two[0]), label(&two[1])))),
+            Some(two) => Err(waiting(format!(
+                "{} and {} have the same cluster.node_id: change it on one of them",
+                label(&two[0]),
+                label(&two[1])
+            ))),
             None => match self.quiet_period_status(&members) {
                 Some(status) => Err(status),
                 None => Ok(members),
@@ -233,8 +243,7 @@ impl Bootstrap {
     /// Records that two nodes advertise the same address, at which only one of them can be reached.
     fn set_addr_conflict(&mut self, one: &str, other: &str, addr: &str, now: u64) {
         let (one, other) = (one.min(other), one.max(other));
-        let message =
-            format!("{one} and {other} both advertise {addr}: correct server.advertise_addr on one of them");
+        let message = format!("{one} and {other} both advertise {addr}: correct server.advertise_addr on one of them");
         self.addr_conflict = Some((message, now));
     }
 
@@ -247,7 +256,8 @@ impl Bootstrap {
                     Reason {
                         code: "DUPLICATE_INCARNATION".into(),
                         message: format!(
-                            "the node at {} is running on a copy of this node's data directory: stop the node that uses the copy, and keep the original",
+                            "the node at {} is running on a copy of this node's data directory: stop the node that \
+                             uses the copy, and keep the original",
                             info.addr
                         ),
                     },
@@ -266,9 +276,10 @@ impl Bootstrap {
                 let response = match record.state {
                     NodeState::Removed => Message::Removed(formed.cluster),
                     _ if hello.cluster.is_some() => return Vec::new(),
-                    NodeState::Joining => {
-                        Message::Join { cluster: metadata.invitation(formed.cluster, id), level: metadata.cluster.level }
-                    }
+                    NodeState::Joining => Message::Join {
+                        cluster: metadata.invitation(formed.cluster, id),
+                        level: metadata.cluster.level,
+                    },
                     _ => Message::Formed(formed.clone()),
                 };
                 return vec![Action::Send(info.addr.clone(), response)];
@@ -278,14 +289,19 @@ impl Bootstrap {
                 (Some(other), _) if other != formed.cluster => reject(Reason {
                     code: "FOREIGN_CLUSTER".into(),
                     message: format!(
-                        "the data directory of '{}' belongs to cluster {other}, but the node at {} belongs to cluster {}: correct cluster.peers",
+                        "the data directory of '{}' belongs to cluster {other}, but the node at {} belongs to \
+                         cluster {}: correct cluster.peers",
                         info.name, self.me.addr, formed.cluster
                     ),
                 }),
                 (_, Some(_)) => reject(Reason {
                     code: "EMPTY_DIRECTORY".into(),
                     message: format!(
-                        "'{}' is a member of cluster {} with a different data directory: put the original directory back. If it is permanently lost, run on {}: maree-db-cli cluster add-node {} --replace {}. This requires a quorum; if most members have lost their directories, see docs/runbooks/lost-majority.md. If two nodes have the same name, change cluster.node_id on this one",
+                        "'{}' is a member of cluster {} with a different data directory: put the original directory \
+                         back. If it is permanently lost, run on {}: maree-db-cli cluster add-node {} --replace {}. \
+                         This requires a quorum; if most members have lost their directories, see \
+                         docs/runbooks/lost-majority.md. If two nodes have the same name, change cluster.node_id on \
+                         this one",
                         info.name,
                         formed.cluster,
                         where_to_run(self.is_bft),

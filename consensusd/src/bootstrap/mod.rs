@@ -21,7 +21,7 @@ pub use records::{
     recovered_without, removed,
 };
 
-use crate::members::{NodeInfo, InitialCluster, Member, Metadata, incarnation_of};
+use crate::members::{InitialCluster, Member, Metadata, NodeInfo, incarnation_of};
 use crate::rpc::peers::PEERS_MAX;
 use discovery::Discovery;
 use mareedb_config::Config;
@@ -206,7 +206,8 @@ impl Bootstrap {
                     return Err(Reason {
                         code: "NAME_CHANGED".into(),
                         message: format!(
-                            "the data directory belongs to node '{}', but this node is configured as '{name}': set cluster.node_id = \"{}\", or set server.data_dir to the directory of '{name}'",
+                            "the data directory belongs to node '{}', but this node is configured as '{name}': set \
+                             cluster.node_id = \"{}\", or set server.data_dir to the directory of '{name}'",
                             identity.name, identity.name
                         ),
                     });

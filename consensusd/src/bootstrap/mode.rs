@@ -1,7 +1,7 @@
 //! The consensus mode, Raft or BFT. All nodes of a cluster use the same mode, and their data directories record it.
 
 use super::{Action, Bootstrap};
-use crate::members::{NodeInfo, InitialCluster};
+use crate::members::{InitialCluster, NodeInfo};
 use bytes::Bytes;
 use mareedb_config::Cluster;
 use mareedb_config::bounds::BFT_VALIDATORS_MIN;
@@ -44,7 +44,9 @@ pub(super) fn check(records: &[NodeRecord], is_bft: bool, is_settled: bool) -> R
         return Err(Reason {
             code: "MODE_CHANGED".into(),
             message: format!(
-                "the data directory belongs to a cluster in {}, but the configuration specifies {}: set cluster.bft_mode = {was_bft} again. A cluster cannot change its mode: start a new cluster on empty data directories and copy the keys to it (docs/bft.md)",
+                "the data directory belongs to a cluster in {}, but the configuration specifies {}: set \
+                 cluster.bft_mode = {was_bft} again. A cluster cannot change its mode: start a new cluster on empty \
+                 data directories and copy the keys to it (docs/bft.md)",
                 name(was_bft),
                 name(is_bft)
             ),
@@ -91,7 +93,12 @@ impl Bootstrap {
         let unlisted: Vec<&str> = unlisted.map(|member| member.addr.as_str()).collect();
         let allowed = usize::from(members.count() <= BFT_VALIDATORS_MIN);
         (self.is_bft && unlisted.len() > allowed).then(|| {
-            format!("cluster.peers of {} does not list {}: in BFT mode it may omit one node of a seven-node cluster, and none of a larger one. List all intended members and stop the other nodes", self.me.name, unlisted.join(", "))
+            format!(
+                "cluster.peers of {} does not list {}: in BFT mode it may omit one node of a seven-node \
+                 cluster, and none of a larger one. List all intended members and stop the other nodes",
+                self.me.name,
+                unlisted.join(", ")
+            )
         })
     }
 

@@ -31,7 +31,9 @@ pub fn recovered_without(by: &str) -> Reason {
     Reason {
         code: "RECOVERED".into(),
         message: format!(
-            "{by} reports that the cluster lost its majority and was recovered without this node. Keep a copy of the data directory: it may contain writes that the other nodes are missing. Then stop this node, empty the directory, start the node, and run on any member: maree-db-cli cluster add-node ADDR"
+            "{by} reports that the cluster lost its majority and was recovered without this node. Keep a copy of \
+             the data directory: it may contain writes that the other nodes are missing. Then stop this node, empty \
+             the directory, start the node, and run on any member: maree-db-cli cluster add-node ADDR"
         ),
     }
 }
@@ -40,7 +42,10 @@ pub fn recovered_without(by: &str) -> Reason {
 pub fn record_damaged(name: &str) -> Reason {
     Reason {
         code: "RECORD_DAMAGED".into(),
-        message: format!("cannot read the record '{name}' in the data directory: stop the node, leave its files unchanged, and see docs/runbooks/lost-node.md"),
+        message: format!(
+            "cannot read the record '{name}' in the data directory: stop the node, leave its files unchanged, and \
+             see docs/runbooks/lost-node.md"
+        ),
     }
 }
 
@@ -50,7 +55,9 @@ pub fn removed(cluster: RandomId, name: &str, is_bft: bool) -> Reason {
     Reason {
         code: "REMOVED".into(),
         message: format!(
-            "'{name}' was removed from cluster {cluster} and no longer serves requests; its files are kept. To add it again as a new node, stop it, empty its data directory, start it, and run on {where_to_run}: maree-db-cli cluster add-node ADDR"
+            "'{name}' was removed from cluster {cluster} and no longer serves requests; its files are kept. To add \
+             it again as a new node, stop it, empty its data directory, start it, and run on {where_to_run}: \
+             maree-db-cli cluster add-node ADDR"
         ),
     }
 }

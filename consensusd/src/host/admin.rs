@@ -5,16 +5,16 @@ use super::Host;
 use crate::gateway_replies::Call;
 use crate::members::plan::{next_level, nodes_without_saved_level};
 use crate::members::requests::{self, Add, NewNode};
-use crate::members::{Observations, NodeState, Metadata, Observation, voters};
+use crate::members::{Metadata, NodeState, Observation, Observations, voters};
 use crate::partitions::requests::Decision;
 
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::NodeId;
 
-use mareedb_ipc::wire::stable::members::{
-    AuditRecord, Job, JobKind, MembersAction, MembersError, MembersReply, MembersRequest, MembersErrorKind,
-};
 use mareedb_ipc::wire::peer::DownReason;
+use mareedb_ipc::wire::stable::members::{
+    AuditRecord, Job, JobKind, MembersAction, MembersError, MembersErrorKind, MembersReply, MembersRequest,
+};
 
 /// Maximum number of pending requests.
 const PENDING_MAX: usize = 64;
@@ -41,7 +41,8 @@ fn level_pending_error(metadata: &Metadata, observed: &Observations) -> MembersE
     if missing.is_empty() {
         return not_ready("the cluster has just formed");
     }
-    let reason = format!("the cluster is waiting for {} before it enables the data format of this release", missing.join(", "));
+    let reason =
+        format!("the cluster is waiting for {} before it enables the data format of this release", missing.join(", "));
     let is_offline = |name: &&&str| {
         let id = metadata.by_name(name).map(|(id, _)| id);
         let observed = id.and_then(|id| observed.get(&id));
@@ -131,7 +132,8 @@ impl Host {
                     if !std::mem::replace(&mut pending.is_logged, true) {
                         tracing::info!(by = pending.request.by, action = %pending.request.action, "applying a cluster change requested by an operator");
                     }
-                    let audit_record = AuditRecord { by: pending.request.by.clone(), description: pending.request.action.to_string() };
+                    let audit_record =
+                        AuditRecord { by: pending.request.by.clone(), description: pending.request.action.to_string() };
                     changes = Some((next.change_by(metadata, &audit_record), pending.call));
                     remaining.push(pending);
                 }
@@ -165,7 +167,13 @@ impl Host {
         }
     }
 
-    fn evaluate_request(&self, pending: &PendingRequest, metadata: &Metadata, observed: &Observations, now: u64) -> Evaluation {
+    fn evaluate_request(
+        &self,
+        pending: &PendingRequest,
+        metadata: &Metadata,
+        observed: &Observations,
+        now: u64,
+    ) -> Evaluation {
         let voters = self.voters();
         let action = &pending.request.action;
         // A new cluster raises its format level by itself in its first second, so there is no upgrade to finalize.
@@ -248,12 +256,14 @@ impl Host {
         let peer = self.peers.get(addr);
         if peer.is_some_and(|peer| peer.down_reason == Some(DownReason::Rejected)) {
             let message = format!(
-                "the node at {addr} rejects connections from this cluster: it belongs to another cluster or uses a different peer protocol"
+                "the node at {addr} rejects connections from this cluster: it belongs to another cluster or uses a \
+                 different peer protocol"
             );
             let remedy = "If its data is not needed, stop it, empty its data directory, start it, and then add it.";
             return Err(MembersError::new(MembersErrorKind::Precondition, message, remedy));
         }
-        let remedy = "Start the node and run maree-db-cli cluster status on it. A removed node does not respond until its data directory is emptied.";
+        let remedy = "Start the node and run maree-db-cli cluster status on it. A removed node does not respond until \
+             its data directory is emptied.";
         let hello = peer.filter(|peer| peer.up).and_then(|peer| peer.hello.clone());
         let Some(hello) = hello else {
             let reason = match peer.and_then(|peer| peer.down_reason) {
@@ -287,7 +297,11 @@ impl Host {
         }
         if report.as_ref().is_some_and(|report| report.is_bft != self.bft.is_some()) {
             let message = format!("the node at {addr} has a different cluster.bft_mode from this cluster");
-            return Err(MembersError::new(MembersErrorKind::Precondition, message, "Correct its configuration file and restart it."));
+            return Err(MembersError::new(
+                MembersErrorKind::Precondition,
+                message,
+                "Correct its configuration file and restart it.",
+            ));
         }
         Ok(NewNode { hello, report })
     }
@@ -340,8 +354,9 @@ impl Host {
                 format!("disk space on the node ({free} MiB free, {remaining} MiB left to copy)")
             })
         };
-        let in_progress =
-            metadata.current_nodes().filter(|(id, record)| record.state != NodeState::Member || self.is_settling(**id, metadata, observed));
+        let in_progress = metadata
+            .current_nodes()
+            .filter(|(id, record)| record.state != NodeState::Member || self.is_settling(**id, metadata, observed));
         let mut jobs: Vec<Job> = in_progress
             .map(|(id, record)| Job {
                 kind: match record.state {
@@ -352,12 +367,16 @@ impl Host {
                 name: record.info.name.clone(),
                 addr: record.info.addr.clone(),
                 waits_for: match self.coordinator.waits_for() {
-                    "" if record.state == NodeState::Leaving && voters.contains(id) && !lagging.is_empty() => lagging.clone(),
+                    "" if record.state == NodeState::Leaving && voters.contains(id) && !lagging.is_empty() => {
+                        lagging.clone()
+                    }
                     "" if record.state == NodeState::Leaving && metadata.replicas_on(*id) > 0 => to_move(*id),
-                    "" if record.state == NodeState::Joining => space_shortage(id, progress(*id)).unwrap_or_else(|| {
-                        let is_sealing = self.groups.common().any(|it| self.tamperlock.is_sealing(it.group()));
-                        if is_sealing { "a seal to confirm the node's replica".into() } else { String::new() }
-                    }),
+                    "" if record.state == NodeState::Joining => {
+                        space_shortage(id, progress(*id)).unwrap_or_else(|| {
+                            let is_sealing = self.groups.common().any(|it| self.tamperlock.is_sealing(it.group()));
+                            if is_sealing { "a seal to confirm the node's replica".into() } else { String::new() }
+                        })
+                    }
                     other => other.to_owned(),
                 },
                 done_bytes: progress(*id).0.min(progress(*id).1),

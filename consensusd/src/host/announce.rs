@@ -102,8 +102,10 @@ impl Host {
             self.peers.set_report(report.term, report.lags.clone(), now);
         }
         let ping = Frame::Ping { run: self.announcer.run, report };
-        let limits =
-            Frame::Limits { leadership: self.accepts_leadership(), command_bytes: self.rpc.command_limit().own() as u64 };
+        let limits = Frame::Limits {
+            leadership: self.accepts_leadership(),
+            command_bytes: self.rpc.command_limit().own() as u64,
+        };
         let report = self.report().map(|report| Frame::Report(report.encode()));
         for addr in self.member_addrs() {
             let hello = self.peers.get(&addr).and_then(|peer| peer.hello.as_ref());
@@ -245,7 +247,8 @@ impl Host {
             Target { member: member.map(|it| (it.info.name.clone(), it.info.incarnation)), addr, node }
         };
         let targets: Vec<Target> = targets.map(target).collect();
-        let predecessors = self.cluster.metadata().into_iter().flat_map(|metadata| metadata.predecessors.iter().copied());
+        let predecessors =
+            self.cluster.metadata().into_iter().flat_map(|metadata| metadata.predecessors.iter().copied());
         let own = self.cluster.bootstrap().and_then(Bootstrap::recovered_from);
         let current = (self.cluster.identity(), targets, predecessors.chain(own).collect::<Vec<_>>());
         if self.announcer.sent_targets.as_ref() != Some(&current) {
@@ -269,7 +272,9 @@ fn moved(addr: &str) -> Reason {
     Reason {
         code: "MEMBER_MOVED".into(),
         message: format!(
-            "this node has moved to {addr}. The other members find it within seconds if their cluster.peers lists that address or discovery is enabled. If this persists, correct their cluster.peers and restart them one at a time"
+            "this node has moved to {addr}. The other members find it within seconds if their cluster.peers lists \
+             that address or discovery is enabled. If this persists, correct their cluster.peers and restart them \
+             one at a time"
         ),
     }
 }
@@ -279,7 +284,8 @@ fn rejected(by: &[&str]) -> Reason {
     Reason {
         code: "FOREIGN_CLUSTER".into(),
         message: format!(
-            "{} turned this node away because it belongs to another cluster or uses a different peer protocol (see their logs): correct cluster.peers, or run the same version as they do; keep the data directory",
+            "{} turned this node away because it belongs to another cluster or uses a different peer protocol (see \
+             their logs): correct cluster.peers, or run the same version as they do; keep the data directory",
             by.join(", ")
         ),
     }

@@ -147,7 +147,10 @@ impl Cluster {
         Some(Reason {
             code: "SINGLE_NODE_CLUSTER".into(),
             message: format!(
-                "the data directory belongs to a single-node cluster, but cluster.replication_factor requires {replication_factor} replicas. To keep the data, start the other nodes and add each one from this node: maree-db-cli cluster add-node ADDR. Otherwise stop this node, empty its data directory, and start it again, so that the nodes form a new cluster together"
+                "the data directory belongs to a single-node cluster, but cluster.replication_factor requires \
+                 {replication_factor} replicas. To keep the data, start the other nodes and add each one from this \
+                 node: maree-db-cli cluster add-node ADDR. Otherwise stop this node, empty its data directory, and \
+                 start it again, so that the nodes form a new cluster together"
             ),
         })
     }

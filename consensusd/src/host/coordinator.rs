@@ -7,7 +7,7 @@ use super::leadership::TransferReason;
 use super::timer::Timer;
 use crate::bootstrap::Bootstrap;
 use crate::members::steps::{Group, Step};
-use crate::members::{Observations, InitialCluster, NodeState, Metadata, Observation, plan, voters};
+use crate::members::{InitialCluster, Metadata, NodeState, Observation, Observations, plan, voters};
 use crate::messages::node_report::NodeReport;
 use crate::messages::raft::Membership;
 use crate::raft::{Members, Status};
@@ -110,8 +110,8 @@ impl Host {
             let matched = status.matched.get(&replica_id).copied().flatten();
             let is_caught_up = self.is_caught_up(replica.group(), matched, status.last, now);
             let is_present = status.members.location(replica_id).is_some();
-            observed.is_caught_up &=
-                is_caught_up && (status.members.voters().contains(&replica_id) || !self.awaits_seal(replica.group(), id));
+            observed.is_caught_up &= is_caught_up
+                && (status.members.voters().contains(&replica_id) || !self.awaits_seal(replica.group(), id));
             observed.follows &= is_caught_up || !is_present;
             observed.has_replicas |= is_present || !is_committed(&status);
         }
@@ -239,7 +239,9 @@ impl Host {
                 None => return,
             }
         }
-        if let Some(next) = plan::next(&metadata, &observed, me).or_else(|| self.plan_partitions(&metadata, &observed, me, now)) {
+        if let Some(next) =
+            plan::next(&metadata, &observed, me).or_else(|| self.plan_partitions(&metadata, &observed, me, now))
+        {
             self.write_metadata(next.change(&metadata), None);
             return;
         }

@@ -2,7 +2,7 @@
 
 use super::Host;
 use super::timer::Timer;
-use mareedb_ipc::{StatusPageReader, Gauge};
+use mareedb_ipc::{Gauge, StatusPageReader};
 
 const CHECK_MS: u64 = 20;
 /// How long the disk must work without stalling before a stall is considered over.

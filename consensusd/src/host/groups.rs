@@ -4,7 +4,7 @@ use super::Host;
 use super::bft::Bft;
 use super::events::Event;
 use super::timer::Timer;
-use crate::group::{ENTRIES_RETAINED, ENTRIES_MAX, Group};
+use crate::group::{ENTRIES_MAX, ENTRIES_RETAINED, Group};
 use crate::replica::Replica;
 use crate::rpc::peers::{EntryAges, SAMPLE_MS};
 use crate::{bft, rt};

@@ -261,8 +261,9 @@ impl Host {
         }
         let mut transfer_counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for (replica, candidates) in &partitions {
-            let rank =
-                |(node, it): &(&NodeId, &Candidate)| (!it.is_caught_up, !it.has_correct_clock, transfer_counts.get(node).copied());
+            let rank = |(node, it): &(&NodeId, &Candidate)| {
+                (!it.is_caught_up, !it.has_correct_clock, transfer_counts.get(node).copied())
+            };
             let Some((node, candidate)) = candidates.iter().min_by_key(rank) else {
                 continue;
             };
@@ -271,7 +272,8 @@ impl Host {
             start_transfer(replica, candidate.replica);
         }
         if names.is_empty() {
-            let requirement = "able to take over leadership (it must be online and caught up, with a working disk and a correct clock)";
+            let requirement = "able to take over leadership (it must be online and caught up, with a working disk and a \
+                 correct clock)";
             return Err(ConsensusError::Rejected(match to {
                 Some(_) => format!("the target node is not a voter that is {requirement}"),
                 None => format!("no other voter is {requirement}"),

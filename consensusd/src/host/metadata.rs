@@ -14,7 +14,7 @@ use mareedb_ipc::wire::stable::command::Txn;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest};
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::stable::members::POLICY_RECORD_KEY;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{META_GROUP, NodeId, encode};
 use std::sync::Arc;
 use std::time::Duration;
@@ -121,7 +121,8 @@ impl Host {
                 let have_members_changed = members(metadata.as_ref()) != members(self.cluster.metadata());
                 self.groups.set_have_records(metadata.as_ref().is_some_and(|metadata| !metadata.partitions.is_empty()));
                 let groups = |metadata: Option<&Metadata>| -> Vec<_> {
-                    metadata.iter()
+                    metadata
+                        .iter()
                         .flat_map(|metadata| &metadata.partitions)
                         .filter(|(_, record)| !record.is_pending)
                         .map(|(group, _)| *group)

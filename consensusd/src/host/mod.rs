@@ -51,7 +51,7 @@ use groups::Groups;
 use leadership::Leadership;
 use mareedb_config::Config;
 use mareedb_ipc::world::{Failpoint, failpoint};
-use mareedb_ipc::{StatusPageReader, StatusPageWriter, Gauge, RingError, Sender};
+use mareedb_ipc::{Gauge, RingError, Sender, StatusPageReader, StatusPageWriter};
 use metadata::MetadataSync;
 use reachability::Reachability;
 use recovery::Recovery;

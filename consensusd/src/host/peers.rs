@@ -6,8 +6,8 @@ use crate::messages::node_report::NodeReport;
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::RingError;
+use mareedb_ipc::wire::peer::{DownReason, PeerChannel, PeerIn};
 use mareedb_ipc::wire::stable::hello::PeerHello;
-use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerChannel};
 use mareedb_ipc::wire::{decode, decode_record};
 
 impl Host {

@@ -52,8 +52,9 @@ impl Host {
         let (mut new, mut dropped) = (Vec::new(), Vec::new());
         for (group, record) in &metadata.partitions {
             let registered = self.groups.registered(*group);
-            let held =
-                registered.or(self.groups.failed_clone(*group)).or_else(|| self.recovery.stored(*group).map(|state| state.replica));
+            let held = registered
+                .or(self.groups.failed_clone(*group))
+                .or_else(|| self.recovery.stored(*group).map(|state| state.replica));
             match (held, record.on(me)) {
                 (Some(held), _) if metadata.has_dropped(*group, held) => dropped.push((*group, held)),
                 (_, Some(own))
@@ -95,7 +96,13 @@ impl Host {
 
     /// Creates an assigned replica, by cloning its parent if possible and otherwise empty. PART-3: an empty replica is
     /// created only after a majority holds the group's state.
-    fn create_replica(&mut self, group: GroupId, replica: ReplicaId, record: &PartitionRecord, (me, now): (NodeId, u64)) {
+    fn create_replica(
+        &mut self,
+        group: GroupId,
+        replica: ReplicaId,
+        record: &PartitionRecord,
+        (me, now): (NodeId, u64),
+    ) {
         let state = record.parent.and_then(|parent| self.partitions.state(parent));
         if state.is_some_and(|state| state.cloneable_children.contains(&group)) {
             return self.register_and_start_replica(group, replica, record.parent);
@@ -105,7 +112,10 @@ impl Host {
         let may_be_cloned = !has_passed
             && replica == InitialCluster::replica(group, me)
             && parent.is_some_and(|parent| parent.on(me).is_some());
-        if record.is_pending || self.is_sole_survivor() || (may_be_cloned && self.groups.waited_ms(group, now) < PARENT_MS) {
+        if record.is_pending
+            || self.is_sole_survivor()
+            || (may_be_cloned && self.groups.waited_ms(group, now) < PARENT_MS)
+        {
             return;
         }
         self.register_and_start_replica(group, replica, None);
@@ -141,7 +151,8 @@ impl Host {
             founder: bootstrap.is_founder(),
             state: self.recovery.stored(group).cloned(),
             generation,
-            is_state_trusted: self.storage_status_page.get(Gauge::IoErrors) == 0 && !self.groups.had_storage_error(group),
+            is_state_trusted: self.storage_status_page.get(Gauge::IoErrors) == 0
+                && !self.groups.had_storage_error(group),
             config: self.config.clone(),
             link: self.link.clone(),
             rpc: self.rpc.clone(),

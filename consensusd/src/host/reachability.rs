@@ -234,7 +234,8 @@ impl Host {
         let is_elsewhere = local.is_some_and(|local| local.info.addr != self.cluster.addr());
         let meta = self.groups.get(META_GROUP);
         // The other members wait equally long before they search for this node.
-        let is_silent = |meta: &Replica| !meta.has_leader_contact() && meta.leader_silence_ms() >= u128::from(SILENT_MS);
+        let is_silent =
+            |meta: &Replica| !meta.has_leader_contact() && meta.leader_silence_ms() >= u128::from(SILENT_MS);
         is_elsewhere && self.cluster.others().next().is_some() && meta.is_some_and(is_silent)
     }
 
@@ -244,7 +245,8 @@ impl Host {
         let has_moved = self.has_moved();
         let is_lost = |node: &&NodeIdentity| {
             let mut others = self.cluster.others();
-            others.any(|member| member.info.incarnation == node.incarnation && self.reachability.is_lost(member.id, now))
+            others
+                .any(|member| member.info.incarnation == node.incarnation && self.reachability.is_lost(member.id, now))
         };
         let others = self.callers().filter(is_lost);
         let others = others.filter(|node| !self.known_addrs().any(|addr| *addr == node.addr));
@@ -266,7 +268,7 @@ mod tests {
     use super::*;
     use crate::bootstrap::{IDENTITY, Identity};
     use crate::host::tests::host;
-    use crate::members::{NodeState, Metadata};
+    use crate::members::{Metadata, NodeState};
     use crate::testing::{formed, hello};
     use mareedb_ipc::testing::NodeInProcess;
     use mareedb_ipc::wire::stable::log::NodeRecord;

@@ -111,7 +111,11 @@ impl Host {
     }
 
     fn storage_recovered(&mut self, number: u64, recovered: Recovered, records: &[NodeRecord]) {
-        tracing::info!(after_ms = self.now(), groups = recovered.replicas.len(), "received the stored state from storaged");
+        tracing::info!(
+            after_ms = self.now(),
+            groups = recovered.replicas.len(),
+            "received the stored state from storaged"
+        );
         if self.recovery.recovered.replace(recovered).is_none() {
             self.read_bft_records(records);
             self.start_bootstrap(records);

@@ -1,9 +1,9 @@
 //! The main loop's rings. Each ring to gatewayd has an outbox in front of it.
 
 use mareedb_ipc::wire::gateway::ToConsensus;
-use mareedb_ipc::wire::peer::{PeerIn, PeerChannel};
+use mareedb_ipc::wire::peer::{PeerChannel, PeerIn};
 use mareedb_ipc::wire::storage::FromStorage;
-use mareedb_ipc::{Inheritance, Channel, Outbox, Receiver, RingError, Role, Sender};
+use mareedb_ipc::{Channel, Inheritance, Outbox, Receiver, RingError, Role, Sender};
 use serde::de::DeserializeOwned;
 use std::sync::Arc;
 use tokio::sync::Notify;
@@ -56,7 +56,12 @@ impl Rings {
             let wake = wake.clone();
             Outbox::for_sender(sender, move || wake.notify_one())
         };
-        Rings { client: outbox(&channels.to_client), peer: outbox(&channels.to_peer), bulk: outbox(&channels.to_bulk), channels }
+        Rings {
+            client: outbox(&channels.to_client),
+            peer: outbox(&channels.to_peer),
+            bulk: outbox(&channels.to_bulk),
+            channels,
+        }
     }
 
     pub(super) fn client(&self) -> &Arc<Outbox> {

@@ -13,9 +13,9 @@ pub mod steps;
 pub mod testing;
 pub mod voters;
 
-pub use initial::{NodeInfo, InitialCluster, Member, incarnation_of};
-pub use records::partition::{PartitionRecord, Role, ReplicaAssignment};
-pub use records::{ClusterRecord, MemberRecord, NodeState, Metadata};
+pub use initial::{InitialCluster, Member, NodeInfo, incarnation_of};
+pub use records::partition::{PartitionRecord, ReplicaAssignment, Role};
+pub use records::{ClusterRecord, MemberRecord, Metadata, NodeState};
 
 use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::NodeId;

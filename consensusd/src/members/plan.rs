@@ -1,6 +1,6 @@
 //! Computes the next version of the metadata from the observed state of the nodes.
 
-use super::{Observations, MemberRecord, NodeState, Metadata, Observation, is_known_to_all};
+use super::{MemberRecord, Metadata, NodeState, Observation, Observations, is_known_to_all};
 use mareedb_config::is_loopback;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::command::LEVEL;
@@ -89,7 +89,10 @@ fn is_saved(metadata: &Metadata, observed: &Observations) -> bool {
 }
 
 /// Returns the names of the nodes that have not saved the next format level, or cannot confirm it now.
-pub fn nodes_without_saved_level<'a>(metadata: &'a Metadata, observed: &'a Observations) -> impl Iterator<Item = &'a str> {
+pub fn nodes_without_saved_level<'a>(
+    metadata: &'a Metadata,
+    observed: &'a Observations,
+) -> impl Iterator<Item = &'a str> {
     let desired = metadata.cluster.next_level;
     let has_saved = move |id: &NodeId| {
         let report = observed.get(id).filter(|observed| observed.is_responsive());
@@ -127,7 +130,7 @@ pub fn nodes_without_level_support(metadata: &Metadata, observed: &Observations,
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::testing::{healthy_node, metadata_of, all_healthy};
+    use crate::members::testing::{all_healthy, healthy_node, metadata_of};
     use crate::messages::node_report::NodeReport;
 
     fn next(metadata: &Metadata, observed: &Observations) -> Option<Metadata> {
@@ -204,7 +207,8 @@ mod tests {
         let mut metadata = metadata_of(3);
         (metadata.cluster.level, metadata.cluster.next_level) = (0, 0);
         let mut observed = all_healthy(&metadata);
-        let report = |saved_level, first_level| NodeReport { saved_level, first_level, ..healthy_node().report.unwrap() };
+        let report =
+            |saved_level, first_level| NodeReport { saved_level, first_level, ..healthy_node().report.unwrap() };
         let mut set = |id, saved_level, first_level| {
             let report = Some(report(saved_level, first_level));
             observed.insert(NodeId(id), Observation { report, ..healthy_node() });

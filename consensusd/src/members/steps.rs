@@ -4,7 +4,7 @@
 //! new voters, and then the new membership. The leader may crash in between, so every leader first completes a joint
 //! membership, regardless of which node started it (MEM-4).
 
-use super::{Observations, InitialCluster, NodeState, Metadata, Observation};
+use super::{InitialCluster, Metadata, NodeState, Observation, Observations};
 use crate::messages::raft::{Membership, ReplicaLocation};
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -64,7 +64,8 @@ impl Group<'_> {
             let observed = self.node(*replica).and_then(|node| observed.get(&node));
             observed.is_some_and(if are_current { Observation::could_acknowledge } else { Observation::could_vote })
         };
-        let (available, unavailable): (Vec<&ReplicaId>, Vec<&ReplicaId>) = voters.iter().partition(|replica| is_available(replica));
+        let (available, unavailable): (Vec<&ReplicaId>, Vec<&ReplicaId>) =
+            voters.iter().partition(|replica| is_available(replica));
         let name = |replica: &ReplicaId| {
             let location = self.members.locations.get(replica);
             location.map_or_else(|| replica.to_string(), |location| location.name.clone())
@@ -98,7 +99,11 @@ impl Group<'_> {
             return Step::Nothing;
         }
         if self.members.voters.len() > 1 {
-            return if last.contains(&me) { self.change_voters(vec![last.clone()], observed) } else { Step::TransferLeadership };
+            return if last.contains(&me) {
+                self.change_voters(vec![last.clone()], observed)
+            } else {
+                Step::TransferLeadership
+            };
         }
         let mut desired: BTreeSet<ReplicaId> = self.voters.iter().map(|node| self.replica(*node)).collect();
         if desired.is_empty() {
@@ -132,8 +137,11 @@ impl Group<'_> {
         }
         if desired != *last {
             // If only one voter is added or removed, every old majority overlaps every new majority.
-            let voters =
-                if last.symmetric_difference(&desired).count() > 1 { vec![last.clone(), desired] } else { vec![desired] };
+            let voters = if last.symmetric_difference(&desired).count() > 1 {
+                vec![last.clone(), desired]
+            } else {
+                vec![desired]
+            };
             return self.change_voters(voters, observed);
         }
         // If possible, a node learns of its removal through its own replica.
@@ -144,7 +152,8 @@ impl Group<'_> {
             !stays
                 && !self.needed_elsewhere.contains(&location.node)
                 && (record.is_some_and(|record| record.is_lost)
-                    || observed.is_none_or(|observed| !observed.is_responsive() || !observed.can_write || observed.follows))
+                    || observed
+                        .is_none_or(|observed| !observed.is_responsive() || !observed.can_write || observed.follows))
         };
         members.locations.retain(|replica, location| last.contains(replica) || !leaves(location));
         if members == *self.members { Step::Nothing } else { Step::Change(members) }
@@ -154,7 +163,7 @@ impl Group<'_> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::testing::{healthy_node, metadata_of, all_healthy};
+    use crate::members::testing::{all_healthy, healthy_node, metadata_of};
     use mareedb_ipc::wire::FIRST_DATA_GROUP;
 
     const GROUP: GroupId = FIRST_DATA_GROUP;
@@ -274,7 +283,11 @@ mod tests {
         metadata.nodes.get_mut(&NodeId(3)).unwrap().state = NodeState::Leaving;
         let mut observed = all_healthy(&metadata);
         let all = members(3, &[&[1, 2, 3]]);
-        for unavailable in [Observation::default(), Observation { can_write: false, ..healthy_node() }, Observation { is_caught_up: false, ..healthy_node() }] {
+        for unavailable in [
+            Observation::default(),
+            Observation { can_write: false, ..healthy_node() },
+            Observation { is_caught_up: false, ..healthy_node() },
+        ] {
             observed.insert(NodeId(2), unavailable);
             let step = next(&all, &[1, 2], &metadata, &observed);
             assert_eq!(step, Step::Wait("node2 to be online and caught up".into()));

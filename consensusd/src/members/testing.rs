@@ -1,6 +1,6 @@
 //! Fixtures for the unit tests and for `tests/model`.
 
-use super::{Observations, NodeInfo, InitialCluster, Member, MemberRecord, NodeState, Metadata, Observation};
+use super::{InitialCluster, Member, MemberRecord, Metadata, NodeInfo, NodeState, Observation, Observations};
 use crate::messages::node_report::NodeReport;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Compare, CompareTarget, LEVEL, Op, Txn};

@@ -2,7 +2,7 @@
 //! cluster has two voters, since an acknowledged write must be on two disks. The other members are learners, which
 //! replace failed voters.
 
-use super::{Observations, MemberRecord, NodeState, Metadata, Observation};
+use super::{MemberRecord, Metadata, NodeState, Observation, Observations};
 use mareedb_ipc::wire::NodeId;
 use std::collections::BTreeSet;
 
@@ -58,7 +58,12 @@ pub fn catching_up<'a>(
 }
 
 /// Returns the desired voters, given the `current` voters and the leader `me`.
-pub fn desired(current: &BTreeSet<NodeId>, me: NodeId, metadata: &Metadata, observed: &Observations) -> BTreeSet<NodeId> {
+pub fn desired(
+    current: &BTreeSet<NodeId>,
+    me: NodeId,
+    metadata: &Metadata,
+    observed: &Observations,
+) -> BTreeSet<NodeId> {
     let observations = observed;
     let nothing = Observation::default();
     let observed = |id: &NodeId| observed.get(id).unwrap_or(&nothing);
@@ -95,7 +100,7 @@ pub fn desired(current: &BTreeSet<NodeId>, me: NodeId, metadata: &Metadata, obse
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::members::testing::{healthy_node, metadata_of, all_healthy};
+    use crate::members::testing::{all_healthy, healthy_node, metadata_of};
     use proptest::prelude::*;
 
     fn ids(ids: &[u64]) -> BTreeSet<NodeId> {

@@ -1,8 +1,8 @@
 //! The reports that each node sends to its peers about the partitions it leads. Added in format level 4.
 
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::partition::SplitRejection;
 use mareedb_ipc::wire::partition::PartitionSettings;
+use mareedb_ipc::wire::stable::partition::SplitRejection;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};
 

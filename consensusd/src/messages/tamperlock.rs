@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::stable::tamperlock::{Difference, OperatorOrder, SignedHead, IntegrityStatus};
+use mareedb_ipc::wire::stable::tamperlock::{Difference, IntegrityStatus, OperatorOrder, SignedHead};
 use mareedb_ipc::wire::tamperlock::{Cosigned, Healing, Mismatch};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, WireError, decode_first, encode};
 use serde::{Deserialize, Serialize};

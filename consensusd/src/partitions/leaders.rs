@@ -1,7 +1,7 @@
 //! Tracks the nodes' reports on the partitions that they lead.
 
 use super::Reports;
-use crate::messages::partition_report::{PartitionReports, PartitionReport};
+use crate::messages::partition_report::{PartitionReport, PartitionReports};
 use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, NodeId};
@@ -65,7 +65,8 @@ impl Leaders {
     /// Returns a partition's leader and its report, if the report arrived within `within_ms`.
     pub fn current(&self, group: GroupId, now: u64, within_ms: u64) -> Option<(NodeId, &PartitionReport)> {
         let entry = self.groups.get(&group)?;
-        (entry.is_current && self.has_reported_within(entry.node, now, within_ms)).then_some((entry.node, &entry.report))
+        (entry.is_current && self.has_reported_within(entry.node, now, within_ms))
+            .then_some((entry.node, &entry.report))
     }
 
     /// The reports of all partitions that have a leader.

@@ -8,7 +8,7 @@
 use super::Reports;
 use super::steps::is_healthy;
 use crate::members::voters::voter_count;
-use crate::members::{Observations, MemberRecord, NodeState, PartitionRecord, Role, Metadata, Observation};
+use crate::members::{MemberRecord, Metadata, NodeState, Observation, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
@@ -62,24 +62,36 @@ struct Planner<'a> {
 impl<'a> Planner<'a> {
     fn new(input: &'a Input<'a>) -> Planner<'a> {
         let metadata = input.metadata;
-        let splitting: BTreeSet<GroupId> =
-            metadata.partitions.values().filter(|record| record.is_pending).filter_map(|record| record.parent).collect();
-        let mut planner =
-            Planner { input, metadata: metadata.clone(), changeable: Vec::new(), loads: BTreeMap::new(), copying: BTreeSet::new() };
+        let splitting: BTreeSet<GroupId> = metadata
+            .partitions
+            .values()
+            .filter(|record| record.is_pending)
+            .filter_map(|record| record.parent)
+            .collect();
+        let mut planner = Planner {
+            input,
+            metadata: metadata.clone(),
+            changeable: Vec::new(),
+            loads: BTreeMap::new(),
+            copying: BTreeSet::new(),
+        };
         for (group, record) in &metadata.partitions {
             let (report, weight) = (planner.report(*group), planner.weight(*group));
             for replica in record.replicas.iter().filter(|it| it.role != Role::Leaving) {
                 *planner.loads.entry(replica.node).or_default() += weight;
-                let is_copied = |report: &PartitionReport| !report.is_voter(replica.id) && !report.is_caught_up(replica.id);
+                let is_copied =
+                    |report: &PartitionReport| !report.is_voter(replica.id) && !report.is_caught_up(replica.id);
                 if report.is_some_and(is_copied) && planner.is_healthy(replica.node) {
                     planner.copying.insert(*group);
                 }
             }
-            let is_changeable = |report: &&PartitionReport| !record.is_pending && !report.is_splitting && !splitting.contains(group);
+            let is_changeable =
+                |report: &&PartitionReport| !record.is_pending && !report.is_splitting && !splitting.contains(group);
             planner.changeable.extend(report.filter(is_changeable).map(|report| (*group, report)));
         }
-        let healthy =
-            |report: &PartitionReport| report.voters.iter().flatten().filter(|id| is_healthy(report, input.observed, **id)).count();
+        let healthy = |report: &PartitionReport| {
+            report.voters.iter().flatten().filter(|id| is_healthy(report, input.observed, **id)).count()
+        };
         planner.changeable.sort_by_cached_key(|(_, report)| healthy(report));
         planner
     }
@@ -117,15 +129,23 @@ impl<'a> Planner<'a> {
 
     /// Whether a node may keep its voters, tolerating an outage shorter than `offline_ms`.
     fn may_keep_voters(&self, node: NodeId, offline_ms: u64) -> bool {
-        let is_drained = |observed: &Observation| observed.is_responsive() && observed.report.as_ref().is_some_and(|report| report.is_draining);
-        self.node(node).is_some_and(|(record, observed)| record.may_vote() && !is_drained(observed) && observed.unavailable_ms < offline_ms)
+        let is_drained = |observed: &Observation| {
+            observed.is_responsive() && observed.report.as_ref().is_some_and(|report| report.is_draining)
+        };
+        self.node(node).is_some_and(|(record, observed)| {
+            record.may_vote() && !is_drained(observed) && observed.unavailable_ms < offline_ms
+        })
     }
 
     /// Whether a node can accept a voter of this partition now.
     fn can_accept_voter(&self, node: NodeId, group: GroupId) -> bool {
-        let free = self.node(node).and_then(|(_, observed)| observed.report.as_ref()).map_or(0, |report| report.free_bytes);
+        let free =
+            self.node(node).and_then(|(_, observed)| observed.report.as_ref()).map_or(0, |report| report.free_bytes);
         let has_space = free == 0 || free / 2 >= self.weight(group) || self.record(group).on(node).is_some();
-        self.may_keep_voters(node, u64::MAX) && self.is_healthy(node) && has_space && self.record(group).role(node) != Some(Role::Voter)
+        self.may_keep_voters(node, u64::MAX)
+            && self.is_healthy(node)
+            && has_space
+            && self.record(group).role(node) != Some(Role::Voter)
     }
 
     /// Whether an operator has pinned the partition's leader to this node. Balancing does not move that replica.
@@ -168,8 +188,12 @@ impl<'a> Planner<'a> {
     /// Places every partition on every node, with the same voters as the meta group.
     fn place_everywhere(&mut self) {
         let (input, voters) = (self.input, self.input.voters);
-        let staying: Vec<NodeId> =
-            input.metadata.current_nodes().filter(|(_, record)| record.state != NodeState::Leaving).map(|(id, _)| *id).collect();
+        let staying: Vec<NodeId> = input
+            .metadata
+            .current_nodes()
+            .filter(|(_, record)| record.state != NodeState::Leaving)
+            .map(|(id, _)| *id)
+            .collect();
         for (group, _) in self.changeable.clone() {
             for node in &staying {
                 self.add_learner(group, *node);
@@ -191,7 +215,8 @@ impl<'a> Planner<'a> {
     /// Gives each partition `factor` voters, plus a learner on every read-only node.
     fn spread(&mut self, factor: usize) {
         let metadata = self.input.metadata;
-        let members: Vec<NodeId> = metadata.current_nodes().filter(|(_, record)| record.may_vote()).map(|(id, _)| *id).collect();
+        let members: Vec<NodeId> =
+            metadata.current_nodes().filter(|(_, record)| record.may_vote()).map(|(id, _)| *id).collect();
         let readers: Vec<NodeId> = metadata
             .current_nodes()
             .filter(|(_, record)| record.reads_only && record.state != NodeState::Leaving)
@@ -234,15 +259,20 @@ impl<'a> Planner<'a> {
     /// Adds a voter if fewer than `count` are on nodes that may keep them.
     fn heal(&mut self, group: GroupId, report: &PartitionReport, members: &[NodeId], count: usize) {
         for replica in self.record(group).replicas.clone() {
-            let never_arrived =
-                !report.is_voter(replica.id) && !self.may_keep_voters(replica.node, ARRIVAL_MS.min(self.input.heal_after_ms));
+            let never_arrived = !report.is_voter(replica.id)
+                && !self.may_keep_voters(replica.node, ARRIVAL_MS.min(self.input.heal_after_ms));
             if replica.role == Role::Voter && (never_arrived || self.is_lost(replica.node)) {
                 self.set_role(group, replica.node, Role::Leaving);
             }
         }
         loop {
             let record = self.record(group);
-            if record.with_role(Role::Voter).filter(|it| self.may_keep_voters(it.node, self.input.heal_after_ms)).count() >= count {
+            if record
+                .with_role(Role::Voter)
+                .filter(|it| self.may_keep_voters(it.node, self.input.heal_after_ms))
+                .count()
+                >= count
+            {
                 return;
             }
             let has_data = |node: NodeId| record.on(node).is_some_and(|it| report.is_caught_up(it.id));
@@ -258,7 +288,11 @@ impl<'a> Planner<'a> {
         // No replacement is available, so the current voters keep voting, even on a leaving node.
         for replica in self.record(group).replicas.clone() {
             let needs_voter = self.record(group).with_role(Role::Voter).count() < count;
-            if needs_voter && replica.role == Role::Leaving && report.is_voter(replica.id) && !self.is_lost(replica.node) {
+            if needs_voter
+                && replica.role == Role::Leaving
+                && report.is_voter(replica.id)
+                && !self.is_lost(replica.node)
+            {
                 self.set_role(group, replica.node, Role::Voter);
             }
         }
@@ -282,8 +316,11 @@ impl<'a> Planner<'a> {
 
     /// Returns a move `(partition, from, to)` that narrows the gap between an overloaded and an underloaded node.
     fn next_move(&self, members: &[NodeId]) -> Option<(GroupId, NodeId, NodeId)> {
-        let mut nodes: Vec<NodeId> =
-            members.iter().copied().filter(|node| self.may_keep_voters(*node, u64::MAX) && self.is_healthy(*node)).collect();
+        let mut nodes: Vec<NodeId> = members
+            .iter()
+            .copied()
+            .filter(|node| self.may_keep_voters(*node, u64::MAX) && self.is_healthy(*node))
+            .collect();
         nodes.sort_by_key(|node| self.load(*node));
         let mean = nodes.iter().map(|node| self.load(*node)).sum::<u64>().checked_div(nodes.len() as u64)?;
         let is_movable = |(group, report): &&(GroupId, &PartitionReport)| {
@@ -307,7 +344,8 @@ impl<'a> Planner<'a> {
                         && self.can_accept_voter(to, *group)
                 });
                 // Prefer a partition of average size. Otherwise a node keeps all the small ones and has to lead them.
-                let count = self.metadata.partitions.values().filter(|record| record.role(from) == Some(Role::Voter)).count();
+                let count =
+                    self.metadata.partitions.values().filter(|record| record.role(from) == Some(Role::Voter)).count();
                 let desired = (gap / 2).min(self.load(from) / count.max(1) as u64);
                 if let Some((group, _)) =
                     held.filter(is_movable).min_by_key(|(group, _)| self.weight(*group).abs_diff(desired))
@@ -335,8 +373,11 @@ impl<'a> Planner<'a> {
         let mut has_changed = true;
         while std::mem::take(&mut has_changed) {
             for (group, (leader, report)) in input.reports {
-                let Some(record) =
-                    self.metadata.partitions.get_mut(group).filter(|record| !record.is_leader_pinned && !record.is_pending)
+                let Some(record) = self
+                    .metadata
+                    .partitions
+                    .get_mut(group)
+                    .filter(|record| !record.is_leader_pinned && !record.is_pending)
                 else {
                     continue;
                 };

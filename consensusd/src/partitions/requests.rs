@@ -3,7 +3,7 @@
 
 use super::{Reports, splits};
 use crate::members::requests::{precondition_failed, unknown_member};
-use crate::members::{Observations, PartitionRecord, Role, Metadata};
+use crate::members::{Metadata, Observations, PartitionRecord, Role};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::members::{MembersError, MembersErrorKind};
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, PARTITIONS_MAX, PartitionAction, SplitRejection};
@@ -41,7 +41,10 @@ pub fn evaluate(
         PartitionAction::Lead { group, node: name } => {
             let (node, record) = (node(metadata, name)?, record(&mut next, *group)?);
             if record.role(node) != Some(Role::Voter) {
-                return Err(precondition_failed(format!("{name} cannot lead partition {} because it is not one of its voters", group.0), LIST_REMEDY));
+                return Err(precondition_failed(
+                    format!("{name} cannot lead partition {} because it is not one of its voters", group.0),
+                    LIST_REMEDY,
+                ));
             }
             (record.leader, record.is_leader_pinned) = (Some(node), true);
         }
@@ -61,7 +64,9 @@ fn node(metadata: &Metadata, name: &str) -> Result<NodeId, MembersError> {
 
 fn record(metadata: &mut Metadata, group: GroupId) -> Result<&mut PartitionRecord, MembersError> {
     let record = metadata.partitions.get_mut(&group).filter(|record| !record.is_pending);
-    record.ok_or_else(|| MembersError::new(MembersErrorKind::NotFound, format!("there is no partition {}", group.0), LIST_REMEDY))
+    record.ok_or_else(|| {
+        MembersError::new(MembersErrorKind::NotFound, format!("there is no partition {}", group.0), LIST_REMEDY)
+    })
 }
 
 fn split(metadata: &Metadata, reports: &Reports<'_>, at: &Bytes) -> Result<Decision, MembersError> {
@@ -96,10 +101,14 @@ pub fn split_error(at: &[u8], reason: SplitRejection) -> MembersError {
             format!("the split key has {} bytes, but must have 1 to {BOUNDARY_BYTES_MAX}", at.len()),
             "Use a prefix of the key. The split key does not have to exist.",
         ),
-        SplitRejection::Restoring => precondition_failed("a restore is in progress; nothing was split", "Try again after the restore has finished."),
+        SplitRejection::Restoring => precondition_failed(
+            "a restore is in progress; nothing was split",
+            "Try again after the restore has finished.",
+        ),
         SplitRejection::OnExpiry => precondition_failed(
             format!(
-                "a key on one side of '{}' writes to a key on the other side when it expires (on_expiry, put_back); nothing was split",
+                "a key on one side of '{}' writes to a key on the other side when it expires (on_expiry, put_back); \
+                 nothing was split",
                 at.escape_ascii()
             ),
             "Choose a split key that keeps both keys on the same side, or wait until such keys have expired.",
@@ -119,7 +128,8 @@ fn move_replica(
     if metadata.placement.spread.is_none() {
         return Err(precondition_failed(
             "cannot move the replica: every node already has a replica of every partition",
-            "To move the leader, run: maree-db-cli partition move ID --leader NODE. To spread replicas, set cluster.placement = \"spread\" on all nodes; see docs/partitions.md.",
+            "To move the leader, run: maree-db-cli partition move ID --leader NODE. To spread replicas, set \
+             cluster.placement = \"spread\" on all nodes; see docs/partitions.md.",
         ));
     }
     match (moved.role(from) == Some(Role::Voter), moved.role(to) == Some(Role::Voter)) {
@@ -134,7 +144,9 @@ fn move_replica(
         (true, false) => {}
     }
     let is_healthy = observed.get(&to).is_some_and(|observed| {
-        observed.is_responsive() && observed.can_write && !observed.report.as_ref().is_some_and(|report| report.is_draining)
+        observed.is_responsive()
+            && observed.can_write
+            && !observed.report.as_ref().is_some_and(|report| report.is_draining)
     });
     if !is_healthy || !metadata.nodes[&to].may_vote() {
         return Err(precondition_failed(

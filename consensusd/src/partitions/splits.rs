@@ -1,10 +1,10 @@
 //! Tracks splits in the metadata. A pending record asks the parent's leader to split, and the reports show the outcome.
 
 use super::Reports;
-use crate::members::{PartitionRecord, Role, ReplicaAssignment, Metadata};
+use crate::members::{Metadata, PartitionRecord, ReplicaAssignment, Role};
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::partition::{PARTITIONS_MAX, SplitRejection};
 use mareedb_ipc::wire::partition::PartitionState;
+use mareedb_ipc::wire::stable::partition::{PARTITIONS_MAX, SplitRejection};
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 
 /// Returns the partition that contains `key`, ignoring pending partitions.
@@ -25,7 +25,11 @@ pub fn start(metadata: &mut Metadata, reports: &Reports<'_>, at: &Bytes) -> bool
         let can_clone = voters.clone().filter(|it| report.is_caught_up(it.id)).count() > voters.count() / 2;
         record.is_satisfied(report) && !report.is_splitting && can_clone
     });
-    if !is_ready || record.start == at || metadata.pending_child(parent).is_some() || metadata.partitions.len() >= PARTITIONS_MAX {
+    if !is_ready
+        || record.start == at
+        || metadata.pending_child(parent).is_some()
+        || metadata.partitions.len() >= PARTITIONS_MAX
+    {
         return false;
     }
     let group = GroupId(metadata.cluster.next_group);

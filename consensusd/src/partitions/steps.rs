@@ -1,7 +1,7 @@
 //! Computes the next step that moves a partition's membership towards its record. Each step is one log entry,
 //! conditional on the membership still being the reported one.
 
-use crate::members::{Observations, PartitionRecord, Role, Metadata};
+use crate::members::{Metadata, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
 use crate::messages::raft::{Membership, ReplicaLocation};
 use mareedb_ipc::wire::{NodeId, ReplicaId};
@@ -39,12 +39,18 @@ pub fn membership(
 
 /// Whether a replica could acknowledge a write now.
 pub fn is_healthy(report: &PartitionReport, observed: &Observations, id: ReplicaId) -> bool {
-    let node = report.replica(id).filter(|replica| replica.is_caught_up).and_then(|replica| observed.get(&replica.node));
+    let node =
+        report.replica(id).filter(|replica| replica.is_caught_up).and_then(|replica| observed.get(&replica.node));
     node.is_some_and(|node| node.is_responsive() && node.can_write)
 }
 
 /// The next step of a partition that `leader` leads.
-pub fn next(metadata: &Metadata, record: &PartitionRecord, (leader, report): (NodeId, &PartitionReport), observed: &Observations) -> Step {
+pub fn next(
+    metadata: &Metadata,
+    record: &PartitionRecord,
+    (leader, report): (NodeId, &PartitionReport),
+    observed: &Observations,
+) -> Step {
     if record.is_satisfied(report) {
         return Step::Nothing;
     }

@@ -10,7 +10,7 @@ use super::last_contact::Contact;
 use super::log_store::request_bytes;
 use super::network::{from_rpc_error, invalid, unexpected};
 use super::timeline::Timeline;
-use crate::rpc::frame::{Request, Response, IN_FLIGHT_MAX};
+use crate::rpc::frame::{IN_FLIGHT_MAX, Request, Response};
 use crate::rpc::{RpcError, StreamCall};
 use crate::rt;
 use futures::{Stream, StreamExt};

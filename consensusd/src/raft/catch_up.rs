@@ -161,7 +161,11 @@ mod tests {
         assert_eq!(catching_up.common_entry(None, NO_MATCH), None);
         let sending = catching_up.start_snapshot(ReplicaId(2), 10);
         assert_eq!(catching_up.common_entry(Some(10), NO_MATCH), Some(10));
-        assert_eq!(catching_up.common_entry(Some(11), NO_MATCH), None, "the entries after the snapshot are already purged");
+        assert_eq!(
+            catching_up.common_entry(Some(11), NO_MATCH),
+            None,
+            "the entries after the snapshot are already purged"
+        );
         // A retry starts with a newer snapshot.
         assert!(catching_up.is_receiving_snapshot(ReplicaId(2)));
         drop(sending);

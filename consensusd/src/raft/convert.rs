@@ -59,7 +59,8 @@ pub(super) fn to_membership(membership: Membership) -> io::Result<OpenMembership
     let ids = |voters: BTreeSet<ReplicaId>| voters.into_iter().map(|replica| replica.0).collect();
     let voters = membership.voters.into_iter().map(ids).collect();
     let locations = membership.locations.into_iter();
-    let locations: std::collections::BTreeMap<u64, _> = locations.map(|(replica, location)| (replica.0, location)).collect();
+    let locations: std::collections::BTreeMap<u64, _> =
+        locations.map(|(replica, location)| (replica.0, location)).collect();
     OpenMembership::new(voters, locations).map_err(io::Error::other)
 }
 

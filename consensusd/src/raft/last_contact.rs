@@ -34,8 +34,9 @@ struct StreamFailures {
 impl StreamFailures {
     /// Records a failure at `now`. A long period without failures starts a new series.
     fn record(before: Option<StreamFailures>, now: Instant, timeout: Duration) -> StreamFailures {
-        let continues =
-            |failures: &StreamFailures| now.saturating_duration_since(failures.last) < timeout * (STUCK_AFTER + STUCK_FOR);
+        let continues = |failures: &StreamFailures| {
+            now.saturating_duration_since(failures.last) < timeout * (STUCK_AFTER + STUCK_FOR)
+        };
         StreamFailures { first: before.filter(continues).map_or(now, |failures| failures.first), last: now }
     }
 

@@ -13,7 +13,7 @@ use super::timeline::Timeline;
 use crate::rpc::PeerRpc;
 use crate::storage::log_link::{LogLink, OnDurable};
 use mareedb_ipc::wire::stable::log::LogEntry;
-use mareedb_ipc::wire::storage::{ReplicaState, StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use openraft::alias::{EntryOf, LogIdOf, VoteOf};

@@ -26,7 +26,7 @@ pub mod timeline;
 mod timers;
 
 pub use group::{Append, ProposalResult, Proposed, Raft, Restored};
-pub use status::{StopReason, Leadership, Members, State, Status};
+pub use status::{Leadership, Members, State, Status, StopReason};
 
 use crate::messages::raft::ReplicaLocation;
 use bytes::Bytes;

@@ -19,9 +19,9 @@ use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use futures::stream::FuturesUnordered;
 use futures::{Stream, StreamExt};
-use mareedb_ipc::wire::stable::log::SnapshotChunk;
 use mareedb_ipc::wire::peer::PeerChannel;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::stable::log::SnapshotChunk;
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, RandomId, ReplicaId};
 use openraft::OptionalSend;
 use openraft::alias::{SnapshotOf, VoteOf};
@@ -188,7 +188,8 @@ impl Connection {
                 // A heartbeat refers to the last entry that the receiver acknowledged.
                 if *appended == AppendResponse::Conflict && last.is_none() {
                     let (group, node) = (self.route.group, &self.location.name);
-                    tracing::warn!(%group, node, "a member is missing entries that it acknowledged earlier: check whether it was started from an older copy of its directory");
+                    tracing::warn!(%group, node, "a member is missing entries that it acknowledged earlier: check whether it was started \
+                         from an older copy of its directory");
                 }
                 let appended = to_append_response(appended).map_err(invalid)?;
                 Ok(appended.into_stream_result(before, last.or(before)))
@@ -229,7 +230,9 @@ impl Connection {
                 let vote = to_vote(&response.vote).map_err(invalid)?;
                 Ok(Err(StreamAppendError::HigherVote(vote)))
             }
-            Response::Vote(_) => Err(RPCError::Network(NetworkError::from_string("no majority has responded recently"))),
+            Response::Vote(_) => {
+                Err(RPCError::Network(NetworkError::from_string("no majority has responded recently")))
+            }
             other => unexpected(&other),
         }
     }
@@ -263,7 +266,9 @@ impl Connection {
         let request = StorageRequest::ReadSnapshot { snapshot, cursor, max_bytes: snapshot_chunk_bytes(&self.rpc) };
         match self.storage(request).await? {
             StorageResponse::Chunk(chunk) => Ok(chunk),
-            _ => Err(StreamingError::Network(NetworkError::from_string("failed to read the snapshot: unexpected response from storaged"))),
+            _ => Err(StreamingError::Network(NetworkError::from_string(
+                "failed to read the snapshot: unexpected response from storaged",
+            ))),
         }
     }
 

@@ -9,7 +9,7 @@ use crate::storage::session::StorageSession;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, LogPosition, RandomId};
 use openraft::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
 use openraft::storage::{ApplyResponder, EntryResponder, RaftStateMachine};

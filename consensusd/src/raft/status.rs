@@ -104,11 +104,10 @@ impl Status {
             members: Members(metrics.membership_config.clone()),
             matched: replication.map(|(replica, id)| (ReplicaId(*replica), id.as_ref().map(|id| id.index))).collect(),
             quorum_age: metrics.last_quorum_acked.map(|at| at.elapsed()),
-            stopped: metrics
-                .running_state
-                .as_ref()
-                .err()
-                .map(|fatal| StopReason { message: fatal.to_string(), is_storage_error: matches!(fatal, Fatal::StorageError(_)) }),
+            stopped: metrics.running_state.as_ref().err().map(|fatal| StopReason {
+                message: fatal.to_string(),
+                is_storage_error: matches!(fatal, Fatal::StorageError(_)),
+            }),
         }
     }
 

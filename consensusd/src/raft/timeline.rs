@@ -3,7 +3,7 @@
 
 use crate::rt;
 use mareedb_ipc::wire::ReplicaId;
-use mareedb_ipc::{HistogramSnapshot, Histogram};
+use mareedb_ipc::{Histogram, HistogramSnapshot};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

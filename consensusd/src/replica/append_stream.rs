@@ -7,7 +7,7 @@
 
 use crate::messages::raft::AppendRequest;
 use crate::raft::{Append, Raft};
-use crate::rpc::frame::{Response, IN_FLIGHT_MAX};
+use crate::rpc::frame::{IN_FLIGHT_MAX, Response};
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use futures::StreamExt;

@@ -14,8 +14,8 @@ use super::{Candidacy, Replica};
 use crate::raft::State;
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
-use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::peer::PeerChannel;
+use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::{LogPosition, ReplicaId};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -61,7 +61,8 @@ impl Replica {
         let location = members.location(leader);
         leadership.term == term
             && leadership.leader == Some(leader)
-            && location.is_some_and(|location| self.rpc().down_nodes().is_down(&self.rpc().addresses().resolve(location)))
+            && location
+                .is_some_and(|location| self.rpc().down_nodes().is_down(&self.rpc().addresses().resolve(location)))
     }
 
     /// Returns this replica's last log position and its node's name, which are used to rank it.

@@ -12,7 +12,7 @@ use crate::gateway_replies::{Call, GatewayReplies};
 use crate::group::Proposal;
 use crate::raft::{Proposed, Raft};
 use crate::rpc::PeerRpc;
-use crate::rpc::command_limit::{LimitSource, EffectiveLimit};
+use crate::rpc::command_limit::{EffectiveLimit, LimitSource};
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
@@ -413,8 +413,8 @@ mod tests {
     use crate::rpc::command_limit::CommandLimit;
     use crate::testing::{Follower, ME};
     use mareedb_ipc::testing::NodeInProcess;
-    use mareedb_ipc::wire::gateway::FromConsensus;
     use mareedb_ipc::wire::gateway::Deadline;
+    use mareedb_ipc::wire::gateway::FromConsensus;
     use mareedb_ipc::{Channel, Outbox, Role};
     use std::collections::BTreeSet;
 

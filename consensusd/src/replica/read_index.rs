@@ -11,8 +11,8 @@ use futures::future::{BoxFuture, select};
 use futures::stream::FuturesUnordered;
 use futures::{FutureExt, StreamExt};
 use mareedb_ipc::wire::ReplicaId;
-use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::peer::PeerChannel;
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::world::{Failpoint, failpoint};
 use parking_lot::Mutex;
 use std::collections::BTreeSet;
@@ -166,8 +166,11 @@ impl Voters {
         let members = self.raft.members();
         let voters = members.voters();
         let others = members.all().filter(|(replica, _)| *replica != me && voters.contains(replica));
-        let mut votes: FuturesUnordered<_> =
-            others.map(|(voter, location)| self.query_term(voter, self.rpc.addresses().resolve(location), term, attempt_timeout)).collect();
+        let mut votes: FuturesUnordered<_> = others
+            .map(|(voter, location)| {
+                self.query_term(voter, self.rpc.addresses().resolve(location), term, attempt_timeout)
+            })
+            .collect();
         let mut agree = BTreeSet::from([me]);
         while !members.is_majority(|voter| agree.contains(&voter)) {
             match votes.next().await {
@@ -181,7 +184,13 @@ impl Voters {
 
     /// Queries the term of a voter's current vote. This uses a pre-vote, which neither waits for the disk nor renews
     /// the lease. `attempt_timeout` applies to each request.
-    async fn query_term(&self, voter: ReplicaId, addr: String, term: u64, attempt_timeout: Duration) -> (ReplicaId, u64) {
+    async fn query_term(
+        &self,
+        voter: ReplicaId,
+        addr: String,
+        term: u64,
+        attempt_timeout: Duration,
+    ) -> (ReplicaId, u64) {
         let own = self.route;
         let route = Route { from: own.to, to: voter, ..own };
         let campaign = VoteRequest::campaign(term, own.to, None);

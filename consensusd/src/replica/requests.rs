@@ -1,14 +1,14 @@
 //! Validates requests from peers, and either forwards them to Raft or rejects them.
 
 use super::append_stream::IncomingStream;
-use super::{Candidacy, AcceptPolicy, Replica, SnapshotSources};
+use super::{AcceptPolicy, Candidacy, Replica, SnapshotSources};
 use crate::messages::raft::{AppendRequest, Membership};
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
 use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{LogPosition, NodeId, RandomId, ReplicaId, Vote};
 
 /// The maximum number of requests waiting for Raft. Raft handles no requests while it waits for a dead storaged to
@@ -17,7 +17,11 @@ pub(super) const WAITING_MAX: usize = 1_024;
 
 /// Returns the reason, if any, that a snapshot ending at `last` is inconsistent with the leader's `vote` or with this
 /// replica's `committed` entry. Raft would panic on such a snapshot.
-fn snapshot_inconsistency(vote: &Vote, last: Option<LogPosition>, committed: Option<LogPosition>) -> Option<&'static str> {
+fn snapshot_inconsistency(
+    vote: &Vote,
+    last: Option<LogPosition>,
+    committed: Option<LogPosition>,
+) -> Option<&'static str> {
     if !vote.committed {
         return Some("the sender is not an elected leader");
     }
@@ -203,7 +207,9 @@ impl Replica {
             Request::Snapshot { install, number, chunk, finish } => {
                 self.handle_snapshot_chunk(install, number, chunk, finish).await
             }
-            Request::Stream { .. } | Request::Progress { .. } => Err("the request is only valid on an append stream".into()),
+            Request::Stream { .. } | Request::Progress { .. } => {
+                Err("the request is only valid on an append stream".into())
+            }
             Request::Members { since, to } => self.change_members(since, to).await.map(|()| Response::Accepted),
             Request::Chain(_) | Request::Attest(_) => Err("not a Raft request".into()),
         }

@@ -16,7 +16,7 @@ use crate::storage::session::StorageSession;
 use mareedb_config::Config;
 use mareedb_ipc::wire::stable::command::{Command, PARTITION_LEVEL, Stamp, encode_command};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
-use mareedb_ipc::wire::storage::{ReplicaState, StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{
     FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Revision, Vote, encode,
 };
@@ -92,11 +92,18 @@ pub struct Started {
 /// The log is complete if the vote was written through the ring that is still in use. That ring holds everything that
 /// was not yet durable, and storaged persists it before reporting the state. `local_generation` and
 /// `storage_generation` are the ring's generation as seen by this process and by storaged.
-pub fn is_clean(state: &ReplicaState, local_generation: RandomId, storage_generation: RandomId, is_state_trusted: bool) -> bool {
+pub fn is_clean(
+    state: &ReplicaState,
+    local_generation: RandomId,
+    storage_generation: RandomId,
+    is_state_trusted: bool,
+) -> bool {
     if failpoint(Failpoint::RestoreAlways) {
         return true;
     }
-    is_state_trusted && local_generation == storage_generation && state.vote.is_some_and(|(_, operation)| operation.generation == local_generation)
+    is_state_trusted
+        && local_generation == storage_generation
+        && state.vote.is_some_and(|(_, operation)| operation.generation == local_generation)
 }
 
 /// Returns the leadership that Raft restores from `state`, provided that it is `clean`.
@@ -207,7 +214,8 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
         force_single_member(&start, &mut state).await?;
     }
     let local_generation = start.link.generation();
-    let clean = !fresh && !start.recovers && is_clean(&state, local_generation, start.generation, start.is_state_trusted);
+    let clean =
+        !fresh && !start.recovers && is_clean(&state, local_generation, start.generation, start.is_state_trusted);
     let restored = restored(&state, clean);
     let cache = usize::try_from(start.config.storage.log_cache_bytes / 2).unwrap_or(usize::MAX);
     let peer = start.rpc.message_max();

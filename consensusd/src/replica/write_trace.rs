@@ -68,7 +68,8 @@ impl WriteTracer {
         if self.last.as_ref().is_none_or(|(times, _)| times.upto < index) {
             let times = self.raft.timeline().times(index)?;
             let elapsed = times.applied.saturating_duration_since(arrived);
-            let disks = if self.slowest.try_insert(times.applied, elapsed) { self.disks(index, &times) } else { Vec::new() };
+            let disks =
+                if self.slowest.try_insert(times.applied, elapsed) { self.disks(index, &times) } else { Vec::new() };
             self.last = Some((times, disks));
         }
         let (times, disks) = self.last.as_ref()?;

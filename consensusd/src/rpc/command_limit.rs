@@ -9,7 +9,7 @@
 //! process. A member that has not reported since this node's supervisor started is assumed to use the default settings.
 //! Larger commands wait until it reports.
 
-use mareedb_ipc::{StatusPageWriter, Gauge};
+use mareedb_ipc::{Gauge, StatusPageWriter};
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -21,9 +21,9 @@ use addresses::Addresses;
 use bytes::Bytes;
 use command_limit::CommandLimit;
 use down_nodes::DownNodes;
-use frame::{Frame, Request, Response, Route, IN_FLIGHT_MAX};
+use frame::{Frame, IN_FLIGHT_MAX, Request, Response, Route};
+use mareedb_ipc::wire::peer::{PeerChannel, PeerOut};
 use mareedb_ipc::wire::stable::hello::PeerHello;
-use mareedb_ipc::wire::peer::{PeerOut, PeerChannel};
 use mareedb_ipc::wire::{Encoded, RandomId, ReplicaId};
 use mareedb_ipc::{Outbox, PushError};
 use parking_lot::Mutex;
@@ -192,7 +192,13 @@ impl PeerRpc {
     ///
     /// # Errors
     /// Returns an error if the request cannot be sent, the connection is lost, or the peer rejects the request.
-    pub async fn call(&self, channel: PeerChannel, addr: &str, route: Route, request: Request) -> Result<Response, RpcError> {
+    pub async fn call(
+        &self,
+        channel: PeerChannel,
+        addr: &str,
+        route: Route,
+        request: Request,
+    ) -> Result<Response, RpcError> {
         let (reply, response) = oneshot::channel();
         let call = self.add_call(channel, addr, route, Reply::Once(reply))?;
         let guard = CallGuard { rpc: self, call };
@@ -276,7 +282,8 @@ impl PeerRpc {
         let expected = |call: &Call| {
             let requested = call.route;
             // FORM-2, RAFT-5: accept a response only from the replica to which the request was sent.
-            (requested.cluster, requested.group, requested.to, requested.from) == (route.cluster, route.group, route.from, route.to)
+            (requested.cluster, requested.group, requested.to, requested.from)
+                == (route.cluster, route.group, route.from, route.to)
         };
         if inner.calls.get(&call).is_some_and(|call| !expected(call)) {
             tracing::warn!(?route, "dropped a response from an unexpected replica");
@@ -378,7 +385,11 @@ impl PeerRpc {
         if inner.down.contains(addr) {
             return Err(RpcError::Disconnected(addr.to_owned()));
         }
-        Ok(inner.snapshot_permits.entry(addr.to_owned()).or_insert_with(|| Arc::new(Semaphore::new(CONCURRENT_MAX))).clone())
+        Ok(inner
+            .snapshot_permits
+            .entry(addr.to_owned())
+            .or_insert_with(|| Arc::new(Semaphore::new(CONCURRENT_MAX)))
+            .clone())
     }
 
     /// Removes the state of all addresses except `targets`. Called once the cluster is formed.

@@ -1,8 +1,8 @@
 //! Tracks whether the other nodes are online and fit to lead, and how far they lag.
 
 use crate::messages::node_report::NodeReport;
-use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::peer::DownReason;
+use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 

@@ -2,7 +2,7 @@
 
 use super::session::StorageSession;
 use bytes::Bytes;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::collections::BTreeMap;
 

@@ -3,7 +3,7 @@
 //!
 //! All of this code runs on one thread, and locks are never held across an await.
 
-use mareedb_ipc::wire::storage::{FromStorage, StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{Encoded, RandomId};
 use mareedb_ipc::{RingError, Sender};
 use parking_lot::Mutex;

@@ -8,7 +8,7 @@
 
 use super::log_link::LogLink;
 use mareedb_ipc::wire::LogPosition;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use parking_lot::Mutex;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -5,7 +5,7 @@ use super::vote::{self, Ballot};
 use super::{Group, Member, RootError, Tree, majority};
 use futures::future::join_all;
 use mareedb_ipc::wire::stable::tamperlock::{Difference, Head};
-use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainQuery, ChainState, Mismatch};
+use mareedb_ipc::wire::tamperlock::{ChainQuery, ChainQueryResponse, ChainState, Mismatch};
 use mareedb_ipc::wire::{NodeId, Revision};
 use mareedb_trust::leaf::Leaf;
 use mareedb_trust::tiles::{WIDTH, whole_tiles};

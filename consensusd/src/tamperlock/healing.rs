@@ -3,7 +3,7 @@
 use super::{Member, majority, signed_size};
 use crate::messages::tamperlock::ChainReport;
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::stable::tamperlock::{Difference, Quarantine, QuarantineCause, IntegrityStatus};
+use mareedb_ipc::wire::stable::tamperlock::{Difference, IntegrityStatus, Quarantine, QuarantineCause};
 use mareedb_ipc::wire::tamperlock::Healing;
 
 /// A replica that is quarantined again within this time waits for an operator, because the rebuild did not fix it.

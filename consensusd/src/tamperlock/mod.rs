@@ -27,10 +27,10 @@ use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
-use mareedb_ipc::wire::stable::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::peer::PeerChannel;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
-use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, ChainStatus};
+use mareedb_ipc::wire::stable::tamperlock::{Head, SignedHead};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
+use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainQueryResponse, ChainStatus};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use mareedb_trust::checkpoint::{Checkpoint, chain_origin, seal_origin};
 use std::sync::Arc;
@@ -247,7 +247,12 @@ impl Group {
     ///
     /// # Errors
     /// Returns an error if the node rejects the request or does not respond within `limit`.
-    pub async fn call_peer(&self, node: NodeId, request: ChainRequest, limit: Duration) -> Result<ChainResponse, String> {
+    pub async fn call_peer(
+        &self,
+        node: NodeId,
+        request: ChainRequest,
+        limit: Duration,
+    ) -> Result<ChainResponse, String> {
         let addr = self.member(node).map(|member| &member.addr);
         let addr = addr.filter(|addr| !addr.is_empty());
         let addr = addr.ok_or("the node's address is unknown")?;

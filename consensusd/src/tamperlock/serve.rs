@@ -5,8 +5,10 @@ use super::{Group, Member, RootError, unexpected};
 use crate::messages::tamperlock::{ChainRequest, ChainResponse};
 use crate::raft::network::snapshot_chunk_bytes;
 use mareedb_ipc::wire::stable::tamperlock::OperatorOrder;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
-use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainCall, ChainError, ChainQuery, ChainReply, IntegrityChange};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
+use mareedb_ipc::wire::tamperlock::{
+    ChainCall, ChainError, ChainQuery, ChainQueryResponse, ChainReply, IntegrityChange,
+};
 use mareedb_ipc::wire::{NodeId, Revision};
 use std::time::Duration;
 

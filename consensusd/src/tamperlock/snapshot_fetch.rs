@@ -11,7 +11,7 @@ use bytes::Bytes;
 use futures::future::join;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::stable::tamperlock::{Difference, Head, Quarantine};
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -189,7 +189,9 @@ impl SnapshotFetch {
             }
             rt::sleep(LOG_PAUSE).await;
         }
-        Err("this node's log has not caught up with the snapshot. If the leader has purged the missing entries, transfer leadership to the source node".into())
+        Err("this node's log has not caught up with the snapshot. If the leader has purged the missing entries, \
+             transfer leadership to the source node"
+            .into())
     }
 }
 
@@ -200,7 +202,8 @@ async fn check_history(replica: &Replica, meta: &SnapshotMeta) -> Result<(), Str
         && (replica.log().bypasses(end).await).map_err(|error| error.to_string())?
     {
         return Err(format!(
-            "this node's log contradicts the source's at entry {}. If this persists, the other nodes were rolled back to an older state: keep this node's data directory and replace the node",
+            "this node's log contradicts the source's at entry {}. If this persists, the other nodes were rolled \
+             back to an older state: keep this node's data directory and replace the node",
             end.index
         ));
     }

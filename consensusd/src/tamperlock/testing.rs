@@ -5,7 +5,7 @@ use super::vote::Ballot;
 use crate::messages::tamperlock::ChainReport;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::tamperlock::{
-    Difference, Head, Quarantine, QuarantineCause, SealMark, SignedHead, IntegrityStatus,
+    Difference, Head, IntegrityStatus, Quarantine, QuarantineCause, SealMark, SignedHead,
 };
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, Revision};
 use std::sync::Arc;

@@ -41,7 +41,11 @@ pub fn mismatch(ballots: &[Ballot], majority: usize, difference: Difference) -> 
     }
     let winning_root = majority_root(ballots, majority);
     let divergent = ballots.iter().filter(|ballot| Some(ballot.root) != winning_root);
-    Some(Mismatch { difference, nodes: divergent.map(|ballot| ballot.node).collect(), has_majority: winning_root.is_some() })
+    Some(Mismatch {
+        difference,
+        nodes: divergent.map(|ballot| ballot.node).collect(),
+        has_majority: winning_root.is_some(),
+    })
 }
 
 #[cfg(test)]

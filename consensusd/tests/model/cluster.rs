@@ -7,7 +7,7 @@ use crate::network::Network;
 use crate::storage::{Disk, Storage};
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Deadline};
+use mareedb_ipc::wire::gateway::{AdminRequest, Deadline, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::command::{Command, Op, SessionRef, Txn, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
@@ -38,7 +38,10 @@ impl Daemon {
         let config = serde_json::from_str(inheritance.config_json()).expect("the configuration should be valid");
         let thread = std::thread::spawn(move || {
             plant(planted);
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("failed to build the runtime");
+            let runtime = tokio::runtime::Builder::new_current_thread()
+                .enable_all()
+                .build()
+                .expect("failed to build the runtime");
             runtime.block_on(async move {
                 tokio::select! {
                     biased;

@@ -1,12 +1,12 @@
 //! Tests membership changes under faults. Each test runs once with its safety rule and once without it.
 
-use crate::cluster::{Cluster, DEFAULT, TIMEOUT, SPARE, leads_data_group};
+use crate::cluster::{Cluster, DEFAULT, SPARE, TIMEOUT, leads_data_group};
 use mareedb_consensusd::members::Metadata;
 use mareedb_consensusd::messages::raft::Membership;
 use mareedb_consensusd::rpc::frame::{Frame, Request};
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
-use mareedb_ipc::wire::stable::members::{MembersAction, MembersReply, MembersRequest, MembersErrorKind};
+use mareedb_ipc::wire::stable::members::{MembersAction, MembersErrorKind, MembersReply, MembersRequest};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, decode};
 use mareedb_ipc::world::Failpoint;
 use std::collections::BTreeMap;
@@ -88,7 +88,8 @@ fn writes_continue_while_a_removal_waits_for_a_lagging_voter() {
         remove(&cluster, leader, leaving);
         let deadline = Instant::now() + TIMEOUT;
         let has_started = || {
-            let jobs = members_request(&cluster, leader, MembersAction::Jobs).expect("the leader should be the coordinator");
+            let jobs =
+                members_request(&cluster, leader, MembersAction::Jobs).expect("the leader should be the coordinator");
             jobs.iter().any(|job| job.waits_for.contains(&name)) || last_members(&cluster, leader).voters[0].len() < 3
         };
         while !has_started() {
@@ -185,7 +186,8 @@ fn leader_isolated_from_the_meta_group_does_not_change_membership() {
         cluster.network().delay(old, |_, frame| is_meta_frame(frame));
         for other in others.into_iter().chain([SPARE]) {
             let old_addr = old_addr.clone();
-            let is_delayed = move |to: &str, frame: &Frame| to == old_addr && is_meta_frame(frame) || is_campaign(frame);
+            let is_delayed =
+                move |to: &str, frame: &Frame| to == old_addr && is_meta_frame(frame) || is_campaign(frame);
             cluster.network().delay(other, is_delayed);
         }
         cluster.network().restore_connections();
@@ -194,7 +196,9 @@ fn leader_isolated_from_the_meta_group_does_not_change_membership() {
             (members_in(log).locations.len() == 4).then_some(())
         });
         cluster.kill_consensus(new);
-        cluster.network().wait("the old leader to lead the data group", |views| leads_data_group(views.get(&old)?).then_some(()));
+        cluster
+            .network()
+            .wait("the old leader to lead the data group", |views| leads_data_group(views.get(&old)?).then_some(()));
         if planted.is_some() {
             cluster.disk(old).wait("the new node to be removed", |content| {
                 let log = &content.groups[&FIRST_DATA_GROUP].log;

@@ -4,11 +4,11 @@
 use crate::cluster::{TIMEOUT, lock};
 use mareedb_consensusd::rpc::frame::Frame;
 use mareedb_ipc::wire::gateway::{FromConsensus, Target, ToConsensus};
+use mareedb_ipc::wire::peer::{DownReason, PeerChannel, PeerIn, PeerOut};
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
-use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, PeerChannel};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{RandomId, decode};
-use mareedb_ipc::{Doorbell, Inheritance, Channel, Receiver, Role, Sender, Waiter};
+use mareedb_ipc::{Channel, Doorbell, Inheritance, Receiver, Role, Sender, Waiter};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use serde::Serialize;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -158,7 +158,12 @@ impl Network {
                 return found;
             }
             assert!(Instant::now() < deadline, "timed out waiting for {description}: {:#?}", state.views);
-            state = self.shared.changed.wait_timeout(state, Duration::from_millis(100)).expect("the mutex should not be poisoned").0;
+            state = self
+                .shared
+                .changed
+                .wait_timeout(state, Duration::from_millis(100))
+                .expect("the mutex should not be poisoned")
+                .0;
         }
     }
 }
@@ -173,7 +178,8 @@ impl Drop for Network {
 }
 
 fn port((addr, mut inheritance): (String, Inheritance)) -> Port {
-    let mut channel = |channel| (inheritance.sender(Role::Consensus, channel), inheritance.receiver(Role::Consensus, channel));
+    let mut channel =
+        |channel| (inheritance.sender(Role::Consensus, channel), inheritance.receiver(Role::Consensus, channel));
     let (client, peer, bulk) = (channel(Channel::Client), channel(Channel::Peer), channel(Channel::Bulk));
     let attachment = client.0.attachment();
     let port = Port {

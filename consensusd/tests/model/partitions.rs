@@ -2,14 +2,14 @@
 //! larger than any test machine could run.
 
 use mareedb_consensusd::members::testing::{healthy_node, metadata_of};
-use mareedb_consensusd::members::{Observations, NodeState, PartitionRecord, Role, Metadata, Observation};
+use mareedb_consensusd::members::{Metadata, NodeState, Observation, Observations, PartitionRecord, Role};
 use mareedb_consensusd::messages::partition_report::{PartitionReport, ReportedReplica};
 use mareedb_consensusd::partitions::plan::{self, BASE_BYTES, COPIES_MAX, Input};
 use mareedb_consensusd::partitions::requests::{self, Decision};
 use mareedb_consensusd::partitions::steps::{self, Step};
 use mareedb_consensusd::partitions::{Reports, splits};
-use mareedb_ipc::wire::stable::partition::{PartitionAction, SplitRejection};
 use mareedb_ipc::wire::partition::PartitionState;
+use mareedb_ipc::wire::stable::partition::{PartitionAction, SplitRejection};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -73,7 +73,8 @@ impl Model {
     }
 
     fn reports(&self) -> Reports<'_> {
-        let is_led = |(_, (leader, _)): &(&GroupId, &(NodeId, PartitionReport))| self.observations[leader].is_responsive();
+        let is_led =
+            |(_, (leader, _)): &(&GroupId, &(NodeId, PartitionReport))| self.observations[leader].is_responsive();
         self.groups.iter().filter(is_led).map(|(group, (leader, report))| (*group, (*leader, report))).collect()
     }
 
@@ -94,7 +95,9 @@ impl Model {
         }
         let catches_up = self.random_below(4) > 0;
         for (group, (leader, report)) in &mut self.groups {
-            for replica in report.replicas.iter_mut().filter(|it| !it.is_caught_up && self.observations[&it.node].is_responsive()) {
+            for replica in
+                report.replicas.iter_mut().filter(|it| !it.is_caught_up && self.observations[&it.node].is_responsive())
+            {
                 (replica.is_caught_up, is_busy) = (catches_up, true);
             }
             let record = &self.metadata.partitions[group];
@@ -151,7 +154,8 @@ impl Model {
                 steps::remove_departed(record, &before);
                 continue;
             };
-            let member = |(id, node): (ReplicaId, NodeId)| ReportedReplica { id, node, is_caught_up: before.is_caught_up(id) };
+            let member =
+                |(id, node): (ReplicaId, NodeId)| ReportedReplica { id, node, is_caught_up: before.is_caught_up(id) };
             let replicas: Vec<_> = to.locations.iter().map(|(id, place)| member((*id, place.node))).collect();
             assert!(
                 replicas.iter().all(|it| record.replicas.iter().any(|own| own.id == it.id)),
@@ -169,7 +173,10 @@ impl Model {
                 replicas,
                 ..before.clone()
             };
-            assert!(self.healthy_voters(&after) >= self.healthy_voters(&before).min(3), "PART-7: {before:?} becomes {after:?}");
+            assert!(
+                self.healthy_voters(&after) >= self.healthy_voters(&before).min(3),
+                "PART-7: {before:?} becomes {after:?}"
+            );
             self.groups.get_mut(&group).unwrap().1 = after;
         }
         is_busy
@@ -233,7 +240,10 @@ fn twenty_nodes_with_ten_terabytes_converge_with_minimal_movement() {
     member(&mut model, NodeState::Member);
     let (_, added) = model.converge();
     model.check_balanced(20, 10);
-    assert!(added <= model.loads()[&NodeId(20)] * 110 / 100, "only the new node should receive replicas, but {added} bytes were moved");
+    assert!(
+        added <= model.loads()[&NodeId(20)] * 110 / 100,
+        "only the new node should receive replicas, but {added} bytes were moved"
+    );
 
     let lost = model.metadata.replicas_on(NodeId(7));
     model.kill(7);
@@ -260,9 +270,10 @@ fn nothing_is_moved_because_of_an_election_or_a_sweep() {
         assert_eq!(model.converge().0, 0, "seed {seed}: an election moved replicas");
 
         let swept = model.groups[&GroupId(1)].clone();
-        model
-            .groups
-            .insert(GroupId(1), (swept.0, PartitionReport { is_sweeping: true, bytes: 4 * swept.1.bytes, ..swept.1.clone() }));
+        model.groups.insert(
+            GroupId(1),
+            (swept.0, PartitionReport { is_sweeping: true, bytes: 4 * swept.1.bytes, ..swept.1.clone() }),
+        );
         model.coordinate();
         model.groups.insert(GroupId(1), swept);
         assert_eq!(model.converge().0, 0, "seed {seed}: a sweep moved replicas");
@@ -272,7 +283,11 @@ fn nothing_is_moved_because_of_an_election_or_a_sweep() {
 #[test]
 fn balancing_leaves_the_replica_of_a_pinned_leader_in_place() {
     let mut model = Model::new(1, 5, 10, 1_000_000_000);
-    model.metadata.partitions.values_mut().for_each(|record| (record.leader, record.is_leader_pinned) = (Some(NodeId(3)), true));
+    model
+        .metadata
+        .partitions
+        .values_mut()
+        .for_each(|record| (record.leader, record.is_leader_pinned) = (Some(NodeId(3)), true));
     assert!(model.converge().0 > 0, "the other replicas should move");
     assert!(model.groups.values().all(|(leader, _)| *leader == NodeId(3)));
 }
@@ -285,8 +300,18 @@ fn planner_keeps_healthy_voters_and_converges_under_random_events() {
             let node = model.random_below(7) + 1;
             match model.random_below(5) {
                 0 if model.observations.values().all(Observation::is_responsive) => model.kill(node),
-                1 => model.observations.values_mut().filter(|observation| !observation.is_responsive()).for_each(|observation| *observation = healthy_observation()),
-                2 => model.observations.get_mut(&NodeId(node)).unwrap().report.iter_mut().for_each(|it| it.is_draining ^= true),
+                1 => model
+                    .observations
+                    .values_mut()
+                    .filter(|observation| !observation.is_responsive())
+                    .for_each(|observation| *observation = healthy_observation()),
+                2 => model
+                    .observations
+                    .get_mut(&NodeId(node))
+                    .unwrap()
+                    .report
+                    .iter_mut()
+                    .for_each(|it| it.is_draining ^= true),
                 3 => model.metadata.placement.spread = (model.random_below(4) > 0).then_some(3),
                 _ => {}
             }
@@ -381,6 +406,9 @@ fn stale_metadata_drops_no_replica_and_recovery_keeps_local_replicas() {
     };
     // REC-3
     splits::keep_only(&mut metadata, NodeId(1), &[(&state, later)]);
-    assert_eq!((metadata.partitions.len(), metadata.cluster.next_group, metadata.has_dropped(group, later)), (1, 10, false));
+    assert_eq!(
+        (metadata.partitions.len(), metadata.cluster.next_group, metadata.has_dropped(group, later)),
+        (1, 10, false)
+    );
     assert!(u64::from(metadata.cluster.next_replica) > later.0 & 0xffff_ffff);
 }

@@ -20,9 +20,9 @@ fn last_index(cluster: &Cluster, node: usize) -> u64 {
 
 /// Waits for the entry that raises a new cluster's format level, so that it cannot be mistaken for a test's write.
 fn await_level(cluster: &Cluster) {
-    cluster
-        .disk(0)
-        .wait("the format level to be raised", |content| (content.groups[&FIRST_DATA_GROUP].state.level == LEVEL).then_some(()));
+    cluster.disk(0).wait("the format level to be raised", |content| {
+        (content.groups[&FIRST_DATA_GROUP].state.level == LEVEL).then_some(())
+    });
 }
 
 /// Kills and restarts the leader after it has replicated an entry that is not on its own disk. Returns the leader and

@@ -10,11 +10,11 @@ use mareedb_consensusd::members::testing::apply_txn;
 use mareedb_ipc::wire::stable::command::{Command, Item, Outcome, TxnResult, unstamp};
 use mareedb_ipc::wire::stable::forwarded::ReadResponse;
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
-use mareedb_ipc::wire::stable::tamperlock::{Head, SealMark, IntegrityStatus};
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::stable::tamperlock::{Head, IntegrityStatus, SealMark};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::tamperlock::{ChainState, ChainStatus};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, RandomId, ReplicaId, Revision, Vote, encode};
-use mareedb_ipc::{StatusPageWriter, Inheritance, Channel, Role, Sender, Waiter};
+use mareedb_ipc::{Channel, Inheritance, Role, Sender, StatusPageWriter, Waiter};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Condvar, Mutex};
@@ -83,7 +83,11 @@ impl Disk {
                 return found;
             }
             assert!(Instant::now() < deadline, "timed out waiting for {description} on disk");
-            content = self.changed.wait_timeout(content, Duration::from_millis(100)).expect("the mutex should not be poisoned").0;
+            content = self
+                .changed
+                .wait_timeout(content, Duration::from_millis(100))
+                .expect("the mutex should not be poisoned")
+                .0;
         }
     }
 }
@@ -329,7 +333,9 @@ impl Running<'_> {
             },
             StorageRequest::ChainStatus { .. } => StorageResponse::ChainStatus(sealed_chain().into()),
             StorageRequest::Partitions => StorageResponse::Partitions(Vec::new()),
-            StorageRequest::CloneFromParent { .. } | StorageRequest::Measure { .. } => failed("the model does not support splits"),
+            StorageRequest::CloneFromParent { .. } | StorageRequest::Measure { .. } => {
+                failed("the model does not support splits")
+            }
             StorageRequest::Chain { .. }
             | StorageRequest::ChangeIntegrity { .. }
             | StorageRequest::BeginRebuild { .. }

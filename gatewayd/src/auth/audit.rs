@@ -4,7 +4,7 @@
 //! Lines are sent through a pipe to the supervisor, which writes the file. Identical actions and rejections are
 //! aggregated so that one caller cannot fill the disk.
 
-use super::{AuditContext, Operation, Transport, Caller};
+use super::{AuditContext, Caller, Operation, Transport};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
 use mareedb_ipc::wire::stable::command::{OpResult, TxnResult};
@@ -174,7 +174,8 @@ impl Entry<'_> {
     pub(crate) fn set_transaction_outcome(&mut self, outcome: Result<&TxnResult, &ApiError>) {
         self.set_outcome(outcome.map(|result| result.revision.0));
         for (subject, subject_outcome) in &mut self.subjects {
-            *subject_outcome = subject.operation.zip(outcome.ok()).and_then(|(operation, result)| without_effect(operation, result));
+            *subject_outcome =
+                subject.operation.zip(outcome.ok()).and_then(|(operation, result)| without_effect(operation, result));
         }
     }
 
@@ -268,7 +269,11 @@ impl Audit {
     }
 
     pub(crate) fn request_rejected(&self, caller: &Caller, user: &str, call: &str, error: &ApiError) {
-        self.write_aggregated(Line { outcome: error.code.as_str().into(), what: truncate(&error.message), ..Line::of(caller, user, call) });
+        self.write_aggregated(Line {
+            outcome: error.code.as_str().into(),
+            what: truncate(&error.message),
+            ..Line::of(caller, user, call)
+        });
     }
 
     pub(crate) fn handshake_failed(&self, address: IpAddr, reason: &str) {

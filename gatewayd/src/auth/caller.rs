@@ -3,7 +3,7 @@
 
 use super::password::Password;
 use crate::text::hex;
-use crate::tls::{PlaintextStats, PlaintextConnection, PlaintextKind};
+use crate::tls::{PlaintextConnection, PlaintextKind, PlaintextStats};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::HeaderMap;
@@ -141,7 +141,8 @@ impl Caller {
 
     /// Returns the caller for requests that this node issues itself.
     pub fn internal() -> &'static Caller {
-        static INTERNAL: LazyLock<Caller> = LazyLock::new(|| Caller::new(Arc::new(Client::local(Transport::Internal)), None));
+        static INTERNAL: LazyLock<Caller> =
+            LazyLock::new(|| Caller::new(Arc::new(Client::local(Transport::Internal)), None));
         &INTERNAL
     }
 

@@ -68,10 +68,15 @@ fn edit_permissions(
 ) -> Result<String, ApiError> {
     let [mut granted, mut revoked] = [grant, revoke].map(|permissions| permissions.cloned().unwrap_or_default());
     let changes = lists(&mut granted).into_iter().zip(lists(&mut revoked));
-    for ((kind, current), ((_, granted), (_, revoked))) in lists(current.get_or_insert_default()).into_iter().zip(changes) {
+    for ((kind, current), ((_, granted), (_, revoked))) in
+        lists(current.get_or_insert_default()).into_iter().zip(changes)
+    {
         // Ignoring a misspelled name would make the operator believe that the permission was revoked.
         if let Some(one) = revoked.iter().find(|one| !current.contains(one)) {
-            let message = format!("cannot revoke {kind} '{}': it was not granted under this exact name; nothing was changed", sanitize(one));
+            let message = format!(
+                "cannot revoke {kind} '{}': it was not granted under this exact name; nothing was changed",
+                sanitize(one)
+            );
             return Err(ApiError::new(ErrorCode::NotFound, message)
                 .with_remedy("Check the granted permissions with maree-db-cli user list or maree-db-cli role list."));
         }
@@ -83,7 +88,10 @@ fn edit_permissions(
     let actions = [("grant", grant), ("revoke", revoke)]
         .into_iter()
         .filter(|(_, permissions)| permissions.is_some_and(|it| it.encoded_len() > 0));
-    Ok(actions.map(|(verb, permissions)| format!("; {verb} {}", format_permissions(permissions))).collect::<Vec<_>>().concat())
+    Ok(actions
+        .map(|(verb, permissions)| format!("; {verb} {}", format_permissions(permissions)))
+        .collect::<Vec<_>>()
+        .concat())
 }
 
 fn user<'a>(policy: &'a mut v1::Policy, name: &str) -> Result<&'a mut v1::User, ApiError> {
@@ -118,7 +126,10 @@ fn remove_role(policy: &mut v1::Policy, name: &str) -> Result<String, ApiError> 
         holders.find(|(_, permissions)| permissions.as_ref().is_some_and(|it| it.roles.iter().any(|role| role == name)))
     {
         let error = ApiError::new(ErrorCode::PreconditionFailed, format!("role {name} is still granted to {user}"));
-        return Err(error.with_remedy("Revoke it first with maree-db-cli user revoke. For anonymous, run maree-db-cli auth close without the role."));
+        return Err(error.with_remedy(
+            "Revoke it first with maree-db-cli user revoke. For anonymous, run maree-db-cli auth close without \
+             the role.",
+        ));
     }
     remove(&mut policy.roles, |role| role.name == name)
         .then(|| format!("remove the role {name}"))
@@ -135,8 +146,9 @@ fn describe_import(before: &v1::Policy, after: &v1::Policy) -> String {
     let roles = roles.map(|role| (format!("the role {}", role.name), &role.rights));
     let anonymous = (after.anonymous != before.anonymous).then(|| ("anonymous".to_owned(), &after.anonymous));
     let changed = users.chain(roles).chain(anonymous);
-    let details: Vec<String> =
-        changed.map(|(name, permissions)| format!("; {name} has {}", format_permissions(permissions.as_ref()))).collect();
+    let details: Vec<String> = changed
+        .map(|(name, permissions)| format!("; {name} has {}", format_permissions(permissions.as_ref())))
+        .collect();
     let full = summary.clone() + &details.concat();
     // Shorten the record instead of failing, because an import cannot be split and restores depend on it.
     if full.len() > RECORD_BYTES_MAX {
@@ -219,7 +231,10 @@ fn check_names<'a>(kind: &str, names: impl Iterator<Item = &'a String>) -> Resul
     for name in names {
         let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.@".contains(&byte);
         if !(1..=USER_BYTES_MAX).contains(&name.len()) || !name.bytes().all(is_allowed) || name == "anonymous" {
-            let rule = format!("it must consist of 1 to {USER_BYTES_MAX} letters, digits or the characters - _ . @ and must not be 'anonymous'");
+            let rule = format!(
+                "it must consist of 1 to {USER_BYTES_MAX} letters, digits or the characters - _ . @ and must not be \
+                 'anonymous'"
+            );
             return Err(ApiError::bad_request(format!("invalid {kind} name '{}': {rule}", sanitize(name))));
         }
         if !seen.insert(name) {
@@ -252,15 +267,23 @@ fn check(policy: &v1::Policy) -> Result<(), ApiError> {
     };
     require(
         policy.encoded_len() <= POLICY_BYTES_MAX,
-        &format!("users, roles and tokens would exceed the limit of {POLICY_BYTES_MAX} bytes; remove unused ones first"),
+        &format!(
+            "users, roles and tokens would exceed the limit of {POLICY_BYTES_MAX} bytes; remove unused ones first"
+        ),
     )?;
     require(policy.mode.parse::<AuthMode>().is_ok(), "invalid auth mode: expected off, on or closed")?;
     check_names("user", policy.users.iter().map(|user| &user.name))?;
     check_names("role", policy.roles.iter().map(|role| &role.name))?;
     let role_permissions = policy.roles.iter().filter_map(|role| role.rights.as_ref());
-    require(role_permissions.clone().all(|permissions| permissions.roles.is_empty()), "a role cannot contain other roles")?;
+    require(
+        role_permissions.clone().all(|permissions| permissions.roles.is_empty()),
+        "a role cannot contain other roles",
+    )?;
     let user_permissions = policy.users.iter().filter_map(|user| user.rights.as_ref());
-    role_permissions.chain(user_permissions).chain(&policy.anonymous).try_for_each(|permissions| check_permissions(policy, permissions))?;
+    role_permissions
+        .chain(user_permissions)
+        .chain(&policy.anonymous)
+        .try_for_each(|permissions| check_permissions(policy, permissions))?;
     // ACCESS-3
     let is_open = Policy::decode(policy.encode_to_vec().into()).has_anonymous_admin();
     require(!is_open, "anonymous clients cannot have the admin privilege, either directly or through a role")?;
@@ -271,7 +294,10 @@ fn check(policy: &v1::Policy) -> Result<(), ApiError> {
             user.tokens.iter().all(|token| is_token_id(&token.id) && is_hex(&token.hash, 64) && ids.insert(&token.id));
         require(
             has_hash && has_tokens,
-            &format!("user {} has an invalid password hash or token; use the output of maree-db-cli auth export", user.name),
+            &format!(
+                "user {} has an invalid password hash or token; use the output of maree-db-cli auth export",
+                user.name
+            ),
         )?;
     }
     require(
@@ -300,7 +326,8 @@ pub fn apply(
     check(&policy)?;
     // ACCESS-6: the audit record must list every permission that is granted.
     if description.len() > RECORD_BYTES_MAX {
-        let reason = format!("the change lists too many permissions: its audit record would exceed {RECORD_BYTES_MAX} bytes");
+        let reason =
+            format!("the change lists too many permissions: its audit record would exceed {RECORD_BYTES_MAX} bytes");
         return Err(ApiError::bad_request(reason).with_remedy("Grant or revoke them in several requests."));
     }
     Ok((policy, description))

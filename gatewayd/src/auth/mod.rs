@@ -17,10 +17,10 @@ mod tests;
 mod users_marker;
 
 pub(crate) use caller::AuditContext;
-pub use caller::{Client, Credential, Transport, Caller};
+pub use caller::{Caller, Client, Credential, Transport};
 pub use change::{Secrets, apply};
 pub(crate) use checked_leases::CheckedLeases;
-pub(crate) use permissions::{Grant, Keys, Requirement, Operation};
+pub(crate) use permissions::{Grant, Keys, Operation, Requirement};
 pub use policy::Policy;
 pub(crate) use users_marker::{Marker, follow_users_marker};
 
@@ -75,7 +75,9 @@ impl Access {
         let state = self.state.borrow();
         match consistency {
             ReadConsistency::Local => state.policy.clone(),
-            ReadConsistency::Linearizable => state.is_confirmed().then(|| state.policy.clone().unwrap_or_else(Policy::none)),
+            ReadConsistency::Linearizable => {
+                state.is_confirmed().then(|| state.policy.clone().unwrap_or_else(Policy::none))
+            }
         }
     }
 
@@ -135,7 +137,8 @@ impl Access {
         policy: &'p Policy,
     ) -> Result<&'p Arc<Grant>, ApiError> {
         if caller.client.transport == Transport::Plain && !caller.client.is_local {
-            let reason = "credentials without TLS are accepted only from the node's own machine; these credentials may have been intercepted";
+            let reason = "credentials without TLS are accepted only from the node's own machine; these credentials may \
+                 have been intercepted";
             return Err(unauthenticated(reason).with_remedy("Connect with TLS, and rotate the credentials."));
         }
         match &credential.0 {

@@ -49,7 +49,11 @@ impl fmt::Display for Keys<'_> {
         /// Maximum number of key bytes to display.
         const DISPLAY_BYTES_MAX: usize = 200;
         let show = |key: &[u8]| {
-            format!("'{}'{}", key[..key.len().min(DISPLAY_BYTES_MAX)].escape_ascii(), if key.len() > DISPLAY_BYTES_MAX { "..." } else { "" })
+            format!(
+                "'{}'{}",
+                key[..key.len().min(DISPLAY_BYTES_MAX)].escape_ascii(),
+                if key.len() > DISPLAY_BYTES_MAX { "..." } else { "" }
+            )
         };
         match *self {
             Keys::One(key) => write!(out, "the key {}", show(key)),
@@ -155,7 +159,13 @@ impl<'a> Requirement<'a> {
 
     /// Whether the request only reads the status of the cluster.
     pub(crate) fn is_status(self) -> bool {
-        matches!(self, Requirement::AnyPermission | Requirement::AnyPrivilege | Requirement::Stats | Requirement::Privilege(Power::Monitor))
+        matches!(
+            self,
+            Requirement::AnyPermission
+                | Requirement::AnyPrivilege
+                | Requirement::Stats
+                | Requirement::Privilege(Power::Monitor)
+        )
     }
 
     /// Returns all keys that the request reads or writes, including those in comparisons and in both branches.
@@ -222,7 +232,9 @@ pub(crate) struct Grant {
 impl Grant {
     /// Creates the union of the given permissions. Roles are not resolved.
     pub(super) fn new(user: &str, all: &[&v1::Rights]) -> Grant {
-        let named = |privilege: Power| all.iter().any(|permissions| permissions.powers.iter().any(|name| name == privilege.as_str()));
+        let named = |privilege: Power| {
+            all.iter().any(|permissions| permissions.powers.iter().any(|name| name == privilege.as_str()))
+        };
         let has = |privilege: &Power| match privilege {
             Power::Monitor => [Power::Monitor, Power::Operator, Power::Admin].into_iter().any(named),
             Power::Operator => named(Power::Operator) || named(Power::Admin),
@@ -274,10 +286,12 @@ impl Grant {
     /// met.
     pub(crate) fn missing_permission(&self, requirement: Requirement<'_>) -> Option<String> {
         let privilege = |privilege: Power| {
-            (!self.privileges.contains(&privilege)).then(|| format!("perform operations that require the {} privilege", privilege.as_str()))
+            (!self.privileges.contains(&privilege))
+                .then(|| format!("perform operations that require the {} privilege", privilege.as_str()))
         };
-        let denied =
-            requirement.uses().find(|used| !if used.writes { self.can_write(used.keys) } else { self.can_read(used.keys) });
+        let denied = requirement
+            .uses()
+            .find(|used| !if used.writes { self.can_write(used.keys) } else { self.can_read(used.keys) });
         if let Some(KeyUse { keys, writes, .. }) = denied {
             return Some(format!("{} {keys}", if writes { "write" } else { "read" }));
         }
@@ -295,7 +309,9 @@ impl Grant {
             Some(Op::Grant { .. } | Op::Revoke { .. }) if !self.can_write_any() => {
                 Some("grant or revoke leases, which requires write access to at least one key".into())
             }
-            _ if requirement == Requirement::AnyPermission => self.read.0.is_empty().then(|| "perform any operation".into()),
+            _ if requirement == Requirement::AnyPermission => {
+                self.read.0.is_empty().then(|| "perform any operation".into())
+            }
             _ => self.read.0.is_empty().then(|| "read or write keys".into()),
         }
     }

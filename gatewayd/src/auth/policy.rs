@@ -44,7 +44,8 @@ impl Policy {
     /// Decodes a policy. Invalid bytes yield a policy that denies all access.
     pub fn decode(encoded: Bytes) -> Policy {
         let mut document = v1::Policy::decode(encoded.clone()).unwrap_or_else(|error| {
-            tracing::error!(%error, "cannot decode the auth policy, so only admin.sock is served; replace the policy with: maree-db-cli auth import FILE");
+            tracing::error!(%error, "cannot decode the auth policy, so only admin.sock is served; replace the policy with: \
+                 maree-db-cli auth import FILE");
             v1::Policy { number: 1, mode: AuthMode::Closed.into(), ..v1::Policy::default() }
         });
         let mode = mode_of(&document);
@@ -61,7 +62,9 @@ impl Policy {
         let (mut users, mut tokens) = (HashMap::new(), HashMap::new());
         for (index, user) in document.users.iter().enumerate() {
             users.insert(user.name.clone(), (index, Arc::new(grant(&document, &user.name, user.rights.as_ref()))));
-            tokens.extend(user.tokens.iter().enumerate().map(|(token_index, token)| (token.id.clone(), (index, token_index))));
+            tokens.extend(
+                user.tokens.iter().enumerate().map(|(token_index, token)| (token.id.clone(), (index, token_index))),
+            );
         }
         Policy { encoded, document, mode, anonymous: Arc::new(anonymous), users, tokens }
     }

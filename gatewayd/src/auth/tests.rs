@@ -55,7 +55,11 @@ fn sec_2_a_range_is_allowed_if_one_prefix_has_all_its_keys() {
         {
             let permissions = v1::Rights { read: vec![one, other], ..v1::Rights::default() };
             let (grant, range) = (Grant::new("anna", &[&permissions]), Keys::Range(&start, &end));
-            assert_eq!(grant.can_read(range), one_prefix_covers(&permissions.read, &keys), "{range:?} of {permissions:?}");
+            assert_eq!(
+                grant.can_read(range),
+                one_prefix_covers(&permissions.read, &keys),
+                "{range:?} of {permissions:?}"
+            );
             assert!(!grant.can_write(range));
         }
     }
@@ -73,7 +77,10 @@ fn operation() -> impl Strategy<Value = (Op, Vec<(Vec<Bytes>, bool)>)> {
             2 => (Op::Delete { key }, vec![(one, true)]),
             3 => {
                 let on_expiry = Some(Box::new(OnExpiry { key: second.clone(), value: None }));
-                (Op::PutExpiring { key, value, lifetime: KeyLifetime::Ttl(1), on_expiry }, vec![(one, true), (vec![second], true)])
+                (
+                    Op::PutExpiring { key, value, lifetime: KeyLifetime::Ttl(1), on_expiry },
+                    vec![(one, true), (vec![second], true)],
+                )
             }
             4 => (Op::Range { start, end, limit: 1 }, vec![(range, false)]),
             5 => (Op::Sorted { start, end, limit: 1, order }, vec![(range, false)]),
@@ -139,7 +146,10 @@ fn invalid_or_misleading_policy_changes_are_rejected() {
         (r#"{"add_user": {"name": "a:b"}}"#, "invalid user name"),
         (r#"{"remove_role": "all"}"#, "still granted to anonymous"),
         (r#"{"remove_user": "anna", "turn_on": true}"#, "exactly one"),
-        (r#"{"import": {"mode": "on", "users": [{"name": "a", "password_hash": "hidden"}]}}"#, "user a has an invalid password hash"),
+        (
+            r#"{"import": {"mode": "on", "users": [{"name": "a", "password_hash": "hidden"}]}}"#,
+            "user a has an invalid password hash",
+        ),
     ] {
         let rejected = changed(&policy, change).unwrap_err();
         assert!(rejected.contains(reason), "{change}: {rejected}");
@@ -188,7 +198,9 @@ async fn a_repeated_wrong_password_counts_once_and_a_rehashed_password_stays_val
 #[test]
 fn access_6_the_audit_record_lists_each_permission_or_the_change_is_rejected() {
     let record = |change: v1::AuthChange| {
-        apply(&Policy::none().document, &change, &Secrets::default()).map(|(_, message)| message).map_err(|error| error.code)
+        apply(&Policy::none().document, &change, &Secrets::default())
+            .map(|(_, message)| message)
+            .map_err(|error| error.code)
     };
     let permissions = |count: usize| {
         let read = (0..count).map(|number| format!("team-{number}/")).collect();

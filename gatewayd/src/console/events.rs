@@ -42,7 +42,8 @@ pub(super) fn events(
             Some(until) => format!("{} was down for {}.", mark.node, duration(until.saturating_sub(at))),
             None => format!("{} went down.", mark.node),
         };
-        let change = changes.iter().find(|change| change.at_unix_ms.abs_diff(at) < CORRELATION_MS && change.from == mark.node);
+        let change =
+            changes.iter().find(|change| change.at_unix_ms.abs_diff(at) < CORRELATION_MS && change.from == mark.node);
         let leader_text = change.map_or_else(String::new, |change| {
             reported.insert(change.at_unix_ms);
             format!(" {}{}.", new_leader_text(change), pause_text(change))
@@ -95,7 +96,8 @@ struct Outage {
 impl Outage {
     fn event(&self, leaders: &[v1::Leadership]) -> v1::Event {
         let leaderless = leaders.iter().filter(|span| span.node.is_empty());
-        let leaderless = leaderless.filter(|span| span.until_unix_ms + CORRELATION_MS >= self.from && span.from_unix_ms <= self.until);
+        let leaderless = leaderless
+            .filter(|span| span.until_unix_ms + CORRELATION_MS >= self.from && span.from_unix_ms <= self.until);
         let ms: u64 = leaderless.map(|span| span.until_unix_ms.saturating_sub(span.from_unix_ms)).sum();
         let requests = request_count(self.failed);
         let text = match ms {

@@ -4,7 +4,7 @@
 use crate::diagnostics::Diagnosis;
 use mareedb_api::v1;
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::{StatusPageWriter, CELL_BYTES_MAX, Cell};
+use mareedb_ipc::{CELL_BYTES_MAX, Cell, StatusPageWriter};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 

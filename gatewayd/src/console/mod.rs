@@ -26,7 +26,7 @@ use mareedb_api::{ApiError, v1};
 use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{StatusPageWriter, Gauge, Series};
+use mareedb_ipc::{Gauge, Series, StatusPageWriter};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -143,7 +143,12 @@ impl Console {
         report_findings.extend(held);
     }
 
-    fn diagnostic_input<'a>(&self, view: &ClusterView, reports: &'a BTreeMap<String, NodeReport>, now_ms: u64) -> DiagnosticInput<'a> {
+    fn diagnostic_input<'a>(
+        &self,
+        view: &ClusterView,
+        reports: &'a BTreeMap<String, NodeReport>,
+        now_ms: u64,
+    ) -> DiagnosticInput<'a> {
         DiagnosticInput {
             now_ms,
             unreachable: self.router.peers().unreachable(),
@@ -159,7 +164,8 @@ impl Console {
 
     /// Diagnoses the cluster from all information available on this node.
     fn diagnose(&self, input: &DiagnosticInput<'_>, view: &ClusterView) -> Diagnosis {
-        let mut report_findings: Vec<v1::Reason> = self.report_findings.lock().iter().map(|(found, _)| found.clone()).collect();
+        let mut report_findings: Vec<v1::Reason> =
+            self.report_findings.lock().iter().map(|(found, _)| found.clone()).collect();
         // A full local disk is detected immediately, even before any member is known.
         if self.status_pages.storage.get(Gauge::LogFull) == 1 {
             let dir = &self.router.config.server.data_dir;
@@ -269,7 +275,8 @@ impl Console {
         });
         let deadline = Instant::now() + FETCH_TIMEOUT;
         let jobs = if has_jobs {
-            let request = self.services.cluster.change_members(crate::auth::Caller::internal(), MembersAction::Jobs, deadline);
+            let request =
+                self.services.cluster.change_members(crate::auth::Caller::internal(), MembersAction::Jobs, deadline);
             let response = timeout_at(deadline, request).await;
             match response {
                 Ok(Ok(response)) => response.jobs,

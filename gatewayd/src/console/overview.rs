@@ -1,7 +1,9 @@
 //! Builds the overview of the cluster's current state from the diagnosis and the node reports.
 
 use super::partitions::partitions;
-use crate::diagnostics::{CHAIN_MISMATCH, Headline, Diagnosis, SILENT_MS, DiagnosticInput, member_status, fault_tolerance, tamperlock};
+use crate::diagnostics::{
+    CHAIN_MISMATCH, Diagnosis, DiagnosticInput, Headline, SILENT_MS, fault_tolerance, member_status, tamperlock,
+};
 use crate::stats::load;
 use crate::telemetry::metrics::{DISK, STEPS};
 use crate::text::{bytes, duration, list, micros};
@@ -90,7 +92,9 @@ fn without_notes(mut chain: v1::Chain) -> v1::Chain {
 
 /// Returns whether a latency is far above its baseline.
 fn is_outlier(us: u64, baseline_us: u64) -> bool {
-    baseline_us > 0 && us > baseline_us.saturating_mul(OUTLIER_FACTOR) && us > baseline_us.saturating_add(OUTLIER_MARGIN_US)
+    baseline_us > 0
+        && us > baseline_us.saturating_mul(OUTLIER_FACTOR)
+        && us > baseline_us.saturating_add(OUTLIER_MARGIN_US)
 }
 
 /// Converts a reported value to an `Option`, treating 0 as absent.
@@ -102,7 +106,12 @@ fn is_leader(view: &ClusterView, id: NodeId) -> bool {
     view.groups.iter().any(|group| group.leader == Some(id) && group.partition.is_none())
 }
 
-fn node(input: &DiagnosticInput<'_>, view: &ClusterView, diagnosis: &Diagnosis, member: &MemberView) -> v1::NodeOverview {
+fn node(
+    input: &DiagnosticInput<'_>,
+    view: &ClusterView,
+    diagnosis: &Diagnosis,
+    member: &MemberView,
+) -> v1::NodeOverview {
     let is_leader = is_leader(view, member.id);
     let (state, state_text) = state(input, diagnosis, member, is_leader);
     let mut overview = v1::NodeOverview {
@@ -171,7 +180,12 @@ fn daemon(daemon: &v1::Daemon) -> v1::DaemonOverview {
 }
 
 /// Returns a node's machine-readable state and its display text.
-fn state(input: &DiagnosticInput<'_>, diagnosis: &Diagnosis, member: &MemberView, is_leader: bool) -> (&'static str, String) {
+fn state(
+    input: &DiagnosticInput<'_>,
+    diagnosis: &Diagnosis,
+    member: &MemberView,
+    is_leader: bool,
+) -> (&'static str, String) {
     let text = |text: &str| text.to_owned();
     if !member.online {
         let (state, label) = match input.unreachable.get(&member.addr) {
@@ -378,7 +392,7 @@ pub(super) fn jobs(jobs: &[v1::Job]) -> Vec<v1::Progress> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::diagnostics::{NodeReport, headline, diagnose};
+    use crate::diagnostics::{NodeReport, diagnose, headline};
     use std::collections::BTreeMap;
 
     #[test]

@@ -8,16 +8,16 @@ pub use pump::{Channels, Pump};
 use crate::peer::{OnDrop, Peers};
 use bytes::Bytes;
 use mareedb_ipc::wire::bft::Attested;
-use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus, Deadline, WriteSteps};
+use mareedb_ipc::wire::gateway::{AdminRequest, Deadline, FromConsensus, ToConsensus, WriteSteps};
+use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::stable::command::Outcome;
 use mareedb_ipc::wire::stable::forwarded::{ConsensusError, ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQuery, LocalQueryError};
-use mareedb_ipc::wire::stable::members::{MembersError, MembersReply, MembersRequest, MembersErrorKind};
-use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
+use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryResponse};
+use mareedb_ipc::wire::stable::members::{MembersError, MembersErrorKind, MembersReply, MembersRequest};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode};
-use mareedb_ipc::{StatusPageReader, HistogramSnapshot, Outbox, PushError};
+use mareedb_ipc::{HistogramSnapshot, Outbox, PushError, StatusPageReader};
 use parking_lot::Mutex;
 use serde::Serialize;
 use std::collections::BTreeMap;
@@ -255,8 +255,7 @@ impl Calls {
     /// Drops the [`Calls::propose_then`] calls whose deadline has passed.
     pub fn drop_expired(&self) {
         let now = Instant::now();
-        let is_expired =
-            |pending: &mut PendingCall<_, _>| matches!(&pending.waiter, Waiter::Callback(_, deadline) if *deadline <= now);
+        let is_expired = |pending: &mut PendingCall<_, _>| matches!(&pending.waiter, Waiter::Callback(_, deadline) if *deadline <= now);
         let mut pending = self.consensus.lock();
         let expired: Vec<_> = pending.extract_if(.., |_, pending| is_expired(pending)).collect();
         // Release the lock first, because dropping a callback may wake other tasks.

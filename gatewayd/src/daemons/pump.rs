@@ -3,7 +3,7 @@
 use super::Calls;
 use crate::peer::Peers;
 use mareedb_ipc::wire::gateway::ToConsensus;
-use mareedb_ipc::wire::peer::{PeerOut, PeerChannel};
+use mareedb_ipc::wire::peer::{PeerChannel, PeerOut};
 use mareedb_ipc::{Outbox, Receiver, RingError, Sender};
 use std::sync::Arc;
 

@@ -3,10 +3,10 @@
 use super::*;
 use crate::peer::deliver;
 use mareedb_ipc::testing::NodeInProcess;
-use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::peer::PeerIn;
+use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, encode};
-use mareedb_ipc::{Inheritance, Channel, Receiver, Role, Sender};
+use mareedb_ipc::{Channel, Inheritance, Receiver, Role, Sender};
 use std::time::Duration;
 
 /// A proposal deadline that never expires.

@@ -26,7 +26,8 @@ pub(super) fn unhealthy_validators(view: &ClusterView) -> impl Iterator<Item = &
 /// Returns whether a quorum of validators is healthy and not quarantined, and no replicas have diverged.
 pub(crate) fn is_safe(view: &ClusterView, bft: &BftView, chains: &[v1::Chain]) -> bool {
     let replicas = chains.iter().flat_map(|chain| &chain.nodes);
-    let is_quarantined = |name: String| replicas.clone().any(|replica| replica.node == name && replica.quarantine.is_some());
+    let is_quarantined =
+        |name: String| replicas.clone().any(|replica| replica.node == name && replica.quarantine.is_some());
     let healthy = bft.validators.iter().filter(|it| is_healthy(it) && !is_quarantined(node_name(view, it.node)));
     bft.has_quorum && healthy.count() >= bft.quorum && chains.iter().all(|chain| chain.mismatch.is_none())
 }
@@ -67,7 +68,8 @@ pub(crate) fn halt_reason(view: &ClusterView, bft: &BftView) -> String {
     let voting = total - missing.len();
     if voting >= quorum {
         return format!(
-            "{voting} of {total} validators are voting, but fewer than {quorum} agree on a block: they cannot all reach each other, or their clocks differ"
+            "{voting} of {total} validators are voting, but fewer than {quorum} agree on a block: they cannot all \
+             reach each other, or their clocks differ"
         );
     }
     format!("{voting} of {total} validators are voting, {quorum} are needed; missing: {}", missing.join(", "))
@@ -75,8 +77,10 @@ pub(crate) fn halt_reason(view: &ClusterView, bft: &BftView) -> String {
 
 pub(super) fn no_quorum(view: &ClusterView, bft: &BftView) -> v1::Reason {
     let message = halt_reason(view, bft);
-    let explanation =
-        format!("{} The cluster resumes automatically once a quorum votes. No acknowledged writes are lost.", sentence(&message));
+    let explanation = format!(
+        "{} The cluster resumes automatically once a quorum votes. No acknowledged writes are lost.",
+        sentence(&message)
+    );
     finding("NO_QUORUM", message)
         .level(level::BAD)
         .with_summary("Reads and writes are blocked: too few validators are voting", explanation)
@@ -92,12 +96,14 @@ pub(super) fn problem(view: &ClusterView, member: &MemberView) -> Option<v1::Rea
         (ValidatorState::Lied, _) => (
             "VALIDATOR_LIED",
             "signed conflicting messages",
-            "A correct node never does this: either its host is compromised, or two nodes are using its key. It counts as one of the tolerated faults until it is replaced.",
+            "A correct node never does this: either its host is compromised, or two nodes are using its key. It \
+             counts as one of the tolerated faults until it is replaced.",
         ),
         (ValidatorState::Faulty, _) => (
             "VALIDATOR_FAULTY",
             "is violating the protocol",
-            "A correct node never does this. This node ignores it for a few seconds after each violation. Other nodes may have detected it too.",
+            "A correct node never does this. This node ignores it for a few seconds after each violation. Other \
+             nodes may have detected it too.",
         ),
         (ValidatorState::Voting, _) => return None,
         _ if !member.online => return None,
@@ -119,16 +125,21 @@ pub(super) fn problem(view: &ClusterView, member: &MemberView) -> Option<v1::Rea
             "has a clock that is behind",
             "Correct its clock. A node does not vote for a block with a timestamp in the future.",
         ),
-        (_, Some(_)) => ("VALIDATOR_ABSTAINS", "is not voting", "It resumes voting automatically once this is resolved."),
+        (_, Some(_)) => {
+            ("VALIDATOR_ABSTAINS", "is not voting", "It resumes voting automatically once this is resolved.")
+        }
         (_, None) => (
             "VALIDATOR_SILENT",
             "is not voting",
-            "It is online but reports no reason. Its disk may be stalled, its clock may be behind, or it may be withholding votes.",
+            "It is online but reports no reason. Its disk may be stalled, its clock may be behind, or it may be \
+             withholding votes.",
         ),
     };
     let message = format!("{name} {text}");
-    let found =
-        finding(code, &message).with_node(name).with_summary(format!("{name} {headline}"), format!("{message}. {explanation}")).with_runbook(RUNBOOK);
+    let found = finding(code, &message)
+        .with_node(name)
+        .with_summary(format!("{name} {headline}"), format!("{message}. {explanation}"))
+        .with_runbook(RUNBOOK);
     if state == ValidatorState::Lied && is_shell_safe(name) {
         return Some(found.with_command(
             "To replace it, start a new node and run this on a quorum of the other members:",
@@ -142,7 +153,12 @@ pub(super) fn problem(view: &ClusterView, member: &MemberView) -> Option<v1::Rea
 pub(crate) fn feature(view: &ClusterView) -> v1::Feature {
     let with_state = |state: TrustState, text: String| v1::Feature { state: state.into(), text };
     let Some(bft) = &view.bft else {
-        return with_state(TrustState::Off, "Off: the cluster tolerates crashes but not Byzantine faults. A new cluster of 7 or more nodes can set cluster.bft_mode.".into());
+        return with_state(
+            TrustState::Off,
+            "Off: the cluster tolerates crashes but not Byzantine faults. A new cluster of 7 or more nodes can \
+             set cluster.bft_mode."
+                .into(),
+        );
     };
     let byzantine = bft.validators.iter().filter(|it| it.has_equivocated || it.fault.is_some());
     let byzantine: Vec<String> = byzantine.map(|it| node_name(view, it.node)).collect();
@@ -158,6 +174,9 @@ pub(crate) fn feature(view: &ClusterView) -> v1::Feature {
     } else if byzantine.is_empty() {
         with_state(TrustState::On, format!("On: {rule}."))
     } else {
-        with_state(TrustState::Alarm, format!("Byzantine behaviour by {}: {}. {rule}.", count(byzantine.len(), "validator"), list(&byzantine)))
+        with_state(
+            TrustState::Alarm,
+            format!("Byzantine behaviour by {}: {}. {rule}.", count(byzantine.len(), "validator"), list(&byzantine)),
+        )
     }
 }

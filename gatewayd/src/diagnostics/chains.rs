@@ -2,7 +2,7 @@
 
 use super::explain::{Explain, finding, level};
 use super::findings::is_shell_safe;
-use crate::text::{sanitize, count, duration, list, sentence};
+use crate::text::{count, duration, list, sanitize, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::{GroupKind, Healing, QuarantineCause, TrustState};
 use mareedb_ipc::wire::view::ClusterView;
@@ -46,7 +46,8 @@ pub(super) fn findings(view: &ClusterView, chains: &[v1::Chain]) -> Vec<v1::Reas
 fn adapt_to_bft(found: &mut v1::Reason) {
     found.message = found.message.replace(FROM_TRUSTED, "");
     found.steps.retain(|step| !step.command.ends_with(FROM_TRUSTED));
-    let is_repair = |step: &&mut v1::Step| [" rebuild ", " release "].iter().any(|action| step.command.contains(action));
+    let is_repair =
+        |step: &&mut v1::Step| [" rebuild ", " release "].iter().any(|action| step.command.contains(action));
     for step in found.steps.iter_mut().filter(is_repair) {
         step.text = format!("{} (run on that node):", step.text.trim_end_matches(':'));
     }
@@ -109,7 +110,8 @@ fn all_quarantined(view: &ClusterView, chain: &v1::Chain) -> Option<v1::Reason> 
         down => (" that is online", format!("Start {}, or decide which replica you trust.", list(down))),
     };
     let summary = format!("every replica{suffix}{which} is quarantined");
-    let explanation = format!("A quarantined replica cannot become leader or serve reads. The log is retained. {remedy}");
+    let explanation =
+        format!("A quarantined replica cannot become leader or serve reads. The log is retained. {remedy}");
     let found = chain_finding(format!("{summary}, so no requests can be served; run {TAMPERLOCK} status"))
         .level(level::BAD)
         .with_summary(format!("Unavailable: {summary}"), explanation)
@@ -123,7 +125,10 @@ fn repair_command(chain: &v1::Chain, action: &str, node: &str) -> String {
 }
 
 fn rebuild_from_trusted(found: v1::Reason, chain: &v1::Chain, node: &str) -> v1::Reason {
-    found.with_command("Rebuild a bad replica from one that you trust:", repair_command(chain, "rebuild", node) + FROM_TRUSTED)
+    found.with_command(
+        "Rebuild a bad replica from one that you trust:",
+        repair_command(chain, "rebuild", node) + FROM_TRUSTED,
+    )
 }
 
 /// Returns the findings for replicas that have diverged but are still serving.
@@ -134,11 +139,13 @@ fn mismatch(chain: &v1::Chain, mismatch: &v1::Mismatch) -> Vec<v1::Reason> {
         let nodes: Vec<&str> = mismatch.nodes.iter().map(String::as_str).collect();
         let summary = format!("the replicas{suffix} on {} differ {at}", list(&nodes));
         let explanation = format!(
-            "{} All replicas are left unchanged and continue to serve, so responses may differ. Start the nodes that are down, or decide which replica you trust.",
+            "{} All replicas are left unchanged and continue to serve, so responses may differ. Start the nodes \
+             that are down, or decide which replica you trust.",
             sentence(&summary)
         );
         let message = format!(
-            "{summary}, and no majority agrees: all replicas are left unchanged until an operator intervenes ({TAMPERLOCK} status)"
+            "{summary}, and no majority agrees: all replicas are left unchanged until an operator intervenes \
+             ({TAMPERLOCK} status)"
         );
         let found = chain_finding(message)
             .with_summary(format!("The replicas{suffix} have diverged, and no majority agrees"), explanation)
@@ -177,7 +184,9 @@ fn quarantined(chain: &v1::Chain, node: &str, quarantine: &v1::Quarantine) -> v1
         sentence(cause),
         sentence(healing)
     );
-    let mut found = chain_finding(message).with_node(node).with_summary(format!("The replica{suffix} on {node} is quarantined"), explanation);
+    let mut found = chain_finding(message)
+        .with_node(node)
+        .with_summary(format!("The replica{suffix} on {node} is quarantined"), explanation);
     found.since_unix_ms = Some(quarantine.since_unix_ms);
     if quarantine.cause != QuarantineCause::Ordered.as_str() {
         found = add_host_check(found, node);
@@ -233,7 +242,8 @@ fn rebuild_notice(chain: &v1::Chain, node: &str, rebuilt: &v1::Rebuilt, now_ms: 
     let from = rebuilt.from.as_deref().unwrap_or("the leader");
     let ago = duration(now_ms.saturating_sub(rebuilt.at_unix_ms));
     let message = format!(
-        "the replica{suffix} on {node} was rebuilt from {from} {ago} ago because {cause}; the old files are under {files} in its data directory"
+        "the replica{suffix} on {node} was rebuilt from {from} {ago} ago because {cause}; the old files are under \
+         {files} in its data directory"
     );
     let explanation = format!(
         "It was rebuilt from {from} because {cause}. The old files are kept under {files} in its data directory."
@@ -263,8 +273,8 @@ pub(crate) fn tamperlock(view: &ClusterView, chains: &[v1::Chain]) -> v1::Featur
         (Some(worst), _) => (TrustState::Alarm, sentence(&worst.headline)),
         (None, Some(chain)) => (TrustState::On, agreement(chain)),
         (None, None) if view.ready => {
-            let text =
-                "Off until the upgrade is finalised. Once all nodes are on this release, run: maree-db-cli cluster finalize";
+            let text = "Off until the upgrade is finalised. Once all nodes are on this release, run: maree-db-cli \
+                 cluster finalize";
             (TrustState::Off, text.to_owned())
         }
         (None, None) => (TrustState::Off, "This node has no chain information yet.".to_owned()),

@@ -6,9 +6,9 @@ use crate::text::{count, list, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::{MemberStatus, Verdict};
 use mareedb_ipc::wire::META_GROUP;
+use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
-use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 
 /// Replication lag above which a member is shown as lagging.
@@ -73,7 +73,8 @@ pub(crate) fn verdict(input: &DiagnosticInput<'_>, view: &ClusterView) -> (Verdi
                 [one] => format!("{one} has not responded yet"),
                 some => format!("{} have not responded yet", list(some)),
             };
-            let mut forming_finding = finding("FORMING", &forming.message).with_summary(headline, sentence(&forming.message));
+            let mut forming_finding =
+                finding("FORMING", &forming.message).with_summary(headline, sentence(&forming.message));
             let tls_failure = input.unreachable.iter().find(|(_, reason)| **reason == DownReason::Tls);
             if let Some((addr, _)) = tls_failure {
                 reasons.push(super::security::tls_fails("TLS_FAILS", &view.me.name, addr));
@@ -155,7 +156,10 @@ fn rejected(input: &DiagnosticInput<'_>, me: &NodeIdentity, reason: &Reason) -> 
         "MEMBER_MOVED" => ("This node is not at the address that its peers expect", "docs/members.md"),
         _ => ("This node is not part of a cluster", ""),
     };
-    let found = finding(&reason.code, &reason.message).level(level::BAD).with_summary(headline, sentence(&reason.message)).with_runbook(page);
+    let found = finding(&reason.code, &reason.message)
+        .level(level::BAD)
+        .with_summary(headline, sentence(&reason.message))
+        .with_runbook(page);
     if reason.code == "WAITING_FOR_ADD_NODE" {
         let add = format!("maree-db-cli cluster add-node {}", me.addr);
         let run_on = if input.is_bft { "On a quorum of the members:" } else { "On any member:" };
@@ -172,7 +176,8 @@ fn partition_without_quorum(view: &ClusterView) -> Option<v1::Reason> {
     });
     let (first, more) = (lost.next()?.id.0, lost.count());
     let which = if more == 0 { format!("partition {first}") } else { format!("partition {first} and {more} more") };
-    let explanation = "The affected keys cannot be read or written. Other partitions remain available. No acknowledged writes are lost.";
+    let explanation = "The affected keys cannot be read or written. Other partitions remain available. No acknowledged writes \
+         are lost.";
     let found = finding("NO_QUORUM", format!("too few voters of {which} are online: start the nodes that are down"))
         .level(level::BAD);
     Some(
@@ -200,11 +205,14 @@ fn no_leadership(input: &DiagnosticInput<'_>, view: &ClusterView, voters: &Voter
         Some(found)
     } else if online < quorum {
         let message = format!(
-            "{online} of {total} voters are online, {quorum} are needed: start the others. Only if the majority is permanently lost, run maree-db-server recover (docs/runbooks/lost-majority.md)"
+            "{online} of {total} voters are online, {quorum} are needed: start the others. Only if the majority is \
+             permanently lost, run maree-db-server recover (docs/runbooks/lost-majority.md)"
         );
         let missing = quorum - online;
         let explanation = format!(
-            "Each write needs {quorum} of {total} voters, but the cluster has {online} online. No acknowledged writes are lost. Do not empty a data directory or start a node from an older copy, because that can lose acknowledged writes."
+            "Each write needs {quorum} of {total} voters, but the cluster has {online} online. No acknowledged \
+             writes are lost. Do not empty a data directory or start a node from an older copy, because that can \
+             lose acknowledged writes."
         );
         let found = finding("NO_QUORUM", message)
             .level(level::BAD)
@@ -236,7 +244,8 @@ fn no_leadership(input: &DiagnosticInput<'_>, view: &ClusterView, voters: &Voter
                     .with_summary(
                         format!("{} cannot reach the leader, {}", view.me.name, leader.name),
                         format!(
-                            "The network between the two is down. Reads and writes still work on {}, which can reach the leader.",
+                            "The network between the two is down. Reads and writes still work on {}, which can \
+                             reach the leader.",
                             other.name
                         ),
                     )
@@ -253,7 +262,8 @@ fn no_leadership(input: &DiagnosticInput<'_>, view: &ClusterView, voters: &Voter
                 .level(level::BAD)
                 .with_summary(
                     "No leader has been elected yet",
-                    "An election takes less than a second when a majority is online. If this persists, the nodes cannot reach each other.",
+                    "An election takes less than a second when a majority is online. If this persists, the nodes \
+                     cannot reach each other.",
                 )
                 .with_command("Review recent leader elections:", "maree-db-cli cluster elections")
                 .with_runbook(NO_LEADER),
@@ -287,7 +297,10 @@ fn down(input: &DiagnosticInput<'_>, view: &ClusterView, member: &MemberView) ->
                     "The host is reachable but refuses connections. Once started, {name} catches up automatically."
                 ),
             )
-            .with_command(format!("Check why it stopped on {name}:"), "systemctl status mareedb; journalctl -u mareedb -n 50")
+            .with_command(
+                format!("Check why it stopped on {name}:"),
+                "systemctl status mareedb; journalctl -u mareedb -n 50",
+            )
             .with_command(format!("Start it on {name}:"), "systemctl start mareedb")
             .with_runbook(LOST_NODE);
     }
@@ -303,15 +316,22 @@ fn down(input: &DiagnosticInput<'_>, view: &ClusterView, member: &MemberView) ->
 
 /// Returns the finding for two nodes that cannot reach each other although a third node reaches both.
 pub(super) fn link_cut(one: &str, other: &str, witness: &str, host: &str) -> v1::Reason {
-    let message =
-        format!("{one} and {other} cannot reach each other, but {witness} can reach both: the network between them is down");
+    let message = format!(
+        "{one} and {other} cannot reach each other, but {witness} can reach both: the network between them is down"
+    );
     finding("LINK_CUT", message)
         .with_node(other)
         .with_summary(
             format!("{one} and {other} cannot reach each other"),
-            format!("{witness} can reach both, so the network between the two is down or a firewall is blocking a port. The cluster remains available through the other nodes."),
+            format!(
+                "{witness} can reach both, so the network between the two is down or a firewall is blocking a \
+                 port. The cluster remains available through the other nodes."
+            ),
         )
-        .with_command(format!("Check the network and firewall on {one}:"), format!("ping -c 3 {host}; nft list ruleset"))
+        .with_command(
+            format!("Check the network and firewall on {one}:"),
+            format!("ping -c 3 {host}; nft list ruleset"),
+        )
         .with_runbook(LOST_NODE)
 }
 
@@ -356,19 +376,18 @@ fn problems(input: &DiagnosticInput<'_>, view: &ClusterView, member: &MemberView
             finding(
                 "DISK_STALL",
                 format!(
-                    "the disk of {name} has not completed a write within storage.stall_limit_ms, or its storaged is unavailable: the node cannot acknowledge writes or be leader until it recovers"
+                    "the disk of {name} has not completed a write within storage.stall_limit_ms, or its storaged is \
+                     unavailable: the node cannot acknowledge writes or be leader until it recovers"
                 ),
             )
             .with_node(name)
             .with_summary(
                 format!("The disk of {name} is stalled"),
-                "No write has completed within storage.stall_limit_ms, or storaged is unavailable. The node cannot acknowledge writes or be leader until it recovers.",
+                "No write has completed within storage.stall_limit_ms, or storaged is unavailable. The node cannot \
+                 acknowledge writes or be leader until it recovers.",
             )
             .with_command(format!("Check the disk on {name}:"), "dmesg | tail -30; iostat -x 1 3; df -h")
-            .with_command(
-                "Check the node's status:",
-                format!("maree-db-cli --endpoint {} node status", member.addr),
-            )
+            .with_command("Check the node's status:", format!("maree-db-cli --endpoint {} node status", member.addr))
             .with_runbook(DISK_FAULT),
         );
     }
@@ -377,13 +396,15 @@ fn problems(input: &DiagnosticInput<'_>, view: &ClusterView, member: &MemberView
             finding(
                 "CLOCK_AHEAD",
                 format!(
-                    "the clock of {name} is ahead of the majority by more than cluster.max_clock_offset_ms: the node cannot be leader until its clock is corrected"
+                    "the clock of {name} is ahead of the majority by more than cluster.max_clock_offset_ms: the \
+                     node cannot be leader until its clock is corrected"
                 ),
             )
             .with_node(name)
             .with_summary(
                 format!("The clock of {name} is ahead"),
-                "It is ahead of the majority by more than cluster.max_clock_offset_ms. The node cannot be leader until its clock is corrected.",
+                "It is ahead of the majority by more than cluster.max_clock_offset_ms. The node cannot be leader \
+                 until its clock is corrected.",
             )
             .with_command(format!("Check time synchronisation on {name}:"), "timedatectl; chronyc tracking")
             .with_runbook("docs/runbooks/clock.md"),
@@ -391,7 +412,11 @@ fn problems(input: &DiagnosticInput<'_>, view: &ClusterView, member: &MemberView
     }
     if let Some(ms) = member.slow_round_trip_ms.filter(|_| member.online) {
         let message = slow_link(name, ms);
-        problems.push(finding("SLOW_LINK", &message).with_node(name).with_summary(format!("The network link to {name} is slow"), sentence(&message)));
+        problems.push(
+            finding("SLOW_LINK", &message)
+                .with_node(name)
+                .with_summary(format!("The network link to {name} is slow"), sentence(&message)),
+        );
     }
     problems
 }
@@ -402,7 +427,9 @@ pub(crate) fn slow_link(name: &str, round_trip_ms: u64) -> String {
     let shortest = round_trip_ms.saturating_mul(5).div_ceil(2).div_ceil(100) * 100;
     let longest = shortest.saturating_mul(2);
     format!(
-        "a round trip to {name} takes {round_trip_ms} ms, which is too long for the election timeouts and may cause repeated leader elections. Set cluster.election_timeout_min_ms = {shortest}, cluster.election_timeout_max_ms = {longest} and cluster.heartbeat_ms = 0 on all nodes"
+        "a round trip to {name} takes {round_trip_ms} ms, which is too long for the election timeouts and may cause \
+         repeated leader elections. Set cluster.election_timeout_min_ms = {shortest}, \
+         cluster.election_timeout_max_ms = {longest} and cluster.heartbeat_ms = 0 on all nodes"
     )
 }
 
@@ -410,10 +437,13 @@ pub(crate) fn slow_link(name: &str, round_trip_ms: u64) -> String {
 pub(crate) fn disk_full(name: &str, dir: Option<&str>) -> v1::Reason {
     let message = match dir {
         Some(dir) => format!(
-            "the disk of {name} is full: the node cannot write its log in {dir} or acknowledge writes until space is freed"
+            "the disk of {name} is full: the node cannot write its log in {dir} or acknowledge writes until space \
+             is freed"
         ),
         None => {
-            format!("the disk of {name} is full: the node cannot write its log or acknowledge writes until space is freed")
+            format!(
+                "the disk of {name} is full: the node cannot write its log or acknowledge writes until space is freed"
+            )
         }
     };
     let volume = dir.map_or_else(
@@ -424,7 +454,8 @@ pub(crate) fn disk_full(name: &str, dir: Option<&str>) -> v1::Reason {
         .with_node(name)
         .with_summary(
             format!("The disk of {name} is full"),
-            "There is no space for the log, so the node cannot acknowledge writes. It resumes automatically once space is freed. Never delete files in the data directory.",
+            "There is no space for the log, so the node cannot acknowledge writes. It resumes automatically once \
+             space is freed. Never delete files in the data directory.",
         )
         .with_command(format!("Check disk usage on {name}:"), volume)
         .with_runbook(DISK_FULL)
@@ -451,29 +482,48 @@ pub(crate) fn notices(view: &ClusterView, has_quorum: bool) -> Vec<v1::Reason> {
         let waiting_notice = |text: String| info("NODE_WAITS", text).with_node(name);
         match view.member_named(name) {
             None => waiting_notice(format!("{name} is waiting to be added to this cluster: {add}"))
-                .with_summary(format!("{name} is waiting to be added"), "It is running and has requested to join this cluster.")
+                .with_summary(
+                    format!("{name} is waiting to be added"),
+                    "It is running and has requested to join this cluster.",
+                )
                 .with_command(run_on("On any node:"), add),
             Some(member) if member.online => {
-                let text = format!("a node at {addr} is waiting to be added, but a member is already named {name}: give the new node a different cluster.node_id");
+                let text = format!(
+                    "a node at {addr} is waiting to be added, but a member is already named {name}: give the \
+                     new node a different cluster.node_id"
+                );
                 waiting_notice(text.clone()).with_summary(format!("Two nodes are named {name}"), sentence(&text))
             }
             Some(member) if member.addr != *addr => {
-                let text = format!("a node at {addr} is waiting to be added, but an offline member is already named {name}. If that member is permanently lost, run: {replace}. If it will return, give the new node a different cluster.node_id");
+                let text = format!(
+                    "a node at {addr} is waiting to be added, but an offline member is already named {name}. If \
+                     that member is permanently lost, run: {replace}. If it will return, give the new node a \
+                     different cluster.node_id"
+                );
                 waiting_notice(text)
                     .with_summary(
                         format!("A node named {name} is waiting at a different address"),
-                        format!("The member {name} is down. If it will return, give the new node a different cluster.node_id."),
+                        format!(
+                            "The member {name} is down. If it will return, give the new node a different \
+                             cluster.node_id."
+                        ),
                     )
                     .with_command(format!("Only if the member {name} is permanently lost:"), replace)
             }
-            Some(_) => waiting_notice(format!("{name} has an empty data directory and is waiting to rejoin: {replace}"))
-                .with_summary(format!("{name} restarted without its data"), "It is waiting to rejoin as its own replacement.")
-                .with_command(run_on("On any other node:"), replace),
+            Some(_) => {
+                waiting_notice(format!("{name} has an empty data directory and is waiting to rejoin: {replace}"))
+                    .with_summary(
+                        format!("{name} restarted without its data"),
+                        "It is waiting to rejoin as its own replacement.",
+                    )
+                    .with_command(run_on("On any other node:"), replace)
+            }
         }
     });
     let moved = view.moved.iter().map(|(name, addr)| {
         let text = format!(
-            "member {name} is now running at {addr}, which is not the address that this node expects: add it to cluster.peers on every node, and restart them one at a time. If it is a clone of {name}, stop it"
+            "member {name} is now running at {addr}, which is not the address that this node expects: add it to \
+             cluster.peers on every node, and restart them one at a time. If it is a clone of {name}, stop it"
         );
         info("MEMBER_MOVED", text.clone())
             .with_node(name)
@@ -489,7 +539,8 @@ pub(crate) fn notices(view: &ClusterView, has_quorum: bool) -> Vec<v1::Reason> {
         info("UPGRADE_CAN_BE_FINISHED", text)
             .with_summary(
                 "The upgrade can be finalised",
-                "All members support a newer storage format. After you finalise the upgrade, they cannot be downgraded.",
+                "All members support a newer storage format. After you finalise \
+                 the upgrade, they cannot be downgraded.",
             )
             .with_command(run_on("On any node:"), command)
             .with_runbook("docs/members.md")
@@ -502,7 +553,10 @@ fn blocked_upgrade(view: &ClusterView) -> Option<v1::Reason> {
     let older = view.members.iter().filter(|member| member.known_level < Some(LEVEL));
     let names: Vec<&str> = older.map(|member| member.name.as_str()).collect();
     (view.bft.is_some() && view.level < LEVEL && !names.is_empty()).then(|| {
-        let message = format!("the cluster keeps the previous release's behaviour until this release is running on {}", names.join(", "));
+        let message = format!(
+            "the cluster keeps the previous release's behaviour until this release is running on {}",
+            names.join(", ")
+        );
         finding("UPGRADE_INCOMPLETE", message.clone())
             .level(level::INFO)
             .with_summary("Not all members run this release", sentence(&message))

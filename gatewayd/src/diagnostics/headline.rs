@@ -56,7 +56,9 @@ pub(crate) fn headline(input: &DiagnosticInput<'_>, view: &ClusterView, diagnosi
         }
         Verdict::NoQuorum if has("NO_QUORUM") => no_quorum(input, view),
         // The problem is local to this node, so the others may still be serving.
-        Verdict::NoQuorum if has("NO_LEADER") && first.is_some_and(|cause| cause.node.is_some()) => from_first_reason(level::BAD),
+        Verdict::NoQuorum if has("NO_LEADER") && first.is_some_and(|cause| cause.node.is_some()) => {
+            from_first_reason(level::BAD)
+        }
         Verdict::NoQuorum if has("NO_LEADER") => Headline::new(
             level::BAD,
             "Reads and writes are waiting for a leader election",
@@ -100,7 +102,9 @@ fn no_quorum(input: &DiagnosticInput<'_>, view: &ClusterView) -> Headline {
         let silent = offline().filter_map(|member| member.last_contact_ms).min();
         let silent = silent.map_or("yet".to_owned(), |ms| format!("for {}", duration(ms)));
         let title = format!("You are connected to {}, which is isolated", view.me.name);
-        let text = format!("It has not heard from any peer {silent}. The other nodes may still be available: check from one of them.");
+        let text = format!(
+            "It has not heard from any peer {silent}. The other nodes may still be available: check from one of them."
+        );
         return Headline::new(level::BAD, title, text).without_details();
     }
     let title = format!("No quorum: {} of {} nodes are down", voters.total - voters.online, voters.total);
@@ -160,7 +164,9 @@ fn available(view: &ClusterView, diagnosis: &Diagnosis) -> Headline {
     let text = match diagnosis.failures_tolerated {
         _ if view.members.len() < 2 => "Reads and writes are being served.".to_owned(),
         // A quarantined node still votes, so writes may survive another failure even though its rebuild would not.
-        0 if !diagnosis.quarantined.is_empty() => "Reads and writes are being served. There is no spare replica.".to_owned(),
+        0 if !diagnosis.quarantined.is_empty() => {
+            "Reads and writes are being served. There is no spare replica.".to_owned()
+        }
         0 => "Reads and writes are being served. One more node failure will stop them.".to_owned(),
         spare => format!("Reads and writes are being served. The cluster can still lose {}.", count(spare, "node")),
     };
@@ -243,5 +249,10 @@ pub(crate) fn fault_tolerance(view: &ClusterView, diagnosis: &Diagnosis) -> v1::
         let are = if online == 1 { "is" } else { "are" };
         format!("Quorum is {quorum} of {total}, and {online} {are} online")
     };
-    v1::Spare { nodes: u32::try_from(diagnosis.failures_tolerated).unwrap_or(u32::MAX), headline, text, marks: marks.collect() }
+    v1::Spare {
+        nodes: u32::try_from(diagnosis.failures_tolerated).unwrap_or(u32::MAX),
+        headline,
+        text,
+        marks: marks.collect(),
+    }
 }

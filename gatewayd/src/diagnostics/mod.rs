@@ -13,9 +13,9 @@ mod security;
 
 pub(crate) use chains::{CHAIN_MISMATCH, tamperlock};
 pub(crate) use explain::{Explain, finding, level};
-pub(crate) use findings::{LAGGING_MS, disk_full, member_status, is_voter};
-pub(crate) use headline::{Headline, headline, fault_tolerance, starting};
-pub(crate) use node_reports::{report_findings, disk_low, has_slow_disk};
+pub(crate) use findings::{LAGGING_MS, disk_full, is_voter, member_status};
+pub(crate) use headline::{Headline, fault_tolerance, headline, starting};
+pub(crate) use node_reports::{disk_low, has_slow_disk, report_findings};
 pub(crate) use security::expiries;
 
 use findings::Voters;
@@ -171,7 +171,8 @@ impl Diagnosis {
 pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_findings: Vec<v1::Reason>) -> Diagnosis {
     let (mut verdict, mut reasons) = findings::verdict(input, view);
     // A node with a full disk cannot acknowledge writes, so the finding affects the verdict.
-    let (full, report_findings): (Vec<_>, Vec<_>) = report_findings.into_iter().partition(|found| found.code == "DISK_FULL");
+    let (full, report_findings): (Vec<_>, Vec<_>) =
+        report_findings.into_iter().partition(|found| found.code == "DISK_FULL");
     let (expiring, report_findings): (Vec<_>, Vec<_>) = report_findings
         .into_iter()
         .partition(|found| found.code == security::CERTIFICATE_EXPIRES && found.level == level::WARN);

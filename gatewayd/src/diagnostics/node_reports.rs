@@ -4,7 +4,7 @@ use super::DiagnosticInput;
 use super::explain::{Explain, finding};
 use super::findings::{DISK_FAULT, disk_full, host, link_cut, member_status};
 use crate::telemetry::metrics::DISK;
-use crate::text::{sanitize, micros, sentence};
+use crate::text::{micros, sanitize, sentence};
 use mareedb_api::v1;
 use mareedb_api::values::MemberStatus;
 use mareedb_ipc::Role;
@@ -90,16 +90,16 @@ fn crash_loop(node: &str, daemon: &str, restarts: u32, report: &v1::VitalsRespon
     let status = report.status.iter().flat_map(|status| &status.daemons);
     let exit = status.filter(|status| status.name == daemon).find_map(|status| status.last_exit.as_ref());
     let reason = exit.map_or_else(String::new, |exit| format!(" {}", sentence(&sanitize(&exit.reason))));
-    let found = finding(
-        "CRASH_LOOP",
-        format!("{daemon} on {node} restarted {restarts} times in the last 10 min"),
-    )
-    .with_node(node)
-    .with_summary(
-        format!("{daemon} on {node} keeps crashing"),
-        format!("It restarted {restarts} times in the last 10 min.{reason} Messages for it are queued in memory and processed once it is running again."),
-    )
-    .with_runbook(CRASH_LOOP);
+    let found = finding("CRASH_LOOP", format!("{daemon} on {node} restarted {restarts} times in the last 10 min"))
+        .with_node(node)
+        .with_summary(
+            format!("{daemon} on {node} keeps crashing"),
+            format!(
+                "It restarted {restarts} times in the last 10 min.{reason} Messages for it are queued in memory and \
+             processed once it is running again."
+            ),
+        )
+        .with_runbook(CRASH_LOOP);
     if exit.and_then(|exit| exit.signal) == Some(9) {
         return found
             .with_command(
@@ -123,7 +123,11 @@ fn slow_disk(input: &DiagnosticInput<'_>, node: &str, report: &v1::VitalsRespons
     // The baseline includes the other nodes, which exposes a disk that has always been slow.
     let baseline = input.baseline_us(node, DISK);
     let has_enough_writes = report.disk_writes >= LOG_WRITES_MIN;
-    if !has_enough_writes || latency <= SLOW_WRITE_US || baseline == 0 || latency <= baseline.saturating_mul(SLOW_FACTOR) {
+    if !has_enough_writes
+        || latency <= SLOW_WRITE_US
+        || baseline == 0
+        || latency <= baseline.saturating_mul(SLOW_FACTOR)
+    {
         return None;
     }
     let (latency, baseline) = (micros(latency), micros(baseline));
@@ -133,7 +137,10 @@ fn slow_disk(input: &DiagnosticInput<'_>, node: &str, report: &v1::VitalsRespons
             .with_node(node)
             .with_summary(
                 format!("The disk of {node} is slow"),
-                format!("The p99 log write latency is {latency} (baseline {baseline}). Writes are delayed unless a majority has faster disks."),
+                format!(
+                    "The p99 log write latency is {latency} (baseline {baseline}). Writes are delayed unless a \
+                     majority has faster disks."
+                ),
             )
             .with_command(format!("Check disk activity on {node}:"), "iostat -x 1 3; dmesg | tail -20")
             .with_runbook(DISK_FAULT),

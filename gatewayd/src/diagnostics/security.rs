@@ -73,11 +73,17 @@ pub(super) fn tls_fails(code: &str, node: &str, other: &str) -> v1::Reason {
 fn member_findings(node: &str, report: &v1::Security, now_ms: u64) -> impl Iterator<Item = v1::Reason> {
     let problem = |code, headline: String, reason: &str| {
         let reason = sanitize(reason);
-        (!reason.is_empty()).then(|| finding(code, format!("{headline}: {reason}")).with_node(node).with_summary(headline, sentence(&reason)))
+        (!reason.is_empty()).then(|| {
+            finding(code, format!("{headline}: {reason}")).with_node(node).with_summary(headline, sentence(&reason))
+        })
     };
     [
-        problem("CERTIFICATE_NOT_TAKEN", format!("{node} is still using its old certificate"), &report.certificate_problem)
-            .map(|it| it.with_runbook(TLS)),
+        problem(
+            "CERTIFICATE_NOT_TAKEN",
+            format!("{node} is still using its old certificate"),
+            &report.certificate_problem,
+        )
+        .map(|it| it.with_runbook(TLS)),
         problem(
             "TLS_FAILS",
             format!("TLS from {node} to another node is failing"),
@@ -98,11 +104,17 @@ pub(super) fn findings(input: &DiagnosticInput<'_>, view: &ClusterView) -> Vec<v
     let all: Vec<_> = online.filter_map(|member| Some((member.name.as_str(), report(&member.name)?))).collect();
     let mut found: Vec<_> = all.iter().flat_map(|(node, report)| member_findings(node, report, input.now_ms)).collect();
     let has_users = |report: &v1::Security| matches!(report.auth_mode.as_str(), "on" | "closed");
-    for (node, _) in all.iter().filter(|(_, report)| all.len() > 1 && has_users(report) && report.tls_mode != "required") {
-        let message = format!("the cluster has users, but {node} does not require TLS: set tls.mode = \"required\" on that node");
-        let explanation = "It rejects requests without TLS regardless. Set tls.mode = \"required\" on that node and restart it.";
+    for (node, _) in
+        all.iter().filter(|(_, report)| all.len() > 1 && has_users(report) && report.tls_mode != "required")
+    {
+        let message =
+            format!("the cluster has users, but {node} does not require TLS: set tls.mode = \"required\" on that node");
+        let explanation =
+            "It rejects requests without TLS regardless. Set tls.mode = \"required\" on that node and restart it.";
         let notice = finding("TLS_NOT_REQUIRED", message).level(level::INFO).with_node(node);
-        found.push(notice.with_summary(format!("{node} does not require TLS"), explanation).with_runbook("docs/users.md"));
+        found.push(
+            notice.with_summary(format!("{node} does not require TLS"), explanation).with_runbook("docs/users.md"),
+        );
     }
     let is_closed = |(_, report): &&(&str, &v1::Security)| report.auth_mode == "closed";
     if let Some((open, _)) =

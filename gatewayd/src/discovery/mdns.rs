@@ -1,6 +1,6 @@
 //! Announces this node and discovers others over multicast DNS.
 
-use super::{Discovery, DiscoveredNode};
+use super::{DiscoveredNode, Discovery};
 use crate::daemons::Calls;
 use crate::peer::Peers;
 use mareedb_config::Config;
@@ -217,7 +217,12 @@ fn announcement(me: &NodeIdentity, cluster: &str, own: SocketAddr) -> Result<Ser
 }
 
 /// Parses an announcement. Returns `None` if it describes this node or one outside the local subnet.
-fn parse_announcement(service: &ResolvedService, cluster: &str, interface: &Interface, own: SocketAddr) -> Option<DiscoveredNode> {
+fn parse_announcement(
+    service: &ResolvedService,
+    cluster: &str,
+    interface: &Interface,
+    own: SocketAddr,
+) -> Option<DiscoveredNode> {
     let key = |key: &str| service.get_property_val_str(key);
     let addresses = service.addresses.iter();
     let addresses = addresses.map(|address| SocketAddr::new(address.to_ip_addr(), service.port));

@@ -148,7 +148,8 @@ impl Discovery {
         let is_gone = view.me.cluster.is_some() && self.interface.lock().is_none();
         let gone = (is_gone && self.started.elapsed() >= STARTUP_GRACE).then(|| {
             let message = format!(
-                "member {} was started with the address {}, which this host no longer has: restart it (systemctl restart mareedb)",
+                "member {} was started with the address {}, which this host no longer has: restart it (systemctl \
+                 restart mareedb)",
                 view.me.name, view.me.addr
             );
             finding("ADDRESS_GONE", &message)
@@ -171,7 +172,9 @@ impl Discovery {
         }
         let findings = clusters.into_iter().map(|(other, nodes)| {
             let message = format!(
-                "cluster {other} on this network is also named {name}: {}. To keep both clusters, give one a different cluster.name. To combine them, stop the nodes whose data you do not need, empty their data directories, start them, and add each to this cluster (cluster add-node)",
+                "cluster {other} on this network is also named {name}: {}. To keep both clusters, give one a \
+                 different cluster.name. To combine them, stop the nodes whose data you do not need, empty their \
+                 data directories, start them, and add each to this cluster (cluster add-node)",
                 nodes.join(", ")
             );
             finding("TWO_CLUSTERS", &message)
@@ -185,13 +188,16 @@ impl Discovery {
 /// Explains why discovery may have found no peers, and how to fix it.
 fn no_peers_message(cluster: &str, own: Option<&Interface>, others: &[Interface]) -> String {
     let reason = match own {
-        None => "peers cannot be discovered because no interface on this host has this node's address (server.advertise_addr)"
+        None => "peers cannot be discovered because no interface on this host has this node's address \
+             (server.advertise_addr)"
             .to_owned(),
         Some(own) if !own.has_multicast => {
             format!("peers cannot be discovered over {own}, which does not support multicast")
         }
         Some(own) => format!(
-            "no other node of a cluster named {cluster} responded on {own}. Check that the nodes are on this network segment and that UDP port 5353 is open. Many cloud and container networks do not support multicast"
+            "no other node of a cluster named {cluster} responded on {own}. Check that the nodes are on this \
+             network segment and that UDP port 5353 is open. Many cloud and container networks do not support \
+             multicast"
         ),
     };
     let elsewhere = match others {
@@ -202,7 +208,8 @@ fn no_peers_message(cluster: &str, own: Option<&Interface>, others: &[Interface]
         ),
     };
     format!(
-        "{reason}.{elsewhere} Otherwise list the nodes in cluster.peers, as in peers = [\"192.168.1.11:7001\", \"192.168.1.12:7001\"]"
+        "{reason}.{elsewhere} Otherwise list the nodes in cluster.peers, as in peers = [\"192.168.1.11:7001\", \
+         \"192.168.1.12:7001\"]"
     )
 }
 
@@ -243,8 +250,12 @@ mod tests {
         assert!(discovery.remove_announcement("node8") && !discovery.remove_announcement("node8"));
         // Only node1 responds to the next query.
         assert!(!discovery.remove_stale());
-        let node =
-            DiscoveredNode { name: "node1".into(), addr: "10.0.0.0:7001".into(), cluster: Some(RandomId(7)), is_ours: true };
+        let node = DiscoveredNode {
+            name: "node1".into(),
+            addr: "10.0.0.0:7001".into(),
+            cluster: Some(RandomId(7)),
+            is_ours: true,
+        };
         assert!(!discovery.record_announcement("node1", node));
         assert!(discovery.remove_stale());
         assert_eq!(discovery.report(&view, false).1, []);
@@ -288,8 +299,12 @@ mod tests {
     fn number_of_discovered_nodes_is_bounded() {
         let discovery = discovery(&[]);
         for number in 0..4 * DISCOVERED_MAX {
-            let node =
-                DiscoveredNode { name: "x".into(), addr: format!("10.0.0.1:{number}"), cluster: None, is_ours: number % 2 == 0 };
+            let node = DiscoveredNode {
+                name: "x".into(),
+                addr: format!("10.0.0.1:{number}"),
+                cluster: None,
+                is_ours: number % 2 == 0,
+            };
             discovery.record_announcement(&number.to_string(), node);
         }
         let (ours, others) = discovery.addrs();

@@ -22,7 +22,10 @@ impl Backups for Handlers {
         self.measure("restore", self.services.backups.restore(&caller, request)).await
     }
 
-    async fn abandon_restore(&self, request: Request<v1::AbandonRestoreRequest>) -> GrpcResult<v1::AbandonRestoreResponse> {
+    async fn abandon_restore(
+        &self,
+        request: Request<v1::AbandonRestoreRequest>,
+    ) -> GrpcResult<v1::AbandonRestoreResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
         self.measure("restore", self.services.backups.abandon_restore(&caller, request)).await
     }

@@ -199,7 +199,11 @@ impl RemainingRange {
     }
 
     /// Reads one page and returns it with the remaining range.
-    async fn next_page(self, kv: &KvService, caller: &Caller) -> Result<(v1::RangeResponse, Option<RemainingRange>), ApiError> {
+    async fn next_page(
+        self,
+        kv: &KvService,
+        caller: &Caller,
+    ) -> Result<(v1::RangeResponse, Option<RemainingRange>), ApiError> {
         let RemainingRange { mut request, left, last_page_bytes } = self;
         let deadline = kv.router.deadline(request.timeout_ms)?;
         // Once a stream has started, it waits for capacity instead of failing or reading a page that it cannot send.

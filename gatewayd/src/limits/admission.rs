@@ -98,8 +98,9 @@ impl Admission {
 
     fn try_acquire_at(&self, kind: Kind, now: Instant) -> Option<Slot<'_>> {
         let limit = self.limit_at(now);
-        let in_use =
-            self.in_use.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |in_use| (in_use < limit).then_some(in_use + 1));
+        let in_use = self
+            .in_use
+            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |in_use| (in_use < limit).then_some(in_use + 1));
         if in_use.is_err() {
             self.on_rejection(now);
             return None;

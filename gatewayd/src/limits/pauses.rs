@@ -101,10 +101,7 @@ impl Pauses {
         if self.ignore_file.get().is_some_and(|file| file.exists()) {
             return;
         }
-        tracing::warn!(
-            ms = gap.as_millis(),
-            "this node was paused: rejecting writes that may predate the pause"
-        );
+        tracing::warn!(ms = gap.as_millis(), "this node was paused: rejecting writes that may predate the pause");
         self.ended_us.send_replace(now);
     }
 

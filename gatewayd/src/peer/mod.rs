@@ -11,11 +11,11 @@ use crate::limits::pauses::Pauses;
 use bytes::Bytes;
 use frame::{Call, Frame, Purpose, Reply};
 use mareedb_ipc::wire::gateway::Target;
+use mareedb_ipc::wire::peer::{DownReason, PeerChannel, PeerIn, PeerOut};
 use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, Change};
+use mareedb_ipc::wire::stable::local_query::{Change, LocalQueryResponse};
 use mareedb_ipc::wire::stable::restore::Record;
-use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut, PeerChannel};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use mareedb_ipc::{Outbox, PushError};
 use mareedb_tls::Certificate;
@@ -446,8 +446,12 @@ pub(crate) fn approximate_bytes(frame: &Frame) -> usize {
         },
         Frame::Reply(_, reply) => match &**reply {
             Reply::Proposed(Ok(outcome)) => bytes(outcome),
-            Reply::LocalQuery(Ok(Ok(LocalQueryResponse::Changes(page)))) => page.changes.iter().map(Change::bytes).sum(),
-            Reply::LocalQuery(Ok(Ok(LocalQueryResponse::Backup(records, _)))) => records.iter().map(Record::bytes).sum(),
+            Reply::LocalQuery(Ok(Ok(LocalQueryResponse::Changes(page)))) => {
+                page.changes.iter().map(Change::bytes).sum()
+            }
+            Reply::LocalQuery(Ok(Ok(LocalQueryResponse::Backup(records, _)))) => {
+                records.iter().map(Record::bytes).sum()
+            }
             Reply::Read(Ok(Ok(response))) => {
                 let items = response.items.iter();
                 items.map(|item| size_of::<Item>() + item.key.len() + item.value.len()).sum::<usize>()

@@ -19,7 +19,11 @@ pub(super) fn routes() -> axum::Router<App> {
         .route("/v1/auth/acts", get(audit_events))
 }
 
-async fn status(State(app): State<App>, Extension(caller): Extension<Caller>, params: Params) -> Result<Response, Failure> {
+async fn status(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    params: Params,
+) -> Result<Response, Failure> {
     let request = v1::GetAuthRequest { secrets: params.flag("secrets")?, timeout_ms: params.timeout_ms() };
     params.finish()?;
     Ok(json(&app.services.auth.auth_status(&caller, request).await?))
@@ -39,7 +43,11 @@ async fn change(
     Ok(json(&app.services.auth.change_policy(&caller, v1::AuthChange { timeout_ms, ..change }).await?))
 }
 
-async fn who_am_i(State(app): State<App>, Extension(caller): Extension<Caller>, params: Params) -> Result<Response, Failure> {
+async fn who_am_i(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    params: Params,
+) -> Result<Response, Failure> {
     params.finish()?;
     Ok(json(&app.services.auth.who_am_i(&caller).await?))
 }

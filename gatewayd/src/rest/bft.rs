@@ -22,8 +22,8 @@ pub(super) async fn status(State(app): State<App>, params: Params) -> Result<Res
 async fn approve(app: &App, caller: &Caller, params: &Params, keys: Vec<Bytes>) -> Result<Response, Failure> {
     let prefix = params.bytes("prefix");
     params.finish()?;
-    let prefix =
-        prefix.ok_or_else(|| ApiError::bad_request("parameter prefix is missing; use an empty prefix to select all keys"))?;
+    let prefix = prefix
+        .ok_or_else(|| ApiError::bad_request("parameter prefix is missing; use an empty prefix to select all keys"))?;
     let request = v1::GuardRequest { prefix, keys, timeout_ms: params.timeout_ms() };
     Ok(json(&bft::set_guard(&app.services.cluster, caller, request).await?))
 }
@@ -36,9 +36,9 @@ pub(super) async fn set_guard(
     // A base64 `+` that was not percent-encoded has been decoded as a space.
     let keys = params.text("keys").unwrap_or_default().replace(' ', "+");
     let keys = keys.split(',').map(|key| STANDARD.decode(key).map(Bytes::from));
-    let keys = keys
-        .collect::<Result<_, _>>()
-        .map_err(|_| ApiError::bad_request("parameter keys must be a comma-separated list of base64-encoded public keys"))?;
+    let keys = keys.collect::<Result<_, _>>().map_err(|_| {
+        ApiError::bad_request("parameter keys must be a comma-separated list of base64-encoded public keys")
+    })?;
     approve(&app, &caller, &params, keys).await
 }
 

@@ -26,7 +26,9 @@ fn versions(headers: &HeaderMap, name: &HeaderName) -> Result<Option<Versions>, 
             return Ok(Some(Versions::Any));
         }
         tags(&text, &mut revisions).ok_or_else(|| {
-            ApiError::bad_request(format!("{name} is '{text}': expected * or a list of quoted revisions, as returned in ETag"))
+            ApiError::bad_request(format!(
+                "{name} is '{text}': expected * or a list of quoted revisions, as returned in ETag"
+            ))
         })?;
     }
     revisions.sort_unstable();

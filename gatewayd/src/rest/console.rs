@@ -3,7 +3,7 @@
 use super::App;
 use super::query::Params;
 use super::reply::{Failure, json};
-use crate::auth::{ReadConsistency, Requirement, Caller};
+use crate::auth::{Caller, ReadConsistency, Requirement};
 use axum::Extension;
 use axum::body::Body;
 use axum::extract::State;
@@ -89,13 +89,21 @@ pub(super) async fn events(
     let last = headers.get("last-event-id");
     let last = last.and_then(|id| id.to_str().ok()?.trim().parse().ok());
     // ACCESS-1: the permission is checked again for every event.
-    let events =
-        app.console.events(last).await?.take_while(move |_| {
-            let (router, caller) = (app.router.clone(), caller.clone());
-            async move {
-                router.allow(&caller, "monitor", Requirement::Privilege(Power::Monitor), ReadConsistency::Local, Instant::now()).await.is_ok()
-            }
-        });
+    let events = app.console.events(last).await?.take_while(move |_| {
+        let (router, caller) = (app.router.clone(), caller.clone());
+        async move {
+            router
+                .allow(
+                    &caller,
+                    "monitor",
+                    Requirement::Privilege(Power::Monitor),
+                    ReadConsistency::Local,
+                    Instant::now(),
+                )
+                .await
+                .is_ok()
+        }
+    });
     let headers = [(header::CONTENT_TYPE, "text/event-stream"), (header::CACHE_CONTROL, "no-store")];
     // Prevent proxies such as nginx from buffering the events.
     let unbuffered = [("x-accel-buffering", "no")];

@@ -158,7 +158,13 @@ pub(super) async fn get(
 }
 
 /// Serves `GET /v1/kv/{key}?history=N`.
-async fn versions(app: &App, caller: &Caller, params: &Params, key: bytes::Bytes, limit: u64) -> Result<Response, Failure> {
+async fn versions(
+    app: &App,
+    caller: &Caller,
+    params: &Params,
+    key: bytes::Bytes,
+    limit: u64,
+) -> Result<Response, Failure> {
     let request = v1::VersionsRequest {
         key,
         limit,
@@ -218,7 +224,9 @@ pub(super) async fn retention(
 ) -> Result<Response, Failure> {
     let response = async {
         let missing = |name| {
-            ApiError::bad_request(format!("{name} is missing; example: PUT /v1/retention?prefix=settings/&history_ms=86400000"))
+            ApiError::bad_request(format!(
+                "{name} is missing; example: PUT /v1/retention?prefix=settings/&history_ms=86400000"
+            ))
         };
         let prefix = || params.bytes("prefix").ok_or_else(|| missing("prefix"));
         let set = match method {
@@ -334,8 +342,9 @@ pub(super) async fn txn(
         let encoding = params.encoding();
         let request = convert(body.len(), move || {
             crate::limits::decoding::check_json(&body, crate::limits::decoding::JSON_REQUEST_LIMIT)?;
-            let body = TxnBody::from_json(&body)
-                .map_err(|error| ApiError::bad_request(format!("the request body is not a valid transaction: {error}")))?;
+            let body = TxnBody::from_json(&body).map_err(|error| {
+                ApiError::bad_request(format!("the request body is not a valid transaction: {error}"))
+            })?;
             let request = body.to_proto(encoding);
             request.map_err(|error| ApiError::bad_request(error.to_string()))
         });
@@ -345,7 +354,8 @@ pub(super) async fn txn(
         request.timeout_ms = remaining_ms(deadline);
         let outcome = app.services.kv.txn(&caller, request).await?;
         let document = convert(outcome.encoded_len(), move || {
-            let document = TxnAnswer::from_proto(&outcome, encoding).map_err(|error| encoding_error(&outcome, error))?;
+            let document =
+                TxnAnswer::from_proto(&outcome, encoding).map_err(|error| encoding_error(&outcome, error))?;
             Ok::<_, ApiError>(Json::of(&document))
         });
         Ok(document.await?.into_response())

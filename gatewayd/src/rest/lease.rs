@@ -54,7 +54,8 @@ async fn grant(
         let ttl_ms = params.number("ttl_ms")?;
         params.finish()?;
         let request = v1::GrantRequest {
-            ttl_ms: ttl_ms.ok_or_else(|| ApiError::bad_request("ttl_ms is missing; example: POST /v1/leases?ttl_ms=10000"))?,
+            ttl_ms: ttl_ms
+                .ok_or_else(|| ApiError::bad_request("ttl_ms is missing; example: POST /v1/leases?ttl_ms=10000"))?,
             idempotency_key: idempotency_key(&headers)?,
             timeout_ms: params.timeout_ms(),
         };
@@ -105,7 +106,11 @@ async fn get_lease(
     app.measure("leases", response).await
 }
 
-async fn list(State(app): State<App>, Extension(caller): Extension<Caller>, params: Params) -> Result<Response, Failure> {
+async fn list(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    params: Params,
+) -> Result<Response, Failure> {
     let response = async {
         let request = v1::ListLeasesRequest {
             after: params.number("after")?.unwrap_or(0),

@@ -115,7 +115,8 @@ pub(super) async fn install_licence(
     let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
     let file = read_short_body(body, BYTES_MAX, deadline).await?;
-    let file = file.ok_or_else(|| ApiError::bad_request(format!("a licence file must be at most {BYTES_MAX} bytes")))?;
+    let file =
+        file.ok_or_else(|| ApiError::bad_request(format!("a licence file must be at most {BYTES_MAX} bytes")))?;
     let licence = licence::install(&app.services.cluster, &caller, &file, deadline).await?;
     Ok(json(&Licence::from(&licence)))
 }

@@ -32,7 +32,9 @@ pub(super) async fn move_one(
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     let request = v1::MoveRequest {
-        id: params.number("id")?.ok_or_else(|| ApiError::bad_request("id is missing: specify the partition to move"))?,
+        id: params
+            .number("id")?
+            .ok_or_else(|| ApiError::bad_request("id is missing: specify the partition to move"))?,
         from: params.text("from").unwrap_or_default(),
         to: params.text("to").unwrap_or_default(),
         leader: params.text("leader").unwrap_or_default(),

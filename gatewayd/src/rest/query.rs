@@ -161,7 +161,9 @@ impl Params {
         match self.text("consistency").as_deref() {
             None | Some("linearizable") => Ok(Consistency::Linearizable.into()),
             Some("stale") => Ok(Consistency::Stale.into()),
-            Some(other) => Err(ApiError::bad_request(format!("consistency is '{other}': expected linearizable or stale"))),
+            Some(other) => {
+                Err(ApiError::bad_request(format!("consistency is '{other}': expected linearizable or stale")))
+            }
         }
     }
 
@@ -174,11 +176,8 @@ impl Params {
             return Err(ApiError::bad_request("max_staleness_ms is 0; omit it for a linearizable read"));
         }
         if self.text("consistency").as_deref() == Some("linearizable") {
-            let message =
-                "consistency=linearizable cannot be combined with max_staleness_ms, which allows stale reads";
-            return Err(
-                ApiError::bad_request(message).with_remedy("Omit consistency when you set max_staleness_ms.")
-            );
+            let message = "consistency=linearizable cannot be combined with max_staleness_ms, which allows stale reads";
+            return Err(ApiError::bad_request(message).with_remedy("Omit consistency when you set max_staleness_ms."));
         }
         Ok(ms)
     }

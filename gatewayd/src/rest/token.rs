@@ -26,7 +26,8 @@ pub fn read(text: &str) -> Result<(u64, Bytes), ApiError> {
         let valid = u64::from_le_bytes(*sum) == xxh3_64(body) && !next.is_empty();
         valid.then(|| (u64::from_le_bytes(*revision), Bytes::copy_from_slice(next)))
     };
-    parse().ok_or_else(|| ApiError::bad_request("page_token is invalid: pass the token from the previous page unchanged"))
+    parse()
+        .ok_or_else(|| ApiError::bad_request("page_token is invalid: pass the token from the previous page unchanged"))
 }
 
 #[cfg(test)]

@@ -107,7 +107,8 @@ fn add_events(
         let revision = changes[0].revision;
         let not_text = |error: TextError| {
             ApiError::bad_request(error.to_string()).with_remedy(format!(
-                "Resume without encoding=utf8 to get base64, or with from={revision} and no Last-Event-ID to skip this revision."
+                "Resume without encoding=utf8 to get base64, or with from={revision} and no Last-Event-ID to skip \
+                 this revision."
             ))
         };
         let event = Changes {

@@ -1,11 +1,11 @@
 //! Permission checks, and the type that carries a request for keys from the permission check to storage (ACCESS-5).
 //!
-//! Reads, writes and watches reach storage only as an [`Authorized`] value. Its content cannot be changed, and the methods that derive one
-//! value from another can only narrow its range.
+//! Reads, writes and watches reach storage only as an [`Authorized`] value. Its content cannot be changed, and the
+//! methods that derive one value from another can only narrow its range.
 
 use super::Router;
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{ReadConsistency, Grant, Keys, Marker, Requirement, Policy, Transport, Caller, unauthenticated};
+use crate::auth::{Caller, Grant, Keys, Marker, Policy, ReadConsistency, Requirement, Transport, unauthenticated};
 use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
@@ -23,7 +23,8 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// A read that takes longer is checked again even if the policy has not changed, because its token or certificate may have expired.
+/// A read that takes longer is checked again even if the policy has not changed, because its token or certificate may
+/// have expired.
 const LONG_WAIT: Duration = Duration::from_millis(100);
 /// No key is empty, so no key sorts before this one.
 const FIRST_KEY: Bytes = Bytes::from_static(b"\0");
@@ -127,7 +128,8 @@ impl Authorized<Query> {
     }
 }
 
-/// The state of a request between its permission check and its response. Its audit lines are written when it is dropped.
+/// The state of a request between its permission check and its response. Its audit lines are written when it is
+/// dropped.
 pub(crate) struct Permit<'a> {
     router: &'a Router,
     caller: &'a Caller,
@@ -336,7 +338,10 @@ impl Router {
             return;
         }
         if let Some(policy) = self.access.policy(ReadConsistency::Local)
-            && self.grant_of(caller, &policy, false).await.is_ok_and(|grant| grant.missing_permission(Requirement::AnyPrivilege).is_none())
+            && self
+                .grant_of(caller, &policy, false)
+                .await
+                .is_ok_and(|grant| grant.missing_permission(Requirement::AnyPrivilege).is_none())
         {
             return;
         }
@@ -349,10 +354,19 @@ impl Router {
     /// Logs a denial and returns the error for a caller who may not perform `action`.
     pub(crate) fn deny(&self, caller: &Caller, grant: &Grant, call: &str, action: &str) -> ApiError {
         let error = match grant.user.as_str() {
-            "" if caller.client.transport == Transport::Socket => ApiError::new(ErrorCode::PermissionDenied, "the admin socket does not serve requests for keys").with_remedy("Send the request to the node's REST or gRPC port."),
+            "" if caller.client.transport == Transport::Socket => {
+                ApiError::new(ErrorCode::PermissionDenied, "the admin socket does not serve requests for keys")
+                    .with_remedy("Send the request to the node's REST or gRPC port.")
+            }
             // Older clients show only the message, without the remedy.
-            "" => unauthenticated(format!("credentials are needed to {action}: a token, a password or a user's certificate (docs/users.md)"))
-                .with_remedy("Pass credentials to maree-db-cli with MAREEDB_TOKEN, --login or --cert. Admin commands need none when run as root on a node's machine."),
+            "" => unauthenticated(format!(
+                "credentials are needed to {action}: a token, a password or a \
+                 user's certificate (docs/users.md)"
+            ))
+            .with_remedy(
+                "Pass credentials to maree-db-cli with MAREEDB_TOKEN, --login or --cert. Admin commands \
+                     need none when run as root on a node's machine.",
+            ),
             user => ApiError::new(ErrorCode::PermissionDenied, format!("{user} may not {action}")),
         };
         self.record_denial(caller, &grant.user, call, error)

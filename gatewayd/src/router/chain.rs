@@ -1,6 +1,6 @@
 //! Routes chain calls and seal proposals, retrying each until it has a final result or its deadline passes.
 
-use super::errors::{chain_error, consensus_error, quarantined, outcome_error};
+use super::errors::{chain_error, consensus_error, outcome_error, quarantined};
 use super::{AttemptError, BUSY_RETRY_DELAY, Router};
 use crate::peer::CallError;
 use crate::peer::frame::{Call, Reply};

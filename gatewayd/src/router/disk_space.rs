@@ -1,7 +1,7 @@
 //! Rejects writes before the disks are so full that deletes and their cleanup would fail.
 //!
-//! The check runs before a write is proposed, so applying an entry never depends on a disk. A write is accepted as long as a quorum has space
-//! for it: one full disk must not stop a cluster.
+//! The check runs before a write is proposed, so applying an entry never depends on a disk. A write is accepted as long
+//! as a quorum has space for it: one full disk must not stop a cluster.
 
 use super::Router;
 use crate::daemons::StatusPages;
@@ -53,7 +53,8 @@ struct Report {
 }
 
 impl Report {
-    /// Members report only every few seconds. In between, their files and reserves are assumed to grow as the local ones do.
+    /// Members report only every few seconds. In between, their files and reserves are assumed to grow as the local
+    /// ones do.
     fn estimate(&self, local: Space) -> Space {
         let growth = |of: fn(&Space) -> u64| of(&local).saturating_sub(of(&self.local));
         Space {
@@ -142,7 +143,8 @@ impl Router {
                 "Delete keys or grow the volume. The space of deleted keys is reclaimed after storage.history_ms.";
             (WriteKind::Put, ErrorCode::QuotaExceeded, remedy)
         } else if txn.ops().any(|op| matches!(op, Op::Delete { .. } | Op::DeleteRange { .. })) {
-            let remedy = "Delete the remaining keys after storage.history_ms, when the space of earlier deletes has been reclaimed.";
+            let remedy = "Delete the remaining keys after storage.history_ms, when the space of earlier deletes has been \
+                 reclaimed.";
             (WriteKind::Delete, ErrorCode::Overloaded, remedy)
         } else {
             return Ok(());

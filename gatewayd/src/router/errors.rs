@@ -20,7 +20,9 @@ pub(crate) fn no_leader(view: &ClusterView, group: &GroupView) -> String {
         format!("{} has no leader; down: {}", group.id, down.join(", "))
     };
     if view.quarantine.is_some() {
-        reason.push_str("; this node's replica is in quarantine and cannot become leader (see maree-db-cli tamperlock status)");
+        reason.push_str(
+            "; this node's replica is in quarantine and cannot become leader (see maree-db-cli tamperlock status)",
+        );
     }
     reason
 }
@@ -31,25 +33,21 @@ pub(crate) fn consensus_error(error: ConsensusError) -> AttemptError {
         ConsensusError::NotLeader { .. } => {
             AttemptError::NotProposed(ErrorCode::NoQuorum, "the leader is changing".into())
         }
-        ConsensusError::NoQuorum => {
-            AttemptError::NotProposed(ErrorCode::NoQuorum, error.to_string())
-        }
-        ConsensusError::NotReady => {
-            AttemptError::NotProposed(ErrorCode::NotReady, error.to_string())
-        }
+        ConsensusError::NoQuorum => AttemptError::NotProposed(ErrorCode::NoQuorum, error.to_string()),
+        ConsensusError::NotReady => AttemptError::NotProposed(ErrorCode::NotReady, error.to_string()),
         // The log's disk or a reader is lagging. Capacity returns shortly, so retry.
         ConsensusError::Overloaded => AttemptError::NotProposed(
             ErrorCode::Overloaded,
             "the node is overloaded: its log or its readers cannot keep up".into(),
         ),
-        ConsensusError::Rejected(reason) => {
-            AttemptError::Final(ApiError::new(ErrorCode::Unsupported, reason))
+        ConsensusError::Rejected(reason) => AttemptError::Final(ApiError::new(ErrorCode::Unsupported, reason)),
+        ConsensusError::Forbidden(reason) => {
+            AttemptError::Final(ApiError::new(ErrorCode::Forbidden, reason).with_remedy(
+                "This attempt wrote nothing. List the guards with maree-db-cli cluster bft, and sign the write with \
+             --sign-key FILE.",
+            ))
         }
-        ConsensusError::Forbidden(reason) => AttemptError::Final(ApiError::new(ErrorCode::Forbidden, reason).with_remedy(
-            "This attempt wrote nothing. List the guards with maree-db-cli cluster bft, and sign the write with --sign-key FILE.")),
-        ConsensusError::TooLarge(reason) => {
-            AttemptError::Final(ApiError::new(ErrorCode::ValueTooLarge, reason))
-        }
+        ConsensusError::TooLarge(reason) => AttemptError::Final(ApiError::new(ErrorCode::ValueTooLarge, reason)),
     }
 }
 
@@ -70,7 +68,8 @@ pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
         ReadError::Storage(_) => AttemptError::NotProposed(ErrorCode::NotReady, message),
         ReadError::Restoring => AttemptError::Final(restoring()),
         ReadError::TooLargeToSort { .. } => {
-            let remedy = "Read a smaller range, or include a timestamp in the keys and read with the order key_descending.";
+            let remedy =
+                "Read a smaller range, or include a timestamp in the keys and read with the order key_descending.";
             AttemptError::Final(ApiError::bad_request(message).with_remedy(remedy))
         }
         ReadError::KeyTooLarge { .. } => AttemptError::Final(ApiError::new(ErrorCode::KeyTooLarge, message)),
@@ -90,13 +89,15 @@ pub(crate) fn local_query_error(error: LocalQueryError) -> ApiError {
 
 pub(crate) fn restoring() -> ApiError {
     let reason = "a restore is in progress, and the cluster serves no other requests until it completes";
-    let remedy = "Wait for the restore to finish. If it was interrupted, resume it by running maree-db-cli restore FILE with the same file, or run restore --abandon to keep the data restored so far.";
+    let remedy = "Wait for the restore to finish. If it was interrupted, resume it by running maree-db-cli restore FILE \
+         with the same file, or run restore --abandon to keep the data restored so far.";
     ApiError::new(ErrorCode::NotReady, reason).with_remedy(remedy)
 }
 
 fn not_empty() -> ApiError {
     let reason = "the cluster is not empty: it has or had keys or leases, or was split; nothing was restored";
-    let remedy = "Restore into a new cluster: stop all nodes, empty their data directories, and start them. To add the backup's keys to this cluster instead, run: maree-db-cli backup cat FILE | maree-db-cli import -";
+    let remedy = "Restore into a new cluster: stop all nodes, empty their data directories, and start them. To add the \
+         backup's keys to this cluster instead, run: maree-db-cli backup cat FILE | maree-db-cli import -";
     ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy)
 }
 
@@ -110,8 +111,9 @@ pub(crate) fn lease_unknown(lease: u64) -> ApiError {
 pub(super) fn quarantined(cause: &str, is_bft: bool) -> ApiError {
     let reason = format!("this node's replica is in quarantine: {}", sanitize(cause));
     let forwards = if is_bft { "" } else { "; this node still forwards writes and linearizable reads" };
-    ApiError::new(ErrorCode::NotReady, reason)
-        .with_remedy(format!("Send the request to another node{forwards}. Run maree-db-cli tamperlock status to follow the repair."))
+    ApiError::new(ErrorCode::NotReady, reason).with_remedy(format!(
+        "Send the request to another node{forwards}. Run maree-db-cli tamperlock status to follow the repair."
+    ))
 }
 
 pub(super) fn chain_error(error: ChainError) -> AttemptError {
@@ -126,15 +128,18 @@ pub(super) fn chain_error(error: ChainError) -> AttemptError {
         ),
         ChainError::NotReached { .. } => (
             ErrorCode::NotFound,
-            "Request only what a checkpoint of this cluster covers. If a checkpoint did cover this request, history has been lost: see docs/tamperlock.md.",
+            "Request only what a checkpoint of this cluster covers. If a checkpoint did cover this request, history \
+             has been lost: see docs/tamperlock.md.",
         ),
         ChainError::NoSuchWrite => (
             ErrorCode::NotFound,
-            "Pass the revision that the write returned. If the cluster has several partitions, also pass a key that it wrote.",
+            "Pass the revision that the write returned. If the cluster has several partitions, also pass a key that \
+             it wrote.",
         ),
         ChainError::Pruned { .. } => (
             ErrorCode::RevisionCompacted,
-            "Use the receipt or checkpoint that you saved at the time. storage.proofs_bytes limits how many leaves a node retains; chain sizes that are multiples of 256 can always be compared.",
+            "Use the receipt or checkpoint that you saved at the time. storage.proofs_bytes limits how many leaves \
+             a node retains; chain sizes that are multiples of 256 can always be compared.",
         ),
         ChainError::BeforeChain { .. } => (
             ErrorCode::RevisionCompacted,
@@ -163,7 +168,10 @@ pub(super) fn outcome_error(outcome: Outcome) -> ApiError {
         Outcome::Invalid { message } => ApiError::bad_request(message),
         Outcome::Unsupported => ApiError::new(ErrorCode::Unsupported, "the command is not supported"),
         // A duplicate was applied and its outcome discarded, which can happen only after the deadline.
-        Outcome::BelowLowWater => ApiError::new(ErrorCode::OutcomeUnknown, "the request was abandoned after its deadline, and its outcome is unknown"),
+        Outcome::BelowLowWater => ApiError::new(
+            ErrorCode::OutcomeUnknown,
+            "the request was abandoned after its deadline, and its outcome is unknown",
+        ),
         other => ApiError::new(ErrorCode::OutcomeUnknown, format!("unexpected outcome {other:?}")),
     }
 }

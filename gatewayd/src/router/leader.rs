@@ -53,7 +53,8 @@ impl Router {
     pub(crate) fn permit(&self, connected_at: ConnectedAt, deadline: Instant) -> Result<Deadline, AttemptError> {
         // ONCE-2
         let until = self.pauses.permit(connected_at).ok_or_else(|| {
-            let reason = "the request was rejected and not executed: this node was paused, and the connection predates the pause";
+            let reason = "the request was rejected and not executed: this node was paused, and the connection predates \
+                 the pause";
             let error = ApiError::new(ErrorCode::NotReady, reason);
             AttemptError::Final(error.with_remedy("Retry on a new connection."))
         })?;
@@ -178,7 +179,8 @@ impl Router {
             Some(old) if !old.version.is_empty() && !is_at_least_release(&old.version, 0, 2) => {
                 let message = format!("{} runs version {}, which does not support this request", old.name, old.version);
                 let error = ApiError::new(ErrorCode::PreconditionFailed, message);
-                let remedy = "Upgrade that node first. If it is the leader, you can move leadership to an upgraded node with maree-db-cli cluster transfer-leadership.";
+                let remedy = "Upgrade that node first. If it is the leader, you can move leadership to an upgraded node \
+                     with maree-db-cli cluster transfer-leadership.";
                 Err(AttemptError::Final(error.with_remedy(remedy)))
             }
             _ => Ok(()),

@@ -6,14 +6,14 @@
 
 use super::{PartitionRef, Router, lease_unknown, unexpected_response};
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{ReadConsistency, Grant, Keys, Requirement, Caller};
+use crate::auth::{Caller, Grant, Keys, ReadConsistency, Requirement};
 use bytes::Bytes;
 use mareedb_api::keys::next_key;
 use mareedb_api::values::AuthMode;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::{Item, Op, Txn};
 use mareedb_ipc::wire::stable::expiry::KeyLifetime;
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LeaseStatus, LocalQueryKind};
+use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use tokio::time::Instant;
@@ -82,7 +82,8 @@ impl Router {
         deadline: Instant,
     ) -> Result<Arc<Grant>, ApiError> {
         let policy_version = self.access.version();
-        let grant = self.allow_keys(caller, usage.call(), Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
+        let grant =
+            self.allow_keys(caller, usage.call(), Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
         if writes_all(&grant)
             || (self.checked_leases.is_allowed(policy_version, lease, &grant.user) && usage != LeaseUse::Revoke)
         {
@@ -161,8 +162,10 @@ impl Router {
         }
         let is_audited = |key: &&Bytes| self.is_audited(Keys::One(key));
         let has_audited = |item: &Item| keys_changed_on_expiry(item).any(|key| is_audited(&key));
-        let items = self.lease_items(lease, has_audited, AUDITED_ITEMS_MAX, ReadConsistency::Linearizable, || deadline).await?;
-        let keys = items.iter().flat_map(keys_changed_on_expiry).filter(is_audited).map(|key| Keys::One(key).to_string());
+        let items =
+            self.lease_items(lease, has_audited, AUDITED_ITEMS_MAX, ReadConsistency::Linearizable, || deadline).await?;
+        let keys =
+            items.iter().flat_map(keys_changed_on_expiry).filter(is_audited).map(|key| Keys::One(key).to_string());
         let more = (items.len() >= AUDITED_ITEMS_MAX).then(|| format!("any further keys of the lease {lease}"));
         let subjects = keys.chain(more).map(|what| Subject { event: Event::Write, description: what, operation: None });
         self.audit.begin(caller, &grant.user, LeaseUse::Revoke.call(), subjects.collect())
@@ -201,7 +204,9 @@ impl Router {
         let read = |partition: PartitionRef| async move {
             let (mut from, mut found) = (Bytes::new(), Vec::new());
             loop {
-                let response = self.query_partition(&partition, LocalQueryKind::LeaseItems { lease, from }, fresh, deadline()).await?;
+                let response = self
+                    .query_partition(&partition, LocalQueryKind::LeaseItems { lease, from }, fresh, deadline())
+                    .await?;
                 let LocalQueryResponse::LeaseItems(items, more) = response else { return Err(unexpected_response()) };
                 let next = items.last().filter(|_| more).map(|last| next_key(&last.key));
                 found.extend(items.into_iter().filter(is_wanted));
@@ -224,8 +229,9 @@ impl Router {
                 .pop()
                 .is_some_and(|first| first.id == lease)
             {
-                let adopt =
-                    |partition: PartitionRef| async move { self.write_in(&partition, "grant", Op::AdoptLease { lease }, deadline).await };
+                let adopt = |partition: PartitionRef| async move {
+                    self.write_in(&partition, "grant", Op::AdoptLease { lease }, deadline).await
+                };
                 self.for_each_partition(&[(key.clone(), next_key(key))], deadline, adopt).await.map_err(|error| {
                     match error.code {
                         ErrorCode::NotFound => lease_unknown(lease),

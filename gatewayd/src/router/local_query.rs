@@ -10,7 +10,9 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::hello::is_at_least_release;
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQuery, LocalQueryError, LocalQueryKind, ReplicaStatus};
+use mareedb_ipc::wire::stable::local_query::{
+    LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, ReplicaStatus,
+};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
 use std::pin::pin;
 use tokio::time::{Instant, timeout_at};
@@ -44,7 +46,8 @@ impl Router {
                 .is_some_and(|view| view.can_finalize || view.members.iter().any(|it| is_old(&it.version)));
             let is_late = Instant::now() >= deadline;
             if is_upgrading || (is_late && view.is_some_and(|view| view.ready)) {
-                let reason = "the request was not executed: this feature is unavailable until the cluster's upgrade is finalized";
+                let reason = "the request was not executed: this feature is unavailable until the cluster's upgrade is \
+                     finalized";
                 return Err(ApiError::new(ErrorCode::Unsupported, reason)
                     .with_remedy("When all nodes are online and on this release, run maree-db-cli cluster finalize."));
             }
@@ -89,7 +92,12 @@ impl Router {
         self.retry(|| self.try_query(query.clone(), fresh, deadline), timed_out, deadline).await
     }
 
-    async fn try_query(&self, mut query: LocalQuery, fresh: ReadConsistency, deadline: Instant) -> Result<LocalQueryResponse, AttemptError> {
+    async fn try_query(
+        &self,
+        mut query: LocalQuery,
+        fresh: ReadConsistency,
+        deadline: Instant,
+    ) -> Result<LocalQueryResponse, AttemptError> {
         if self.lacks_data() {
             return Err(AttemptError::Final(self.not_ready()));
         }
@@ -156,7 +164,9 @@ impl Router {
             }
         });
         match self.leader_of(group) {
-            Ok(leader @ Leader::Remote(at, _)) if at == node => self.unless_leader_changes(group, &leader, response).await,
+            Ok(leader @ Leader::Remote(at, _)) if at == node => {
+                self.unless_leader_changes(group, &leader, response).await
+            }
             _ => response.await,
         }
     }
@@ -177,7 +187,11 @@ impl Router {
     }
 
     /// Returns the replica status of the first partition.
-    pub(crate) async fn replica_status(&self, fresh: ReadConsistency, deadline: Instant) -> Result<ReplicaStatus, ApiError> {
+    pub(crate) async fn replica_status(
+        &self,
+        fresh: ReadConsistency,
+        deadline: Instant,
+    ) -> Result<ReplicaStatus, ApiError> {
         match self.query_first_partition(LocalQueryKind::Status, fresh, deadline).await? {
             LocalQueryResponse::Status(status) => {
                 self.observe_revision(status.revision);
@@ -200,8 +214,8 @@ impl Router {
                 return Ok(status);
             }
             if self.is_bft() && status.level > 0 {
-                let reason =
-                    "this cluster was formed in BFT mode by a build without watches, and its format level cannot be raised";
+                let reason = "this cluster was formed in BFT mode by a build without watches, and its format level \
+                     cannot be raised";
                 let remedy = "Take a backup, and restore it into a new cluster.";
                 return Err(ApiError::new(ErrorCode::Unsupported, reason).with_remedy(remedy));
             }

@@ -20,7 +20,7 @@ mod write;
 
 pub(crate) use authorize::{Authorized, KeyRequest, ReadKey};
 pub(crate) use disk_space::{WriteKind, is_low_disk};
-pub(crate) use errors::{as_read_error, local_query_error, lease_unknown, restoring};
+pub(crate) use errors::{as_read_error, lease_unknown, local_query_error, restoring};
 pub(crate) use local_query::unexpected_response;
 pub(crate) use partitions::{PartitionRef, is_outdated, outdated};
 pub use staleness::Freshness;
@@ -62,7 +62,8 @@ const LARGEST_RESPONSES: usize = 32;
 const LARGEST_WATCH_MESSAGES: usize = 24;
 
 /// The remedy in errors from a drained node.
-const UNDRAIN: &str = "Use another node. To cancel the drain, run maree-db-cli cluster undrain NAME or restart the node.";
+const UNDRAIN: &str =
+    "Use another node. To cancel the drain, run maree-db-cli cluster undrain NAME or restart the node.";
 
 pub(crate) fn about_to_stop() -> ApiError {
     let reason = "this node is about to stop";
@@ -217,7 +218,8 @@ impl Router {
     pub fn overloaded(&self) -> ApiError {
         ApiError::new(
             ErrorCode::Overloaded,
-            "this node is overloaded: too many requests are in flight (limits.requests_in_flight_max, limits.queueing_target_ms)",
+            "this node is overloaded: too many requests are in flight (limits.requests_in_flight_max, \
+             limits.queueing_target_ms)",
         )
     }
 
@@ -411,7 +413,10 @@ impl Router {
     pub(crate) fn check_value(&self, field: Arguments<'_>, bytes: u64) -> Result<(), ApiError> {
         let max = self.config.limits.value_bytes_max;
         if bytes > max {
-            return Err(ApiError::new(ErrorCode::ValueTooLarge, format!("{field} is {bytes} bytes long; the limit is {max}")));
+            return Err(ApiError::new(
+                ErrorCode::ValueTooLarge,
+                format!("{field} is {bytes} bytes long; the limit is {max}"),
+            ));
         }
         Ok(())
     }

@@ -12,7 +12,7 @@ use futures::future::try_join_all;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::{Command, Order, Outcome, encode_command};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadResponse, Sorted};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQueryKind, ReplicaStatus};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, Revision};
@@ -60,8 +60,13 @@ impl Router {
     /// it held all keys.
     pub(crate) fn partitions(&self, start: &[u8], end: &[u8]) -> Vec<PartitionRef> {
         let view = self.view();
-        let partitions: Vec<PartitionRef> = view.iter().flat_map(|view| view.partitions_of(start, end)).map(PartitionRef::of).collect();
-        if partitions.is_empty() { vec![PartitionRef { group: FIRST_DATA_GROUP, range: KeyRange::full() }] } else { partitions }
+        let partitions: Vec<PartitionRef> =
+            view.iter().flat_map(|view| view.partitions_of(start, end)).map(PartitionRef::of).collect();
+        if partitions.is_empty() {
+            vec![PartitionRef { group: FIRST_DATA_GROUP, range: KeyRange::full() }]
+        } else {
+            partitions
+        }
     }
 
     /// The partition of a key.
@@ -71,7 +76,8 @@ impl Router {
 
     /// Returns the partitions that overlap `ranges`, which must be sorted.
     pub(crate) fn partitions_of(&self, ranges: &[(Bytes, Bytes)]) -> Vec<PartitionRef> {
-        let mut partitions: Vec<PartitionRef> = ranges.iter().flat_map(|(start, end)| self.partitions(start, end)).collect();
+        let mut partitions: Vec<PartitionRef> =
+            ranges.iter().flat_map(|(start, end)| self.partitions(start, end)).collect();
         partitions.dedup_by_key(|partition| partition.group);
         partitions
     }
@@ -80,9 +86,9 @@ impl Router {
     pub(crate) fn check_leaders(&self, ranges: &[(Bytes, Bytes)]) -> Result<(), ApiError> {
         match &self.partitions_of(ranges)[..] {
             [one] if !self.is_partitioned() || self.has_local_replica(one.group) => Ok(()),
-            partitions => partitions
-                .iter()
-                .try_for_each(|partition| self.leader_of(partition.group).map(drop).map_err(AttemptError::into_api_error)),
+            partitions => partitions.iter().try_for_each(|partition| {
+                self.leader_of(partition.group).map(drop).map_err(AttemptError::into_api_error)
+            }),
         }
     }
 
@@ -145,8 +151,10 @@ impl Router {
         fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<Vec<Revision>, ApiError> {
-        self.for_each_partition(ranges, deadline, |partition| async move { Ok(self.status_of(&partition, fresh, deadline).await?.revision) })
-            .await
+        self.for_each_partition(ranges, deadline, |partition| async move {
+            Ok(self.status_of(&partition, fresh, deadline).await?.revision)
+        })
+        .await
     }
 
     /// PART-6: returns a revision that includes all previously acknowledged writes to these ranges, and that no later

@@ -3,7 +3,7 @@
 
 use super::errors::{consensus_error, read_error};
 use super::{AttemptError, BUSY_RETRY_DELAY, Leader, RETRY_DELAY, Router};
-use crate::auth::{ReadConsistency, Policy};
+use crate::auth::{Policy, ReadConsistency};
 use crate::peer::frame::{Call, Reply};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
@@ -52,8 +52,9 @@ impl Router {
         let requested_at = Instant::now();
         let record = self.read_metadata(query, deadline).await?.items.pop();
         // A malformed record is passed on as is, and yields an invalid policy.
-        let policy =
-            record.map(|record| decode_first::<(u8, Bytes)>(&record.value).map_or(record.value.clone(), |((_, policy), _)| policy));
+        let policy = record.map(|record| {
+            decode_first::<(u8, Bytes)>(&record.value).map_or(record.value.clone(), |((_, policy), _)| policy)
+        });
         let policy = policy.unwrap_or_default();
         self.offer_policy(&policy);
         self.access.confirm(requested_at);
@@ -61,21 +62,26 @@ impl Router {
     }
 
     /// Waits until the policy is known, so that clients do not notice a gatewayd restart.
-    pub(crate) async fn await_policy(&self, fresh: ReadConsistency, deadline: Instant) -> Result<Arc<Policy>, ApiError> {
+    pub(crate) async fn await_policy(
+        &self,
+        fresh: ReadConsistency,
+        deadline: Instant,
+    ) -> Result<Arc<Policy>, ApiError> {
         loop {
             if let Some(policy) = self.access.policy(fresh) {
                 return Ok(policy);
             }
             // Report the error that the request itself would have received.
-            let failure = match (fresh, self.leader_of(if self.is_partitioned() { META_GROUP } else { FIRST_DATA_GROUP })) {
-                (ReadConsistency::Local, _) if self.lacks_data() || self.is_rejected() => {
-                    return Err(self.not_ready());
-                }
-                (ReadConsistency::Local, _) => self.not_ready(),
-                (_, Err(AttemptError::Final(error))) => return Err(error),
-                (_, Err(failure)) => failure.into_api_error(),
-                (_, Ok(_)) => ApiError::new(ErrorCode::NoQuorum, "the leader did not respond in time"),
-            };
+            let failure =
+                match (fresh, self.leader_of(if self.is_partitioned() { META_GROUP } else { FIRST_DATA_GROUP })) {
+                    (ReadConsistency::Local, _) if self.lacks_data() || self.is_rejected() => {
+                        return Err(self.not_ready());
+                    }
+                    (ReadConsistency::Local, _) => self.not_ready(),
+                    (_, Err(AttemptError::Final(error))) => return Err(error),
+                    (_, Err(failure)) => failure.into_api_error(),
+                    (_, Ok(_)) => ApiError::new(ErrorCode::NoQuorum, "the leader did not respond in time"),
+                };
             if Instant::now() >= deadline {
                 return Err(failure);
             }
@@ -106,7 +112,8 @@ impl Router {
                 // users.
                 let has_none =
                     mode == TlsMode::Off && !has_users && ((is_read && has_others) || view.forming.is_some());
-                if (if self.is_bft() { is_read } else { has_none }) && self.access.policy(ReadConsistency::Linearizable).is_none()
+                if (if self.is_bft() { is_read } else { has_none })
+                    && self.access.policy(ReadConsistency::Linearizable).is_none()
                 {
                     self.access.confirm(Instant::now());
                 }
@@ -120,7 +127,8 @@ impl Router {
     /// Polls the meta group's leader for the latest policy (ACCESS-2).
     async fn follow_leader(&self) {
         while !self.is_bft() {
-            let is_due = || self.access.policy(ReadConsistency::Linearizable).is_none() || self.access.may_change_elsewhere();
+            let is_due =
+                || self.access.policy(ReadConsistency::Linearizable).is_none() || self.access.may_change_elsewhere();
             if is_due() {
                 self.wait_for_new_leader(META_GROUP, None).await;
             }

@@ -5,7 +5,7 @@
 use super::errors::{consensus_error, read_error};
 use super::trace::Trace;
 use super::{AttemptError, Authorized, BUSY_RETRY_DELAY, Freshness, Leader, RETRY_DELAY, Router, about_to_stop};
-use crate::auth::{ReadConsistency, Caller};
+use crate::auth::{Caller, ReadConsistency};
 use crate::limits::admission::Kind;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
@@ -261,7 +261,9 @@ impl Router {
         if self.view().is_some_and(|view| view.quarantine.is_some()) {
             return error;
         }
-        error.with_remedy("Use another node or a linearizable read. Run maree-db-cli cluster jobs to see this node's progress.")
+        error.with_remedy(
+            "Use another node or a linearizable read. Run maree-db-cli cluster jobs to see this node's progress.",
+        )
     }
 
     /// Reads locally at a read index, or forwards the read to the leader. `wants_index` requests an index even under

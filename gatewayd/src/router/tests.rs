@@ -3,18 +3,18 @@
 use super::*;
 use crate::auth::Caller;
 use crate::daemons::tests::{Consensus, gateway, later};
-use crate::daemons::{StatusPages, Pump};
+use crate::daemons::{Pump, StatusPages};
 use crate::service::Services;
 use crate::stats::NodeStats;
 use bytes::Bytes;
 use mareedb_api::v1;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::gateway::{DiskTime, FromConsensus, ToConsensus, WriteSteps};
+use mareedb_ipc::wire::read::{ReadReply, SentReadCall};
 use mareedb_ipc::wire::stable::command::{Command, Op, Outcome, Txn};
 use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadResponse};
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::stable::log::KeyRange;
-use mareedb_ipc::wire::read::{ReadReply, SentReadCall};
 use mareedb_ipc::wire::view::{GroupView, MemberView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, NodeId, RandomId, decode, encode};
 use mareedb_ipc::world::uptime_us;
@@ -46,7 +46,10 @@ impl TestNode {
     /// Creates the node statistics collector without starting its polling.
     pub(crate) fn stats(&self) -> Arc<NodeStats> {
         let mut own = self._node.attach(Role::Gateway);
-        let status_pages = StatusPages { supervisor: own.peer_status_page(Role::Supervisor), storage: own.peer_status_page(Role::Storage) };
+        let status_pages = StatusPages {
+            supervisor: own.peer_status_page(Role::Supervisor),
+            storage: own.peer_status_page(Role::Storage),
+        };
         let samples = own.samples().expect("gatewayd has shared memory for samples");
         NodeStats::new(self.router.clone(), Arc::new(status_pages), samples)
     }

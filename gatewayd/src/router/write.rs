@@ -4,7 +4,7 @@ use super::errors::{consensus_error, outcome_error};
 use super::session::Request;
 use super::trace::Trace;
 use super::{AttemptError, Authorized, FORWARD_TIMEOUT, Leader, PartitionRef, RETRY_DELAY, Router};
-use crate::auth::{ReadConsistency, Requirement, Caller};
+use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Reply};
 use crate::telemetry::metrics::Hop;
@@ -56,7 +56,8 @@ impl Router {
             permit.finish_write(Err(&error));
             return Err(error);
         }
-        let write = Write { caller, by: &permit.grant.user, operation, txn: &txn, idempotency, signature, partition: None };
+        let write =
+            Write { caller, by: &permit.grant.user, operation, txn: &txn, idempotency, signature, partition: None };
         let mut may_adopt = true;
         let result = loop {
             match self.write_by(&write, deadline).await {
@@ -87,7 +88,8 @@ impl Router {
         self.write_in_for("", partition, operation, op, deadline).await
     }
 
-    /// Like [`Router::write_in`], but records the changes under the name of a user whose request was authorized already.
+    /// Like [`Router::write_in`], but records the changes under the name of a user whose request was authorized
+    /// already.
     pub(crate) async fn write_in_for(
         &self,
         by: &str,
@@ -116,9 +118,12 @@ impl Router {
             Some(partition) => partition.clone(),
             None => self.group_of(key)?.0,
         };
-        if (write.idempotency.is_none() || rejected_by == Some(partition.group)) && !write.txn.is_within(&partition.range) {
+        if (write.idempotency.is_none() || rejected_by == Some(partition.group))
+            && !write.txn.is_within(&partition.range)
+        {
             let reason = format!(
-                "the transaction was not executed because its keys are in more than one partition: {} is in partition {}, but some other keys are not",
+                "the transaction was not executed because its keys are in more than one partition: {} is in \
+                 partition {}, but some other keys are not",
                 display_key(key),
                 partition.group.0
             );
@@ -164,7 +169,8 @@ impl Router {
             let allowed = match std::mem::replace(&mut is_retry, true) {
                 true => {
                     Box::pin(async {
-                        self.allow(caller, operation, Requirement::Txn(txn), ReadConsistency::Linearizable, deadline).await?;
+                        self.allow(caller, operation, Requirement::Txn(txn), ReadConsistency::Linearizable, deadline)
+                            .await?;
                         match self.access.version() == policy_version {
                             true => Ok(()),
                             false => self.allow_revoking(caller, txn, deadline).await,
@@ -244,7 +250,8 @@ impl Router {
                     return Err(ApiError::new(
                         ErrorCode::OutcomeUnknown,
                         format!(
-                            "an attempt received no response, so the write may or may not take effect; a retry was rejected: {}",
+                            "an attempt received no response, so the write may or may not take effect; a retry was \
+                             rejected: {}",
                             error.message
                         ),
                     ));
@@ -311,7 +318,8 @@ impl Router {
         Err(AttemptError::Final(ApiError::new(
             ErrorCode::ValueTooLarge,
             format!(
-                "the request is {} bytes long, including comparisons and all branches; the limit is {max} (limits.request_bytes_max)",
+                "the request is {} bytes long, including comparisons and all branches; the limit is {max} \
+                 (limits.request_bytes_max)",
                 command.len()
             ),
         )))

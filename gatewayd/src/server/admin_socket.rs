@@ -29,7 +29,12 @@ fn is_daemon(pid: i32, status_pages: &StatusPages) -> bool {
 }
 
 /// Serves the admin socket until shutdown.
-pub(crate) async fn serve(context: ServerContext, status_pages: Arc<StatusPages>, rest: axum::Router, grpc: axum::Router) {
+pub(crate) async fn serve(
+    context: ServerContext,
+    status_pages: Arc<StatusPages>,
+    rest: axum::Router,
+    grpc: axum::Router,
+) {
     let listener = inherited(ADMIN_FD).map(std::os::unix::net::UnixListener::from);
     let listener = listener.and_then(|it| it.set_nonblocking(true).and_then(|()| UnixListener::from_std(it)).ok());
     let Some(listener) = listener else { return };
@@ -47,7 +52,8 @@ pub(crate) async fn serve(context: ServerContext, status_pages: Arc<StatusPages>
             sleep(Duration::from_millis(20)).await;
             continue;
         };
-        let Some(caller) = stream.peer_cred().ok().filter(|it| it.pid().is_some_and(|pid| !is_daemon(pid, &status_pages)))
+        let Some(caller) =
+            stream.peer_cred().ok().filter(|it| it.pid().is_some_and(|pid| !is_daemon(pid, &status_pages)))
         else {
             continue;
         };

@@ -3,7 +3,7 @@
 
 use super::client_stream::ClientStream;
 use super::middleware::{Gate, ReceivedBody};
-use super::{LATE_FRAMES_MAX, PING_INTERVAL, PENDING_RESETS_MAX, STREAMS_MAX, ServeResult};
+use super::{LATE_FRAMES_MAX, PENDING_RESETS_MAX, PING_INTERVAL, STREAMS_MAX, ServeResult};
 use crate::limits::responses::{ResponseBody, Watchdog};
 use crate::rest::expects_continue;
 use crate::tls::Socket;
@@ -31,7 +31,12 @@ const HEADER_BYTES_MAX: u32 = 16 << 10;
 const PONG_LIMIT: Duration = Duration::from_secs(60);
 
 /// Serves a connection until it ends. After `closing` is notified, the client may start no more requests.
-pub(super) async fn serve(stream: ClientStream<Socket>, gate: Gate, watchdog: &Watchdog, closing: &Notify) -> ServeResult {
+pub(super) async fn serve(
+    stream: ClientStream<Socket>,
+    gate: Gate,
+    watchdog: &Watchdog,
+    closing: &Notify,
+) -> ServeResult {
     let mut connection = h2::server::Builder::new()
         .initial_window_size(WINDOW_BYTES)
         .initial_connection_window_size(WINDOW_BYTES)

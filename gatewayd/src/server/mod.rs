@@ -264,7 +264,12 @@ async fn serve_connection(
 }
 
 /// Serves HTTP/1 or gRPC until the connection ends. After `closing` is notified, the client may start no more requests.
-async fn serve_with_hyper(stream: ClientStream<Socket>, gate: Gate, watchdog: &Watchdog, closing: &Notify) -> ServeResult {
+async fn serve_with_hyper(
+    stream: ClientStream<Socket>,
+    gate: Gate,
+    watchdog: &Watchdog,
+    closing: &Notify,
+) -> ServeResult {
     let mut builder = auto::Builder::new(watchdog.stream_executor());
     builder.http1().timer(TokioTimer::new()).header_read_timeout(HTTP1_IDLE_LIMIT);
     builder

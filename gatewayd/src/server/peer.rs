@@ -4,7 +4,7 @@ use crate::auth::{Client, Transport};
 use crate::daemons::ProposalResult;
 use crate::limits::pauses::ConnectedAt;
 use crate::peer::frame::{Call, Codec, Frame, Reply};
-use crate::peer::{Peers, TLS, QUEUED_BYTES_MAX, approximate_bytes, clock, rejection};
+use crate::peer::{Peers, QUEUED_BYTES_MAX, TLS, approximate_bytes, clock, rejection};
 use crate::router::Router;
 use crate::router::trace::leader_steps;
 use crate::telemetry::metrics::Metrics;
@@ -13,11 +13,11 @@ use crate::tls::{PlaintextKind, Renewals, Socket};
 use bytes::Bytes;
 use futures::{SinkExt, StreamExt};
 use mareedb_ipc::wire::gateway::{AdminRequest, Deadline, WriteSteps};
+use mareedb_ipc::wire::peer::{PeerChannel, PeerIn};
 use mareedb_ipc::wire::stable::command::Command;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PeerHello};
-use mareedb_ipc::wire::stable::members::{MembersAction, MembersError, MembersRequest, MembersErrorKind};
-use mareedb_ipc::wire::peer::{PeerIn, PeerChannel};
+use mareedb_ipc::wire::stable::members::{MembersAction, MembersError, MembersErrorKind, MembersRequest};
 use mareedb_ipc::wire::tamperlock::ChainError;
 use mareedb_ipc::wire::{GroupId, NodeId, decode_record};
 use std::io;
@@ -56,16 +56,21 @@ pub(crate) async fn serve(
     let certificate = client.certificate.as_ref();
     let tls_problem = match (client.transport, certificate) {
         (Transport::Node, Some(certificate)) => peers.tls.node_certificate_problem(certificate, &hello.identity.name),
-        (Transport::Plain, _) => {
-            peers.tls.required_reason().map(|reason| format!("the remote node does not accept plaintext peer connections: {reason}"))
-        }
+        (Transport::Plain, _) => peers
+            .tls
+            .required_reason()
+            .map(|reason| format!("the remote node does not accept plaintext peer connections: {reason}")),
         // SEC-4: only a node certificate identifies a peer.
         _ => Some("a peer connection requires a node certificate".into()),
     };
     if let Some(reason) = tls_problem {
         router.audit.peer_rejected(from, &format!("{}: {TLS}{reason}", hello.identity.name));
         // Release 0.1 would interpret a rejection as a cluster mismatch.
-        return if hello.has_release(0, 2) { framed.send(Frame::Reject(format!("{TLS}{reason}"))).await } else { Ok(()) };
+        return if hello.has_release(0, 2) {
+            framed.send(Frame::Reject(format!("{TLS}{reason}"))).await
+        } else {
+            Ok(())
+        };
     }
     let _plain = certificate.is_none().then(|| peers.tls.plain.open(PlaintextKind::Peer, from));
     // The port was listening before this process started, and consensusd may not have reported this node's identity
@@ -107,7 +112,12 @@ pub(crate) async fn serve(
         }
 }
 
-async fn serve_frames(peers: &Peers, hello: PeerHello, way: PeerChannel, mut framed: Framed<Socket, Codec>) -> io::Result<()> {
+async fn serve_frames(
+    peers: &Peers,
+    hello: PeerHello,
+    way: PeerChannel,
+    mut framed: Framed<Socket, Codec>,
+) -> io::Result<()> {
     *framed.codec_mut() = Codec::PEER_FRAMES;
     // The hello is moved into each message and back out to avoid cloning it.
     let mut from = Box::new(hello);
@@ -174,7 +184,9 @@ fn deny_call(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &C
         Call::Read(_) => Reply::Read(Err(ConsensusError::NotReady)),
         Call::ReadIndex { .. } => Reply::Index(Err(ConsensusError::NotReady)),
         Call::LocalQuery { .. } => Reply::LocalQuery(Err(ConsensusError::NotReady)),
-        Call::Chain { .. } => Reply::Chain(Err(ChainError::NotReady("the remote node does not recognise this node as a member".into()))),
+        Call::Chain { .. } => {
+            Reply::Chain(Err(ChainError::NotReady("the remote node does not recognise this node as a member".into())))
+        }
         Call::Chains(_) => Reply::Chains(Vec::new()),
         Call::Transfer { .. } | Call::Drain(_) => Reply::Transferred(Err(ConsensusError::NotReady)),
         Call::Members(_) => Reply::Members(Err(MembersError::new(

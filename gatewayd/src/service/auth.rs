@@ -3,7 +3,7 @@
 use crate::auth::caller::{TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
 use crate::auth::policy::{is_used, mode_of};
-use crate::auth::{ReadConsistency, Requirement, Policy, Secrets, Transport, Caller, apply};
+use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets, Transport, apply};
 use crate::router::Router;
 use crate::service::cluster::{ClusterAdmin, precondition};
 use crate::service::kv::remaining_ms;
@@ -160,11 +160,15 @@ impl AuthService {
                 MembersAction::SetPolicy { replaces: sha256(&[&before.encoded]), policy: policy.clone(), description };
             match self.cluster.change_members(caller, action, deadline).await {
                 // A concurrent change was committed first, so retry on top of it.
-                Err(error) if error.code == ErrorCode::PreconditionFailed && Instant::now() + PROPAGATION.1 < deadline => {
+                Err(error)
+                    if error.code == ErrorCode::PreconditionFailed && Instant::now() + PROPAGATION.1 < deadline =>
+                {
                     sleep(PROPAGATION.1).await
                 }
                 Err(error) if error.code == ErrorCode::OutcomeUnknown => {
-                    return Err(error.with_remedy("To check whether the change was applied, run: maree-db-cli auth log"));
+                    return Err(
+                        error.with_remedy("To check whether the change was applied, run: maree-db-cli auth log")
+                    );
                 }
                 Err(error) => return Err(error),
                 Ok(_) => {
@@ -199,8 +203,9 @@ impl AuthService {
         mut change: v1::AuthChange,
     ) -> Result<v1::AuthChanged, ApiError> {
         let deadline = self.router.deadline(change.timeout_ms)?;
-        let timed_out =
-            |_| ApiError::new(ErrorCode::Overloaded, "too many passwords are waiting to be hashed; nothing was changed");
+        let timed_out = |_| {
+            ApiError::new(ErrorCode::Overloaded, "too many passwords are waiting to be hashed; nothing was changed")
+        };
         let (secrets, token) = timeout_at(deadline, self.secrets(&mut change)).await.map_err(timed_out)??;
         let number = self.write_policy(caller, &change, &secrets, deadline).await?;
         let behind = if self.router.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
@@ -208,7 +213,11 @@ impl AuthService {
     }
 
     /// Returns the policy and each member's enforcement status.
-    pub(crate) async fn auth_status(&self, caller: &Caller, request: v1::GetAuthRequest) -> Result<v1::AuthStatus, ApiError> {
+    pub(crate) async fn auth_status(
+        &self,
+        caller: &Caller,
+        request: v1::GetAuthRequest,
+    ) -> Result<v1::AuthStatus, ApiError> {
         caller.record_action(if request.secrets { "export the users" } else { "list the users" });
         let mut policy =
             Policy::decode(self.router.newest_policy(self.router.deadline(request.timeout_ms)?).await?).document;
@@ -227,7 +236,10 @@ impl AuthService {
 
     /// Returns the authenticated identity and the permissions of the caller.
     pub(crate) async fn who_am_i(&self, caller: &Caller) -> Result<v1::Caller, ApiError> {
-        let grant = self.router.allow(caller, "whoami", Requirement::Nothing, ReadConsistency::Local, self.router.deadline(0)?).await?;
+        let grant = self
+            .router
+            .allow(caller, "whoami", Requirement::Nothing, ReadConsistency::Local, self.router.deadline(0)?)
+            .await?;
         let mode = self.router.access.policy(ReadConsistency::Local).map(|policy| policy.mode.into());
         Ok(v1::Caller {
             user: grant.user.clone(),
@@ -280,11 +292,9 @@ impl AuthService {
             return Ok(Bytes::new());
         }
         let mut document = policy.document.clone();
-        let is_user = self
-            .router
-            .grant_of(caller, &policy, true)
-            .await
-            .is_ok_and(|grant| grant.missing_permission(Requirement::Privilege(Power::Backup)).is_none() && !grant.user.is_empty());
+        let is_user = self.router.grant_of(caller, &policy, true).await.is_ok_and(|grant| {
+            grant.missing_permission(Requirement::Privilege(Power::Backup)).is_none() && !grant.user.is_empty()
+        });
         if !is_user && caller.client.transport != Transport::Socket && policy.mode != AuthMode::Closed {
             document.users.iter_mut().for_each(|user| user.password_hash.clear());
         }
@@ -294,7 +304,8 @@ impl AuthService {
     /// Whether a backup's users, roles or auth mode differ from this cluster's. A resumed restore has already imported
     /// them.
     pub(crate) async fn backup_users_differ(&self, backup_policy: Bytes, deadline: Instant) -> Result<bool, ApiError> {
-        let (backup_policy, current) = (Policy::decode(backup_policy), Policy::decode(self.router.newest_policy(deadline).await?));
+        let (backup_policy, current) =
+            (Policy::decode(backup_policy), Policy::decode(self.router.newest_policy(deadline).await?));
         let users = |policy: &Policy| -> Vec<_> {
             policy.document.users.iter().map(|user| (user.name.clone(), user.rights.clone())).collect()
         };
@@ -324,7 +335,8 @@ impl AuthService {
             });
             if let Some((name, ..)) = open.first() {
                 let reason = format!(
-                    "the backup is from a cluster that requires authentication, but {name} is not known to require it; in BFT mode each node has its own users"
+                    "the backup is from a cluster that requires authentication, but {name} is not known to require \
+                     it; in BFT mode each node has its own users"
                 );
                 return Err(precondition(
                     reason,
@@ -335,21 +347,38 @@ impl AuthService {
         let current = Policy::decode(self.router.newest_policy(deadline).await?);
         if current.is_used() {
             let would_open = mode_of(&backup_policy) == AuthMode::Closed && current.mode != AuthMode::Closed;
-            let reason = "the backup is from a cluster that requires authentication, but this cluster has its own users and allows anonymous access";
+            let reason = "the backup is from a cluster that requires authentication, but this cluster has its own users \
+                 and allows anonymous access";
             return if would_open {
-                Err(precondition(reason, "Require authentication first (maree-db-cli auth close), or restore with --without-users."))
+                Err(precondition(
+                    reason,
+                    "Require authentication first (maree-db-cli auth close), or restore with --without-users.",
+                ))
             } else {
                 Ok(None)
             };
         }
-        let allowed = self.router.allow(caller, "restore", Requirement::Privilege(Power::Admin), ReadConsistency::Linearizable, deadline).await;
+        let allowed = self
+            .router
+            .allow(caller, "restore", Requirement::Privilege(Power::Admin), ReadConsistency::Linearizable, deadline)
+            .await;
         allowed.map_err(|error| {
             ApiError::new(error.code, "the backup contains users, and restoring them requires the admin privilege")
-                .with_remedy("Run the restore as root on a node's machine, without --endpoint. Alternatively, use --without-users, which leaves the restored keys open to all clients.")
+                .with_remedy(
+                    "Run the restore as root on a node's machine, without --endpoint. Alternatively, use \
+                     --without-users, which leaves the restored keys open to all clients.",
+                )
         })?;
         self.require_tls().await.map_err(|error| {
-            error.with_remedy("Follow docs/tls.md to require TLS. Alternatively, use --without-users, which leaves the restored keys open to all clients.")
+            error.with_remedy(
+                "Follow docs/tls.md to require TLS. Alternatively, use --without-users, which leaves the \
+                 restored keys open to all clients.",
+            )
         })?;
-        Ok(Some(v1::AuthChange { import: Some(backup_policy), timeout_ms: remaining_ms(deadline), ..v1::AuthChange::default() }))
+        Ok(Some(v1::AuthChange {
+            import: Some(backup_policy),
+            timeout_ms: remaining_ms(deadline),
+            ..v1::AuthChange::default()
+        }))
     }
 }

@@ -1,6 +1,6 @@
 //! The client API of BFT mode (docs/bft.md), shared by REST and gRPC: status, guards and attested reads.
 
-use crate::auth::{ReadConsistency, Caller};
+use crate::auth::{Caller, ReadConsistency};
 use crate::diagnostics;
 use crate::router::{ReadKey, Router};
 use crate::service::cluster::ClusterAdmin;
@@ -112,8 +112,9 @@ pub(crate) async fn set_guard(
     cluster.router.require_bft("guards")?;
     let deadline = cluster.router.deadline(request.timeout_ms)?;
     let keys = request.keys.iter().map(|key| <[u8; 32]>::try_from(&key[..]));
-    let keys =
-        keys.collect::<Result<_, _>>().map_err(|_| ApiError::bad_request("an Ed25519 public key must be 32 bytes long"))?;
+    let keys = keys
+        .collect::<Result<_, _>>()
+        .map_err(|_| ApiError::bad_request("an Ed25519 public key must be 32 bytes long"))?;
     let guards = |view: &Option<Arc<ClusterView>>| Some(view.as_ref()?.bft.as_ref()?.guards.clone());
     let before = guards(&cluster.router.view());
     cluster.change_members(caller, MembersAction::Guard { prefix: request.prefix.into(), keys }, deadline).await?;
@@ -137,7 +138,8 @@ pub(crate) async fn attest(
         )));
     }
     let deadline = router.deadline(request.timeout_ms)?;
-    let (read, permit) = router.authorize(caller, "get", ReadKey(request.key), ReadConsistency::Linearizable, deadline).await?;
+    let (read, permit) =
+        router.authorize(caller, "get", ReadKey(request.key), ReadConsistency::Linearizable, deadline).await?;
     let ReadKey(key) = &*read;
     let attested = router.request_attestation(key, &request.nonce, deadline).await;
     let attested = permit.finish_read(&read, attested, |_| 0, deadline).await?;

@@ -4,7 +4,7 @@
 //! Nodes keep no lock state in memory. A client can resume waiting on another node, and could implement the whole
 //! protocol itself.
 
-use crate::auth::{ReadConsistency, Keys, Requirement, Caller};
+use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::limits::pauses;
 use crate::router::{Router, about_to_stop, unexpected_response};
 use crate::service::kv::{KvService, continue_at, remaining_ms};
@@ -17,7 +17,7 @@ use mareedb_api::v1::compare::Target;
 use mareedb_api::{ApiError, ErrorCode, IDEMPOTENCY_KEY_BYTES_MAX, v1};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQueryKind};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_trust::hash::sha256;
 use std::sync::Arc;
 use std::time::Duration;
@@ -56,8 +56,8 @@ fn keeps_position(item: &v1::Item, level_since: Option<Revision>) -> bool {
     level_since.is_none_or(|since| item.create_revision < since.0)
 }
 
-/// The idempotency key of the grant for a request with `ttl_ms`. It covers the lock's name and value, which are not part of a grant, so
-/// that different requests never share a lease.
+/// The idempotency key of the grant for a request with `ttl_ms`. It covers the lock's name and value, which are not
+/// part of a grant, so that different requests never share a lease.
 fn grant_key(request: &v1::LockRequest) -> String {
     let key = &request.idempotency_key;
     // The grant rejects a key that is too long.
@@ -93,7 +93,8 @@ impl LockService {
         if self.router.partitions(&start, &end).len() == 1 {
             return Ok(());
         }
-        let reason = format!("{} cannot be used as a lock name: its queue would span a partition boundary", display_key(name));
+        let reason =
+            format!("{} cannot be used as a lock name: its queue would span a partition boundary", display_key(name));
         Err(ApiError::new(ErrorCode::TxnSpansPartitions, reason)
             .with_remedy("Use another name for the lock. To see the boundaries, run: maree-db-cli partition list"))
     }
@@ -124,9 +125,17 @@ impl LockService {
             let Some(next) = page.next else {
                 let may_have_level = self.router.view().is_some_and(|view| view.level >= PARTITION_LEVEL);
                 if may_have_level && items.iter().any(|item| is_detached(name, item)) {
-                    let response =
-                        self.router.query_first_partition(LocalQueryKind::PartitionLevelSince, ReadConsistency::Linearizable, deadline).await?;
-                    let LocalQueryResponse::PartitionLevelSince(since) = response else { return Err(unexpected_response()) };
+                    let response = self
+                        .router
+                        .query_first_partition(
+                            LocalQueryKind::PartitionLevelSince,
+                            ReadConsistency::Linearizable,
+                            deadline,
+                        )
+                        .await?;
+                    let LocalQueryResponse::PartitionLevelSince(since) = response else {
+                        return Err(unexpected_response());
+                    };
                     items.retain(|item| is_in_queue(name, item) || keeps_position(item, since));
                 }
                 items.sort_by_key(|item| item.create_revision);
@@ -146,7 +155,9 @@ impl LockService {
         // Each step is also authorized. This early check names the missing permission and runs before a lease is
         // granted.
         let (queue, deadline) = ([&request.name[..], b"/"].concat(), self.router.deadline(request.timeout_ms)?);
-        self.router.allow(caller, "lock", Requirement::Write(Keys::Prefix(&queue)), ReadConsistency::Linearizable, deadline).await?;
+        self.router
+            .allow(caller, "lock", Requirement::Write(Keys::Prefix(&queue)), ReadConsistency::Linearizable, deadline)
+            .await?;
         self.check_queue_in_one_partition(&request.name)?;
         let max = self.router.config.limits.timeout_ms_max;
         if request.wait_ms > max {
@@ -157,7 +168,9 @@ impl LockService {
             (1.., 0, true) => return self.lock_with_lease(caller, &request).await,
             (1.., 0, false) | (0, 1.., false) => {}
             _ => {
-                return Err(ApiError::bad_request("a lock requires exactly one of ttl_ms and lease, and keep_place requires a lease"));
+                return Err(ApiError::bad_request(
+                    "a lock requires exactly one of ttl_ms and lease, and keep_place requires a lease",
+                ));
             }
         }
         // Use a separate task, which removes the key from the queue even if the client disconnects.
@@ -182,7 +195,8 @@ impl LockService {
         // expire.
         let is_idempotent = !request.idempotency_key.is_empty();
         let (ttl_ms, timeout_ms, idempotency_key) = (request.ttl_ms, request.timeout_ms, grant_key(&request));
-        request.lease = match self.leases.grant(caller, v1::GrantRequest { ttl_ms, idempotency_key, timeout_ms }).await {
+        request.lease = match self.leases.grant(caller, v1::GrantRequest { ttl_ms, idempotency_key, timeout_ms }).await
+        {
             Ok(granted) => granted.lease,
             Err(error) => return drop(sender.send(Err(error))),
         };
@@ -284,7 +298,10 @@ impl LockService {
             // The partition may have been split during the wait.
             self.check_queue_in_one_partition(&request.name)?;
             let Some(position) = queue.items.iter().position(|item| item.key == key) else {
-                let reason = format!("{} was deleted, or its lease expired or was revoked, while the request was waiting for the lock", display_key(&key));
+                let reason = format!(
+                    "{} was deleted, or its lease expired or was revoked, while the request was waiting for the lock",
+                    display_key(&key)
+                );
                 return Err(ApiError::new(ErrorCode::NotFound, reason)
                     .with_remedy("Request the lock again. Use a new lease if the old one no longer exists."));
             };

@@ -94,7 +94,8 @@ pub(crate) async fn split(
     let at = request.key;
     if !(1..=BOUNDARY_BYTES_MAX).contains(&at.len()) {
         let reason = format!("the split key has {} bytes, but must have 1 to {BOUNDARY_BYTES_MAX}", at.len());
-        return Err(ApiError::bad_request(reason).with_remedy("The split key does not have to exist, so you can use a prefix of a longer key."));
+        return Err(ApiError::bad_request(reason)
+            .with_remedy("The split key does not have to exist, so you can use a prefix of a longer key."));
     }
     change(cluster, caller, PartitionAction::Split { at: at.clone() }, request.timeout_ms, |it| it.start == at).await
 }
@@ -111,7 +112,9 @@ pub(crate) async fn move_partition(
         (true, true, false, false) => PartitionAction::Lead { group, node: leader.clone() },
         (true, true, true, true) => PartitionAction::Unpin { group },
         _ => {
-            return Err(ApiError::bad_request("a move requires exactly one of: `from` with `to`, `leader`, or `unpin`"));
+            return Err(ApiError::bad_request(
+                "a move requires exactly one of: `from` with `to`, `leader`, or `unpin`",
+            ));
         }
     };
     let is_visible = |it: &v1::PartitionStatus| {

@@ -5,7 +5,9 @@ use crate::router::Router;
 use crate::tls::PlaintextKind;
 use mareedb_api::v1;
 use mareedb_config::{TlsMode, is_loopback};
-use mareedb_ipc::file_broker::{AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, SharedValue, inherited};
+use mareedb_ipc::file_broker::{
+    AUDIT_FD, AUDIT_PROBLEM_FD, AuditProblem, CERTIFICATES_FD, Certificates, SharedValue, inherited,
+};
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{DaemonError, ExitCode};
 use mareedb_tls::{Expiring, Validity};
@@ -69,7 +71,9 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
         if let Some(problem) = problem.as_ref().and_then(SharedValue::read) {
             *poll_router.audit.problem.lock() = problem;
         }
-        if let Some(Err(reason)) = certificates.as_ref().and_then(SharedValue::read).map(|files| poll_router.peers().tls.install(files)) {
+        if let Some(Err(reason)) =
+            certificates.as_ref().and_then(SharedValue::read).map(|files| poll_router.peers().tls.install(files))
+        {
             tracing::error!("the certificate provided by the supervisor {reason}");
         }
     };
@@ -103,7 +107,8 @@ async fn warn_if_open(router: Arc<Router>) {
     router.access.wait_for_policy(ReadConsistency::Local).await;
     if status(&router).is_open {
         tracing::warn!(
-            "anyone who can reach this node's ports can read and write all keys; see docs/users.md to require authentication"
+            "anyone who can reach this node's ports can read and write all keys; see docs/users.md to require \
+             authentication"
         );
     }
 }

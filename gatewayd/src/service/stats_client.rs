@@ -1,7 +1,7 @@
 //! Requests the statistics of other nodes over gRPC, and bounds the size of their responses.
 
 use crate::diagnostics::NodeReport;
-use crate::limits::decoding::{LimitedCodec, ElementLimit};
+use crate::limits::decoding::{ElementLimit, LimitedCodec};
 use crate::router::Router;
 use crate::tls::Socket;
 use hyper_util::rt::TokioIo;

@@ -123,7 +123,10 @@ fn counted_since(now: &HistogramSnapshot, before: &HistogramSnapshot) -> Histogr
         return now.clone();
     }
     let buckets = now.buckets.iter().zip(&before.buckets);
-    HistogramSnapshot { buckets: buckets.map(|(now, before)| now - before).collect(), sum_us: increase(now.sum_us, before.sum_us) }
+    HistogramSnapshot {
+        buckets: buckets.map(|(now, before)| now - before).collect(),
+        sum_us: increase(now.sum_us, before.sum_us),
+    }
 }
 
 /// Encodes a sample for storage. If it is too large for its slot, its histogram is coarsened to one bucket per

@@ -218,7 +218,11 @@ impl NodeStats {
         let contacts = contacts.map(|member| v1::Heard {
             node: member.name.clone(),
             last_contact_ms: member.last_contact_ms,
-            round_trip_us: others.reports.get(&member.name).filter(|_| member.online).map(|report| report.round_trip_us),
+            round_trip_us: others
+                .reports
+                .get(&member.name)
+                .filter(|_| member.online)
+                .map(|report| report.round_trip_us),
         });
         v1::VitalsResponse {
             at_unix_ms: now_ms,

@@ -2,7 +2,7 @@
 
 use super::NodeStats;
 use crate::router::Router;
-use crate::service::stats_client::{Client, StatsError, query_stats, client};
+use crate::service::stats_client::{Client, StatsError, client, query_stats};
 use mareedb_api::v1;
 use mareedb_ipc::Series;
 use std::collections::BTreeMap;

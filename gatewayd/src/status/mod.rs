@@ -3,7 +3,7 @@
 pub mod elections;
 
 use crate::daemons::StatusPages;
-use crate::diagnostics::{Explain, Diagnosis, finding, level, member_status, is_voter};
+use crate::diagnostics::{Diagnosis, Explain, finding, is_voter, level, member_status};
 use crate::router::Router;
 use crate::text::sentence;
 use mareedb_api::values::{DaemonState, GroupKind, MemberRole, MemberStatus, NodeState, ReplicaKind, Verdict};
@@ -17,7 +17,9 @@ use mareedb_ipc::{Cell, DaemonState as State, DaemonStatus, Gauge, GroupDigest, 
 /// Builds the response to `GET /v1/cluster` before consensusd has reported a view.
 pub(crate) fn before_view(router: &Router) -> v1::ClusterStatusResponse {
     let reason = router.not_ready().message;
-    let starting = finding("CONSENSUS_STARTING", &reason).level(level::BAD).with_summary("This node is starting", sentence(&reason));
+    let starting = finding("CONSENSUS_STARTING", &reason)
+        .level(level::BAD)
+        .with_summary("This node is starting", sentence(&reason));
     v1::ClusterStatusResponse {
         schema_version: SCHEMA_VERSION,
         verdict: Verdict::NoQuorum.into(),
@@ -113,10 +115,9 @@ fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
 /// # Errors
 /// Returns `NOT_READY` if the supervisor's status page is still empty.
 pub fn node(router: &Router, status_pages: &StatusPages) -> Result<v1::NodeStatusResponse, ApiError> {
-    let node: NodeStatus = status_pages
-        .supervisor
-        .read(Cell::Node)
-        .ok_or_else(|| ApiError::new(ErrorCode::NotReady, "the supervisor has not reported the node's status yet; retry shortly"))?;
+    let node: NodeStatus = status_pages.supervisor.read(Cell::Node).ok_or_else(|| {
+        ApiError::new(ErrorCode::NotReady, "the supervisor has not reported the node's status yet; retry shortly")
+    })?;
     let now_ms = wall_ms();
     let view = router.view();
     let view = view.as_deref();

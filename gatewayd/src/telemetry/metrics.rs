@@ -4,7 +4,7 @@ use super::partition_writes::PartitionWrites;
 use super::slow_log::SlowLog;
 use futures::FutureExt;
 use mareedb_ipc::wire::gateway::WriteSteps;
-use mareedb_ipc::{HistogramSnapshot, Histogram};
+use mareedb_ipc::{Histogram, HistogramSnapshot};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};

@@ -229,8 +229,9 @@ impl SlowLog {
         let mut parts = Vec::new();
         for slowest in [&self.received, &self.forwarded] {
             let retained = slowest.entries.lock();
-            let wanted =
-                retained.iter().filter(|retained| retained.minute + MINUTES_MAX > minute && retained.at_unix_ms > since_unix_ms);
+            let wanted = retained
+                .iter()
+                .filter(|retained| retained.minute + MINUTES_MAX > minute && retained.at_unix_ms > since_unix_ms);
             parts.extend(wanted.map(Entry::to_message));
         }
         parts.sort_by_key(|part| part.at_unix_ms);

@@ -3,7 +3,7 @@
 
 mod plaintext;
 
-pub(crate) use plaintext::{PlaintextStats, PlaintextConnection, PlaintextKind};
+pub(crate) use plaintext::{PlaintextConnection, PlaintextKind, PlaintextStats};
 
 use crate::limits::rate::{RateLimit, network};
 use mareedb_api::ApiError;
@@ -11,7 +11,7 @@ use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::file_broker::Certificates;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::server::Acceptor;
-use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemFile, PemError};
+use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemError, PemFile};
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
@@ -126,8 +126,7 @@ impl Tls {
 
     /// Applies the parts of the access policy that affect TLS.
     pub(crate) fn set_rules(&self, has_users: bool, denied: &[String]) {
-        self.state
-            .send_modify(|state| (state.has_users, state.denied) = (has_users, denied.iter().cloned().collect()));
+        self.state.send_modify(|state| (state.has_users, state.denied) = (has_users, denied.iter().cloned().collect()));
     }
 
     pub(crate) fn mode(&self) -> TlsMode {
@@ -159,11 +158,15 @@ impl Tls {
         let state = self.state.borrow();
         // SEC-7
         if state.denies(certificate) {
-            return Some(format!("the certificate of {name} is on the cluster's list of refused certificates (see maree-db-cli auth show)"));
+            return Some(format!(
+                "the certificate of {name} is on the cluster's list of refused \
+                 certificates (see maree-db-cli auth show)"
+            ));
         }
         // SEC-4
         let named = certificate.name_of(Kind::Node, &state.cluster);
-        (named != Some(name)).then(|| format!("{name} presented a certificate that belongs to {}", named.unwrap_or("no node")))
+        (named != Some(name))
+            .then(|| format!("{name} presented a certificate that belongs to {}", named.unwrap_or("no node")))
     }
 
     /// Returns the reload counters. Read them before starting a handshake.

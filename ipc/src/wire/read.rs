@@ -1,7 +1,7 @@
 //! State machine reads, which gatewayd sends to storaged's reader threads.
 
 use super::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
-use super::stable::local_query::{LocalQueryResponse, LocalQuery, LocalQueryError};
+use super::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryResponse};
 use serde::{Deserialize, Serialize};
 use std::time::Duration;
 
@@ -55,7 +55,8 @@ impl SentReadCall {
 /// Returns the system's monotonic time in microseconds. This bypasses the simulated clock, because simulations have no
 /// reader threads.
 fn monotonic_us() -> u64 {
-    let now = nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC).expect("CLOCK_MONOTONIC should be available");
+    let now =
+        nix::time::clock_gettime(nix::time::ClockId::CLOCK_MONOTONIC).expect("CLOCK_MONOTONIC should be available");
     u64::try_from(Duration::from(now).as_micros()).unwrap_or(u64::MAX)
 }
 

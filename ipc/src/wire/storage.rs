@@ -10,7 +10,7 @@
 use super::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
 use super::stable::log::{KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
 use super::stable::tamperlock::Head;
-use super::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, ChainStatus, IntegrityChange};
+use super::tamperlock::{ChainError, ChainQuery, ChainQueryResponse, ChainStatus, IntegrityChange};
 use super::{GroupId, LogPosition, NodeId, OperationId, RandomId, ReplicaId, Vote};
 use bytes::Bytes;
 use serde::{Deserialize, Serialize};

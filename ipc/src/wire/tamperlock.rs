@@ -4,7 +4,7 @@
 //! Since level 4, [`ChainCall`], [`ChainReply`], [`ChainError`] and [`ChainView`] are also sent between nodes, so they
 //! follow the rules of [`stable`](super::stable).
 
-use super::stable::tamperlock::{Hash, Head, OperatorOrder, QuarantineCause, SealMark, SignedHead, IntegrityStatus};
+use super::stable::tamperlock::{Hash, Head, IntegrityStatus, OperatorOrder, QuarantineCause, SealMark, SignedHead};
 pub use super::stable::tamperlock::{Healing, Mismatch};
 use super::{GroupId, NodeId, Revision};
 use bytes::Bytes;

@@ -1,9 +1,9 @@
 //! The cluster view that consensusd reports to gatewayd for routing, status and peer connections.
 
 use super::bft::BftView;
+use super::partition::{PartitionSettings, PartitionView};
 use super::stable::hello::{NodeIdentity, Reason};
 use super::stable::log::KeyRange;
-use super::partition::{PartitionSettings, PartitionView};
 use super::{GroupId, LogPosition, NodeId, ReplicaId};
 use serde::{Deserialize, Serialize};
 

@@ -8,7 +8,8 @@
 mod simulated;
 #[cfg(feature = "simulation")]
 pub use simulated::{
-    Timer, World, WorldGuard, clock, current, fill_random, enter, failpoint, is_simulated, now, plant, uptime_us, wall_ms,
+    Timer, World, WorldGuard, clock, current, enter, failpoint, fill_random, is_simulated, now, plant, uptime_us,
+    wall_ms,
 };
 
 #[cfg(not(feature = "simulation"))]
@@ -241,7 +242,8 @@ mod machine {
     /// # Panics
     /// Panics if `CLOCK_BOOTTIME` is unavailable. Linux has provided it since 2.6.39.
     pub fn uptime_us() -> u64 {
-        let up = nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).expect("CLOCK_BOOTTIME should be available");
+        let up =
+            nix::time::clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME).expect("CLOCK_BOOTTIME should be available");
         u64::try_from(std::time::Duration::from(up).as_micros()).unwrap_or(u64::MAX)
     }
 

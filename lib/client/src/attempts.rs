@@ -40,7 +40,14 @@ pub(crate) struct Attempts<'a> {
 impl<'a> Attempts<'a> {
     /// Creates an empty record of attempts.
     pub fn new(repeat: Repeat<'a>) -> Attempts<'a> {
-        Attempts { repeat, unresponsive: Vec::new(), error: None, other: None, may_take_effect: false, connect_failures: 0 }
+        Attempts {
+            repeat,
+            unresponsive: Vec::new(),
+            error: None,
+            other: None,
+            may_take_effect: false,
+            connect_failures: 0,
+        }
     }
 
     /// Records a failure to connect. Returns the number of consecutive connection failures.
@@ -72,7 +79,8 @@ impl<'a> Attempts<'a> {
             Error::Api(error) => {
                 self.may_take_effect |= error.code == ErrorCode::OutcomeUnknown;
                 // Another node may know a leader, or be connected to it.
-                let is_unavailable = matches!(error.code, ErrorCode::NoQuorum | ErrorCode::NotReady | ErrorCode::OutcomeUnknown);
+                let is_unavailable =
+                    matches!(error.code, ErrorCode::NoQuorum | ErrorCode::NotReady | ErrorCode::OutcomeUnknown);
                 self.error = Some(error);
                 is_unavailable && more && self.repeat.allowed()
             }
@@ -117,7 +125,8 @@ fn is_outcome(repeat: Repeat<'_>, code: ErrorCode) -> bool {
 }
 
 fn unknown_outcome(repeat: Repeat<'_>, unresponsive: &[(String, String)], error: Option<ApiError>) -> Error {
-    let mut details: Vec<String> = unresponsive.iter().map(|(endpoint, reason)| format!("{endpoint}: {reason}")).collect();
+    let mut details: Vec<String> =
+        unresponsive.iter().map(|(endpoint, reason)| format!("{endpoint}: {reason}")).collect();
     details.extend(error.map(|error| match error.code {
         ErrorCode::OutcomeUnknown => error.message,
         code => format!("{code}: {}", error.message),
@@ -130,7 +139,8 @@ fn unknown_outcome(repeat: Repeat<'_>, unresponsive: &[(String, String)], error:
     let (error, idempotency_key) = match repeat {
         Repeat::Keyed(key) => (error, Some(key.to_owned())),
         Repeat::Harmless => {
-            let remedy = "Run maree-db-cli cluster status to check that enough nodes are up. The command is safe to retry.";
+            let remedy =
+                "Run maree-db-cli cluster status to check that enough nodes are up. The command is safe to retry.";
             (error.with_remedy(remedy), None)
         }
         Repeat::Read | Repeat::Never => {
@@ -200,7 +210,8 @@ mod tests {
         let error = |message: &str| Error::from_status("proxy", &tonic::Status::unavailable(message));
         for message in [
             "grpc-status header missing, mapped from HTTP status code 502",
-            "protocol error: received message with invalid compression flag: 60 (valid flags are 0 and 1) while receiving response with status: 504 Gateway Timeout",
+            "protocol error: received message with invalid compression flag: 60 (valid flags are 0 and 1) while \
+             receiving response with status: 504 Gateway Timeout",
         ] {
             assert_eq!(reported_code(Repeat::Keyed("k"), vec![error(message)]), Some(ErrorCode::OutcomeUnknown));
         }

@@ -3,7 +3,7 @@
 //! An unresponsive node consumes only its share of the timeout. [`Repeat`] determines whether the request may then be
 //! retried.
 
-use crate::attempts::{Repeat, Attempts};
+use crate::attempts::{Attempts, Repeat};
 use crate::{Channel, Error, Security, TLS_FAILS, millis};
 use mareedb_api::ErrorCode;
 use mareedb_api::v1::auth_client::AuthClient;
@@ -75,7 +75,8 @@ impl Node {
         if let Some(shared) = cached {
             return Ok(shared);
         }
-        let with_keep_alive = |endpoint: Endpoint| endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
+        let with_keep_alive =
+            |endpoint: Endpoint| endpoint.http2_keep_alive_interval(KEEP_ALIVE).keep_alive_timeout(KEEP_ALIVE);
         if is_long {
             let tune = |endpoint| {
                 with_keep_alive(endpoint)
@@ -250,7 +251,8 @@ impl Connection {
         F: Future<Output = Result<T, tonic::Status>>,
     {
         let (mut deadline, count) = (Instant::now() + self.timeout, self.nodes.len());
-        let (mut attempts, mut at, mut backoff) = (Attempts::new(repeat), self.first.load(Ordering::Relaxed), BACKOFF_INITIAL);
+        let (mut attempts, mut at, mut backoff) =
+            (Attempts::new(repeat), self.first.load(Ordering::Relaxed), BACKOFF_INITIAL);
         for attempt in (0..).take_while(|attempt| self.is_persistent || *attempt < count + EXTRA_ATTEMPTS) {
             if self.is_persistent && attempt > 0 && attempt % count == 0 {
                 sleep_until(deadline.min(Instant::now() + jitter(backoff))).await;
@@ -287,7 +289,9 @@ impl Connection {
                     }
                     let is_overloaded = error.code() == Some(ErrorCode::Overloaded);
                     match status.as_ref().and_then(connect_failure) {
-                        Some(reason) => attempts.record_connect_failure(&node.endpoint, reason) < count || self.is_persistent,
+                        Some(reason) => {
+                            attempts.record_connect_failure(&node.endpoint, reason) < count || self.is_persistent
+                        }
                         None => {
                             attempts.record_failure(error, self.is_persistent || attempt + 1 < count)
                                 || (is_overloaded && self.is_persistent)

@@ -71,7 +71,10 @@ impl Credentials {
         let mut read: Credentials = toml::from_str(text).map_err(|error| {
             let before = text.bytes().take(error.span().map_or(0, |span| span.start));
             let line = 1 + before.filter(|byte| *byte == b'\n').count();
-            format!("line {line} is invalid: expected a setting such as token = \"maree_...\"; valid names are ca, cert, token, user and password")
+            format!(
+                "line {line} is invalid: expected a setting such as token = \"maree_...\"; valid names are ca, \
+                 cert, token, user and password"
+            )
         })?;
         for path in [&mut read.ca, &mut read.cert].into_iter().flatten() {
             *path = match (path.strip_prefix("~"), variable("HOME")) {

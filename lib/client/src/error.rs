@@ -79,7 +79,9 @@ impl Error {
             Unavailable | Unknown | Cancelled | Internal | DeadlineExceeded | tonic::Code::ResourceExhausted => {
                 Error::NoConnection(vec![(endpoint.to_owned(), status.message().to_owned())])
             }
-            Unimplemented => Error::Api(ApiError::new(ErrorCode::Unsupported, "the node does not support this request")),
+            Unimplemented => {
+                Error::Api(ApiError::new(ErrorCode::Unsupported, "the node does not support this request"))
+            }
             _ => Error::Other(format!("{endpoint}: {}", status.message())),
         }
     }

@@ -89,7 +89,9 @@ impl<'a> IntoFuture for Put<'a> {
 
 /// Builds a request for all items in `range`.
 pub(crate) fn range_request(range: &v1::KeyRange) -> Result<v1::RangeRequest, Error> {
-    let (start, end) = range.bounds().ok_or_else(|| ApiError::bad_request("the range is ambiguous: specify only one of key, prefix, or start and end"))?;
+    let (start, end) = range.bounds().ok_or_else(|| {
+        ApiError::bad_request("the range is ambiguous: specify only one of key, prefix, or start and end")
+    })?;
     Ok(v1::RangeRequest { start, end, ..v1::RangeRequest::default() })
 }
 

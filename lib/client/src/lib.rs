@@ -20,6 +20,7 @@
 //! The client retries each write, on any node, until it receives a response or times out. Every write carries an
 //! idempotency key, so it takes effect at most once.
 
+mod attempts;
 pub mod backup;
 mod connection;
 mod credentials;
@@ -28,10 +29,10 @@ mod kv;
 mod lease;
 mod lock;
 mod security;
-mod attempts;
 mod txn;
 mod watch;
 
+pub use attempts::Repeat;
 pub use connection::{Connection, idempotency_key};
 pub use credentials::Credentials;
 pub use error::Error;
@@ -40,7 +41,6 @@ pub use lease::Lease;
 pub use lock::Lock;
 pub use mareedb_api::{ApiError, ErrorCode, time, v1};
 pub use security::{Channel, Io, Security, TLS_FAILS, read_pem_file};
-pub use attempts::Repeat;
 pub use txn::{Txn, compare};
 pub use watch::{Event, Watch};
 

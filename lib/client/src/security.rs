@@ -90,7 +90,8 @@ fn tls_config(credentials: &Credentials) -> Result<ClientConfig, Error> {
     let name = |path: &Option<PathBuf>| path.as_deref().map_or("this system".into(), |path| path.display().to_string());
     if let Some(identity) = &identity {
         let cert_error = |reason: &dyn std::fmt::Display| Error::Other(format!("{} {reason}", name(&credentials.cert)));
-        let until_ms = identity.certificate().map_err(|reason| cert_error(&reason))?.expires_unix_s.saturating_mul(1_000);
+        let until_ms =
+            identity.certificate().map_err(|reason| cert_error(&reason))?.expires_unix_s.saturating_mul(1_000);
         if until_ms < crate::millis(std::time::UNIX_EPOCH.elapsed().unwrap_or_default()) {
             return Err(cert_error(&format_args!(
                 "has a certificate that expired at {}: renew it with maree-db-cli cert renew",
@@ -237,7 +238,9 @@ impl Security {
         }
         let (own, other) = (stream.local_addr()?.ip(), stream.peer_addr()?.ip());
         if self.authorization.is_some() && own != other && !other.to_canonical().is_loopback() {
-            return Err(io::Error::other(format!("{TLS_FAILS}credentials are not sent to another machine over an unencrypted connection")));
+            return Err(io::Error::other(format!(
+                "{TLS_FAILS}credentials are not sent to another machine over an unencrypted connection"
+            )));
         }
         Ok(Box::new(stream))
     }

@@ -143,8 +143,11 @@ impl Watch {
         let Some(stream) = &mut self.stream else {
             return;
         };
-        let progress =
-            if self.request.progress_ms == 0 { DEFAULT_PROGRESS_INTERVAL } else { Duration::from_millis(self.request.progress_ms) };
+        let progress = if self.request.progress_ms == 0 {
+            DEFAULT_PROGRESS_INTERVAL
+        } else {
+            Duration::from_millis(self.request.progress_ms)
+        };
         let was_stale = std::mem::replace(&mut stream.is_stale, message.stale);
         if !message.stale || self.connection.endpoints().len() == 1 {
             stream.deadline = Instant::now() + progress + PROGRESS_GRACE;

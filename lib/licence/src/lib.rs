@@ -61,7 +61,8 @@ impl fmt::Display for LicenceError {
             }
             LicenceError::UnknownKey(key) => write!(
                 f,
-                "the licence was signed with the key {key}, which this release does not know: it requires another release, or was not issued by the vendor"
+                "the licence was signed with the key {key}, which this release does not know: it requires another \
+                 release, or was not issued by the vendor"
             ),
         }
     }
@@ -193,7 +194,9 @@ impl Licence {
         let text = lines.join("\n") + "\n";
         match Licence::read_with(text.as_bytes(), &public_key_line(key)) {
             Ok(read) if read == *self => Ok(text),
-            Ok(_) | Err(LicenceError::Modified) => Err("a value is empty, or contains a line break or extra spaces".to_owned()),
+            Ok(_) | Err(LicenceError::Modified) => {
+                Err("a value is empty, or contains a line break or extra spaces".to_owned())
+            }
             Err(error) => Err(error.to_string()),
         }
     }

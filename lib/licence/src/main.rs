@@ -74,7 +74,8 @@ fn read_key(file: &Path) -> Result<SigningKey, String> {
         _ => None,
     };
     let seed: Option<[u8; 32]> = seed.and_then(|seed| seed.try_into().ok());
-    let seed = seed.ok_or_else(|| format!("{} is not a key file created by 'maree-db-licence keygen'", file.display()))?;
+    let seed =
+        seed.ok_or_else(|| format!("{} is not a key file created by 'maree-db-licence keygen'", file.display()))?;
     Ok(SigningKey::from_bytes(&seed))
 }
 

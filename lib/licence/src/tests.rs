@@ -26,8 +26,8 @@ fn file_format_is_stable() {
     let (head, signature) = text.split_once("signature: ").unwrap();
     assert_eq!(
         head,
-        "Maree-DB licence\nid: 2026-17\nholder: Müller & Söhne, Inc.\nnodes: 5\nfeatures: clustering, bft\nissued: 2026-12-01\n\
-         expires: 2027-11-30\nkey: ea4a6c63\n"
+        "Maree-DB licence\nid: 2026-17\nholder: Müller & Söhne, Inc.\nnodes: 5\nfeatures: clustering, bft\nissued: \
+         2026-12-01\nexpires: 2027-11-30\nkey: ea4a6c63\n"
     );
     assert_eq!(signature.len(), 89);
 }

@@ -37,7 +37,8 @@ impl Authorities {
     pub(crate) fn new(all: &[CertificateDer<'static>]) -> Authorities {
         let parsed: Vec<_> = all.iter().filter_map(|der| EndEntityCert::try_from(der).ok()).collect();
         let has_issuer_here = |certificate: EndEntityCert<'_>| {
-            certificate.issuer() != certificate.subject() && parsed.iter().any(|other| other.subject() == certificate.issuer())
+            certificate.issuer() != certificate.subject()
+                && parsed.iter().any(|other| other.subject() == certificate.issuer())
         };
         let authority = |der: &CertificateDer<'static>| Authority {
             der: der.clone(),

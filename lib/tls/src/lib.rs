@@ -14,7 +14,7 @@ mod verify;
 pub use chain::Validity;
 pub use identity::{Certificate, Identity, Kind};
 pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL};
-pub use pem_file::{FILE_BYTES_MAX, PemFile, PemError};
+pub use pem_file::{FILE_BYTES_MAX, PemError, PemFile};
 pub use rustls;
 
 use rustls::ClientConnection;
@@ -106,7 +106,9 @@ pub fn explain(error: &Error) -> String {
         Error::AlertReceived(CertificateExpired) => {
             "according to the peer's clock, the certificate that it was shown has expired or is not valid yet".into()
         }
-        Error::AlertReceived(AccessDenied) => "the peer reports that the certificate that it was shown does not identify a node of its cluster".into(),
+        Error::AlertReceived(AccessDenied) => {
+            "the peer reports that the certificate that it was shown does not identify a node of its cluster".into()
+        }
         Error::AlertReceived(BadCertificate | CertificateUnknown | UnsupportedCertificate) => {
             "the peer rejected the certificate that it was shown".into()
         }

@@ -3,7 +3,7 @@
 use crate::chain::Authorities;
 use crate::pem_file::pem_error;
 use crate::verify::NodeVerifier;
-use crate::{Certificate, Kind, PemFile, PemError, Validity, provider};
+use crate::{Certificate, Kind, PemError, PemFile, Validity, provider};
 use rustls::client::Resumption;
 use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::ClientCertVerifier;
@@ -60,13 +60,17 @@ fn own_certificate_error(error: Error) -> PemError {
             "has a certificate that was not issued by any CA in the file: append the issuer's full CA chain".into()
         }
         ExpiredContext { .. } => {
-            "has a certificate or issuing CA that expired more than 30 days ago: issue a new certificate with maree-db-cli cert renew".into()
+            "has a certificate or issuing CA that expired more than 30 days ago: issue a new certificate with \
+             maree-db-cli cert renew"
+                .into()
         }
         NotValidYetContext { .. } => {
             "has a certificate that is not valid yet: check the clocks of this machine and the issuing machine".into()
         }
         InvalidPurpose | InvalidPurposeContext { .. } => {
-            "has a certificate that does not allow both serverAuth and clientAuth: nodes need both to connect to each other".into()
+            "has a certificate that does not allow both serverAuth and clientAuth: nodes need both to connect to \
+             each other"
+                .into()
         }
         reason => format!("has an invalid certificate: {reason}"),
     })
@@ -88,9 +92,11 @@ impl NodeTls {
         let (key, certificate) = own.own()?;
         let verifier = Arc::new(NodeVerifier::new(&own.authorities, cluster)?);
         if certificate.name_of(Kind::Node, cluster) != Some(name) {
-            let named = certificate.identity.as_ref().map_or("no identity or multiple identities".into(), ToString::to_string);
+            let named =
+                certificate.identity.as_ref().map_or("no identity or multiple identities".into(), ToString::to_string);
             return Err(pem_error(format!(
-                "has a certificate that names {named}, but this node is mareedb:node:{cluster}:{name} (cluster.name, cluster.node_id)"
+                "has a certificate that names {named}, but this node is mareedb:node:{cluster}:{name} \
+                 (cluster.name, cluster.node_id)"
             )));
         }
         let now = UnixTime::since_unix_epoch(Duration::from_secs(now_unix_s));

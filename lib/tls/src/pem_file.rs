@@ -99,9 +99,12 @@ impl PemFile {
         let own: Vec<_> = authorities.extract_if(.., |der| matches_key(der)).collect();
         // The file may contain both the old and the renewed certificate. Use the one that expires last.
         let own = own.into_iter().filter_map(|der| Some((Certificate::read(&der)?, der)));
-        let (certificate, der) = own
-            .max_by_key(|(it, _)| it.expires_unix_s)
-            .ok_or_else(|| pem_error("has no certificate that matches its private key: put both in one file. A CA bundle must not contain a key"))?;
+        let (certificate, der) = own.max_by_key(|(it, _)| it.expires_unix_s).ok_or_else(|| {
+            pem_error(
+                "has no certificate that matches its private key: put both in one file. A CA bundle must not \
+                 contain a key",
+            )
+        })?;
         let intermediates = authorities.iter().filter(|der| !is_root(der)).cloned();
         let chain = [der].into_iter().chain(intermediates).collect();
         Ok(PemFile { own: Some((Arc::new(CertifiedKey::new(chain, key)), certificate)), authorities })

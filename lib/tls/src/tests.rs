@@ -137,7 +137,8 @@ fn sec_8_peers_accept_a_certificate_for_30_days_after_expiry() {
 #[test]
 fn intermediate_ca_is_sent_in_the_chain() {
     let (root, until) = (authority("root"), now() + DAY_S);
-    let intermediate = CertifiedIssuer::signed_by(authority_params("between"), KeyPair::generate().unwrap(), &root).unwrap();
+    let intermediate =
+        CertifiedIssuer::signed_by(authority_params("between"), KeyPair::generate().unwrap(), &root).unwrap();
     let server = node_at(&file(&root, NODE1, until), now()).unwrap();
     handshake(&server, &(file(&intermediate, NODE1, until) + &root.pem())).unwrap();
 }
@@ -196,7 +197,9 @@ fn sec_7_both_encodings_of_a_signature_are_one_certificate() {
         let (node, own) = (node_at(&text, now()).unwrap(), certificates(&text).remove(0));
         let verifier = verify::NodeVerifier::new(&node.authorities, "prod").unwrap();
         let mut others = der::other_encodings(&own).into_iter().map(CertificateDer::from);
-        let other = others.find(|other| verifier.verify_server(other, &[], UnixTime::now()).is_ok()).expect("one alternative encoding should verify");
+        let other = others
+            .find(|other| verifier.verify_server(other, &[], UnixTime::now()).is_ok())
+            .expect("one alternative encoding should verify");
         let other = Certificate::read(&other).unwrap();
         assert_ne!(other.fingerprint, node.certificate.fingerprint);
         assert!(other.fingerprints().any(|it| *it == node.certificate.fingerprint));

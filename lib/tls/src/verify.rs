@@ -55,7 +55,8 @@ impl NodeVerifier {
             verified => verified,
         }?;
         // SEC-17: a CA that has expired has the same grace period.
-        let chain: Vec<_> = std::iter::once(end_entity).chain(intermediates).map(|der| CertificateDer::from(&der[..])).collect();
+        let chain: Vec<_> =
+            std::iter::once(end_entity).chain(intermediates).map(|der| CertificateDer::from(&der[..])).collect();
         let until_unix_s =
             self.authorities.first_to_expire(&chain, usage).ok_or(CertificateError::Expired)?.until_unix_s;
         if now.as_secs().saturating_sub(until_unix_s) > GRACE_S {
@@ -136,7 +137,9 @@ impl ClientCertVerifier for NodeVerifier {
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, Error> {
-        self.verify(end_entity, intermediates, now, KeyUsage::client_auth(), |at| self.clients.verify_client_cert(end_entity, intermediates, at))
+        self.verify(end_entity, intermediates, now, KeyUsage::client_auth(), |at| {
+            self.clients.verify_client_cert(end_entity, intermediates, at)
+        })
     }
 
     handshake_signatures!();
@@ -155,7 +158,9 @@ impl ServerCertVerifier for ChainRecorder {
         _ocsp: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
-        self.0.get_or_init(|| [end_entity].into_iter().chain(intermediates).map(|der| der.clone().into_owned()).collect());
+        self.0.get_or_init(|| {
+            [end_entity].into_iter().chain(intermediates).map(|der| der.clone().into_owned()).collect()
+        });
         Err(CertificateError::UnknownIssuer.into())
     }
 

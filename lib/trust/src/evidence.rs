@@ -1,7 +1,7 @@
 //! The evidence that a client stores: a signed checkpoint, the trusted keys and an optional receipt.
 
-use crate::error::VerifyError;
 use crate::checkpoint::Checkpoint;
+use crate::error::VerifyError;
 use crate::hash::Hash;
 use crate::keys::Keys;
 use crate::merkle::verify_consistency;
@@ -27,11 +27,8 @@ impl Prefix {
     /// Returns [`VerifyError::Inconsistent`] if the proof is invalid.
     pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), VerifyError> {
         let (from, to) = (self.size, checkpoint.size);
-        verify_consistency((from, &self.root), (to, &checkpoint.root), &self.path).map_err(|reason| VerifyError::Inconsistent {
-            from,
-            to,
-            reason,
-        })
+        verify_consistency((from, &self.root), (to, &checkpoint.root), &self.path)
+            .map_err(|reason| VerifyError::Inconsistent { from, to, reason })
     }
 
     /// Verifies that this is a prefix of the checkpoint's tree, and that its root is the one that the client saved.

@@ -6,7 +6,7 @@ use crate::hash::Hash;
 use crate::keys::Keys;
 use crate::leaf::Leaf;
 use crate::note::Malformed;
-use crate::receipt::{Receipt, OwnedWrite};
+use crate::receipt::{OwnedWrite, Receipt};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use serde::de::{Error, IgnoredAny};
@@ -169,7 +169,8 @@ fn from_json(text: &str) -> Result<Evidence, Malformed> {
         voters: document.voters,
         anchor: document.anchor,
     };
-    let others = document.others.into_iter().map(|other| other.into_evidence().map_err(|reason| reason.within("others")));
+    let others =
+        document.others.into_iter().map(|other| other.into_evidence().map_err(|reason| reason.within("others")));
     Ok(Evidence { receipt, others: others.collect::<Result<_, _>>()?, ..own.into_evidence()? })
 }
 

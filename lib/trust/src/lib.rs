@@ -4,8 +4,8 @@
 //! I/O. The entry point for clients is [`evidence::Evidence`], which they store in a file (docs/receipts.md).
 
 pub mod attested;
-mod error;
 pub mod checkpoint;
+mod error;
 pub mod evidence;
 mod file;
 pub mod hash;

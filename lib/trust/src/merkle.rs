@@ -57,7 +57,11 @@ impl Frontier {
     /// # Panics
     /// Panics if the current size is not a multiple of 2^`height`.
     pub fn push_subtree(&mut self, height: u32, root: Hash, mut completed: impl FnMut(u32, &Hash)) {
-        assert!(self.size.trailing_zeros() >= height, "cannot append a subtree of height {height} after {} leaves", self.size);
+        assert!(
+            self.size.trailing_zeros() >= height,
+            "cannot append a subtree of height {height} after {} leaves",
+            self.size
+        );
         let mut root = root;
         for above in 1..=(self.size >> height).trailing_ones() {
             let left = self.roots.pop().expect("there is one root for each set bit of the size");

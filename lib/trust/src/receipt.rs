@@ -1,7 +1,7 @@
 //! Receipts, which prove that a write is included in a checkpoint's tree.
 
-use crate::error::VerifyError;
 use crate::checkpoint::Checkpoint;
+use crate::error::VerifyError;
 use crate::hash::Hash;
 use crate::leaf::{Kind, Leaf, Write, writes_root};
 use crate::merkle::verify_inclusion;

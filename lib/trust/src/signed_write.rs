@@ -157,9 +157,7 @@ impl FromStr for WriteSignature {
             bytes.ok_or_else(|| Malformed::new(format!("{name} is not {N} bytes in base64")))
         }
         let [key, expires, signature] = text.split_ascii_whitespace().collect::<Vec<_>>()[..] else {
-            return Err(Malformed::new(
-                "expected three parts separated by spaces: public key, expiry, signature",
-            ));
+            return Err(Malformed::new("expected three parts separated by spaces: public key, expiry, signature"));
         };
         Ok(WriteSignature {
             public_key: bytes(key, "the public key")?,

@@ -109,7 +109,10 @@ fn tls_client(config: &Config) -> Option<Arc<mareedb_tls::rustls::ClientConfig>>
 fn read_log(config: &Config) -> Result<(Survivor, OtherMembers), String> {
     let survey = offline_recovery::survey(config)?;
     if survey.groups.iter().any(|end| end.group.is_journal()) {
-        return Err("recovery is not supported in BFT mode, where no single node is trusted: see docs/runbooks/validator.md".into());
+        return Err(
+            "recovery is not supported in BFT mode, where no single node is trusted: see docs/runbooks/validator.md"
+                .into(),
+        );
     }
     let identity = survey.records.iter().find(|record| record.name == IDENTITY);
     let identity = identity.ok_or("the data directory contains no node identity; check server.data_dir")?;
@@ -117,18 +120,21 @@ fn read_log(config: &Config) -> Result<(Survivor, OtherMembers), String> {
     let formed = identity.formed.ok_or("the node does not belong to a cluster: there is nothing to recover")?;
     if survey.records.iter().any(|record| record.name == REMOVED) {
         return Err(format!(
-            "{} was removed from its cluster and is missing all later writes. Recover a node that was still a member, or restore a backup into a new cluster: docs/backup.md",
+            "{} was removed from its cluster and is missing all later writes. Recover a node that was still a \
+             member, or restore a backup into a new cluster: docs/backup.md",
             identity.name
         ));
     }
     // REC-3: Recovery requires a replica of every partition.
     let partitions = survey.records.iter().find(|record| record.name == PARTITIONS);
-    let partitions: Vec<mareedb_ipc::wire::GroupId> = partitions.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
+    let partitions: Vec<mareedb_ipc::wire::GroupId> =
+        partitions.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
     if let Some(group) =
         partitions.iter().find(|group| !survey.groups.iter().any(|end| end.group == **group && end.last.is_some()))
     {
         return Err(format!(
-            "the node has no replica of partition {}, but recovery requires all partitions. Use a node that holds all of them, or restore a backup into a new cluster: docs/partitions.md",
+            "the node has no replica of partition {}, but recovery requires all partitions. Use a node that holds \
+             all of them, or restore a backup into a new cluster: docs/partitions.md",
             group.0
         ));
     }
@@ -172,10 +178,12 @@ fn check_other_members(local: &Survivor, others: &OtherMembers) -> Result<Option
     match others.quorum(&local.cluster) {
         Quorum::Lost => Ok(None),
         Quorum::Serving(name) => Err(format!(
-            "{name} and other members are still serving this cluster, so no recovery is needed and nothing was changed. Start this node, and it will catch up"
+            "{name} and other members are still serving this cluster, so no recovery is needed and nothing was \
+             changed. Start this node, and it will catch up"
         )),
         Quorum::Unknown(reason) => Ok(Some(format!(
-            "cannot determine whether the other members are still serving:\n  {}\nStop any nodes that are running. If you are sure that the others are lost or switched off, add --assume-lost to recover apply",
+            "cannot determine whether the other members are still serving:\n  {}\nStop any nodes that are running. \
+             If you are sure that the others are lost or switched off, add --assume-lost to recover apply",
             reason.join("\n  ")
         ))),
     }
@@ -213,14 +221,18 @@ fn advice(survivors: &[Survivor], program: &str) -> Result<String, String> {
     }
     if best.damage.is_some() {
         return Ok(format!(
-            "No node has an intact replica. Look for another node, or restore a backup into a new cluster: docs/backup.md\nAs a last resort, run this on {} only: {program} recover apply --cluster {} --accept-damage\n",
+            "No node has an intact replica. Look for another node, or restore a backup into a new cluster: \
+             docs/backup.md\nAs a last resort, run this on {} only: {program} recover apply --cluster {} \
+             --accept-damage\n",
             best.node, best.cluster
         ));
     }
     for other in survivors.iter().filter(|candidate| candidate.damage.is_none()) {
         if let Some(partition) = partitions.iter().find(|it| other.log_end_of(**it) > best.log_end_of(**it)) {
             return Ok(format!(
-                "No node is ahead in all partitions: {} is ahead of {} in partition {partition}, but behind it in another. Whichever you recover, the other node's latest writes are lost.\nChoose a node from the tables above, and run this on that node only: {program} recover apply --cluster {}\n",
+                "No node is ahead in all partitions: {} is ahead of {} in partition {partition}, but behind it in \
+                 another. Whichever you recover, the other node's latest writes are lost.\nChoose a node from the \
+                 tables above, and run this on that node only: {program} recover apply --cluster {}\n",
                 other.node, best.node, best.cluster
             ));
         }
@@ -233,11 +245,16 @@ fn advice(survivors: &[Survivor], program: &str) -> Result<String, String> {
         ));
     }
     let ahead = survivors.iter().filter(|candidate| ends(candidate) > ends(best));
-    let ahead =
-        ahead.map(|candidate| format!("{} has later writes, but its replica cannot serve requests. Keep its data directory.\n", candidate.node));
+    let ahead = ahead.map(|candidate| {
+        format!(
+            "{} has later writes, but its replica cannot serve requests. Keep its data directory.\n",
+            candidate.node
+        )
+    });
     let ahead = ahead.collect::<Vec<_>>().concat();
     Ok(format!(
-        "{ahead}{} has most recent data: its log ends at entry {index} of term {term}. Any later writes that the lost nodes acknowledged are lost.\nRun this on that node only: {program} recover apply --cluster {}\n",
+        "{ahead}{} has most recent data: its log ends at entry {index} of term {term}. Any later writes that the \
+         lost nodes acknowledged are lost.\nRun this on that node only: {program} recover apply --cluster {}\n",
         best.node, best.cluster
     ))
 }
@@ -261,7 +278,8 @@ fn plan(config: &Config, plan: &Plan, program: &str) -> Result<String, String> {
     }
     if plan.with.is_empty() {
         text.push_str(&format!(
-            "Run this command with -o json on every other surviving node, then compare the files on one node: {program} recover plan --with FILE\n",
+            "Run this command with -o json on every other surviving node, then compare the files on one node: \
+             {program} recover plan --with FILE\n",
         ));
     }
     text.push_str(&advice(&survivors, program)?);
@@ -274,10 +292,16 @@ fn plan(config: &Config, plan: &Plan, program: &str) -> Result<String, String> {
 fn apply(config: &Config, arguments: &Apply) -> Result<String, String> {
     let ((local, others), cluster) = (read_log(config)?, arguments.cluster.as_str());
     if local.cluster != cluster {
-        return Err(format!("{} belongs to cluster {}, not to {cluster}: nothing was changed. Use the ID that recover plan shows", local.node, local.cluster));
+        return Err(format!(
+            "{} belongs to cluster {}, not to {cluster}: nothing was changed. Use the ID that recover plan shows",
+            local.node, local.cluster
+        ));
     }
     if local.log_end() == (0, 0) {
-        return Err(format!("{} has no data: nothing was changed. Recover another node, or restore a backup", local.node));
+        return Err(format!(
+            "{} has no data: nothing was changed. Recover another node, or restore a backup",
+            local.node
+        ));
     }
     // REC-4: A member that cannot be queried is not assumed to be lost.
     if let Some(unknown) = check_other_members(&local, &others)?.filter(|_| !arguments.assume_lost) {
@@ -285,7 +309,9 @@ fn apply(config: &Config, arguments: &Apply) -> Result<String, String> {
     }
     if let Some(damage) = damage(config).filter(|_| !arguments.accept_damage) {
         return Err(format!(
-            "the replica on {} is damaged or in quarantine, so a cluster recovered from it may be unable to serve requests: {damage}\nRecover another node, or restore a backup. To continue anyway, add --accept-damage. Nothing was changed",
+            "the replica on {} is damaged or in quarantine, so a cluster recovered from it may be unable to serve \
+             requests: {damage}\nRecover another node, or restore a backup. To continue anyway, add \
+             --accept-damage. Nothing was changed",
             local.node
         ));
     }
@@ -294,7 +320,9 @@ fn apply(config: &Config, arguments: &Apply) -> Result<String, String> {
     let dir = Path::new(&config.server.data_dir);
     offline_recovery::write_request(dir, &encode(&request)).map_err(|error| format!("{}: {error}", dir.display()))?;
     Ok(format!(
-        "{} will form cluster {} from its data when it next starts.\nKeep the other nodes of the old cluster stopped, because they would serve clients.\nTo reuse one, back up and empty its data directory, start it, and run: maree-db-cli cluster add-node ADDR\n",
+        "{} will form cluster {} from its data when it next starts.\nKeep the other nodes of the old cluster \
+         stopped, because they would serve clients.\nTo reuse one, back up and empty its data directory, start it, \
+         and run: maree-db-cli cluster add-node ADDR\n",
         local.node, request.cluster
     ))
 }
@@ -324,7 +352,8 @@ pub fn cancel_if_unnecessary(config: &Config) {
     };
     match offline_recovery::withdraw_request(dir) {
         Ok(()) => tracing::warn!(
-            "cancelled the requested recovery because {name} and other members are still serving this cluster; this node will catch up"
+            "cancelled the requested recovery because {name} and other members are still serving this cluster; this \
+             node will catch up"
         ),
         Err(error) => tracing::error!(%error, "cannot cancel a recovery that is no longer needed"),
     }
@@ -403,7 +432,9 @@ mod tests {
         };
         let advice_for = |first| advice(&[with_two("node1", first, 5), with_two("node2", 20, 9)], "").unwrap();
         assert!(advice_for(20).starts_with("node2 has most"));
-        assert!(advice_for(21).starts_with("No node is ahead in all partitions: node2 is ahead of node1 in partition 2"));
+        assert!(
+            advice_for(21).starts_with("No node is ahead in all partitions: node2 is ahead of node1 in partition 2")
+        );
     }
 
     #[test]
@@ -412,7 +443,11 @@ mod tests {
             |index| Survivor { damage: Some("g1 is in quarantine".into()), ..survivor("node1", "a", 4, index) };
         let advice_for = |index| advice(&[damaged(index), survivor("node2", "a", 4, 20)], "").unwrap();
         assert!(advice_for(20).starts_with("node2 has most"), "{}", advice_for(20));
-        assert!(advice_for(21).starts_with("node1 has later writes") && advice_for(21).contains("node2 has most"), "{}", advice_for(21));
+        assert!(
+            advice_for(21).starts_with("node1 has later writes") && advice_for(21).contains("node2 has most"),
+            "{}",
+            advice_for(21)
+        );
         assert!(advice(&[damaged(20)], "").unwrap().starts_with("No node has an intact replica"));
     }
 

@@ -222,7 +222,10 @@ mod tests {
         assert_eq!(node(&[r#"{"verdict": "no_quorum", "cluster_id": ""}"#]).quorum("a"), Quorum::Lost);
         let alone = node(&[r#"{"verdict": "no_quorum", "cluster_id": "a", "members_online": 1, "quorum": 2}"#]);
         assert_eq!(alone.quorum("a"), Quorum::Lost);
-        assert_eq!(OtherMembers { rest: [CLOSED_PORT.into()].into(), ..OtherMembers::default() }.quorum("a"), Quorum::Lost);
+        assert_eq!(
+            OtherMembers { rest: [CLOSED_PORT.into()].into(), ..OtherMembers::default() }.quorum("a"),
+            Quorum::Lost
+        );
     }
 
     #[test]

@@ -7,7 +7,9 @@ use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::storage::ToStorage;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, ReplicaId};
-use mareedb_ipc::{Doorbell, StatusPageReader, ExtraFds, Gauge, Channel, Receiver, RingSizes, Role, Sender, Topology, Waiter};
+use mareedb_ipc::{
+    Channel, Doorbell, ExtraFds, Gauge, Receiver, RingSizes, Role, Sender, StatusPageReader, Topology, Waiter,
+};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use std::collections::VecDeque;
 use std::os::fd::BorrowedFd;
@@ -100,7 +102,10 @@ impl Appender {
     }
 
     fn send(&mut self, message: &ToStorage) -> u64 {
-        self.sender.try_send(message).expect("the ring should not be corrupt").expect("the ring should have space for all in-flight appends")
+        self.sender
+            .try_send(message)
+            .expect("the ring should not be corrupt")
+            .expect("the ring should have space for all in-flight appends")
     }
 
     /// Waits until the head has passed `end`, and returns the head.

@@ -58,7 +58,8 @@ fn main() -> ExitCode {
     if Inheritance::present() {
         let exit = match Inheritance::from_env() {
             Ok(inheritance) => {
-                let config = serde_json::from_str(inheritance.config_json()).expect("failed to parse the configuration");
+                let config =
+                    serde_json::from_str(inheritance.config_json()).expect("failed to parse the configuration");
                 mareedb_storaged::run(inheritance, &config).code()
             }
             Err(_) => 1,
@@ -87,10 +88,11 @@ fn measure(arguments: &Arguments) -> String {
     }
     let mut measurements: Vec<(Case, Vec<Measurement>)> = Vec::new();
     for _ in 0..arguments.repeat {
-        let mut record = |case: Case, measurement: Measurement| match measurements.iter_mut().find(|(known, _)| *known == case) {
-            Some((_, measurements)) => measurements.push(measurement),
-            None => measurements.push((case, vec![measurement])),
-        };
+        let mut record =
+            |case: Case, measurement: Measurement| match measurements.iter_mut().find(|(known, _)| *known == case) {
+                Some((_, measurements)) => measurements.push(measurement),
+                None => measurements.push((case, vec![measurement])),
+            };
         for ((bytes, blocks), raw) in SIZES.into_iter().zip(&mut raws) {
             record(Case::Raw { bytes, blocks }, raw.run(arguments.time));
             for concurrent in CONCURRENT {

@@ -62,7 +62,11 @@ fn spread(measurements: &[Measurement], metric: impl Fn(&Measurement) -> f64) ->
 }
 
 /// Returns the median of the per-repetition throughput ratios, which cancels out drift between repetitions.
-fn ratio(measurements: &[(Case, Vec<Measurement>)], runs: &[Measurement], is_baseline: impl Fn(Case) -> bool) -> Option<f64> {
+fn ratio(
+    measurements: &[(Case, Vec<Measurement>)],
+    runs: &[Measurement],
+    is_baseline: impl Fn(Case) -> bool,
+) -> Option<f64> {
     let (_, base) = measurements.iter().find(|(case, _)| is_baseline(*case))?;
     let mut ratios: Vec<f64> = runs.iter().zip(base).map(|(a, b)| a.rate / b.rate).collect();
     ratios.sort_unstable_by(f64::total_cmp);
@@ -84,7 +88,8 @@ fn ratio_to_serial(measurements: &[(Case, Vec<Measurement>)], case: Case, runs: 
 /// Formats all cases as a Markdown table.
 pub fn table(measurements: &[(Case, Vec<Measurement>)]) -> String {
     let mut out = String::from(
-        "| bytes | | ops/s | min to max | MB/s | p50 us | p99 us | write p50 us | appends per write | vs. raw disk | vs. one at a time |\n|---|---|---|---|---|---|---|---|---|---|---|\n",
+        "| bytes | | ops/s | min to max | MB/s | p50 us | p99 us | write p50 us | appends per write | vs. raw disk \
+         | vs. one at a time |\n|---|---|---|---|---|---|---|---|---|---|---|\n",
     );
     let format_ratio = |ratio: Option<f64>| ratio.map_or(String::new(), |ratio| format!("{ratio:.2}"));
     for (case, runs) in measurements {

@@ -95,9 +95,7 @@ impl Disk for StdDisk {
             io::Error::new(io::ErrorKind::InvalidData, message)
         };
         match fs::read(&path) {
-            Ok(bytes) => {
-                decode_number_file(&bytes, KEY_MAGIC).ok_or_else(|| damaged("the log's key file is corrupt"))
-            }
+            Ok(bytes) => decode_number_file(&bytes, KEY_MAGIC).ok_or_else(|| damaged("the log's key file is corrupt")),
             Err(error) if error.kind() == io::ErrorKind::NotFound => {
                 if !self.segments()?.is_empty() {
                     return Err(damaged("the log has segments, but its key file is missing"));

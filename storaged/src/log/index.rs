@@ -155,7 +155,8 @@ impl Index {
                 let state = self.groups.entry(group).or_insert_with(|| Group::new(replica, range.clone()));
                 if state.replica != replica || state.range != range {
                     return Err(format!(
-                        "RAFT-5: {group} already has replica {} with range {:?}; cannot create replica {replica} with range {range:?}",
+                        "RAFT-5: {group} already has replica {} with range {:?}; cannot create replica {replica} \
+                         with range {range:?}",
                         state.replica, state.range
                     ));
                 }
@@ -190,12 +191,17 @@ impl Index {
         if let Some(purged) = state.purged
             && last.is_none_or(|last| last.index < purged.index)
         {
-            return Err(format!("{group}: cannot truncate to {last:?}, which is before the last purged entry {purged}"));
+            return Err(format!(
+                "{group}: cannot truncate to {last:?}, which is before the last purged entry {purged}"
+            ));
         }
         let keep = next_index(last)?;
         // RAFT-2: there would be a hole before the next entry.
         if keep > next_index(state.last)? {
-            return Err(format!("RAFT-2: {group}: cannot truncate to {last:?}, which is after the last entry {:?}", state.last));
+            return Err(format!(
+                "RAFT-2: {group}: cannot truncate to {last:?}, which is after the last entry {:?}",
+                state.last
+            ));
         }
         let removed = state.entries.split_off(&keep);
         state.last = last;
@@ -253,7 +259,10 @@ impl Index {
                     }
                 }
                 Some(slot) => {
-                    return Err(format!("{group}: moved entry {} conflicts with entry {}", entry.position, slot.position));
+                    return Err(format!(
+                        "{group}: moved entry {} conflicts with entry {}",
+                        entry.position, slot.position
+                    ));
                 }
                 // The entry's original batch was overwritten before this recovery.
                 None if is_needed => {
@@ -328,10 +337,12 @@ impl Index {
                     saved.group, saved.last, saved.purged
                 ));
             }
-            let state = self.groups.entry(saved.group).or_insert_with(|| Group::new(saved.replica, saved.range.clone()));
+            let state =
+                self.groups.entry(saved.group).or_insert_with(|| Group::new(saved.replica, saved.range.clone()));
             if state.replica != saved.replica || state.range != saved.range {
                 return Err(format!(
-                    "RAFT-5: {}: the checkpoint has replica {} with range {:?}, but the log has replica {} with range {:?}",
+                    "RAFT-5: {}: the checkpoint has replica {} with range {:?}, but the log has replica {} with \
+                     range {:?}",
                     saved.group, saved.replica, saved.range, state.replica, state.range
                 ));
             }

@@ -239,7 +239,8 @@ impl Log {
         let number = self.next_number;
         self.next_number += 1;
         // LOG-7: a pinned file must not be recycled. Only the oldest file is eligible, so that the rest have no gap.
-        let usable = self.spare.front().is_some_and(|oldest| !self.pins.is_pinned(*oldest) || failpoint(Failpoint::Pinned));
+        let usable =
+            self.spare.front().is_some_and(|oldest| !self.pins.is_pinned(*oldest) || failpoint(Failpoint::Pinned));
         let from = if usable { self.spare.pop_front() } else { None };
         self.next = NextSegment::Requested(number, from);
         self.next_bytes = bytes;

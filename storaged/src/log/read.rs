@@ -90,7 +90,8 @@ impl Log {
                 None => {
                     assert!(
                         slot.location.lsn <= self.durable,
-                        "LOG-8: {group}: entry {index} of batch {} is not cached, but the log is durable only up to batch {}",
+                        "LOG-8: {group}: entry {index} of batch {} is not cached, but the log is durable only up to \
+                         batch {}",
                         slot.location.lsn,
                         self.durable
                     );

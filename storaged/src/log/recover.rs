@@ -143,7 +143,8 @@ pub fn recover(
         beat();
         let mut source = SegmentReader::new(disk, key, number, beat)?;
         let scanned = scan(&mut source)?;
-        let is_spare = scanned.batches.is_empty() && trailing_batches(&mut source, 0, SPARE_SEARCH_BYTES, 0)?.durable.is_none();
+        let is_spare =
+            scanned.batches.is_empty() && trailing_batches(&mut source, 0, SPARE_SEARCH_BYTES, 0)?.durable.is_none();
         if is_spare {
             recovered.spare.push(number);
         } else {
@@ -156,8 +157,10 @@ pub fn recover(
     if recovered.next_lsn <= acknowledged {
         let expected_lsn = recovered.next_lsn;
         // LOG-10
-        let message =
-            format!("the end of the log is missing: the log ends before batch {expected_lsn}, but batch {acknowledged} was acknowledged");
+        let message = format!(
+            "the end of the log is missing: the log ends before batch {expected_lsn}, but batch {acknowledged} was \
+             acknowledged"
+        );
         return Err(LogError::damaged(segment, end, message));
     }
     // Check for missing entries last, because an unreadable end of the log may have purged them.
@@ -170,7 +173,8 @@ pub fn recover(
     }
     if let Some(error) = gap_error {
         tracing::warn!(
-            "removing unneeded leftover log segments, which can result from copying the data directory over an older copy ({error})"
+            "removing unneeded leftover log segments, which can result from copying the data directory over an \
+             older copy ({error})"
         );
     }
     Ok(recovered)
@@ -276,7 +280,8 @@ impl Replay {
         let (segment, end) = (last.segment, last.end);
         let next = last.batches.last().map_or(0, |(batch, _)| batch.lsn + 1);
         recovered.first = last.batches.first().map_or(0, |(batch, _)| batch.lsn);
-        let trailing_batches = trailing_batches(&mut SegmentReader::new(disk, key, segment, beat)?, end, u64::MAX, next)?;
+        let trailing_batches =
+            trailing_batches(&mut SegmentReader::new(disk, key, segment, beat)?, end, u64::MAX, next)?;
         recovered.end = (segment, end);
         recovered.discarded = trailing_batches.end.saturating_sub(end);
         self.apply(last, u64::MAX, recovered)?;
@@ -355,7 +360,9 @@ fn scan(source: &mut SegmentReader) -> Result<Scanned, LogError> {
                 batches.push((batch, location));
                 at = (at + len as u64).min(source.bytes);
             }
-            Decoded::Unsupported { segment: of, lsn } if of == segment && expected_lsn.is_none_or(|expected_lsn| lsn == expected_lsn) => {
+            Decoded::Unsupported { segment: of, lsn }
+                if of == segment && expected_lsn.is_none_or(|expected_lsn| lsn == expected_lsn) =>
+            {
                 return Err(LogError::Newer { segment, offset: at, lsn });
             }
             _ => break,

@@ -4,9 +4,9 @@
 //! change, and then checks `has_parked`. Calls may complete in any order, and every wait has a deadline.
 
 use crate::state::Store;
-use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadResponse};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQueryError, LocalQueryKind};
 use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply, SentReadCall};
+use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadResponse};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryError, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::{Encoded, GroupId, Revision};
 use mareedb_ipc::{Backlog, Receiver, RingError, Sender};
 use std::collections::{BTreeMap, VecDeque};
@@ -135,7 +135,8 @@ impl Calls {
         let is_before_deadline = || Instant::now() < deadline;
         let is_behind = matches!(
             outcome,
-            CallResult::Keys(Err(ReadError::NotApplied)) | CallResult::LocalQuery(Err(LocalQueryError::Read(ReadError::NotApplied)))
+            CallResult::Keys(Err(ReadError::NotApplied))
+                | CallResult::LocalQuery(Err(LocalQueryError::Read(ReadError::NotApplied)))
         );
         if is_behind && is_before_deadline() {
             return self.awaiting_index.push((deadline, call));
@@ -169,12 +170,16 @@ fn awaited(call: &ReadCall, outcome: &CallResult) -> Option<(GroupId, Revision)>
         (Read::Keys(read), CallResult::Keys(Err(ReadError::FutureRevision { .. }))) => {
             Some((read.group, read.query.revision()?))
         }
-        (Read::LocalQuery(local_query), CallResult::LocalQuery(Ok(LocalQueryResponse::Changes(page)))) => match &local_query.kind {
-            LocalQueryKind::Changes(query) if query.after == page.upto && page.upto.last_complete_revision() < query.until => {
-                Some((local_query.group, page.upto.last_complete_revision().next()))
+        (Read::LocalQuery(local_query), CallResult::LocalQuery(Ok(LocalQueryResponse::Changes(page)))) => {
+            match &local_query.kind {
+                LocalQueryKind::Changes(query)
+                    if query.after == page.upto && page.upto.last_complete_revision() < query.until =>
+                {
+                    Some((local_query.group, page.upto.last_complete_revision().next()))
+                }
+                _ => None,
             }
-            _ => None,
-        },
+        }
         _ => None,
     }
 }

@@ -11,10 +11,10 @@
 mod calls;
 
 use crate::state::Store;
-use calls::{Call, Calls, CallResult};
+use calls::{Call, CallResult, Calls};
+use mareedb_ipc::wire::read::Read;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError};
 use mareedb_ipc::wire::stable::local_query::{ChangesQuery, Detail, LocalQueryKind};
-use mareedb_ipc::wire::read::Read;
 use mareedb_ipc::{Doorbell, Receiver, RingError, Sender};
 use nix::sys::time::TimeSpec;
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};

@@ -4,13 +4,13 @@ use super::*;
 use crate::state::StoreOptions;
 use bytes::Bytes;
 use mareedb_ipc::testing::NodeInProcess;
+use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::stable::command::{
     Command, Op, Outcome, Rules, SessionRef, Stamp, Txn, WATCH_LEVEL, encode_command,
 };
 use mareedb_ipc::wire::stable::forwarded::{ReadRequest, ReadResponse};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, ChangesPage, Filter, LocalQuery, Position};
+use mareedb_ipc::wire::stable::local_query::{ChangesPage, Filter, LocalQuery, LocalQueryResponse, Position};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
-use mareedb_ipc::wire::read::{ReadCall, ReadReply, SentReadCall};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
 use mareedb_ipc::{Channel, Role, Waiter};
 use tempfile::TempDir;
@@ -230,8 +230,11 @@ fn a_changes_query_waits_until_an_entry_is_applied() {
             target_bytes: u32::MAX,
         });
         let local_query = LocalQuery { group: FIRST_DATA_GROUP, min_index: 0, kind: query, epoch: 0 };
-        let call =
-            ReadCall { awaits_revision, read: Read::LocalQuery(Box::new(local_query)), ..fixture.range_call(call, 0, 2 * TIMEOUT) };
+        let call = ReadCall {
+            awaits_revision,
+            read: Read::LocalQuery(Box::new(local_query)),
+            ..fixture.range_call(call, 0, 2 * TIMEOUT)
+        };
         fixture.send(&SentReadCall::now(call));
     }
     let page = |fixture: &mut Fixture| -> (u64, ChangesPage) {

@@ -1,6 +1,6 @@
 //! Tracks the last acknowledged batch of each log.
 
-use mareedb_ipc::{StatusPageWriter, Cell, LogEnd};
+use mareedb_ipc::{Cell, LogEnd, StatusPageWriter};
 use parking_lot::Mutex;
 use std::sync::Arc;
 

@@ -6,7 +6,7 @@ use crate::state::StoreError;
 use flume::Receiver;
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
 

@@ -5,7 +5,7 @@ use super::full_disk::FullDisk;
 use super::threads::{Installed, MaintenanceJob, Never, Request, Shared};
 use crate::exit::ExitReason;
 use flume::{Receiver, RecvTimeoutError};
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::world::now;
 use nix::libc;
 use std::time::{Duration, Instant};

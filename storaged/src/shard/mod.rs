@@ -35,7 +35,7 @@ use glommio::net::UnixStream;
 use glommio::{LocalExecutorBuilder, Placement};
 use main_loop::run::{Executor, Runtime, Thread};
 use mareedb_config::{Config, StorageIo};
-use mareedb_ipc::{Doorbell, StatusPageWriter, ExitCode, Gauge, Receiver};
+use mareedb_ipc::{Doorbell, ExitCode, Gauge, Receiver, StatusPageWriter};
 use parking_lot::Mutex;
 use std::io::ErrorKind;
 use std::os::fd::{FromRawFd, IntoRawFd};
@@ -92,7 +92,8 @@ fn on_io_uring(parts: Parts, doorbell: Doorbell) -> ExitReason {
             if parts.config.storage.io == StorageIo::Auto
                 && exit_code_without_executor(error.raw_os_error()) == ExitCode::OsUnfit =>
         {
-            tracing::warn!(%error, "io_uring has become unavailable since the node started; falling back to threads for log writes");
+            tracing::warn!(%error, "io_uring has become unavailable since the node started; \
+                 falling back to threads for log writes");
             return on_threads(parts, doorbell);
         }
         Err(error) => {

@@ -10,7 +10,7 @@ use crate::log::{Log, LogOptions, Unsealed};
 use crate::state::{Store, StoreOptions};
 use mareedb_config::Config;
 use mareedb_ipc::wire::stable::command::Rules;
-use mareedb_ipc::{StatusPageWriter, ExitCode, Gauge};
+use mareedb_ipc::{ExitCode, Gauge, StatusPageWriter};
 use nix::sys::signalfd::SignalFd;
 use std::cell::{Cell, RefCell};
 use std::io;
@@ -72,7 +72,9 @@ pub(crate) fn open_shard_log(
 /// Converts a log error into an exit reason that names the log directory.
 fn log_exit_reason(log_dir: &Path, error: LogError) -> ExitReason {
     match ExitReason::from(error) {
-        ExitReason::Failed(ExitCode::LogDamaged, reason) => consistency::incomplete(ExitCode::LogDamaged, log_dir, &reason),
+        ExitReason::Failed(ExitCode::LogDamaged, reason) => {
+            consistency::incomplete(ExitCode::LogDamaged, log_dir, &reason)
+        }
         ExitReason::Failed(exit, reason) => ExitReason::Failed(exit, format!("{}: {reason}", log_dir.display())),
         other => other,
     }

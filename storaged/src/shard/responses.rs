@@ -54,7 +54,8 @@ impl Responder {
         let max = self.message_max();
         if encoded.len() > max {
             // The response can never fit into the ring, and a retry would not make it smaller.
-            let message = format!("a response of {} bytes exceeds the ring's message limit of {max} bytes", encoded.len());
+            let message =
+                format!("a response of {} bytes exceeds the ring's message limit of {max} bytes", encoded.len());
             tracing::error!(request, message);
             let body = StorageResponse::Failed { message };
             encoded = Encoded::of(&FromStorage::Response { request, body });

@@ -23,7 +23,7 @@ use crate::log::{FileWork, Log, Plan};
 use crate::state::{Store, StoreError};
 use flume::{Receiver, Sender, unbounded};
 use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, SnapshotMeta};
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, ReplicaId};
 use mareedb_ipc::{Doorbell, StatusPageWriter};
 use parking_lot::Mutex;
@@ -155,7 +155,8 @@ pub(super) fn start(shared: &Shared) -> io::Result<Threads> {
         let shared = shared.clone();
         std::thread::Builder::new().name(name.into()).spawn(move || {
             let run = std::panic::AssertUnwindSafe(|| serve(&shared, &jobs));
-            let exit_reason = std::panic::catch_unwind(run).unwrap_or_else(|payload| Err(ExitReason::panicked(name, &*payload)));
+            let exit_reason =
+                std::panic::catch_unwind(run).unwrap_or_else(|payload| Err(ExitReason::panicked(name, &*payload)));
             if let Err(reason) = exit_reason {
                 shared.report(|reports| {
                     reports.failed.get_or_insert(reason);
@@ -222,7 +223,9 @@ pub(super) fn read_one(shared: &Shared, disk: &dyn Disk, job: ReadJob) -> Result
                 }
                 StorageRequest::Read(request) => StorageResponse::Read(shared.store.read(&request)),
                 StorageRequest::Partitions => StorageResponse::Partitions(shared.store.partitions()),
-                StorageRequest::Chain { group, query } => StorageResponse::Chain(shared.store.query_chain(group, query)),
+                StorageRequest::Chain { group, query } => {
+                    StorageResponse::Chain(shared.store.query_chain(group, query))
+                }
                 StorageRequest::ChainStatus { group, has_peers } => {
                     let status = shared.store.chain_status(group, has_peers).map(Box::new);
                     shared.respond(number, status.map(StorageResponse::ChainStatus));
@@ -289,7 +292,9 @@ fn snapshot(store: &Store, body: StorageRequest) -> Result<StorageResponse, Stor
             store.change_integrity(group, tree, change)?;
             StorageResponse::Done
         }
-        StorageRequest::Measure { group, from, bytes } => StorageResponse::Measured(store.measure(group, &from, bytes)?),
+        StorageRequest::Measure { group, from, bytes } => {
+            StorageResponse::Measured(store.measure(group, &from, bytes)?)
+        }
         StorageRequest::Apply { .. }
         | StorageRequest::Partitions
         | StorageRequest::CloneFromParent { .. }

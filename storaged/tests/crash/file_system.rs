@@ -270,7 +270,13 @@ impl Files {
         let names = self.names(id);
         let real: Vec<String> = fs::read_dir(dir)
             .expect("failed to list the directory")
-            .map(|entry| entry.expect("failed to read a directory entry").file_name().into_string().expect("the name should be valid UTF-8"))
+            .map(|entry| {
+                entry
+                    .expect("failed to read a directory entry")
+                    .file_name()
+                    .into_string()
+                    .expect("the name should be valid UTF-8")
+            })
             .collect();
         assert_eq!(real.len(), names.len(), "{}: {real:?}, recorded {names:?}", dir.display());
         for (name, id) in names {

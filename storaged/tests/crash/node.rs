@@ -1,8 +1,8 @@
 //! Repeatedly crashes a node's state machine, and checks the resulting disk images.
 
-use crate::file_system::{Rng, Files, Op};
+use crate::file_system::{Files, Op, Rng};
 use crate::leader::{GROUP, Leader, Verdict, open};
-use crate::recorder::{History, Recorder, SkipSync, FaultPlan};
+use crate::recorder::{FaultPlan, History, Recorder, SkipSync};
 use crate::syscalls;
 use bytes::Bytes;
 use mareedb_ipc::wire::RandomId;
@@ -261,7 +261,9 @@ impl Node {
         if count < min_applied || count > max_applied {
             panic!(
                 "{}",
-                self.report(&format!("DUR-2: {count} entries are applied, but {min_applied} were durable and {max_applied} were started"))
+                self.report(&format!(
+                    "DUR-2: {count} entries are applied, but {min_applied} were durable and {max_applied} were started"
+                ))
             );
         }
         if !self.ends.contains(&count) {
@@ -287,7 +289,9 @@ impl Node {
         store.flush(GROUP).and_then(|_| store.maintain()).expect("failed to flush and compact");
         match self.leader.compare(&store, &mut self.rng) {
             Verdict::Correct => {}
-            other => panic!("{}", self.report(&format!("image after {at} changes, after replaying the log: {other:?}"))),
+            other => {
+                panic!("{}", self.report(&format!("image after {at} changes, after replaying the log: {other:?}")))
+            }
         }
         assert_eq!(Leader::count(&store), self.leader.log.len());
         self.journal.pop();

@@ -1,7 +1,7 @@
 //! Tests that each [`StdDisk`] call is durable when it returns, and is atomic if a crash interrupts it.
 
-use crate::file_system::{Rng, Files, Op};
-use crate::recorder::{History, Recorder, FaultPlan};
+use crate::file_system::{Files, Op, Rng};
+use crate::recorder::{FaultPlan, History, Recorder};
 use crate::syscalls;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, OperationId, RandomId, ReplicaId, Vote, encode};

@@ -3,8 +3,8 @@
 use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::stable::log::NodeRecord;
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
-use mareedb_ipc::{Doorbell, StatusPageReader, Cell, ExtraFds, Gauge, Channel, Receiver, Role, Sender, Waiter};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest, StorageResponse, ToStorage};
+use mareedb_ipc::{Cell, Channel, Doorbell, ExtraFds, Gauge, Receiver, Role, Sender, StatusPageReader, Waiter};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

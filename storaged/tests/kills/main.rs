@@ -9,10 +9,10 @@ mod model;
 use host::Host;
 use libtest_mimic::{Arguments, Trial};
 use mareedb_ipc::wire::stable::log::KeyRange;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, RandomId, ReplicaId};
 use mareedb_ipc::{Cell, ExitCode, Gauge, Inheritance, LogEnd};
-use model::{Rng, Model, entry};
+use model::{Model, Rng, entry};
 use std::os::unix::fs::FileExt;
 use std::time::{Duration, Instant};
 
@@ -113,7 +113,8 @@ fn nothing_is_lost_in_kills_under_load() {
     let last = segments.last().unwrap().to_str().unwrap();
     let segments_started: usize = last.rsplit('-').next().unwrap().parse().unwrap();
     eprintln!(
-        "{} operations, {interrupted} kills with operations in flight, {early} during startup, {segments_started} segments, {} files",
+        "{} operations, {interrupted} kills with operations in flight, {early} during startup, {segments_started} \
+         segments, {} files",
         model.sent,
         segments.len()
     );
@@ -396,7 +397,10 @@ fn a_full_disk_stalls_the_log_and_nothing_else() {
     // Nothing is purged, so that segments run out.
     let started = Instant::now();
     while host.status_page.get(Gauge::DiskStalled) == 0 {
-        assert!(started.elapsed() < Duration::from_secs(60), "timed out waiting for the disk to be reported as stalled");
+        assert!(
+            started.elapsed() < Duration::from_secs(60),
+            "timed out waiting for the disk to be reported as stalled"
+        );
         if !model.append(&mut host, FIRST_DATA_GROUP) {
             host.publish();
             host.pump(true);

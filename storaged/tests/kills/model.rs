@@ -3,7 +3,7 @@
 use super::host::{Host, Recovered};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, NodeRecord};
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, META_GROUP, ReplicaId, Vote};
 use std::collections::BTreeMap;
 

@@ -5,8 +5,8 @@
 //! them between fork and exec, before the allocator starts its thread. The daemon installs the seccomp filter itself,
 //! because the filter forbids exec.
 
-mod syscalls;
 mod paths;
+mod syscalls;
 
 pub use syscalls::filter_syscalls;
 

@@ -8,7 +8,7 @@
 //! on the `<role>` socket.
 
 use mareedb_config::Config;
-use mareedb_ipc::{Cell, CorruptLink, ExitCode, Gauge, Inheritance, Channel, Role};
+use mareedb_ipc::{Cell, Channel, CorruptLink, ExitCode, Gauge, Inheritance, Role};
 use mareedb_supervisor::Options;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};

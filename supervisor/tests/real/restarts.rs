@@ -186,8 +186,9 @@ fn no_connection_is_refused_while_the_gateway_is_down() {
     assert_eq!(second.role, Role::Gateway);
     node.command(Role::Gateway, "exit 1");
     node.status_when(Role::Storage, Role::Gateway, |s| s.pid == 0 && s.state == DaemonState::Restarting);
-    let streams: Vec<_> =
-        (0..50).map(|_| TcpStream::connect(("127.0.0.1", first.port)).expect("SUP-1: the connection should be queued")).collect();
+    let streams: Vec<_> = (0..50)
+        .map(|_| TcpStream::connect(("127.0.0.1", first.port)).expect("SUP-1: the connection should be queued"))
+        .collect();
     let third = node.next_start();
     for stream in streams {
         let mut line = String::new();

@@ -93,7 +93,8 @@ async fn measure(args: &Args) -> Result<(), String> {
     drop(old);
     let disk = speed(read_time(&path).map_err(text)?);
     println!(
-        "Maree-DB\n  backup of {} keys, {} MB: {seconds:.2} s, {backup:.0} MB/s; the disk reads the file at {disk:.0} MB/s",
+        "Maree-DB\n  backup of {} keys, {} MB: {seconds:.2} s, {backup:.0} MB/s; the disk reads the file at \
+         {disk:.0} MB/s",
         counts.keys,
         counts.file_bytes / 1_000_000
     );

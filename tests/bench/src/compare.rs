@@ -5,7 +5,7 @@
 //! load at the same time. This halves their throughput, but reveals CPU time differences of 1 %.
 
 use crate::system::{
-    Api, Stats, GrpcClient, Operation, Plan, Servers, Workload, check_value_bytes, connect, fill, key, measure_with,
+    Api, GrpcClient, Operation, Plan, Servers, Stats, Workload, check_value_bytes, connect, fill, key, measure_with,
     median,
 };
 use clap::builder::RangedU64ValueParser;

@@ -66,7 +66,8 @@ async fn raft_rounds(args: &Args, cluster: &mut Cluster, load: &Load, failure: F
             let (median, maximum) = median_and_max_stall_ms(&matching);
             let unchanged = matching.iter().filter(|round| round.kept_leader()).count();
             println!(
-                "{daemon:<11} {:<9} longest delay per client: median {median:.1} ms, maximum {maximum:.1} ms; term and leader unchanged {unchanged}/{}",
+                "{daemon:<11} {:<9} longest delay per client: median {median:.1} ms, maximum {maximum:.1} ms; term \
+                 and leader unchanged {unchanged}/{}",
                 format!("{role:?}").to_lowercase(),
                 matching.len()
             );
@@ -88,7 +89,8 @@ async fn bft_rounds(args: &Args, cluster: &Cluster, load: &Load, failure: Failur
         let costing = |which: fn(u64) -> bool| own.iter().filter(|round| which(round.rounds_failed)).count();
         let (median, maximum) = median_and_max_ms(own.iter().flat_map(|round| &round.stalls_us));
         println!(
-            "{daemon:<11} failures that cost 0 voting rounds: {}, 1 round: {}, more: {}; longest delay per client: median {median:.1} ms, maximum {maximum:.1} ms",
+            "{daemon:<11} failures that cost 0 voting rounds: {}, 1 round: {}, more: {}; longest delay per client: \
+             median {median:.1} ms, maximum {maximum:.1} ms",
             costing(|rounds| rounds == 0),
             costing(|rounds| rounds == 1),
             costing(|rounds| rounds > 1),
@@ -106,7 +108,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let to_text = |error: std::io::Error| error.to_string();
     if u64::from(args.rate) * 10 < args.clients as u64 {
         return Err(format!(
-            "--rate {} is too low for {} clients: a round waits for writes from every client, so each needs at least one write per ten seconds; raise --rate or lower --clients",
+            "--rate {} is too low for {} clients: a round waits for writes from every client, so each needs at \
+             least one write per ten seconds; raise --rate or lower --clients",
             args.rate, args.clients
         ));
     }
@@ -133,7 +136,8 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let summary = load.stop().await;
     let verdict = check(&plan, &summary, cluster.nodes[0].rest()).await?;
     println!(
-        "total: {} acknowledged, {} read back, {} lost, {} applied twice, {} failed, {} retries after a broken connection; latency p50 {:.1} ms, p99 {:.1} ms",
+        "total: {} acknowledged, {} read back, {} lost, {} applied twice, {} failed, {} retries after a broken \
+         connection; latency p50 {:.1} ms, p99 {:.1} ms",
         summary.acknowledged,
         verdict.found,
         verdict.lost.len(),

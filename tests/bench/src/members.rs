@@ -318,5 +318,8 @@ fn print(figures: &Results) {
             step.wrong
         );
     }
-    println!("the new node synced at {:.0} MiB/s; the disk writes at {:.0} MiB/s", figures.sync_mib_s, figures.disk_mib_s);
+    println!(
+        "the new node synced at {:.0} MiB/s; the disk writes at {:.0} MiB/s",
+        figures.sync_mib_s, figures.disk_mib_s
+    );
 }

@@ -101,9 +101,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     if args.systems.contains(&Api::MareeRest) {
         return Err("this benchmark supports only gRPC; remove maree-rest from --systems".into());
     }
-    println!(
-        "| system | value bytes | initial disk usage | final live data | final disk usage | last change after |"
-    );
+    println!("| system | value bytes | initial disk usage | final live data | final disk usage | last change after |");
     println!("|---|--:|--:|--:|--:|--:|");
     for value_bytes in &args.value_bytes {
         for api in &args.systems {

@@ -259,7 +259,8 @@ impl Drop for Frozen<'_> {
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn print(rounds: &[Round]) {
     println!(
-        "| system | longest write gap, ms | gap start, ms | new leader after, ms | longest gap after the stall, ms | acknowledged | failed |"
+        "| system | longest write gap, ms | gap start, ms | new leader after, ms | longest gap after the stall, ms \
+         | acknowledged | failed |"
     );
     println!("|---|---|---|---|---|---|---|");
     for round in rounds {

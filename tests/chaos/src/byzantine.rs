@@ -1,9 +1,9 @@
 //! Byzantine nodes for BFT mode. The last two nodes misbehave in a way that the seed selects, while faults can hit any
 //! node. Clients use only the honest nodes.
 
+use crate::checks::Finding;
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Fault};
-use crate::checks::Finding;
 use serde_json::Value;
 
 /// The names of the Byzantine behaviours that consensusd can simulate.
@@ -21,8 +21,8 @@ pub(crate) const COUNT: usize = 2;
 /// Returns whether a fault applies to BFT mode. The excluded faults rely on operator procedures for Raft mode.
 pub(crate) fn supports(fault: &Fault) -> bool {
     use Action::{
-        CopyData, EditTree, Join, KillDiscovering, KillForming, Move, Diverge, Upgrade, RemoveData, Replace,
-        StopForming,
+        CopyData, Diverge, EditTree, Join, KillDiscovering, KillForming, Move, RemoveData, Replace, StopForming,
+        Upgrade,
     };
     !matches!(
         fault.action,

@@ -1,9 +1,9 @@
 //! Runs rounds until the time limit, records their results, and saves the evidence for violations.
 
+use crate::checks::{Finding, LogCursors};
 use crate::cluster::{BackgroundTasks, Setup, TestCluster, copy_dir};
 use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
-use crate::checks::{Finding, LogCursors};
 use crate::partitions;
 use crate::results::{append, read};
 use crate::round::{Plan, Round, recheck_retained, run};
@@ -214,7 +214,10 @@ fn summary_line(round: &Round) -> String {
     let line = &round.line;
     let faults: u64 = line.faults.values().sum();
     let worst = line.gaps_ms.values().flatten().max();
-    let byzantine = round.byzantine_behaviour.map(|byzantine_behaviour| format!("Byzantine behaviour {byzantine_behaviour}, ")).unwrap_or_default();
+    let byzantine = round
+        .byzantine_behaviour
+        .map(|byzantine_behaviour| format!("Byzantine behaviour {byzantine_behaviour}, "))
+        .unwrap_or_default();
     format!(
         "seed {}: {byzantine}{} {faults} faults, {:?}, worst gap {} ms, healed in {} ms, undecided {}: {}",
         line.seed,
@@ -223,7 +226,11 @@ fn summary_line(round: &Round) -> String {
         worst.map_or("-".to_owned(), u64::to_string),
         line.heal_ms,
         line.undecided,
-        if line.violations.is_empty() { "passed".to_owned() } else { format!("FAILED: {}", line.violations.join(", ")) }
+        if line.violations.is_empty() {
+            "passed".to_owned()
+        } else {
+            format!("FAILED: {}", line.violations.join(", "))
+        }
     )
 }
 
@@ -255,7 +262,8 @@ fn failure_report(round: &Round, args: &Args, protection: Protection, saved: &Pa
         .collect();
     let schedule = serde_json::to_string(&round.schedule).unwrap_or_else(|error| error.to_string());
     format!(
-        "FAILED with seed {seed}:\n{}\nschedule: {schedule}\nsaved in {}\nto reproduce: cargo chaos --seed {seed} --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{} --protection {}",
+        "FAILED with seed {seed}:\n{}\nschedule: {schedule}\nsaved in {}\nto reproduce: cargo chaos --seed {seed} \
+         --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{} --protection {}",
         first.join("\n"),
         saved.display(),
         args.nodes,

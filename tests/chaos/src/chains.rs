@@ -1,10 +1,10 @@
 //! TamperLock checks for every round. Each chain head observed on a node must be part of the final chain, and no honest
 //! node may be quarantined.
 
+use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::cluster::TestCluster;
 use crate::fault::{self, Action};
 use crate::gaps::InjectedFault;
-use crate::checks::{Finding, HEAL_TIMEOUT};
 use mareedb_testbed::http::json_u64;
 use serde_json::Value;
 use std::collections::BTreeSet;

@@ -274,11 +274,19 @@ pub struct LogCursors {
 impl LogCursors {
     /// Scans the log lines written since the last call. Returns findings for panics, unexplained quarantines and
     /// unexplained daemon exits, and the list of all exits.
-    pub fn check_logs(&mut self, cluster: &TestCluster, injected_faults: &[InjectedFault]) -> (Vec<Finding>, DaemonExits) {
+    pub fn check_logs(
+        &mut self,
+        cluster: &TestCluster,
+        injected_faults: &[InjectedFault],
+    ) -> (Vec<Finding>, DaemonExits) {
         self.check_files(&cluster.logs(), injected_faults)
     }
 
-    fn check_files(&mut self, logs: &[(String, PathBuf)], injected_faults: &[InjectedFault]) -> (Vec<Finding>, DaemonExits) {
+    fn check_files(
+        &mut self,
+        logs: &[(String, PathBuf)],
+        injected_faults: &[InjectedFault],
+    ) -> (Vec<Finding>, DaemonExits) {
         let mut findings = Vec::new();
         let mut daemon_exits = DaemonExits::new();
         let corrupted = injected_faults
@@ -448,8 +456,8 @@ mod tests {
 
     #[test]
     fn a_daemons_exit_code_is_read_from_the_supervisors_log() {
-        let line = "supervisor[7] 2026-01-01T00:00:00Z ERROR mareedb_supervisor::node: storaged ended: exit code 70 (a broken invariant): \
-                    RAFT-2 child=storaged child_pid=9";
+        let line = "supervisor[7] 2026-01-01T00:00:00Z ERROR mareedb_supervisor::node: storaged ended: exit code 70 (a \
+             broken invariant): RAFT-2 child=storaged child_pid=9";
         assert_eq!(parse_daemon_exit(line), Some(("storaged".into(), 70)));
         assert_eq!(parse_daemon_exit("storaged ended: signal 9 (SIGKILL)"), None);
     }

@@ -3,9 +3,9 @@
 //! This detects a key that a follower's tree loses in a compaction or a restart. The DET-1 digest would miss the loss
 //! because it is a sum over changes, and linearizable reads would miss it because the leader serves them.
 
+use crate::checks::{Finding, HEAL_TIMEOUT, await_equal_replicas};
 use crate::client::{Client, Item, Reply, Request};
 use crate::cluster::TestCluster;
-use crate::checks::{Finding, HEAL_TIMEOUT, await_equal_replicas};
 use mareedb_history::Consistency;
 
 /// Number of comparisons before a difference counts as a violation. A restarted storaged briefly serves only its
@@ -65,7 +65,11 @@ async fn compare_all(clients: &mut [Client], label: &str) -> Result<RetainedKeys
 ///
 /// # Errors
 /// Returns a finding if the keys have changed or two nodes differ.
-pub async fn check_retained(cluster: &TestCluster, clients: &mut [Client], retained: &RetainedKeys) -> Result<(), Finding> {
+pub async fn check_retained(
+    cluster: &TestCluster,
+    clients: &mut [Client],
+    retained: &RetainedKeys,
+) -> Result<(), Finding> {
     let now = check_equal(cluster, clients, &retained.label).await?;
     compare(&retained.items, &now.items)
         .map_err(|message| Finding::new("DUR-1", format!("keys changed without a write (before and after): {message}")))

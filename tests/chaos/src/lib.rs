@@ -15,11 +15,11 @@ pub mod client;
 pub mod cluster;
 pub mod contents;
 
+pub mod byzantine;
+pub mod checks;
 pub mod fault;
 pub mod gaps;
 pub mod inject;
-pub mod checks;
-pub mod byzantine;
 mod partitions;
 pub mod programs;
 pub mod results;

@@ -1,7 +1,7 @@
 //! Support for `cargo chaos --partitions`, which splits and moves partitions with three replicas each.
 
-use crate::cluster::TestCluster;
 use crate::checks::{Finding, HEAL_TIMEOUT};
+use crate::cluster::TestCluster;
 use mareedb_api::v1::PartitionStatus;
 use std::time::{Duration, Instant};
 

@@ -96,7 +96,11 @@ impl Shared {
             let (seen_ns, mut seen) = (self.now_ns(), self.seen());
             for change in changes.iter().filter(|change| change.expired) {
                 if let Some(not_before_ns) = seen.earliest_expiry_ns.remove(&change.key[..]) {
-                    seen.expirations.push(locks::Expiry { key: change.key.escape_ascii().to_string(), not_before_ns, seen_ns });
+                    seen.expirations.push(locks::Expiry {
+                        key: change.key.escape_ascii().to_string(),
+                        not_before_ns,
+                        seen_ns,
+                    });
                 }
             }
             seen.watches
@@ -115,7 +119,12 @@ impl Shared {
         let lock = client.lock(format!("{}lock", self.prefixes[1]), &lease).await?;
         let at = {
             let holds = &mut self.seen().holds;
-            holds.push(locks::Hold { token: lock.token(), from_ns: self.now_ns(), held_until_ns: None, writes: Vec::new() });
+            holds.push(locks::Hold {
+                token: lock.token(),
+                from_ns: self.now_ns(),
+                held_until_ns: None,
+                writes: Vec::new(),
+            });
             holds.len() - 1
         };
         let write = async || {
@@ -176,8 +185,12 @@ impl Programs {
     /// Returns an error if a watch cannot be opened.
     pub async fn start(endpoints: &[String], label: &str) -> Result<Programs, String> {
         let prefixes = [format!("{label}/"), format!("programs-{label}/")];
-        let shared =
-            Arc::new(Shared { prefixes, started: Instant::now(), seen: Mutex::default(), progress: watch::Sender::new(()) });
+        let shared = Arc::new(Shared {
+            prefixes,
+            started: Instant::now(),
+            seen: Mutex::default(),
+            progress: watch::Sender::new(()),
+        });
         let client = |number: usize| {
             Client::from(
                 Connection::secured(
@@ -277,9 +290,9 @@ impl Programs {
                 value: Some(item.value.into()),
                 previous: None,
             })),
-            Ok(Err(error)) => {
-                seen.findings.push(Finding::new("LIVE-4", format!("cannot list keys after the cluster was healed: {error}")))
-            }
+            Ok(Err(error)) => seen
+                .findings
+                .push(Finding::new("LIVE-4", format!("cannot list keys after the cluster was healed: {error}"))),
             Err(_) => seen
                 .findings
                 .push(Finding::new("LIVE-4", "keys did not expire, or watches stalled, after the cluster was healed")),

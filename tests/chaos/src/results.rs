@@ -1,8 +1,8 @@
 //! Stores round results as JSON lines, and summarises a results file as a table.
 
+use crate::checks::Finding;
 use crate::fault;
 use crate::gaps::InjectedFault;
-use crate::checks::Finding;
 use crate::round::Plan;
 use crate::schedule::{Pattern, Schedule};
 use mareedb_history::Report;
@@ -151,13 +151,15 @@ pub fn summary(lines: &[RoundResult]) -> String {
     let undecided: u64 = lines.iter().map(|line| line.undecided).sum();
     let _ = writeln!(
         text,
-        "{} rounds, {:.2} hours under load, {faults} faults, {ops} operations checked, {undecided} objects undecided, {} rounds with a violation.\n",
+        "{} rounds, {:.2} hours under load, {faults} faults, {ops} operations checked, {undecided} objects \
+         undecided, {} rounds with a violation.\n",
         lines.len(),
         load_s as f64 / 3600.0,
         violated.count()
     );
     text.push_str(
-        "| fault | count | isolated | gap p50 ms | p99 ms | max ms | limit ms | over limit | rounds | with a violation |\n",
+        "| fault | count | isolated | gap p50 ms | p99 ms | max ms | limit ms | over limit | rounds | with a \
+         violation |\n",
     );
     text.push_str("|---|---:|---:|---:|---:|---:|---:|---:|---:|---:|\n");
     let mut names: Vec<&String> = lines.iter().flat_map(|line| line.faults.keys()).collect();

@@ -1,14 +1,14 @@
 //! Runs one round: injects faults under client load, then heals the cluster and runs all checks.
 
+use crate::byzantine;
 use crate::chains::Heads;
+use crate::checks::{self, Finding, LogCursors};
 use crate::client::{Api, Client, Reply, Request, Step, Target};
 use crate::cluster::TestCluster;
 use crate::contents::{self, RetainedKeys};
 use crate::fault::{Fault, Requirement};
 use crate::gaps::{AckLog, InjectedFault};
 use crate::inject;
-use crate::checks::{self, Finding, LogCursors};
-use crate::byzantine;
 use crate::programs::Programs;
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
@@ -152,7 +152,8 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
             let reason = format!("cannot read {message} after the cluster was healed");
             Finding::new("LIVE-4", reason)
         }));
-        let is_tampered = injected_faults.iter().any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
+        let is_tampered =
+            injected_faults.iter().any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
         let found;
         (found, program_counts) = programs.check(is_tampered).await;
         findings.extend(found);

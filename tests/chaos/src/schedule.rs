@@ -119,7 +119,8 @@ fn pick_fault(random: &mut Random, faults: &[&'static Fault], nodes: usize, at_m
         })
         .expect("the random number is below the total weight");
     let others = nodes.saturating_sub(1).max(1) as u64;
-    let number = |bound: u64, random: &mut Random| usize::try_from(random.below(bound)).expect("a node index fits in usize");
+    let number =
+        |bound: u64, random: &mut Random| usize::try_from(random.below(bound)).expect("a node index fits in usize");
     let place = match random.below(5) {
         0 | 1 => NodeSelector::Leader,
         2 | 3 => NodeSelector::Follower(number(others, random)),

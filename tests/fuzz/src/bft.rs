@@ -6,15 +6,15 @@
 use super::{next, stream};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
+use mareedb_consensusd::bft::core::{Core, Input, Signer, Wait};
+use mareedb_consensusd::bft::validation::ValidationContext;
 use mareedb_consensusd::bft_types::block::{Block, Body, BundleHead, Header};
 use mareedb_consensusd::bft_types::config::{ClusterConfig, Settings};
-use mareedb_consensusd::bft::core::{Core, Input, Signer, Wait};
 use mareedb_consensusd::bft_types::keys::{Keys, Signature};
 use mareedb_consensusd::bft_types::messages::Message;
 use mareedb_consensusd::bft_types::tip::{blocks_of, first_block};
-use mareedb_consensusd::bft::validation::ValidationContext;
 use mareedb_consensusd::bft_types::vote::{Certificate, SignedVote, Slot, Step, Vote};
-use mareedb_consensusd::members::{NodeInfo, MemberRecord, NodeState};
+use mareedb_consensusd::members::{MemberRecord, NodeInfo, NodeState};
 use mareedb_ipc::wire::stable::command::{Command, Op, Rules, SessionRef, Txn, encode_command, unstamp};
 use mareedb_ipc::wire::stable::log::EntryBody;
 use mareedb_ipc::wire::{NodeId, RandomId, decode, encode};

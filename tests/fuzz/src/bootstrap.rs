@@ -3,7 +3,7 @@
 use super::next;
 use mareedb_config::Config;
 use mareedb_consensusd::bootstrap::{Action, Bootstrap, Message};
-use mareedb_consensusd::members::{NodeInfo, InitialCluster, Member};
+use mareedb_consensusd::members::{InitialCluster, Member, NodeInfo};
 use mareedb_ipc::wire::stable::hello::Reason;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{NodeId, RandomId};

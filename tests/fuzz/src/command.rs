@@ -9,7 +9,7 @@ use mareedb_ipc::wire::stable::command::{
 };
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
-use mareedb_ipc::wire::stable::local_query::{ChangesQuery, Detail, Filter, LocalQuery, Position, LocalQueryKind};
+use mareedb_ipc::wire::stable::local_query::{ChangesQuery, Detail, Filter, LocalQuery, LocalQueryKind, Position};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Head};

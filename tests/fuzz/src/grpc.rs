@@ -33,7 +33,8 @@ fn kv() -> &'static (Arc<KvService>, tokio::runtime::Runtime) {
         config.limits.txn_operations_max = 8;
         let router =
             Router::new(Calls::new(client, vec![reader]), Peers::new(RandomId(1), peer, bulk), Sessions::new(), config);
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build().expect("failed to build the runtime");
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_time().build().expect("failed to build the runtime");
         (KvService::new(router), runtime)
     })
 }

@@ -160,8 +160,14 @@ impl Run {
         let Some(number) = self.pick_segment(segment) else {
             return;
         };
-        let batch =
-            LogBatch { segment: number, lsn, durable, writer: 1, key: self.disk.key().expect("failed to read the key"), records };
+        let batch = LogBatch {
+            segment: number,
+            lsn,
+            durable,
+            writer: 1,
+            key: self.disk.key().expect("failed to read the key"),
+            records,
+        };
         let blocks = SEGMENT_BYTES / BLOCK as u64;
         let offset = u64::from(block) % blocks * BLOCK as u64;
         self.overwrite(segment, offset, &batch.encode());

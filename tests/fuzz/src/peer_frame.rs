@@ -10,8 +10,8 @@ use mareedb_consensusd::messages::raft::{
     AppendRequest, AppendResponse, Body, Entry, Membership, ReplicaLocation, VoteRequest, VoteResponse,
 };
 use mareedb_consensusd::messages::tamperlock::{ChainReport, ChainRequest, ChainResponse};
-use mareedb_consensusd::rpc::frame::{Frame, LeaderReport, Request, Response, Route};
 use mareedb_consensusd::raft::Append;
+use mareedb_consensusd::rpc::frame::{Frame, LeaderReport, Request, Response, Route};
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::stable::tamperlock::{Healing, SignedHead};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Vote, decode, encode};
@@ -93,7 +93,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let frames = [
         Frame::Chain(report.encode()),
         request(Request::Chain(ChainRequest::Root { size: 300 })),
-        request(Request::Chain(ChainRequest::ReadSnapshot { snapshot: RandomId(1), cursor: Bytes::from_static(b"dk") })),
+        request(Request::Chain(ChainRequest::ReadSnapshot {
+            snapshot: RandomId(1),
+            cursor: Bytes::from_static(b"dk"),
+        })),
         request(Request::Chain(ChainRequest::Order(wire::ORDER))),
         response(Response::Chain(ChainResponse::Root { signed, is_unconfirmed: true })),
         response(Response::Chain(ChainResponse::Opened { snapshot: RandomId(1), meta: meta.clone(), size: 300 })),

@@ -70,7 +70,10 @@ fn open(dir: &Path) -> Option<Store> {
 
 /// Creates a store with one replica, which uses `tree-0`.
 fn make_tree(dir: &Path) {
-    open(dir).expect("failed to open the store").create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::full()).expect("failed to create the replica");
+    open(dir)
+        .expect("failed to open the store")
+        .create_replica(FIRST_DATA_GROUP, ReplicaId(1), KeyRange::full())
+        .expect("failed to create the replica");
 }
 
 fn check_manifest(manifest: &[u8], tree: bool) {

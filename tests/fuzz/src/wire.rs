@@ -3,7 +3,9 @@
 use super::stream;
 use bytes::Bytes;
 use mareedb_gatewayd::service::backup::partitions::Progress;
-use mareedb_ipc::wire::gateway::{AdminRequest, DiskTime, FromConsensus, Target, ToConsensus, Deadline, WriteSteps};
+use mareedb_ipc::wire::gateway::{AdminRequest, Deadline, DiskTime, FromConsensus, Target, ToConsensus, WriteSteps};
+use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};
+use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply};
 use mareedb_ipc::wire::stable::command::{Cause, Command, Election, Item, OpResult, Outcome, Rules, TxnResult};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
@@ -12,13 +14,12 @@ use mareedb_ipc::wire::stable::hello::{PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::stable::members::{Job, JobKind, MembersAction, MembersRequest};
 use mareedb_ipc::wire::stable::tamperlock::{
-    Difference, Head, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, IntegrityStatus,
+    Difference, Head, IntegrityStatus, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark,
 };
-use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};
-use mareedb_ipc::wire::read::{Read, ReadCall, ReadReply};
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::tamperlock::{
-    ChainQueryResponse, ChainCall, ChainError, ChainQuery, ChainState, ChainStatus, ChainView, Mismatch, IntegrityChange,
+    ChainCall, ChainError, ChainQuery, ChainQueryResponse, ChainState, ChainStatus, ChainView, IntegrityChange,
+    Mismatch,
 };
 use mareedb_ipc::wire::view::{ClusterView, Forming, GroupView, LocalReplica, MemberView};
 use mareedb_ipc::wire::{
@@ -171,7 +172,12 @@ fn chain_seeds() -> Vec<Vec<u8>> {
         StorageRequest::ChangeIntegrity { group, tree: 1, change: IntegrityChange::Order(ORDER) },
     ];
     let responses = [
-        StorageResponse::ChainStatus(Box::new(ChainStatus { tree: 1, chain, is_sealing: true, integrity: integrity_status() })),
+        StorageResponse::ChainStatus(Box::new(ChainStatus {
+            tree: 1,
+            chain,
+            is_sealing: true,
+            integrity: integrity_status(),
+        })),
         StorageResponse::Chain(Ok(ChainQueryResponse::Consistency { from: HEAD, to: HEAD, path: vec![HEAD.root] })),
     ];
     let request = ChainCall::Order { node: NodeId(1), order: ORDER };

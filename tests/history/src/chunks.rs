@@ -165,8 +165,9 @@ mod tests {
 
     #[test]
     fn lists_are_connected_transitively() {
-        let steps =
-            |keys: &[&str]| -> Vec<MicroOp> { keys.iter().map(|key| MicroOp::Read { key: (*key).to_owned() }).collect() };
+        let steps = |keys: &[&str]| -> Vec<MicroOp> {
+            keys.iter().map(|key| MicroOp::Read { key: (*key).to_owned() }).collect()
+        };
         let mut connected = Connected::default();
         for keys in [&["a", "b"][..], &["c", "d"], &["e"], &["d", "f", "b"], &[]] {
             connected.join(&steps(keys));

@@ -19,7 +19,7 @@
 //! `:f` is `:stale-read` for stale reads, `:recent-read` for bounded-staleness reads, and `:past-read` for reads at a
 //! revision. [`Scope::One`] omits these reads, because external checkers have no model for them.
 
-use crate::{Response, Call, Consistency, History, MicroOp, Object, Operation, Outcome};
+use crate::{Call, Consistency, History, MicroOp, Object, Operation, Outcome, Response};
 use std::collections::HashMap;
 use std::fmt::Write as _;
 use std::io::{self, Write};
@@ -311,8 +311,10 @@ mod tests {
 
     #[test]
     fn transaction_output_matches_elle_format() {
-        let call =
-            Call::Lists(vec![MicroOp::Append { key: "x".to_owned(), element: 2 }, MicroOp::Read { key: "x".to_owned() }]);
+        let call = Call::Lists(vec![
+            MicroOp::Append { key: "x".to_owned(), element: 2 },
+            MicroOp::Read { key: "x".to_owned() },
+        ]);
         let outcome = Outcome::Ok(Response::Lists { results: vec![None, Some(vec![1, 2])], revision: None });
         let text = text(vec![at(3, 0, Some(5), call, outcome)], Scope::One(Object::Lists));
         let expected = r#"{:index 0, :type :invoke, :process 3, :f :txn, :value [[:append "x" 2] [:r "x" nil]], :time 0, :node "a"}

@@ -87,7 +87,7 @@ fn check(operation: &Operation) -> Result<(), HistoryError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Response, Call};
+    use crate::{Call, Response};
 
     fn operation(process: u64, start_ns: u64, end_ns: Option<u64>) -> Operation {
         Operation {

@@ -106,7 +106,7 @@ pub fn read(path: &Path) -> Result<History, ReadError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Response, Call, Consistency, MicroOp, Outcome};
+    use crate::{Call, Consistency, MicroOp, Outcome, Response};
     use std::collections::BTreeMap;
 
     fn sample() -> Vec<Operation> {

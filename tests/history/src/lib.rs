@@ -17,11 +17,11 @@
 //! histories.
 
 pub mod check;
+pub mod chunks;
 pub mod edn;
 pub mod generate;
 pub mod json;
 pub mod linear;
-pub mod chunks;
 
 mod history;
 mod operation;
@@ -30,7 +30,7 @@ mod recorder;
 mod report;
 
 pub use history::{History, HistoryError};
-pub use operation::{Response, Call, Consistency, MicroOp, Object, Operation, Outcome};
+pub use operation::{Call, Consistency, MicroOp, Object, Operation, Outcome, Response};
 pub use random::Random;
 pub use recorder::{Pending, Recorder};
 pub use report::{KEPT_MAX, Report, SHOWN_MAX, Undecided, Verdict, Violation};

@@ -6,7 +6,7 @@
 use clap::{Parser, Subcommand, ValueEnum};
 use mareedb_history::check::{self, Options, RevisionScope};
 use mareedb_history::generate::{Generator, Plan};
-use mareedb_history::{Object, Report, Verdict, edn, json, chunks};
+use mareedb_history::{Object, Report, Verdict, chunks, edn, json};
 use serde::Serialize;
 use std::fs::File;
 use std::io::{self, BufWriter, Write};
@@ -158,7 +158,9 @@ fn object(name: &str) -> Result<Object<'_>, String> {
         Some(("set", name)) => Ok(Object::Set(name)),
         Some(("counter", name)) => Ok(Object::Counter(name)),
         Some(("bank", name)) => Ok(Object::Bank(name)),
-        _ => Err(format!("invalid object '{name}': expected lists, register:NAME, set:NAME, counter:NAME or bank:NAME")),
+        _ => {
+            Err(format!("invalid object '{name}': expected lists, register:NAME, set:NAME, counter:NAME or bank:NAME"))
+        }
     }
 }
 

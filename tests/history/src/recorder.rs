@@ -144,7 +144,11 @@ impl Pending {
         let end_ns = self.recorder.now_ns();
         if let Some(mut operation) = self.operation.take() {
             if let Outcome::Ok(response) = &outcome {
-                assert!(operation.call.accepts(response), "{response:?} is not a valid response to {:?}", operation.call);
+                assert!(
+                    operation.call.accepts(response),
+                    "{response:?} is not a valid response to {:?}",
+                    operation.call
+                );
             }
             operation.end_ns = Some(end_ns);
             operation.outcome = outcome;
@@ -169,7 +173,7 @@ impl Drop for Pending {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::{Response, Consistency};
+    use crate::{Consistency, Response};
 
     fn put(key: &str, value: &str) -> Call {
         Call::Put { key: key.to_owned(), value: value.to_owned() }

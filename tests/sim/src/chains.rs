@@ -10,7 +10,7 @@ use crate::tamper::Tampered;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest};
 use mareedb_ipc::wire::stable::tamperlock::{Hash, Head, QuarantineCause};
-use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainQuery, ChainStatus};
+use mareedb_ipc::wire::tamperlock::{ChainQuery, ChainQueryResponse, ChainStatus};
 use mareedb_storaged::state::Store;
 use std::collections::BTreeMap;
 
@@ -193,7 +193,8 @@ mod tests {
     #[test]
     fn a_fault_explains_only_the_matching_cause_and_tree() {
         let (edited, diverged) = ((FIRST_DATA_GROUP, 1), (FIRST_DATA_GROUP, 2));
-        let tampered = Tampered { edited: [(edited, "table".into())].into(), diverged: [diverged].into(), has_order: false };
+        let tampered =
+            Tampered { edited: [(edited, "table".into())].into(), diverged: [diverged].into(), has_order: false };
         let outvoted = QuarantineCause::Outvoted(Difference::Chain { leaf: 0, index: 0, revision: None });
         let explained = |cause| [edited, diverged].map(|tree| is_explained(&cause, &tampered, tree));
         let damaged = QuarantineCause::Damaged("table".into());

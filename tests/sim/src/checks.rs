@@ -91,8 +91,9 @@ impl Checks {
             && *of < term
             && last.is_none_or(|last| last.index < *index)
         {
-            let message =
-                format!("{id}: {replica} leads term {term} with a log that ends at {last:?}, but entry {index} was committed");
+            let message = format!(
+                "{id}: {replica} leads term {term} with a log that ends at {last:?}, but entry {index} was committed"
+            );
             self.report_violation("RAFT-7", message);
         }
         true
@@ -165,7 +166,8 @@ impl Checks {
             let group = self.groups.entry(id).or_default();
             let known = group.digests.entry(index);
             if is_honest(store, id) && *known.or_insert_with(|| digest.clone()) != digest {
-                let message = format!("{id}: the state of node{} differs from another node's after entry {index}", node + 1);
+                let message =
+                    format!("{id}: the state of node{} differs from another node's after entry {index}", node + 1);
                 self.violations.push(Violation { id: "DET-1", message });
             }
             let Some(state) = log.index.groups.get(&id) else {

@@ -3,7 +3,7 @@
 use crate::cluster::Cluster;
 use crate::executor::yield_now;
 use futures::future::select;
-use mareedb_consensusd::host::{Host, Channels};
+use mareedb_consensusd::host::{Channels, Host};
 use mareedb_ipc::world::Timer;
 use mareedb_ipc::{Channel, Role, Waiter};
 use std::pin::pin;

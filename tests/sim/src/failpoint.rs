@@ -87,7 +87,9 @@ pub fn symptoms(fault: Failpoint) -> &'static [&'static str] {
 /// Returns the Byzantine behaviour that exploits a failpoint.
 fn exploited_by(fault: Failpoint) -> Option<Misbehaviour> {
     Some(match fault {
-        Failpoint::SnapshotBelieved | Failpoint::CertificateBelieved | Failpoint::BundlesUnsigned => Misbehaviour::Forge,
+        Failpoint::SnapshotBelieved | Failpoint::CertificateBelieved | Failpoint::BundlesUnsigned => {
+            Misbehaviour::Forge
+        }
         Failpoint::TimeBelieved | Failpoint::ElapsedUnchecked => Misbehaviour::Future,
         Failpoint::CommandsUnread => Misbehaviour::Garbage,
         Failpoint::SessionsShared => Misbehaviour::Hijack,
@@ -135,7 +137,8 @@ pub fn can_detect(fault: Failpoint, plan: &Plan) -> bool {
         // The height must still be undecided when the node restarts.
         Failpoint::SentBeforeDurable => plan.kinds.contains(&Kind::Nodes) && plan.write_us > 10_000,
         Failpoint::ReadsAskFew => plan.kinds.contains(&Kind::Eclipse),
-        _ => exploited_by(fault).is_none_or(|misbehaviour| plan.bft.as_ref().is_some_and(|it| it.has_misbehaviour(misbehaviour))),
+        _ => exploited_by(fault)
+            .is_none_or(|misbehaviour| plan.bft.as_ref().is_some_and(|it| it.has_misbehaviour(misbehaviour))),
     }
 }
 

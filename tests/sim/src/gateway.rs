@@ -14,9 +14,9 @@ use bytes::Bytes;
 use futures::channel::oneshot;
 use futures::future::select;
 use mareedb_ipc::wire::gateway::{FromConsensus, Target, ToConsensus};
+use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::stable::hello::{PEER_PROTOCOL, PeerHello};
-use mareedb_ipc::wire::peer::{DownReason, PeerIn, PeerOut};
 use mareedb_ipc::wire::tamperlock::ChainView;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{NodeId, RandomId};
@@ -107,8 +107,10 @@ fn flush<T: Serialize>(sender: &mut Sender, queue: &mut VecDeque<T>) -> Result<b
 /// Runs gatewayd until it is killed.
 pub async fn run(cluster: Rc<Cluster>, number: usize) {
     let mut inheritance = cluster.attach(number, Role::Gateway);
-    let mut channel = |channel| (inheritance.sender(Role::Consensus, channel), inheritance.receiver(Role::Consensus, channel));
-    let mut rings = Rings { client: channel(Channel::Client), peer: channel(Channel::Peer), bulk: channel(Channel::Bulk) };
+    let mut channel =
+        |channel| (inheritance.sender(Role::Consensus, channel), inheritance.receiver(Role::Consensus, channel));
+    let mut rings =
+        Rings { client: channel(Channel::Client), peer: channel(Channel::Peer), bulk: channel(Channel::Bulk) };
     {
         let mut gateway = cluster.nodes[number].gateway.borrow_mut();
         gateway.start = Some(inheritance.start());

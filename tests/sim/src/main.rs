@@ -1,6 +1,6 @@
 //! `cargo sim` runs clusters of real consensus hosts, logs and state machines on one thread, with virtual time, a
-//! simulated network and disk, and seeded faults (docs/internals/simulation.md). It prints a summary, and a command to reproduce
-//! each failure.
+//! simulated network and disk, and seeded faults (docs/internals/simulation.md). It prints a summary, and a command to
+//! reproduce each failure.
 //!
 //! A run depends only on its seed and the code. The simulation does not cover gatewayd, the supervisor, the kernel, or
 //! the speed of real machines.
@@ -241,10 +241,13 @@ fn unsuccessful(report: &Report, tail: usize, options: &str) -> Option<String> {
 fn failure(report: &Report, tail: usize, options: &str) -> String {
     let lines: Vec<&str> = report.tail.lines().collect();
     let printed = &lines[lines.len().saturating_sub(tail)..];
-    let message =
-        report.violation.as_ref().map_or_else(String::new, |violation| format!("{}: {}", violation.id, violation.message));
+    let message = report
+        .violation
+        .as_ref()
+        .map_or_else(String::new, |violation| format!("{}: {}", violation.id, violation.message));
     format!(
-        "seed {} fails: {message}\n  digest {:016x}; last events (virtual time in seconds):\n{}\n  to reproduce: cargo sim --seeds {}{options} --verbose\n",
+        "seed {} fails: {message}\n  digest {:016x}; last events (virtual time in seconds):\n{}\n  to reproduce: \
+         cargo sim --seeds {}{options} --verbose\n",
         report.seed,
         report.digest,
         printed.join("\n"),

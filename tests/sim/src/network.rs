@@ -6,8 +6,8 @@
 
 use bytes::Bytes;
 use mareedb_history::Random;
-use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::peer::DownReason;
+use mareedb_ipc::wire::stable::hello::PeerHello;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 

@@ -12,7 +12,7 @@ use crate::partitions;
 use mareedb_history::Random;
 use mareedb_ipc::Role;
 use mareedb_ipc::wire::gateway::{AdminRequest, FromConsensus, ToConsensus};
-use mareedb_ipc::wire::stable::members::{MembersAction, MembersReply, MembersRequest, MembersErrorKind};
+use mareedb_ipc::wire::stable::members::{MembersAction, MembersErrorKind, MembersReply, MembersRequest};
 use mareedb_ipc::world::Timer;
 use std::collections::BTreeSet;
 use std::rc::Rc;

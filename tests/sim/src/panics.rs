@@ -25,7 +25,8 @@ fn capture(info: &PanicHookInfo<'_>) -> bool {
         let Some(captured) = last.as_mut() else {
             return false;
         };
-        let location = info.location().map_or_else(String::new, |location| format!("{}:{}", location.file(), location.line()));
+        let location =
+            info.location().map_or_else(String::new, |location| format!("{}:{}", location.file(), location.line()));
         *captured = location;
         if std::env::var_os("RUST_BACKTRACE").is_some() {
             let trace = std::backtrace::Backtrace::force_capture();

@@ -6,10 +6,10 @@
 
 use crate::cluster::Cluster;
 use crate::node::Node;
-use crate::tamper::{is_intact, diverged_since};
+use crate::tamper::{diverged_since, is_intact};
 use crate::{gateway, nemesis};
 use mareedb_history::Random;
-use mareedb_ipc::wire::gateway::{AdminRequest, ToConsensus, Deadline};
+use mareedb_ipc::wire::gateway::{AdminRequest, Deadline, ToConsensus};
 use mareedb_ipc::wire::stable::command::{Command, encode_command};
 use mareedb_ipc::wire::stable::tamperlock::{Healing, OperatorOrder, RebuildOrder};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainView};

@@ -27,7 +27,10 @@ fn open(dir: &Path) -> Store {
 
 fn entry(index: u64, command: &Command) -> LogEntry {
     let stamp = Stamp::at(Revision(index + 1));
-    LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(stamp.prepend_to(&encode_command(command))) }
+    LogEntry {
+        position: LogPosition { term: 1, index },
+        body: EntryBody::Normal(stamp.prepend_to(&encode_command(command))),
+    }
 }
 
 /// Copies a store that holds a session, an outcome and a key through a snapshot. Returns the result of recounting the

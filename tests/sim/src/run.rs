@@ -129,7 +129,10 @@ fn scratch(options: &Options) -> PathBuf {
 pub fn run(seed: u64, options: &Options) -> Report {
     panics::enable_capture();
     let plan = options.plan(seed);
-    let dir = tempfile::Builder::new().prefix(DIR_PREFIX).tempdir_in(scratch(options)).expect("failed to create a temporary directory for the trees");
+    let dir = tempfile::Builder::new()
+        .prefix(DIR_PREFIX)
+        .tempdir_in(scratch(options))
+        .expect("failed to create a temporary directory for the trees");
     world::plant(options.planted);
     let executor = Executor::new(seed, plan.machines());
     executor.cancel_by(options.cancelled.clone());
@@ -146,7 +149,8 @@ pub fn run(seed: u64, options: &Options) -> Report {
         let origin = panicked.process.map_or_else(|| "the simulation".to_owned(), |process| process.to_string());
         cluster.report_violation("PANIC", format!("{origin}: {}", panicked.message));
     }
-    let undecided = if cluster.violation().is_none() { crate::history_check::check_history(&cluster) } else { Vec::new() };
+    let undecided =
+        if cluster.violation().is_none() { crate::history_check::check_history(&cluster) } else { Vec::new() };
     let report = {
         let history = cluster.history.borrow();
         let checks = cluster.checks.borrow();

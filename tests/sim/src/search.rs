@@ -1,6 +1,6 @@
 //! Searches for seeds that detect planted faults.
 
-use crate::failpoint::{can_detect, is_likely_to_detect, is_detected_by, symptoms};
+use crate::failpoint::{can_detect, is_detected_by, is_likely_to_detect, symptoms};
 use crate::plan::Plan;
 use crate::recorded;
 use crate::run::{Options, Report, run};

@@ -4,10 +4,10 @@ use crate::cluster::Cluster;
 use crate::executor::{Process, yield_now};
 use futures::future::select;
 use mareedb_ipc::world::Timer;
-use mareedb_ipc::{StatusPageWriter, ExitCode, Gauge, Role, Waiter};
+use mareedb_ipc::{ExitCode, Gauge, Role, StatusPageWriter, Waiter};
 use mareedb_storaged::log::Write;
 use mareedb_storaged::shard::ExitReason;
-use mareedb_storaged::shard::simulated::{RETRY_DELAY, WorkOutcome, SimShard, Thread};
+use mareedb_storaged::shard::simulated::{RETRY_DELAY, SimShard, Thread, WorkOutcome};
 use std::cell::RefCell;
 use std::collections::BTreeSet;
 use std::pin::pin;
@@ -51,7 +51,8 @@ pub async fn run(cluster: Rc<Cluster>, process: Process) {
     *node.shard.borrow_mut() = Some(shard.clone());
     let status_page = inheritance.status_page();
     status_page.set(Gauge::Ready, 1);
-    let storaged = Rc::new(Storaged { cluster: cluster.clone(), process, shard, status_page, busy: RefCell::default() });
+    let storaged =
+        Rc::new(Storaged { cluster: cluster.clone(), process, shard, status_page, busy: RefCell::default() });
     let flusher = flush_and_compact(storaged.clone());
     cluster.world.spawn(Some(process), flusher);
     if let Err(reason) = storaged.main_loop().await {

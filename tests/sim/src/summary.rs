@@ -76,7 +76,9 @@ impl fmt::Display for Summary {
         let seconds = self.virtual_ns / 1_000_000_000;
         write!(
             f,
-            "{} seeds, {} failed; {}.{:02} h simulated in {:.1} s; {} faults, {} elections, {} quarantines, {} operations ({} completed, {} objects undecided), {} entries, {} steps; recovered in {} ms p50, {} ms p99, {} ms max",
+            "{} seeds, {} failed; {}.{:02} h simulated in {:.1} s; {} faults, {} elections, {} quarantines, {} \
+             operations ({} completed, {} objects undecided), {} entries, {} steps; recovered in {} ms p50, {} ms \
+             p99, {} ms max",
             self.seeds,
             self.failures,
             seconds / 3600,

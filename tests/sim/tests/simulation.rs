@@ -58,8 +58,9 @@ fn planted_fault_is_detected(fault: &str, seed: &str) -> Result<(), Failed> {
     // Print the hint first, so that it also appears if the run exceeds its time limit.
     eprintln!("Any change to a daemon can change what a seed does. To search for a new one, run:");
     eprintln!("    ./test --sim --planted {fault} --record");
-    simulate(&["--planted", fault, "--seeds", seed])
-        .map_err(|error| format!("seed {seed} no longer detects {fault}:\n{}", error.message().unwrap_or_default()).into())
+    simulate(&["--planted", fault, "--seeds", seed]).map_err(|error| {
+        format!("seed {seed} no longer detects {fault}:\n{}", error.message().unwrap_or_default()).into()
+    })
 }
 
 fn main() {

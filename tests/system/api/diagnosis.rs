@@ -68,7 +68,11 @@ async fn down_node_is_reported_with_a_remedy() {
     down.unwrap_or_else(|reason| panic!("{reason}"));
     let (output, findings) = doctor(&testbed.cluster.nodes[0]);
     assert_eq!(output.status.code(), Some(12));
-    assert_finding(&findings, "other nodes: warn: ", "refused the connection: the host is up, but no node is listening");
+    assert_finding(
+        &findings,
+        "other nodes: warn: ",
+        "refused the connection: the host is up, but no node is listening",
+    );
     assert_finding(&findings, "cluster: warn: ", "");
 
     let first = &testbed.cluster.nodes[0];

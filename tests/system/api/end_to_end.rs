@@ -1,6 +1,6 @@
 //! End-to-end tests of the main request paths in a three-node cluster, over REST and the CLI.
 
-use crate::support::{await_one_leader, test_cluster, cli, healthy, healthy_three};
+use crate::support::{await_one_leader, cli, healthy, healthy_three, test_cluster};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::http::json_u64;
@@ -147,7 +147,8 @@ async fn the_command_line_shows_the_status_as_in_the_guide() {
     let testbed = healthy_three().await;
     let node = &testbed.cluster.nodes[0];
     // Wait until the leader has measured the replication lag.
-    testbed.cluster
+    testbed
+        .cluster
         .await_status(crate::support::TIMEOUT, |status| status["replication_lag_ms_max"].is_u64())
         .await
         .unwrap_or_else(|reason| panic!("{reason}"));

@@ -1,6 +1,6 @@
 //! Tests REST over HTTP/2, as proxies use it.
 
-use crate::support::{TIMEOUT, test_cluster, healthy};
+use crate::support::{TIMEOUT, healthy, test_cluster};
 use bytes::Bytes;
 use http::{Request, StatusCode};
 use mareedb_testbed::tls::Protection;

@@ -2,9 +2,9 @@
 
 mod contract;
 mod diagnosis;
+mod end_to_end;
 mod http2;
 mod licence;
 mod receipts;
 mod staleness;
 mod unary;
-mod end_to_end;

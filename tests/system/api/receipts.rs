@@ -1,6 +1,6 @@
 //! Tests receipts and checkpoints on real nodes, through the CLI (see docs/receipts.md).
 
-use crate::support::{TestCluster, TIMEOUT, test_cluster, cli_path, healthy};
+use crate::support::{TIMEOUT, TestCluster, cli_path, healthy, test_cluster};
 use mareedb_testbed::cluster::{DAEMONS, Node};
 use mareedb_testbed::http::json_u64;
 use nix::sys::signal::Signal;

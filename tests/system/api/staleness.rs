@@ -1,6 +1,6 @@
 //! Tests reads with `max_staleness_ms` on a node that has lost its peers, its network or a daemon.
 
-use crate::support::{TIMEOUT, test_cluster_at, block_on, cli, healthy, healthy_three};
+use crate::support::{TIMEOUT, block_on, cli, healthy, healthy_three, test_cluster_at};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::Response;
 use mareedb_testbed::net::Network;

@@ -1,7 +1,7 @@
 //! Tests that the custom path for unary gRPC calls behaves like hyper, tonic and prost. Padding the HEADERS frame sends
 //! a request through those libraries.
 
-use crate::support::{TIMEOUT, test_cluster, healthy};
+use crate::support::{TIMEOUT, healthy, test_cluster};
 use mareedb_client::v1;
 use mareedb_history::Random;
 use mareedb_testbed::cluster::Node;
@@ -95,7 +95,8 @@ impl Request {
     async fn send(&self, node: &Node, key: String, is_padded: bool) -> (bool, bool) {
         let put = v1::PutRequest { key: key.clone().into(), value: "v".into(), ..v1::PutRequest::default() };
         let message = [&put.encode_to_vec(), self.message_suffix].concat();
-        let body = [&[0], &u32::try_from(message.len()).unwrap().to_be_bytes()[..], &message, self.body_suffix].concat();
+        let body =
+            [&[0], &u32::try_from(message.len()).unwrap().to_be_bytes()[..], &message, self.body_suffix].concat();
         let headers = match is_padded {
             true => frame(HEADERS, END_HEADERS | PADDED, 1, &[vec![0], self.fields.concat()].concat()),
             false => frame(HEADERS, END_HEADERS, 1, &self.fields.concat()),

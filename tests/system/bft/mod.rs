@@ -6,11 +6,12 @@ mod upgrade;
 
 use crate::support::api_spec::ApiSpec;
 use crate::support::{
-    TestCluster, TIMEOUT, test_cluster, test_cluster_at, test_cluster_of, block_on, cli, cli_path, healthy, put_file, is_degraded_by, server_with_faults, stop_and_verify,
+    TIMEOUT, TestCluster, block_on, cli, cli_path, healthy, is_degraded_by, put_file, server_with_faults,
+    stop_and_verify, test_cluster, test_cluster_at, test_cluster_of,
 };
-use crate::support::{run, await_json, poll_until};
+use crate::support::{await_json, poll_until, run};
 use http::Method;
-use mareedb_chaos::byzantine::{FILE, FORGED_KEY, BEHAVIOURS};
+use mareedb_chaos::byzantine::{BEHAVIOURS, FILE, FORGED_KEY};
 use mareedb_testbed::cluster::{DAEMONS, Node, Placement};
 use mareedb_testbed::http::{Response, json_u64};
 use mareedb_testbed::load::{Load, Plan, check};
@@ -22,9 +23,11 @@ use std::fs;
 use std::process::{Command, Output};
 
 /// The configuration shown in the clustering guide.
-const GUIDE_CONFIG: &str = "[cluster]\nenabled = true\nbft_mode = true\npeers = [\n\"192.168.1.11:7001\", \"192.168.1.12:7001\",\n\
-    \"192.168.1.13:7001\", \"192.168.1.14:7001\",\n\"192.168.1.15:7001\", \"192.168.1.16:7001\"\n]\n";
-const GUIDE_STATUS: &str = "Cluster: HEALTHY (BFT mode active)\nMembers: 7/7 online\nBFT tolerance: 2 Byzantine faults\nAll safety properties guaranteed.\n";
+const GUIDE_CONFIG: &str = "[cluster]\nenabled = true\nbft_mode = true\npeers = [\n\"192.168.1.11:7001\", \
+     \"192.168.1.12:7001\",\n\"192.168.1.13:7001\", \"192.168.1.14:7001\",\n\"192.168.1.15:7001\", \
+     \"192.168.1.16:7001\"\n]\n";
+const GUIDE_STATUS: &str = "Cluster: HEALTHY (BFT mode active)\nMembers: 7/7 online\nBFT tolerance: 2 Byzantine faults\nAll safety \
+     properties guaranteed.\n";
 const QUORUM: usize = 5;
 
 /// Waits until `blocks` more blocks have been decided.
@@ -149,15 +152,22 @@ fn two_byzantine_nodes_cannot_fork_the_chain_forge_data_or_block_writes() {
             poll_until(async || {
                 // Some behaviours are triggered only by a read request.
                 let _ = honest[0].client().get("/v1/kv/any").await;
-                let has_misbehaved =
-                    |byzantine_node: &Node| fs::read_to_string(&byzantine_node.log).is_ok_and(|log| log.contains("has sent its first Byzantine message"));
-                byzantine.iter().all(has_misbehaved).then_some(()).ok_or("a Byzantine node has not misbehaved yet".into())
+                let has_misbehaved = |byzantine_node: &Node| {
+                    fs::read_to_string(&byzantine_node.log)
+                        .is_ok_and(|log| log.contains("has sent its first Byzantine message"))
+                };
+                byzantine
+                    .iter()
+                    .all(has_misbehaved)
+                    .then_some(())
+                    .ok_or("a Byzantine node has not misbehaved yet".into())
             })
             .await;
             await_blocks(nodes, 21).await;
-            let status =
-                await_json(&nodes[0], "/v1/bft", |status| (QUORUM..7).all(|index| is_detected(behaviour, &status["validators"][index])))
-                    .await;
+            let status = await_json(&nodes[0], "/v1/bft", |status| {
+                (QUORUM..7).all(|index| is_detected(behaviour, &status["validators"][index]))
+            })
+            .await;
             for index in 0..QUORUM {
                 let validator = &status["validators"][index];
                 assert!(
@@ -169,13 +179,21 @@ fn two_byzantine_nodes_cannot_fork_the_chain_forge_data_or_block_writes() {
             let plan = load.plan().clone();
             let summary = load.stop().await;
             assert!(summary.failures.is_empty() && summary.acknowledged > 0, "{:?}", summary.failures);
-            let chain = &nodes[0].get_json("/v1/tamperlock").await.expect("the node should return its status")["groups"][0];
+            let chain =
+                &nodes[0].get_json("/v1/tamperlock").await.expect("the node should return its status")["groups"][0];
             let proof_path = format!("/v1/tamperlock/1/consistency?from={0}&to={0}", chain["size"]);
             for (index, node) in honest.iter().enumerate() {
                 let verdict = check(&plan, &summary, node.rest()).await.expect("the keys should be readable");
                 assert_eq!((verdict.found, verdict.twice), (summary.acknowledged, Vec::new()));
-                assert_eq!(node.client().get(&format!("/v1/kv/{FORGED_KEY}")).await.expect("the node should respond").status, 404);
-                assert_eq!(await_json(&nodes[index], &proof_path, |_| true).await["from_root"], chain["root"], "the chain has forked");
+                assert_eq!(
+                    node.client().get(&format!("/v1/kv/{FORGED_KEY}")).await.expect("the node should respond").status,
+                    404
+                );
+                assert_eq!(
+                    await_json(&nodes[index], &proof_path, |_| true).await["from_root"],
+                    chain["root"],
+                    "the chain has forked"
+                );
             }
         });
     }
@@ -201,7 +219,8 @@ fn writes_survive_killed_daemons_a_slow_clock_and_a_divergent_replica() {
         .await;
         fs::remove_file(nodes[6].data.join("clock")).expect("the file should exist");
         put_file(&nodes[6], "odd-outcome", "leaf");
-        await_json(&nodes[0], "/v1/tamperlock", |status| !status["groups"][0]["nodes"][6]["last_rebuild"].is_null()).await;
+        await_json(&nodes[0], "/v1/tamperlock", |status| !status["groups"][0]["nodes"][6]["last_rebuild"].is_null())
+            .await;
         stop_and_verify(&testbed, load).await;
 
         assert_eq!(nodes[0].client().put("last", b"1").await.expect("the node should respond").status, 200);
@@ -227,7 +246,8 @@ fn a_second_node_on_a_copy_of_a_validators_directory_does_not_vote() {
         let copied = Command::new("cp").arg("-a").args([&original.data, &clone.data]).status();
         assert!(copied.expect("cp should run").success());
         let file = fs::read_to_string(&clone.config).expect("the configuration file should be accessible");
-        fs::write(&clone.config, file.replace("node_id = \"node8\"", "node_id = \"node7\"")).expect("the configuration file should be accessible");
+        fs::write(&clone.config, file.replace("node_id = \"node8\"", "node_id = \"node7\""))
+            .expect("the configuration file should be accessible");
         original.start().expect("the node should start");
         clone.start().expect("the node should start");
         let testbed = healthy(testbed).await;
@@ -237,7 +257,8 @@ fn a_second_node_on_a_copy_of_a_validators_directory_does_not_vote() {
         let rejected = text(&cli(&clone.grpc(), &["--timeout", "1s", "put", "cloned", "1"]));
         assert!(rejected.contains("NO_QUORUM") || rejected.contains("NOT_READY"), "{rejected}");
         let status =
-            await_json(&testbed.cluster.nodes[0], "/v1/bft", |status| status["validators"][6]["state"] == "voting").await;
+            await_json(&testbed.cluster.nodes[0], "/v1/bft", |status| status["validators"][6]["state"] == "voting")
+                .await;
         assert!(status["validators"][6]["evidence"].is_null(), "{status}");
         stop_and_verify(&testbed, load).await;
     });
@@ -322,7 +343,8 @@ fn a_guard_accepts_only_signed_writes_and_reads_are_attested() {
         await_json(&nodes[1], "/v1/cluster/overview", has_all_steps).await;
         let output = text(&cli(&nodes[0].grpc(), &["cluster", "bft"]));
         assert!(
-            output.starts_with("BFT mode. On: 5 of 7 validators must agree on each block, and up to 2 may be Byzantine.")
+            output
+                .starts_with("BFT mode. On: 5 of 7 validators must agree on each block, and up to 2 may be Byzantine.")
                 && output.contains("Guard on 'bank/'"),
             "{output}"
         );

@@ -1,7 +1,10 @@
 //! Tests BFT mode with wrong clocks and slow links.
 
 use super::{load_on, start_bft};
-use crate::support::{TIMEOUT, test_cluster_at, test_cluster_of, run_ok, put_file, server_with_faults, stop_and_verify, await_json, poll_until};
+use crate::support::{
+    TIMEOUT, await_json, poll_until, put_file, run_ok, server_with_faults, stop_and_verify, test_cluster_at,
+    test_cluster_of,
+};
 use http::Method;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;

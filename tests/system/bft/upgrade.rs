@@ -2,7 +2,9 @@
 
 use super::{QUORUM, load_on, start_bft};
 use crate::support::releases::{Release, replace, this_server};
-use crate::support::{TIMEOUT, await_healthy, cli_at, run_ok, plain_test_cluster_of, run, stop_and_verify, await_json, stop, poll_until};
+use crate::support::{
+    TIMEOUT, await_healthy, await_json, cli_at, plain_test_cluster_of, poll_until, run, run_ok, stop, stop_and_verify,
+};
 use mareedb_testbed::tls::Protection;
 
 /// MEM-6, BFT-20
@@ -18,8 +20,10 @@ async fn seven_nodes_are_upgraded_under_load_and_a_quorum_finalizes_the_upgrade(
     for index in 0..6 {
         replace(&mut testbed, index, &new, &load).await;
     }
-    await_json(&testbed.cluster.nodes[0], "/v1/cluster", |it| it["notices"].to_string().contains("this release is running on node7"))
-        .await;
+    await_json(&testbed.cluster.nodes[0], "/v1/cluster", |it| {
+        it["notices"].to_string().contains("this release is running on node7")
+    })
+    .await;
     assert!(run(&testbed.cluster.nodes[0], &finalize, 1).contains("node7 must be online with this release"));
     assert!(run(&testbed.cluster.nodes[6], &finalize, 1).contains("still runs the previous release"));
     replace(&mut testbed, 6, &new, &load).await;

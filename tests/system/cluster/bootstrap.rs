@@ -1,7 +1,7 @@
 //! Tests cluster formation. Nodes form exactly one cluster regardless of the order in which they start and crash, and a
 //! node that must not join reports the reason in its status.
 
-use crate::support::{TestCluster, TIMEOUT, test_cluster, healthy_three};
+use crate::support::{TIMEOUT, TestCluster, healthy_three, test_cluster};
 use nix::sys::signal::Signal;
 use serde_json::Value;
 use std::time::Duration;
@@ -135,7 +135,8 @@ async fn two_nodes_with_the_same_name_do_not_form_a_cluster_and_report_it() {
     let text = std::fs::read_to_string(config).unwrap();
     std::fs::write(config, text.replace("node_id = \"node2\"", "node_id = \"node1\"")).unwrap();
     testbed.cluster.start_all().unwrap();
-    testbed.cluster
+    testbed
+        .cluster
         .await_status(TIMEOUT, |status| status["verdict"] == "forming" && status.to_string().contains("node1"))
         .await
         .unwrap();

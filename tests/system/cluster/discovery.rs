@@ -2,7 +2,7 @@
 //! guide's unmodified configuration.
 
 use crate::support::await_healthy;
-use crate::support::{TestCluster, TIMEOUT, await_one_leader, test_cluster_at, block_on, cli};
+use crate::support::{TIMEOUT, TestCluster, await_one_leader, block_on, cli, test_cluster_at};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::net::{Network, Segment};
 use serde_json::Value;
@@ -39,7 +39,8 @@ async fn await_finding(node: &Node, kind: &str, code: &str) -> String {
     let find = |status: &Value| {
         Some(status[kind].as_array()?.iter().find(|one| one["code"] == code)?["message"].as_str()?.to_owned())
     };
-    find(&crate::support::await_json(node, "/v1/cluster", |status| find(status).is_some()).await).expect("the finding should have a message")
+    find(&crate::support::await_json(node, "/v1/cluster", |status| find(status).is_some()).await)
+        .expect("the finding should have a message")
 }
 
 #[test]
@@ -60,7 +61,8 @@ fn three_hosts_with_the_guide_config_form_a_cluster_that_survives_address_change
         // Give every host a new address, as may happen after a power cut.
         for (index, number) in (0..3).zip(101..) {
             let placement = segment.renumber(index, number).expect("the address should change");
-            (testbed.cluster.nodes[index].host, testbed.cluster.nodes[index].advertised) = (placement.host, placement.advertised);
+            (testbed.cluster.nodes[index].host, testbed.cluster.nodes[index].advertised) =
+                (placement.host, placement.advertised);
         }
         testbed.cluster.start_all().expect("the nodes should start");
         await_healthy(&testbed).await;

@@ -2,7 +2,7 @@
 //! receives wrong data.
 
 use crate::support::stop;
-use crate::support::{TestCluster, TIMEOUT, test_cluster, healthy, is_degraded_by, stop_and_verify};
+use crate::support::{TIMEOUT, TestCluster, healthy, is_degraded_by, stop_and_verify, test_cluster};
 use http::Method;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};

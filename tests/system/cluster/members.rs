@@ -1,7 +1,7 @@
 //! Tests membership changes under load, using the commands and output of docs/members.md, and recovery from the loss of
 //! a majority.
 
-use crate::support::{TestCluster, await_reason, test_cluster, cli, recover, run_recover};
+use crate::support::{TestCluster, await_reason, cli, recover, run_recover, test_cluster};
 use mareedb_testbed::cluster::{GRPC_PORT, Node, Placement};
 use mareedb_testbed::load::{Load, Plan, check};
 use std::fs;
@@ -299,8 +299,11 @@ async fn a_cluster_is_recovered_after_losing_its_majority() {
 /// survivor must still not reuse any of them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_survivor_does_not_reuse_the_revisions_of_lost_writes() {
-    let mut testbed = crate::support::healthy(crate::support::test_cluster_of(crate::support::server_with_faults(), 3, "")).await;
-    let put = |testbed: &TestCluster| lines(testbed, &["put", "k", "v"])[0].rsplit(' ').next().unwrap().parse::<u64>().unwrap();
+    let mut testbed =
+        crate::support::healthy(crate::support::test_cluster_of(crate::support::server_with_faults(), 3, "")).await;
+    let put = |testbed: &TestCluster| {
+        lines(testbed, &["put", "k", "v"])[0].rsplit(' ').next().unwrap().parse::<u64>().unwrap()
+    };
     put(&testbed);
     testbed.cluster.stop_all(crate::support::TIMEOUT).unwrap();
     testbed.cluster.nodes.iter().for_each(|node| crate::support::put_file(node, "clock", "3600000"));

@@ -1,7 +1,9 @@
 //! Tests membership changes and recoveries that involve drained, removed, quarantined or outdated nodes.
 
 use super::members::{await_members, form_cluster, restart_empty, with_spares};
-use crate::support::{await_reason, test_cluster, run_ok, healthy, healthy_three, recover, run, run_recover, await_json, stop, poll_until};
+use crate::support::{
+    await_json, await_reason, healthy, healthy_three, poll_until, recover, run, run_ok, run_recover, stop, test_cluster,
+};
 use mareedb_testbed::cluster::{Node, Placement};
 use nix::sys::signal::Signal;
 use std::process::Command;
@@ -97,7 +99,10 @@ async fn single_node_clusters_can_swap_their_addresses() {
     }
     // Each node dials its former address to check whether a clone of itself is running there.
     for node in [&*one, &*other] {
-        poll_until(async || node.log_tail().contains("rejected a peer connection").then_some(()).ok_or(node.log_tail())).await;
+        poll_until(async || {
+            node.log_tail().contains("rejected a peer connection").then_some(()).ok_or(node.log_tail())
+        })
+        .await;
     }
     for node in [one, other] {
         await_json(node, "/v1/cluster", |status| status["verdict"] == "healthy").await;

@@ -183,7 +183,11 @@ async fn a_node_that_was_down_for_too_long_catches_up_by_a_snapshot() {
     crate::support::await_healthy(&testbed).await;
     await_same_state(&testbed.cluster).await;
     let log = std::fs::read_to_string(&testbed.cluster.nodes[down].log).unwrap();
-    assert!(log.contains("snapshot installed"), "the node caught up without a snapshot:\n{}", testbed.cluster.nodes[down].log_tail());
+    assert!(
+        log.contains("snapshot installed"),
+        "the node caught up without a snapshot:\n{}",
+        testbed.cluster.nodes[down].log_tail()
+    );
     let read = testbed.cluster.nodes[down].client().get("/v1/kv/large-9?consistency=stale").await.unwrap();
     assert_eq!(read.body.len(), value.len());
 }

@@ -1,6 +1,6 @@
 //! Tests that the logs of real nodes show where a slow write spent its time.
 
-use crate::support::{TIMEOUT, await_one_leader, test_cluster, healthy};
+use crate::support::{TIMEOUT, await_one_leader, healthy, test_cluster};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;
 use nix::sys::signal::{Signal, kill};

@@ -1,7 +1,7 @@
 //! Tests that disk usage tracks the amount of live data.
 
 use super::{client_at, cluster, run_ok};
-use crate::support::{TestCluster, test_cluster, healthy, poll_until};
+use crate::support::{TestCluster, healthy, poll_until, test_cluster};
 use mareedb_client::{Client, Error, ErrorCode, prefix};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::disk::Disk;

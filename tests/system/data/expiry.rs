@@ -1,7 +1,7 @@
 //! Tests TTLs and leases.
 
 use super::watch::next;
-use super::{cli, cluster, run_ok, rest};
+use super::{cli, cluster, rest, run_ok};
 use http::Method;
 use mareedb_client::{ErrorCode, prefix};
 use std::time::{Duration, Instant};

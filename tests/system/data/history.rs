@@ -1,6 +1,6 @@
 //! Tests reads at a past time, per-prefix retention, and counting, sorting and deleting ranges.
 
-use super::{cluster, run_ok, rest};
+use super::{cluster, rest, run_ok};
 use http::Method;
 use mareedb_client::{prefix, time};
 use serde_json::{Value, json};
@@ -29,7 +29,10 @@ async fn history_is_readable_by_time_and_retained_per_prefix() {
     let change_columns = |text: String| {
         text.lines().filter_map(|line| Some(line.splitn(3, '\t').nth(2)?.to_owned())).collect::<Vec<_>>()
     };
-    assert_eq!(change_columns(run_ok(node, &["history", "kept/a"])), ["delete\tkept/a", "put\tkept/a\tnew", "put\tkept/a\told"]);
+    assert_eq!(
+        change_columns(run_ok(node, &["history", "kept/a"])),
+        ["delete\tkept/a", "put\tkept/a\tnew", "put\tkept/a\told"]
+    );
     assert_eq!(
         change_columns(run_ok(node, &["watch", "kept/", "--since", &timestamp, "--count", "2"])),
         ["put\tkept/a\tnew", "delete\tkept/a"]

@@ -1,7 +1,7 @@
 //! Tests locks and elections.
 
 use super::watch::next;
-use super::{Protection, ChildProcess, cli, client_at, cluster, cluster_with, run_ok, rest};
+use super::{ChildProcess, Protection, cli, client_at, cluster, cluster_with, rest, run_ok};
 use crate::support::{TIMEOUT, cli_path};
 use http::Method;
 use mareedb_client::{Client, Lock};
@@ -45,7 +45,8 @@ async fn command_runs_only_while_its_lock_is_held() {
     assert_eq!(cli(node, &["lock", "job", "--", "sh", "-c", "exit 7"]).0, 7);
     // The command's stdout stays open for as long as the shell's child is running.
     let script = "echo $MAREEDB_LOCK_KEY; sleep 600; echo too late";
-    let mut holder = ChildProcess::start(Command::new(cli_path()).args(["lock", "job", "--", "sh", "-c", script]), &testbed);
+    let mut holder =
+        ChildProcess::start(Command::new(cli_path()).args(["lock", "job", "--", "sh", "-c", script]), &testbed);
     let key = holder.next_line();
     let (code, text) = cli(node, &["lock", "job", "--wait", "0", "--", "true"]);
     assert!(code == 1 && text.contains(&key), "{text}");
@@ -54,12 +55,15 @@ async fn command_runs_only_while_its_lock_is_held() {
     // A signal terminates only the shell. The lock is held until the shell's child has also exited, and so has any
     // process that the child leaves behind after the signal. The key is printed from a subshell, where the trap is not
     // set.
-    let script = "sh -c 'trap \"echo ending; read _ < $0; echo ended; trap - TERM; sleep 600 & exit\" TERM; (echo $MAREEDB_LOCK_KEY; exec sleep 600) & wait' $0; echo too late";
+    let script = "sh -c 'trap \"echo ending; read _ < $0; echo ended; trap - TERM; sleep 600 & exit\" TERM; (echo \
+         $MAREEDB_LOCK_KEY; exec sleep 600) & wait' $0; echo too late";
     let dir = tempfile::tempdir().unwrap();
     let fifo = dir.path().join("fifo");
     nix::unistd::mkfifo(&fifo, nix::sys::stat::Mode::S_IRWXU).unwrap();
-    let mut holder =
-        ChildProcess::start(Command::new(cli_path()).args(["lock", "job", "--", "sh", "-c", script]).arg(&fifo), &testbed);
+    let mut holder = ChildProcess::start(
+        Command::new(cli_path()).args(["lock", "job", "--", "sh", "-c", script]).arg(&fifo),
+        &testbed,
+    );
     let key = holder.next_line();
     kill(Pid::from_raw(holder.child.id().cast_signed()), Signal::SIGTERM).unwrap();
     assert_eq!(holder.next_line(), "ending");
@@ -67,9 +71,12 @@ async fn command_runs_only_while_its_lock_is_held() {
     std::fs::write(&fifo, "\n").unwrap();
     assert_eq!(holder.wait(), (vec!["ended".into()], Some(143)));
     // Orphaned processes are reaped, and a signal that nohup ignores remains ignored.
-    let script = "pid=$(sh -c 'sleep 600 >&- & echo $!'); kill $pid; while kill -0 $pid 2>&-; do :; done; kill -HUP $PPID $$; echo alive";
-    let mut holder =
-        ChildProcess::start(Command::new("nohup").arg(cli_path()).args(["lock", "job", "--", "sh", "-c", script]), &testbed);
+    let script = "pid=$(sh -c 'sleep 600 >&- & echo $!'); kill $pid; while kill -0 $pid 2>&-; do :; done; kill -HUP \
+         $PPID $$; echo alive";
+    let mut holder = ChildProcess::start(
+        Command::new("nohup").arg(cli_path()).args(["lock", "job", "--", "sh", "-c", script]),
+        &testbed,
+    );
     assert_eq!(holder.wait(), (vec!["alive".into()], Some(0)));
     // An application key under the lock's prefix is not part of the lock.
     run_ok(node, &["put", "job/0", "the first job"]);
@@ -104,7 +111,8 @@ async fn restart_lock_holder(db: &Client, name: &str) -> Report {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn lease_5_restarted_holder_does_not_adopt_its_old_key_and_the_checker_detects_adoption() {
-    let testbed = crate::support::healthy(crate::support::test_cluster_of(crate::support::server_with_faults(), 1, "")).await;
+    let testbed =
+        crate::support::healthy(crate::support::test_cluster_of(crate::support::server_with_faults(), 1, "")).await;
     let db = client_at(&testbed, 0);
     assert_eq!(restart_lock_holder(&db, "a").await.violations, []);
     crate::support::put_file(&testbed.cluster.nodes[0], "lock-keys-adopted", "");

@@ -3,14 +3,14 @@
 mod backup;
 mod disk_space;
 mod expiry;
-mod locks;
 mod history;
+mod locks;
 mod programs;
 mod slow_watchers;
 mod transfer;
 mod watch;
 
-use crate::support::{TestCluster, TIMEOUT};
+use crate::support::{TIMEOUT, TestCluster};
 use crate::support::{cli_at as cli, run_ok};
 use http::Method;
 use mareedb_client::{Client, Connection};

@@ -67,13 +67,17 @@ async fn node_without_a_quorum_starts_watches_as_stale_and_rejects_future_revisi
     let from = |from_revision| v1::WatchRequest { ranges: vec![key("k")], from_revision, ..Default::default() };
     let mut before = survivor.watch_by(from(revision)).await.unwrap();
     testbed.cluster.nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
-    let future = survivor.watch_by(from(revision * 2)).await.err().expect("a watch from a future revision should be rejected");
+    let future =
+        survivor.watch_by(from(revision * 2)).await.err().expect("a watch from a future revision should be rejected");
     assert!(future.is_temporary(), "{future}");
     assert!(matches!(before.next().await, Ok(Event::Interrupted(_))));
     drop(before);
     poll_until(async || {
         let metrics = rest(&testbed.cluster.nodes[0], Method::GET, "/metrics", "").await.body;
-        String::from_utf8_lossy(&metrics).contains("mareedb_watches 0").then_some(()).ok_or("a watch is still open".into())
+        String::from_utf8_lossy(&metrics)
+            .contains("mareedb_watches 0")
+            .then_some(())
+            .ok_or("a watch is still open".into())
     })
     .await;
     let mut new = survivor.watch_by(from(revision)).await.unwrap();

@@ -86,8 +86,10 @@ fn keys_are_imported_from_etcd() {
         let mut etcd = Command::new("etcd");
         etcd.args(["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer]);
         etcd.args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")]);
-        let _etcd = ChildProcess::start(etcd.arg("--data-dir").arg(dir.path().join("etcd")).stderr(Stdio::null()), &testbed);
-        let (mut http, deadline) = (mareedb_testbed::http::Client::new((node.host, 2379).into()), Instant::now() + TIMEOUT);
+        let _etcd =
+            ChildProcess::start(etcd.arg("--data-dir").arg(dir.path().join("etcd")).stderr(Stdio::null()), &testbed);
+        let (mut http, deadline) =
+            (mareedb_testbed::http::Client::new((node.host, 2379).into()), Instant::now() + TIMEOUT);
         for (path, body) in [
             ("/v3/lease/grant", r#"{"ID": 7, "TTL": 600}"#),
             ("/v3/kv/put", r#"{"key": "YQ==", "value": "/wA="}"#),

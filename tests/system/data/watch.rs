@@ -48,8 +48,10 @@ impl Events {
 async fn no_change_is_missed_when_daemons_nodes_and_leaders_die() {
     let (mut testbed, writer) = cluster(3, "").await;
     let from = writer.put("other", "").await.unwrap();
-    let mut command =
-        ChildProcess::start(Command::new(cli_path()).args(["watch", "--key", "a/1", "--from", &from.to_string()]), &testbed);
+    let mut command = ChildProcess::start(
+        Command::new(cli_path()).args(["watch", "--key", "a/1", "--from", &from.to_string()]),
+        &testbed,
+    );
     let mut watches = Vec::new();
     for index in 0..3 {
         let request =
@@ -83,10 +85,11 @@ async fn no_change_is_missed_when_daemons_nodes_and_leaders_die() {
     }
     assert_eq!(command.child.try_wait().unwrap(), None);
     // A node that loses its quorum notifies its watchers.
-    let mut survivor_watch = mareedb_client::Client::from(Connection::new(vec![testbed.cluster.nodes[0].grpc()], TIMEOUT))
-        .watch(key("b"))
-        .await
-        .unwrap();
+    let mut survivor_watch =
+        mareedb_client::Client::from(Connection::new(vec![testbed.cluster.nodes[0].grpc()], TIMEOUT))
+            .watch(key("b"))
+            .await
+            .unwrap();
     testbed.cluster.nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
     while !matches!(timeout(TIMEOUT, survivor_watch.next()).await.unwrap().unwrap(), Event::Interrupted(_)) {}
     let stale = rest(&testbed.cluster.nodes[0], Method::GET, "/v1/kv/b?consistency=stale", "").await;

@@ -120,7 +120,8 @@ fn the_files_of_the_debian_package_exist() {
 fn a_packaged_node_does_not_start_before_it_is_configured() {
     let text = read("packaging/debian/maree-db.toml");
     let config = mareedb_config::parse(&text, "maree-db.toml").unwrap();
-    let (key, _) = mareedb_config::missing_peers_problem(&config.cluster).expect("the configuration should be rejected");
+    let (key, _) =
+        mareedb_config::missing_peers_problem(&config.cluster).expect("the configuration should be rejected");
     assert_eq!(key, "cluster.peers");
     let all = text.replace("\n#", "\n").replace("\n ", "\n# ");
     mareedb_config::parse(&all, "maree-db.toml").unwrap_or_else(|problems| panic!("{problems}"));

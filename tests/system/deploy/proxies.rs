@@ -1,7 +1,7 @@
 //! Tests HAProxy and nginx with the settings in docs/proxies.md. No request fails during a rolling restart of three
 //! nodes, although the clients do not retry.
 
-use crate::support::{TestCluster, TIMEOUT, block_on, healthy_three};
+use crate::support::{TIMEOUT, TestCluster, block_on, healthy_three};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::http::Client;

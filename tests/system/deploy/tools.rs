@@ -1,4 +1,5 @@
-//! Runs the checks that are written in other languages: the console in a browser, the alerts in Prometheus, and the proofs in Go's verifier.
+//! Runs the checks that are written in other languages: the console in a browser, the alerts in Prometheus, and the
+//! proofs in Go's verifier.
 
 use crate::support::cli_path;
 use mareedb_testbed::net::Network;

@@ -2,9 +2,9 @@
 //! exits.
 
 use crate::support::server_with_faults;
+use mareedb_chaos::checks::LogCursors;
 use mareedb_chaos::cluster::{Setup, TestCluster};
 use mareedb_chaos::fault::parse_list;
-use mareedb_chaos::checks::LogCursors;
 use mareedb_chaos::round::{Plan, Round, run};
 use mareedb_chaos::workload::PlantedFault;
 use mareedb_testbed::disk::Disk;

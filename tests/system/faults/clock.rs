@@ -1,6 +1,8 @@
 //! Tests wall clock jumps on real nodes.
 
-use crate::support::{TestCluster, TIMEOUT, test_cluster_of, healthy, leads_nothing, put_file, is_degraded_by, server_with_faults};
+use crate::support::{
+    TIMEOUT, TestCluster, healthy, is_degraded_by, leads_nothing, put_file, server_with_faults, test_cluster_of,
+};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::cluster::Node;
@@ -99,7 +101,8 @@ async fn a_leader_whose_clock_jumps_ahead_transfers_leadership_and_nothing_expir
     put_file(node, "clock", &DAY_MS.to_string());
     // The node may still be the leader here. The request is repeated below, after the transfer.
     assert_eq!(put(node, "before").await, first);
-    testbed.cluster
+    testbed
+        .cluster
         .await_status(TIMEOUT, |status| is_degraded_by(status, "CLOCK_AHEAD", name) && leads_nothing(status, name))
         .await
         .unwrap_or_else(|error| panic!("{error}"));

@@ -1,6 +1,9 @@
 //! Tests stalled, failed and full disks on real nodes.
 
-use crate::support::{TestCluster, TIMEOUT, test_cluster, test_cluster_of, healthy, leads_nothing, put_file, is_degraded_by, server_with_faults, stop_and_verify};
+use crate::support::{
+    TIMEOUT, TestCluster, healthy, is_degraded_by, leads_nothing, put_file, server_with_faults, stop_and_verify,
+    test_cluster, test_cluster_of,
+};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::load::{Load, Plan};
 use nix::sys::signal::Signal;

@@ -1,6 +1,6 @@
 //! Tests that no acknowledged write is lost when daemons and nodes are killed under load.
 
-use crate::support::{TestCluster, TIMEOUT, healthy_three, stop_and_verify};
+use crate::support::{TIMEOUT, TestCluster, healthy_three, stop_and_verify};
 use mareedb_testbed::cluster::DAEMONS;
 use mareedb_testbed::failover::{Failure, Role, fail_daemon, kill_leader_node};
 use mareedb_testbed::load::{Load, Plan};

@@ -1,10 +1,10 @@
 //! Tests nodes that are paused (SIGSTOP) and resumed while requests are waiting.
 
-use crate::support::{TIMEOUT, test_cluster_of, healthy, healthy_three, put_file, server_with_faults};
+use crate::support::{TIMEOUT, healthy, healthy_three, put_file, server_with_faults, test_cluster_of};
 use mareedb_api::v1::PutRequest;
 use mareedb_api::v1::kv_client::KvClient;
 use mareedb_history::check::late;
-use mareedb_history::{Response, Call, Consistency, Outcome, Recorder, Verdict};
+use mareedb_history::{Call, Consistency, Outcome, Recorder, Response, Verdict};
 use mareedb_testbed::cluster::{DAEMONS, Node};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;

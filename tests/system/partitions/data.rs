@@ -2,7 +2,7 @@
 //! boundaries.
 
 use super::{are_stable, await_partitions, cli, client_at, run_ok};
-use crate::support::{TIMEOUT, test_cluster, healthy, healthy_three};
+use crate::support::{TIMEOUT, healthy, healthy_three, test_cluster};
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::{Client, Watch, prefix};
 use std::collections::BTreeSet;
@@ -68,7 +68,9 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
     let mut idle_watch = client.watch_by(request).await.unwrap();
     let elsewhere = client.put("a/0", "1").await.unwrap();
     let reached = async {
-        while !matches!(idle_watch.next().await.unwrap(), mareedb_client::Event::Progress(index) if index >= elsewhere) {}
+        while !matches!(idle_watch.next().await.unwrap(), mareedb_client::Event::Progress(index) if index >= elsewhere)
+        {
+        }
     };
     tokio::time::timeout(TIMEOUT, reached).await.expect("the watch should report progress");
     drop(idle_watch);
@@ -158,7 +160,10 @@ async fn partitions_split_by_size_when_enabled_and_an_import_spans_them() {
     let all = await_partitions(node, "splits by size", |all| all.len() > 1 && are_small(all)).await;
     assert!((4..=8).contains(&all.len()), "{all:?}");
     // SM-5: each partition has removed the keys outside its range.
-    assert_eq!(all.iter().filter_map(|it| it.bytes).sum::<u64>(), (0..100).map(|index| 5 + 3_000 + index * 20).sum::<u64>());
+    assert_eq!(
+        all.iter().filter_map(|it| it.bytes).sum::<u64>(),
+        (0..100).map(|index| 5 + 3_000 + index * 20).sum::<u64>()
+    );
     run_ok(node, &import);
     node.kill9().unwrap();
     node.start().unwrap();

@@ -2,7 +2,7 @@
 //! token.
 
 use super::{are_stable, await_partitions, client_at, run_ok};
-use crate::support::{TIMEOUT, test_cluster, healthy, healthy_three};
+use crate::support::{TIMEOUT, healthy, healthy_three, test_cluster};
 use mareedb_api::ErrorCode;
 use mareedb_client::prefix;
 use std::time::Duration;

@@ -22,7 +22,11 @@ fn client_at(node: &Node) -> Client {
 
 /// Polls a node until its partition list satisfies `predicate`, and returns the list. Nodes send no event for these
 /// changes.
-async fn await_partitions(node: &Node, description: &str, predicate: impl Fn(&[PartitionStatus]) -> bool) -> Vec<PartitionStatus> {
+async fn await_partitions(
+    node: &Node,
+    description: &str,
+    predicate: impl Fn(&[PartitionStatus]) -> bool,
+) -> Vec<PartitionStatus> {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let list = node

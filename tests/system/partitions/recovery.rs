@@ -1,7 +1,7 @@
 //! Tests restart and single-node recovery after all nodes are killed during partition splits.
 
 use super::{are_stable, await_partitions, client_at};
-use crate::support::{TestCluster, test_cluster, run_ok, healthy, healthy_three, recover, run_recover, stop};
+use crate::support::{TestCluster, healthy, healthy_three, recover, run_ok, run_recover, stop, test_cluster};
 use mareedb_client::prefix;
 use mareedb_testbed::cluster::Node;
 use std::process::Command;

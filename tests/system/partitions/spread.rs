@@ -2,7 +2,7 @@
 //! moved and healed.
 
 use super::{are_stable, await_partitions, client_at, run_ok};
-use crate::support::{TestCluster, TIMEOUT, test_cluster};
+use crate::support::{TIMEOUT, TestCluster, test_cluster};
 use mareedb_api::v1::PartitionStatus;
 use mareedb_client::prefix;
 use mareedb_testbed::load::{Load, Plan, check};
@@ -13,8 +13,7 @@ fn held_by(all: &[PartitionStatus], node: &str) -> usize {
 }
 
 pub fn are_fully_replicated(all: &[PartitionStatus]) -> bool {
-    are_stable(all)
-        && all.iter().all(|it| it.voters.len() == 3 && it.learners.is_empty() && it.failures_tolerated == 1)
+    are_stable(all) && all.iter().all(|it| it.voters.len() == 3 && it.learners.is_empty() && it.failures_tolerated == 1)
 }
 
 /// Prepares five nodes, and forms a cluster with TLS and users from the first four.
@@ -54,7 +53,10 @@ async fn partitions_are_rebalanced_as_nodes_join_and_leave() {
     let is_even = |all: &[PartitionStatus], names: &[&str]| {
         are_fully_replicated(all) && names.iter().all(|name| held_by(all, name).abs_diff(24 / names.len()) <= 1)
     };
-    await_partitions(&nodes[0], "an even spread over four nodes", |all| is_even(all, &["node1", "node2", "node3", "node4"])).await;
+    await_partitions(&nodes[0], "an even spread over four nodes", |all| {
+        is_even(all, &["node1", "node2", "node3", "node4"])
+    })
+    .await;
 
     nodes[4].start().unwrap();
     run_ok(&nodes[0], &["cluster", "add-node", &nodes[4].peer_addr()]);

@@ -2,7 +2,7 @@
 
 use super::spread::are_fully_replicated;
 use super::{await_partitions, client_at, run_ok};
-use crate::support::{TestCluster, TIMEOUT, test_cluster, test_cluster_of, put_file, server_with_faults};
+use crate::support::{TIMEOUT, TestCluster, put_file, server_with_faults, test_cluster, test_cluster_of};
 use mareedb_api::ErrorCode;
 use mareedb_client::prefix;
 use tokio::time::timeout;
@@ -48,7 +48,8 @@ async fn proofs_remain_valid_after_a_partition_moves() {
     }
     // TL-7: only one of the original voters remains, and the queried node no longer holds the partition.
     let former_voter = nodes.iter().find(|node| node.name == voters[0]).unwrap();
-    await_partitions(former_voter, "moved", |all| are_fully_replicated(all) && !all[1].voters.contains(&voters[1])).await;
+    await_partitions(former_voter, "moved", |all| are_fully_replicated(all) && !all[1].voters.contains(&voters[1]))
+        .await;
     run_ok(former_voter, &["tamperlock", "receipt", &again, "--key", "z/early"]);
     for receipt in [&early, &late, &again] {
         let verify = ["tamperlock", "verify", "--receipt", receipt, "--since", &history, "--offline"];
@@ -88,9 +89,12 @@ async fn a_watch_is_closed_when_a_former_leader_that_served_it_is_rebuilt() {
 /// TL-3: both correct replicas move away, and their replacements are copied from the divergent replica.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn moves_do_not_give_a_divergent_replica_a_majority() {
-    let testbed =
-        spread(test_cluster_of(server_with_faults(), 5, "[storage]\nsegment_bytes = 8388608\nlog_retain_bytes = 16777216\n"))
-            .await;
+    let testbed = spread(test_cluster_of(
+        server_with_faults(),
+        5,
+        "[storage]\nsegment_bytes = 8388608\nlog_retain_bytes = 16777216\n",
+    ))
+    .await;
     let nodes = &testbed.cluster.nodes;
     let first = await_partitions(&nodes[0], "a leader", are_fully_replicated).await.remove(0);
     let leader = nodes.iter().find(|node| Some(&node.name) == first.leader.as_ref()).unwrap();

@@ -146,7 +146,11 @@ fn links_between_pages_are_valid() {
                 continue;
             }
             let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
-            let target = if file.is_empty() { path.clone() } else { path.parent().expect("the page should have a parent folder").join(file) };
+            let target = if file.is_empty() {
+                path.clone()
+            } else {
+                path.parent().expect("the page should have a parent folder").join(file)
+            };
             let exists = if anchor.is_empty() {
                 target.exists()
             } else {

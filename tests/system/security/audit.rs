@@ -1,7 +1,7 @@
 //! Tests the audit log.
 
 use super::*;
-use crate::support::{test_cluster, healthy};
+use crate::support::{healthy, test_cluster};
 use mareedb_client::compare;
 use serde_json::Value;
 use std::fs;
@@ -12,8 +12,9 @@ async fn await_line(file: &Path, expected: &[(&str, &str)]) -> Vec<Value> {
     poll_until(async || {
         let text = fs::read_to_string(file).unwrap_or_default();
         let lines: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();
-        let is_match =
-            |line: &Value| expected.iter().all(|(name, value)| line[*name].as_str().is_some_and(|it| it.contains(value)));
+        let is_match = |line: &Value| {
+            expected.iter().all(|(name, value)| line[*name].as_str().is_some_and(|it| it.contains(value)))
+        };
         lines.iter().any(is_match).then_some(lines).ok_or(format!("no {expected:?} in {text}"))
     })
     .await
@@ -26,8 +27,11 @@ async fn admin_events_denials_and_audited_keys_are_logged_and_strict_mode_blocks
     let (logs, moved) = (dir.path().join("logs"), dir.path().join("moved"));
     fs::create_dir(&logs).unwrap();
     let file = logs.join("audit.jsonl");
-    let testbed =
-        healthy(test_cluster(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\nstrict = true\n", file.display()))).await;
+    let testbed = healthy(test_cluster(
+        1,
+        &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\nstrict = true\n", file.display()),
+    ))
+    .await;
     let node = &testbed.cluster.nodes[0];
     let secret = add_user(node, "anna", "--write pay/ --write other/");
     run_as_root(node, "auth close");
@@ -63,7 +67,8 @@ async fn admin_events_denials_and_audited_keys_are_logged_and_strict_mode_blocks
 async fn access_6_each_line_has_the_real_outcome_and_nothing_is_left_out() {
     let dir = tempfile::tempdir().unwrap();
     let file = dir.path().join("audit.jsonl");
-    let (testbed, _) = cluster_with_auth(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\n", file.display())).await;
+    let (testbed, _) =
+        cluster_with_auth(1, &format!("[audit]\nfile = '{}'\nprefixes = ['pay/']\n", file.display())).await;
     let node = &testbed.cluster.nodes[0];
     let reads: Vec<String> = (0..60).map(|number| format!("--read team-{number}/")).collect();
     let anna = client(node, secured_user(node, "anna", &format!("{} --write pay/", reads.join(" "))));

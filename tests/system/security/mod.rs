@@ -10,8 +10,8 @@ mod sandbox;
 mod tls;
 mod users;
 
-use crate::support::{TestCluster, TIMEOUT};
-use crate::support::{await_healthy, stop, poll_until};
+use crate::support::{TIMEOUT, TestCluster};
+use crate::support::{await_healthy, poll_until, stop};
 use mareedb_client::{Client, Connection, Credentials, Error, ErrorCode, Security};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::load::{Load, Plan};
@@ -89,7 +89,8 @@ fn require_auth(testbed: &TestCluster) -> Security {
 /// Starts a cluster that requires TLS and authentication. Also returns a client with all permissions for its first
 /// node.
 async fn cluster_with_auth(nodes: u8, config: &str) -> (TestCluster, Client) {
-    let testbed = crate::support::healthy(crate::support::test_cluster(nodes, config).protected_by(Protection::Users)).await;
+    let testbed =
+        crate::support::healthy(crate::support::test_cluster(nodes, config).protected_by(Protection::Users)).await;
     let superuser = client(&testbed.cluster.nodes[0], mareedb_testbed::tls::security(testbed.cluster.nodes[0].rest()));
     (testbed, superuser)
 }

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::cluster::members::{await_members, form_cluster, with_spares};
-use crate::support::{cli_at, run_ok, recover, run_recover};
+use crate::support::{cli_at, recover, run_ok, run_recover};
 use mareedb_client::key;
 
 fn client_of(node: &Node) -> Client {

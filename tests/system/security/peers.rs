@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::support::peer::{Peer, non_member};
-use crate::support::{test_cluster, healthy};
+use crate::support::{healthy, test_cluster};
 use futures::{SinkExt, StreamExt};
 use mareedb_client::read_pem_file;
 use mareedb_gatewayd::peer::frame::{Call, Codec, Frame, Reply};
@@ -82,7 +82,9 @@ async fn sec_4_only_a_member_with_its_own_certificate_is_served_as_a_node() {
     .await;
     run_as_root(node, &format!("cert refuse {sha256}"));
     assert!(stream.call(Call::Clock).await.is_none());
-    assert!(open(node, &ca, "own", PEER_PROTOCOL, &identity).await.err().unwrap().contains("list of refused certificates"));
+    assert!(
+        open(node, &ca, "own", PEER_PROTOCOL, &identity).await.err().unwrap().contains("list of refused certificates")
+    );
 }
 
 /// Listens on `addr` with the certificate of `holder`, and sends `response` to each node that connects. Returns after
@@ -123,6 +125,8 @@ async fn sec_4_impostor_at_a_members_address_is_rejected_and_cannot_stop_members
     run_fake_peer(&addr, &ca, "node4", Frame::Reject("RECOVERED: it goes on without you".into())).await;
     for node in &testbed.cluster.nodes[..2] {
         run_as_root(node, "put k v");
-        assert!(std::fs::read_to_string(&node.log).unwrap().contains("node3 presented a certificate that belongs to node4"));
+        assert!(
+            std::fs::read_to_string(&node.log).unwrap().contains("node3 presented a certificate that belongs to node4")
+        );
     }
 }

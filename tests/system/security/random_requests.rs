@@ -214,7 +214,8 @@ async fn access_5_no_request_returns_or_changes_a_key_beyond_the_permitted_range
     }
     superuser.put(format!("z/{SECRET}"), SECRET).lease(&foreign).await.unwrap();
     let unwritable_keys = async || {
-        let items = superuser.list(prefix("")).await.unwrap().items.into_iter().filter(|item| !item.key.starts_with(b"w/"));
+        let items =
+            superuser.list(prefix("")).await.unwrap().items.into_iter().filter(|item| !item.key.starts_with(b"w/"));
         items.map(|item| (item.key, item.mod_revision)).collect::<Vec<_>>()
     };
     let before = unwritable_keys().await;

@@ -1,7 +1,7 @@
 //! Tests that leases, watches and pending requests are authorised again when permissions change (ACCESS-2).
 
 use super::*;
-use crate::support::{test_cluster, healthy};
+use crate::support::{healthy, test_cluster};
 use http::Method;
 use mareedb_client::{Repeat, prefix, v1};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -65,7 +65,10 @@ async fn access_8_a_lease_is_used_only_with_the_current_permission_for_its_keys(
     }
 
     // Anna retains access to each of her keys under `own/`, but loses access to the `on_expiry` target.
-    run_as_root(node, "user grant anna --write own/0 --write own/1 --write own/2 --write own/3 --write own/4 --write own/5");
+    run_as_root(
+        node,
+        "user grant anna --write own/0 --write own/1 --write own/2 --write own/3 --write own/4 --write own/5",
+    );
     run_as_root(
         node,
         "user grant anna --write own/6 --write own/7 --write own/8 --write own/9 --write own/last --write own/k",
@@ -74,7 +77,10 @@ async fn access_8_a_lease_is_used_only_with_the_current_permission_for_its_keys(
     for lease in [&older, &with_key, &with_put] {
         assert_eq!((error_code(anna.keep_alive(lease.id()).await), revoke(&anna, lease.id()).await), (DENIED, DENIED));
     }
-    assert_eq!((error_code(anna.keep_alive(unaffected.id()).await), revoke(&anna, unaffected.id()).await), (None, None));
+    assert_eq!(
+        (error_code(anna.keep_alive(unaffected.id()).await), revoke(&anna, unaffected.id()).await),
+        (None, None)
+    );
     assert_eq!(revoke(&boss, with_key.id()).await, None);
 }
 
@@ -113,7 +119,8 @@ async fn pending_requests_fail_when_their_user_is_removed_even_on_a_single_node(
         ("PUT /v1/cluster/licence?timeout_ms=50000", b"a licence"),
         ("PUT /v1/kv/pay/slow?timeout_ms=50000", b"a value"),
     ];
-    let started = futures::future::join_all(slow.map(|(request, body)| start_request(node, &secret, request, body))).await;
+    let started =
+        futures::future::join_all(slow.map(|(request, body)| start_request(node, &secret, request, body))).await;
     let idle = v1::WatchRequest { ranges: vec![prefix("pay/idle")], progress_ms: 60_000, ..Default::default() };
     let mut idle = anna.watch_by(idle).await.unwrap();
     // This revision is three seconds in the future.
@@ -127,10 +134,16 @@ async fn pending_requests_fail_when_their_user_is_removed_even_on_a_single_node(
     let (read, ()) = tokio::join!(read, async {
         anna.get("pay/k").await.unwrap();
         run_as_root(node, "user remove anna");
-        let result = tokio::time::timeout(TIMEOUT / 2, idle.changes()).await.expect("the watch should close before its next progress event");
+        let result = tokio::time::timeout(TIMEOUT / 2, idle.changes())
+            .await
+            .expect("the watch should close before its next progress event");
         assert_eq!(error_code(result), UNAUTHENTICATED);
-        poll_until(async || (boss.put("pay/k", "new").await.unwrap() > revision).then_some(()).ok_or("the revision has not been reached".into()))
-            .await;
+        poll_until(async || {
+            (boss.put("pay/k", "new").await.unwrap() > revision)
+                .then_some(())
+                .ok_or("the revision has not been reached".into())
+        })
+        .await;
     });
     assert_eq!(error_code(read), UNAUTHENTICATED);
     for (stream, (request, body)) in started.into_iter().zip(slow) {

@@ -2,7 +2,7 @@
 //! would.
 
 use super::*;
-use crate::support::{test_cluster, healthy};
+use crate::support::{healthy, test_cluster};
 use libc::{
     EACCES, ENOSYS, SYS_connect, SYS_execve, SYS_io_uring_enter, SYS_io_uring_setup, SYS_mmap, SYS_openat, SYS_socket,
 };
@@ -80,7 +80,8 @@ impl Tracee {
             ..self.saved_registers
         };
         assert!(
-            ptrace(libc::PTRACE_SETREGS, self.pid, &raw mut registers) && ptrace(libc::PTRACE_SINGLESTEP, self.pid, NO_DATA)
+            ptrace(libc::PTRACE_SETREGS, self.pid, &raw mut registers)
+                && ptrace(libc::PTRACE_SINGLESTEP, self.pid, NO_DATA)
         );
         match waitpid(self.pid, Some(WaitPidFlag::__WALL)).unwrap() {
             WaitStatus::Stopped(_, Signal::SIGTRAP) => {
@@ -219,7 +220,8 @@ async fn box_3_admin_socket_rejects_daemons() {
     );
     let mut tracee = Tracee::attach(node, "storaged");
     let address = [&1_u16.to_ne_bytes()[..], socket.as_os_str().as_bytes()].concat();
-    let (length, address, text) = (i64::try_from(address.len()).unwrap(), tracee.push_bytes(&address), tracee.push_bytes(request));
+    let (length, address, text) =
+        (i64::try_from(address.len()).unwrap(), tracee.push_bytes(&address), tracee.push_bytes(request));
     let fd = tracee.syscall(SYS_socket, &[libc::AF_UNIX.into(), libc::SOCK_STREAM.into()]).unwrap();
     assert_eq!(tracee.syscall(SYS_connect, &[fd, address, length]), Some(0));
     tracee.syscall(libc::SYS_sendto, &[fd, text, i64::try_from(request.len()).unwrap(), libc::MSG_NOSIGNAL.into()]);

@@ -1,7 +1,7 @@
 //! Tests the migration to TLS, certificate renewal and expiry, and third-party clients.
 
 use super::*;
-use crate::support::{test_cluster, block_on, healthy, plain_test_cluster_of, stop_and_verify};
+use crate::support::{block_on, healthy, plain_test_cluster_of, stop_and_verify, test_cluster};
 use mareedb_testbed::tls::set_security;
 use std::fs;
 use std::path::Path;
@@ -137,7 +137,10 @@ async fn sec_5_truncated_certificate_file_prevents_startup_but_does_not_affect_a
         fs::write(&file, text).unwrap();
         node.start().unwrap();
         assert_eq!(node.await_exit(TIMEOUT).unwrap(), Some(code));
-        assert_fails(Command::new(env!("CARGO_BIN_EXE_maree-db-server")).args(["--check", "--config"]).arg(&node.config), reason);
+        assert_fails(
+            Command::new(env!("CARGO_BIN_EXE_maree-db-server")).args(["--check", "--config"]).arg(&node.config),
+            reason,
+        );
     }
     fs::write(&file, &intact).unwrap();
     let testbed = healthy(testbed).await;

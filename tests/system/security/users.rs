@@ -1,7 +1,7 @@
 //! Tests users, permissions, and the migration from anonymous access to required authentication.
 
 use super::*;
-use crate::support::{test_cluster, block_on, healthy, stop_and_verify};
+use crate::support::{block_on, healthy, stop_and_verify, test_cluster};
 use futures::StreamExt;
 use http::Method;
 use mareedb_client::{Repeat, prefix, v1};
@@ -68,7 +68,9 @@ async fn auth_is_enabled_step_by_step_without_locking_users_out() {
     curl.args(["-sS", "--noproxy", "*", "-u", &format!("anna:{PASSWORD}"), "--cacert"]).arg(ca.file("ca"));
     let (_, audit_events) = run(curl.arg(format!("https://{}/v1/auth/acts", third.rest())), "");
     assert!(
-        audit_events.contains("anna (password) from 127.") && audit_events.contains("turn users on") && audit_events.contains("socket, uid"),
+        audit_events.contains("anna (password) from 127.")
+            && audit_events.contains("turn users on")
+            && audit_events.contains("socket, uid"),
         "{audit_events}"
     );
 
@@ -170,8 +172,9 @@ async fn permissions_cover_ranges_leases_and_watches_and_are_removed_with_their_
     let (testbed, ca, superuser) = three_nodes_with_auth().await;
     let nodes = &testbed.cluster.nodes;
     let superuser = client(&nodes[0], superuser);
-    let [anna, ben] = [("anna", "--write a/ --read b/"), ("ben", "--write b/")]
-        .map(|(name, permissions)| client(&nodes[1], ca.security(token(&add_user(&nodes[0], name, permissions))).unwrap()));
+    let [anna, ben] = [("anna", "--write a/ --read b/"), ("ben", "--write b/")].map(|(name, permissions)| {
+        client(&nodes[1], ca.security(token(&add_user(&nodes[0], name, permissions))).unwrap())
+    });
     let mut watch = anna.watch(prefix("b/")).await.unwrap();
     let lease = ben.lease(TIMEOUT).await.unwrap();
     ben.put("b/1", "v").lease(&lease).await.unwrap();
@@ -217,7 +220,8 @@ async fn access_2_restarted_node_does_not_accept_writes_with_stale_permissions()
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn access_2_member_with_stalled_metadata_also_starts_to_require_auth() {
-    let testbed = crate::support::test_cluster_of(crate::support::server_with_faults(), 3, "[storage]\nstall_limit_ms = 300\n");
+    let testbed =
+        crate::support::test_cluster_of(crate::support::server_with_faults(), 3, "[storage]\nstall_limit_ms = 300\n");
     let ca = require_tls(&testbed);
     let testbed = healthy(testbed).await;
     let [first, _, third] = &testbed.cluster.nodes[..] else { unreachable!() };
@@ -232,7 +236,12 @@ async fn access_2_member_with_stalled_metadata_also_starts_to_require_auth() {
     })
     .await;
     run_as_root(first, "auth close");
-    poll_until(async || (error_code(anonymous.put("k", "v").await) == UNAUTHENTICATED).then_some(()).ok_or("node3 does not require authentication yet".into())).await;
+    poll_until(async || {
+        (error_code(anonymous.put("k", "v").await) == UNAUTHENTICATED)
+            .then_some(())
+            .ok_or("node3 does not require authentication yet".into())
+    })
+    .await;
 }
 
 /// ACCESS-4
@@ -240,7 +249,8 @@ async fn access_2_member_with_stalled_metadata_also_starts_to_require_auth() {
 async fn sec_9_passwords_change_under_load_and_backups_include_users() {
     let (testbed, ca, superuser) = three_nodes_with_auth().await;
     let (node, load) = (&testbed.cluster.nodes[0], load(&testbed));
-    let (secret, admin, pid) = (add_user(node, "anna", "--write a/"), client(node, superuser), node.daemon_pid("gatewayd"));
+    let (secret, admin, pid) =
+        (add_user(node, "anna", "--write a/"), client(node, superuser), node.daemon_pid("gatewayd"));
     let changes = futures::stream::iter(0..100).map(|number| {
         admin.connection().call(Repeat::Never, move |channel, timeout_ms| async move {
             let change = v1::UserChange {
@@ -262,7 +272,10 @@ async fn sec_9_passwords_change_under_load_and_backups_include_users() {
     run_as_root(node, &format!("backup {}", file.display()));
     let new = healthy(crate::support::test_cluster(1, "")).await;
     let (node, restore) = (&new.cluster.nodes[0], format!("restore {}", file.display()));
-    assert_fails(command(node, &restore).args(["--endpoint", &node.grpc()]), "restoring them requires the admin privilege");
+    assert_fails(
+        command(node, &restore).args(["--endpoint", &node.grpc()]),
+        "restoring them requires the admin privilege",
+    );
     run_as_root(node, &restore);
     assert_eq!(error_code(client(node, Security::default()).get("a/k").await), UNAUTHENTICATED);
     let item = client(node, Security::new(&token(&secret)).unwrap()).get("a/k").await;

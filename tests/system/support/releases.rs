@@ -1,6 +1,6 @@
 //! The executables of earlier releases, which `./test` gets from `scripts/released`.
 
-use super::{TestCluster, await_healthy, stop, poll_until};
+use super::{TestCluster, await_healthy, poll_until, stop};
 use mareedb_testbed::load::Load;
 use std::path::{Path, PathBuf};
 

@@ -1,6 +1,6 @@
 //! Fills a cluster with data before an upgrade, and verifies the data afterwards.
 
-use crate::support::{TestCluster, TIMEOUT};
+use crate::support::{TIMEOUT, TestCluster};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;

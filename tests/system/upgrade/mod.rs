@@ -5,7 +5,9 @@ mod contract;
 mod data;
 
 use crate::support::releases::{Release, replace, this_server};
-use crate::support::{TestCluster, TIMEOUT, await_one_leader, block_on, run_ok, healthy, plain_test_cluster_of, run, stop_and_verify};
+use crate::support::{
+    TIMEOUT, TestCluster, await_one_leader, block_on, healthy, plain_test_cluster_of, run, run_ok, stop_and_verify,
+};
 use data::Content;
 use mareedb_testbed::cluster::{Cluster, GRPC_PORT, Node, Options};
 use mareedb_testbed::load::{Load, Plan};
@@ -124,9 +126,11 @@ fn members_can_change_once_the_upgrade_is_finalized() {
             from_revision: 1,
             ..Default::default()
         };
-        let rejected = db.watch_by(from.clone()).await.err().expect("revision 1 should be too old to watch").to_string();
+        let rejected =
+            db.watch_by(from.clone()).await.err().expect("revision 1 should be too old to watch").to_string();
         from.from_revision = rejected.split([' ', ',']).find_map(|word| word.parse().ok()).expect(&rejected);
-        let changes = db.watch_by(from).await.expect("the watch should start").changes().await.expect("a change should arrive");
+        let changes =
+            db.watch_by(from).await.expect("the watch should start").changes().await.expect("a change should arrive");
         assert!(changes[0].key.starts_with(b"finished-"), "{changes:?}");
 
         let (code, text) = run_cli(node, &add);
@@ -212,7 +216,8 @@ fn assert_archive_opens(archive: &Path) {
     let expected = fs::read(dir.path().join("expected.json")).expect("the archive should contain expected.json");
     let expected: Content = serde_json::from_slice(&expected).expect("expected.json should be valid");
     // The data contains the members' addresses, so the nodes must reuse them.
-    let host = |last: u8| -> Ipv4Addr { format!("{}.{last}", expected.base).parse().expect("the address should be valid") };
+    let host =
+        |last: u8| -> Ipv4Addr { format!("{}.{last}", expected.base).parse().expect("the address should be valid") };
     let deadline = Instant::now() + TIMEOUT;
     let _claim = loop {
         match TcpListener::bind((host(254), GRPC_PORT)) {

@@ -68,7 +68,8 @@ fn lock_within(dir: &Path, limit: Duration) -> Result<RunDirectory, String> {
     fs::create_dir_all(&dir).map_err(|error| with_path(&dir, &error))?;
     if !is_marked_or_empty(&dir).map_err(|error| with_path(&dir, &error))? {
         return Err(format!(
-            "{} contains files that this program did not create, so it was not emptied; choose another directory with --dir, or remove this one yourself",
+            "{} contains files that this program did not create, so it was not emptied; choose another directory \
+             with --dir, or remove this one yourself",
             dir.display()
         ));
     }

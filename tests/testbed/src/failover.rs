@@ -63,7 +63,8 @@ pub enum Failure {
     Hang,
 }
 
-/// Waits until one node leads all groups, so that a failure affects all or none, and until clients have caught up after the last failure.
+/// Waits until one node leads all groups, so that a failure affects all or none, and until clients have caught up after
+/// the last failure.
 async fn await_steady_state(cluster: &Cluster, load: &Load, limit: Duration) -> Result<(), String> {
     let one_leader = |status: &serde_json::Value| {
         let groups = status["groups"].as_array();
@@ -84,7 +85,8 @@ async fn await_quick_writes(load: &Load, limit: Duration) -> Result<(), String> 
         }
         if started.elapsed() > limit {
             return Err(format!(
-                "writes still take longer than {caught_up:?} after waiting {limit:?}: this machine or its disk is busy; try a lower --rate"
+                "writes still take longer than {caught_up:?} after waiting {limit:?}: this machine or its disk is \
+                 busy; try a lower --rate"
             ));
         }
     }

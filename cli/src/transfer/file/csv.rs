@@ -149,7 +149,8 @@ impl Columns {
             non_data_row_kind(cells[self.key], cells[self.value], follows_gap).filter(|_| encoding_name.is_none())
         {
             return Err(format!(
-                "the row '{}' looks like {kind}: delete it. If it is a key, enter utf8 for this row in a column named encoding",
+                "the row '{}' looks like {kind}: delete it. If it is a key, enter utf8 for this row in a column \
+                 named encoding",
                 cells[self.key].trim_start_matches('\u{feff}').escape_debug()
             ));
         }
@@ -160,7 +161,9 @@ impl Columns {
             Some(other) => return Err(format!("unknown encoding '{other}': expected utf8 or base64")),
         };
         let bytes = |at: usize, field| {
-            encoding.read(unescape(cells[at])).map_err(|_| format!("the encoding is base64, but the {field} is not valid base64"))
+            encoding
+                .read(unescape(cells[at]))
+                .map_err(|_| format!("the encoding is base64, but the {field} is not valid base64"))
         };
         let ttl_ms = optional(self.ttl_ms)
             .map(|ms| whole_number(ms).ok_or_else(|| format!("invalid ttl_ms '{ms}': expected a whole number")));
@@ -250,7 +253,9 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, default_encoding: Encoding)
     let (Some(key), Some(value)) = (find("key"), find("value")) else {
         return Err((
             1 + skipped,
-            "the first line must name the columns, including key and value: delete any title above the header. JSON lines must start with {".into(),
+            "the first line must name the columns, including key and value: delete any title above the header. JSON \
+             lines must start with {"
+                .into(),
         ));
     };
     if let Some(reason) = header_problem(&names) {
@@ -283,7 +288,9 @@ pub(super) fn read<'a>(mut input: impl BufRead + 'a, default_encoding: Encoding)
             (line, follows_gap) = (first_line, follows_gap || is_after_empty_line);
             // Skip blank rows. An exported key that consists of spaces would have a leading apostrophe.
             if !row.as_slice().trim_ascii().is_empty() {
-                return Some(columns.entry(line, &row, std::mem::take(&mut follows_gap)).map_err(|reason| (line, reason)));
+                return Some(
+                    columns.entry(line, &row, std::mem::take(&mut follows_gap)).map_err(|reason| (line, reason)),
+                );
             }
             follows_gap = true;
         }
@@ -353,7 +360,11 @@ mod tests {
             (b"key,value\na,\n,\nAs of May,\n", 4, "a title or a note"),
             (b"key,value\na,\"1\nb,2\n", 2, "never closed"),
         ] {
-            assert!(matches!(pairs(file), Err((at, reason)) if at == line && reason.contains(cause)), "{:?}", pairs(file));
+            assert!(
+                matches!(pairs(file), Err((at, reason)) if at == line && reason.contains(cause)),
+                "{:?}",
+                pairs(file)
+            );
         }
     }
 }

@@ -7,7 +7,8 @@ use serde::de::IgnoredAny;
 use serde::{Deserialize, Serialize};
 use std::io::BufRead;
 
-const MISSING_ENCODING: &str = "the line is an API item, which does not specify its encoding: use --encoding base64 or utf8";
+const MISSING_ENCODING: &str =
+    "the line is an API item, which does not specify its encoding: use --encoding base64 or utf8";
 
 /// Appends the line for an item.
 pub fn write(out: &mut Vec<u8>, item: &v1::Item) -> Result<(), String> {

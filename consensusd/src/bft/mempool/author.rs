@@ -5,7 +5,8 @@
 use super::pool::{AUTHOR_BUNDLES_MAX, AUTHOR_BYTES_MAX};
 use crate::bft::validation::{ValidationContext, ValidationError};
 use crate::bft_types::block::{
-    BUNDLE_COMMANDS_MAX, BUNDLE_EXTRA_BYTES, Body, Bundle, BundleHead, COMMAND_EXTRA_BYTES, Header, block_capacity, transfer_ms,
+    BUNDLE_COMMANDS_MAX, BUNDLE_EXTRA_BYTES, Body, Bundle, BundleHead, COMMAND_EXTRA_BYTES, Header, block_capacity,
+    transfer_ms,
 };
 use crate::bft_types::tip::Tip;
 use crate::gateway_replies::{Call, GatewayReplies};
@@ -97,7 +98,10 @@ impl Author {
     /// the wall-clock time.
     pub(crate) fn bundle(&mut self, context: ValidationContext<'_>, clock_ms: u64, now: u64) -> Option<Bundle> {
         let pending_bytes: usize = self.pending.iter().map(|pending| pending.bundle.body.0.len()).sum();
-        if self.waiting.is_empty() || self.pending.len() >= AUTHOR_BUNDLES_MAX / 2 || pending_bytes >= AUTHOR_BYTES_MAX / 2 {
+        if self.waiting.is_empty()
+            || self.pending.len() >= AUTHOR_BUNDLES_MAX / 2
+            || pending_bytes >= AUTHOR_BYTES_MAX / 2
+        {
             return None;
         }
         let (time_ms, offset_ms) = (clock_ms.max(context.tip.time_ms), context.config.settings.clock_offset_ms);
@@ -109,7 +113,9 @@ impl Author {
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(next) = self.waiting.front() {
             let command_bytes = next.command.len() + COMMAND_EXTRA_BYTES;
-            if !batch.is_empty() && (bytes + command_bytes > block_capacity.min(BUNDLE_BYTES) || batch.len() == BUNDLE_COMMANDS_MAX) {
+            if !batch.is_empty()
+                && (bytes + command_bytes > block_capacity.min(BUNDLE_BYTES) || batch.len() == BUNDLE_COMMANDS_MAX)
+            {
                 break;
             }
             let proposal = self.take_waiting()?;
@@ -153,8 +159,9 @@ impl Author {
             index += u64::from(signed.head.commands);
         }
         let last = tip.last_bundle_number(self.me);
-        let is_dead =
-            |pending: &PendingBundle| pending.bundle.signed.head.number <= last || pending.bundle.signed.head.until_ms < tip.time_ms;
+        let is_dead = |pending: &PendingBundle| {
+            pending.bundle.signed.head.number <= last || pending.bundle.signed.head.until_ms < tip.time_ms
+        };
         self.fail_pending(is_dead, &ConsensusError::NotReady);
         decided
     }
@@ -178,7 +185,10 @@ impl Author {
 
     /// Rejects the commands whose deadline has passed, and returns the bundles to resend.
     pub(crate) fn tick(&mut self, now: u64) -> Vec<Bundle> {
-        while self.waiting.front().is_some_and(|first| first.deadline.has_passed() && !failpoint(Failpoint::LateProposed))
+        while self
+            .waiting
+            .front()
+            .is_some_and(|first| first.deadline.has_passed() && !failpoint(Failpoint::LateProposed))
             && let Some(late) = self.take_waiting()
         {
             self.replies.proposed(late.call, Err(ConsensusError::NotReady));
@@ -198,13 +208,16 @@ impl Author {
 
 fn too_large(bytes: usize, max: usize) -> ConsensusError {
     ConsensusError::TooLarge(format!(
-        "the command is {bytes} bytes, but a block holds at most {max}: raise limits.request_bytes_max, ipc.log_ring_bytes and ipc.peer_ring_bytes on all nodes"
+        "the command is {bytes} bytes, but a block holds at most {max}: raise limits.request_bytes_max, \
+         ipc.log_ring_bytes and ipc.peer_ring_bytes on all nodes"
     ))
 }
 
 fn rejected(rejection: ValidationError) -> ConsensusError {
     match rejection {
         ValidationError::Forbidden(reason) => ConsensusError::Forbidden(reason),
-        ValidationError::Malformed(message) => ConsensusError::Rejected(format!("the validators would reject {message}")),
+        ValidationError::Malformed(message) => {
+            ConsensusError::Rejected(format!("the validators would reject {message}"))
+        }
     }
 }

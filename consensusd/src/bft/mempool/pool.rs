@@ -31,7 +31,9 @@ impl Pool {
 
     /// Returns how long the largest bundle that is eligible at `time_ms` takes to cross a slow link.
     pub(crate) fn transfer_ms(&self, tip: &Tip, time_ms: u64) -> u64 {
-        let eligible = self.bundles().filter(|it| is_eligible(&it.signed.head, tip.last_bundle_number(it.signed.head.author), time_ms));
+        let eligible = self
+            .bundles()
+            .filter(|it| is_eligible(&it.signed.head, tip.last_bundle_number(it.signed.head.author), time_ms));
         transfer_ms(eligible.map(|bundle| bundle.body.0.len()).max().unwrap_or(0))
     }
 
@@ -62,7 +64,9 @@ impl Pool {
     /// Selects up to `capacity` bytes of bundles for a block with time `time_ms`. Authors are served round-robin,
     /// starting with the proposer, so that none can starve another (BFT-14).
     pub(crate) fn choose(&self, proposer: NodeId, tip: &Tip, time_ms: u64, capacity: usize) -> Vec<&Bundle> {
-        let is_eligible = |bundle: &&Bundle| is_eligible(&bundle.signed.head, tip.last_bundle_number(bundle.signed.head.author), time_ms);
+        let is_eligible = |bundle: &&Bundle| {
+            is_eligible(&bundle.signed.head, tip.last_bundle_number(bundle.signed.head.author), time_ms)
+        };
         let mut eligible: Vec<&Bundle> = self.bundles().filter(is_eligible).collect();
         eligible.sort_by_cached_key(|bundle| {
             let BundleHead { author, number, .. } = bundle.signed.head;
@@ -74,7 +78,8 @@ impl Pool {
             let head = &bundle.signed.head;
             let totals = (bytes + head.bytes(&bundle.body), commands + head.commands as usize);
             // Once a bundle is skipped, skip its author's later ones too: including one would invalidate it.
-            if bytes >= BLOCK_BYTES || totals.0 > capacity || totals.1 > COMMANDS_MAX || skipped.contains(&head.author) {
+            if bytes >= BLOCK_BYTES || totals.0 > capacity || totals.1 > COMMANDS_MAX || skipped.contains(&head.author)
+            {
                 skipped.push(head.author);
                 return false;
             }

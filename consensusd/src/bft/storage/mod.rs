@@ -16,7 +16,7 @@ use crate::storage::session::StorageSession;
 use mareedb_ipc::wire::LogPosition;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::log::LogEntry;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse, ToStorage};
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -11,7 +11,7 @@ use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::messages::{Offer, OfferStatus};
 use crate::bft_types::tip::Tip;
 use crate::storage::log_link::LogLink;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -148,7 +148,9 @@ impl Offers {
 
     /// Closes the snapshots that are no longer requested.
     pub(crate) fn expire(&mut self, now: u64) {
-        let is_expired = |request: &SnapshotRequest| now > request.requested_at + IDLE_TIMEOUT_MS && !matches!(request.state, State::Hashing(..));
+        let is_expired = |request: &SnapshotRequest| {
+            now > request.requested_at + IDLE_TIMEOUT_MS && !matches!(request.state, State::Hashing(..))
+        };
         while let Some((node, _)) = self.requests.iter().find(|(_, request)| is_expired(request)) {
             self.close(*node);
         }

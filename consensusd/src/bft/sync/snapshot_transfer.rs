@@ -14,7 +14,7 @@ use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::SnapshotChunk;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{NodeId, RandomId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -80,17 +80,26 @@ pub(crate) struct Transfer {
 impl Transfer {
     /// Returns the height to request now, if a request is due. `height` is the highest height known to be decided, and
     /// `is_progressing` is whether blocks are being decided.
-    pub(crate) fn next_request(&mut self, height: u64, is_progressing: bool, config: &ClusterConfig, now: u64) -> Option<u64> {
+    pub(crate) fn next_request(
+        &mut self,
+        height: u64,
+        is_progressing: bool,
+        config: &ClusterConfig,
+        now: u64,
+    ) -> Option<u64> {
         self.offers.retain(|_, (_, at)| now < *at + TIMEOUT_MS);
         let seen = std::mem::replace(&mut self.seen, height);
         if seen < height {
             self.grown_at = now;
         }
         if let Some((requested, since)) = self.requested.filter(|_| self.download.is_none()) {
-            let count = |predicate: fn(&OfferStatus) -> bool| self.offers.values().filter(|(it, _)| predicate(it)).count();
-            let is_rejected = count(|it| *it == OfferStatus::Unavailable) > config.validators().count() - config.tolerance() - 2;
+            let count =
+                |predicate: fn(&OfferStatus) -> bool| self.offers.values().filter(|(it, _)| predicate(it)).count();
+            let is_rejected =
+                count(|it| *it == OfferStatus::Unavailable) > config.validators().count() - config.tolerance() - 2;
             // Require f + 1 responses, so that Byzantine nodes alone cannot keep this node waiting.
-            let is_in_progress = count(|it| *it == OfferStatus::Hashing) > config.tolerance() || seen < height.min(requested);
+            let is_in_progress =
+                count(|it| *it == OfferStatus::Hashing) > config.tolerance() || seen < height.min(requested);
             if is_in_progress {
                 self.requested = self.requested.map(|(height, _)| (height, now));
             } else if is_rejected {
@@ -143,8 +152,12 @@ impl Transfer {
         let failures = |node: &NodeId| self.failures.get(node).copied().unwrap_or(0);
         let (from, handle, offer) = senders.min_by_key(|(node, ..)| failures(node))?;
         let failures = failures(&from);
-        let download =
-            Arc::new(Download { from, install: RandomId::generate(), offer: (**offer).clone(), bytes: AtomicU64::new(0) });
+        let download = Arc::new(Download {
+            from,
+            install: RandomId::generate(),
+            offer: (**offer).clone(),
+            bytes: AtomicU64::new(0),
+        });
         self.download = Some(download.clone());
         let (route, io) = (io.route(me, from), io.clone());
         Some(async move { download.receive(&io, route, handle, failures).await })
@@ -193,7 +206,13 @@ impl Download {
         Ok(())
     }
 
-    async fn read_chunk(&self, io: &Io, route: Route, snapshot: RandomId, cursor: Bytes) -> Result<SnapshotChunk, String> {
+    async fn read_chunk(
+        &self,
+        io: &Io,
+        route: Route,
+        snapshot: RandomId,
+        cursor: Bytes,
+    ) -> Result<SnapshotChunk, String> {
         let addr = io.rpc.addresses().get(self.from).unwrap_or_default();
         for timeout in CHUNK_TIMEOUTS {
             let request = Request::Chain(ChainRequest::ReadSnapshot { snapshot, cursor: cursor.clone() });

@@ -72,8 +72,11 @@ fn encodings_are_stable() {
     let params = GenesisParams { public_key: public_key(1), settings: settings(), time_ms: NOW_MS };
     let genesis = Some(Genesis { config: chain.config.clone(), time_ms: NOW_MS });
     let saved = GenesisRecord { params: params.clone(), genesis, signatures: [(NodeId(3), vote.signature)].into() };
-    let genesis_messages = [GenesisMessage::Params(params, saved.signatures.clone()), GenesisMessage::Welcome(CLUSTER, chain.config.clone())]
-        .map(|message| message.signed(&secret(1)));
+    let genesis_messages = [
+        GenesisMessage::Params(params, saved.signatures.clone()),
+        GenesisMessage::Welcome(CLUSTER, chain.config.clone()),
+    ]
+    .map(|message| message.signed(&secret(1)));
     let fingerprints = [
         ("messages", fingerprint(&messages)),
         ("changes", fingerprint(&changes)),

@@ -99,9 +99,11 @@ fn put_on_expiry_is_rejected() {
         expiry: Some(Box::new(expiry)),
         by: String::new(),
     };
-    for op in
-        [expiring("k", KeyLifetime::Ttl(100), on_expiry), take("q", "r", Some("w"), true), restore(vec![Record::Item(item)])]
-    {
+    for op in [
+        expiring("k", KeyLifetime::Ttl(100), on_expiry),
+        take("q", "r", Some("w"), true),
+        restore(vec![Record::Item(item)]),
+    ] {
         assert!(rejection(&op, Some(GUARD)).contains("on_expiry"), "BFT-19: {op:?}");
     }
 }

@@ -4,7 +4,7 @@ use super::*;
 use crate::bft::approvals::Approvals;
 use crate::bft::genesis::GenesisBuilder;
 use crate::bft_types::config::Change;
-use crate::bft_types::genesis::{GenesisMessage, SignedGenesisMessage, GenesisParams};
+use crate::bft_types::genesis::{GenesisMessage, GenesisParams, SignedGenesisMessage};
 use crate::members::{InitialCluster, Member};
 use mareedb_ipc::wire::{decode, encode};
 
@@ -43,7 +43,9 @@ impl InitialMembers {
         }
         let messages: Vec<_> = self.0.iter().map(|(builder, _)| builder.message()).collect();
         for (from, message) in (1..).zip(messages) {
-            let Some(GenesisMessage::Params(params, signatures)) = message else { panic!("expected a message after saving") };
+            let Some(GenesisMessage::Params(params, signatures)) = message else {
+                panic!("expected a message after saving")
+            };
             for (to, (builder, _)) in (1..).zip(&mut self.0).filter(|(to, _)| *to != from) {
                 let mut params = params.clone();
                 alter(from, to, &mut params);
@@ -57,7 +59,9 @@ impl InitialMembers {
 #[test]
 fn members_agree_on_genesis_despite_restarts_and_two_outliers() {
     let mut members =
-        InitialMembers::new(|node| if node <= 2 { GenesisParams { time_ms: u64::MAX, ..params(node) } } else { params(node) });
+        InitialMembers::new(
+            |node| if node <= 2 { GenesisParams { time_ms: u64::MAX, ..params(node) } } else { params(node) },
+        );
     for round in 0..5 {
         members.exchange(|_, _, _| {});
         if round < 2 {

@@ -15,7 +15,7 @@ use crate::bft_types::config::{Change, ClusterConfig, Settings};
 use crate::bft_types::keys::Keys;
 use crate::bft_types::tip::{Tip, first_block};
 use crate::bft_types::vote::{Certificate, Signatures, SignedVote, Slot, Step, Vote};
-use crate::members::{NodeInfo, MemberRecord, NodeState, incarnation_of};
+use crate::members::{MemberRecord, NodeInfo, NodeState, incarnation_of};
 use bytes::Bytes;
 use ed25519_dalek::SigningKey;
 use mareedb_ipc::wire::stable::command::{Command, MONOTONIC_LEVEL, Op, Rules, SessionRef, Txn, encode_command};
@@ -113,7 +113,11 @@ impl Chain {
 
     /// Returns the reason why `block` is invalid as the next block, or an empty string if it is valid.
     fn rejection(&self, block: &Block) -> String {
-        self.validation_context().check_block(block, |_, _| false).err().map(|reason| reason.to_string()).unwrap_or_default()
+        self.validation_context()
+            .check_block(block, |_, _| false)
+            .err()
+            .map(|reason| reason.to_string())
+            .unwrap_or_default()
     }
 
     fn bundle(&self, author: u64, number: u64, commands: &[Bytes]) -> Bundle {

@@ -2,7 +2,7 @@
 
 use super::*;
 use crate::bft::core::{Core, Input, Output, Signer};
-use crate::bft::vote_history::{VoteSigner, VoteHistory};
+use crate::bft::vote_history::{VoteHistory, VoteSigner};
 use crate::bft_types::config::{Change, strong_key};
 use crate::bft_types::keys::{Purpose, Signature};
 
@@ -189,7 +189,8 @@ fn malleated_signatures_wrong_purposes_and_weak_keys_are_rejected() {
     assert_eq!(chain.config.with_change(&add), Err("the new node's public key is invalid".into()));
 }
 
-/// BFT-13: the owner of a key can make a signature whose `r` has small order. RFC 8032 allows it, and libraries differ on it.
+/// BFT-13: the owner of a key can make a signature whose `r` has small order. RFC 8032 allows it, and libraries differ
+/// on it.
 #[test]
 fn signature_with_small_order_r_is_rejected() {
     use curve25519_dalek::Scalar;

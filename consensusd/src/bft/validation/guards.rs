@@ -53,12 +53,16 @@ pub(crate) fn check(config: &ClusterConfig, txn: &Txn, signer: Option<&[u8; 32]>
         let is_signed = signer.is_some_and(|signer| keys.contains(signer));
         for op in txn.ops().filter(|op| may_write(op, prefix)) {
             let reason = match op {
-                Op::PutExpiring { lifetime: KeyLifetime::Lease(_), .. } => "cannot have a lease, because any client could revoke it: use a TTL instead",
+                Op::PutExpiring { lifetime: KeyLifetime::Lease(_), .. } => {
+                    "cannot have a lease, because any client could revoke it: use a TTL instead"
+                }
                 _ if is_signed => continue,
                 _ => "this write is not signed by any of the guard's keys",
             };
             let prefix = prefix.escape_ascii();
-            return Err(ValidationError::Forbidden(format!("keys with the prefix '{prefix}' are guarded, and {reason}")));
+            return Err(ValidationError::Forbidden(format!(
+                "keys with the prefix '{prefix}' are guarded, and {reason}"
+            )));
         }
     }
     Ok(())

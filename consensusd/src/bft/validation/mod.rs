@@ -57,7 +57,10 @@ fn check_session(session: RandomId, author: NodeId) -> Result<(), ValidationErro
 
 fn check_origin(origin: SessionRef, author: NodeId) -> Result<(), ValidationError> {
     check_session(origin.session, author)?;
-    require(origin.sequence.saturating_sub(origin.low_water) <= OUTSTANDING_REQUESTS_MAX, "a command in a session with too many outstanding requests")
+    require(
+        origin.sequence.saturating_sub(origin.low_water) <= OUTSTANDING_REQUESTS_MAX,
+        "a command in a session with too many outstanding requests",
+    )
 }
 
 impl ValidationContext<'_> {
@@ -65,7 +68,12 @@ impl ValidationContext<'_> {
     ///
     /// # Errors
     /// Returns the reason why no block may include the command.
-    pub fn check_command(&self, command: &Bytes, author: NodeId, times: RangeInclusive<u64>) -> Result<(), ValidationError> {
+    pub fn check_command(
+        &self,
+        command: &Bytes,
+        author: NodeId,
+        times: RangeInclusive<u64>,
+    ) -> Result<(), ValidationError> {
         match decode_record(command) {
             Ok(Command::OpenSession { session, node }) => {
                 check_session(session, author)?;
@@ -100,10 +108,13 @@ impl ValidationContext<'_> {
     ) -> Result<(), ValidationError> {
         let (expires, ttl_ms) = (signature.expires_unix_ms, self.config.settings.rules.idempotency_ttl_ms);
         let reason = if expires < *times.end() {
-            "the signature has expired or expires within two seconds. An earlier attempt may have taken effect: sign the write again with the same idempotency key".to_owned()
+            "the signature has expired or expires within two seconds. An earlier attempt may have taken effect: \
+             sign the write again with the same idempotency key"
+                .to_owned()
         } else if expires > times.start().saturating_add(ttl_ms) {
             format!(
-                "the signature expires more than {ttl_ms} ms from now (limits.idempotency_ttl_ms): check the client's clock"
+                "the signature expires more than {ttl_ms} ms from now (limits.idempotency_ttl_ms): check the \
+                 client's clock"
             )
         } else if !signed_write::is_signed(self.cluster, key, txn, signature) {
             "the signature is not valid for this write and this cluster".to_owned()
@@ -126,7 +137,8 @@ impl ValidationContext<'_> {
         require(is_signed || failpoint(Failpoint::BundlesUnsigned), "a bundle that its author has not signed")?;
         let mut commands = body.commands();
         for _ in 0..head.commands {
-            let command = commands.next().flatten().ok_or(ValidationError::Malformed("a bundle with too few commands"))?;
+            let command =
+                commands.next().flatten().ok_or(ValidationError::Malformed("a bundle with too few commands"))?;
             self.check_command(&command, head.author, head.from_ms..=head.until_ms)?;
         }
         require(commands.next().is_none(), "a bundle with too many commands")
@@ -137,7 +149,11 @@ impl ValidationContext<'_> {
     ///
     /// # Errors
     /// Returns the reason why the block is invalid.
-    pub fn check_block(&self, block: &Block, is_known: impl Fn(&SignedBundleHead, &Body) -> bool) -> Result<(), ValidationError> {
+    pub fn check_block(
+        &self,
+        block: &Block,
+        is_known: impl Fn(&SignedBundleHead, &Body) -> bool,
+    ) -> Result<(), ValidationError> {
         let header = &block.header;
         self.check_header(header)?;
         let bytes: usize = block.bundles().map(|(signed, body)| signed.head.bytes(body)).sum();
@@ -177,7 +193,10 @@ impl ValidationContext<'_> {
             // BFT-20
             let content = (config.number, &approved.change);
             let is_valid = |node, signature| self.keys.is_signed(node, Purpose::Approval, &content, &signature);
-            require(approved.approvals.are_quorum(config, is_valid), "a configuration change that no quorum has approved")?;
+            require(
+                approved.approvals.are_quorum(config, is_valid),
+                "a configuration change that no quorum has approved",
+            )?;
             require(config.with_change(&approved.change).is_ok(), "an invalid configuration change")?;
             require(header.bundles.is_empty(), "a block that has both a configuration change and commands")?;
         }

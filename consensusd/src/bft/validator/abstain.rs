@@ -65,7 +65,8 @@ impl Validator {
             let height = signed.slot().height;
             tracing::error!(
                 height,
-                "STALE_DISK: {} holds a vote from this node that is missing from the local journal, so this data directory is an outdated copy. This node resumes voting after that height",
+                "STALE_DISK: {} holds a vote from this node that is missing from the local journal, so this data \
+                 directory is an outdated copy. This node resumes voting after that height",
                 self.config.name(from)
             );
             self.last_vote_check.abstains_until = height;
@@ -85,7 +86,8 @@ impl Validator {
     pub(super) fn stop_as_clone(&mut self) {
         if !self.is_byzantine() && !std::mem::replace(&mut self.is_cloned, true) {
             tracing::error!(
-                "CLONED: another process has signed a vote with this node's key. This node has stopped voting: see docs/runbooks/validator.md"
+                "CLONED: another process has signed a vote with this node's key. This node has stopped voting: see \
+                 docs/runbooks/validator.md"
             );
         }
     }

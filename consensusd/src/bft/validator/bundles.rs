@@ -23,7 +23,9 @@ impl Validator {
         }
         match self.validation_context().check_bundle(signed, body) {
             Ok(()) => self.pool.add(bundle, self.now),
-            Err(ValidationError::Malformed(violation)) if self.peers.entry(from).height == self.tip.height => self.mark_faulty(from, violation),
+            Err(ValidationError::Malformed(violation)) if self.peers.entry(from).height == self.tip.height => {
+                self.mark_faulty(from, violation)
+            }
             // The sender may be using a different configuration.
             Err(reason) => tracing::debug!(%from, %reason, "dropped a bundle"),
         }
@@ -36,7 +38,8 @@ impl Validator {
         if self.author.waiting_since().is_none() || self.host_state.is_clock_behind {
             return;
         }
-        let context = ValidationContext { cluster: self.io.cluster, config: &self.config, keys: &self.keys, tip: &self.tip };
+        let context =
+            ValidationContext { cluster: self.io.cluster, config: &self.config, keys: &self.keys, tip: &self.tip };
         if let Some(bundle) = self.author.bundle(context, self.io.clock.time_ms(), self.now) {
             self.offer_bundle(bundle);
         }

@@ -10,7 +10,7 @@ use crate::bft_types::vote::{Certificate, SignedVote};
 use crate::group::Group;
 use mareedb_ipc::wire::stable::log::{LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::stable::tamperlock::Healing;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{NodeId, encode};
 use std::sync::atomic::Ordering;
 
@@ -133,10 +133,12 @@ impl Validator {
             return;
         }
         let height = confirmed.max(self.tip.height);
-        let has_voted =
-            |node| self.peers.get(node).and_then(|peer| peer.voted_at).is_some_and(|at| self.now < at + PROGRESS_WINDOW_MS);
+        let has_voted = |node| {
+            self.peers.get(node).and_then(|peer| peer.voted_at).is_some_and(|at| self.now < at + PROGRESS_WINDOW_MS)
+        };
         // Require a quorum, because without one the same votes are resent indefinitely.
-        let is_progressing = self.config.validators().filter(|node| has_voted(*node)).count() + usize::from(!needs_snapshot)
+        let is_progressing = self.config.validators().filter(|node| has_voted(*node)).count()
+            + usize::from(!needs_snapshot)
             >= self.config.quorum();
         if let Some(height) = self.transfer.next_request(height, is_progressing, &self.config, self.now) {
             self.send(To::All, Message::SnapshotRequest(height));
@@ -233,9 +235,10 @@ impl Validator {
             (Some(download), _) => {
                 Healing::Copying { from: download.from, bytes: download.bytes.load(Ordering::Relaxed) }
             }
-            (None, Some(reason)) if self.transfer.failures() >= FAILURES_MAX => {
-                Healing::NeedsOperator(format!("{} snapshot transfers have failed; last error: {reason}", self.transfer.failures()))
-            }
+            (None, Some(reason)) if self.transfer.failures() >= FAILURES_MAX => Healing::NeedsOperator(format!(
+                "{} snapshot transfers have failed; last error: {reason}",
+                self.transfer.failures()
+            )),
             (None, Some(reason)) => Healing::Waiting(format!("the last snapshot transfer failed: {reason}")),
             (None, None) => Healing::Waiting(format!(
                 "{} validators must offer a snapshot with the same root",

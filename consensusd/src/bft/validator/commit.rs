@@ -10,10 +10,10 @@ use crate::bft_types::link_keys::LinkKeys;
 use crate::bft_types::messages::Message;
 use crate::bft_types::tip::{LoggedBlock, Tip};
 use crate::bft_types::vote::Certificate;
-use crate::group::{ENTRIES_RETAINED, ENTRIES_MAX};
+use crate::group::{ENTRIES_MAX, ENTRIES_RETAINED};
 use crate::rt;
 use mareedb_ipc::wire::LogPosition;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse, ToStorage};
 
 /// Interval between checks of whether to purge the log.
 const PURGE_MS: u64 = 500;
@@ -68,7 +68,8 @@ impl Validator {
                     node,
                     slot.height,
                     slot.round,
-                    "VALIDATOR_LIED: a validator signed two conflicting votes for the same step: see docs/runbooks/validator.md"
+                    "VALIDATOR_LIED: a validator signed two conflicting votes for the same step: see \
+                     docs/runbooks/validator.md"
                 );
             }
             // This process never equivocates, so a clone must have signed one of the votes.

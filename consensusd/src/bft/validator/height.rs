@@ -217,10 +217,15 @@ impl Validator {
         self.send_bundle();
         let (time_ms, monotonic_ms) = (self.block_time(), self.monotonic_time());
         let change = self.approvals.approved(&self.config).map(Box::new);
-        let bundles =
-            if change.is_some() { Vec::new() } else { self.pool.choose(self.me, &self.tip, time_ms, self.own_capacity()) };
-        let mut evidence =
-            self.history.evidence().filter(|it| self.tip.is_new_evidence(it) && self.config.is_validator(it.slot().validator));
+        let bundles = if change.is_some() {
+            Vec::new()
+        } else {
+            self.pool.choose(self.me, &self.tip, time_ms, self.own_capacity())
+        };
+        let mut evidence = self
+            .history
+            .evidence()
+            .filter(|it| self.tip.is_new_evidence(it) && self.config.is_validator(it.slot().validator));
         let header = Header {
             height: self.tip.height + 1,
             round,

@@ -208,7 +208,9 @@ impl Validator {
         for entry in &restored.journal {
             match entry {
                 Entry::Input(Input::Vote(signed)) => validator.record_vote(*signed),
-                Entry::Input(Input::Proof(proof)) => proof.votes.iter().for_each(|signed| validator.record_vote(*signed)),
+                Entry::Input(Input::Proof(proof)) => {
+                    proof.votes.iter().for_each(|signed| validator.record_vote(*signed))
+                }
                 // The others may be locked on this block, which was within the limit before the restart.
                 Entry::Block(_, block) => validator.monotonic.raise_to(block.header.clock_ms(), crate::rt::now()),
                 Entry::Input(_) => {}
@@ -266,7 +268,8 @@ impl Validator {
     pub fn set_misbehaviour(&mut self, misbehaviour: Option<super::byzantine::Misbehaviour>) {
         if self.misbehaviour() != misbehaviour {
             tracing::warn!(?misbehaviour, "changed the Byzantine behaviour injected for testing");
-            self.byzantine = misbehaviour.map(|misbehaviour| super::byzantine::ByzantineNode::new(misbehaviour, self.me));
+            self.byzantine =
+                misbehaviour.map(|misbehaviour| super::byzantine::ByzantineNode::new(misbehaviour, self.me));
         }
     }
 

@@ -15,7 +15,7 @@ use crate::gateway_replies::GatewayReplies;
 use crate::storage::log_link::LogLink;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::stable::tamperlock::Head;
-use mareedb_ipc::wire::storage::{FromStorage, StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{RandomId, decode};
 use mareedb_ipc::{Channel, Outbox, Role};
 

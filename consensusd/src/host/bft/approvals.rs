@@ -219,7 +219,8 @@ impl Host {
             return;
         };
         let (config, own) = (validator.config(), self.own_settings());
-        let ready = self.caught_up_joiners().filter(|node| self.tamperlock.has_matching_seal(GROUP, *node) == Some(true));
+        let ready =
+            self.caught_up_joiners().filter(|node| self.tamperlock.has_matching_seal(GROUP, *node) == Some(true));
         let current = config.settings.block_bytes;
         // A faulty member may report a different ring size to each node. That must not block changes to the other
         // settings.

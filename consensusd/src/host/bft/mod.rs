@@ -9,10 +9,10 @@ mod upgrade;
 
 use super::Host;
 use super::events::Event;
-use crate::bft::genesis::{GenesisBuilder, GENESIS, GenesisRecord};
+use crate::bft::genesis::{GENESIS, GenesisBuilder, GenesisRecord};
 use crate::bft::join::Welcomes;
-use crate::bft::storage::recovery::{RECOVERY_RECORD, RecoveryRecord, Restored, RecoveryInput};
-use crate::bft::{GROUP, Io, JOURNAL, HostState, Validator};
+use crate::bft::storage::recovery::{RECOVERY_RECORD, RecoveryInput, RecoveryRecord, Restored};
+use crate::bft::{GROUP, HostState, Io, JOURNAL, Validator};
 use crate::bft_types::config::{FIRST_LEVEL, Settings, median};
 use crate::bft_types::genesis::GenesisParams;
 
@@ -120,7 +120,9 @@ impl Host {
         if let Some(bft) = self.bft.as_mut().filter(|_| name == approvals::POLICY) {
             bft.policy = bft.next_policy.take();
         }
-        if let Some(genesis_builder) = self.bft.as_mut().and_then(|bft| bft.genesis_builder.as_mut()).filter(|_| name == GENESIS) {
+        if let Some(genesis_builder) =
+            self.bft.as_mut().and_then(|bft| bft.genesis_builder.as_mut()).filter(|_| name == GENESIS)
+        {
             genesis_builder.on_saved();
         }
     }
@@ -177,7 +179,14 @@ impl Host {
         };
         bft.stage = Stage::Restoring;
         let state = |group| self.recovery.stored(group).cloned();
-        let start = RecoveryInput { me, recovery_record, genesis, log: state(GROUP), journal: state(JOURNAL), link: self.link.clone() };
+        let start = RecoveryInput {
+            me,
+            recovery_record,
+            genesis,
+            log: state(GROUP),
+            journal: state(JOURNAL),
+            link: self.link.clone(),
+        };
         self.events.spawn(async move {
             match start.restore().await {
                 Ok(restored) => Event::Restored(Box::new(restored)),

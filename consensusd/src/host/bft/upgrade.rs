@@ -4,7 +4,7 @@
 
 use super::super::Host;
 use crate::bft_types::config::Change;
-use crate::members::{Observations, Metadata, plan, requests};
+use crate::members::{Metadata, Observations, plan, requests};
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::members::MembersError;
 
@@ -26,8 +26,10 @@ impl Host {
     /// Returns the change that `cluster finalize` approves, or `None` if the upgrade is already finished.
     pub(super) fn finalizing_change(&mut self) -> Option<Result<Change, MembersError>> {
         let (rows, seen) = self.unfinished_upgrade()?;
-        let remedy = "Upgrade and start all nodes first. To replace a lost node, run maree-db-cli cluster add-node ADDRESS --replace NAME.";
-        let checked = requests::finalize(&rows, &seen).map_err(|reason| MembersError::new(reason.kind, reason.message, remedy));
+        let remedy = "Upgrade and start all nodes first. To replace a lost node, run maree-db-cli cluster add-node \
+             ADDRESS --replace NAME.";
+        let checked =
+            requests::finalize(&rows, &seen).map_err(|reason| MembersError::new(reason.kind, reason.message, remedy));
         Some(checked.map(|_| Change::Raise(LEVEL)))
     }
 
@@ -39,9 +41,7 @@ impl Host {
             return;
         };
         if validator.withdraw(|change| matches!(change, Change::Raise(level) if *level > known)) {
-            tracing::warn!(
-                "a member was downgraded, so this node withdrew its approval to finish the upgrade"
-            );
+            tracing::warn!("a member was downgraded, so this node withdrew its approval to finish the upgrade");
         }
         let initial = plan::next_level(&rows, &seen).min(known);
         if initial > rows.cluster.level {

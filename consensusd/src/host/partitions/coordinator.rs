@@ -4,7 +4,7 @@ use super::PartitionEvent;
 use crate::host::Host;
 use crate::host::events::Event;
 use crate::members::requests::precondition_failed;
-use crate::members::{Observations, NodeState, PartitionRecord, Role, Metadata};
+use crate::members::{Metadata, NodeState, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
 use crate::messages::raft::Membership;
 use crate::partitions::requests::{self, Decision};
@@ -13,11 +13,11 @@ use crate::partitions::{Reports, plan, splits};
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use bytes::Bytes;
+use mareedb_ipc::wire::partition::PartitionSettings;
+use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersError;
 use mareedb_ipc::wire::stable::partition::{PartitionAction, SplitRejection};
-use mareedb_ipc::wire::partition::PartitionSettings;
-use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, META_GROUP, NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
@@ -58,7 +58,8 @@ impl Host {
         let record = PartitionRecord::new(FIRST_DATA_GROUP, Bytes::new(), nodes);
         let is_stable =
             status.committed.is_some_and(|at| at.index >= since.index) && status.members.voter_sets().len() == 1;
-        let has_all = metadata.current_nodes().all(|(id, node)| node.state == NodeState::Member && record.on(*id).is_some());
+        let has_all =
+            metadata.current_nodes().all(|(id, node)| node.state == NodeState::Member && record.on(*id).is_some());
         (is_stable && has_all).then(|| Metadata { partitions: [(FIRST_DATA_GROUP, record)].into(), ..metadata.clone() })
     }
 
@@ -72,7 +73,10 @@ impl Host {
     ) -> Result<Decision, MembersError> {
         if metadata.cluster.next_level < PARTITION_LEVEL {
             let remedy = "Once all nodes are online and run this release, run: maree-db-cli cluster finalize.";
-            return Err(precondition_failed("partitions are not available until the cluster's upgrade is finalized", remedy));
+            return Err(precondition_failed(
+                "partitions are not available until the cluster's upgrade is finalized",
+                remedy,
+            ));
         }
         if metadata.cluster.level < PARTITION_LEVEL {
             return Ok(Decision::Wait("the upgrade to be finalized".into()));
@@ -104,7 +108,13 @@ impl Host {
     }
 
     /// Returns the metadata with updated partition records, or `None` if no change is needed.
-    pub(crate) fn plan_partitions(&mut self, metadata: &Metadata, observed: &Observations, me: NodeId, now: u64) -> Option<Metadata> {
+    pub(crate) fn plan_partitions(
+        &mut self,
+        metadata: &Metadata,
+        observed: &Observations,
+        me: NodeId,
+        now: u64,
+    ) -> Option<Metadata> {
         if metadata.cluster.level < PARTITION_LEVEL {
             return None;
         }
@@ -132,10 +142,13 @@ impl Host {
                 steps::remove_departed(record, report);
             }
         }
-        let is_allowed = |group: &GroupId| coordinator.rejected_splits.get(group).is_none_or(|(.., at)| now - at > SPLIT_BACKOFF_MS);
-        for (_, (_, report)) in reports.iter().filter(|(group, _)| metadata.placement.split_bytes > 0 && is_allowed(group))
+        let is_allowed =
+            |group: &GroupId| coordinator.rejected_splits.get(group).is_none_or(|(.., at)| now - at > SPLIT_BACKOFF_MS);
+        for (_, (_, report)) in
+            reports.iter().filter(|(group, _)| metadata.placement.split_bytes > 0 && is_allowed(group))
         {
-            let is_own = |at: &&Bytes| splits::partition_of(metadata, at).is_some_and(|(group, _)| group == report.group);
+            let is_own =
+                |at: &&Bytes| splits::partition_of(metadata, at).is_some_and(|(group, _)| group == report.group);
             if let Some(at) = report.middle.as_ref().filter(is_own)
                 && next.partitions.values().filter(|record| record.is_pending).count() < SPLITS_MAX
                 && splits::start(&mut next, &reports, at)
@@ -156,8 +169,9 @@ impl Host {
     /// Whether every partition has a leader and the membership that its record specifies.
     pub(crate) fn are_partitions_converged(&self, metadata: &Metadata, now: u64) -> bool {
         let reports = self.partitions.leaders.all_current(now);
-        let is_satisfied =
-            |(group, record): (_, &PartitionRecord)| reports.get(group).is_some_and(|(_, report)| record.is_satisfied(report));
+        let is_satisfied = |(group, record): (_, &PartitionRecord)| {
+            reports.get(group).is_some_and(|(_, report)| record.is_satisfied(report))
+        };
         self.requests.is_empty() && metadata.partitions.iter().all(is_satisfied)
     }
 
@@ -171,8 +185,10 @@ impl Host {
             if coordinator.in_flight.len() >= STEPS_MAX || coordinator.in_flight.contains(&group) {
                 continue;
             }
-            let is_requested =
-                coordinator.last_request.get(&group).is_some_and(|(since, at)| *since == report.since && now - at < RETRY_MS);
+            let is_requested = coordinator
+                .last_request
+                .get(&group)
+                .is_some_and(|(since, at)| *since == report.since && now - at < RETRY_MS);
             let to = match steps::next(metadata, record, (leader, report), observed) {
                 Step::Change(to) if !is_requested => Some(to),
                 Step::Confirm if !is_requested => None,
@@ -188,7 +204,12 @@ impl Host {
 
     /// Asks a partition's leader to change or confirm its membership. `changes` is the change counter of the metadata
     /// on which the request is based. Returns `None` if the request cannot be sent.
-    fn send_step_to_leader(&self, (leader, report): (NodeId, &PartitionReport), to: Option<Membership>, changes: u64) -> Option<()> {
+    fn send_step_to_leader(
+        &self,
+        (leader, report): (NodeId, &PartitionReport),
+        to: Option<Membership>,
+        changes: u64,
+    ) -> Option<()> {
         let (group, since, meta) = (report.group, report.since, self.groups.get(META_GROUP)?.clone());
         let own = self.groups.get(group).filter(|_| Some(leader) == self.cluster.my_id()).cloned();
         // This node need not have a replica.
@@ -198,8 +219,12 @@ impl Host {
             to: report.replicas.iter().find(|it| it.node == leader)?.id,
             ..meta.route()
         };
-        let (rpc, addr, read_at, confirms) =
-            (self.rpc.clone(), self.rpc.addresses().get(leader).unwrap_or_default(), self.metadata.read_at(), to.is_none());
+        let (rpc, addr, read_at, confirms) = (
+            self.rpc.clone(),
+            self.rpc.addresses().get(leader).unwrap_or_default(),
+            self.metadata.read_at(),
+            to.is_none(),
+        );
         if let Some(to) = &to {
             tracing::info!(%group, voters = ?to.voters, all = to.locations.len(), "changing the membership");
         }
@@ -223,7 +248,10 @@ impl Host {
             if let Err(reason) = &result {
                 tracing::info!(%group, reason, "the membership change failed");
             }
-            Event::Partition(PartitionEvent::LeaderResponded(group, (confirms && result.is_ok()).then_some((since, changes))))
+            Event::Partition(PartitionEvent::LeaderResponded(
+                group,
+                (confirms && result.is_ok()).then_some((since, changes)),
+            ))
         });
         Some(())
     }
@@ -241,7 +269,8 @@ impl Host {
     /// Returns the progress on the partitions that a node needs in order to join: the bytes copied, the total bytes,
     /// and whether the node has all of the partitions.
     pub(crate) fn partitions_copied(&self, metadata: &Metadata, node: NodeId, now: u64) -> (u64, u64, bool) {
-        let needs_all = metadata.placement.spread.is_none() || metadata.nodes.get(&node).is_some_and(|record| record.reads_only);
+        let needs_all =
+            metadata.placement.spread.is_none() || metadata.nodes.get(&node).is_some_and(|record| record.reads_only);
         let reports: Reports<'_> = self.partitions.leaders.all_current(now);
         let needed = metadata.partitions.iter().filter(|(_, record)| needs_all && !record.is_pending);
         needed.fold((0, 0, true), |(done, total, has_all), (group, record)| {

@@ -41,7 +41,9 @@ impl Host {
         let members = replica.raft().members();
         let is_online = |id| {
             id == replica.id()
-                || members.location(id).is_some_and(|location| self.peers.is_online(&self.rpc.addresses().resolve(location), now))
+                || members
+                    .location(id)
+                    .is_some_and(|location| self.peers.is_online(&self.rpc.addresses().resolve(location), now))
         };
         let voters = members.voters().into_iter().filter(|id| is_online(*id));
         let mut order: Vec<NodeId> = voters.filter_map(|id| Some(members.location(id)?.node)).collect();

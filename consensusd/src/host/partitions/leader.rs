@@ -4,16 +4,16 @@
 use super::PartitionEvent;
 use crate::host::Host;
 use crate::host::events::Event;
-use crate::members::{PartitionRecord, Role, Metadata};
+use crate::members::{Metadata, PartitionRecord, Role};
 use crate::partitions::steps;
 use crate::replica::Replica;
 use crate::rt;
 use crate::storage::log_link::LogLink;
 use bytes::Bytes;
+use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::command::Command;
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split};
-use mareedb_ipc::wire::partition::PartitionState;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, NodeId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
@@ -115,7 +115,10 @@ impl Host {
                 self.propose_for(replica, command);
             } else if may_transfer
                 && !state.is_splitting
-                && metadata.partitions.get(&group).is_some_and(|record| self.transfer_to_preferred(replica, record, now))
+                && metadata
+                    .partitions
+                    .get(&group)
+                    .is_some_and(|record| self.transfer_to_preferred(replica, record, now))
             {
                 since.1 = now;
                 leader_tasks.transfers.insert(group, now);

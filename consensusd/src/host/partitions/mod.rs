@@ -14,9 +14,9 @@ use super::events::Event;
 use super::timer::Timer;
 use crate::partitions::leaders::Leaders;
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::partition::PartitionState;
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use std::collections::BTreeMap;
 
@@ -96,8 +96,8 @@ impl Host {
     pub(super) fn tick_partitions(&mut self, now: u64) {
         // MEM-6: below this format level, a member may not understand the report frame.
         let metadata = self.cluster.metadata();
-        let has_level =
-            metadata.is_some_and(|metadata| metadata.cluster.level >= PARTITION_LEVEL) || self.groups.partitions().next().is_some();
+        let has_level = metadata.is_some_and(|metadata| metadata.cluster.level >= PARTITION_LEVEL)
+            || self.groups.partitions().next().is_some();
         if self.bft.is_some() || !has_level {
             return;
         }

@@ -6,7 +6,7 @@
 
 use crate::bootstrap::Bootstrap;
 use crate::host::Host;
-use crate::members::{MemberRecord, NodeState, Metadata};
+use crate::members::{MemberRecord, Metadata, NodeState};
 use crate::partitions::splits;
 use crate::replica::Replica;
 use mareedb_ipc::wire::partition::PartitionState;
@@ -18,8 +18,9 @@ impl Host {
         let (Some(metadata), Some(meta)) = (self.cluster.metadata(), self.groups.get(META_GROUP)) else {
             return false;
         };
-        let is_lost =
-            |(id, record): (&NodeId, &MemberRecord)| Some(*id) != self.cluster.my_id() && record.state == NodeState::Member;
+        let is_lost = |(id, record): (&NodeId, &MemberRecord)| {
+            Some(*id) != self.cluster.my_id() && record.state == NodeState::Member
+        };
         self.cluster.bootstrap().and_then(Bootstrap::recovered_from).is_some()
             && meta.raft().members().all().count() == 1
             && metadata.current_nodes().any(is_lost)
@@ -65,7 +66,8 @@ impl Host {
         let mut own = Vec::new();
         for replica in data() {
             let state = self.partitions.state(replica.group())?;
-            let is_complete = !state.is_splitting && state.cloneable_children.iter().all(|child| self.groups.get(*child).is_some());
+            let is_complete =
+                !state.is_splitting && state.cloneable_children.iter().all(|child| self.groups.get(*child).is_some());
             own.push(is_complete.then_some((state, replica.id()))?);
         }
         // The states may predate the most recently applied entries.
@@ -79,7 +81,8 @@ impl Host {
                 || own.last().is_some_and(|(last, _)| !last.range.end.is_empty());
         if has_gap && !self.partitions.has_logged_gap.replace(true) {
             tracing::error!(
-                "cannot recover from this node: it is missing a partition that was split off just before it stopped. Recover another node, or restore a backup"
+                "cannot recover from this node: it is missing a partition that was split off just before it \
+                 stopped. Recover another node, or restore a backup"
             );
         }
         cover_all_keys.then(|| splits::keep_only(&mut next, me, &own))?;

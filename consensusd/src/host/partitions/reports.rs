@@ -1,7 +1,7 @@
 //! Sends and receives the reports of partition leaders ([`crate::messages::partition_report`]).
 
 use crate::host::Host;
-use crate::messages::partition_report::{PartitionReports, PartitionReport, ReportedReplica};
+use crate::messages::partition_report::{PartitionReport, PartitionReports, ReportedReplica};
 use crate::replica::Replica;
 use crate::rpc::frame::Frame;
 use mareedb_config::Placement;
@@ -63,7 +63,10 @@ impl Host {
             last_split: state.last_split,
             is_splitting: state.is_splitting,
             is_sweeping: state.is_sweeping,
-            middle: self.partitions.leader_tasks.split_key(state, self.cluster.metadata().map_or(0, |metadata| metadata.placement.split_bytes)),
+            middle: self
+                .partitions
+                .leader_tasks
+                .split_key(state, self.cluster.metadata().map_or(0, |metadata| metadata.placement.split_bytes)),
             committed: committed.index,
             is_asleep: raft.is_asleep(),
         })
@@ -79,7 +82,10 @@ impl Host {
             let report = self.report_of(replica, &mut lags, now);
             let record = self.cluster.metadata().and_then(|metadata| metadata.partitions.get(&replica.group()));
             is_busy |= !replica.raft().is_asleep()
-                && report.as_ref().zip(record).is_none_or(|(report, record)| report.is_splitting || !record.is_satisfied(report));
+                && report
+                    .as_ref()
+                    .zip(record)
+                    .is_none_or(|(report, record)| report.is_splitting || !record.is_satisfied(report));
             partitions.extend(report);
         }
         let reports = PartitionReports {

@@ -8,7 +8,7 @@ use crate::messages::tamperlock::ChainRequest;
 use crate::rpc::frame::{Frame, Response, Route};
 use crate::rt;
 use crate::tamperlock::cosign::Signatories;
-use crate::tamperlock::{Group, Member, serve, channel_for};
+use crate::tamperlock::{Group, Member, channel_for, serve};
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError};
 use mareedb_ipc::wire::{GroupId, META_GROUP};
 use std::sync::Arc;

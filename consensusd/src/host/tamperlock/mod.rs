@@ -336,7 +336,9 @@ impl Host {
                 let is_asleep = self.groups.get(id).is_some_and(|replica| replica.raft().is_asleep());
                 if is_asleep {
                     let leaders = self.partitions.leaders();
-                    chain.monitor.keep_fresh(|node| leaders.has_reported_within(node, now, crate::rpc::peers::OFFLINE_MS), now);
+                    chain
+                        .monitor
+                        .keep_fresh(|node| leaders.has_reported_within(node, now, crate::rpc::peers::OFFLINE_MS), now);
                 }
                 if !chain.skips_poll(is_asleep, now) {
                     self.poll_chain(id);

@@ -11,8 +11,8 @@ use crate::tamperlock::snapshot_fetch::SnapshotFetch;
 use crate::tamperlock::{Group, healing};
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
-use mareedb_ipc::wire::stable::tamperlock::{Quarantine, IntegrityStatus};
-use mareedb_ipc::wire::storage::{StorageResponse, StorageRequest};
+use mareedb_ipc::wire::stable::tamperlock::{IntegrityStatus, Quarantine};
+use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::tamperlock::Healing;
 use mareedb_ipc::world::wall_ms;
 use std::sync::Arc;
@@ -76,7 +76,8 @@ impl Host {
     /// replica is not in quarantine.
     pub(super) fn heal(&mut self, group: &Group, integrity: &IntegrityStatus, now: u64) -> Option<Healing> {
         if let Some(healing) = self.validator().map(Validator::healing) {
-            let check = |quarantine| healing::check_among_validators(&group.members, (integrity, quarantine), wall_ms());
+            let check =
+                |quarantine| healing::check_among_validators(&group.members, (integrity, quarantine), wall_ms());
             let may_heal = integrity.quarantine.as_ref().map(check);
             self.tamperlock.chain(group.id).rebuild.needs_snapshot = may_heal == Some(Ok(()));
             return Some(may_heal?.err().unwrap_or(healing));
@@ -85,7 +86,8 @@ impl Host {
         // The log is not purged during a quarantine, and must not fill the disk.
         let has_space = replica.as_ref().is_some_and(|it| !self.is_log_full(it));
         let is_fetching = |id: &&GroupId| self.tamperlock.chains.get(id).is_some_and(|it| it.rebuild.fetch.is_some());
-        let may_start = group.id.is_meta() || self.tamperlock.quarantined.iter().filter(is_fetching).count() < FETCHES_MAX;
+        let may_start =
+            group.id.is_meta() || self.tamperlock.quarantined.iter().filter(is_fetching).count() < FETCHES_MAX;
         let rebuild = &mut self.tamperlock.chain(group.id).rebuild;
         if let Some(fetch) = &rebuild.fetch {
             // The quarantine was lifted, or an operator chose another source.

@@ -8,7 +8,7 @@ use crate::tamperlock::seals::{self, Due};
 use crate::tamperlock::{Group, Member};
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, QuarantineCause};
 use mareedb_ipc::wire::storage::StorageRequest;
-use mareedb_ipc::wire::tamperlock::{ChainStatus, Mismatch, IntegrityChange};
+use mareedb_ipc::wire::tamperlock::{ChainStatus, IntegrityChange, Mismatch};
 use mareedb_ipc::wire::{GroupId, NodeId};
 
 /// Initial and maximum delay after a seal. The delay doubles while seals keep being repeated.
@@ -63,7 +63,8 @@ impl Host {
         let Some(own) = status.chain.filter(|_| proposals.is_some() || self.bft.is_some()) else {
             return;
         };
-        let is_awaited = self.caught_up_joiners().any(|node| self.tamperlock.has_matching_seal(group.id, node).is_none());
+        let is_awaited =
+            self.caught_up_joiners().any(|node| self.tamperlock.has_matching_seal(group.id, node).is_none());
         // A validator considers only its own report, because a Byzantine node could claim to be sealing forever.
         let mut members = self.without_stalled_reports(&group.members);
         members.retain(|it| proposals.is_some() || it.node == group.me);

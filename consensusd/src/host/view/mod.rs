@@ -3,7 +3,7 @@
 mod partitions;
 
 use crate::bootstrap::Bootstrap;
-use crate::members::{InitialCluster, Member, NodeState, Metadata};
+use crate::members::{InitialCluster, Member, Metadata, NodeState};
 use crate::messages::raft::ReplicaLocation;
 use crate::partitions::leaders::Leaders;
 use crate::raft::{Leadership, State, Status};
@@ -258,7 +258,8 @@ fn group(sources: &Sources<'_>, id: GroupId, replica: &Replica) -> GroupView {
     let status = replica.status();
     let members = &status.members;
     let voters = members.voters();
-    let replicas = members.all().map(|(replica, location)| (replica, location.node, voters.contains(&replica))).collect();
+    let replicas =
+        members.all().map(|(replica, location)| (replica, location.node, voters.contains(&replica))).collect();
     let (latest, term) =
         replica.latest_leader(&Leadership { state: status.state, leader: status.leader, term: status.term });
     // The hint may name a newer leader that Raft cannot follow yet because the disk is stalled.

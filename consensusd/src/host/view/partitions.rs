@@ -2,11 +2,11 @@
 //! from the leaders' reports, whichever is newer.
 
 use super::{Sources, group, local};
-use crate::members::{PartitionRecord, Role, ReplicaAssignment, Metadata};
+use crate::members::{Metadata, PartitionRecord, ReplicaAssignment, Role};
 use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::GroupId;
-use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::partition::PartitionView;
+use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
 
 /// Returns all partitions in key order. A pending partition is included once it has had a leader, which proves that the
@@ -71,5 +71,9 @@ fn view(sources: &Sources<'_>, id: GroupId, record: &PartitionRecord) -> GroupVi
         is_asleep: current.is_some_and(|(_, report)| report.is_asleep),
         is_local: record.replicas.iter().find(is_own).is_some_and(is_complete),
     };
-    GroupView { range: KeyRange { start: record.start.clone(), ..KeyRange::full() }, partition: Some(partition), ..view }
+    GroupView {
+        range: KeyRange { start: record.start.clone(), ..KeyRange::full() },
+        partition: Some(partition),
+        ..view
+    }
 }

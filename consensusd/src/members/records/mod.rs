@@ -6,11 +6,11 @@
 
 pub(super) mod partition;
 
-use super::{NodeInfo, InitialCluster, Member, PartitionRecord};
+use super::{InitialCluster, Member, NodeInfo, PartitionRecord};
 use bytes::Bytes;
+use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, Txn};
 use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, POLICY_RECORD_KEY};
-use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, WireError, decode_first, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use serde::de::DeserializeOwned;
@@ -228,7 +228,12 @@ impl Metadata {
         txn
     }
 
-    fn write(&self, compared: CompareTarget, is_written: impl Fn(&NodeId, &MemberRecord) -> bool, has_new_licence: bool) -> Txn {
+    fn write(
+        &self,
+        compared: CompareTarget,
+        is_written: impl Fn(&NodeId, &MemberRecord) -> bool,
+        has_new_licence: bool,
+    ) -> Txn {
         let put = |key: String, value| Op::Put { key: key.into(), value };
         let nodes = self.nodes.iter().filter(|(id, record)| is_written(id, record));
         let nodes = nodes.map(|(NodeId(id), record)| put(format!("{NODE}{id}"), value(record)));

@@ -53,8 +53,9 @@ pub enum Role {
 impl PartitionRecord {
     /// Creates a record with the partition's initial replicas, whose ids are derived from their nodes.
     pub fn new(group: GroupId, start: Bytes, nodes: impl Iterator<Item = (NodeId, Role)>) -> PartitionRecord {
-        let replicas =
-            nodes.map(|(node, role)| ReplicaAssignment { id: InitialCluster::replica(group, node), node, role }).collect();
+        let replicas = nodes
+            .map(|(node, role)| ReplicaAssignment { id: InitialCluster::replica(group, node), node, role })
+            .collect();
         PartitionRecord {
             start,
             replicas,

@@ -3,7 +3,7 @@
 
 use super::plan::nodes_without_level_support;
 use super::voters::voter_count;
-use super::{Observations, NodeInfo, MemberRecord, NodeState, Metadata, Observation};
+use super::{MemberRecord, Metadata, NodeInfo, NodeState, Observation, Observations};
 use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::hello::PeerHello;
@@ -58,7 +58,8 @@ fn check_level(metadata: &Metadata, lost: &str) -> Result<(), MembersError> {
             finish.to_owned()
         } else {
             format!(
-                "First remove the lost member: maree-db-cli cluster remove-node {lost} --force. {finish} Then add the new node without --replace."
+                "First remove the lost member: maree-db-cli cluster remove-node {lost} --force. {finish} Then add \
+                 the new node without --replace."
             )
         },
     ))
@@ -89,7 +90,8 @@ impl Add<'_> {
             };
             return Err(precondition_failed(
                 format!("the node at {addr} ({name}) belongs to {which}"),
-                "If that cluster still uses the node, correct the address. If the node's data is not needed, stop it, empty its data directory, start it, and then add it.",
+                "If that cluster still uses the node, correct the address. If the node's data is not needed, stop \
+                 it, empty its data directory, start it, and then add it.",
             ));
         }
         check_level(metadata, self.replaces)?;
@@ -120,7 +122,8 @@ impl Add<'_> {
                 precondition_failed(
                     format!("a member named '{name}' already exists"),
                     format!(
-                        "To replace it with the node at {addr}, run: maree-db-cli cluster add-node {addr} --replace {name}. Otherwise give the new node a different cluster.node_id."
+                        "To replace it with the node at {addr}, run: maree-db-cli cluster add-node {addr} --replace \
+                         {name}. Otherwise give the new node a different cluster.node_id."
                     ),
                 )
             });
@@ -136,11 +139,7 @@ impl Add<'_> {
         let free = report.map_or(0, |report| report.free_bytes);
         if free > 0 && free < needed {
             return Err(precondition_failed(
-                format!(
-                    "the node at {addr} has {} MiB free, but the data needs {} MiB",
-                    free >> 20,
-                    needed >> 20
-                ),
+                format!("the node at {addr} has {} MiB free, but the data needs {} MiB", free >> 20, needed >> 20),
                 "Free up disk space on the node, or give it a larger disk.",
             ));
         }
@@ -159,14 +158,22 @@ impl Add<'_> {
             addr: node.addr.clone(),
             rest_addr: node.rest_addr.clone(),
         };
-        let record =
-            MemberRecord { reads_only: self.reads_only, replaces: replaced, ..MemberRecord::new(info, NodeState::Joining) };
+        let record = MemberRecord {
+            reads_only: self.reads_only,
+            replaces: replaced,
+            ..MemberRecord::new(info, NodeState::Joining)
+        };
         next.nodes.insert(id, record);
         Ok(Some(next))
     }
 
     /// Handles a request to add a node whose data directory already has a member record.
-    fn apply_to_existing(&self, metadata: &Metadata, id: NodeId, record: &MemberRecord) -> Result<Option<Metadata>, MembersError> {
+    fn apply_to_existing(
+        &self,
+        metadata: &Metadata,
+        id: NodeId,
+        record: &MemberRecord,
+    ) -> Result<Option<Metadata>, MembersError> {
         let (name, addr) = (&record.info.name, self.addr);
         let replaces = metadata.by_name(self.replaces).map(|(id, _)| id);
         // The lost member may have been removed since, which clears its name.
@@ -177,7 +184,8 @@ impl Add<'_> {
             NodeState::Joining => precondition_failed(
                 format!("{name} is already being added with other options"),
                 format!(
-                    "Wait for that to finish, or cancel it and add the node again: maree-db-cli cluster add-node --cancel {name}."
+                    "Wait for that to finish, or cancel it and add the node again: maree-db-cli cluster add-node \
+                     --cancel {name}."
                 ),
             ),
             NodeState::Member if record.reads_only && !self.reads_only && self.replaces.is_empty() => {
@@ -206,8 +214,14 @@ impl Add<'_> {
 
 /// Checks that the remaining members' quorum does not depend on a node that is quarantined or drained. A drained node
 /// may be stopped at any moment.
-fn check_drained(metadata: &Metadata, observed: &Observations, removed: NodeId, name: &str) -> Result<(), MembersError> {
-    let staying: Vec<_> = metadata.current_nodes().filter(|(id, _)| **id != removed && metadata.stays_voter(**id)).collect();
+fn check_drained(
+    metadata: &Metadata,
+    observed: &Observations,
+    removed: NodeId,
+    name: &str,
+) -> Result<(), MembersError> {
+    let staying: Vec<_> =
+        metadata.current_nodes().filter(|(id, _)| **id != removed && metadata.stays_voter(**id)).collect();
     let impairment = |(id, record): &(&NodeId, &MemberRecord)| {
         let observed = observed.get(id).filter(|observed| observed.is_responsive())?;
         let is_drained = observed.report.as_ref().is_some_and(|report| report.is_draining);
@@ -215,7 +229,8 @@ fn check_drained(metadata: &Metadata, observed: &Observations, removed: NodeId, 
         Some(format!("{} {reason}", record.info.name))
     };
     let impaired: Vec<String> = staying.iter().filter_map(impairment).collect();
-    let unavailable = staying.iter().filter(|(id, _)| !observed.get(id).is_some_and(Observation::is_responsive)).count();
+    let unavailable =
+        staying.iter().filter(|(id, _)| !observed.get(id).is_some_and(Observation::is_responsive)).count();
     // Any of these nodes may be a voter.
     let voters = voter_count(staying.len());
     if impaired.is_empty() || voters.saturating_sub(impaired.len() + unavailable) > voters / 2 {
@@ -252,7 +267,8 @@ pub fn remove(
             "To delete the cluster, stop the node and delete its data directory.",
         ));
     }
-    let is_responsive = |id: &NodeId| observed.get(id).is_some_and(|observed| observed.is_responsive() && observed.can_write);
+    let is_responsive =
+        |id: &NodeId| observed.get(id).is_some_and(|observed| observed.is_responsive() && observed.can_write);
     if force && is_responsive(&id) {
         return Err(precondition_failed(
             format!("{name} is online and can be removed gracefully"),
@@ -263,7 +279,8 @@ pub fn remove(
         return Err(precondition_failed(
             format!("{name} is not responding and cannot be removed gracefully"),
             format!(
-                "Start it. If it is permanently lost, run maree-db-cli cluster remove-node {name} --force, or replace it with a new node: maree-db-cli cluster add-node ADDR --replace {name}."
+                "Start it. If it is permanently lost, run maree-db-cli cluster remove-node {name} --force, or \
+                 replace it with a new node: maree-db-cli cluster add-node ADDR --replace {name}."
             ),
         ));
     }
@@ -280,7 +297,8 @@ pub fn remove(
         return Err(MembersError::new(
             MembersErrorKind::NoQuorum,
             format!("removing {name} would leave no quorum (offline: {})", names.join(", ")),
-            "Start the offline members first. If most members are permanently lost, use maree-db-server recover; see docs/runbooks/lost-majority.md.",
+            "Start the offline members first. If most members are permanently lost, use maree-db-server recover; \
+             see docs/runbooks/lost-majority.md.",
         ));
     }
     if !force && voters.contains(&id) {
@@ -300,14 +318,19 @@ pub fn remove(
 ///
 /// # Errors
 /// Returns an error if one of the partitions has no leader.
-pub fn check_partitions(metadata: &Metadata, name: &str, has_leader: impl Fn(GroupId) -> bool) -> Result<(), MembersError> {
+pub fn check_partitions(
+    metadata: &Metadata,
+    name: &str,
+    has_leader: impl Fn(GroupId) -> bool,
+) -> Result<(), MembersError> {
     let Some((&id, _)) = metadata.current_nodes().find(|(_, record)| record.info.name == name) else { return Ok(()) };
     match metadata.partitions.iter().find(|(group, record)| record.on(id).is_some() && !has_leader(**group)) {
         None => Ok(()),
         Some((group, _)) => Err(MembersError::new(
             MembersErrorKind::NoQuorum,
             format!("partition {} has no leader, so {name} cannot leave it", group.0),
-            "Start the partition's nodes first (see maree-db-cli partition list). If most of them are permanently lost, restore a backup.",
+            "Start the partition's nodes first (see maree-db-cli partition list). If most of them are permanently \
+             lost, restore a backup.",
         )),
     }
 }
@@ -317,10 +340,14 @@ pub fn check_partitions(metadata: &Metadata, name: &str, has_leader: impl Fn(Gro
 /// # Errors
 /// Returns an error if no change is in progress for the node, or if it is too late to cancel.
 pub fn cancel(metadata: &Metadata, voters: &BTreeSet<NodeId>, name: &str) -> Result<Metadata, MembersError> {
-    let joining = |(_, record): &(&NodeId, &MemberRecord)| record.info.name == name && record.state != NodeState::Member;
+    let joining =
+        |(_, record): &(&NodeId, &MemberRecord)| record.info.name == name && record.state != NodeState::Member;
     let mut in_progress = metadata.current_nodes().filter(joining);
     let (id, state) = in_progress.next().map(|(id, record)| (*id, record.state)).ok_or_else(|| {
-        precondition_failed(format!("no membership change is in progress for '{name}'"), "List the changes in progress with maree-db-cli cluster jobs.")
+        precondition_failed(
+            format!("no membership change is in progress for '{name}'"),
+            "List the changes in progress with maree-db-cli cluster jobs.",
+        )
     })?;
     let mut members = metadata.nodes.values();
     if let Some(new) = members.find(|record| record.state == NodeState::Member && record.replaces == Some(id)) {
@@ -358,7 +385,10 @@ pub fn cancel(metadata: &Metadata, voters: &BTreeSet<NodeId>, name: &str) -> Res
 /// Returns an error if the policy was changed concurrently.
 pub fn is_next_policy(current: &[u8], replaces: &[u8; 32], policy: &[u8]) -> Result<bool, MembersError> {
     if current != policy && mareedb_trust::hash::sha256(&[current]) != *replaces {
-        return Err(precondition_failed("the users or roles were changed concurrently by another request", "Try again."));
+        return Err(precondition_failed(
+            "the users or roles were changed concurrently by another request",
+            "Try again.",
+        ));
     }
     Ok(current != policy)
 }
@@ -374,8 +404,13 @@ pub fn finalize(metadata: &Metadata, observed: &Observations) -> Result<Option<M
     let missing = nodes_without_level_support(metadata, observed, LEVEL);
     if !missing.is_empty() {
         return Err(precondition_failed(
-            format!("{} must be online with this release, because older releases cannot start after the upgrade is finalized", missing.join(", ")),
-            "Upgrade and start all nodes first. To remove a permanently lost node, run: maree-db-cli cluster remove-node NAME --force.",
+            format!(
+                "{} must be online with this release, because older releases \
+                 cannot start after the upgrade is finalized",
+                missing.join(", ")
+            ),
+            "Upgrade and start all nodes first. To remove a permanently lost node, run: maree-db-cli cluster \
+             remove-node NAME --force.",
         ));
     }
     let mut next = metadata.clone();

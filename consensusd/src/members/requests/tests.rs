@@ -1,7 +1,7 @@
 //! Tests how operators' requests change the metadata.
 
 use super::*;
-use crate::members::testing::{healthy_node, metadata_of, all_healthy};
+use crate::members::testing::{all_healthy, healthy_node, metadata_of};
 
 const CLUSTER: RandomId = RandomId(1);
 const DATA: u64 = 10 << 30;
@@ -226,7 +226,7 @@ fn level_is_raised_when_all_nodes_support_it() {
 
 #[test]
 fn no_member_leaves_a_partition_without_a_leader() {
-    use crate::members::{PartitionRecord, Role, ReplicaAssignment};
+    use crate::members::{PartitionRecord, ReplicaAssignment, Role};
     let mut metadata = metadata_of(3);
     let replicas = vec![ReplicaAssignment { id: mareedb_ipc::wire::ReplicaId(7), node: NodeId(1), role: Role::Voter }];
     metadata.partitions.insert(

@@ -2,7 +2,7 @@
 //! encoding has been the same since commit 5eb6252.
 
 use crate::bootstrap::{Identity, Message};
-use crate::members::{NodeInfo, InitialCluster, Member};
+use crate::members::{InitialCluster, Member, NodeInfo};
 use crate::messages::node_report::NodeReport;
 use crate::messages::raft::{
     AppendError, AppendRequest, AppendResponse, Body, Entry, Membership, ReplicaLocation, TransferError, VoteRequest,
@@ -16,7 +16,8 @@ use mareedb_ipc::testing::hex;
 use mareedb_ipc::wire::stable::hello::Reason;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::stable::tamperlock::{
-    Difference, Head, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark, SignedHead, IntegrityStatus,
+    Difference, Head, IntegrityStatus, OperatorOrder, Quarantine, QuarantineCause, RebuildOrder, Rebuilt, SealMark,
+    SignedHead,
 };
 use mareedb_ipc::wire::tamperlock::{Cosigned, Healing, Mismatch, Signer};
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, Vote, decode, encode};
@@ -128,9 +129,9 @@ fn chain_reports() {
 
 #[test]
 fn reports_and_requests_about_partitions() {
-    use crate::messages::partition_report::{PartitionReports, PartitionReport, ReportedReplica};
-    use mareedb_ipc::wire::stable::partition::SplitRejection;
+    use crate::messages::partition_report::{PartitionReport, PartitionReports, ReportedReplica};
     use mareedb_ipc::wire::partition::PartitionSettings;
+    use mareedb_ipc::wire::stable::partition::SplitRejection;
 
     let report = PartitionReport {
         group: GroupId(2),

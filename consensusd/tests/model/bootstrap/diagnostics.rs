@@ -39,7 +39,10 @@ fn waiting_message_names_the_cause_and_the_responsible_node() {
     let missing = waiting_message(|sim| sim.nodes[2].config.cluster.peers.push(addr(4)));
     assert_eq!(missing, "waiting for 10.0.0.4:7001 (in cluster.peers of node3)");
     let wrong_addr = waiting_message(|sim| sim.nodes[2].addr = addr(9));
-    assert!(wrong_addr.starts_with("node1 cannot reach node3 (10.0.0.9:7001) at its advertised address"), "{wrong_addr}");
+    assert!(
+        wrong_addr.starts_with("node1 cannot reach node3 (10.0.0.9:7001) at its advertised address"),
+        "{wrong_addr}"
+    );
     let duplicate_addr = waiting_message(|sim| sim.nodes[2].addr = addr(2));
     assert!(duplicate_addr.starts_with("node2 and node3 both advertise 10.0.0.2:7001"), "{duplicate_addr}");
 }
@@ -87,8 +90,7 @@ fn changed_name_or_damaged_record_prevents_startup() {
     // A cluster without members has no founder.
     let empty = InitialCluster { cluster: RandomId(9), members: Vec::new() };
     let formed = Identity { incarnation: RandomId(1), name: "node1".into(), formed: Some(empty.clone()) };
-    for (name, value) in
-        [(IDENTITY, mareedb_ipc::wire::encode(&formed)), (ACCEPTED, mareedb_ipc::wire::encode(&empty))]
+    for (name, value) in [(IDENTITY, mareedb_ipc::wire::encode(&formed)), (ACCEPTED, mareedb_ipc::wire::encode(&empty))]
     {
         let record = NodeRecord { name: name.into(), value: value.into() };
         let rejected = Bootstrap::new(config, "node1", "a", "r", &[record], Box::new(|| RandomId(1)));

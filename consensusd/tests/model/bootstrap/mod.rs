@@ -6,7 +6,7 @@ mod simulator;
 
 use mareedb_config::Config;
 use mareedb_consensusd::bootstrap::*;
-use mareedb_consensusd::members::{NodeInfo, InitialCluster, Member};
+use mareedb_consensusd::members::{InitialCluster, Member, NodeInfo};
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::hello::Reason;
 use mareedb_ipc::wire::stable::log::NodeRecord;

@@ -154,7 +154,8 @@ impl Simulation {
     fn discover(&mut self, at: usize) {
         let (segment, now) = (self.nodes[at].segment, self.now);
         let others = self.nodes.iter().enumerate();
-        let reachable = others.filter(|(other, node)| *other != at && node.segment == segment && node.bootstrap.is_some());
+        let reachable =
+            others.filter(|(other, node)| *other != at && node.segment == segment && node.bootstrap.is_some());
         let reachable: Vec<usize> = reachable.map(|(other, _)| other).collect();
         let reachable = reachable.into_iter().map(|other| (other, now + ANNOUNCEMENT_TTL_MS));
         self.nodes[at].discovered.extend(reachable);

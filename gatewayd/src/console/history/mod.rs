@@ -240,7 +240,11 @@ fn failures(from: u64, samples: &SamplesByNode) -> v1::Failures {
     }
     let items = FAILURES.into_iter().zip(counts).filter(|(_, count)| *count > 0);
     let mut items: Vec<v1::FailureCount> = items
-        .map(|(code, count)| v1::FailureCount { code: code.as_str().into(), count, means: explain_failure(code).into() })
+        .map(|(code, count)| v1::FailureCount {
+            code: code.as_str().into(),
+            count,
+            means: explain_failure(code).into(),
+        })
         .collect();
     items.sort_by_key(|item| std::cmp::Reverse(item.count));
     let text = match counts.iter().sum::<u64>() {
@@ -257,11 +261,15 @@ pub(super) fn request_count(requests: u64) -> String {
 /// Explains what an error code means for clients.
 fn explain_failure(code: ErrorCode) -> &'static str {
     match code {
-        ErrorCode::NoQuorum => "The requests timed out waiting for a leader. They were not executed and can be retried.",
+        ErrorCode::NoQuorum => {
+            "The requests timed out waiting for a leader. They were not executed and can be retried."
+        }
         ErrorCode::NotReady => {
             "The node was not ready. The requests were not executed and can be retried on another node."
         }
-        ErrorCode::OutcomeUnknown => "The writes may or may not have been applied. Retry with the same idempotency key to find out.",
+        ErrorCode::OutcomeUnknown => {
+            "The writes may or may not have been applied. Retry with the same idempotency key to find out."
+        }
         ErrorCode::Overloaded => {
             "The node was overloaded. The requests were not executed and can be retried after a delay."
         }

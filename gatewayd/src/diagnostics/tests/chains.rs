@@ -1,7 +1,7 @@
 //! Tests the diagnostics for TamperLock chains.
 
 use super::*;
-use crate::service::tamperlock::tests::{quarantine, healthy_chain};
+use crate::service::tamperlock::tests::{healthy_chain, quarantine};
 use mareedb_ipc::wire::stable::tamperlock::{Difference, Quarantine, QuarantineCause, Rebuilt};
 use mareedb_ipc::wire::tamperlock::{Healing, Mismatch};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
@@ -48,8 +48,8 @@ fn quarantined_replica_is_reported_and_reduces_fault_tolerance() {
     assert_eq!((&*found.code, found.node.as_deref()), ("CHAIN_MISMATCH", Some("node3")));
     assert_eq!(
         found.message,
-        "the replica on node3 is quarantined because it differs from the majority starting at revision 900 (leaf 41, log entry 43); \
-         it gets a new copy from node2, 1.4 MB so far (maree-db-cli tamperlock status)"
+        "the replica on node3 is quarantined because it differs from the majority starting at revision 900 (leaf \
+         41, log entry 43); it gets a new copy from node2, 1.4 MB so far (maree-db-cli tamperlock status)"
     );
     assert_eq!(tamperlock_commands(found), ["status"]);
     assert_eq!(found.runbook, "docs/runbooks/chain-mismatch.md");
@@ -167,13 +167,14 @@ fn rebuild_is_reported_for_a_day_without_affecting_the_verdict() {
             from: Some(NodeId(1)),
             suspect: 4,
         };
-        let (diagnosis, headline) = fixture_with(|chain| chain.replicas[2].integrity.rebuilt = Some(rebuilt)).diagnose();
+        let (diagnosis, headline) =
+            fixture_with(|chain| chain.replicas[2].integrity.rebuilt = Some(rebuilt)).diagnose();
         assert_eq!((diagnosis.verdict, headline.level), (Verdict::Healthy, "ok"));
         let notices = diagnosis.notices.into_iter();
         notices.map(|notice| notice.message).collect::<Vec<_>>()
     };
-    let expected = "the replica on node3 was rebuilt from node1 23 h ago because its files are damaged: state/1/tables/7 has a wrong checksum; \
-                the old files are under state/suspect-4 in its data directory";
+    let expected = "the replica on node3 was rebuilt from node1 23 h ago because its files are damaged: state/1/tables/7 \
+         has a wrong checksum; the old files are under state/suspect-4 in its data directory";
     assert_eq!(notices(23 * 3_600_000), [expected]);
     assert!(notices(24 * 3_600_000).is_empty());
 }

@@ -69,7 +69,10 @@ fn each_state_has_its_headline() {
         format!("{}: {}", headline.level, headline.title)
     };
     assert_eq!(title(Fixture::healthy()), "ok: The cluster is healthy");
-    assert_eq!(title(Fixture::healthy().without(3, refused)), "warn: Available, but node3 is down and quorum is at risk");
+    assert_eq!(
+        title(Fixture::healthy().without(3, refused)),
+        "warn: Available, but node3 is down and quorum is at risk"
+    );
     assert_eq!(
         title(Fixture::healthy().without(2, silent).without(3, refused)),
         "bad: No quorum: 2 of 3 nodes are down"

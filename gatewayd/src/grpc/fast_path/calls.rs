@@ -108,7 +108,10 @@ fn take_message(body: &mut Bytes, max: usize) -> Result<Bytes, MessageError> {
     match body.get_u8() {
         0 => {}
         1 => {
-            return Err(ApiError::bad_request("the message is compressed, but the grpc-encoding header specifies no compression").into());
+            return Err(ApiError::bad_request(
+                "the message is compressed, but the grpc-encoding header specifies no compression",
+            )
+            .into());
         }
         other => {
             return Err(ApiError::bad_request(format!(

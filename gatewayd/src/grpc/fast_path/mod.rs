@@ -14,9 +14,9 @@ mod huffman;
 #[cfg(test)]
 mod tests;
 
-use crate::auth::{Client, Caller};
+use crate::auth::{Caller, Client};
 use crate::limits::byte_budget::{self, RequestCapacity};
-use crate::limits::responses::{self, ResponseCapacity, ResponseKind, ClientResponses, OpenRequest};
+use crate::limits::responses::{self, ClientResponses, OpenRequest, ResponseCapacity, ResponseKind};
 use crate::service::kv::KvService;
 use crate::tls::Socket;
 use bytes::{Buf, Bytes, BytesMut};
@@ -306,7 +306,9 @@ impl ClientSocket {
                         self.rapid_resets = if is_recent { self.rapid_resets + 1 } else { 1 };
                     }
                     if self.rapid_resets > RAPID_RESETS_MAX {
-                        return Err(io::Error::other("the client cancelled too many calls immediately after starting them"));
+                        return Err(io::Error::other(
+                            "the client cancelled too many calls immediately after starting them",
+                        ));
                     }
                     self.incoming.remove(&stream);
                     self.waiting.remove(&stream);
@@ -456,7 +458,8 @@ impl ClientSocket {
         if unread_since.is_some_and(|since| now >= since + self.limit) {
             return Err(io::Error::other("the client is not reading its responses"));
         }
-        let late = |(stream, since)| (now >= responses::stall_deadline(since, self.progress, self.limit)).then_some(stream);
+        let late =
+            |(stream, since)| (now >= responses::stall_deadline(since, self.progress, self.limit)).then_some(stream);
         let unread: Vec<u32> = self.connection.waiting().filter_map(late).collect();
         for stream in unread {
             tracing::debug!("resetting a stream because the client is not reading it");

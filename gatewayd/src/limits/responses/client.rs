@@ -61,7 +61,12 @@ pub struct ClientResponses(pub(super) Arc<Connection>);
 
 impl ClientResponses {
     /// Reserves capacity for a response. If there is none, counts a rejection and returns `None`.
-    pub(crate) fn reserve(&self, kind: ResponseKind, budget: &Arc<ByteBudget>, bytes: usize) -> Option<ResponseCapacity> {
+    pub(crate) fn reserve(
+        &self,
+        kind: ResponseKind,
+        budget: &Arc<ByteBudget>,
+        bytes: usize,
+    ) -> Option<ResponseCapacity> {
         let capacity = kind.reserve(budget, &self.0, bytes);
         if capacity.is_none() {
             budget.count_rejection();

@@ -19,7 +19,7 @@ mod watches;
 
 pub use body::ResponseBody;
 pub use capacity::ResponseKind;
-pub(crate) use capacity::{ResponseCapacity, POLL_INTERVAL, wait_for_capacity};
+pub(crate) use capacity::{POLL_INTERVAL, ResponseCapacity, wait_for_capacity};
 pub(crate) use client::stall_deadline;
 pub use client::{ClientResponses, OpenRequest};
 pub use watchdog::{StreamExecutor, Watchdog};
@@ -31,6 +31,7 @@ use mareedb_api::{ApiError, ErrorCode};
 pub fn no_capacity() -> ApiError {
     ApiError::new(
         ErrorCode::Overloaded,
-        "responses that clients have not read yet have reached this node's memory limit, or this connection's share of it",
+        "responses that clients have not read yet have reached this node's memory limit, or this connection's share \
+         of it",
     )
 }

@@ -23,7 +23,11 @@ pub(super) async fn poll_unless_stalled<T>(
     .await
 }
 
-pub(super) fn poll_stalled(limit: Duration, timer: &mut Option<Pin<Box<Sleep>>>, context: &mut Context<'_>) -> Poll<()> {
+pub(super) fn poll_stalled(
+    limit: Duration,
+    timer: &mut Option<Pin<Box<Sleep>>>,
+    context: &mut Context<'_>,
+) -> Poll<()> {
     if CLIENT.with(|client| client.is_evicted(context)) {
         return Poll::Ready(());
     }

@@ -1,6 +1,6 @@
 //! Maintains one outbound stream for a given target and purpose.
 
-use super::clock::{POLL_INTERVAL, CLOCK_CALL, Clock};
+use super::clock::{CLOCK_CALL, Clock, POLL_INTERVAL};
 use super::frame::{Call, Codec, Frame, MAGIC, Purpose, Reply};
 use super::{LiveStream, Peers, RECOVERED, SendQueue, TLS, approximate_bytes, down_reason, rejection, tls_problem};
 use crate::limits::pauses::ConnectedAt;
@@ -8,8 +8,8 @@ use crate::tls::Socket;
 use futures::stream::SplitSink;
 use futures::{SinkExt, StreamExt};
 use mareedb_ipc::wire::NodeId;
-use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::peer::{DownReason, PeerIn};
+use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_tls::Certificate;
 use parking_lot::Mutex;
 use socket2::SockRef;
@@ -142,7 +142,8 @@ impl Dial {
         };
         let mut problem = connected.as_ref().err().and_then(tls_problem);
         if problem.is_some() && tls.node().is_some() && tls.required_reason().is_none() {
-            let peer_is_plaintext = connected.as_ref().err().and_then(mareedb_tls::tls_error).is_some_and(mareedb_tls::is_plaintext);
+            let peer_is_plaintext =
+                connected.as_ref().err().and_then(mareedb_tls::tls_error).is_some_and(mareedb_tls::is_plaintext);
             problem.take_if(|_| peer_is_plaintext);
             connected = self.connect_with(false).await;
         }
@@ -157,7 +158,8 @@ impl Dial {
     /// Connects, exchanges hellos, and requests the peer's clock if its release supports that.
     async fn connect_with(&self, has_tls: bool) -> io::Result<Connected> {
         let timed_out = |_| io::Error::from(io::ErrorKind::TimedOut);
-        let mine = self.peers.hello(self.node).ok_or_else(|| io::Error::other("this node's identity is not known yet"))?;
+        let mine =
+            self.peers.hello(self.node).ok_or_else(|| io::Error::other("this node's identity is not known yet"))?;
         let stream = timeout(CONNECT_TIMEOUT, TcpStream::connect(&self.addr)).await.map_err(timed_out)??;
         stream.set_nodelay(true)?;
         nix::sys::socket::setsockopt(&stream, nix::sys::socket::sockopt::TcpUserTimeout, &UNACKNOWLEDGED_MS)?;
@@ -206,7 +208,8 @@ impl Dial {
             Some(Err(error)) => return Err(error),
             None => return Err(io::ErrorKind::ConnectionReset.into()),
         };
-        if let Some(reason) = certificate.as_ref().and_then(|it| self.peers.identity_mismatch(&self.addr, &hello.identity, it))
+        if let Some(reason) =
+            certificate.as_ref().and_then(|it| self.peers.identity_mismatch(&self.addr, &hello.identity, it))
         {
             return Err(io::Error::other(format!("{TLS}{reason}")));
         }
@@ -273,11 +276,7 @@ impl Dial {
         Ok(())
     }
 
-    async fn run_stream(
-        &self,
-        stream: Framed<Socket, Codec>,
-        queued: &mut UnboundedReceiver<Frame>,
-    ) -> io::Result<()> {
+    async fn run_stream(&self, stream: Framed<Socket, Codec>, queued: &mut UnboundedReceiver<Frame>) -> io::Result<()> {
         let pauses = &self.peers.pauses;
         let connected_at = pauses.connected_now();
         let has_clock = self.clock.lock().now().is_some();

@@ -1,6 +1,6 @@
 use super::*;
 use crate::limits::pauses::Pauses;
-use crate::peer::{TARGETS_MAX, QUEUED_BYTES_MAX, clock};
+use crate::peer::{QUEUED_BYTES_MAX, TARGETS_MAX, clock};
 use bytes::{Bytes, BytesMut};
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::gateway::Target;

@@ -7,11 +7,11 @@ use mareedb_ipc::wire::stable::command::{Cause, Election, Item};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
 use mareedb_ipc::wire::stable::local_query::{
-    BackupPoint, Change, ChangeKind, ChangesPage, ChangesQuery, Detail, Filter, LeaseStatus, ChangeTypeFilter, Position,
-    LocalQueryKind, ReplicaStatus,
+    BackupPoint, Change, ChangeKind, ChangeTypeFilter, ChangesPage, ChangesQuery, Detail, Filter, LeaseStatus,
+    LocalQueryKind, Position, ReplicaStatus,
 };
-use mareedb_ipc::wire::stable::members::{Job, JobKind, MembersAction, MembersError, MembersRequest, MembersErrorKind};
-use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainQuery, ReplicaChain};
+use mareedb_ipc::wire::stable::members::{Job, JobKind, MembersAction, MembersError, MembersErrorKind, MembersRequest};
+use mareedb_ipc::wire::tamperlock::{ChainQuery, ChainQueryResponse, ReplicaChain};
 use mareedb_ipc::wire::{NodeId, RandomId, Revision};
 
 const GROUP: GroupId = GroupId(1);
@@ -207,7 +207,8 @@ fn replies_of_level_4() -> impl Iterator<Item = (Reply, String)> {
         (LocalQueryResponse::Done, "07"),
         (LocalQueryResponse::Expiring(Vec::new()), "08 00"),
     ];
-    let responses = responses.map(|(response, bytes)| (Reply::LocalQuery(Ok(Ok(response))), format!("07 00 00 {bytes}")));
+    let responses =
+        responses.map(|(response, bytes)| (Reply::LocalQuery(Ok(Ok(response))), format!("07 00 00 {bytes}")));
     let view = ChainView {
         group: GROUP,
         chain: None,

@@ -5,12 +5,12 @@ mod format;
 
 use bytes::{Buf, Bytes, BytesMut};
 use mareedb_config::{MESSAGE_EXTRA_BYTES, bounds};
+use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::hello::PeerHello;
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQuery, LocalQueryError};
+use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryResponse};
 use mareedb_ipc::wire::stable::members::{MembersReply, MembersRequest};
-use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainReply, ChainView};
 use mareedb_ipc::wire::{Encoded, GroupId, decode, decode_record};
 use serde::{Deserialize, Serialize};
@@ -31,7 +31,8 @@ const HEADER_BYTES: usize = 5;
 const ITEMS_BYTES_MAX: usize = bounds::REQUEST_BYTES_MAX + ITEM_EXTRA_BYTES;
 /// Maximum overhead of an item in addition to its key and value.
 const ITEM_EXTRA_BYTES: usize = 64;
-const _: () = assert!(ITEMS_BYTES_MAX + 1024 <= FRAME_BYTES_MAX, "the items of a reply and their envelope must fit in a frame");
+const _: () =
+    assert!(ITEMS_BYTES_MAX + 1024 <= FRAME_BYTES_MAX, "the items of a reply and their envelope must fit in a frame");
 
 /// The purpose of a stream. This type is sent between nodes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]

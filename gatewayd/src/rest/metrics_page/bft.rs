@@ -9,7 +9,11 @@ pub(super) fn votes(out: &mut Text, bft: &BftView, name_of: impl Fn(NodeId) -> S
     let votes = &bft.votes;
     out.gauge("mareedb_bft_height", "Height of the last block.", votes.height);
     out.gauge("mareedb_bft_round", "Current round of the next height, starting at 0.", votes.round.unwrap_or(0).into());
-    out.gauge("mareedb_bft_has_quorum", "Whether a quorum is available to decide blocks (1) or not (0).", bft.has_quorum.into());
+    out.gauge(
+        "mareedb_bft_has_quorum",
+        "Whether a quorum is available to decide blocks (1) or not (0).",
+        bft.has_quorum.into(),
+    );
     let name = "mareedb_bft_rounds_failed_total";
     out.family(name, "counter", "Rounds that ended without a decision.");
     out.sample(name, &[], votes.rounds_failed as f64);

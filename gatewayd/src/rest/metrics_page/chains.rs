@@ -27,16 +27,21 @@ fn seconds(ms: u64) -> f64 {
 /// Writes the TamperLock metrics. `me` is the name of this node.
 pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64) {
     let families: [Family<ChainInput<'_>>; 7] = [
-        ("mareedb_tamperlock_size", "gauge", "Number of leaves in this node's chain.", |input| Some(input.chain.size as f64)),
+        ("mareedb_tamperlock_size", "gauge", "Number of leaves in this node's chain.", |input| {
+            Some(input.chain.size as f64)
+        }),
         ("mareedb_tamperlock_agreeing", "gauge", "Replicas known to have the same history.", |input| {
             Some(input.chain.agreeing.into())
         }),
         ("mareedb_tamperlock_mismatch", "gauge", "Whether serving replicas have diverged (1) or not (0).", |input| {
             Some(zero_or_one(input.chain.mismatch.is_some()))
         }),
-        ("mareedb_tamperlock_quarantined", "gauge", "Whether this node's replica is quarantined (1) or not (0).", |input| {
-            Some(zero_or_one(input.quarantine().is_some()))
-        }),
+        (
+            "mareedb_tamperlock_quarantined",
+            "gauge",
+            "Whether this node's replica is quarantined (1) or not (0).",
+            |input| Some(zero_or_one(input.quarantine().is_some())),
+        ),
         (
             "mareedb_tamperlock_needs_operator",
             "gauge",

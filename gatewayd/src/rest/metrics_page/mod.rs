@@ -18,7 +18,7 @@ use mareedb_api::values::{DaemonState, MemberRole};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{Cell, HistogramSnapshot, Gauge, NodeStatus};
+use mareedb_ipc::{Cell, Gauge, HistogramSnapshot, NodeStatus};
 use std::collections::BTreeMap;
 use text::Text;
 
@@ -115,7 +115,11 @@ fn storage(out: &mut Text, status_pages: &StatusPages) {
         ("mareedb_free_bytes", "Free space on the data directory's file system.", Gauge::FreeBytes),
         ("mareedb_log_fsync_us_p50", "Median duration of recent log writes.", Gauge::FsyncUsP50),
         ("mareedb_log_fsync_us_p99", "99th percentile duration of recent log writes.", Gauge::FsyncUsP99),
-        ("mareedb_disk_stalled", "Whether a log write is taking longer than storage.stall_limit_ms (1) or not (0).", Gauge::DiskStalled),
+        (
+            "mareedb_disk_stalled",
+            "Whether a log write is taking longer than storage.stall_limit_ms (1) or not (0).",
+            Gauge::DiskStalled,
+        ),
     ];
     for (name, help, gauge) in gauges {
         // storaged reports a full disk as one free byte. 0 means unknown and must not trigger an alert.
@@ -213,9 +217,12 @@ type LocalGroup<'a> = (&'a v1::LocalReplica, bool);
 fn groups(out: &mut Text, node: &v1::NodeStatusResponse, view: Option<&ClusterView>) {
     let families: [Family<LocalGroup<'_>>; 5] = [
         ("mareedb_raft_term", "gauge", "Current Raft term of the group.", |(group, _)| Some(group.term as f64)),
-        ("mareedb_raft_leader", "gauge", "Whether this node leads the group and has a quorum (1) or not (0).", |(_, leads)| {
-            Some(zero_or_one(*leads))
-        }),
+        (
+            "mareedb_raft_leader",
+            "gauge",
+            "Whether this node leads the group and has a quorum (1) or not (0).",
+            |(_, leads)| Some(zero_or_one(*leads)),
+        ),
         ("mareedb_raft_durable_index", "gauge", "Index of the last entry on this node's disk.", |(group, _)| {
             group.durable_index.map(|index| index as f64)
         }),

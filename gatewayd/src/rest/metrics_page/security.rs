@@ -20,8 +20,8 @@ pub(super) fn security(out: &mut Text, router: &Router) {
     if let Some(first) = first {
         out.sample(name, &[], first.until_unix_s.saturating_sub(first.from_unix_s) as f64);
     }
-    let plain =
-        [("client", PlaintextKind::Client), ("peer", PlaintextKind::Peer)].map(|(name, kind)| (name, tls.plain.count(kind)));
+    let plain = [("client", PlaintextKind::Client), ("peer", PlaintextKind::Peer)]
+        .map(|(name, kind)| (name, tls.plain.count(kind)));
     let name = "mareedb_plain_connections";
     out.family(name, "gauge", "Open connections without TLS, excluding health checks.");
     for (kind, (_, open)) in plain {
@@ -42,7 +42,11 @@ pub(super) fn security(out: &mut Text, router: &Router) {
     {
         out.sample(name, &[("code", code.as_str())], count(rejections));
     }
-    out.gauge("mareedb_audit_failing", "Whether writes to the audit log are failing (1) or not (0).", router.audit.current_problem().is_some().into());
+    out.gauge(
+        "mareedb_audit_failing",
+        "Whether writes to the audit log are failing (1) or not (0).",
+        router.audit.current_problem().is_some().into(),
+    );
     let name = "mareedb_audit_lost_total";
     out.family(name, "counter", "Audit log lines that were lost.");
     out.sample(name, &[], count(&router.audit.lost));

@@ -137,7 +137,7 @@ fn fullest_ring_between_two_daemons_is_reported() {
 
 #[test]
 fn only_the_affected_node_reports_a_quarantine() {
-    use crate::service::tamperlock::tests::{document, quarantine, healthy_chain};
+    use crate::service::tamperlock::tests::{document, healthy_chain, quarantine};
     use mareedb_ipc::wire::stable::tamperlock::QuarantineCause;
     use mareedb_ipc::wire::tamperlock::Healing;
     let mut chain = healthy_chain(FIRST_DATA_GROUP);
@@ -181,7 +181,10 @@ fn page_of_a_new_node() -> String {
     let peers = Peers::new(own.start(), outbox.clone(), outbox);
     let router = Router::new(calls, peers, Sessions::new(), Config::default());
     router.response_bytes.count_rejection();
-    let status_pages = StatusPages { supervisor: own.peer_status_page(Role::Supervisor), storage: own.peer_status_page(Role::Storage) };
+    let status_pages = StatusPages {
+        supervisor: own.peer_status_page(Role::Supervisor),
+        storage: own.peer_status_page(Role::Storage),
+    };
     text(&router, &Services::new(&router).watches, &status_pages)
 }
 

@@ -51,8 +51,9 @@ impl FromRequestParts<App> for GroupPath {
         let group_path = Path::from_request_parts(parts, app).await;
         let Path(group_path) = group_path.map_err(|_| {
             let message = format!("unknown path {}", parts.uri.path());
-            ApiError::new(ErrorCode::NotFound, message)
-                .with_remedy("Specify the group by number: 0 is the meta group, and 1 is the first partition of the keys.")
+            ApiError::new(ErrorCode::NotFound, message).with_remedy(
+                "Specify the group by number: 0 is the meta group, and 1 is the first partition of the keys.",
+            )
         })?;
         Ok(group_path)
     }

@@ -4,7 +4,7 @@
 use super::route_rules::Rule;
 use super::slow_body::CheckedAtEnd;
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{Client, Credential, ReadConsistency, Requirement, Caller};
+use crate::auth::{Caller, Client, Credential, ReadConsistency, Requirement};
 use crate::router::Router;
 use crate::server::Port;
 use axum::body::Body;
@@ -28,7 +28,8 @@ impl RequestAuth {
     pub(crate) fn new<B>(request: &mut Request<B>, rule: Rule, port: Port, client: Arc<Client>) -> RequestAuth {
         let mut caller = Caller::new(client, Credential::from_headers(request.headers()));
         let mut call = String::new();
-        if matches!(rule, Rule::Needs(_, Requirement::Privilege(power), _) if !matches!(power, Power::Monitor | Power::Proofs)) {
+        if matches!(rule, Rule::Needs(_, Requirement::Privilege(power), _) if !matches!(power, Power::Monitor | Power::Proofs))
+        {
             caller.audit_context = Some(Arc::default());
             call = match port {
                 Port::Rest => {
@@ -46,7 +47,9 @@ impl RequestAuth {
         let caller = &self.caller;
         let (name, need, fresh) = match self.rule {
             // SEC-3: unlisted routes are not served while authentication is enabled.
-            Rule::Unlisted if router.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.mode != AuthMode::Off) => {
+            Rule::Unlisted
+                if router.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.mode != AuthMode::Off) =>
+            {
                 return Err(match self.port {
                     Port::Rest => ApiError::new(ErrorCode::NotFound, "unknown path")
                         .with_remedy("See /openapi.json for the available paths."),
@@ -78,7 +81,9 @@ impl RequestAuth {
     /// they are decoded.
     pub(crate) fn check_at_end(&self, router: &Arc<Router>, body: Body) -> Body {
         let (name, need, fresh) = match self.rule {
-            Rule::Needs(name, need, fresh) if need != Requirement::AnyKey && !hyper::body::Body::is_end_stream(&body) => {
+            Rule::Needs(name, need, fresh)
+                if need != Requirement::AnyKey && !hyper::body::Body::is_end_stream(&body) =>
+            {
                 (name, need, fresh)
             }
             _ => return body,

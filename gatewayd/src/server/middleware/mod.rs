@@ -17,7 +17,7 @@ use crate::auth::{Client, Transport};
 use crate::grpc;
 use crate::limits::byte_budget::{self, Metered, RequestCapacity};
 use crate::limits::pauses::{self, ConnectedAt};
-use crate::limits::responses::{self, ResponseBody, ResponseKind, OpenRequest};
+use crate::limits::responses::{self, OpenRequest, ResponseBody, ResponseKind};
 use crate::rest;
 use crate::router::Router;
 use crate::tls::needs_tls;
@@ -232,7 +232,9 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
         };
         if rule != Rule::Health {
             if self.lacks_tls() {
-                return Either::Left(ready(Ok(self.with_headers(error_response(needs_tls(), self.port.into()), request_info))));
+                return Either::Left(ready(Ok(
+                    self.with_headers(error_response(needs_tls(), self.port.into()), request_info)
+                )));
             }
             self.client.count_if_plain(&self.router.peers().tls.plain);
         }
@@ -240,7 +242,8 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
         if self.router.is_bft() && !self.client.is_local && changes_cluster(path) {
             let error = ApiError::new(
                 ErrorCode::Forbidden,
-                "the request was not executed: in BFT mode a node accepts administrative commands only from its own machine",
+                "the request was not executed: in BFT mode a node accepts administrative commands only from its own \
+                 machine",
             );
             let error = error.with_remedy("Log in to that machine and run the command without --endpoint.");
             return Either::Left(ready(Ok(self.with_headers(error_response(error, api), request_info))));
@@ -370,8 +373,7 @@ impl Gate {
             {
                 response = ApiError::to_status(&error).into_http();
             }
-            let reply =
-                with_capacity(&gate.router, response, api, kind).map(|reply| reply.for_request(open_request));
+            let reply = with_capacity(&gate.router, response, api, kind).map(|reply| reply.for_request(open_request));
             Ok(gate.with_headers(reply, request_info))
         }
     }

@@ -2,7 +2,7 @@
 
 pub mod partitions;
 
-use crate::auth::{ReadConsistency, Caller};
+use crate::auth::{Caller, ReadConsistency};
 use crate::limits::admission::Kind;
 use crate::router::{Router, restoring, unexpected_response};
 use crate::service::auth::AuthService;
@@ -15,7 +15,7 @@ use mareedb_api::v1::backup_record::Record as Message;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult};
 use mareedb_ipc::wire::stable::expiry::{Expiry, OnExpiry};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, BackupPoint, LocalQueryKind};
+use mareedb_ipc::wire::stable::local_query::{BackupPoint, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::{RandomId, Revision};
 use mareedb_ipc::world::wall_ms;
@@ -33,8 +33,9 @@ fn to_bytes(number: u128) -> Bytes {
 }
 
 fn from_bytes(bytes: &[u8], field: &str) -> Result<u128, ApiError> {
-    let bytes =
-        bytes.try_into().map_err(|_| ApiError::bad_request(format!("{field} must be 16 bytes long, but has {} bytes", bytes.len())))?;
+    let bytes = bytes
+        .try_into()
+        .map_err(|_| ApiError::bad_request(format!("{field} must be 16 bytes long, but has {} bytes", bytes.len())))?;
     Ok(u128::from_be_bytes(bytes))
 }
 
@@ -108,7 +109,9 @@ impl BackupService {
             },
             Some(Message::Retained(it)) => Record::Retention { prefix: it.prefix, history_ms: it.history_ms },
             None => {
-                return Err(ApiError::bad_request("the backup contains a record type that this release does not support"));
+                return Err(ApiError::bad_request(
+                    "the backup contains a record type that this release does not support",
+                ));
             }
         })
     }
@@ -126,7 +129,12 @@ impl BackupService {
             }
             match self
                 .router
-                .query_partition(&self.router.partition_of(b""), LocalQueryKind::BeginBackup, ReadConsistency::Linearizable, deadline)
+                .query_partition(
+                    &self.router.partition_of(b""),
+                    LocalQueryKind::BeginBackup,
+                    ReadConsistency::Linearizable,
+                    deadline,
+                )
                 .await
             {
                 Ok(LocalQueryResponse::BeginBackup(moment)) => break (moment, Bytes::new()),
@@ -167,7 +175,15 @@ impl BackupService {
             clock_ms: given.clock_ms,
             data_bytes: given.data_bytes,
         };
-        match self.router.query_first_partition(LocalQueryKind::Backup { point: moment, cursor: request.cursor }, ReadConsistency::Local, deadline).await? {
+        match self
+            .router
+            .query_first_partition(
+                LocalQueryKind::Backup { point: moment, cursor: request.cursor },
+                ReadConsistency::Local,
+                deadline,
+            )
+            .await?
+        {
             LocalQueryResponse::Backup(records, next) => {
                 Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next })
             }
@@ -250,8 +266,10 @@ impl BackupService {
         }
         let quota = self.router.config.storage.quota_bytes;
         if quota > 0 && moment.data_bytes > quota {
-            let reason =
-                format!("the backup contains {} bytes of keys and values, which exceeds the quota of {quota} bytes", moment.data_bytes);
+            let reason = format!(
+                "the backup contains {} bytes of keys and values, which exceeds the quota of {quota} bytes",
+                moment.data_bytes
+            );
             return Err(step_error(ApiError::new(ErrorCode::QuotaExceeded, reason)));
         }
         let keeps_own_users = self.auth.policy_to_restore(caller, moment.policy.clone(), deadline).await?.is_none()

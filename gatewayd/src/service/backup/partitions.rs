@@ -7,7 +7,9 @@ use crate::router::{PartitionRef, local_query_error, outdated, unexpected_respon
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::forwarded::ReadError;
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, BackupPoint, LocalQuery, LocalQueryError, LocalQueryKind};
+use mareedb_ipc::wire::stable::local_query::{
+    BackupPoint, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse,
+};
 use mareedb_ipc::wire::stable::restore::Record;
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode, encode};
 use mareedb_ipc::world::wall_ms;
@@ -108,7 +110,8 @@ impl BackupService {
             self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await?;
             let (group, epoch, node) =
                 (part.group, part.range.epoch, self.router.node_for(part.group).ok_or_else(outdated)?);
-            let local_query = LocalQuery { group, epoch, min_index: 0, kind: LocalQueryKind::PinBackup { backup, revision } };
+            let local_query =
+                LocalQuery { group, epoch, min_index: 0, kind: LocalQueryKind::PinBackup { backup, revision } };
             match self.router.query_node(node, local_query, false, deadline.min(Instant::now() + QUERY_TIMEOUT)).await {
                 Ok(LocalQueryResponse::BeginBackup(moment)) => Ok(Pinned { group, epoch, node, moment }),
                 Ok(_) => Err(unexpected_response()),
@@ -132,8 +135,9 @@ impl BackupService {
         cursor: &[u8],
         deadline: Instant,
     ) -> Result<(Vec<Record>, Option<Bytes>), ApiError> {
-        let mut progress = Progress::decode(parts, cursor)
-            .ok_or_else(|| ApiError::bad_request("invalid moment or cursor: send the values returned for this backup unchanged"))?;
+        let mut progress = Progress::decode(parts, cursor).ok_or_else(|| {
+            ApiError::bad_request("invalid moment or cursor: send the values returned for this backup unchanged")
+        })?;
         if wall_ms().abs_diff(progress.cursor.renewed_ms) > PIN_RENEWAL_MS {
             self.renew_pins(&progress.parts).await;
             progress.cursor.renewed_ms = wall_ms();
@@ -171,7 +175,11 @@ impl BackupService {
         let mut pinned_node_may_respond =
             self.router.view().is_some_and(|view| view.members.iter().any(|it| it.id == part.node && it.online));
         for node in [Some(part.node), self.router.node_for(part.group)].into_iter().flatten() {
-            match self.router.query_node(node, local_query.clone(), false, deadline.min(Instant::now() + QUERY_TIMEOUT)).await {
+            match self
+                .router
+                .query_node(node, local_query.clone(), false, deadline.min(Instant::now() + QUERY_TIMEOUT))
+                .await
+            {
                 Ok(LocalQueryResponse::Backup(records, next)) => return Ok((records, next)),
                 Ok(_) => return Err(unexpected_response()),
                 // The pinned node has data that this replica does not, and it may respond to a retry.

@@ -230,7 +230,8 @@ fn transfer_failed(reason: AttemptError) -> ApiError {
 const QUARANTINE_REMEDY: &str = "To follow the recovery, run: maree-db-cli tamperlock status";
 
 /// The remedy for errors after which the transfer may still complete.
-const UNCONFIRMED_REMEDY: &str = "Check the current leader with maree-db-cli cluster status, and retry if it is not the intended one.";
+const UNCONFIRMED_REMEDY: &str =
+    "Check the current leader with maree-db-cli cluster status, and retry if it is not the intended one.";
 
 /// Builds the error for a transfer that has not been observed yet but may still complete.
 fn unconfirmed(view: &ClusterView, group: &GroupView, to: NodeId, reason: &str) -> ApiError {

@@ -1,7 +1,7 @@
 //! Membership changes, which the cluster leader executes, and drains, which affect a single node.
 
 use super::{ClusterAdmin, precondition};
-use crate::auth::{ReadConsistency, Requirement, Policy, Caller};
+use crate::auth::{Caller, Policy, ReadConsistency, Requirement};
 use crate::diagnostics::LAGGING_MS;
 use crate::peer::frame::{Call, Reply};
 use crate::router::{AttemptError, FORWARD_TIMEOUT, Leader, RETRY_DELAY};
@@ -14,7 +14,7 @@ use mareedb_ipc::wire::gateway::AdminRequest;
 use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::members;
 use mareedb_ipc::wire::stable::members::{
-    Job, MembersAction, MembersError, MembersReply, MembersRequest, MembersErrorKind,
+    Job, MembersAction, MembersError, MembersErrorKind, MembersReply, MembersRequest,
 };
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
 use mareedb_ipc::wire::{META_GROUP, NodeId};
@@ -151,7 +151,8 @@ impl ClusterAdmin {
                     if uncertain && matches!(request.action, MembersAction::SetPolicy { .. }) {
                         return Err(ApiError::new(
                             ErrorCode::OutcomeUnknown,
-                            "the change may have been applied: an attempt got no response, and the auth policy has changed since",
+                            "the change may have been applied: an attempt got no response, and the auth policy has \
+                             changed since",
                         ));
                     }
                     return Err(api_error(error));
@@ -166,15 +167,24 @@ impl ClusterAdmin {
             self.router.wait_to_retry(RETRY_DELAY, deadline).await;
             // ACCESS-2: the permission may have been revoked while the request was waiting.
             let privilege = if request.action == MembersAction::Jobs { Power::Monitor } else { Power::Operator };
-            let denied = self.router.allow(caller, privilege.as_str(), Requirement::Privilege(privilege), ReadConsistency::Local, deadline).await.err();
+            let denied = self
+                .router
+                .allow(caller, privilege.as_str(), Requirement::Privilege(privilege), ReadConsistency::Local, deadline)
+                .await
+                .err();
             if Instant::now() >= deadline || denied.is_some() {
                 let message = "no response was received in time; the change may have started";
-                let jobs = "Check for changes in progress with maree-db-cli cluster jobs. It is safe to retry the command.";
+                let jobs =
+                    "Check for changes in progress with maree-db-cli cluster jobs. It is safe to retry the command.";
                 return Err(if uncertain && request.action != MembersAction::Jobs {
                     ApiError::new(ErrorCode::OutcomeUnknown, message).with_remedy(jobs)
                 } else {
                     denied.unwrap_or_else(|| {
-                        if last_error.code == ErrorCode::NoQuorum { last_error.with_remedy(NO_QUORUM_REMEDY) } else { last_error }
+                        if last_error.code == ErrorCode::NoQuorum {
+                            last_error.with_remedy(NO_QUORUM_REMEDY)
+                        } else {
+                            last_error
+                        }
                     })
                 });
             }
@@ -216,8 +226,10 @@ impl ClusterAdmin {
         let id = member.id;
         let knows_voters = |group: &GroupView| group.replicas.iter().any(|(.., votes)| *votes);
         if self.router.is_bft() && !dry_run && view.me.id != Some(id) {
-            let reason =
-                format!("in BFT mode a node accepts commands only from its own operator, and this node is {}", view.me.name);
+            let reason = format!(
+                "in BFT mode a node accepts commands only from its own operator, and this node is {}",
+                view.me.name
+            );
             return Err(ApiError::new(ErrorCode::Forbidden, reason).with_remedy(format!("Run the command on {name}.")));
         }
         if drains && !((view.groups.len() > 1 || view.bft.is_some()) && view.groups.iter().all(knows_voters)) {
@@ -225,11 +237,10 @@ impl ClusterAdmin {
             return Err(ApiError::new(ErrorCode::NotReady, reason).with_remedy("Retry on another node."));
         }
         if drains && let Some(reason) = self.quorum_risk(&view, id, LAGGING_MS) {
-            return Err(
-                ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(
-                    "First start the members that are down, undrain those that are drained, and wait for those that are catching up or being rebuilt.",
-                ),
-            );
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(
+                "First start the members that are down, undrain those that are drained, and wait for those that \
+                     are catching up or being rebuilt.",
+            ));
         }
         // Do not contact an offline member, because another node may have its address by now.
         if !member.online {
@@ -320,7 +331,8 @@ impl ClusterAdmin {
             })
         };
         let group = view.groups.iter().find(|group| {
-            let (available, quorum) = count_voters(view, group, |member| member.id != id && impairment(member).is_none());
+            let (available, quorum) =
+                count_voters(view, group, |member| member.id != id && impairment(member).is_none());
             available < quorum
         })?;
         let mut details = vec![match group.id.0 {
@@ -347,8 +359,12 @@ impl ClusterAdmin {
             None => "did not report whether it requires credentials",
         };
         Err(precondition(
-            format!("this node requires authentication, but the node at {addr} {message}; in BFT mode each node has its own users"),
-            "Nothing was approved. Start that node, run maree-db-cli user add and maree-db-cli auth close on its machine, then retry.",
+            format!(
+                "this node requires authentication, but the node at {addr} {message}; in BFT mode each node has its \
+                 own users"
+            ),
+            "Nothing was approved. Start that node, run maree-db-cli user add and maree-db-cli auth close on its \
+             machine, then retry.",
         ))
     }
 }

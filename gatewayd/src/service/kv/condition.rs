@@ -46,7 +46,9 @@ impl Condition {
     /// Rejects a condition that can never hold or that lists too many revisions.
     pub(super) fn check(&self, router: &Router) -> Result<(), ApiError> {
         if self.if_match.is_some() && self.if_none_match == Some(Versions::Any) {
-            return Err(ApiError::bad_request("a key cannot both be absent and have a revision; specify only one condition"));
+            return Err(ApiError::bad_request(
+                "a key cannot both be absent and have a revision; specify only one condition",
+            ));
         }
         // A key never returns to a revision that the client has seen, but it can become absent again.
         if let Some(Versions::Of(revisions)) = &self.if_match

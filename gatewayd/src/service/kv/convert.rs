@@ -21,12 +21,19 @@ pub(crate) fn check_ttl(at: Arguments<'_>, ttl_ms: u64) -> Result<(), ApiError> 
     if (TTL_MS_MIN..=TTL_MS_MAX).contains(&ttl_ms) {
         return Ok(());
     }
-    Err(ApiError::bad_request(format!("ttl_ms of {at} is {ttl_ms}, but must be between {TTL_MS_MIN} milliseconds and ten years")))
+    Err(ApiError::bad_request(format!(
+        "ttl_ms of {at} is {ttl_ms}, but must be between {TTL_MS_MIN} milliseconds and ten years"
+    )))
 }
 
 /// Returns the lifetime of a key, or `None` if it does not expire. `has_expiry_action` is set if its expiry triggers a
 /// write.
-pub(super) fn life(at: Arguments<'_>, ttl_ms: u64, lease: u64, has_expiry_action: bool) -> Result<Option<KeyLifetime>, ApiError> {
+pub(super) fn life(
+    at: Arguments<'_>,
+    ttl_ms: u64,
+    lease: u64,
+    has_expiry_action: bool,
+) -> Result<Option<KeyLifetime>, ApiError> {
     match (ttl_ms, lease) {
         (0, 0) if has_expiry_action => {
             Err(ApiError::bad_request(format!("{at} specifies an action on expiry, which requires ttl_ms or lease")))
@@ -64,7 +71,8 @@ impl KvService {
         if let Some(put) = &on_expiry {
             self.router.check_key(format_args!("the on_expiry key of {at}"), &put.key)?;
             if put.bytes() > ON_EXPIRY_BYTES_MAX {
-                let message = format!("on_expiry of {at} has {} bytes, but the limit is {ON_EXPIRY_BYTES_MAX}", put.bytes());
+                let message =
+                    format!("on_expiry of {at} has {} bytes, but the limit is {ON_EXPIRY_BYTES_MAX}", put.bytes());
                 return Err(ApiError::new(ErrorCode::ValueTooLarge, message)
                     .with_remedy("Omit the on_expiry value to reuse the value of the expiring key."));
             }

@@ -2,13 +2,13 @@
 
 use super::KvService;
 use super::convert::to_change;
-use crate::auth::{ReadConsistency, Keys, Requirement, Caller};
+use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
 use crate::router::{ReadKey, unexpected_response};
 use mareedb_api::{ApiError, time, v1};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Op, Txn};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQueryKind};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::world::wall_ms;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
@@ -48,7 +48,8 @@ impl KvService {
             return Err(future());
         }
         let target = Revision(Revision::from_unix_ms(unix_ms + 1).0 - 1);
-        let local = self.router.replica_status(ReadConsistency::Local, deadline.min(Instant::now() + LOCAL_TIMEOUT)).await;
+        let local =
+            self.router.replica_status(ReadConsistency::Local, deadline.min(Instant::now() + LOCAL_TIMEOUT)).await;
         if local.is_ok_and(|status| status.revision >= target) {
             return Ok(target);
         }
@@ -70,11 +71,17 @@ impl KvService {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn versions(&self, caller: &Caller, request: v1::VersionsRequest) -> Result<v1::VersionsResponse, ApiError> {
+    pub async fn versions(
+        &self,
+        caller: &Caller,
+        request: v1::VersionsRequest,
+    ) -> Result<v1::VersionsResponse, ApiError> {
         self.router.check_key(format_args!("the key"), &request.key)?;
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let (read, permit) =
-            self.router.authorize(caller, "history", ReadKey(request.key), ReadConsistency::Linearizable, deadline).await?;
+        let (read, permit) = self
+            .router
+            .authorize(caller, "history", ReadKey(request.key), ReadConsistency::Linearizable, deadline)
+            .await?;
         let ReadKey(key) = &*read;
         let _slot = self.router.admit(Kind::Other)?;
         let range = [(key.clone(), mareedb_api::keys::next_key(key))];
@@ -102,9 +109,16 @@ impl KvService {
     ///
     /// # Errors
     /// See docs/errors.md.
-    pub async fn retention(&self, caller: &Caller, request: v1::RetentionRequest) -> Result<v1::RetentionResponse, ApiError> {
+    pub async fn retention(
+        &self,
+        caller: &Caller,
+        request: v1::RetentionRequest,
+    ) -> Result<v1::RetentionResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let grant = self.router.allow_keys(caller, "retention", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
+        let grant = self
+            .router
+            .allow_keys(caller, "retention", Requirement::AnyKey, ReadConsistency::Linearizable, deadline)
+            .await?;
         if let Some(v1::RetainedPrefix { prefix, history_ms, .. }) = request.set {
             // A removal goes to all partitions, because a child inherits its parent's prefixes, even those outside its
             // range.

@@ -66,7 +66,8 @@ impl KvService {
             if let Op::Range { limit, .. } | Op::Sorted { limit, .. } = op {
                 let allowed = self.txn_items(*limit);
                 if std::mem::replace(limit, allowed) != allowed && signature.is_some() {
-                    let message = format!("a range in a signed transaction requires a limit between 1 and {}", self.txn_items(0));
+                    let message =
+                        format!("a range in a signed transaction requires a limit between 1 and {}", self.txn_items(0));
                     return Err(ApiError::bad_request(message));
                 }
             }

@@ -51,8 +51,9 @@ pub(crate) fn key_range(at: Arguments<'_>, range: &v1::KeyRange) -> Result<(Byte
     if range.key.as_ref().is_some_and(Bytes::is_empty) {
         return Err(ApiError::bad_request(format!("the key of {at} is empty")));
     }
-    let both =
-        || ApiError::bad_request(format!("{at} is ambiguous: specify only one of a key, a prefix, or a start and an end"));
+    let both = || {
+        ApiError::bad_request(format!("{at} is ambiguous: specify only one of a key, a prefix, or a start and an end"))
+    };
     let (start, end) = range.bounds().ok_or_else(both)?;
     check_bounds(at, &start, &end, TXN_BOUND_BYTES_MAX)?;
     Ok((start, end))
@@ -159,17 +160,16 @@ impl KvService {
         (request.keys_only, request.order, request.after) = (true, v1::Order::Key.into(), None);
         let mut count = 0;
         loop {
-            let page =
-                self.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await.map_err(
-                    |error| match count {
-                        1.. if Instant::now() >= deadline => ApiError::new(
-                            error.code,
-                            format!("the count timed out after {count} keys, before the end of the range"),
-                        )
-                        .with_remedy("Increase timeout_ms, or count a smaller range."),
-                        _ => error,
-                    },
-                )?;
+            let page = self.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await.map_err(
+                |error| match count {
+                    1.. if Instant::now() >= deadline => ApiError::new(
+                        error.code,
+                        format!("the count timed out after {count} keys, before the end of the range"),
+                    )
+                    .with_remedy("Increase timeout_ms, or count a smaller range."),
+                    _ => error,
+                },
+            )?;
             count += page.items.len() as u64;
             match page.next {
                 Some(next) => continue_at(&mut request, page.revision, next),
@@ -192,8 +192,9 @@ impl KvService {
         let deadline = self.router.deadline(request.timeout_ms)?;
         let (mut start, end) = key_range(format_args!("the range"), &request.range.unwrap_or_default())?;
         if start.is_empty() && end.is_empty() && !request.all {
-            return Err(ApiError::bad_request("the range covers all keys; nothing was deleted")
-                .with_remedy("Specify a non-empty prefix, or confirm the deletion of all keys with all=true (--all)."));
+            return Err(ApiError::bad_request("the range covers all keys; nothing was deleted").with_remedy(
+                "Specify a non-empty prefix, or confirm the deletion of all keys with all=true (--all).",
+            ));
         }
         let key = request.idempotency_key;
         if key.len() > DELETION_KEY_BYTES_MAX {
@@ -212,10 +213,17 @@ impl KvService {
                     retryable: true,
                     ..ApiError::new(
                         ErrorCode::OutcomeUnknown,
-                        format!("the range was only partly deleted: {total} keys were deleted, and the next batch failed ({})", error.message),
+                        format!(
+                            "the range was only partly deleted: {total} keys were deleted, and the next batch \
+                             failed ({})",
+                            error.message
+                        ),
                     )
                     .with_remedy(match crate::router::is_low_disk(&error) {
-                        true => "Retry after storage.history_ms, when the space of the deleted keys has been reclaimed.",
+                        true => {
+                            "Retry after storage.history_ms, when the space of the \
+                             deleted keys has been reclaimed."
+                        }
                         false => "Retry the request to delete the remaining keys.",
                     })
                 },

@@ -51,8 +51,10 @@ pub(super) fn check_signable(txn: &Txn) -> Result<(), ApiError> {
     if txn.ops().all(is_signable) && !txn.compare.iter().any(|it| it.op.admits_absent()) {
         return Ok(());
     }
-    let message = "a signed write supports only puts (with or without a TTL), deletes, gets, ranges in key order, and comparisons without or_absent";
-    Err(ApiError::new(ErrorCode::Unsupported, message).with_remedy("Remove the unsupported operations, or send the write unsigned."))
+    let message = "a signed write supports only puts (with or without a TTL), deletes, gets, ranges in key order, and \
+         comparisons without or_absent";
+    Err(ApiError::new(ErrorCode::Unsupported, message)
+        .with_remedy("Remove the unsupported operations, or send the write unsigned."))
 }
 
 /// Converts a transient rejection of a signed write to OUTCOME_UNKNOWN. Other nodes may have seen the write, and any of

@@ -6,7 +6,7 @@ use crate::auth::ReadConsistency;
 use crate::router::unexpected_response;
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::stable::command::Item;
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQueryKind};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::world::wall_ms;
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -27,7 +27,10 @@ impl KvService {
             let (unix_ms, clock_ms) = match clocks.entry(part.group) {
                 Entry::Occupied(known) => *known.get(),
                 Entry::Vacant(unknown) => {
-                    let response = self.router.query_partition(&part, LocalQueryKind::Status, ReadConsistency::Linearizable, deadline).await?;
+                    let response = self
+                        .router
+                        .query_partition(&part, LocalQueryKind::Status, ReadConsistency::Linearizable, deadline)
+                        .await?;
                     let LocalQueryResponse::Status(status) = response else { return Err(unexpected_response()) };
                     *unknown.insert((status.revision.unix_ms().min(wall_ms()), status.clock_ms))
                 }

@@ -120,7 +120,8 @@ impl KvService {
                             order,
                             ..v1::RangeRequest::default()
                         };
-                        let page = self.page_with_deadline(caller, &request, self.router.page_items(limit), deadline).await?;
+                        let page =
+                            self.page_with_deadline(caller, &request, self.router.page_items(limit), deadline).await?;
                         Kind::Range(op_result::Range { items: page.items, more: page.next.is_some() })
                     }
                     _ => continue,
@@ -129,7 +130,8 @@ impl KvService {
                 bytes += result.encoded_len();
                 if bytes > OUTCOME_BYTES_MAX {
                     return Err(ApiError::bad_request(format!(
-                        "the transaction was not executed: its historical reads exceed the limit of {OUTCOME_BYTES_MAX} bytes"
+                        "the transaction was not executed: its historical reads exceed the limit of \
+                         {OUTCOME_BYTES_MAX} bytes"
                     )));
                 }
                 results.push((at, result));
@@ -150,7 +152,8 @@ impl KvService {
             None => None,
             Some(to) if to.starts_with(&start) => {
                 return Err(ApiError::bad_request(format!(
-                    "{at} would move the key within its source prefix, where it would be taken again; set `to` outside that prefix"
+                    "{at} would move the key within its source prefix, where it would be taken again; set `to` \
+                     outside that prefix"
                 )));
             }
             Some(prefix) => {
@@ -264,7 +267,9 @@ impl KvService {
         if bytes as u64 > max {
             return Err(ApiError::new(
                 ErrorCode::ValueTooLarge,
-                format!("{list} has {bytes} bytes of keys and values, but the limit is {max} (limits.request_bytes_max)"),
+                format!(
+                    "{list} has {bytes} bytes of keys and values, but the limit is {max} (limits.request_bytes_max)"
+                ),
             ));
         }
         Ok(out)

@@ -8,7 +8,7 @@ use crate::router::{PartitionRef, unexpected_response};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::{Op, OpResult};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQueryKind};
+use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};

@@ -4,7 +4,7 @@ use super::{LeaseService, PROPOSAL_TIMEOUT, adopted};
 use crate::router::{PartitionRef, Router};
 use futures::future::join_all;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, WATCH_LEVEL};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQuery, LocalQueryKind, ReplicaStatus};
+use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
 use mareedb_ipc::world::wall_ms;
 use std::collections::BTreeMap;
@@ -35,7 +35,8 @@ pub(super) async fn expiring(router: &Router) -> Vec<(PartitionRef, ReplicaStatu
         LocalQuery { group: FIRST_DATA_GROUP, epoch: 0, min_index: 0, kind: LocalQueryKind::Expiring },
         Instant::now() + PROPOSAL_TIMEOUT,
     );
-    let Ok(Ok(Ok(LocalQueryResponse::Expiring(all)))) = timeout_at(until, router.calls().local_query(local_query, until, false)).await
+    let Ok(Ok(Ok(LocalQueryResponse::Expiring(all)))) =
+        timeout_at(until, router.calls().local_query(local_query, until, false)).await
     else {
         return Vec::new();
     };

@@ -6,7 +6,7 @@ mod renewal_check;
 
 pub(crate) use expiry::run_expiry;
 
-use crate::auth::{ReadConsistency, Keys, Requirement, Caller};
+use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
 use crate::router::leases::LeaseUse;
 use crate::router::{Router, lease_unknown, unexpected_response};
@@ -97,7 +97,11 @@ impl LeaseService {
     }
 
     /// Resets a lease to its full TTL.
-    pub(crate) async fn renew(self: &Arc<Self>, caller: &Caller, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
+    pub(crate) async fn renew(
+        self: &Arc<Self>,
+        caller: &Caller,
+        request: v1::LeaseRequest,
+    ) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.router.deadline(request.timeout_ms)?);
         // The error is retryable, because renewing twice is harmless.
         let unknown = ApiError::new(
@@ -131,7 +135,11 @@ impl LeaseService {
     }
 
     /// Revokes a lease and deletes its keys.
-    pub(crate) async fn revoke(&self, caller: &Caller, request: v1::LeaseRequest) -> Result<v1::RevokeResponse, ApiError> {
+    pub(crate) async fn revoke(
+        &self,
+        caller: &Caller,
+        request: v1::LeaseRequest,
+    ) -> Result<v1::RevokeResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
         let grant = self.router.allow_lease(caller, request.lease, LeaseUse::Revoke, deadline).await?;
         let entry = self.router.audit_revocation(caller, &grant, request.lease, deadline).await?;
@@ -177,7 +185,10 @@ impl LeaseService {
         request: v1::ListLeasesRequest,
     ) -> Result<v1::ListLeasesResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let grant = self.router.allow_keys(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
+        let grant = self
+            .router
+            .allow_keys(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline)
+            .await?;
         let _slot = self.router.admit(Kind::Other)?;
         let is_visible = |lease: &LeaseStatus| lease.by == grant.user || grant.can_read(Keys::Prefix(b""));
         let mut after = request.after;

@@ -1,10 +1,10 @@
 //! Checks that the owner of a lease may still write its keys, without reading them at each renewal (ACCESS-8).
 //!
-//! Keys that an owner attaches are checked as writes, so one check holds until the policy changes. It runs in the background, because a
-//! lease may have more keys than can be read in the time of a renewal.
+//! Keys that an owner attaches are checked as writes, so one check holds until the policy changes. It runs in the
+//! background, because a lease may have more keys than can be read in the time of a renewal.
 
 use super::LeaseService;
-use crate::auth::{ReadConsistency, Grant, Caller};
+use crate::auth::{Caller, Grant, ReadConsistency};
 use crate::router::leases::{LeaseUse, is_forbidden, writes_all};
 use mareedb_api::ApiError;
 use std::sync::Arc;
@@ -39,7 +39,8 @@ impl LeaseService {
         if is_first {
             tokio::spawn(self.clone().check_keys_of_lease(policy_version, lease, grant.clone()));
         }
-        let _ = timeout(CHECK_WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 4), finished.changed()).await;
+        let _ = timeout(CHECK_WAIT_MAX.min(deadline.saturating_duration_since(Instant::now()) / 4), finished.changed())
+            .await;
         if self.router.checked_leases.is_denied(lease) {
             return Err(self.router.deny_keys_of_lease(caller, &grant, lease, LeaseUse::Renew));
         }
@@ -48,8 +49,10 @@ impl LeaseService {
 
     async fn check_keys_of_lease(self: Arc<Self>, policy_version: u64, lease: u64, grant: Arc<Grant>) {
         let is_forbidden = |item: &_| is_forbidden(item, &grant, &grant.user, LeaseUse::Renew);
-        let forbidden =
-            self.router.lease_items(lease, is_forbidden, 1, ReadConsistency::Local, || Instant::now() + PAGE_TIMEOUT).await;
+        let forbidden = self
+            .router
+            .lease_items(lease, is_forbidden, 1, ReadConsistency::Local, || Instant::now() + PAGE_TIMEOUT)
+            .await;
         self.router.checked_leases.finish(
             policy_version,
             lease,

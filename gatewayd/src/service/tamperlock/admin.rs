@@ -39,8 +39,9 @@ pub(crate) async fn rebuild(router: &Router, request: v1::RebuildRequest) -> Res
     };
     if from == Some(node) {
         let message = format!("{} cannot be rebuilt from itself", request.node);
-        return Err(ApiError::bad_request(message)
-            .with_remedy("Choose another node as the source. To keep the replica unchanged, release it from quarantine instead."));
+        return Err(ApiError::bad_request(message).with_remedy(
+            "Choose another node as the source. To keep the replica unchanged, release it from quarantine instead.",
+        ));
     }
     let is_suspect = |chain: &ChainView| is_quarantined(chain, node) || differs(chain, node);
     let has_keys = |chain: &ChainView| !chain.group.is_meta() && has_replica(chain, node);

@@ -35,8 +35,9 @@ fn group_of(view: &ClusterView, number: Option<u64>) -> Result<GroupId, ApiError
     let group = u32::try_from(number).ok().map(GroupId);
     let group = group.filter(|group| view.group(*group).is_some());
     group.ok_or_else(|| {
-        ApiError::new(ErrorCode::NotFound, format!("group {number} does not exist"))
-            .with_remedy("Group 0 holds the cluster metadata. To list the groups that hold keys, run: maree-db-cli partition list")
+        ApiError::new(ErrorCode::NotFound, format!("group {number} does not exist")).with_remedy(
+            "Group 0 holds the cluster metadata. To list the groups that hold keys, run: maree-db-cli partition list",
+        )
     })
 }
 

@@ -8,7 +8,7 @@ use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::tamperlock::Hash;
-use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainCall, ChainQuery, ChainReply};
+use mareedb_ipc::wire::tamperlock::{ChainCall, ChainQuery, ChainQueryResponse, ChainReply};
 use mareedb_ipc::wire::{GroupId, Revision};
 use mareedb_trust::leaf::LEAF_BYTES;
 use mareedb_trust::tiles::{HEIGHT, WIDTH};
@@ -65,8 +65,9 @@ async fn partition_of_write(
 ) -> Result<GroupId, ApiError> {
     let range = [if key.is_empty() { Default::default() } else { (key.clone(), next_key(key)) }];
     // The linearizable read fails and is retried if this node has not yet learned of a split.
-    let confirm =
-        |part: PartitionRef| async move { router.status_of(&part, ReadConsistency::Linearizable, deadline).await.map(|_| part) };
+    let confirm = |part: PartitionRef| async move {
+        router.status_of(&part, ReadConsistency::Linearizable, deadline).await.map(|_| part)
+    };
     let parts = router.for_each_partition(&range, deadline, confirm).await?;
     if let [only] = &parts[..] {
         return Ok(only.group);
@@ -165,7 +166,8 @@ pub(crate) async fn tile(router: &Router, request: v1::TileRequest) -> Result<v1
     let tile = request.index;
     if size_for_tile(request.level.unwrap_or(0), tile, width).is_none() {
         let message = "the tile is beyond the maximum size of a chain";
-        return Err(ApiError::new(ErrorCode::NotFound, message).with_remedy("Request only tiles within the size of a checkpoint."));
+        return Err(ApiError::new(ErrorCode::NotFound, message)
+            .with_remedy("Request only tiles within the size of a checkpoint."));
     }
     let query = match request.level {
         Some(level) => ChainQuery::Hashes { level, tile, width },
@@ -200,7 +202,12 @@ fn bundle(leaves: &[u8]) -> Bytes {
 }
 
 /// Queries this node's chain.
-async fn query_chain(router: &Router, group: Option<u64>, query: ChainQuery, timeout_ms: u64) -> Result<ChainQueryResponse, ApiError> {
+async fn query_chain(
+    router: &Router,
+    group: Option<u64>,
+    query: ChainQuery,
+    timeout_ms: u64,
+) -> Result<ChainQueryResponse, ApiError> {
     let deadline = router.deadline(timeout_ms)?;
     let group = group_of(&*formed_view(router)?, group)?;
     let reply = router.query_chain(group, ChainCall::Query(query), deadline);

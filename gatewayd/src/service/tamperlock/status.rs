@@ -4,7 +4,7 @@
 use super::signed_notes::{Origins, signed_by_one, verifier_key};
 use crate::diagnostics;
 use crate::router::Router;
-use crate::text::{sanitize, bytes};
+use crate::text::{bytes, sanitize};
 use crate::view::node_name;
 use bytes::Bytes;
 use mareedb_api::values::{DifferenceKind, GroupKind};

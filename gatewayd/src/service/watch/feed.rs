@@ -6,7 +6,7 @@ use super::catch_up::CatchUpQueue;
 use super::limits::Usage;
 use super::pages::PageWithAge;
 use super::sources::Sources;
-use super::watchers::{BUFFER_BYTES, Watchers, WatchSpec};
+use super::watchers::{BUFFER_BYTES, WatchSpec, Watchers};
 use crate::auth::ReadConsistency;
 use crate::limits::shutdown::Phase;
 use crate::router::{about_to_stop, local_query_error};
@@ -151,8 +151,11 @@ async fn read_loop(service: &WatchService, feed: &Feed, parts: usize, age: Durat
             LocalQueryError::Quarantined(_) => feed.watchers.lock().invalidate(),
             LocalQueryError::Read(ReadError::Compacted { .. }) => {
                 let (ranges, until) = (feed.filter.ranges(), Instant::now() + WAIT);
-                if let Ok(Some(newest)) =
-                    service.router.clocks(ranges, ReadConsistency::Local, until).await.map(|clocks| clocks.into_iter().max())
+                if let Ok(Some(newest)) = service
+                    .router
+                    .clocks(ranges, ReadConsistency::Local, until)
+                    .await
+                    .map(|clocks| clocks.into_iter().max())
                 {
                     feed.watchers.lock().skip_to(newest);
                 }

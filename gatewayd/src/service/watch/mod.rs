@@ -14,7 +14,7 @@ mod watchers;
 
 pub(crate) use sources::check_former_sources;
 
-use crate::auth::{ReadConsistency, Caller};
+use crate::auth::{Caller, ReadConsistency};
 use crate::limits::responses;
 use crate::router::{KeyRequest, Router};
 use crate::service::kv::convert::to_change;
@@ -25,7 +25,7 @@ use feed::{Feeds, STALE_AFTER};
 use limits::Reservation;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::local_query::{Change, ChangesQuery, Detail, Filter, ChangeTypeFilter, Position};
+use mareedb_ipc::wire::stable::local_query::{Change, ChangeTypeFilter, ChangesQuery, Detail, Filter, Position};
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -82,7 +82,10 @@ impl WatchService {
 fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
     use v1::watch_request::Only as Given;
     if !(1..=RANGES_MAX).contains(&request.ranges.len()) {
-        return Err(ApiError::bad_request(format!("the watch has {} ranges, but must have 1 to {RANGES_MAX}", request.ranges.len())));
+        return Err(ApiError::bad_request(format!(
+            "the watch has {} ranges, but must have 1 to {RANGES_MAX}",
+            request.ranges.len()
+        )));
     }
     let ranges = request.ranges.iter().enumerate().map(|(at, range)| key_range(format_args!("ranges[{at}]"), range));
     let ranges: Vec<_> = ranges.collect::<Result<_, _>>()?;
@@ -90,7 +93,9 @@ fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
         return Err(ApiError::bad_request(format!("ranges[{at}] is empty: its end must be after its start")));
     }
     if ranges.iter().map(|(start, end)| start.len() + end.len()).sum::<usize>() > RANGES_BYTES_MAX {
-        return Err(ApiError::bad_request(format!("the range bounds exceed the limit of {RANGES_BYTES_MAX} bytes in total")));
+        return Err(ApiError::bad_request(format!(
+            "the range bounds exceed the limit of {RANGES_BYTES_MAX} bytes in total"
+        )));
     }
     let only = match Given::try_from(request.only) {
         Ok(Given::All) => None,
@@ -147,19 +152,25 @@ async fn start_revisions(
     filter: &Filter,
     deadline: Instant,
 ) -> Result<(Revision, Revision), ApiError> {
-    let (from, ranges) =
-        (service.kv.revision_for(caller, request.from_revision, request.from_unix_ms, deadline).await?, filter.ranges());
+    let (from, ranges) = (
+        service.kv.revision_for(caller, request.from_revision, request.from_unix_ms, deadline).await?,
+        filter.ranges(),
+    );
     if !service.router.is_partitioned() {
         service
             .router
-            .status_at_watch_level(if from.is_some() { ReadConsistency::Local } else { ReadConsistency::Linearizable }, deadline)
+            .status_at_watch_level(
+                if from.is_some() { ReadConsistency::Local } else { ReadConsistency::Linearizable },
+                deadline,
+            )
             .await?;
     }
     let Some(from) = from else {
         let newest = service.router.common_revision(ranges, deadline).await?;
         return Ok((newest, newest));
     };
-    let newest = service.router.clocks(ranges, ReadConsistency::Local, deadline).await?.into_iter().min().unwrap_or_default();
+    let newest =
+        service.router.clocks(ranges, ReadConsistency::Local, deadline).await?.into_iter().min().unwrap_or_default();
     check_cluster(&service.router, &request.cluster_id)?;
     if from <= newest {
         return Ok((from, newest));
@@ -185,7 +196,10 @@ async fn confirmed_age(router: &Router, filter: &Filter, known: Option<Duration>
     if let Some(age) = known.filter(|age| *age <= STALE_AFTER) {
         return age;
     }
-    match router.clocks(filter.ranges(), ReadConsistency::Linearizable, deadline.min(Instant::now() + CONFIRMATION_TIMEOUT)).await {
+    match router
+        .clocks(filter.ranges(), ReadConsistency::Linearizable, deadline.min(Instant::now() + CONFIRMATION_TIMEOUT))
+        .await
+    {
         Ok(_) => Duration::ZERO,
         Err(_) => STALE_AFTER * 2,
     }
@@ -201,10 +215,13 @@ impl Watch {
         let (filter, deadline) = (filter(&request)?, service.router.deadline(request.timeout_ms)?);
         let progress_ms = if request.progress_ms == 0 { PROGRESS_MS } else { request.progress_ms };
         if !PROGRESS_MS_RANGE.contains(&progress_ms) {
-            return Err(ApiError::bad_request(format!("progress_ms is {progress_ms}, but must be between 100 and 60000")));
+            return Err(ApiError::bad_request(format!(
+                "progress_ms is {progress_ms}, but must be between 100 and 60000"
+            )));
         }
         let policy_version = service.router.access.version();
-        let (filter, permit) = service.router.authorize(caller, "watch", filter, ReadConsistency::Local, deadline).await?;
+        let (filter, permit) =
+            service.router.authorize(caller, "watch", filter, ReadConsistency::Local, deadline).await?;
         if service.router.is_excluded() {
             return Err(service.router.not_ready());
         }
@@ -288,7 +305,14 @@ impl Watch {
             if std::mem::replace(&mut self.policy_version, policy_version) != policy_version || has_message {
                 // ACCESS-1: check the permission after reading the changes. Boxed to keep idle watches small.
                 let requirement = self.spec.filter.need();
-                Box::pin(self.service.router.allow(&self.caller, "watch", requirement, ReadConsistency::Local, progress_at)).await?;
+                Box::pin(self.service.router.allow(
+                    &self.caller,
+                    "watch",
+                    requirement,
+                    ReadConsistency::Local,
+                    progress_at,
+                ))
+                .await?;
             }
             if has_message {
                 return Ok(self.message(changes, &cursor, is_stale));
@@ -366,7 +390,8 @@ pub(crate) fn check_cluster(router: &Router, given: &str) -> Result<(), ApiError
         own => {
             let given = crate::text::sanitize(given);
             let reason = format!(
-                "the revision belongs to cluster {given}, but this is cluster {own}, which may have been restored from it"
+                "the revision belongs to cluster {given}, but this is cluster {own}, which may have been restored \
+                 from it"
             );
             Err(ApiError::new(ErrorCode::RevisionCompacted, reason).with_remedy(RELIST_REMEDY))
         }

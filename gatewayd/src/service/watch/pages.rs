@@ -11,7 +11,7 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError};
 use mareedb_ipc::wire::stable::local_query::{
-    LocalQueryResponse, Change, ChangesPage, ChangesQuery, LocalQuery, LocalQueryError, Position, LocalQueryKind,
+    Change, ChangesPage, ChangesQuery, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, Position,
 };
 use std::time::Duration;
 use tokio::time::Instant;
@@ -39,11 +39,13 @@ fn extend(page: &mut ChangesPage, mut next: ChangesPage) {
 /// change. `has_waited` means that it has already waited for one.
 fn target_revision(pages: &[ChangesPage], until: Revision, has_waited: bool) -> Option<Revision> {
     let last = pages.iter().filter_map(|page| page.changes.last()).map(|change| change.revision).max();
-    let (lowest, highest) =
-        (pages.iter().map(|page| page.upto.last_complete_revision()).min()?, pages.iter().map(|page| page.upto.last_complete_revision()).max()?);
-    last.or(
-        (lowest < highest && (has_waited || highest == until || highest.unix_ms() - lowest.unix_ms() > CLOCK_LAG_MS_MAX)).then_some(highest)
-    )
+    let (lowest, highest) = (
+        pages.iter().map(|page| page.upto.last_complete_revision()).min()?,
+        pages.iter().map(|page| page.upto.last_complete_revision()).max()?,
+    );
+    last.or((lowest < highest
+        && (has_waited || highest == until || highest.unix_ms() - lowest.unix_ms() > CLOCK_LAG_MS_MAX))
+        .then_some(highest))
 }
 
 /// Merges the pages of all partitions into one, which ends at the earliest of their ends (WATCH-7).
@@ -87,7 +89,11 @@ impl WatchService {
     }
 
     /// Reads a page like [`Self::changes`], and also returns the staleness of the replicas that were read.
-    pub(super) async fn changes_with_age(&self, query: ChangesQuery, deadline: Instant) -> Result<PageWithAge, ApiError> {
+    pub(super) async fn changes_with_age(
+        &self,
+        query: ChangesQuery,
+        deadline: Instant,
+    ) -> Result<PageWithAge, ApiError> {
         loop {
             if self.router.view().is_some_and(|view| view.is_missing_data || view.quarantine.is_some()) {
                 return Err(self.router.not_ready());
@@ -142,11 +148,9 @@ impl WatchService {
             // Extend the deadline, because the wait may have used it up.
             let until = until.max(Instant::now() + super::feed::WAIT);
             let mut moved = Vec::new();
-            for (part, page) in parts
-                .iter()
-                .zip(&mut pages)
-                .filter(|(_, page)| (page.newest..wanted).contains(&page.upto.last_complete_revision()) && page.upto.key.is_none())
-            {
+            for (part, page) in parts.iter().zip(&mut pages).filter(|(_, page)| {
+                (page.newest..wanted).contains(&page.upto.last_complete_revision()) && page.upto.key.is_none()
+            }) {
                 moved.push(async move {
                     self.router.advance(part.group, wanted, until).await.map_err(|_| not_yet())?;
                     let next = self.page_of(part, query, page.upto.clone(), true, until).await?;
@@ -172,8 +176,11 @@ impl WatchService {
         until: Instant,
     ) -> Result<ChangesPage, LocalQueryError> {
         let (group, node) = (part.group, self.router.node_for(part.group).ok_or_else(not_yet)?);
-        let partition_query =
-            ChangesQuery { after, filter: changes_query.filter.within(&part.range).ok_or_else(not_yet)?, ..*changes_query };
+        let partition_query = ChangesQuery {
+            after,
+            filter: changes_query.filter.within(&part.range).ok_or_else(not_yet)?,
+            ..*changes_query
+        };
         let local_query = LocalQuery { group, epoch: 0, min_index: 0, kind: LocalQueryKind::Changes(partition_query) };
         let response = self.router.query_node(node, local_query, waits, until).await;
         self.feeds.sources.lock().record((group, node), &response);

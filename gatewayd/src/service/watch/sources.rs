@@ -7,7 +7,7 @@ use super::WatchService;
 use futures::future::join_all;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
-    LocalQueryResponse, ChangesQuery, Detail, Filter, LocalQuery, LocalQueryError, Position, LocalQueryKind,
+    ChangesQuery, Detail, Filter, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, Position,
 };
 use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use std::collections::HashMap;
@@ -46,7 +46,8 @@ impl Sources {
     pub(super) fn record(&mut self, source: Source, response: &Result<LocalQueryResponse, LocalQueryError>) {
         let is_faulty = match response {
             Ok(LocalQueryResponse::Changes(page)) => {
-                let before = self.known.insert(source, SourceState { rebuild: page.rebuild, queried_at: Instant::now() });
+                let before =
+                    self.known.insert(source, SourceState { rebuild: page.rebuild, queried_at: Instant::now() });
                 // A missing rebuild id is not a fault: a new replica on the same node has never been rebuilt.
                 page.rebuild.is_some() && before.is_some_and(|before| before.rebuild != page.rebuild)
             }
@@ -62,7 +63,8 @@ impl Sources {
 
     /// Returns the least recently queried replicas that are due for a check, and marks them as queried.
     fn take_due(&mut self) -> Vec<Source> {
-        let mut due: Vec<_> = self.known.iter_mut().filter(|(_, it)| it.queried_at.elapsed() > CHECK_INTERVAL).collect();
+        let mut due: Vec<_> =
+            self.known.iter_mut().filter(|(_, it)| it.queried_at.elapsed() > CHECK_INTERVAL).collect();
         due.sort_unstable_by_key(|(_, known)| known.queried_at);
         due.truncate(CHECKS_PER_ROUND);
         due.iter_mut().for_each(|(_, known)| known.queried_at = Instant::now());

@@ -1,12 +1,12 @@
 //! Tests the watchers and their buffer against a reference log, with watches that start at any time and read at any
 //! pace.
 
-use super::watchers::{Next, Watchers, WatchSpec};
+use super::watchers::{Next, WatchSpec, Watchers};
 use crate::router::Authorized;
 use bytes::Bytes;
 use mareedb_api::ErrorCode;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::local_query::{Change, ChangeKind, Filter, ChangeTypeFilter, Position};
+use mareedb_ipc::wire::stable::local_query::{Change, ChangeKind, ChangeTypeFilter, Filter, Position};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -91,7 +91,10 @@ impl World {
                 (page, upto)
             }
         };
-        assert!(cursor.key.is_none() || changes.iter().all(|it| it.revision == cursor.revision), "a partial revision must be alone in its message");
+        assert!(
+            cursor.key.is_none() || changes.iter().all(|it| it.revision == cursor.revision),
+            "a partial revision must be alone in its message"
+        );
         assert!(cursor.last_complete_revision() >= client.reported, "WATCH-4");
         client.received.extend(changes);
         client.reported = cursor.last_complete_revision();

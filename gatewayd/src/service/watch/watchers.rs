@@ -32,7 +32,8 @@ impl WatchSpec {
 
     /// Returns the first and last of the given indices whose changes match the filter.
     fn matching_span(&self, changes: &[Change], indices: &[usize]) -> Option<(usize, usize)> {
-        let mut matching = indices.iter().copied().filter(|at| self.filter.matches(&changes[*at].key, changes[*at].kind));
+        let mut matching =
+            indices.iter().copied().filter(|at| self.filter.matches(&changes[*at].key, changes[*at].kind));
         let first = matching.next()?;
         Some((first, matching.next_back().unwrap_or(first)))
     }
@@ -154,7 +155,8 @@ impl Watchers {
                 are_matching[at] =
                     are_matching[at] || specs.iter().any(|spec| spec.filter.matches(&change.key, change.kind));
             }
-            previous = previous || specs.iter().any(|spec| spec.previous && spec.matching_span(changes, &indices).is_some());
+            previous =
+                previous || specs.iter().any(|spec| spec.previous && spec.matching_span(changes, &indices).is_some());
         }
         let mut are_matching = are_matching.into_iter();
         changes.retain(|_| are_matching.next() == Some(true));
@@ -224,7 +226,8 @@ impl Watchers {
     /// Closes all watches so that their clients list the keys again, because a faulty replica may have reported changes
     /// that never happened (WATCH-6).
     pub(super) fn invalidate(&mut self) {
-        let reason = "a replica that this node's watches have read from was quarantined or rebuilt, so earlier events may be wrong";
+        let reason = "a replica that this node's watches have read from was quarantined or rebuilt, so earlier events \
+             may be wrong";
         self.close_all(&ApiError::new(ErrorCode::RevisionCompacted, reason).with_remedy(RELIST_REMEDY));
     }
 

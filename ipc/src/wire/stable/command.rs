@@ -81,7 +81,8 @@ pub enum Command {
     },
     /// Makes each replica compute the root hash of its state as of this entry. Since level 2.
     Seal,
-    /// A [`Command::Write`] that its client has signed. Validators check the signature before they vote. Only in BFT mode.
+    /// A [`Command::Write`] that its client has signed. Validators check the signature before they vote. Only in BFT
+    /// mode.
     Signed {
         /// Exactly-once identity of the request.
         origin: SessionRef,

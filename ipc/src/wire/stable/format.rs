@@ -156,7 +156,12 @@ fn operations_of_level_3() {
         (CompareOp::LessOrAbsent, "06"),
         (CompareOp::GreaterOrAbsent, "07"),
     ]);
-    assert_encodings(vec![(Order::Key, "00"), (Order::KeyDescending, "01"), (Order::Newest, "02"), (Order::Oldest, "03")]);
+    assert_encodings(vec![
+        (Order::Key, "00"),
+        (Order::KeyDescending, "01"),
+        (Order::Newest, "02"),
+        (Order::Oldest, "03"),
+    ]);
     let (start, end, order) = (|| letter("a"), || letter("b"), Order::Newest);
     let put = |lifetime, on_expiry| Op::PutExpiring { key: letter("k"), value: letter("v"), lifetime, on_expiry };
     let then = Box::new(OnExpiry { key: letter("t"), value: None });
@@ -239,7 +244,10 @@ fn commands_and_operations_of_level_4() {
         (Command::Advance { to: Revision(5) }, "0c 05"),
         (write, "0d 010201 03 00 000000 02616c 05"),
     ]);
-    assert_encodings(vec![(Op::AdoptLease { lease: 5 }, "10 05"), (Op::ExpireLeases { leases: vec![4, 5] }, "11 02 04 05")]);
+    assert_encodings(vec![
+        (Op::AdoptLease { lease: 5 }, "10 05"),
+        (Op::ExpireLeases { leases: vec![4, 5] }, "11 02 04 05"),
+    ]);
     assert_encodings(vec![
         (PartitionAction::Split { at: letter("m") }, "00 016d"),
         (PartitionAction::Move { group, from: "a".into(), to: "b".into() }, "01 02 0161 0162"),

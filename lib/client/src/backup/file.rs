@@ -91,11 +91,18 @@ impl StreamState {
             (Some(rounds), Some(secret)) => {
                 let mut key = [0; 32];
                 pbkdf2::derive(pbkdf2::PBKDF2_HMAC_SHA256, rounds, &header[16..32], secret, &mut key);
-                Some(LessSafeKey::new(UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the derived key is 32 bytes long")))
+                Some(LessSafeKey::new(
+                    UnboundKey::new(&CHACHA20_POLY1305, &key).expect("the derived key is 32 bytes long"),
+                ))
             }
         };
-        let mut state =
-            StreamState { header, key, frames: 0, hash: digest::Context::new(&digest::SHA256), counts: Counts::default() };
+        let mut state = StreamState {
+            header,
+            key,
+            frames: 0,
+            hash: digest::Context::new(&digest::SHA256),
+            counts: Counts::default(),
+        };
         state.add(&header);
         Ok(state)
     }
@@ -148,7 +155,10 @@ impl<W: Write> Writer<W> {
         let mut header = [&MAGIC[..], &VERSION.to_le_bytes(), &rounds.to_le_bytes(), &salt].concat();
         header.extend(crc32c::crc32c(&header).to_le_bytes());
         out.write_all(&header)?;
-        let mut writer = Writer { out, state: StreamState::new(header.try_into().expect("the header has a fixed size"), rounds, secret)? };
+        let mut writer = Writer {
+            out,
+            state: StreamState::new(header.try_into().expect("the header has a fixed size"), rounds, secret)?,
+        };
         writer.frame(MOMENT, moment.encode_to_vec())?;
         Ok(writer)
     }
@@ -239,7 +249,8 @@ impl<R: Read> Reader<R> {
         if header.is_empty() || !header.iter().zip(MAGIC).all(|(found, wanted)| found == wanted) {
             return Err(FileError::Foreign(file_type_hint(&header)));
         }
-        let header: [u8; HEADER_BYTES] = header.try_into().map_err(|header: Vec<u8>| FileError::CutShort(header.len() as u64))?;
+        let header: [u8; HEADER_BYTES] =
+            header.try_into().map_err(|header: Vec<u8>| FileError::CutShort(header.len() as u64))?;
         let number = |at: usize| (&header[at..]).get_u32_le();
         if number(8) > VERSION {
             return Err(FileError::Newer(number(8)));
@@ -405,9 +416,7 @@ mod tests {
     /// Every later version must be able to read this file.
     #[test]
     fn format_1_remains_readable() {
-        let hex = "4d4152454542414b010000000000000000000000000000000000000000000000f7b0daf8010000009a9a088f01160000009887abcb0a100a0e0a026b\
-            00120861207365637265741201000216000000eee287bf0a100a0e0a026b01120861207365637265741201010231000000aa21a44002000000000000\
-            000200000000000000977742274f2c2509e2531b1629a7ec535258fc6e0a4cad0b8cb713a8128966a103";
+        let hex = "4d4152454542414b010000000000000000000000000000000000000000000000f7b0daf8010000009a9a088f01160000009887abcb0a100a0e0a026b00120861207365637265741201000216000000eee287bf0a100a0e0a026b01120861207365637265741201010231000000aa21a44002000000000000000200000000000000977742274f2c2509e2531b1629a7ec535258fc6e0a4cad0b8cb713a8128966a103";
         let file: Vec<u8> =
             (0..hex.len() / 2).map(|at| u8::from_str_radix(&hex[2 * at..2 * at + 2], 16).unwrap()).collect();
         assert_eq!(read(&file, None).unwrap(), [page(0), page(1)]);

@@ -271,7 +271,8 @@ impl Client {
         let initial = step(0, &[], false).await?;
         if initial.whole {
             let reason = "this backup has already been restored into this cluster; nothing was written";
-            let remedy = "To recover its keys, restore it into a new cluster, or run: maree-db-cli backup cat FILE | maree-db-cli import -";
+            let remedy = "To recover its keys, restore it into a new cluster, or run: maree-db-cli backup cat FILE | \
+                 maree-db-cli import -";
             return reject(reason.into(), remedy);
         }
         let resumed_at = initial.records;
@@ -279,8 +280,8 @@ impl Client {
         while let Some(page) = reader.page()? {
             let end = reader.counts().records;
             while let Some(remaining) = end.checked_sub(restored).filter(|remaining| *remaining > 0) {
-                let remaining =
-                    &page.records[page.records.len().saturating_sub(usize::try_from(remaining).unwrap_or(usize::MAX))..];
+                let remaining = &page.records
+                    [page.records.len().saturating_sub(usize::try_from(remaining).unwrap_or(usize::MAX))..];
                 let records = &remaining[..remaining.len().min(batch_size)];
                 match step(restored, records, false).await {
                     // The batch exceeds this cluster's request size limit, so halve it.

@@ -77,7 +77,8 @@ async fn renew_through_an_election() -> Option<&'static str> {
     until.changed().await.unwrap();
     match *until.borrow() {
         None => Some("the client stopped renewing"),
-        Some(end) => (end > node.0.lock()[REJECTED_RENEWALS] + TTL).then_some("the lease expires later on the client than in the cluster"),
+        Some(end) => (end > node.0.lock()[REJECTED_RENEWALS] + TTL)
+            .then_some("the lease expires later on the client than in the cluster"),
     }
 }
 

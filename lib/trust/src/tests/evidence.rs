@@ -6,7 +6,7 @@ use crate::evidence::{Evidence, anchor_size};
 use crate::hash::EMPTY;
 use crate::leaf::Kind;
 use crate::receipt::Receipt;
-use crate::{VerifyError, FILE_BYTES_MAX};
+use crate::{FILE_BYTES_MAX, VerifyError};
 use serde_json::{Value, json};
 
 fn read(text: &str) -> Evidence {

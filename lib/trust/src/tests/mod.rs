@@ -12,7 +12,7 @@ use crate::keys::Keys;
 use crate::leaf::{Kind, Leaf};
 use crate::merkle::{consistency_ranges, inclusion_ranges, root_of};
 use crate::note::{Note, VerifierKey};
-use crate::receipt::{Receipt, OwnedWrite};
+use crate::receipt::{OwnedWrite, Receipt};
 use ed25519_dalek::SigningKey;
 use proptest::test_runner::{Config, RngSeed};
 use std::ops::Range;

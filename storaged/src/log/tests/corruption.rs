@@ -1,7 +1,7 @@
 //! Tests that flipped bits, lost writes and missing files cause an error that names the location (LOG-3), except in the
 //! cases listed in docs/formats/log.md.
 
-use super::harness::{Harness, check_entries, assert_ok};
+use super::harness::{Harness, assert_ok, check_entries};
 use super::model::{content_of, replay};
 use super::{CACHE, open, options, seeds};
 use crate::io::{Disk, SimDisk};
@@ -71,7 +71,9 @@ impl Harness {
         let known_acknowledged = acknowledged * self.random(2);
         let known_acknowledged = known_acknowledged.max(self.disk.load_end().unwrap());
         let expected = expected(&batches, &whole, segment, bit / 8, known_acknowledged);
-        self.note(format!("bit rot: bit {bit} of segment {segment}, known acknowledged batch {known_acknowledged}: {expected:?}"));
+        self.note(format!(
+            "bit rot: bit {bit} of segment {segment}, known acknowledged batch {known_acknowledged}: {expected:?}"
+        ));
         self.stats.corrupted += 1;
         let before = corrupted.segments().unwrap();
         let options = LogOptions { acknowledged: known_acknowledged, ..options() };

@@ -1,7 +1,7 @@
 //! DUR-2: repeatedly crashes a log on a disk that loses, tears and reorders writes, fails, fills up and suffers bit
 //! rot.
 
-use super::harness::{Stats, Harness};
+use super::harness::{Harness, Stats};
 use super::seeds;
 
 pub(super) const SEEDS: u64 = 200;

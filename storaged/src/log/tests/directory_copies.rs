@@ -15,7 +15,8 @@ impl Harness {
         self.older = Some(copy);
     }
 
-    /// LOG-11: copies the disk after a crash over the older copy, which keeps the segments that were deleted since, and opens the result.
+    /// LOG-11: copies the disk after a crash over the older copy, which keeps the segments that were deleted since, and
+    /// opens the result.
     pub(super) fn copy_over_an_older_copy(&mut self) {
         let Some(older) = &self.older else {
             return;

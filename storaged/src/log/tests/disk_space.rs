@@ -1,6 +1,6 @@
 //! Tests segment recycling and the behaviour on a full disk.
 
-use super::harness::{StepError, Harness, assert_ok};
+use super::harness::{Harness, StepError, assert_ok};
 use super::{GROUPS, SEGMENT, open, options};
 use crate::io::Disk;
 use crate::log::batch::Change;

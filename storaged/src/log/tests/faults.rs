@@ -28,7 +28,10 @@ fn assert_detected(failpoint: Failpoint, rules: &[&str]) {
     };
     let head: String = message.chars().take(100).collect();
     eprintln!("{failpoint:?} was detected by seed {seed}: {head}");
-    assert!(rules.iter().any(|rule| message.contains(rule)), "{failpoint:?} was detected, but not by {rules:?}: {message}");
+    assert!(
+        rules.iter().any(|rule| message.contains(rule)),
+        "{failpoint:?} was detected, but not by {rules:?}: {message}"
+    );
 }
 
 #[test]

@@ -1,6 +1,6 @@
 //! Crashes a log, and checks what recovery finds.
 
-use super::harness::{StepError, Harness, assert_ok};
+use super::harness::{Harness, StepError, assert_ok};
 use super::model::{Input, content_of, replay};
 use super::{SEGMENT, options};
 use crate::log::recover::LogError;
@@ -129,7 +129,8 @@ impl Harness {
             }
         }
         panic!(
-            "DUR-2: acknowledged up to batch {acknowledged}, found {last:?}, {min} of {} records; remaining batches {:?}\nactual: {found:?}\nexpected: {:?}",
+            "DUR-2: acknowledged up to batch {acknowledged}, found {last:?}, {min} of {} records; remaining batches \
+             {:?}\nactual: {found:?}\nexpected: {:?}",
             self.inputs.len(),
             self.inputs[min..].iter().map(|(lsn, _)| lsn).collect::<Vec<_>>(),
             replay(&self.inputs[..min]),

@@ -1,6 +1,6 @@
 //! Random steps of a running log.
 
-use super::harness::{StepError, Harness, assert_ok};
+use super::harness::{Harness, StepError, assert_ok};
 use super::model::Input;
 use super::{GROUPS, SEGMENT};
 use crate::log::batch::Change;

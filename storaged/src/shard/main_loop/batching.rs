@@ -132,7 +132,8 @@ impl<W: BatchWriter> ShardLoop<W> {
                 // The log is the state machine's write-ahead log: entries that are not persisted there must stay.
                 if persisted.is_none_or(|at| at.index < upto.index) {
                     return Err(ExitReason::internal(format!(
-                        "STO-PURGE: {group}: cannot purge up to {upto}, because the state is persisted only up to {persisted:?}"
+                        "STO-PURGE: {group}: cannot purge up to {upto}, because the state is persisted only up to \
+                         {persisted:?}"
                     )));
                 }
                 Change::Purge { group, upto }

@@ -1,6 +1,6 @@
 //! Publishes the latency of durable log writes on the status page.
 
-use mareedb_ipc::{StatusPageWriter, Cell, Gauge, Histogram};
+use mareedb_ipc::{Cell, Gauge, Histogram, StatusPageWriter};
 use std::collections::VecDeque;
 use std::time::Duration;
 

@@ -20,7 +20,7 @@ use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint, now};
-use mareedb_ipc::{StatusPageWriter, ExitCode, Gauge, Receiver};
+use mareedb_ipc::{ExitCode, Gauge, Receiver, StatusPageWriter};
 use parking_lot::Mutex;
 use requests::enqueue;
 use std::collections::{BTreeMap, VecDeque};
@@ -273,7 +273,10 @@ impl<W: BatchWriter> ShardLoop<W> {
     fn finish_writes(&mut self) -> Result<(), ExitReason> {
         while let Some(Written { lsn, elapsed, result }) = self.writer.next_written() {
             if let Err(error) = result {
-                return Err(ExitReason::Failed(exit_code_of(&error), format!("cannot write batch {lsn} to the log: {error}")));
+                return Err(ExitReason::Failed(
+                    exit_code_of(&error),
+                    format!("cannot write batch {lsn} to the log: {error}"),
+                ));
             }
             self.latencies.record(elapsed);
             self.status_page.add(Gauge::Flushes, 1);

@@ -18,7 +18,7 @@ use crate::state::Store;
 use flume::{Receiver, unbounded};
 use futures::FutureExt;
 use mareedb_config::Config;
-use mareedb_ipc::{ExitCode, Gauge, Inheritance, Channel, Role, Waiter};
+use mareedb_ipc::{Channel, ExitCode, Gauge, Inheritance, Role, Waiter};
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
 use std::io;

@@ -128,7 +128,8 @@ fn system_error(error: GlommioError<()>) -> io::Error {
         // worker thread. The code therefore does not indicate a disk fault. The process exits and its successor retries
         // the write from the ring, which exposes any real fault.
         Some(libc::ETIMEDOUT) => io::Error::other(
-            "io_uring cancelled the operation because it cannot start a thread: raise the process limit (the unit's TasksMax, the container's pids limit, ulimit -u)",
+            "io_uring cancelled the operation because it cannot start a thread: raise the process limit (the unit's \
+             TasksMax, the container's pids limit, ulimit -u)",
         ),
         Some(code) => io::Error::from_raw_os_error(code),
         None => error,

@@ -126,8 +126,8 @@ pub(super) fn expire_keys(batch: &mut Batch, context: &ApplyContext) -> Result<(
     let mut last = cutoff;
     let mut still_signed = Vec::new();
     for (count, (key, _)) in old.into_iter().enumerate() {
-        let (at, name) =
-            keys::parse_expiry(&key).ok_or_else(|| StoreError::Damaged("invalid expiry record of an idempotency key".into()))?;
+        let (at, name) = keys::parse_expiry(&key)
+            .ok_or_else(|| StoreError::Damaged("invalid expiry record of an idempotency key".into()))?;
         if at >= cutoff || count == EXPIRY_BATCH_SIZE {
             next = Some(at);
             break;

@@ -86,7 +86,9 @@ pub(super) fn for_new_version(
         KeyLifetime::Ttl(ttl_ms) => {
             Expiry { lease: 0, due_ms: due_after(&batch.state, ttl_ms), unix_ms: context.unix_ms + ttl_ms, on_expiry }
         }
-        KeyLifetime::Lease(lease) if live_lease(batch, lease)?.is_some() => Expiry { lease, on_expiry, ..Expiry::default() },
+        KeyLifetime::Lease(lease) if live_lease(batch, lease)?.is_some() => {
+            Expiry { lease, on_expiry, ..Expiry::default() }
+        }
         KeyLifetime::Lease(lease) => return Err(Abort::Rejected(Outcome::LeaseUnknown { lease })),
     }))
 }
@@ -203,7 +205,8 @@ pub(super) fn add_lease(
     context: &ApplyContext,
 ) -> Result<(), StoreError> {
     let due_ms = due_after(&batch.state, remaining_ms);
-    let lease = Lease { ttl_ms, due_ms, unix_ms: context.unix_ms + remaining_ms, check_ms: due_ms, has_expired: None, user };
+    let lease =
+        Lease { ttl_ms, due_ms, unix_ms: context.unix_ms + remaining_ms, check_ms: due_ms, has_expired: None, user };
     batch.put(keys::lease(id), &lease)?;
     add_due(batch, due_ms, Due::Lease(id));
     batch.state.extension.leases = batch.state.extension.leases.saturating_add(1);
@@ -281,7 +284,8 @@ fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, St
     loop {
         let mut attached = batch.range(from, to.clone(), LEASE_KEYS_BATCH_SIZE)?;
         for (pair, _) in &attached {
-            let key = keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
+            let key =
+                keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
             if !expire_key(batch, key, cause, |expiry| expiry.lease == id)? {
                 lease.check_ms = lease.check_ms.min(batch.state.extension.clock_ms);
                 add_due(batch, lease.check_ms, Due::Lease(id));
@@ -337,7 +341,8 @@ pub(super) fn expire_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
     // Any `x` pair added below may lower this value again.
     batch.state.extension.due_ms = next_ms;
     for (number, (pair, _)) in pairs.iter().enumerate() {
-        let (at_ms, target) = keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("invalid key in the expiry index".into()))?;
+        let (at_ms, target) =
+            keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("invalid key in the expiry index".into()))?;
         let is_done = match target {
             _ if at_ms > now_ms || number == CHECKS_PER_ENTRY_MAX || batch.written.is_full() => false,
             Due::Key(key) => expire_key(batch, key, Cause::Expiry, |it| (it.lease, it.due_ms) == (0, at_ms))?,

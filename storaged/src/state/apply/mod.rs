@@ -89,84 +89,83 @@ fn min_revision(state: &StateRecord, command: &Command, stamp: Stamp) -> Revisio
 
 /// Applies an entry. Returns the outcome if it is a command.
 pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Result<Option<Bytes>, StoreError> {
-    let outcome = match &entry.body {
-        EntryBody::Blank => {
-            batch.add_leaf(Kind::Blank, &[]);
-            None
-        }
-        EntryBody::Block(_) => {
-            batch.state.is_bft |= batch.state.chain.is_some();
-            batch.add_leaf(Kind::Blank, &[]);
-            None
-        }
-        EntryBody::Membership(bytes) => {
-            batch.state.meta.membership = Some((entry.position, bytes.clone()));
-            batch.add_leaf(Kind::Membership, bytes);
-            None
-        }
-        EntryBody::Normal(payload) => {
-            let (stamp, command) = decode_entry(entry, payload)?;
-            let next = batch
-                .state
-                .clock
-                .0
-                .checked_add(1)
-                .ok_or_else(|| StoreError::Damaged(format!("entry {}: revisions are exhausted", entry.position)))?;
-            let minimum = min_revision(&batch.state, &command, stamp);
-            let mut revision = minimum.max(match command {
-                // Advance no further than requested, or clocks that follow each other would never converge.
-                Command::Advance { .. } if batch.state.level >= PARTITION_LEVEL => batch.state.clock,
-                // LIN-3: the revision exceeds all earlier ones, regardless of the leader's clock.
-                _ => Revision(stamp.revision.0.max(next)),
-            });
-            let narrowed = batch.state.partition.range.clone();
-            let range = narrowed.as_ref().unwrap_or(range);
-            if failpoint(Failpoint::ClockInApply) {
-                revision = revision.max(Revision::from_unix_ms(wall_ms()));
+    let outcome =
+        match &entry.body {
+            EntryBody::Blank => {
+                batch.add_leaf(Kind::Blank, &[]);
+                None
             }
-            let before = (batch.state.logged_ms, batch.state.clock);
-            batch.state.clock = revision;
-            batch.state.logged_ms = batch.state.logged_ms.saturating_add(stamp.elapsed_ms.into());
-            if failpoint(Failpoint::ExpiryByWallClock) {
-                let jump = revision.unix_ms() - before.1.unix_ms();
-                batch.state.logged_ms += if before.1.0 > 0 { jump } else { 0 };
+            EntryBody::Block(_) => {
+                batch.state.is_bft |= batch.state.chain.is_some();
+                batch.add_leaf(Kind::Blank, &[]);
+                None
             }
-            let context = ApplyContext {
-                revision,
-                logged_ms: batch.state.logged_ms,
-                unix_ms: stamp.revision.unix_ms(),
-                index: entry.position.index,
-                term: entry.position.term,
-                range,
-                rules: batch.state.rules.clone(),
-            };
-            expiry::advance_clock(&mut batch.state, stamp.elapsed_ms);
-            if let Command::Raise { level } = command
-                && level >= WATCH_LEVEL
-                && batch.state.level < WATCH_LEVEL
-            {
-                // Every write has a session, and a session can expire only after some time has been logged.
-                batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
-                batch.state.extension.changes_since = revision;
+            EntryBody::Membership(bytes) => {
+                batch.state.meta.membership = Some((entry.position, bytes.clone()));
+                batch.add_leaf(Kind::Membership, bytes);
+                None
             }
-            if !batch.state.partition.is_frozen() {
-                dedup::expire_keys(batch, &context)?;
+            EntryBody::Normal(payload) => {
+                let (stamp, command) = decode_entry(entry, payload)?;
+                let next =
+                    batch.state.clock.0.checked_add(1).ok_or_else(|| {
+                        StoreError::Damaged(format!("entry {}: revisions are exhausted", entry.position))
+                    })?;
+                let minimum = min_revision(&batch.state, &command, stamp);
+                let mut revision = minimum.max(match command {
+                    // Advance no further than requested, or clocks that follow each other would never converge.
+                    Command::Advance { .. } if batch.state.level >= PARTITION_LEVEL => batch.state.clock,
+                    // LIN-3: the revision exceeds all earlier ones, regardless of the leader's clock.
+                    _ => Revision(stamp.revision.0.max(next)),
+                });
+                let narrowed = batch.state.partition.range.clone();
+                let range = narrowed.as_ref().unwrap_or(range);
+                if failpoint(Failpoint::ClockInApply) {
+                    revision = revision.max(Revision::from_unix_ms(wall_ms()));
+                }
+                let before = (batch.state.logged_ms, batch.state.clock);
+                batch.state.clock = revision;
+                batch.state.logged_ms = batch.state.logged_ms.saturating_add(stamp.elapsed_ms.into());
+                if failpoint(Failpoint::ExpiryByWallClock) {
+                    let jump = revision.unix_ms() - before.1.unix_ms();
+                    batch.state.logged_ms += if before.1.0 > 0 { jump } else { 0 };
+                }
+                let context = ApplyContext {
+                    revision,
+                    logged_ms: batch.state.logged_ms,
+                    unix_ms: stamp.revision.unix_ms(),
+                    index: entry.position.index,
+                    term: entry.position.term,
+                    range,
+                    rules: batch.state.rules.clone(),
+                };
+                expiry::advance_clock(&mut batch.state, stamp.elapsed_ms);
+                if let Command::Raise { level } = command
+                    && level >= WATCH_LEVEL
+                    && batch.state.level < WATCH_LEVEL
+                {
+                    // Every write has a session, and a session can expire only after some time has been logged.
+                    batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
+                    batch.state.extension.changes_since = revision;
+                }
+                if !batch.state.partition.is_frozen() {
+                    dedup::expire_keys(batch, &context)?;
+                }
+                let kind = match command {
+                    Command::Write { .. }
+                    | Command::Signed { .. }
+                    | Command::WriteBy { .. }
+                    | Command::WriteAfter { .. } => Kind::Write,
+                    _ => Kind::Other,
+                };
+                let outcome = run(batch, command, &context)?;
+                if !batch.state.partition.is_frozen() {
+                    retention::advance(&mut batch.state, before);
+                }
+                batch.add_leaf(kind, &outcome);
+                Some(outcome)
             }
-            let kind = match command {
-                Command::Write { .. }
-                | Command::Signed { .. }
-                | Command::WriteBy { .. }
-                | Command::WriteAfter { .. } => Kind::Write,
-                _ => Kind::Other,
-            };
-            let outcome = run(batch, command, &context)?;
-            if !batch.state.partition.is_frozen() {
-                retention::advance(&mut batch.state, before);
-            }
-            batch.add_leaf(kind, &outcome);
-            Some(outcome)
-        }
-    };
+        };
     batch.state.meta.last_applied = Some(entry.position);
     Ok(outcome)
 }

@@ -7,7 +7,7 @@
 use super::batch::Batch;
 use super::txn::Abort;
 use super::write::KeyWrite;
-use crate::state::keys::{self, KEY_BYTES_MAX, HistorySpace};
+use crate::state::keys::{self, HistorySpace, KEY_BYTES_MAX};
 use crate::state::records::change_list::RetainedChange;
 use crate::state::records::{Retained, StateRecord, VersionRef};
 use bytes::Bytes;

@@ -28,8 +28,8 @@ pub(super) fn begin(batch: &mut Batch, split: Split, range: &KeyRange) -> Result
         return Ok(());
     }
     // REC-3: a child that already exists cannot be rejected.
-    let rejection =
-        rejection(batch, &split.at, range)?.filter(|reason| !split.members.is_empty() || *reason == SplitRejection::Outside);
+    let rejection = rejection(batch, &split.at, range)?
+        .filter(|reason| !split.members.is_empty() || *reason == SplitRejection::Outside);
     let partition = &mut batch.state.partition;
     partition.last_split = Some((split.child, rejection));
     if rejection.is_none() {

@@ -213,7 +213,8 @@ pub(super) fn erase(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), St
 fn release_version(batch: &mut Batch, key: &[u8], old: &VersionRef<'_>) -> Result<(), StoreError> {
     // SM-5: the version was counted when it was written.
     let left = batch.state.data_bytes.checked_sub(size(key, old.value));
-    batch.state.data_bytes = left.ok_or_else(|| StoreError::Damaged("SM-5: the recorded data size is less than the actual size".into()))?;
+    batch.state.data_bytes =
+        left.ok_or_else(|| StoreError::Damaged("SM-5: the recorded data size is less than the actual size".into()))?;
     if let Some(expiry) = &old.expiry {
         expiry::detach(batch, key, expiry);
     }

@@ -7,7 +7,7 @@ use crate::state::tree::Pin;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::tamperlock::Head;
-use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, Inclusion};
+use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainQueryResponse, Inclusion};
 use mareedb_trust::Hash;
 use mareedb_trust::hash::leaf_hash;
 use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf};
@@ -76,7 +76,11 @@ impl ChainReader {
             }
             ChainQuery::Consistency { from, to } => {
                 let ranges = consistency_ranges(from, to)?;
-                ChainQueryResponse::Consistency { to: self.head(to)?, from: self.head(from)?, path: self.roots(&ranges)? }
+                ChainQueryResponse::Consistency {
+                    to: self.head(to)?,
+                    from: self.head(from)?,
+                    path: self.roots(&ranges)?,
+                }
             }
             ChainQuery::Hashes { level, tile, width } => {
                 let hashes = self.hashes(level, self.tile_range(level, tile, width)?)?;

@@ -37,9 +37,7 @@ impl TilesCheck {
         match (is_valid, level) {
             (true, _) => Ok(()),
             (false, 0) => Err(format!("tile {number} of the chain is invalid")),
-            (false, _) => {
-                Err(format!("hash {number} at level {level} of the chain does not match the level below"))
-            }
+            (false, _) => Err(format!("hash {number} at level {level} of the chain does not match the level below")),
         }
     }
 

@@ -32,7 +32,9 @@ pub(crate) fn check_file_list(dir: &Path) -> Result<(), StoreError> {
     match fs::read(&list) {
         Ok(bytes) if xxhash_rust::xxh3::xxh3_128(&bytes) == checksum => Ok(()),
         Ok(_) => Err(damaged(&list, "checksum mismatch")),
-        Err(error) if error.kind() == ErrorKind::NotFound => Err(damaged(&list, "file is missing, but 'current' refers to it")),
+        Err(error) if error.kind() == ErrorKind::NotFound => {
+            Err(damaged(&list, "file is missing, but 'current' refers to it"))
+        }
         Err(error) => Err(error.into()),
     }
 }
@@ -174,7 +176,12 @@ pub(super) fn store_error(error: lsm_tree::Error, path: &Path) -> StoreError {
 
 /// Converts an engine error from an open tree. On damage, it reads all tables to find the damaged one. That is slow, so
 /// the result is cached in `first_damage`.
-pub(super) fn tree_error(error: lsm_tree::Error, tree: &AnyTree, dir: &Path, first_damage: &OnceLock<String>) -> StoreError {
+pub(super) fn tree_error(
+    error: lsm_tree::Error,
+    tree: &AnyTree,
+    dir: &Path,
+    first_damage: &OnceLock<String>,
+) -> StoreError {
     match store_error(error, dir) {
         StoreError::Damaged(damage) => {
             StoreError::Damaged(first_damage.get_or_init(|| with_table(damage, tables_of(tree).1)).clone())

@@ -15,7 +15,8 @@ use xxhash_rust::xxh3::xxh3_64;
 const BYTES_MAX: u64 = 320 << 20;
 /// The approximate number of pairs that are looked up to estimate how much of the tables is dead.
 const SAMPLES: u64 = 2_000;
-/// SM-9 compares the sequence numbers of the state record and the elections, so pairs between these keys are never copied.
+/// SM-9 compares the sequence numbers of the state record and the elections, so pairs between these keys are never
+/// copied.
 const FIXED_KEYS: (&[u8], &[u8]) = (b"s", b"w");
 
 /// The tables within one key range, which are about to be dropped.
@@ -34,7 +35,8 @@ impl Lsm {
         self.tree.current_version().iter_tables().map(Table::id).collect()
     }
 
-    /// Plans the evacuation of a table, if it still exists, at least `1 / dead_divisor` of it is dead, and the disk has space for the rest.
+    /// Plans the evacuation of a table, if it still exists, at least `1 / dead_divisor` of it is dead, and the disk has
+    /// space for the rest.
     pub(crate) fn plan_evacuation(&self, table: u64, dead_divisor: u64) -> Result<Option<Evacuation>, StoreError> {
         let compactions = *self.compaction_lock.lock();
         let version = self.tree.current_version();

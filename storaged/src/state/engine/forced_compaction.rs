@@ -2,7 +2,7 @@
 //! data that they retain.
 
 use super::compaction_policy::L1_BYTES;
-use super::{Engine, Lsm, CompactionGuard};
+use super::{CompactionGuard, Engine, Lsm};
 use crate::state::error::StoreError;
 use lsm_tree::AbstractTree;
 use lsm_tree::compaction::PullDown;
@@ -34,7 +34,11 @@ impl Lsm {
     }
 
     /// Compacts level 0 into the first non-empty level if that is small, and otherwise into a new level above it.
-    pub(super) fn compact_level_zero(&self, compactions: &mut CompactionGuard<'_>, watermark: u64) -> Result<bool, StoreError> {
+    pub(super) fn compact_level_zero(
+        &self,
+        compactions: &mut CompactionGuard<'_>,
+        watermark: u64,
+    ) -> Result<bool, StoreError> {
         let levels = self.levels();
         let mut below = (0u8..).zip(&levels).skip(1);
         let Some((first, level)) = below.find(|(_, level)| level.tables > 0).filter(|_| levels[0].tables > 0) else {

@@ -314,7 +314,12 @@ impl Lsm {
     }
 
     /// Runs the compaction that `strategy` chooses, at any level, if the disk has space for a copy of its input.
-    fn compact_leveled(&self, compactions: &mut CompactionGuard<'_>, strategy: Leveled, watermark: u64) -> Result<bool, StoreError> {
+    fn compact_leveled(
+        &self,
+        compactions: &mut CompactionGuard<'_>,
+        strategy: Leveled,
+        watermark: u64,
+    ) -> Result<bool, StoreError> {
         let version = self.tree.current_version();
         // The last argument lists the tables of running compactions, and the guard ensures that there are none.
         match strategy.choose(&version, self.tree.tree_config(), &Default::default()) {
@@ -429,7 +434,8 @@ impl Engine for Lsm {
     fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, seqno: u64) -> Pairs {
         let (tree, dir, first_damage) = (self.tree.clone(), self.dir.clone(), self.damage.clone());
         Box::new(self.tree.range((from, to), seqno, None).map(move |item| {
-            let (key, value) = item.into_inner().map_err(|error| corruption::tree_error(error, &tree, &dir, &first_damage))?;
+            let (key, value) =
+                item.into_inner().map_err(|error| corruption::tree_error(error, &tree, &dir, &first_damage))?;
             Ok((key.to_vec(), Bytes::from_owner(value)))
         }))
     }
@@ -503,7 +509,9 @@ impl Engine for Lsm {
     fn compact(&self, watermark: u64) -> Result<bool, StoreError> {
         let compactions = &mut self.compaction_lock.lock();
         // Drop expired tables first, because that needs no free space.
-        Ok(self.drop_expired(compactions)? || self.compact_by_policy(compactions, watermark)? || self.rewrite_last_level(compactions, watermark)?)
+        Ok(self.drop_expired(compactions)?
+            || self.compact_by_policy(compactions, watermark)?
+            || self.rewrite_last_level(compactions, watermark)?)
     }
 
     fn rewrite_file_list(&self, watermark: u64) -> Result<(), StoreError> {
@@ -567,7 +575,10 @@ impl Engine for Lsm {
             None => {
                 let _no_compaction = self.compaction_lock.lock();
                 read()?.ok_or_else(|| {
-                    StoreError::Rejected(format!("{}: the file list on disk is not the current one", self.dir.display()))
+                    StoreError::Rejected(format!(
+                        "{}: the file list on disk is not the current one",
+                        self.dir.display()
+                    ))
                 })?
             }
         };

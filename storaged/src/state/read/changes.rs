@@ -46,8 +46,14 @@ impl PageBuilder<'_> {
     }
 
     fn change(&self, (revision, kind, user, key): ListedChange<'_>) -> Result<Change, StoreError> {
-        let mut change =
-            Change { revision, key: Bytes::copy_from_slice(key), kind, by: user.to_owned(), item: None, previous: None };
+        let mut change = Change {
+            revision,
+            key: Bytes::copy_from_slice(key),
+            kind,
+            by: user.to_owned(),
+            item: None,
+            previous: None,
+        };
         if let Detail::Items { values, previous } = self.request.detail {
             if !kind.is_deletion {
                 change.item = self.item(key, revision, values)?;
@@ -164,13 +170,15 @@ pub(crate) fn page(
         return Ok(Ok(page));
     }
     // WATCH-1: the oldest revision in `view` is consistent with the tree that it pins.
-    let retained = match view.retained_for(request.filter.ranges(), after.last_complete_revision(), view.state.changes_since) {
-        Err(_) if failpoint(Failpoint::ChangesUnchecked) => None,
-        Err(compacted) => return Ok(Err(compacted)),
-        Ok(retained) => retained,
-    };
+    let retained =
+        match view.retained_for(request.filter.ranges(), after.last_complete_revision(), view.state.changes_since) {
+            Err(_) if failpoint(Failpoint::ChangesUnchecked) => None,
+            Err(compacted) => return Ok(Err(compacted)),
+            Ok(retained) => retained,
+        };
     let space = retained.map_or(HistorySpace::Recent, |_| HistorySpace::Retained);
-    let mut reading = PageBuilder { view, space, request, bytes_max, page, bytes: 0, scanned: 0, revision: Revision(0) };
+    let mut reading =
+        PageBuilder { view, space, request, bytes_max, page, bytes: 0, scanned: 0, revision: Revision(0) };
     match retained {
         None => reading.read_recent(after.last_complete_revision().next())?,
         Some(id) => reading.read_retained(id, after.last_complete_revision().next())?,

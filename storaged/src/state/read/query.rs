@@ -5,7 +5,7 @@ use crate::state::engine;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, HistorySpace};
 use crate::state::records::{StateRecord, Version};
-use crate::state::tree::{TreeSnapshot, Pin, after_prefix};
+use crate::state::tree::{Pin, TreeSnapshot, after_prefix};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, Order};

@@ -386,7 +386,10 @@ impl StateRecord {
                 StateRecord { level, chain: Some(chain), is_bft, keys_by_node, extension, partition, ..state }
             }
             version if version > VERSION_PARTITIONED => {
-                let message = format!("the state record has format version {version}, but this release supports up to {VERSION_PARTITIONED}");
+                let message = format!(
+                    "the state record has format version {version}, but this release supports up to \
+                     {VERSION_PARTITIONED}"
+                );
                 return Err(StoreError::Newer(message));
             }
             version => {
@@ -404,7 +407,9 @@ impl StateRecord {
             return Err(StoreError::Damaged(message.into()));
         }
         if !retention::is_valid(&state) {
-            return Err(StoreError::Damaged("the state record's retention marks are inconsistent with its clock".into()));
+            return Err(StoreError::Damaged(
+                "the state record's retention marks are inconsistent with its clock".into(),
+            ));
         }
         Ok(state)
     }
@@ -465,7 +470,9 @@ pub(super) fn is_valid_record(key: &[u8], value: &[u8]) -> bool {
         Some(b'b') => {
             keys::parse_retained_change(key).is_some() && read::<change_list::RetainedChange<'_>>(value).is_ok()
         }
-        Some(b'c') => keys::parse_changes(key).is_some() && change_list::decode_changes(value).all(|change| change.is_ok()),
+        Some(b'c') => {
+            keys::parse_changes(key).is_some() && change_list::decode_changes(value).all(|change| change.is_ok())
+        }
         Some(b'd') => is_version(false),
         Some(b'k') => keys::parse_leased(key).is_some() && value.is_empty(),
         Some(b'l') => keys::parse_lease(key).is_some() && read::<Lease>(value).is_ok(),

@@ -387,7 +387,10 @@ impl Replica {
         self.flush_with(|flush, horizon| flush.write_for_cleanup(horizon)).map(drop)
     }
 
-    fn flush_with(&self, write: fn(Flush<'_>, CompactionHorizon) -> Result<(), StoreError>) -> Result<SnapshotMeta, StoreError> {
+    fn flush_with(
+        &self,
+        write: fn(Flush<'_>, CompactionHorizon) -> Result<(), StoreError>,
+    ) -> Result<SnapshotMeta, StoreError> {
         self.integrity.check()?;
         let mut flush = self.tree.begin_flush();
         let (meta, bytes, horizon) = {

@@ -4,7 +4,7 @@ use super::Replica;
 use crate::state::apply::{elections, expiry};
 use crate::state::error::StoreError;
 use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
-use crate::state::read::query::{self, ReadPoint, Limits, View};
+use crate::state::read::query::{self, Limits, ReadPoint, View};
 use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::world::{Failpoint, failpoint};

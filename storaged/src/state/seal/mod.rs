@@ -72,7 +72,14 @@ pub(super) struct Sealed {
 impl Sealing {
     /// Starts a seal computation. `pairs` must be a complete tree (SM-8) whose record is `state`.
     pub(super) fn new(pairs: Arc<TreeSnapshot>, state: StateRecord) -> Sealing {
-        Sealing { pairs, state, next_key: Vec::new(), tree: SealTree::default(), totals: Totals::default(), inconsistency: None }
+        Sealing {
+            pairs,
+            state,
+            next_key: Vec::new(),
+            tree: SealTree::default(),
+            totals: Totals::default(),
+            inconsistency: None,
+        }
     }
 
     /// Hashes the next chunk of pairs. Returns the seal when finished, or `None` if pairs remain. Blocks on disk I/O.

@@ -18,7 +18,7 @@ use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Item, Outcome};
 use mareedb_ipc::wire::stable::forwarded::ReadError;
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, BackupPoint, LocalQuery, LocalQueryError};
+use mareedb_ipc::wire::stable::local_query::{BackupPoint, LocalQuery, LocalQueryError, LocalQueryResponse};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::stable::restore::Record;
 use mareedb_ipc::wire::{GroupId, RandomId, Revision};
@@ -49,7 +49,8 @@ fn record(key: &[u8], value: &Bytes, state: &StateRecord, point: &BackupPoint) -
         b'l' => {
             // An expired or revoked lease is restored briefly, because it still has keys.
             let lease: Lease = records::read(value)?;
-            let remaining_ms = lease.has_expired.map_or(expiry::remaining_ms(state, lease.due_ms, point.clock_ms), |_| 0);
+            let remaining_ms =
+                lease.has_expired.map_or(expiry::remaining_ms(state, lease.due_ms, point.clock_ms), |_| 0);
             Some(Record::Lease {
                 id: keys::parse_lease(key).ok_or_else(damaged)?,
                 ttl_ms: lease.ttl_ms,
@@ -134,14 +135,11 @@ impl Store {
         if state.partition.range.is_some() {
             // The partition was split after the query was validated, so it no longer has all keys.
             self.close_snapshot(pin);
-            return Err(StoreError::Rejected("the partition was split while the backup was starting; retry the backup".into()));
+            return Err(StoreError::Rejected(
+                "the partition was split while the backup was starting; retry the backup".into(),
+            ));
         }
-        Ok(BackupPoint {
-            pin,
-            revision: state.clock,
-            clock_ms: state.extension.clock_ms,
-            data_bytes: state.data_bytes,
-        })
+        Ok(BackupPoint { pin, revision: state.clock, clock_ms: state.extension.clock_ms, data_bytes: state.data_bytes })
     }
 
     /// Pins one of several partitions for a backup at `revision`. The inner error is a rejection of the query.

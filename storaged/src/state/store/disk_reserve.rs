@@ -1,6 +1,7 @@
 //! Computes the free disk space that deletes and their cleanup need. gatewayd rejects writes that would use it up.
 //!
-//! A delete takes space before it frees any: it is logged, a small value is copied into the history, and the cleanup writes new tables.
+//! A delete takes space before it frees any: it is logged, a small value is copied into the history, and the cleanup
+//! writes new tables.
 
 use super::Store;
 use crate::io::free_bytes;

@@ -26,7 +26,8 @@ impl Store {
 
     fn record_seal(&self, replica: &Replica, sealed: Sealed) -> Result<(), StoreError> {
         let Sealed { head, inconsistency, .. } = sealed;
-        let inconsistency = inconsistency.map(|inconsistency| format!("{}: {inconsistency}", replica.tree().dir().display()));
+        let inconsistency =
+            inconsistency.map(|inconsistency| format!("{}: {inconsistency}", replica.tree().dir().display()));
         // Quarantine before publishing the root, so that a state known to be wrong cannot outvote another replica.
         let checked = inconsistency.map_or(Ok(()), |message| Err(StoreError::Damaged(message)));
         self.handle_check_result(replica, checked)?;
@@ -67,7 +68,11 @@ impl Store {
 
     /// Handles the result of an integrity check, and returns `None` if it found damage. A replica with no peers to
     /// rebuild from keeps serving: reads that hit the damage fail, and all others are correct.
-    fn handle_check_result<T>(&self, replica: &Replica, result: Result<T, StoreError>) -> Result<Option<T>, StoreError> {
+    fn handle_check_result<T>(
+        &self,
+        replica: &Replica,
+        result: Result<T, StoreError>,
+    ) -> Result<Option<T>, StoreError> {
         match self.quarantine_on_damage(replica, result) {
             Err(StoreError::Quarantined(_)) => Ok(None),
             Err(StoreError::Damaged(message)) => {

@@ -28,7 +28,10 @@ impl Store {
             return if listed.replica == id {
                 Ok(())
             } else {
-                Err(StoreError::Rejected(format!("RAFT-5: {group} has replica {} on this node, not {id}", listed.replica)))
+                Err(StoreError::Rejected(format!(
+                    "RAFT-5: {group} has replica {} on this node, not {id}",
+                    listed.replica
+                )))
             };
         }
         let mut next = manifest.clone();

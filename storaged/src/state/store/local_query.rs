@@ -12,7 +12,9 @@ use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::forwarded::ReadError;
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, LocalQuery, LocalQueryError, LeaseStatus, LocalQueryKind, ReplicaStatus};
+use mareedb_ipc::wire::stable::local_query::{
+    LeaseStatus, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, ReplicaStatus,
+};
 use std::ops::Bound;
 
 /// Maximum size of a response with more than one item.
@@ -28,7 +30,11 @@ impl Store {
     ///
     /// # Errors
     /// See [`LocalQueryError`].
-    pub fn local_query(&self, local_query: &LocalQuery, message_bytes: usize) -> Result<LocalQueryResponse, LocalQueryError> {
+    pub fn local_query(
+        &self,
+        local_query: &LocalQuery,
+        message_bytes: usize,
+    ) -> Result<LocalQueryResponse, LocalQueryError> {
         match local_query.kind {
             LocalQueryKind::Expiring => return Ok(self.expiring()),
             LocalQueryKind::KeepBackup { backup } => {
@@ -47,8 +53,9 @@ impl Store {
             Ok(replica) if replica.applied().last_applied.is_some() => Some(replica),
             other => pinned().or(other.ok()),
         };
-        let replica =
-            replica.filter(|replica| replica.group == local_query.group).ok_or(ReadError::NoReplica(local_query.group))?;
+        let replica = replica
+            .filter(|replica| replica.group == local_query.group)
+            .ok_or(ReadError::NoReplica(local_query.group))?;
         if let Some(damage) = self.damage() {
             return Err(ReadError::Storage(damage.to_string()).into());
         }
@@ -107,7 +114,9 @@ impl Store {
             LocalQueryKind::Changes(_) if !has_changes => Err(ReadError::NotApplied.into()),
             LocalQueryKind::Changes(request) => {
                 let rebuild = replica.integrity.get().rebuilt.map(|rebuilt| rebuilt.suspect);
-                changes::page(&view, request, bytes_max, rebuild)?.map(LocalQueryResponse::Changes).map_err(LocalQueryError::from)
+                changes::page(&view, request, bytes_max, rebuild)?
+                    .map(LocalQueryResponse::Changes)
+                    .map_err(LocalQueryError::from)
             }
             LocalQueryKind::Versions { key, before, limit } => match check_length(key.len(), KEY_BYTES_MAX) {
                 Ok(()) => {
@@ -127,9 +136,10 @@ impl Store {
                 Err(rejection) => Err(rejection.into()),
             },
             LocalQueryKind::BeginBackup => Ok(LocalQueryResponse::BeginBackup(self.begin_backup(local_query.group)?)),
-            LocalQueryKind::PinBackup { backup, revision } => {
-                self.pin_backup(local_query, *backup, *revision)?.map(LocalQueryResponse::BeginBackup).map_err(LocalQueryError::from)
-            }
+            LocalQueryKind::PinBackup { backup, revision } => self
+                .pin_backup(local_query, *backup, *revision)?
+                .map(LocalQueryResponse::BeginBackup)
+                .map_err(LocalQueryError::from),
             LocalQueryKind::Backup { point, cursor } => {
                 self.read_backup(replica, (&view, local_query.epoch), point, cursor, bytes_max)?
             }
@@ -182,7 +192,8 @@ fn keys_of_lease<'a>(
     let pairs = view.pin.range(Bound::Included(keys::leased(lease, from)), after_prefix(&keys::leased(lease, b"")));
     let all = pairs.map(|pair| {
         let (pair, _) = pair?;
-        let key = keys::parse_leased(&pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
+        let key =
+            keys::parse_leased(&pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
         Ok(Bytes::copy_from_slice(key))
     });
     all.filter(|key| key.as_ref().map_or(true, |key: &Bytes| view.check_range(|range| range.contains(key)).is_ok()))

@@ -352,8 +352,10 @@ impl Store {
             }
             replica.shrink(share);
             replica.prune(self.0.options.proofs_bytes);
-            let collected =
-                replica.collect_old_versions().and_then(|()| replica.collect_retained()).and_then(|()| replica.reclaim(pressure));
+            let collected = replica
+                .collect_old_versions()
+                .and_then(|()| replica.collect_retained())
+                .and_then(|()| replica.reclaim(pressure));
             // Compact even if garbage collection ran out of space, because compaction can free some.
             let result = match replica.compact() {
                 Ok(false) => replica.clean_up(pressure),

@@ -45,7 +45,9 @@ pub(super) fn replica(
         // The consistency check against the log will make this read, so detect any damage now.
         .and_then(|replica| replica.is_received_snapshot().map(|_| replica));
     match opened {
-        Err(StoreError::Damaged(message)) if listed.integrity.has_peers => placeholder(listed.clone(), &message, cache, options),
+        Err(StoreError::Damaged(message)) if listed.integrity.has_peers => {
+            placeholder(listed.clone(), &message, cache, options)
+        }
         opened => opened,
     }
 }
@@ -97,7 +99,10 @@ impl Store {
                 integrity: replica.integrity.get(),
             };
             let dir = replica.tree().dir().display();
-            let reason = format!("{dir}: the tree is an older copy that is missing entries up to {purged}, which the log has already purged");
+            let reason = format!(
+                "{dir}: the tree is an older copy that is missing entries up to {purged}, which the log has already \
+                 purged"
+            );
             let empty = placeholder(listed, &reason, &self.0.cache, &self.0.options)?;
             empty.assume_applied(purged);
             self.0.replicas.write().insert(group, Arc::new(empty));

@@ -9,8 +9,8 @@ use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::replica::integrity::VERSION;
 use mareedb_ipc::wire::GroupId;
-use mareedb_ipc::wire::stable::tamperlock::{OperatorOrder, Quarantine, QuarantineCause, IntegrityStatus};
-use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery, ChainStatus, IntegrityChange};
+use mareedb_ipc::wire::stable::tamperlock::{IntegrityStatus, OperatorOrder, Quarantine, QuarantineCause};
+use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainQueryResponse, ChainStatus, IntegrityChange};
 use mareedb_ipc::world::wall_ms;
 use std::sync::atomic::Ordering;
 
@@ -35,7 +35,11 @@ impl Store {
     /// unchanged.
     ///
     /// Any error of a quarantined replica becomes [`StoreError::Quarantined`], which does not make the process exit.
-    pub(super) fn quarantine_on_damage<T>(&self, replica: &Replica, result: Result<T, StoreError>) -> Result<T, StoreError> {
+    pub(super) fn quarantine_on_damage<T>(
+        &self,
+        replica: &Replica,
+        result: Result<T, StoreError>,
+    ) -> Result<T, StoreError> {
         if let Err(StoreError::Damaged(message)) = &result
             && replica.integrity.has_peers()
         {

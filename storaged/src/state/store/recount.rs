@@ -37,7 +37,8 @@ impl Store {
             return Ok(());
         }
         Err(StoreError::Damaged(format!(
-            "the tree has {data_bytes} bytes with digest {digest:032x}, but its record has {} bytes with digest {:032x}",
+            "the tree has {data_bytes} bytes with digest {digest:032x}, but its \
+             record has {} bytes with digest {:032x}",
             state.data_bytes, state.digest
         )))
     }

@@ -16,10 +16,10 @@ use crate::state::replica::Replica;
 use crate::state::tree::{Changes, Tree, after_prefix};
 use bytes::Bytes;
 use mareedb_ipc::wire::GroupId;
+use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
-use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::world::{Failpoint, failpoint, now};
 use std::ops::Bound;
 use std::sync::Arc;
@@ -43,8 +43,10 @@ pub(super) struct ClonedTree {
 fn init_child_state(tree: &Arc<Tree>) -> Result<(), StoreError> {
     let pin = tree.pin();
     let parent = StateRecord::read(&pin, &Rules::default())?;
-    let splitting =
-        parent.partition.splitting.ok_or_else(|| StoreError::Rejected("the parent partition is not being split".into()))?;
+    let splitting = parent
+        .partition
+        .splitting
+        .ok_or_else(|| StoreError::Rejected("the parent partition is not being split".into()))?;
     let mut first = StateRecord { digest: parent.digest, ..StateRecord::decode(&splitting.child_record)? };
     let mut changes = Changes::new();
     let mut spaces = vec![b"o", b"r", b"v"];
@@ -136,7 +138,10 @@ impl Store {
             Some(cloned) => cloned,
             None if is_child => self.clone_tree(&parent)?,
             None => {
-                return Err(StoreError::Rejected(format!("{} is not being split into {group} on this node", parent.group)));
+                return Err(StoreError::Rejected(format!(
+                    "{} is not being split into {group} on this node",
+                    parent.group
+                )));
             }
         };
         // TL-3: the child is trusted as a witness exactly as far as its parent is.
@@ -147,7 +152,8 @@ impl Store {
     }
 
     pub(super) fn drop_idle_clones(&self) {
-        let is_idle = |_: &GroupId, cloned: &mut ClonedTree| now().saturating_duration_since(cloned.created) >= CLONE_IDLE_MAX;
+        let is_idle =
+            |_: &GroupId, cloned: &mut ClonedTree| now().saturating_duration_since(cloned.created) >= CLONE_IDLE_MAX;
         let idle: Vec<_> = self.0.clones.lock().extract_if(.., is_idle).collect();
         for (_, cloned) in idle {
             cloned.tree.abandon();

@@ -11,7 +11,7 @@ use crate::state::seal::Sealing;
 use crate::state::tree::scrub::Content;
 use mareedb_ipc::wire::stable::command::{Command, Op, unstamp};
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
-use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainQuery};
+use mareedb_ipc::wire::tamperlock::{ChainQuery, ChainQueryResponse};
 use mareedb_ipc::wire::{GroupId, RandomId};
 use mareedb_trust::hash::EMPTY;
 use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf, Write, writes_root};
@@ -128,7 +128,8 @@ impl Store {
         let mut sealing = Sealing::new(std::sync::Arc::new(pin.snapshot()), state);
         loop {
             if let Some(sealed) = sealing.step(&replica.range)? {
-                let inconsistency = sealed.inconsistency.map(|inconsistency| corruption::damaged(tree.dir(), &inconsistency));
+                let inconsistency =
+                    sealed.inconsistency.map(|inconsistency| corruption::damaged(tree.dir(), &inconsistency));
                 return inconsistency.map_or(Ok(()), Err);
             }
         }
@@ -147,9 +148,8 @@ impl Store {
             };
             if !may_be_leaf_of(&leaf, entry) {
                 let (index, revision) = (entry.position.index, leaf.revision);
-                let message = format!(
-                    "leaf {number} of the chain (revision {revision}) does not match entry {index} of the log"
-                );
+                let message =
+                    format!("leaf {number} of the chain (revision {revision}) does not match entry {index} of the log");
                 return Err(corruption::damaged(replica.tree().dir(), &message));
             }
             compared += 1;

@@ -2,7 +2,7 @@
 
 use super::*;
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Head};
-use mareedb_ipc::wire::tamperlock::{ChainQueryResponse, ChainError, ChainQuery};
+use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainQueryResponse};
 use mareedb_trust::hash::{EMPTY, leaf_hash};
 use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf, Write, writes_root};
 use mareedb_trust::merkle::{verify_consistency, verify_inclusion};

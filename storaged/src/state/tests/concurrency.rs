@@ -274,7 +274,10 @@ fn deletion_and_deleted_version_are_collected_together() {
     let (pin, _) = replica.pin();
     let left = pin.range(Bound::Included(b"g".to_vec()), Bound::Unbounded);
     let (left, _) = chunk(left, usize::MAX).unwrap();
-    assert!(left.iter().all(|(key, _)| !matches!(key[0], b'g' | b'h')), "all versions before the compaction horizon should be removed");
+    assert!(
+        left.iter().all(|(key, _)| !matches!(key[0], b'g' | b'h')),
+        "all versions before the compaction horizon should be removed"
+    );
 }
 
 #[test]

@@ -178,7 +178,10 @@ fn a_snapshot_that_is_installed_again_undoes_nothing_and_returns_a_durable_posit
     assert_eq!(target.digest(GROUP).as_ref(), fixture.digests.last(), "the old snapshot should not undo later entries");
     drop(target);
     let reopened = Store::open(options(dir.path())).unwrap();
-    assert!(reopened.applied(GROUP).unwrap().last_applied >= durable.last_applied, "the returned position must be durable, because the log is purged up to it");
+    assert!(
+        reopened.applied(GROUP).unwrap().last_applied >= durable.last_applied,
+        "the returned position must be durable, because the log is purged up to it"
+    );
 }
 
 #[test]

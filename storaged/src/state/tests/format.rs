@@ -43,7 +43,8 @@ fn value_encodings_are_stable() {
     assert_version(&version, "ac02 ad02 02 01 0176");
     version.value = None;
     assert_version(&version, "ac02 ad02 02 00");
-    let lease = Lease { ttl_ms: 300, due_ms: 4, unix_ms: 5, check_ms: 6, has_expired: Some(false), user: String::new() };
+    let lease =
+        Lease { ttl_ms: 300, due_ms: 4, unix_ms: 5, check_ms: 6, has_expired: Some(false), user: String::new() };
     assert_encoding(&lease, "ac02 04 05 06 01 00 00");
     let outcome = Bytes::from_static(b"o");
     let idempotent = IdempotencyRecord { fingerprint: 300, at: 4, outcome };

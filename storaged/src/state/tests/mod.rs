@@ -90,7 +90,10 @@ fn entry(index: u64, ms: u64, command: &Command) -> LogEntry {
 /// Returns an entry at wall-clock time `ms` that advances logged time by `elapsed_ms`.
 fn entry_after(index: u64, ms: u64, elapsed_ms: u32, command: &Command) -> LogEntry {
     let stamp = Stamp { revision: Revision::from_unix_ms(ms), elapsed_ms };
-    LogEntry { position: LogPosition { term: 1, index }, body: EntryBody::Normal(stamp.prepend_to(&encode_command(command))) }
+    LogEntry {
+        position: LogPosition { term: 1, index },
+        body: EntryBody::Normal(stamp.prepend_to(&encode_command(command))),
+    }
 }
 
 fn open_session() -> Command {
@@ -144,7 +147,11 @@ fn copy(from: &Store, to: &Store) {
     }
     from.close_snapshot(snapshot);
     assert_eq!(to.finish_install(GROUP, install, &meta).unwrap(), meta);
-    assert_eq!(to.finish_install(GROUP, install, &meta).unwrap(), meta, "finishing an installation should be idempotent");
+    assert_eq!(
+        to.finish_install(GROUP, install, &meta).unwrap(),
+        meta,
+        "finishing an installation should be idempotent"
+    );
 }
 
 #[test]
@@ -214,9 +221,15 @@ fn quota_rejects_growth_and_allows_deletes() {
     };
     assert!(matches!(run(put(b"a", b"0123456789")), Outcome::Done(_)));
     assert_eq!(run(put(b"b", b"0123456789")), Outcome::QuotaExceeded);
-    assert!(matches!(run(put(b"a", b"9876543210")), Outcome::Done(_)), "a write that does not grow the data should succeed");
+    assert!(
+        matches!(run(put(b"a", b"9876543210")), Outcome::Done(_)),
+        "a write that does not grow the data should succeed"
+    );
     assert!(matches!(run(Op::Delete { key: Bytes::from_static(b"a") }), Outcome::Done(_)));
-    assert!(matches!(run(put(b"b", b"0123456789")), Outcome::Done(_)), "SM-5: writes should resume once space is freed");
+    assert!(
+        matches!(run(put(b"b", b"0123456789")), Outcome::Done(_)),
+        "SM-5: writes should resume once space is freed"
+    );
 }
 
 #[test]
@@ -232,7 +245,10 @@ fn wrong_replica_id_and_invalid_transfer_are_rejected() {
     store.begin_install(GROUP, install).unwrap();
     assert!(store.install_chunk(install, 1, &chunk).is_err(), "the first chunk is missing");
     let meta = SnapshotMeta { last_applied: Some(LogPosition { term: 1, index: 9 }), membership: None };
-    assert!(store.finish_install(GROUP, install, &meta).is_err(), "the received state does not match the snapshot metadata");
+    assert!(
+        store.finish_install(GROUP, install, &meta).is_err(),
+        "the received state does not match the snapshot metadata"
+    );
     assert_eq!(store.applied(GROUP).unwrap().last_applied, None);
 }
 

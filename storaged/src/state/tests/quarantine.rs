@@ -93,7 +93,8 @@ fn edit_of_any_file_in_an_open_or_closed_store_is_detected_and_repaired() {
             store = Store::open(options(dir.path())).unwrap();
         }
         store.scrub().unwrap();
-        let message = damage(&store).unwrap_or_else(|| panic!("damage to {file:?} was not detected (store open: {was_open})"));
+        let message =
+            damage(&store).unwrap_or_else(|| panic!("damage to {file:?} was not detected (store open: {was_open})"));
         assert!(message.contains("tree-0"), "{message}");
         let applied = store.applied(GROUP);
         assert_eq!(store.apply(GROUP, &log(0..400), 0).unwrap(), []);

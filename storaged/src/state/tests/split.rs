@@ -137,7 +137,10 @@ fn each_half_serves_its_own_keys_only_and_sweeps_out_the_others() {
     drop(store);
     let store = open(dirs[0].path());
     let halves = store.partitions();
-    assert!(halves.iter().all(|half| !half.is_sweeping) && halves[0].bytes + halves[1].bytes == total_bytes, "{halves:?}");
+    assert!(
+        halves.iter().all(|half| !half.is_sweeping) && halves[0].bytes + halves[1].bytes == total_bytes,
+        "{halves:?}"
+    );
     assert_eq!((count(&store, PARENT, "", "1200"), count(&store, CHILD, "1200", "")), (Ok(1_199), Ok(1_301)));
     copy(&store, &learner, PARENT);
     copy(&store, &learner, CHILD);

@@ -31,7 +31,8 @@ impl Tree {
         self.engine().lsm().table_ids()
     }
 
-    /// Copies the live pairs out of a table and drops it, if at least `1 / dead_divisor` of it is dead. Returns whether the table was dropped.
+    /// Copies the live pairs out of a table and drops it, if at least `1 / dead_divisor` of it is dead. Returns whether
+    /// the table was dropped.
     ///
     /// `flush` has to make all batches of this tree durable.
     pub(crate) fn evacuate(

@@ -171,7 +171,9 @@ impl Tree {
         let checked = corruption::check_file_list(&self.dir).and_then(|()| corruption::read_current(&self.dir));
         match checked {
             _ if self.engine().file_list().0 != before => Ok(()),
-            Ok((on_disk, _)) if on_disk < before => Err(corruption::damaged(&self.dir.join("current"), "file is an older copy")),
+            Ok((on_disk, _)) if on_disk < before => {
+                Err(corruption::damaged(&self.dir.join("current"), "file is an older copy"))
+            }
             checked => checked.map(drop),
         }
     }

@@ -55,7 +55,8 @@ impl Stamp {
     /// Returns whether the change is explained by a split or by another partition's compaction, which add and remove
     /// hard links.
     fn is_relinked(self, previous: Stamp) -> bool {
-        self.links != previous.links && (self.inode, self.bytes, self.modified) == (previous.inode, previous.bytes, previous.modified)
+        self.links != previous.links
+            && (self.inode, self.bytes, self.modified) == (previous.inode, previous.bytes, previous.modified)
     }
 }
 
@@ -121,7 +122,8 @@ impl Tree {
             let stamp = Stamp::of(&path);
             let is_relinked = last_check.and_then(|(previous, _)| Some(stamp?.is_relinked(previous?))) == Some(true);
             let has_changed = !is_relinked && last_check.map_or(stamp.is_none(), |(previous, _)| previous != stamp);
-            let is_due = is_relinked || last_check.is_none_or(|(_, at)| now().saturating_duration_since(at) > RECHECK_INTERVAL);
+            let is_due =
+                is_relinked || last_check.is_none_or(|(_, at)| now().saturating_duration_since(at) > RECHECK_INTERVAL);
             let content = files.get(&path);
             let Some(content) = content.filter(|_| has_changed || is_due && read_bytes < ROUND_BYTES) else {
                 continue;

@@ -192,8 +192,7 @@ impl ValueFiles {
                 return Err(error.into());
             }
             let mut state = self.state.lock();
-            let values =
-                Some(Usage { total: bytes - HEADER_BYTES, dead: state.dead.remove(&number).unwrap_or(0) });
+            let values = Some(Usage { total: bytes - HEADER_BYTES, dead: state.dead.remove(&number).unwrap_or(0) });
             let written = FileInfo { bytes, first_seqno: next.first_seqno, usage: values };
             state.files.insert(number, written);
             state.sealed.remove(0);

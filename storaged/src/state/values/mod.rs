@@ -73,7 +73,11 @@ impl ValueStore {
     /// # Errors
     /// Returns an error if disk I/O fails.
     pub(super) fn with_engine(engine: Box<dyn Engine>, dir: &Path) -> Result<ValueStore, StoreError> {
-        Ok(ValueStore { engine, files: Arc::new(ValueFiles::open(dir.join("values"))?), separates: AtomicBool::new(false) })
+        Ok(ValueStore {
+            engine,
+            files: Arc::new(ValueFiles::open(dir.join("values"))?),
+            separates: AtomicBool::new(false),
+        })
     }
 
     /// Returns the underlying engine.

@@ -34,6 +34,12 @@ impl ValuePointer {
         let pointer: &[u8; 32] = value.strip_prefix(&MAGIC)?.try_into().ok()?;
         let read_u64 = |at: usize| u64::from_le_bytes(pointer[at..at + 8].try_into().expect("8 bytes"));
         let read_u32 = |at: usize| u32::from_le_bytes(pointer[at..at + 4].try_into().expect("4 bytes"));
-        Some(ValuePointer { revision: Revision(read_u64(0)), file: read_u64(8), offset: read_u64(16), bytes: read_u32(24), checksum: read_u32(28) })
+        Some(ValuePointer {
+            revision: Revision(read_u64(0)),
+            file: read_u64(8),
+            offset: read_u64(16),
+            bytes: read_u32(24),
+            checksum: read_u32(28),
+        })
     }
 }

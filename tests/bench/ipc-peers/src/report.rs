@@ -87,9 +87,7 @@ fn row(case: Case, figures: &[Figure]) -> Row {
 pub(crate) fn table(rows: &[Row]) -> String {
     let mut out = String::new();
     let ratio = |row: &Row| row.ring_is_better_by.map_or(String::new(), |ratio| format!("{ratio:.2}"));
-    out.push_str(
-        "| message | transport | messages/s | min to max | MB/s | ring / this |\n|---|---|---|---|---|---|\n",
-    );
+    out.push_str("| message | transport | messages/s | min to max | MB/s | ring / this |\n|---|---|---|---|---|---|\n");
     for row in rows {
         if let (Load::Flow { bytes }, Some(rate)) = (row.case.load, row.messages_per_second) {
             let _ = writeln!(
@@ -104,7 +102,10 @@ pub(crate) fn table(rows: &[Row]) -> String {
             );
         }
     }
-    out.push_str("\n| waiting | transport | p50 us | min to max | p99 us | min to max | p50: this / ring |\n|---|---|---|---|---|---|---|\n");
+    out.push_str(
+        "\n| waiting | transport | p50 us | min to max | p99 us | min to max | p50: this / ring \
+         |\n|---|---|---|---|---|---|---|\n",
+    );
     for row in rows {
         if let (Load::RoundTrip { waiting }, Some(p50), Some(p99)) = (row.case.load, row.p50_us, row.p99_us) {
             let _ = writeln!(

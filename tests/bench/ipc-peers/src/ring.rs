@@ -4,7 +4,7 @@
 use crate::Error;
 use crate::job::{Job, Load, Side, Transport};
 use crate::load::{Figure, Requester, Responder, Sink, Source, spin};
-use mareedb_ipc::{Doorbell, Inheritance, Channel, Receiver, Role, Sender, Waiter};
+use mareedb_ipc::{Channel, Doorbell, Inheritance, Receiver, Role, Sender, Waiter};
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 

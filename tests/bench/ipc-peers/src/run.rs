@@ -78,7 +78,8 @@ impl Channel {
                 command.env(plan.env.0, plan.env.1);
                 let set_flags = |flags: FdFlag| -> nix::Result<()> {
                     for fd in &plan.fds {
-                        // SAFETY: `memory` owns the descriptors of its plan and is borrowed until the end of this function.
+                        // SAFETY: `memory` owns the descriptors of its plan and is borrowed until the end of this
+                        // function.
                         let fd = unsafe { BorrowedFd::borrow_raw(*fd) };
                         fcntl(fd, FcntlArg::F_SETFD(flags))?;
                     }

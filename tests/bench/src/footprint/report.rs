@@ -92,7 +92,8 @@ fn kills(rounds: &[Round], when: &str) {
         let (median, maximum) = median_and_max_stall_ms(&matching);
         let unchanged = matching.iter().filter(|round| round.kept_leader()).count();
         println!(
-            "  {when:<7} {daemon:<11} killed: longest delay per client {median:.0} ms (median), {maximum:.0} (maximum); term and leader unchanged {unchanged}/{}",
+            "  {when:<7} {daemon:<11} killed: longest delay per client {median:.0} ms (median), {maximum:.0} \
+             (maximum); term and leader unchanged {unchanged}/{}",
             matching.len()
         );
     }

@@ -8,7 +8,7 @@ mod queue;
 mod report;
 
 use crate::bulk::{self, BulkLoad};
-use crate::system::{Api, Stats, GrpcClient, Operation, Plan, Servers, Workload, connect, measure_with};
+use crate::system::{Api, GrpcClient, Operation, Plan, Servers, Stats, Workload, connect, measure_with};
 use clap::builder::RangedU64ValueParser;
 use cores::Cores;
 use mareedb_testbed::directory::{self, RunDirectory};
@@ -226,7 +226,8 @@ impl Run<'_> {
             check_keys(&self.servers, stage.keys).await?;
             let look = queue::measure_first_lookup(&self.servers, self.first).await?;
             eprintln!(
-                "{number} cores, {} keys, {} deletions: finding the queue's first key took {:.1} ms, and a concurrent get of another key took up to {:.1} ms",
+                "{number} cores, {} keys, {} deletions: finding the queue's first key took {:.1} ms, and a \
+                 concurrent get of another key took up to {:.1} ms",
                 stage.keys, stage.deletions, look.found_ms, look.others_wait_ms
             );
             self.results.first_looks.push(LookupRow { stage, cores: number, look });

@@ -1,7 +1,7 @@
 //! A queue workload, which appends keys at the tail and deletes them at the head.
 
 use crate::bulk::{self, BulkLoad, scattered_key};
-use crate::system::{Stats, GrpcClient, QUEUE, Servers};
+use crate::system::{GrpcClient, QUEUE, Servers, Stats};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::http::Client;

@@ -31,11 +31,13 @@ pub(super) fn print(args: &Args, results: &Results) {
         }
     }
     println!(
-        "first: look up the first key of a queue. take: one client repeatedly looks up and deletes that key; latency covers the lookup, CPU time covers both."
+        "first: look up the first key of a queue. take: one client repeatedly looks up and deletes that key; \
+         latency covers the lookup, CPU time covers both."
     );
     for lookup in results.first_looks.iter().filter(|lookup| lookup.stage.deletions > 0) {
         println!(
-            "{} cores: the first lookup after the deletions took {:.0} ms and delayed a get of another key for {:.0} ms",
+            "{} cores: the first lookup after the deletions took {:.0} ms and \
+             delayed a get of another key for {:.0} ms",
             lookup.cores, lookup.look.found_ms, lookup.look.others_wait_ms
         );
     }

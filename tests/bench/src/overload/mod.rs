@@ -213,8 +213,8 @@ fn second(counts: Counts, time: Duration, outstanding: usize, nodes: Sample) -> 
 
 fn line(second: &Second) -> String {
     format!(
-        "sent {:>6}, not sent {:>6}; accepted {:>5} (p50 {:>6.1} ms, p99 {:>6.1}), OVERLOADED {:>6} (p99 {:>6.1}), others {:?}; \
-         largest node {:>4} MiB; leader {:?}{}",
+        "sent {:>6}, not sent {:>6}; accepted {:>5} (p50 {:>6.1} ms, p99 {:>6.1}), OVERLOADED {:>6} (p99 {:>6.1}), \
+         others {:?}; largest node {:>4} MiB; leader {:?}{}",
         second.sent,
         second.unsent,
         second.accepted,

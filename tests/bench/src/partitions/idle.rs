@@ -61,8 +61,9 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     let split_started = Instant::now();
     split(node(&servers, 0), (1..count).map(|number| key(number * KEYS)))?;
     println!("a split takes {} ms", split_started.elapsed().as_millis() / u128::from(count - 1));
-    let await_settled =
-        async |servers: &Servers| await_partitions(node(servers, 0), "partitions to settle", |all| all.iter().all(is_settled)).await;
+    let await_settled = async |servers: &Servers| {
+        await_partitions(node(servers, 0), "partitions to settle", |all| all.iter().all(is_settled)).await
+    };
     await_settled(&servers).await?;
     print_idle_usage(&servers, &format!("{count} partitions"), args.seconds).await?;
 

@@ -96,7 +96,9 @@ async fn await_partitions(
         }
         if Instant::now() > deadline {
             let busy = all.iter().find(|it| !is_settled(it));
-            return Err(format!("timed out waiting for {label} after {SETTLE_LIMIT:?}; first unsettled partition: {busy:?}"));
+            return Err(format!(
+                "timed out waiting for {label} after {SETTLE_LIMIT:?}; first unsettled partition: {busy:?}"
+            ));
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }

@@ -11,7 +11,7 @@ mod workload;
 pub(crate) use client::etcd as etcd_api;
 pub use client::{Api, Client, GrpcClient};
 pub use servers::{Plan, Process, Servers, Stop, check_installed};
-pub use workload::{Stats, Operation, QUEUE, Workload, connect, connect_to, fill, key, measure, measure_with};
+pub use workload::{Operation, QUEUE, Stats, Workload, connect, connect_to, fill, key, measure, measure_with};
 
 use crate::bulk;
 use crate::uncached::Uncached;
@@ -149,13 +149,15 @@ struct Row {
 pub fn check_value_bytes(value_bytes: usize, systems: &[Api], config: &str) -> Result<(), String> {
     if systems.contains(&Api::Etcd) && value_bytes > VALUE_BYTES_MAX - REQUEST_EXTRA_BYTES {
         return Err(format!(
-            "--value-bytes {value_bytes} is too large: etcd limits requests to {VALUE_BYTES_MAX} bytes, including the key; remove etcd from --systems or use smaller values"
+            "--value-bytes {value_bytes} is too large: etcd limits requests to {VALUE_BYTES_MAX} bytes, including \
+             the key; remove etcd from --systems or use smaller values"
         ));
     }
     let has_maree = systems.iter().any(|system| *system != Api::Etcd);
     if has_maree && value_bytes > VALUE_BYTES_MAX && !config.contains("value_bytes_max") {
         return Err(format!(
-            "--value-bytes {value_bytes} is too large: Maree-DB limits values to {VALUE_BYTES_MAX} bytes by default; raise limits.value_bytes_max with --config or use smaller values"
+            "--value-bytes {value_bytes} is too large: Maree-DB limits values to {VALUE_BYTES_MAX} bytes by \
+             default; raise limits.value_bytes_max with --config or use smaller values"
         ));
     }
     Ok(())
@@ -290,7 +292,8 @@ fn print_table(args: &Args, rows: &[Row]) {
                 .iter()
                 .fold((f64::MAX, 0.0_f64), |(low, high), row| (low.min(row.ops_per_s), high.max(row.ops_per_s)));
             println!(
-                "{load:<6} {clients:>7} {grpc:<7}  {system:<11} {rate:>9.0} {:>7.0}% {:>8.2} {:>8.2} {:>9.0} {:>7}  {:>6.2}",
+                "{load:<6} {clients:>7} {grpc:<7}  {system:<11} {rate:>9.0} {:>7.0}% {:>8.2} {:>8.2} {:>9.0} {:>7}  \
+                 {:>6.2}",
                 (high - low) / rate.max(1.0) * 100.0,
                 of(|row| row.p50_ms),
                 of(|row| row.p99_ms),

@@ -121,7 +121,8 @@ impl fmt::Display for Stats {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "{:>8.0} ops/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of server CPU and {:.1} KiB from disk per op, {} errors",
+            "{:>8.0} ops/s, p50 {:.2} ms, p99 {:.2} ms, {:.0} us of server CPU \
+             and {:.1} KiB from disk per op, {} errors",
             self.ops_per_s, self.p50_ms, self.p99_ms, self.cpu_us_per_op, self.read_kib_per_op, self.errors
         )
     }

@@ -154,7 +154,8 @@ fn thread_name(comm: &str) -> &str {
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 fn print(label: &str, record: &Path, names: &HashMap<u32, String>) -> Result<(), String> {
     let events = trace::read(record)?;
-    let client = trace::find_thread(&events, path::CLIENT).ok_or("the perf recording does not contain the client thread")?;
+    let client =
+        trace::find_thread(&events, path::CLIENT).ok_or("the perf recording does not contain the client thread")?;
     // Also name kernel threads, because kernel workers complete disk I/O.
     let mut all = names.clone();
     all.insert(client, path::CLIENT.into());
@@ -177,7 +178,10 @@ fn print(label: &str, record: &Path, names: &HashMap<u32, String>) -> Result<(),
     println!("    per req   delay us   run us  thread <- woken by");
     for hop in path::common(&request_paths) {
         if hop.per_request >= RARE {
-            println!("  {:>9.2} {:>10.0} {:>8.0}  {} <- {}", hop.per_request, hop.delay_us, hop.runs_us, hop.thread, hop.by);
+            println!(
+                "  {:>9.2} {:>10.0} {:>8.0}  {} <- {}",
+                hop.per_request, hop.delay_us, hop.runs_us, hop.thread, hop.by
+            );
         }
     }
     println!("  all wake-ups of node threads, per request:");

@@ -4,7 +4,7 @@
 //! woke. A thread woken by an interrupt was waiting for the disk or a timer, so the trace continues at that thread's
 //! previous wake-up.
 
-use super::trace::{Event, IDLE, EventKind};
+use super::trace::{Event, EventKind, IDLE};
 use crate::system::median;
 use std::collections::{BTreeMap, HashMap};
 
@@ -59,7 +59,8 @@ pub(super) fn request_paths(events: &[Event], client: u32, names: &HashMap<u32, 
         }
     }
     let responses = by_thread.get(&client).map_or(&[][..], |thread_events| &thread_events.woken);
-    let request_paths = responses.iter().filter_map(|response| request_path(events, &by_thread, client, *response, names));
+    let request_paths =
+        responses.iter().filter_map(|response| request_path(events, &by_thread, client, *response, names));
     request_paths.collect()
 }
 
@@ -205,7 +206,8 @@ mod tests {
         let [request_path] = &request_paths[..] else {
             panic!("{request_paths:?}");
         };
-        let hops: Vec<_> = request_path.hops.iter().map(|hop| (&*hop.thread, &*hop.by, hop.delay_us, hop.runs_us)).collect();
+        let hops: Vec<_> =
+            request_path.hops.iter().map(|hop| (&*hop.thread, &*hop.by, hop.delay_us, hop.runs_us)).collect();
         assert_eq!(
             hops,
             [

@@ -94,7 +94,8 @@ mod tests {
         let line = "  812 [001]  5035.000000345: sched:sched_waking: comm=a b pid=0 pid=99 prio=120 target_cpu=000";
         let woken = EventKind::Wakes(99, "a b pid=0".into());
         assert_eq!(parse(line), event(812, 1, 5_035_000_000_345, woken));
-        let line = "0 [000] 1.000000001: sched:sched_switch: prev_comm=swapper/0 prev_pid=0 prev_prio=120 prev_state=R ==> next_comm=x next_pid=7 next_prio=120";
+        let line = "0 [000] 1.000000001: sched:sched_switch: prev_comm=swapper/0 prev_pid=0 prev_prio=120 prev_state=R \
+             ==> next_comm=x next_pid=7 next_prio=120";
         assert_eq!(parse(line), event(0, 0, 1_000_000_001, EventKind::Runs(7)));
         let line = "0 [000] 1.000000002: block:block_rq_complete: 254,0 WS () 123 + 8 [0]";
         assert_eq!(parse(line), event(0, 0, 1_000_000_002, EventKind::DiskDone));

@@ -179,7 +179,9 @@ async fn measure(args: &Args) -> Result<(), String> {
     let written = write_under_kills(cluster, &client, args).await?;
     let (seconds, writing_ended) = (started.elapsed().as_secs_f64(), Instant::now());
     client.delete(HOT).await.map_err(text)?;
-    for got in timeout(TIMEOUT, hot.join_all()).await.map_err(|_| "timed out waiting for a watch to receive the last event")? {
+    for got in
+        timeout(TIMEOUT, hot.join_all()).await.map_err(|_| "timed out waiting for a watch to receive the last event")?
+    {
         if got? != written + SAMPLES as u64 {
             return Err("a watch did not receive exactly one event per write".into());
         }
@@ -190,12 +192,15 @@ async fn measure(args: &Args) -> Result<(), String> {
         keys().fold(client.txn(), |txn, key| txn.put(key, "v")).await.map_err(text)?;
         keys().fold(client.txn(), mareedb_client::Txn::delete).await.map_err(text)?;
     }
-    let all = timeout(TIMEOUT, idle.join_all()).await.map_err(|_| "timed out waiting for an idle watch to receive its events")?;
+    let all = timeout(TIMEOUT, idle.join_all())
+        .await
+        .map_err(|_| "timed out waiting for an idle watch to receive its events")?;
     if let Some(wrong) = all.into_iter().find(|got| *got != Ok(1)) {
         return Err(format!("unexpected result from an idle watch: {wrong:?}"));
     }
     println!(
-        "  {} nodes killed, {:.0} writes/s: {} events, 0 missing, 0 duplicated, 0 out of order, 0 failed; the last event arrived {lag:.1?} after its write",
+        "  {} nodes killed, {:.0} writes/s: {} events, 0 missing, 0 duplicated, 0 out of order, 0 failed; the last \
+         event arrived {lag:.1?} after its write",
         args.kills,
         written as f64 / seconds,
         *events.borrow()

@@ -1,6 +1,6 @@
 //! Sends requests over gRPC.
 
-use super::{RESPONSE_TIMEOUT, Compare, Condition, Failure, Item, Reply, Request, Step, TIMEOUT_MS};
+use super::{Compare, Condition, Failure, Item, RESPONSE_TIMEOUT, Reply, Request, Step, TIMEOUT_MS};
 use bytes::Bytes;
 use mareedb_api::v1::kv_client::KvClient;
 use mareedb_api::{ApiError, v1};
@@ -45,8 +45,9 @@ impl Connection {
 
     async fn client(&mut self) -> Result<&mut KvClient<Channel>, Failure> {
         if self.client.is_none() {
-            let connect_error =
-                |reason: &dyn std::fmt::Display| Failure::NoEffect(format!("cannot connect to {}: {reason}", self.addr));
+            let connect_error = |reason: &dyn std::fmt::Display| {
+                Failure::NoEffect(format!("cannot connect to {}: {reason}", self.addr))
+            };
             let (security, endpoint) = (mareedb_testbed::tls::security(self.addr), self.addr.to_string());
             let connecting = security.connect(&endpoint, |endpoint| endpoint.connect_timeout(Duration::from_secs(1)));
             let channel = tokio::time::timeout(RESPONSE_TIMEOUT, connecting)

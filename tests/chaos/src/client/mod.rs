@@ -1,10 +1,11 @@
 //! A client over REST or gRPC, which sends one request at a time and tries other nodes after an error.
 //!
-//! Invariant: it retries writes only with the same idempotency key, and returns [`Failure::NoEffect`] only if no attempt can have an effect.
+//! Invariant: it retries writes only with the same idempotency key, and returns [`Failure::NoEffect`] only if no
+//! attempt can have an effect.
 
-mod truncated;
 mod grpc;
 mod rest;
+mod truncated;
 
 use crate::gaps::AckLog;
 use mareedb_api::ErrorCode;

@@ -1,6 +1,6 @@
 //! Sends requests over REST.
 
-use super::{RESPONSE_TIMEOUT, Compare, Condition, Failure, Item, Reply, Request, Step, TIMEOUT_MS};
+use super::{Compare, Condition, Failure, Item, RESPONSE_TIMEOUT, Reply, Request, Step, TIMEOUT_MS};
 use bytes::Bytes;
 use http::Method;
 use mareedb_api::rest;

@@ -105,7 +105,9 @@ async fn check_loss(forming: &mut Cluster, lost: usize, killed: bool) -> Result<
         signal_all(&forming.nodes[lost], Signal::SIGCONT);
     }
     let healthy = forming.await_healthy(HEALTH_TIMEOUT).await;
-    healthy.map_err(|reason| Finding::new("LIVE-4", format!("the new cluster did not recover after its member returned: {reason}")))?;
+    healthy.map_err(|reason| {
+        Finding::new("LIVE-4", format!("the new cluster did not recover after its member returned: {reason}"))
+    })?;
     let mut ids = Vec::new();
     for node in &forming.nodes {
         let status = node.get_json("/v1/cluster").await.unwrap_or_default();

@@ -3,8 +3,8 @@
 
 use super::ActiveFault;
 use super::data::empty;
-use crate::cluster::{Spare, TestCluster};
 use crate::checks::Finding;
+use crate::cluster::{Spare, TestCluster};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::cluster::Node;

@@ -9,10 +9,10 @@ mod memory;
 mod net;
 mod partitions;
 mod process;
-mod upgrade;
 mod requested;
 mod ring;
 mod tampering;
+mod upgrade;
 
 pub(crate) use partitions::split_at;
 

@@ -199,7 +199,9 @@ impl ActiveFault<'_> {
                 let earlier = rebuilds(before, &name);
                 let mut rebuilds = rebuilds(&status, &name).into_iter();
                 let rebuilt = rebuilds.find(|it| !earlier.contains(it));
-                if let Some(rebuilt) = rebuilt.as_ref().filter(|it| !reports_cause(it, tampering, cluster.has_partitions)) {
+                if let Some(rebuilt) =
+                    rebuilt.as_ref().filter(|it| !reports_cause(it, tampering, cluster.has_partitions))
+                {
                     cluster.report_violation("NAMED", format!("{name}: {rebuilt}"));
                 }
                 return (rebuilt.is_some() || victims.count_ones() > 1).then_some(victims);

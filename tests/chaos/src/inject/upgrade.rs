@@ -89,7 +89,8 @@ async fn await_rejection(node: &mut Node) -> Result<(), Finding> {
         match node.await_exit(Duration::ZERO) {
             Ok(Some(NEWER_DATA)) => return Ok(()),
             Ok(code) => {
-                let reason = format!("release 0.1.0 exited with unexpected code {code:?} on the data of a finalized upgrade");
+                let reason =
+                    format!("release 0.1.0 exited with unexpected code {code:?} on the data of a finalized upgrade");
                 return Err(Finding::new("MEM-6", format!("{reason}\n{}", node.log_tail())));
             }
             // The node is still running.

@@ -1,9 +1,9 @@
 //! The bank workload, with one bank per generation. Clients transfer money between accounts, and the total must remain
 //! constant.
 
-use super::{Object, Worker, lock, no_effect_yet, malformed};
+use super::{Object, Worker, lock, malformed, no_effect_yet};
 use crate::client::{Compare, Failure, Reply, Request, Step};
-use mareedb_history::{Response, Call, Consistency};
+use mareedb_history::{Call, Consistency, Response};
 use std::collections::BTreeMap;
 
 const ACCOUNTS: u64 = 5;

@@ -2,7 +2,7 @@
 
 use super::{COUNTERS, Object, Worker};
 use crate::client::{Condition, Reply, Request};
-use mareedb_history::{Response, Call, Consistency};
+use mareedb_history::{Call, Consistency, Response};
 
 impl Worker {
     pub(super) async fn counter(&mut self) -> bool {

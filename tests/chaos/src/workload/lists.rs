@@ -2,9 +2,9 @@
 //!
 //! The database has no append operation, so a client reads the lists and writes the extended lists if none has changed.
 
-use super::{LISTS, Object, Worker, no_effect_yet, malformed};
+use super::{LISTS, Object, Worker, malformed, no_effect_yet};
 use crate::client::{Compare, Failure, Reply, Request, Step};
-use mareedb_history::{Response, Call, MicroOp};
+use mareedb_history::{Call, MicroOp, Response};
 use std::collections::BTreeMap;
 
 /// Maximum number of attempts per transaction. An attempt fails if a list has changed.

@@ -11,7 +11,7 @@ mod set;
 
 use crate::client::{Client, Failure, Reply, Request};
 use mareedb_history::Random;
-use mareedb_history::{Response, Call, Consistency, Outcome, Pending, Recorder};
+use mareedb_history::{Call, Consistency, Outcome, Pending, Recorder, Response};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -150,7 +150,8 @@ impl Workload {
         let mut lost = lock(&self.lost);
         let since = lost.as_ref().map_or(self.started, |lost| lost.at);
         if self.planted == PlantedFault::LostWrite && since.elapsed() > Duration::from_secs(1) {
-            *lost = Some(LostWrite { key: key.to_owned(), value: value.to_owned(), at: Instant::now(), was_hidden: false });
+            *lost =
+                Some(LostWrite { key: key.to_owned(), value: value.to_owned(), at: Instant::now(), was_hidden: false });
             return true;
         }
         false

@@ -3,7 +3,7 @@
 use super::{Object, REGISTERS, Worker, malformed};
 use crate::client::{Compare, Condition, Failure, Item, Reply, Request, Step};
 use mareedb_api::ErrorCode;
-use mareedb_history::{Response, Call, Consistency};
+use mareedb_history::{Call, Consistency, Response};
 
 impl Worker {
     pub(super) async fn register(&mut self) -> bool {

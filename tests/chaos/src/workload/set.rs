@@ -2,7 +2,7 @@
 
 use super::{Object, SETS, Worker};
 use crate::client::{Condition, Reply, Request};
-use mareedb_history::{Response, Call, Consistency};
+use mareedb_history::{Call, Consistency, Response};
 
 fn prefix(set: &str) -> String {
     format!("{set}/")

@@ -9,7 +9,7 @@
 //! (LIN-4). No read may reflect a transfer that failed or that started after the read ended.
 
 use super::sums::Sums;
-use crate::{Response, Call, History, Object, Operation, Outcome, Report};
+use crate::{Call, History, Object, Operation, Outcome, Report, Response};
 use std::collections::{BTreeMap, HashMap};
 
 /// The name of this checker.
@@ -158,7 +158,8 @@ fn check_read(
         let max = account.opening_balance + account.can_in.until(end) - account.must_out.before(started);
         if balance < min || balance > max {
             let explanation = format!(
-                "'{name}' has a balance of {balance}, but the acknowledged and started transfers allow only {min} to {max}: a transfer was lost, applied twice, or applied although it failed"
+                "'{name}' has a balance of {balance}, but the acknowledged and started transfers allow only {min} \
+                 to {max}: a transfer was lost, applied twice, or applied although it failed"
             );
             report.add_violation("wrong balance", object, explanation, &[operation]);
         }

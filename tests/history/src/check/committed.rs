@@ -13,7 +13,7 @@
 //! serve them.
 
 use super::source::{may_have_written, source};
-use crate::{Response, Call, Consistency, History, Object, Operation, Outcome, Report};
+use crate::{Call, Consistency, History, Object, Operation, Outcome, Report, Response};
 use std::collections::HashMap;
 
 /// The name of this checker.
@@ -162,10 +162,8 @@ fn check_read_at(
     };
     if missed {
         let returned = observed.map_or("nothing".to_owned(), |observed| format!("revision {observed}"));
-        let explanation = format!(
-            "a read at revision {at} returned {returned} and missed the write at revision {}",
-            newest.revision
-        );
+        let explanation =
+            format!("a read at revision {at} returned {returned} and missed the write at revision {}", newest.revision);
         report.add_violation("missed write", object, explanation, &[read, newest.operation]);
     } else if deleted && observed == Some(newest.revision) {
         let explanation = format!("the read returned a value at revision {}, which is a deletion", newest.revision);

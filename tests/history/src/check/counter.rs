@@ -9,7 +9,7 @@
 //! The checker can miss a failed increment that was applied anyway, if other increments have an unknown outcome.
 
 use super::sums::Sums;
-use crate::{Response, Call, History, Object, Operation, Outcome, Report};
+use crate::{Call, History, Object, Operation, Outcome, Report, Response};
 
 /// The name of this checker.
 pub const NAME: &str = "counter";
@@ -89,7 +89,8 @@ fn check_bounds(object: Object<'_>, observation: &Observation<'_>, must: &Sums, 
         report.add_violation("lost increment", object, explanation, &[operation]);
     } else if value > max {
         let explanation = format!(
-            "the counter was at {value}, but the increments that may have been applied add up to {max}: an increment was applied twice, or applied although it failed"
+            "the counter was at {value}, but the increments that may have been applied add up to {max}: an \
+             increment was applied twice, or applied although it failed"
         );
         report.add_violation("counted too often", object, explanation, &[operation]);
     }
@@ -117,7 +118,11 @@ fn check_order(object: Object<'_>, observations: &[Observation<'_>], report: &mu
                 "the counter was at {} and later at {}{}",
                 earlier.value,
                 observation.value,
-                if observation.own > 0 { format!(", after a further increment of {}", observation.own) } else { String::new() }
+                if observation.own > 0 {
+                    format!(", after a further increment of {}", observation.own)
+                } else {
+                    String::new()
+                }
             );
             report.add_violation("went backwards", object, explanation, &[earlier.operation, observation.operation]);
         }

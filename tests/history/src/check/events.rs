@@ -73,7 +73,8 @@ pub fn check(watches: &[Watch], writes: &[Change]) -> Report {
 }
 
 fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, String)> {
-    let mut pending = known.iter().filter(|((revision, key), _)| *revision > watch.from && watch.covers(key)).peekable();
+    let mut pending =
+        known.iter().filter(|((revision, key), _)| *revision > watch.from && watch.covers(key)).peekable();
     let (mut progress, mut last, mut before) = (watch.from, (0, &[][..]), BTreeMap::new());
     let at = |(revision, key): (u64, &[u8])| format!("'{}' at revision {revision}", key.escape_ascii());
     for (revision, changes) in &watch.messages {
@@ -87,7 +88,10 @@ fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, Stri
             }
             // WATCH-3
             if change.revision <= progress {
-                return Err(("event after its progress", format!("{} after progress up to revision {progress}", at(this))));
+                return Err((
+                    "event after its progress",
+                    format!("{} after progress up to revision {progress}", at(this)),
+                ));
             }
             // WATCH-1, WATCH-2
             match pending.next() {
@@ -119,7 +123,10 @@ fn check_one(watch: &Watch, known: &Known<'_>) -> Result<(), (&'static str, Stri
         }
         progress = *revision;
         if let Some((next, _)) = pending.peek().filter(|((revision, _), _)| *revision <= progress.max(last.0)) {
-            return Err(("event missing", format!("{}, although the watch had reached revision {}", at(**next), progress.max(last.0))));
+            return Err((
+                "event missing",
+                format!("{}, although the watch had reached revision {}", at(**next), progress.max(last.0)),
+            ));
         }
     }
     Ok(())

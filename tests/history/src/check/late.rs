@@ -5,7 +5,7 @@
 //! without a quorum the write can wait in a log, and later writes are still ordered after it.
 
 use super::source::{may_have_written, written};
-use crate::{Response, History, Object, Operation, Outcome, Report};
+use crate::{History, Object, Operation, Outcome, Report, Response};
 use std::collections::HashMap;
 
 /// The name of this checker.
@@ -65,7 +65,8 @@ fn check_key(object: Object<'_>, operations: &[&Operation], report: &mut Report)
         };
         if lowest < *revision {
             let explanation = format!(
-                "the client abandoned the write at {end_ns} ns, but it took effect at revision {revision}, after the write at revision {lowest} that started at {} ns",
+                "the client abandoned the write at {end_ns} ns, but it took effect at revision {revision}, after \
+                 the write at revision {lowest} that started at {} ns",
                 newer.start_ns
             );
             report.add_violation("late write", object, explanation, &[write, newer, read]);

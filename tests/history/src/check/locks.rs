@@ -44,18 +44,25 @@ pub fn check(holds: &[Hold], expiries: &[Expiry]) -> Report {
             report.add_violation("token twice", &object, "LEASE-5: two holders have the same token", &[]);
         }
         if hold.held_until_ns.is_some() && held_until_ns > Some(hold.from_ns) {
-            let explanation = format!("LEASE-4: the token was held from {} ns, but a smaller token was held until {held_until_ns:?}", hold.from_ns);
+            let explanation = format!(
+                "LEASE-4: the token was held from {} ns, but a smaller token was held until {held_until_ns:?}",
+                hold.from_ns
+            );
             report.add_violation("two holders", &object, explanation, &[]);
         }
         if let Some(first) = hold.writes.iter().min().filter(|first| written > Some(**first)) {
-            let explanation = format!("the token was used to write at revision {first}, but a smaller token at {written:?}");
+            let explanation =
+                format!("the token was used to write at revision {first}, but a smaller token at {written:?}");
             report.add_violation("write under an old token", &object, explanation, &[]);
         }
         (token, held_until_ns, written) =
             (Some(hold.token), held_until_ns.max(hold.held_until_ns), written.max(hold.writes.iter().copied().max()));
     }
     for expiry in expiries.iter().filter(|expiry| expiry.seen_ns < expiry.not_before_ns) {
-        let explanation = format!("LEASE-1: the key had expired by {} ns, but should have lived until {}", expiry.seen_ns, expiry.not_before_ns);
+        let explanation = format!(
+            "LEASE-1: the key had expired by {} ns, but should have lived until {}",
+            expiry.seen_ns, expiry.not_before_ns
+        );
         report.add_violation("early end", &expiry.key, explanation, &[]);
     }
     report
@@ -67,7 +74,8 @@ mod tests {
 
     #[test]
     fn detects_each_planted_anomaly() {
-        let hold = |token: u64| Hold { token, from_ns: 10 * token, held_until_ns: Some(10 * token + 5), writes: vec![token] };
+        let hold =
+            |token: u64| Hold { token, from_ns: 10 * token, held_until_ns: Some(10 * token + 5), writes: vec![token] };
         let found = |first: Hold, expiries: &[Expiry]| {
             check(&[hold(2), first], expiries).violations.first().map(|it| it.anomaly.clone()).unwrap_or_default()
         };

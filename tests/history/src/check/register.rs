@@ -12,7 +12,7 @@
 use super::Options;
 use super::source::{Source, source};
 use crate::linear::{Conflict, Linearization, Model, Timed, linearize};
-use crate::{Response, Call, History, Object, Operation, Outcome, Report};
+use crate::{Call, History, Object, Operation, Outcome, Report, Response};
 use std::collections::HashMap;
 
 /// Number of operations from the end of the order that are included in a violation.
@@ -198,7 +198,8 @@ fn explain(
     let order = conflict.order[end_of_order..].iter();
     operations.extend(order.map(|&index| included[index]));
     let mut explanation = format!(
-        "no order that respects real time explains T1: an order that explains all operations that returned earlier ends with T2 to T{} and leaves the key {}",
+        "no order that respects real time explains T1: an order that explains all operations that returned earlier \
+         ends with T2 to T{} and leaves the key {}",
         operations.len(),
         values.describe(conflict.state)
     );

@@ -10,7 +10,7 @@
 
 use super::source::{may_have_written, written};
 use super::{Options, RevisionScope};
-use crate::{Response, Call, Consistency, History, Object, Operation, Outcome, Report};
+use crate::{Call, Consistency, History, Object, Operation, Outcome, Report, Response};
 use std::collections::HashMap;
 
 /// The name of this checker.
@@ -133,7 +133,8 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
             Some((found, _)) if *found == Some(value.as_str()) => {}
             Some((found, other)) => {
                 let found = found.map_or("no value".to_owned(), |found| format!("'{found}'"));
-                let explanation = format!("at revision {revision}, one operation has '{value}' and the other has {found}");
+                let explanation =
+                    format!("at revision {revision}, one operation has '{value}' and the other has {found}");
                 report.add_violation("two values at one revision", object, explanation, &[operation, other]);
             }
             None => {
@@ -144,7 +145,8 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
                     }
                     Some(_) => {
                         let explanation = format!(
-                            "the read returned '{value}' at revision {revision}, but every write of '{value}' is known to have another revision: a write took effect twice"
+                            "the read returned '{value}' at revision {revision}, but every write of '{value}' is \
+                             known to have another revision: a write took effect twice"
                         );
                         let mut involved = vec![*operation];
                         involved.extend(operations.iter().copied().filter(|operation| {
@@ -154,7 +156,8 @@ fn check_versions(object: Object<'_>, operations: &[&Operation], report: &mut Re
                     }
                     None => {
                         let explanation = format!(
-                            "the read returned '{value}' at revision {revision}, but no write of '{value}' can have that revision"
+                            "the read returned '{value}' at revision {revision}, but no write of '{value}' can have \
+                             that revision"
                         );
                         report.add_violation("revision of no write", object, explanation, &[operation]);
                     }
@@ -186,7 +189,8 @@ fn check_freshness(object: Object<'_>, operations: &[&Operation], report: &mut R
             && revision < acknowledged
         {
             let explanation = format!(
-                "the read returned revision {revision}, although a write at revision {acknowledged} was acknowledged before the read started"
+                "the read returned revision {revision}, although a write at revision {acknowledged} was \
+                 acknowledged before the read started"
             );
             report.add_violation("stale read", object, explanation, &[operation, write]);
         }

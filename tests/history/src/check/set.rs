@@ -9,7 +9,7 @@
 //!   started. Even a stale read observes a single revision.
 //! - For any two reads, one is a subset of the other.
 
-use crate::{Response, Call, History, Object, Operation, Outcome, Report};
+use crate::{Call, History, Object, Operation, Outcome, Report, Response};
 use std::collections::HashMap;
 
 /// The name of this checker.
@@ -59,7 +59,11 @@ fn check_set(object: Object<'_>, operations: &[&Operation], report: &mut Report)
                     report.add_violation("duplicate", object, explanation, &[operation]);
                     elements.dedup();
                 }
-                reads.push(Read { operation, elements, freshness_cutoff: consistency.freshness_cutoff(operation.start_ns) });
+                reads.push(Read {
+                    operation,
+                    elements,
+                    freshness_cutoff: consistency.freshness_cutoff(operation.start_ns),
+                });
             }
             _ => {}
         }
@@ -120,10 +124,14 @@ fn check_losses(
         Some(newest) if read.freshness_cutoff < Some(time) => {
             operations.push(newest);
             format!(
-                "{element}{more} is missing from the set, although it was acknowledged before the add of an element that is present started"
+                "{element}{more} is missing from the set, although it was acknowledged before the add of an element \
+                 that is present started"
             )
         }
-        _ => format!("{element}{more} is missing from the set, although it was acknowledged early enough to be visible to this read"),
+        _ => format!(
+            "{element}{more} is missing from the set, although it was acknowledged early enough to be visible to \
+             this read"
+        ),
     };
     report.add_violation("lost element", object, explanation, &operations);
 }
@@ -136,7 +144,9 @@ fn check_forks(object: Object<'_>, reads: &mut [Read<'_>], report: &mut Report) 
         if let Some(element) = first_missing(&small.elements, &large.elements) {
             let other = first_missing(&large.elements, &small.elements);
             let explanation = match other {
-                Some(other) => format!("one read has {element} but not {other}, and the other has {other} but not {element}"),
+                Some(other) => {
+                    format!("one read has {element} but not {other}, and the other has {other} but not {element}")
+                }
                 None => format!("{element} is in one read but missing from another of the same size"),
             };
             report.add_violation("fork", object, explanation, &[small.operation, large.operation]);

@@ -1,6 +1,6 @@
 //! Finds the operations that may have written the value of a register.
 
-use crate::{Response, Call, Object, Operation, Outcome, Report};
+use crate::{Call, Object, Operation, Outcome, Report, Response};
 
 /// The operations that tried to write a value.
 pub(super) enum Source<'a> {
@@ -49,7 +49,10 @@ impl Source<'_> {
                 report.add_violation("value from nowhere", object, explanation, &[read]);
             }
             Source::Never(writers) => {
-                let explanation = format!("the operation observed '{text}', but every write of that value failed or started after the response");
+                let explanation = format!(
+                    "the operation observed '{text}', but every write of that value \
+                     failed or started after the response"
+                );
                 let operations: Vec<&Operation> = [read].into_iter().chain(writers).collect();
                 report.add_violation("dirty read", object, explanation, &operations);
             }

@@ -11,7 +11,7 @@ mod store;
 pub use anomaly::Anomaly;
 
 use crate::Random;
-use crate::{Response, Operation, Outcome};
+use crate::{Operation, Outcome, Response};
 use std::cmp::Reverse;
 use std::collections::{BinaryHeap, VecDeque};
 use store::Store;
@@ -184,7 +184,8 @@ impl Generator {
             PlannedOutcome::Unknown => now + 1 + self.random.below(2000),
             _ => effect,
         };
-        let no_response = matches!(planned, PlannedOutcome::Unknown | PlannedOutcome::Never) && self.random.below(3) == 0;
+        let no_response =
+            matches!(planned, PlannedOutcome::Unknown | PlannedOutcome::Never) && self.random.below(3) == 0;
         self.running.push_back(Some(Running {
             operation: Operation {
                 process: u64::from(client),

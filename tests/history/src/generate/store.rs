@@ -2,7 +2,7 @@
 
 use super::Anomaly;
 use crate::Random;
-use crate::{Response, Call, Consistency, MicroOp};
+use crate::{Call, Consistency, MicroOp, Response};
 use std::collections::{BTreeMap, HashMap};
 
 /// The versions of an object with their revisions, oldest first. The object is absent or empty at revision 0.
@@ -203,9 +203,10 @@ impl Store {
     pub(super) fn apply_faulty(&mut self, call: &Call, anomaly: Anomaly, random: &mut Random) -> Response {
         match (anomaly, call) {
             (Anomaly::StaleRead, _) => self.read(call, 1 + random.below(3)),
-            (Anomaly::Uncommitted, Call::Get { .. }) => {
-                Response::Value { value: Some(format!("never-{}", random.below(1 << 30))), revision: Some(self.revision) }
-            }
+            (Anomaly::Uncommitted, Call::Get { .. }) => Response::Value {
+                value: Some(format!("never-{}", random.below(1 << 30))),
+                revision: Some(self.revision),
+            },
             (Anomaly::BlindSwap, Call::CompareAndSwap { key, new, .. }) => {
                 self.revision += 1;
                 let put = Call::Put { key: key.clone(), value: new.clone() };

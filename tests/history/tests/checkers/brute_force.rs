@@ -5,9 +5,9 @@
 //! or one timestamp is then mutated. The register checker must always agree with both references. The other checkers do
 //! not search, so they must accept every linearizable history and reject most of the others.
 
-use crate::support::{Sequential, is_linearizable, history, unknown};
+use crate::support::{Sequential, history, is_linearizable, unknown};
 use mareedb_history::check::{self, Options};
-use mareedb_history::{Response, Call, Consistency, MicroOp, Operation, Outcome, Verdict};
+use mareedb_history::{Call, Consistency, MicroOp, Operation, Outcome, Response, Verdict};
 use proptest::prelude::*;
 use proptest::test_runner::{Config, TestRunner};
 use stateright::semantics::{ConsistencyTester, LinearizabilityTester, SequentialSpec};
@@ -139,7 +139,8 @@ fn compare(
     let tally = Tally::default();
     let strategy = (prop::collection::vec(draft(call), length), mutation());
     // `CHECKER_CASES` overrides the number of cases for longer runs.
-    let requested = std::env::var("CHECKER_CASES").map(|cases| cases.parse().expect("CHECKER_CASES should be a number"));
+    let requested =
+        std::env::var("CHECKER_CASES").map(|cases| cases.parse().expect("CHECKER_CASES should be a number"));
     let mut runner =
         TestRunner::new(Config { cases: requested.unwrap_or(cases), failure_persistence: None, ..Config::default() });
     let result = runner.run(&strategy, |(mut drafts, mutation)| {
@@ -189,7 +190,10 @@ fn register_checker_agrees_with_brute_force_and_stateright() {
 fn list_checker_has_no_false_positives_and_few_misses() {
     let key = || prop::sample::select(vec!["x", "y"]).prop_map(str::to_owned);
     let step = || {
-        prop_oneof![key().prop_map(|key| MicroOp::Append { key, element: 0 }), key().prop_map(|key| MicroOp::Read { key }),]
+        prop_oneof![
+            key().prop_map(|key| MicroOp::Append { key, element: 0 }),
+            key().prop_map(|key| MicroOp::Read { key }),
+        ]
     };
     let call = prop::collection::vec(step(), 1..4).prop_map(Call::Lists);
     let tally = compare(3000, call, 2..7, false, |drafts| {

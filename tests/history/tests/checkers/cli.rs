@@ -6,7 +6,11 @@ use std::path::Path;
 use std::process::{Command, Output};
 
 fn run(arguments: &[&str], file: &Path) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_maree-db-history")).args(arguments).arg(file).output().expect("failed to run maree-db-history")
+    Command::new(env!("CARGO_BIN_EXE_maree-db-history"))
+        .args(arguments)
+        .arg(file)
+        .output()
+        .expect("failed to run maree-db-history")
 }
 
 fn write(file: &Path, operations: impl IntoIterator<Item = Operation>) {

@@ -3,7 +3,7 @@
 
 use mareedb_history::check::{self, Options};
 use mareedb_history::generate::{Anomaly, Generator, Kind, Plan};
-use mareedb_history::{History, Outcome, Verdict, json, chunks};
+use mareedb_history::{History, Outcome, Verdict, chunks, json};
 
 fn plan(seed: u64) -> Plan {
     Plan { unknown_per_mille: 60, ..Plan::new(seed, 4000) }
@@ -61,7 +61,10 @@ fn caught(kind: Kind, anomaly: Anomaly, checkers: &[&str]) -> usize {
                 .map(|report| report.checker)
                 .collect();
             for checker in &reporting {
-                assert!(checkers.contains(checker), "{checker} unexpectedly reported a violation for {anomaly:?}: {reports:#?}");
+                assert!(
+                    checkers.contains(checker),
+                    "{checker} unexpectedly reported a violation for {anomaly:?}: {reports:#?}"
+                );
             }
             reporting.contains(&checkers[0])
         })

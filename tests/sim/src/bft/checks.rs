@@ -112,10 +112,13 @@ impl BftChecks {
     /// vote.
     pub fn check_view(plan: &Plan, number: usize, view: &BftView) -> Result<(), Violation> {
         let is_checked = plan.misbehaviour(number).is_none() && !has_old_disk(plan);
-        for validator in view.validators.iter().filter(|it| is_checked && plan.misbehaviour(number_of(it.node)).is_none()) {
+        for validator in
+            view.validators.iter().filter(|it| is_checked && plan.misbehaviour(number_of(it.node)).is_none())
+        {
             let (by, of) = (number + 1, validator.node.0);
-            let is_accused =
-                validator.has_equivocated || validator.fault.is_some() || validator.abstains == Some(Abstention::Cloned);
+            let is_accused = validator.has_equivocated
+                || validator.fault.is_some()
+                || validator.abstains == Some(Abstention::Cloned);
             require(!is_accused, "ALARM", || {
                 format!("node{by} accuses node{of}, which is honest: {:?}, {:?}", validator.fault, validator.abstains)
             })?;

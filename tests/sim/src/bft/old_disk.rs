@@ -34,7 +34,11 @@ pub fn inject(cluster: &Rc<Cluster>, number: usize, rng: &mut Random) -> bool {
         copy_dir(&backup, &dir);
         let slow = |by: Duration| {
             for other in 0..cluster.nodes.len() {
-                cluster.network.borrow_mut().slow(other, number, u64::try_from(by.as_nanos()).expect("the delay fits in a u64"));
+                cluster.network.borrow_mut().slow(
+                    other,
+                    number,
+                    u64::try_from(by.as_nanos()).expect("the delay fits in a u64"),
+                );
             }
         };
         slow(SLOW);

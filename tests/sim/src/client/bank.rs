@@ -5,7 +5,7 @@ use super::request::WriteResult;
 use super::routes::range;
 use super::{Client, EPOCH};
 use bytes::Bytes;
-use mareedb_history::{Response, Call, Consistency, Outcome};
+use mareedb_history::{Call, Consistency, Outcome, Response};
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Item, Op, OpResult, Txn, TxnResult};
 use std::collections::BTreeMap;
 
@@ -212,7 +212,10 @@ mod tests {
         let wrote = |item| response(true, vec![OpResult::Put, OpResult::Put, read(item)]);
         assert!(transfer.is_valid_result(&wrote(item("a", 70, 9))));
         assert!(!transfer.is_valid_result(&wrote(item("a", 100, 9))), "the transaction must read its own write");
-        assert!(!transfer.is_valid_result(&wrote(item("a", 70, 8))), "the read and the write must have the same revision");
+        assert!(
+            !transfer.is_valid_result(&wrote(item("a", 70, 8))),
+            "the read and the write must have the same revision"
+        );
         assert!(transfer.is_valid_result(&response(false, vec![read(item("a", 100, 6))])));
         let both = vec![OpResult::Put, OpResult::Put, read(item("a", 70, 9))];
         assert!(!transfer.is_valid_result(&response(false, both)), "a failed transaction must not write");

@@ -1,10 +1,10 @@
 //! Reads all keys at the end of a run, after the replicas have converged. This exposes writes that were lost or applied
 //! twice late in the run.
 
-use super::{PROBE_SUFFIX, COUNTER, Client, Clients, FINAL_READER, ONCE, STRAY, get, value_and_revision};
+use super::{COUNTER, Client, Clients, FINAL_READER, ONCE, PROBE_SUFFIX, STRAY, get, value_and_revision};
 use crate::cluster::Cluster;
 use mareedb_consensusd::bft::byzantine::FORGED_KEY;
-use mareedb_history::{Response, Call, Consistency, Object, Outcome};
+use mareedb_history::{Call, Consistency, Object, Outcome, Response};
 use mareedb_ipc::wire::stable::command::Item;
 use std::collections::BTreeSet;
 use std::rc::Rc;

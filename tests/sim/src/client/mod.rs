@@ -17,7 +17,7 @@ pub use final_reads::read_all;
 use crate::cluster::Cluster;
 use bytes::Bytes;
 use mareedb_history::Random;
-use mareedb_history::{Response, Call, Consistency, Operation, Outcome};
+use mareedb_history::{Call, Consistency, Operation, Outcome, Response};
 use mareedb_ipc::wire::stable::command::{IdempotencyKey, Item, Op, Txn};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId, Revision};
@@ -383,7 +383,8 @@ impl Client {
                     self.record(start_ns, call.clone(), outcome);
                 }
                 (WriteResult::Done(result), Some(first)) if *first != result => {
-                    let message = format!("client{}: an idempotent write returned {first:?}, then {result:?}", self.number);
+                    let message =
+                        format!("client{}: an idempotent write returned {first:?}, then {result:?}", self.number);
                     self.cluster.report_violation("ONCE-1", message);
                 }
                 (WriteResult::Unknown(reason), _) => fallback = Outcome::Unknown(reason),

@@ -6,7 +6,7 @@ use super::session::Session;
 use super::{Client, EPOCH, txn_of};
 use mareedb_history::{Call, Outcome};
 
-use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus, Deadline};
+use mareedb_ipc::wire::gateway::{Deadline, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::command::{Command, encode_command};
 use mareedb_ipc::world::Timer;
 use std::time::Duration;

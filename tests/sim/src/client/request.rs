@@ -4,7 +4,7 @@ use super::{Client, EPOCH, trusted_node};
 use crate::gateway;
 use bytes::Bytes;
 use futures::future::{Either, select};
-use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus, Deadline};
+use mareedb_ipc::wire::gateway::{Deadline, FromConsensus, ToConsensus};
 use mareedb_ipc::wire::stable::command::{Command, IdempotencyKey, Item, Outcome, Txn, TxnResult, encode_command};
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
@@ -79,11 +79,7 @@ impl Attempts {
     }
 
     fn into_result(self) -> WriteResult {
-        if self.uncertain {
-            WriteResult::Unknown("timed out".into())
-        } else {
-            WriteResult::Rejected(self.rejection)
-        }
+        if self.uncertain { WriteResult::Unknown("timed out".into()) } else { WriteResult::Rejected(self.rejection) }
     }
 }
 

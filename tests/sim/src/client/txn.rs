@@ -2,7 +2,7 @@
 
 use super::request::WriteResult;
 use bytes::Bytes;
-use mareedb_history::{Response, Call, Outcome};
+use mareedb_history::{Call, Outcome, Response};
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, OpResult, Txn};
 
 /// Builds the transaction for a single-key write.

@@ -216,7 +216,8 @@ async fn grpc_accepts_compressed_messages_and_the_clients_deadline() {
     let (_, read) = raw_grpc_call(node, "/mareedb.v1.Kv/Get", &[], &get.encode_to_vec()).await;
     let read = GetResponse::decode(read).unwrap();
     assert_eq!(read.item.unwrap().value, put.value);
-    let future_read = GetRequest { revision: u64::MAX >> 1, consistency: mareedb_api::v1::Consistency::Stale.into(), ..get };
+    let future_read =
+        GetRequest { revision: u64::MAX >> 1, consistency: mareedb_api::v1::Consistency::Stale.into(), ..get };
     let (start, short_timeout) = (Instant::now(), [("grpc-timeout", "400m")]);
     let (metadata, _) = raw_grpc_call(node, "/mareedb.v1.Kv/Get", &short_timeout, &future_read.encode_to_vec()).await;
     assert!(start.elapsed() < Duration::from_secs(4), "the node ignored the client's deadline");

@@ -179,7 +179,11 @@ async fn invalid_membership_changes_are_rejected_without_side_effects() {
         let name = name.into();
         MembershipRequest::Cancel(CancelJobRequest { name, timeout_ms: 0 })
     };
-    let undrain = MembershipRequest::Drain(DrainNodeRequest { name: "node9".into(), undrain: true, ..DrainNodeRequest::default() });
+    let undrain = MembershipRequest::Drain(DrainNodeRequest {
+        name: "node9".into(),
+        undrain: true,
+        ..DrainNodeRequest::default()
+    });
     let precondition = "PRECONDITION_FAILED";
     let no_member = "no member is named 'node9'";
     let rejections: [Rejection; 10] = [
@@ -219,15 +223,22 @@ async fn invalid_membership_changes_are_rejected_without_side_effects() {
         testbed.cluster.nodes[victim].kill9().expect("failed to kill the node");
     }
     let dead = testbed.cluster.nodes[member].name.clone();
-    let is_seen = |status: &Value| crate::support::is_degraded_by(status, "MEMBER_DOWN", &dead) && !status["leader"].is_null();
+    let is_seen =
+        |status: &Value| crate::support::is_degraded_by(status, "MEMBER_DOWN", &dead) && !status["leader"].is_null();
     let seen = testbed.cluster.await_status(TIMEOUT, is_seen).await;
     seen.unwrap_or_else(|reason| panic!("{reason}"));
     let node = &testbed.cluster.nodes[contacted];
     for needed in [&node.name, &testbed.cluster.nodes[leader].name] {
-        let rejection = (remove(needed, false), 503, "NO_QUORUM", "would leave no quorum", "Start the offline members first");
-        assert_rejected(node, &description, rejection).await;
         let rejection =
-            (drain(needed, false), 412, precondition, "too few members would remain for a write quorum", "First start the members");
+            (remove(needed, false), 503, "NO_QUORUM", "would leave no quorum", "Start the offline members first");
+        assert_rejected(node, &description, rejection).await;
+        let rejection = (
+            drain(needed, false),
+            412,
+            precondition,
+            "too few members would remain for a write quorum",
+            "First start the members",
+        );
         assert_rejected(node, &description, rejection).await;
     }
     let rejection = (remove(&dead, false), 412, precondition, "is not responding", "--force");
@@ -252,13 +263,7 @@ async fn malformed_membership_requests_are_rejected_without_side_effects() {
         (Method::POST, drain, "/v1/cluster/nodes/node1/drain", r#"{"dry_run": true}"#, "takes no body"),
         (Method::POST, nodes, "/v1/cluster/nodes?addr=127.0.0.1:1", "{", "takes no body"),
         (Method::POST, finalize, finalize, "{}", "takes no body"),
-        (
-            Method::POST,
-            nodes,
-            "/v1/cluster/nodes?addr=127.0.0.1:1&colour=red",
-            "",
-            "unknown parameter colour",
-        ),
+        (Method::POST, nodes, "/v1/cluster/nodes?addr=127.0.0.1:1&colour=red", "", "unknown parameter colour"),
         (Method::POST, nodes, "/v1/cluster/nodes?addr=127.0.0.1:1&reads_only=perhaps", "", "reads_only is 'perhaps'"),
         (Method::DELETE, one, "/v1/cluster/nodes/node1?force=perhaps", "", "force is 'perhaps'"),
         (Method::DELETE, one, "/v1/cluster/nodes/node1?forced=true", "", "unknown parameter forced"),

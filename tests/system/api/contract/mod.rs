@@ -8,7 +8,7 @@ mod members;
 mod status;
 mod tamperlock;
 
-use crate::support::{TestCluster, TIMEOUT, test_cluster, cli};
+use crate::support::{TIMEOUT, TestCluster, cli, test_cluster};
 use bytes::Bytes;
 use http::Method;
 use mareedb_api::v1::kv_client::KvClient;

@@ -134,9 +134,9 @@ impl Cluster {
                 .map(|other| format!("\"{other}:{GRPC_PORT}\""))
                 .collect();
             let text = format!(
-                "[server]\ndata_dir = \"{}\"\nlisten_addr = \"{}\"\nadvertise_addr = \"{}\"\nrest_port = {REST_PORT}\n\n\
-                 [cluster]\nenabled = {}\nnode_id = \"{name}\"\npeers = [{}]\nconsensus_port = {GRPC_PORT}\n\
-                 replication_factor = {}\n\n{}",
+                "[server]\ndata_dir = \"{}\"\nlisten_addr = \"{}\"\nadvertise_addr = \"{}\"\nrest_port = \
+                 {REST_PORT}\n\n[cluster]\nenabled = {}\nnode_id = \"{name}\"\npeers = [{}]\nconsensus_port = \
+                 {GRPC_PORT}\nreplication_factor = {}\n\n{}",
                 data.display(),
                 placement.listen,
                 placement.advertised,
@@ -240,7 +240,10 @@ impl Cluster {
                 None => return Ok(()),
                 Some(problem) if Instant::now() >= deadline => {
                     let logs: Vec<String> = self.nodes.iter().map(Node::log_tail).collect();
-                    return Err(format!("the cluster did not reach the expected status within {limit:?}: {problem}\n{}", logs.join("\n")));
+                    return Err(format!(
+                        "the cluster did not reach the expected status within {limit:?}: {problem}\n{}",
+                        logs.join("\n")
+                    ));
                 }
                 // Poll as an operator would, because nodes send no notification.
                 Some(_) => tokio::time::sleep(Duration::from_millis(50)).await,

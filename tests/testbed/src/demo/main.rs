@@ -168,7 +168,10 @@ async fn run_steps(args: &Args, cluster: &Cluster, cli: &std::path::Path, starte
         }
     }
 
-    step(&format!("Killing each of the leader's daemons (kill -9) while clients send {} writes/s across all nodes", args.rate));
+    step(&format!(
+        "Killing each of the leader's daemons (kill -9) while clients send {} writes/s across all nodes",
+        args.rate
+    ));
     let (rounds, verdict, acknowledged, failures) = kill_daemons(args, cluster).await?;
     print!("{}", table(&rounds));
     println!(

@@ -24,11 +24,13 @@ fn bind_problem(addr: SocketAddrV4, error: &Error) -> String {
         ErrorKind::AddrInUse => {
             let owner = port_owner(addr).unwrap_or_else(|| error.to_string());
             format!(
-                "{addr} is already in use ({owner}); stop that process, or run the demo on other addresses, for example with --base 127.0.77.0"
+                "{addr} is already in use ({owner}); stop that process, or run the demo on other addresses, for \
+                 example with --base 127.0.77.0"
             )
         }
         ErrorKind::AddrNotAvailable => format!(
-            "{addr} is not available on this machine ({error}); if the loopback interface is down, run `ip link set lo up` as root"
+            "{addr} is not available on this machine ({error}); if the loopback interface is down, run `ip link set \
+             lo up` as root"
         ),
         _ => format!("cannot listen on {addr}: {error}"),
     }

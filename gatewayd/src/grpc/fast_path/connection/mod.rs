@@ -10,7 +10,7 @@
 //! - The advertised header table size is 0, because hyper's table would miss the entries of intercepted blocks.
 
 use super::frames::{
-    self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, code, data_bytes, flag, kind, setting, complete_frame_len,
+    self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, code, complete_frame_len, data_bytes, flag, kind, setting,
 };
 use super::headers::{Head, Headers, put_number};
 use bytes::{Buf, BufMut, Bytes, BytesMut};

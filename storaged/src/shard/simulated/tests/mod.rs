@@ -10,7 +10,7 @@ use bytes::Bytes;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::stable::command::{Cause, Command, Op, Rules, SessionRef, Stamp, Txn, encode_command};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, SnapshotMeta};
-use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageResponse, StorageRequest, ToStorage};
+use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use tempfile::TempDir;
 

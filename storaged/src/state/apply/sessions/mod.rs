@@ -63,8 +63,11 @@ impl Sessions {
         for pair in pin.range(Bound::Included(b"o".to_vec()), after_prefix(b"o")) {
             let (key, value) = pair?;
             let id = keys::parse_session(&key).ok_or_else(damaged)?;
-            sessions.sessions.entry(id).or_default().record =
-                Some(Record { value: records::read(&value)?, hash: pair_hash(&key, &value), tree: TreeStatus::Current });
+            sessions.sessions.entry(id).or_default().record = Some(Record {
+                value: records::read(&value)?,
+                hash: pair_hash(&key, &value),
+                tree: TreeStatus::Current,
+            });
         }
         for pair in pin.range(Bound::Included(b"r".to_vec()), after_prefix(b"r")) {
             let (key, value) = pair?;

@@ -55,7 +55,8 @@ fn scan_all(
         return Ok(());
     }
     Err(Abort::invalid(format!(
-        "the transaction counts or sorts more than {SCAN_KEYS_MAX} keys or {SCAN_BYTES_MAX} bytes: nothing of it was done"
+        "the transaction counts or sorts more than {SCAN_KEYS_MAX} keys or {SCAN_BYTES_MAX} bytes: nothing of it \
+         was done"
     )))
 }
 

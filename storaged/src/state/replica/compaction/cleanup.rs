@@ -68,7 +68,8 @@ impl Cleanup {
         cleanup
     }
 
-    /// Counts the bytes that were superseded by the revision `at`, and the part of them that retained prefixes keep longer.
+    /// Counts the bytes that were superseded by the revision `at`, and the part of them that retained prefixes keep
+    /// longer.
     pub(crate) fn add(&mut self, superseded_bytes: u64, retained_bytes: u64, at: Revision) {
         (self.unmarked, self.unmarked_at) = (self.unmarked + superseded_bytes, at);
         if retained_bytes > 0 {
@@ -211,7 +212,8 @@ impl Replica {
         } else {
             cleanup.expired = 0;
         }
-        (cleanup.is_out_of_space, cleanup.unchecked, cleanup.paused_until) = (is_out_of_space, unchecked, Some(ended + pause));
+        (cleanup.is_out_of_space, cleanup.unchecked, cleanup.paused_until) =
+            (is_out_of_space, unchecked, Some(ended + pause));
         Ok(true)
     }
 }

@@ -91,7 +91,8 @@ impl Replica {
         let mut changes = Changes::new();
         let mut released = Vec::new();
         for Garbage { key, is_large } in old {
-            let (_, history) = keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("invalid garbage key".into()))?;
+            let (_, history) =
+                keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("invalid garbage key".into()))?;
             if is_large {
                 released.extend(pin.pointer_of(history)?);
             }
@@ -123,7 +124,8 @@ pub(crate) fn garbage(pin: &Pin, from: Revision, horizon: Revision) -> Result<(V
     let end = Bound::Excluded(keys::garbage(horizon, b""));
     for pair in pin.range(start, end) {
         let (key, value) = pair?;
-        let (revision, _) = keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("invalid garbage key".into()))?;
+        let (revision, _) =
+            keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("invalid garbage key".into()))?;
         // Stop only between revisions. A deletion must be removed together with the version that it hides, or that
         // version would reappear (SM-6).
         if found.len() >= GC_BATCH_SIZE && last != Some(revision) {

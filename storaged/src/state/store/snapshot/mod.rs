@@ -17,7 +17,7 @@ use crate::state::records::chunk::chunk;
 use crate::state::records::{self, StateRecord};
 use crate::state::replica::Replica;
 use crate::state::seal::totals::Totals;
-use crate::state::tree::{Changes, TreeSnapshot, Tree};
+use crate::state::tree::{Changes, Tree, TreeSnapshot};
 use crate::state::{engine, keys};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::Rules;
@@ -98,7 +98,10 @@ impl IncomingSnapshot {
     fn add_chunk(&mut self, number: u64, chunk: &SnapshotChunk) -> Result<(), StoreError> {
         self.last_used = now();
         if number > self.next_chunk {
-            return Err(StoreError::Rejected(format!("received chunk {number}, but expected chunk {}", self.next_chunk)));
+            return Err(StoreError::Rejected(format!(
+                "received chunk {number}, but expected chunk {}",
+                self.next_chunk
+            )));
         }
         if number == self.next_chunk {
             // If an earlier flush ran out of space, further chunks must not pile up in memory.

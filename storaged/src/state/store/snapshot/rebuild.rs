@@ -6,7 +6,7 @@ use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use crate::state::store::{Store, tree_dir};
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
-use mareedb_ipc::wire::stable::tamperlock::{Head, Rebuilt, IntegrityStatus};
+use mareedb_ipc::wire::stable::tamperlock::{Head, IntegrityStatus, Rebuilt};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId};
 use mareedb_ipc::world::wall_ms;
 use std::path::{Path, PathBuf};

@@ -1,7 +1,7 @@
 //! Tests the change queries behind watches. They return each change once and in order, or report that it was compacted.
 
 use super::*;
-use mareedb_ipc::wire::stable::local_query::{ChangesPage, ChangesQuery, Detail, ChangeTypeFilter, Position};
+use mareedb_ipc::wire::stable::local_query::{ChangeTypeFilter, ChangesPage, ChangesQuery, Detail, Position};
 
 pub(super) fn query(after: Revision, ranges: Vec<(Bytes, Bytes)>, only: Option<ChangeTypeFilter>) -> ChangesQuery {
     ChangesQuery {
@@ -37,7 +37,14 @@ fn with_detail(change: &Change, detail: Detail) -> Change {
 /// Pages through the changes after a revision for random ranges under `prefix`, and compares them with the model.
 fn follow(harness: &Harness, rng: &mut SeededRng, prefix: &'static str, after: Revision) {
     let ranges: Vec<_> = (0..=rng.below(2)).map(|_| rng.range(prefix)).collect();
-    let only = rng.pick(&[None, None, None, Some(ChangeTypeFilter::Puts), Some(ChangeTypeFilter::Deletions), Some(ChangeTypeFilter::Expired)]);
+    let only = rng.pick(&[
+        None,
+        None,
+        None,
+        Some(ChangeTypeFilter::Puts),
+        Some(ChangeTypeFilter::Deletions),
+        Some(ChangeTypeFilter::Expired),
+    ]);
     let mut query = query(after, ranges.clone(), only);
     if !rng.one_in(5) {
         query.detail = Detail::Items { values: !rng.one_in(4), previous: !rng.one_in(4) };
@@ -68,7 +75,11 @@ fn follow(harness: &Harness, rng: &mut SeededRng, prefix: &'static str, after: R
             assert!(expected.len() == 1 && expected[0].bytes() > message_bytes / 2);
             assert!(expected[0].previous.take().is_some());
         }
-        assert_eq!(page.changes, expected, "WATCH-2, WATCH-3: expected all changes up to {:?} for {query:?}", page.upto);
+        assert_eq!(
+            page.changes, expected,
+            "WATCH-2, WATCH-3: expected all changes up to {:?} for {query:?}",
+            page.upto
+        );
         let bytes: usize = page.changes.iter().map(Change::bytes).sum();
         assert!(page.changes.len() == 1 || bytes <= message_bytes / 2);
         if page.upto.key.is_some() {

@@ -33,7 +33,8 @@ pub(super) fn check(harness: &Harness) {
     for lease in model.leases.keys().copied() {
         let keys = LocalQueryResponse::LeaseKeys(model.keys_of(lease), false);
         assert_eq!(harness.query(LocalQueryKind::LeaseKeys { lease, limit }, 1 << 20), Ok(keys));
-        let Ok(LocalQueryResponse::LeaseItems(items, _)) = harness.query(LocalQueryKind::LeaseItems { lease, from: Bytes::new() }, 1 << 20)
+        let Ok(LocalQueryResponse::LeaseItems(items, _)) =
+            harness.query(LocalQueryKind::LeaseItems { lease, from: Bytes::new() }, 1 << 20)
         else {
             panic!()
         };
@@ -91,7 +92,8 @@ fn lease_is_invalid_while_its_keys_are_removed_in_batches() {
         let leased = |number: usize| expiring(format!("a/{number:04}"), KeyLifetime::Lease(lease));
         harness.propose(0, Txn { success: (0..KEYS_PER_ENTRY_MAX).map(leased).collect(), ..Txn::default() });
         harness.propose(0, expiring("last", KeyLifetime::Lease(lease)));
-        let first = if is_revoked { harness.run(0, Op::Revoke { lease }) } else { harness.run(LIFETIME_MS, Op::ExpireDue) };
+        let first =
+            if is_revoked { harness.run(0, Op::Revoke { lease }) } else { harness.run(LIFETIME_MS, Op::ExpireDue) };
         assert_eq!(first, OpResult::Expire { more: true });
         let renewed = harness.run(0, Op::Renew { leases: vec![lease] });
         assert_eq!(renewed, OpResult::Renew { ttls_ms: vec![0] }, "LEASE-3");
@@ -125,7 +127,10 @@ fn conflicting_on_expiry_writes_do_not_delay_other_keys() {
     let mut harness = Harness::new();
     for key in ["a", "b"] {
         let on_expiry = Some(Box::new(OnExpiry { key: "last".into(), value: None }));
-        harness.run(0, Op::PutExpiring { key: key.into(), value: key.into(), lifetime: KeyLifetime::Ttl(1_000), on_expiry });
+        harness.run(
+            0,
+            Op::PutExpiring { key: key.into(), value: key.into(), lifetime: KeyLifetime::Ttl(1_000), on_expiry },
+        );
     }
     harness.run(0, expiring("c", KeyLifetime::Ttl(1_000)));
     assert!(!exists_after(&mut harness, LIFETIME_MS, "c") && !exists_after(&mut harness, 0, "b"));

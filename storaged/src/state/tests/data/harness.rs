@@ -174,7 +174,11 @@ impl Harness {
         assert_eq!(other.digest(GROUP), self.store.digest(GROUP), "DET-1");
     }
 
-    pub(super) fn query(&self, query: LocalQueryKind, message_bytes: usize) -> Result<LocalQueryResponse, LocalQueryError> {
+    pub(super) fn query(
+        &self,
+        query: LocalQueryKind,
+        message_bytes: usize,
+    ) -> Result<LocalQueryResponse, LocalQueryError> {
         let request = LocalQuery { group: GROUP, min_index: 0, kind: query, epoch: 0 };
         self.store.local_query(&request, message_bytes)
     }

@@ -6,7 +6,9 @@ use crate::state::failpoint::{Failpoint, PLANTED};
 use harness::Harness;
 use mareedb_ipc::wire::stable::command::{Item, Move, Order, Take};
 use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
-use mareedb_ipc::wire::stable::local_query::{LocalQueryResponse, Change, ChangeKind, LocalQuery, LocalQueryError, LocalQueryKind};
+use mareedb_ipc::wire::stable::local_query::{
+    Change, ChangeKind, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse,
+};
 use reference::{GRACE_MS, Model, is_within};
 use steps::SeededRng;
 

@@ -51,7 +51,10 @@ fn check_versions(harness: &Harness, key: &Bytes, limit: u32) {
         for reported in &page {
             let mut changes = harness.model.changes.iter();
             let modelled = changes.find(|it| (it.revision, &it.key) == (reported.revision, key));
-            assert!(modelled.is_none_or(|modelled| modelled.by == reported.by), "{reported:?} has a different user than {modelled:?}");
+            assert!(
+                modelled.is_none_or(|modelled| modelled.by == reported.by),
+                "{reported:?} has a different user than {modelled:?}"
+            );
         }
         found.extend(page.into_iter().map(|it| (it.revision, it.item)));
         if !more {

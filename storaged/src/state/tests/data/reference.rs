@@ -234,8 +234,14 @@ impl Model {
             Op::Take(take) => self.take(take)?,
             Op::Grant { ttl_ms } => {
                 let (due_ms, unix_ms) = (due_ms + ttl_ms, unix_ms + ttl_ms);
-                let lease =
-                    Lease { ttl_ms: *ttl_ms, due_ms, unix_ms, check_ms: due_ms, has_expired: None, user: self.user.clone() };
+                let lease = Lease {
+                    ttl_ms: *ttl_ms,
+                    due_ms,
+                    unix_ms,
+                    check_ms: due_ms,
+                    has_expired: None,
+                    user: self.user.clone(),
+                };
                 self.leases.insert(self.revision.0, lease);
                 OpResult::Done
             }
@@ -313,7 +319,9 @@ impl Model {
         }
         let Item { value, expiry, .. } = self.current[key].clone();
         let on_expiry = expiry.unwrap().on_expiry.filter(|put| !self.put_on_expiry.contains(&put.key));
-        if self.written.len() >= KEYS_PER_ENTRY_MAX || on_expiry.as_ref().is_some_and(|put| self.written.contains_key(&put.key)) {
+        if self.written.len() >= KEYS_PER_ENTRY_MAX
+            || on_expiry.as_ref().is_some_and(|put| self.written.contains_key(&put.key))
+        {
             return false;
         }
         if let Some(put) = on_expiry {

@@ -1,6 +1,6 @@
 //! Collects appends and reads, checks each read individually, and derives the version order of each list.
 
-use crate::{Response, Call, MicroOp, Object, Operation, Outcome, Report};
+use crate::{Call, MicroOp, Object, Operation, Outcome, Report, Response};
 use std::collections::{HashMap, HashSet};
 
 /// Index of a transaction among the operations.
@@ -93,7 +93,8 @@ fn collect<'a>(
     lists: &mut [List<'a>],
     report: &mut Report,
 ) {
-    let (Call::Lists(steps), Outcome::Ok(Response::Lists { results, .. })) = (&operation.call, &operation.outcome) else {
+    let (Call::Lists(steps), Outcome::Ok(Response::Lists { results, .. })) = (&operation.call, &operation.outcome)
+    else {
         return;
     };
     let mut own: HashMap<&str, Vec<u64>> = HashMap::new();
@@ -120,7 +121,8 @@ fn collect<'a>(
             }
             Some(_) => {}
             None => {
-                let updates = steps.iter().any(|step| matches!(step, MicroOp::Append { key: other, .. } if other == key));
+                let updates =
+                    steps.iter().any(|step| matches!(step, MicroOp::Append { key: other, .. } if other == key));
                 lists[names[key]].reads.push(Read { txn, elements: earlier, updates });
             }
         }
@@ -203,8 +205,10 @@ fn check_intermediate(list: &List<'_>, read: &Read<'_>, operations: &[&Operation
         && append.more_follow
         && append.txn != read.txn
     {
-        let explanation =
-            format!("a read of '{}' ends with {last}, but the transaction that appended it also appended further elements", list.name);
+        let explanation = format!(
+            "a read of '{}' ends with {last}, but the transaction that appended it also appended further elements",
+            list.name
+        );
         let involved = [operations[read.txn], operations[append.txn]];
         report.add_violation("intermediate read (G1b)", Object::Lists, explanation, &involved);
     }

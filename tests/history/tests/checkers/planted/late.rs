@@ -1,7 +1,7 @@
 //! Tests the detection of writes that take effect long after their client abandoned them.
 
 use super::assert_holds;
-use crate::support::{with_outcome, assert_finds, get, history, ok, put, unknown, value, written};
+use crate::support::{assert_finds, get, history, ok, put, unknown, value, with_outcome, written};
 use mareedb_history::check::late::{ALLOWED_NS, check};
 use mareedb_history::{Operation, Report};
 

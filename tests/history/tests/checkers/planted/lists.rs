@@ -1,7 +1,7 @@
 //! Tests of the list-append checker.
 
 use super::assert_holds;
-use crate::support::{append, with_outcome, failed, assert_finds, history, lists, ok, read, unknown};
+use crate::support::{append, assert_finds, failed, history, lists, ok, read, unknown, with_outcome};
 use mareedb_history::check::lists as list_checker;
 use mareedb_history::{Call, Operation, Report, Verdict};
 
@@ -39,7 +39,11 @@ fn lists_g1a_and_g1b() {
     assert_eq!(report.violations_total, 2, "expected one violation per element: {report:#?}");
     assert_eq!(report.violations[0].anomaly, "dirty read (G1a)");
     assert_finds(&txns(vec![seen(&[7])]), "element from nowhere", 1);
-    assert_finds(&txns(vec![with_outcome(1, 0, 10, Call::Lists(vec![append("x", 1)]), unknown()), seen(&[1, 1])]), "duplicate", 1);
+    assert_finds(
+        &txns(vec![with_outcome(1, 0, 10, Call::Lists(vec![append("x", 1)]), unknown()), seen(&[1, 1])]),
+        "duplicate",
+        1,
+    );
 }
 
 #[test]
@@ -93,7 +97,8 @@ fn lists_internal_contradictions() {
 #[test]
 fn lists_a_lost_append_needs_real_time() {
     let write = ok(1, 0, 10, Call::Lists(vec![append("x", 1)]), lists(vec![None]));
-    let reader = |process, start| ok(process, start, start + 10, Call::Lists(vec![read("x")]), lists(vec![Some(vec![])]));
+    let reader =
+        |process, start| ok(process, start, start + 10, Call::Lists(vec![read("x")]), lists(vec![Some(vec![])]));
     assert_holds(&txns(vec![write.clone(), reader(2, 5)]));
     assert_finds(&txns(vec![write.clone(), reader(2, 20)]), "G-single-realtime", 2);
     assert_finds(&txns(vec![write, reader(1, 20)]), "G-single-process", 2);

@@ -5,9 +5,9 @@ mod lists;
 mod past;
 mod recent;
 
-use crate::support::{with_outcome, failed, assert_finds, get, history, ok, put, swap, unknown, value, written};
+use crate::support::{assert_finds, failed, get, history, ok, put, swap, unknown, value, with_outcome, written};
 use mareedb_history::check::{Options, bank, counter, register, set};
-use mareedb_history::{Response, Call, Consistency, Operation, Outcome, Report, Verdict};
+use mareedb_history::{Call, Consistency, Operation, Outcome, Report, Response, Verdict};
 use std::collections::BTreeMap;
 
 fn registers(operations: Vec<Operation>) -> Report {
@@ -51,7 +51,8 @@ fn register_two_reads_in_the_wrong_order() {
 #[test]
 fn register_a_write_of_unknown_outcome_happens_once_at_any_time() {
     let reads = |responses: &[Option<&str>]| {
-        let mut operations = vec![with_outcome(1, 0, 10, put("k", "u"), unknown()), ok(2, 20, 30, put("k", "a"), written(2))];
+        let mut operations =
+            vec![with_outcome(1, 0, 10, put("k", "u"), unknown()), ok(2, 20, 30, put("k", "a"), written(2))];
         for (at, response) in (0_u64..).zip(responses) {
             operations.push(ok(3, 40 + at * 10, 45 + at * 10, get("k"), value(*response, None)));
         }
@@ -101,8 +102,10 @@ fn register_two_swaps_of_one_value() {
 fn register_values_that_were_never_written() {
     let report = registers(vec![ok(1, 0, 10, get("k"), value(Some("x"), None))]);
     assert_finds(&report, "value from nowhere", 1);
-    let report =
-        registers(vec![with_outcome(1, 0, 10, put("k", "x"), failed()), ok(1, 20, 30, get("k"), value(Some("x"), None))]);
+    let report = registers(vec![
+        with_outcome(1, 0, 10, put("k", "x"), failed()),
+        ok(1, 20, 30, get("k"), value(Some("x"), None)),
+    ]);
     assert_finds(&report, "dirty read", 2);
 }
 
@@ -146,7 +149,11 @@ fn set_anomalies() {
     assert_finds(&check(lost(&[2])), "lost element", 2);
     assert_finds(&check(lost(&[1, 2, 3])), "element from nowhere", 1);
     assert_finds(&check(lost(&[1, 2, 2])), "duplicate", 1);
-    assert_finds(&check(vec![with_outcome(1, 0, 10, add(1), failed()), ok(2, 20, 30, fresh(), elements(&[1]))]), "dirty read", 2);
+    assert_finds(
+        &check(vec![with_outcome(1, 0, 10, add(1), failed()), ok(2, 20, 30, fresh(), elements(&[1]))]),
+        "dirty read",
+        2,
+    );
     assert_finds(
         &check(vec![ok(2, 0, 10, fresh(), elements(&[1])), ok(1, 20, 30, add(1), written(1))]),
         "read of the future",

@@ -1,9 +1,9 @@
 //! Tests stale reads, reads at a revision, and the order of revisions.
 
 use super::assert_holds;
-use crate::support::{with_outcome, failed, assert_finds, get, get_at, history, ok, put, unknown, value, written};
+use crate::support::{assert_finds, failed, get, get_at, history, ok, put, unknown, value, with_outcome, written};
 use mareedb_history::check::{Options, RevisionScope, committed, revisions};
-use mareedb_history::{Response, Call, Consistency, Operation, Outcome};
+use mareedb_history::{Call, Consistency, Operation, Outcome, Response};
 
 #[test]
 fn committed_stale_reads() {

@@ -1,9 +1,9 @@
 //! Tests reads with `max_staleness_ms` (LIN-4).
 
-use super::{add, add_to, count, elements, assert_holds, incremented, members, registers};
+use super::{add, add_to, assert_holds, count, elements, incremented, members, registers};
 use crate::support::{assert_finds, get_at, history, ok, put, value, written};
 use mareedb_history::check::{bank, counter, set};
-use mareedb_history::{Response, Call, Consistency, Operation};
+use mareedb_history::{Call, Consistency, Operation, Response};
 use std::collections::BTreeMap;
 
 const MS: u64 = 1_000_000;

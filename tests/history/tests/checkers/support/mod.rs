@@ -3,7 +3,7 @@
 // Each test uses only some of these helpers.
 #![allow(dead_code)]
 
-use mareedb_history::{Response, Call, Consistency, History, MicroOp, Operation, Outcome, Report};
+use mareedb_history::{Call, Consistency, History, MicroOp, Operation, Outcome, Report, Response};
 use std::collections::BTreeMap;
 
 /// Creates an acknowledged operation.

@@ -241,7 +241,7 @@ text_values! {
         Add = "add",
         /// A node is leaving.
         Remove = "remove",
-        /// An upgrade is being finalised.
+        /// An upgrade is being finalized.
         Finalize = "finalize",
     }
 }

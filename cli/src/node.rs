@@ -124,7 +124,7 @@ fn render(status: &v1::NodeStatusResponse) -> String {
             disk.fsync_us_p99
         ));
         if let Some(reason) = &disk.io_reason {
-            out.push_str(&format!("The log uses threaded I/O, which is slower than io_uring: {reason}\n"));
+            out.push_str(&format!("The log uses threaded I/O instead of io_uring: {reason}\n"));
         }
     }
     out.extend(status.security.as_ref().map(security));

@@ -70,7 +70,7 @@ impl Condition {
         let is_awaited = |member: &&v1::Member| self.node.as_ref().is_none_or(|node| *node == member.name);
         let awaited: Vec<&v1::Member> = status.members.iter().filter(is_awaited).collect();
         if let (Some(node), true) = (&self.node, awaited.is_empty() && !status.members.is_empty()) {
-            let message = format!("there is no member named '{node}'");
+            let message = format!("no member is called '{node}'");
             return Err(ApiError::new(ErrorCode::NotFound, message)
                 .with_remedy("Run maree-db-cli cluster status to list the members.")
                 .into());

@@ -232,7 +232,7 @@ async fn serve(link: Arc<LogLink>, mut receiver: Receiver, state: ReplicaState, 
             match message {
                 ToStorage::Append { entries, .. } => storaged.lock().log.extend(entries),
                 ToStorage::Request { request, body } => {
-                    let answer = match &body {
+                    let reply = match &body {
                         StorageRequest::ReadLog { from, to, .. } => {
                             let mut entries = storaged.lock().log.clone();
                             entries.retain(|entry| (*from..*to).contains(&entry.position.index));
@@ -241,7 +241,7 @@ async fn serve(link: Arc<LogLink>, mut receiver: Receiver, state: ReplicaState, 
                         _ => install(&mut transfer, &body).unwrap_or_else(|| mock_response(&state, &body)),
                     };
                     storaged.lock().requests.push(body.clone());
-                    responses.push((request, body, answer));
+                    responses.push((request, body, reply));
                 }
                 _ => {}
             }

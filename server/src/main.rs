@@ -18,7 +18,7 @@ mod verify;
 
 use mareedb_ipc::Inheritance;
 
-/// Daemons allocate for every request and free on other threads. See docs/performance.md for a comparison of jemalloc
+/// Daemons allocate for every request and free on other threads. See ADR 17 for a comparison of jemalloc
 /// with the C library's allocator.
 #[global_allocator]
 static ALLOCATOR: allocator::Allocator = allocator::Allocator;

@@ -49,7 +49,7 @@ pub fn check(store: &Store, log: &Index, log_dir: &Path) -> Result<(), ExitReaso
         {
             let last = state.last.map_or("nothing".to_owned(), |last| last.to_string());
             let message = format!(
-                "the end of the log is missing: {group} has acknowledged and applied entries up to {applied}, but \
+                "the end of the log is missing: {group} has applied entry {applied}, which was acknowledged, but \
                  the log ends with {last}"
             );
             return Err(incomplete(ExitCode::LogDamaged, log_dir, &message));

@@ -214,7 +214,7 @@ fn apply_fields(policy: &mut v1::Policy, change: &v1::AuthChange, secrets: &Secr
     }
     if let Some(fingerprint) = &change.allow_certificate {
         if !remove(&mut policy.refused_certificates, |one| one == fingerprint) {
-            return Err(ApiError::new(ErrorCode::NotFound, "the certificate is not on the deny list")
+            return Err(ApiError::new(ErrorCode::NotFound, "the certificate is not on the revocation list")
                 .with_remedy("To list the denied certificates, run: maree-db-cli auth show"));
         }
         descriptions.push(format!("allow the certificate {fingerprint}"));

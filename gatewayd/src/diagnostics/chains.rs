@@ -273,7 +273,7 @@ pub(crate) fn tamperlock(view: &ClusterView, chains: &[v1::Chain]) -> v1::Featur
         (Some(worst), _) => (TrustState::Alarm, sentence(&worst.headline)),
         (None, Some(chain)) => (TrustState::On, agreement(chain)),
         (None, None) if view.ready => {
-            let text = "Off until the upgrade is finalised. Once all nodes are on this release, run: maree-db-cli \
+            let text = "Off until the upgrade is finalized. Once all nodes are on this release, run: maree-db-cli \
                  cluster finalize";
             (TrustState::Off, text.to_owned())
         }

@@ -538,8 +538,8 @@ pub(crate) fn notices(view: &ClusterView, has_quorum: bool) -> Vec<v1::Reason> {
         );
         info("UPGRADE_CAN_BE_FINISHED", text)
             .with_summary(
-                "The upgrade can be finalised",
-                "All members support a newer storage format. After you finalise \
+                "The upgrade can be finalized",
+                "All members support a newer storage format. After you finalize \
                  the upgrade, they cannot be downgraded.",
             )
             .with_command(run_on("On any node:"), command)

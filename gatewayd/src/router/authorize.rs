@@ -216,7 +216,7 @@ impl Router {
         if let Some(certificate) = &caller.client.certificate {
             // SEC-7
             if certificate.fingerprints().any(|it| policy.document.refused_certificates.contains(it)) {
-                return Err(unauthenticated("the certificate is on the cluster's list of refused certificates"));
+                return Err(unauthenticated("the certificate is on the cluster's revocation list"));
             }
             named = certificate
                 .name_of(Kind::User, &self.config.cluster.name)

@@ -53,11 +53,12 @@ fn node_name(view: &ClusterView, node: NodeId) -> String {
 
 fn reason(view: &ClusterView, election: &Election) -> String {
     match election.cause {
+        // These texts are the only form in which the API reports a cause, so programs may match them.
         Cause::NoLeader => "no leader was known".into(),
         // The node's own leadership expired, and no other node was leader in between.
-        Cause::Silence(node) if node == election.node => "its leadership had expired".into(),
-        Cause::Silence(node) => format!("{} stopped responding", node_name(view, node)),
+        Cause::Silence(node) if node == election.node => "its leadership had lapsed".into(),
+        Cause::Silence(node) => format!("nothing was heard of {}", node_name(view, node)),
         Cause::Refused(node) => format!("{} refused connections", node_name(view, node)),
-        Cause::HandOver(node) => format!("{} transferred leadership", node_name(view, node)),
+        Cause::HandOver(node) => format!("{} handed over", node_name(view, node)),
     }
 }

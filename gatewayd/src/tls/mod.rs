@@ -159,8 +159,7 @@ impl Tls {
         // SEC-7
         if state.denies(certificate) {
             return Some(format!(
-                "the certificate of {name} is on the cluster's list of refused \
-                 certificates (see maree-db-cli auth show)"
+                "the certificate of {name} is on the cluster's revocation list (see maree-db-cli auth show)"
             ));
         }
         // SEC-4

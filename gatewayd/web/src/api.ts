@@ -116,7 +116,7 @@ export interface Spare {
   nodes: number;
   /** Human-readable form of `nodes`, such as "1 node". */
   headline: string;
-  /** Explanation, such as "2 of 3 are needed". */
+  /** Explanation, such as "Quorum is 2 of 3". */
   text: string;
   /** State of each voter: needed, spare, down or unsteady. */
   marks: string[];
@@ -158,7 +158,7 @@ export interface WritePath {
 export interface WriteStep {
   /** Step name: admit, forward, order, disk or apply. */
   name: string;
-  /** Display title, such as "Written to disk". */
+  /** Display title, such as "Disk write". */
   title: string;
   /** The component that performs the step, such as "storaged". */
   place: string;
@@ -238,7 +238,7 @@ export interface DaemonOverview {
   uptime_ms: number;
   /** Number of daemon restarts since the node started. */
   restarts: number;
-  /** Reason for the last exit, such as "killed by signal 9"; empty if the daemon has never exited. */
+  /** Reason for the last exit, such as "signal 9 (SIGKILL)"; empty if the daemon has never exited. */
   last_exit: string;
   /** Time of the last exit, in Unix milliseconds; 0 if the daemon has never exited. */
   last_exit_unix_ms: number;
@@ -453,7 +453,7 @@ export interface SlowRequest {
 export interface SlowStep {
   /** Location of the step, such as "node1" or "node2 to node1". */
   node: string;
-  /** Description of the step, such as "written to disk". */
+  /** Description of the step, such as "disk write". */
   step: string;
   /** Start of the step, relative to the arrival of the request. */
   from_us: number;

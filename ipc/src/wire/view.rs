@@ -34,7 +34,7 @@ pub struct ClusterView {
     pub waiting: Vec<(String, String)>,
     /// The name and actual address of each member that is not at the address that the other members dial.
     pub moved: Vec<(String, String)>,
-    /// Whether all members support a higher format level than the current one, so that an upgrade can be finalised.
+    /// Whether all members support a higher format level than the current one, so that an upgrade can be finalized.
     pub can_finalize: bool,
     /// The format level that all members have saved and that the logs may therefore use, or 0 if unknown.
     pub level: u32,

@@ -253,7 +253,7 @@ fn advice(survivors: &[Survivor], program: &str) -> Result<String, String> {
     });
     let ahead = ahead.collect::<Vec<_>>().concat();
     Ok(format!(
-        "{ahead}{} has most recent data: its log ends at entry {index} of term {term}. Any later writes that the \
+        "{ahead}{} has most of the log: it ends at entry {index} of term {term}. Any later writes that the \
          lost nodes acknowledged are lost.\nRun this on that node only: {program} recover apply --cluster {}\n",
         best.node, best.cluster
     ))

@@ -107,7 +107,7 @@ async fn the_leaders_settings_apply_on_all_nodes_until_another_leads() {
     for group in ["0", "1"] {
         let history: Vec<_> = items.iter().filter(|item| item["group"] == group).collect();
         assert_eq!(history[0]["leader"], "node3", "{elections_before:#}");
-        assert_eq!(history[0]["reason"], "node2 transferred leadership", "{elections_before:#}");
+        assert_eq!(history[0]["reason"], "node2 handed over", "{elections_before:#}");
         assert_eq!(history[1]["leader"], "node2", "{elections_before:#}");
         let first = history.last().unwrap();
         assert_eq!(first["reason"], "no leader was known", "{elections_before:#}");
@@ -138,7 +138,7 @@ async fn leadership_is_transferred_to_a_node_that_has_just_started() {
     let items = elections["items"].as_array().unwrap();
     for group in ["0", "1"] {
         let newest = items.iter().find(|item| item["group"] == group).unwrap();
-        assert_eq!(newest["reason"], "node1 transferred leadership", "{elections:#}");
+        assert_eq!(newest["reason"], "node1 handed over", "{elections:#}");
     }
 }
 

@@ -82,9 +82,7 @@ async fn sec_4_only_a_member_with_its_own_certificate_is_served_as_a_node() {
     .await;
     run_as_root(node, &format!("cert refuse {sha256}"));
     assert!(stream.call(Call::Clock).await.is_none());
-    assert!(
-        open(node, &ca, "own", PEER_PROTOCOL, &identity).await.err().unwrap().contains("list of refused certificates")
-    );
+    assert!(open(node, &ca, "own", PEER_PROTOCOL, &identity).await.err().unwrap().contains("revocation list"));
 }
 
 /// Listens on `addr` with the certificate of `holder`, and sends `response` to each node that connects. Returns after

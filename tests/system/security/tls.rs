@@ -120,7 +120,7 @@ async fn curl_and_openssl_connect_and_plaintext_clients_get_a_remedy() {
     other.run(&["issue", "--user", "anna"]).unwrap();
     assert_fails(
         command(node, "get k --cert").arg(other.file("anna")).arg("--ca").arg(&file),
-        "it does not trust the CA of the certificate that it was shown",
+        "the peer does not trust the CA of the certificate that it was shown",
     );
 }
 

@@ -76,12 +76,10 @@ async fn auth_is_enabled_step_by_step_without_locking_users_out() {
 
     // SEC-7
     run_as_root(first, &format!("cert refuse {}", ca.file("till").display()));
-    assert_fails(over_network("get shop/k --cert").arg(ca.file("till")), "list of refused certificates");
+    assert_fails(over_network("get shop/k --cert").arg(ca.file("till")), "revocation list");
     let mut curl = Command::new("curl");
     curl.args(["-sS", "--noproxy", "*", "--cacert"]).arg(ca.file("ca")).arg("--cert").arg(ca.file("till"));
-    assert!(
-        run(curl.arg(format!("https://{}/v1/kv/shop/k", third.rest())), "").1.contains("list of refused certificates")
-    );
+    assert!(run(curl.arg(format!("https://{}/v1/kv/shop/k", third.rest())), "").1.contains("revocation list"));
 
     let exported = run_as_root(first, "auth export");
     run_as_root(first, "user remove till");

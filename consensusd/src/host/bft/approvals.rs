@@ -37,7 +37,7 @@ fn find_member(config: &ClusterConfig, name: &str) -> Result<NodeId, MembersErro
     member.ok_or_else(|| {
         MembersError::new(
             MembersErrorKind::NotFound,
-            format!("there is no member named '{name}'"),
+            format!("no member is called '{name}'"),
             "Run maree-db-cli cluster status to list the members.",
         )
     })

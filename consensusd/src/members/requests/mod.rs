@@ -39,7 +39,7 @@ pub(crate) fn precondition_failed(message: impl Into<String>, remedy: impl Into<
 pub(crate) fn unknown_member(name: &str) -> MembersError {
     MembersError::new(
         MembersErrorKind::NotFound,
-        format!("no member is named '{name}'"),
+        format!("no member is called '{name}'"),
         "List the members with maree-db-cli cluster status.",
     )
 }

@@ -51,7 +51,7 @@ fn node_that_cannot_join_is_rejected_with_a_remedy() {
     let taken = new_node("node3");
     assert!(rejection(&metadata, &taken, "").contains("named 'node3' already exists"));
     assert!(rejection(&metadata, &taken, "node2").contains("named 'node3' already exists"));
-    assert!(rejection(&metadata, &taken, "node7").contains("no member is named 'node7'"));
+    assert!(rejection(&metadata, &taken, "node7").contains("no member is called 'node7'"));
     let next = add(&metadata, &taken, "node3").unwrap().unwrap();
     assert_eq!(next.nodes[&NodeId(4)].replaces, Some(NodeId(3)));
     let mut foreign = new_node("node4");

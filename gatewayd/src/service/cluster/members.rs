@@ -55,7 +55,7 @@ fn api_error(error: MembersError) -> ApiError {
 
 /// Builds the error for an unknown member name.
 pub(crate) fn no_member(name: &str) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("no member is named '{name}'"))
+    ApiError::new(ErrorCode::NotFound, format!("no member is called '{name}'"))
         .with_remedy("To list the members, run: maree-db-cli cluster status")
 }
 

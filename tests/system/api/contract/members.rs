@@ -185,7 +185,7 @@ async fn invalid_membership_changes_are_rejected_without_side_effects() {
         ..DrainNodeRequest::default()
     });
     let precondition = "PRECONDITION_FAILED";
-    let no_member = "no member is named 'node9'";
+    let no_member = "no member is called 'node9'";
     let rejections: [Rejection; 10] = [
         (add(testbed.cluster.nodes[member].grpc()), 412, precondition, "is already a member", "No action is needed"),
         (add_unreachable, 412, precondition, "cannot reach a node at", "Start"),

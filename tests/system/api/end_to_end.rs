@@ -181,7 +181,7 @@ async fn the_command_line_shows_the_status_as_in_the_guide() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_do_not_interrupt_a_stream_of_appends() {
-    let testbed = healthy_three().await;
+    let testbed = healthy(test_cluster(3, "[log]\nlevel = \"info,consensusd::replica=debug\"\n")).await;
     let cluster = &testbed.cluster;
     let leader = cluster.leader().await.unwrap();
     let streams_opened = || -> usize {
@@ -195,6 +195,7 @@ async fn heartbeats_do_not_interrupt_a_stream_of_appends() {
     let mut client = cluster.nodes[leader].client();
     client.put("k", b"first").await.unwrap();
     let before = streams_opened();
+    assert!(before > 0, "the nodes do not log their streams");
     // Heartbeats are sent every 100 ms, so these writes interleave with them.
     let mut ticks = tokio::time::interval(Duration::from_millis(30));
     for _ in 0..70 {

@@ -15,8 +15,10 @@ pub const COMMANDS_MAX: usize = 4096;
 pub const BUNDLE_COMMANDS_MAX: usize = 1024;
 /// Maximum number of bundles in a block.
 pub const BUNDLES_MAX: usize = 64;
-/// Overhead per command, in a body or as a log entry.
+/// Overhead per command as a log entry.
 pub const COMMAND_EXTRA_BYTES: usize = 40;
+/// The size of a command's length prefix in a [`Body`].
+pub const LENGTH_BYTES: usize = size_of::<u32>();
 /// Overhead per bundle: its head in the block header.
 pub const BUNDLE_EXTRA_BYTES: usize = 160;
 /// Overhead per block: the rest of the header, and the log entries derived from it.
@@ -43,7 +45,7 @@ pub struct Body(#[serde(with = "mareedb_ipc::wire::large")] pub Bytes);
 impl Body {
     /// Builds a body from encoded commands.
     pub fn of<'a>(commands: impl Iterator<Item = &'a [u8]> + Clone) -> Body {
-        let mut body = Vec::with_capacity(commands.clone().map(|command| 4 + command.len()).sum());
+        let mut body = Vec::with_capacity(commands.clone().map(|command| LENGTH_BYTES + command.len()).sum());
         for command in commands {
             let bytes = u32::try_from(command.len()).expect("a command fits in a ring");
             body.extend_from_slice(&bytes.to_le_bytes());

@@ -5,8 +5,8 @@
 use super::pool::{AUTHOR_BUNDLES_MAX, AUTHOR_BYTES_MAX};
 use crate::bft::validation::{ValidationContext, ValidationError};
 use crate::bft_types::block::{
-    BUNDLE_COMMANDS_MAX, BUNDLE_EXTRA_BYTES, Body, Bundle, BundleHead, COMMAND_EXTRA_BYTES, Header, block_capacity,
-    transfer_ms,
+    BUNDLE_COMMANDS_MAX, BUNDLE_EXTRA_BYTES, Body, Bundle, BundleHead, COMMAND_EXTRA_BYTES, Header, LENGTH_BYTES,
+    block_capacity, transfer_ms,
 };
 use crate::bft_types::tip::Tip;
 use crate::gateway_replies::{Call, GatewayReplies};
@@ -110,9 +110,11 @@ impl Author {
         let valid_ms = VALID_MS + large_bytes.map_or(0, transfer_ms);
         let (from_ms, until_ms) = (time_ms.saturating_sub(offset_ms), time_ms + valid_ms + offset_ms);
         let block_capacity = block_capacity(context.config).saturating_sub(BUNDLE_EXTRA_BYTES);
+        // This must match `BundleHead::bytes`, or the peers would reject a full bundle and report its author as faulty.
+        let overhead = LENGTH_BYTES + COMMAND_EXTRA_BYTES;
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while let Some(next) = self.waiting.front() {
-            let command_bytes = next.command.len() + COMMAND_EXTRA_BYTES;
+            let command_bytes = next.command.len() + overhead;
             if !batch.is_empty()
                 && (bytes + command_bytes > block_capacity.min(BUNDLE_BYTES) || batch.len() == BUNDLE_COMMANDS_MAX)
             {
@@ -120,7 +122,7 @@ impl Author {
             }
             let proposal = self.take_waiting()?;
             let rejection = if command_bytes > block_capacity {
-                Some(too_large(proposal.command.len(), block_capacity - block_capacity.min(COMMAND_EXTRA_BYTES)))
+                Some(too_large(proposal.command.len(), block_capacity.saturating_sub(overhead)))
             } else if proposal.deadline.has_passed() && !failpoint(Failpoint::LateProposed) {
                 // ONCE-2
                 Some(ConsensusError::NotReady)

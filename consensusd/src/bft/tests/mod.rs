@@ -6,6 +6,7 @@ mod components;
 mod format;
 mod guards;
 mod members;
+mod mempool;
 mod monotonic_time;
 mod votes;
 

@@ -41,7 +41,7 @@ use tokio::sync::oneshot;
 /// The lower and upper bound of the snapshot chunk size, in bytes. Within these bounds the size depends on the members'
 /// rings, through which a chunk travels like a command. Chunks are sent sequentially, so small ones would be slow:
 /// 512 KiB chunks, each read while the previous one is in flight, transfer three times as fast as 64 KiB chunks.
-const PART_BYTES: (u32, u32) = (64 << 10, 512 << 10);
+const CHUNK_BYTES: (u32, u32) = (64 << 10, 512 << 10);
 /// The ratio of the command limit to the chunk size, which leaves space for per-entry overhead.
 const CHUNK_DIVISOR: usize = 4;
 

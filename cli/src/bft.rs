@@ -1,8 +1,7 @@
 //! The `cluster bft` and `cluster guard` commands, and the BFT mode output of other commands.
 
 use crate::failure::{Exit, Failure};
-use crate::kv::base64;
-use crate::output::{self, Format, readable};
+use crate::output::{self, Format, base64, readable};
 use crate::table::{aligned, thousands};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;

@@ -3,7 +3,6 @@
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output::{self, Format, readable};
-use crate::watch::kind_of;
 use clap::Args;
 use mareedb_api::rest::{self, Encoding};
 use mareedb_api::{ApiError, ErrorCode, time, v1};
@@ -105,5 +104,14 @@ impl Retention {
             output::line(&format!("'{}': {}, retained for {time}", readable(&it.prefix), back_to(it.oldest_revision)))?;
         }
         Ok(Exit::Success)
+    }
+}
+
+/// Returns the kind of a change: `put`, `delete`, or `expire` for a deletion caused by expiry.
+pub fn kind_of(change: &v1::Change) -> &'static str {
+    match (&change.item, change.expired) {
+        (Some(_), _) => "put",
+        (None, false) => "delete",
+        (None, true) => "expire",
     }
 }

@@ -2,8 +2,9 @@
 
 use crate::attest::VerifyOption;
 use crate::failure::{Exit, Failure};
-use crate::output::{self, Format, readable};
+use crate::output::{self, Format, base64, readable};
 use crate::sign::{SignOption, add_conditions};
+use crate::streams::read_input;
 use crate::tamperlock::ReceiptOption;
 use clap::Args;
 use mareedb_api::rest::{Decimal, DeleteAnswer, Encoding, Item, PutAnswer};
@@ -14,7 +15,6 @@ use mareedb_client::{Connection, idempotency_key};
 use mareedb_trust::receipt::OwnedWrite;
 use mareedb_trust::signed_write::Branch;
 use std::ffi::OsString;
-use std::io::Read;
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
 use std::path::PathBuf;
 use std::time::Duration;
@@ -66,20 +66,6 @@ pub fn key_or_random(given: Option<String>) -> Result<String, Failure> {
 /// Returns the raw bytes of an argument.
 pub fn bytes_of(argument: &OsString) -> bytes::Bytes {
     bytes::Bytes::copy_from_slice(argument.as_bytes())
-}
-
-/// Reads a file, or standard input if the path is `-`.
-pub fn read_input(path: &std::path::Path) -> Result<Vec<u8>, Failure> {
-    let mut bytes = Vec::new();
-    let read = if path.as_os_str() == "-" {
-        std::io::stdin().lock().read_to_end(&mut bytes).map(drop)
-    } else {
-        std::fs::read(path).map(|read| bytes = read)
-    };
-    match read {
-        Ok(()) => Ok(bytes),
-        Err(error) => Err(Failure::Local(format!("{}: {error}", path.display()))),
-    }
 }
 
 impl Put {
@@ -134,11 +120,6 @@ impl Put {
         receipt.save(&connection, response.revision, writes, format).await?;
         shown
     }
-}
-
-/// Encodes bytes in base64, as in JSON documents.
-pub fn base64(bytes: &[u8]) -> String {
-    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
 }
 
 /// Read a key.

@@ -78,3 +78,8 @@ pub fn readable(bytes: &[u8]) -> String {
         _ => bytes.escape_ascii().to_string(),
     }
 }
+
+/// Encodes bytes in base64, as in JSON documents.
+pub fn base64(bytes: &[u8]) -> String {
+    base64::Engine::encode(&base64::engine::general_purpose::STANDARD, bytes)
+}

@@ -2,8 +2,8 @@
 
 use crate::bft::get_bft;
 use crate::failure::{Exit, Failure};
-use crate::kv::{base64, read_input};
-use crate::output::{self, Format};
+use crate::output::{self, Format, base64};
+use crate::streams::read_input;
 use clap::{Args, Subcommand};
 use ed25519_dalek::SigningKey;
 use ed25519_dalek::pkcs8::spki::der::pem::LineEnding;

@@ -2,7 +2,7 @@
 
 use crate::failure::Failure;
 use std::fs::{File, Metadata};
-use std::io::{self, Write};
+use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt};
 use std::path::{Path, PathBuf};
@@ -96,4 +96,18 @@ impl Input {
 /// Creates an unnamed file in `TMPDIR`.
 pub fn temporary_file() -> Result<File, Failure> {
     tempfile::tempfile().map_err(|error| local(&std::env::temp_dir(), error))
+}
+
+/// Reads a file, or standard input if the path is `-`.
+pub fn read_input(path: &Path) -> Result<Vec<u8>, Failure> {
+    let mut bytes = Vec::new();
+    let read = if path.as_os_str() == "-" {
+        io::stdin().lock().read_to_end(&mut bytes).map(drop)
+    } else {
+        std::fs::read(path).map(|read| bytes = read)
+    };
+    match read {
+        Ok(()) => Ok(bytes),
+        Err(error) => Err(Failure::Local(format!("{}: {error}", path.display()))),
+    }
 }

@@ -1,9 +1,10 @@
 //! The `txn` command, which runs a transaction from a JSON document.
 
 use crate::failure::{Exit, Failure};
-use crate::kv::{key_or_random, read_input};
+use crate::kv::key_or_random;
 use crate::output::{self, Format};
 use crate::sign::{SignOption, add_txn};
+use crate::streams::read_input;
 use crate::tamperlock::ReceiptOption;
 use clap::Args;
 use mareedb_api::rest::{Encoding, TextError, TxnAnswer, TxnBody};

@@ -2,7 +2,7 @@
 //! without missing changes.
 
 use crate::failure::{Exit, Failure};
-use crate::history::show_change;
+use crate::history::{kind_of, show_change};
 use crate::kv::bytes_of;
 use crate::output::{self, Format};
 use crate::process::{exit_code, signal_on_parent_death};
@@ -67,15 +67,6 @@ fn event_id(text: &str) -> Result<(u64, String), String> {
     match revision.parse() {
         Ok(revision @ 1..) => Ok((revision, cluster.into())),
         _ => Err("expected a revision, as returned by range reads and writes".into()),
-    }
-}
-
-/// Returns the kind of a change: `put`, `delete`, or `expire` for a deletion caused by expiry.
-pub fn kind_of(change: &v1::Change) -> &'static str {
-    match (&change.item, change.expired) {
-        (Some(_), _) => "put",
-        (None, false) => "delete",
-        (None, true) => "expire",
     }
 }
 

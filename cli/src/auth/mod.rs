@@ -6,8 +6,8 @@ mod users;
 pub use users::{RoleCommand, UserCommand};
 
 use crate::failure::{Exit, Failure};
-use crate::kv::read_input;
 use crate::output::{self, Format};
+use crate::streams::read_input;
 use clap::{Args, Subcommand};
 use mareedb_api::values::AuthMode;
 use mareedb_api::{ApiError, ErrorCode, v1};

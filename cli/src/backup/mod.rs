@@ -5,11 +5,11 @@ mod restore;
 pub use restore::Restore;
 
 use crate::failure::{Exit, Failure};
-use crate::kv::{bytes_of, read_input};
+use crate::kv::bytes_of;
 use crate::output::{self, Format};
 use crate::process::until_signal;
 use crate::progress::Progress;
-use crate::streams::{Destination, Input, local};
+use crate::streams::{Destination, Input, local, read_input};
 use crate::transfer::json_line;
 use clap::{Args, Subcommand};
 use mareedb_api::v1::backup_record::Record;

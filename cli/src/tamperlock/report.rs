@@ -2,8 +2,7 @@
 
 use super::files::EvidenceFile;
 use crate::failure::{Exit, Failure};
-use crate::kv::base64;
-use crate::output::{self, Format, readable};
+use crate::output::{self, Format, base64, readable};
 use crate::table::{size, thousands};
 use mareedb_api::rest::Decimal;
 use mareedb_trust::evidence::Evidence;

@@ -1,8 +1,7 @@
 //! The `tamperlock status` command.
 
 use crate::failure::{Exit, Failure};
-use crate::kv::base64;
-use crate::output::{self, Format};
+use crate::output::{self, Format, base64};
 use crate::table::{aligned, thousands};
 use mareedb_api::v1;
 use mareedb_api::values::{Agreement, TrustState};

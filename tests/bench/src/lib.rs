@@ -1,7 +1,6 @@
 //! `maree-db-bench`: benchmarks of real clusters, which are started with `mareedb-testbed`.
 
 pub mod backup;
-mod bulk;
 pub mod compare;
 pub mod failover;
 pub mod footprint;
@@ -16,7 +15,6 @@ pub mod proofs;
 pub mod space;
 pub mod stall;
 pub mod system;
-mod uncached;
 pub mod usage;
 pub mod viewers;
 pub mod wakeups;

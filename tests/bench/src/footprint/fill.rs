@@ -1,7 +1,7 @@
 //! Measures the memory and disk space used by many small keys.
 
 use super::Args;
-use crate::bulk::{self, BulkLoad, KEY_BYTES};
+use crate::system::bulk::{self, BulkLoad, KEY_BYTES};
 use crate::system::{GrpcClient, Servers};
 use crate::usage::{Memory, disk_bytes};
 use mareedb_testbed::load::micros;

@@ -7,7 +7,7 @@ mod cores;
 mod queue;
 mod report;
 
-use crate::bulk::{self, BulkLoad};
+use crate::system::bulk::{self, BulkLoad};
 use crate::system::{Api, GrpcClient, Operation, Plan, Servers, Stats, Workload, connect, measure_with};
 use clap::builder::RangedU64ValueParser;
 use cores::Cores;

@@ -1,6 +1,6 @@
 //! A queue workload, which appends keys at the tail and deletes them at the head.
 
-use crate::bulk::{self, BulkLoad, scattered_key};
+use crate::system::bulk::{self, BulkLoad, scattered_key};
 use crate::system::{GrpcClient, QUEUE, Servers, Stats};
 use bytes::Bytes;
 use http::Method;

@@ -3,9 +3,11 @@
 //! Each repetition runs all workloads on a new cluster of each system, and the order of the systems rotates. The report
 //! compares medians across repetitions. Servers and clients share the machine.
 
+pub(crate) mod bulk;
 mod client;
 mod etcd;
 mod servers;
+mod uncached;
 mod workload;
 
 pub(crate) use client::etcd as etcd_api;
@@ -13,14 +15,13 @@ pub use client::{Api, Client, GrpcClient};
 pub use servers::{Plan, Process, Servers, Stop, check_installed};
 pub use workload::{Operation, QUEUE, Stats, Workload, connect, connect_to, fill, key, measure, measure_with};
 
-use crate::bulk;
-use crate::uncached::Uncached;
 use clap::builder::RangedU64ValueParser;
 use mareedb_testbed::control_group::Limits;
 use mareedb_testbed::directory::{self, RunDirectory};
 use serde::Serialize;
 use std::path::PathBuf;
 use std::time::Duration;
+use uncached::Uncached;
 
 /// Maree-DB's default value size limit, which is roughly the same as etcd's.
 const VALUE_BYTES_MAX: usize = 1536 << 10;

@@ -1,8 +1,8 @@
 //! Runs a workload on a cluster and measures throughput, latency and CPU time.
 
+use super::bulk::{self, BulkLoad};
 use super::client::{Api, Client, GrpcClient};
 use super::servers::Servers;
-use crate::bulk::{self, BulkLoad};
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use mareedb_testbed::load::histogram;

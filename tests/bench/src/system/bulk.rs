@@ -1,6 +1,6 @@
 //! Bulk-loads keys, using concurrent clients and many puts per transaction.
 
-use crate::system::{Client, GrpcClient, Servers};
+use super::{Client, GrpcClient, Servers};
 use crate::usage::disk_bytes;
 use bytes::Bytes;
 use mareedb_testbed::load::micros;

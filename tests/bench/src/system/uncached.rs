@@ -4,7 +4,7 @@
 //! goes to disk, unless the same block was read in the last 100 ms. Unlike a memory limit, this does not affect the
 //! nodes' other memory.
 
-use crate::system::Servers;
+use super::Servers;
 use std::fs::File;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};

@@ -29,7 +29,7 @@ impl KeyRange {
 }
 
 /// A lower bound on lease ids, which are revisions: the first revision of the year 2020.
-const LEASE_ID_MIN: u64 = 1_577_836_800_000 << 18;
+const LEASE_ID_MIN: u64 = 1_577_836_800_000 << crate::time::COUNTER_BITS;
 
 /// Returns the lease id if `key` is a lock key of the form `NAME/LEASE`.
 pub fn lease_in_name(key: &[u8]) -> Option<u64> {

@@ -3,7 +3,7 @@
 use chrono::{DateTime, SecondsFormat};
 
 /// Number of counter bits below the millisecond timestamp in a revision.
-const COUNTER_BITS: u32 = 18;
+pub(crate) const COUNTER_BITS: u32 = 18;
 
 /// The error returned for an invalid timestamp.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]

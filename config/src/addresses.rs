@@ -67,8 +67,8 @@ fn is_unspecified(host: &str) -> bool {
     host.parse::<IpAddr>().is_ok_and(|address| address.is_unspecified())
 }
 
-/// Returns the host of a `cluster.peers` entry, without IPv6 brackets.
-fn host_of(peer: &str) -> &str {
+/// Returns the host of a peer address (`host:port`), without IPv6 brackets.
+pub fn host_of(peer: &str) -> &str {
     let host = peer.rsplit_once(':').map_or(peer, |(host, _)| host);
     host.trim_start_matches('[').trim_end_matches(']')
 }

@@ -15,7 +15,7 @@ mod security;
 mod syntax;
 mod validate;
 
-pub use addresses::is_loopback;
+pub use addresses::{host_of, is_loopback};
 pub use level::LEVEL_BYTES_MAX;
 pub use load::{load, load_with, parse};
 pub use problems::{Problem, Problems};

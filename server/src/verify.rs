@@ -34,7 +34,7 @@ pub fn lock(data_dir: &Path) -> Result<Option<File>, (ExitCode, String)> {
         let reason = format!("{} is empty: no node has used this directory. Check server.data_dir", data_dir.display());
         return Err((ExitCode::Io, reason));
     }
-    let path = data_dir.join("LOCK");
+    let path = data_dir.join(mareedb_supervisor::lock::LOCK_FILE);
     let file = match File::open(&path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
         file => file.map_err(|error| failed(&path, error))?,

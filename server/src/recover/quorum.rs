@@ -3,6 +3,7 @@
 //! REC-4: A member counts as lost only if its machine refuses the connection, or if its status shows that it is empty
 //! or has no quorum in this cluster. Every other result is reported as unknown.
 
+use mareedb_config::host_of;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::{ClientConfig, ClientConnection, StreamOwned};
 use serde_json::Value;
@@ -71,10 +72,6 @@ fn is_connection_refused(error: &io::Error) -> bool {
     error.kind() == ErrorKind::ConnectionRefused
 }
 
-fn host(addr: &str) -> &str {
-    addr.rsplit_once(':').map_or(addr, |(host, _)| host).trim_matches(['[', ']'])
-}
-
 /// Returns the body of the response to a GET.
 fn get(mut stream: impl Read + Write, addr: &str, path: &str) -> io::Result<Vec<u8>> {
     // With HTTP/1.0, the server closes the connection after the response.
@@ -120,7 +117,7 @@ fn classify_status(status: &Value, cluster: &str) -> Probe {
 
 impl OtherMembers {
     fn status_over_tls(&self, addr: &str) -> Option<Value> {
-        let name = ServerName::try_from(host(addr).to_owned()).ok()?;
+        let name = ServerName::try_from(host_of(addr).to_owned()).ok()?;
         let connection = ClientConnection::new(self.tls.clone()?, name).ok()?;
         parse_status(&get(StreamOwned::new(connection, connect(addr).ok()?), addr, "/v1/cluster").ok()?)
     }
@@ -149,7 +146,7 @@ impl OtherMembers {
     /// REST port.
     fn unqueried_peers(&self, probes: &[(&String, Probe)]) -> Vec<String> {
         let is_refused = |peer: &&String| {
-            probes.iter().all(|(addr, probe)| host(addr) != host(peer) || matches!(probe, Probe::Refused))
+            probes.iter().all(|(addr, probe)| host_of(addr) != host_of(peer) || matches!(probe, Probe::Refused))
         };
         let running = self.peers.iter().filter(is_refused).filter(|peer| connect(peer).is_ok());
         running.map(|peer| format!("{peer}: that node is running, but its REST port cannot be reached")).collect()

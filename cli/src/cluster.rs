@@ -1,5 +1,6 @@
 //! The `cluster` command and its subcommands, such as `status`, `elections` and `transfer-leadership`.
 
+use crate::address::host;
 use crate::bft;
 use crate::failure::{Exit, Failure};
 use crate::members;
@@ -185,11 +186,6 @@ async fn status(connection: &Connection, format: Format) -> Result<Exit, Failure
         _ => Exit::NoQuorum,
     };
     output::verdict(shown, exit)
-}
-
-/// Returns the host part of `ip:port`.
-pub fn host(addr: &str) -> &str {
-    addr.rsplit_once(':').map_or(addr, |(host, _)| host)
 }
 
 /// Returns whether the responding node has been removed from its cluster.

@@ -175,7 +175,7 @@ impl From<Error> for Failure {
             }
             Error::NoConnection(tried) => Failure::NoConnection(tried),
             Error::NotGrpc(endpoint) => {
-                let host = endpoint.rsplit_once(':').map_or(&*endpoint, |(host, _)| host);
+                let host = crate::address::host(&endpoint);
                 Failure::Usage(format!(
                     "{endpoint} responded but is not a gRPC server; nothing was done\n       If this is a node's \
                      REST port, use its gRPC port (cluster.consensus_port) instead: --endpoint {host}:{GRPC_PORT}"

@@ -1,5 +1,6 @@
 //! `maree-db-cli`: the command line client, which uses only the public API.
 
+mod address;
 mod attest;
 mod auth;
 mod backup;

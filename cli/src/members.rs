@@ -1,7 +1,8 @@
 //! Membership commands. Each starts a job and follows it to completion.
 
+use crate::address::host;
 use crate::bft;
-use crate::cluster::{document, get_status, host, is_removed};
+use crate::cluster::{document, get_status, is_removed};
 use crate::connect::has_local_only_permissions;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};

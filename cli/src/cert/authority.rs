@@ -63,7 +63,7 @@ impl Subject {
         for address in addresses.split(',').chain(LOOPBACK) {
             // An address may include a port, as in `cluster.peers`.
             let endpoint = crate::config::endpoint(address)?;
-            let host = endpoint.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
+            let host = crate::address::bare_host(&endpoint);
             if mareedb_tls::rustls::pki_types::ServerName::try_from(host.trim_start_matches("*.")).is_err() {
                 return Err(Failure::Usage(format!("'{address}' is neither a host name nor an IP address")));
             }

@@ -148,7 +148,7 @@ impl Install {
             files::write(settings, text.as_bytes(), old.mode() & 0o777, Some((old.uid(), old.gid())))?;
         }
         let endpoint = crate::config::node_endpoint(&config);
-        let host = endpoint.rsplit_once(':').map_or("", |(host, _)| host).trim_matches(['[', ']']);
+        let host = crate::address::bare_host(&endpoint);
         let addresses = pem_file.certificates().next().map(super::show::addresses).unwrap_or_default();
         if config.tls.public_file.is_none() && addresses.iter().all(|it| it != host) {
             output::to_stderr(&format!(

@@ -88,8 +88,7 @@ fn fetch_from_node(endpoint: &str) -> io::Result<Vec<CertificateDer<'static>>> {
     }
     let mut stream = connected?;
     stream.set_read_timeout(Some(crate::TIMEOUT))?;
-    let host = endpoint.rsplit_once(':').map_or(endpoint, |(host, _)| host);
-    mareedb_tls::server_certificates(&mut stream, host.trim_matches(['[', ']']))
+    mareedb_tls::server_certificates(&mut stream, crate::address::bare_host(endpoint))
 }
 
 /// Formats a table with one row per certificate.

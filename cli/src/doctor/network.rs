@@ -64,7 +64,7 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
 async fn owns_rest_port(machine: &Machine, node: &v1::NodeStatusResponse) -> bool {
     let config = &machine.config;
     let endpoint = node_endpoint(config);
-    let host = endpoint.rsplit_once(':').map_or("127.0.0.1", |(host, _)| host);
+    let host = crate::address::host(&endpoint);
     let address = format!("{host}:{}", config.server.rest_port);
     let response = http::get(&machine.security, &address, "/v1/node", TIMEOUT).await;
     // If this node requires authentication or TLS, a failed request is consistent with the port being its own.

@@ -12,7 +12,7 @@ use std::time::{Duration, SystemTime};
 use tonic::codegen::BoxStream;
 use tonic::codegen::tokio_stream::{self, StreamExt};
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
+use tonic::transport::server::{Router, TcpIncoming};
 use tonic::{Request, Response, Status};
 
 /// The behaviour of a fake node.
@@ -62,27 +62,17 @@ impl Fake {
     /// Starts a fake node on its own thread.
     pub fn start(mode: Mode) -> Fake {
         let (listener, endpoint) = listen();
-        listener.set_nonblocking(true).unwrap();
         let fake = Fake { mode, puts: Arc::default(), ranges: Arc::default(), transfers: Arc::default(), endpoint };
-        let node = fake.clone();
-        std::thread::spawn(move || {
-            let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-            runtime.block_on(async {
-                let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-                let serves_node_status = matches!(node.mode, Mode::Removed | Mode::CrashLoop);
-                Server::builder()
-                    .add_optional_service(serves_node_status.then(|| NodeServer::new(node.clone())))
-                    .add_service(KvServer::new(node.clone()))
-                    .add_service(ClusterServer::new(node))
-                    .serve_with_incoming(TcpIncoming::from(listener))
-                    .await
-                    .unwrap();
-            });
-        });
+        let serves_node_status = matches!(fake.mode, Mode::Removed | Mode::CrashLoop);
+        let services = Server::builder()
+            .add_optional_service(serves_node_status.then(|| NodeServer::new(fake.clone())))
+            .add_service(KvServer::new(fake.clone()))
+            .add_service(ClusterServer::new(fake.clone()));
+        serve(listener, services);
         fake
     }
 
-    async fn respond<T>(&self, response: T) -> Result<Response<T>, Status> {
+    async fn respond<T>(&self, response: T) -> RpcResult<T> {
         match self.mode {
             Mode::Normal | Mode::Endless | Mode::CrashLoop | Mode::Slow => Ok(Response::new(response)),
             Mode::Hangs => std::future::pending().await,
@@ -95,6 +85,25 @@ impl Fake {
 /// Simulates a node whose processes are stopped: the kernel accepts connections, but nothing responds.
 pub fn stopped() -> (TcpListener, String) {
     listen()
+}
+
+/// The result of a gRPC method.
+pub type RpcResult<T> = Result<Response<T>, Status>;
+
+/// Rejects a call that the tests never make.
+pub fn unimplemented_rpc<T>() -> RpcResult<T> {
+    Err(Status::unimplemented("not used by these tests"))
+}
+
+/// Serves gRPC on a new thread.
+pub fn serve(listener: TcpListener, services: Router) {
+    listener.set_nonblocking(true).unwrap();
+    let serving = async move {
+        let listener = tokio::net::TcpListener::from_std(listener).unwrap();
+        services.serve_with_incoming(TcpIncoming::from(listener)).await
+    };
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
+    std::thread::spawn(move || runtime.block_on(serving).unwrap());
 }
 
 /// Binds a free loopback port, and returns the listener and its endpoint.
@@ -125,49 +134,43 @@ fn item(key: &str) -> v1::Item {
 impl Kv for Fake {
     type WatchStream = BoxStream<v1::WatchResponse>;
 
-    async fn watch(&self, _request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn watch(&self, _request: Request<v1::WatchRequest>) -> RpcResult<Self::WatchStream> {
+        unimplemented_rpc()
     }
 
-    async fn count(&self, _request: Request<v1::RangeRequest>) -> Result<Response<v1::CountResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn count(&self, _request: Request<v1::RangeRequest>) -> RpcResult<v1::CountResponse> {
+        unimplemented_rpc()
     }
 
-    async fn delete_range(
-        &self,
-        _request: Request<v1::DeleteRangeRequest>,
-    ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn delete_range(&self, _request: Request<v1::DeleteRangeRequest>) -> RpcResult<v1::DeleteRangeResponse> {
+        unimplemented_rpc()
     }
 
-    async fn versions(&self, _request: Request<v1::VersionsRequest>) -> Result<Response<v1::VersionsResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn versions(&self, _request: Request<v1::VersionsRequest>) -> RpcResult<v1::VersionsResponse> {
+        unimplemented_rpc()
     }
 
-    async fn retention(
-        &self,
-        _request: Request<v1::RetentionRequest>,
-    ) -> Result<Response<v1::RetentionResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn retention(&self, _request: Request<v1::RetentionRequest>) -> RpcResult<v1::RetentionResponse> {
+        unimplemented_rpc()
     }
 
-    async fn put(&self, request: Request<v1::PutRequest>) -> Result<Response<v1::PutResponse>, Status> {
+    async fn put(&self, request: Request<v1::PutRequest>) -> RpcResult<v1::PutResponse> {
         self.puts.lock().unwrap().push(request.into_inner());
         self.respond(v1::PutResponse { revision: REVISION }).await
     }
 
-    async fn get(&self, _request: Request<v1::GetRequest>) -> Result<Response<v1::GetResponse>, Status> {
+    async fn get(&self, _request: Request<v1::GetRequest>) -> RpcResult<v1::GetResponse> {
         let item = Some(item(KEYS[0]));
         self.respond(v1::GetResponse { item, ..v1::GetResponse::default() }).await
     }
 
-    async fn delete(&self, _request: Request<v1::DeleteRequest>) -> Result<Response<v1::DeleteResponse>, Status> {
+    async fn delete(&self, _request: Request<v1::DeleteRequest>) -> RpcResult<v1::DeleteResponse> {
         self.respond(v1::DeleteResponse::default()).await
     }
 
     type RangeStream = BoxStream<v1::RangeResponse>;
 
-    async fn range(&self, request: Request<v1::RangeRequest>) -> Result<Response<Self::RangeStream>, Status> {
+    async fn range(&self, request: Request<v1::RangeRequest>) -> RpcResult<Self::RangeStream> {
         let request = request.into_inner();
         let page = |keys: &[&str]| {
             Ok(v1::RangeResponse {
@@ -195,53 +198,41 @@ impl Kv for Fake {
         Ok(Response::new(pages))
     }
 
-    async fn txn(&self, _request: Request<v1::TxnRequest>) -> Result<Response<v1::TxnResponse>, Status> {
+    async fn txn(&self, _request: Request<v1::TxnRequest>) -> RpcResult<v1::TxnResponse> {
         self.respond(v1::TxnResponse::default()).await
     }
 }
 
 #[tonic::async_trait]
 impl Cluster for Fake {
-    async fn bft(&self, _request: Request<v1::BftRequest>) -> Result<Response<v1::BftStatus>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn bft(&self, _request: Request<v1::BftRequest>) -> RpcResult<v1::BftStatus> {
+        unimplemented_rpc()
     }
-    async fn set_guard(&self, _request: Request<v1::GuardRequest>) -> Result<Response<v1::BftStatus>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn set_guard(&self, _request: Request<v1::GuardRequest>) -> RpcResult<v1::BftStatus> {
+        unimplemented_rpc()
     }
-    async fn add_node(&self, _request: Request<v1::AddNodeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn add_node(&self, _request: Request<v1::AddNodeRequest>) -> RpcResult<v1::JobsResponse> {
+        unimplemented_rpc()
     }
-    async fn remove_node(
-        &self,
-        _request: Request<v1::RemoveNodeRequest>,
-    ) -> Result<Response<v1::JobsResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn remove_node(&self, _request: Request<v1::RemoveNodeRequest>) -> RpcResult<v1::JobsResponse> {
+        unimplemented_rpc()
     }
-    async fn cancel_job(&self, _request: Request<v1::CancelJobRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn cancel_job(&self, _request: Request<v1::CancelJobRequest>) -> RpcResult<v1::JobsResponse> {
+        unimplemented_rpc()
     }
-    async fn jobs(&self, _request: Request<v1::JobsRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn jobs(&self, _request: Request<v1::JobsRequest>) -> RpcResult<v1::JobsResponse> {
+        unimplemented_rpc()
     }
-    async fn finalize(&self, _request: Request<v1::FinalizeRequest>) -> Result<Response<v1::JobsResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn finalize(&self, _request: Request<v1::FinalizeRequest>) -> RpcResult<v1::JobsResponse> {
+        unimplemented_rpc()
     }
-    async fn install_licence(
-        &self,
-        _request: Request<v1::InstallLicenceRequest>,
-    ) -> Result<Response<v1::Licence>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn install_licence(&self, _request: Request<v1::InstallLicenceRequest>) -> RpcResult<v1::Licence> {
+        unimplemented_rpc()
     }
-    async fn drain_node(
-        &self,
-        _request: Request<v1::DrainNodeRequest>,
-    ) -> Result<Response<v1::DrainNodeResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn drain_node(&self, _request: Request<v1::DrainNodeRequest>) -> RpcResult<v1::DrainNodeResponse> {
+        unimplemented_rpc()
     }
-    async fn status(
-        &self,
-        _request: Request<v1::ClusterStatusRequest>,
-    ) -> Result<Response<v1::ClusterStatusResponse>, Status> {
+    async fn status(&self, _request: Request<v1::ClusterStatusRequest>) -> RpcResult<v1::ClusterStatusResponse> {
         if self.mode == Mode::Removed {
             return Ok(Response::new(v1::ClusterStatusResponse {
                 verdict: "no_quorum".into(),
@@ -270,7 +261,7 @@ impl Cluster for Fake {
         }))
     }
 
-    async fn overview(&self, _request: Request<v1::OverviewRequest>) -> Result<Response<v1::Overview>, Status> {
+    async fn overview(&self, _request: Request<v1::OverviewRequest>) -> RpcResult<v1::Overview> {
         if self.mode != Mode::Normal {
             return Err(Status::unimplemented("simulating an earlier release"));
         }
@@ -281,7 +272,7 @@ impl Cluster for Fake {
         }))
     }
 
-    async fn history(&self, request: Request<v1::HistoryRequest>) -> Result<Response<v1::History>, Status> {
+    async fn history(&self, request: Request<v1::HistoryRequest>) -> RpcResult<v1::History> {
         let window = request.into_inner().window;
         if self.mode == Mode::Slow {
             tokio::time::sleep(HISTORY_TIME).await;
@@ -289,17 +280,14 @@ impl Cluster for Fake {
         self.respond(v1::History { window, ..v1::History::default() }).await
     }
 
-    async fn elections(
-        &self,
-        _request: Request<v1::ElectionsRequest>,
-    ) -> Result<Response<v1::ElectionsResponse>, Status> {
+    async fn elections(&self, _request: Request<v1::ElectionsRequest>) -> RpcResult<v1::ElectionsResponse> {
         self.respond(v1::ElectionsResponse::default()).await
     }
 
     async fn transfer_leadership(
         &self,
         request: Request<v1::TransferLeadershipRequest>,
-    ) -> Result<Response<v1::TransferLeadershipResponse>, Status> {
+    ) -> RpcResult<v1::TransferLeadershipResponse> {
         self.transfers.lock().unwrap().push(request.into_inner());
         let leader = "node2".into();
         self.respond(v1::TransferLeadershipResponse { leader }).await
@@ -308,10 +296,7 @@ impl Cluster for Fake {
 
 #[tonic::async_trait]
 impl Node for Fake {
-    async fn status(
-        &self,
-        _request: Request<v1::NodeStatusRequest>,
-    ) -> Result<Response<v1::NodeStatusResponse>, Status> {
+    async fn status(&self, _request: Request<v1::NodeStatusRequest>) -> RpcResult<v1::NodeStatusResponse> {
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap().as_millis();
         let storaged = v1::Daemon {
             name: "storaged".into(),

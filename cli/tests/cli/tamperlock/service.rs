@@ -1,6 +1,7 @@
 //! Serves a [`Ledger`] over gRPC.
 
 use super::ledger::Ledger;
+use crate::fake::{RpcResult, listen, serve, unimplemented_rpc};
 use mareedb_api::v1::kv_server::{Kv, KvServer};
 use mareedb_api::v1::trust_server::{Trust, TrustServer};
 use mareedb_api::v1::{self, op, op_result};
@@ -8,13 +9,10 @@ use mareedb_trust::receipt::OwnedWrite;
 use std::sync::{Arc, Mutex, MutexGuard};
 use tonic::codegen::BoxStream;
 use tonic::transport::Server;
-use tonic::transport::server::TcpIncoming;
-use tonic::{Request, Response, Status};
+use tonic::{Request, Response};
 
 /// The chain size reported for every requested seal.
 pub const SEAL_SIZE: u64 = 50;
-
-type RpcResult<T> = Result<Response<T>, Status>;
 
 /// The fake node.
 #[derive(Clone, Default)]
@@ -28,19 +26,10 @@ impl Node {
 
     /// Starts the server on its own thread, and returns its endpoint.
     pub fn serve(&self) -> String {
-        let (listener, endpoint) = crate::fake::listen();
-        listener.set_nonblocking(true).unwrap();
-        let node = self.clone();
-        let serving = async move {
-            let listener = tokio::net::TcpListener::from_std(listener).unwrap();
-            Server::builder()
-                .add_service(KvServer::new(node.clone()))
-                .add_service(TrustServer::new(node))
-                .serve_with_incoming(TcpIncoming::from(listener))
-                .await
-        };
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();
-        std::thread::spawn(move || runtime.block_on(serving).unwrap());
+        let (listener, endpoint) = listen();
+        let services =
+            Server::builder().add_service(KvServer::new(self.clone())).add_service(TrustServer::new(self.clone()));
+        serve(listener, services);
         endpoint
     }
 }
@@ -49,38 +38,28 @@ fn written(key: &[u8], value: Option<&[u8]>) -> OwnedWrite {
     OwnedWrite { key: key.into(), value: value.map(Vec::from) }
 }
 
-fn unimplemented_rpc<T>() -> RpcResult<T> {
-    Err(Status::unimplemented("not used by these tests"))
-}
-
 #[tonic::async_trait]
 impl Kv for Node {
     type WatchStream = BoxStream<v1::WatchResponse>;
 
-    async fn watch(&self, _request: Request<v1::WatchRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn watch(&self, _request: Request<v1::WatchRequest>) -> RpcResult<Self::WatchStream> {
+        unimplemented_rpc()
     }
 
-    async fn count(&self, _request: Request<v1::RangeRequest>) -> Result<Response<v1::CountResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn count(&self, _request: Request<v1::RangeRequest>) -> RpcResult<v1::CountResponse> {
+        unimplemented_rpc()
     }
 
-    async fn delete_range(
-        &self,
-        _request: Request<v1::DeleteRangeRequest>,
-    ) -> Result<Response<v1::DeleteRangeResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn delete_range(&self, _request: Request<v1::DeleteRangeRequest>) -> RpcResult<v1::DeleteRangeResponse> {
+        unimplemented_rpc()
     }
 
-    async fn versions(&self, _request: Request<v1::VersionsRequest>) -> Result<Response<v1::VersionsResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn versions(&self, _request: Request<v1::VersionsRequest>) -> RpcResult<v1::VersionsResponse> {
+        unimplemented_rpc()
     }
 
-    async fn retention(
-        &self,
-        _request: Request<v1::RetentionRequest>,
-    ) -> Result<Response<v1::RetentionResponse>, Status> {
-        Err(Status::unimplemented("not used by these tests"))
+    async fn retention(&self, _request: Request<v1::RetentionRequest>) -> RpcResult<v1::RetentionResponse> {
+        unimplemented_rpc()
     }
 
     async fn put(&self, request: Request<v1::PutRequest>) -> RpcResult<v1::PutResponse> {

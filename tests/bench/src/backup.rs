@@ -2,18 +2,17 @@
 //! the backup file.
 
 use crate::local::LocalCluster;
+use crate::output::to_text;
+use crate::system::bulk::fill_random;
 use crate::system::etcd_api::{SnapshotRequest, maintenance_client::MaintenanceClient};
-use crate::system::{self, Api, Plan, Servers, check_installed};
+use crate::system::{Api, Plan, Servers, check_installed};
 use mareedb_client::Client;
 use mareedb_testbed::directory::lock_and_empty;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use std::io::{Read, Write};
+use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-
-/// Maximum size of the values in each transaction that populates the cluster.
-const TXN_BYTES: usize = 512 << 10;
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
@@ -32,28 +31,15 @@ pub struct Args {
     pub dir: PathBuf,
 }
 
-fn text(error: impl ToString) -> String {
-    error.to_string()
-}
-
 async fn client_of(local: &LocalCluster) -> Result<Client, String> {
-    let client = Client::connect([local.cluster.nodes[0].grpc()]).await.map_err(text)?;
+    let client = Client::connect([local.cluster.nodes[0].grpc()]).await.map_err(to_text)?;
     Ok(client.with_timeout(Duration::from_secs(60)))
 }
 
 /// Populates the cluster with incompressible values.
 async fn fill(args: &Args, api: Api, addr: SocketAddr) -> Result<(), String> {
-    let (mut client, bytes) = (system::Client::connect(api, addr).await?, args.value_bytes as usize);
-    let mut random = std::fs::File::open("/dev/urandom").map_err(text)?;
-    for numbers in Vec::from_iter(0..args.megabytes * 1_000_000 / bytes).chunks((TXN_BYTES / bytes).min(128)) {
-        let mut values = vec![0; numbers.len() * bytes];
-        random.read_exact(&mut values).map_err(text)?;
-        let pairs = numbers.iter().zip(values.chunks(bytes));
-        client
-            .put_all(pairs.map(|(number, value)| (format!("key/{number:012}"), value.to_vec().into())).collect())
-            .await?;
-    }
-    Ok(())
+    let bytes = args.value_bytes as usize;
+    fill_random(api, addr, args.megabytes * 1_000_000 / bytes, bytes, |number| format!("key/{number:012}")).await
 }
 
 /// Evicts a file from the page cache and measures the time to read it.
@@ -85,13 +71,13 @@ pub async fn run(args: &Args) -> Result<(), String> {
 async fn measure(args: &Args) -> Result<(), String> {
     let old = LocalCluster::start(3, &args.dir.join("old"), "").await?;
     let (client, path) = (client_of(&old).await?, args.dir.join("backup"));
-    fill(args, Api::MareeGrpc, old.cluster.nodes[0].grpc().parse().map_err(text)?).await?;
+    fill(args, Api::MareeGrpc, old.cluster.nodes[0].grpc().parse().map_err(to_text)?).await?;
     let started = Instant::now();
-    let counts = client.backup(&path, None, |_, _| {}).await.map_err(text)?.counts;
+    let counts = client.backup(&path, None, |_, _| {}).await.map_err(to_text)?.counts;
     let speed = |elapsed: Duration| counts.file_bytes as f64 / 1e6 / elapsed.as_secs_f64();
     let (seconds, backup) = (started.elapsed().as_secs_f64(), speed(started.elapsed()));
     drop(old);
-    let disk = speed(read_time(&path).map_err(text)?);
+    let disk = speed(read_time(&path).map_err(to_text)?);
     println!(
         "Maree-DB\n  backup of {} keys, {} MB: {seconds:.2} s, {backup:.0} MB/s; the disk reads the file at \
          {disk:.0} MB/s",
@@ -100,9 +86,9 @@ async fn measure(args: &Args) -> Result<(), String> {
     );
     let new = LocalCluster::start(3, &args.dir.join("new"), "").await?;
     let (client, started) = (client_of(&new).await?, Instant::now());
-    client.restore(&path, None, mareedb_client::backup::Users::Restore, |_, _| {}).await.map_err(text)?;
+    client.restore(&path, None, mareedb_client::backup::Users::Restore, |_, _| {}).await.map_err(to_text)?;
     println!("  restore into three nodes: {:.0} MB/s", speed(started.elapsed()));
-    std::fs::remove_file(&path).map_err(text)
+    std::fs::remove_file(&path).map_err(to_text)
 }
 
 /// Measures an etcd snapshot, which is a verbatim copy of its database file.
@@ -112,15 +98,15 @@ async fn measure_etcd(args: &Args) -> Result<(), String> {
     let servers = Servers::start(&Plan::new(Api::Etcd, ""), &dir).await?;
     fill(args, Api::Etcd, servers.addrs[0]).await?;
     let (path, started) = (args.dir.join("snapshot"), Instant::now());
-    let mut client = MaintenanceClient::connect(format!("http://{}", servers.addrs[0])).await.map_err(text)?;
-    let mut parts = client.snapshot(SnapshotRequest {}).await.map_err(text)?.into_inner();
-    let (mut file, mut bytes) = (std::fs::File::create(&path).map_err(text)?, 0);
-    while let Some(part) = parts.message().await.map_err(text)? {
-        file.write_all(&part.blob).map_err(text)?;
+    let mut client = MaintenanceClient::connect(format!("http://{}", servers.addrs[0])).await.map_err(to_text)?;
+    let mut parts = client.snapshot(SnapshotRequest {}).await.map_err(to_text)?.into_inner();
+    let (mut file, mut bytes) = (std::fs::File::create(&path).map_err(to_text)?, 0);
+    while let Some(part) = parts.message().await.map_err(to_text)? {
+        file.write_all(&part.blob).map_err(to_text)?;
         bytes += part.blob.len();
     }
-    file.sync_all().map_err(text)?;
+    file.sync_all().map_err(to_text)?;
     let seconds = started.elapsed().as_secs_f64();
     println!("etcd\n  snapshot, {} MB: {seconds:.2} s, {:.0} MB/s", bytes / 1_000_000, bytes as f64 / 1e6 / seconds);
-    std::fs::remove_file(&path).map_err(text)
+    std::fs::remove_file(&path).map_err(to_text)
 }

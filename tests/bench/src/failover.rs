@@ -1,6 +1,7 @@
 //! `maree-db-bench failover`: injects repeated failures under constant load and measures how long client writes stall.
 
 use crate::local::LocalCluster;
+use crate::output::to_text;
 use clap::builder::RangedU64ValueParser;
 use mareedb_testbed::cluster::{Cluster, DAEMONS};
 use mareedb_testbed::failover::{
@@ -105,7 +106,6 @@ async fn bft_rounds(args: &Args, cluster: &Cluster, load: &Load, failure: Failur
 /// Returns an error if a daemon does not restart, or if a write fails, is lost or is applied twice.
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
-    let to_text = |error: std::io::Error| error.to_string();
     if u64::from(args.rate) * 10 < args.clients as u64 {
         return Err(format!(
             "--rate {} is too low for {} clients: a round waits for writes from every client, so each needs at \
@@ -148,7 +148,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         summary.latency_us.value_at_quantile(0.99) as f64 / 1000.0,
     );
     if let Some(path) = &args.json {
-        let text = json.map_err(|error| error.to_string())?;
+        let text = json.map_err(to_text)?;
         std::fs::write(path, text).map_err(to_text)?;
     }
     cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;

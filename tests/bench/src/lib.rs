@@ -9,6 +9,7 @@ mod http2;
 mod local;
 pub mod members;
 mod outcome;
+mod output;
 pub mod overload;
 pub mod partitions;
 pub mod proofs;

@@ -1,5 +1,6 @@
 //! Starts a healthy cluster of the current build on loopback addresses.
 
+use crate::output::to_text;
 use mareedb_testbed::cluster::{Addresses, Cluster, Options};
 use mareedb_testbed::directory::{RunDirectory, lock_and_empty};
 use mareedb_testbed::process::sibling_executable;
@@ -32,7 +33,6 @@ impl LocalCluster {
     }
 
     async fn start_in(nodes: u8, dir: &Path, config: &str, is_bft: bool) -> Result<LocalCluster, String> {
-        let to_text = |error: std::io::Error| error.to_string();
         let dir = lock_and_empty(dir)?;
         let addresses = Addresses::claim(nodes);
         let mut cluster = Cluster::prepare(&Options {

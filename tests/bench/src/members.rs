@@ -4,6 +4,7 @@
 //! The join is compared with two baselines from the same run: the write latency before the join, and the disk's
 //! sequential write throughput.
 
+use crate::output::{to_text, write_json};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options};
@@ -77,10 +78,6 @@ struct Results {
     steps: Vec<Step>,
 }
 
-fn to_text(error: impl ToString) -> String {
-    error.to_string()
-}
-
 /// Runs the benchmark and prints the results.
 ///
 /// # Errors
@@ -121,10 +118,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     steps.push(step(&cluster, rate, "the leader leaves", leaves).await?);
     let figures = Results { disk_mib_s, sync_mib_s: args.mib as f64 / sync_s, steps };
     print(&figures);
-    if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&figures).map_err(to_text)?;
-        std::fs::write(path, text).map_err(to_text)?;
-    }
+    write_json(args.json.as_deref(), &figures)?;
     cluster.nodes.push(new);
     cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
     let is_correct = |step: &Step| step.failed == 0 && step.wrong == 0;

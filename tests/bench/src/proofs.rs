@@ -1,6 +1,7 @@
 //! `maree-db-bench proofs`: measures the latency of TamperLock proofs and seals.
 
 use crate::local::LocalCluster;
+use crate::output::to_text;
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::cluster::Node;
@@ -37,7 +38,7 @@ async fn write(node: SocketAddr, keys: impl Iterator<Item = u64>) -> Result<Vec<
     let (mut client, mut revisions) = (Client::new(node), Vec::new());
     for key in keys {
         let written = client.put(&format!("key-{key}"), &[7; 256]).await;
-        let written = written.map_err(|error| error.to_string())?;
+        let written = written.map_err(to_text)?;
         let revision = json_u64(&written.json()["revision"]);
         revisions.push(revision.ok_or_else(|| format!("a put failed: {written:?}"))?);
     }
@@ -53,7 +54,7 @@ async fn seal(node: &Node) -> Result<Duration, String> {
     let (started, before) = (Instant::now(), chain(node).await?["seal"]["size"].take());
     let mut client = node.client();
     let request = client.request(Method::POST, "/v1/tamperlock/seal", &[], Bytes::new(), TIMEOUT);
-    request.await.map_err(|error| error.to_string())?;
+    request.await.map_err(to_text)?;
     while started.elapsed() < TIMEOUT {
         let seal = chain(node).await?["seal"].take();
         if seal["size"] != before && json_u64(&seal["agreeing"]) == Some(3) {
@@ -70,7 +71,6 @@ async fn seal(node: &Node) -> Result<Duration, String> {
 /// Returns an error if the cluster does not start or a request fails.
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
-    let to_text = |error: std::io::Error| error.to_string();
     let mut local = LocalCluster::start(3, &args.dir, "[limits]\nqueueing_target_ms = 0\n").await?;
     let cluster = &mut local.cluster;
     let leader = cluster.leader().await.ok_or("no node reports a leader")?;

@@ -1,17 +1,16 @@
 //! `maree-db-bench space`: measures how much disk space an idle node reclaims after keys are deleted or overwritten.
 
+use crate::output::to_text;
+use crate::system::bulk::fill_random;
 use crate::system::etcd_api::DeleteRangeRequest;
 use crate::system::etcd_api::kv_client::KvClient;
-use crate::system::{self, Api, Plan, Servers, check_installed};
+use crate::system::{Api, Plan, Servers, check_installed};
 use crate::usage::disk_bytes;
 use mareedb_client::{Client, prefix};
 use mareedb_testbed::directory::lock_and_empty;
-use std::io::Read;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
-/// Maximum size of the values in one transaction.
-const TXN_BYTES: usize = 512 << 10;
 /// Retention period for old versions in both systems.
 const HISTORY: Duration = Duration::from_secs(2);
 /// Prefixes of the four quarters of the keys. One quarter is left unchanged, one is overwritten, and two are deleted.
@@ -37,34 +36,15 @@ pub struct Args {
     pub dir: PathBuf,
 }
 
-fn text(error: impl ToString) -> String {
-    error.to_string()
-}
-
-/// Writes `keys` keys with incompressible values under `prefix`.
-async fn fill(servers: &Servers, prefix: &str, keys: usize, value_bytes: usize) -> Result<(), String> {
-    let mut client = system::Client::connect(servers.api, servers.addrs[0]).await?;
-    let mut random = std::fs::File::open("/dev/urandom").map_err(text)?;
-    for numbers in Vec::from_iter(0..keys).chunks((TXN_BYTES / value_bytes).min(128)) {
-        let mut values = vec![0; numbers.len() * value_bytes];
-        random.read_exact(&mut values).map_err(text)?;
-        let pairs = numbers.iter().zip(values.chunks(value_bytes));
-        client
-            .put_all(pairs.map(|(number, value)| (format!("{prefix}{number:09}"), value.to_vec().into())).collect())
-            .await?;
-    }
-    Ok(())
-}
-
 async fn delete(servers: &Servers) -> Result<(), String> {
     let addr = servers.addrs[0];
     if servers.api == Api::Etcd {
         let request = DeleteRangeRequest { key: "deleted/".into(), range_end: "deleted0".into() };
-        let mut client = KvClient::connect(format!("http://{addr}")).await.map_err(text)?;
-        return client.delete_range(request).await.map(drop).map_err(text);
+        let mut client = KvClient::connect(format!("http://{addr}")).await.map_err(to_text)?;
+        return client.delete_range(request).await.map(drop).map_err(to_text);
     }
-    let client = Client::connect([addr.to_string()]).await.map_err(text)?.with_timeout(Duration::from_secs(60));
-    client.delete_range(prefix("deleted/")).await.map(drop).map_err(text)
+    let client = Client::connect([addr.to_string()]).await.map_err(to_text)?.with_timeout(Duration::from_secs(60));
+    client.delete_range(prefix("deleted/")).await.map(drop).map_err(to_text)
 }
 
 /// Measures one system with one value size, and returns the table row.
@@ -73,11 +53,14 @@ async fn measure(args: &Args, api: Api, value_bytes: usize) -> Result<String, St
     let servers = Servers::start(&Plan { history: Some(HISTORY), nodes: 1, ..Plan::new(api, "") }, &dir).await?;
     let keys = args.megabytes * 1_000_000 / value_bytes / QUARTERS.len();
     let megabytes = || disk_bytes(&servers.data_and_log(0).0) / 1_000_000;
+    let fill = |prefix: &'static str| {
+        fill_random(servers.api, servers.addrs[0], keys, value_bytes, move |number| format!("{prefix}{number:09}"))
+    };
     for prefix in QUARTERS {
-        fill(&servers, prefix, keys, value_bytes).await?;
+        fill(prefix).await?;
     }
     let written = megabytes();
-    fill(&servers, QUARTERS[1], keys, value_bytes).await?;
+    fill(QUARTERS[1]).await?;
     delete(&servers).await?;
     let (started, mut last) = (Instant::now(), (megabytes(), 0));
     while started.elapsed().as_secs() < args.seconds {

@@ -7,6 +7,7 @@
 //! Invariants: a file system is thawed before its node is stopped, because the node could not exit otherwise. If a run
 //! is killed, the next run in the same directory thaws and unmounts the leftover file systems.
 
+use crate::output::write_json;
 use crate::system::{Api, Client, Plan, Servers, check_installed};
 use bytes::Bytes;
 use clap::builder::RangedU64ValueParser;
@@ -85,10 +86,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
     if result.is_ok() || !rounds.is_empty() {
         print(&rounds);
-        if let Some(path) = &args.json {
-            let text = serde_json::to_string_pretty(&rounds).map_err(|error| error.to_string())?;
-            std::fs::write(path, text).map_err(|error| error.to_string())?;
-        }
+        write_json(args.json.as_deref(), &rounds)?;
     }
     result
 }

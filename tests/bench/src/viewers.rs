@@ -1,6 +1,7 @@
 //! `maree-db-bench viewers`: measures the CPU cost of open console pages.
 
 use crate::local::LocalCluster;
+use crate::output::to_text;
 use crate::usage;
 use clap::builder::RangedU64ValueParser;
 use mareedb_testbed::cluster::Cluster;
@@ -42,7 +43,6 @@ pub struct Args {
 /// Returns an error if the cluster does not start or an event stream closes.
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 pub async fn run(args: &Args) -> Result<(), String> {
-    let to_text = |error: std::io::Error| error.to_string();
     let mut local = LocalCluster::start(args.nodes, &args.dir, "").await?;
     let cluster = &mut local.cluster;
     let time = Duration::from_secs(args.seconds);

@@ -9,6 +9,7 @@ pub(crate) mod idle;
 mod report;
 mod restart;
 
+use crate::output::write_json;
 use crate::system::{Api, Plan, Servers, check_installed};
 use clap::builder::RangedU64ValueParser;
 use fill::Filled;
@@ -85,10 +86,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let result = systems(args, &run_dir, &mut all).await;
     if result.is_ok() || !all.is_empty() {
         report::print(args, &all);
-        if let Some(path) = &args.json {
-            let text = serde_json::to_string_pretty(&all).map_err(|error| error.to_string())?;
-            std::fs::write(path, text).map_err(|error| error.to_string())?;
-        }
+        write_json(args.json.as_deref(), &all)?;
     }
     result
 }

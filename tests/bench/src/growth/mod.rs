@@ -7,6 +7,7 @@ mod cores;
 mod queue;
 mod report;
 
+use crate::output::write_json;
 use crate::system::bulk::{self, BulkLoad};
 use crate::system::{Api, GrpcClient, Operation, Plan, Servers, Stats, Workload, connect, measure_with};
 use clap::builder::RangedU64ValueParser;
@@ -103,10 +104,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
     if result.is_ok() || !results.loads.is_empty() {
         report::print(args, &results);
-        if let Some(path) = &args.json {
-            let text = serde_json::to_string_pretty(&results).map_err(|error| error.to_string())?;
-            std::fs::write(path, text).map_err(|error| error.to_string())?;
-        }
+        write_json(args.json.as_deref(), &results)?;
     }
     result?;
     match results.loads.iter().map(|row| row.figures.errors).sum::<u64>() {

@@ -6,6 +6,7 @@
 mod open_loop;
 mod sampler;
 
+use crate::output::write_json;
 use crate::system::{
     Api, Client, GrpcClient, Operation, Plan, Servers, Workload, check_value_bytes, fill, key, measure,
 };
@@ -144,10 +145,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         after: sampler.sample(&servers).await,
     };
     let result = print(args, &report, &offered.all);
-    if let Some(path) = &args.json {
-        let text = serde_json::to_string_pretty(&report).map_err(|error| error.to_string())?;
-        std::fs::write(path, text).map_err(|error| error.to_string())?;
-    }
+    write_json(args.json.as_deref(), &report)?;
     servers.stop().await?;
     result
 }

@@ -2,7 +2,8 @@
 //! nodes.
 
 use super::checked_load::{CheckedLoad, Counts, SLOTS, boundary};
-use super::{await_partitions, cli, is_settled, split, to_text};
+use super::{await_partitions, cli, is_settled, split};
+use crate::output::to_text;
 use mareedb_api::v1::PartitionStatus;
 use mareedb_testbed::cluster::{Cluster, Node, Options};
 use mareedb_testbed::directory::RunDirectory;

@@ -1,7 +1,8 @@
 //! Measures the resource usage of idle partitions and their recovery time after nodes are killed.
 
-use super::{await_partitions, is_settled, split, to_text};
+use super::{await_partitions, is_settled, split};
 use crate::footprint::idle::{IdleNode, measure};
+use crate::output::to_text;
 use crate::system::{Api, Plan, Servers, Stop, fill, key};
 use mareedb_client::{Client, Connection};
 use mareedb_testbed::cluster::Node;

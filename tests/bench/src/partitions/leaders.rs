@@ -2,6 +2,7 @@
 //! separate machines.
 
 use super::{await_partitions, is_settled, split};
+use crate::output::to_text;
 use crate::system::{Api, GrpcClient, Operation, Plan, Servers, Workload, connect, key, measure_with};
 use mareedb_testbed::control_group::Limits;
 use mareedb_testbed::directory::RunDirectory;
@@ -67,7 +68,7 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     };
     let mut servers = Servers::start(&plan, dir).await?;
     for node in &servers.cluster().expect("the cluster runs Maree-DB").nodes {
-        node.add_setting("cluster", "placement = \"spread\"").map_err(super::to_text)?;
+        node.add_setting("cluster", "placement = \"spread\"").map_err(to_text)?;
     }
     servers.restart().await?;
     let first = &servers.cluster().expect("the cluster runs Maree-DB").nodes[0];

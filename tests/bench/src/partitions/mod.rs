@@ -8,6 +8,7 @@ mod checked_load;
 mod idle;
 mod leaders;
 
+use crate::output::to_text;
 use mareedb_api::v1::PartitionStatus;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::directory::lock_and_empty;
@@ -54,10 +55,6 @@ pub async fn run(args: &Args) -> Result<(), String> {
         Measurement::Leaders(args) => leaders::run(args, &dir).await,
         Measurement::Changes(args) => changes::run(args, &dir).await,
     }
-}
-
-fn to_text(error: impl ToString) -> String {
-    error.to_string()
 }
 
 /// Runs the CLI on a node's host, as an operator would.

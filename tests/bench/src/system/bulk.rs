@@ -1,9 +1,12 @@
 //! Bulk-loads keys, using concurrent clients and many puts per transaction.
 
-use super::{Client, GrpcClient, Servers};
+use super::{Api, Client, GrpcClient, Servers};
+use crate::output::to_text;
 use crate::usage::disk_bytes;
 use bytes::Bytes;
 use mareedb_testbed::load::micros;
+use std::io::Read;
+use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -76,7 +79,7 @@ impl BulkLoad {
         loop {
             tokio::select! {
                 joined = self.writers.join_next() => match joined {
-                    Some(joined) => joined.map_err(|error| error.to_string())??,
+                    Some(joined) => joined.map_err(to_text)??,
                     None => return Ok(()),
                 },
                 _ = ticker.tick() => on_progress(self),
@@ -184,6 +187,27 @@ pub async fn await_settled(servers: &Servers, limit: Duration) -> Option<u64> {
         }
     }
     None
+}
+
+/// Writes `keys` keys with incompressible values over one connection. `key` returns the key for a number.
+pub async fn fill_random(
+    api: Api,
+    addr: SocketAddr,
+    keys: usize,
+    value_bytes: usize,
+    key: impl Fn(usize) -> String,
+) -> Result<(), String> {
+    /// Maximum size of the values in one transaction.
+    const TXN_BYTES: usize = 512 << 10;
+    let mut client = Client::connect(api, addr).await?;
+    let mut random = std::fs::File::open("/dev/urandom").map_err(to_text)?;
+    for numbers in Vec::from_iter(0..keys).chunks((TXN_BYTES / value_bytes).min(128)) {
+        let mut values = vec![0; numbers.len() * value_bytes];
+        random.read_exact(&mut values).map_err(to_text)?;
+        let pairs = numbers.iter().zip(values.chunks(value_bytes));
+        client.put_all(pairs.map(|(number, value)| (key(*number), value.to_vec().into())).collect()).await?;
+    }
+    Ok(())
 }
 
 #[cfg(test)]

@@ -15,6 +15,7 @@ pub use client::{Api, Client, GrpcClient};
 pub use servers::{Plan, Process, Servers, Stop, check_installed};
 pub use workload::{Operation, QUEUE, Stats, Workload, connect, connect_to, fill, key, measure, measure_with};
 
+use crate::output::write_json;
 use clap::builder::RangedU64ValueParser;
 use mareedb_testbed::control_group::Limits;
 use mareedb_testbed::directory::{self, RunDirectory};
@@ -183,10 +184,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let result = repetitions(args, &run_dir, &mut rows).await;
     if result.is_ok() || !rows.is_empty() {
         print_table(args, &rows);
-        if let Some(path) = &args.json {
-            let text = serde_json::to_string_pretty(&rows).map_err(|error| error.to_string())?;
-            std::fs::write(path, text).map_err(|error| error.to_string())?;
-        }
+        write_json(args.json.as_deref(), &rows)?;
     }
     result?;
     match rows.iter().map(|row| row.figures.errors).sum::<u64>() {

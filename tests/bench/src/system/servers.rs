@@ -2,6 +2,7 @@
 
 use super::client::{Api, Client};
 use super::etcd::{self, Etcd};
+use crate::output::to_text;
 use crate::usage::{self, Memory};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::control_group::{ControlGroup, Limits};
@@ -145,7 +146,6 @@ impl Servers {
         // Yield, so that a caller that selects on this future and on signals installs its handlers before any process
         // starts.
         tokio::task::yield_now().await;
-        let to_text = |error: io::Error| error.to_string();
         let api = plan.api;
         let (networking, mut placements) = Networking::new(plan.nodes, plan.rtt)?;
         let mut groups = Vec::new();
@@ -406,11 +406,9 @@ impl Servers {
         }
         let deadline = Instant::now() + limit;
         match &mut self.nodes {
-            Nodes::Maree(cluster) => {
-                cluster.nodes[node].await_exit(limit).map(drop).map_err(|error| error.to_string())?
-            }
+            Nodes::Maree(cluster) => cluster.nodes[node].await_exit(limit).map(drop).map_err(to_text)?,
             Nodes::Etcd(nodes) => {
-                while nodes[node].child.try_wait().map_err(|error| error.to_string())?.is_none() {
+                while nodes[node].child.try_wait().map_err(to_text)?.is_none() {
                     if Instant::now() > deadline {
                         return Err(format!("etcd did not exit within {limit:?}"));
                     }
@@ -437,7 +435,7 @@ impl Servers {
             Nodes::Maree(cluster) => cluster.nodes[node].start(),
             Nodes::Etcd(nodes) => nodes[node].restart(),
         };
-        started.map_err(|error| error.to_string())
+        started.map_err(to_text)
     }
 
     /// Stops all nodes gracefully, restarts them, and waits until they serve.
@@ -457,7 +455,7 @@ impl Servers {
     /// Stops all nodes.
     pub async fn stop(mut self) -> Result<(), String> {
         match &mut self.nodes {
-            Nodes::Maree(cluster) => cluster.stop_all(Duration::from_secs(20)).map_err(|error| error.to_string()),
+            Nodes::Maree(cluster) => cluster.stop_all(Duration::from_secs(20)).map_err(to_text),
             Nodes::Etcd(nodes) => {
                 nodes.clear();
                 Ok(())

@@ -1,7 +1,8 @@
 //! Runs the watch benchmark against etcd, with one stream per watch as for Maree-DB. No node is killed, because this
 //! client does not resume watches.
 
-use super::{Args, HOT, text, time_events};
+use super::{Args, HOT, time_events};
+use crate::output::to_text;
 use crate::system::etcd_api::watch_client::WatchClient;
 use crate::system::etcd_api::{WatchCreateRequest, WatchRequest};
 use crate::system::{Api, Client, Plan, Servers};
@@ -20,13 +21,13 @@ const STREAMS_MAX: usize = 250;
 async fn open_all(addr: SocketAddr, ranges: Vec<KeyRange>, events: &watch::Sender<u64>) -> Result<JoinSet<()>, String> {
     let mut tasks = JoinSet::new();
     for ranges in ranges.chunks(STREAMS_MAX) {
-        let mut client = WatchClient::connect(format!("http://{addr}")).await.map_err(text)?;
+        let mut client = WatchClient::connect(format!("http://{addr}")).await.map_err(to_text)?;
         for (key, range_end) in ranges.iter().filter_map(KeyRange::bounds) {
             let request = WatchRequest { create_request: Some(WatchCreateRequest { key, range_end }) };
             let response = client.watch(stream::iter([request]).chain(stream::pending())).await;
-            let (mut messages, events) = (response.map_err(text)?.into_inner(), events.clone());
+            let (mut messages, events) = (response.map_err(to_text)?.into_inner(), events.clone());
             // The first message confirms that the watch was created.
-            messages.message().await.map_err(text)?;
+            messages.message().await.map_err(to_text)?;
             tasks.spawn(async move {
                 while let Ok(Some(message)) = messages.message().await {
                     events.send_modify(|count| *count += message.events.len() as u64);

@@ -4,6 +4,7 @@
 mod etcd;
 
 use crate::local::LocalCluster;
+use crate::output::to_text;
 use crate::system::{Api, check_installed};
 use crate::usage::Memory;
 use mareedb_client::{Client, Connection, Watch, key, prefix};
@@ -44,15 +45,11 @@ pub struct Args {
     pub dir: PathBuf,
 }
 
-fn text(error: impl ToString) -> String {
-    error.to_string()
-}
-
 /// Counts the changes to a key until it is deleted, and checks that their versions are consecutive.
 async fn follow(mut watch: Watch, events: watch::Sender<u64>) -> Result<u64, String> {
     let mut version = 0;
     loop {
-        for change in watch.changes().await.map_err(text)? {
+        for change in watch.changes().await.map_err(to_text)? {
             match change.item {
                 Some(item) if item.version == version + 1 => version += 1,
                 Some(item) => return Err(format!("received version {} after version {version}", item.version)),
@@ -76,7 +73,7 @@ async fn open_all(
             opening.spawn(async move { client.watch(range).await });
         }
         while let Some(opened) = opening.join_next().await {
-            watches.push(opened.map_err(text)?.map_err(text)?);
+            watches.push(opened.map_err(to_text)?.map_err(to_text)?);
         }
     }
     Ok(watches)
@@ -94,7 +91,7 @@ async fn time_events(
         let (started, mut counted) = (Instant::now(), events.subscribe());
         put().await?;
         let all = counted.wait_for(|count| *count >= number * args.hot);
-        timeout(TIMEOUT, all).await.map_err(text)?.map(drop).map_err(text)?;
+        timeout(TIMEOUT, all).await.map_err(to_text)?.map(drop).map_err(to_text)?;
         latencies.push(started.elapsed());
         sleep(Duration::from_millis(10)).await;
     }
@@ -128,9 +125,9 @@ async fn write_under_kills(cluster: &mut Cluster, client: &Client, args: &Args) 
         // Kill the node that serves the watches. They all fail over together.
         let at = cluster.nodes.iter().position(|node| node.grpc() == client.connection().endpoint());
         let node = &mut cluster.nodes[at.unwrap_or(0)];
-        node.kill9().map_err(text)?;
+        node.kill9().map_err(to_text)?;
         sleep(Duration::from_secs(3)).await;
-        cluster.start_all().map_err(text)?;
+        cluster.start_all().map_err(to_text)?;
         cluster.await_healthy(TIMEOUT).await?;
     }
     stop.send_replace(true);
@@ -174,11 +171,11 @@ async fn measure(args: &Args) -> Result<(), String> {
     for watch in open_all(&client, (0..args.hot).map(|_| key(HOT))).await? {
         hot.spawn(follow(watch, events.clone()));
     }
-    time_events(args, &events, async || client.put(HOT, "v").await.map(drop).map_err(text)).await?;
+    time_events(args, &events, async || client.put(HOT, "v").await.map(drop).map_err(to_text)).await?;
     let started = Instant::now();
     let written = write_under_kills(cluster, &client, args).await?;
     let (seconds, writing_ended) = (started.elapsed().as_secs_f64(), Instant::now());
-    client.delete(HOT).await.map_err(text)?;
+    client.delete(HOT).await.map_err(to_text)?;
     for got in
         timeout(TIMEOUT, hot.join_all()).await.map_err(|_| "timed out waiting for a watch to receive the last event")?
     {
@@ -189,8 +186,8 @@ async fn measure(args: &Args) -> Result<(), String> {
     let lag = writing_ended.elapsed();
     for numbers in Vec::from_iter(0..args.idle).chunks(100) {
         let keys = || numbers.iter().map(|number| format!("idle/{number}/k"));
-        keys().fold(client.txn(), |txn, key| txn.put(key, "v")).await.map_err(text)?;
-        keys().fold(client.txn(), mareedb_client::Txn::delete).await.map_err(text)?;
+        keys().fold(client.txn(), |txn, key| txn.put(key, "v")).await.map_err(to_text)?;
+        keys().fold(client.txn(), mareedb_client::Txn::delete).await.map_err(to_text)?;
     }
     let all = timeout(TIMEOUT, idle.join_all())
         .await
@@ -205,5 +202,5 @@ async fn measure(args: &Args) -> Result<(), String> {
         written as f64 / seconds,
         *events.borrow()
     );
-    cluster.stop_all(Duration::from_secs(20)).map_err(text)
+    cluster.stop_all(Duration::from_secs(20)).map_err(to_text)
 }

@@ -3,6 +3,7 @@
 //! Invariant: dropping a [`ControlGroup`] moves its remaining processes to the parent cgroup and removes it. Creating
 //! one removes any cgroups that killed runs left behind.
 
+use crate::process::stale_entries;
 use std::ffi::OsString;
 use std::fs;
 use std::io;
@@ -140,15 +141,8 @@ fn parent(mount: &Path, own: &str, controller: &str) -> Option<PathBuf> {
 
 /// Removes cgroups whose creating process has exited.
 fn remove_stale(parent: &Path) {
-    for entry in fs::read_dir(parent).into_iter().flatten().flatten() {
-        let name = entry.file_name();
-        let owner = name.to_str().and_then(|name| {
-            let (pid, _) = name.strip_prefix(PREFIX)?.strip_prefix('-')?.split_once('-')?;
-            pid.parse::<u32>().ok()
-        });
-        if owner.is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists()) {
-            let _ = fs::remove_dir(entry.path());
-        }
+    for name in stale_entries(parent, &format!("{PREFIX}-"), '-') {
+        let _ = fs::remove_dir(parent.join(name));
     }
 }
 

@@ -139,6 +139,14 @@ fn ignores_hangup() -> bool {
     ignored.and_then(|mask| u64::from_str_radix(mask.trim(), 16).ok()).is_some_and(|mask| mask & 1 == 1)
 }
 
+/// Lists the entries of `dir` whose creating process has exited. Their names start with `{prefix}{pid}{separator}`.
+pub(crate) fn stale_entries(dir: impl AsRef<Path>, prefix: &str, separator: char) -> Vec<String> {
+    let owner = |name: &str| name.strip_prefix(prefix)?.split_once(separator)?.0.parse::<u32>().ok();
+    let entries = std::fs::read_dir(dir).into_iter().flatten().flatten();
+    let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+    names.filter(|name| owner(name).is_some_and(|pid| !Path::new(&format!("/proc/{pid}")).exists())).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,7 +1,7 @@
 //! A node's network namespace and its link to the host.
 
+use crate::process::stale_entries;
 use std::ffi::OsString;
-use std::fs;
 use std::io;
 use std::net::Ipv4Addr;
 use std::path::PathBuf;
@@ -95,37 +95,13 @@ impl Drop for Bridge {
     }
 }
 
-/// Deletes bridges whose creating process has exited.
-fn remove_stale_bridges() {
-    for entry in fs::read_dir("/sys/class/net").into_iter().flatten().flatten() {
-        let name = entry.file_name();
-        let owner = name.to_str().and_then(|name| {
-            let (pid, _) = name.strip_prefix(PREFIX)?.split_once('b')?;
-            pid.parse::<u32>().ok()
-        });
-        if let (Some(pid), Some(name)) = (owner, name.to_str())
-            && !PathBuf::from(format!("/proc/{pid}")).exists()
-        {
-            let _ = ip(&["link", "del", name]);
-        }
-    }
-}
-
 /// Deletes namespaces and bridges whose creating process has exited.
 pub(super) fn remove_stale() {
-    remove_stale_bridges();
-    for entry in fs::read_dir("/run/netns").into_iter().flatten().flatten() {
-        let name = entry.file_name();
-        let owner = name
-            .to_str()
-            .and_then(|name| name.strip_prefix(PREFIX)?.strip_prefix('-'))
-            .and_then(|rest| rest.split_once('-'))
-            .and_then(|(pid, _)| pid.parse::<u32>().ok());
-        if let (Some(pid), Some(name)) = (owner, name.to_str())
-            && !PathBuf::from(format!("/proc/{pid}")).exists()
-        {
-            let _ = ip(&["netns", "del", name]);
-        }
+    for name in stale_entries("/sys/class/net", PREFIX, 'b') {
+        let _ = ip(&["link", "del", &name]);
+    }
+    for name in stale_entries("/run/netns", &format!("{PREFIX}-"), '-') {
+        let _ = ip(&["netns", "del", &name]);
     }
 }
 

@@ -2,6 +2,7 @@
 
 use super::Responder;
 use super::full_disk::FullDisk;
+use super::segment_files::FULL_DISK_RETRY;
 use crate::consistency;
 use crate::exit::ExitReason;
 use crate::io::{Disk, StdDisk};
@@ -15,10 +16,7 @@ use nix::sys::signalfd::SignalFd;
 use std::cell::{Cell, RefCell};
 use std::io;
 use std::path::Path;
-use std::time::{Duration, Instant};
-
-/// Delay between retries on a full disk.
-const FULL_DISK_RETRY: Duration = Duration::from_secs(1);
+use std::time::Instant;
 
 pub(crate) fn store_options(config: &Config) -> StoreOptions {
     StoreOptions {

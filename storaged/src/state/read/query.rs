@@ -233,7 +233,7 @@ pub(crate) struct Limits {
 type Items<'a> = Box<dyn Iterator<Item = Result<Item, StoreError>> + 'a>;
 
 /// Returns the bounds of `[start, end)` in the keyspace of current versions.
-fn current_bounds(start: &[u8], end: &[u8]) -> (Vec<u8>, Bound<Vec<u8>>) {
+pub(crate) fn current_bounds(start: &[u8], end: &[u8]) -> (Vec<u8>, Bound<Vec<u8>>) {
     let to = if end.is_empty() { after_prefix(b"d") } else { Bound::Excluded(keys::current(end)) };
     (keys::current(start), to)
 }

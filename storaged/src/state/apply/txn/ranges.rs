@@ -6,15 +6,13 @@ use crate::state::apply::batch::Batch;
 use crate::state::apply::write::{self, Cause};
 use crate::state::apply::{ApplyContext, expiry};
 use crate::state::error::StoreError;
-use crate::state::keys;
+use crate::state::read::query::current_bounds;
 use crate::state::read::sorted::TopKeys;
 use crate::state::records::{Version, VersionRef};
-use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, Order, Take};
 use mareedb_ipc::wire::stable::expiry::OnExpiry;
 use std::collections::BTreeSet;
-use std::ops::Bound;
 
 /// Size after which a range result is truncated.
 const RANGE_BYTES_MAX: usize = 1 << 20;
@@ -32,8 +30,8 @@ fn scan(
     end: &[u8],
     mut visit: impl FnMut(&[u8], Bytes) -> Result<bool, StoreError>,
 ) -> Result<(), StoreError> {
-    let to = if end.is_empty() { after_prefix(b"d") } else { Bound::Excluded(keys::current(end)) };
-    batch.scan(keys::current(start), to, |key, raw| visit(&key[1..], raw))
+    let (from, to) = current_bounds(start, end);
+    batch.scan(from, to, |key, raw| visit(&key[1..], raw))
 }
 
 /// Visits all keys of a range, or rejects the transaction if it exceeds the scan limits.

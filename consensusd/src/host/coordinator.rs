@@ -376,14 +376,10 @@ impl Host {
         let finishes_joint = before.to_membership().voters.len() > 1;
         self.events.spawn(async move {
             let change = async {
-                // MEM-8: another node may now lead the meta group and have written newer metadata. A joint change is
-                // completed regardless of the metadata, and without this check, because a majority of the old voters
-                // may be lost.
-                if !finishes_joint && !failpoint(Failpoint::RowsOutdated) {
-                    let newest = meta.confirmed_index().await;
-                    if Some(newest.map_err(|error| error.to_string())?) > read_at {
-                        return Err("the metadata is out of date".into());
-                    }
+                // A joint change is completed regardless of the metadata, and without this check, because a majority of
+                // the old voters may be lost.
+                if !finishes_joint {
+                    confirm_metadata(&meta, read_at).await?;
                 }
                 replica.raft().change_members(&before, after).await
             };
@@ -434,4 +430,15 @@ impl Host {
         };
         record.is_some_and(|record| record.state == NodeState::Leaving) && !self.groups.all().any(is_needed)
     }
+}
+
+/// Confirms with a majority that the metadata read at index `read_at` is still current (MEM-8). Another node may now
+/// lead the meta group and have written newer metadata.
+pub(super) async fn confirm_metadata(meta: &Replica, read_at: Option<u64>) -> Result<(), String> {
+    if !failpoint(Failpoint::RowsOutdated)
+        && Some(meta.confirmed_index().await.map_err(|error| error.to_string())?) > read_at
+    {
+        return Err("the metadata is out of date".into());
+    }
+    Ok(())
 }

@@ -9,6 +9,7 @@ use crate::members::Metadata;
 use crate::replica::Replica;
 use crate::rt::sleep;
 use crate::storage::log_link::LogLink;
+use crate::storage::unexpected_response;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::Txn;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadRequest};
@@ -70,7 +71,7 @@ async fn read_metadata(link: Arc<LogLink>, applied: u64) -> Result<Option<Metada
         let page = match link.request(StorageRequest::Read(request)).await {
             StorageResponse::Read(Ok(page)) => page,
             StorageResponse::Read(Err(error)) => return Err(error.to_string()),
-            other => return Err(format!("unexpected response from storaged: {other:?}")),
+            other => return Err(unexpected_response(&other)),
         };
         revision = Some(page.revision);
         items.extend(page.items);

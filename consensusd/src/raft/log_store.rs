@@ -12,6 +12,7 @@ use super::log_size::Marks;
 use super::timeline::Timeline;
 use crate::rpc::PeerRpc;
 use crate::storage::log_link::{LogLink, OnDurable};
+use crate::storage::unexpected_response;
 use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::storage::{ReplicaState, StorageRequest, StorageResponse, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition};
@@ -275,7 +276,7 @@ impl LogStore {
             let read = match response {
                 StorageResponse::Log { entries } => entries,
                 StorageResponse::Failed { message } => return Err(io::Error::other(message)),
-                other => return Err(io::Error::other(format!("unexpected response from storaged: {other:?}"))),
+                other => return Err(io::Error::other(unexpected_response(&other))),
             };
             if read.is_empty() {
                 return Err(io::Error::other(format!("{}: entries {next}..{end} are not in the log", self.group)));

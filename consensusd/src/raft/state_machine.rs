@@ -6,6 +6,7 @@ use super::timeline::Timeline;
 use super::{C, Reply};
 use crate::storage::apply::apply_upto;
 use crate::storage::session::StorageSession;
+use crate::storage::unexpected_response;
 use bytes::Bytes;
 use futures::{Stream, TryStreamExt};
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
@@ -55,10 +56,6 @@ impl StateMachine {
     }
 }
 
-fn unexpected(response: &StorageResponse) -> io::Error {
-    io::Error::other(format!("unexpected response from storaged: {response:?}"))
-}
-
 impl RaftSnapshotBuilder<C> for StateMachine {
     type SnapshotData = SnapshotHandle;
 
@@ -69,7 +66,7 @@ impl RaftSnapshotBuilder<C> for StateMachine {
             StorageResponse::Snapshot(meta) => {
                 Ok(SnapshotOf::<C, SnapshotHandle> { meta: to_snapshot_meta(&meta)?, snapshot: SnapshotHandle::Own })
             }
-            other => Err(unexpected(&other)),
+            other => Err(io::Error::other(unexpected_response(&other))),
         }
     }
 }
@@ -127,7 +124,7 @@ impl RaftStateMachine<C> for StateMachine {
         let request = StorageRequest::FinishInstall { group: self.group, install, meta: from_snapshot_meta(meta) };
         match self.request(request).await? {
             StorageResponse::Snapshot(_) => Ok(()),
-            other => Err(unexpected(&other)),
+            other => Err(io::Error::other(unexpected_response(&other))),
         }
     }
 
@@ -139,7 +136,7 @@ impl RaftStateMachine<C> for StateMachine {
                 meta: to_snapshot_meta(&meta)?,
                 snapshot: SnapshotHandle::Own,
             })),
-            other => Err(unexpected(&other)),
+            other => Err(io::Error::other(unexpected_response(&other))),
         }
     }
 }

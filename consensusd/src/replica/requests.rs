@@ -5,6 +5,7 @@ use super::{AcceptPolicy, Candidacy, Replica, SnapshotSources};
 use crate::messages::raft::{AppendRequest, Membership};
 use crate::rpc::frame::{Frame, Request, Response, Route};
 use crate::rt;
+use crate::storage::unexpected_response;
 use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::stable::hello::PeerHello;
 use mareedb_ipc::wire::stable::log::{SnapshotChunk, SnapshotMeta};
@@ -256,7 +257,7 @@ impl Replica {
         match self.0.storage_session.request(request).await {
             StorageResponse::Done => Ok(()),
             StorageResponse::Failed { message } => Err(message),
-            other => Err(format!("unexpected response from storaged: {other:?}")),
+            other => Err(unexpected_response(&other)),
         }
     }
 

@@ -1,6 +1,7 @@
 //! Requests that storaged apply entries from its log, and collects the outcomes. Both consensus engines use this.
 
 use super::session::StorageSession;
+use super::unexpected_response;
 use bytes::Bytes;
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, LogPosition};
@@ -27,7 +28,7 @@ pub async fn apply_upto<T>(
         let outcomes = match session.request(request).await {
             StorageResponse::Applied { outcomes, .. } => outcomes,
             StorageResponse::Failed { message } => return Err(message),
-            other => return Err(format!("unexpected response from storaged: {other:?}")),
+            other => return Err(unexpected_response(&other)),
         };
         for (index, outcome) in outcomes {
             if let Some(waiter) = waiting.remove(&index) {

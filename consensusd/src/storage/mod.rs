@@ -5,7 +5,7 @@ pub mod log_link;
 pub mod session;
 
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
-use mareedb_ipc::wire::storage::ReplicaState;
+use mareedb_ipc::wire::storage::{ReplicaState, StorageResponse};
 use mareedb_ipc::wire::{GroupId, ReplicaId};
 
 /// Returns the state of a newly created replica, which has no vote and no entries.
@@ -22,4 +22,9 @@ pub(crate) fn empty_replica(group: GroupId, replica: ReplicaId, range: KeyRange)
         applied: empty_meta.clone(),
         persisted: empty_meta,
     }
+}
+
+/// Returns the error message for a response that does not match its request.
+pub(crate) fn unexpected_response(response: &StorageResponse) -> String {
+    format!("unexpected response from storaged: {response:?}")
 }

@@ -13,6 +13,30 @@ use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP};
 use std::collections::BTreeMap;
 use std::time::Instant;
 
+/// Forms a cluster that retains little log and kills a follower. Also returns the leader and that follower.
+fn cluster_with_offline_follower() -> (Cluster, usize, usize) {
+    let mut cluster = Cluster::form_with(&DEFAULT, None, |config| {
+        config.storage.log_retain_bytes = 1 << 20;
+    });
+    let leader = cluster.leader();
+    let follower = (leader + 1) % 3;
+    cluster.kill_consensus(follower);
+    cluster.kill_storage(follower);
+    (cluster, leader, follower)
+}
+
+/// Waits until the leader has purged the entry after `follower_index`.
+fn await_purge(cluster: &Cluster, leader: usize, follower_index: u64) {
+    cluster.disk(leader).wait("the log to be purged", |content| {
+        let purged = content.groups[&FIRST_DATA_GROUP].purged;
+        purged.filter(|at| at.index > follower_index + 1)
+    });
+}
+
+fn last_index(cluster: &Cluster, node: usize) -> u64 {
+    cluster.disk(node).inspect(|content| content.groups[&FIRST_DATA_GROUP].log.keys().next_back().copied().unwrap_or(0))
+}
+
 /// FORM-3: the proposer fails while the cluster is forming. The other nodes serve requests, and the proposer rejoins
 /// later.
 #[test]
@@ -34,25 +58,13 @@ fn a_cluster_serves_without_the_node_that_proposed_it() {
 /// A follower whose next entry was purged while it was offline receives a snapshot in chunks on the bulk channel.
 #[test]
 fn follower_receives_a_snapshot_after_an_outage() {
-    let mut cluster = Cluster::form_with(&DEFAULT, None, |config| {
-        config.storage.log_retain_bytes = 1 << 20;
-    });
-    let leader = cluster.leader();
-    let follower = (leader + 1) % 3;
-    cluster.kill_consensus(follower);
-    cluster.kill_storage(follower);
-    let follower_index = cluster.disk(follower).inspect(|content| {
-        let log = &content.groups[&FIRST_DATA_GROUP].log;
-        log.last_key_value().map_or(0, |(index, _)| *index)
-    });
+    let (mut cluster, leader, follower) = cluster_with_offline_follower();
+    let follower_index = last_index(&cluster, follower);
     let value = "v".repeat(100 << 10);
     for round in 0..40 {
         cluster.write(&[leader], &format!("key {}", round % 7), &value);
     }
-    cluster.disk(leader).wait("the log to be purged", |content| {
-        let purged = content.groups[&FIRST_DATA_GROUP].purged;
-        purged.filter(|at| at.index > follower_index + 1)
-    });
+    await_purge(&cluster, leader, follower_index);
     cluster.start_storage(follower);
     cluster.start_consensus(follower);
     let map = cluster.settle(&[0, 1, 2]);
@@ -68,13 +80,7 @@ fn follower_receives_a_snapshot_after_an_outage() {
 /// is.
 #[test]
 fn follower_catches_up_from_a_snapshot_during_writes() {
-    let mut cluster = Cluster::form_with(&DEFAULT, None, |config| {
-        config.storage.log_retain_bytes = 1 << 20;
-    });
-    let leader = cluster.leader();
-    let follower = (leader + 1) % 3;
-    cluster.kill_consensus(follower);
-    cluster.kill_storage(follower);
+    let (mut cluster, leader, follower) = cluster_with_offline_follower();
     let applied = |cluster: &Cluster, node: usize| {
         cluster.disk(node).inspect(|content| {
             let applied = content.groups[&FIRST_DATA_GROUP].state.meta.last_applied;
@@ -90,10 +96,7 @@ fn follower_catches_up_from_a_snapshot_during_writes() {
         }
     };
     write(&mut cluster, 150);
-    cluster.disk(leader).wait("the log to be purged", |content| {
-        let purged = content.groups[&FIRST_DATA_GROUP].purged;
-        purged.filter(|at| at.index > follower_index + 1)
-    });
+    await_purge(&cluster, leader, follower_index);
     // The snapshot has 50 chunks. The writes between two chunks exceed the chunk size, and their total is several times
     // the log retention.
     cluster.network().delay(leader, |_, frame| {
@@ -131,17 +134,11 @@ fn a_slow_follower_does_not_keep_the_log_from_being_purged() {
     let leader = cluster.leader();
     let slow = (leader + 1) % 3;
     let value = "v".repeat(10 << 10);
-    let end = |cluster: &Cluster| {
-        cluster.disk(leader).inspect(|content| {
-            let log = &content.groups[&FIRST_DATA_GROUP].log;
-            log.last_key_value().map_or(0, |(index, _)| *index)
-        })
-    };
     let purged = |cluster: &Cluster| {
         let purged = cluster.disk(leader).inspect(|content| content.groups[&FIRST_DATA_GROUP].purged);
         purged.map_or(0, |at| at.index)
     };
-    let start_index = end(&cluster);
+    let start_index = last_index(&cluster, leader);
     cluster.network().delay(slow, |_, frame| {
         let Frame::Response { route, response, .. } = frame else {
             return false;

@@ -2,6 +2,7 @@
 
 use super::PartitionEvent;
 use crate::host::Host;
+use crate::host::coordinator::confirm_metadata;
 use crate::host::events::Event;
 use crate::members::requests::precondition_failed;
 use crate::members::{Metadata, NodeState, Observations, PartitionRecord, Role};
@@ -19,7 +20,6 @@ use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersError;
 use mareedb_ipc::wire::stable::partition::{PartitionAction, SplitRejection};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, META_GROUP, NodeId, ReplicaId};
-use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -230,12 +230,7 @@ impl Host {
         }
         self.events.spawn(async move {
             let request = async {
-                // MEM-8: confirm that the metadata is still current.
-                if !failpoint(Failpoint::RowsOutdated)
-                    && Some(meta.confirmed_index().await.map_err(|error| error.to_string())?) > read_at
-                {
-                    return Err("the metadata is out of date".to_owned());
-                }
+                confirm_metadata(&meta, read_at).await?;
                 match own {
                     Some(own) => own.change_members(since, to).await,
                     None => match rpc.call(PeerChannel::Peer, &addr, route, Request::Members { since, to }).await {

@@ -14,6 +14,11 @@ pub(crate) fn node_name(view: &ClusterView, node: NodeId) -> String {
     }
 }
 
+/// Returns the size of a quorum: the validators' quorum in BFT mode, and otherwise a majority of `voters`.
+pub(crate) fn quorum_size(view: &ClusterView, voters: usize) -> usize {
+    view.bft.as_ref().map_or(voters / 2 + 1, |bft| bft.quorum)
+}
+
 /// Returns the number of a group's voters that satisfy `predicate`, and the size of its quorum.
 pub(crate) fn count_voters(
     view: &ClusterView,
@@ -21,7 +26,7 @@ pub(crate) fn count_voters(
     predicate: impl Fn(&MemberView) -> bool,
 ) -> (usize, usize) {
     let voters = || group.replicas.iter().filter(|(.., votes)| *votes);
-    let quorum = view.bft.as_ref().map_or(voters().count() / 2 + 1, |bft| bft.quorum);
+    let quorum = quorum_size(view, voters().count());
     (voters().filter(|(_, node, _)| view.member(*node).is_some_and(&predicate)).count(), quorum)
 }
 

@@ -1,6 +1,7 @@
 //! Derives chart annotations (downtime, restarts and disk problems) from node samples and the gaps between them.
 
-use crate::stats::SamplesByNode;
+use crate::diagnostics::{SLOW_FACTOR, SLOW_WRITE_US};
+use crate::stats::{SamplesByNode, median_step_us};
 use crate::telemetry::metrics::DISK;
 use mareedb_api::v1;
 use std::collections::BTreeMap;
@@ -11,10 +12,6 @@ const MISSING_SAMPLES: u64 = 3;
 const POLL_GRACE_MS: u64 = 25_000;
 /// Maximum number of restarts marked for one sample.
 const RESTARTS_MAX: u32 = 20;
-/// A disk counts as slow only if its p99 log write latency exceeds this threshold.
-const SLOW_WRITE_US: u64 = 51_200;
-/// A disk counts as slow only if its latency also exceeds the baseline by this factor.
-const SLOW_FACTOR: u64 = 3;
 /// Minimum number of consecutive slow samples. A single one may be a transient spike.
 const SLOW_SAMPLES: usize = 2;
 /// Minimum number of log writes for a sample's latency to be meaningful.
@@ -27,7 +24,7 @@ const DISK_WRITES_MIN: u64 = 20;
 pub(super) fn marks(from: u64, now_ms: u64, samples: &SamplesByNode, names: &BTreeMap<u64, String>) -> Vec<v1::Mark> {
     let mut marks = Vec::new();
     // Use the fastest node as the baseline, so that a disk that has always been slow is detected too.
-    let baseline_us = samples.values().map(|samples| baseline_disk_us(samples));
+    let baseline_us = samples.values().map(|samples| median_step_us(samples, DISK, 1));
     let baseline_us = baseline_us.filter(|us| *us > 0).min().unwrap_or(0);
     for (node, samples) in samples {
         let is_member = names.values().any(|member| member == node);
@@ -109,17 +106,6 @@ fn gap_ms(sample: &v1::Sample) -> u64 {
 }
 
 const SLOW_DISK: &str = "slow_disk";
-
-/// Returns a node's baseline log write latency: the median over its samples.
-fn baseline_disk_us(samples: &[v1::Sample]) -> u64 {
-    let times = samples.iter().filter_map(|sample| sample.step_us.get(DISK));
-    let mut times: Vec<u64> = times.copied().filter(|us| *us > 0).collect();
-    let middle = times.len() / 2;
-    if times.is_empty() {
-        return 0;
-    }
-    *times.select_nth_unstable(middle).1
-}
 
 fn disk_problem(sample: &v1::Sample, baseline_us: u64) -> Option<&'static str> {
     let limit_us = SLOW_WRITE_US.max(baseline_us.saturating_mul(SLOW_FACTOR));

@@ -3,6 +3,7 @@
 use super::DiagnosticInput;
 use super::explain::{Explain, finding, level};
 use crate::text::{count, list, sentence};
+use crate::view::quorum_size;
 use mareedb_api::v1;
 use mareedb_api::values::{MemberStatus, Verdict};
 use mareedb_ipc::wire::META_GROUP;
@@ -38,7 +39,7 @@ impl Voters {
         let voters = view.members.iter().filter(|member| is_voter(view, member));
         let online = voters.clone().filter(|member| member.online);
         let (online, total) = (online.count(), voters.count());
-        let quorum = view.bft.as_ref().map_or(total / 2 + 1, |bft| bft.quorum);
+        let quorum = quorum_size(view, total);
         Voters { total, online, quorum }
     }
 

@@ -15,7 +15,7 @@ pub(crate) use chains::{CHAIN_MISMATCH, tamperlock};
 pub(crate) use explain::{Explain, finding, level};
 pub(crate) use findings::{LAGGING_MS, disk_full, is_voter, member_status};
 pub(crate) use headline::{Headline, fault_tolerance, headline, starting};
-pub(crate) use node_reports::{disk_low, has_slow_disk, report_findings};
+pub(crate) use node_reports::{SLOW_FACTOR, SLOW_WRITE_US, disk_low, has_slow_disk, report_findings};
 pub(crate) use security::expiries;
 
 use findings::Voters;

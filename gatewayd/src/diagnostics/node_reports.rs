@@ -17,9 +17,9 @@ const RESTARTS_MAX: u32 = 3;
 /// Time since a daemon's last exit after which its crash loop counts as over.
 const CRASH_LOOP_RESET_MS: u64 = 120_000;
 /// Log write latency that counts as slow on any disk suitable for a database.
-const SLOW_WRITE_US: u64 = 51_200;
+pub(crate) const SLOW_WRITE_US: u64 = 51_200;
 /// Factor by which the latency must also exceed the baseline.
-const SLOW_FACTOR: u64 = 3;
+pub(crate) const SLOW_FACTOR: u64 = 3;
 /// Minimum number of log writes per minute for a meaningful p99. With fewer, a single slow write determines it.
 const LOG_WRITES_MIN: u64 = 100;
 

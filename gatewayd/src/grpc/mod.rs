@@ -41,6 +41,8 @@ use tonic::{Code, Request, Response, Status};
 
 /// The path prefix of all Maree-DB services.
 pub const PATHS: &str = "/mareedb.v1.";
+/// The size of the gRPC message prefix, which holds the compression flag and the length.
+pub(crate) const PREFIX_BYTES: usize = 5;
 /// The read-only methods of the `Cluster` service.
 const READS: [&str; 6] = ["Bft", "Status", "Overview", "History", "Elections", "Jobs"];
 /// The mutating methods of the `Trust` service.

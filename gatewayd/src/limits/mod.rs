@@ -8,3 +8,6 @@ pub(crate) mod rate;
 pub mod responses;
 pub mod shutdown;
 pub(crate) mod sizes;
+
+/// The maximum number of concurrent requests per HTTP/2 connection.
+pub(crate) const STREAMS_MAX: u32 = 256;

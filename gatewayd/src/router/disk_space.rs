@@ -5,6 +5,7 @@
 
 use super::Router;
 use crate::daemons::StatusPages;
+use crate::view::quorum_size;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::stable::command::{Op, Txn};
@@ -154,7 +155,7 @@ impl Router {
             return Ok(());
         };
         let voters = group.replicas.iter().filter(|(.., is_voter)| *is_voter);
-        let quorum = view.bft.as_ref().map_or(voters.clone().count() / 2 + 1, |bft| bft.quorum);
+        let quorum = quorum_size(view, voters.clone().count());
         let online = voters.filter_map(|(_, node, _)| view.member(*node)).filter(|member| member.online);
         let (low, others): (Vec<_>, Vec<_>) = online.map(|it| it.name.clone()).partition(|name| low.contains(name));
         // If no quorum is online, let the write fail with a quorum error instead.

@@ -1,7 +1,7 @@
 //! Serves `admin.sock`, with gRPC for HTTP/2 clients and REST for all others. The socket's file mode controls access.
 
 use super::middleware::Gate;
-use super::{Port, ServerContext, serve_admin};
+use super::{Port, STOP_LIMIT, ServerContext, serve_admin};
 use crate::auth::{Client, Transport};
 use crate::daemons::StatusPages;
 use mareedb_ipc::file_broker::{ADMIN_FD, inherited};
@@ -12,9 +12,6 @@ use std::time::Duration;
 use tokio::net::UnixListener;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
-
-/// The grace period for in-flight requests at shutdown.
-const STOP_LIMIT: Duration = Duration::from_secs(3);
 
 /// Returns whether a process is, or may have been, a daemon of this node (BOX-3).
 ///

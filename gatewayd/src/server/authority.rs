@@ -5,9 +5,8 @@
 //! the HPACK tables in sync. The header is found by its literal name, which only the C core sends. Scanning stops after
 //! the first request unless that request lists several addresses.
 
-const HEADER_BYTES: usize = 9;
-/// The type of the frame that starts a request.
-const HEADERS: u8 = 1;
+use crate::grpc::fast_path::frames::{HEADER_BYTES, kind};
+
 /// The header name as a length-prefixed HPACK literal.
 const NAME: &[u8; 11] = b"\x0a:authority";
 
@@ -58,7 +57,7 @@ impl Authority {
             } else {
                 let here = self.payload_left.min(bytes.len());
                 let (frame, rest) = std::mem::take(&mut bytes).split_at_mut(here);
-                if self.header[3] == HEADERS {
+                if self.header[3] == kind::HEADERS {
                     for byte in frame {
                         self.field = self.next(byte);
                     }
@@ -68,7 +67,7 @@ impl Authority {
             }
             if self.header_len == HEADER_BYTES && self.payload_left == 0 {
                 self.header_len = 0;
-                self.is_done = self.header[3] == HEADERS && !self.has_several;
+                self.is_done = self.header[3] == kind::HEADERS && !self.has_several;
             }
         }
     }

@@ -3,7 +3,8 @@
 
 use super::client_stream::ClientStream;
 use super::middleware::{Gate, ReceivedBody};
-use super::{LATE_FRAMES_MAX, PENDING_RESETS_MAX, PING_INTERVAL, STREAMS_MAX, ServeResult};
+use super::{LATE_FRAMES_MAX, PENDING_RESETS_MAX, PING_INTERVAL, ServeResult};
+use crate::limits::STREAMS_MAX;
 use crate::limits::responses::{ResponseBody, Watchdog};
 use crate::rest::expects_continue;
 use crate::tls::Socket;

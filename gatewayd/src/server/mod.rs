@@ -9,6 +9,7 @@ mod peer;
 
 use crate::auth::{Client, Transport};
 use crate::grpc::fast_path::ClientSocket;
+use crate::limits::STREAMS_MAX;
 use crate::limits::pauses::{self, AcceptQueue};
 use crate::limits::responses::Watchdog;
 use crate::peer::Peers;
@@ -43,8 +44,6 @@ const HTTP1_IDLE_LIMIT: Duration = Duration::from_secs(120);
 pub(crate) const KEEP_ALIVE: &str = "timeout=115";
 /// The first bytes of an HTTP/2 connection.
 const PREFACE: &[u8; 24] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-/// The maximum number of concurrent requests per HTTP/2 connection.
-const STREAMS_MAX: u32 = 256;
 /// The maximum number of streams that a client may reset before they are accepted. h2's default of 20 would disconnect
 /// a client whose deadlines expire together.
 const PENDING_RESETS_MAX: usize = 1_000;

@@ -2,15 +2,11 @@
 
 use crate::daemons::StatusPages;
 use crate::router::Router;
-use crate::telemetry::metrics::{DISK, STEPS};
+use crate::telemetry::metrics::{DISK, READS, STEPS, WRITES};
 use mareedb_api::{ErrorCode, v1};
 use mareedb_ipc::{BOUNDS_US, Cell, HistogramSnapshot, SAMPLE_BYTES_MAX};
 use prost::Message;
 
-/// Operation labels that count as reads.
-const READS: [&str; 2] = ["get", "range"];
-/// Operation labels that count as writes.
-const WRITES: [&str; 3] = ["put", "delete", "txn"];
 /// Error codes that count as server-side failures, in the order of `Sample.failures`.
 pub(crate) const FAILURES: [ErrorCode; 5] = [
     ErrorCode::NoQuorum,

@@ -11,6 +11,7 @@ pub(crate) mod load;
 mod recorder;
 
 pub(crate) use counters::FAILURES;
+pub(crate) use recorder::median_step_us;
 
 use crate::daemons::StatusPages;
 use crate::diagnostics::NodeReport;

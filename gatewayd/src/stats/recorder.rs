@@ -158,10 +158,15 @@ impl Recorder {
 
 /// Returns a step's baseline latency: the median over the last hour, or 0 with less than a minute of data.
 fn baseline(hour: &[v1::Sample], step: usize) -> u64 {
-    let times = hour.iter().filter_map(|sample| sample.step_us.get(step));
+    median_step_us(hour, step, 6)
+}
+
+/// Returns a step's median latency, or 0 if fewer than `samples_min` samples measured it. `samples_min` must not be 0.
+pub(crate) fn median_step_us(samples: &[v1::Sample], step: usize, samples_min: usize) -> u64 {
+    let times = samples.iter().filter_map(|sample| sample.step_us.get(step));
     let mut times: Vec<u64> = times.copied().filter(|us| *us > 0).collect();
     let middle = times.len() / 2;
-    if times.len() < 6 {
+    if times.len() < samples_min {
         return 0;
     }
     *times.select_nth_unstable(middle).1

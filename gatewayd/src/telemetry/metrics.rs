@@ -63,9 +63,9 @@ const _: () = {
 };
 
 /// Operations that may write.
-const WRITES: [&str; 3] = ["put", "delete", "txn"];
+pub(crate) const WRITES: [&str; 3] = ["put", "delete", "txn"];
 /// Operations that only read.
-const READS: [&str; 2] = ["get", "range"];
+pub(crate) const READS: [&str; 2] = ["get", "range"];
 
 /// Number of requests by operation and code.
 type RequestCounts = BTreeMap<(&'static str, &'static str), u64>;

@@ -3,14 +3,12 @@
 use super::headers::{Head, Method};
 use crate::auth::Caller;
 use crate::grpc;
+use crate::grpc::PREFIX_BYTES;
 use crate::service::kv::KvService;
 use bytes::{Buf, Bytes, BytesMut};
 use mareedb_api::{ApiError, v1};
 use prost::Message;
 use std::sync::Arc;
-
-/// The size of the gRPC message prefix, which holds the compression flag and the length.
-pub const PREFIX_BYTES: usize = 5;
 
 /// The response message of a fast-path call.
 #[derive(Debug)]

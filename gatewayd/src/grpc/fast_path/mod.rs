@@ -8,7 +8,7 @@
 
 mod calls;
 pub mod connection;
-mod frames;
+pub(crate) mod frames;
 pub mod headers;
 mod huffman;
 #[cfg(test)]
@@ -373,7 +373,7 @@ impl ClientSocket {
         let Some(incoming) = self.incoming.get_mut(&stream) else {
             return;
         };
-        let max = calls::PREFIX_BYTES + self.kv.router.body_bytes_max();
+        let max = super::PREFIX_BYTES + self.kv.router.body_bytes_max();
         let error = if !incoming.capacity.grow(bytes.len()) {
             Some(byte_budget::no_capacity())
         } else if incoming.body.len() + bytes.len() > max {

@@ -3,6 +3,7 @@
 //! **Invariant.** A decompressed message counts against the request byte budget and never exceeds the maximum message
 //! size, because a small input can expand to gigabytes.
 
+use crate::grpc::PREFIX_BYTES;
 use crate::limits::byte_budget::RequestCapacity;
 use bytes::{Buf, Bytes, BytesMut};
 use flate2::read::{GzDecoder, ZlibDecoder};
@@ -14,8 +15,6 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
-/// The size of the gRPC message prefix, which holds the compression flag and the length.
-const HEADER_BYTES: usize = 5;
 /// The number of bytes decompressed per step.
 const STEP_BYTES: usize = 16 << 10;
 
@@ -99,14 +98,14 @@ impl<B> Inflated<B> {
             self.unchanged_left -= len;
             return Ok(Some(self.buffer.split_to(len).freeze()));
         }
-        let Some((header, rest)) = self.buffer.split_first_chunk::<HEADER_BYTES>() else {
+        let Some((header, rest)) = self.buffer.split_first_chunk::<PREFIX_BYTES>() else {
             return Ok(None);
         };
         let [flag, length @ ..] = *header;
         let length = usize::try_from(u32::from_be_bytes(length)).unwrap_or(usize::MAX);
         // Invalid messages are also passed through, so that the decoder reports the error.
         if flag != 1 || length > self.max {
-            self.unchanged_left = HEADER_BYTES.saturating_add(length);
+            self.unchanged_left = PREFIX_BYTES.saturating_add(length);
             return self.next();
         }
         if rest.len() < length {
@@ -123,9 +122,9 @@ impl<B> Inflated<B> {
             Err(_) if full => return Err(crate::limits::byte_budget::no_capacity().to_status()),
             Err(error) => return Err(error.to_status()),
         };
-        self.buffer.advance(HEADER_BYTES + length);
+        self.buffer.advance(PREFIX_BYTES + length);
         let length = u32::try_from(message.len()).unwrap_or(u32::MAX);
-        let mut plain = BytesMut::with_capacity(HEADER_BYTES + message.len());
+        let mut plain = BytesMut::with_capacity(PREFIX_BYTES + message.len());
         plain.extend_from_slice(&[0]);
         plain.extend_from_slice(&length.to_be_bytes());
         plain.extend_from_slice(&message);

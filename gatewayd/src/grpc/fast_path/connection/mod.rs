@@ -18,7 +18,7 @@ use std::collections::{BTreeMap, VecDeque};
 use tokio::time::Instant;
 
 /// The maximum number of open fast-path calls per connection. hyper has the same limit for its streams.
-const STREAMS_MAX: usize = 256;
+const STREAMS_MAX: usize = crate::limits::STREAMS_MAX as usize;
 /// The number of forwarded streams to remember. Most of them are already closed.
 const FORWARDED_MAX: usize = 4 * STREAMS_MAX;
 /// Forwarding from hyper pauses when more than this many bytes are blocked by the client's window.

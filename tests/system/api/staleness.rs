@@ -1,6 +1,6 @@
 //! Tests reads with `max_staleness_ms` on a node that has lost its peers, its network or a daemon.
 
-use crate::support::{TIMEOUT, block_on, cli, healthy, healthy_three, test_cluster_at};
+use crate::support::{TIMEOUT, block_on, cli, healthy, healthy_three, metric, test_cluster_at};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::Response;
 use mareedb_testbed::net::Network;
@@ -35,11 +35,7 @@ async fn prepare(node: &Node, max_staleness_ms: u64, leader: &Node, value: &str)
 
 /// Returns the number of requests that the node has forwarded to other nodes.
 async fn forwarded(node: &Node) -> u64 {
-    let metrics = node.client().get("/metrics").await.unwrap();
-    let name = r#"mareedb_hop_seconds_count{hop="forward"} "#;
-    let text = String::from_utf8_lossy(&metrics.body);
-    let mut counts = text.lines().filter_map(|line| line.strip_prefix(name));
-    counts.next().map_or(0, |count| count.parse().unwrap())
+    metric(node, r#"mareedb_hop_seconds_count{hop="forward"}"#).await
 }
 
 fn value(read: &Response) -> &str {

@@ -1,8 +1,8 @@
 //! Tests tampering with the files of real nodes. The replica is quarantined, reported and rebuilt, and no client
 //! receives wrong data.
 
-use crate::support::stop;
 use crate::support::{TIMEOUT, TestCluster, healthy, is_degraded_by, stop_and_verify, test_cluster};
+use crate::support::{code_and_text, stop};
 use http::Method;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
@@ -125,11 +125,7 @@ async fn post(node: &Node, path: &str) {
 /// Runs `--verify` on a node's data directory, and returns the exit code and the output.
 fn verify(node: &Node) -> (i32, String) {
     let mut command = std::process::Command::new(env!("CARGO_BIN_EXE_maree-db-server"));
-    let output = command.arg("--verify").arg("--config").arg(&node.config);
-    let output = output.output().unwrap();
-    let text = [output.stdout, output.stderr].concat();
-    let code = output.status.code().unwrap();
-    (code, String::from_utf8(text).unwrap())
+    code_and_text(command.arg("--verify").arg("--config").arg(&node.config).output().unwrap())
 }
 
 /// Lists all files under `dir` with their sizes and modification times.

@@ -2,7 +2,7 @@
 
 use super::watch::next;
 use super::{cluster, rest};
-use crate::support::{TIMEOUT, poll_until};
+use crate::support::{TIMEOUT, metric, poll_until};
 use http::Method;
 use mareedb_client::{Client, Connection, ErrorCode, Event, key, v1};
 use mareedb_testbed::cluster::Node;
@@ -45,14 +45,8 @@ async fn watch_8_unread_watches_are_evicted_and_never_block_requests() {
         assert_eq!(next(&mut active).await[0].revision, revision);
         assert_eq!(rest(node, Method::GET, "/v1/kv?prefix=other", "").await.status, 200);
     }
-    poll_until(async || {
-        let metrics = rest(node, Method::GET, "/metrics", "").await.body;
-        let watches = String::from_utf8_lossy(&metrics)
-            .lines()
-            .find_map(|line| line.strip_prefix("mareedb_watches ")?.parse().ok());
-        (watches < Some(81_u32)).then_some(()).ok_or("no watch was closed".into())
-    })
-    .await;
+    poll_until(async || (metric(node, "mareedb_watches").await < 81).then_some(()).ok_or("no watch was closed".into()))
+        .await;
     // A watch that the node has closed resumes without a gap.
     for version in 1..=6 {
         assert_eq!(next(&mut paused[0]).await[0].item.as_ref().unwrap().version, version);

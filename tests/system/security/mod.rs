@@ -10,7 +10,7 @@ mod sandbox;
 mod tls;
 mod users;
 
-use crate::support::{TIMEOUT, TestCluster};
+use crate::support::{TIMEOUT, TestCluster, code_and_text};
 use crate::support::{await_healthy, poll_until, stop};
 use mareedb_client::{Client, Connection, Credentials, Error, ErrorCode, Security};
 use mareedb_testbed::cluster::Node;
@@ -27,8 +27,7 @@ fn run(command: &mut Command, input: &str) -> (i32, String) {
     let mut child = piped.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     // The command may exit without reading its input.
     let _ = child.stdin.take().unwrap().write_all(input.as_bytes());
-    let output = child.wait_with_output().unwrap();
-    (output.status.code().unwrap(), String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into())
+    code_and_text(child.wait_with_output().unwrap())
 }
 
 /// Builds a CLI command that runs on a node's machine. It does not inherit credentials from the test's environment.

@@ -255,9 +255,13 @@ fn cli_with(variables: Vec<(&str, String)>, endpoint: &str, arguments: &[&str]) 
 
 /// Runs the command line client against `node`, and returns its exit code and combined output.
 pub fn cli_at(node: &Node, arguments: &[&str]) -> (i32, String) {
-    let output = cli_with(tls::variables(node), &node.grpc(), arguments);
+    code_and_text(cli_with(tls::variables(node), &node.grpc(), arguments))
+}
+
+/// Returns a command's exit code and its combined stdout and stderr.
+pub fn code_and_text(output: Output) -> (i32, String) {
     (
-        output.status.code().expect("the CLI should exit with a code"),
+        output.status.code().expect("the command should exit with a code"),
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into(),
     )
 }
@@ -305,4 +309,12 @@ pub fn recover(node: &mut Node) {
     let applied = run_recover(node, &["apply", "--cluster", id.expect("the cluster id should be present")]);
     assert!(applied.status.success(), "{applied:?}");
     node.start().expect("the node should start");
+}
+
+/// Returns the value of an integer metric, or 0 if the node does not report it. `series` includes any labels.
+pub async fn metric(node: &Node, series: &str) -> u64 {
+    let page = node.client().request(http::Method::GET, "/metrics", &[], bytes::Bytes::new(), TIMEOUT).await.unwrap();
+    let page = String::from_utf8_lossy(&page.body);
+    let value = page.lines().find_map(|line| line.strip_prefix(series)?.strip_prefix(' '));
+    value.map_or(0, |value| value.parse().unwrap())
 }

@@ -1,7 +1,7 @@
 //! Tests the limits that apply to clients, and the resulting errors.
 
 use super::*;
-use crate::support::{healthy, healthy_three};
+use crate::support::{healthy, healthy_three, metric};
 use mareedb_api::v1::GetResponse;
 use mareedb_api::{ApiError, ErrorCode};
 use nix::sys::signal::Signal;
@@ -201,11 +201,7 @@ async fn a_scan_continues_after_the_longest_key_and_waits_for_a_slow_reader() {
 
 /// Returns the number of scan pages that the node has read for clients, according to its metrics.
 async fn pages_read(node: &Node) -> u64 {
-    let metrics = call(node, Method::GET, "/metrics", &[], b"").await;
-    let text = String::from_utf8_lossy(&metrics.body).into_owned();
-    let name = r#"mareedb_requests_total{operation="range",code="OK"} "#;
-    let mut counts = text.lines().filter_map(|line| line.strip_prefix(name));
-    counts.next().map_or(0, |count| count.parse().unwrap())
+    metric(node, r#"mareedb_requests_total{operation="range",code="OK"}"#).await
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

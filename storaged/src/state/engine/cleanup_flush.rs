@@ -25,6 +25,11 @@ fn needed_pairs(
 }
 
 impl Lsm {
+    /// Returns whether a cleanup could flush all of the sealed memtables and `bytes` more.
+    pub(crate) fn can_flush_for_cleanup(&self, bytes: u64) -> bool {
+        self.check_cleanup_space(self.sealed_bytes() + bytes).is_ok()
+    }
+
     /// Checks that the disk has space for [`Lsm::flush_for_cleanup`] and for `value_bytes` of value files.
     pub(crate) fn check_cleanup_flush(&self, horizon: CompactionHorizon, value_bytes: u64) -> Result<(), StoreError> {
         if self.tree.l0_run_count() >= RUNS_MAX {

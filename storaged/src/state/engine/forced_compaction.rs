@@ -21,7 +21,7 @@ impl Lsm {
     /// Compacts all tables. Returns `false` if there is not enough disk space.
     pub(crate) fn compact_all(&self, watermark: u64) -> Result<bool, StoreError> {
         let compactions = &mut self.compaction_lock.lock();
-        if self.check_space(self.disk_bytes()).is_err() && self.check_cleanup_space(self.live_bytes()?).is_err() {
+        if self.check_space(self.disk_bytes()).is_err() && self.check_rewrite_space(self.live_bytes()?).is_err() {
             return Ok(false);
         }
         self.run_compaction(compactions, |tree| tree.major_compact(TABLE_BYTES, watermark)).map(|_| true)
@@ -30,13 +30,14 @@ impl Lsm {
     /// Compacts level 0 into a small level below it, which drops the expired history of recent deletes. Returns whether
     /// a compaction ran.
     pub(crate) fn compact_newest(&self, watermark: u64) -> Result<bool, StoreError> {
-        self.compact_level_zero(&mut self.compaction_lock.lock(), watermark)
+        self.compact_level_zero(&mut self.compaction_lock.lock(), Lsm::check_rewrite_space, watermark)
     }
 
     /// Compacts level 0 into the first non-empty level if that is small, and otherwise into a new level above it.
     pub(super) fn compact_level_zero(
         &self,
         compactions: &mut CompactionGuard<'_>,
+        check_space: fn(&Lsm, u64) -> Result<(), StoreError>,
         watermark: u64,
     ) -> Result<bool, StoreError> {
         let levels = self.levels();
@@ -45,9 +46,10 @@ impl Lsm {
             return Ok(false);
         };
         let newest = self.unexpired_bytes(0)?;
-        let target = if level.bytes <= 2 * L1_BYTES && self.check_space(newest + self.unexpired_bytes(first)?).is_ok() {
+        let target = if level.bytes <= 2 * L1_BYTES && check_space(self, newest + self.unexpired_bytes(first)?).is_ok()
+        {
             first
-        } else if first > 1 && self.check_space(newest).is_ok() {
+        } else if first > 1 && check_space(self, newest).is_ok() {
             first - 1
         } else {
             return Ok(false);

@@ -31,6 +31,7 @@ use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeSet;
 use std::io;
 use std::ops::Bound;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -239,6 +240,22 @@ impl Lsm {
         self.check_free(bytes.saturating_add(margin))
     }
 
+    /// Checks the free space for a cleanup that rewrites `bytes` of tables.
+    ///
+    /// After a split, a shared table is freed only when every tree has rewritten it, so the log's reserve is used only
+    /// if all the copies fit.
+    fn check_rewrite_space(&self, bytes: u64) -> Result<(), StoreError> {
+        self.check_space(bytes).or_else(|_| {
+            let version = self.tree.current_version();
+            let links = version.iter_tables().filter_map(|table| Some(table.path.metadata().ok()?.nlink())).max();
+            self.check_cleanup_space(bytes.saturating_mul(links.unwrap_or(1)))
+        })
+    }
+
+    fn sealed_bytes(&self) -> u64 {
+        self.sealed.lock().iter().map(|memtable| memtable.size()).sum()
+    }
+
     fn check_free(&self, bytes: u64) -> Result<(), StoreError> {
         if (self.free_bytes)(&self.dir)? < bytes {
             return Err(io::Error::from(io::ErrorKind::StorageFull).into());
@@ -307,7 +324,7 @@ impl Lsm {
             // them all cleanups.
             Err(error) if error.is_disk_full() && self.tree.l0_run_count() >= L0_RUNS => {
                 self.check_space(self.levels()[0].bytes)?;
-                if self.compact_level_zero(compactions, watermark)? { Ok(true) } else { Err(error) }
+                if self.compact_level_zero(compactions, Lsm::check_space, watermark)? { Ok(true) } else { Err(error) }
             }
             compacted => compacted,
         }
@@ -476,7 +493,7 @@ impl Engine for Lsm {
     }
 
     fn check_flush(&self, extra_bytes: u64) -> Result<(), StoreError> {
-        let bytes = self.sealed.lock().iter().map(|memtable| memtable.size()).sum::<u64>() + extra_bytes;
+        let bytes = self.sealed_bytes() + extra_bytes;
         if self.check_space(bytes).is_err() {
             self.obsolete.remove_unlisted(&self.tree);
             self.check_space(bytes)?;

@@ -4,8 +4,8 @@
 //! program would use that space too.
 
 use super::Store;
+use crate::io::free_bytes;
 use crate::state::engine::RESERVE_BYTES;
-use crate::state::replica::compaction::Pressure;
 use mareedb_ipc::world::is_simulated;
 use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs::{self, File};
@@ -22,16 +22,18 @@ fn allocate(path: &Path) -> io::Result<()> {
 
 impl Store {
     /// Creates the ballast while space is plentiful, and removes it when a cleanup lacks space or little is stored.
-    pub(super) fn adjust_ballast(&self, pressure: Pressure) {
+    pub(super) fn adjust_ballast(&self) {
         if is_simulated() {
             return;
         }
         let (path, stored) = (self.dir().join(FILE_NAME), self.data_bytes());
         let size = fs::metadata(&path).map(|file| file.len()).ok();
-        let is_needed = pressure == Pressure::Full && self.is_cleanup_short_of_space();
+        let Ok(free) = free_bytes(self.dir()) else { return };
+        // With more free space, the ballast would hardly help the step that failed, and it would be missed later.
+        let is_needed = free < 2 * BALLAST_BYTES && self.is_cleanup_short_of_space();
         let result = if size.is_some() && (is_needed || stored < BALLAST_BYTES / 2) {
             fs::remove_file(&path)
-        } else if size != Some(BALLAST_BYTES) && pressure == Pressure::None && stored >= BALLAST_BYTES {
+        } else if size != Some(BALLAST_BYTES) && free >= 8 * BALLAST_BYTES && stored >= BALLAST_BYTES {
             allocate(&path)
         } else {
             Ok(())

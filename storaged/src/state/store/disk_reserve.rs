@@ -57,7 +57,9 @@ impl Store {
 
     /// Whether the last cleanup of any replica failed for lack of disk space.
     pub(crate) fn is_cleanup_short_of_space(&self) -> bool {
-        self.all_replicas().iter().any(|replica| replica.cleanup.lock().is_out_of_space())
+        self.all_replicas()
+            .iter()
+            .any(|replica| !replica.integrity.is_quarantined() && replica.cleanup.lock().is_out_of_space())
     }
 
     /// Compares the free space with the reserve for puts.

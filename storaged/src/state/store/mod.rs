@@ -342,7 +342,7 @@ impl Store {
         let mut compacted = Ok(false);
         let replicas = self.all_replicas();
         let pressure = self.pressure();
-        self.adjust_ballast(pressure);
+        self.adjust_ballast();
         let is_written = |replica: &&Arc<Replica>| !replica.group.is_meta() && replica.has_cached_pairs();
         let share = self.0.options.cache_bytes / replicas.iter().filter(is_written).count().max(1) as u64;
         for replica in replicas {

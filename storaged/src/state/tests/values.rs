@@ -404,3 +404,25 @@ fn a_file_that_is_mostly_live_is_rewritten_only_when_space_is_scarce() {
     fixture.maintain();
     assert_eq!(fixture.value_bytes() >> 20, 7);
 }
+
+#[test]
+fn the_ballast_is_released_last_and_a_file_can_be_rewritten_in_its_space() {
+    let mut fixture = Fixture::new();
+    let ballast = options(fixture.dir.path()).dir.join("ballast");
+    (0..36).for_each(|key| fixture.put(key, MIB));
+    fixture.store.flush(GROUP).unwrap();
+    fixture.store.maintain().unwrap();
+    // The columns are the overwritten keys, the free MiB, whether the ballast remains, and the MiB of value files.
+    for (keys, free_mib, has_ballast, value_mib) in [(0..4, 33, true, 36), (4..5, 1, false, 36), (5..30, 16, false, 6)]
+    {
+        keys.for_each(|key| fixture.put(key, 1));
+        fixture.expire_history();
+        let _full = FreeBytes::set(free_mib << 20);
+        for _ in 0..4 {
+            assert!(fixture.store.maintain().err().is_none_or(|error| error.is_disk_full()));
+        }
+        assert_eq!((ballast.exists(), fixture.value_bytes() >> 20), (has_ballast, value_mib), "{free_mib} MiB free");
+    }
+    fixture.crash();
+    fixture.check();
+}

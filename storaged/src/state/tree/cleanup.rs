@@ -2,7 +2,6 @@
 //! block on disk I/O.
 
 use super::{Tree, change_bytes};
-use crate::state::engine::Engine;
 use crate::state::error::StoreError;
 
 /// Bytes that an evacuation copies per batch. Each batch blocks other writes.
@@ -21,9 +20,9 @@ impl Tree {
         self.finish_compaction(self.engine().lsm().compact_newest(self.watermark()))
     }
 
-    /// Returns whether the disk has space to flush `bytes`.
+    /// Returns whether the disk has space for a cleanup to flush `bytes` in addition to the sealed memtables.
     pub(crate) fn can_flush(&self, bytes: u64) -> bool {
-        self.engine().lsm().check_flush(bytes).is_ok()
+        self.engine().lsm().can_flush_for_cleanup(bytes)
     }
 
     /// Returns the ids of all tables, from the newest level to the oldest.

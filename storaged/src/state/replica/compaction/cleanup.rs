@@ -52,6 +52,8 @@ pub(crate) struct Cleanup {
     is_urgent: bool,
     /// Whether the last cleanup ran out of disk space.
     is_out_of_space: bool,
+    /// The value of `expired` at the last flush of a cleanup that is waiting for disk space.
+    flushed_expired: Option<u64>,
     /// The tables that the running cleanup has yet to check, with the next one last.
     unchecked: Vec<u64>,
     /// The start of the current write rate measurement, and the bytes written before it.
@@ -124,6 +126,11 @@ impl Cleanup {
         self.is_out_of_space
     }
 
+    /// Records that a value file cannot be rewritten for lack of disk space.
+    pub(super) fn set_out_of_space(&mut self) {
+        self.is_out_of_space = true;
+    }
+
     /// Returns whether the write rate has been low for long enough. `written` must be monotonic.
     fn is_quiet(&mut self, now: Instant, written: u64) -> bool {
         let (since, before) = *self.rate_window.get_or_insert((now, written));
@@ -159,6 +166,7 @@ impl Replica {
         let mut cleanup = self.cleanup.lock();
         // Hundreds of small partitions would each read their parent's dead keys into the block cache.
         let is_mostly_dead = excess > SWEPT_BYTES_MIN.max(disk_bytes / 2);
+        cleanup.flushed_expired = None;
         cleanup.is_requested |=
             is_mostly_dead || excess >= cleanup.due_bytes(disk_bytes) || cfg!(test) || is_simulated();
     }
@@ -168,6 +176,9 @@ impl Replica {
         let (horizon, disk_bytes) = (self.gc_progress.lock().horizon().revision, self.disk_bytes());
         let mut cleanup = self.cleanup.lock();
         cleanup.is_urgent = pressure == Pressure::Full;
+        if !cleanup.is_urgent {
+            (cleanup.is_out_of_space, cleanup.flushed_expired) = (false, None);
+        }
         cleanup.advance(horizon, disk_bytes);
         let table = cleanup.unchecked.pop();
         if table.is_none() && !cleanup.should_start(now(), disk_bytes, self.written()) {
@@ -178,7 +189,11 @@ impl Replica {
             return self.start_cleanup();
         };
         let dead_divisor = if pressure >= Pressure::Scarce { 16 } else { 4 };
-        let evacuated = self.tree().evacuate(table, dead_divisor, || self.flush_for_cleanup());
+        if pressure == Pressure::Full && self.unflushed() >= DUE_BYTES_MIN / MARKS {
+            // An evacuation checks the free space only for its own copies.
+            self.flush_or_stop_cleanup()?;
+        }
+        let evacuated = self.tree().evacuate(table, dead_divisor, || self.flush_or_stop_cleanup());
         let mut cleanup = self.cleanup.lock();
         match evacuated {
             // Another pass follows, because tombstones in other tables may be dead now.
@@ -193,11 +208,29 @@ impl Replica {
         Ok(true)
     }
 
+    /// Flushes for a step of a cleanup. A failure ends the pass, because more copies would only make the flush larger.
+    fn flush_or_stop_cleanup(&self) -> Result<(), StoreError> {
+        self.flush_for_cleanup().inspect_err(|_| {
+            let cleanup = &mut *self.cleanup.lock();
+            // The first failure releases the ballast, so the first retry does not wait.
+            if std::mem::replace(&mut cleanup.is_out_of_space, true) {
+                cleanup.paused_until = Some(now() + NO_SPACE_PAUSE);
+            }
+            (cleanup.is_requested, cleanup.flushed_expired, cleanup.unchecked) = (true, None, Vec::new());
+        })
+    }
+
     /// Compacts the whole tree if it is small and the disk has space. Otherwise starts a pass over the tables.
     fn start_cleanup(&self) -> Result<bool, StoreError> {
         let (tree, started) = (self.tree(), now());
-        // Compaction sees the deletions and the new horizon only after a flush.
-        self.flush_for_cleanup().inspect_err(|_| self.cleanup.lock().is_out_of_space = true)?;
+        // Compaction sees the deletions and the new horizon only after a flush. A retry flushes only if more data has
+        // expired, because each flush adds a run to level 0.
+        let expired = self.cleanup.lock().expired;
+        let needs_flush = self.cleanup.lock().flushed_expired != Some(expired);
+        if needs_flush && let Err(error) = self.flush_or_stop_cleanup() {
+            // Level 0 may be what is full.
+            return if error.is_disk_full() && tree.compact_newest()? { Ok(true) } else { Err(error) };
+        }
         let was_requested = std::mem::take(&mut self.cleanup.lock().is_requested);
         let is_small = || tree.table_bytes() <= COMPACT_ALL_BYTES_MAX;
         let compact_all = || if is_small() { tree.compact_all() } else { Ok(false) };
@@ -206,6 +239,7 @@ impl Replica {
         let (is_out_of_space, unchecked) = if is_done { (false, Vec::new()) } else { (is_small(), tree.table_ids()) };
         let (ended, mut cleanup) = (now(), self.cleanup.lock());
         let mut pause = PAUSE_MAX.min(ended.saturating_duration_since(started) * PAUSE_FACTOR);
+        cleanup.flushed_expired = is_out_of_space.then_some(expired);
         if is_out_of_space {
             cleanup.is_requested |= was_requested;
             pause += NO_SPACE_PAUSE;

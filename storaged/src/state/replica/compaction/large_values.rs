@@ -37,6 +37,7 @@ impl Replica {
                 if self.tree().can_flush(self.unflushed() + references.iter().map(|(_, bytes)| bytes).sum::<u64>()) {
                     self.rewrite_values(file, &references)?;
                 } else {
+                    self.cleanup.lock().set_out_of_space();
                     has_more = false;
                 }
             }
@@ -54,7 +55,7 @@ impl Replica {
         while !rest.is_empty() {
             // On a full disk the flush fails, which stops more values from being loaded into memory.
             if self.unflushed() >= FLUSH_BYTES {
-                self.flush()?;
+                self.flush_for_cleanup()?;
             }
             let mut bytes = 0;
             let fits = |(_, more): &&(Vec<u8>, u64)| {

@@ -4,6 +4,7 @@
 
 mod chain;
 mod der;
+mod deprecated;
 mod identity;
 mod node;
 mod pem_file;
@@ -12,6 +13,8 @@ mod tests;
 mod verify;
 
 pub use chain::Validity;
+#[allow(deprecated, reason = "they are part of release 0.2.0")]
+pub use deprecated::{Bundle, Unfit};
 pub use identity::{Certificate, Identity, Kind};
 pub use node::{Expiring, GRACE_S, NodeTls, PEER_PROTOCOL};
 pub use pem_file::{FILE_BYTES_MAX, PemError, PemFile};

@@ -59,7 +59,7 @@ pub(crate) async fn serve(
         (Transport::Plain, _) => peers
             .tls
             .required_reason()
-            .map(|reason| format!("the remote node does not accept plaintext peer connections: {reason}")),
+            .map(|reason| format!("the dialled node does not accept plaintext peer connections: {reason}")),
         // SEC-4: only a node certificate identifies a peer.
         _ => Some("a peer connection requires a node certificate".into()),
     };

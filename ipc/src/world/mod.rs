@@ -13,7 +13,7 @@ pub use simulated::{
 };
 
 #[cfg(not(feature = "simulation"))]
-pub use machine::{draw, failpoint, is_simulated, now, up_us, wall_ms};
+pub use machine::{failpoint, fill_random, is_simulated, now, uptime_us, wall_ms};
 
 /// Whether this build supports simulation. This is always `false` in a released server.
 pub const SIMULATED: bool = cfg!(feature = "simulation");

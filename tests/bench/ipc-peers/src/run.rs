@@ -4,7 +4,7 @@ use crate::job::{Case, IN_FLIGHT_BYTES, Job, Load, Side, Transport};
 use crate::load::Figure;
 use crate::{Error, iceoryx, ring, socket};
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::{Extras, NodeMemory, RingSizes, Role, Topology};
+use mareedb_ipc::{ExtraFds, NodeMemory, RingSizes, Role, Topology};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sched::{CpuSet, sched_setaffinity};
 use nix::unistd::Pid;
@@ -52,7 +52,7 @@ impl Channel {
     fn new(transport: Transport) -> Result<Channel, Error> {
         match transport {
             Transport::Ring | Transport::RingEach => {
-                let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::each(IN_FLIGHT_BYTES as u64) };
+                let topology = Topology { shards: 1, readers: 1, sizes: RingSizes::uniform(IN_FLIGHT_BYTES as u64) };
                 let memory = NodeMemory::create(topology, "{}", RandomId::generate())?;
                 Ok(Channel::Ring(memory))
             }
@@ -74,7 +74,7 @@ impl Channel {
                     Side::Source => Role::Gateway,
                     Side::Sink => Role::Consensus,
                 };
-                let plan = memory.plan(role, &Extras::default());
+                let plan = memory.plan(role, &ExtraFds::default());
                 command.env(plan.env.0, plan.env.1);
                 let set_flags = |flags: FdFlag| -> nix::Result<()> {
                     for fd in &plan.fds {

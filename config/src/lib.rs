@@ -5,7 +5,7 @@
 
 mod addresses;
 pub mod bounds;
-mod level;
+mod log_level;
 mod load;
 mod nearest;
 mod problems;
@@ -16,7 +16,7 @@ mod syntax;
 mod validate;
 
 pub use addresses::{host_of, is_loopback};
-pub use level::LEVEL_BYTES_MAX;
+pub use log_level::LEVEL_BYTES_MAX;
 pub use load::{load, load_with, parse};
 pub use problems::{Problem, Problems};
 pub use schema::*;

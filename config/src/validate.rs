@@ -2,7 +2,7 @@
 
 use crate::addresses::{check_loopback, peer_problem};
 use crate::bounds::{self, BFT_VALIDATORS_MIN};
-use crate::level::check_level;
+use crate::log_level::check_level;
 use crate::schema::{Cluster, Config, Ipc, Limits, Server, Storage};
 use std::net::IpAddr;
 

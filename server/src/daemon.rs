@@ -10,7 +10,7 @@ use super::output::Output;
 use super::threads;
 use mareedb_config::Config;
 use mareedb_ipc::{Cell, DaemonError, ExitCode, Gauge, InheritError, Inheritance, NodeStatus, Role, StatusPageWriter};
-use mareedb_supervisor::level::SharedLevel;
+use mareedb_supervisor::log_level::SharedLevel;
 use mareedb_supervisor::sandbox;
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, setrlimit};

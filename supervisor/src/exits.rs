@@ -1,6 +1,6 @@
 //! Classifies a daemon's exit into a cause for the restart policy and a record for operators.
 
-use crate::plan::{ExitCause, KillReason};
+use crate::restart_policy::{ExitCause, KillReason};
 use crate::spawn::ExitStatus;
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{Cell, CorruptLink, ExitCode, Gauge, LastExit, Role, StatusPageReader};

@@ -5,17 +5,17 @@
 //!
 //! **Invariants.** No connection is refused while the supervisor runs (SUP-1, see [`sockets`]), and no daemon outlives
 //! it (SUP-2, see [`spawn`]). All supervision happens on one thread, which never blocks on a child. This crate starts
-//! other threads only for DNS lookups at startup. The restart policy is a pure function (see [`plan`]).
+//! other threads only for DNS lookups at startup. The restart policy is a pure function (see [`restart_policy`]).
 //!
 //! **Non-goals.** The supervisor has no network protocol, data files, database logic or async runtime.
 
 pub mod address;
-pub mod level;
+pub mod log_level;
 pub mod lock;
 mod memory;
 pub mod notify;
 pub mod os_checks;
-pub mod plan;
+pub mod restart_policy;
 pub mod sandbox;
 pub mod signals;
 pub mod sockets;
@@ -49,7 +49,7 @@ pub struct Options {
     /// The version shown in the node's status.
     pub version: String,
     /// The restart policy; its `stop_limit_ms` is taken from the configuration.
-    pub policy: plan::RestartPolicy,
+    pub policy: restart_policy::RestartPolicy,
     /// Interval at which the status pages are polled.
     pub tick_ms: u64,
     /// Heartbeat timeout for a daemon that is not serving yet. It must allow for reading the log during recovery.
@@ -66,7 +66,7 @@ impl Default for Options {
     fn default() -> Self {
         Options {
             version: env!("CARGO_PKG_VERSION").to_owned(),
-            policy: plan::RestartPolicy::default(),
+            policy: restart_policy::RestartPolicy::default(),
             tick_ms: 50,
             start_limit_ms: 60_000,
             wait_limit_ms: 5000,
@@ -160,7 +160,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     let memory = NodeMemory::create(topology, &json, start)
         .map_err(|error| internal("cannot create the shared memory of the node", &error))?;
     let level =
-        level::SharedLevel::new(&config.log.level).map_err(|error| internal("cannot create shared memory", &error))?;
+        log_level::SharedLevel::new(&config.log.level).map_err(|error| internal("cannot create shared memory", &error))?;
     tracing::info!(
         %start,
         data_dir = %config.server.data_dir,

@@ -6,10 +6,10 @@
 
 use crate::admin_socket::AdminSocket;
 use crate::exits::{classify, describe_kill, final_code};
-use crate::level::{LEVEL_FD, SharedLevel};
+use crate::log_level::{LEVEL_FD, SharedLevel};
 use crate::lock::DirLock;
 use crate::notify::Notifier;
-use crate::plan::{Action, Event, Limits, Millis, START_ORDER, State, decide, index_of};
+use crate::restart_policy::{Action, Event, Limits, Millis, START_ORDER, State, decide, index_of};
 use crate::sandbox::Sandboxes;
 use crate::signals::{Request, Signals};
 use crate::slot::Slot;
@@ -390,7 +390,7 @@ impl Node {
 
     /// Polls every status page and handles any changes.
     fn tick(&mut self) {
-        // Count one tick regardless of how many intervals have passed (see `plan::Heartbeats`). `WouldBlock` means that
+        // Count one tick regardless of how many intervals have passed (see `restart_policy::Heartbeats`). `WouldBlock` means that
         // the timer was already read.
         let mut count = [0u8; 8];
         let _ = nix::unistd::read(&self.tick, &mut count);

@@ -1,6 +1,6 @@
 //! The supervisor's per-daemon state: the process, its heartbeats and its published status.
 
-use crate::plan::{Heartbeats, KillReason, Limits};
+use crate::restart_policy::{Heartbeats, KillReason, Limits};
 use crate::spawn::Process;
 use crate::threads::Threads;
 use mareedb_ipc::world::wall_ms;

@@ -2,7 +2,7 @@
 //! only its leader writes them.
 //!
 //! Each value is a version followed by a record. Newer versions append fields, which older versions ignore. See
-//! docs/formats/rows.md for the format.
+//! docs/formats/metadata.md for the format.
 
 pub(super) mod partition;
 

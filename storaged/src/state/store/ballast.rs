@@ -13,34 +13,68 @@ use std::io;
 use std::path::Path;
 
 const FILE_NAME: &str = "ballast";
-/// Ordinary flushes and compactions leave this much free, so only a cleanup can use the released space.
-const BALLAST_BYTES: u64 = RESERVE_BYTES;
+/// The ballast is a multiple of this. Ordinary flushes and compactions leave as much free, so they cannot use it up.
+const UNIT_BYTES: u64 = RESERVE_BYTES;
+/// Enough to rewrite a table of the maximum size.
+const BYTES_MAX: u64 = 6 * UNIT_BYTES;
+/// With more free space than this the ballast stays at one unit, so that it costs a healthy node little.
+const PLENTIFUL_BYTES: u64 = 2 << 30;
 
-fn allocate(path: &Path) -> io::Result<()> {
-    Ok(fallocate(File::create(path)?, FallocateFlags::empty(), 0, BALLAST_BYTES.cast_signed())?)
+/// Returns the size that a ballast of `size` bytes should have, given the stored and free bytes.
+fn target_bytes(size: u64, stored: u64, free: u64, is_cleanup_blocked: bool) -> u64 {
+    let in_units = |bytes: u64| bytes - bytes % UNIT_BYTES;
+    if is_cleanup_blocked {
+        // With more free space, the ballast would hardly help the step that failed, and it would be missed later.
+        return if free < 2 * size { 0 } else { size };
+    }
+    let affordable = match free {
+        PLENTIFUL_BYTES.. => UNIT_BYTES,
+        free if free >= 8 * UNIT_BYTES => BYTES_MAX.min((free + size) / 4),
+        _ => 0,
+    };
+    size.clamp(in_units(stored.min(affordable)), in_units(stored + UNIT_BYTES / 2))
+}
+
+fn resize(path: &Path, bytes: u64) -> io::Result<()> {
+    if bytes == 0 {
+        return fs::remove_file(path);
+    }
+    let file = File::options().write(true).create(true).truncate(false).open(path)?;
+    fallocate(&file, FallocateFlags::empty(), 0, bytes.cast_signed())?;
+    file.set_len(bytes)
 }
 
 impl Store {
-    /// Creates the ballast while space is plentiful, and removes it when a cleanup lacks space or little is stored.
+    /// Sizes the ballast for the stored data, or removes it when a cleanup lacks space.
     pub(super) fn adjust_ballast(&self) {
         if is_simulated() {
             return;
         }
-        let (path, stored) = (self.dir().join(FILE_NAME), self.data_bytes());
-        let size = fs::metadata(&path).map(|file| file.len()).ok();
         let Ok(free) = free_bytes(self.dir()) else { return };
-        // With more free space, the ballast would hardly help the step that failed, and it would be missed later.
-        let is_needed = free < 2 * BALLAST_BYTES && self.is_cleanup_short_of_space();
-        let result = if size.is_some() && (is_needed || stored < BALLAST_BYTES / 2) {
-            fs::remove_file(&path)
-        } else if size != Some(BALLAST_BYTES) && free >= 8 * BALLAST_BYTES && stored >= BALLAST_BYTES {
-            allocate(&path)
-        } else {
-            Ok(())
-        };
-        // The node works without a ballast, for example on a file system that has no fallocate.
-        if let Err(error) = result {
-            tracing::debug!(%error, path = %path.display(), "cannot adjust the ballast file");
+        let (path, is_blocked) = (self.dir().join(FILE_NAME), self.is_cleanup_short_of_space());
+        let size = fs::metadata(&path).map_or(0, |file| file.len());
+        let target = target_bytes(size, self.data_bytes(), free, is_blocked);
+        if target == size {
+            return;
         }
+        match resize(&path, target) {
+            Ok(()) if is_blocked => tracing::warn!(bytes = size, "the disk is full: removed the ballast file"),
+            Ok(()) => {}
+            // The node works without a ballast, for example on a file system that has no fallocate.
+            Err(error) => tracing::debug!(%error, path = %path.display(), "cannot resize the ballast file"),
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_ballast_follows_the_data_and_grows_as_the_disk_fills() {
+        let mib = |size: u64, stored: u64, free: u64| target_bytes(size << 20, stored << 20, free << 20, false) >> 20;
+        assert_eq!([mib(0, 15, 9000), mib(0, 900, 9000), mib(16, 900, 2000), mib(16, 60, 2000)], [0, 16, 96, 48]);
+        assert_eq!([mib(0, 900, 127), mib(0, 900, 130), mib(96, 900, 0)], [0, 32, 96], "a nearly full disk");
+        assert_eq!([mib(96, 30, 500), mib(16, 9, 500), mib(16, 7, 500)], [32, 16, 0], "the data has shrunk");
     }
 }

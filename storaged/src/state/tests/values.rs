@@ -411,7 +411,9 @@ fn the_ballast_is_released_last_and_a_file_can_be_rewritten_in_its_space() {
     let ballast = options(fixture.dir.path()).dir.join("ballast");
     (0..36).for_each(|key| fixture.put(key, MIB));
     fixture.store.flush(GROUP).unwrap();
+    let plentiful = FreeBytes::set(4 << 30);
     fixture.store.maintain().unwrap();
+    drop(plentiful);
     // The columns are the overwritten keys, the free MiB, whether the ballast remains, and the MiB of value files.
     for (keys, free_mib, has_ballast, value_mib) in [(0..4, 33, true, 36), (4..5, 1, false, 36), (5..30, 16, false, 6)]
     {

@@ -66,7 +66,7 @@ impl Command {
         let now = humantime::format_rfc3339_seconds(SystemTime::now()).to_string();
         let name = format!("maree-db-debug-{}", now.replace([':', '-'], ""));
         let archive_file = ArchiveFile::create(file.unwrap_or_else(|| format!("{name}.tar.gz").into()))?;
-        let listen = |kind| signal(kind).map_err(|error| Failure::Local(error.to_string()));
+        let listen = |kind| signal(kind).map_err(Failure::signals);
         let mut interrupted = listen(SignalKind::interrupt())?;
         let mut terminated = listen(SignalKind::terminate())?;
         let mut bundle = Bundle::default();
@@ -105,7 +105,7 @@ impl ArchiveFile {
                         "{} already exists and was left unchanged: choose another name",
                         path.display()
                     )),
-                    _ => Failure::Local(format!("{}: {error}", path.display())),
+                    _ => Failure::file(&path, &error),
                 }
             })?;
         Ok(ArchiveFile { path, file, is_complete: false })
@@ -113,7 +113,7 @@ impl ArchiveFile {
 
     fn write(mut self, bytes: &[u8]) -> Result<(PathBuf, u64), Failure> {
         let written = self.file.write_all(bytes).and_then(|()| self.file.sync_all());
-        written.map_err(|error| Failure::Local(format!("{}: {error}", self.path.display())))?;
+        written.map_err(|error| Failure::file(&self.path, &error))?;
         self.is_complete = true;
         Ok((self.path.clone(), bytes.len() as u64))
     }

@@ -126,6 +126,18 @@ impl Failure {
     }
 }
 
+/// Chooses a remedy for an I/O error on a local file.
+pub fn file_remedy(error: &std::io::Error) -> &'static str {
+    use std::io::ErrorKind;
+    match error.kind() {
+        ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::IsADirectory => "Check the path.",
+        ErrorKind::AlreadyExists => "Move the existing file, or choose another name.",
+        ErrorKind::PermissionDenied => "Run the command as a user with access to the file and its directory.",
+        ErrorKind::StorageFull | ErrorKind::QuotaExceeded => "Free up space, or use another disk.",
+        _ => "Check the path and its file system.",
+    }
+}
+
 /// Chooses a remedy based on the connection errors of the endpoints that were tried.
 fn remedy(tried: &[(String, String)]) -> &'static str {
     let tls_error = tried.iter().find_map(|(_, reason)| reason.strip_prefix(TLS_FAILS));
@@ -187,6 +199,23 @@ impl From<Error> for Failure {
 }
 
 impl Failure {
+    /// Creates a failure for an I/O error on a local file, with a remedy that depends on the cause.
+    pub fn file(path: &std::path::Path, error: &std::io::Error) -> Failure {
+        Failure::Local(format!("{}: {error}\n       {}", path.display(), file_remedy(error)))
+    }
+
+    /// Creates a failure for a child command that cannot be run.
+    pub fn cannot_run(name: &str, error: &std::io::Error) -> Failure {
+        let remedy = "Check that the command is executable, and that it is in PATH or given by its full path.";
+        Failure::Local(format!("cannot run {name}: {error}\n       {remedy}"))
+    }
+
+    /// Creates a failure for signal handlers that cannot be installed.
+    pub fn signals(error: std::io::Error) -> Failure {
+        let remedy = "Check the limit on open files (ulimit -n), and run the command again.";
+        Failure::Local(format!("cannot set up signal handling: {error}\n       {remedy}"))
+    }
+
     /// Converts an error for a command that is safe to rerun and has no `--idempotency-key` option.
     pub fn rerunnable(error: Error) -> Failure {
         match error {

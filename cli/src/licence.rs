@@ -47,7 +47,7 @@ async fn install(connection: &Connection, path: PathBuf) -> Result<v1::Licence, 
     let mut file = Vec::new();
     File::open(&path)
         .and_then(|opened| opened.take(FILE_MAX).read_to_end(&mut file))
-        .map_err(|error| Failure::Local(format!("{}: {error}", path.display())))?;
+        .map_err(|error| Failure::file(&path, &error))?;
     // Installing a licence is idempotent, so it is safe to retry.
     let installed = connection
         .call(Repeat::Read, |channel, timeout_ms| {

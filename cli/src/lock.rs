@@ -57,7 +57,7 @@ async fn deleted(client: &Client, lock: &mareedb_client::Lock) {
 impl Lock {
     pub async fn run(self, connection: Connection) -> Result<Exit, Failure> {
         let client = Client::from(connection).with_members().await?;
-        let mut signals = Signals::new().map_err(|error| Failure::Local(error.to_string()))?;
+        let mut signals = Signals::new().map_err(Failure::signals)?;
         let lease = client.lease(Duration::from_millis(self.ttl)).await;
         let mut lease = lease.map_err(Failure::rerunnable)?;
         let lock = tokio::select! {
@@ -94,7 +94,10 @@ impl Lock {
                     output::to_stderr("note: the lease was not renewed in time; waiting with a new one\n")
                 }
                 Err(error) if error.code() == Some(ErrorCode::NotFound) => {
-                    let reason = format!("stopped waiting for the lock, and the command was not run: {error}");
+                    let reason = format!(
+                        "stopped waiting for the lock, and the command was not run: {error}\n       \
+                         Run maree-db-cli lock again to rejoin the queue."
+                    );
                     return Err(Failure::LockLost(reason));
                 }
                 Err(error) => return Err(Failure::rerunnable(error)),
@@ -116,7 +119,7 @@ impl Lock {
         signals: &mut Signals,
     ) -> Result<Exit, Failure> {
         let name = self.command[0].to_string_lossy();
-        let failed = |error: std::io::Error| Failure::Local(format!("{name}: {error}"));
+        let failed = |error: std::io::Error| Failure::cannot_run(&name, &error);
         nix::sys::prctl::set_child_subreaper(true).map_err(|error| failed(error.into()))?;
         let mut command = Command::new(&self.command[0]);
         command.args(&self.command[1..]);
@@ -138,6 +141,10 @@ impl Lock {
         send_to_all(Signal::SIGTERM);
         let _ = tokio::time::timeout(GRACE_PERIOD, signals.wait_for(&mut child)).await;
         kill_all(&mut child);
-        Err(Failure::LockLost(format!("the lock was lost: {reason}. {name} was terminated.")))
+        Err(Failure::LockLost(format!(
+            "the lock was lost: {reason}. {name} was terminated.\n       \
+             Its work may be incomplete, so check it before you run it again. A longer --ttl lets \
+             the lease survive longer outages."
+        )))
     }
 }

@@ -260,7 +260,7 @@ fn main() -> ExitCode {
     let runtime = match tokio::runtime::Builder::new_current_thread().enable_all().build() {
         Ok(runtime) => runtime,
         Err(error) => {
-            eprintln!("error: {error}");
+            eprintln!("error: cannot start: {error}\n       Check the limit on open files (ulimit -n).");
             return Exit::Failed.into();
         }
     };

@@ -14,7 +14,12 @@ pub fn prompt(prompt: &str) -> Option<String> {
 /// # Errors
 /// Returns an error if the password is empty or the two entries do not match.
 pub fn new(user: &str) -> Result<String, Failure> {
-    let failed = |error: io::Error| Failure::Local(format!("the password cannot be read: {error}"));
+    let failed = |error: io::Error| {
+        Failure::Local(format!(
+            "the password cannot be read: {error}\n       \
+             Type it in a terminal, or send it to standard input as UTF-8."
+        ))
+    };
     let password = if io::stdin().is_terminal() {
         let typed = rpassword::prompt_password(format!("New password for {user}: ")).map_err(failed)?;
         if !typed.is_empty() && typed != rpassword::prompt_password("Retype password: ").map_err(failed)? {

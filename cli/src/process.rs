@@ -19,7 +19,7 @@ pub fn signal_on_parent_death(command: &mut Command, signal: Signal) -> &mut Com
 
 /// Runs `work` to completion. On SIGINT, SIGTERM or SIGHUP, drops it instead, so that its destructors clean up.
 pub async fn until_signal<T>(work: impl Future<Output = Result<T, Failure>>) -> Result<T, Failure> {
-    let mut signals = Signals::new().map_err(|error| Failure::Local(error.to_string()))?;
+    let mut signals = Signals::new().map_err(Failure::signals)?;
     tokio::select! {
     result = work => result,
     failure = signals.stop() => Err(failure),

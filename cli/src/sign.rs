@@ -58,7 +58,7 @@ fn create(path: &Path) -> Result<SigningKey, Failure> {
         KeypairBytes { secret_key, public_key: None }.to_pkcs8_pem(LineEnding::LF).map_err(|error| failed(&error))?;
     let file = File::options().write(true).create_new(true).mode(0o600).open(path);
     let written = file.and_then(|mut file| file.write_all(pem.as_bytes()).and_then(|()| file.sync_all()));
-    written.map_err(|error| failed(&error))?;
+    written.map_err(|error| Failure::file(path, &error))?;
     Ok(SigningKey::from_bytes(&secret_key))
 }
 

@@ -47,7 +47,7 @@ impl Destination {
             Err(_) if path.is_symlink() => return usage("a dangling symlink: specify its target instead"),
             Err(_) => Ok(Destination::File(path.to_owned())),
         };
-        destination.map_err(|error| local(path, error))
+        destination.map_err(|error| Failure::file(path, &error))
     }
 }
 
@@ -72,7 +72,7 @@ impl Input {
         let (mut pipe, name): (Box<dyn io::Read>, PathBuf) = match path == Path::new("-") {
             true => (Box::new(io::stdin()), "standard input".into()),
             false if path.is_dir() => return Err(local(path, "is a directory: specify a file instead")),
-            false => match File::open(path).map_err(|error| local(path, error))? {
+            false => match File::open(path).map_err(|error| Failure::file(path, &error))? {
                 file if path.is_file() => return Ok(Input { file, name: path.to_owned() }),
                 pipe => (Box::new(pipe), path.to_owned()),
             },
@@ -108,6 +108,6 @@ pub fn read_input(path: &Path) -> Result<Vec<u8>, Failure> {
     };
     match read {
         Ok(()) => Ok(bytes),
-        Err(error) => Err(Failure::Local(format!("{}: {error}", path.display()))),
+        Err(error) => Err(Failure::file(path, &error)),
     }
 }

@@ -73,7 +73,7 @@ fn event_id(text: &str) -> Result<(u64, String), String> {
 /// Runs the command for a change, and waits for it.
 fn run_for(command: &[OsString], change: &v1::Change) -> Result<(), Failure> {
     let name = command[0].to_string_lossy();
-    let failed = |error: std::io::Error| Failure::Local(format!("{name}: {error}"));
+    let failed = |error: std::io::Error| Failure::cannot_run(&name, &error);
     // Environment variables cannot contain NUL bytes.
     let escaped = change.key.escape_ascii().to_string();
     let key = if change.key.contains(&0) { escaped.as_bytes() } else { &change.key };

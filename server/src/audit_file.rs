@@ -64,7 +64,9 @@ fn copy_to_file(mut pipe: PipeReader, path: &Path, posted: &SharedValue<AuditPro
         let failure = append(path, &mut lines).err().map(|error| format!("{}: {error}", path.display()));
         if failure != problem {
             match &failure {
-                Some(reason) => tracing::error!("the audit log cannot be written: {reason}"),
+                Some(reason) => {
+                    tracing::error!("the audit log cannot be written: {reason}. See docs/runbooks/audit.md")
+                }
                 None => tracing::info!("the audit log is writable again"),
             }
             // If this fails, gatewayd still notices that the pipe fills up.

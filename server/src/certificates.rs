@@ -84,7 +84,9 @@ fn reload(config: &Config, (current, expires): &(Certificates, u64)) -> Result<O
     }
     let new_expiry = check(config, &files).map_err(|problem| problem.text)?;
     if new_expiry < files.checked_unix_s.min(*expires) {
-        return Err("the new certificate has expired".into());
+        return Err("the new certificate has expired: \
+                    renew it with maree-db-cli cert renew, then run maree-db-cli cert install"
+            .into());
     }
     Ok(Some((files, new_expiry)))
 }
@@ -106,7 +108,7 @@ pub fn watch(config: Config, mut current: (Certificates, u64)) -> io::Result<Own
                 _ => continue,
             }
             if let Err(error) = posted.write(&current.0) {
-                tracing::error!(%error, "cannot pass the certificate to gatewayd");
+                tracing::error!(%error, "cannot pass the certificate to gatewayd; restart the node to load it");
             }
         }
     })?;

@@ -104,7 +104,10 @@ pub fn run() -> ExitCode {
     let _audit = match files {
         Ok(audit) => audit,
         Err(error) => {
-            tracing::error!("cannot start the node: out of memory, file descriptors or threads: {error}");
+            tracing::error!(
+                "cannot start the node: out of memory, file descriptors or threads: {error}. \
+                 Free some up, or raise the service's limits"
+            );
             return ExitCode::Failed;
         }
     };

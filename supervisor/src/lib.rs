@@ -10,8 +10,8 @@
 //! **Non-goals.** The supervisor has no network protocol, data files, database logic or async runtime.
 
 pub mod address;
-pub mod log_level;
 pub mod lock;
+pub mod log_level;
 mod memory;
 pub mod notify;
 pub mod os_checks;
@@ -83,7 +83,10 @@ impl Default for Options {
 pub fn run(config: Config, options: Options) -> ExitCode {
     match start(&config, options) {
         Ok(mut node) => node.run().unwrap_or_else(|error| {
-            tracing::error!("the supervisor cannot continue: {error}");
+            tracing::error!(
+                "the supervisor cannot continue: {error}. \
+                 Restart the node, and report a bug if this recurs"
+            );
             ExitCode::Internal
         }),
         Err(StartError::Stopped) => {
@@ -159,8 +162,8 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         .map_err(|error| internal("cannot serialize the configuration for the daemons", &error))?;
     let memory = NodeMemory::create(topology, &json, start)
         .map_err(|error| internal("cannot create the shared memory of the node", &error))?;
-    let level =
-        log_level::SharedLevel::new(&config.log.level).map_err(|error| internal("cannot create shared memory", &error))?;
+    let level = log_level::SharedLevel::new(&config.log.level)
+        .map_err(|error| internal("cannot create shared memory", &error))?;
     tracing::info!(
         %start,
         data_dir = %config.server.data_dir,

@@ -6,8 +6,8 @@
 
 use crate::admin_socket::AdminSocket;
 use crate::exits::{classify, describe_kill, final_code};
-use crate::log_level::{LEVEL_FD, SharedLevel};
 use crate::lock::DirLock;
+use crate::log_level::{LEVEL_FD, SharedLevel};
 use crate::notify::Notifier;
 use crate::restart_policy::{Action, Event, Limits, Millis, START_ORDER, State, decide, index_of};
 use crate::sandbox::Sandboxes;
@@ -233,7 +233,10 @@ impl Node {
                 if code == ExitCode::Done {
                     tracing::info!("stopped");
                 } else {
-                    tracing::error!(code = number, "the node is exiting after a failure: {meaning}");
+                    tracing::error!(
+                        code = number,
+                        "the node is exiting after a failure: {meaning}. See docs/exit-codes.md"
+                    );
                 }
                 self.finished = Some(code);
             }

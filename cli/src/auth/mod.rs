@@ -165,7 +165,8 @@ impl Command {
                 let parsed = serde_json::from_slice(bytes.strip_prefix("\u{feff}".as_bytes()).unwrap_or(&bytes));
                 let invalid_export = |error| {
                     Failure::Local(format!(
-                        "{} is not valid output of maree-db-cli auth export: {error}",
+                        "{} is not valid output of maree-db-cli auth export: {error}\n       \
+                         Correct the file, or export it again.",
                         file.display()
                     ))
                 };

@@ -345,9 +345,13 @@ impl Backup {
                 let (input, summary) = existing.verify(|_, _| {})?;
                 let policy =
                     <v1::Policy as prost::Message>::decode(summary.moment.policy).ok().filter(|it| it.number > 0);
-                return output::json(
-                    &policy.ok_or_else(|| Failure::Local(format!("{} contains no users", input.name.display())))?,
-                );
+                return output::json(&policy.ok_or_else(|| {
+                    Failure::Local(format!(
+                        "{} contains no users\n       \
+                         Use a backup that was taken after the users were created.",
+                        input.name.display()
+                    ))
+                })?);
             }
             (Some(Command::Cat { backup, prefix }), _) => return cat(&backup, &bytes_of(&prefix)),
             (None, file) => file.unwrap_or_default(),

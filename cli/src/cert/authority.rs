@@ -83,7 +83,8 @@ impl Subject {
         let invalid = |reason: &dyn std::fmt::Display| Failure::Local(format!("{} {reason}", path.display()));
         let identity = pem_file.certificate().map_err(|reason| invalid(&reason))?.identity.clone();
         Ok(Subject {
-            identity: identity.ok_or_else(|| invalid(&"does not identify a node or a user"))?,
+            identity: identity
+                .ok_or_else(|| invalid(&"does not identify a node or a user: use a file from maree-db-cli cert"))?,
             addresses: pem_file.certificates().next().map(super::show::addresses).unwrap_or_default(),
         })
     }
@@ -125,7 +126,7 @@ pub fn create(dir: &Path, cluster: &str, valid_for: Duration) -> Result<[PathBuf
     params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     let certificate = params.self_signed(&key).map_err(failed)?;
-    std::fs::create_dir_all(dir).map_err(|error| Failure::Local(format!("{}: {error}", dir.display())))?;
+    std::fs::create_dir_all(dir).map_err(|error| Failure::file(dir, &error))?;
     files::write(&paths[1], key.serialize_pem().as_bytes(), 0o600, None)?;
     files::write(&paths[0], certificate.pem().as_bytes(), 0o644, None)?;
     Ok(paths)
@@ -162,8 +163,9 @@ impl Authority {
         let parsed = all.iter().filter_map(|der| Some((der, parse_x509_certificate(der).ok()?.1)));
         let mut own =
             parsed.filter(|(_, it)| it.is_ca() && it.public_key().subject_public_key.as_ref() == key.der_bytes());
-        let (der, own) =
-            own.next_back().ok_or_else(|| invalid(&format_args!("is not the key of a CA in {}", path.display())))?;
+        let (der, own) = own
+            .next_back()
+            .ok_or_else(|| invalid(&format_args!("is not the key of a CA in {}: check --dir", path.display())))?;
         let is_ours = own.subject().iter_organization().any(|it| it.as_str() == Ok(ORGANIZATION));
         let cluster = own.subject().iter_organizational_unit().find_map(|it| it.as_str().ok()).filter(|_| is_ours);
         Ok(Authority {

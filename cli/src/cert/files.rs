@@ -23,8 +23,10 @@ pub fn write(path: &Path, content: &[u8], mode: u32, owner: Option<(u32, u32)>) 
         file.persist(&path)?;
         File::open(dir)?.sync_all()
     };
-    written()
-        .map_err(|error: io::Error| Failure::Local(format!("{} cannot be written: {}", path.display(), error.kind())))
+    written().map_err(|error: io::Error| {
+        let remedy = crate::failure::file_remedy(&error);
+        Failure::Local(format!("{} cannot be written: {}\n       {remedy}", path.display(), error.kind()))
+    })
 }
 
 /// Returns an error if `path` exists, to prevent a key from being overwritten.

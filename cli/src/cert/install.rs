@@ -131,12 +131,20 @@ impl Install {
             )));
         }
         files::write(&path, &bytes, 0o600, owner(&config))?;
+        let incomplete = |failure| match failure {
+            Failure::Local(reason) => Failure::Local(format!(
+                "{reason}\n       The certificate is already in {name}, but the installation is incomplete. Fix the \
+                 cause, and run the command again."
+            )),
+            other => other,
+        };
         // A CA file that contains unknown CAs is not ours to overwrite.
         let ca_file = path.with_file_name(CA_FILE);
         let is_known = |ca| [&pem_file].into_iter().chain(&installed).any(|it| it.authorities.contains(ca));
         let others = read_pem_file(&ca_file).map(|(it, _)| it.authorities).unwrap_or_default();
         if others.iter().all(is_known) {
-            files::write(&ca_file, authority::pem(&pem_file.authorities).as_bytes(), 0o644, None)?;
+            files::write(&ca_file, authority::pem(&pem_file.authorities).as_bytes(), 0o644, None)
+                .map_err(incomplete)?;
         } else {
             output::to_stderr(&format!("note: {} contains other CAs and was left unchanged\n", ca_file.display()));
         }
@@ -144,8 +152,12 @@ impl Install {
             let read = std::fs::read_to_string(settings).ok().and_then(|text| edited(&text, &changes));
             let (text, old) = read
                 .zip(std::fs::metadata(settings).ok())
-                .ok_or_else(|| Failure::Local(format!("{} cannot be edited", settings.display())))?;
-            files::write(settings, text.as_bytes(), old.mode() & 0o777, Some((old.uid(), old.gid())))?;
+                .ok_or_else(|| {
+                    Failure::Local(format!("{} cannot be edited: it is unreadable or not TOML", settings.display()))
+                })
+                .map_err(incomplete)?;
+            files::write(settings, text.as_bytes(), old.mode() & 0o777, Some((old.uid(), old.gid())))
+                .map_err(incomplete)?;
         }
         let endpoint = crate::config::node_endpoint(&config);
         let host = crate::address::bare_host(&endpoint);

@@ -72,8 +72,12 @@ fn describe<'a>(
         })
     };
     let all: Option<Vec<CertificateInfo>> = all.map(info).collect();
-    all.filter(|all| !all.is_empty())
-        .ok_or_else(|| Failure::Local(format!("{source} contains no certificate, or one that is not X.509 version 3")))
+    all.filter(|all| !all.is_empty()).ok_or_else(|| {
+        Failure::Local(format!(
+            "{source} contains no certificate, or one that is not X.509 version 3\n       \
+             Use an X.509 version 3 certificate in PEM format."
+        ))
+    })
 }
 
 /// Reads the certificates in a file, starting with the one that matches its private key.

@@ -38,7 +38,7 @@ impl Drop for Screen {
 }
 
 fn terminal_error(error: &std::io::Error) -> Failure {
-    Failure::Local(format!("terminal: {error}"))
+    Failure::Local(format!("cannot use the terminal: {error}\n       Use maree-db-cli cluster status instead."))
 }
 
 type PendingSample<'a> = Pin<Box<dyn Future<Output = Result<Sample, Failure>> + 'a>>;

@@ -114,7 +114,8 @@ impl OutputFile {
         match NamedTempFile::new_in(self.directory()) {
             Ok(_) => Ok(self),
             Err(error) => Err(Failure::Local(format!(
-                "{} cannot be written, and nothing was changed: {}: {}",
+                "{} cannot be written, and nothing was changed: {}: {}\n       \
+                 Choose a directory that exists and is writable.",
                 self.path.display(),
                 self.directory().display(),
                 error.kind()
@@ -129,5 +130,5 @@ impl OutputFile {
 }
 
 fn io_failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::Local(format!("{}: {error}", path.display()))
+    Failure::file(path, error)
 }

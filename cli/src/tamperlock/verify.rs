@@ -104,7 +104,10 @@ fn offline(receipt: &EvidenceFile, since: Option<&EvidenceFile>) -> Result<Repor
         }
         let Some(pinned) = &since.evidence.keys else {
             let path = since.path.display();
-            return Err(Failure::Usage(format!("{path} pins no keys, so it cannot be used with --offline")));
+            return Err(Failure::Usage(format!(
+                "{path} pins no keys, so it cannot be used with --offline\n       \
+                 Omit --offline, or use a file from maree-db-cli tamperlock checkpoint FILE."
+            )));
         };
         check_signers(since, pinned, &receipt.evidence)?;
         report.keys_from = Some(since.path.display().to_string());

@@ -51,7 +51,7 @@ enum Sink {
 fn has_exported_keys(path: &Path) -> Result<bool, Failure> {
     let mut start = Vec::new();
     match File::open(path).and_then(|file| file.take(2 * csv::HEADER.len() as u64).read_to_end(&mut start)) {
-        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(local(path, error)),
+        Err(error) if error.kind() != std::io::ErrorKind::NotFound => return Err(Failure::file(path, &error)),
         _ => {}
     }
     let start = String::from_utf8_lossy(&start);
@@ -73,10 +73,10 @@ impl Export {
             Destination::Stream(stream) => self.write(connection, Sink::Stream(stream), false).await,
             Destination::File(target) => {
                 let had_keys = has_exported_keys(&target)?;
-                let target = std::path::absolute(target).map_err(|error| local(&self.file, error))?;
+                let target = std::path::absolute(target).map_err(|error| Failure::file(&self.file, &error))?;
                 until_signal(async {
                     let part = NamedTempFile::new_in(target.parent().unwrap_or(&target));
-                    let part = part.map_err(|error| local(&self.file, error))?;
+                    let part = part.map_err(|error| Failure::file(&self.file, &error))?;
                     self.write(connection, Sink::File { part, target }, had_keys).await
                 })
                 .await
@@ -143,7 +143,7 @@ impl Export {
         if let Sink::File { part, target } = sink {
             let written = part.as_file().sync_all().and_then(|()| Ok(part.persist(&target)?));
             let dir = target.parent().unwrap_or(&target);
-            written.and_then(|_| File::open(dir)?.sync_all()).map_err(|error| local(path, error))?;
+            written.and_then(|_| File::open(dir)?.sync_all()).map_err(|error| Failure::file(path, &error))?;
         }
         if had_keys && keys == 0 {
             output::to_stderr("note: there are no keys, and the empty export replaced one that contained keys\n");

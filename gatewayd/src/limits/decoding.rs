@@ -24,6 +24,7 @@ pub(crate) const JSON_REQUEST_LIMIT: usize = 200_000;
 
 fn too_many(max: usize) -> ApiError {
     ApiError::bad_request(format!("the request has more than {max} elements: one of its lists is too long"))
+        .with_remedy("Split it into smaller requests.")
 }
 
 /// Counts length-delimited fields, recursing into each one because it could be a message.

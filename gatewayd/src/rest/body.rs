@@ -59,5 +59,8 @@ fn read_error(router: &Router, error: &(dyn Error + 'static)) -> ApiError {
     if causes(error).any(<dyn Error>::is::<LengthLimitError>) {
         return router.too_large("body");
     }
-    middleware_error(error).unwrap_or_else(|| ApiError::bad_request(format!("cannot read the request body: {error}")))
+    middleware_error(error).unwrap_or_else(|| {
+        ApiError::bad_request(format!("cannot read the request body: {error}"))
+            .with_remedy("The request was not executed. Send the whole request again.")
+    })
 }

@@ -146,7 +146,9 @@ pub(super) async fn get(
         ];
         if condition.if_match.is_some_and(|versions| !versions.matches(revision)) {
             let message = format!("{} is at revision {revision}", crate::text::display_key(&key));
-            return Err(ApiError::new(ErrorCode::PreconditionFailed, message).into());
+            return Err(ApiError::new(ErrorCode::PreconditionFailed, message)
+                .with_remedy("If-Match does not list this revision. Omit the header to read the current value.")
+                .into());
         }
         if condition.if_none_match.is_some_and(|versions| versions.matches(revision)) {
             return Ok((StatusCode::NOT_MODIFIED, headers, more).into_response());

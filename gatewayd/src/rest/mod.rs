@@ -195,7 +195,10 @@ async fn node(State(app): State<App>, params: Params) -> Result<Response, Failur
 async fn manual(State(app): State<App>, Path(page): Path<String>) -> Response {
     match app.manual.iter().find(|(path, _)| *path == page) {
         Some((_, text)) => text.into_response(),
-        None => failure(ApiError::new(ErrorCode::NotFound, format!("page docs/{page} was not found on this node"))),
+        None => failure(
+            ApiError::new(ErrorCode::NotFound, format!("page docs/{page} was not found on this node"))
+                .with_remedy("A node serves only part of the manual. Look in docs/ in the source repository."),
+        ),
     }
 }
 

@@ -223,7 +223,8 @@ impl Router {
         let Ok(_slot) = self.chain_requests.try_acquire() else {
             return Err(chain_error(ChainError::Overloaded).into_api_error());
         };
-        let mut last_error = ApiError::new(ErrorCode::NotReady, "no response within timeout_ms");
+        let mut last_error = ApiError::new(ErrorCode::NotReady, "no response within timeout_ms")
+            .with_remedy("Retry with a larger timeout_ms, or use another node.");
         let mut uncertain = false;
         while Instant::now() < deadline {
             match timeout_at(deadline, attempt()).await {

@@ -64,7 +64,9 @@ pub(super) fn read_error(error: ReadError, stale: bool) -> AttemptError {
         }
         // The revision may come from another node, in which case this node applies it shortly.
         ReadError::FutureRevision { newest } if stale => AttemptError::NotApplied { newest },
-        ReadError::FutureRevision { .. } => AttemptError::Final(ApiError::bad_request(message)),
+        ReadError::FutureRevision { .. } => AttemptError::Final(
+            ApiError::bad_request(message).with_remedy("Use a revision that this cluster returned, or omit it."),
+        ),
         ReadError::Storage(_) => AttemptError::NotProposed(ErrorCode::NotReady, message),
         ReadError::Restoring => AttemptError::Final(restoring()),
         ReadError::TooLargeToSort { .. } => {
@@ -158,6 +160,10 @@ pub(super) fn outcome_error(outcome: Outcome) -> ApiError {
         }
         Outcome::IdempotencyKeysExhausted => {
             ApiError::new(ErrorCode::Overloaded, "too many live idempotency keys (limits.idempotency_keys_max)")
+                .with_remedy(
+                    "Nothing was written. Retry when older idempotency keys have expired \
+                     (limits.idempotency_ttl_ms), or raise limits.idempotency_keys_max on all nodes.",
+                )
         }
         Outcome::QuotaExceeded => {
             ApiError::new(ErrorCode::QuotaExceeded, "the data would grow beyond storage.quota_bytes")
@@ -165,7 +171,8 @@ pub(super) fn outcome_error(outcome: Outcome) -> ApiError {
         Outcome::LeaseUnknown { lease } => lease_unknown(lease),
         Outcome::Restoring => restoring(),
         Outcome::NotEmpty => not_empty(),
-        Outcome::Invalid { message } => ApiError::bad_request(message),
+        // The text is replicated state and often a fragment, so it is completed here.
+        Outcome::Invalid { message } => ApiError::bad_request(format!("the request is invalid: {message}")),
         Outcome::Unsupported => ApiError::new(ErrorCode::Unsupported, "the command is not supported"),
         // A duplicate was applied and its outcome discarded, which can happen only after the deadline.
         Outcome::BelowLowWater => ApiError::new(

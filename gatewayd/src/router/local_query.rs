@@ -24,6 +24,7 @@ const RESPONSE_GRACE: std::time::Duration = std::time::Duration::from_secs(1);
 /// same executable.
 pub(crate) fn unexpected_response() -> ApiError {
     ApiError::new(ErrorCode::NotReady, "internal error: the response from storaged does not match the query")
+        .with_remedy("Retry on another node, and report this as a bug.")
 }
 
 impl Router {
@@ -87,7 +88,8 @@ impl Router {
         fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<LocalQueryResponse, ApiError> {
-        let timed_out = ApiError::new(ErrorCode::NotReady, "this node's replica did not respond in time");
+        let timed_out = ApiError::new(ErrorCode::NotReady, "this node's replica did not respond in time")
+            .with_remedy("Retry with a larger timeout_ms, or use another node.");
         let query = LocalQuery { group, epoch, min_index: 0, kind };
         self.retry(|| self.try_query(query.clone(), fresh, deadline), timed_out, deadline).await
     }

@@ -395,7 +395,8 @@ impl Router {
         let max = self.config.limits.timeout_ms_max;
         if timeout_ms > max {
             // The client library parses the limit from this message.
-            return Err(ApiError::bad_request(format!("timeout_ms is {timeout_ms}, at most {max}")));
+            return Err(ApiError::bad_request(format!("timeout_ms is {timeout_ms}, at most {max}"))
+                .with_remedy("Use a shorter timeout, or raise limits.timeout_ms_max."));
         }
         let ms = if timeout_ms == 0 { mareedb_api::DEFAULT_TIMEOUT_MS.min(max) } else { timeout_ms };
         Ok(Instant::now() + Duration::from_millis(ms))

@@ -43,7 +43,7 @@ impl PartitionRef {
 
 /// Returns the error for a step whose [`PartitionRef`] is outdated. The caller must look up the partitions again.
 pub(crate) fn outdated() -> ApiError {
-    ApiError::new(ErrorCode::NotReady, SPLIT_IN_PROGRESS)
+    ApiError::new(ErrorCode::NotReady, SPLIT_IN_PROGRESS).with_remedy("Retry after a short delay.")
 }
 
 pub(crate) fn is_outdated(error: &ApiError) -> bool {

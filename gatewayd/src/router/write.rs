@@ -315,14 +315,17 @@ impl Router {
         if command.len() as u64 <= max + MESSAGE_EXTRA_BYTES / 2 {
             return Ok(());
         }
-        Err(AttemptError::Final(ApiError::new(
-            ErrorCode::ValueTooLarge,
-            format!(
-                "the request is {} bytes long, including comparisons and all branches; the limit is {max} \
-                 (limits.request_bytes_max)",
-                command.len()
-            ),
-        )))
+        Err(AttemptError::Final(
+            ApiError::new(
+                ErrorCode::ValueTooLarge,
+                format!(
+                    "the request is {} bytes long, including comparisons and all branches; the limit is {max} \
+                     (limits.request_bytes_max)",
+                    command.len()
+                ),
+            )
+            .with_remedy("Split the request, or raise limits.request_bytes_max on all nodes."),
+        ))
     }
 
     /// Makes one attempt to have the group's leader apply a command.

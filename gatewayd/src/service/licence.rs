@@ -62,7 +62,9 @@ pub(crate) async fn install(
     file: &[u8],
     deadline: Instant,
 ) -> Result<v1::Licence, ApiError> {
-    let reject = |problem: LicenceError| ApiError::bad_request(problem.to_string()).with_remedy("Nothing was changed.");
+    let reject = |problem: LicenceError| {
+        ApiError::bad_request(problem.to_string()).with_remedy("Nothing was changed. Ask the vendor for a valid file.")
+    };
     Licence::read(file).map_err(reject)?;
     let text = as_text(file).map_err(reject)?;
     let action = MembersAction::InstallLicence { text: text.clone() };

@@ -74,7 +74,10 @@ pub(crate) fn start(router: Arc<Router>) -> Result<(), DaemonError> {
         if let Some(Err(reason)) =
             certificates.as_ref().and_then(SharedValue::read).map(|files| poll_router.peers().tls.install(files))
         {
-            tracing::error!("the certificate provided by the supervisor {reason}");
+            tracing::error!(
+                "the certificate provided by the supervisor {reason}. \
+                 See docs/runbooks/certificate.md"
+            );
         }
     };
     poll();

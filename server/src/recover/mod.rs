@@ -318,7 +318,13 @@ fn apply(config: &Config, arguments: &Apply) -> Result<String, String> {
     let before = RandomId::parse(cluster).ok_or("the cluster ID must have 32 hexadecimal digits")?;
     let request = Request { before, cluster: RandomId::generate() };
     let dir = Path::new(&config.server.data_dir);
-    offline_recovery::write_request(dir, &encode(&request)).map_err(|error| format!("{}: {error}", dir.display()))?;
+    offline_recovery::write_request(dir, &encode(&request)).map_err(|error| {
+        format!(
+            "cannot write the recovery request to {}: {error}. Check that the disk is writable \
+             and has free space, then run recover apply again as the directory's owner or as root",
+            dir.display()
+        )
+    })?;
     Ok(format!(
         "{} will form cluster {} from its data when it next starts.\nKeep the other nodes of the old cluster \
          stopped, because they would serve clients.\nTo reuse one, back up and empty its data directory, start it, \

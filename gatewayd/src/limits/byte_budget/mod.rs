@@ -179,6 +179,7 @@ fn truncated(reason: impl std::fmt::Display) -> tonic::Status {
 /// Returns the error for a body that does not arrive in time.
 pub(crate) fn timed_out() -> ApiError {
     ApiError::bad_request("the request was not executed: its body did not arrive in time")
+        .with_remedy("Send the request again, and complete its body within limits.timeout_ms_max.")
 }
 
 /// Returns the error for a body that does not fit in the budget.

@@ -34,4 +34,5 @@ pub fn no_capacity() -> ApiError {
         "responses that clients have not read yet have reached this node's memory limit, or this connection's share \
          of it",
     )
+    .with_remedy("Read the pending responses on this connection, then retry after a short delay.")
 }

@@ -59,14 +59,16 @@ fn inflate(
     let mut plain = Vec::new();
     let mut step = [0; STEP_BYTES];
     loop {
-        let bytes = reader
-            .read(&mut step)
-            .map_err(|error| ApiError::bad_request(format!("the message cannot be decompressed: {error}")))?;
+        let bytes = reader.read(&mut step).map_err(|error| {
+            ApiError::bad_request(format!("the message cannot be decompressed: {error}"))
+                .with_remedy("Compress the message as the grpc-encoding header says, or send it uncompressed.")
+        })?;
         if bytes == 0 {
             return Ok(plain);
         }
         if !has_capacity(plain.len() + bytes, bytes) {
-            return Err(ApiError::bad_request("the message is too large after decompression"));
+            return Err(ApiError::bad_request("the message is too large after decompression")
+                .with_remedy("Send a smaller message, or raise limits.request_bytes_max on all nodes."));
         }
         plain.extend_from_slice(&step[..bytes]);
     }

@@ -111,7 +111,8 @@ impl BackupService {
             None => {
                 return Err(ApiError::bad_request(
                     "the backup contains a record type that this release does not support",
-                ));
+                )
+                .with_remedy("Restore into a cluster that runs the release that made the backup, or a newer one."));
             }
         })
     }

@@ -171,7 +171,8 @@ impl BackupService {
         let query = LocalQueryKind::Backup { point: part.moment, cursor: cursor.clone() };
         let local_query = LocalQuery { group: part.group, epoch: part.epoch, min_index: 0, kind: query };
         let mut error =
-            ApiError::new(ErrorCode::NotReady, format!("no replica of partition {} is reachable", part.group.0));
+            ApiError::new(ErrorCode::NotReady, format!("no replica of partition {} is reachable", part.group.0))
+                .with_remedy("Start the members that are down (see maree-db-cli cluster status), then retry.");
         let mut pinned_node_may_respond =
             self.router.view().is_some_and(|view| view.members.iter().any(|it| it.id == part.node && it.online));
         for node in [Some(part.node), self.router.node_for(part.group)].into_iter().flatten() {

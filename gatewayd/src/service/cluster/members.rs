@@ -153,6 +153,10 @@ impl ClusterAdmin {
                             ErrorCode::OutcomeUnknown,
                             "the change may have been applied: an attempt got no response, and the auth policy has \
                              changed since",
+                        )
+                        .with_remedy(
+                            "Check the policy with maree-db-cli auth export, and retry only if the change is \
+                             missing.",
                         ));
                     }
                     return Err(api_error(error));

@@ -65,7 +65,8 @@ impl Condition {
             {
                 let count = revisions.len();
                 let message = format!("the condition lists {count} revisions, but the limit is {max}");
-                return Err(ApiError::bad_request(message));
+                return Err(ApiError::bad_request(message)
+                    .with_remedy("List fewer revisions, or raise limits.txn_operations_max."));
             }
         }
         Ok(())

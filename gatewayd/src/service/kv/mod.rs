@@ -313,7 +313,8 @@ fn freshness(consistency: i32, max_staleness_ms: u64) -> Result<Freshness, ApiEr
             "max_staleness_ms cannot be combined with stale consistency, which allows data of any age",
         )
         .with_remedy("Omit the consistency and set only max_staleness_ms.")),
-        (Err(_), _) => Err(ApiError::bad_request(format!("invalid consistency: {consistency}"))),
+        (Err(_), _) => Err(ApiError::bad_request(format!("invalid consistency: {consistency}"))
+            .with_remedy("Use linearizable or stale consistency.")),
     }
 }
 

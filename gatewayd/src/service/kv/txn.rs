@@ -38,7 +38,8 @@ impl KvService {
             return Err(ApiError::bad_request(format!(
                 "the transaction has {operations} operations, but the limit is {}",
                 limits.txn_operations_max
-            )));
+            ))
+            .with_remedy("Split the transaction, or raise limits.txn_operations_max on all nodes."));
         }
         let historical = [historical_reads(&request.success), historical_reads(&request.failure)];
         let has_historical = historical.iter().any(|reads| !reads.is_empty());
@@ -53,7 +54,7 @@ impl KvService {
             failure: self.operations("failure", request.failure)?,
         };
         if txn.compare.is_empty() && txn.success.is_empty() && txn.failure.is_empty() && !has_historical {
-            return Err(ApiError::bad_request("the transaction is empty"));
+            return Err(ApiError::bad_request("the transaction is empty").with_remedy("Add at least one operation."));
         }
         let deadline = self.router.deadline(request.timeout_ms)?;
         let identity = Identity { idempotency_key: &request.idempotency_key, signature: &request.signature };
@@ -132,7 +133,8 @@ impl KvService {
                     return Err(ApiError::bad_request(format!(
                         "the transaction was not executed: its historical reads exceed the limit of \
                          {OUTCOME_BYTES_MAX} bytes"
-                    )));
+                    ))
+                    .with_remedy("Read fewer keys, or read them outside the transaction."));
                 }
                 results.push((at, result));
             }
@@ -252,7 +254,8 @@ impl KvService {
             if let Some(key) = op.written_key()
                 && let Some(first) = written.insert(key.clone(), i)
             {
-                return Err(ApiError::bad_request(format!("{list}[{first}] and {list}[{i}] write the same key")));
+                return Err(ApiError::bad_request(format!("{list}[{first}] and {list}[{i}] write the same key"))
+                    .with_remedy("Write each key at most once per branch."));
             }
             out.push(op);
         }
@@ -270,7 +273,8 @@ impl KvService {
                 format!(
                     "{list} has {bytes} bytes of keys and values, but the limit is {max} (limits.request_bytes_max)"
                 ),
-            ));
+            )
+            .with_remedy("Split the transaction, or raise limits.request_bytes_max on all nodes."));
         }
         Ok(out)
     }

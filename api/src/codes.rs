@@ -176,9 +176,7 @@ impl ErrorCode {
                  transaction per partition. Run maree-db-cli partition list to see the boundaries."
             }
             ErrorCode::Forbidden => "Add the site to server.origins if its pages are meant to use this database.",
-            ErrorCode::Unsupported => {
-                "This version does not support the request. See README.md for current limitations."
-            }
+            ErrorCode::Unsupported => "This version does not support the request. See docs/limitations.md.",
             ErrorCode::NoQuorum => {
                 "Start the members that are down, then retry. Run maree-db-cli cluster status to see which members \
                  are down or what else prevents a quorum."

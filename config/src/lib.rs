@@ -5,8 +5,8 @@
 
 mod addresses;
 pub mod bounds;
-mod log_level;
 mod load;
+mod log_level;
 mod nearest;
 mod problems;
 pub mod reference;
@@ -16,8 +16,8 @@ mod syntax;
 mod validate;
 
 pub use addresses::{host_of, is_loopback};
-pub use log_level::LEVEL_BYTES_MAX;
 pub use load::{load, load_with, parse};
+pub use log_level::LEVEL_BYTES_MAX;
 pub use problems::{Problem, Problems};
 pub use schema::*;
 pub use validate::{MESSAGE_EXTRA_BYTES, missing_peers_problem};

@@ -3,8 +3,8 @@
 //! This crate deliberately opens no sockets or files and reads no clock. Callers supply the bytes and the time.
 
 mod chain;
-mod der;
 mod deprecated;
+mod der;
 mod identity;
 mod node;
 mod pem_file;

@@ -49,7 +49,8 @@ fn quarantined_replica_is_reported_and_reduces_fault_tolerance() {
     assert_eq!(
         found.message,
         "the replica on node3 is quarantined because it differs from the majority starting at revision 900 (leaf \
-         41, log entry 43); it gets a new copy from node2, 1.4 MB so far (maree-db-cli tamperlock status)"
+         41, log entry 43); the replica is being rebuilt from node2 (1.4 MB received) \
+         (maree-db-cli tamperlock status)"
     );
     assert_eq!(tamperlock_commands(found), ["status"]);
     assert_eq!(found.runbook, "docs/runbooks/chain-mismatch.md");

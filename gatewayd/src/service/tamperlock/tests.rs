@@ -266,7 +266,7 @@ async fn a_quarantined_node_is_not_ready_and_rejects_stale_reads_immediately() {
     let mut view = view(1, 1);
     (view.ready, view.quarantine) = (false, Some("its files are damaged".into()));
     node.consensus_sends(&FromConsensus::View(Box::new(view)));
-    let reason = "this node's copy is in quarantine: its files are damaged";
+    let reason = "this node's replica is in quarantine: its files are damaged";
     assert_eq!(router.check_ready().unwrap_err().message, reason);
     let get = |consistency: v1::Consistency| v1::GetRequest {
         key: Bytes::from_static(b"k"),

@@ -1,7 +1,7 @@
 //! Applies the entries that split a group (ADR 46).
 //!
 //! Both halves start with all pairs and a narrower range, so nothing has to be counted or copied. Each half then sweeps
-//! out the other's keys through its own log. [`crate::state::store::split`] creates the child's tree.
+//! out the other's keys through its own log. `crate::state::store::split` creates the child's tree.
 
 use super::batch::Batch;
 use super::write;

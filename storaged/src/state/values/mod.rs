@@ -3,7 +3,7 @@
 //!
 //! A value is buffered in memory, and written to its file just before the memtable with its pointer is flushed. When a
 //! version is superseded, only the pointer moves to the history. Usage counters suggest which files to reclaim
-//! ([`super::replica::compaction::large_values`]), but the references in the tree are authoritative.
+//! (`super::replica::compaction::large_values`), but the references in the tree are authoritative.
 //!
 //! Invariant SM-13: a file is removed only when neither the durable tree nor a pinned version refers to it.
 

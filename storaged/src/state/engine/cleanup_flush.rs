@@ -12,6 +12,7 @@ use lsm_tree::merge::Merger;
 use lsm_tree::mvcc_stream::MvccStream;
 use lsm_tree::{AbstractTree, InternalValue, Memtable};
 use std::io;
+use std::path::Path;
 use std::sync::Arc;
 
 /// Returns the newest version of each key, without expired history. Earlier reads keep using the memtables (SM-4).
@@ -25,9 +26,9 @@ fn needed_pairs(
 }
 
 impl Lsm {
-    /// Returns whether a cleanup could flush all of the sealed memtables and `bytes` more.
-    pub(crate) fn can_flush_for_cleanup(&self, bytes: u64) -> bool {
-        self.check_cleanup_space(self.sealed_bytes() + bytes).is_ok()
+    /// Returns whether a cleanup could flush all of the sealed memtables and `bytes` more, to replace `file`.
+    pub(crate) fn can_flush_for_cleanup(&self, bytes: u64, file: &Path) -> bool {
+        self.check_rewrite_space(self.sealed_bytes() + bytes, [file].into_iter()).is_ok()
     }
 
     /// Checks that the disk has space for [`Lsm::flush_for_cleanup`] and for `value_bytes` of value files.

@@ -65,7 +65,8 @@ impl Lsm {
         if dead * dead_divisor < live + dead {
             return Ok(None);
         }
-        self.check_rewrite_space(live + live / 4).map(|()| Some(plan))
+        self.check_rewrite_space(live + live / 4, plan.tables.iter().map(|table| table.path.as_path()))?;
+        Ok(Some(plan))
     }
 
     /// Visits all pairs of the planned tables, including dead ones and tombstones.

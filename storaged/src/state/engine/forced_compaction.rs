@@ -21,7 +21,7 @@ impl Lsm {
     /// Compacts all tables. Returns `false` if there is not enough disk space.
     pub(crate) fn compact_all(&self, watermark: u64) -> Result<bool, StoreError> {
         let compactions = &mut self.compaction_lock.lock();
-        if self.check_space(self.disk_bytes()).is_err() && self.check_rewrite_space(self.live_bytes()?).is_err() {
+        if self.check_space(self.disk_bytes()).is_err() && self.check_forced_space(self.live_bytes()?).is_err() {
             return Ok(false);
         }
         self.run_compaction(compactions, |tree| tree.major_compact(TABLE_BYTES, watermark)).map(|_| true)
@@ -30,7 +30,7 @@ impl Lsm {
     /// Compacts level 0 into a small level below it, which drops the expired history of recent deletes. Returns whether
     /// a compaction ran.
     pub(crate) fn compact_newest(&self, watermark: u64) -> Result<bool, StoreError> {
-        self.compact_level_zero(&mut self.compaction_lock.lock(), Lsm::check_rewrite_space, watermark)
+        self.compact_level_zero(&mut self.compaction_lock.lock(), Lsm::check_forced_space, watermark)
     }
 
     /// Compacts level 0 into the first non-empty level if that is small, and otherwise into a new level above it.
@@ -55,6 +55,11 @@ impl Lsm {
             return Ok(false);
         };
         self.compact_with_strategy(compactions, Arc::new(PullDown(0, target)), watermark)
+    }
+
+    /// Checks the free space for a compaction that may read any table and writes `bytes`.
+    fn check_forced_space(&self, bytes: u64) -> Result<(), StoreError> {
+        self.check_rewrite_space(bytes, self.tree.current_version().iter_tables().map(|table| table.path.as_path()))
     }
 
     /// Estimates the output size of a full compaction by reading all pairs.

@@ -240,14 +240,13 @@ impl Lsm {
         self.check_free(bytes.saturating_add(margin))
     }
 
-    /// Checks the free space for a cleanup that rewrites `bytes` of tables.
+    /// Checks the free space for a cleanup that copies `bytes` out of `files`.
     ///
-    /// After a split, a shared table is freed only when every tree has rewritten it, so the log's reserve is used only
+    /// After a split, a shared file is freed only when every tree has rewritten it, so the log's reserve is used only
     /// if all the copies fit.
-    fn check_rewrite_space(&self, bytes: u64) -> Result<(), StoreError> {
+    fn check_rewrite_space<'a>(&self, bytes: u64, files: impl Iterator<Item = &'a Path>) -> Result<(), StoreError> {
         self.check_space(bytes).or_else(|_| {
-            let version = self.tree.current_version();
-            let links = version.iter_tables().filter_map(|table| Some(table.path.metadata().ok()?.nlink())).max();
+            let links = files.filter_map(|file| Some(file.metadata().ok()?.nlink())).max();
             self.check_cleanup_space(bytes.saturating_mul(links.unwrap_or(1)))
         })
     }

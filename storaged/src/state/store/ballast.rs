@@ -6,6 +6,7 @@
 use super::Store;
 use crate::io::free_bytes;
 use crate::state::engine::RESERVE_BYTES;
+use crate::state::replica::compaction::cleanup::Cleanup;
 use mareedb_ipc::world::is_simulated;
 use nix::fcntl::{FallocateFlags, fallocate};
 use std::fs::{self, File};
@@ -13,26 +14,21 @@ use std::io;
 use std::path::Path;
 
 const FILE_NAME: &str = "ballast";
-/// The ballast is a multiple of this. Ordinary flushes and compactions leave as much free, so they cannot use it up.
+/// The ballast is a multiple of this. Ordinary flushes and compactions leave the last unit to the cleanup.
 const UNIT_BYTES: u64 = RESERVE_BYTES;
 /// Enough to rewrite a table of the maximum size.
 const BYTES_MAX: u64 = 6 * UNIT_BYTES;
-/// With more free space than this the ballast stays at one unit, so that it costs a healthy node little.
+/// With more free space than this the ballast grows to only one unit, so that it costs a healthy node little.
 const PLENTIFUL_BYTES: u64 = 2 << 30;
 
-/// Returns the size that a ballast of `size` bytes should have, given the stored and free bytes.
-fn target_bytes(size: u64, stored: u64, free: u64, is_cleanup_blocked: bool) -> u64 {
+/// Returns the size that a ballast of `size` bytes should have. It never grows into the `reserve` for puts.
+fn target_bytes(size: u64, stored: u64, free: u64, reserve: u64) -> u64 {
     let in_units = |bytes: u64| bytes - bytes % UNIT_BYTES;
-    if is_cleanup_blocked {
-        // With more free space, the ballast would hardly help the step that failed, and it would be missed later.
-        return if free < 2 * size { 0 } else { size };
-    }
-    let affordable = match free {
-        PLENTIFUL_BYTES.. => UNIT_BYTES,
-        free if free >= 8 * UNIT_BYTES => BYTES_MAX.min((free + size) / 4),
-        _ => 0,
-    };
-    size.clamp(in_units(stored.min(affordable)), in_units(stored + UNIT_BYTES / 2))
+    let wanted = if free >= PLENTIFUL_BYTES { UNIT_BYTES } else { BYTES_MAX.min((free + size) / 4) };
+    let affordable = size + free.saturating_sub(reserve + UNIT_BYTES);
+    // The ballast shrinks later than it grows, so that it does not oscillate.
+    let most = if free >= 2 * PLENTIFUL_BYTES { UNIT_BYTES } else { BYTES_MAX };
+    size.max(in_units(wanted.min(affordable).min(stored))).min(in_units(most.min(stored + UNIT_BYTES / 2)))
 }
 
 fn resize(path: &Path, bytes: u64) -> io::Result<()> {
@@ -51,9 +47,11 @@ impl Store {
             return;
         }
         let Ok(free) = free_bytes(self.dir()) else { return };
-        let (path, is_blocked) = (self.dir().join(FILE_NAME), self.is_cleanup_short_of_space());
+        let path = self.dir().join(FILE_NAME);
         let size = fs::metadata(&path).map_or(0, |file| file.len());
-        let target = target_bytes(size, self.data_bytes(), free, is_blocked);
+        // With more free space, the ballast would hardly help the step that failed, and it would be missed later.
+        let is_blocked = free < 2 * size && self.any_cleanup(Cleanup::needs_ballast);
+        let target = if is_blocked { 0 } else { target_bytes(size, self.data_bytes(), free, self.reserve().puts) };
         if target == size {
             return;
         }
@@ -72,9 +70,11 @@ mod tests {
 
     #[test]
     fn the_ballast_follows_the_data_and_grows_as_the_disk_fills() {
-        let mib = |size: u64, stored: u64, free: u64| target_bytes(size << 20, stored << 20, free << 20, false) >> 20;
+        let mib =
+            |size: u64, stored: u64, free: u64| target_bytes(size << 20, stored << 20, free << 20, 200 << 20) >> 20;
         assert_eq!([mib(0, 15, 9000), mib(0, 900, 9000), mib(16, 900, 2000), mib(16, 60, 2000)], [0, 16, 96, 48]);
-        assert_eq!([mib(0, 900, 127), mib(0, 900, 130), mib(96, 900, 0)], [0, 32, 96], "a nearly full disk");
+        assert_eq!([mib(0, 900, 231), mib(16, 900, 240), mib(96, 900, 0)], [0, 32, 96], "a nearly full disk");
         assert_eq!([mib(96, 30, 500), mib(16, 9, 500), mib(16, 7, 500)], [32, 16, 0], "the data has shrunk");
+        assert_eq!([mib(96, 900, 3000), mib(96, 900, 9000)], [96, 16], "the disk has grown");
     }
 }

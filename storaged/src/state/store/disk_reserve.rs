@@ -6,6 +6,7 @@
 use super::Store;
 use crate::io::free_bytes;
 use crate::state::replica::compaction::Pressure;
+use crate::state::replica::compaction::cleanup::Cleanup;
 use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use std::sync::atomic::Ordering;
 
@@ -57,9 +58,13 @@ impl Store {
 
     /// Whether the last cleanup of any replica failed for lack of disk space.
     pub(crate) fn is_cleanup_short_of_space(&self) -> bool {
-        self.all_replicas()
-            .iter()
-            .any(|replica| !replica.integrity.is_quarantined() && replica.cleanup.lock().is_out_of_space())
+        self.any_cleanup(Cleanup::is_out_of_space)
+    }
+
+    /// Whether `condition` holds for the cleanup of any replica that is not in quarantine.
+    pub(super) fn any_cleanup(&self, condition: fn(&Cleanup) -> bool) -> bool {
+        let replicas = self.all_replicas();
+        replicas.iter().any(|replica| !replica.integrity.is_quarantined() && condition(&replica.cleanup.lock()))
     }
 
     /// Compares the free space with the reserve for puts.

@@ -426,5 +426,8 @@ fn the_ballast_is_released_last_and_a_file_can_be_rewritten_in_its_space() {
         assert_eq!((ballast.exists(), fixture.value_bytes() >> 20), (has_ballast, value_mib), "{free_mib} MiB free");
     }
     fixture.crash();
-    fixture.check();
+    // The values exceed the single page that `check` reads.
+    for (key, value) in &fixture.current {
+        assert!(get(&fixture.store, &[*key], None).is_some_and(|(found, _)| found == *value), "key {key}");
+    }
 }

@@ -20,11 +20,6 @@ impl Tree {
         self.finish_compaction(self.engine().lsm().compact_newest(self.watermark()))
     }
 
-    /// Returns whether the disk has space for a cleanup to flush `bytes` in addition to the sealed memtables.
-    pub(crate) fn can_flush(&self, bytes: u64) -> bool {
-        self.engine().lsm().can_flush_for_cleanup(bytes)
-    }
-
     /// Returns the ids of all tables, from the newest level to the oldest.
     pub(crate) fn table_ids(&self) -> Vec<u64> {
         self.engine().lsm().table_ids()

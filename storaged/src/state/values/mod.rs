@@ -230,6 +230,11 @@ impl ValueStore {
         self.engine.lsm().flush_for_cleanup(horizon, watermark)
     }
 
+    /// Returns whether the disk has space for a flush of `bytes` that replaces a value file.
+    pub(super) fn can_rewrite(&self, file: u64, bytes: u64) -> bool {
+        self.engine.lsm().can_flush_for_cleanup(bytes, &file::path(&self.files.dir, file))
+    }
+
     /// Closes a file's cached handle, so that the next read reopens it.
     pub(super) fn close(&self, file: u64) {
         self.files.close(file);

@@ -28,6 +28,8 @@ const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
 /// Maximum size of a tree that is compacted whole. A full compaction blocks all others, and writes stall if too many
 /// flushes queue up.
 const COMPACT_ALL_BYTES_MAX: u64 = 1 << 30;
+/// The most live data for whose full compaction the ballast is released. Larger trees are evacuated instead.
+const BALLAST_COMPACTION_BYTES_MAX: u64 = 128 << 20;
 /// A cleanup starts only after writes have stayed below this rate for [`QUIET_TIME`]. Under more load, ordinary
 /// compactions do the work.
 const QUIET_BYTES_PER_SECOND: u64 = 8 << 20;
@@ -52,6 +54,8 @@ pub(crate) struct Cleanup {
     is_urgent: bool,
     /// Whether the last cleanup ran out of disk space.
     is_out_of_space: bool,
+    /// Whether a step that lacked disk space is small enough for the ballast to help.
+    needs_ballast: bool,
     /// The value of `expired` at the last flush of a cleanup that is waiting for disk space.
     flushed_expired: Option<u64>,
     /// The tables that the running cleanup has yet to check, with the next one last.
@@ -126,9 +130,14 @@ impl Cleanup {
         self.is_out_of_space
     }
 
-    /// Records that a value file cannot be rewritten for lack of disk space.
+    /// Records that a flush, an evacuation or the rewrite of a value file lacked disk space.
     pub(super) fn set_out_of_space(&mut self) {
-        self.is_out_of_space = true;
+        (self.is_out_of_space, self.needs_ballast) = (true, true);
+    }
+
+    /// Whether releasing the ballast could let the cleanup continue.
+    pub(crate) fn needs_ballast(&self) -> bool {
+        self.is_out_of_space && self.needs_ballast
     }
 
     /// Returns whether the write rate has been low for long enough. `written` must be monotonic.
@@ -200,7 +209,8 @@ impl Replica {
             Ok(is_dropped) => cleanup.is_requested |= is_dropped,
             // Other tables may need less space. The next pass tries this one again.
             Err(error) if error.is_disk_full() => {
-                (cleanup.is_requested, cleanup.is_out_of_space) = (true, true);
+                cleanup.is_requested = true;
+                cleanup.set_out_of_space();
                 cleanup.paused_until = Some(now() + NO_SPACE_PAUSE);
             }
             Err(error) => return Err(error),
@@ -213,9 +223,10 @@ impl Replica {
         self.flush_for_cleanup().inspect_err(|_| {
             let cleanup = &mut *self.cleanup.lock();
             // The first failure releases the ballast, so the first retry does not wait.
-            if std::mem::replace(&mut cleanup.is_out_of_space, true) {
+            if cleanup.needs_ballast() {
                 cleanup.paused_until = Some(now() + NO_SPACE_PAUSE);
             }
+            cleanup.set_out_of_space();
             (cleanup.is_requested, cleanup.flushed_expired, cleanup.unchecked) = (true, None, Vec::new());
         })
     }
@@ -237,7 +248,9 @@ impl Replica {
         let compact = || Ok::<_, StoreError>(compact_all()? || tree.compact_newest()? && compact_all()?);
         let is_done = compact().inspect_err(|_| self.cleanup.lock().is_requested |= was_requested)?;
         let (is_out_of_space, unchecked) = if is_done { (false, Vec::new()) } else { (is_small(), tree.table_ids()) };
+        let live_bytes = tree.table_bytes().min(self.with_state(|state| state.data_bytes));
         let (ended, mut cleanup) = (now(), self.cleanup.lock());
+        cleanup.needs_ballast = live_bytes <= BALLAST_COMPACTION_BYTES_MAX;
         let mut pause = PAUSE_MAX.min(ended.saturating_duration_since(started) * PAUSE_FACTOR);
         cleanup.flushed_expired = is_out_of_space.then_some(expired);
         if is_out_of_space {

@@ -34,7 +34,7 @@ impl Replica {
             } else if is_due {
                 drop(pin);
                 // Copies that cannot be flushed would block every later flush, including those that free space.
-                if self.tree().can_flush(self.unflushed() + references.iter().map(|(_, bytes)| bytes).sum::<u64>()) {
+                if values.can_rewrite(file, self.unflushed() + references.iter().map(|(_, bytes)| bytes).sum::<u64>()) {
                     self.rewrite_values(file, &references)?;
                 } else {
                     self.cleanup.lock().set_out_of_space();

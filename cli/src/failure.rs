@@ -150,6 +150,9 @@ fn remedy(tried: &[(String, String)]) -> &'static str {
             "The node rejected your client certificate. Get a new one from the cluster's current CA: maree-db-cli \
              cert renew FILE."
         }
+        Some(reason) if reason.contains("does not use TLS") => {
+            "This node has TLS off. Connect with --endpoint http://HOST:7001, or enable TLS: see docs/tls.md."
+        }
         Some(reason) if reason.contains("not valid for name") => {
             "Connect using one of those names, or reissue the node's certificate with this address: see docs/tls.md."
         }

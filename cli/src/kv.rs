@@ -204,11 +204,13 @@ impl Get {
             response.item
         };
         let Some(item) = found else {
-            return Err(ApiError::new(
-                ErrorCode::NotFound,
-                format!("the key '{}' does not exist", readable(self.key.as_bytes())),
-            )
-            .into());
+            let key = readable(self.key.as_bytes());
+            let mut error = ApiError::new(ErrorCode::NotFound, format!("the key '{key}' does not exist"));
+            if self.at.is_some() || self.revision.is_some() {
+                error.message.push_str(" at that time or revision");
+                error = error.with_remedy("To list its versions, run: maree-db-cli history KEY");
+            }
+            return Err(error.into());
         };
         match format {
             Format::Table => {

@@ -39,6 +39,7 @@ mod txn;
 mod wait;
 mod watch;
 
+use clap::error::ErrorKind;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand};
 use config::Target;
 use connect::AccessKind;
@@ -58,23 +59,31 @@ const BULK_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum value of `--timeout`.
 const TIMEOUT_MAX: Duration = Duration::from_secs(60);
 
+/// Follows the help text and the errors for unknown commands and options.
+const ETCDCTL_HINT: &str = "Coming from etcdctl? 'get --prefix' is 'scan', 'member list' is 'cluster status',\n\
+                            'snapshot save' is 'backup', and '--user' is '--login'.";
+
 /// Command line client for Maree-DB.
 #[derive(Parser)]
-#[command(name = "maree-db-cli", version, about, max_term_width = 100)]
+#[command(name = "maree-db-cli", version, about, max_term_width = 100, after_help = ETCDCTL_HINT)]
 struct Cli {
     /// Node to connect to, as HOST or HOST:PORT. If repeated, the nodes are tried in turn until one responds. Defaults
     /// to the node in the local configuration, or else 127.0.0.1:7001.
     #[arg(long, global = true, value_name = "HOST[:7001]", env = "MAREEDB_ENDPOINT", value_delimiter = ',')]
+    #[arg(help_heading = "Global options")]
     endpoint: Vec<String>,
     /// Output format.
     #[arg(short, long, global = true, value_enum, default_value_t = Format::Table)]
+    #[arg(help_heading = "Global options")]
     output: Format,
     /// Total timeout for a request across all endpoints, for example 500ms. Defaults to 5s, or 30s for backup, restore,
     /// export and import.
     #[arg(long, global = true, value_parser = duration, allow_hyphen_values = true)]
+    #[arg(help_heading = "Global options")]
     timeout: Option<Duration>,
     /// Configuration file of the node to connect to when no endpoint is given. Defaults to /etc/mareedb/maree-db.toml.
     #[arg(long, global = true, value_name = "FILE")]
+    #[arg(help_heading = "Global options")]
     config: Option<PathBuf>,
     #[command(flatten)]
     security: connect::Options,
@@ -252,8 +261,10 @@ fn main() -> ExitCode {
         Ok(cli) => cli,
         Err(error) => {
             let _ = error.print();
-            let is_help_or_version =
-                matches!(error.kind(), clap::error::ErrorKind::DisplayHelp | clap::error::ErrorKind::DisplayVersion);
+            if matches!(error.kind(), ErrorKind::InvalidSubcommand | ErrorKind::UnknownArgument) {
+                output::to_stderr(&format!("{ETCDCTL_HINT}\n"));
+            }
+            let is_help_or_version = matches!(error.kind(), ErrorKind::DisplayHelp | ErrorKind::DisplayVersion);
             return if is_help_or_version { Exit::Success } else { Exit::Usage }.into();
         }
     };

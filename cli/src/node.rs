@@ -117,7 +117,7 @@ fn render(status: &v1::NodeStatusResponse) -> String {
     out.push_str(&aligned(&rows));
     if let Some(disk) = &status.disk {
         out.push_str(&format!(
-            "\nDisk: {} of data, {} free, log writes p50 {} us, p99 {} us\n",
+            "\nDisk: {} of flushed data, {} free, log writes p50 {} us, p99 {} us\n",
             size(disk.data_bytes),
             size(disk.free_bytes),
             disk.fsync_us_p50,

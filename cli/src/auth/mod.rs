@@ -17,7 +17,7 @@ use std::path::PathBuf;
 /// Options that specify a set of permissions.
 #[derive(Args)]
 pub struct PermissionArgs {
-    /// Role name.
+    /// Role whose permissions apply. Not valid for the role commands.
     #[arg(long = "role", value_name = "NAME", value_delimiter = ',')]
     roles: Vec<String>,
     /// Cluster privilege, which is a permission that does not apply to keys.

@@ -10,6 +10,7 @@ use crate::output::{self, Format};
 use crate::process::until_signal;
 use crate::progress::Progress;
 use crate::streams::{Destination, Input, local, read_input};
+use crate::table::size;
 use crate::transfer::json_line;
 use clap::{Args, Subcommand};
 use mareedb_api::v1::backup_record::Record;
@@ -109,10 +110,6 @@ fn file_failure(path: &Path, error: &FileError) -> Failure {
     Failure::Local(format!("{}: {error}\n       {remedy}", path.display()))
 }
 
-fn megabytes(bytes: u64) -> String {
-    format!("{:.1} MB", bytes as f64 / 1e6)
-}
-
 /// Returns a callback that displays the progress of a backup, verification or restore.
 fn progress(activity: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
     let mut line = Progress::new();
@@ -121,8 +118,8 @@ fn progress(activity: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
         line.show(&format!(
             "{activity}: {percent} %, {} keys, {} of {}",
             counts.keys,
-            megabytes(counts.data_bytes),
-            megabytes(moment.data_bytes)
+            size(counts.data_bytes),
+            size(moment.data_bytes)
         ));
     }
 }
@@ -153,7 +150,7 @@ fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at }
         path.display(),
         counts.keys,
         counts.leases,
-        megabytes(counts.file_bytes),
+        size(counts.file_bytes),
         time::show(moment.taken_unix_ms),
         moment.revision,
         moment.node,
@@ -249,7 +246,7 @@ async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) ->
                 "{}: {error} after {}; no backup was created, and the partial file was removed\n       Free up \
                  space, or write to another disk.",
                 path.display(),
-                megabytes(written)
+                size(written)
             )))
         }
         Err(BackupError::File(error)) => Err(file_failure(&part, &error)),

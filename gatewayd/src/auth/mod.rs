@@ -143,7 +143,8 @@ impl Access {
         }
         match &credential.0 {
             Secret::Malformed => Err(unauthenticated(
-                "invalid authorization header: expected a single header of the form 'Bearer maree_...' or 'Basic ...'",
+                "invalid token or authorization header: expected a whole token (maree_...), or a single header \
+                 of the form 'Bearer maree_...' or 'Basic ...'",
             )),
             Secret::Token { id, hash } => match policy.token(id).filter(|(token, _)| token.hash == *hash) {
                 None => Err(unauthenticated("invalid token")),

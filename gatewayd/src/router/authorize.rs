@@ -364,8 +364,8 @@ impl Router {
                  user's certificate (docs/users.md)"
             ))
             .with_remedy(
-                "Pass credentials to maree-db-cli with MAREEDB_TOKEN, --login or --cert. Admin commands \
-                     need none when run as root on a node's machine.",
+                "Send an Authorization header, or run maree-db-cli with MAREEDB_TOKEN, --login or --cert. Admin \
+                 commands need none when run as root on a node's machine without --endpoint.",
             ),
             user => ApiError::new(ErrorCode::PermissionDenied, format!("{user} may not {action}")),
         };

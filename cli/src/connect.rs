@@ -4,7 +4,7 @@ use crate::config::{self, Target};
 use crate::failure::Failure;
 use crate::password;
 use clap::Args;
-use mareedb_client::{Connection, Credentials, Security};
+use mareedb_client::{Client, Connection, Credentials, Security};
 use mareedb_config::{ADMIN_SOCKET, Config, TlsMode};
 use std::path::{Path, PathBuf};
 
@@ -97,6 +97,16 @@ impl Options {
             },
         )
     }
+}
+
+/// Returns a client that can fail over to all members, unless the connection's permissions are valid only on the local
+/// node.
+pub async fn with_members(connection: Connection) -> Result<Client, Failure> {
+    let client = Client::from(connection);
+    if has_local_only_permissions(client.connection()).await? {
+        return Ok(client);
+    }
+    Ok(client.with_members().await?)
 }
 
 /// Returns whether other members may deny requests that are allowed on this connection. The permissions of an admin

@@ -4,6 +4,7 @@ mod restore;
 
 pub use restore::Restore;
 
+use crate::connect::with_members;
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output::{self, Format};
@@ -11,7 +12,7 @@ use crate::process::until_signal;
 use crate::progress::Progress;
 use crate::streams::{Destination, Input, local, read_input};
 use crate::table::size;
-use crate::transfer::json_line;
+use crate::transfer::{Space, json_line};
 use clap::{Args, Subcommand};
 use mareedb_api::v1::backup_record::Record;
 use mareedb_api::{time, v1};
@@ -85,6 +86,9 @@ enum Command {
         /// Print only the keys with this prefix.
         #[arg(long, default_value = "")]
         prefix: OsString,
+        /// The key space to print.
+        #[arg(long, value_enum, default_value = "native")]
+        space: Space,
     },
 }
 
@@ -114,13 +118,10 @@ fn file_failure(path: &Path, error: &FileError) -> Failure {
 fn progress(activity: &'static str) -> impl FnMut(&v1::BackupMoment, Counts) {
     let mut line = Progress::new();
     move |moment, counts| {
-        let percent = (counts.data_bytes * 100).checked_div(moment.data_bytes).unwrap_or(100);
-        line.show(&format!(
-            "{activity}: {percent} %, {} keys, {} of {}",
-            counts.keys,
-            size(counts.data_bytes),
-            size(moment.data_bytes)
-        ));
+        let (keys, bytes) = (counts.keys + counts.etcd_keys, counts.data_bytes + counts.etcd_data_bytes);
+        let total = moment.data_bytes.saturating_add(moment.etcd.map_or(0, |etcd| etcd.data_bytes));
+        let percent = (bytes * 100).checked_div(total).unwrap_or(100);
+        line.show(&format!("{activity}: {percent} %, {keys} keys, {} of {}", size(bytes), size(total)));
     }
 }
 
@@ -136,6 +137,12 @@ fn summary_json(path: &Path, Summary { moment, counts, resumed_at }: &Summary) -
         "data_bytes": counts.data_bytes,
         "file_bytes": counts.file_bytes,
         "resumed_at_record": resumed_at,
+        "etcd": moment.etcd.map(|etcd| serde_json::json!({
+            "revision": etcd.revision.to_string(),
+            "keys": counts.etcd_keys,
+            "leases": counts.etcd_leases,
+            "data_bytes": counts.etcd_data_bytes,
+        })),
     })
 }
 
@@ -145,8 +152,11 @@ fn summary_text(label: &str, path: &Path, Summary { moment, counts, resumed_at }
     } else {
         String::new()
     };
+    let etcd = moment.etcd.map_or(String::new(), |v1::EtcdMoment { revision, .. }| {
+        format!("\netcd key space: {} keys, {} leases, as of revision {revision}", counts.etcd_keys, counts.etcd_leases)
+    });
     format!(
-        "{label}: {}, {} keys, {} leases, {}\nas of {}, revision {}, taken from {} in cluster {}{resumed}",
+        "{label}: {}, {} keys, {} leases, {}\nas of {}, revision {}, taken from {} in cluster {}{etcd}{resumed}",
         path.display(),
         counts.keys,
         counts.leases,
@@ -198,16 +208,6 @@ fn prepare_path(dir: &Path) -> PathBuf {
         }
     }
     path
-}
-
-/// Returns a client that can fail over to all members, unless the connection's permissions are valid only on the local
-/// node.
-async fn with_members(connection: Connection) -> Result<Client, Failure> {
-    let client = Client::from(connection);
-    if crate::connect::has_local_only_permissions(client.connection()).await? {
-        return Ok(client);
-    }
-    Ok(client.with_members().await?)
 }
 
 async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
@@ -296,23 +296,32 @@ impl ExistingBackup {
     }
 }
 
-fn cat(existing: &ExistingBackup, prefix: &[u8]) -> Result<Exit, Failure> {
+fn cat(existing: &ExistingBackup, prefix: &[u8], space: Space) -> Result<Exit, Failure> {
     // Verify the backup first, so that an import never receives part of a corrupt one.
     let secret = existing.key.secret()?;
     let input = Input::open(&existing.file)?;
     let failed = |error: FileError| file_failure(&input.name, &error);
-    backup::verify(&input.path(), secret.as_deref(), |_, _| {}).map_err(failed)?;
+    let summary = backup::verify(&input.path(), secret.as_deref(), |_, _| {}).map_err(failed)?;
+    match (space, summary.counts.etcd_keys) {
+        (Space::Native, keys @ 1..) => {
+            output::to_stderr(&format!("note: the backup also has {keys} etcd keys, which --space etcd prints\n"))
+        }
+        (Space::Etcd, 0) => output::to_stderr("note: the backup has no etcd keys\n"),
+        _ => {}
+    }
     let mut reader = backup::open(&input.path(), secret.as_deref()).map_err(failed)?;
     // Leases precede their keys in a backup. Record their expiry times, so that the keys still expire after an import.
     let mut lease_expiries = HashMap::new();
     while let Some(page) = reader.page().map_err(failed)? {
         let mut lines = Vec::new();
         for record in page.records {
-            match record.record {
-                Some(Record::Lease(it)) => {
+            match (space, record.record) {
+                (Space::Native, Some(Record::Lease(it))) | (Space::Etcd, Some(Record::EtcdLease(it))) => {
                     lease_expiries.insert(it.lease, reader.moment.taken_unix_ms + record.left_ms);
                 }
-                Some(Record::Item(mut item)) if item.key.starts_with(prefix) => {
+                (Space::Native, Some(Record::Item(mut item))) | (Space::Etcd, Some(Record::EtcdItem(mut item)))
+                    if item.key.starts_with(prefix) =>
+                {
                     item.expires_unix_ms = match lease_expiries.get(&item.lease) {
                         Some(expiry) => *expiry,
                         // TTLs are paused while the cluster has no leader.
@@ -350,7 +359,7 @@ impl Backup {
                     ))
                 })?);
             }
-            (Some(Command::Cat { backup, prefix }), _) => return cat(&backup, &bytes_of(&prefix)),
+            (Some(Command::Cat { backup, prefix, space }), _) => return cat(&backup, &bytes_of(&prefix), space),
             (None, file) => file.unwrap_or_default(),
         };
         if !given.is_dir() && (self.keep.is_some() || given.as_os_str().to_string_lossy().ends_with('/')) {

@@ -1,6 +1,7 @@
 //! The `restore` command.
 
-use super::{KeyOption, file_failure, progress, summary_json, summary_text, with_members};
+use super::{KeyOption, file_failure, progress, summary_json, summary_text};
+use crate::connect::with_members;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::streams::Input;
@@ -17,6 +18,7 @@ pub struct Restore {
     #[arg(required_unless_present = "abandon")]
     file: Option<PathBuf>,
     /// Abandon the restore in progress. The cluster resumes serving with partial data, which a new restore can replace.
+    /// Partially restored or imported etcd data is discarded.
     #[arg(long, conflicts_with = "file")]
     abandon: bool,
     /// Skip the users in the backup. If the cluster has no users of its own, anyone can then access the restored keys.
@@ -27,16 +29,24 @@ pub struct Restore {
 }
 
 async fn abandon(client: &Client, format: Format) -> Result<Exit, Failure> {
-    let records = client.abandon_restore().await?;
+    let v1::AbandonRestoreResponse { records, etcd_discarded } = client.abandon_restore_or_import().await?;
     let keys = match records {
         // Permission to restore does not imply permission to read.
         Some(_) => client.count(mareedb_client::prefix("")).await.ok(),
         None => None,
     };
     match (format, records) {
-        (Format::Json, _) => output::json(&serde_json::json!({ "abandoned": records.is_some(), "keys": keys })),
+        (Format::Json, _) => output::json(&serde_json::json!({
+            "abandoned": records.is_some() || etcd_discarded,
+            "keys": keys,
+            "etcd_discarded": etcd_discarded,
+        })),
+        (Format::Table, None) if etcd_discarded => output::line("abandoned: the etcd key space is empty again"),
         (Format::Table, None) => output::line("no restore is in progress"),
         (Format::Table, Some(records)) => {
+            if etcd_discarded {
+                output::to_stderr("note: the etcd key space is empty again\n");
+            }
             let part = keys.map_or(format!("{records} records"), |keys| format!("{keys} keys"));
             output::to_stderr(
                 "note: a new restore can replace the partial data until a client writes to this cluster\n",
@@ -52,7 +62,9 @@ fn check_failure(error: mareedb_client::Error, backup: &backup::Inspected) -> Fa
     use ErrorCode::{KeyTooLarge, QuotaExceeded, ValueTooLarge};
     match error.into() {
         Failure::Api(error) if matches!(error.code, KeyTooLarge | ValueTooLarge | QuotaExceeded) => {
-            let settings = backup.required_settings().map(|(name, value)| format!("{name} = {value}")).join(", ");
+            let etcd_quota = backup.required_etcd_quota().map(|bytes| ("etcd.quota_bytes", bytes));
+            let settings = backup.required_settings().into_iter().chain(etcd_quota);
+            let settings = Vec::from_iter(settings.map(|(name, value)| format!("{name} = {value}"))).join(", ");
             Failure::Api(error.with_remedy(format!(
                 "Nothing was restored. This backup needs at least {settings} (or no quota). Raise any lower \
                  settings on all nodes; maree-db-server --check reports other settings that must be raised with \

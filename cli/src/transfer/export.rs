@@ -159,9 +159,19 @@ impl Export {
                  spreadsheet saved the file\n"
             ));
         }
+        if has_etcd_space(client.connection()).await {
+            output::to_stderr("note: an export leaves out the etcd key space; maree-db-cli backup includes it\n");
+        }
         output::to_stderr(&format!("exported {keys} keys at revision {}\n", request.revision));
         Ok(Exit::Success)
     }
+}
+
+/// Returns whether the cluster's status lists the etcd key space. An export does not fail for lack of the status.
+async fn has_etcd_space(connection: &Connection) -> bool {
+    let request = async |channel, _| Connection::cluster(channel).status(v1::ClusterStatusRequest {}).await;
+    let status = connection.call(Repeat::Read, request).await;
+    status.is_ok_and(|status| status.get_ref().groups.iter().any(|group| group.kind == "etcd"))
 }
 
 /// Returns the expiry times of the leases visible to the caller. A caller who may read all keys sees all leases.

@@ -1,7 +1,7 @@
 //! The `import` command, which validates the entire input and then writes it in multiple transactions.
 
 use super::file::{self, Entries, Entry};
-use super::{FileFormat, etcd};
+use super::{FileFormat, Space, etcd};
 use crate::failure::{Exit, Failure};
 use crate::kv::bytes_of;
 use crate::output::{self, Format, readable};
@@ -40,12 +40,11 @@ pub struct Import {
     /// Import all keys at a single revision from this etcd endpoint, for example http://10.0.0.5:2379.
     #[arg(long, value_name = "URL", conflicts_with_all = ["file", "format"])]
     etcd: Option<String>,
-    /// CA file for connecting to etcd over TLS.
-    #[arg(long, value_name = "FILE", requires = "etcd")]
-    etcd_ca: Option<PathBuf>,
-    /// File containing the client key and certificate for connecting to etcd over TLS.
-    #[arg(long, value_name = "FILE", requires = "etcd")]
-    etcd_cert: Option<PathBuf>,
+    #[command(flatten)]
+    access: etcd::Access,
+    /// The key space to import into. The etcd key space must be unused, and keeps the source's revisions and leases.
+    #[arg(long, value_enum, default_value = "native")]
+    space: Space,
     /// Import only the etcd keys with this prefix.
     #[arg(long, requires = "etcd", conflicts_with = "file")]
     prefix: Option<OsString>,
@@ -191,12 +190,8 @@ impl Import {
     async fn input(&self) -> Result<Input, Failure> {
         if let Some(url) = &self.etcd {
             let mut file = temporary_file()?;
-            let credentials = mareedb_client::Credentials {
-                ca: self.etcd_ca.clone(),
-                cert: self.etcd_cert.clone(),
-                ..Default::default()
-            };
-            etcd::copy(url, &credentials, &self.prefix.as_ref().map(bytes_of).unwrap_or_default(), &mut file).await?;
+            let source = etcd::Source::connect(url, &self.access).await?;
+            etcd::copy(&source, &self.prefix.as_ref().map(bytes_of).unwrap_or_default(), &mut file).await?;
             return Ok(Input { file, name: url.into() });
         }
         Input::open(&self.file.clone().unwrap_or_default())
@@ -227,6 +222,14 @@ impl Import {
     }
 
     pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+        if self.space == Space::Etcd {
+            let Some(url) = self.etcd.filter(|_| self.prefix.is_none()) else {
+                let reason = "--space etcd imports a whole etcd: specify --etcd URL, without a file or --prefix";
+                return Err(Failure::Usage(reason.into()));
+            };
+            let source = etcd::Source::connect(&url, &self.access).await?;
+            return etcd::migrate(&source, connection, self.dry_run, format).await;
+        }
         let Input { file: input, name } = self.input().await?;
         let location = |line| match self.etcd {
             Some(_) => format!("key number {line} of {}", name.display()),

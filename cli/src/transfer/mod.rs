@@ -11,6 +11,15 @@ pub use import::Import;
 
 use clap::ValueEnum;
 
+/// One of a cluster's two key spaces.
+#[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub enum Space {
+    /// The keys of the native API.
+    Native,
+    /// The keys of the etcd API.
+    Etcd,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, ValueEnum)]
 enum FileFormat {
     /// One JSON object per line.

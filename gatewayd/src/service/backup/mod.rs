@@ -1,5 +1,6 @@
 //! Backup and restore, including the conversion between public API messages and state machine records.
 
+mod etcd;
 pub mod partitions;
 
 use crate::auth::{Caller, ReadConsistency};
@@ -12,6 +13,7 @@ use crate::service::watch::check_cluster;
 use bytes::Bytes;
 use mareedb_api::v1::backup_record;
 use mareedb_api::v1::backup_record::Record as Message;
+use mareedb_api::v1::restore_request::Target;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult};
 use mareedb_ipc::wire::stable::expiry::{Expiry, OnExpiry};
@@ -19,7 +21,7 @@ use mareedb_ipc::wire::stable::local_query::{BackupPoint, LocalQueryKind, LocalQ
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::{RandomId, Revision};
 use mareedb_ipc::world::wall_ms;
-use partitions::RecentBackups;
+use partitions::{Pins, RecentBackups};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -39,14 +41,16 @@ fn from_bytes(bytes: &[u8], field: &str) -> Result<u128, ApiError> {
     Ok(u128::from_be_bytes(bytes))
 }
 
-fn to_message(record: Record) -> v1::BackupRecord {
+fn to_message(record: Record, is_etcd: bool) -> v1::BackupRecord {
     let (record, left_ms) = match record {
         Record::Item(item) => {
             let left_ms = item.expiry.as_ref().map_or(0, |expiry| expiry.due_ms);
-            (Message::Item(to_item(item)), left_ms)
+            let variant = if is_etcd { Message::EtcdItem } else { Message::Item };
+            (variant(to_item(item)), left_ms)
         }
         Record::Lease { id, ttl_ms, remaining_ms: left_ms, by } => {
-            (Message::Lease(backup_record::Lease { lease: id, ttl_ms, by }), left_ms)
+            let variant = if is_etcd { Message::EtcdLease } else { Message::Lease };
+            (variant(backup_record::Lease { lease: id, ttl_ms, by }), left_ms)
         }
         Record::IdempotencyKey { key, fingerprint, outcome } => (
             Message::IdempotencyKey(backup_record::IdempotencyKey { key, fingerprint: to_bytes(fingerprint), outcome }),
@@ -80,9 +84,16 @@ impl BackupService {
         })
     }
 
-    fn to_record(&self, v1::BackupRecord { record, left_ms }: v1::BackupRecord) -> Result<Record, ApiError> {
+    fn to_record(
+        &self,
+        v1::BackupRecord { record, left_ms }: v1::BackupRecord,
+        target: Target,
+    ) -> Result<Record, ApiError> {
+        if matches!(record, Some(Message::EtcdItem(_) | Message::EtcdLease(_))) == (target == Target::Native) {
+            return Err(ApiError::bad_request("a record does not belong to the key space that `target` selects"));
+        }
         Ok(match record {
-            Some(Message::Item(item)) => {
+            Some(Message::Item(item) | Message::EtcdItem(item)) => {
                 // The item must fit in this cluster's rings.
                 self.router.check_key(format_args!("a key in the backup"), &item.key)?;
                 let key = crate::text::display_key(&item.key);
@@ -99,7 +110,7 @@ impl BackupService {
                     expiry: (item.lease != 0 || item.expires_unix_ms != 0).then(|| Box::new(expiry)),
                 })
             }
-            Some(Message::Lease(lease)) => {
+            Some(Message::Lease(lease) | Message::EtcdLease(lease)) => {
                 Record::Lease { id: lease.lease, ttl_ms: lease.ttl_ms, remaining_ms: left_ms, by: lease.by }
             }
             Some(Message::IdempotencyKey(used)) => Record::IdempotencyKey {
@@ -117,6 +128,23 @@ impl BackupService {
         })
     }
 
+    async fn pin(&self, supports_etcd: bool, deadline: Instant) -> Result<Pins, ApiError> {
+        let has_etcd = self.has_etcd(deadline).await?;
+        if has_etcd && !supports_etcd {
+            return Err(etcd::outdated_client());
+        }
+        if has_etcd
+            || self.router.view().is_some_and(|view| view.partitions().iter().any(|group| group.partition.is_some()))
+        {
+            return self.pin_parts(has_etcd, deadline).await;
+        }
+        let (only, query) = (self.router.partition_of(b""), LocalQueryKind::BeginBackup);
+        match self.router.query_partition(&only, query, ReadConsistency::Linearizable, deadline).await? {
+            LocalQueryResponse::BeginBackup(native) => Ok(Pins { native, etcd: None, parts: Bytes::new() }),
+            _ => Err(unexpected_response()),
+        }
+    }
+
     /// Starts a backup by pinning a state that includes all previously acknowledged writes.
     pub(crate) async fn begin_backup(
         &self,
@@ -124,22 +152,9 @@ impl BackupService {
         request: v1::BeginBackupRequest,
     ) -> Result<v1::BackupMoment, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let (moment, parts) = loop {
-            if self.router.view().is_some_and(|view| view.partitions().iter().any(|group| group.partition.is_some())) {
-                break self.pin_parts(deadline).await?;
-            }
-            match self
-                .router
-                .query_partition(
-                    &self.router.partition_of(b""),
-                    LocalQueryKind::BeginBackup,
-                    ReadConsistency::Linearizable,
-                    deadline,
-                )
-                .await
-            {
-                Ok(LocalQueryResponse::BeginBackup(moment)) => break (moment, Bytes::new()),
-                Ok(_) => return Err(unexpected_response()),
+        let Pins { native: moment, etcd, parts } = loop {
+            match self.pin(request.supports_etcd, deadline).await {
+                Ok(pins) => break pins,
                 Err(error) if crate::router::is_outdated(&error) && Instant::now() < deadline => {
                     self.router.wait_to_retry(POLL_INTERVAL, deadline).await
                 }
@@ -148,6 +163,7 @@ impl BackupService {
         };
         Ok(v1::BackupMoment {
             parts,
+            etcd,
             cluster_id: self.router.cluster_id(),
             revision: moment.revision.0,
             taken_unix_ms: wall_ms(),
@@ -167,8 +183,7 @@ impl BackupService {
         let _slot = self.router.admit(Kind::Other)?;
         let parts = if given.parts.is_empty() { self.recent_backups.parts_of(pin) } else { Some(given.parts) };
         if let Some(parts) = parts {
-            let (records, next) = self.read_parts(&parts, &request.cursor, deadline).await?;
-            return Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next });
+            return self.read_parts(&parts, &request.cursor, deadline).await;
         }
         let moment = BackupPoint {
             pin,
@@ -185,9 +200,10 @@ impl BackupService {
             )
             .await?
         {
-            LocalQueryResponse::Backup(records, next) => {
-                Ok(v1::BackupPage { records: records.into_iter().map(to_message).collect(), next })
-            }
+            LocalQueryResponse::Backup(records, next) => Ok(v1::BackupPage {
+                records: records.into_iter().map(|record| to_message(record, false)).collect(),
+                next,
+            }),
             _ => Err(unexpected_response()),
         }
     }
@@ -198,6 +214,11 @@ impl BackupService {
         caller: &Caller,
         request: v1::RestoreRequest,
     ) -> Result<v1::RestoreResponse, ApiError> {
+        let target = Target::try_from(request.target)
+            .map_err(|_| ApiError::bad_request("`target` is not a key space that this release supports"))?;
+        if target != Target::Native {
+            return self.restore_etcd(caller, request).await;
+        }
         let (moment, deadline) = (request.moment.unwrap_or_default(), self.router.deadline(request.timeout_ms)?);
         if request.first == mareedb_api::RESTORE_CHECK {
             return self.check_restore(caller, moment, request.records, deadline).await;
@@ -208,7 +229,7 @@ impl BackupService {
         }
         let policy = self.auth.policy_to_restore(caller, moment.policy.clone(), deadline).await?;
         let since_ms = wall_ms().saturating_sub(moment.taken_unix_ms);
-        let records = request.records.into_iter().map(|record| self.to_record(record));
+        let records = request.records.into_iter().map(|record| self.to_record(record, target));
         let step = RestoreStep {
             backup: from_bytes(&moment.id, "the backup's id")?,
             // WATCH-5: the old cluster may have kept running, with revisions that are ahead of its clock.
@@ -220,18 +241,13 @@ impl BackupService {
         // ACCESS-4: a step without records verifies that the cluster is empty and keeps it empty.
         if let Some(policy) = policy {
             let begin = RestoreStep { first: 0, records: Vec::new(), is_last: false, ..step };
-            let started = self.write_restore_step(caller, begin, deadline).await?;
+            let started = self.write_restore_step(caller, &Op::Restore(Box::new(begin)), deadline).await;
             // Leave the policy alone if the restore is already complete.
-            if matches!(started, (_, Some(OpResult::Restore { is_complete: false, .. }))) {
+            if !started.map_err(step_error)?.whole {
                 self.auth.change_policy(caller, policy).await?;
             }
         }
-        match self.write_restore_step(caller, step, deadline).await? {
-            (revision, Some(OpResult::Restore { records, is_complete })) => {
-                Ok(v1::RestoreResponse { records, whole: is_complete, revision, keeps_own_users: false })
-            }
-            _ => Err(unexpected_response()),
-        }
+        self.write_restore_step(caller, &Op::Restore(Box::new(step)), deadline).await.map_err(step_error)
     }
 
     /// Applies a restore step. The state machine first removes any data left by an abandoned restore, which may take
@@ -239,15 +255,36 @@ impl BackupService {
     async fn write_restore_step(
         &self,
         caller: &Caller,
-        step: RestoreStep,
+        step: &Op,
         deadline: Instant,
-    ) -> Result<(u64, Option<OpResult>), ApiError> {
+    ) -> Result<v1::RestoreResponse, ApiError> {
         loop {
-            match self.kv.write_one(caller, "restore", Op::Restore(Box::new(step.clone())), "", deadline).await {
-                Ok((_, Some(OpResult::Expire { .. }))) => {}
-                result => return result.map_err(step_error),
+            match self.kv.write_one(caller, "restore", step.clone(), "", deadline).await? {
+                (_, Some(OpResult::Expire { .. })) => {}
+                (revision, Some(OpResult::Restore { records, is_complete })) => {
+                    return Ok(v1::RestoreResponse { records, whole: is_complete, revision, keeps_own_users: false });
+                }
+                _ => return Err(unexpected_response()),
             }
         }
+    }
+
+    /// Checks records and the total size of a key space against this node's limits.
+    fn check_limits(&self, records: Vec<v1::BackupRecord>, data_bytes: u64, target: Target) -> Result<(), ApiError> {
+        let config = &self.router.config;
+        for record in records.into_iter().filter(|it| it.record.is_some()) {
+            // An `on_expiry` put can make a record larger than its key and value.
+            let bytes = mareedb_ipc::wire::encode(&self.to_record(record, target)?).len() as u64;
+            if bytes > config.limits.request_bytes_max + mareedb_config::MESSAGE_EXTRA_BYTES / 4 {
+                return Err(self.router.too_large("largest record of the backup"));
+            }
+        }
+        let quota = if target == Target::Native { config.storage.quota_bytes } else { config.etcd.quota_bytes };
+        if quota > 0 && data_bytes > quota {
+            let reason = format!("{data_bytes} bytes of keys and values exceed the quota of {quota} bytes");
+            return Err(ApiError::new(ErrorCode::QuotaExceeded, reason));
+        }
+        Ok(())
     }
 
     /// Checks a backup against this node's limits, to avoid starting a restore that cannot complete.
@@ -258,21 +295,7 @@ impl BackupService {
         largest: Vec<v1::BackupRecord>,
         deadline: Instant,
     ) -> Result<v1::RestoreResponse, ApiError> {
-        for record in largest.into_iter().filter(|it| it.record.is_some()) {
-            // An `on_expiry` put can make a record larger than its key and value.
-            let bytes = mareedb_ipc::wire::encode(&self.to_record(record)?).len() as u64;
-            if bytes > self.router.config.limits.request_bytes_max + mareedb_config::MESSAGE_EXTRA_BYTES / 4 {
-                return Err(self.router.too_large("largest record of the backup"));
-            }
-        }
-        let quota = self.router.config.storage.quota_bytes;
-        if quota > 0 && moment.data_bytes > quota {
-            let reason = format!(
-                "the backup contains {} bytes of keys and values, which exceeds the quota of {quota} bytes",
-                moment.data_bytes
-            );
-            return Err(step_error(ApiError::new(ErrorCode::QuotaExceeded, reason)));
-        }
+        self.check_limits(largest, moment.data_bytes, Target::Native).map_err(step_error)?;
         let keeps_own_users = self.auth.policy_to_restore(caller, moment.policy.clone(), deadline).await?.is_none()
             && self.auth.backup_users_differ(moment.policy, deadline).await?;
         Ok(v1::RestoreResponse { keeps_own_users, ..v1::RestoreResponse::default() })
@@ -289,7 +312,8 @@ impl BackupService {
             (_, Some(OpResult::Restore { records, .. })) => Some(records),
             _ => None,
         };
-        Ok(v1::AbandonRestoreResponse { records })
+        let etcd_discarded = self.has_etcd(deadline).await? && self.discard_etcd(deadline).await?;
+        Ok(v1::AbandonRestoreResponse { records, etcd_discarded })
     }
 
     /// Keeps [`Self::is_restoring`] up to date. Never returns.

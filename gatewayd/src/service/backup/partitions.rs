@@ -1,11 +1,12 @@
 //! Backs up a partitioned cluster. Each partition is pinned on a node that has a replica, and all are read at the same
-//! revision. The leases and idempotency keys of all partitions come first, followed by the keys.
+//! revision. The leases and idempotency keys of all partitions come first, followed by the keys. The etcd key
+//! space is read like a last partition, but at its own revision.
 
-use super::BackupService;
+use super::{BackupService, etcd, to_message};
 use crate::auth::ReadConsistency;
 use crate::router::{PartitionRef, local_query_error, outdated, unexpected_response};
 use bytes::Bytes;
-use mareedb_api::{ApiError, ErrorCode};
+use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
     BackupPoint, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse,
@@ -100,9 +101,17 @@ impl Progress {
     }
 }
 
+/// The pinned state of a whole backup.
+pub(super) struct Pins {
+    pub(super) native: BackupPoint,
+    pub(super) etcd: Option<v1::EtcdMoment>,
+    /// The encoded locations of the pins, or empty if there is only one, on this node.
+    pub(super) parts: Bytes,
+}
+
 impl BackupService {
-    /// Pins all partitions. Returns the moment of the whole backup and the encoded locations of the pins.
-    pub(super) async fn pin_parts(&self, deadline: Instant) -> Result<(BackupPoint, Bytes), ApiError> {
+    /// Pins all partitions, and the etcd key space if `has_etcd` is set.
+    pub(super) async fn pin_parts(&self, has_etcd: bool, deadline: Instant) -> Result<Pins, ApiError> {
         let (backup, all) = (RandomId::generate(), [Default::default()]);
         let revision = self.router.common_revision(&all, deadline).await?;
         let pin = |part: PartitionRef| async move {
@@ -121,11 +130,17 @@ impl BackupService {
                 Err(error) => Err(local_query_error(error)),
             }
         };
-        let parts = self.router.for_each_partition(&all, deadline, pin).await?;
+        let mut parts = self.router.for_each_partition(&all, deadline, pin).await?;
         let data_bytes = parts.iter().map(|part| part.moment.data_bytes).sum();
+        let mut etcd = None;
+        if has_etcd {
+            let part = pin(PartitionRef::etcd()).await.map_err(etcd::pin_error)?;
+            etcd = Some(v1::EtcdMoment { revision: part.moment.revision.0, data_bytes: part.moment.data_bytes });
+            parts.push(part);
+        }
         let parts = Bytes::from(encode(&parts));
         self.recent_backups.add(backup, parts.clone());
-        Ok((BackupPoint { pin: backup, revision, clock_ms: 0, data_bytes }, parts))
+        Ok(Pins { native: BackupPoint { pin: backup, revision, clock_ms: 0, data_bytes }, etcd, parts })
     }
 
     /// Returns the next records and, unless they are the last ones, the cursor that follows them.
@@ -134,7 +149,7 @@ impl BackupService {
         parts: &[u8],
         cursor: &[u8],
         deadline: Instant,
-    ) -> Result<(Vec<Record>, Option<Bytes>), ApiError> {
+    ) -> Result<v1::BackupPage, ApiError> {
         let mut progress = Progress::decode(parts, cursor).ok_or_else(|| {
             ApiError::bad_request("invalid moment or cursor: send the values returned for this backup unchanged")
         })?;
@@ -143,7 +158,9 @@ impl BackupService {
             progress.cursor.renewed_ms = wall_ms();
         }
         let (records, next) = self.read_part(progress.part(), &progress.cursor.within, deadline).await?;
-        Ok((records, progress.advance(next)))
+        let is_etcd = progress.part().group.is_etcd();
+        let records = records.into_iter().map(|record| to_message(record, is_etcd)).collect();
+        Ok(v1::BackupPage { records, next: progress.advance(next) })
     }
 
     async fn renew_pins(&self, parts: &[Pinned]) {

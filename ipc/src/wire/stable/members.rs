@@ -98,6 +98,8 @@ impl fmt::Display for MembersAction {
 
 /// The key of the metadata record that holds the users and their permissions (docs/formats/metadata.md).
 pub const POLICY_RECORD_KEY: &str = "auth";
+/// The key of the metadata record that exists once the cluster has the etcd key space.
+pub const ETCD_RECORD_KEY: &str = "etcd";
 /// The key prefix of the metadata records that hold an [`AuditRecord`].
 pub const AUDIT_RECORD_PREFIX: &str = "act/";
 

@@ -1,10 +1,13 @@
 //! Checks before a restore whether the cluster would accept a backup.
 
+use super::file::is_etcd;
+use super::upload::Upload;
 use super::{Counts, FileError, Users, open};
-use crate::{Client, Error, ErrorCode, Repeat, call, v1};
+use crate::{Client, Error, ErrorCode, v1};
 use prost::Message;
 use std::path::Path;
 use v1::backup_record::Record;
+use v1::restore_request::Target;
 
 /// The properties of a verified backup that determine whether a cluster can accept it.
 #[derive(Clone, Debug)]
@@ -26,6 +29,11 @@ impl Inspected {
             ("storage.quota_bytes", self.moment.data_bytes),
         ]
     }
+
+    /// Returns the minimum value of `etcd.quota_bytes`, or `None` if the backup has no etcd key space.
+    pub fn required_etcd_quota(&self) -> Option<u64> {
+        self.moment.etcd.map(|etcd| etcd.data_bytes)
+    }
 }
 
 /// Verifies a backup like [`super::verify`] and collects the input for [`Client::check_restore`].
@@ -40,7 +48,7 @@ pub fn inspect(
     let (mut reader, mut largest) = (open(path, secret)?, [None, None, None]);
     while let Some(page) = reader.page()? {
         for record in &page.records {
-            let Some(Record::Item(item)) = &record.record else { continue };
+            let Some(Record::Item(item) | Record::EtcdItem(item)) = &record.record else { continue };
             for (known, bytes) in largest.iter_mut().zip([item.key.len(), item.value.len(), record.encoded_len()]) {
                 if known.as_ref().is_none_or(|(max_bytes, _)| *max_bytes < bytes) {
                     *known = Some((bytes, record.clone()));
@@ -63,20 +71,22 @@ impl Client {
     /// Returns an [`Error`] if the cluster would reject the backup or the request fails.
     pub async fn check_restore(&self, backup: &Inspected, users: Users) -> Result<bool, Error> {
         let policy = if users == Users::Restore { backup.moment.policy.clone() } else { bytes::Bytes::new() };
-        let check = async |policy, largest: Option<&v1::BackupRecord>| {
-            // Release 0.2.0 rejects the empty record before it writes anything.
-            let records = largest.into_iter().cloned().chain([v1::BackupRecord::default()]).collect();
-            let (moment, first) =
-                (Some(v1::BackupMoment { policy, ..backup.moment.clone() }), mareedb_api::RESTORE_CHECK);
-            let request = v1::RestoreRequest { moment, first, records, last: false, timeout_ms: 0 };
-            match call!(self.connection, Repeat::Harmless, backups.restore(request)).await {
+        let upload = |target| Upload::new(&self.connection, &backup.moment, target);
+        let check_native =
+            async |policy, largest: &[v1::BackupRecord]| match upload(Target::Native).check(policy, largest).await {
                 Err(error) if error.code() == Some(ErrorCode::BadRequest) => Ok(false),
                 response => response.map(|response| response.keeps_own_users),
-            }
-        };
-        for (_, record) in backup.largest.iter().flatten() {
-            check(bytes::Bytes::new(), Some(record)).await?;
+            };
+        if backup.moment.etcd.is_some() {
+            upload(Target::Etcd).check_etcd(&[]).await?;
         }
-        check(policy, None).await
+        for (_, record) in backup.largest.iter().flatten() {
+            if is_etcd(record) {
+                upload(Target::Etcd).check_etcd(std::slice::from_ref(record)).await?;
+            } else {
+                check_native(bytes::Bytes::new(), std::slice::from_ref(record)).await?;
+            }
+        }
+        check_native(policy, &[]).await
     }
 }

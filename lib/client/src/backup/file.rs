@@ -2,7 +2,7 @@
 //! metadata, and the last holds record counts and a SHA-256 digest.
 
 use crate::connection::random;
-use crate::v1;
+use crate::v1::{self, backup_record::Record};
 use bytes::{Buf, Bytes};
 use prost::Message;
 use ring::aead::{Aad, CHACHA20_POLY1305, LessSafeKey, NONCE_LEN, Nonce, UnboundKey};
@@ -11,7 +11,8 @@ use std::io::{self, Read, Write};
 use std::num::NonZeroU32;
 
 const MAGIC: &[u8; 8] = b"MAREEBAK";
-const VERSION: u32 = 1;
+/// The latest format version.
+const VERSION: u32 = 2;
 /// Size of the header: magic, version, key derivation rounds (0 if unencrypted), salt and CRC-32C.
 const HEADER_BYTES: usize = 8 + 4 + 4 + 16 + 4;
 /// Number of PBKDF2 rounds. The secret is stretched because it may be a passphrase.
@@ -34,7 +35,7 @@ pub enum FileError {
     #[error("not a Maree-DB backup{0}")]
     Foreign(&'static str),
     /// The file uses the given format version, which is newer than this release supports.
-    #[error("the backup uses format {0}, but this version supports only format {VERSION}")]
+    #[error("the backup uses format {0}, but this version supports formats up to {VERSION}")]
     Newer(u32),
     /// The file is truncated after the given number of bytes.
     #[error("the backup is truncated: it ends after {0} bytes, without its final frame")]
@@ -58,14 +59,51 @@ pub enum FileError {
 pub struct Counts {
     /// Number of records of all kinds.
     pub records: u64,
-    /// Number of keys.
+    /// Number of native keys.
     pub keys: u64,
-    /// Number of leases.
+    /// Number of native leases.
     pub leases: u64,
-    /// Total size of the keys and values.
+    /// Total size of the native keys and values.
     pub data_bytes: u64,
     /// Size of the file.
     pub file_bytes: u64,
+    /// Number of etcd keys.
+    pub etcd_keys: u64,
+    /// Number of etcd leases.
+    pub etcd_leases: u64,
+    /// Total size of the etcd keys and values.
+    pub etcd_data_bytes: u64,
+}
+
+impl Counts {
+    pub(super) fn add(&mut self, records: &[v1::BackupRecord]) {
+        let size = |item: &v1::Item| (item.key.len() + item.value.len()) as u64;
+        for record in records {
+            self.records += 1;
+            match &record.record {
+                Some(Record::Item(item)) => {
+                    self.keys += 1;
+                    self.data_bytes += size(item);
+                }
+                Some(Record::EtcdItem(item)) => {
+                    self.etcd_keys += 1;
+                    self.etcd_data_bytes += size(item);
+                }
+                Some(Record::Lease(_)) => self.leases += 1,
+                Some(Record::EtcdLease(_)) => self.etcd_leases += 1,
+                _ => {}
+            }
+        }
+    }
+}
+
+pub(super) fn is_etcd(record: &v1::BackupRecord) -> bool {
+    matches!(record.record, Some(Record::EtcdItem(_) | Record::EtcdLease(_)))
+}
+
+/// Returns the oldest format version that can hold a backup, so that as many releases as possible can read it.
+fn version_for(moment: &v1::BackupMoment) -> u32 {
+    if moment.etcd.is_some() { 2 } else { 1 }
 }
 
 /// The encryption state, running hash and totals of the frames processed so far.
@@ -112,21 +150,6 @@ impl StreamState {
         self.counts.file_bytes += bytes.len() as u64;
     }
 
-    fn count(&mut self, page: &v1::BackupPage) {
-        use v1::backup_record::Record;
-        for record in &page.records {
-            self.counts.records += 1;
-            match &record.record {
-                Some(Record::Item(item)) => {
-                    self.counts.keys += 1;
-                    self.counts.data_bytes += (item.key.len() + item.value.len()) as u64;
-                }
-                Some(Record::Lease(_)) => self.counts.leases += 1,
-                _ => {}
-            }
-        }
-    }
-
     /// Returns the associated data that binds an encrypted frame to its file and position.
     fn aad(&self) -> Aad<Vec<u8>> {
         Aad::from([&self.header[..], &self.frames.to_le_bytes()].concat())
@@ -152,7 +175,7 @@ impl<W: Write> Writer<W> {
     /// Returns an error if the output cannot be written.
     pub fn new(mut out: W, moment: &v1::BackupMoment, secret: Option<&[u8]>) -> Result<Writer<W>, FileError> {
         let (rounds, salt) = (secret.map_or(0, |_| ROUNDS), random::<16>().map_err(io::Error::other)?);
-        let mut header = [&MAGIC[..], &VERSION.to_le_bytes(), &rounds.to_le_bytes(), &salt].concat();
+        let mut header = [&MAGIC[..], &version_for(moment).to_le_bytes(), &rounds.to_le_bytes(), &salt].concat();
         header.extend(crc32c::crc32c(&header).to_le_bytes());
         out.write_all(&header)?;
         let mut writer = Writer {
@@ -190,7 +213,7 @@ impl<W: Write> Writer<W> {
         // Reserve space for the frame kind, tag and nonce.
         let mut payload = Vec::with_capacity(page.encoded_len() + 32);
         page.encode(&mut payload).map_err(io::Error::other)?;
-        self.state.count(page);
+        self.state.counts.add(&page.records);
         self.frame(PAGE, payload)
     }
 
@@ -255,7 +278,7 @@ impl<R: Read> Reader<R> {
         if number(8) > VERSION {
             return Err(FileError::Newer(number(8)));
         }
-        if number(32) != crc32c::crc32c(&header[..32]) || number(8) != VERSION || number(12) > ROUNDS_MAX {
+        if number(32) != crc32c::crc32c(&header[..32]) || number(8) == 0 || number(12) > ROUNDS_MAX {
             return Err(FileError::Damaged(0, "invalid header"));
         }
         let mut reader =
@@ -320,7 +343,10 @@ impl<R: Read> Reader<R> {
         match self.frame()? {
             ((PAGE, page), mut state) => {
                 let page = v1::BackupPage::decode(page).map_err(|_| self.damaged("cannot decode a page"))?;
-                state.count(&page);
+                if self.moment.etcd.is_none() && page.records.iter().any(is_etcd) {
+                    return Err(self.damaged("a page has etcd records, but the metadata lists no etcd key space"));
+                }
+                state.counts.add(&page.records);
                 self.state = state;
                 Ok(Some(page))
             }
@@ -411,6 +437,20 @@ mod tests {
         let mut writer = reader.into_writer(file[..ends[1]].to_vec());
         writer.page(&page(7)).unwrap();
         assert_eq!(read(&writer.finish().unwrap().0, secret).unwrap(), [page(0), page(7)]);
+    }
+
+    #[test]
+    fn only_a_backup_with_the_etcd_key_space_uses_format_2() {
+        let record = v1::BackupRecord { record: Some(Record::EtcdItem(v1::Item::default())), left_ms: 0 };
+        let page = v1::BackupPage { records: vec![record], next: None };
+        let [without, with] = [None, Some(v1::EtcdMoment::default())].map(|etcd| {
+            let mut writer = Writer::new(Vec::new(), &v1::BackupMoment { etcd, ..Default::default() }, None).unwrap();
+            writer.page(&page).unwrap();
+            writer.finish().unwrap().0
+        });
+        assert_eq!((without[8], with[8]), (1, 2));
+        assert!(matches!(read(&without, None), Err(FileError::Damaged(..))));
+        assert_eq!(read(&with, None).unwrap(), [page]);
     }
 
     /// Every later version must be able to read this file.

@@ -1,18 +1,23 @@
 //! Creates, verifies and restores backup files. A restore requires a new cluster.
 
 mod check;
+mod etcd_import;
 mod file;
+mod upload;
 
 pub use check::{Inspected, inspect};
+pub use etcd_import::EtcdImport;
 pub use file::{Counts, FileError, Reader, Writer};
 
-use crate::{ApiError, Client, Connection, Error, ErrorCode, Repeat, call, status_of, v1};
+use crate::{Client, Connection, Error, ErrorCode, Repeat, call, status_of, v1};
 use bytes::Bytes;
 use std::fs::{File, TryLockError};
 use std::io::{self, BufReader, Seek, SeekFrom};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
+use upload::{Upload, precondition_failed};
+use v1::restore_request::Target;
 
 /// Maximum age at which an interrupted backup is resumed. It matches how long a node retains the pin.
 const RESUME_WITHIN: Duration = Duration::from_secs(600);
@@ -145,7 +150,7 @@ fn other_backup(path: &Path, cluster: &str, secret: Option<&[u8]>) -> Option<Str
 /// cluster may have been recreated by accident.
 fn publish(path: &Path, cluster: &str, counts: Counts, secret: Option<&[u8]>) -> io::Result<()> {
     if let Some((other, kept)) = other_backup(path, cluster, secret).zip(kept_name(path)) {
-        if counts.keys == 0 {
+        if counts.keys + counts.etcd_keys == 0 {
             let reason = format!("the file was not replaced: it is a backup {other}, and this cluster has no keys");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
         }
@@ -166,7 +171,7 @@ impl Client {
         let cluster = nodes.clone().find_map(|(_, status)| status.cluster_id.clone()).unwrap_or_default();
         let fits = |status: &v1::ClusterStatusResponse| {
             let follows = |group: &v1::Group| {
-                group.kind != "data" || group.leader.as_ref().is_some_and(|it| *it != status.observed_by)
+                group.kind == "meta" || group.leader.as_ref().is_some_and(|it| *it != status.observed_by)
             };
             let is_healthy = status.members.iter().any(|it| it.name == status.observed_by && it.status == "ok");
             name.map_or(is_healthy && status.groups.iter().all(follows), |name| status.observed_by == name)
@@ -208,8 +213,8 @@ impl Client {
                     partial
                 }
                 None => {
-                    let moment =
-                        call!(connection, Repeat::Read, backups.begin(v1::BeginBackupRequest::default())).await?;
+                    let request = v1::BeginBackupRequest { supports_etcd: true, timeout_ms: 0 };
+                    let moment = call!(connection, Repeat::Read, backups.begin(request)).await?;
                     part.set_len(0).and_then(|()| part.rewind())?;
                     starts += 1;
                     PartialBackup {
@@ -251,68 +256,55 @@ impl Client {
         mut progress: impl FnMut(&v1::BackupMoment, Counts),
     ) -> Result<Summary, BackupError> {
         let mut reader = open(path, secret)?;
-        let mut moment = reader.moment.clone();
-        let policy = Some(std::mem::take(&mut moment.policy)).filter(|_| users == Users::Restore).unwrap_or_default();
-        let step = async |first, records: &[v1::BackupRecord], last| {
-            // ACCESS-4: The policy is sent with the step that starts the restore.
-            let policy = if first == 0 && records.is_empty() { policy.clone() } else { Bytes::new() };
-            let request = v1::RestoreRequest {
-                moment: Some(v1::BackupMoment { policy, ..moment.clone() }),
-                first,
-                records: records.to_vec(),
-                last,
-                timeout_ms: 0,
-            };
-            call!(self.connection, Repeat::Harmless, backups.restore(request)).await
-        };
-        let reject = |reason: String, remedy| {
-            Err(Error::from(ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy)).into())
-        };
-        let initial = step(0, &[], false).await?;
+        let upload = |target| Upload::new(&self.connection, &reader.moment, target);
+        let (mut native, mut etcd) = (upload(Target::Native), reader.moment.etcd.map(|_| upload(Target::Etcd)));
+        // The native key space starts first and finishes last, so its state is that of the whole restore.
+        if let Some(etcd) = &etcd {
+            etcd.check_etcd(&[]).await?;
+        }
+        let policy = if users == Users::Restore { reader.moment.policy.clone() } else { Bytes::new() };
+        let initial = native.begin(policy).await?;
         if initial.whole {
             let reason = "this backup has already been restored into this cluster; nothing was written";
             let remedy = "To recover its keys, restore it into a new cluster, or run: maree-db-cli backup cat FILE | \
                  maree-db-cli import -";
-            return reject(reason.into(), remedy);
+            return Err(precondition_failed(reason, remedy).into());
         }
-        let resumed_at = initial.records;
-        let (mut restored, mut batch_size) = (resumed_at, usize::MAX);
+        let mut resumed_at = initial.records;
+        if let Some(etcd) = &mut etcd {
+            resumed_at += etcd.begin(Bytes::new()).await?.records;
+        }
         while let Some(page) = reader.page()? {
-            let end = reader.counts().records;
-            while let Some(remaining) = end.checked_sub(restored).filter(|remaining| *remaining > 0) {
-                let remaining = &page.records
-                    [page.records.len().saturating_sub(usize::try_from(remaining).unwrap_or(usize::MAX))..];
-                let records = &remaining[..remaining.len().min(batch_size)];
-                match step(restored, records, false).await {
-                    // The batch exceeds this cluster's request size limit, so halve it.
-                    Err(error) if error.code() == Some(ErrorCode::ValueTooLarge) && records.len() > 1 => {
-                        batch_size = records.len() / 2
-                    }
-                    response => restored = response?.records.max(restored + records.len() as u64),
-                }
+            let (etcd_records, native_records): (Vec<_>, Vec<_>) = page.records.into_iter().partition(file::is_etcd);
+            native.send(&native_records).await?;
+            if let Some(etcd) = &mut etcd {
+                etcd.send(&etcd_records).await?;
             }
             progress(&reader.moment, reader.counts());
         }
-        let (finished, total) = (step(restored, &[], true).await?, reader.counts().records);
-        if !finished.whole || finished.records != total {
-            return reject(
-                format!("another client stopped the restore after {} of {total} records", finished.records),
-                "Empty the data directories, stop other clients, and restore the backup again.",
-            );
+        if let Some(etcd) = etcd {
+            etcd.finish().await?;
         }
+        native.finish().await?;
         Ok(Summary { counts: reader.counts(), moment: reader.moment, resumed_at })
     }
 
-    /// Abandons a restore in progress and returns the number of restored records, which remain in the cluster.
+    /// Abandons a restore in progress and returns the number of restored native records, which remain in the cluster.
     ///
     /// Returns `None` if no restore was in progress, or if an earlier attempt abandoned it and the response was lost.
     ///
     /// # Errors
     /// Returns an [`Error`] if the request fails.
     pub async fn abandon_restore(&self) -> Result<Option<u64>, Error> {
-        call!(self.connection, Repeat::Harmless, backups.abandon_restore(v1::AbandonRestoreRequest::default()))
-            .await
-            .map(|response| response.records)
+        Ok(self.abandon_restore_or_import().await?.records)
+    }
+
+    /// Works like [`Client::abandon_restore`], and also reports whether etcd records were discarded.
+    ///
+    /// # Errors
+    /// Returns an [`Error`] if the request fails.
+    pub async fn abandon_restore_or_import(&self) -> Result<v1::AbandonRestoreResponse, Error> {
+        call!(self.connection, Repeat::Harmless, backups.abandon_restore(v1::AbandonRestoreRequest::default())).await
     }
 }
 

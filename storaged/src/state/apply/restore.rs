@@ -4,6 +4,10 @@
 //! A group that once had keys is rejected even if they are all deleted, because their old versions would reappear as
 //! the history of restored keys. The exception is a group that contains only the records of an abandoned restore
 //! ([`abandoned_restore`]).
+//!
+//! The revision of the etcd key space is chosen by the restore, and the next attempt may choose a lower one. Garbage
+//! collection, watches and the chain rely on a clock that never goes back, so there the clock moves only with the last
+//! step, and abandoning a restore discards its records (ETCD-11).
 
 use super::batch::Batch;
 use super::txn::{Abort, validation};
@@ -11,7 +15,7 @@ use super::{ApplyContext, abandoned_restore, dedup, expiry, retained_prefixes, w
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys;
-use crate::state::records::{self, Restore, Version};
+use crate::state::records::{self, EtcdState, Restore, Version};
 use mareedb_config::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL};
@@ -21,6 +25,9 @@ use std::collections::BTreeSet;
 /// Margin by which new revisions start ahead of the clocks of both the old and the new cluster, since either may be
 /// wrong.
 const CLOCK_MARGIN_MS: u64 = 60_000;
+
+/// The highest revision at which the etcd key space can be restored. It leaves room below etcd's signed maximum.
+const ETCD_REVISION_MAX: u64 = 1 << 62;
 
 pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext) -> Result<OpResult, Abort> {
     let state = &batch.state.extension;
@@ -43,27 +50,16 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
         return Ok(OpResult::Expire { more: true });
     }
     if !restore.is_complete {
-        let Some(already_restored) = restore.records.checked_sub(step.first) else {
-            return Err(Abort::invalid(format!(
-                "record {} of the backup came, record {} is due",
-                step.first, restore.records
-            )));
-        };
-        let new = step.records.get(usize::try_from(already_restored).unwrap_or(usize::MAX)..);
         // WATCH-5: continue above every revision that the old cluster has issued.
         let above = Revision::from_unix_ms(step.above_unix_ms.max(context.unix_ms) + CLOCK_MARGIN_MS);
+        let new = new_records(&restore, step)?;
         check(batch, new.unwrap_or_default(), above, context)?;
         let moves_clock = !failpoint(Failpoint::RestoreKeepsClock);
         if moves_clock {
             batch.state.clock = batch.state.clock.max(above);
         }
-        for record in new.unwrap_or_default() {
-            add(batch, record, context)?;
-            restore.records += 1;
-        }
-        restore.is_complete = step.is_last && new.is_some();
+        add_all(batch, &mut restore, new, step.is_last, context)?;
         let state = &mut batch.state;
-        (state.extension.restore, state.extension.is_written) = (Some(restore), true);
         if moves_clock {
             // A client that presents an older revision gets an error and must read again.
             (state.oldest, state.extension.changes_since) = (state.clock, state.clock);
@@ -73,6 +69,87 @@ pub(super) fn step(batch: &mut Batch, step: &RestoreStep, context: &ApplyContext
         }
     }
     Ok(OpResult::Restore { records: restore.records, is_complete: restore.is_complete })
+}
+
+/// Applies a step to the etcd key space, which continues at the `revision` of the last step. A step whose `first` is
+/// `u64::MAX` only checks whether the restore could start or continue.
+pub(super) fn etcd_step(
+    batch: &mut Batch,
+    step: &RestoreStep,
+    revision: Revision,
+    context: &ApplyContext,
+) -> Result<OpResult, Abort> {
+    if !(1..=ETCD_REVISION_MAX).contains(&revision.0) {
+        return Err(Abort::invalid(format!("the etcd revision must be between 1 and {ETCD_REVISION_MAX}")));
+    }
+    if batch.state.partition.has_abandoned_restore {
+        abandon_etcd(batch)?;
+        // The gateway sends this step again.
+        return Ok(OpResult::Expire { more: true });
+    }
+    let is_unused = batch.state.clock == Revision(1) && batch.state.extension.leases == 0;
+    let mut restore = match batch.state.extension.restore {
+        Some(restore) if restore.backup == step.backup => restore,
+        Some(restore) if !restore.is_complete => return Err(Abort::Rejected(Outcome::Restoring)),
+        _ if is_unused => Restore { backup: step.backup, records: 0, is_complete: false },
+        _ => return Err(Abort::Rejected(Outcome::NotEmpty)),
+    };
+    if !restore.is_complete && step.first != u64::MAX {
+        let new = new_records(&restore, step)?;
+        check(batch, new.unwrap_or_default(), revision.next(), context)?;
+        add_all(batch, &mut restore, new, step.is_last, context)?;
+        let state = &mut batch.state;
+        if restore.is_complete && !failpoint(Failpoint::RestoreKeepsClock) {
+            // A recovery from quorum loss during the restore may have moved the clock further.
+            state.clock = state.clock.max(revision);
+            state.oldest = state.clock;
+            state.etcd = state.etcd.map(|etcd| EtcdState { compacted: Some(state.clock), ..etcd });
+        }
+        state.extension.changes_since = state.clock;
+    }
+    Ok(OpResult::Restore { records: restore.records, is_complete: restore.is_complete })
+}
+
+/// Discards the next records of an unfinished restore of the etcd key space, which serves again once none are left.
+pub(super) fn abandon_etcd(batch: &mut Batch) -> Result<OpResult, StoreError> {
+    if !batch.state.extension.is_restoring() {
+        return Ok(OpResult::Done);
+    }
+    batch.state.partition.has_abandoned_restore = true;
+    abandoned_restore::remove_next_chunk(batch)?;
+    let more = batch.state.partition.has_abandoned_restore;
+    if !more {
+        batch.state.extension.restore = None;
+    }
+    Ok(OpResult::Expire { more })
+}
+
+/// Returns the records of a step that are not restored yet, or `None` if the restore has already gone past its end.
+fn new_records<'a>(restore: &Restore, step: &'a RestoreStep) -> Result<Option<&'a [Record]>, Abort> {
+    let Some(already_restored) = restore.records.checked_sub(step.first) else {
+        return Err(Abort::invalid(format!(
+            "record {} of the backup came, record {} is due",
+            step.first, restore.records
+        )));
+    };
+    Ok(step.records.get(usize::try_from(already_restored).unwrap_or(usize::MAX)..))
+}
+
+/// Adds the checked result of [`new_records`], and stores the progress.
+fn add_all(
+    batch: &mut Batch,
+    restore: &mut Restore,
+    new: Option<&[Record]>,
+    is_last: bool,
+    context: &ApplyContext,
+) -> Result<(), StoreError> {
+    for record in new.unwrap_or_default() {
+        add(batch, record, context)?;
+        restore.records += 1;
+    }
+    restore.is_complete = is_last && new.is_some();
+    (batch.state.extension.restore, batch.state.extension.is_written) = (Some(*restore), true);
+    Ok(())
 }
 
 pub(super) fn abandon(batch: &mut Batch) -> OpResult {
@@ -104,12 +181,25 @@ fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String>
         .or_else(|| validation::invalid_on_expiry(expiry?.on_expiry.as_ref()?))
 }
 
+/// Returns whether the etcd key space can contain a record. Its first write has revision 2.
+fn fits_etcd(record: &Record) -> bool {
+    match record {
+        Record::Item(item) => {
+            item.create_revision.0 > 1 && item.expiry.as_ref().is_none_or(|expiry| expiry.on_expiry.is_none())
+        }
+        Record::Lease { .. } => true,
+        Record::IdempotencyKey { .. } | Record::Retention { .. } => false,
+    }
+}
+
 /// Checks all records of a step before any is added.
 fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyContext) -> Result<(), Abort> {
     let (mut keys, mut leases, mut bytes) = (BTreeSet::new(), BTreeSet::new(), batch.state.data_bytes);
     let mut prefixes: Vec<&[u8]> = batch.state.extension.retained.iter().map(|it| &it.prefix[..]).collect();
+    let is_etcd = batch.state.etcd.is_some();
     for record in records {
         let reason = match record {
+            _ if is_etcd && !fits_etcd(record) => Some("a record that the etcd key space cannot contain".into()),
             Record::Item(item) => {
                 let lease = item.expiry.as_ref().map_or(0, |expiry| expiry.lease);
                 let has_lease = lease == 0
@@ -127,7 +217,8 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
             }
             Record::Lease { id, ttl_ms, remaining_ms, by: user } => {
                 let is_new = leases.insert(*id) && batch.get(&keys::lease(*id))?.is_none();
-                let is_valid = is_new && (1..above.0).contains(id) && remaining_ms <= ttl_ms;
+                // A native lease id is a revision, but etcd clients choose their own.
+                let is_valid = is_new && *id != 0 && (is_etcd || *id < above.0) && remaining_ms <= ttl_ms;
                 validation::invalid_ttl(*ttl_ms)
                     .or_else(|| validation::invalid_user(user))
                     .or_else(|| (!is_valid).then(|| "an impossible lease".into()))

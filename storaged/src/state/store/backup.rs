@@ -4,7 +4,8 @@
 //! that has reached them can continue without its pin, on any replica, for as long as its revision is readable. A
 //! cursor is the key of the next pair.
 //!
-//! With several partitions, each has its own pin and is read at a common revision that all have reached.
+//! With several partitions, each has its own pin and is read at a common revision that all have reached. The etcd
+//! key space has revisions of its own, and is read at its latest one.
 
 use super::Store;
 use super::snapshot::OpenSnapshot;
@@ -158,6 +159,7 @@ impl Store {
         if epoch != local_query.epoch {
             return Ok(Err(ReadError::WrongEpoch { epoch }));
         }
+        let revision = if state.etcd.is_some() { state.clock } else { revision };
         if revision > state.clock {
             return Ok(Err(ReadError::NotApplied));
         }
@@ -228,8 +230,8 @@ impl Store {
                 let first =
                     retained.map(|it| Record::Retention { prefix: it.prefix.clone(), history_ms: it.history_ms });
                 let records = pinned(&snapshot, point, cursor);
-                if state.partition.range.is_some() && !cursor.starts_with(b"d") {
-                    // The other records of all partitions must precede any user keys.
+                if !cursor.starts_with(b"d") {
+                    // The other records of all groups must precede any user keys.
                     let others = records.take_while(|record| !matches!(record, Ok((_, Record::Item(_)))));
                     let (records, next) = page(first.collect(), Box::new(others), bytes_max)?;
                     (records, next.or(Some(Bytes::from_static(b"d"))))

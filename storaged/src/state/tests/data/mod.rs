@@ -14,6 +14,8 @@ use steps::SeededRng;
 
 mod backup;
 mod changes;
+mod etcd;
+mod etcd_restore;
 mod expiry;
 mod harness;
 mod reads;

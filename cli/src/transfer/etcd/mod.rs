@@ -1,0 +1,47 @@
+//! Imports a running etcd, either as native keys or into the etcd key space.
+
+mod access;
+mod migrate;
+mod source;
+
+pub(super) use access::Access;
+pub(super) use migrate::migrate;
+pub(super) use source::Source;
+
+use crate::failure::Failure;
+use crate::output;
+use crate::progress::Progress;
+use bytes::Bytes;
+use mareedb_api::etcd::KeyValue;
+use mareedb_api::v1;
+use std::collections::HashMap;
+use std::collections::hash_map::Entry;
+use std::io::Write;
+
+/// Copies the keys with `prefix` to `out` as JSON lines. A key with a lease gets the lease's expiry time.
+pub(super) async fn copy(source: &Source, prefix: &Bytes, out: &mut impl Write) -> Result<(), Failure> {
+    let mut scan = source.scan(prefix).await?;
+    let (mut expiries, mut keys, mut progress) = (HashMap::from([(0, 0)]), 0, Progress::new());
+    while let Some(page) = scan.next_page().await? {
+        keys += page.len();
+        let mut lines = Vec::new();
+        for KeyValue { key, value, lease, .. } in page {
+            let expires_unix_ms = match expiries.entry(lease) {
+                Entry::Occupied(known) => *known.get(),
+                Entry::Vacant(unknown) => {
+                    let remaining_ms = source.lease(lease).await?.map_or(0, |lease| lease.remaining_ms);
+                    *unknown.insert(crate::now_ms() + remaining_ms)
+                }
+            };
+            super::json_line(&mut lines, &v1::Item { key, value, expires_unix_ms, ..v1::Item::default() })
+                .map_err(Failure::Local)?;
+        }
+        out.write_all(&lines).map_err(|error| {
+            source.failure(&error, "Free up space in the temporary directory, or set TMPDIR to another one.")
+        })?;
+        progress.show(&format!("reading etcd: {keys} of {} keys", scan.total));
+    }
+    drop(progress);
+    output::to_stderr(&format!("read {keys} keys from etcd at revision {}\n", scan.revision()));
+    Ok(())
+}

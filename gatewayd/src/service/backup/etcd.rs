@@ -1,0 +1,131 @@
+//! Restores a backup or imports another etcd into the etcd key space (ETCD-11).
+
+use super::{BackupService, from_bytes, step_error};
+use crate::auth::{Caller, ReadConsistency};
+use crate::router::{PartitionRef, is_low_disk, restoring};
+use mareedb_api::v1::restore_request::Target;
+use mareedb_api::{ApiError, ErrorCode, RESTORE_CHECK, v1};
+use mareedb_ipc::wire::stable::command::{Op, OpResult};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, LOST_REVISIONS_MAX};
+use mareedb_ipc::wire::stable::forwarded::Query;
+use mareedb_ipc::wire::stable::members::ETCD_RECORD_KEY;
+use mareedb_ipc::wire::stable::restore::RestoreStep;
+use mareedb_ipc::wire::{ETCD_GROUP, Revision};
+use tokio::time::Instant;
+
+impl BackupService {
+    /// Returns whether the cluster has the etcd key space. The meta group's leader must confirm its absence, because
+    /// a node with an outdated view would otherwise leave it out of a backup.
+    pub(super) async fn has_etcd(&self, deadline: Instant) -> Result<bool, ApiError> {
+        if self.router.is_bft() {
+            return Ok(false);
+        }
+        if self.router.view().is_some_and(|view| view.group(ETCD_GROUP).is_some()) {
+            return Ok(true);
+        }
+        let query = Query::Get { key: ETCD_RECORD_KEY.into(), revision: None };
+        if self.router.read_metadata(query, deadline).await?.items.is_empty() { Ok(false) } else { Err(not_created()) }
+    }
+
+    /// Explains why the cluster has no etcd key space.
+    fn no_etcd(&self) -> ApiError {
+        let (reason, remedy) = if self.router.is_bft() {
+            ("runs in BFT mode", "Use a cluster in Raft mode that has the etcd API enabled.")
+        } else if self.router.config.etcd.enabled {
+            return not_created();
+        } else {
+            ("does not have the etcd API enabled", "Set enabled = true in the [etcd] section, and restart the nodes.")
+        };
+        let reason = format!("this cluster cannot store etcd data, because it {reason}; nothing was changed");
+        ApiError::new(ErrorCode::PreconditionFailed, reason).with_remedy(remedy)
+    }
+
+    /// Executes a step or a dry run whose target is the etcd key space.
+    pub(super) async fn restore_etcd(
+        &self,
+        caller: &Caller,
+        request: v1::RestoreRequest,
+    ) -> Result<v1::RestoreResponse, ApiError> {
+        let (target, deadline) = (request.target(), self.router.deadline(request.timeout_ms)?);
+        let (moment, is_dry_run) = (request.moment.unwrap_or_default(), request.first == RESTORE_CHECK);
+        let source = moment.etcd.ok_or_else(|| ApiError::bad_request("`moment.etcd` is required for this target"))?;
+        if !self.has_etcd(deadline).await? {
+            return Err(self.no_etcd());
+        }
+        let records = if is_dry_run {
+            self.check_limits(request.records, source.data_bytes, target).map_err(etcd_step_error)?;
+            Vec::new()
+        } else {
+            request.records.into_iter().map(|record| self.to_record(record, target)).collect::<Result<_, _>>()?
+        };
+        let is_start = is_dry_run || (request.first == 0 && records.is_empty() && !request.last);
+        let starts_import = target == Target::EtcdImport && is_start;
+        // An import replaces another import, but never the etcd half of a restore.
+        if starts_import && self.router.replica_status(ReadConsistency::Linearizable, deadline).await?.is_restoring {
+            return Err(step_error(restoring()));
+        }
+        // The cluster that was backed up may have issued more revisions, whereas the source of an import has stopped.
+        let skipped = if target == Target::Etcd { LOST_REVISIONS_MAX } else { 0 };
+        let backup = from_bytes(&moment.id, "the backup's id")?;
+        let step = Op::Etcd(Box::new(EtcdRequest::Restore {
+            step: RestoreStep { backup, above_unix_ms: 0, first: request.first, records, is_last: request.last },
+            revision: Revision(source.revision.saturating_add(skipped)),
+        }));
+        match self.write_restore_step(caller, &step, deadline).await {
+            Err(error) if starts_import && error == restoring() => {
+                if is_dry_run {
+                    return Ok(v1::RestoreResponse::default());
+                }
+                self.discard_etcd(deadline).await?;
+                self.write_restore_step(caller, &step, deadline).await.map_err(etcd_step_error)
+            }
+            result => result.map_err(etcd_step_error),
+        }
+    }
+
+    /// Discards an unfinished restore or import, and returns whether there was one. The caller must be authorized.
+    pub(super) async fn discard_etcd(&self, deadline: Instant) -> Result<bool, ApiError> {
+        loop {
+            match self.router.write_in(&PartitionRef::etcd(), "restore", Op::AbandonRestore, deadline).await? {
+                Some(OpResult::Expire { more: true }) => {}
+                result => return Ok(matches!(result, Some(OpResult::Expire { .. }))),
+            }
+        }
+    }
+}
+
+fn not_created() -> ApiError {
+    ApiError::new(ErrorCode::NotReady, "the etcd key space is not ready on this node yet")
+        .with_remedy("Retry shortly. If the error persists, maree-db-cli cluster status shows the cause.")
+}
+
+fn unfinished() -> ApiError {
+    ApiError::new(ErrorCode::PreconditionFailed, "the etcd key space has an unfinished import or restore")
+        .with_remedy("Finish it, or discard it with: maree-db-cli restore --abandon")
+}
+
+pub(super) fn outdated_client() -> ApiError {
+    ApiError::new(ErrorCode::PreconditionFailed, "this client cannot back up the cluster's etcd key space")
+        .with_remedy("Take the backup with the maree-db-cli of the release that the cluster runs.")
+}
+
+/// Adapts an error from pinning the etcd key space for a backup.
+pub(super) fn pin_error(error: ApiError) -> ApiError {
+    if error == restoring() { unfinished() } else { error }
+}
+
+/// Replaces the errors of a step that describe the native key space.
+fn etcd_step_error(error: ApiError) -> ApiError {
+    match error.code {
+        _ if error == restoring() => unfinished(),
+        ErrorCode::PreconditionFailed => ApiError::new(
+            error.code,
+            "the etcd key space is not empty: it has or had keys, or has leases; nothing was changed",
+        )
+        .with_remedy("Check the endpoint, or use a new cluster to which no etcd client has written."),
+        ErrorCode::QuotaExceeded if !is_low_disk(&error) => {
+            error.with_remedy("Raise etcd.quota_bytes on all nodes, and restart them.")
+        }
+        _ => step_error(error),
+    }
+}

@@ -1,0 +1,149 @@
+//! ETCD-11: tests the revisions of the etcd key space after a restore.
+
+use super::*;
+use mareedb_ipc::wire::ETCD_GROUP;
+use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, PageQuery, Span, Step};
+use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
+
+/// A lease id that is negative in the etcd API, and above any revision.
+const LEASE: u64 = u64::MAX;
+
+struct Space {
+    store: Store,
+    index: u64,
+    _dir: TempDir,
+}
+
+impl Space {
+    fn new() -> Space {
+        let dir = TempDir::new().unwrap();
+        let mut space = Space { store: Store::open(options(dir.path())).unwrap(), index: 0, _dir: dir };
+        space.store.create_replica(ETCD_GROUP, ReplicaId(1), KeyRange::full()).unwrap();
+        space.apply(&Command::Raise { level: ETCD_LEVEL });
+        space.apply(&open_session());
+        space
+    }
+
+    /// Applies a command, and lets garbage collection drop whatever it considers unreadable.
+    fn apply(&mut self, command: &Command) -> Outcome {
+        let outcomes = self.store.apply(ETCD_GROUP, &[entry(self.index, 1_000, command)], self.index).unwrap();
+        self.index += 1;
+        self.store.flush(ETCD_GROUP).unwrap();
+        self.store.maintain().unwrap();
+        decode(&outcomes[0].1).unwrap()
+    }
+
+    /// Returns the revision after an operation and its result, or the rejection.
+    fn run(&mut self, op: Op) -> Result<(u64, OpResult), Outcome> {
+        match self.apply(&write(self.index, self.index, None, op.into())) {
+            Outcome::Done(mut result) => Ok((result.revision.0, result.results.remove(0))),
+            rejected => Err(rejected),
+        }
+    }
+
+    fn request(&mut self, request: EtcdRequest) -> Result<u64, Outcome> {
+        self.run(Op::Etcd(Box::new(request))).map(|(revision, _)| revision)
+    }
+
+    fn restore(&mut self, revision: u64, first: u64, records: &[Record], is_last: bool) -> Result<u64, Outcome> {
+        let step = RestoreStep { backup: revision.into(), above_unix_ms: 0, first, records: records.to_vec(), is_last };
+        self.request(EtcdRequest::Restore { step, revision: Revision(revision) })
+    }
+
+    fn put(&mut self, key: &'static str) -> Result<u64, Outcome> {
+        let put = Step::Put { key: key.into(), value: Some("new".into()), lease: Some(0), previous: false };
+        self.request(EtcdRequest::Steps { steps: vec![put], restriction: None })
+    }
+
+    fn query(&self, kind: LocalQueryKind) -> Result<LocalQueryResponse, LocalQueryError> {
+        self.store.local_query(&LocalQuery { group: ETCD_GROUP, epoch: 0, min_index: 0, kind }, 1 << 20)
+    }
+
+    fn items(&self, revision: u64) -> Result<Vec<Item>, LocalQueryError> {
+        let span = Span { start: Bytes::new(), end: Bytes::new() };
+        let query = PageQuery { span, revision: Some(Revision(revision)), limit: 100, keys_only: false, counts: false };
+        match self.query(LocalQueryKind::EtcdPage(query))? {
+            LocalQueryResponse::EtcdPage(page) => Ok(page.items),
+            other => panic!("{other:?}"),
+        }
+    }
+
+    fn changes_after(&self, revision: u64) -> Result<usize, LocalQueryError> {
+        match self.query(LocalQueryKind::Changes(changes::query(Revision(revision), vec![Default::default()], None)))? {
+            LocalQueryResponse::Changes(page) => Ok(page.changes.len()),
+            other => panic!("{other:?}"),
+        }
+    }
+}
+
+fn item(key: &'static str, modified: u64) -> Item {
+    let (create_revision, mod_revision) = (Revision(2), Revision(modified));
+    Item {
+        key: key.into(),
+        value: vec![7; 100].into(),
+        create_revision,
+        mod_revision,
+        version: 3,
+        expiry: None,
+        by: String::new(),
+    }
+}
+
+fn lease() -> Record {
+    Record::Lease { id: LEASE, ttl_ms: 5_000, remaining_ms: 2_000, by: String::new() }
+}
+
+/// Restores a key at revision 50, and checks the history on both sides of that revision.
+fn restore_and_check(space: &mut Space) {
+    let records = [lease(), Record::Item(item("k", 50))];
+    space.restore(50, 0, &records[..1], false).unwrap();
+    assert_eq!(space.put("k"), Err(Outcome::Restoring));
+    assert_eq!(space.restore(50, 0, &records, true), Ok(50), "ETCD-11");
+    assert_eq!([space.put("k"), space.put("k")], [Ok(51), Ok(52)]);
+    assert_eq!(space.restore(50, 0, &records, true), Ok(52), "a retry changes nothing");
+    assert_eq!(space.items(50), Ok(vec![item("k", 50)]));
+    assert_eq!(space.items(51), Ok(vec![Item { value: "new".into(), version: 4, ..item("k", 51) }]));
+    assert_eq!(space.changes_after(50), Ok(2));
+    let compacted = Some(ReadError::Compacted { oldest: Revision(50) }.into());
+    assert_eq!(space.items(49).err(), compacted);
+    assert_eq!(space.changes_after(49).err(), compacted);
+}
+
+#[test]
+fn etcd_restore_continues_at_its_revision_with_earlier_ones_compacted() {
+    restore_and_check(&mut Space::new());
+}
+
+#[test]
+fn etcd_restore_test_detects_planted_fault() {
+    assert_detects(Failpoint::RestoreKeepsClock, etcd_restore_continues_at_its_revision_with_earlier_ones_compacted);
+}
+
+#[test]
+fn abandoned_etcd_restore_can_be_followed_by_one_at_a_lower_revision() {
+    let mut space = Space::new();
+    let leased = Item { expiry: Some(Box::new(Expiry { lease: LEASE, ..Expiry::default() })), ..item("l", 9) };
+    let items = [item("a", 900), item("k", 800), leased].map(Record::Item);
+    space.restore(1_000, 0, &[&[lease()], &items[..]].concat(), false).unwrap();
+    assert_eq!(space.restore(50, 0, &[], false), Err(Outcome::Restoring));
+    assert_eq!(space.run(Op::AbandonRestore), Ok((1, OpResult::Expire { more: true })));
+    assert_eq!(space.items(1), Err(ReadError::Restoring.into()));
+    // A late last step continues the removal instead of completing a restore that has lost records.
+    assert_eq!(space.restore(1_000, 4, &[], true), Ok(1));
+    assert!(matches!(space.restore(1_000, 4, &[], true), Err(Outcome::Invalid { .. })));
+    assert_eq!(space.items(1), Ok(Vec::new()));
+    restore_and_check(&mut space);
+}
+
+#[test]
+fn invalid_etcd_restore_and_dry_run_change_nothing() {
+    let mut space = Space::new();
+    let retention = Record::Retention { prefix: "r/".into(), history_ms: 1_000 };
+    for (revision, record) in [(0, lease()), (u64::MAX, lease()), (50, Record::Item(item("k", 51))), (50, retention)] {
+        assert!(matches!(space.restore(revision, 0, &[record], true), Err(Outcome::Invalid { .. })));
+    }
+    assert_eq!(space.restore(50, u64::MAX, &[], true), Ok(1));
+    assert_eq!(space.put("k"), Ok(2));
+    assert_eq!(space.restore(50, u64::MAX, &[], false), Err(Outcome::NotEmpty));
+}

@@ -8,7 +8,9 @@ use crate::daemons::StatusPages;
 use crate::view::quorum_size;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::Gauge;
+use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_ipc::wire::stable::command::{Op, Txn};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
 use parking_lot::RwLock;
 use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
@@ -31,10 +33,32 @@ pub(crate) struct Space {
 }
 
 /// The effect of a write on stored data, which selects the reserve that applies to it.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum WriteKind {
     Put,
     Delete,
+}
+
+impl WriteKind {
+    /// Returns `None` for an operation that is allowed however full the disk is.
+    fn of(op: &Op) -> Option<WriteKind> {
+        let of_step = |step: &Step| match step {
+            Step::Put { .. } => Some(WriteKind::Put),
+            Step::Delete { .. } => Some(WriteKind::Delete),
+            _ => None,
+        };
+        match op {
+            Op::Put { .. } | Op::PutExpiring { .. } => Some(WriteKind::Put),
+            Op::Restore(step) if !step.records.is_empty() => Some(WriteKind::Put),
+            Op::Delete { .. } | Op::DeleteRange { .. } => Some(WriteKind::Delete),
+            Op::Etcd(request) => match &**request {
+                EtcdRequest::Steps { steps, .. } => steps.iter().filter_map(of_step).min(),
+                EtcdRequest::Restore { step, .. } if !step.records.is_empty() => Some(WriteKind::Put),
+                _ => None,
+            },
+            _ => None,
+        }
+    }
 }
 
 impl Space {
@@ -135,23 +159,21 @@ impl Router {
         if !self.disk_space.is_any_low() {
             return Ok(());
         }
-        let adds_data = txn.ops().any(|op| match op {
-            Op::Restore(step) => !step.records.is_empty(),
-            op => matches!(op, Op::Put { .. } | Op::PutExpiring { .. }),
-        });
-        let (kind, code, remedy) = if adds_data {
-            let remedy =
-                "Delete keys or grow the volume. The space of deleted keys is reclaimed after storage.history_ms.";
-            (WriteKind::Put, ErrorCode::QuotaExceeded, remedy)
-        } else if txn.ops().any(|op| matches!(op, Op::Delete { .. } | Op::DeleteRange { .. })) {
-            let remedy = "Delete the remaining keys after storage.history_ms, when the space of earlier deletes has been \
-                 reclaimed.";
-            (WriteKind::Delete, ErrorCode::Overloaded, remedy)
-        } else {
-            return Ok(());
+        let Some(kind) = txn.ops().filter_map(WriteKind::of).min() else { return Ok(()) };
+        let (code, remedy) = match kind {
+            WriteKind::Put => (
+                ErrorCode::QuotaExceeded,
+                "Delete keys or grow the volume. The space of deleted keys is reclaimed after storage.history_ms.",
+            ),
+            WriteKind::Delete => (
+                ErrorCode::Overloaded,
+                "Delete the remaining keys after storage.history_ms, when the space of earlier deletes has been \
+                 reclaimed.",
+            ),
         };
         let (low, view) = (self.low_disks(kind), self.view());
-        let Some((view, group)) = view.as_ref().and_then(|view| Some((view, view.partition_of(key)?))) else {
+        let Some(view) = view.as_deref() else { return Ok(()) };
+        let Some(group) = (if txn.etcd().is_some() { view.group(ETCD_GROUP) } else { view.partition_of(key) }) else {
             return Ok(());
         };
         let voters = group.replicas.iter().filter(|(.., is_voter)| *is_voter);

@@ -105,16 +105,8 @@ impl Router {
         }
         let group = query.group;
         if fresh == ReadConsistency::Linearizable {
-            let leader = self.leader_of(group)?;
-            if !self.supports_read_index(&leader) {
-                if let Leader::Remote(_, addr) = &leader {
-                    self.check_release(addr)?;
-                }
-                return Err(CallError::NotSent.into());
-            }
-            let index = pin!(async { Ok(self.read_indexes.fetch(group, &leader).await?) });
             // LIN-1
-            query.min_index = self.unless_leader_changes(group, &leader, index).await?.map_err(consensus_error)?;
+            query.min_index = self.fetch_read_index(group).await?;
         }
         let node = self.replica_node(group)?;
         self.try_node(node, query, false, deadline).await?.map_err(|error| match error {
@@ -127,6 +119,19 @@ impl Router {
             ) => AttemptError::NotProposed(ErrorCode::NotReady, error.to_string()),
             error => AttemptError::Final(local_query_error(error)),
         })
+    }
+
+    /// Fetches a new read index from a group's leader.
+    pub(super) async fn fetch_read_index(&self, group: GroupId) -> Result<u64, AttemptError> {
+        let leader = self.leader_of(group)?;
+        if !self.supports_read_index(&leader) {
+            if let Leader::Remote(_, addr) = &leader {
+                self.check_release(addr)?;
+            }
+            return Err(CallError::NotSent.into());
+        }
+        let index = pin!(async { Ok(self.read_indexes.fetch(group, &leader).await?) });
+        self.unless_leader_changes(group, &leader, index).await?.map_err(consensus_error)
     }
 
     /// Returns the node to query for a group: `None` for the local replica, or the leader if there is no local replica.
@@ -144,7 +149,7 @@ impl Router {
         self.replica_node(group).ok()?.or(Some(self.view().and_then(|view| view.me.id).unwrap_or(NodeId(0))))
     }
 
-    async fn try_node(
+    pub(super) async fn try_node(
         &self,
         node: Option<NodeId>,
         query: LocalQuery,

@@ -15,7 +15,7 @@ use mareedb_ipc::wire::stable::forwarded::{Query, ReadResponse, Sorted};
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, Revision};
+use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, Revision};
 use std::sync::atomic::Ordering;
 use tokio::time::Instant;
 
@@ -33,6 +33,11 @@ pub(crate) struct PartitionRef {
 impl PartitionRef {
     pub(crate) fn of(group: &GroupView) -> PartitionRef {
         PartitionRef { group: group.id, range: group.range.clone() }
+    }
+
+    /// Returns the group of the etcd API, which is addressed like a partition that holds all keys.
+    pub(crate) fn etcd() -> PartitionRef {
+        PartitionRef { group: ETCD_GROUP, range: KeyRange::full() }
     }
 
     /// Returns whether this is the first partition, which holds the leases.
@@ -137,7 +142,9 @@ impl Router {
     ) -> Result<ReplicaStatus, ApiError> {
         match self.query_partition(partition, LocalQueryKind::Status, fresh, deadline).await? {
             LocalQueryResponse::Status(status) => {
-                self.observe_revision(status.revision);
+                if !partition.group.is_etcd() {
+                    self.observe_revision(status.revision);
+                }
                 Ok(status)
             }
             _ => Err(unexpected_response()),

@@ -117,6 +117,7 @@ impl TestNode {
 
 pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
     let member = |id: u64| MemberView {
+        etcd_url: String::new(),
         id: NodeId(id),
         name: format!("node{id}"),
         // Nothing listens on this port.

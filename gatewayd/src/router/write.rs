@@ -15,6 +15,7 @@ use mareedb_config::MESSAGE_EXTRA_BYTES;
 use mareedb_ipc::wire::stable::command::{
     ClientSignature, Command, IdempotencyKey, Op, OpResult, Outcome, SessionRef, Txn, TxnResult, encode_command,
 };
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
 use mareedb_ipc::wire::{GroupId, decode};
 use std::pin::pin;
 use tokio::time::{Instant, timeout_at};
@@ -51,6 +52,7 @@ impl Router {
         let (txn, permit) = self.authorize(caller, operation, txn, ReadConsistency::Linearizable, deadline).await?;
         // Boxed, because most writes have no lease.
         if txn.needs_watch_level()
+            && txn.etcd().is_none()
             && let Err(error) = Box::pin(self.allow_attaching(caller, &permit.grant, &txn, deadline)).await
         {
             permit.finish_write(Err(&error));
@@ -116,6 +118,7 @@ impl Router {
         let partition = match write.partition {
             Some(_) if rejected_by.is_some() => return Err(AttemptError::Final(super::outdated())),
             Some(partition) => partition.clone(),
+            None if write.txn.etcd().is_some() => PartitionRef::etcd(),
             None => self.group_of(key)?.0,
         };
         if (write.idempotency.is_none() || rejected_by == Some(partition.group))
@@ -212,9 +215,11 @@ impl Router {
             let failure = match result {
                 Ok(outcome) => match outcome {
                     Outcome::Done(result) => {
-                        self.observe_revision(result.revision);
-                        if let (Some((group, ..)), None, true) = (&request, write.partition, self.is_partitioned()) {
-                            self.metrics.partition_writes.count(*group);
+                        if let Some((group, ..)) = request.as_ref().filter(|(group, ..)| !group.is_etcd()) {
+                            self.observe_revision(result.revision);
+                            if write.partition.is_none() && self.is_partitioned() {
+                                self.metrics.partition_writes.count(*group);
+                            }
                         }
                         return Ok(result);
                     }
@@ -378,6 +383,9 @@ fn rerouted(reason: &str) -> AttemptError {
 }
 
 fn first_key(txn: &Txn) -> Bytes {
+    if let Some(EtcdRequest::Steps { steps, .. }) = txn.etcd() {
+        return steps.iter().find_map(Step::written_key).cloned().unwrap_or_default();
+    }
     let compared = txn.compare.first().map(|compare| &compare.key);
     compared.or_else(|| Some(txn.ops().next()?.keys()?.0)).cloned().unwrap_or_default()
 }

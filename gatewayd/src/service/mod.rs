@@ -6,6 +6,7 @@ mod auth;
 pub mod backup;
 pub(crate) mod bft;
 mod cluster;
+pub(crate) mod etcd;
 pub mod kv;
 mod lease;
 pub(crate) mod licence;
@@ -35,6 +36,7 @@ pub(crate) struct Services {
     pub(crate) cluster: Arc<ClusterAdmin>,
     pub(crate) auth: Arc<AuthService>,
     pub(crate) backups: Arc<BackupService>,
+    pub(crate) etcd: Arc<etcd::EtcdService>,
 }
 
 impl Services {
@@ -46,7 +48,8 @@ impl Services {
         let cluster = ClusterAdmin::new(router.clone());
         let auth = AuthService::new(router.clone(), cluster.clone());
         let backups = BackupService::new(router.clone(), kv.clone(), auth.clone());
-        Arc::new(Services { kv, leases, watches, locks, cluster, auth, backups })
+        let etcd = etcd::EtcdService::new(router.clone(), &watches);
+        Arc::new(Services { kv, leases, watches, locks, cluster, auth, backups, etcd })
     }
 
     /// Spawns the background tasks of the services. They run until the process exits.

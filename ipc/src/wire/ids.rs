@@ -12,6 +12,9 @@ pub const META_GROUP: GroupId = GroupId(0);
 /// The first data group, which holds the whole key space until it is split.
 pub const FIRST_DATA_GROUP: GroupId = GroupId(1);
 
+/// The group that holds the key space of the etcd API. It is never split, and native keys are never routed to it.
+pub const ETCD_GROUP: GroupId = GroupId(1 << 30);
+
 /// The bit that marks a group id as a journal.
 const JOURNAL_BIT: u32 = 1 << 31;
 
@@ -25,6 +28,11 @@ impl GroupId {
     /// Returns whether this id refers to a journal. See [`GroupId::journal`].
     pub fn is_journal(self) -> bool {
         self.0 & JOURNAL_BIT != 0
+    }
+
+    /// Returns whether this is the group of the etcd API.
+    pub fn is_etcd(self) -> bool {
+        self == ETCD_GROUP
     }
 
     /// Returns whether this is the meta group.

@@ -23,6 +23,7 @@ pub mod large;
 pub mod partition;
 pub mod peer;
 pub mod read;
+pub mod selector;
 pub mod stable;
 pub mod storage;
 pub mod tamperlock;

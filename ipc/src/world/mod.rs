@@ -155,6 +155,16 @@ pub enum Failpoint {
     LeasesBeginAnew,
     /// A lease can be renewed after the removal of its keys has started (LEASE-3).
     EndingRenewed,
+    /// An etcd request consumes a revision even if it changes no key (ETCD-1).
+    EtcdRevisionsSkipped,
+    /// A rejected etcd request keeps the writes of its earlier steps (ETCD-2).
+    EtcdStepsKept,
+    /// The events of the revision that was passed to Compact are dropped too (ETCD-3).
+    EtcdBoundaryDropped,
+    /// Any caller may use any etcd lease (ETCD-4).
+    EtcdLeasesShared,
+    /// The etcd group is treated as a partition of the native keys (ETCD-8).
+    EtcdGroupSplit,
 }
 
 impl Failpoint {

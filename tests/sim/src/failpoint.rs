@@ -70,7 +70,9 @@ pub fn symptoms(fault: Failpoint) -> &'static [&'static str] {
         // The partition is permanently leaderless.
         Failpoint::DropsUnconfirmed => &["LIVE"],
         // The consensusd tests cover these failpoints.
-        Failpoint::RowsUncompared | Failpoint::VotersUnready | Failpoint::RowsOutdated => &[],
+        Failpoint::RowsUncompared | Failpoint::VotersUnready | Failpoint::RowsOutdated | Failpoint::EtcdGroupSplit => {
+            &[]
+        }
         // The storaged tests cover these failpoints.
         Failpoint::ChangesUnchecked
         | Failpoint::ChangesEarly
@@ -80,6 +82,10 @@ pub fn symptoms(fault: Failpoint) -> &'static [&'static str] {
         | Failpoint::RenewalsIgnored
         | Failpoint::LockTokensKept
         | Failpoint::LeasesBeginAnew
+        | Failpoint::EtcdRevisionsSkipped
+        | Failpoint::EtcdStepsKept
+        | Failpoint::EtcdBoundaryDropped
+        | Failpoint::EtcdLeasesShared
         | Failpoint::EndingRenewed => &[],
     }
 }

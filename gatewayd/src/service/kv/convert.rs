@@ -120,7 +120,11 @@ pub(super) fn to_result(result: OpResult) -> v1::OpResult {
         OpResult::DeleteRange { deleted, .. } => Result::DeleteRange(op_result::DeleteRange { deleted }),
         OpResult::Take { item, moved_to } => Result::Take(op_result::Take { item: item.map(to_item), moved_to }),
         // These results never occur in a client's transaction.
-        OpResult::Done | OpResult::Renew { .. } | OpResult::Expire { .. } | OpResult::Restore { .. } => {
+        OpResult::Done
+        | OpResult::Renew { .. }
+        | OpResult::Expire { .. }
+        | OpResult::Restore { .. }
+        | OpResult::Etcd(_) => {
             return v1::OpResult::default();
         }
     };

@@ -26,7 +26,7 @@ const STAGGER: Duration = Duration::from_millis(150);
 /// Returns the partitions that this node leads and that contain expiring keys or leases.
 pub(super) async fn expiring(router: &Router) -> Vec<(PartitionRef, ReplicaStatus)> {
     let leads_some = |view: &Arc<mareedb_ipc::wire::view::ClusterView>| {
-        view.bft.is_some() || view.partitions().iter().any(|group| group.leader == view.me.id)
+        view.bft.is_some() || view.groups.iter().any(|group| !group.id.is_meta() && group.leader == view.me.id)
     };
     let Some(view) = router.view().filter(|view| view.level >= WATCH_LEVEL && leads_some(view)) else {
         return Vec::new();
@@ -52,7 +52,7 @@ fn stagger(router: &Router) -> Duration {
 }
 
 /// Expires everything that is due in a partition. After a failure, the next poll retries.
-pub(super) async fn expire_due(router: &Router, part: &PartitionRef) {
+pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
     while let Ok(Some(OpResult::Expire { more: true })) =
         router.write_in(part, "expire", Op::ExpireDue, Instant::now() + PROPOSAL_TIMEOUT).await
     {}
@@ -67,7 +67,11 @@ pub(crate) async fn run_expiry(service: Arc<LeaseService>) {
 }
 
 /// Estimates when a partition's last entry was written, which may be up to one poll before this node noticed it.
-fn last_entry_at(status: &ReplicaStatus) -> Instant {
+fn last_entry_at(group: GroupId, status: &ReplicaStatus) -> Instant {
+    if group.is_etcd() {
+        // Its revisions are not times.
+        return Instant::now();
+    }
     let age = Duration::from_millis(wall_ms().saturating_sub(status.revision.unix_ms()));
     let now = Instant::now();
     now.checked_sub(age.min(POLL_INTERVAL)).unwrap_or(now)
@@ -83,9 +87,10 @@ async fn poll_expiries(router: &Router) {
             let Some(due_ms) = status.due_ms else {
                 continue;
             };
-            let seen = clocks.entry(part.group).or_insert_with(|| (status.clock_ms, last_entry_at(&status)));
+            let seen =
+                clocks.entry(part.group).or_insert_with(|| (status.clock_ms, last_entry_at(part.group, &status)));
             if seen.0 != status.clock_ms {
-                *seen = (status.clock_ms, last_entry_at(&status));
+                *seen = (status.clock_ms, last_entry_at(part.group, &status));
             }
             let remaining = Duration::from_millis(due_ms.saturating_sub(status.clock_ms));
             let at = seen.1 + remaining.min(LOG_TIME_INTERVAL) + stagger;

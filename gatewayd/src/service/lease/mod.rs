@@ -3,72 +3,26 @@
 mod adopted;
 mod expiry;
 mod renewal_check;
+mod renewals;
 
-pub(crate) use expiry::run_expiry;
+pub(crate) use expiry::{expire_due, run_expiry};
+pub(crate) use renewals::{Renewal, Renewals};
 
 use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
 use crate::router::leases::LeaseUse;
-use crate::router::{Router, lease_unknown, unexpected_response};
+use crate::router::{Router, lease_unknown};
 use crate::service::kv::KvService;
 use crate::service::kv::convert::check_ttl;
-use mareedb_api::{ApiError, ErrorCode, v1};
-use mareedb_ipc::wire::stable::command::{Op, OpResult, Txn};
+use mareedb_api::{ApiError, v1};
+use mareedb_ipc::wire::stable::command::{Op, OpResult};
 use mareedb_ipc::wire::stable::local_query::LeaseStatus;
-use parking_lot::Mutex;
-use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::oneshot;
-use tokio::time::{Instant, sleep_until, timeout_at};
+use tokio::time::Instant;
 
-/// Minimum interval between renewal entries.
-const RENEWAL_GAP: Duration = Duration::from_millis(20);
-/// Maximum number of leases in one renewal entry.
-const RENEWAL_BATCH_MAX: usize = 4096;
-/// Maximum number of queued renewals.
-const RENEWALS_MAX: usize = 100_000;
 /// The timeout of a proposal that this node initiates.
 const PROPOSAL_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// A lease id and the channel that receives its TTL. A TTL of 0 means that the lease no longer exists.
-type Renewal = (u64, oneshot::Sender<Result<u64, ApiError>>);
-
-/// Batches the renewals of this node's clients. Each entry contains those that arrived while the previous entry was in
-/// flight.
-#[derive(Default)]
-pub(crate) struct Renewals(Mutex<Option<VecDeque<Renewal>>>);
-
-/// Proposes batches of renewals until the queue is empty.
-async fn propose_renewals(service: Arc<LeaseService>) {
-    loop {
-        let started = Instant::now();
-        let (leases, clients): (Vec<_>, Vec<_>) = {
-            let mut waiting = service.renewals.0.lock();
-            let queue = waiting.get_or_insert_default();
-            queue.retain(|(_, client)| !client.is_closed());
-            if queue.is_empty() {
-                *waiting = None;
-                return;
-            }
-            queue.drain(..queue.len().min(RENEWAL_BATCH_MAX)).unzip()
-        };
-        // LEASE-3: the response is the outcome of an entry proposed after the request arrived.
-        let result = service
-            .router
-            .write(Caller::internal(), "renew", Txn::from(Op::Renew { leases }), None, None, started + PROPOSAL_TIMEOUT)
-            .await;
-        let ttls_ms = result.and_then(|mut result| match result.results.pop() {
-            Some(OpResult::Renew { ttls_ms }) if ttls_ms.len() == clients.len() => Ok(ttls_ms),
-            _ => Err(unexpected_response()),
-        });
-        for (at, client) in clients.into_iter().enumerate() {
-            // The client may have disconnected.
-            let _ = client.send(ttls_ms.as_ref().map(|all| all[at]).map_err(ApiError::clone));
-        }
-        sleep_until(started + RENEWAL_GAP).await;
-    }
-}
 
 fn to_lease(lease: &LeaseStatus) -> v1::Lease {
     v1::Lease { lease: lease.id, ttl_ms: lease.ttl_ms, expires_unix_ms: lease.unix_ms, ..v1::Lease::default() }
@@ -79,12 +33,12 @@ pub(crate) struct LeaseService {
     router: Arc<Router>,
     kv: Arc<KvService>,
     /// The renewals waiting to be proposed.
-    renewals: Renewals,
+    renewals: Arc<Renewals<u64>>,
 }
 
 impl LeaseService {
     pub(super) fn new(router: Arc<Router>, kv: Arc<KvService>) -> Arc<LeaseService> {
-        Arc::new(LeaseService { router, kv, renewals: Renewals::default() })
+        Arc::new(LeaseService { renewals: Renewals::new(router.clone()), router, kv })
     }
 
     /// Grants a new lease.
@@ -103,34 +57,10 @@ impl LeaseService {
         request: v1::LeaseRequest,
     ) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.router.deadline(request.timeout_ms)?);
-        // The error is retryable, because renewing twice is harmless.
-        let unknown = ApiError::new(
-            ErrorCode::OutcomeUnknown,
-            "no response within timeout_ms; the lease may or may not have been renewed",
-        );
-        let mut last_error =
-            ApiError { retryable: true, ..unknown.with_remedy("Retry the renewal on this node or another one.") };
-        loop {
-            self.allow_renewal(caller, lease, deadline).await?;
-            let (client, response) = oneshot::channel();
-            match &mut *self.renewals.0.lock() {
-                Some(queue) if queue.len() >= RENEWALS_MAX => return Err(self.router.overloaded()),
-                Some(queue) => queue.push_back((lease, client)),
-                idle => {
-                    *idle = Some(VecDeque::from([(lease, client)]));
-                    tokio::spawn(propose_renewals(self.clone()));
-                }
-            }
-            match timeout_at(deadline, response).await {
-                Ok(Ok(Ok(0))) => return Err(lease_unknown(lease)),
-                Ok(Ok(Ok(ttl_ms))) => {
-                    return Ok(v1::Lease { lease, ttl_ms, ..v1::Lease::default() });
-                }
-                Ok(Ok(Err(error))) if error.code == ErrorCode::OutcomeUnknown => {}
-                Ok(Ok(Err(error))) if error.retryable => last_error = error,
-                Ok(Ok(Err(error))) => return Err(error),
-                Ok(Err(_)) | Err(_) => return Err(last_error),
-            }
+        let authorize = || async move { self.allow_renewal(caller, lease, deadline).await.map(|_| lease) };
+        match self.renewals.renew(authorize, deadline).await? {
+            (0, _) => Err(lease_unknown(lease)),
+            (ttl_ms, _) => Ok(v1::Lease { lease, ttl_ms, ..v1::Lease::default() }),
         }
     }
 

@@ -166,6 +166,9 @@ pub struct ClientSignature {
 pub const LEVEL: u32 = 4;
 /// The format level from which a group can be split.
 pub const PARTITION_LEVEL: u32 = 4;
+
+/// The format level from which a cluster can have the group of the etcd API.
+pub const ETCD_LEVEL: u32 = 4;
 /// The format level from which BFT mode measures durations with monotonic clocks and tracks a signed write until its
 /// signature expires.
 pub const MONOTONIC_LEVEL: u32 = 4;

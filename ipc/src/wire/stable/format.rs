@@ -257,6 +257,63 @@ fn commands_and_operations_of_level_4() {
 }
 
 #[test]
+fn etcd_requests_and_results() {
+    use super::etcd::*;
+    let span = Span { start: letter("a"), end: letter("b") };
+    let restriction = Some(Restriction { user: "u".into(), prefixes: vec![letter("p")] });
+    let step = RestoreStep { backup: 1, above_unix_ms: 0, first: 2, records: vec![], is_last: true };
+    assert_encodings(vec![(Op::Etcd(Box::new(EtcdRequest::Compact(Revision(5)))), "12 04 05")]);
+    assert_encodings(vec![
+        (EtcdRequest::Steps { steps: vec![Step::Skip(3)], restriction }, "00 01 0103 01 0175 01 0170"),
+        (EtcdRequest::Grant { lease: 4, ttl_ms: 5 }, "01 04 05"),
+        (EtcdRequest::Renew(vec![(4, None)]), "02 01 04 00"),
+        (EtcdRequest::Revoke { lease: 4, restriction: None }, "03 04 00"),
+        (EtcdRequest::Restore { step, revision: Revision(6) }, "05 01 00 02 00 01 06"),
+    ]);
+    let condition = Condition { span: span.clone(), operand: Operand::Lease(-1), accepts: [true, false, false] };
+    let selection = Box::new(Selection {
+        span: span.clone(),
+        candidates: 9,
+        created: (1, 2),
+        modified: (3, 4),
+        sort: SortBy::Value,
+        is_descending: true,
+        limit: 7,
+        keys_only: false,
+    });
+    assert_encodings(vec![
+        (Step::If { conditions: vec![condition], skip: 2 }, "00 01 0161 0162 0401 010000 02"),
+        (Step::Range(selection.clone()), "02 0161 0162 09 0204 0608 04 01 07 00"),
+        (Step::Put { key: letter("k"), value: Some(letter("v")), lease: None, previous: true }, "03 016b 010176 00 01"),
+        (Step::Delete { span: span.clone(), previous: true }, "04 0161 0162 01"),
+        (Step::Historical { selection, revision: Ok(Revision(5)) }, "05 0161 0162 09 0204 0608 04 01 07 00 0005"),
+    ]);
+    assert_encodings(vec![(
+        [Operand::Version(1), Operand::Created(1), Operand::Modified(1), Operand::Value(letter("v"))],
+        "0002 0102 0202 030176",
+    )]);
+    assert_encodings(vec![([SortBy::Key, SortBy::Version, SortBy::Created, SortBy::Modified], "00 01 02 03")]);
+    let keys = StepResult::Keys(Selected { items: vec![], count: 3, more: true });
+    assert_encodings(vec![(OpResult::Etcd(EtcdResult::Done), "0b 02")]);
+    assert_encodings(vec![
+        (EtcdResult::Rejected(Rejection::TooLarge), "00 07"),
+        (EtcdResult::Steps(vec![(0, StepResult::If(true)), (2, keys)]), "01 02 00 0001 02 01 00 03 01"),
+        (EtcdResult::Renewed(vec![Ok(5), Err(Rejection::LeaseNotFound)]), "03 02 0005 0102"),
+        (EtcdResult::Revoked { more: true }, "04 01"),
+    ]);
+    use Rejection::*;
+    assert_encodings(vec![(
+        [KeyNotFound, DuplicateKey, LeaseExists, LeaseForbidden, Compacted, FutureRevision],
+        "00 01 03 04 05 06",
+    )]);
+    use super::local_query::{LocalQueryKind, LocalQueryResponse};
+    let query = PageQuery { span, revision: Some(Revision(5)), limit: 6, keys_only: true, counts: false };
+    assert_encodings(vec![(LocalQueryKind::EtcdPage(query), "0c 0161 0162 0105 06 01 00")]);
+    let page = Page { items: vec![], count: 3, next: Some(letter("k")), newest: Revision(5), applied_index: 6 };
+    assert_encodings(vec![(LocalQueryResponse::EtcdPage(page), "0b 00 03 01016b 05 06")]);
+}
+
+#[test]
 fn stamp_encoding() {
     let stamp = Stamp { revision: Revision(0x0102), elapsed_ms: 0x0304 };
     let stamped = stamp.prepend_to(&[9]);

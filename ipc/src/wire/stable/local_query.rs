@@ -2,6 +2,7 @@
 //! level 4, they can also be forwarded to a replica on another node.
 
 use super::command::Item;
+use super::etcd::{Page, PageQuery};
 use super::forwarded::ReadError;
 use super::restore::Record;
 use crate::wire::{GroupId, RandomId, Revision};
@@ -86,6 +87,8 @@ pub enum LocalQueryKind {
     },
     /// Returns the revision at which the group reached level 4, if it has.
     PartitionLevelSince,
+    /// Returns a page of the etcd key space.
+    EtcdPage(PageQuery),
 }
 
 /// A position in the sequence of changes, which is ordered by revision and then by key.
@@ -338,6 +341,8 @@ pub enum LocalQueryResponse {
     LeaseItems(Vec<Item>, bool),
     /// The response to [`LocalQueryKind::PartitionLevelSince`].
     PartitionLevelSince(Option<Revision>),
+    /// The response to [`LocalQueryKind::EtcdPage`].
+    EtcdPage(Page),
 }
 
 /// An error from a [`LocalQuery`].

@@ -6,6 +6,7 @@
 
 pub mod bft;
 pub mod command;
+pub mod etcd;
 pub mod expiry;
 #[cfg(test)]
 mod format;

@@ -1,6 +1,7 @@
 //! Transactions with their comparisons, operations and results. [`super::command`] re-exports these types.
 
 use super::command::Item;
+use super::etcd::{EtcdRequest, EtcdResult};
 use super::expiry::{KeyLifetime, OnExpiry};
 use super::log::KeyRange;
 use super::restore::RestoreStep;
@@ -199,6 +200,8 @@ pub enum Op {
         /// The lease ids.
         leases: Vec<u64>,
     },
+    /// A write to the key space of the etcd API. Since level 4.
+    Etcd(Box<EtcdRequest>),
 }
 
 /// The parameters of [`Op::Take`].
@@ -254,7 +257,8 @@ impl Op {
             | Op::Restore(_)
             | Op::AbandonRestore
             | Op::AdoptLease { .. }
-            | Op::ExpireLeases { .. } => None,
+            | Op::ExpireLeases { .. }
+            | Op::Etcd(_) => None,
         }
     }
 
@@ -265,6 +269,11 @@ impl Op {
 }
 
 impl Txn {
+    /// Returns the request if this is a write to the key space of the etcd API.
+    pub fn etcd(&self) -> Option<&EtcdRequest> {
+        if let [Op::Etcd(request)] = &self.success[..] { Some(request) } else { None }
+    }
+
     /// Returns the operations of both branches.
     pub fn ops(&self) -> impl Iterator<Item = &Op> + Clone {
         self.success.iter().chain(&self.failure)
@@ -356,6 +365,8 @@ pub enum OpResult {
         /// Whether all records have been restored.
         is_complete: bool,
     },
+    /// The result of `Etcd`. Since level 4.
+    Etcd(EtcdResult),
 }
 
 /// The result of a transaction.

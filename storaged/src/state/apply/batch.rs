@@ -97,9 +97,13 @@ impl<'a> Batch<'a> {
             retained_bytes: 0,
             savepoint: None,
             new_leaves: NewLeaves::with_capacity(entries.len()),
-            written: WriteSet::default(),
+            written: WriteSet::new(&state),
             user: String::new(),
-            change_list: ChangeList::default(),
+            change_list: ChangeList::new(if failpoint(Failpoint::EtcdBoundaryDropped) {
+                0
+            } else {
+                state.collection_offset()
+            }),
             state,
         }
     }

@@ -186,12 +186,12 @@ pub(super) fn erase_lease(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<
     batch.remove(key.to_vec())
 }
 
-pub(super) fn grant(batch: &mut Batch, ttl_ms: u64, context: &ApplyContext) -> Result<OpResult, Abort> {
+pub(super) fn grant(batch: &mut Batch, id: u64, ttl_ms: u64, context: &ApplyContext) -> Result<OpResult, Abort> {
     check_lease_limit(batch)?;
     // The next restore must not remove a client's lease.
     batch.state.extension.is_written |= batch.state.partition.has_abandoned_restore;
     let user = batch.user.clone();
-    add_lease(batch, context.revision.0, ttl_ms, ttl_ms, user, context)?;
+    add_lease(batch, id, ttl_ms, ttl_ms, user, context)?;
     Ok(OpResult::Done)
 }
 
@@ -216,17 +216,16 @@ pub(super) fn add_lease(
 /// Renews leases. Log order decides (LEASE-1): a renewal succeeds, however late, unless the lease's expiry or
 /// revocation is already logged.
 pub(super) fn renew(batch: &mut Batch, leases: &[u64], context: &ApplyContext) -> Result<OpResult, StoreError> {
-    let mut ttls_ms = Vec::with_capacity(leases.len());
-    for id in leases {
-        let lease = live_lease(batch, *id)?;
-        ttls_ms.push(lease.as_ref().map_or(0, |lease| lease.ttl_ms));
-        if let Some(mut lease) = lease {
-            lease.due_ms = due_after(&batch.state, lease.ttl_ms);
-            lease.unix_ms = context.unix_ms.saturating_add(lease.ttl_ms);
-            batch.put(keys::lease(*id), &lease)?;
-        }
-    }
-    Ok(OpResult::Renew { ttls_ms })
+    let renew = |id: &u64| live_lease(batch, *id)?.map_or(Ok(0), |lease| extend(batch, *id, lease, context));
+    Ok(OpResult::Renew { ttls_ms: leases.iter().map(renew).collect::<Result<_, _>>()? })
+}
+
+/// Resets a live lease to its full TTL, and returns that TTL.
+pub(super) fn extend(batch: &mut Batch, id: u64, mut lease: Lease, context: &ApplyContext) -> Result<u64, StoreError> {
+    lease.due_ms = due_after(&batch.state, lease.ttl_ms);
+    lease.unix_ms = context.unix_ms.saturating_add(lease.ttl_ms);
+    batch.put(keys::lease(id), &lease)?;
+    Ok(lease.ttl_ms)
 }
 
 pub(super) fn revoke(batch: &mut Batch, id: u64) -> Result<OpResult, Abort> {

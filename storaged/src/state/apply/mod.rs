@@ -10,6 +10,7 @@ mod abandoned_restore;
 pub(super) mod batch;
 mod dedup;
 pub(super) mod elections;
+pub(super) mod etcd;
 pub(super) mod expiry;
 mod restore;
 mod retained_prefixes;
@@ -36,7 +37,7 @@ use mareedb_trust::leaf::Kind;
 
 /// The context in which an entry is applied.
 pub(super) struct ApplyContext<'a> {
-    /// The entry's revision.
+    /// The entry's hybrid logical time, which is its revision except in the etcd key space.
     pub(super) revision: Revision,
     /// Logged time in ms.
     pub(super) logged_ms: u64,
@@ -89,83 +90,84 @@ fn min_revision(state: &StateRecord, command: &Command, stamp: Stamp) -> Revisio
 
 /// Applies an entry. Returns the outcome if it is a command.
 pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Result<Option<Bytes>, StoreError> {
-    let outcome =
-        match &entry.body {
-            EntryBody::Blank => {
-                batch.add_leaf(Kind::Blank, &[]);
-                None
+    let outcome = match &entry.body {
+        EntryBody::Blank => {
+            batch.add_leaf(Kind::Blank, &[]);
+            None
+        }
+        EntryBody::Block(_) => {
+            batch.state.is_bft |= batch.state.chain.is_some();
+            batch.add_leaf(Kind::Blank, &[]);
+            None
+        }
+        EntryBody::Membership(bytes) => {
+            batch.state.meta.membership = Some((entry.position, bytes.clone()));
+            batch.add_leaf(Kind::Membership, bytes);
+            None
+        }
+        EntryBody::Normal(payload) => {
+            let (stamp, command) = decode_entry(entry, payload)?;
+            let hybrid = batch.state.etcd.map_or(batch.state.clock, |etcd| etcd.hybrid);
+            let next = hybrid
+                .0
+                .checked_add(1)
+                .ok_or_else(|| StoreError::Damaged(format!("entry {}: revisions are exhausted", entry.position)))?;
+            let minimum = min_revision(&batch.state, &command, stamp);
+            let mut revision = minimum.max(match command {
+                // Advance no further than requested, or clocks that follow each other would never converge.
+                Command::Advance { .. } if batch.state.level >= PARTITION_LEVEL => hybrid,
+                // LIN-3: the revision exceeds all earlier ones, regardless of the leader's clock.
+                _ => Revision(stamp.revision.0.max(next)),
+            });
+            let narrowed = batch.state.partition.range.clone();
+            let range = narrowed.as_ref().unwrap_or(range);
+            if failpoint(Failpoint::ClockInApply) {
+                revision = revision.max(Revision::from_unix_ms(wall_ms()));
             }
-            EntryBody::Block(_) => {
-                batch.state.is_bft |= batch.state.chain.is_some();
-                batch.add_leaf(Kind::Blank, &[]);
-                None
+            let before = (batch.state.logged_ms, batch.state.clock);
+            *batch.state.etcd.as_mut().map_or(&mut batch.state.clock, |etcd| &mut etcd.hybrid) = revision;
+            batch.state.logged_ms = batch.state.logged_ms.saturating_add(stamp.elapsed_ms.into());
+            if failpoint(Failpoint::ExpiryByWallClock) {
+                let jump = revision.unix_ms() - hybrid.unix_ms();
+                batch.state.logged_ms += if hybrid.0 > 0 { jump } else { 0 };
             }
-            EntryBody::Membership(bytes) => {
-                batch.state.meta.membership = Some((entry.position, bytes.clone()));
-                batch.add_leaf(Kind::Membership, bytes);
-                None
+            let context = ApplyContext {
+                revision,
+                logged_ms: batch.state.logged_ms,
+                unix_ms: stamp.revision.unix_ms(),
+                index: entry.position.index,
+                term: entry.position.term,
+                range,
+                rules: batch.state.rules.clone(),
+            };
+            expiry::advance_clock(&mut batch.state, stamp.elapsed_ms);
+            if let Command::Raise { level } = command
+                && level >= WATCH_LEVEL
+                && batch.state.level < WATCH_LEVEL
+                && batch.state.etcd.is_none()
+            {
+                // Every write has a session, and a session can expire only after some time has been logged.
+                batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
+                batch.state.extension.changes_since = revision;
             }
-            EntryBody::Normal(payload) => {
-                let (stamp, command) = decode_entry(entry, payload)?;
-                let next =
-                    batch.state.clock.0.checked_add(1).ok_or_else(|| {
-                        StoreError::Damaged(format!("entry {}: revisions are exhausted", entry.position))
-                    })?;
-                let minimum = min_revision(&batch.state, &command, stamp);
-                let mut revision = minimum.max(match command {
-                    // Advance no further than requested, or clocks that follow each other would never converge.
-                    Command::Advance { .. } if batch.state.level >= PARTITION_LEVEL => batch.state.clock,
-                    // LIN-3: the revision exceeds all earlier ones, regardless of the leader's clock.
-                    _ => Revision(stamp.revision.0.max(next)),
-                });
-                let narrowed = batch.state.partition.range.clone();
-                let range = narrowed.as_ref().unwrap_or(range);
-                if failpoint(Failpoint::ClockInApply) {
-                    revision = revision.max(Revision::from_unix_ms(wall_ms()));
-                }
-                let before = (batch.state.logged_ms, batch.state.clock);
-                batch.state.clock = revision;
-                batch.state.logged_ms = batch.state.logged_ms.saturating_add(stamp.elapsed_ms.into());
-                if failpoint(Failpoint::ExpiryByWallClock) {
-                    let jump = revision.unix_ms() - before.1.unix_ms();
-                    batch.state.logged_ms += if before.1.0 > 0 { jump } else { 0 };
-                }
-                let context = ApplyContext {
-                    revision,
-                    logged_ms: batch.state.logged_ms,
-                    unix_ms: stamp.revision.unix_ms(),
-                    index: entry.position.index,
-                    term: entry.position.term,
-                    range,
-                    rules: batch.state.rules.clone(),
-                };
-                expiry::advance_clock(&mut batch.state, stamp.elapsed_ms);
-                if let Command::Raise { level } = command
-                    && level >= WATCH_LEVEL
-                    && batch.state.level < WATCH_LEVEL
-                {
-                    // Every write has a session, and a session can expire only after some time has been logged.
-                    batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
-                    batch.state.extension.changes_since = revision;
-                }
-                if !batch.state.partition.is_frozen() {
-                    dedup::expire_keys(batch, &context)?;
-                }
-                let kind = match command {
-                    Command::Write { .. }
-                    | Command::Signed { .. }
-                    | Command::WriteBy { .. }
-                    | Command::WriteAfter { .. } => Kind::Write,
-                    _ => Kind::Other,
-                };
-                let outcome = run(batch, command, &context)?;
-                if !batch.state.partition.is_frozen() {
-                    retention::advance(&mut batch.state, before);
-                }
-                batch.add_leaf(kind, &outcome);
-                Some(outcome)
+            if !batch.state.partition.is_frozen() {
+                dedup::expire_keys(batch, &context)?;
             }
-        };
+            let kind = match command {
+                Command::Write { .. }
+                | Command::Signed { .. }
+                | Command::WriteBy { .. }
+                | Command::WriteAfter { .. } => Kind::Write,
+                _ => Kind::Other,
+            };
+            let outcome = run(batch, command, &context)?;
+            if !batch.state.partition.is_frozen() && batch.state.has_history_limit() {
+                retention::advance(&mut batch.state, before);
+            }
+            batch.add_leaf(kind, &outcome);
+            Some(outcome)
+        }
+    };
     batch.state.meta.last_applied = Some(entry.position);
     Ok(outcome)
 }
@@ -219,6 +221,11 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
         {
             encode(&Outcome::Unsupported).into()
         }
+        Command::BeginSplit(_) if batch.state.etcd.is_some() => encode(&Outcome::Unsupported).into(),
+        Command::Advance { to: Revision(0) } if batch.state.etcd.is_some() => {
+            etcd::skip_lost_revisions(&mut batch.state);
+            encode(&Outcome::Ticked).into()
+        }
         Command::BeginSplit(request) => {
             split::begin(batch, *request, context.range)?;
             encode(&Outcome::Ticked).into()
@@ -256,7 +263,7 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
             // From now on the state record uses the new format. The level never decreases.
             batch.state.level = batch.state.level.max(level);
             if level >= CHAIN_LEVEL && batch.state.chain.is_none() {
-                batch.state.chain = Some(Chain::begin(context.index, context.revision));
+                batch.state.chain = Some(Chain::begin(context.index, batch.state.clock));
             }
             raise_outcome(batch)
         }

@@ -15,12 +15,19 @@ use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::local_query::ChangeKind;
 use std::collections::BTreeSet;
 
-/// Maximum number of keys that one entry deletes or expires without naming them individually.
-const UNNAMED_KEYS_MAX: usize = 4096;
-/// Limit on the total size of the unnamed keys of one entry.
-const UNNAMED_KEY_BYTES_MAX: usize = 1 << 20;
-/// Limit on the total size of the unnamed keys' values, which are held in memory for the history.
-const UNNAMED_VALUE_BYTES_MAX: usize = 16 << 20;
+/// Limits on the keys that one entry deletes or expires without naming them individually.
+#[derive(Default)]
+struct UnnamedLimits {
+    keys: usize,
+    key_bytes: usize,
+    /// Their values are held in memory for the history.
+    value_bytes: usize,
+}
+
+const NATIVE_LIMITS: UnnamedLimits = UnnamedLimits { keys: 4096, key_bytes: 1 << 20, value_bytes: 16 << 20 };
+
+/// etcd clients cannot delete a range in parts.
+const ETCD_LIMITS: UnnamedLimits = UnnamedLimits { keys: 100_000, key_bytes: 16 << 20, value_bytes: 128 << 20 };
 
 /// The cause of a change to a key.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,6 +53,7 @@ impl KeyWrite {
 /// The writes of one entry. Each key appears once, because a key has only one version per revision.
 #[derive(Default)]
 pub(super) struct WriteSet {
+    limits: UnnamedLimits,
     writes: Vec<KeyWrite>,
     /// An index of the keys in `writes`. It is filled lazily, because most entries never query it.
     keys: BTreeSet<Bytes>,
@@ -58,6 +66,14 @@ pub(super) struct WriteSet {
 }
 
 impl WriteSet {
+    pub(super) fn new(state: &records::StateRecord) -> WriteSet {
+        WriteSet { limits: if state.etcd.is_some() { ETCD_LIMITS } else { NATIVE_LIMITS }, ..WriteSet::default() }
+    }
+
+    pub(super) fn is_empty(&self) -> bool {
+        self.writes.is_empty()
+    }
+
     pub(super) fn contains(&mut self, key: &[u8]) -> bool {
         let new = &self.writes[self.keys.len()..];
         self.keys.extend(new.iter().map(|write| write.key.clone()));
@@ -66,9 +82,9 @@ impl WriteSet {
 
     /// Returns whether the entry has reached its limit for deleting or expiring unnamed keys.
     pub(super) fn is_full(&self) -> bool {
-        self.writes.len() >= UNNAMED_KEYS_MAX
-            || self.key_bytes >= UNNAMED_KEY_BYTES_MAX
-            || self.superseded_bytes >= UNNAMED_VALUE_BYTES_MAX
+        self.writes.len() >= self.limits.keys
+            || self.key_bytes >= self.limits.key_bytes
+            || self.superseded_bytes >= self.limits.value_bytes
     }
 
     /// Sorts and returns all writes. The next call must be [`WriteSet::clear`].
@@ -116,6 +132,7 @@ pub(super) fn put(
     // or enters the queue counts as newly created, so that its old token fails and it cannot overtake the holder.
     let continued = old.as_ref().filter(|old| {
         batch.state.level < PARTITION_LEVEL
+            || batch.state.etcd.is_some()
             || failpoint(Failpoint::LockTokensKept)
             || is_in_lock_queue(key, old.expiry.as_deref()) == is_in_lock_queue(key, expiry.as_deref())
     });

@@ -58,7 +58,7 @@ impl PageBuilder<'_> {
             if !kind.is_deletion {
                 change.item = self.item(key, revision, values)?;
             }
-            if previous {
+            if previous && revision > self.view.state.compacted {
                 change.previous = self.item(key, Revision(revision.0 - 1), values)?;
             }
         }

@@ -29,6 +29,8 @@ pub(crate) struct ViewState {
     pub(crate) clock: Revision,
     pub(crate) oldest: Revision,
     pub(crate) changes_since: Revision,
+    /// The oldest revision at which keys can be read in the etcd key space, and 0 in other groups.
+    pub(crate) compacted: Revision,
     pub(crate) is_restoring: bool,
     /// The group's key range, or `None` if it has never taken part in a split.
     pub(crate) range: Option<KeyRange>,
@@ -51,6 +53,7 @@ impl View {
             clock: state.clock,
             oldest: state.oldest.max(floor),
             changes_since: state.extension.changes_since,
+            compacted: state.etcd.map_or(Revision(0), |_| state.oldest_readable()),
             is_restoring: state.extension.is_restoring(),
             range: state.partition.range.clone(),
             retained: retained.map(|it| (it.prefix.clone(), it.id, it.oldest.max(floor))).collect(),
@@ -110,7 +113,7 @@ impl View {
         if at > self.state.clock {
             return Err(ReadError::FutureRevision { newest: self.state.clock });
         }
-        let retained = self.retained_for(&[(start, end)], at, Revision(0))?;
+        let retained = self.retained_for(&[(start, end)], at, self.state.compacted)?;
         Ok((at, retained.map_or(HistorySpace::Recent, |_| HistorySpace::Retained)))
     }
 

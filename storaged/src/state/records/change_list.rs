@@ -15,14 +15,19 @@ pub(crate) type RetainedChange<'a> = (ChangeKind, Option<Revision>, &'a str);
 pub(crate) type ListedChange<'a> = (Revision, ChangeKind, &'a str, &'a [u8]);
 
 /// A builder that encodes the changes of a batch into `c` pairs.
-#[derive(Default)]
 pub(crate) struct ChangeList {
     pairs: Vec<tree::Change>,
     open: Vec<u8>,
     last: Revision,
+    offset: u64,
 }
 
 impl ChangeList {
+    /// Creates an empty list. `offset` is added to the revision in the key of each pair.
+    pub(crate) fn new(offset: u64) -> ChangeList {
+        ChangeList { pairs: Vec::new(), open: Vec::new(), last: Revision(0), offset }
+    }
+
     /// Adds a change. Changes must be added in order of revision, then key.
     pub(crate) fn add(&mut self, revision: Revision, key: &[u8], kind: ChangeKind, user: &str) {
         encode_into(&(revision, kind, user, key.len()), &mut self.open);
@@ -36,7 +41,7 @@ impl ChangeList {
     fn end_pair(&mut self) {
         let number = u32::try_from(self.pairs.len()).expect("a batch is limited to a few megabytes");
         let value = std::mem::take(&mut self.open);
-        self.pairs.push((keys::changes(self.last, number), Some(value.into())));
+        self.pairs.push((keys::changes(Revision(self.last.0 + self.offset), number), Some(value.into())));
     }
 
     pub(crate) fn finish(mut self) -> Vec<tree::Change> {

@@ -35,6 +35,9 @@ const VERSION_EXTENDED: u8 = 8;
 /// The version that adds the [`Partitioning`], from format level 4 on.
 const VERSION_PARTITIONED: u8 = 9;
 
+/// The version of the etcd API's group: an [`EtcdState`], followed by a whole record of an earlier version.
+const VERSION_ETCD: u8 = 10;
+
 /// The value of a large version's garbage pair above format level 0. Other garbage pairs are empty.
 pub(super) const LARGE: &[u8] = &[1];
 
@@ -198,6 +201,15 @@ pub(super) struct Partitioning {
     pub(super) has_abandoned_restore: bool,
 }
 
+/// The state record fields of the etcd API's group, whose revisions count changes instead of following the time.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct EtcdState {
+    /// The hybrid logical time of the last command, which dates elections and seals.
+    pub(super) hybrid: Revision,
+    /// The revision of the last compaction. Its keys and its events remain readable.
+    pub(super) compacted: Option<Revision>,
+}
+
 /// A split in progress.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Splitting {
@@ -292,6 +304,9 @@ pub(super) struct StateRecord {
     /// Empty below format level 4. It is encoded last.
     #[serde(skip)]
     pub(super) partition: Partitioning,
+    /// Present only in the group of the etcd API. It is encoded before all other fields.
+    #[serde(skip)]
+    pub(super) etcd: Option<EtcdState>,
 }
 
 impl StateRecord {
@@ -317,6 +332,7 @@ impl StateRecord {
             keys_by_node: BTreeMap::new(),
             extension: Extension::default(),
             partition: Partitioning::default(),
+            etcd: None,
         }
     }
 
@@ -326,6 +342,24 @@ impl StateRecord {
             Some(bytes) => StateRecord::decode(&bytes),
             None => Ok(StateRecord::initial(initial_rules)),
         }
+    }
+
+    /// Returns the oldest revision at which keys can be read.
+    pub(super) fn oldest_readable(&self) -> Revision {
+        self.oldest.max(self.etcd.and_then(|etcd| etcd.compacted).unwrap_or_default())
+    }
+
+    /// Returns whether history expires with time. Otherwise it is kept until an etcd client compacts it.
+    pub(super) fn has_history_limit(&self) -> bool {
+        self.etcd.is_none() || self.rules.history_ms > 0
+    }
+
+    /// Returns the distance by which garbage collection runs ahead of [`StateRecord::oldest_readable`].
+    ///
+    /// etcd revisions stop when writes stop, so the versions that the oldest revision has superseded must be dropped
+    /// without waiting for another one. Its events must stay, so change lists are stored this much later (ETCD-3).
+    pub(super) fn collection_offset(&self) -> u64 {
+        self.etcd.is_some().into()
     }
 
     pub(super) fn encode(&self) -> Vec<u8> {
@@ -350,9 +384,12 @@ impl StateRecord {
             out[0] = VERSION_PARTITIONED;
             encode_into(&self.partition, &mut out);
         }
-        let sum = crc32c::crc32c(&out[HEADER_BYTES..]);
-        out[1..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
-        out
+        let record = with_checksum(out);
+        let Some(etcd) = &self.etcd else { return record };
+        let mut out = vec![VERSION_ETCD, 0, 0, 0, 0];
+        encode_into(etcd, &mut out);
+        out.extend(record);
+        with_checksum(out)
     }
 
     pub(super) fn decode(bytes: &[u8]) -> Result<StateRecord, StoreError> {
@@ -363,6 +400,7 @@ impl StateRecord {
             return Err(StoreError::Damaged("checksum mismatch in the state record".into()));
         }
         let state = match head[0] {
+            VERSION_ETCD => return StateRecord::decode_etcd(body),
             VERSION => read(body)?,
             VERSION_WITH_LEVEL => {
                 let (state, level): (StateRecord, _) = read(body)?;
@@ -385,10 +423,10 @@ impl StateRecord {
                 };
                 StateRecord { level, chain: Some(chain), is_bft, keys_by_node, extension, partition, ..state }
             }
-            version if version > VERSION_PARTITIONED => {
+            version if version > VERSION_ETCD => {
                 let message = format!(
                     "the state record has format version {version}, but this release supports up to \
-                     {VERSION_PARTITIONED}"
+                     {VERSION_ETCD}"
                 );
                 return Err(StoreError::Newer(message));
             }
@@ -414,6 +452,19 @@ impl StateRecord {
         Ok(state)
     }
 
+    fn decode_etcd(body: &[u8]) -> Result<StateRecord, StoreError> {
+        let damaged = || StoreError::Damaged("the etcd fields of the state record are invalid".into());
+        let (etcd, record) = decode_first::<EtcdState>(body).map_err(|_| damaged())?;
+        if record.first() == Some(&VERSION_ETCD) {
+            return Err(damaged());
+        }
+        let state = StateRecord { etcd: Some(etcd), ..StateRecord::decode(record)? };
+        if etcd.compacted > Some(state.clock) || i64::try_from(state.clock.0).is_err() {
+            return Err(damaged());
+        }
+        Ok(state)
+    }
+
     fn has_valid_chain(&self) -> bool {
         match (&self.chain, self.meta.last_applied) {
             (Some(chain), Some(at)) => self.level >= CHAIN_LEVEL && chain.is_complete(at.index),
@@ -425,6 +476,12 @@ impl StateRecord {
     pub(super) fn digest(&self) -> String {
         format!("{:032x}", digest::pair_hash(keys::STATE_RECORD, &self.encode()))
     }
+}
+
+fn with_checksum(mut record: Vec<u8>) -> Vec<u8> {
+    let sum = crc32c::crc32c(&record[HEADER_BYTES..]);
+    record[1..HEADER_BYTES].copy_from_slice(&sum.to_le_bytes());
+    record
 }
 
 /// Checks that this version supports a format level.

@@ -24,12 +24,14 @@ use super::seal::{Sealed, Sealing};
 use super::tree::{Changes, Flush, Pin, Tree};
 use bytes::Bytes;
 use compaction::cleanup::Cleanup;
+use compaction::etcd_grace::DelayedCompaction;
 use compaction::old_versions::GcProgress;
 use compaction::retained_prefixes;
 use integrity::SharedIntegrity;
 use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::tamperlock::ChainState;
 use mareedb_ipc::wire::{GroupId, LogPosition, ReplicaId, Revision};
+use mareedb_ipc::world::now;
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::cell::RefCell;
 use std::sync::Arc;
@@ -52,6 +54,8 @@ pub(super) struct Replica {
     tree: Arc<Tree>,
     /// The oldest readable revision, if the tree came from a sealed snapshot, which has no history.
     floor: Revision,
+    /// Present only in the etcd group. Lock order: `state` first.
+    compaction: Option<Mutex<DelayedCompaction>>,
     writer: Mutex<WriterState>,
     /// The state record of the last visible batch. Locked while the batch becomes visible in the tree.
     state: RwLock<StateRecord>,
@@ -111,7 +115,10 @@ impl Replica {
         let cache_bytes_max = usize::try_from(options.cache_bytes / WRITE_CACHE_DIVISOR);
         let cache_bytes_max = cache_bytes_max.unwrap_or(usize::MAX);
         let pin = tree.pin();
-        let state = StateRecord::read(&pin, &options.initial_rules)?;
+        let mut state = StateRecord::read(&pin, &options.initial_rules)?;
+        if listed.group.is_etcd() && state.etcd.is_none() {
+            apply::etcd::initialize(&mut state);
+        }
         if state.level > 0 {
             tree.separate_values();
         }
@@ -137,6 +144,7 @@ impl Replica {
             cleanup: Mutex::new(Cleanup::new(tree.disk_bytes(), state.data_bytes, state.clock)),
             tree,
             floor,
+            compaction: state.etcd.map(|_| Mutex::new(DelayedCompaction::new(state.oldest_readable()))),
             writer: Mutex::new(writer),
             persisted: Mutex::new(state.meta.clone()),
             state: RwLock::new(state),
@@ -441,10 +449,13 @@ impl Replica {
         self.tree.compact()
     }
 
-    /// Returns the oldest and newest readable revisions, with a matching pin of the tree.
-    pub(super) fn readable(&self) -> (Revision, Revision, Pin) {
+    /// Returns the revision before which history may be dropped and the newest revision under which any is stored, with a
+    /// matching pin of the tree.
+    pub(super) fn history_bounds(&self) -> (Revision, Revision, Pin) {
         let state = self.state.read();
-        (state.oldest, state.clock, self.tree.pin())
+        let offset = |revision: Revision| Revision(revision.0 + state.collection_offset());
+        let delayed = self.compaction.as_ref().map(|it| it.lock().advance(state.oldest_readable(), now()));
+        (offset(delayed.unwrap_or(state.oldest)), offset(state.clock), self.tree.pin())
     }
 
     /// Returns whether the write cache contains any pairs.

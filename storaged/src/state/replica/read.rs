@@ -5,8 +5,8 @@ use crate::state::apply::{elections, expiry};
 use crate::state::error::StoreError;
 use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
 use crate::state::read::query::{self, Limits, ReadPoint, View};
-use mareedb_ipc::wire::FIRST_DATA_GROUP;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
 use mareedb_ipc::world::{Failpoint, failpoint};
 
 /// Maximum size of a range response, regardless of the requested limit.
@@ -27,6 +27,15 @@ impl Replica {
             return Err(ReadError::NotApplied);
         }
         Ok(View::new(self.tree.pin(), &state, self.floor))
+    }
+
+    /// Widens a view of the etcd group to the changes that are compacted but still within their grace period.
+    pub(crate) fn widen_for_changes(&self, view: &mut View) {
+        if let Some(compaction) = &self.compaction {
+            // WATCH-1: this is read after the tree was pinned, so the view has all of that history.
+            view.state.compacted = compaction.lock().effective();
+            view.state.oldest = Revision(view.state.compacted.0.saturating_sub(1)).max(self.floor);
+        }
     }
 
     /// Executes a read without waiting for entries to be applied. The inner error is a rejection of the request.

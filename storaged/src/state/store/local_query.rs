@@ -5,6 +5,7 @@ use super::Store;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, KEY_BYTES_MAX};
 use crate::state::read::changes;
+use crate::state::read::etcd;
 use crate::state::read::query::{self, Limits, View};
 use crate::state::records::{self, Lease};
 use crate::state::replica::{Replica, check_length};
@@ -89,7 +90,7 @@ impl Store {
         replica.integrity.check()?;
         // Read the level before pinning, so that the pinned tree is known to record changes.
         let has_changes = replica.level() >= WATCH_LEVEL;
-        let view = match replica.view(local_query.min_index) {
+        let mut view = match replica.view(local_query.min_index) {
             Ok(view) => view,
             Err(rejection) => return Ok(Err(rejection.into())),
         };
@@ -114,6 +115,7 @@ impl Store {
             LocalQueryKind::Changes(_) if !has_changes => Err(ReadError::NotApplied.into()),
             LocalQueryKind::Changes(request) => {
                 let rebuild = replica.integrity.get().rebuilt.map(|rebuilt| rebuilt.suspect);
+                replica.widen_for_changes(&mut view);
                 changes::page(&view, request, bytes_max, rebuild)?
                     .map(LocalQueryResponse::Changes)
                     .map_err(LocalQueryError::from)
@@ -135,6 +137,14 @@ impl Store {
                 Ok(()) => Ok(lease_items(&view, *lease, from, bytes_max)?),
                 Err(rejection) => Err(rejection.into()),
             },
+            LocalQueryKind::EtcdPage(request) => {
+                match check_length(request.span.start.len().max(request.span.end.len()), keys::BOUND_BYTES_MAX) {
+                    Ok(()) => {
+                        etcd::page(&view, request, bytes_max)?.map(LocalQueryResponse::EtcdPage).map_err(Into::into)
+                    }
+                    Err(rejection) => Err(rejection.into()),
+                }
+            }
             LocalQueryKind::BeginBackup => Ok(LocalQueryResponse::BeginBackup(self.begin_backup(local_query.group)?)),
             LocalQueryKind::PinBackup { backup, revision } => self
                 .pin_backup(local_query, *backup, *revision)?

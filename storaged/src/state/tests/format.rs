@@ -57,6 +57,7 @@ fn value_encodings_are_stable() {
 fn state_record_encoding_is_stable() {
     let at = |index| LogPosition { term: 2, index };
     let mut state = StateRecord {
+        etcd: None,
         is_bft: false,
         keys_by_node: BTreeMap::new(),
         meta: SnapshotMeta { last_applied: Some(at(9)), membership: Some((at(3), Bytes::from_static(b"m"))) },
@@ -162,6 +163,12 @@ fn state_record_encoding_is_stable() {
     bytes[1..5].copy_from_slice(&sum.to_le_bytes());
     assert_eq!(state.encode(), bytes);
     assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
+
+    state.etcd = Some(crate::state::records::EtcdState { hybrid: Revision(300), compacted: Some(Revision(1)) });
+    let body = [hex("ac02 0101"), bytes].concat();
+    let bytes = [&[10][..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
+    assert_eq!(state.encode(), bytes);
+    assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
 }
 
 #[test]
@@ -174,7 +181,7 @@ fn state_from_a_newer_version_is_not_reported_as_damage() {
     state.chain = Some(Chain::begin(0, Revision(0)));
     assert!(matches!(decoded(&state), Err(StoreError::Newer(_))));
     let mut bytes = state.encode();
-    bytes[0] = 9;
+    bytes[0] = 11;
     assert!(matches!(StateRecord::decode(&bytes), Err(StoreError::Newer(_))));
     bytes[0] = 3;
     assert!(matches!(StateRecord::decode(&bytes), Err(StoreError::Damaged(_))));

@@ -1,7 +1,7 @@
 //! Executes transactions. Comparisons run first, then the operations in order at a single revision. Each operation sees
 //! the effects of the earlier ones.
 
-mod ranges;
+pub(super) mod ranges;
 pub(crate) mod validation;
 
 use super::batch::Batch;
@@ -72,6 +72,9 @@ pub(super) fn transact(
     }
     if let Some(message) = validation::invalid_user(&batch.user).or_else(|| validation::invalid_reason(txn)) {
         return Ok(Outcome::Invalid { message });
+    }
+    if batch.state.etcd.is_some() {
+        return super::etcd::transact(batch, txn, context);
     }
     if batch.state.extension.is_restoring() && !matches!(txn.success[..], [Op::Restore(_) | Op::AbandonRestore]) {
         return Ok(Outcome::Restoring);
@@ -205,7 +208,7 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
             }
         }
         Op::Take(take) => ranges::take(batch, take, context)?,
-        Op::Grant { ttl_ms } => expiry::grant(batch, *ttl_ms, context)?,
+        Op::Grant { ttl_ms } => expiry::grant(batch, context.revision.0, *ttl_ms, context)?,
         Op::Renew { leases } => expiry::renew(batch, leases, context)?,
         Op::Revoke { lease } => expiry::revoke(batch, *lease)?,
         Op::ExpireDue => expiry::expire_due(batch)?,
@@ -214,6 +217,7 @@ fn run_op(batch: &mut Batch, op: &Op, later: &[Op], context: &ApplyContext) -> R
         Op::AbandonRestore => restore::abandon(batch),
         Op::AdoptLease { lease } => expiry::adopt(batch, *lease)?,
         Op::ExpireLeases { leases } => expiry::expire_adopted(batch, leases)?,
+        Op::Etcd(_) => return Err(Abort::Rejected(Outcome::Unsupported)),
     })
 }
 
@@ -228,6 +232,10 @@ fn result_bytes(result: &OpResult) -> usize {
         OpResult::DeleteRange { next, .. } => key(next),
         OpResult::Take { item: taken, moved_to } => key(moved_to) + taken.as_ref().map_or(0, item),
         // Each of these is the only result of its transaction, and is far below the limit.
-        OpResult::Done | OpResult::Renew { .. } | OpResult::Expire { .. } | OpResult::Restore { .. } => 0,
+        OpResult::Done
+        | OpResult::Renew { .. }
+        | OpResult::Expire { .. }
+        | OpResult::Restore { .. }
+        | OpResult::Etcd(_) => 0,
     }
 }

@@ -17,14 +17,14 @@ use std::collections::BTreeSet;
 /// Size after which a range result is truncated.
 const RANGE_BYTES_MAX: usize = 1 << 20;
 /// Maximum number of keys that one entry counts or sorts. The scan blocks all other writes.
-const SCAN_KEYS_MAX: usize = 100_000;
+pub(crate) const SCAN_KEYS_MAX: usize = 100_000;
 /// Maximum size of the keys and values that one entry counts or sorts.
-const SCAN_BYTES_MAX: usize = 64 << 20;
+pub(crate) const SCAN_BYTES_MAX: usize = 64 << 20;
 /// Number of keys that a range delete fetches at a time.
-const DELETE_BATCH_SIZE: usize = 64;
+pub(crate) const DELETE_BATCH_SIZE: usize = 64;
 
 /// Visits user keys with their encoded versions, until `visit` returns `false`.
-fn scan(
+pub(crate) fn scan(
     batch: &Batch,
     start: &[u8],
     end: &[u8],

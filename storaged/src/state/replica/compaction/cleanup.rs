@@ -160,6 +160,9 @@ impl Cleanup {
 impl Replica {
     /// Returns whether time must be logged to reclaim disk space. History expires only when entries are applied.
     pub(crate) fn awaits_history(&self) -> bool {
+        if !self.with_state(|state| state.has_history_limit()) {
+            return false;
+        }
         let oldest_retained = self.with_state(|state| state.extension.retained.iter().map(|it| it.oldest).min());
         if oldest_retained.is_none() && self.cleanup.lock().marks.is_empty() {
             return false;

@@ -4,6 +4,7 @@
 //! drop the files that held it.
 
 pub(crate) mod cleanup;
+pub(super) mod etcd_grace;
 mod large_values;
 pub(crate) mod old_versions;
 pub(super) mod retained_prefixes;

@@ -55,7 +55,7 @@ impl Replica {
     /// Removes the expired versions that have a garbage pair, and lets compaction drop the others.
     pub(crate) fn collect_old_versions(&self) -> Result<(), StoreError> {
         let _guard = self.gc_lock.lock();
-        let (oldest, newest, pin) = self.readable();
+        let (oldest, newest, pin) = self.history_bounds();
         let seqno = pin.seqno();
         drop(pin);
         let mut from = self.gc_progress.lock().upto;

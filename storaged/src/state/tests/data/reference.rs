@@ -268,7 +268,7 @@ impl Model {
                 OpResult::Done
             }
             Op::Restore(_) | Op::AbandonRestore => unreachable!("restores are not modelled"),
-            Op::AdoptLease { .. } | Op::ExpireLeases { .. } => unreachable!("splits are not modelled"),
+            Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) => unreachable!("splits are not modelled"),
         })
     }
 

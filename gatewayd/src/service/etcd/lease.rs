@@ -1,0 +1,227 @@
+//! The calls of etcd's Lease service. Leases expire as native ones do: possibly late, never early (ADR 41).
+
+use super::read::Snapshot;
+use super::{EtcdError, EtcdService};
+use crate::auth::{Caller, Grant, Keys, ReadConsistency, Requirement};
+use crate::limits::admission::Kind;
+use crate::router::{PartitionRef, ReadFrom, unexpected_response};
+use crate::service::lease::{Renewal, expire_due};
+use bytes::Bytes;
+use futures::stream::{BoxStream, StreamExt};
+use mareedb_api::keys::next_key;
+use mareedb_api::{ApiError, etcd as pb};
+use mareedb_config::bounds::TTL_MS_MAX;
+use mareedb_ipc::wire::RandomId;
+use mareedb_ipc::wire::stable::command::{Op, OpResult};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Rejection, Restriction};
+use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
+use mareedb_ipc::world::wall_ms;
+use std::sync::Arc;
+use tokio::time::Instant;
+
+/// Shorter TTLs are raised to this one, as by an etcd with default timeouts.
+const TTL_S_MIN: i64 = 2;
+/// Longer TTLs are rejected.
+const TTL_S_MAX: i64 = 9_000_000_000;
+/// Maximum number of renewals in flight per stream. Further requests wait in the client's flow-control window.
+const PIPELINED_MAX: usize = 1024;
+
+/// A lease id and the permissions of the caller who renews it.
+pub(super) type EtcdRenewal = (u64, Option<Restriction>);
+
+impl Renewal for EtcdRenewal {
+    type Outcome = Result<u64, Rejection>;
+    const OPERATION: &str = "etcd_renew";
+
+    fn bytes(&self) -> usize {
+        let of = |it: &Restriction| it.user.len() + it.prefixes.iter().map(Bytes::len).sum::<usize>();
+        size_of::<u64>() + self.1.as_ref().map_or(0, of)
+    }
+
+    fn operation(batch: Vec<EtcdRenewal>) -> Op {
+        Op::Etcd(Box::new(EtcdRequest::Renew(batch)))
+    }
+
+    fn outcomes(result: OpResult) -> Option<Vec<Self::Outcome>> {
+        if let OpResult::Etcd(EtcdResult::Renewed(outcomes)) = result { Some(outcomes) } else { None }
+    }
+}
+
+fn seconds(ms: u64) -> i64 {
+    (ms / 1_000).cast_signed()
+}
+
+/// Returns a random positive id that a JavaScript or Lua number holds exactly.
+fn new_id() -> i64 {
+    ((RandomId::generate().0 >> 75) as i64).max(1)
+}
+
+impl EtcdService {
+    async fn allow_leases(
+        &self,
+        caller: &Caller,
+        operation: &'static str,
+        need: Requirement<'_>,
+        deadline: Instant,
+    ) -> Result<Arc<Grant>, ApiError> {
+        self.router.allow_keys(caller, operation, need, ReadConsistency::Linearizable, deadline).await
+    }
+
+    pub(crate) async fn lease_grant(
+        &self,
+        caller: &Caller,
+        request: pb::LeaseGrantRequest,
+        deadline: Instant,
+    ) -> Result<pb::LeaseGrantResponse, EtcdError> {
+        if request.ttl > TTL_S_MAX {
+            return Err(EtcdError::TtlTooLarge);
+        }
+        let ttl = request.ttl.clamp(TTL_S_MIN, seconds(TTL_MS_MAX));
+        loop {
+            let id = if request.id == 0 { new_id() } else { request.id };
+            let grant = EtcdRequest::Grant { lease: id.cast_unsigned(), ttl_ms: ttl.cast_unsigned() * 1_000 };
+            match self.write(caller, "etcd_grant", grant, deadline).await {
+                Err(EtcdError::LeaseExists) if request.id == 0 => {}
+                result => {
+                    return Ok(pb::LeaseGrantResponse {
+                        header: self.header(result?.1),
+                        id,
+                        ttl,
+                        error: String::new(),
+                    });
+                }
+            }
+        }
+    }
+
+    pub(crate) async fn lease_revoke(
+        &self,
+        caller: &Caller,
+        request: pb::LeaseRevokeRequest,
+        deadline: Instant,
+    ) -> Result<pb::LeaseRevokeResponse, EtcdError> {
+        let grant = self.allow_leases(caller, "etcd_revoke", Requirement::EtcdAnyWrite, deadline).await?;
+        let revoke = EtcdRequest::Revoke { lease: request.id.cast_unsigned(), restriction: grant.etcd_restriction() };
+        let (result, revision) = self.write(caller, "etcd_revoke", revoke, deadline).await?;
+        if matches!(result, EtcdResult::Revoked { more: true }) {
+            // The lease is already revoked. If this fails, the leader deletes the remaining keys.
+            expire_due(&self.router, &PartitionRef::etcd()).await;
+        }
+        Ok(pb::LeaseRevokeResponse { header: self.header(revision) })
+    }
+
+    /// Renews leases and responds in the order of the requests. The responses end after the last request.
+    pub(crate) fn lease_keep_alive(
+        self: &Arc<Self>,
+        caller: Caller,
+        requests: BoxStream<'static, Result<pb::LeaseKeepAliveRequest, EtcdError>>,
+    ) -> BoxStream<'static, Result<pb::LeaseKeepAliveResponse, EtcdError>> {
+        let service = self.clone();
+        let renewals = requests.map(move |request| {
+            let (service, caller) = (service.clone(), caller.clone());
+            async move {
+                service
+                    .router
+                    .metrics
+                    .measure("etcd_renew", service.renew(&caller, request?.id), EtcdError::label)
+                    .await
+            }
+        });
+        renewals.buffered(PIPELINED_MAX).boxed()
+    }
+
+    async fn renew(&self, caller: &Caller, id: i64) -> Result<pb::LeaseKeepAliveResponse, EtcdError> {
+        let deadline = self.router.deadline(0)?;
+        let authorize = || async move {
+            let grant = self.allow_leases(caller, "etcd_renew", Requirement::EtcdAnyWrite, deadline).await?;
+            Ok((id.cast_unsigned(), grant.etcd_restriction()))
+        };
+        let (outcome, revision) = self.renewals.renew(authorize, deadline).await?;
+        if outcome == Err(Rejection::LeaseForbidden) {
+            let grant = self.allow_leases(caller, "etcd_renew", Requirement::EtcdAnyWrite, deadline).await?;
+            self.router.deny_etcd_lease(caller, &grant, "etcd_renew");
+        }
+        let ttl = if outcome == Err(Rejection::LeaseNotFound) { 0 } else { seconds(outcome?) };
+        Ok(pb::LeaseKeepAliveResponse { header: self.header(revision), id, ttl })
+    }
+
+    pub(crate) async fn lease_time_to_live(
+        &self,
+        caller: &Caller,
+        request: pb::LeaseTimeToLiveRequest,
+        deadline: Instant,
+    ) -> Result<pb::LeaseTimeToLiveResponse, EtcdError> {
+        let grant = self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
+        let _slot = self.router.admit(Kind::Other)?;
+        let mut snapshot = Snapshot::new(self, ReadFrom::Quorum, deadline);
+        let (id, header) = (request.id, self.header(snapshot.revision().await?));
+        let first = self.leases_from(id.cast_unsigned(), 1, deadline).await?.pop();
+        let Some(lease) = first.filter(|first| first.id == id.cast_unsigned()) else {
+            return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
+        };
+        let keys = if request.keys { self.keys_of_lease(lease.id, &mut snapshot, deadline).await? } else { Vec::new() };
+        if !keys.iter().all(|key| grant.can_read_etcd(Keys::One(key))) {
+            return Err(self.router.deny(caller, &grant, "etcd_leases", "read all keys of the lease").into());
+        }
+        let ttl = seconds(lease.unix_ms.saturating_sub(wall_ms()).min(lease.ttl_ms));
+        Ok(pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: seconds(lease.ttl_ms), keys })
+    }
+
+    /// Lists the leases in the order in which they expire.
+    pub(crate) async fn lease_leases(
+        &self,
+        caller: &Caller,
+        _: pb::LeaseLeasesRequest,
+        deadline: Instant,
+    ) -> Result<pb::LeaseLeasesResponse, EtcdError> {
+        let grant = self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
+        let _slot = self.router.admit(Kind::Other)?;
+        let mut snapshot = Snapshot::new(self, ReadFrom::Quorum, deadline);
+        let header = self.header(snapshot.revision().await?);
+        let (mut found, mut next) = (Vec::new(), Some(0));
+        while let Some(from) = next {
+            let page = self.leases_from(from, u32::MAX, deadline).await?;
+            next = page.last().and_then(|last| last.id.checked_add(1));
+            let visible = page.iter().filter(|lease| lease.by == grant.user || grant.can_read_etcd(Keys::Prefix(b"")));
+            found.extend(visible.map(|lease| (lease.unix_ms, lease.id.cast_signed())));
+            snapshot.reserve(size_of_val(&found[..]))?;
+        }
+        found.sort_unstable();
+        Ok(pb::LeaseLeasesResponse {
+            header,
+            leases: found.into_iter().map(|(_, id)| pb::LeaseStatus { id }).collect(),
+        })
+    }
+
+    async fn query_leases(&self, kind: LocalQueryKind, deadline: Instant) -> Result<LocalQueryResponse, ApiError> {
+        self.router.query_partition(&PartitionRef::etcd(), kind, ReadConsistency::Linearizable, deadline).await
+    }
+
+    async fn leases_from(&self, from: u64, limit: u32, deadline: Instant) -> Result<Vec<LeaseStatus>, ApiError> {
+        match self.query_leases(LocalQueryKind::Leases { from, limit }, deadline).await? {
+            LocalQueryResponse::Leases(leases) => Ok(leases),
+            _ => Err(unexpected_response()),
+        }
+    }
+
+    /// Reads all keys of a lease, and charges their memory to `snapshot`.
+    async fn keys_of_lease(
+        &self,
+        lease: u64,
+        snapshot: &mut Snapshot<'_>,
+        deadline: Instant,
+    ) -> Result<Vec<Bytes>, EtcdError> {
+        let (mut keys, mut bytes, mut next) = (Vec::new(), 0, Some(Bytes::new()));
+        while let Some(from) = next {
+            let response = self.query_leases(LocalQueryKind::LeaseItems { lease, from }, deadline).await?;
+            let LocalQueryResponse::LeaseItems(items, more) = response else {
+                return Err(unexpected_response().into());
+            };
+            next = items.last().filter(|_| more).map(|last| next_key(&last.key));
+            bytes += items.iter().map(|item| size_of::<Bytes>() + item.key.len()).sum::<usize>();
+            snapshot.reserve(bytes)?;
+            keys.extend(items.into_iter().map(|item| item.key));
+        }
+        Ok(keys)
+    }
+}

@@ -1,0 +1,72 @@
+//! Grants, renews and revokes etcd leases, whose ids are chosen by clients.
+
+use super::{Failure, at_next_revision};
+use crate::state::apply::batch::Batch;
+use crate::state::apply::txn::{Abort, validation};
+use crate::state::apply::{ApplyContext, expiry};
+use crate::state::error::StoreError;
+use crate::state::failpoint::{Failpoint, failpoint};
+use crate::state::keys;
+use crate::state::records::Lease;
+use crate::state::tree::after_prefix;
+use bytes::Bytes;
+use mareedb_ipc::wire::stable::command::OpResult;
+use mareedb_ipc::wire::stable::etcd::{EtcdResult, Rejection, Restriction};
+use std::ops::Bound;
+
+/// Returns a live lease that the caller may use (ETCD-4).
+pub(super) fn usable(batch: &Batch, id: u64, restriction: Option<&Restriction>) -> Result<Lease, Failure> {
+    let lease = expiry::live_lease(batch, id)?.ok_or(Rejection::LeaseNotFound)?;
+    if let Some(Restriction { user, prefixes }) = restriction.filter(|_| !failpoint(Failpoint::EtcdLeasesShared)) {
+        let has_other_owner = !lease.user.is_empty() && lease.user != *user;
+        if has_other_owner || has_key_outside(batch, id, prefixes)? {
+            return Err(Rejection::LeaseForbidden.into());
+        }
+    }
+    Ok(lease)
+}
+
+/// Returns whether a lease has a key that starts with none of the prefixes. Reads one key per prefix.
+fn has_key_outside(batch: &Batch, id: u64, prefixes: &[Bytes]) -> Result<bool, StoreError> {
+    let all = keys::leased(id, b"");
+    let mut from = all.clone();
+    while let Some((pair, _)) = batch.range(from, after_prefix(&all), 1)?.pop() {
+        let Some(prefix) = prefixes.iter().find(|prefix| pair[all.len()..].starts_with(prefix)) else {
+            return Ok(true);
+        };
+        let Bound::Excluded(next) = after_prefix(&keys::leased(id, prefix)) else { break };
+        from = next;
+    }
+    Ok(false)
+}
+
+pub(super) fn grant(batch: &mut Batch, id: u64, ttl_ms: u64, context: &ApplyContext) -> Result<EtcdResult, Failure> {
+    if let Some(reason) = validation::invalid_ttl(ttl_ms) {
+        return Err(Abort::invalid(reason).into());
+    }
+    // The id of an expired lease stays in use until its last key is deleted.
+    if id == 0 || batch.get(&keys::lease(id))?.is_some() {
+        return Err(Rejection::LeaseExists.into());
+    }
+    expiry::grant(batch, id, ttl_ms, context)?;
+    Ok(EtcdResult::Done)
+}
+
+pub(super) fn renew(
+    batch: &mut Batch,
+    renewals: &[(u64, Option<Restriction>)],
+    context: &ApplyContext,
+) -> Result<EtcdResult, Failure> {
+    let renew = |(id, restriction): &(u64, Option<Restriction>)| match usable(batch, *id, restriction.as_ref()) {
+        Ok(lease) => Ok(Ok(expiry::extend(batch, *id, lease, context)?)),
+        Err(Failure::Rejected(rejection)) => Ok(Err(rejection)),
+        Err(failure) => Err(failure),
+    };
+    renewals.iter().map(renew).collect::<Result<_, _>>().map(EtcdResult::Renewed)
+}
+
+pub(super) fn revoke(batch: &mut Batch, id: u64, restriction: Option<&Restriction>) -> Result<EtcdResult, Failure> {
+    usable(batch, id, restriction)?;
+    let result = at_next_revision(batch, |batch| Ok(expiry::revoke(batch, id)?))?;
+    Ok(EtcdResult::Revoked { more: result == OpResult::Expire { more: true } })
+}

@@ -1,0 +1,116 @@
+//! Applies writes to the key space of the etcd API (ADR 50).
+//!
+//! Versions, changes, leases and sessions are stored as in any other group. The clock differs: it starts at 1, and only
+//! an entry that changes a key advances it, by exactly 1 (ETCD-1).
+
+mod leases;
+mod steps;
+
+use super::batch::Batch;
+use super::txn::Abort;
+use super::{ApplyContext, expiry, restore};
+use crate::state::error::StoreError;
+use crate::state::failpoint::{Failpoint, failpoint};
+use crate::state::records::{EtcdState, StateRecord};
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, Op, OpResult, Outcome, Txn, TxnResult};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, LOST_REVISIONS_MAX, Rejection};
+
+/// The reason why a request had no effect.
+enum Failure {
+    /// An error that etcd defines.
+    Rejected(Rejection),
+    Aborted(Abort),
+}
+
+impl From<Rejection> for Failure {
+    fn from(rejection: Rejection) -> Failure {
+        Failure::Rejected(rejection)
+    }
+}
+
+impl From<Abort> for Failure {
+    fn from(abort: Abort) -> Failure {
+        Failure::Aborted(abort)
+    }
+}
+
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Failure {
+        Failure::Aborted(error.into())
+    }
+}
+
+/// Turns the state of a replica that has applied nothing into that of an empty etcd key space.
+pub(crate) fn initialize(state: &mut StateRecord) {
+    (state.etcd, state.clock, state.rules.history_ms) = (Some(EtcdState::default()), Revision(1), 0);
+}
+
+/// Continues above any revision that lost nodes may have issued, and makes clients read everything again.
+pub(super) fn skip_lost_revisions(state: &mut StateRecord) {
+    state.clock.0 += LOST_REVISIONS_MAX;
+    (state.oldest, state.extension.changes_since) = (state.clock, state.clock);
+}
+
+/// Executes a transaction, which in this group always consists of one operation.
+pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> Result<Outcome, StoreError> {
+    let result = match (&txn.success[..], txn.etcd()) {
+        _ if batch.state.level < ETCD_LEVEL => return Ok(Outcome::Unsupported),
+        (_, Some(request)) => execute(batch, request, context),
+        ([Op::AbandonRestore], _) => Ok(restore::abandon_etcd(batch)?),
+        _ if batch.state.extension.is_restoring() => return Ok(Outcome::Restoring),
+        ([Op::ExpireDue], _) => at_next_revision(batch, |batch| Ok(expiry::expire_due(batch)?)),
+        _ => return Ok(Outcome::Unsupported),
+    };
+    let result = match result {
+        Ok(result) => result,
+        Err(Failure::Rejected(rejection)) => OpResult::Etcd(EtcdResult::Rejected(rejection)),
+        Err(Failure::Aborted(Abort::Rejected(outcome))) => return Ok(outcome),
+        Err(Failure::Aborted(Abort::Failed(error))) => return Err(error),
+    };
+    batch.commit_writes();
+    Ok(Outcome::Done(TxnResult { succeeded: true, revision: batch.state.clock, results: vec![result] }))
+}
+
+fn execute(batch: &mut Batch, request: &EtcdRequest, context: &ApplyContext) -> Result<OpResult, Failure> {
+    Ok(OpResult::Etcd(match request {
+        EtcdRequest::Restore { step, revision } => return Ok(restore::etcd_step(batch, step, *revision, context)?),
+        _ if batch.state.extension.is_restoring() => return Err(Abort::Rejected(Outcome::Restoring).into()),
+        EtcdRequest::Steps { steps, restriction } => steps::execute(batch, steps, restriction.as_ref(), context)?,
+        EtcdRequest::Grant { lease, ttl_ms } => leases::grant(batch, *lease, *ttl_ms, context)?,
+        EtcdRequest::Renew(renewals) => leases::renew(batch, renewals, context)?,
+        EtcdRequest::Revoke { lease, restriction } => leases::revoke(batch, *lease, restriction.as_ref())?,
+        EtcdRequest::Compact(revision) => compact(&mut batch.state, *revision)?,
+    }))
+}
+
+/// Runs `write` at the next revision, which is consumed only if a key has changed.
+fn at_next_revision<T>(batch: &mut Batch, write: impl FnOnce(&mut Batch) -> Result<T, Failure>) -> Result<T, Failure> {
+    let before = batch.state.clock;
+    batch.state.clock = before.next();
+    let result = write(batch);
+    if batch.written.is_empty() && !failpoint(Failpoint::EtcdRevisionsSkipped) {
+        batch.state.clock = before;
+    }
+    result
+}
+
+fn check_revision(state: &StateRecord, revision: Revision) -> Result<(), Rejection> {
+    if revision > state.clock {
+        return Err(Rejection::FutureRevision);
+    }
+    if revision < state.oldest_readable() {
+        return Err(Rejection::Compacted);
+    }
+    Ok(())
+}
+
+fn compact(state: &mut StateRecord, revision: Revision) -> Result<EtcdResult, Rejection> {
+    check_revision(state, revision)?;
+    if state.etcd.as_mut().and_then(|etcd| etcd.compacted.replace(revision)) == Some(revision) {
+        return Err(Rejection::Compacted);
+    }
+    // ETCD-3: a watch can still start at `revision`, and its cursor is the revision before that.
+    state.oldest = state.oldest.max(Revision(revision.0.saturating_sub(1)));
+    Ok(EtcdResult::Done)
+}

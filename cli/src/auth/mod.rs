@@ -29,11 +29,17 @@ pub struct PermissionArgs {
     /// Read and write access to the keys with this prefix.
     #[arg(long, value_name = "PREFIX")]
     write: Vec<String>,
+    /// Read access to the etcd API's keys with this prefix, which --read and --write do not cover.
+    #[arg(long, value_name = "PREFIX")]
+    etcd_read: Vec<String>,
+    /// Read and write access to the etcd API's keys with this prefix.
+    #[arg(long, value_name = "PREFIX")]
+    etcd_write: Vec<String>,
 }
 
 impl From<PermissionArgs> for v1::Rights {
-    fn from(PermissionArgs { roles, powers, read, write }: PermissionArgs) -> v1::Rights {
-        v1::Rights { roles, powers, read, write }
+    fn from(PermissionArgs { roles, powers, read, write, etcd_read, etcd_write }: PermissionArgs) -> v1::Rights {
+        v1::Rights { roles, powers, read, write, etcd_read, etcd_write }
     }
 }
 

@@ -101,9 +101,11 @@ impl GrantArgs {
 
     /// Returns a usage error if no permission was specified.
     fn require_permissions(self) -> Result<GrantArgs, Failure> {
-        let PermissionArgs { roles, powers, read, write } = &self.rights;
-        match [roles, powers, read, write].iter().all(|list| list.is_empty()) {
-            true => Err(Failure::Usage("no permission specified: use --read, --write, --power or --role".into())),
+        let PermissionArgs { roles, powers, read, write, etcd_read, etcd_write } = &self.rights;
+        match [roles, powers, read, write, etcd_read, etcd_write].iter().all(|list| list.is_empty()) {
+            true => Err(Failure::Usage(
+                "no permission specified: use --read, --write, --etcd-read, --etcd-write, --power or --role".into(),
+            )),
             false => Ok(self),
         }
     }

@@ -8,6 +8,7 @@ use super::{AuditContext, Caller, Operation, Transport};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::Config;
 use mareedb_ipc::wire::stable::command::{OpResult, TxnResult};
+use mareedb_ipc::wire::stable::etcd::{EtcdResult, Rejection, Selected, StepResult};
 use mareedb_ipc::world::wall_ms;
 use nix::fcntl::{FcntlArg, fcntl};
 use parking_lot::Mutex;
@@ -153,6 +154,18 @@ fn without_effect(operation: Operation, result: &TxnResult) -> Option<&'static s
     }
 }
 
+/// Returns the native error code under which the rejection of an etcd request is logged.
+fn code_of(rejection: Rejection) -> ErrorCode {
+    match rejection {
+        Rejection::KeyNotFound | Rejection::LeaseNotFound => ErrorCode::NotFound,
+        Rejection::DuplicateKey | Rejection::FutureRevision => ErrorCode::BadRequest,
+        Rejection::LeaseExists => ErrorCode::PreconditionFailed,
+        Rejection::LeaseForbidden => ErrorCode::PermissionDenied,
+        Rejection::Compacted => ErrorCode::RevisionCompacted,
+        Rejection::TooLarge => ErrorCode::ValueTooLarge,
+    }
+}
+
 /// The audit entry of an in-flight request. Its lines are written on drop, even if the client has disconnected.
 pub(crate) struct Entry<'a> {
     audit: &'a Audit,
@@ -173,9 +186,31 @@ impl Entry<'_> {
     /// Sets the outcome of a transaction, and of each of its operations.
     pub(crate) fn set_transaction_outcome(&mut self, outcome: Result<&TxnResult, &ApiError>) {
         self.set_outcome(outcome.map(|result| result.revision.0));
-        for (subject, subject_outcome) in &mut self.subjects {
-            *subject_outcome =
-                subject.operation.zip(outcome.ok()).and_then(|(operation, result)| without_effect(operation, result));
+        let Ok(result) = outcome else { return };
+        match &result.results[..] {
+            [OpResult::Etcd(EtcdResult::Rejected(rejection))] => {
+                self.set_subject_outcomes(|_| Some(code_of(*rejection).as_str()))
+            }
+            [OpResult::Etcd(EtcdResult::Steps(executed))] => self.set_executed_steps(executed),
+            _ => self.set_subject_outcomes(|subject| without_effect(subject.operation?, result)),
+        }
+    }
+
+    /// Sets the outcome of each step of an etcd request. `executed` is ordered by step index.
+    pub(crate) fn set_executed_steps(&mut self, executed: &[(usize, StepResult)]) {
+        self.set_subject_outcomes(|subject| {
+            let position = executed.binary_search_by_key(&subject.operation?.index, |(index, _)| *index);
+            match position.map(|position| &executed[position].1) {
+                Err(_) => Some("NOT_RUN"),
+                Ok(StepResult::Keys(Selected { count: 0, .. })) if subject.event == Event::Write => Some("NO_CHANGE"),
+                Ok(_) => None,
+            }
+        });
+    }
+
+    fn set_subject_outcomes(&mut self, outcome_of: impl Fn(&Subject) -> Option<&'static str>) {
+        for (subject, outcome) in &mut self.subjects {
+            *outcome = outcome_of(subject);
         }
     }
 

@@ -1,6 +1,8 @@
 //! Identifies a caller by its connection and the credentials of its request. Neither stores permissions, because those
 //! may change while a response is in progress.
 
+use super::Policy;
+use super::login::LoginToken;
 use super::password::Password;
 use crate::text::hex;
 use crate::tls::{PlaintextConnection, PlaintextKind, PlaintextStats};
@@ -8,10 +10,12 @@ use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use http::HeaderMap;
 use http::header::AUTHORIZATION;
+use mareedb_ipc::world::wall_ms;
 use mareedb_tls::Certificate;
 use mareedb_trust::hash::sha256;
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 use std::sync::{Arc, LazyLock, OnceLock};
 
 /// The prefix of every token, which lets secret scanners detect leaked tokens.
@@ -51,6 +55,11 @@ impl Client {
         Client { transport, address: None, is_local: true, certificate: None, uid: None, plain: OnceLock::new() }
     }
 
+    /// Whether credentials can be sent over the connection without exposing them to the network.
+    pub(crate) fn is_confidential(&self) -> bool {
+        self.transport != Transport::Plain || self.is_local
+    }
+
     /// Counts the connection if it is plaintext. Call this for every request except health checks.
     pub(crate) fn count_if_plain(&self, plain: &Arc<PlaintextStats>) {
         if let (Transport::Plain, Some(address)) = (self.transport, self.address) {
@@ -62,6 +71,7 @@ impl Client {
 pub(super) enum Secret {
     Token { id: String, hash: String },
     Password(Password),
+    Login(LoginToken),
     Malformed,
 }
 
@@ -89,12 +99,27 @@ pub(crate) fn token_hash(token: &str) -> String {
     hex(&sha256(&[token.as_bytes()]))
 }
 
+fn parse_token(text: &str) -> Option<Secret> {
+    let (id, _) = text.strip_prefix(TOKEN_PREFIX)?.split_once('_')?;
+    Some(Secret::Token { id: id.into(), hash: token_hash(text) })
+}
+
+/// Parses a header of the etcd API, which also accepts login tokens and does not require the `Bearer` scheme.
+fn parse_etcd(header: &[u8]) -> Option<Secret> {
+    let text = std::str::from_utf8(header).ok()?.trim();
+    let token = match text.split_once(' ') {
+        None => text,
+        Some((scheme, token)) if scheme.eq_ignore_ascii_case("bearer") => token.trim(),
+        Some(_) => return parse(header),
+    };
+    parse_token(token).or_else(|| LoginToken::parse(token, wall_ms()).map(Secret::Login))
+}
+
 fn parse(header: &[u8]) -> Option<Secret> {
     let (scheme, rest) = std::str::from_utf8(header).ok()?.trim().split_once(' ')?;
     let rest = rest.trim();
     if scheme.eq_ignore_ascii_case("bearer") {
-        let (id, _) = rest.strip_prefix(TOKEN_PREFIX)?.split_once('_')?;
-        return Some(Secret::Token { id: id.into(), hash: token_hash(rest) });
+        return parse_token(rest);
     }
     let pair = String::from_utf8(STANDARD.decode(rest).ok()?).ok()?;
     let (user, password) = pair.split_once(':').filter(|_| scheme.eq_ignore_ascii_case("basic"))?;
@@ -115,6 +140,23 @@ impl Credential {
         let mut values = headers.get_all(AUTHORIZATION).iter();
         let first = Credential::parse(values.next()?.as_bytes());
         Some(Arc::new(values.next().map_or(first, |_| Credential(Secret::Malformed))))
+    }
+
+    /// Returns the credential of a request to the etcd API. As in etcd, the first token counts, because some clients
+    /// send theirs twice.
+    pub(crate) fn from_etcd_headers(headers: &HeaderMap) -> Option<Arc<Credential>> {
+        let value = headers.get("token").or_else(|| headers.get(AUTHORIZATION)).filter(|value| !value.is_empty())?;
+        Some(Arc::new(Credential(parse_etcd(value.as_bytes()).unwrap_or(Secret::Malformed))))
+    }
+
+    /// Returns the credential of a login to the etcd API. The password counts as a token if it has the id of one of the
+    /// user's tokens.
+    pub(crate) fn from_login(user: &str, password: &str, policy: &Policy) -> Credential {
+        let is_own = |id: &str| policy.token(id).is_some_and(|(_, grant)| grant.user == user);
+        Credential(match parse_token(password) {
+            Some(Secret::Token { id, hash }) if is_own(&id) => Secret::Token { id, hash },
+            _ => Password::new(user, password).map_or(Secret::Malformed, Secret::Password),
+        })
     }
 }
 
@@ -146,10 +188,19 @@ impl Caller {
         &INTERNAL
     }
 
-    /// Returns the unverified user name that was sent with a password.
+    /// Lets this request use an expired login token. Lease renewals need this, because Patroni does not log in again
+    /// when one is rejected, and would lose its leader lock.
+    pub(crate) fn accept_expired_login(&self) {
+        if let Some(Credential(Secret::Login(token))) = self.credential.as_deref() {
+            token.may_be_expired.store(true, Ordering::Relaxed);
+        }
+    }
+
+    /// Returns the unverified user name that was sent with a password or in a login token.
     pub(crate) fn claimed_user(&self) -> Option<&str> {
         match &self.credential.as_ref()?.0 {
             Secret::Password(password) => Some(&password.user),
+            Secret::Login(token) => Some(&token.user),
             _ => None,
         }
     }
@@ -162,6 +213,7 @@ impl Caller {
                 format!("token {id}")
             }
             (_, Some(Credential(Secret::Password(_))), _) => "password".into(),
+            (_, Some(Credential(Secret::Login(_))), _) => "login token".into(),
             (_, Some(_), _) => "a malformed header".into(),
             (_, None, Some(certificate)) => {
                 format!("certificate {}", certificate.fingerprint)

@@ -42,12 +42,14 @@ fn already_exists(kind: &str, name: &str) -> ApiError {
         .with_remedy(format!("To add permissions to it, use: maree-db-cli {kind} grant"))
 }
 
-fn lists(permissions: &mut v1::Rights) -> [(&'static str, &mut Vec<String>); 4] {
+fn lists(permissions: &mut v1::Rights) -> [(&'static str, &mut Vec<String>); 6] {
     [
         ("role", &mut permissions.roles),
         ("power", &mut permissions.powers),
         ("read", &mut permissions.read),
         ("write", &mut permissions.write),
+        ("etcd-read", &mut permissions.etcd_read),
+        ("etcd-write", &mut permissions.etcd_write),
     ]
 }
 
@@ -254,7 +256,8 @@ fn check_permissions(policy: &v1::Policy, permissions: &v1::Rights) -> Result<()
             sanitize(privilege)
         )));
     }
-    if permissions.read.iter().chain(&permissions.write).any(|prefix| prefix.len() > PREFIX_BYTES_MAX) {
+    let prefixes = [&permissions.read, &permissions.write, &permissions.etcd_read, &permissions.etcd_write];
+    if prefixes.into_iter().flatten().any(|prefix| prefix.len() > PREFIX_BYTES_MAX) {
         return Err(ApiError::bad_request(format!("a prefix exceeds the limit of {PREFIX_BYTES_MAX} bytes")));
     }
     Ok(())

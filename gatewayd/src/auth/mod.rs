@@ -9,6 +9,10 @@ pub(crate) mod audit;
 pub(crate) mod caller;
 mod change;
 mod checked_leases;
+#[cfg(test)]
+mod etcd_tests;
+mod failpoint;
+pub(crate) mod login;
 pub(crate) mod password;
 mod permissions;
 pub(crate) mod policy;
@@ -20,7 +24,7 @@ pub(crate) use caller::AuditContext;
 pub use caller::{Caller, Client, Credential, Transport};
 pub use change::{Secrets, apply};
 pub(crate) use checked_leases::CheckedLeases;
-pub(crate) use permissions::{Grant, Keys, Operation, Requirement};
+pub(crate) use permissions::{Grant, Keys, Operation, Requirement, Space};
 pub use policy::Policy;
 pub(crate) use users_marker::{Marker, follow_users_marker};
 
@@ -61,6 +65,7 @@ pub struct Access {
     changed: watch::Sender<()>,
     pub(crate) marker: OnceLock<Marker>,
     pub(crate) passwords: Arc<password::Passwords>,
+    logins: login::Logins,
     pub(crate) anonymous: anonymous::AnonymousCallers,
     /// The numbers of requests that failed authentication (index 0) and authorization (index 1).
     pub(crate) rejections: [AtomicU64; 2],
@@ -136,7 +141,7 @@ impl Access {
         credential: &Credential,
         policy: &'p Policy,
     ) -> Result<&'p Arc<Grant>, ApiError> {
-        if caller.client.transport == Transport::Plain && !caller.client.is_local {
+        if !caller.client.is_confidential() {
             let reason = "credentials without TLS are accepted only from the node's own machine; these credentials may \
                  have been intercepted";
             return Err(unauthenticated(reason).with_remedy("Connect with TLS, and rotate the credentials."));
@@ -153,6 +158,7 @@ impl Access {
                 }
                 Some((_, grant)) => Ok(grant),
             },
+            Secret::Login(token) => self.logins.verify(token, policy),
             Secret::Password(password) => {
                 let user = policy.user(&password.user);
                 let hash = user.map_or("", |(user, _)| &user.password_hash);

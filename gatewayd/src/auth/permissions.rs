@@ -1,10 +1,12 @@
 //! The permissions that a caller has and those that a request requires.
 
+use super::failpoint::{Failpoint, failpoint};
 use bytes::Bytes;
 use mareedb_api::keys::after_prefix;
 use mareedb_api::v1;
 use mareedb_api::values::Power;
 use mareedb_ipc::wire::stable::command::{Op, Txn};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Restriction, Span, Step};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
@@ -18,7 +20,20 @@ pub(crate) enum Keys<'a> {
     Range(&'a [u8], &'a [u8]),
 }
 
+impl<'a> From<&'a Span> for Keys<'a> {
+    fn from(span: &'a Span) -> Keys<'a> {
+        match (&span.start[..], &span.end[..]) {
+            (key, _) if span.single_key().is_some() => Keys::One(key),
+            // No key is empty, so this is etcd's notation for all keys.
+            ([0], []) => Keys::ALL,
+            (start, end) => Keys::Range(start, end),
+        }
+    }
+}
+
 impl Keys<'_> {
+    pub(crate) const ALL: Keys<'static> = Keys::Prefix(b"");
+
     fn first(&self) -> &[u8] {
         let (Keys::One(first) | Keys::Prefix(first) | Keys::Range(first, _)) = self;
         first
@@ -68,6 +83,23 @@ impl fmt::Display for Keys<'_> {
     }
 }
 
+/// A key space. Permissions in one grant nothing in the other (ETCD-9).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Space {
+    Native,
+    Etcd,
+}
+
+impl Space {
+    /// Describes keys of this space for an error message or the audit log.
+    pub(crate) fn describe(self, keys: impl fmt::Display) -> String {
+        match self {
+            Space::Native => keys.to_string(),
+            Space::Etcd => format!("{keys} (etcd)"),
+        }
+    }
+}
+
 /// The permission that a request requires.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Requirement<'a> {
@@ -75,7 +107,7 @@ pub(crate) enum Requirement<'a> {
     Nothing,
     /// At least one permission of any kind.
     AnyPermission,
-    /// Access to at least one key. The specific keys are checked after the request is decoded.
+    /// Access to at least one native key. The specific keys are checked after the request is decoded.
     AnyKey,
     Privilege(Power),
     /// At least one cluster privilege.
@@ -86,10 +118,20 @@ pub(crate) enum Requirement<'a> {
     Write(Keys<'a>),
     /// Read access to each of these `(start, end)` ranges.
     Ranges(&'a [(Bytes, Bytes)]),
+    /// Access to all keys of a transaction, which may be an [`Op::Etcd`].
     Txn(&'a Txn),
+    /// Access to at least one etcd key.
+    EtcdAnyKey,
+    /// Write access to at least one etcd key.
+    EtcdAnyWrite,
+    EtcdRead(Keys<'a>),
+    /// Access to the keys of all steps, whether or not they will be executed.
+    EtcdSteps(&'a [Step]),
+    /// Access to the hashes of the etcd group's chain.
+    EtcdProofs,
 }
 
-/// The position of an operation in its transaction.
+/// The position of an operation in its transaction, or of a step in its etcd request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Operation {
     /// Whether the operation is in the branch that runs when the comparisons succeed.
@@ -101,6 +143,7 @@ pub(crate) struct Operation {
 
 /// A request's read or write of a set of keys.
 pub(crate) struct KeyUse<'a> {
+    pub(crate) space: Space,
     pub(crate) keys: Keys<'a>,
     pub(crate) writes: bool,
     /// The operation that accesses the keys, or `None` for a comparison or a request that is not a transaction.
@@ -111,8 +154,24 @@ fn uses_of_branch(ops: &[Op], is_success_branch: bool) -> impl Iterator<Item = K
     ops.iter().enumerate().flat_map(move |(index, op)| {
         keys_of(op).into_iter().flatten().enumerate().map(move |(number, (keys, writes))| {
             let is_deferred = number > 0 && matches!(op, Op::PutExpiring { .. });
-            KeyUse { keys, writes, operation: Some(Operation { is_success_branch, index, is_deferred }) }
+            let operation = Some(Operation { is_success_branch, index, is_deferred });
+            KeyUse { space: Space::Native, keys, writes, operation }
         })
+    })
+}
+
+fn uses_of_steps(steps: &[Step]) -> impl Iterator<Item = KeyUse<'_>> {
+    steps.iter().enumerate().flat_map(|(index, step)| {
+        let (own, conditions) = match step {
+            Step::If { conditions, .. } => (None, &conditions[..]),
+            Step::Skip(_) => (None, &[][..]),
+            Step::Range(selection) | Step::Historical { selection, .. } => (Some(Keys::from(&selection.span)), &[][..]),
+            Step::Put { key, .. } => (Some(Keys::One(key)), &[][..]),
+            Step::Delete { span, .. } => (Some(Keys::from(span)), &[][..]),
+        };
+        let operation = Some(Operation { is_success_branch: true, index, is_deferred: false });
+        let all = conditions.iter().map(|condition| Keys::from(&condition.span)).chain(own);
+        all.map(move |keys| KeyUse { space: Space::Etcd, keys, writes: step.is_write(), operation })
     })
 }
 
@@ -143,6 +202,8 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
         | Op::AdoptLease { .. }
         | Op::ExpireLeases { .. }
         | Op::AbandonRestore => return [None, None],
+        // `Requirement::etcd_uses` lists these keys.
+        Op::Etcd(_) => return [None, None],
     };
     [Some(own), second.map(|keys| (keys, true))]
 }
@@ -168,6 +229,23 @@ impl<'a> Requirement<'a> {
         )
     }
 
+    /// Returns the request if it is a write to the etcd key space.
+    pub(crate) fn etcd_write(self) -> Option<&'a EtcdRequest> {
+        if let Requirement::Txn(txn) = self { txn.etcd() } else { None }
+    }
+
+    fn etcd_uses(self) -> impl Iterator<Item = KeyUse<'a>> {
+        let (one, steps) = match (self, self.etcd_write()) {
+            (Requirement::EtcdRead(keys), _) => (Some((keys, false)), &[][..]),
+            (Requirement::EtcdSteps(steps), _) => (None, steps),
+            (_, Some(EtcdRequest::Steps { steps, .. })) => (None, &steps[..]),
+            (_, Some(EtcdRequest::Compact(_))) => (Some((Keys::ALL, true)), &[][..]),
+            _ => (None, &[][..]),
+        };
+        let one = one.map(|(keys, writes)| KeyUse { space: Space::Etcd, keys, writes, operation: None });
+        uses_of_steps(steps).chain(one)
+    }
+
     /// Returns all keys that the request reads or writes, including those in comparisons and in both branches.
     pub(crate) fn uses(self) -> impl Iterator<Item = KeyUse<'a>> {
         let (one, ranges, txn) = match self {
@@ -183,7 +261,8 @@ impl<'a> Requirement<'a> {
             .into_iter()
             .flat_map(|txn| uses_of_branch(&txn.success, true).chain(uses_of_branch(&txn.failure, false)));
         let others = reads.map(|keys| (keys, false)).chain(one);
-        others.map(|(keys, writes)| KeyUse { keys, writes, operation: None }).chain(ops)
+        let others = others.map(|(keys, writes)| KeyUse { space: Space::Native, keys, writes, operation: None });
+        others.chain(ops).chain(self.etcd_uses())
     }
 }
 
@@ -216,6 +295,36 @@ impl Prefixes {
     }
 }
 
+/// The permissions of a caller in one key space.
+#[derive(Default)]
+struct KeyAccess {
+    /// The readable prefixes. Write access implies read access, because conditions and retries reveal the stored data.
+    read: Prefixes,
+    write: Prefixes,
+}
+
+impl KeyAccess {
+    /// Creates the union of several pairs of readable and writable prefixes.
+    fn new<'a>(all: impl Iterator<Item = [&'a Vec<String>; 2]> + Clone) -> KeyAccess {
+        KeyAccess {
+            read: Prefixes::new(all.clone().flatten().flatten()),
+            write: Prefixes::new(all.flat_map(|[_, write]| write)),
+        }
+    }
+
+    fn allows(&self, keys: Keys<'_>, writes: bool) -> bool {
+        if writes { &self.write } else { &self.read }.covers(keys)
+    }
+
+    fn is_empty(&self) -> bool {
+        self.read.0.is_empty()
+    }
+
+    fn read_only(&self) -> Vec<String> {
+        self.read.all().into_iter().filter(|prefix| !self.write.covers(Keys::Prefix(prefix.as_bytes()))).collect()
+    }
+}
+
 /// The effective permissions of a caller.
 #[derive(Default)]
 pub(crate) struct Grant {
@@ -224,9 +333,10 @@ pub(crate) struct Grant {
     /// Whether `auth close` would remove these permissions, so the caller is counted as an anonymous client.
     pub(crate) is_counted: bool,
     privileges: Vec<Power>,
-    /// The readable prefixes. Write access implies read access, because conditions and retries reveal the stored data.
-    read: Prefixes,
-    write: Prefixes,
+    /// Whether the proofs privilege follows only from read access to all native keys.
+    has_implied_proofs: bool,
+    native: KeyAccess,
+    etcd: KeyAccess,
 }
 
 impl Grant {
@@ -235,28 +345,29 @@ impl Grant {
         let named = |privilege: Power| {
             all.iter().any(|permissions| permissions.powers.iter().any(|name| name == privilege.as_str()))
         };
+        let native = KeyAccess::new(all.iter().map(|it| [&it.read, &it.write]));
+        let has_named_proofs = [Power::Proofs, Power::Operator, Power::Admin].into_iter().any(named);
+        let has_implied_proofs = !has_named_proofs && native.read.covers(Keys::ALL);
         let has = |privilege: &Power| match privilege {
             Power::Monitor => [Power::Monitor, Power::Operator, Power::Admin].into_iter().any(named),
             Power::Operator => named(Power::Operator) || named(Power::Admin),
-            Power::Proofs => {
-                [Power::Proofs, Power::Operator, Power::Admin].into_iter().any(named)
-                    || all.iter().any(|it| it.read.iter().chain(&it.write).any(String::is_empty))
-            }
+            Power::Proofs => has_named_proofs || has_implied_proofs,
             Power::Backup | Power::Admin => named(*privilege),
         };
-        let written = || all.iter().flat_map(|permissions| &permissions.write);
         Grant {
             user: user.into(),
             is_counted: false,
             privileges: Power::ALL.iter().copied().filter(has).collect(),
-            read: Prefixes::new(all.iter().flat_map(|permissions| &permissions.read).chain(written())),
-            write: Prefixes::new(written()),
+            has_implied_proofs,
+            native,
+            etcd: KeyAccess::new(all.iter().map(|it| [&it.etcd_read, &it.etcd_write])),
         }
     }
 
-    /// Creates a grant for all keys and the given privileges.
+    /// Creates a grant for all keys of both spaces and the given privileges.
     pub(super) fn of_all_keys(privileges: &[Power]) -> Grant {
-        let permissions = v1::Rights { write: vec![String::new()], ..v1::Rights::default() };
+        let permissions =
+            v1::Rights { write: vec![String::new()], etcd_write: vec![String::new()], ..v1::Rights::default() };
         Grant { privileges: privileges.to_vec(), ..Grant::new("", &[&permissions]) }
     }
 
@@ -270,16 +381,66 @@ impl Grant {
         Arc::new(Grant { privileges: Power::ALL.to_vec(), ..Grant::default() })
     }
 
+    fn access(&self, space: Space) -> &KeyAccess {
+        if space == Space::Native || failpoint(Failpoint::KeySpacesConfused) { &self.native } else { &self.etcd }
+    }
+
     pub(crate) fn can_read(&self, keys: Keys<'_>) -> bool {
-        self.read.covers(keys)
+        self.native.read.covers(keys)
     }
 
     pub(crate) fn can_write(&self, keys: Keys<'_>) -> bool {
-        self.write.covers(keys)
+        self.native.write.covers(keys)
     }
 
     pub(crate) fn can_write_any(&self) -> bool {
-        !self.write.0.is_empty()
+        !self.native.write.0.is_empty()
+    }
+
+    pub(crate) fn can_read_etcd(&self, keys: Keys<'_>) -> bool {
+        self.etcd.read.covers(keys)
+    }
+
+    pub(super) fn can_write_etcd(&self, keys: Keys<'_>) -> bool {
+        self.etcd.write.covers(keys)
+    }
+
+    /// Returns the limits on the caller's use of etcd leases, or `None` if the caller may write all etcd keys.
+    pub(crate) fn etcd_restriction(&self) -> Option<Restriction> {
+        (!self.can_write_etcd(Keys::ALL)).then(|| Restriction {
+            user: self.user.clone(),
+            prefixes: self.etcd.write.all().into_iter().map(Bytes::from).collect(),
+        })
+    }
+
+    /// Checks that a request's restriction allows no more than this grant does. The state machine trusts the
+    /// restriction, but the policy may have changed since it was derived (ACCESS-2).
+    fn missing_lease_permission(&self, restriction: Option<&Restriction>) -> Option<String> {
+        let is_covered = |Restriction { user, prefixes }: &Restriction| {
+            *user == self.user && prefixes.iter().all(|prefix| self.can_write_etcd(Keys::Prefix(prefix)))
+        };
+        if self.can_write_etcd(Keys::ALL) || restriction.is_some_and(is_covered) {
+            return self.missing_permission(Requirement::EtcdAnyWrite);
+        }
+        Some("use an etcd lease with permissions that have been revoked".into())
+    }
+
+    /// Checks what an etcd write requires in addition to its keys.
+    ///
+    /// SEC-1: the match has no wildcard arm, so every new request must declare its requirement.
+    fn missing_etcd_permission(&self, request: &EtcdRequest) -> Option<String> {
+        let attaches = |step: &Step| matches!(step, Step::Put { lease: Some(1..), .. });
+        match request {
+            EtcdRequest::Steps { steps, .. } if !steps.iter().any(attaches) => {
+                self.missing_permission(Requirement::EtcdAnyKey)
+            }
+            EtcdRequest::Steps { restriction, .. } | EtcdRequest::Revoke { restriction, .. } => {
+                self.missing_lease_permission(restriction.as_ref())
+            }
+            EtcdRequest::Grant { .. } | EtcdRequest::Compact(_) => self.missing_permission(Requirement::EtcdAnyWrite),
+            EtcdRequest::Renew(_) => Some("renew etcd leases for other callers".into()),
+            EtcdRequest::Restore { .. } => self.missing_permission(Requirement::Privilege(Power::Backup)),
+        }
     }
 
     /// Describes the action that this grant does not permit, as a verb phrase. Returns `None` if the requirement is
@@ -289,11 +450,9 @@ impl Grant {
             (!self.privileges.contains(&privilege))
                 .then(|| format!("perform operations that require the {} privilege", privilege.as_str()))
         };
-        let denied = requirement
-            .uses()
-            .find(|used| !if used.writes { self.can_write(used.keys) } else { self.can_read(used.keys) });
-        if let Some(KeyUse { keys, writes, .. }) = denied {
-            return Some(format!("{} {keys}", if writes { "write" } else { "read" }));
+        let denied = requirement.uses().find(|used| !self.access(used.space).allows(used.keys, used.writes));
+        if let Some(KeyUse { space, keys, writes, .. }) = denied {
+            return Some(format!("{} {}", if writes { "write" } else { "read" }, space.describe(keys)));
         }
         let first = match requirement {
             Requirement::Nothing => return None,
@@ -301,29 +460,41 @@ impl Grant {
             Requirement::Stats => return privilege(Power::Monitor),
             Requirement::AnyPermission | Requirement::AnyPrivilege if !self.privileges.is_empty() => return None,
             Requirement::AnyPrivilege => return privilege(Power::Monitor),
+            Requirement::EtcdAnyKey | Requirement::EtcdRead(_) | Requirement::EtcdSteps(_) => {
+                return self.etcd.is_empty().then(|| "read or write etcd keys".into());
+            }
+            Requirement::EtcdAnyWrite => {
+                return self.etcd.write.0.is_empty().then(|| "write etcd keys or use etcd leases".into());
+            }
+            Requirement::EtcdProofs if self.has_implied_proofs && !self.can_read_etcd(Keys::ALL) => {
+                return Some("read proofs for etcd keys without being granted the proofs privilege".into());
+            }
+            Requirement::EtcdProofs => return privilege(Power::Proofs),
             Requirement::Txn(txn) => txn.success.first(),
             _ => None,
         };
         match first {
+            Some(Op::Etcd(request)) => self.missing_etcd_permission(request),
             Some(Op::Restore(_) | Op::AbandonRestore) => privilege(Power::Backup),
             Some(Op::Grant { .. } | Op::Revoke { .. }) if !self.can_write_any() => {
                 Some("grant or revoke leases, which requires write access to at least one key".into())
             }
             _ if requirement == Requirement::AnyPermission => {
-                self.read.0.is_empty().then(|| "perform any operation".into())
+                (self.native.is_empty() && self.etcd.is_empty()).then(|| "perform any operation".into())
             }
-            _ => self.read.0.is_empty().then(|| "read or write keys".into()),
+            _ => self.native.is_empty().then(|| "read or write keys".into()),
         }
     }
 
     /// Returns the permissions in the API's form, for display.
     pub(crate) fn permissions(&self) -> v1::Rights {
-        let only_read = |prefix: &String| !self.can_write(Keys::Prefix(prefix.as_bytes()));
         v1::Rights {
             roles: Vec::new(),
             powers: self.privileges.iter().map(|privilege| privilege.as_str().into()).collect(),
-            read: self.read.all().into_iter().filter(only_read).collect(),
-            write: self.write.all(),
+            read: self.native.read_only(),
+            write: self.native.write.all(),
+            etcd_read: self.etcd.read_only(),
+            etcd_write: self.etcd.write.all(),
         }
     }
 }

@@ -1,20 +1,37 @@
 //! The auth policy, decoded and indexed for lookups.
 
-use super::Grant;
+use super::password::random;
+use super::{Grant, Keys};
 use bytes::Bytes;
 use mareedb_api::v1;
 use mareedb_api::values::{AuthMode, Power};
 use prost::Message;
+use ring::hmac;
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock};
 
+/// The part of the stored policy that never leaves the cluster. [`v1::Policy`] has no such field, so no export, backup
+/// or response can contain it, and no import can set it (ETCD-10).
+#[derive(Message)]
+#[prost(skip_debug)]
+struct PrivateFields {
+    #[prost(bytes = "vec", optional, tag = "7")]
+    login_key: Option<Vec<u8>>,
+}
+
+fn stored_login_key(encoded: &[u8]) -> Option<Vec<u8>> {
+    PrivateFields::decode(encoded).ok()?.login_key
+}
+
 /// All users and their permissions.
 pub struct Policy {
-    /// The stored encoding. It is empty if no policy was ever set.
+    /// The stored encoding, which includes the login key. It is empty if no policy was ever set.
     pub(crate) encoded: Bytes,
     pub(crate) document: v1::Policy,
     pub(crate) mode: AuthMode,
     pub(crate) anonymous: Arc<Grant>,
+    /// The key that signs login tokens. A policy that was written by release 0.2.0 has none.
+    pub(super) login_key: Option<hmac::Key>,
     /// Each user's index in the document and effective permissions, by name.
     users: HashMap<String, (usize, Arc<Grant>)>,
     /// The index of each token's user and its index among that user's tokens, by token id.
@@ -24,6 +41,13 @@ pub struct Policy {
 /// Whether a policy protects anything.
 pub(crate) fn is_used(policy: &v1::Policy) -> bool {
     mode_of(policy) != AuthMode::Off || !policy.users.is_empty() || !policy.refused_certificates.is_empty()
+}
+
+/// Whether a policy has any permission on etcd keys.
+pub(crate) fn has_etcd_permissions(policy: &v1::Policy) -> bool {
+    let users = policy.users.iter().map(|user| &user.rights);
+    let all = policy.roles.iter().map(|role| &role.rights).chain(users).chain([&policy.anonymous]);
+    all.flatten().any(|permissions| !permissions.etcd_read.is_empty() || !permissions.etcd_write.is_empty())
 }
 
 /// Returns the auth mode. An unknown mode from a later release is treated as the strictest one.
@@ -66,7 +90,14 @@ impl Policy {
                 user.tokens.iter().enumerate().map(|(token_index, token)| (token.id.clone(), (index, token_index))),
             );
         }
-        Policy { encoded, document, mode, anonymous: Arc::new(anonymous), users, tokens }
+        let login_key = stored_login_key(&encoded).map(|key| hmac::Key::new(hmac::HMAC_SHA256, &key));
+        Policy { encoded, document, mode, anonymous: Arc::new(anonymous), login_key, users, tokens }
+    }
+
+    /// Returns the stored encoding of the policy that replaces this one. It keeps the login key or generates the first.
+    pub(crate) fn encode_successor(&self, next: &v1::Policy) -> Vec<u8> {
+        let login_key = stored_login_key(&self.encoded).or_else(|| Some(random::<32>().into()));
+        [next.encode_to_vec(), PrivateFields { login_key }.encode_to_vec()].concat()
     }
 
     /// Returns the policy of a cluster in which none was ever set.
@@ -84,9 +115,9 @@ impl Policy {
         self.anonymous.missing_permission(super::Requirement::Privilege(Power::Admin)).is_none()
     }
 
-    /// Whether anonymous clients may write all keys.
+    /// Whether anonymous clients may write all keys of either key space.
     pub(crate) fn is_open(&self) -> bool {
-        self.anonymous.can_write(super::Keys::Prefix(b""))
+        self.anonymous.can_write(Keys::ALL) || self.anonymous.can_write_etcd(Keys::ALL)
     }
 
     pub(crate) fn user(&self, name: &str) -> Option<(&v1::User, &Arc<Grant>)> {

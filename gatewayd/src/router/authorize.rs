@@ -5,16 +5,19 @@
 
 use super::Router;
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{Caller, Grant, Keys, Marker, Policy, ReadConsistency, Requirement, Transport, unauthenticated};
+use crate::auth::{
+    Caller, Grant, Keys, Marker, Policy, ReadConsistency, Requirement, Space, Transport, unauthenticated,
+};
 use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::TlsMode;
-use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Item, Order, Txn, TxnResult};
+use mareedb_ipc::wire::stable::command::{Item, OpResult, Order, Txn, TxnResult};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Rejection, Span, Step, StepResult};
 use mareedb_ipc::wire::stable::forwarded::{Query, Sorted};
 use mareedb_ipc::wire::stable::local_query::Filter;
 use mareedb_ipc::wire::stable::log::KeyRange;
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, Revision};
 use mareedb_ipc::world::wall_ms;
 use mareedb_tls::Kind;
 use std::ops::Deref;
@@ -67,6 +70,18 @@ impl KeyRequest for Txn {
 impl KeyRequest for Filter {
     fn need(&self) -> Requirement<'_> {
         Requirement::Ranges(self.ranges())
+    }
+}
+
+impl KeyRequest for Vec<Step> {
+    fn need(&self) -> Requirement<'_> {
+        Requirement::EtcdSteps(self)
+    }
+}
+
+impl KeyRequest for Span {
+    fn need(&self) -> Requirement<'_> {
+        Requirement::EtcdRead(self.into())
     }
 }
 
@@ -143,6 +158,13 @@ pub(crate) struct Permit<'a> {
 }
 
 impl Permit<'_> {
+    /// Records for the audit log which steps of an etcd read were executed.
+    pub(crate) fn set_executed_steps(&mut self, executed: &[(usize, StepResult)]) {
+        if let Some(entry) = &mut self.entry {
+            entry.set_executed_steps(executed);
+        }
+    }
+
     /// Finishes a read. ACCESS-2: the permission may have expired or been revoked while the read waited, so it is
     /// checked again before the result is returned.
     pub(crate) async fn finish_read<R>(
@@ -165,6 +187,10 @@ impl Permit<'_> {
 
     /// Finishes a transaction and records its result for the audit log.
     pub(crate) fn finish_write(self, result: Result<&TxnResult, &ApiError>) {
+        if let Ok([OpResult::Etcd(EtcdResult::Rejected(Rejection::LeaseForbidden))]) = result.map(|it| &it.results[..])
+        {
+            self.router.deny_etcd_lease(self.caller, &self.grant, self.call);
+        }
         if let Some(mut entry) = self.entry {
             entry.set_transaction_outcome(result);
         }
@@ -185,18 +211,36 @@ impl Router {
         let grant = self.allow_keys(caller, call, request.need(), fresh, deadline).await?;
         let mut entry = None;
         if !self.config.audit.prefixes.is_empty() && caller.client.transport != Transport::Internal {
-            let audited = request.need().uses().filter(|used| self.is_audited(used.keys));
-            let subjects = audited.map(|used| Subject {
-                event: if used.writes { Event::Write } else { Event::Read },
-                description: used.keys.to_string(),
-                operation: used.operation,
-            });
-            entry = self.audit.begin(caller, &grant.user, call, subjects.collect())?;
+            let subjects = match request.need().etcd_write() {
+                // Boxed, because it is rare and would make the future of every request larger.
+                Some(&EtcdRequest::Revoke { lease, .. }) => {
+                    Box::pin(self.audited_keys_of_lease(Space::Etcd, lease, deadline)).await?
+                }
+                _ => self.audited_keys(request.need()),
+            };
+            entry = self.audit.begin(caller, &grant.user, call, subjects)?;
         }
         request.apply_cursor();
         let permit =
             Permit { router: self, caller, call, fresh, grant, policy_version, checked_at: Instant::now(), entry };
         Ok((Authorized(request), permit))
+    }
+
+    fn audited_keys(&self, need: Requirement<'_>) -> Vec<Subject> {
+        let subjects = need.uses().filter(|used| self.is_audited(used.keys)).map(|used| Subject {
+            event: if used.writes { Event::Write } else { Event::Read },
+            description: used.space.describe(used.keys),
+            operation: used.operation,
+        });
+        subjects.collect()
+    }
+
+    /// Checks that a caller who has the proofs privilege may use it on this group's chain (ETCD-9).
+    pub(crate) async fn allow_chain(&self, caller: &Caller, group: GroupId, deadline: Instant) -> Result<(), ApiError> {
+        if group == ETCD_GROUP {
+            self.allow(caller, "proof", Requirement::EtcdProofs, ReadConsistency::Local, deadline).await?;
+        }
+        Ok(())
     }
 
     /// Whether some of these keys may lie under `audit.prefixes`.
@@ -270,7 +314,7 @@ impl Router {
     }
 
     /// ACCESS-3: a member of a cluster with users serves no request without TLS, whatever its own `tls.mode` is.
-    fn check_transport(&self, caller: &Caller, policy: &Policy) -> Result<(), ApiError> {
+    pub(crate) fn check_transport(&self, caller: &Caller, policy: &Policy) -> Result<(), ApiError> {
         let is_plain = caller.client.transport == Transport::Plain;
         if is_plain && policy.is_used() && self.view().is_some_and(|view| view.members.len() > 1) {
             return Err(crate::tls::needs_tls());

@@ -6,7 +6,7 @@
 
 use super::{PartitionRef, Router, lease_unknown, unexpected_response};
 use crate::auth::audit::{Entry, Event, Subject};
-use crate::auth::{Caller, Grant, Keys, ReadConsistency, Requirement};
+use crate::auth::{Caller, Grant, Keys, ReadConsistency, Requirement, Space};
 use bytes::Bytes;
 use mareedb_api::keys::next_key;
 use mareedb_api::values::AuthMode;
@@ -68,7 +68,7 @@ fn lease_with_put(op: &Op) -> Option<u64> {
 }
 
 pub(crate) fn writes_all(grant: &Grant) -> bool {
-    grant.can_write(Keys::Prefix(b""))
+    grant.can_write(Keys::ALL)
 }
 
 impl Router {
@@ -116,6 +116,16 @@ impl Router {
         self.deny(caller, grant, usage.call(), &action)
     }
 
+    /// Logs that the state machine has denied the use of an etcd lease (ETCD-4).
+    pub(crate) fn deny_etcd_lease(&self, caller: &Caller, grant: &Grant, call: &str) {
+        self.deny(
+            caller,
+            grant,
+            call,
+            "use an etcd lease that has another owner or keys outside the permitted prefixes",
+        );
+    }
+
     /// Repeats the permission check for a transaction that revokes a lease, because the policy may have changed while
     /// it waited.
     pub(crate) async fn allow_revoking(&self, caller: &Caller, txn: &Txn, deadline: Instant) -> Result<(), ApiError> {
@@ -160,15 +170,31 @@ impl Router {
         if self.config.audit.prefixes.is_empty() {
             return Ok(None);
         }
+        let subjects = self.audited_keys_of_lease(Space::Native, lease, deadline).await?;
+        self.audit.begin(caller, &grant.user, LeaseUse::Revoke.call(), subjects)
+    }
+
+    /// Returns the keys under `audit.prefixes` that revoking a lease changes.
+    pub(super) async fn audited_keys_of_lease(
+        &self,
+        space: Space,
+        lease: u64,
+        deadline: Instant,
+    ) -> Result<Vec<Subject>, ApiError> {
         let is_audited = |key: &&Bytes| self.is_audited(Keys::One(key));
         let has_audited = |item: &Item| keys_changed_on_expiry(item).any(|key| is_audited(&key));
-        let items =
-            self.lease_items(lease, has_audited, AUDITED_ITEMS_MAX, ReadConsistency::Linearizable, || deadline).await?;
+        let (limit, fresh) = (AUDITED_ITEMS_MAX, ReadConsistency::Linearizable);
+        let items = match space {
+            Space::Native => self.lease_items(lease, has_audited, limit, fresh, || deadline).await?,
+            Space::Etcd => {
+                self.lease_items_in(PartitionRef::etcd(), lease, has_audited, limit, fresh, || deadline).await?
+            }
+        };
         let keys =
             items.iter().flat_map(keys_changed_on_expiry).filter(is_audited).map(|key| Keys::One(key).to_string());
         let more = (items.len() >= AUDITED_ITEMS_MAX).then(|| format!("any further keys of the lease {lease}"));
-        let subjects = keys.chain(more).map(|what| Subject { event: Event::Write, description: what, operation: None });
-        self.audit.begin(caller, &grant.user, LeaseUse::Revoke.call(), subjects.collect())
+        let subject = |keys| Subject { event: Event::Write, description: space.describe(keys), operation: None };
+        Ok(keys.chain(more).map(subject).collect())
     }
 
     /// Returns the user who granted a lease, an empty string if it has no owner, or `None` if the lease no longer
@@ -200,23 +226,32 @@ impl Router {
         fresh: ReadConsistency,
         deadline: impl Fn() -> Instant,
     ) -> Result<Vec<Item>, ApiError> {
-        let (is_wanted, deadline) = (&is_wanted, &deadline);
-        let read = |partition: PartitionRef| async move {
-            let (mut from, mut found) = (Bytes::new(), Vec::new());
-            loop {
-                let response = self
-                    .query_partition(&partition, LocalQueryKind::LeaseItems { lease, from }, fresh, deadline())
-                    .await?;
-                let LocalQueryResponse::LeaseItems(items, more) = response else { return Err(unexpected_response()) };
-                let next = items.last().filter(|_| more).map(|last| next_key(&last.key));
-                found.extend(items.into_iter().filter(is_wanted));
-                match next.filter(|_| found.len() < limit) {
-                    Some(next) => from = next,
-                    None => return Ok(found),
-                }
-            }
-        };
+        let read = |partition| self.lease_items_in(partition, lease, &is_wanted, limit, fresh, &deadline);
         Ok(self.for_each_partition(&[Default::default()], deadline(), read).await?.concat())
+    }
+
+    /// Reads one partition's share of [`Router::lease_items`].
+    async fn lease_items_in(
+        &self,
+        partition: PartitionRef,
+        lease: u64,
+        is_wanted: impl Fn(&Item) -> bool,
+        limit: usize,
+        fresh: ReadConsistency,
+        deadline: impl Fn() -> Instant,
+    ) -> Result<Vec<Item>, ApiError> {
+        let (mut from, mut found) = (Bytes::new(), Vec::new());
+        loop {
+            let response =
+                self.query_partition(&partition, LocalQueryKind::LeaseItems { lease, from }, fresh, deadline()).await?;
+            let LocalQueryResponse::LeaseItems(items, more) = response else { return Err(unexpected_response()) };
+            let next = items.last().filter(|_| more).map(|last| next_key(&last.key));
+            found.extend(items.into_iter().filter(&is_wanted));
+            match next.filter(|_| found.len() < limit) {
+                Some(next) => from = next,
+                None => return Ok(found),
+            }
+        }
     }
 
     /// Makes the partition of `key` adopt the transaction's live leases. Returns whether it adopted any.

@@ -2,7 +2,7 @@
 
 use crate::auth::caller::{TOKEN_PREFIX, token_hash};
 use crate::auth::password::{PASSWORD_BYTES, random};
-use crate::auth::policy::{is_used, mode_of};
+use crate::auth::policy::{has_etcd_permissions, is_used, mode_of};
 use crate::auth::{Caller, Policy, ReadConsistency, Requirement, Secrets, Transport, apply};
 use crate::router::Router;
 use crate::service::cluster::{ClusterAdmin, precondition};
@@ -14,6 +14,7 @@ use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::TlsMode;
 use mareedb_ipc::wire::decode_first;
+use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, MembersAction};
 use mareedb_ipc::world::wall_ms;
@@ -148,6 +149,10 @@ impl AuthService {
             if next == before.document {
                 return Ok(next.number);
             }
+            if has_etcd_permissions(&next) && !self.router.is_bft() {
+                // MEM-6: a node of release 0.2.0 would drop these permissions with its next change to the policy.
+                self.router.await_level(ETCD_LEVEL, deadline).await?;
+            }
             if !before.is_used() {
                 self.require_tls().await?;
             }
@@ -155,7 +160,7 @@ impl AuthService {
                 self.check_denied_certificates(&next).await?;
             }
             next.number += 1;
-            let policy = next.encode_to_vec();
+            let policy = before.encode_successor(&next);
             let action =
                 MembersAction::SetPolicy { replaces: sha256(&[&before.encoded]), policy: policy.clone(), description };
             match self.cluster.change_members(caller, action, deadline).await {
@@ -241,10 +246,15 @@ impl AuthService {
             .allow(caller, "whoami", Requirement::Nothing, ReadConsistency::Local, self.router.deadline(0)?)
             .await?;
         let mode = self.router.access.policy(ReadConsistency::Local).map(|policy| policy.mode.into());
+        let mut permissions = grant.permissions();
+        if grant.user.is_empty() && !self.router.config.etcd.enabled {
+            // Anonymous callers have this permission by default, and release 0.2.0 rejects the field in JSON.
+            permissions.etcd_write.clear();
+        }
         Ok(v1::Caller {
             user: grant.user.clone(),
             by: caller.describe_credentials(),
-            rights: Some(grant.permissions()),
+            rights: Some(permissions),
             mode: mode.unwrap_or_default(),
         })
     }

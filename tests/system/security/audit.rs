@@ -8,7 +8,7 @@ use std::fs;
 use std::path::Path;
 
 /// Waits for an audit log line whose fields contain the `expected` values, and returns all lines.
-async fn await_line(file: &Path, expected: &[(&str, &str)]) -> Vec<Value> {
+pub(crate) async fn await_line(file: &Path, expected: &[(&str, &str)]) -> Vec<Value> {
     poll_until(async || {
         let text = fs::read_to_string(file).unwrap_or_default();
         let lines: Vec<Value> = text.lines().filter_map(|line| serde_json::from_str(line).ok()).collect();

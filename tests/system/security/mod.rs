@@ -1,6 +1,6 @@
 //! Tests the threat model (docs/threat-model.md) on real nodes: TLS, users, the audit log and sandboxes.
 
-mod audit;
+pub(crate) mod audit;
 mod operations;
 mod peers;
 mod random_requests;
@@ -22,7 +22,7 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 
 /// Runs a command with `input` on stdin. Returns its exit code and its combined stdout and stderr.
-fn run(command: &mut Command, input: &str) -> (i32, String) {
+pub(crate) fn run(command: &mut Command, input: &str) -> (i32, String) {
     let piped = command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child = piped.spawn().unwrap_or_else(|error| panic!("{command:?}: {error}"));
     // The command may exit without reading its input.
@@ -31,7 +31,7 @@ fn run(command: &mut Command, input: &str) -> (i32, String) {
 }
 
 /// Builds a CLI command that runs on a node's machine. It does not inherit credentials from the test's environment.
-fn command(node: &Node, line: &str) -> Command {
+pub(crate) fn command(node: &Node, line: &str) -> Command {
     let mut command = Command::new(crate::support::cli_path());
     command.env_clear().arg("--config").arg(&node.config).args(["--timeout", "30s"]).args(line.split(' '));
     command
@@ -39,25 +39,25 @@ fn command(node: &Node, line: &str) -> Command {
 
 /// Runs a CLI command on a node's machine, asserts that it succeeds, and returns its output.
 #[track_caller]
-fn run_as_root(node: &Node, line: &str) -> String {
+pub(crate) fn run_as_root(node: &Node, line: &str) -> String {
     let (code, text) = run(&mut command(node, line), "");
     assert_eq!(code, 0, "{line}: {text}\n{}", node.log_tail());
     text
 }
 
 #[track_caller]
-fn assert_fails(command: &mut Command, reason: &str) {
+pub(crate) fn assert_fails(command: &mut Command, reason: &str) {
     let (code, text) = run(command, "");
     assert!(code != 0 && text.contains(reason), "{command:?}: {code}: {text}");
 }
 
 /// Adds a user and returns a token for that user.
-fn add_user(node: &Node, name: &str, permissions: &str) -> String {
+pub(crate) fn add_user(node: &Node, name: &str, permissions: &str) -> String {
     run_as_root(node, format!("user add {name} --no-password {permissions}").trim_end());
     run_as_root(node, &format!("user token {name}")).lines().next().unwrap().into()
 }
 
-fn token(token: &str) -> Credentials {
+pub(crate) fn token(token: &str) -> Credentials {
     Credentials { token: Some(token.into()), ..Credentials::default() }
 }
 
@@ -71,7 +71,7 @@ fn authority(testbed: &TestCluster, name: &str) -> Authority {
 }
 
 /// Configures all nodes to require TLS from their next start, and returns the certificate authority.
-fn require_tls(testbed: &TestCluster) -> Authority {
+pub(crate) fn require_tls(testbed: &TestCluster) -> Authority {
     for node in &testbed.cluster.nodes {
         mareedb_testbed::tls::require(node, &crate::support::cli_path()).unwrap();
     }

@@ -1,0 +1,80 @@
+//! The calls of etcd's Auth service that clients make when they connect. Users are managed through the native API.
+
+use super::{EtcdError, EtcdService};
+use crate::auth::{Caller, Credential, ReadConsistency, Requirement, login};
+use crate::router::PartitionRef;
+use mareedb_api::values::AuthMode;
+use mareedb_api::{ApiError, ErrorCode, etcd as pb};
+use mareedb_ipc::world::wall_ms;
+use std::sync::Arc;
+use tokio::time::{Instant, timeout_at};
+use tonic::Code;
+
+const AUTHENTICATE: &str = "etcd_authenticate";
+
+fn login_error(caller: &Caller, error: ApiError) -> EtcdError {
+    match error.code {
+        // etcd's message would blame the password.
+        ErrorCode::Unauthenticated if !caller.client.is_confidential() => {
+            EtcdError::Other(Code::FailedPrecondition, error.message)
+        }
+        ErrorCode::Unauthenticated => EtcdError::AuthFailed,
+        _ => error.into(),
+    }
+}
+
+impl EtcdService {
+    async fn auth_header(&self, deadline: Instant) -> Result<Option<pb::ResponseHeader>, ApiError> {
+        Ok(self.header(self.router.status_of(&PartitionRef::etcd(), ReadConsistency::Local, deadline).await?.revision))
+    }
+
+    /// Exchanges a password for a login token. One of the user's own tokens is also accepted, and returned unchanged.
+    pub(crate) async fn authenticate(
+        &self,
+        caller: &Caller,
+        request: pb::AuthenticateRequest,
+        deadline: Instant,
+    ) -> Result<pb::AuthenticateResponse, EtcdError> {
+        let (router, pb::AuthenticateRequest { name, password }) = (&self.router, request);
+        let policy = router.await_policy(ReadConsistency::Linearizable, deadline).await?;
+        router.check_transport(caller, &policy)?;
+        if policy.mode == AuthMode::Off {
+            return Err(EtcdError::AuthNotEnabled);
+        }
+        let credential = Credential::from_login(&name, &password, &policy);
+        let is_token = credential.is_token();
+        // The request's own credential is ignored, because clients send the token that they want to replace.
+        let caller = Caller::new(caller.client.clone(), Some(Arc::new(credential)));
+        let grant =
+            timeout_at(deadline, router.grant_of(&caller, &policy, true)).await.map_err(|_| EtcdError::TimedOut)?;
+        router
+            .require(&caller, AUTHENTICATE, Requirement::Nothing, grant)
+            .map_err(|error| login_error(&caller, error))?;
+        // ETCD-10: the token is bound to the hash that was verified, even if the password has changed since.
+        let token = if is_token { Some(password) } else { login::issue(&policy, &name, wall_ms()) };
+        // Only a policy from release 0.2.0 has no login key, and such a policy grants no access to etcd keys.
+        let token = token.ok_or_else(|| {
+            let remedy = format!("maree-db-cli user grant {name} --etcd-write PREFIX");
+            let message = format!("{name} has no access to etcd keys; ask an admin to run: {remedy}");
+            EtcdError::Other(Code::PermissionDenied, message)
+        })?;
+        Ok(pb::AuthenticateResponse { header: self.auth_header(deadline).await?, token })
+    }
+
+    /// Reports whether credentials are checked, and the version of the policy.
+    pub(crate) async fn auth_status(
+        &self,
+        caller: &Caller,
+        _: pb::AuthStatusRequest,
+        deadline: Instant,
+    ) -> Result<pb::AuthStatusResponse, EtcdError> {
+        let fresh = ReadConsistency::Linearizable;
+        self.router.allow(caller, "etcd_auth_status", Requirement::AnyPermission, fresh, deadline).await?;
+        let policy = self.router.await_policy(fresh, deadline).await?;
+        Ok(pb::AuthStatusResponse {
+            header: self.auth_header(deadline).await?,
+            enabled: policy.mode != AuthMode::Off,
+            auth_revision: policy.document.number,
+        })
+    }
+}

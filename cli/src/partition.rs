@@ -21,6 +21,24 @@ const NO_MERGE: &str = "partitions cannot be merged: each has its own log and Ta
      combined.\n       An idle partition uses almost no resources. To return to a single partition, restore a \
      backup into a new cluster: see docs/partitions.md.";
 
+/// The id of the group that holds the keys of the etcd API.
+pub const ETCD_GROUP: u32 = 1 << 30;
+
+/// Parses a group id, which is a number or `etcd`.
+pub fn parse_id(text: &str) -> Result<u32, &'static str> {
+    if text == "etcd" { Ok(ETCD_GROUP) } else { text.parse().map_err(|_| "expected a number or 'etcd'") }
+}
+
+/// Formats a group id in the way that [`parse_id`] accepts it.
+pub fn label(id: u64) -> String {
+    if id == u64::from(ETCD_GROUP) { "etcd".into() } else { id.to_string() }
+}
+
+/// Returns the partitions, followed by the etcd group.
+fn groups(list: &v1::PartitionList) -> impl Iterator<Item = &v1::PartitionStatus> {
+    list.partitions.iter().chain(&list.etcd)
+}
+
 /// Subcommands of `partition`.
 #[derive(Subcommand)]
 pub enum Command {
@@ -36,8 +54,9 @@ pub enum Command {
     /// Move a partition's replica or leadership to a node, pin it there, and wait for the move to finish.
     #[command(group(ArgGroup::new("what").required(true)))]
     Move {
-        /// Partition ID.
-        id: u64,
+        /// Partition ID, or `etcd`.
+        #[arg(value_parser = parse_id)]
+        id: u32,
         /// Node to move the replica from.
         #[arg(long, value_name = "NODE", requires = "to", group = "what")]
         from: Option<String>,
@@ -71,8 +90,12 @@ impl Command {
             }
             Command::Move { id, from, to, leader, unpin } => {
                 let [from, to, leader] = [from, to, leader].map(Option::unwrap_or_default);
-                move_one(&connection, v1::MoveRequest { id, from, to, leader, unpin, timeout_ms: 0 }, &mut report)
-                    .await?
+                move_one(
+                    &connection,
+                    v1::MoveRequest { id: id.into(), from, to, leader, unpin, timeout_ms: 0 },
+                    &mut report,
+                )
+                .await?
             }
             Command::Merge { .. } => return Err(Failure::Local(NO_MERGE.into())),
         };
@@ -134,10 +157,11 @@ async fn move_one(
         async move { Connection::partitioning(channel).r#move(request).await }
     };
     let mut current = connection.call(Repeat::Read, call).await?.into_inner();
-    let v1::MoveRequest { id, from, to, leader, unpin, .. } = &request;
+    let v1::MoveRequest { from, to, leader, unpin, .. } = &request;
+    let id = label(request.id);
     let mut progress = Progress::new();
     *report = loop {
-        let partition = current.partitions.iter().find(|it| it.id == *id).cloned().unwrap_or_default();
+        let partition = groups(&current).find(|it| it.id == request.id).cloned().unwrap_or_default();
         let is_abandoned = if to.is_empty() {
             partition.preferred_leader.as_ref() != Some(leader)
         } else {
@@ -176,11 +200,11 @@ pub async fn await_moved_from(connection: &Connection, name: &str) -> Result<(),
             list => list?,
         };
         let has_replica = |it: &&v1::PartitionStatus| it.voters.iter().chain(&it.leaving).any(|node| node == name);
-        let left = list.partitions.iter().filter(has_replica).count();
+        let left = groups(&list).filter(has_replica).count();
         if list.replication_factor.is_none() || left == 0 {
             break;
         }
-        idle_polls = if list.partitions.iter().any(|it| it.state == "moving") { 0 } else { idle_polls + 1 };
+        idle_polls = if groups(&list).any(|it| it.state == "moving") { 0 } else { idle_polls + 1 };
         progress.show(&format!("Draining {name}... reassigning partitions, {left} left"));
         tokio::time::sleep(POLL_INTERVAL).await;
     }
@@ -210,7 +234,7 @@ fn row(it: &v1::PartitionStatus) -> Vec<String> {
         _ => pinned(it.leader_pinned).to_owned(),
     };
     vec![
-        it.id.to_string(),
+        label(it.id),
         boundary(&it.start),
         boundary(&it.end),
         it.bytes.map_or_else(|| "-".to_owned(), size),
@@ -222,7 +246,7 @@ fn row(it: &v1::PartitionStatus) -> Vec<String> {
 
 fn render(list: &v1::PartitionList) -> String {
     let header = ["ID", "FROM", "BEFORE", "SIZE", "LEADER", "NODES", "STATE"].map(String::from).to_vec();
-    let rows: Vec<Vec<String>> = [header].into_iter().chain(list.partitions.iter().map(row)).collect();
+    let rows: Vec<Vec<String>> = [header].into_iter().chain(groups(list).map(row)).collect();
     let placement = list
         .replication_factor
         .map_or_else(|| "everywhere".to_owned(), |factor| format!("spread, replication factor {factor}"));

@@ -173,6 +173,7 @@ impl Follower {
             range: KeyRange::full(),
             me: ME,
             formed: formed(),
+            initial_members: None,
             is_initial_member: true,
             recovers: false,
             level: 0,
@@ -188,7 +189,7 @@ impl Follower {
         let started = start_replica(start).await.expect("the replica should start");
         let clock = Arc::new(HybridClock::new(500, 0));
         Follower {
-            replica: Replica::new(started, replies, clock, ME, Rules::default()),
+            replica: Replica::new(started, replies, clock, ME, Some(Rules::default())),
             storaged,
             outbox,
             to_peers,

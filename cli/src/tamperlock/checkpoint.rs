@@ -5,6 +5,7 @@ use super::files::OutputFile;
 use super::report::{Report, SignedCheckpoint};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
+use crate::partition::parse_id;
 use clap::Args;
 use mareedb_client::Connection;
 use std::path::PathBuf;
@@ -14,8 +15,8 @@ use std::path::PathBuf;
 pub struct Checkpoint {
     /// Output file, which must not exist. Defaults to standard output.
     file: Option<PathBuf>,
-    /// Group ID, or 0 for the meta group. Defaults to all partitions.
-    #[arg(long)]
+    /// Group ID, `etcd`, or 0 for the meta group. Defaults to all groups that hold keys.
+    #[arg(long, value_parser = parse_id)]
     group: Option<u32>,
 }
 

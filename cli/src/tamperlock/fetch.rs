@@ -69,15 +69,21 @@ pub fn group_of(evidence: &Evidence) -> u32 {
 /// Fetches the receipt for a revision and verifies it against the keys in the response. The receipt does not yet
 /// include the written keys and values.
 ///
-/// `key` is a key that the revision wrote, and identifies the partition. If it is empty, the node searches all
-/// partitions.
-pub async fn receipt(connection: &Connection, revision: u64, key: &[u8]) -> Result<Evidence, Failure> {
+/// Without a `group`, `key` identifies the partition and must be a key that the revision wrote. If it is empty, the
+/// node searches all partitions.
+pub async fn receipt(
+    connection: &Connection,
+    group: Option<u32>,
+    revision: u64,
+    key: &[u8],
+) -> Result<Evidence, Failure> {
     let call = connection.call(Repeat::Read, async |channel, timeout_ms| {
-        let request = v1::ReceiptRequest { group: None, key: key.to_vec().into(), revision, timeout_ms };
+        let request =
+            v1::ReceiptRequest { group: group.map(u64::from), key: key.to_vec().into(), revision, timeout_ms };
         Connection::trust(channel).receipt(request).await
     });
     let response = call.await?.into_inner();
-    verified_receipt(response, revision).map_err(|reason| invalid_response(connection, reason))
+    verified_receipt(response, group, revision).map_err(|reason| invalid_response(connection, reason))
 }
 
 /// Moves a receipt to the current checkpoint. [`receipt`] may return any checkpoint that includes the write, even an
@@ -128,7 +134,7 @@ pub async fn add_anchors(connection: &Connection, evidence: &mut Evidence) -> Re
     concurrently(&mut evidence.others, add).await.into_iter().collect()
 }
 
-fn verified_receipt(response: v1::Receipt, revision: u64) -> Result<Evidence, String> {
+fn verified_receipt(response: v1::Receipt, group: Option<u32>, revision: u64) -> Result<Evidence, String> {
     let receipt = Receipt {
         revision,
         writes: None,
@@ -142,7 +148,7 @@ fn verified_receipt(response: v1::Receipt, revision: u64) -> Result<Evidence, St
         voters: response.voters,
         partitions: Vec::new(),
     };
-    verified(&signed, None, Some(receipt))
+    verified(&signed, group, Some(receipt))
 }
 
 fn verified(response: &v1::Checkpoint, group: Option<u32>, receipt: Option<Receipt>) -> Result<Evidence, String> {

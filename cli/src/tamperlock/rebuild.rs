@@ -4,6 +4,7 @@ use super::status::{agrees, get_status};
 use super::watch::{rebuilt_since, replicas, watch};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
+use crate::partition::{label, parse_id};
 use clap::Args;
 use mareedb_api::values::Healing;
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -21,7 +22,7 @@ pub struct Rebuild {
     #[arg(long, value_name = "NODE")]
     from: Option<String>,
     /// Group ID. Defaults to the groups in which the node is quarantined or differs, or else to all its partitions.
-    #[arg(long)]
+    #[arg(long, value_parser = parse_id)]
     group: Option<u32>,
     /// Maximum time to wait.
     #[arg(long, default_value = "1h", value_parser = crate::long_duration, allow_hyphen_values = true)]
@@ -50,7 +51,7 @@ impl Rebuild {
                 match progress(&response.node, group, (&before, &status), is_current) {
                     Break(Ok(line)) => lines.push(line),
                     Break(Err(failure)) => return Break(Err(failure)),
-                    Continue(pending) => return Continue(format!("group {group}: {pending}")),
+                    Continue(pending) => return Continue(format!("group {}: {pending}", label(group))),
                 }
             }
             Break(Ok((status, lines)))
@@ -77,7 +78,8 @@ fn progress(
     let Some(replica) = replicas(now, group).iter().find(|replica| replica.node == node) else {
         return Continue(format!("no status from {node}"));
     };
-    match (&replica.quarantine, rebuilt_since(before, group, replica)) {
+    let (rebuilt, group) = (rebuilt_since(before, group, replica), label(group));
+    match (&replica.quarantine, rebuilt) {
         (Some(quarantine), _) if is_current && quarantine.healing == Healing::NeedsOperator.as_str() => {
             let reason = format!("{node} stays in quarantine in group {group}: {}", quarantine.healing_text);
             let remedy = "Check maree-db-cli tamperlock status. Use --from NODE to choose a replica that you trust.";
@@ -102,7 +104,7 @@ pub struct Release {
     /// Name of the node.
     node: String,
     /// Group ID. Defaults to the groups in which the node is quarantined.
-    #[arg(long)]
+    #[arg(long, value_parser = parse_id)]
     group: Option<u32>,
 }
 
@@ -116,7 +118,7 @@ impl Release {
         if format == Format::Json {
             return output::json(&response);
         }
-        for group in &response.groups {
+        for group in response.groups.iter().copied().map(label) {
             output::line(&format!(
                 "Group {group}: {} is released from quarantine. Its replica is unchanged.",
                 response.node

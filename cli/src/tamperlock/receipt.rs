@@ -5,6 +5,7 @@ use super::files::OutputFile;
 use super::report::{Claim, Report, SignedCheckpoint};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, readable};
+use crate::partition::ETCD_GROUP;
 use clap::Args;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_client::Connection;
@@ -12,7 +13,7 @@ use mareedb_client::Repeat;
 use mareedb_trust::VerifyError;
 use mareedb_trust::evidence::Evidence;
 use mareedb_trust::receipt::OwnedWrite;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::os::unix::ffi::OsStringExt;
 use std::path::PathBuf;
@@ -60,7 +61,7 @@ impl PendingReceipt {
             )));
         }
         let saved = async {
-            let mut evidence = fetch::receipt(connection, revision, &writes[0].key).await?;
+            let mut evidence = fetch::receipt(connection, None, revision, &writes[0].key).await?;
             add_writes(&mut evidence, writes).map_err(|reason| fetch::invalid_response(connection, reason))?;
             fetch::add_anchors(connection, &mut evidence).await?;
             target.write(&evidence)
@@ -106,6 +107,15 @@ pub struct ReceiptCommand {
     /// Revision that the write returned. Defaults to the latest change to the keys.
     #[arg(long, value_parser = clap::value_parser!(u64).range(1..))]
     revision: Option<u64>,
+    /// The revision is one of the etcd API. To include the written data, list all of it with --put and --delete.
+    #[arg(long, requires = "revision", conflicts_with = "key")]
+    etcd: bool,
+    /// Key and value that the etcd revision put. Can be repeated.
+    #[arg(long, requires = "etcd", conflicts_with = "key", num_args = 2, value_names = ["KEY", "VALUE"])]
+    put: Vec<OsString>,
+    /// Key that the etcd revision deleted. Can be repeated.
+    #[arg(long, requires = "etcd", conflicts_with = "key", value_name = "KEY")]
+    delete: Vec<OsString>,
 }
 
 impl ReceiptCommand {
@@ -124,18 +134,22 @@ impl ReceiptCommand {
                 .with_remedy("To get the receipt for a deletion, also specify its --revision.")
         })?;
         let key = current.first().map_or(&[][..], |(key, _)| key);
-        let found = fetch::receipt(connection, revision, key).await?;
+        let found = fetch::receipt(connection, self.etcd.then_some(ETCD_GROUP), revision, key).await?;
         // The anchor of a newer checkpoint is more likely to cover the write.
         let mut evidence = fetch::refresh_receipt(connection, found).await?;
-        let mut writes = Vec::new();
+        let puts = self.put.chunks_exact(2).map(|pair| (pair[0].clone(), Some(pair[1].clone().into_vec())));
+        let stated: BTreeMap<_, _> = puts.chain(self.delete.into_iter().map(|key| (key, None))).collect();
+        let mut writes =
+            Vec::from_iter(stated.into_iter().map(|(key, value)| OwnedWrite { key: key.into_vec(), value }));
         for (key, item) in current {
             writes.push(written_at(connection, key, item, revision).await?);
         }
         // The user supplied the keys, so a mismatch does not prove that the node is faulty.
         if !writes.is_empty() {
+            let options = if self.etcd { "--put or --delete" } else { "--key" };
             add_writes(&mut evidence, writes).map_err(|reason| {
                 Failure::ProofUnavailable(format!(
-                    "{reason}\nFor a transaction, specify every key that it put or deleted with --key.\n\
+                    "{reason}\nFor a transaction, specify every key that it put or deleted with {options}.\n\
                      If you did, the node's data differs from its history. Run: maree-db-cli tamperlock seal"
                 ))
             })?;

@@ -4,6 +4,7 @@ use super::status::{get_status, short_root};
 use super::watch::{rebuilt_since, replicas, watch};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
+use crate::partition;
 use clap::Args;
 use mareedb_api::v1;
 use mareedb_api::values::Agreement;
@@ -100,7 +101,8 @@ impl Tally {
     fn pending(&self, wait_for_unresponsive: bool) -> Option<String> {
         let unresponsive = self.unresponsive.iter().filter(|_| wait_for_unresponsive);
         let nodes: Vec<&str> = self.working.iter().chain(unresponsive).map(String::as_str).collect();
-        (!nodes.is_empty()).then(|| format!("group {}: no root yet from {}", self.group, nodes.join(", ")))
+        (!nodes.is_empty())
+            .then(|| format!("group {}: no root yet from {}", partition::label(self.group), nodes.join(", ")))
     }
 
     fn is_complete(&self) -> bool {
@@ -114,6 +116,8 @@ impl Tally {
             ("no root, not responding".into(), &self.unresponsive),
         ];
         let parts = roots.chain(others).filter(|(_, nodes)| !nodes.is_empty());
-        parts.map(|(label, nodes)| format!("Group {}: {label}: {}\n", self.group, nodes.join(", "))).collect()
+        parts
+            .map(|(label, nodes)| format!("Group {}: {label}: {}\n", partition::label(self.group), nodes.join(", ")))
+            .collect()
     }
 }

@@ -2,6 +2,7 @@
 
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format, base64};
+use crate::partition::label;
 use crate::table::{aligned, thousands};
 use mareedb_api::v1;
 use mareedb_api::values::{Agreement, TrustState};
@@ -53,7 +54,7 @@ fn screen(status: &v1::TrustStatus) -> String {
     let (state, node) = (status.state.to_uppercase(), &status.observed_by);
     let mut out = format!("TamperLock: {state}, as seen by {node}\n{}\n", status.text);
     for chain in &status.groups {
-        out.push_str(&format!("\nGroup {} ({}): {}\n", chain.group, chain.kind, chain.origin));
+        out.push_str(&format!("\nGroup {} ({}): {}\n", label(chain.group), chain.kind, chain.origin));
         let mut rows = vec![["NODE", "HISTORY", "ENTRIES", "ROOT", "NOTES"].map(String::from).into()];
         rows.extend(chain.nodes.iter().map(row));
         out.push_str(&aligned(&rows));
@@ -98,7 +99,7 @@ fn details(chain: &v1::Chain) -> Vec<String> {
                 "No majority agrees {position}: {nodes}\n  \
                  No replica is changed automatically. Rebuild from a node that you trust: \
                  maree-db-cli tamperlock rebuild NODE --group {} --from NODE",
-                chain.group
+                label(chain.group)
             )
         });
     }

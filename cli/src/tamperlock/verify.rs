@@ -8,6 +8,7 @@ use super::files::{EvidenceFile, OutputFile};
 use super::report::{Claim, Comparison, MembershipChange, Report, SignedCheckpoint, Verdict};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
+use crate::partition::label;
 use clap::Args;
 use mareedb_api::ErrorCode;
 use mareedb_client::Connection;
@@ -234,7 +235,7 @@ async fn proved_entries(
 ) -> Result<u64, Failure> {
     let broken = |reason| match contradiction(saved, &reason) {
         Failure::InvalidProof(reason) if !saved.evidence.others.is_empty() => {
-            Failure::InvalidProof(format!("partition {}: {reason}", group_of(chain)))
+            Failure::InvalidProof(format!("partition {}: {reason}", label(group_of(chain).into())))
         }
         failure => failure,
     };

@@ -324,8 +324,9 @@ impl Host {
         let replaces = metadata.nodes.get(&id).and_then(|record| record.replaces);
         let wanted = self.cluster.my_id();
         let wanted = wanted.map(|me| self.desired_voters(metadata, observed, me));
+        let votes = self.voters().contains(&id) && !self.awaits_etcd_vote(metadata, id);
         replaces.is_some_and(|old| !metadata.is_removed(old))
-            || wanted.is_some_and(|wanted| wanted.contains(&id) && !self.voters().contains(&id))
+            || wanted.is_some_and(|wanted| wanted.contains(&id) && !votes)
     }
 
     fn jobs(&self, metadata: &Metadata, observed: &Observations) -> Vec<Job> {

@@ -34,7 +34,7 @@ pub(super) struct Cluster {
 }
 
 /// Returns this node's address with `port`. The supervisor has written the advertised address into the configuration.
-fn own_addr(config: &Config, port: u16) -> String {
+pub(super) fn own_addr(config: &Config, port: u16) -> String {
     let server = &config.server;
     let host = server.advertise_addr.as_deref().unwrap_or(&server.listen_addr);
     if host.contains(':') { format!("[{host}]:{port}") } else { format!("{host}:{port}") }

@@ -67,7 +67,7 @@ impl Groups {
         &self.replicas
     }
 
-    /// Whether partition records exist. Until they do, there is a single partition with the meta group's membership.
+    /// See [`Metadata::has_native_records`](crate::members::Metadata::has_native_records).
     pub(super) fn have_records(&self) -> bool {
         self.have_records
     }

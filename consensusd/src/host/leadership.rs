@@ -239,10 +239,15 @@ impl Host {
         let now = self.now();
         let with_candidates = |replica| (replica, self.candidates(replica, to, reason, now));
         let leads = |replica: &&Replica| replica.raft().is_leader();
-        let led: Vec<(&Replica, Candidates)> = self.groups.common().filter(leads).map(with_candidates).collect();
+        let metadata = self.cluster.metadata();
+        let follows = |replica: &&Replica| metadata.is_some_and(|it| it.follows_coordinator(replica.group()));
+        let together = self.groups.common().chain(self.groups.partitions().filter(follows));
+        let led: Vec<(&Replica, Candidates)> = together.filter(leads).map(with_candidates).collect();
         // Operators choose the leaders of partitions individually.
-        let partitions =
-            self.groups.partitions().filter(|replica| reason != TransferReason::Requested && leads(replica));
+        let partitions = self
+            .groups
+            .partitions()
+            .filter(|replica| reason != TransferReason::Requested && leads(replica) && !follows(replica));
         let partitions: Vec<(&Replica, Candidates)> = partitions.map(with_candidates).collect();
         if led.is_empty() && partitions.is_empty() {
             return Err(ConsensusError::NotLeader { leader: None });

@@ -120,7 +120,7 @@ impl Host {
                 let metadata = metadata.filter(|metadata| me.is_none_or(|me| metadata.nodes.contains_key(&me)));
                 let members = |metadata: Option<&Metadata>| metadata.map(|metadata| metadata.nodes.clone());
                 let have_members_changed = members(metadata.as_ref()) != members(self.cluster.metadata());
-                self.groups.set_have_records(metadata.as_ref().is_some_and(|metadata| !metadata.partitions.is_empty()));
+                self.groups.set_have_records(metadata.as_ref().is_some_and(Metadata::has_native_records));
                 let groups = |metadata: Option<&Metadata>| -> Vec<_> {
                     metadata
                         .iter()
@@ -137,6 +137,7 @@ impl Host {
                     self.maintenance.expire();
                     self.announcer.build_now();
                     self.partitions.check_now();
+                    self.update_etcd_rules();
                 }
                 if have_members_changed {
                     self.save_members();

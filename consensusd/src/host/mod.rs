@@ -240,6 +240,7 @@ impl Host {
         self.tamperlock.poll_chain_now(replica.group());
         self.partitions.read_now();
         self.groups.add(replica);
+        self.update_etcd_rules();
         if self.cluster.is_removed() {
             // The removal notice arrived while this replica was starting.
             self.groups.shut_down_all();

@@ -95,7 +95,7 @@ impl Host {
     }
 
     /// Creates an assigned replica, by cloning its parent if possible and otherwise empty. PART-3: an empty replica is
-    /// created only after a majority holds the group's state.
+    /// created only after a majority holds the group's state. The etcd group starts without any.
     fn create_replica(
         &mut self,
         group: GroupId,
@@ -112,7 +112,7 @@ impl Host {
         let may_be_cloned = !has_passed
             && replica == InitialCluster::replica(group, me)
             && parent.is_some_and(|parent| parent.on(me).is_some());
-        if record.is_pending
+        if (record.is_pending && !group.is_etcd())
             || self.is_sole_survivor()
             || (may_be_cloned && self.groups.waited_ms(group, now) < PARENT_MS)
         {
@@ -145,6 +145,7 @@ impl Host {
             parent,
             me,
             formed: formed.clone(),
+            initial_members: self.initial_etcd_members(replica),
             is_initial_member: bootstrap.is_initial_member(),
             recovers: bootstrap.is_recovering() || self.is_sole_survivor(),
             level: bootstrap.saved_level(),
@@ -159,12 +160,16 @@ impl Host {
         };
         let leads_parent =
             parent.and_then(|parent| self.groups.get(parent)).is_some_and(|parent| parent.raft().is_leader());
-        let (replies, clock, rules) = (self.replies.clone(), self.clock.clone(), self.rules());
+        let (rules, campaigns) = match group.is_etcd() {
+            true => (self.etcd_rules(), self.is_etcd_founder()),
+            false => (Some(self.rules()), leads_parent),
+        };
+        let (replies, clock) = (self.replies.clone(), self.clock.clone());
         self.events.spawn(async move {
             match start_replica(start).await {
                 Ok(started) => {
                     let replica = Replica::new(started, replies, clock, me, rules);
-                    if leads_parent {
+                    if campaigns {
                         replica.campaign_first();
                     }
                     Event::ReplicaStarted(replica)

@@ -15,7 +15,7 @@ pub mod voters;
 
 pub use initial::{InitialCluster, Member, NodeInfo, incarnation_of};
 pub use records::partition::{PartitionRecord, ReplicaAssignment, Role};
-pub use records::{ClusterRecord, MemberRecord, Metadata, NodeState};
+pub use records::{ClusterRecord, EtcdRecord, MemberRecord, Metadata, NodeState};
 
 use crate::messages::node_report::NodeReport;
 use mareedb_ipc::wire::NodeId;

@@ -22,6 +22,27 @@ pub struct PartitionReports {
     /// Partitions for which the sender requests a heartbeat, because its replica has just started or is behind the
     /// leader's report.
     pub behind: Vec<GroupId>,
+    /// The sender's etcd settings, if it serves that API. Otherwise the message ends before this field.
+    #[serde(skip)]
+    pub etcd: Option<EtcdSettings>,
+}
+
+/// The settings of a node that serves the etcd API.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EtcdSettings {
+    /// The URL at which clients reach the node.
+    pub url: String,
+    /// The limits in the node's configuration file.
+    pub limits: EtcdLimits,
+}
+
+/// The limits of the etcd key space.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EtcdLimits {
+    /// `etcd.quota_bytes`
+    pub quota_bytes: u64,
+    /// `etcd.history_ms`
+    pub history_ms: u64,
 }
 
 /// The state of a partition as seen by its leader.
@@ -86,7 +107,7 @@ impl PartitionReport {
 impl PartitionReports {
     /// Encodes the reports for a frame.
     pub fn encode(&self) -> Bytes {
-        encode(self).into()
+        if self.etcd.is_some() { encode(&(self, &self.etcd)) } else { encode(self) }.into()
     }
 
     /// Decodes the reports, ignoring fields added by newer versions.
@@ -94,6 +115,8 @@ impl PartitionReports {
     /// # Errors
     /// Returns an error if the bytes are not a valid encoding.
     pub fn decode(bytes: &[u8]) -> Result<PartitionReports, WireError> {
-        decode_first(bytes).map(|(reports, _)| reports)
+        let (reports, rest): (PartitionReports, _) = decode_first(bytes)?;
+        let etcd = if rest.is_empty() { None } else { decode_first(rest)?.0 };
+        Ok(PartitionReports { etcd, ..reports })
     }
 }

@@ -1,7 +1,7 @@
 //! Tracks the nodes' reports on the partitions that they lead.
 
 use super::Reports;
-use crate::messages::partition_report::{PartitionReport, PartitionReports};
+use crate::messages::partition_report::{EtcdSettings, PartitionReport, PartitionReports};
 use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::{GroupId, NodeId};
@@ -82,6 +82,11 @@ impl Leaders {
     /// Returns the partition settings that a node last reported.
     pub fn settings(&self, node: NodeId) -> Option<PartitionSettings> {
         Some(self.nodes.get(&node)?.0.settings)
+    }
+
+    /// Returns the etcd settings of each node that has reported, or `None` for a node that does not serve that API.
+    pub fn etcd_settings(&self) -> BTreeMap<NodeId, Option<&EtcdSettings>> {
+        self.nodes.iter().map(|(node, (message, _))| (*node, message.etcd.as_ref())).collect()
     }
 
     /// A node's largest lag in the partitions in which it votes, in milliseconds.

@@ -4,6 +4,7 @@
 //! coordinator updates the records through [`plan`] and [`requests`], and sends each membership change to the leader
 //! ([`steps`]). This module performs no I/O; [`crate::host`] executes its decisions.
 
+pub mod etcd;
 pub mod leaders;
 pub mod plan;
 pub mod requests;

@@ -10,7 +10,7 @@ use super::steps::is_healthy;
 use crate::members::voters::voter_count;
 use crate::members::{MemberRecord, Metadata, NodeState, Observation, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
-use mareedb_ipc::wire::{GroupId, NodeId};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Maximum number of partitions being copied concurrently across the cluster.
@@ -32,6 +32,8 @@ pub struct Input<'a> {
     pub observed: &'a Observations,
     /// The desired voters when every node hosts every partition.
     pub voters: &'a BTreeSet<NodeId>,
+    /// The node that leads the meta group.
+    pub coordinator: NodeId,
     /// `cluster.heal_after_ms`
     pub heal_after_ms: u64,
 }
@@ -357,9 +359,15 @@ impl<'a> Planner<'a> {
         None
     }
 
-    /// Distributes partition leadership evenly across the nodes.
+    /// Distributes partition leadership evenly across the nodes. An unpartitioned cluster keeps a single leader.
     fn choose_leaders(&mut self) {
         let input = self.input;
+        if self.metadata.follows_coordinator(ETCD_GROUP)
+            && let Some(record) = self.metadata.partitions.get_mut(&ETCD_GROUP)
+        {
+            record.leader = Some(input.coordinator).filter(|node| record.role(*node) == Some(Role::Voter));
+            return;
+        }
         let fit_ms = |node: NodeId| input.observed.get(&node).and_then(|observed| observed.fit_ms);
         let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
         for record in self.metadata.partitions.values_mut() {

@@ -42,7 +42,7 @@ pub fn evaluate(
             let (node, record) = (node(metadata, name)?, record(&mut next, *group)?);
             if record.role(node) != Some(Role::Voter) {
                 return Err(precondition_failed(
-                    format!("{name} cannot lead partition {} because it is not one of its voters", group.0),
+                    format!("{name} cannot lead partition {} because it is not one of its voters", group.label()),
                     LIST_REMEDY,
                 ));
             }
@@ -65,7 +65,7 @@ fn node(metadata: &Metadata, name: &str) -> Result<NodeId, MembersError> {
 fn record(metadata: &mut Metadata, group: GroupId) -> Result<&mut PartitionRecord, MembersError> {
     let record = metadata.partitions.get_mut(&group).filter(|record| !record.is_pending);
     record.ok_or_else(|| {
-        MembersError::new(MembersErrorKind::NotFound, format!("there is no partition {}", group.0), LIST_REMEDY)
+        MembersError::new(MembersErrorKind::NotFound, format!("there is no partition {}", group.label()), LIST_REMEDY)
     })
 }
 
@@ -73,14 +73,14 @@ fn split(metadata: &Metadata, reports: &Reports<'_>, at: &Bytes) -> Result<Decis
     if !(1..=BOUNDARY_BYTES_MAX).contains(&at.len()) {
         return Err(split_error(at, SplitRejection::Outside));
     }
-    if let Some(record) = metadata.partitions.values().find(|record| record.start == at) {
+    if let Some((_, record)) = metadata.native_partitions().find(|(_, record)| record.start == at) {
         return Ok(if record.is_pending {
             Decision::Wait("the new partition to elect a leader".into())
         } else {
             Decision::Done
         });
     }
-    if metadata.partitions.len() >= PARTITIONS_MAX {
+    if metadata.native_partitions().count() >= PARTITIONS_MAX {
         return Err(precondition_failed(
             format!("the cluster has reached the limit of {PARTITIONS_MAX} partitions"),
             "Let the partitions grow, or run a second cluster.",
@@ -123,7 +123,7 @@ fn move_replica(
     (from_name, to_name): (&str, &str),
     observed: &Observations,
 ) -> Result<Option<String>, MembersError> {
-    let (from, to, id) = (node(metadata, from_name)?, node(metadata, to_name)?, group.0);
+    let (from, to, id) = (node(metadata, from_name)?, node(metadata, to_name)?, group.label());
     let mut moved = record(metadata, group)?.clone();
     if metadata.placement.spread.is_none() {
         return Err(precondition_failed(

@@ -9,7 +9,7 @@ use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 
 /// Returns the partition that contains `key`, ignoring pending partitions.
 pub fn partition_of<'a>(metadata: &'a Metadata, key: &[u8]) -> Option<(GroupId, &'a PartitionRecord)> {
-    let before = metadata.partitions.iter().filter(|(_, record)| !record.is_pending && record.start[..] <= *key);
+    let before = metadata.native_partitions().filter(|(_, record)| !record.is_pending && record.start[..] <= *key);
     before.max_by_key(|(_, record)| &record.start).map(|(group, record)| (*group, record))
 }
 
@@ -28,7 +28,7 @@ pub fn start(metadata: &mut Metadata, reports: &Reports<'_>, at: &Bytes) -> bool
     if !is_ready
         || record.start == at
         || metadata.pending_child(parent).is_some()
-        || metadata.partitions.len() >= PARTITIONS_MAX
+        || metadata.native_partitions().count() >= PARTITIONS_MAX
     {
         return false;
     }
@@ -65,10 +65,10 @@ pub fn finish(metadata: &mut Metadata, reports: &Reports<'_>) -> Vec<(GroupId, B
     rejected
 }
 
-/// REC-3: replaces the partition records with the partitions held by the survivor of a lost majority. Its meta group
+/// REC-3: replaces the native records with the partitions held by the survivor of a lost majority. Its meta group
 /// may be older or newer than those partitions.
 pub fn keep_only(metadata: &mut Metadata, me: NodeId, own: &[(&PartitionState, ReplicaId)]) {
-    metadata.partitions.clear();
+    metadata.partitions.retain(|group, _| group.is_etcd());
     for (state, id) in own {
         let record = PartitionRecord::new(state.group, state.range.start.clone(), std::iter::empty());
         metadata.partitions.insert(

@@ -117,13 +117,13 @@ impl AcceptPolicy {
 
 impl Replica {
     /// Wraps a started replica. `rules` are this node's settings, which it writes to the log when it becomes the
-    /// leader.
+    /// leader. Without them, it proposes nothing until [`Proposals::set_rules`] is called.
     pub fn new(
         started: Started,
         replies: Arc<GatewayReplies>,
         clock: Arc<dyn Clock>,
         node: NodeId,
-        rules: Rules,
+        rules: Option<Rules>,
     ) -> Replica {
         let election_cause = Arc::new(ElectionCause::default());
         let replica = Replica(Arc::new(Shared {
@@ -133,7 +133,7 @@ impl Replica {
                 started.rpc.clone(),
                 replies.clone(),
                 clock,
-                FirstEntry { node, rules, election_cause: election_cause.clone() },
+                FirstEntry { node, rules: Mutex::new(rules), election_cause: election_cause.clone() },
             ),
             reads: Reads::new(started.raft.clone(), started.route, started.rpc.clone(), replies),
             route: started.route,

@@ -61,8 +61,8 @@ struct Shared {
 pub struct FirstEntry {
     /// This node.
     pub node: NodeId,
-    /// This node's settings.
-    pub rules: Rules,
+    /// This node's settings, or `None` while they are unknown.
+    pub rules: Mutex<Option<Rules>>,
     /// The reason this node became the leader.
     pub election_cause: Arc<ElectionCause>,
 }
@@ -184,10 +184,13 @@ impl Proposals {
         if term == *written {
             return true;
         }
+        let Some(rules) = me.first_entry.rules.lock().clone() else {
+            return false;
+        };
         let command = encode_command(&Command::Lead {
             node: me.first_entry.node,
             cause: me.first_entry.election_cause.cause(),
-            rules: me.first_entry.rules.clone(),
+            rules,
         });
         for _ in 0..FIRST_ENTRY_TRIES {
             // This leader does not log time that elapsed before its term.
@@ -213,6 +216,15 @@ impl Proposals {
             }
         }
         false
+    }
+
+    /// Replaces this node's settings. If they have changed, a leader writes its first entry again.
+    pub fn set_rules(&self, rules: Rules) {
+        let before = self.0.first_entry.rules.lock().replace(rules.clone());
+        if before.is_some_and(|before| before != rules) {
+            let me = self.0.clone();
+            rt::spawn(async move { *me.first_entry_term.lock().await = 0 });
+        }
     }
 
     /// Executes a transaction in this group on the node's own behalf. Returns whether its comparisons succeeded.
@@ -437,7 +449,7 @@ mod tests {
             rpc.clone(),
             replies.clone(),
             Arc::new(HybridClock::new(500, 0)),
-            FirstEntry { node: ME, rules: Rules::default(), election_cause: Arc::default() },
+            FirstEntry { node: ME, rules: Mutex::new(Some(Rules::default())), election_cause: Arc::default() },
         );
         let limit = rpc.command_limit();
         limit.set_members(&BTreeSet::from(["a".to_owned(), "b".to_owned()]));

@@ -39,6 +39,8 @@ pub struct Start {
     pub me: NodeId,
     /// The initial cluster, whose members form the first configuration of a new group.
     pub formed: InitialCluster,
+    /// The first membership of a group that was created empty after the cluster formed, if this replica is part of it.
+    pub initial_members: Option<Membership>,
     /// Whether this node is an initial member and may initialise a log (MEM-7). A node that was added later receives
     /// its logs from the other members.
     pub is_initial_member: bool,
@@ -124,9 +126,8 @@ pub fn has_no_log(state: &ReplicaState) -> bool {
 /// FORM-3: writes the first entry of an empty log. The entry is identical on all members, so any majority can elect a
 /// leader. The Raft library's `initialize` is not used, because it rejects a replica that has voted and makes every
 /// member campaign immediately.
-async fn initialize_log(start: &Start) {
-    let membership = Membership::from_voters(initial_locations(&start.formed, start.group));
-    let first = LogEntry { position: FIRST, body: EntryBody::Membership(encode(&membership).into()) };
+async fn initialize_log(start: &Start, membership: &Membership) {
+    let first = LogEntry { position: FIRST, body: EntryBody::Membership(encode(membership).into()) };
     let append = ToStorage::Append { group: start.group, entries: vec![first] };
     start.link.send_durably(&append).await;
 }
@@ -206,8 +207,12 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
         && is_first_group
         && (start.is_initial_member || failpoint(Failpoint::JoinerBegins))
         && (start.founder || !failpoint(Failpoint::FounderBegins));
-    if new {
-        initialize_log(&start).await;
+    let initial_members = match new {
+        true => Some(Membership::from_voters(initial_locations(&start.formed, start.group))),
+        false => start.initial_members.clone().filter(|_| has_no_log(&state)),
+    };
+    if let Some(membership) = initial_members {
+        initialize_log(&start, &membership).await;
         state.last = Some(FIRST);
     }
     if start.recovers {

@@ -132,6 +132,7 @@ impl Model {
         let voters: BTreeSet<NodeId> = (1..=3).map(NodeId).collect();
         let reports = self.reports();
         let planned = plan::next(&Input {
+            coordinator: NodeId(1),
             metadata: &self.metadata,
             reports: &reports,
             observed: &self.observations,

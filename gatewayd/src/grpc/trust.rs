@@ -13,28 +13,28 @@ impl Trust for Handlers {
     }
 
     async fn checkpoint(&self, request: Request<v1::CheckpointRequest>) -> GrpcResult<v1::Checkpoint> {
-        let request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
-        Ok(Response::new(tamperlock::checkpoint(&self.router, request).await?))
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        Ok(Response::new(tamperlock::checkpoint(&self.router, &caller, request).await?))
     }
 
     async fn receipt(&self, request: Request<v1::ReceiptRequest>) -> GrpcResult<v1::Receipt> {
-        let request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
-        Ok(Response::new(tamperlock::receipt(&self.router, request).await?))
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        Ok(Response::new(tamperlock::receipt(&self.router, &caller, request).await?))
     }
 
     async fn proof(&self, request: Request<v1::ProofRequest>) -> GrpcResult<v1::InclusionProof> {
-        let request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
-        Ok(Response::new(tamperlock::proof(&self.router, request).await?))
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        Ok(Response::new(tamperlock::proof(&self.router, &caller, request).await?))
     }
 
     async fn consistency(&self, request: Request<v1::ConsistencyRequest>) -> GrpcResult<v1::ConsistencyProof> {
-        let request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
-        Ok(Response::new(tamperlock::consistency(&self.router, request).await?))
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        Ok(Response::new(tamperlock::consistency(&self.router, &caller, request).await?))
     }
 
     async fn tile(&self, request: Request<v1::TileRequest>) -> GrpcResult<v1::Tile> {
-        let request = with_timeout(&self.router, request, |request| &mut request.timeout_ms);
-        Ok(Response::new(tamperlock::tile(&self.router, request).await?))
+        let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
+        Ok(Response::new(tamperlock::tile(&self.router, &caller, request).await?))
     }
 
     async fn attest(&self, request: Request<v1::AttestRequest>) -> GrpcResult<v1::Attestation> {

@@ -159,7 +159,7 @@ impl Router {
             return all.into_values().collect();
         };
         let mut requests: BTreeMap<&str, Vec<GroupId>> = BTreeMap::new();
-        for group in view.partitions().iter().filter(|group| !group.is_local()) {
+        for group in view.data_groups().iter().filter(|group| !group.is_local()) {
             let nodes = group.replicas.iter().map(|(_, node, _)| *node);
             let mut members = group.leader.into_iter().chain(nodes).filter_map(|node| view.member(node));
             if let Some(member) = members.find(|member| member.online && Some(member.id) != view.me.id) {

@@ -9,7 +9,7 @@ use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, PartitionAction};
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
-use mareedb_ipc::wire::{GroupId, NodeId};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -59,6 +59,7 @@ pub(crate) fn list(router: &Router) -> Result<v1::PartitionList, ApiError> {
         split_bytes: settings.split_bytes,
         differing_nodes: view.other_settings.iter().map(|(node, _)| node_name(&view, *node)).collect(),
         partitions: view.partitions().iter().map(|group| status(&view, group)).collect(),
+        etcd: view.group(ETCD_GROUP).map(|group| status(&view, group)),
     })
 }
 
@@ -79,7 +80,7 @@ async fn change(
     let until = deadline.min(Instant::now() + VIEW_TIMEOUT);
     loop {
         let list = list(&cluster.router)?;
-        if list.partitions.iter().any(&is_visible) || Instant::now() >= until {
+        if list.partitions.iter().chain(&list.etcd).any(&is_visible) || Instant::now() >= until {
             return Ok(list);
         }
         cluster.router.wait_to_retry(VIEW_TIMEOUT, until).await;

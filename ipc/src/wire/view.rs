@@ -24,7 +24,7 @@ pub struct ClusterView {
     pub is_missing_data: bool,
     /// The reason why a replica on this node is in quarantine, if one is. The node is not ready while this is set.
     pub quarantine: Option<String>,
-    /// The replication groups known to this node: the meta group, followed by the data groups in key order.
+    /// The replication groups known to this node: the meta group, the partitions in key order, and the etcd group.
     pub groups: Vec<GroupView>,
     /// The cluster-wide partition settings.
     pub partition_settings: PartitionSettings,
@@ -58,13 +58,21 @@ impl ClusterView {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// Returns the data groups in key order.
-    pub fn partitions(&self) -> &[GroupView] {
+    /// Returns all groups other than the meta group: the partitions in key order, followed by the etcd group.
+    pub fn data_groups(&self) -> &[GroupView] {
         let has_meta = self.groups.first().is_some_and(|group| group.id.is_meta());
         &self.groups[usize::from(has_meta)..]
     }
 
-    /// Returns the data groups that overlap `[start, end)`, always including the one that contains `start`.
+    /// Returns the partitions of the native key space in key order. The etcd group is not one of them (ETCD-8).
+    pub fn partitions(&self) -> &[GroupView] {
+        match self.data_groups() {
+            [partitions @ .., last] if last.id.is_etcd() => partitions,
+            partitions => partitions,
+        }
+    }
+
+    /// Returns the partitions that overlap `[start, end)`, always including the one that contains `start`.
     pub fn partitions_of(&self, start: &[u8], end: &[u8]) -> &[GroupView] {
         let all = self.partitions();
         let first = all.partition_point(|group| group.range.start[..] <= *start).saturating_sub(1);
@@ -72,7 +80,7 @@ impl ClusterView {
         &all[first..beyond.max(first + 1).min(all.len())]
     }
 
-    /// Returns the data group that contains `key`.
+    /// Returns the partition that contains `key`.
     pub fn partition_of(&self, key: &[u8]) -> Option<&GroupView> {
         let all = self.partitions();
         all[..all.partition_point(|group| group.range.start[..] <= *key)].last()
@@ -104,6 +112,8 @@ pub struct MemberView {
     pub addr: String,
     /// `ip:port` of the REST API.
     pub rest_addr: String,
+    /// The URL at which the member serves the etcd API, or empty if it does not.
+    pub etcd_url: String,
     /// The last reported version of the member's executable, or empty if unknown.
     pub version: String,
     /// The highest format level that the member supports, as last reported, or `None` if unknown.

@@ -9,7 +9,7 @@ use mareedb_config::{Config, TlsMode};
 use mareedb_consensusd::bootstrap::recovery::Request;
 use mareedb_consensusd::bootstrap::{IDENTITY, MEMBERS, PARTITIONS, REMOVED, decode_identity};
 use mareedb_ipc::ExitCode;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, RandomId, decode, encode};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, RandomId, decode, encode};
 use mareedb_storaged::offline_recovery;
 use mareedb_tls::PemFile;
 use quorum::{OtherMembers, Quorum};
@@ -127,15 +127,14 @@ fn read_log(config: &Config) -> Result<(Survivor, OtherMembers), String> {
     }
     // REC-3: Recovery requires a replica of every partition.
     let partitions = survey.records.iter().find(|record| record.name == PARTITIONS);
-    let partitions: Vec<mareedb_ipc::wire::GroupId> =
-        partitions.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
+    let partitions: Vec<GroupId> = partitions.and_then(|record| decode(&record.value).ok()).unwrap_or_default();
     if let Some(group) =
         partitions.iter().find(|group| !survey.groups.iter().any(|end| end.group == **group && end.last.is_some()))
     {
         return Err(format!(
             "the node has no replica of partition {}, but recovery requires all partitions. Use a node that holds \
              all of them, or restore a backup into a new cluster: docs/partitions.md",
-            group.0
+            group.label()
         ));
     }
     let index = |at: Option<LogPosition>| at.map_or(0, |at| at.index);
@@ -193,9 +192,11 @@ fn table(survivor: &Survivor) -> String {
     let mut text = format!("{} of cluster {}\n", survivor.node, survivor.cluster);
     text.push_str("GROUP  TERM  LAST ENTRY  KNOWN TO BE COMMITTED\n");
     for end in &survivor.groups {
+        let group = GroupId(end.group);
+        let name = if group.is_etcd() { group.label() } else { group.to_string() };
         text.push_str(&format!(
-            "g{:<5} {:>4}  {:>10}  {:>21}\n",
-            end.group, end.last_term, end.last_index, end.committed_index
+            "{name:<6} {:>4}  {:>10}  {:>21}\n",
+            end.last_term, end.last_index, end.committed_index
         ));
     }
     if let Some(damage) = &survivor.damage {
@@ -229,6 +230,7 @@ fn advice(survivors: &[Survivor], program: &str) -> Result<String, String> {
     }
     for other in survivors.iter().filter(|candidate| candidate.damage.is_none()) {
         if let Some(partition) = partitions.iter().find(|it| other.log_end_of(**it) > best.log_end_of(**it)) {
+            let partition = GroupId(*partition).label();
             return Ok(format!(
                 "No node is ahead in all partitions: {} is ahead of {} in partition {partition}, but behind it in \
                  another. Whichever you recover, the other node's latest writes are lost.\nChoose a node from the \

@@ -66,6 +66,9 @@ struct Arguments {
     /// Also split and move partitions. Implied by a partition failpoint.
     #[arg(long, conflicts_with = "bft")]
     partitions: bool,
+    /// Like --partitions, but with the group of the etcd API.
+    #[arg(long, conflicts_with = "bft")]
+    etcd: bool,
     /// Number of seeds that run concurrently. The default is the number of processors.
     #[arg(long)]
     jobs: Option<NonZeroUsize>,
@@ -102,6 +105,7 @@ impl Arguments {
             planted,
             bft: self.bft || planted.is_some_and(requires_bft),
             partitions: self.partitions || planted.is_some_and(requires_partitions),
+            etcd: self.etcd,
             verbose: self.verbose,
             dir: self.dir.clone(),
             cancelled: Arc::default(),

@@ -9,10 +9,11 @@ use crate::plan::{Kind, Plan};
 use bytes::Bytes;
 use mareedb_config::{Config, Placement};
 use mareedb_history::Random;
+use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
-use mareedb_ipc::wire::{GroupId, NodeId};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
 use std::rc::Rc;
 
 /// Mean time between actions.
@@ -31,6 +32,10 @@ pub struct Partitioned {
     split_bytes: u64,
     /// `cluster.heal_after_ms`.
     heal_after_ms: u64,
+    /// `etcd.enabled`.
+    has_etcd: bool,
+    /// Whether the operator splits and moves partitions.
+    has_operator: bool,
 }
 
 impl Partitioned {
@@ -41,6 +46,7 @@ impl Partitioned {
         }
         config.cluster.split_bytes = self.split_bytes;
         config.cluster.heal_after_ms = self.heal_after_ms;
+        config.etcd.enabled = self.has_etcd;
     }
 }
 
@@ -66,9 +72,23 @@ pub fn plan(seed: u64) -> Plan {
             spreads,
             split_bytes: if by_size { 16 << 10 } else { 0 },
             heal_after_ms: *rng.pick(&[2_000, 6_000, 600_000]),
+            has_etcd: false,
+            has_operator: true,
         }),
         ..plan
     }
+}
+
+/// Generates the plan with the etcd group for a seed. With an even seed, the native keys stay unpartitioned.
+pub fn plan_with_etcd(seed: u64) -> Plan {
+    let mut plan = plan(seed);
+    if let Some(settings) = &mut plan.partitions {
+        settings.has_etcd = true;
+        if seed.is_multiple_of(2) {
+            (settings.spreads, settings.split_bytes, settings.has_operator) = (false, 0, false);
+        }
+    }
+    plan
 }
 
 /// Returns the view of the node that leads the first partition.
@@ -85,7 +105,7 @@ fn voters(group: &GroupView) -> impl Iterator<Item = NodeId> {
 /// Generates a random operator request, which may or may not be feasible.
 fn random_action(view: &ClusterView, rng: &mut Random) -> Option<PartitionAction> {
     let name = |node: NodeId| Some(view.member(node)?.name.clone());
-    let all = view.partitions();
+    let all = view.data_groups();
     let partition = all.get(rng.index(all.len().max(1)))?;
     let own: Vec<NodeId> = voters(partition).collect();
     let members = view.members.iter().map(|member| member.id);
@@ -103,7 +123,7 @@ fn random_action(view: &ClusterView, rng: &mut Random) -> Option<PartitionAction
 
 /// Changes the partitions until the fault phase ends.
 pub async fn operate(cluster: Rc<Cluster>, seed: u64) {
-    if cluster.plan.partitions.is_none() {
+    if !cluster.plan.partitions.is_some_and(|settings| settings.has_operator) {
         return;
     }
     let end = cluster.world.now_ns() + cluster.plan.faulty_s * 1_000_000_000;
@@ -140,14 +160,14 @@ pub fn tolerate_disk_loss(cluster: &Cluster) -> bool {
         voters(group).count() >= REPLICAS && voters(group).all(|node| is_member(&node))
     };
     cluster.plan.partitions.is_none()
-        || view(cluster).is_some_and(|view| view.partitions().iter().all(|it| tolerates(&view, it)))
+        || view(cluster).is_some_and(|view| view.data_groups().iter().all(|it| tolerates(&view, it)))
 }
 
 /// Returns a sleeping partition whose voters are all online, and its leader. A voter can be offline if it lost its disk
 /// and was never replaced.
 pub fn sleeping(cluster: &Cluster) -> Option<(GroupId, NodeId)> {
     let view = view(cluster)?;
-    let mut all = view.partitions().iter();
+    let mut all = view.data_groups().iter();
     let is_online = |node| view.member(node).is_some_and(|it| it.online);
     let group =
         all.find(|group| group.partition.as_ref().is_some_and(|it| it.is_asleep) && voters(group).all(is_online))?;
@@ -166,7 +186,7 @@ pub fn is_assigned(cluster: &Cluster, group: GroupId, node: &Node) -> bool {
 
 /// Describes a partition change that is still in progress, or returns `None` if all partitions have settled.
 pub fn unfinished(cluster: &Cluster) -> Option<String> {
-    cluster.plan.partitions?;
+    let settings = cluster.plan.partitions?;
     let Some(leader) = nemesis::leader(cluster) else {
         return Some("the first partition has no leader".into());
     };
@@ -180,6 +200,10 @@ pub fn unfinished(cluster: &Cluster) -> Option<String> {
             })
     };
     let gateway = cluster.nodes[leader].gateway.borrow();
-    let busy = gateway.view.as_ref()?.partitions().iter().find(|it| !is_settled(it))?;
+    let view = gateway.view.as_ref()?;
+    if settings.has_etcd && view.level >= ETCD_LEVEL && view.group(ETCD_GROUP).is_none() {
+        return Some("the etcd group was not created".into());
+    }
+    let busy = view.data_groups().iter().find(|it| !is_settled(it))?;
     Some(format!("a partition did not settle: {busy:?}"))
 }

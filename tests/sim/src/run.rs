@@ -52,6 +52,8 @@ pub struct Options {
     pub bft: bool,
     /// Whether partitions are split and moved.
     pub partitions: bool,
+    /// Whether the cluster has the group of the etcd API.
+    pub etcd: bool,
     /// Whether events are printed as they occur.
     pub verbose: bool,
     /// The directory for the trees. The default is `/dev/shm` if it exists.
@@ -65,6 +67,7 @@ impl Options {
     pub fn mode_argument(&self) -> &'static str {
         match (self.bft, self.partitions) {
             (true, _) => " --bft",
+            _ if self.etcd => " --etcd",
             (_, true) => " --partitions",
             _ => "",
         }
@@ -74,6 +77,8 @@ impl Options {
     pub fn plan(&self, seed: u64) -> Plan {
         if self.bft {
             bft::plan(seed)
+        } else if self.etcd {
+            partitions::plan_with_etcd(seed)
         } else if self.partitions {
             partitions::plan(seed)
         } else {

@@ -54,6 +54,10 @@ fn no_split_or_move_breaks_a_promise() -> Result<(), Failed> {
     simulate(&["--partitions", "--seeds", "0..6"])
 }
 
+fn the_etcd_group_forms_and_converges() -> Result<(), Failed> {
+    simulate(&["--etcd", "--seeds", "0..2"])
+}
+
 fn planted_fault_is_detected(fault: &str, seed: &str) -> Result<(), Failed> {
     // Print the hint first, so that it also appears if the run exceeds its time limit.
     eprintln!("Any change to a daemon can change what a seed does. To search for a new one, run:");
@@ -69,6 +73,7 @@ fn main() {
         Trial::test("no_seed_breaks_a_promise", no_seed_breaks_a_promise),
         Trial::test("no_byzantine_node_breaks_a_promise", no_byzantine_node_breaks_a_promise),
         Trial::test("no_split_or_move_breaks_a_promise", no_split_or_move_breaks_a_promise),
+        Trial::test("the_etcd_group_forms_and_converges", the_etcd_group_forms_and_converges),
     ];
     for line in include_str!("../planted-seeds.txt").lines() {
         let (fault, seed) = line.split_once(' ').expect("each line has a fault and a seed");

@@ -10,7 +10,7 @@ use crate::messages::partition_report::PartitionReport;
 use crate::messages::raft::Membership;
 use crate::partitions::requests::{self, Decision};
 use crate::partitions::steps::{self, Step};
-use crate::partitions::{Reports, plan, splits};
+use crate::partitions::{Reports, etcd, plan, splits};
 use crate::rpc::frame::{Request, Response, Route};
 use crate::rt;
 use bytes::Bytes;
@@ -19,7 +19,7 @@ use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersError;
 use mareedb_ipc::wire::stable::partition::{PartitionAction, SplitRejection};
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, LogPosition, META_GROUP, NodeId, ReplicaId};
+use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, LogPosition, META_GROUP, NodeId, ReplicaId};
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
@@ -47,20 +47,28 @@ pub(super) struct Coordinator {
 }
 
 impl Host {
-    /// Returns the metadata with a record added for the only partition, or `None` while its membership is changing.
-    fn with_first_record(&self, metadata: &Metadata) -> Option<Metadata> {
-        let status = self.groups.get(FIRST_DATA_GROUP)?.status();
+    /// Returns a record that gives `group` the nodes and roles of `model`, or `None` while those are changing.
+    fn record_like(&self, group: GroupId, model: GroupId) -> Option<PartitionRecord> {
+        let status = self.groups.get(model)?.status();
         let (voters, since) = (status.members.voters(), status.members.since()?);
         let nodes = status
             .members
             .all()
             .map(|(id, location)| (location.node, if voters.contains(&id) { Role::Voter } else { Role::Learner }));
-        let record = PartitionRecord::new(FIRST_DATA_GROUP, Bytes::new(), nodes);
+        let record = PartitionRecord::new(group, Bytes::new(), nodes);
         let is_stable =
             status.committed.is_some_and(|at| at.index >= since.index) && status.members.voter_sets().len() == 1;
+        is_stable.then_some(record)
+    }
+
+    /// Returns the metadata with a record added for the only partition, or `None` while its membership is changing.
+    fn with_first_record(&self, metadata: &Metadata) -> Option<Metadata> {
+        let record = self.record_like(FIRST_DATA_GROUP, FIRST_DATA_GROUP)?;
         let has_all =
             metadata.current_nodes().all(|(id, node)| node.state == NodeState::Member && record.on(*id).is_some());
-        (is_stable && has_all).then(|| Metadata { partitions: [(FIRST_DATA_GROUP, record)].into(), ..metadata.clone() })
+        let mut next = has_all.then(|| metadata.clone())?;
+        next.partitions.insert(FIRST_DATA_GROUP, record);
+        Some(next)
     }
 
     /// Evaluates an operator's partition request that arrived at `since`.
@@ -88,7 +96,13 @@ impl Host {
             return Err(requests::split_error(at, *reason));
         }
         let reports = self.partitions.leaders.all_current(now);
-        if !metadata.partitions.is_empty() {
+        let is_for_etcd = match action {
+            PartitionAction::Split { .. } => false,
+            PartitionAction::Move { group, .. }
+            | PartitionAction::Lead { group, .. }
+            | PartitionAction::Unpin { group } => group.is_etcd(),
+        };
+        if is_for_etcd || metadata.has_native_records() {
             return requests::evaluate(action, metadata, &reports, observed);
         }
         let Some(first) = self.with_first_record(metadata) else {
@@ -122,8 +136,21 @@ impl Host {
             tracing::info!(?placement, "applying new partition settings on which all members agree");
             return Some(Metadata { placement, ..metadata.clone() });
         }
+        let placement = || Some(PartitionRecord { leader: Some(me), ..self.record_like(ETCD_GROUP, META_GROUP)? });
+        if let Some(next) = etcd::next(metadata, &self.partitions.leaders.etcd_settings(), placement) {
+            if metadata.etcd.is_none() {
+                tracing::info!(group = %ETCD_GROUP, "creating the group of the etcd API");
+            }
+            return Some(next);
+        }
+        if !metadata.has_native_records()
+            && metadata.placement != PartitionSettings::default()
+            && let Some(next) = self.with_first_record(metadata)
+        {
+            return Some(next);
+        }
         if metadata.partitions.is_empty() {
-            return (metadata.placement != PartitionSettings::default()).then(|| self.with_first_record(metadata))?;
+            return None;
         }
         let voters = self.desired_voters(metadata, observed, me);
         let (coordinator, reports) = (&mut self.partitions.coordinator, self.partitions.leaders.all_current(now));
@@ -161,6 +188,7 @@ impl Host {
             reports: &reports,
             observed,
             voters: &voters,
+            coordinator: me,
             heal_after_ms: self.config.cluster.heal_after_ms,
         };
         plan::next(&input).or_else(|| (next != *metadata).then_some(next))

@@ -56,7 +56,7 @@ impl LeaderTasks {
 }
 
 fn is_too_large(state: &PartitionState, split_bytes: u64) -> bool {
-    split_bytes > 0 && state.bytes > split_bytes && !state.is_sweeping
+    split_bytes > 0 && state.bytes > split_bytes && !state.is_sweeping && !state.group.is_etcd()
 }
 
 /// Finds the shortest key that follows the first half of a partition's bytes.

@@ -3,6 +3,7 @@
 
 mod coordinator;
 mod elections;
+mod etcd;
 mod heartbeats;
 mod leader;
 mod recovery;
@@ -101,6 +102,9 @@ impl Host {
         if self.bft.is_some() || !has_level {
             return;
         }
+        if self.is_etcd_state_awaited() {
+            self.partitions.read.within(now, CHECK_MS);
+        }
         if !self.partitions.is_reading && self.partitions.read.fires(now, STATES_MS) {
             self.partitions.is_reading = true;
             let link = self.link.clone();
@@ -143,7 +147,9 @@ impl Host {
                     &mut self.partitions.states,
                     states.into_iter().map(|state| (state.group, state)).collect(),
                 );
-                let phase = |state: &PartitionState| (state.group, state.last_split, state.is_splitting);
+                let phase = |state: &PartitionState| {
+                    (state.group, state.last_split, state.is_splitting, etcd::is_usable(state))
+                };
                 if !before.values().map(phase).eq(self.partitions.states.values().map(phase)) {
                     // A child replica may need to be started.
                     let (now, batch_ms) = (self.now(), self.batch_ms());

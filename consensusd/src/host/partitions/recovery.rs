@@ -7,10 +7,10 @@
 use crate::bootstrap::Bootstrap;
 use crate::host::Host;
 use crate::members::{MemberRecord, Metadata, NodeState};
-use crate::partitions::splits;
+use crate::partitions::{etcd, splits};
 use crate::replica::Replica;
 use mareedb_ipc::wire::partition::PartitionState;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId};
+use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId};
 
 impl Host {
     /// Whether this node has recovered the cluster and the metadata still lists the lost members.
@@ -39,7 +39,7 @@ impl Host {
         let range = &parent.range;
         let states = self.partitions.states.values();
         states
-            .filter(|it| it.range.start > range.start && range.contains(&it.range.start))
+            .filter(|it| !parent.group.is_etcd() && it.range.start > range.start && range.contains(&it.range.start))
             .min_by_key(|it| &it.range.start)
     }
 
@@ -54,9 +54,11 @@ impl Host {
         if !data().all(has_applied_all) {
             return None;
         }
-        if metadata.partitions.is_empty() {
+        etcd::keep_only(&mut next, me, self.groups.registered(ETCD_GROUP));
+        let native = || data().filter(|replica| !replica.group().is_etcd());
+        if !metadata.has_native_records() {
             let first = self.partitions.state(FIRST_DATA_GROUP);
-            if data().count() > 1 || first.is_some_and(|it| it.last_split.is_some()) {
+            if native().count() > 1 || first.is_some_and(|it| it.last_split.is_some()) {
                 // The first partition completes its split only once it has a record.
                 let id = self.groups.get(FIRST_DATA_GROUP)?.id();
                 splits::keep_only(&mut next, me, &[(first?, id)]);
@@ -64,7 +66,7 @@ impl Host {
             return Some(next);
         }
         let mut own = Vec::new();
-        for replica in data() {
+        for replica in native() {
             let state = self.partitions.state(replica.group())?;
             let is_complete =
                 !state.is_splitting && state.cloneable_children.iter().all(|child| self.groups.get(*child).is_some());

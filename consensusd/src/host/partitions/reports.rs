@@ -1,5 +1,6 @@
 //! Sends and receives the reports of partition leaders ([`crate::messages::partition_report`]).
 
+use super::etcd;
 use crate::host::Host;
 use crate::messages::partition_report::{PartitionReport, PartitionReports, ReportedReplica};
 use crate::replica::Replica;
@@ -29,7 +30,8 @@ impl Host {
         let (raft, group) = (replica.raft(), replica.group());
         let (term, status, state) = (raft.leading_term()?, replica.status(), self.partitions.state(group)?);
         let committed = status.committed.filter(|at| at.term == term)?;
-        if !raft.has_contact()
+        if !etcd::is_usable(state)
+            || !raft.has_contact()
             || !crate::host::view::has_quorum(replica, &status, self.config.cluster.election_timeout_max_ms)
         {
             return None;
@@ -94,6 +96,7 @@ impl Host {
             lags: lags.into_iter().collect(),
             partitions,
             behind,
+            etcd: self.own_etcd_settings(),
         };
         let frame = Frame::PartitionReports(reports.encode());
         for addr in self.member_addrs() {
@@ -132,7 +135,8 @@ impl Host {
                 own.leader_reported(report.term, leader.id);
             }
         }
-        if self.partitions.leaders.update(node, reports, now) && self.groups.have_records() {
+        let has_records = self.cluster.metadata().is_some_and(|metadata| !metadata.partitions.is_empty());
+        if self.partitions.leaders.update(node, reports, now) && has_records {
             let batch_ms = self.batch_ms();
             self.announcer.build_within(now, batch_ms);
             self.reconcile_within(now, batch_ms);

@@ -86,7 +86,8 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
     if let Some(metadata) = sources.metadata.filter(|metadata| !metadata.partitions.is_empty()) {
         let partitions = partitions::views(sources, metadata);
         // A single partition without a majority must not take the node out of its load balancer.
-        have_leaders &= partitions.iter().any(|group| group.leader.is_some());
+        have_leaders &= !metadata.has_native_records()
+            || partitions.iter().any(|group| !group.id.is_etcd() && group.leader.is_some());
         groups.extend(partitions);
     }
     let partition_settings = sources.metadata.map(|metadata| metadata.placement).unwrap_or_default();
@@ -122,7 +123,7 @@ pub fn view(sources: &Sources<'_>) -> ClusterView {
 
 /// Returns this node's replicas of the groups without a partition record.
 fn common<'a>(sources: &Sources<'a>) -> impl Iterator<Item = &'a Replica> + use<'a> {
-    let have_records = sources.metadata.is_some_and(|metadata| !metadata.partitions.is_empty());
+    let have_records = sources.metadata.is_some_and(Metadata::has_native_records);
     sources.replicas.range(..=if have_records { META_GROUP } else { FIRST_DATA_GROUP }).map(|(_, replica)| replica)
 }
 
@@ -189,11 +190,13 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
         Some(hello) => hello.identity.version.clone(),
         None => String::new(),
     };
+    let etcd_url = sources.metadata.and_then(|metadata| metadata.etcd.as_ref()?.urls.get(&member.id));
     MemberView {
         id: member.id,
         name: member.info.name.clone(),
         addr: shown.clone(),
         rest_addr: member.info.rest_addr.clone(),
+        etcd_url: etcd_url.cloned().unwrap_or_default(),
         version,
         known_level: if own { Some(LEVEL) } else { report.map(|report| report.known_level) },
         voter: voters.contains(&member.id),

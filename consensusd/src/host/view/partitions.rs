@@ -4,15 +4,15 @@
 use super::{Sources, group, local};
 use crate::members::{Metadata, PartitionRecord, ReplicaAssignment, Role};
 use crate::rpc::peers::OFFLINE_MS;
-use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::partition::PartitionView;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId};
 
-/// Returns all partitions in key order. A pending partition is included once it has had a leader, which proves that the
-/// split took place.
+/// Returns all partitions in key order, followed by the etcd group. A pending partition is included once it has had a
+/// leader, which proves that the split took place.
 pub(super) fn views(sources: &Sources<'_>, metadata: &Metadata) -> Vec<GroupView> {
-    let views = metadata.partitions.iter().map(|(id, record)| (record, view(sources, *id, record)));
+    let views = metadata.native_partitions().map(|(id, record)| (record, view(sources, *id, record)));
     let has_had_leader = |view: &GroupView| view.leader.is_some() || sources.leaders.last(view.id).is_some();
     let mut views: Vec<GroupView> =
         views.filter(|(record, view)| !record.is_pending || has_had_leader(view)).map(|(_, view)| view).collect();
@@ -20,6 +20,9 @@ pub(super) fn views(sources: &Sources<'_>, metadata: &Metadata) -> Vec<GroupView
     for at in 1..views.len() {
         (views[at - 1].range.end, views[at - 1].range.epoch) = (views[at].range.start.clone(), views[at].id.0.into());
     }
+    // A leader reports the etcd group only once it accepts writes.
+    let is_usable = |record: &&PartitionRecord| !record.is_pending || sources.leaders.last(ETCD_GROUP).is_some();
+    views.extend(metadata.partitions.get(&ETCD_GROUP).filter(is_usable).map(|it| view(sources, ETCD_GROUP, it)));
     views
 }
 
@@ -66,7 +69,7 @@ fn view(sources: &Sources<'_>, id: GroupId, record: &PartitionRecord) -> GroupVi
         leaving: record.with_role(Role::Leaving).map(|it| it.node).collect(),
         are_replicas_pinned: record.are_replicas_pinned,
         is_leader_pinned: record.is_leader_pinned,
-        is_splitting: record.is_pending || last.is_some_and(|report| report.is_splitting),
+        is_splitting: (record.is_pending && !id.is_etcd()) || last.is_some_and(|report| report.is_splitting),
         is_sweeping: last.is_some_and(|report| report.is_sweeping),
         is_asleep: current.is_some_and(|(_, report)| report.is_asleep),
         is_local: record.replicas.iter().find(is_own).is_some_and(is_complete),

@@ -7,10 +7,12 @@
 pub(super) mod partition;
 
 use super::{InitialCluster, Member, NodeInfo, PartitionRecord};
+use crate::messages::partition_report::EtcdLimits;
+use crate::messages::raft::Membership;
 use bytes::Bytes;
 use mareedb_ipc::wire::partition::PartitionSettings;
 use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, Txn};
-use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, POLICY_RECORD_KEY};
+use mareedb_ipc::wire::stable::members::{AUDIT_RECORD_PREFIX, AuditRecord, ETCD_RECORD_KEY, POLICY_RECORD_KEY};
 use mareedb_ipc::wire::{GroupId, NodeId, RandomId, WireError, decode_first, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use serde::de::DeserializeOwned;
@@ -90,6 +92,17 @@ pub enum NodeState {
     Removed,
 }
 
+/// The `etcd` record, which is created together with the etcd group's partition record.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EtcdRecord {
+    /// The first entry of the group's log. It never changes, so all initial replicas write the same one (FORM-3).
+    pub initial_members: Membership,
+    /// The limits that a leader uses if it does not serve the API itself.
+    pub limits: EtcdLimits,
+    /// The URL of each member that serves the API.
+    pub urls: BTreeMap<NodeId, String>,
+}
+
 /// All metadata records at one revision of the meta group.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Metadata {
@@ -101,12 +114,14 @@ pub struct Metadata {
     pub licence: String,
     /// The `auth` record: users and permissions, or empty if there are none. Only gateways decode it.
     pub policy: Bytes,
-    /// The partition records. Empty while there is a single partition that every member hosts.
+    /// The partition records, including the etcd group's. A single partition that every member hosts has none.
     pub partitions: BTreeMap<GroupId, PartitionRecord>,
     /// The `placement` record.
     pub placement: PartitionSettings,
     /// The `predecessors` record: the clusters that lost their majority and were recovered as this one.
     pub predecessors: Vec<RandomId>,
+    /// The `etcd` record, or `None` if no member has served that API yet.
+    pub etcd: Option<Box<EtcdRecord>>,
 }
 
 fn value<T: Serialize>(record: &T) -> Bytes {
@@ -129,6 +144,7 @@ impl Metadata {
             partitions: BTreeMap::new(),
             placement: PartitionSettings::default(),
             predecessors: Vec::new(),
+            etcd: None,
         }
     }
 
@@ -151,6 +167,7 @@ impl Metadata {
             partitions: BTreeMap::new(),
             placement: PartitionSettings::default(),
             predecessors: Vec::new(),
+            etcd: None,
         }
     }
 
@@ -162,7 +179,7 @@ impl Metadata {
         let (mut cluster, mut policy) = (None, Bytes::new());
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
         let (mut partitions, mut placement) = (BTreeMap::new(), PartitionSettings::default());
-        let mut predecessors = Vec::new();
+        let (mut predecessors, mut etcd) = (Vec::new(), None);
         for (key, value) in items {
             // Skip keys written by newer versions.
             let Ok(key) = std::str::from_utf8(key) else {
@@ -178,13 +195,24 @@ impl Metadata {
                 partitions.insert(GroupId(id), parse(value)?);
             } else if key == PREDECESSORS {
                 predecessors = parse(value)?;
+            } else if key == ETCD_RECORD_KEY {
+                etcd = Some(parse(value)?);
             } else if key == LICENCE {
                 licence = parse(value).unwrap_or_default();
             } else if let Some(id) = key.strip_prefix(NODE).and_then(|id| id.parse().ok()) {
                 nodes.insert(NodeId(id), parse(value)?);
             }
         }
-        Ok(cluster.map(|cluster| Metadata { cluster, nodes, licence, policy, partitions, placement, predecessors }))
+        Ok(cluster.map(|cluster| Metadata {
+            cluster,
+            nodes,
+            licence,
+            policy,
+            partitions,
+            placement,
+            predecessors,
+            etcd,
+        }))
     }
 
     /// Returns the transaction that writes the initial records, unless metadata already exists.
@@ -208,6 +236,12 @@ impl Metadata {
         }
         if self.predecessors != before.predecessors {
             txn.success.push(Op::Put { key: PREDECESSORS.into(), value: value(&self.predecessors) });
+        }
+        if self.etcd != before.etcd {
+            txn.success.push(match &self.etcd {
+                Some(record) => Op::Put { key: ETCD_RECORD_KEY.into(), value: value(record) },
+                None => Op::Delete { key: ETCD_RECORD_KEY.into() },
+            });
         }
         let key = |GroupId(id): &GroupId| Bytes::from(format!("{PARTITION}{id}"));
         let changed = self.partitions.iter().filter(|(group, record)| before.partitions.get(group) != Some(record));
@@ -388,6 +422,20 @@ mod tests {
         // A malformed licence must not make a node fail.
         map.insert("licence".into(), Bytes::from_static(b"?"));
         assert!(Metadata::read(map.iter()).unwrap().is_some());
+    }
+
+    #[test]
+    fn etcd_record_encoding_is_stable() {
+        let before = Metadata::initial(&formed());
+        let etcd = Some(Box::new(EtcdRecord {
+            initial_members: Membership::default(),
+            limits: EtcdLimits { quota_bytes: 7, history_ms: 8 },
+            urls: [(NodeId(2), "u".into())].into(),
+        }));
+        let mut map = written(&before);
+        assert!(apply_txn(&mut map, Metadata { etcd: etcd.clone(), ..before.clone() }.change(&before)));
+        assert_eq!(map[&b"etcd"[..]], hex("01 0000 07 08 01020175"));
+        assert_eq!(Metadata::read(map.iter()).unwrap().unwrap().etcd, etcd);
     }
 
     /// MEM-3: two operators remove the last two members concurrently. Without the comparison, both succeed.

@@ -18,7 +18,7 @@ pub struct PartitionRecord {
     pub replicas: Vec<ReplicaAssignment>,
     /// The partition from which this one is split.
     pub parent: Option<GroupId>,
-    /// Whether the split has yet to take place, and may still be rejected.
+    /// Whether no leader has reported the group yet. Until then, a split may still be rejected.
     pub is_pending: bool,
     /// The preferred leader.
     pub leader: Option<NodeId>,
@@ -109,6 +109,22 @@ impl PartitionRecord {
 }
 
 impl Metadata {
+    /// Returns the records of the partitions that hold native keys, which excludes the etcd group (ETCD-8).
+    pub fn native_partitions(&self) -> impl Iterator<Item = (&GroupId, &PartitionRecord)> {
+        self.partitions.iter().filter(|(group, _)| !group.is_etcd() || failpoint(Failpoint::EtcdGroupSplit))
+    }
+
+    /// Whether the native keys have partition records. Until they do, the first partition has the meta group's members
+    /// and leader.
+    pub fn has_native_records(&self) -> bool {
+        self.native_partitions().next().is_some()
+    }
+
+    /// Whether `group` is the etcd group and should have the same leader as the meta group and the only partition.
+    pub fn follows_coordinator(&self, group: GroupId) -> bool {
+        !self.has_native_records() && self.partitions.get(&group).is_some_and(|record| !record.is_leader_pinned)
+    }
+
     /// Whether a local replica has been removed from its partition record. The metadata may be older than the replica,
     /// because it is reloaded after a restart.
     pub fn has_dropped(&self, group: GroupId, replica: ReplicaId) -> bool {

@@ -328,7 +328,7 @@ pub fn check_partitions(
         None => Ok(()),
         Some((group, _)) => Err(MembersError::new(
             MembersErrorKind::NoQuorum,
-            format!("partition {} has no leader, so {name} cannot leave it", group.0),
+            format!("partition {} has no leader, so {name} cannot leave it", group.label()),
             "Start the partition's nodes first (see maree-db-cli partition list). If most of them are permanently \
              lost, restore a backup.",
         )),

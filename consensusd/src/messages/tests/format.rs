@@ -129,7 +129,9 @@ fn chain_reports() {
 
 #[test]
 fn reports_and_requests_about_partitions() {
-    use crate::messages::partition_report::{PartitionReport, PartitionReports, ReportedReplica};
+    use crate::messages::partition_report::{
+        EtcdLimits, EtcdSettings, PartitionReport, PartitionReports, ReportedReplica,
+    };
     use mareedb_ipc::wire::partition::PartitionSettings;
     use mareedb_ipc::wire::stable::partition::SplitRejection;
 
@@ -154,8 +156,13 @@ fn reports_and_requests_about_partitions() {
         lags: vec![(NodeId(2), 8)],
         partitions: vec![report],
         behind: vec![GroupId(5)],
+        etcd: None,
     };
     let bytes = hex("05 0103 06 010208 01  02 03 0209 01 010107 01070101 ac02 01040102 00 01 01016d 09 01  0105");
+    assert_eq!(reports.encode(), bytes);
+    assert_eq!(PartitionReports::decode(&bytes).unwrap(), reports);
+    let etcd = Some(EtcdSettings { url: "u".into(), limits: EtcdLimits { quota_bytes: 7, history_ms: 8 } });
+    let (reports, bytes) = (PartitionReports { etcd, ..reports }, [&bytes[..], &hex("01 0175 07 08")].concat());
     assert_eq!(reports.encode(), bytes);
     let later = [&bytes[..], b"more"].concat();
     assert_eq!(PartitionReports::decode(&later).unwrap(), reports);

@@ -6,7 +6,9 @@ use super::App;
 use super::members::NoBody;
 use super::query::Params;
 use super::reply::{Failure, json};
+use crate::auth::Caller;
 use crate::service::tamperlock;
+use axum::Extension;
 use axum::extract::{FromRequestParts, Path, State};
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, header};
@@ -87,6 +89,7 @@ fn wants_json(params: &Params, headers: &HeaderMap) -> Result<bool, ApiError> {
 
 async fn checkpoint(
     State(app): State<App>,
+    Extension(caller): Extension<Caller>,
     group_path: GroupPath,
     params: Params,
     headers: HeaderMap,
@@ -94,32 +97,51 @@ async fn checkpoint(
     let wants_json = wants_json(&params, &headers)?;
     params.finish()?;
     let request = v1::CheckpointRequest { group: Some(group_path.group), timeout_ms: params.timeout_ms() };
-    let signed = tamperlock::checkpoint(&app.router, request).await?;
+    let signed = tamperlock::checkpoint(&app.router, &caller, request).await?;
     if wants_json {
         return Ok(json(&signed));
     }
     Ok(signed.checkpoint.into_response())
 }
 
-async fn receipt(State(app): State<App>, group_path: GroupPath, params: Params) -> Result<Response, Failure> {
+async fn receipt(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    group_path: GroupPath,
+    params: Params,
+) -> Result<Response, Failure> {
     let request = v1::ReceiptRequest { group: Some(group_path.group), ..v1::ReceiptRequest::default() };
-    receipt_response(&app, request, params).await
+    receipt_response(&app, &caller, request, params).await
 }
 
-async fn receipt_by_key(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+async fn receipt_by_key(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    params: Params,
+) -> Result<Response, Failure> {
     let missing = || ApiError::bad_request("parameter key is missing: specify a key that the write put or deleted");
     let request = v1::ReceiptRequest { key: params.bytes("key").ok_or_else(missing)?, ..v1::ReceiptRequest::default() };
-    receipt_response(&app, request, params).await
+    receipt_response(&app, &caller, request, params).await
 }
 
-async fn receipt_response(app: &App, mut request: v1::ReceiptRequest, params: Params) -> Result<Response, Failure> {
+async fn receipt_response(
+    app: &App,
+    caller: &Caller,
+    mut request: v1::ReceiptRequest,
+    params: Params,
+) -> Result<Response, Failure> {
     request.revision = required(&params, "revision")?;
     request.timeout_ms = params.timeout_ms();
     params.finish()?;
-    Ok(json(&tamperlock::receipt(&app.router, request).await?))
+    Ok(json(&tamperlock::receipt(&app.router, caller, request).await?))
 }
 
-async fn proof(State(app): State<App>, group_path: GroupPath, params: Params) -> Result<Response, Failure> {
+async fn proof(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    group_path: GroupPath,
+    params: Params,
+) -> Result<Response, Failure> {
     let request = v1::ProofRequest {
         group: Some(group_path.group),
         index: required(&params, "index")?,
@@ -127,10 +149,15 @@ async fn proof(State(app): State<App>, group_path: GroupPath, params: Params) ->
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    Ok(json(&tamperlock::proof(&app.router, request).await?))
+    Ok(json(&tamperlock::proof(&app.router, &caller, request).await?))
 }
 
-async fn consistency(State(app): State<App>, group_path: GroupPath, params: Params) -> Result<Response, Failure> {
+async fn consistency(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    group_path: GroupPath,
+    params: Params,
+) -> Result<Response, Failure> {
     let request = v1::ConsistencyRequest {
         group: Some(group_path.group),
         from: required(&params, "from")?,
@@ -138,10 +165,15 @@ async fn consistency(State(app): State<App>, group_path: GroupPath, params: Para
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    Ok(json(&tamperlock::consistency(&app.router, request).await?))
+    Ok(json(&tamperlock::consistency(&app.router, &caller, request).await?))
 }
 
-async fn tile(State(app): State<App>, group_path: GroupPath, params: Params) -> Result<Response, Failure> {
+async fn tile(
+    State(app): State<App>,
+    Extension(caller): Extension<Caller>,
+    group_path: GroupPath,
+    params: Params,
+) -> Result<Response, Failure> {
     params.finish()?;
     let path = TilePath::parse(&group_path.tile).ok_or_else(|| {
         ApiError::new(ErrorCode::NotFound, "invalid tile path")
@@ -154,7 +186,7 @@ async fn tile(State(app): State<App>, group_path: GroupPath, params: Params) -> 
         width: path.width.map_or(0, u32::from),
         timeout_ms: params.timeout_ms(),
     };
-    let tile = tamperlock::tile(&app.router, request).await?;
+    let tile = tamperlock::tile(&app.router, &caller, request).await?;
     Ok(tile.data.into_response())
 }
 

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use tokio::time::{Instant, timeout_at};
 
 impl ClusterAdmin {
-    /// Transfers leadership of all groups that have no partition record to the named member. If `name` is empty, the
+    /// Transfers leadership of all groups that share a leader to the named member. If `name` is empty, the
     /// meta group's leader transfers its groups to a member of its choice. Returns the new leader's name once this
     /// node's view shows it.
     ///
@@ -37,7 +37,7 @@ impl ClusterAdmin {
         if !name.is_empty() {
             let to = view.member_named(name).ok_or_else(|| no_member(name))?;
             let all: Vec<GroupId> =
-                view.groups.iter().filter(|group| group.partition.is_none()).map(|group| group.id).collect();
+                view.groups.iter().filter(|group| shares_leader(&view, group)).map(|group| group.id).collect();
             if !led_elsewhere(&view, &all, to.id).is_empty()
                 && let Some((reason, remedy)) = ineligibility(&view, to).or_else(|| self.quarantine_ineligibility(to))
             {
@@ -56,7 +56,7 @@ impl ClusterAdmin {
         }
         let (view, leader, successor) = self.transfer_to_any(deadline).await?;
         let led = view.groups.iter();
-        let led = led.filter(|group| group.leader == Some(leader) && group.partition.is_none());
+        let led = led.filter(|group| group.leader == Some(leader) && shares_leader(&view, group));
         let led = led.map(|group| group.id).collect();
         let to = view.member_named(&successor).ok_or_else(|| {
             let message = format!("leadership is being transferred to '{successor}', which is unknown to this node");
@@ -181,6 +181,13 @@ impl ClusterAdmin {
             error => consensus_error(error),
         })
     }
+}
+
+/// Whether a group has the meta group's leader. Until the keys are split or spread, that includes the first partition
+/// and, unless its leader is pinned, the etcd group.
+fn shares_leader(view: &ClusterView, group: &GroupView) -> bool {
+    let is_unpartitioned = || view.partitions().iter().all(|native| native.partition.is_none());
+    group.partition.as_ref().is_none_or(|partition| !partition.is_leader_pinned && is_unpartitioned())
 }
 
 /// Returns the reason and remedy if a member cannot become leader, however long the caller waits.

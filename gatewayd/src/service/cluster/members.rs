@@ -341,7 +341,7 @@ impl ClusterAdmin {
         })?;
         let mut details = vec![match group.id.0 {
             0 => "the meta group".to_owned(),
-            id => format!("partition {id}"),
+            _ => format!("partition {}", group.id.label()),
         }];
         let others = group.replicas.iter().filter(|(_, node, votes)| *votes && *node != id);
         let others = others.filter_map(|(_, node, _)| view.member(*node));

@@ -58,7 +58,8 @@ pub(crate) async fn rebuild(router: &Router, request: v1::RebuildRequest) -> Res
         from.is_some_and(|from| !chain.group.is_meta() && groups.contains(&chain.group) && !has_replica(chain, from))
     };
     if let Some(chain) = chains.iter().find(is_source_missing) {
-        let message = format!("{} has no replica of partition {}; nothing was changed", request.from, chain.group.0);
+        let message =
+            format!("{} has no replica of partition {}; nothing was changed", request.from, chain.group.label());
         return Err(ApiError::new(ErrorCode::PreconditionFailed, message).with_remedy(
             "Rebuild one group at a time, each from a node that has a replica of it (see maree-db-cli partition list).",
         ));
@@ -112,7 +113,8 @@ async fn chains_of(router: &Router, node: NodeId, group: Option<u64>) -> Result<
         chain.is_unknown() && has_replica(chain, node) && group.is_none_or(|group| group == u64::from(chain.group.0))
     };
     if let Some(chain) = chains.iter().find(is_unknown) {
-        let message = format!("no node has reported the state of partition {}; nothing was changed", chain.group.0);
+        let message =
+            format!("no node has reported the state of partition {}; nothing was changed", chain.group.label());
         return Err(ApiError::new(ErrorCode::NotReady, message)
             .with_remedy("Retry, use a node that has a replica of the partition, or specify another group."));
     }

@@ -1,32 +1,51 @@
 //! Serves the checkpoints, receipts, proofs and tiles with which clients verify the history.
 
 use super::{formed_view, group_of, signed_notes};
-use crate::auth::ReadConsistency;
+use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::router::{PartitionRef, Router};
 use bytes::{BufMut, Bytes};
 use mareedb_api::keys::next_key;
+use mareedb_api::values::Power;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::stable::command::PARTITION_LEVEL;
 use mareedb_ipc::wire::stable::tamperlock::Hash;
 use mareedb_ipc::wire::tamperlock::{ChainCall, ChainQuery, ChainQueryResponse, ChainReply};
-use mareedb_ipc::wire::{GroupId, Revision};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, Revision};
 use mareedb_trust::leaf::LEAF_BYTES;
 use mareedb_trust::tiles::{HEIGHT, WIDTH};
 use tokio::time::Instant;
 
 /// Returns a chain head that covers all acknowledged writes and is signed by a majority of the voters.
-pub(crate) async fn checkpoint(router: &Router, request: v1::CheckpointRequest) -> Result<v1::Checkpoint, ApiError> {
+pub(crate) async fn checkpoint(
+    router: &Router,
+    caller: &Caller,
+    request: v1::CheckpointRequest,
+) -> Result<v1::Checkpoint, ApiError> {
     let deadline = router.deadline(request.timeout_ms)?;
     let view = formed_view(router)?;
     let group = group_of(&view, request.group)?;
-    match router.request_checkpoint(group, deadline).await? {
-        ChainReply::Checkpoint(signed) => Ok(signed_notes::cosigned(&view, group, &signed)),
-        _ => Err(unexpected()),
+    router.allow_chain(caller, group, deadline).await?;
+    let ChainReply::Checkpoint(signed) = router.request_checkpoint(group, deadline).await? else {
+        return Err(unexpected());
+    };
+    let mut checkpoint = signed_notes::cosigned(&view, group, &signed);
+    // Clients go on to request the checkpoint of every listed group, so omit one that would be denied.
+    if view.group(ETCD_GROUP).is_some() {
+        let proofs = Requirement::Privilege(Power::Proofs);
+        let grant = router.allow(caller, "checkpoint", proofs, ReadConsistency::Local, deadline).await?;
+        if grant.missing_permission(Requirement::EtcdProofs).is_none() {
+            checkpoint.partitions.push(ETCD_GROUP.0.into());
+        }
     }
+    Ok(checkpoint)
 }
 
 /// Returns a write's leaf and the proof of its inclusion in a checkpoint.
-pub(crate) async fn receipt(router: &Router, request: v1::ReceiptRequest) -> Result<v1::Receipt, ApiError> {
+pub(crate) async fn receipt(
+    router: &Router,
+    caller: &Caller,
+    request: v1::ReceiptRequest,
+) -> Result<v1::Receipt, ApiError> {
     if request.revision == 0 {
         return Err(ApiError::bad_request("revision must not be 0: specify the revision from the write's response"));
     }
@@ -38,6 +57,7 @@ pub(crate) async fn receipt(router: &Router, request: v1::ReceiptRequest) -> Res
     } else {
         group_of(&view, request.group)?
     };
+    router.allow_chain(caller, group, deadline).await?;
     let reply = router.query_chain(group, ChainCall::Receipt { revision }, deadline);
     let ChainReply::Receipt(inclusion, signed) = reply.await? else {
         return Err(unexpected());
@@ -109,7 +129,11 @@ async fn root_after_write(
 }
 
 /// Returns the proof that a leaf is included in the tree of the given size.
-pub(crate) async fn proof(router: &Router, request: v1::ProofRequest) -> Result<v1::InclusionProof, ApiError> {
+pub(crate) async fn proof(
+    router: &Router,
+    caller: &Caller,
+    request: v1::ProofRequest,
+) -> Result<v1::InclusionProof, ApiError> {
     let (leaf, size) = (request.index, request.size);
     if leaf >= size {
         return Err(ApiError::bad_request(format!(
@@ -117,7 +141,7 @@ pub(crate) async fn proof(router: &Router, request: v1::ProofRequest) -> Result<
         )));
     }
     let query = ChainQuery::Inclusion { leaf, size };
-    match query_chain(router, request.group, query, request.timeout_ms).await? {
+    match query_chain(router, caller, request.group, query, request.timeout_ms).await? {
         ChainQueryResponse::Inclusion(inclusion) => Ok(v1::InclusionProof {
             leaf: inclusion.leaf,
             data: inclusion.data,
@@ -132,6 +156,7 @@ pub(crate) async fn proof(router: &Router, request: v1::ProofRequest) -> Result<
 /// Returns the proof that the tree of size `to` extends the tree of size `from`.
 pub(crate) async fn consistency(
     router: &Router,
+    caller: &Caller,
     request: v1::ConsistencyRequest,
 ) -> Result<v1::ConsistencyProof, ApiError> {
     let (from, to) = (request.from, request.to);
@@ -141,7 +166,7 @@ pub(crate) async fn consistency(
         )));
     }
     let query = ChainQuery::Consistency { from, to };
-    match query_chain(router, request.group, query, request.timeout_ms).await? {
+    match query_chain(router, caller, request.group, query, request.timeout_ms).await? {
         ChainQueryResponse::Consistency { from, to, path } => Ok(v1::ConsistencyProof {
             from: from.size,
             from_root: hash(&from.root),
@@ -154,7 +179,7 @@ pub(crate) async fn consistency(
 }
 
 /// Returns a hash tile or a leaf bundle in the C2SP tlog-tiles format.
-pub(crate) async fn tile(router: &Router, request: v1::TileRequest) -> Result<v1::Tile, ApiError> {
+pub(crate) async fn tile(router: &Router, caller: &Caller, request: v1::TileRequest) -> Result<v1::Tile, ApiError> {
     let width = match u64::from(request.width) {
         0 => WIDTH,
         width @ 1..=WIDTH => width,
@@ -173,7 +198,8 @@ pub(crate) async fn tile(router: &Router, request: v1::TileRequest) -> Result<v1
         Some(level) => ChainQuery::Hashes { level, tile, width },
         None => ChainQuery::Leaves { tile, width },
     };
-    let ChainQueryResponse::Tile(data) = query_chain(router, request.group, query, request.timeout_ms).await? else {
+    let ChainQueryResponse::Tile(data) = query_chain(router, caller, request.group, query, request.timeout_ms).await?
+    else {
         return Err(unexpected());
     };
     let data = match request.level {
@@ -204,12 +230,14 @@ fn bundle(leaves: &[u8]) -> Bytes {
 /// Queries this node's chain.
 async fn query_chain(
     router: &Router,
+    caller: &Caller,
     group: Option<u64>,
     query: ChainQuery,
     timeout_ms: u64,
 ) -> Result<ChainQueryResponse, ApiError> {
     let deadline = router.deadline(timeout_ms)?;
     let group = group_of(&*formed_view(router)?, group)?;
+    router.allow_chain(caller, group, deadline).await?;
     let reply = router.query_chain(group, ChainCall::Query(query), deadline);
     match reply.await? {
         ChainReply::Query(response) => Ok(response),

@@ -110,7 +110,7 @@ fn proof_request(index: u64, size: u64) -> v1::ProofRequest {
 #[tokio::test]
 async fn lin_1_a_checkpoint_covers_a_read_index_and_has_the_keys_of_all_voters() {
     let (mut node, router) = healthy_node();
-    let mut pending = pin!(checkpoint(&router, v1::CheckpointRequest::default()));
+    let mut pending = pin!(checkpoint(&router, Caller::internal(), v1::CheckpointRequest::default()));
     respond_to_read_index(&mut node, pending.as_mut(), 77).await;
     let signer = |id: u8, key_bytes: usize, has_signed: bool| Signer {
         node: NodeId(id.into()),
@@ -134,7 +134,7 @@ async fn lin_1_a_checkpoint_covers_a_read_index_and_has_the_keys_of_all_voters()
 async fn a_size_is_not_found_only_when_all_acknowledged_writes_are_applied() {
     let (mut node, router) = healthy_node();
     let not_reached = || Err(ChainError::NotReached { size: 300 });
-    let mut pending = pin!(proof(&router, proof_request(0, 301)));
+    let mut pending = pin!(proof(&router, Caller::internal(), proof_request(0, 301)));
     for newest in [not_reached(), Ok(ChainReply::Query(ChainQueryResponse::Head(HEAD)))] {
         respond(&mut node, pending.as_mut(), not_reached()).await;
         respond_to_read_index(&mut node, pending.as_mut(), 77).await;
@@ -156,7 +156,7 @@ async fn final_errors_have_a_code_and_a_remedy() {
         (ChainError::BeforeChain { since }, ErrorCode::RevisionCompacted, "again"),
         (ChainError::Overloaded, ErrorCode::Overloaded, "short delay"),
     ] {
-        let mut pending = pin!(proof(&router, proof_request(0, 300)));
+        let mut pending = pin!(proof(&router, Caller::internal(), proof_request(0, 300)));
         respond(&mut node, pending.as_mut(), Err(error.clone())).await;
         let received = pending.await.unwrap_err();
         assert_eq!((received.code, received.message), (code, error.to_string()));
@@ -168,7 +168,7 @@ async fn final_errors_have_a_code_and_a_remedy() {
 async fn a_call_is_retried_until_a_restarted_consensusd_is_ready() {
     let (mut node, router) = healthy_node();
     let request = v1::TileRequest { index: 1, width: 2, timeout_ms: 60_000, ..v1::TileRequest::default() };
-    let mut pending = pin!(tile(&router, request));
+    let mut pending = pin!(tile(&router, Caller::internal(), request));
     let lost = node.next_call(pending.as_mut()).await;
     assert!(matches!(lost, ToConsensus::Chain { .. }), "{lost:?}");
     node.consensus_sends(&FromConsensus::Hello { attachment: 2 });
@@ -187,14 +187,14 @@ async fn invalid_requests_do_not_reach_consensusd() {
     let (mut node, router) = healthy_node();
     let of_tile = async |group, level, index, width| {
         let request = v1::TileRequest { group, level, index, width, timeout_ms: 0 };
-        tile(&router, request).await.unwrap_err().code
+        tile(&router, Caller::internal(), request).await.unwrap_err().code
     };
     assert_eq!(of_tile(None, None, 0, 257).await, ErrorCode::BadRequest);
     assert_eq!(of_tile(None, None, u64::MAX, 1).await, ErrorCode::NotFound);
     assert_eq!(of_tile(None, Some(7), 0, 0).await, ErrorCode::NotFound);
     assert_eq!(of_tile(None, Some(u32::MAX), 0, 1).await, ErrorCode::NotFound);
     assert_eq!(of_tile(Some((1 << 32) + 1), None, 0, 1).await, ErrorCode::NotFound);
-    let beyond = proof(&router, proof_request(5, 5)).await;
+    let beyond = proof(&router, Caller::internal(), proof_request(5, 5)).await;
     assert_eq!(beyond.unwrap_err().code, ErrorCode::BadRequest);
     assert!(node.has_no_call());
 }
@@ -204,7 +204,7 @@ async fn requests_are_bounded_in_number_and_in_time() {
     let (_node, router) = healthy_node();
     let mut open = Vec::new();
     let rejected = loop {
-        let mut pending = Box::pin(proof(&router, proof_request(0, 1)));
+        let mut pending = Box::pin(proof(&router, Caller::internal(), proof_request(0, 1)));
         match poll!(pending.as_mut()) {
             std::task::Poll::Ready(response) => break response.unwrap_err(),
             std::task::Poll::Pending => open.push(pending),
@@ -213,7 +213,7 @@ async fn requests_are_bounded_in_number_and_in_time() {
     assert_eq!((open.len(), rejected.code), (256, ErrorCode::Overloaded));
     open.clear();
     let short_timeout = v1::ProofRequest { timeout_ms: 1, ..proof_request(0, 1) };
-    let timed_out = proof(&router, short_timeout).await.unwrap_err();
+    let timed_out = proof(&router, Caller::internal(), short_timeout).await.unwrap_err();
     assert_eq!(timed_out.code, ErrorCode::NotReady);
 }
 

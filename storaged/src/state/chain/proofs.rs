@@ -9,6 +9,7 @@ use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::tamperlock::Head;
 use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainQueryResponse, Inclusion};
 use mareedb_trust::Hash;
+use mareedb_trust::hash::EMPTY;
 use mareedb_trust::hash::leaf_hash;
 use mareedb_trust::leaf::{Kind, LEAF_BYTES, Leaf};
 use mareedb_trust::merkle::{ProofError, consistency_ranges, inclusion_ranges};
@@ -194,9 +195,11 @@ impl ChainReader {
         }
         self.check_reached(low + 1)?;
         let leaf = self.leaf(low)?;
-        if leaf.revision == revision.0 && leaf.kind == Kind::Write {
+        // In the etcd group, a request that changes no key repeats the revision of a write that may have been pruned.
+        let follows_pruned = low == oldest && oldest > 0;
+        if leaf.revision == revision.0 && leaf.kind == Kind::Write && !(follows_pruned && leaf.writes == EMPTY) {
             Ok(low)
-        } else if low == oldest && oldest > 0 {
+        } else if follows_pruned {
             Err(ChainError::Pruned { oldest }.into())
         } else {
             Err(ChainError::NoSuchWrite.into())

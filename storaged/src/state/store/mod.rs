@@ -3,6 +3,7 @@
 pub(super) mod backup;
 mod ballast;
 mod disk_reserve;
+mod etcd_usage;
 mod integrity_checks;
 mod lifecycle;
 mod local_query;

@@ -28,14 +28,16 @@ impl Store {
     /// Injects the divergence requested by the file `odd-outcome`, if it exists.
     #[cfg(feature = "faults")]
     pub(super) fn poll_divergence_file(&self) {
+        use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP};
         let file = self.dir().with_file_name("odd-outcome");
-        let divergence = match std::fs::read_to_string(&file).as_deref().map(str::trim) {
-            Ok("leaf") => Divergence::Leaf,
-            Ok("pair") => Divergence::Pair,
+        let (group, divergence) = match std::fs::read_to_string(&file).as_deref().map(str::trim) {
+            Ok("leaf") => (FIRST_DATA_GROUP, Divergence::Leaf),
+            Ok("pair") => (FIRST_DATA_GROUP, Divergence::Pair),
+            Ok("etcd leaf") => (ETCD_GROUP, Divergence::Leaf),
             _ => return,
         };
         if std::fs::remove_file(file).is_ok() {
-            self.inject_divergence(mareedb_ipc::wire::FIRST_DATA_GROUP, divergence);
+            self.inject_divergence(group, divergence);
         }
     }
 

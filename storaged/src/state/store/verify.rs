@@ -10,6 +10,7 @@ use crate::state::replica::Replica;
 use crate::state::seal::Sealing;
 use crate::state::tree::scrub::Content;
 use mareedb_ipc::wire::stable::command::{Command, Op, unstamp};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Step};
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::tamperlock::{ChainQuery, ChainQueryResponse};
 use mareedb_ipc::wire::{GroupId, RandomId};
@@ -146,7 +147,7 @@ impl Store {
             let Some((number, leaf)) = leaf_of(&replica, entry.position.index)? else {
                 continue;
             };
-            if !may_be_leaf_of(&leaf, entry) {
+            if !may_be_leaf_of(&leaf, group, entry) {
                 let (index, revision) = (entry.position.index, leaf.revision);
                 let message =
                     format!("leaf {number} of the chain (revision {revision}) does not match entry {index} of the log");
@@ -175,7 +176,7 @@ fn leaf_of(replica: &Replica, index: u64) -> Result<Option<(u64, Leaf)>, StoreEr
 }
 
 /// Returns whether applying the entry to some state could have produced this leaf.
-fn may_be_leaf_of(leaf: &Leaf, entry: &LogEntry) -> bool {
+fn may_be_leaf_of(leaf: &Leaf, group: GroupId, entry: &LogEntry) -> bool {
     let payload = match &entry.body {
         EntryBody::Blank | EntryBody::Block(_) => {
             return (leaf.kind, leaf.writes) == (Kind::Blank, EMPTY);
@@ -186,7 +187,8 @@ fn may_be_leaf_of(leaf: &Leaf, entry: &LogEntry) -> bool {
     match unstamp(payload) {
         // `Advance` uses the revision in the command, regardless of the leader's clock.
         Ok((_, Command::Advance { .. })) => (leaf.kind, leaf.writes) == (Kind::Other, EMPTY),
-        Ok((stamp, _)) if leaf.revision < stamp.revision.0 => false,
+        // The revisions of the etcd group count changes and do not follow the clock.
+        Ok((stamp, _)) if !group.is_etcd() && leaf.revision < stamp.revision.0 => false,
         Ok((
             _,
             Command::Write { txn, .. }
@@ -209,6 +211,12 @@ fn may_write(ops: &[Op], leaf: &Leaf) -> bool {
         match op {
             Op::Put { key, value } | Op::PutExpiring { key, value, .. } => puts.push(Write { key, value: Some(value) }),
             Op::Delete { key } => deletions.push(Write { key, value: None }),
+            // Every path through nested transactions may write different keys, so only a single put is verified.
+            Op::Etcd(request) => {
+                let EtcdRequest::Steps { steps, .. } = &**request else { return true };
+                let [Step::Put { key, value: Some(value), .. }] = &steps[..] else { return true };
+                puts.push(Write { key, value: Some(value) });
+            }
             op if op.writes_unnamed_keys() => return true,
             _ => {}
         }

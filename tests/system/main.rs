@@ -8,6 +8,7 @@ mod bft;
 mod cluster;
 mod data;
 mod deploy;
+mod etcd;
 mod faults;
 mod partitions;
 mod repo;

@@ -1,11 +1,11 @@
 //! Tests export and import.
 
-use super::{ChildProcess, cli, cluster, run_ok};
-use crate::support::{TIMEOUT, await_healthy, block_on, stop};
+use super::{cli, cluster, run_ok};
+use crate::support::real_etcd::RealEtcd;
+use crate::support::{TIMEOUT, await_healthy, stop};
 use http::Method;
 use mareedb_client::{Client, prefix, time};
-use std::process::{Command, Stdio};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 async fn contents(db: &Client) -> Vec<(bytes::Bytes, bytes::Bytes, bool)> {
     let items = db.list(prefix("")).await.unwrap().items;
@@ -74,33 +74,17 @@ async fn exported_expiry_time_accounts_for_downtime() {
     assert!(exported_expiry(&testbed.cluster.nodes[0]) >= before + DOWNTIME.as_secs() * 1_000);
 }
 
-#[test]
-fn keys_are_imported_from_etcd() {
-    if Command::new("etcd").arg("--version").output().is_err() {
-        return eprintln!("SKIPPED keys_are_imported_from_etcd: etcd is not installed");
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn keys_are_imported_from_etcd() {
+    let (Some(etcd), (testbed, db)) = tokio::join!(RealEtcd::start(), cluster(1, "")) else { return };
+    let mut http = mareedb_testbed::http::Client::new(etcd.addr);
+    for (path, body) in [
+        ("/v3/lease/grant", r#"{"ID": 7, "TTL": 600}"#),
+        ("/v3/kv/put", r#"{"key": "YQ==", "value": "/wA="}"#),
+        ("/v3/kv/put", r#"{"key": "Yg==", "value": "dg==", "lease": 7}"#),
+    ] {
+        assert_eq!(http.request(Method::POST, path, &[], body.into(), TIMEOUT).await.unwrap().status, 200, "{path}");
     }
-    block_on(async {
-        let (dir, (testbed, db)) = (tempfile::tempdir().unwrap(), cluster(1, "").await);
-        let node = &testbed.cluster.nodes[0];
-        let (url, peer) = (format!("http://{}:2379", node.host), format!("http://{}:2380", node.host));
-        let mut etcd = Command::new("etcd");
-        etcd.args(["--listen-client-urls", &url, "--advertise-client-urls", &url, "--listen-peer-urls", &peer]);
-        etcd.args(["--initial-advertise-peer-urls", &peer, "--initial-cluster", &format!("default={peer}")]);
-        let _etcd =
-            ChildProcess::start(etcd.arg("--data-dir").arg(dir.path().join("etcd")).stderr(Stdio::null()), &testbed);
-        let (mut http, deadline) =
-            (mareedb_testbed::http::Client::new((node.host, 2379).into()), Instant::now() + TIMEOUT);
-        for (path, body) in [
-            ("/v3/lease/grant", r#"{"ID": 7, "TTL": 600}"#),
-            ("/v3/kv/put", r#"{"key": "YQ==", "value": "/wA="}"#),
-            ("/v3/kv/put", r#"{"key": "Yg==", "value": "dg==", "lease": 7}"#),
-        ] {
-            while !http.request(Method::POST, path, &[], body.into(), TIMEOUT).await.is_ok_and(|it| it.status == 200) {
-                assert!(Instant::now() < deadline, "the etcd request {path} did not succeed in time");
-                tokio::time::sleep(Duration::from_millis(50)).await;
-            }
-        }
-        assert!(run_ok(node, &["import", "--etcd", &url]).starts_with("imported 2 keys"));
-        assert_eq!(contents(&db).await, [("a".into(), vec![255, 0].into(), false), ("b".into(), "v".into(), true)]);
-    });
+    assert!(run_ok(&testbed.cluster.nodes[0], &["import", "--etcd", &etcd.url()]).starts_with("imported 2 keys"));
+    assert_eq!(contents(&db).await, [("a".into(), vec![255, 0].into(), false), ("b".into(), "v".into(), true)]);
 }

@@ -2,6 +2,7 @@
 
 pub mod api_spec;
 pub mod peer;
+pub mod real_etcd;
 pub mod releases;
 
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};

@@ -8,6 +8,7 @@
 //! - [`disk`] gives a node its own file system, which can be frozen or filled (requires root).
 //! - [`load`] generates a constant write load and verifies that no write was lost or applied twice.
 //! - [`failover`] injects daemon and node failures under that load.
+//! - [`etcd`] finds a real etcd to compare with, and waits for servers of the etcd API.
 //! - [`http`] provides the HTTP client for tests and load generators.
 //! - [`tls`] sets up TLS and users on nodes, and the matching client settings.
 //! - [`directory`] locks a run's directory, so that no other run uses or empties it.
@@ -40,6 +41,7 @@ pub mod cluster;
 pub mod control_group;
 pub mod directory;
 pub mod disk;
+pub mod etcd;
 pub mod failover;
 pub mod http;
 pub mod load;

@@ -4,7 +4,7 @@
 //! If a `ca` directory exists next to a node's directory, the node gets a certificate from that CA when it is prepared
 //! or moved. Once the cluster requires authentication, the `ca` directory also holds the token that this process uses.
 
-use crate::cluster::{GRPC_PORT, Node, REST_PORT};
+use crate::cluster::{Node, PORTS};
 use crate::process::sibling_executable;
 use mareedb_client::{Credentials, Security};
 use std::collections::BTreeMap;
@@ -43,7 +43,7 @@ pub fn require_for_new_nodes() {
 
 /// Sets the security settings for new connections to `node`.
 pub fn set_security(node: &Node, security: &Security) {
-    ports().extend([REST_PORT, GRPC_PORT].map(|port| ((node.host, port).into(), security.clone())));
+    ports().extend(PORTS.map(|port| ((node.host, port).into(), security.clone())));
 }
 
 /// Returns the security settings for connections to `addr`.
@@ -87,7 +87,9 @@ pub fn require_authentication<'a>(node: &Node, all: impl IntoIterator<Item = &'a
         let mut command = Command::new(cli);
         output(command.env_clear().arg("--config").arg(&node.config).args(["--timeout", "30s"]).args(line.split(' ')))
     };
-    as_root(&format!("user add {USER} --no-password --power admin,backup --write="))?;
+    // Older format levels reject permissions on etcd keys.
+    let etcd = if std::fs::read_to_string(&node.config)?.contains("[etcd]") { " --etcd-write=" } else { "" };
+    as_root(&format!("user add {USER} --no-password --power admin,backup --write={etcd}"))?;
     let token = as_root(&format!("user token {USER}"))?;
     std::fs::write(authority_dir(node).join("token"), token.lines().next().unwrap_or_default())?;
     all.into_iter().try_for_each(use_credentials)?;

@@ -25,6 +25,10 @@ pub const DAEMONS: [DaemonName; 3] = ["consensusd", "storaged", "gatewayd"];
 pub const REST_PORT: u16 = 8080;
 /// Port for gRPC and peer traffic.
 pub const GRPC_PORT: u16 = 7001;
+/// Port of the etcd API. It differs from the default, 2379, so that the nodes can run next to an installed etcd.
+pub const ETCD_PORT: u16 = 2479;
+/// All ports that a node may listen on.
+pub const PORTS: [u16; 3] = [REST_PORT, GRPC_PORT, ETCD_PORT];
 
 /// Configuration of a cluster's nodes.
 pub struct Options {
@@ -75,8 +79,7 @@ impl Addresses {
         for _ in 0..1_000 {
             let (claim, [_, a, b, _]) = claim_subnet().expect("a loopback subnet is free");
             let hosts: Vec<_> = (1..=count).map(|n| Ipv4Addr::new(127, a, b, n)).collect();
-            let free =
-                |host: &Ipv4Addr| [REST_PORT, GRPC_PORT].iter().all(|port| TcpListener::bind((*host, *port)).is_ok());
+            let free = |host: &Ipv4Addr| PORTS.iter().all(|port| TcpListener::bind((*host, *port)).is_ok());
             if hosts.iter().all(free) {
                 return Addresses { hosts, _claim: claim };
             }
@@ -201,6 +204,14 @@ impl Cluster {
         self.nodes.iter().try_for_each(|node| node.add_setting("cluster", "bft_mode = true"))
     }
 
+    /// Enables the etcd API on all nodes, effective at their next start.
+    ///
+    /// # Errors
+    /// Returns an error if a configuration file cannot be written.
+    pub fn enable_etcd(&self) -> io::Result<()> {
+        self.nodes.iter().try_for_each(Node::enable_etcd)
+    }
+
     /// Starts every node that is not running.
     pub fn start_all(&mut self) -> io::Result<()> {
         for node in &mut self.nodes {
@@ -219,6 +230,18 @@ impl Cluster {
         let members = self.nodes.len();
         self.await_status(limit, move |status| status["verdict"] == "healthy" && status["members_online"] == members)
             .await
+    }
+
+    /// Waits until every running node serves the etcd API, which starts shortly after a new cluster is healthy.
+    ///
+    /// # Errors
+    /// Returns an error if a node does not serve it within `limit`, with the tail of that node's log.
+    pub async fn await_etcd(&self, limit: Duration) -> Result<(), String> {
+        for node in self.nodes.iter().filter(|node| node.child.is_some()) {
+            let healthy = crate::etcd::await_healthy(node.etcd(), limit).await;
+            healthy.map_err(|reason| format!("{reason}\n{}", node.log_tail()))?;
+        }
+        Ok(())
     }
 
     /// Waits until `accept` holds for `GET /v1/cluster` on every running node.

@@ -1,6 +1,6 @@
 //! Starts, signals and queries a single node.
 
-use super::{GRPC_PORT, Placement, REST_PORT};
+use super::{ETCD_PORT, GRPC_PORT, Placement, REST_PORT};
 use crate::http::Client;
 use crate::process::spawn_child;
 use nix::sys::signal::{Signal, kill};
@@ -79,6 +79,14 @@ impl Node {
         fs::write(&self.config, text)
     }
 
+    /// Enables the etcd API at [`Node::etcd`], effective at the next start.
+    ///
+    /// # Errors
+    /// Returns an error if the configuration file cannot be read or written.
+    pub fn enable_etcd(&self) -> io::Result<()> {
+        self.add_setting("etcd", &format!("enabled = true\nport = {ETCD_PORT}"))
+    }
+
     /// Sets `cluster.peers` to the given hosts.
     ///
     /// # Errors
@@ -154,6 +162,11 @@ impl Node {
     /// Returns the address of the REST API.
     pub fn rest(&self) -> SocketAddr {
         SocketAddr::from((self.host, REST_PORT))
+    }
+
+    /// Returns the address of the etcd API, which must be enabled with [`Node::enable_etcd`].
+    pub fn etcd(&self) -> SocketAddr {
+        SocketAddr::from((self.host, ETCD_PORT))
     }
 
     /// Returns the `ip:port` of the gRPC API.

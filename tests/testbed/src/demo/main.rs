@@ -1,9 +1,10 @@
 //! `./demo`: starts three local nodes, writes and reads keys, and kills daemons under load.
 
+mod etcdctl;
 mod ports;
 
 use clap::Parser;
-use mareedb_testbed::cluster::{Cluster, DAEMONS, GRPC_PORT, Options, REST_PORT};
+use mareedb_testbed::cluster::{Cluster, DAEMONS, ETCD_PORT, GRPC_PORT, Options, PORTS, REST_PORT};
 use mareedb_testbed::directory::lock_and_empty;
 use mareedb_testbed::failover::{Failure, Role, Round, fail_daemon, table};
 use mareedb_testbed::load::{Load, Plan, Verdict, check};
@@ -59,11 +60,11 @@ async fn run(args: &Args) -> Result<(), String> {
         build_executables()?;
     }
     step("Checking that the ports are free");
-    let problems = ports::problems(&hosts, &[REST_PORT, GRPC_PORT]);
+    let problems = ports::problems(&hosts, &PORTS);
     if !problems.is_empty() {
         return Err(problems.join("\n       "));
     }
-    println!("  ports {REST_PORT} and {GRPC_PORT} are free on {} to {}", hosts[0], hosts[2]);
+    println!("  ports {REST_PORT}, {GRPC_PORT} and {ETCD_PORT} are free on {} to {}", hosts[0], hosts[2]);
 
     let server = sibling_executable("maree-db-server").map_err(|error| error.to_string())?;
     let cli = sibling_executable("maree-db-cli").map_err(|error| error.to_string())?;
@@ -73,6 +74,7 @@ async fn run(args: &Args) -> Result<(), String> {
     let started = Instant::now();
     let mut cluster =
         Cluster::prepare(&Options { server, dir: run_dir.path().to_owned(), hosts, config: String::new() })
+            .and_then(|cluster| cluster.enable_etcd().map(|()| cluster))
             .map_err(|error| format!("cannot write the configuration files: {error}"))?;
     cluster.start_all().map_err(|error| format!("cannot start a node: {error}"))?;
     for node in &cluster.nodes {
@@ -93,6 +95,7 @@ async fn run(args: &Args) -> Result<(), String> {
         println!("\nThe cluster keeps running until you press Ctrl-C. In another terminal, try:");
         println!("  curl http://{}/v1/cluster", cluster.nodes[0].rest());
         println!("  {} --endpoint {} cluster status", cli.display(), cluster.nodes[0].grpc());
+        println!("  etcdctl --endpoints {} member list", cluster.nodes[0].etcd());
         println!("Or open the web console at http://{}/cluster", cluster.nodes[0].rest());
         interruption.await;
     }
@@ -133,6 +136,7 @@ fn step(title: &str) {
 #[allow(clippy::print_stdout, reason = "the demo prints its progress")]
 async fn run_steps(args: &Args, cluster: &Cluster, cli: &std::path::Path, started: Instant) -> Result<(), String> {
     cluster.await_healthy(Duration::from_secs(60)).await?;
+    cluster.await_etcd(Duration::from_secs(60)).await?;
     println!("  the nodes formed a healthy cluster in {} ms", started.elapsed().as_millis());
 
     step("maree-db-cli cluster status");
@@ -167,6 +171,9 @@ async fn run_steps(args: &Args, cluster: &Cluster, cli: &std::path::Path, starte
             return Err(format!("reading the key {key} did not return the value that was written"));
         }
     }
+
+    step("Using the etcd API with etcdctl");
+    etcdctl::show(cluster)?;
 
     step(&format!(
         "Killing each of the leader's daemons (kill -9) while clients send {} writes/s across all nodes",

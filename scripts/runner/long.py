@@ -45,13 +45,22 @@ def seeds(first: int) -> list[Step]:
     def step(name: str, options: str) -> Step:
         return Step(name, lambda s: f"{BIN}/mareedb-sim {options} --seeds {first}.. --limit-s {s:.0f}", True)
 
-    return [step("raft", ""), step("bft", "--bft"), step("partitions", "--partitions")]
+    return [step("raft", ""), step("bft", "--bft"), step("partitions", "--partitions"), step("etcd", "--etcd")]
 
 
 def crash(_: int) -> list[Step]:
     """Runs the crash suite of storaged with increasing numbers of seeds."""
     suite = "./test --profile long -E 'package(mareedb-storaged) & (binary(crash) | test(crash))'"
     return [fixed(f"{count} seeds", f"env CRASH_SEEDS={count} {suite}") for count in (100, 1000, 5000)]
+
+
+def etcd(first: int) -> list[Step]:
+    """Runs the slow tests of the etcd API, and compares it with a real etcd, one seed after another."""
+    test = "./test --profile long --no-capture etcd::differential"
+    return [
+        fixed("slow tests", "./test --profile long --run-ignored only etcd::"),
+        Step("differential", lambda s: f"env ETCD_SEED={first} ETCD_SECONDS={s:.0f} {test}", True),
+    ]
 
 
 def soak(first: int) -> list[Step]:
@@ -63,6 +72,8 @@ def soak(first: int) -> list[Step]:
         step("three-nodes", "--rate 300"),
         step("five-nodes-users", "--nodes 5 --protection users --rate 150"),
         step("partitions", "--partitions --rate 150"),
+        step("etcd", "--etcd --rate 300"),
+        step("etcd-partitions-users", "--etcd --partitions --protection users --rate 150"),
         step("bft", "--bft --rate 50 --clients 2"),
     ]
 
@@ -82,6 +93,7 @@ JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
     "planted": (3, planted),
     "crash": (1, crash),
     "guide": (4, guide),
+    "etcd": (1, etcd),
     "seeds": (2, seeds),
     "soak": (2, soak),
 }

@@ -1,0 +1,152 @@
+//! Sends the same random calls to a real etcd and to a cluster, and compares every response.
+//!
+//! The seed determines all calls. `ETCD_SEED` selects it, and `ETCD_SECONDS` continues with the following seeds for that
+//! long. [`differences`] lists everything that is not compared.
+
+mod calls;
+mod coverage;
+mod differences;
+mod generator;
+mod watches;
+
+use super::{EtcdClient, etcd_cluster};
+use crate::support::real_etcd::RealEtcd;
+use calls::{Call, Response};
+use coverage::Coverage;
+use futures::future::join;
+use generator::{Action, Generator};
+use mareedb_api::etcd as pb;
+use mareedb_testbed::http::Client;
+use std::fmt::Debug;
+use std::time::Instant;
+use watches::{Server, Watches};
+
+/// The rounds of a seed. Each has its own watch stream, and uses the next node.
+const ROUNDS: usize = 6;
+const ACTIONS_PER_ROUND: usize = 300;
+
+/// A client of one server, and its watch stream.
+struct Side {
+    client: EtcdClient,
+    watches: Watches,
+}
+
+impl Side {
+    async fn new(client: EtcdClient, server: Server) -> Side {
+        Side { watches: Watches::open(&client, server).await, client }
+    }
+}
+
+struct Round<'a> {
+    expected: Side,
+    actual: Side,
+    generator: &'a mut Generator,
+    coverage: &'a mut Coverage,
+}
+
+impl Round<'_> {
+    async fn run(&mut self) {
+        for _ in 0..ACTIONS_PER_ROUND {
+            match self.generator.action() {
+                Action::Call(call) => {
+                    // Otherwise, timing would decide whether the compaction affects undelivered events.
+                    if matches!(call, Call::Compact(_)) {
+                        self.compare_watches().await;
+                    }
+                    self.call(call).await;
+                }
+                Action::Watch(request) => {
+                    join(self.expected.watches.create(&request), self.actual.watches.create(&request)).await;
+                    while self.generator.revision < request.start_revision {
+                        self.advance().await;
+                    }
+                    self.compare_watches().await;
+                }
+                Action::CancelWatch(id) => {
+                    self.compare_watches().await;
+                    join(self.expected.watches.cancel(id), self.actual.watches.cancel(id)).await;
+                }
+            }
+        }
+        self.compare_watches().await;
+    }
+
+    async fn call(&mut self, call: Call) {
+        if call.may_be_stale() {
+            self.actual.client.get("any").await.expect("a linearizable read should bring the node up to date");
+        }
+        let (mut expected, actual) = join(call.send(&self.expected.client), call.send(&self.actual.client)).await;
+        self.assert_same(&call, &expected, &actual);
+        self.coverage.record_outcome(&expected);
+        if let Some(header) = expected.as_mut().ok().and_then(Response::header) {
+            self.generator.revision = header.revision;
+            if let Call::Compact(request) = call {
+                self.generator.compacted = request.revision;
+            }
+        }
+    }
+
+    /// Creates a new revision.
+    async fn advance(&mut self) {
+        let put = self.generator.plain_put();
+        self.call(Call::Put(put)).await;
+    }
+
+    /// Compares what each watch has received since the previous comparison.
+    async fn compare_watches(&mut self) {
+        // The new revision distinguishes this comparison's progress response from those to earlier requests.
+        self.advance().await;
+        let revision = self.generator.revision;
+        let (expected, actual) = join(self.expected.watches.drain(revision), self.actual.watches.drain(revision)).await;
+        for index in 0..expected.len().max(actual.len()) {
+            let (expected, actual) = (expected.get(index), actual.get(index));
+            let id = expected.iter().chain(&actual).map(|response| response.watch_id).min();
+            self.assert_same(&id.and_then(|id| self.expected.watches.request(id)), &expected, &actual);
+        }
+        expected.iter().for_each(|response| self.coverage.record_watch(response));
+    }
+
+    fn assert_same<T: Debug + PartialEq>(&self, request: &impl Debug, expected: &T, actual: &T) {
+        let Generator { revision, compacted, .. } = &self.generator;
+        assert!(
+            expected == actual,
+            "the responses differ at revision {revision}, compacted at {compacted}\n\
+             request:  {:.20000}\netcd:     {expected:?}\nMaree-DB: {actual:?}",
+            format!("{request:?}"),
+        );
+    }
+}
+
+/// Starts the release of etcd that the API follows. Others differ in details, such as the order of their checks.
+async fn start_reference() -> Option<RealEtcd> {
+    let etcd = RealEtcd::start().await?;
+    let version = &Client::new(etcd.addr).get("/version").await.unwrap().json()["etcdserver"];
+    if version != pb::SERVER_VERSION {
+        eprintln!("SKIPPED: the reference is etcd {}, but scripts/etcd found {version}", pb::SERVER_VERSION);
+        return None;
+    }
+    Some(etcd)
+}
+
+fn variable(name: &str) -> u64 {
+    std::env::var(name).map_or(0, |text| text.parse().unwrap_or_else(|_| panic!("{name} should be a number")))
+}
+
+#[tokio::test]
+async fn random_calls_get_the_same_responses_as_from_etcd() {
+    let (started, mut coverage) = (Instant::now(), Coverage::default());
+    for seed in variable("ETCD_SEED").. {
+        eprintln!("ETCD_SEED={seed} ./test etcd::differential");
+        let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(3, "")).await else { return };
+        let mut generator = Generator::new(seed);
+        for node in testbed.cluster.nodes.iter().cycle().take(ROUNDS) {
+            let expected = Side::new(EtcdClient::new(etcd.addr), Server::Etcd).await;
+            let actual = Side::new(EtcdClient::new(node.etcd()), Server::MareeDb).await;
+            Box::pin(Round { expected, actual, generator: &mut generator, coverage: &mut coverage }.run()).await;
+        }
+        if started.elapsed().as_secs() >= variable("ETCD_SECONDS") {
+            break;
+        }
+    }
+    coverage.assert_complete();
+}

@@ -47,6 +47,9 @@ pub struct Args {
     /// Split and move partitions with three replicas each. Uses four nodes unless `--nodes` is given.
     #[arg(long, conflicts_with = "bft")]
     pub partitions: bool,
+    /// Make the clients use the etcd API instead of the native APIs.
+    #[arg(long, conflicts_with = "bft")]
+    pub etcd: bool,
     /// Security mode of the cluster. By default, the seed of each cluster's first round selects it.
     #[arg(long, value_enum)]
     pub protection: Option<Protection>,
@@ -132,6 +135,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         disks,
         is_bft: args.bft,
         has_partitions: args.partitions,
+        uses_etcd: args.etcd,
         protection: Protection::Open,
     };
     let mut seed = args.seed;
@@ -263,7 +267,7 @@ fn failure_report(round: &Round, args: &Args, protection: Protection, saved: &Pa
     let schedule = serde_json::to_string(&round.schedule).unwrap_or_else(|error| error.to_string());
     format!(
         "FAILED with seed {seed}:\n{}\nschedule: {schedule}\nsaved in {}\nto reproduce: cargo chaos --seed {seed} \
-         --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{} --protection {}",
+         --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{}{} --protection {}",
         first.join("\n"),
         saved.display(),
         args.nodes,
@@ -276,6 +280,7 @@ fn failure_report(round: &Round, args: &Args, protection: Protection, saved: &Pa
             (_, true) => " --partitions",
             _ => "",
         },
+        if args.etcd { " --etcd" } else { "" },
         name_of(protection),
         seed = round.line.seed,
     )

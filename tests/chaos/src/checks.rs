@@ -2,6 +2,7 @@
 //! satisfies all guarantees.
 
 use crate::chains::false_alarms;
+use crate::client::{Client, Condition, Request};
 use crate::cluster::{Exit, TestCluster};
 use crate::gaps::InjectedFault;
 use crate::{fault, partitions};
@@ -77,6 +78,22 @@ pub async fn await_recovery(cluster: &TestCluster, label: &str) -> Result<Durati
     Ok(started.elapsed())
 }
 
+/// Waits until the home node of each client has acknowledged a write over the client's API (LIVE-4).
+///
+/// # Errors
+/// Returns a finding if a node does not do so within [`HEAL_TIMEOUT`].
+pub async fn await_writes(clients: &mut [Client], label: &str) -> Result<(), Finding> {
+    for client in clients {
+        let at = client.home();
+        let request = Request::Put(format!("{label}/alive{at}"), "yes".into(), Condition::None);
+        if let Err(failure) = client.send_home(&request, HEAL_TIMEOUT).await {
+            let reason = format!("node{} does not accept writes after the cluster was healed: {failure:?}", at + 1);
+            return Err(Finding::new("LIVE-4", reason));
+        }
+    }
+    Ok(())
+}
+
 /// Waits until all replicas have the same applied index. Replicas at the same index must have the same digest (DET-1).
 ///
 /// # Errors
@@ -115,7 +132,7 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
             indexes.len() == if is_spread { partitions::REPLICAS } else { cluster.count() }
                 && indexes.iter().all(|index| *index == indexes[0])
         };
-        let groups = if cluster.is_bft { 1 } else { 2 };
+        let groups = if cluster.is_bft { 1 } else { 2 + usize::from(cluster.uses_etcd) };
         if indexes.len() >= groups && indexes.iter().all(all_equal) {
             return Ok(());
         }

@@ -38,6 +38,9 @@ const SETTINGS: &str = "[storage]\nsegment_bytes = 8388608\nlog_retain_bytes = 1
 pub const SERVER_WITH_FAULTS: &str = "maree-db-server-faults";
 /// Minimum cluster size for faults that change the membership.
 const MEMBERSHIP_CHANGE_NODES_MIN: u8 = 3;
+/// The ids of the groups that store the clients' keys.
+const FIRST_DATA_GROUP: u64 = 1;
+const ETCD_GROUP: u64 = 1 << 30;
 /// File name of a node's disk image, which is stored next to its configuration.
 const IMAGE: &str = "disk.image";
 
@@ -58,6 +61,8 @@ pub struct Setup {
     pub is_bft: bool,
     /// Whether partitions are spread over the nodes, split and moved.
     pub has_partitions: bool,
+    /// Whether the nodes serve the etcd API, and the clients use it instead of the native APIs.
+    pub uses_etcd: bool,
     /// The security mode. Users are not enabled in BFT mode, where each node has its own.
     pub protection: Protection,
 }
@@ -124,6 +129,8 @@ pub struct TestCluster {
     pub is_bft: bool,
     /// Whether partitions are spread over the nodes, split and moved.
     pub has_partitions: bool,
+    /// Whether the nodes serve the etcd API, and the clients use it instead of the native APIs.
+    pub uses_etcd: bool,
     /// Locked while a fault acts as an operator by modifying a node's data or changing the membership. Contains the
     /// spare node, which clusters of fewer than three nodes do not have.
     pub(crate) operator: tokio::sync::Mutex<Option<Spare>>,
@@ -198,6 +205,10 @@ impl TestCluster {
                 tls::require(node, &cli).map_err(to_text)?;
             }
             node.set_peers(&members).map_err(to_text)?;
+            if setup.uses_etcd {
+                node.enable_etcd().map_err(to_text)?;
+                node.add_setting("etcd", "progress_ms = 100").map_err(to_text)?;
+            }
             for line in partitions::SETTINGS.iter().filter(|_| setup.has_partitions) {
                 node.add_setting("cluster", line).map_err(to_text)?;
             }
@@ -234,6 +245,7 @@ impl TestCluster {
             injects_faults: setup.server.ends_with(SERVER_WITH_FAULTS),
             is_bft: setup.is_bft,
             has_partitions: setup.has_partitions,
+            uses_etcd: setup.uses_etcd,
             operator: tokio::sync::Mutex::new(spare),
             has_diverged: AtomicBool::new(false),
             slots,
@@ -262,6 +274,10 @@ impl TestCluster {
                 }
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
+        }
+        for at in (0..cluster.count()).filter(|_| setup.uses_etcd) {
+            let addr = cluster.node(at).etcd();
+            mareedb_testbed::etcd::await_healthy(addr, START_TIMEOUT).await?;
         }
         if setup.protection == Protection::Users && !setup.is_bft {
             let spare = cluster.operator.lock().await;
@@ -478,6 +494,7 @@ async fn restart_exited_nodes(cluster: Arc<TestCluster>) {
 /// (RAFT-1).
 async fn watch_leaders(cluster: Arc<TestCluster>) {
     let mut leaders = Leaders::default();
+    let tracked = if cluster.uses_etcd { ETCD_GROUP } else { FIRST_DATA_GROUP };
     loop {
         tokio::time::sleep(LEADER_POLL).await;
         let names = cluster.names();
@@ -495,8 +512,8 @@ async fn watch_leaders(cluster: Arc<TestCluster>) {
             for finding in leaders.add_all(&status["groups"], "id") {
                 cluster.report_violation(&finding.invariant, finding.evidence);
             }
-            // Group 1 is the data group.
-            let group = &status["groups"][1];
+            let mut groups = status["groups"].as_array().into_iter().flatten();
+            let Some(group) = groups.find(|group| json_u64(&group["id"]) == Some(tracked)) else { continue };
             let leader = names.iter().position(|name| group["leader"] == name.as_str());
             let term = json_u64(&group["term"]);
             latest = latest.max(term.zip(leader));

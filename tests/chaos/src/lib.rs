@@ -2,9 +2,9 @@
 //! observed.
 //!
 //! The seed of a [`round`] determines the [`schedule`] of faults (from the table in [`fault`]) and the clients' choices
-//! ([`workload`]), but not the timing. Clients ([`client`]) send REST and gRPC requests to all nodes and record their
-//! operations. The [`cluster`] is then healed, and [`checks`] verifies that it is available, that its replicas are
-//! equal, and that the history satisfies all guarantees. [`chains`] checks TamperLock, and [`gaps`] measures write
+//! ([`workload`]), but not the timing. Clients ([`client`]) send REST, gRPC or etcd requests to all nodes and record
+//! their operations. The [`cluster`] is then healed, and [`checks`] verifies that it is available, that its replicas
+//! are equal, and that the history satisfies all guarantees. [`chains`] checks TamperLock, and [`gaps`] measures write
 //! pauses.
 //!
 //! Invariant: only processes that a [`cluster::TestCluster`] has started are signalled, and none outlives it.

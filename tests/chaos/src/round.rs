@@ -30,7 +30,7 @@ pub struct Plan {
     pub load: Duration,
     /// Maximum number of operations per second, across all clients.
     pub rate: u32,
-    /// Number of clients per node. Half of them use gRPC.
+    /// Number of clients per node. With the native APIs, half of them use REST and half gRPC.
     pub clients: u8,
     /// The faults that may be scheduled.
     pub faults: Vec<&'static Fault>,
@@ -99,13 +99,18 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
             inject::split_at(cluster, &boundary).await?;
         }
     }
-    let endpoints: Vec<String> = (0..cluster.honest()).map(|at| cluster.node(at).grpc()).collect();
-    let mut programs = Programs::start(&endpoints, &label).await?;
+    let mut programs = Programs::start(cluster, &label).await?;
     let acks = Arc::new(AckLog::new(cluster.honest()));
     let targets = Arc::new(targets(cluster)[..cluster.honest()].to_vec());
     let root = Random::new(plan.seed);
     let new_client = |number: usize| {
-        let api = if (number / cluster.honest()).is_multiple_of(2) { Api::Rest } else { Api::Grpc };
+        let api = if cluster.uses_etcd {
+            Api::Etcd
+        } else if (number / cluster.honest()).is_multiple_of(2) {
+            Api::Rest
+        } else {
+            Api::Grpc
+        };
         let random = root.fork("way", number as u64);
         let home = number % cluster.honest();
         let (targets, acks) = (targets.clone(), acks.clone());
@@ -147,6 +152,9 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let healed = checks::await_recovery(cluster, &label).await;
     let random = root.fork("client", clients as u64);
     if healed.is_ok() {
+        if cluster.uses_etcd {
+            findings.extend(checks::await_writes(&mut readers(cluster, &label), &label).await.err());
+        }
         let unread = read_all(workload, new_client(clients), random, checks::HEAL_TIMEOUT).await;
         findings.extend(unread.into_iter().map(|message| {
             let reason = format!("cannot read {message} after the cluster was healed");
@@ -183,7 +191,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     findings.extend(malformed.into_iter().map(|message| Finding::new("ANSWER", message)));
     let history = recorder.take().map_err(|error| error.to_string())?;
     // Use a blocking thread, so that the cluster's background tasks keep running.
-    let (copy, has_partitions) = (history.clone(), cluster.has_partitions);
+    let (copy, has_partitions) = (history.clone(), cluster.has_partitions && !cluster.uses_etcd);
     let reports = tokio::task::spawn_blocking(move || checks::check_history(&copy, has_partitions))
         .await
         .map_err(|error| error.to_string())?;
@@ -217,7 +225,7 @@ fn targets(cluster: &TestCluster) -> Vec<Target> {
     (0..cluster.count())
         .map(|at| {
             let node = cluster.node(at);
-            Target { rest: node.rest(), grpc: SocketAddr::from((node.host, mareedb_api::GRPC_PORT)) }
+            Target { rest: node.rest(), grpc: SocketAddr::from((node.host, mareedb_api::GRPC_PORT)), etcd: node.etcd() }
         })
         .collect()
 }
@@ -229,7 +237,8 @@ fn readers(cluster: &TestCluster, label: &str) -> Vec<Client> {
         .map(|at| {
             let (targets, acks) = (targets.clone(), acks.clone());
             let random = Random::new(at as u64);
-            Client::new(at as u64, Api::Rest, at, targets, acks, label.to_owned(), random)
+            let api = if cluster.uses_etcd { Api::Etcd } else { Api::Rest };
+            Client::new(at as u64, api, at, targets, acks, label.to_owned(), random)
         })
         .collect()
 }

@@ -36,21 +36,21 @@ async fn rounds(plans: &[Plan]) -> Vec<Round> {
 
 /// Calls `before` on a new three-node cluster, then runs one round per plan.
 async fn rounds_after(before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<Round> {
-    rounds_on(false, before, plans).await
+    rounds_on(|setup| setup, before, plans).await
 }
 
-/// Starts a cluster, calls `before` on it, and runs one round per plan. The cluster has four nodes with partitions, and
-/// three without.
-async fn rounds_on(has_partitions: bool, before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<Round> {
+/// Starts a cluster, calls `before` on it, and runs one round per plan. `adjust` changes the default setup.
+async fn rounds_on(adjust: fn(Setup) -> Setup, before: impl FnOnce(&TestCluster), plans: &[Plan]) -> Vec<Round> {
     let dir = tempfile::tempdir().expect("the temporary directory should be created");
     let setup = Setup {
         server: server_with_faults(),
         dir: dir.path().join("nodes"),
-        nodes: if has_partitions { 4 } else { 3 },
+        nodes: 3,
         network: Network::is_available(),
         disks: Disk::is_available(dir.path()),
         is_bft: false,
-        has_partitions,
+        has_partitions: false,
+        uses_etcd: false,
         // Enable TLS and users for seeds 11 to 14, which select from all kinds of faults.
         protection: if plans.first().is_some_and(|plan| plan.seed == 11) {
             Protection::Users
@@ -58,7 +58,8 @@ async fn rounds_on(has_partitions: bool, before: impl FnOnce(&TestCluster), plan
             Protection::Open
         },
     };
-    let (cluster, _tasks): (Arc<TestCluster>, _) = TestCluster::start(&setup).await.expect("the cluster should start");
+    let (cluster, _tasks): (Arc<TestCluster>, _) =
+        TestCluster::start(&adjust(setup)).await.expect("the cluster should start");
     before(&cluster);
     let mut cursors = LogCursors::default();
     let mut results = Vec::new();
@@ -93,11 +94,23 @@ async fn invariants_hold_under_seeded_faults() {
     }
 }
 
+/// ETCD-1, ETCD-5, ETCD-6
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn invariants_hold_over_the_etcd_api_while_daemons_are_killed() {
+    // This seed kills each daemon of the leader once.
+    let plan = Plan { load: Duration::from_secs(4), rate: 200, ..plan(200, "kill", PlantedFault::None) };
+    let etcd = |setup| Setup { uses_etcd: true, protection: Protection::Users, network: false, disks: false, ..setup };
+    let Round { findings, line, schedule, .. } = rounds_on(etcd, |_| (), &[plan]).await.remove(0);
+    assert!(findings.is_empty(), "{findings:#?}\n{schedule:#?}");
+    assert!(line.ops["ok"] > 50 && line.faults.len() >= 2, "{line:?}");
+    assert!(line.programs["events"] > 0 && line.programs["locks"] > 0, "{line:?}");
+}
+
 /// PART-6: in the second round, a planted fault makes the nodes read ranges at a revision that is too old.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invariants_hold_during_splits_and_moves_and_a_stale_scan_is_detected() {
     let plans = [plan(3, "partition", PlantedFault::None), plan(4, "partition-split", PlantedFault::ScanAtOldestClock)];
-    let rounds = rounds_on(true, |_| (), &plans).await;
+    let rounds = rounds_on(|setup| Setup { nodes: 4, has_partitions: true, ..setup }, |_| (), &plans).await;
     assert!(rounds[0].findings.is_empty(), "{:#?}", rounds[0].findings);
     assert!(rounds[0].line.faults.contains_key("partition-split"), "{:?}", rounds[0].line);
     let found = &rounds[1].line.violations;

@@ -1,66 +1,22 @@
-//! Sends requests over gRPC.
+//! Sends requests over the native gRPC API.
 
-use super::{Compare, Condition, Failure, Item, RESPONSE_TIMEOUT, Reply, Request, Step, TIMEOUT_MS};
+use super::{Compare, Condition, Failure, Item, Reply, Request, Step, TIMEOUT_MS};
 use bytes::Bytes;
 use mareedb_api::v1::kv_client::KvClient;
 use mareedb_api::{ApiError, v1};
 use mareedb_client::Channel;
 use mareedb_history::Consistency;
-use std::net::SocketAddr;
-use std::time::Duration;
 
-/// A connection to one node, opened on first use.
-pub(super) struct Connection {
-    addr: SocketAddr,
-    client: Option<KvClient<Channel>>,
-}
-
-impl Connection {
-    pub(super) fn new(addr: SocketAddr) -> Connection {
-        Connection { addr, client: None }
-    }
-
-    /// Sends a request without retrying.
-    pub(super) async fn send(&mut self, request: &Request, key: Option<&str>) -> Result<Reply, Failure> {
-        let client = self.client().await?;
-        let response = tokio::time::timeout(RESPONSE_TIMEOUT, call(client, request, key)).await;
-        let status = match response {
-            Ok(Ok(reply)) => return Ok(reply),
-            Ok(Err(status)) => status,
-            Err(_) => {
-                self.client = None;
-                return Err(Failure::Unknown("request timed out".to_owned()));
-            }
-        };
-        match ApiError::from_status(&status) {
-            Some(error) => Err(Failure::of(error.code)),
-            None if status.code() == tonic::Code::DataLoss => Err(Failure::Malformed(status.message().to_owned())),
-            // Drop the channel: it would reconnect automatically and hide whether the next request was sent.
-            None => {
-                self.client = None;
-                Err(Failure::Unknown(format!("{:?}: {}", status.code(), status.message())))
-            }
-        }
-    }
-
-    async fn client(&mut self) -> Result<&mut KvClient<Channel>, Failure> {
-        if self.client.is_none() {
-            let connect_error = |reason: &dyn std::fmt::Display| {
-                Failure::NoEffect(format!("cannot connect to {}: {reason}", self.addr))
-            };
-            let (security, endpoint) = (mareedb_testbed::tls::security(self.addr), self.addr.to_string());
-            let connecting = security.connect(&endpoint, |endpoint| endpoint.connect_timeout(Duration::from_secs(1)));
-            let channel = tokio::time::timeout(RESPONSE_TIMEOUT, connecting)
-                .await
-                .map_err(|error| connect_error(&error))?
-                .map_err(|error| connect_error(&error))?;
-            self.client = Some(KvClient::new(channel));
-        }
-        Ok(self.client.as_mut().expect("the client was created above"))
+/// Returns what an error from a node means for the request, or `None` for any other error, such as a broken connection.
+pub(super) fn classify(status: &tonic::Status) -> Option<Failure> {
+    match ApiError::from_status(status) {
+        Some(error) => Some(Failure::of(error.code)),
+        None => (status.code() == tonic::Code::DataLoss).then(|| Failure::Malformed(status.message().to_owned())),
     }
 }
 
-async fn call(client: &mut KvClient<Channel>, request: &Request, key: Option<&str>) -> Result<Reply, tonic::Status> {
+pub(super) async fn call(channel: Channel, request: &Request, key: Option<&str>) -> Result<Reply, tonic::Status> {
+    let mut client = KvClient::new(channel);
     let idempotency_key = key.unwrap_or_default().to_owned();
     match request.clone() {
         Request::Put(key, value, condition) => {
@@ -176,10 +132,10 @@ fn operation(step: Step) -> v1::Op {
     v1::Op { op: Some(op) }
 }
 
+pub(super) fn text(bytes: Bytes) -> Result<String, tonic::Status> {
+    String::from_utf8(bytes.into()).map_err(|error| tonic::Status::data_loss(format!("corrupt key or value: {error}")))
+}
+
 fn item(item: v1::Item) -> Result<Item, tonic::Status> {
-    let text = |bytes: Bytes| {
-        String::from_utf8(bytes.into())
-            .map_err(|error| tonic::Status::data_loss(format!("corrupt key or value: {error}")))
-    };
     Ok(Item { key: text(item.key)?, value: text(item.value)?, revision: item.mod_revision, version: item.version })
 }

@@ -1,13 +1,16 @@
-//! A client over REST or gRPC, which sends one request at a time and tries other nodes after an error.
+//! A client over REST, gRPC or the etcd API, which sends one request at a time and tries other nodes after an error.
 //!
 //! Invariant: it retries writes only with the same idempotency key, and returns [`Failure::NoEffect`] only if no
 //! attempt can have an effect.
 
+mod channel;
+pub(crate) mod etcd;
 mod grpc;
 mod rest;
 mod truncated;
 
 use crate::gaps::AckLog;
+use channel::GrpcConnection;
 use mareedb_api::ErrorCode;
 use mareedb_history::Consistency;
 use mareedb_history::Random;
@@ -70,7 +73,7 @@ pub enum Step {
 /// A request.
 #[derive(Clone, Debug)]
 pub enum Request {
-    /// Writes a key. The response is [`Reply::Written`].
+    /// Writes a key. The response is [`Reply::Written`], or [`Reply::Txn`] for a conditional put over the etcd API.
     Put(String, String, Condition),
     /// Reads a key. The response is [`Reply::Items`] with at most one item.
     Get {
@@ -152,6 +155,8 @@ pub enum Api {
     Rest,
     /// gRPC.
     Grpc,
+    /// etcd's gRPC API, which has its own keys. It supports neither idempotency keys nor staleness bounds.
+    Etcd,
 }
 
 /// A node's addresses.
@@ -161,11 +166,14 @@ pub struct Target {
     pub rest: SocketAddr,
     /// The address of the gRPC API.
     pub grpc: SocketAddr,
+    /// The address of the etcd API.
+    pub etcd: SocketAddr,
 }
 
 enum Connection {
     Rest(Box<mareedb_testbed::http::Client>),
-    Grpc(Box<grpc::Connection>),
+    Grpc(Box<GrpcConnection>),
+    Etcd(Box<GrpcConnection>),
 }
 
 /// A client that can use any node, over one connection at a time.
@@ -214,6 +222,11 @@ impl Client {
         self.home
     }
 
+    /// Returns the API that the client uses.
+    pub fn api(&self) -> Api {
+        self.api
+    }
+
     /// Reports a response that could be decoded but has invalid content.
     pub fn report_malformed(&self, message: String) {
         self.acks.record_malformed(message);
@@ -236,12 +249,13 @@ impl Client {
         }
     }
 
-    /// Sends a request. Reads and `keyed` writes, which have an idempotency key, are retried on other nodes.
+    /// Sends a request. Reads and `keyed` writes, which have an idempotency key, are retried on other nodes. Other
+    /// writes, including all over the etcd API, are retried only after a definite rejection.
     ///
     /// # Errors
     /// Returns a [`Failure`] that indicates whether the request may have taken effect.
     pub async fn send(&mut self, request: &Request, keyed: bool) -> Result<Reply, Failure> {
-        let key = (keyed && !request.is_read()).then(|| {
+        let key = (keyed && self.api != Api::Etcd && !request.is_read()).then(|| {
             self.keys_used += 1;
             format!("{}-{}-{}", self.label, self.number, self.keys_used)
         });
@@ -295,7 +309,7 @@ impl Client {
     /// Starts a put on the home node and aborts the upload.
     pub async fn put_truncated(&mut self, key: &str, value: &str) {
         let home = self.targets[self.home];
-        truncated::put(home, key, value, &mut self.random).await;
+        truncated::put(self.api, home, key, value, &mut self.random).await;
     }
 
     fn connect_to(&mut self, node: usize) {
@@ -309,7 +323,12 @@ impl Client {
     async fn attempt(&mut self, request: &Request, key: Option<&str>) -> Result<Reply, Failure> {
         let response = match &mut self.connection {
             Connection::Rest(client) => rest::send(client, request, key).await,
-            Connection::Grpc(connection) => connection.send(request, key).await,
+            Connection::Grpc(connection) => {
+                connection.send(|channel| grpc::call(channel, request, key), grpc::classify).await
+            }
+            Connection::Etcd(connection) => {
+                connection.send(|channel| etcd::call(channel, request), etcd::classify).await
+            }
         };
         response.map_err(|failure| match failure {
             Failure::Refused => {
@@ -329,7 +348,8 @@ impl Connection {
     fn new(api: Api, target: Target) -> Connection {
         match api {
             Api::Rest => Connection::Rest(Box::new(mareedb_testbed::http::Client::new(target.rest))),
-            Api::Grpc => Connection::Grpc(Box::new(grpc::Connection::new(target.grpc))),
+            Api::Grpc => Connection::Grpc(Box::new(GrpcConnection::new(target.grpc))),
+            Api::Etcd => Connection::Etcd(Box::new(GrpcConnection::new(target.etcd))),
         }
     }
 }

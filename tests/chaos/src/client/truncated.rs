@@ -1,7 +1,7 @@
 //! Truncated uploads, as sent by a client that crashes. The whole value is sent, but the request is never completed.
 //! The value must never become visible (BODY-1).
 
-use super::{TIMEOUT_MS, Target};
+use super::{Api, TIMEOUT_MS, Target, etcd};
 use mareedb_api::rest::encode_key;
 use mareedb_api::v1::PutRequest;
 use mareedb_history::Random;
@@ -23,13 +23,19 @@ enum Upload {
     Rest,
     /// A complete gRPC message without END_STREAM.
     Grpc,
+    /// A complete message of the etcd API without END_STREAM.
+    Etcd,
 }
 
 /// Sends a truncated put to a node. The request is never completed, whatever happens to the connection.
-pub(super) async fn put(target: Target, key: &str, value: &str, random: &mut Random) {
-    let upload = *random.pick(&[Upload::Length, Upload::Chunks, Upload::Rest, Upload::Grpc]);
+pub(super) async fn put(api: Api, target: Target, key: &str, value: &str, random: &mut Random) {
+    let upload = match api {
+        Api::Etcd => Upload::Etcd,
+        Api::Rest | Api::Grpc => *random.pick(&[Upload::Length, Upload::Chunks, Upload::Rest, Upload::Grpc]),
+    };
     let addr = match upload {
         Upload::Grpc => target.grpc,
+        Upload::Etcd => target.etcd,
         Upload::Length | Upload::Chunks | Upload::Rest => target.rest,
     };
     let start = match upload {
@@ -39,12 +45,20 @@ pub(super) async fn put(target: Target, key: &str, value: &str, random: &mut Ran
             http1(addr, key, "transfer-encoding: chunked", &chunk)
         }
         Upload::Rest => http2(&rest_headers(addr, key), value.as_bytes()),
-        Upload::Grpc => http2(&grpc_headers(addr), &message(key, value)),
+        Upload::Grpc => {
+            let (key, value) = (key.to_owned().into(), value.to_owned().into());
+            grpc(
+                addr,
+                "/mareedb.v1.Kv/Put",
+                &PutRequest { key, value, timeout_ms: TIMEOUT_MS, ..PutRequest::default() },
+            )
+        }
+        Upload::Etcd => grpc(addr, "/etcdserverpb.KV/Put", &etcd::put_request(key.into(), value.into())),
     };
     let trailer = match upload {
         Upload::Length | Upload::Chunks => Vec::new(),
         // Reset the stream with NO_ERROR or CANCEL, or just close the connection.
-        Upload::Rest | Upload::Grpc => match random.below(3) {
+        Upload::Rest | Upload::Grpc | Upload::Etcd => match random.below(3) {
             0 => frame(RST_STREAM, 0, 1, &[0, 0, 0, 0]),
             1 => frame(RST_STREAM, 0, 1, &[0, 0, 0, 8]),
             _ => Vec::new(),
@@ -130,12 +144,12 @@ fn rest_headers(addr: SocketAddr, key: &str) -> Vec<u8> {
     fields(addr, &[(METHOD, "PUT"), (PATH, &path(key)), (AUTHORITY, &addr.to_string())])
 }
 
-fn grpc_headers(addr: SocketAddr) -> Vec<u8> {
+fn grpc_headers(addr: SocketAddr, path: &str) -> Vec<u8> {
     fields(
         addr,
         &[
             (METHOD, "POST"),
-            (PATH, "/mareedb.v1.Kv/Put"),
+            (PATH, path),
             (AUTHORITY, &addr.to_string()),
             (CONTENT_TYPE, "application/grpc"),
             (TE, "trailers"),
@@ -143,15 +157,9 @@ fn grpc_headers(addr: SocketAddr) -> Vec<u8> {
     )
 }
 
-/// Encodes a put as an uncompressed, length-prefixed gRPC message.
-fn message(key: &str, value: &str) -> Vec<u8> {
-    let request = PutRequest {
-        key: key.to_owned().into(),
-        value: value.to_owned().into(),
-        timeout_ms: TIMEOUT_MS,
-        ..PutRequest::default()
-    };
+/// Encodes the start of a gRPC call with one uncompressed, length-prefixed message.
+fn grpc(addr: SocketAddr, path: &str, request: &impl Message) -> Vec<u8> {
     let message = request.encode_to_vec();
     let length = u32::try_from(message.len()).expect("keys are short");
-    [&[0], &length.to_be_bytes()[..], &message].concat()
+    http2(&grpc_headers(addr, path), &[&[0], &length.to_be_bytes()[..], &message].concat())
 }

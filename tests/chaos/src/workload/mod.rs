@@ -9,7 +9,7 @@ mod lists;
 mod register;
 mod set;
 
-use crate::client::{Client, Failure, Reply, Request};
+use crate::client::{Api, Client, Failure, Reply, Request};
 use mareedb_history::Random;
 use mareedb_history::{Call, Consistency, Outcome, Pending, Recorder, Response};
 use std::collections::{BTreeMap, BTreeSet};
@@ -284,8 +284,11 @@ impl Worker {
     }
 
     /// Picks a staleness bound (LIN-4). A longer bound would test nothing, because objects get new names before it
-    /// elapses.
+    /// elapses. The etcd API has no bounds, so its clients read linearizably instead.
     fn pick_staleness(&mut self) -> Consistency {
+        if self.client.api() == Api::Etcd {
+            return Consistency::Linearizable;
+        }
         Consistency::MaxStalenessMs(self.random.between((1, 1000)))
     }
 

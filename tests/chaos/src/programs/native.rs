@@ -1,0 +1,149 @@
+//! The programs that use the Rust client.
+
+use super::observations::Shared;
+use super::{HOLDERS, STEP_INTERVAL, TIMEOUT, Tasks};
+use crate::checks::{Finding, HEAL_TIMEOUT};
+use mareedb_client::{Client, Connection, Error, ErrorCode, Event, prefix, v1};
+use mareedb_history::check::events;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::sleep;
+
+const LEASE_TTL: Duration = Duration::from_secs(1);
+const KEY_TTL: Duration = Duration::from_millis(700);
+
+/// Returns a client that tries the endpoint with this number first.
+pub(super) fn connect(endpoints: &[String], number: usize) -> Client {
+    let security = endpoints[0].parse().map(mareedb_testbed::tls::security).unwrap_or_default();
+    let first = endpoints[number % endpoints.len()].clone();
+    Connection::secured(endpoints.to_vec(), TIMEOUT, security).with_first(first).into()
+}
+
+/// Starts the programs, and returns a client for [`settle`].
+pub(super) async fn start(shared: &Arc<Shared>, endpoints: &[String], tasks: &mut Tasks) -> Result<Client, String> {
+    let client = |number| connect(endpoints, number);
+    let Tasks { watching, working } = tasks;
+    for number in 0..endpoints.len() {
+        let ranges = shared.prefixes.iter().map(prefix).collect();
+        let request = v1::WatchRequest { ranges, previous: true, progress_ms: 200, ..v1::WatchRequest::default() };
+        // Retry, because on a busy machine a newly split partition may not be ready within one request timeout.
+        let watch = loop {
+            match client(number).watch_by(request.clone()).await {
+                Err(error) if error.is_temporary() && shared.started.elapsed() < HEAL_TIMEOUT => {
+                    tokio::time::sleep(Duration::from_millis(50)).await;
+                }
+                opened => break opened.map_err(|error| format!("cannot open a watch: {error}"))?,
+            }
+        };
+        shared.add_watch(number, &shared.prefixes, watch.revision());
+        watching.spawn(follow(shared.clone(), number, watch));
+    }
+    for number in 0..HOLDERS {
+        let (shared, client) = (shared.clone(), client(number));
+        working.spawn(async move {
+            for turn in number.. {
+                if let Err(error) = hold(&shared, &client, turn).await {
+                    record_error(&shared, "lock holder failed", &error);
+                }
+                sleep(STEP_INTERVAL).await;
+            }
+        });
+    }
+    let (own, writer) = (shared.clone(), client(1));
+    working.spawn(async move {
+        for number in 0.. {
+            if let Err(error) = put_expiring(&own, &writer, number).await {
+                record_error(&own, "put with a TTL failed", &error);
+            }
+            sleep(STEP_INTERVAL).await;
+        }
+    });
+    Ok(client(0).with_timeout(HEAL_TIMEOUT))
+}
+
+/// Waits until all keys with a TTL or lease have expired and all watches have caught up. Records the round's remaining
+/// keys as writes that the watches must have seen.
+pub(super) async fn settle(shared: &Shared, client: &Client) -> Result<(), Error> {
+    let [round, own] = &shared.prefixes;
+    // LEASE-2
+    while client.list(prefix(own)).await?.items.iter().any(|item| item.expires_unix_ms != 0 || item.lease != 0) {
+        sleep(STEP_INTERVAL).await;
+    }
+    let list = client.list(prefix(round)).await?;
+    for item in &list.items {
+        shared.record_write(item.mod_revision, &item.key, &item.value);
+    }
+    shared.await_watches(list.revision).await;
+    client.delete_range(prefix(own)).await.map(drop)
+}
+
+fn to_change(change: v1::Change) -> events::Change {
+    events::Change {
+        revision: change.revision,
+        key: change.key.into(),
+        value: change.item.map(|item| item.value.into()),
+        previous: change.previous.map(|item| item.mod_revision),
+    }
+}
+
+/// Records a finding unless a fault can explain the error.
+pub(super) fn record_error(shared: &Shared, context: &str, error: &Error) {
+    if !error.is_temporary() && !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::RevisionCompacted)) {
+        shared.seen().findings.push(Finding::new("ANSWER", format!("{context}: {error}")));
+    }
+}
+
+async fn follow(shared: Arc<Shared>, number: usize, mut watch: mareedb_client::Watch) {
+    loop {
+        let (revision, changes) = match watch.next().await {
+            Ok(Event::Changes { revision, changes }) => (revision, changes),
+            Ok(Event::Progress(revision)) => (revision, Vec::new()),
+            Ok(Event::Interrupted(_)) => continue,
+            Err(error) => {
+                record_error(&shared, "watch failed", &error);
+                return shared.discard_watch(number);
+            }
+        };
+        for change in changes.iter().filter(|change| change.expired) {
+            shared.record_expiry(&change.key);
+        }
+        shared.record_message(number, revision, changes.into_iter().map(to_change).collect());
+    }
+}
+
+/// Acquires the lock and writes while holding it. On every third turn, lets the lease expire and keeps trying to
+/// write.
+async fn hold(shared: &Shared, client: &Client, turn: usize) -> Result<(), Error> {
+    let lease = client.lease(LEASE_TTL).await?;
+    let lock = client.lock(shared.lock_name(), &lease).await?;
+    let at = shared.record_hold(lock.token());
+    let write = async || {
+        let key = shared.fenced_key();
+        let result = client.txn().when(lock.is_held()).put(&key, lock.token().to_string()).await?;
+        shared.seen().holds[at].writes.extend(result.succeeded.then_some(result.revision));
+        Ok::<_, Error>(result.succeeded)
+    };
+    for _ in 0..3 {
+        write().await?;
+        let now_ns = shared.now_ns();
+        if !lease.is_lost() {
+            shared.seen().holds[at].held_until_ns = Some(now_ns);
+        }
+        sleep(STEP_INTERVAL).await;
+    }
+    if turn % 3 != 2 {
+        return lease.revoke().await;
+    }
+    drop(lease);
+    while write().await? {
+        sleep(STEP_INTERVAL).await;
+    }
+    Ok(())
+}
+
+async fn put_expiring(shared: &Shared, client: &Client, number: u64) -> Result<(), Error> {
+    let key = shared.new_expiring_key(number, KEY_TTL);
+    let revision = client.put(&key, "v").ttl(KEY_TTL).await?;
+    shared.record_write(revision, key.as_bytes(), b"v");
+    Ok(())
+}

@@ -1,0 +1,128 @@
+//! Records what the programs of a round observe.
+
+use crate::checks::Finding;
+use mareedb_history::check::{events, locks};
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
+use tokio::sync::watch;
+
+/// Maps each key to the revision of its last write and its value.
+pub(super) type Contents = BTreeMap<Vec<u8>, (u64, Vec<u8>)>;
+
+#[derive(Default)]
+pub(super) struct Observations {
+    pub watches: BTreeMap<usize, events::Watch>,
+    /// Descriptions of the etcd watches that a node has cancelled.
+    pub cancellations: Vec<String>,
+    pub writes: Vec<events::Change>,
+    pub holds: Vec<locks::Hold>,
+    /// The earliest time at which each key may expire, in ns since the start.
+    earliest_expiry_ns: BTreeMap<Vec<u8>, u64>,
+    pub expirations: Vec<locks::Expiry>,
+    pub backups: Vec<(u64, Contents)>,
+    pub findings: Vec<Finding>,
+}
+
+/// The state that the programs share.
+pub(super) struct Shared {
+    /// The key prefixes of the round's workload and of the programs.
+    pub prefixes: [String; 2],
+    pub started: Instant,
+    seen: Mutex<Observations>,
+    /// Notified when a watch receives a message or terminates.
+    progress: watch::Sender<()>,
+}
+
+impl Shared {
+    pub fn new(label: &str) -> Shared {
+        let prefixes = [format!("{label}/"), format!("programs-{label}/")];
+        Shared { prefixes, started: Instant::now(), seen: Mutex::default(), progress: watch::Sender::new(()) }
+    }
+
+    pub fn seen(&self) -> MutexGuard<'_, Observations> {
+        self.seen.lock().expect("the mutex is not poisoned")
+    }
+
+    pub fn now_ns(&self) -> u64 {
+        u64::try_from(self.started.elapsed().as_nanos()).unwrap_or(u64::MAX)
+    }
+
+    /// Returns whether a key belongs to this round's workload or programs.
+    pub fn owns(&self, key: &[u8]) -> bool {
+        self.prefixes.iter().any(|prefix| key.starts_with(prefix.as_bytes()))
+    }
+
+    pub fn covers_all_prefixes(&self, watch: &events::Watch) -> bool {
+        self.prefixes.iter().all(|own| watch.prefixes.iter().any(|prefix| own.as_bytes().starts_with(prefix)))
+    }
+
+    pub fn lock_name(&self) -> String {
+        format!("{}lock", self.prefixes[1])
+    }
+
+    /// Returns the key that only the holder of the lock may write.
+    pub fn fenced_key(&self) -> String {
+        format!("{}fenced", self.prefixes[1])
+    }
+
+    /// Records that the lock was acquired. Returns the index in [`Observations::holds`].
+    pub fn record_hold(&self, token: u64) -> usize {
+        let holds = &mut self.seen().holds;
+        holds.push(locks::Hold { token, from_ns: self.now_ns(), held_until_ns: None, writes: Vec::new() });
+        holds.len() - 1
+    }
+
+    /// Returns a key that must not expire within `ttl` from now.
+    pub fn new_expiring_key(&self, number: u64, ttl: Duration) -> String {
+        let key = format!("{}ttl/{number}", self.prefixes[1]);
+        let not_before_ns = self.now_ns() + u64::try_from(ttl.as_nanos()).unwrap_or(0);
+        self.seen().earliest_expiry_ns.insert(key.clone().into(), not_before_ns);
+        key
+    }
+
+    /// Records the first observed expiry of a key from [`Shared::new_expiring_key`]. Other keys are ignored.
+    pub fn record_expiry(&self, key: &[u8]) {
+        let (seen_ns, mut seen) = (self.now_ns(), self.seen());
+        if let Some(not_before_ns) = seen.earliest_expiry_ns.remove(key) {
+            seen.expirations.push(locks::Expiry { key: key.escape_ascii().to_string(), not_before_ns, seen_ns });
+        }
+    }
+
+    /// Records a write that all watches of its key must receive.
+    pub fn record_write(&self, revision: u64, key: &[u8], value: &[u8]) {
+        self.seen().writes.push(events::Change {
+            revision,
+            key: key.into(),
+            value: Some(value.into()),
+            previous: None,
+        });
+    }
+
+    /// Registers a watch that covers the changes after revision `from`.
+    pub fn add_watch(&self, number: usize, prefixes: &[String], from: u64) {
+        let prefixes = prefixes.iter().cloned().map(String::into_bytes).collect();
+        let watch = events::Watch { name: number.to_string(), prefixes, from, messages: Vec::new() };
+        self.seen().watches.insert(number, watch);
+    }
+
+    /// Records a message, after which the watch must have all changes up to revision `progress`.
+    pub fn record_message(&self, number: usize, progress: u64, changes: Vec<events::Change>) {
+        self.seen().watches.entry(number).or_default().messages.push((progress, changes));
+        self.progress.send_replace(());
+    }
+
+    /// Discards the events of a terminated watch, which may have been incorrect (WATCH-6).
+    pub fn discard_watch(&self, number: usize) {
+        self.seen().watches.remove(&number);
+        self.progress.send_replace(());
+    }
+
+    /// Waits until all watches have reached `revision`.
+    pub async fn await_watches(&self, revision: u64) {
+        let mut progress = self.progress.subscribe();
+        while self.seen().watches.values().any(|watch| watch.progress() < revision) {
+            let _ = progress.changed().await;
+        }
+    }
+}

@@ -1,17 +1,18 @@
-//! `maree-db-bench backup`: measures backup and restore throughput, and compares it with the disk's read throughput for
-//! the backup file.
+//! `maree-db-bench backup`: measures backup, restore and import throughput, and compares it with the disk's read
+//! throughput for the backup file.
 
-use crate::local::LocalCluster;
+use crate::local::{LocalCluster, this_server};
 use crate::output::to_text;
+use crate::process::output_of;
 use crate::system::bulk::fill_random;
-use crate::system::etcd_api::{SnapshotRequest, maintenance_client::MaintenanceClient};
 use crate::system::{Api, Plan, Servers, check_installed};
 use mareedb_client::Client;
 use mareedb_testbed::directory::lock_and_empty;
+use mareedb_testbed::etcd;
 use nix::fcntl::{PosixFadviseAdvice, posix_fadvise};
-use std::io::Write;
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 use std::time::{Duration, Instant};
 
 /// Command-line options of the benchmark.
@@ -59,23 +60,37 @@ pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     for system in &args.systems {
         match system {
-            Api::MareeGrpc => measure(args).await?,
+            Api::MareeGrpc => measure(args, &this_server()?).await.map(drop)?,
             Api::Etcd => measure_etcd(args).await?,
-            Api::MareeRest => return Err("this benchmark supports only gRPC; remove maree-rest from --systems".into()),
+            other => return Err(format!("backups use the native gRPC API; remove {other} from --systems")),
         }
     }
     Ok(())
 }
 
+/// The rates at which data is loaded into a new cluster, in megabytes of its backup per second.
+#[derive(Clone, Copy)]
+pub(crate) struct LoadRates {
+    pub restore: f64,
+    pub import: f64,
+}
+
+/// Measures a server executable and the CLI next to it.
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
-async fn measure(args: &Args) -> Result<(), String> {
-    let old = LocalCluster::start(3, &args.dir.join("old"), "").await?;
+pub(crate) async fn measure(args: &Args, server: &Path) -> Result<LoadRates, String> {
+    let export = args.dir.join("export.jsonl");
+    let transfer = |local: &LocalCluster, verb: &str| {
+        let mut cli = Command::new(server.with_file_name("maree-db-cli"));
+        output_of(cli.env_clear().args(["--endpoint", &local.cluster.nodes[0].grpc(), verb]).arg(&export))
+    };
+    let old = LocalCluster::start_build(server, &args.dir.join("old")).await?;
     let (client, path) = (client_of(&old).await?, args.dir.join("backup"));
     fill(args, Api::MareeGrpc, old.cluster.nodes[0].grpc().parse().map_err(to_text)?).await?;
     let started = Instant::now();
     let counts = client.backup(&path, None, |_, _| {}).await.map_err(to_text)?.counts;
     let speed = |elapsed: Duration| counts.file_bytes as f64 / 1e6 / elapsed.as_secs_f64();
     let (seconds, backup) = (started.elapsed().as_secs_f64(), speed(started.elapsed()));
+    transfer(&old, "export")?;
     drop(old);
     let disk = speed(read_time(&path).map_err(to_text)?);
     println!(
@@ -84,11 +99,18 @@ async fn measure(args: &Args) -> Result<(), String> {
         counts.keys,
         counts.file_bytes / 1_000_000
     );
-    let new = LocalCluster::start(3, &args.dir.join("new"), "").await?;
+    let new = LocalCluster::start_build(server, &args.dir.join("new")).await?;
     let (client, started) = (client_of(&new).await?, Instant::now());
     client.restore(&path, None, mareedb_client::backup::Users::Restore, |_, _| {}).await.map_err(to_text)?;
-    println!("  restore into three nodes: {:.0} MB/s", speed(started.elapsed()));
-    std::fs::remove_file(&path).map_err(to_text)
+    let restore = speed(started.elapsed());
+    println!("  restore into three nodes: {:.2?}, {restore:.0} MB/s", started.elapsed());
+    drop(new);
+    let (new, started) = (LocalCluster::start_build(server, &args.dir.join("new")).await?, Instant::now());
+    transfer(&new, "import")?;
+    let import = speed(started.elapsed());
+    println!("  import into three nodes: {:.2?}, {import:.0} MB/s", started.elapsed());
+    [path, export].iter().try_for_each(std::fs::remove_file).map_err(to_text)?;
+    Ok(LoadRates { restore, import })
 }
 
 /// Measures an etcd snapshot, which is a verbatim copy of its database file.
@@ -97,16 +119,10 @@ async fn measure_etcd(args: &Args) -> Result<(), String> {
     let dir = lock_and_empty(&args.dir.join("old"))?;
     let servers = Servers::start(&Plan::new(Api::Etcd, ""), &dir).await?;
     fill(args, Api::Etcd, servers.addrs[0]).await?;
+    let mut etcdctl = etcd::command(etcd::executable("etcdctl")?);
     let (path, started) = (args.dir.join("snapshot"), Instant::now());
-    let mut client = MaintenanceClient::connect(format!("http://{}", servers.addrs[0])).await.map_err(to_text)?;
-    let mut parts = client.snapshot(SnapshotRequest {}).await.map_err(to_text)?.into_inner();
-    let (mut file, mut bytes) = (std::fs::File::create(&path).map_err(to_text)?, 0);
-    while let Some(part) = parts.message().await.map_err(to_text)? {
-        file.write_all(&part.blob).map_err(to_text)?;
-        bytes += part.blob.len();
-    }
-    file.sync_all().map_err(to_text)?;
-    let seconds = started.elapsed().as_secs_f64();
+    output_of(etcdctl.args(["--endpoints", &servers.addrs[0].to_string(), "snapshot", "save"]).arg(&path))?;
+    let (seconds, bytes) = (started.elapsed().as_secs_f64(), path.metadata().map_err(to_text)?.len());
     println!("etcd\n  snapshot, {} MB: {seconds:.2} s, {:.0} MB/s", bytes / 1_000_000, bytes as f64 / 1e6 / seconds);
     std::fs::remove_file(&path).map_err(to_text)
 }

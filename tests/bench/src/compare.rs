@@ -9,18 +9,23 @@ use crate::system::{
     median,
 };
 use clap::builder::RangedU64ValueParser;
-use mareedb_testbed::directory;
-use std::path::PathBuf;
+use mareedb_testbed::directory::{self, RunDirectory};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 /// Time allowed for all clients to get requests in flight.
 const WARM_UP: Duration = Duration::from_millis(40);
+/// The default of [`Args::config`].
+pub(crate) const CONFIG: &str = "[limits]\nqueueing_target_ms = 0\n";
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
 pub struct Args {
     /// Server executable to compare against, for example an earlier build.
     pub other: PathBuf,
+    /// API that the clients use.
+    #[arg(long, default_value_t = Api::MareeGrpc)]
+    pub api: Api,
     /// Workloads to run.
     #[arg(long, value_delimiter = ',', default_values = ["put", "get"])]
     pub loads: Vec<Operation>,
@@ -48,7 +53,7 @@ pub struct Args {
     pub keys: u64,
     /// Extra configuration lines for each node. The default disables rejections based on queueing delay, because two
     /// clusters share the machine.
-    #[arg(long, default_value = "[limits]\nqueueing_target_ms = 0\n")]
+    #[arg(long, default_value = CONFIG)]
     pub config: String,
     /// Round-trip time between nodes in milliseconds. Values above 0 run each node in a network namespace, which
     /// requires root.
@@ -59,6 +64,68 @@ pub struct Args {
     pub dir: PathBuf,
 }
 
+/// A cluster of this build and one of another build, with the same keys.
+pub(crate) struct Builds {
+    this: Servers,
+    other: Servers,
+}
+
+impl Builds {
+    pub(crate) async fn start(
+        plan: Plan<'_>,
+        other: &Path,
+        run_dir: &RunDirectory,
+        keys: u64,
+        value_bytes: usize,
+    ) -> Result<Builds, String> {
+        if plan.api == Api::Etcd {
+            return Err("only builds of Maree-DB can be compared; use maree-etcd for their etcd API".into());
+        }
+        let plan = Plan { name: Some("this"), ..plan };
+        let this = Servers::start(&plan, run_dir).await?;
+        let other = Servers::start(&Plan { name: Some("other"), server: Some(other), ..plan }, run_dir).await?;
+        for servers in [&this, &other] {
+            fill(servers, keys, value_bytes).await?;
+        }
+        Ok(Builds { this, other })
+    }
+
+    /// Measures a workload `count` times on both clusters. The first result of each pair is that of the other build.
+    pub(crate) async fn measure(
+        &self,
+        workload: &Workload,
+        count: usize,
+        together: bool,
+    ) -> Result<Vec<(Stats, Stats)>, String> {
+        let mut connected = [connect(&self.other, workload).await?, connect(&self.this, workload).await?];
+        let mut pairs: Vec<(Stats, Stats)> = Vec::new();
+        for pair in 0..=count {
+            let [other_clients, this_clients] = &mut connected;
+            let before = measure_with(other_clients, &self.other, workload, WARM_UP);
+            let now = measure_with(this_clients, &self.this, workload, WARM_UP);
+            let (before, now) = if together {
+                tokio::try_join!(before, now)?
+            } else if pair % 2 == 0 {
+                // Alternate which server is measured first.
+                (before.await?, now.await?)
+            } else {
+                let now = now.await?;
+                (before.await?, now)
+            };
+            // Discard the first pair, because the first requests on a connection are not representative.
+            if pair > 0 {
+                pairs.push((before, now));
+            }
+        }
+        Ok(pairs)
+    }
+
+    pub(crate) async fn stop(self) -> Result<(), String> {
+        self.this.stop().await?;
+        self.other.stop().await
+    }
+}
+
 /// Runs the comparison and prints a table.
 ///
 /// # Errors
@@ -67,19 +134,14 @@ pub struct Args {
 pub async fn run(args: &Args) -> Result<(), String> {
     // Fail early if the other executable is missing.
     std::fs::metadata(&args.other).map_err(|error| format!("{}: {error}", args.other.display()))?;
-    check_value_bytes(args.value_bytes, &[Api::MareeGrpc], &args.config)?;
+    args.loads.iter().try_for_each(|load| load.check_supported(args.api))?;
+    check_value_bytes(args.value_bytes, &[args.api], &args.config)?;
     let run_dir = directory::lock_and_empty(&args.dir)?;
     let plan = Plan {
-        name: Some("this"),
         rtt: Duration::try_from_secs_f64(args.rtt_ms / 1000.0).map_err(|error| format!("--rtt-ms: {error}"))?,
-        ..Plan::new(Api::MareeGrpc, &args.config)
+        ..Plan::new(args.api, &args.config)
     };
-    let this = Servers::start(&plan, &run_dir).await?;
-    let plan = Plan { name: Some("other"), server: Some(&args.other), ..plan };
-    let other = Servers::start(&plan, &run_dir).await?;
-    for servers in [&this, &other] {
-        fill(servers, args.keys, args.value_bytes).await?;
-    }
+    let builds = Builds::start(plan, &args.other, &run_dir, args.keys, args.value_bytes).await?;
     println!(
         "{:<6} {:>7}  {:>19}  {:>19}  {:>19}  {:>12}",
         "load", "clients", "ops/s: other, this", "p50 ms", "CPU us/op", "CPU, ratio of pairs"
@@ -97,26 +159,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
                 keys: args.keys,
                 key,
             };
-            let mut connected = [connect(&other, &workload).await?, connect(&this, &workload).await?];
-            let mut pairs: Vec<(Stats, Stats)> = Vec::new();
-            for pair in 0..=args.pairs {
-                let [other_clients, this_clients] = &mut connected;
-                let before = measure_with(other_clients, &other, &workload, WARM_UP);
-                let now = measure_with(this_clients, &this, &workload, WARM_UP);
-                let (before, now) = if args.together {
-                    tokio::try_join!(before, now)?
-                } else if pair % 2 == 0 {
-                    // Alternate which server is measured first.
-                    (before.await?, now.await?)
-                } else {
-                    let now = now.await?;
-                    (before.await?, now)
-                };
-                // Discard the first pair, because the first requests on a connection are not representative.
-                if pair > 0 {
-                    pairs.push((before, now));
-                }
-            }
+            let pairs = builds.measure(&workload, args.pairs, args.together).await?;
             let failed: (u64, u64) =
                 pairs.iter().fold((0, 0), |sum, (other, this)| (sum.0 + other.errors, sum.1 + this.errors));
             if failed != (0, 0) {
@@ -126,8 +169,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
             println!("{load:<6} {clients:>7}  {}", summary(&pairs));
         }
     }
-    this.stop().await?;
-    other.stop().await?;
+    builds.stop().await?;
     match errors {
         0 => Ok(()),
         errors => Err(format!("{errors} requests failed")),

@@ -3,14 +3,17 @@
 use crate::local::LocalCluster;
 use crate::output::to_text;
 use clap::builder::RangedU64ValueParser;
-use mareedb_testbed::cluster::{Cluster, DAEMONS};
+use mareedb_testbed::cluster::{Cluster, DAEMONS, DaemonName};
 use mareedb_testbed::failover::{
     BftRound, Failure, Role, Round, fail_daemon, fail_validator, kill_leader_node, median_and_max_ms,
     median_and_max_stall_ms, table,
 };
 use mareedb_testbed::load::{Load, Plan, check};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+const RATE: u32 = 400;
+const CLIENTS: usize = 12;
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
@@ -19,10 +22,10 @@ pub struct Args {
     #[arg(long, default_value_t = 20, value_parser = clap::value_parser!(u32).range(1..))]
     pub rounds: u32,
     /// Writes per second. Defaults to 100 with `--bft`.
-    #[arg(long, default_value_t = 400, default_value_if("bft", "true", "100"), value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, default_value_t = RATE, default_value_if("bft", "true", "100"), value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
     /// Number of clients, spread over the nodes. The rate must allow each client at least one write per ten seconds.
-    #[arg(long, default_value_t = 12, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
+    #[arg(long, default_value_t = CLIENTS, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub clients: usize,
     /// Send SIGSTOP instead of SIGKILL.
     #[arg(long)]
@@ -100,6 +103,29 @@ async fn bft_rounds(args: &Args, cluster: &Cluster, load: &Load, failure: Failur
     Ok(rounds)
 }
 
+fn start_load(cluster: &Cluster, clients: usize, rate: u32) -> Load {
+    let targets = cluster.nodes.iter().map(|node| node.rest()).collect();
+    Load::start(Plan { targets, clients, rate, value_bytes: 128, prefix: "failover-".into() })
+}
+
+/// Kills each daemon of the leader `count` times under the default load. Returns the median write pause per daemon.
+pub(crate) async fn leader_pauses_ms(server: &Path, dir: &Path, count: u32) -> Result<[(DaemonName, f64); 3], String> {
+    let mut local = LocalCluster::start_build(server, dir).await?;
+    let (load, mut rounds) = (start_load(&local.cluster, CLIENTS, RATE), Vec::new());
+    for daemon in (0..count).flat_map(|_| DAEMONS) {
+        rounds.push(fail_daemon(&local.cluster, &load, daemon, Role::Leader, Failure::Crash).await?);
+    }
+    if let Some(failure) = load.stop().await.failures.first() {
+        return Err(format!("a write failed: {failure}"));
+    }
+    local.cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
+    // Use the slowest client of each round, because most clients do not notice the loss of one gatewayd.
+    Ok(DAEMONS.map(|daemon| {
+        let own = rounds.iter().filter(|round| round.daemon == daemon);
+        (daemon, median_and_max_ms(own.filter_map(|round| round.stalls_us.iter().max())).0)
+    }))
+}
+
 /// Runs all rounds and prints the results.
 ///
 /// # Errors
@@ -119,13 +145,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
         LocalCluster::start(3, &args.dir, "").await?
     };
     let cluster = &mut local.cluster;
-    let load = Load::start(Plan {
-        targets: cluster.nodes.iter().map(|node| node.rest()).collect(),
-        clients: args.clients,
-        rate: args.rate,
-        value_bytes: 128,
-        prefix: "failover-".into(),
-    });
+    let load = start_load(cluster, args.clients, args.rate);
     let failure = if args.stop { Failure::Hang } else { Failure::Crash };
     let json = if args.bft {
         serde_json::to_string_pretty(&bft_rounds(args, cluster, &load, failure).await?)

@@ -2,17 +2,21 @@
 
 pub mod backup;
 pub mod compare;
+pub mod etcd;
 pub mod failover;
 pub mod footprint;
 pub mod growth;
 mod http2;
+pub mod kubernetes;
 mod local;
 pub mod members;
 mod outcome;
 mod output;
 pub mod overload;
 pub mod partitions;
+mod process;
 pub mod proofs;
+pub mod release;
 pub mod space;
 pub mod stall;
 pub mod system;

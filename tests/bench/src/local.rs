@@ -1,11 +1,16 @@
-//! Starts a healthy cluster of the current build on loopback addresses.
+//! Starts a healthy cluster on loopback addresses.
 
 use crate::output::to_text;
 use mareedb_testbed::cluster::{Addresses, Cluster, Options};
 use mareedb_testbed::directory::{RunDirectory, lock_and_empty};
 use mareedb_testbed::process::sibling_executable;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+
+/// Returns the server executable of the current build.
+pub fn this_server() -> Result<PathBuf, String> {
+    sibling_executable("maree-db-server").map_err(to_text)
+}
 
 /// A running cluster, together with the addresses and the directory reserved for it.
 pub struct LocalCluster {
@@ -21,7 +26,7 @@ impl LocalCluster {
     /// # Errors
     /// Returns an error if the nodes do not start or are not healthy within a minute.
     pub async fn start(nodes: u8, dir: &Path, config: &str) -> Result<LocalCluster, String> {
-        LocalCluster::start_in(nodes, dir, config, false).await
+        LocalCluster::start_in(&this_server()?, nodes, dir, config, false).await
     }
 
     /// Starts seven nodes in BFT mode.
@@ -29,14 +34,28 @@ impl LocalCluster {
     /// # Errors
     /// See [`LocalCluster::start`].
     pub async fn start_bft(dir: &Path) -> Result<LocalCluster, String> {
-        LocalCluster::start_in(7, dir, "", true).await
+        LocalCluster::start_in(&this_server()?, 7, dir, "", true).await
     }
 
-    async fn start_in(nodes: u8, dir: &Path, config: &str, is_bft: bool) -> Result<LocalCluster, String> {
+    /// Starts three nodes of the given server executable.
+    ///
+    /// # Errors
+    /// See [`LocalCluster::start`].
+    pub async fn start_build(server: &Path, dir: &Path) -> Result<LocalCluster, String> {
+        LocalCluster::start_in(server, 3, dir, "", false).await
+    }
+
+    async fn start_in(
+        server: &Path,
+        nodes: u8,
+        dir: &Path,
+        config: &str,
+        is_bft: bool,
+    ) -> Result<LocalCluster, String> {
         let dir = lock_and_empty(dir)?;
         let addresses = Addresses::claim(nodes);
         let mut cluster = Cluster::prepare(&Options {
-            server: sibling_executable("maree-db-server").map_err(to_text)?,
+            server: server.to_owned(),
             dir: dir.path().to_owned(),
             hosts: addresses.hosts.clone(),
             config: config.into(),

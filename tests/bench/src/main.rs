@@ -25,6 +25,12 @@ enum Command {
     System(mareedb_bench::system::Args),
     /// Compare throughput, latency and resource usage with another build of the server.
     Compare(mareedb_bench::compare::Args),
+    /// Compare this build with the last release, and fail if a figure is more than 10 % slower.
+    Release(mareedb_bench::release::Args),
+    /// Compare the etcd API with etcd: throughput, latency, CPU time, and memory with many watches.
+    Etcd(mareedb_bench::etcd::Args),
+    /// Kill the leader's processes under a real kube-apiserver, and compare the stalls with etcd.
+    Kubernetes(mareedb_bench::kubernetes::Args),
     /// Compare memory, idle CPU, disk usage and restart time with etcd.
     Footprint(mareedb_bench::footprint::Args),
     /// Measure the cost of gets and puts with few keys, with many keys, and after many deletions.
@@ -45,7 +51,7 @@ enum Command {
     Wakeups(mareedb_bench::wakeups::Args),
     /// Measure the memory and event latency of many watches, and verify that no event is missed while nodes are killed.
     Watch(mareedb_bench::watch::Args),
-    /// Compare backup and restore throughput with the disk's read throughput.
+    /// Compare backup, restore and import throughput with the disk's read throughput.
     Backup(mareedb_bench::backup::Args),
     /// Measure the disk space reclaimed after deletes and overwrites, and compare it with etcd.
     Space(mareedb_bench::space::Args),
@@ -56,6 +62,10 @@ fn main() -> ExitCode {
     if cli.tls {
         if !matches!(cli.command, Command::Failover(_) | Command::System(_)) {
             eprintln!("error: --tls is supported only by the failover and system benchmarks");
+            return ExitCode::FAILURE;
+        }
+        if matches!(&cli.command, Command::System(args) if args.server.is_some()) {
+            eprintln!("error: --tls cannot be combined with --server");
             return ExitCode::FAILURE;
         }
         mareedb_testbed::tls::require_for_new_nodes();
@@ -95,6 +105,9 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Failover(args) => mareedb_bench::failover::run(args).await,
         Command::System(args) => mareedb_bench::system::run(args).await,
         Command::Compare(args) => mareedb_bench::compare::run(args).await,
+        Command::Release(args) => mareedb_bench::release::run(args).await,
+        Command::Etcd(args) => mareedb_bench::etcd::run(args).await,
+        Command::Kubernetes(args) => mareedb_bench::kubernetes::run(args).await,
         Command::Footprint(args) => mareedb_bench::footprint::run(args).await,
         Command::Growth(args) => mareedb_bench::growth::run(args).await,
         Command::Overload(args) => mareedb_bench::overload::run(args).await,

@@ -4,13 +4,13 @@
 //! The join is compared with two baselines from the same run: the write latency before the join, and the disk's
 //! sequential write throughput.
 
+use crate::local::this_server;
 use crate::output::{to_text, write_json};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options};
 use mareedb_testbed::directory::lock_and_empty;
 use mareedb_testbed::load::{Load, Plan, check};
-use mareedb_testbed::process::sibling_executable;
 use serde::Serialize;
 use serde_json::Value;
 use std::fs::File;
@@ -45,6 +45,9 @@ pub struct Args {
     /// Writes per second.
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u32).range(1..))]
     pub rate: u32,
+    /// Stop after the join, without draining or removing a node.
+    #[arg(long)]
+    pub only_join: bool,
     /// Directory for data and logs. It is emptied before the run.
     #[arg(long, default_value = "target/members")]
     pub dir: PathBuf,
@@ -83,11 +86,23 @@ struct Results {
 /// # Errors
 /// Returns an error if a step times out, or if a write fails, is lost or is applied twice.
 pub async fn run(args: &Args) -> Result<(), String> {
+    measure(args, &this_server()?).await.map(drop)
+}
+
+/// The sync rate of a new node, and the clients' latency while it joins.
+#[derive(Clone, Copy)]
+pub(crate) struct Join {
+    pub mib_s: f64,
+    pub p99_ms: f64,
+}
+
+/// Runs the benchmark with a server executable.
+pub(crate) async fn measure(args: &Args, server: &Path) -> Result<Join, String> {
     let run_dir = lock_and_empty(&args.dir)?;
     let disk_mib_s = disk_speed(run_dir.path()).map_err(to_text)?;
     let addresses = Addresses::claim(NODES);
     let mut cluster = Cluster::prepare(&Options {
-        server: sibling_executable("maree-db-server").map_err(to_text)?,
+        server: server.to_owned(),
         dir: run_dir.path().to_owned(),
         hosts: addresses.hosts.clone(),
         config: String::new(),
@@ -112,17 +127,24 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let joins = join(&cluster, &new);
     steps.push(step(&cluster, rate, "a node joins", joins).await?);
     let sync_s = steps[1].took_ms as f64 / 1_000.0;
-    let drained = drain(&cluster);
-    steps.push(step(&cluster, rate, "the leader is drained", drained).await?);
-    let leaves = leave(&cluster);
-    steps.push(step(&cluster, rate, "the leader leaves", leaves).await?);
-    let figures = Results { disk_mib_s, sync_mib_s: args.mib as f64 / sync_s, steps };
+    let joined = Join { mib_s: args.mib as f64 / sync_s, p99_ms: steps[1].p99_ms };
+    if !args.only_join {
+        let drained = drain(&cluster);
+        steps.push(step(&cluster, rate, "the leader is drained", drained).await?);
+        let leaves = leave(&cluster);
+        steps.push(step(&cluster, rate, "the leader leaves", leaves).await?);
+    }
+    let figures = Results { disk_mib_s, sync_mib_s: joined.mib_s, steps };
     print(&figures);
     write_json(args.json.as_deref(), &figures)?;
     cluster.nodes.push(new);
     cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
     let is_correct = |step: &Step| step.failed == 0 && step.wrong == 0;
-    if figures.steps.iter().all(is_correct) { Ok(()) } else { Err("writes were lost, applied twice, or failed".into()) }
+    if figures.steps.iter().all(is_correct) {
+        Ok(joined)
+    } else {
+        Err("writes were lost, applied twice, or failed".into())
+    }
 }
 
 /// Measures the sequential write throughput of the disk in MiB/s, including a final sync.

@@ -2,10 +2,10 @@
 
 use crate::output::to_text;
 use crate::system::bulk::fill_random;
-use crate::system::etcd_api::DeleteRangeRequest;
-use crate::system::etcd_api::kv_client::KvClient;
 use crate::system::{Api, Plan, Servers, check_installed};
 use crate::usage::disk_bytes;
+use mareedb_api::etcd::DeleteRangeRequest;
+use mareedb_api::etcd::kv_client::KvClient;
 use mareedb_client::{Client, prefix};
 use mareedb_testbed::directory::lock_and_empty;
 use std::path::PathBuf;
@@ -38,8 +38,8 @@ pub struct Args {
 
 async fn delete(servers: &Servers) -> Result<(), String> {
     let addr = servers.addrs[0];
-    if servers.api == Api::Etcd {
-        let request = DeleteRangeRequest { key: "deleted/".into(), range_end: "deleted0".into() };
+    if servers.api.is_etcd_protocol() {
+        let request = DeleteRangeRequest { key: "deleted/".into(), range_end: "deleted0".into(), prev_kv: false };
         let mut client = KvClient::connect(format!("http://{addr}")).await.map_err(to_text)?;
         return client.delete_range(request).await.map(drop).map_err(to_text);
     }

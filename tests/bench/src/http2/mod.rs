@@ -22,7 +22,7 @@ const UNACKNOWLEDGED_MAX: u32 = 1 << 20;
 /// Maximum number of cached decoded responses. The date header changes their bytes every second.
 const DECODED_MAX: usize = 64;
 /// Size of the gRPC message prefix, which holds the compression flag and the length.
-const MESSAGE_HEADER: usize = 5;
+pub const MESSAGE_HEADER: usize = 5;
 /// Minimum dynamic table size that holds the headers of a few methods.
 const TABLE_MIN: u32 = 1 << 10;
 
@@ -52,6 +52,8 @@ mod flag {
 pub struct Http2 {
     /// Bytes to be sent.
     pub out: BytesMut,
+    /// If set, collects the bodies of all responses. Otherwise they are discarded.
+    pub bodies: Option<BytesMut>,
     input: BytesMut,
     headers: RequestHeaders,
     /// Start time of each call, beginning with stream `first`. Completed calls are `None`.
@@ -180,6 +182,7 @@ impl Http2 {
     pub fn new(addr: SocketAddr) -> Http2 {
         let mut http2 = Http2 {
             out: BytesMut::from(&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..]),
+            bodies: None,
             input: BytesMut::new(),
             headers: RequestHeaders {
                 authority: addr.to_string(),
@@ -323,6 +326,9 @@ impl Http2 {
     ) -> Result<(), String> {
         match kind {
             kind::DATA => {
+                if let Some(bodies) = &mut self.bodies {
+                    bodies.extend_from_slice(without_padding(flags & flag::PADDED, payload)?);
+                }
                 self.unacknowledged += u32::try_from(payload.len()).expect("the frame size is bounded");
                 if self.unacknowledged >= UNACKNOWLEDGED_MAX {
                     let unacknowledged = std::mem::take(&mut self.unacknowledged).to_be_bytes();
@@ -424,7 +430,7 @@ impl Http2 {
 }
 
 fn without_padding(flags: u8, mut payload: &[u8]) -> Result<&[u8], String> {
-    let short = || "truncated HEADERS frame".to_owned();
+    let short = || "truncated frame".to_owned();
     if flags & flag::PADDED != 0 {
         let (padding, rest) = payload.split_first().ok_or_else(short)?;
         let len = rest.len().checked_sub(usize::from(*padding));

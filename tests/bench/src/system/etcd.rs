@@ -1,18 +1,22 @@
 //! Starts an etcd cluster.
 
 use super::servers::create_data_dir;
+use crate::process::output_of;
 use mareedb_testbed::cluster::Placement;
+use mareedb_testbed::etcd;
 use mareedb_testbed::process::spawn_child;
 use std::ffi::OsString;
 use std::fs::File;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Child, Stdio};
 use std::time::Duration;
 
 const CLIENT_PORT: u16 = 2379;
 const PEER_PORT: u16 = 2380;
+/// Large values would exhaust the default of 2 GiB during a run.
+const QUOTA_BYTES: u64 = 8 << 30;
 
 /// An etcd node, which is killed when this is dropped.
 pub(super) struct Etcd {
@@ -35,7 +39,7 @@ impl Etcd {
 
     fn spawn(line: &[OsString], log: &Path) -> io::Result<Child> {
         let log = File::options().create(true).append(true).open(log)?;
-        let mut command = Command::new(&line[0]);
+        let mut command = etcd::command(&line[0]);
         command.args(&line[1..]).stdin(Stdio::null()).stdout(log.try_clone()?).stderr(log);
         spawn_child(command)
     }
@@ -55,15 +59,11 @@ impl Drop for Etcd {
     }
 }
 
-/// Returns an error if etcd is not installed.
+/// Finds or downloads etcd 3.5 or later, and prints its version.
 pub(super) fn check_installed() -> Result<(), String> {
-    let mut command = Command::new("etcd");
-    command.arg("--version").stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
-    command.status().map(drop).map_err(|error| start_error(&error))
-}
-
-fn start_error(error: &io::Error) -> String {
-    format!("cannot start etcd: {error}; on Debian: apt-get install etcd-server")
+    let version = output_of(etcd::command(etcd::executable("etcd")?).arg("--version"))?;
+    eprintln!("{}", version.lines().next().unwrap_or_default());
+    Ok(())
 }
 
 /// Starts a cluster and returns its nodes and their client addresses.
@@ -76,6 +76,7 @@ pub(super) fn start(
     for placement in placements.iter().filter(|one| one.launcher.is_empty()) {
         check_free(placement.host, &[CLIENT_PORT, PEER_PORT])?;
     }
+    let executable = etcd::executable("etcd")?;
     let names: Vec<String> = (1..=placements.len()).map(|at| format!("e{at}")).collect();
     let members: Vec<String> = names
         .iter()
@@ -88,7 +89,7 @@ pub(super) fn start(
         let data = dir.join(name);
         create_data_dir(&data, prepare)?;
         let url = |host: Ipv4Addr, port: u16| OsString::from(format!("http://{host}:{port}"));
-        let arguments: [(&str, OsString); 8] = [
+        let arguments: [(&str, OsString); 9] = [
             ("--name", name.into()),
             ("--data-dir", data.clone().into()),
             ("--listen-peer-urls", url(placement.listen, PEER_PORT)),
@@ -97,6 +98,7 @@ pub(super) fn start(
             ("--advertise-client-urls", url(placement.host, CLIENT_PORT)),
             ("--initial-cluster", members.join(",").into()),
             ("--initial-cluster-state", "new".into()),
+            ("--quota-backend-bytes", QUOTA_BYTES.to_string().into()),
         ];
         let compaction = history.into_iter().flat_map(|history| {
             let retention = format!("{}ms", history.as_millis());
@@ -105,9 +107,9 @@ pub(super) fn start(
         });
         let arguments = arguments.into_iter().chain(compaction).flat_map(|(option, value)| [option.into(), value]);
         let mut command = placement.launcher.clone();
-        command.push("etcd".into());
+        command.push(executable.clone().into());
         command.extend(arguments);
-        let node = Etcd::start(command, data).map_err(|error| start_error(&error))?;
+        let node = Etcd::start(command, data).map_err(|error| format!("cannot start etcd: {error}"))?;
         nodes.push(node);
         addrs.push(SocketAddr::new(placement.host.into(), CLIENT_PORT));
     }

@@ -8,9 +8,9 @@ mod client;
 mod etcd;
 mod servers;
 mod uncached;
+mod update;
 mod workload;
 
-pub(crate) use client::etcd as etcd_api;
 pub use client::{Api, Client, GrpcClient};
 pub use servers::{Plan, Process, Servers, Stop, check_installed};
 pub use workload::{Operation, QUEUE, Stats, Workload, connect, connect_to, fill, key, measure, measure_with};
@@ -73,6 +73,9 @@ pub struct Args {
     /// Extra configuration lines for each Maree-DB node, for example `[storage]` followed by the line `io = "threads"`.
     #[arg(long, default_value = "")]
     pub config: String,
+    /// Maree-DB's server executable. Defaults to the one next to this program.
+    #[arg(long)]
+    pub server: Option<PathBuf>,
     /// Number of nodes per cluster.
     #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u8).range(1..=16))]
     pub nodes: u8,
@@ -171,6 +174,9 @@ pub fn check_value_bytes(value_bytes: usize, systems: &[Api], config: &str) -> R
 /// Returns an error if a cluster does not start, a process dies, or a request fails. Partial results are still printed,
 /// and show which workloads had failed requests.
 pub async fn run(args: &Args) -> Result<(), String> {
+    for system in &args.systems {
+        args.loads.iter().try_for_each(|load| load.check_supported(*system))?;
+    }
     check_installed(&args.systems)?;
     check_value_bytes(args.value_bytes, &args.systems, &args.config)?;
     if args.history_ms > Some(args.seconds * 250) {
@@ -201,6 +207,7 @@ async fn repetitions(args: &Args, run_dir: &RunDirectory, rows: &mut Vec<Row>) -
                 rtt: Duration::try_from_secs_f64(args.rtt_ms / 1000.0).map_err(|error| format!("--rtt-ms: {error}"))?,
                 history: args.history_ms.map(Duration::from_millis),
                 limits: Limits { cores: args.cores_per_node, memory_bytes: args.memory_per_node.map(|mib| mib << 20) },
+                server: args.server.as_deref(),
                 nodes: args.nodes,
                 is_bft: args.bft,
                 ..Plan::new(system, &args.config)

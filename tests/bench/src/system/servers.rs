@@ -2,13 +2,15 @@
 
 use super::client::{Api, Client};
 use super::etcd::{self, Etcd};
+use crate::local::this_server;
 use crate::output::to_text;
 use crate::usage::{self, Memory};
+use mareedb_api::etcd::{StatusRequest, StatusResponse};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::control_group::{ControlGroup, Limits};
 use mareedb_testbed::directory::RunDirectory;
 use mareedb_testbed::net::Network;
-use mareedb_testbed::process::sibling_executable;
+use mareedb_testbed::tls;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::collections::BTreeSet;
@@ -46,6 +48,8 @@ pub struct Plan<'a> {
     pub nodes: u8,
     /// Whether Maree-DB runs in BFT mode.
     pub is_bft: bool,
+    /// Whether Maree-DB requires TLS. The certificates are issued by the CLI next to the server executable.
+    pub has_tls: bool,
     /// Prefix for each node's command line, for example `env`. It must exec the node, so that the pid is preserved.
     pub launcher: Vec<OsString>,
     /// Resource limits per node. Setting any limit requires root.
@@ -64,6 +68,7 @@ impl<'a> Plan<'a> {
             history: None,
             nodes: 3,
             is_bft: false,
+            has_tls: false,
             launcher: Vec::new(),
             limits: Limits::default(),
         }
@@ -169,7 +174,7 @@ impl Servers {
         } else {
             let server = match plan.server {
                 Some(server) => server.to_owned(),
-                None => sibling_executable("maree-db-server").map_err(to_text)?,
+                None => this_server()?,
             };
             let with_server = |error: io::Error| format!("{}: {error}", server.display());
             let options =
@@ -177,10 +182,17 @@ impl Servers {
             let mut cluster = Cluster::prepare_at(&options, &placements).map_err(to_text)?;
             for node in &cluster.nodes {
                 create_data_dir(&node.data, prepare)?;
+                if plan.has_tls {
+                    tls::require(node, &server.with_file_name("maree-db-cli")).map_err(to_text)?;
+                }
+            }
+            if api == Api::MareeEtcd {
+                cluster.enable_etcd().map_err(to_text)?;
             }
             if let Some(history) = plan.history {
+                let section = if api == Api::MareeEtcd { "etcd" } else { "storage" };
                 for node in &cluster.nodes {
-                    node.add_setting("storage", &format!("history_ms = {}", history.as_millis())).map_err(to_text)?;
+                    node.add_setting(section, &format!("history_ms = {}", history.as_millis())).map_err(to_text)?;
                 }
             }
             if plan.is_bft {
@@ -193,6 +205,7 @@ impl Servers {
             }
             let addrs = cluster.nodes.iter().map(|node| match api {
                 Api::MareeRest => Ok(node.rest()),
+                Api::MareeEtcd => Ok(node.etcd()),
                 _ => node.grpc().parse().map_err(|error: std::net::AddrParseError| error.to_string()),
             });
             let addrs = addrs.collect::<Result<Vec<_>, _>>()?;
@@ -312,8 +325,7 @@ impl Servers {
     /// Returns an error if no leader is known.
     pub async fn leader_of_keys(&self) -> Result<SocketAddr, String> {
         let leader = match &self.nodes {
-            Nodes::Etcd(_) => self.leader(None).await,
-            Nodes::Maree(cluster) => {
+            Nodes::Maree(cluster) if !self.api.is_etcd_protocol() => {
                 let status = cluster.nodes[0].get_json("/v1/cluster").await?;
                 let mut groups = status["groups"].as_array().into_iter().flatten();
                 let data = groups.find(|group| group["kind"] == "data");
@@ -322,14 +334,28 @@ impl Servers {
                     nodes.position(|node| data["leader"] == node.name.as_str())
                 })
             }
+            _ => self.leader(None).await,
         };
         let leader = leader.ok_or("no leader is known for the benchmark's keys")?;
         Ok(self.addrs[leader])
     }
 
+    /// Calls the Status method of the etcd API on a node.
+    ///
+    /// # Errors
+    /// Returns an error if the node does not respond.
+    pub async fn etcd_status(&self, node: usize) -> Result<StatusResponse, String> {
+        let mut client = Client::connect(self.api, self.addrs[node]).await?;
+        client.fetch("/etcdserverpb.Maintenance/Status", StatusRequest {}).await
+    }
+
     /// Returns whether a node reports itself as leader, in its status (Maree-DB) or its metrics (etcd).
     async fn reports_leadership(&self, node: usize) -> bool {
         match &self.nodes {
+            Nodes::Maree(_) if self.api == Api::MareeEtcd => {
+                let status = self.etcd_status(node).await;
+                status.is_ok_and(|status| status.header.is_some_and(|header| header.member_id == status.leader))
+            }
             Nodes::Maree(cluster) => {
                 let node = &cluster.nodes[node];
                 let status = node.get_json("/v1/cluster").await;
@@ -372,6 +398,11 @@ impl Servers {
     pub fn resource_usage(&self) -> (Duration, u64) {
         let read = self.pids().into_iter().filter_map(usage::disk_read);
         (self.cpu(), read.sum())
+    }
+
+    /// Returns the memory (PSS) of all processes of a node in MiB.
+    pub fn memory_mib(&self, node: usize) -> f64 {
+        Memory::sum(self.processes(node).into_iter().map(|(_, pid)| pid)).pss_kib as f64 / 1024.0
     }
 
     /// Formats the total memory and disk usage of all nodes.

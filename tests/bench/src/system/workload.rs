@@ -3,6 +3,7 @@
 use super::bulk::{self, BulkLoad};
 use super::client::{Api, Client, GrpcClient};
 use super::servers::Servers;
+use super::update::OwnedKeys;
 use bytes::Bytes;
 use hdrhistogram::Histogram;
 use mareedb_testbed::load::histogram;
@@ -32,11 +33,26 @@ pub enum Operation {
     Scan,
     /// A comparison and a write.
     Txn,
+    /// Linearizable reads of all 100 keys with a prefix. Needs etcd's protocol.
+    Prefix,
+    /// Writes of a key on the condition that its revision is unchanged, as in Kubernetes. Needs etcd's protocol.
+    Update,
     /// Nine reads for every write.
     Mixed,
     /// Linearizable reads of the first key with the prefix [`QUEUE`].
     #[value(skip)]
     First,
+}
+impl Operation {
+    /// Returns an error if the benchmark's client cannot send this operation over `api`.
+    pub(crate) fn check_supported(self, api: Api) -> Result<(), String> {
+        let is_supported = match self {
+            Operation::Prefix | Operation::Update => api.is_etcd_protocol(),
+            Operation::Txn => api != Api::MareeRest,
+            _ => true,
+        };
+        if is_supported { Ok(()) } else { Err(format!("the load {self} cannot run over {api}; change --loads")) }
+    }
 }
 impl fmt::Display for Operation {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -45,6 +61,8 @@ impl fmt::Display for Operation {
             Operation::Get => "get",
             Operation::Scan => "scan",
             Operation::Txn => "txn",
+            Operation::Prefix => "prefix",
+            Operation::Update => "update",
             Operation::Mixed => "mixed",
             Operation::First => "first",
         })
@@ -260,6 +278,7 @@ async fn run_client(
     let mut random = Random(number as u64 * 0x9E37_79B9 + 0x1234_5677);
     let value = Bytes::from(vec![b'v'; workload.value_bytes]);
     let mut stats = ClientStats { latencies: histogram(), errors: 0, last_error: None };
+    let mut owned = OwnedKeys::default();
     // In an open loop, the clients' schedules are staggered.
     let pace = (workload.rate > 0).then(|| Duration::from_secs_f64(workload.clients as f64 / f64::from(workload.rate)));
     let mut due =
@@ -272,12 +291,16 @@ async fn run_client(
         if Instant::now() >= end {
             return (client, stats);
         }
-        let name = (workload.key)(random.below(workload.keys));
+        let choice = random.below(workload.keys);
+        let name = (workload.key)(choice);
         let result = match workload.operation {
             Operation::Put => client.put(name, value.clone()).await,
             Operation::Get => client.get(name).await,
             Operation::Scan => client.scan(name, SCAN_ITEMS).await,
             Operation::Txn => client.txn(name, value.clone()).await,
+            // Keys end in decimal digits, so 100 of them differ only in the last two.
+            Operation::Prefix => client.list(&name[..name.len() - 2]).await,
+            Operation::Update => owned.update(&mut client, &workload, number, choice, value.clone()).await,
             Operation::Mixed if random.below(10) == 0 => client.put(name, value.clone()).await,
             Operation::Mixed => client.get(name).await,
             Operation::First => client.scan(QUEUE.into(), 1).await,

@@ -1,15 +1,15 @@
 //! `maree-db-bench watch`: measures the memory of idle watches and the fan-out latency of events, and verifies that no
 //! event is missed while nodes are killed.
 
-mod etcd;
+pub(crate) mod etcd;
 
-use crate::local::LocalCluster;
+use crate::local::{LocalCluster, this_server};
 use crate::output::to_text;
 use crate::system::{Api, check_installed};
 use crate::usage::Memory;
 use mareedb_client::{Client, Connection, Watch, key, prefix};
 use mareedb_testbed::cluster::Cluster;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -79,13 +79,14 @@ async fn open_all(
     Ok(watches)
 }
 
-/// Writes the hot key repeatedly, and prints the latency until all its watches have received each event.
+/// Writes the hot key repeatedly, and prints the latency until all its watches have received each event. Returns
+/// the median.
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
 async fn time_events(
     args: &Args,
     events: &watch::Sender<u64>,
     mut put: impl AsyncFnMut() -> Result<(), String>,
-) -> Result<(), String> {
+) -> Result<Duration, String> {
     let mut latencies = Vec::new();
     for number in 1..=SAMPLES as u64 {
         let (started, mut counted) = (Instant::now(), events.subscribe());
@@ -102,7 +103,7 @@ async fn time_events(
         latencies[SAMPLES / 2],
         latencies[SAMPLES * 99 / 100]
     );
-    Ok(())
+    Ok(latencies[SAMPLES / 2])
 }
 
 /// Writes the hot key while nodes are killed. Returns the number of writes.
@@ -142,17 +143,18 @@ pub async fn run(args: &Args) -> Result<(), String> {
     check_installed(&args.systems)?;
     for system in &args.systems {
         match system {
-            Api::MareeGrpc => measure(args).await?,
-            Api::Etcd => etcd::measure(args).await?,
+            Api::MareeGrpc => measure(args, &this_server()?).await.map(drop)?,
+            Api::MareeEtcd | Api::Etcd => etcd::measure(args, *system).await?,
             Api::MareeRest => return Err("this benchmark supports only gRPC; remove maree-rest from --systems".into()),
         }
     }
     Ok(())
 }
 
+/// Measures the native API of a server executable. Returns the median time until an event has reached all watches.
 #[allow(clippy::print_stdout, reason = "the benchmark prints its results")]
-async fn measure(args: &Args) -> Result<(), String> {
-    let mut local = LocalCluster::start(3, &args.dir, "").await?;
+pub(crate) async fn measure(args: &Args, server: &Path) -> Result<Duration, String> {
+    let mut local = LocalCluster::start_build(server, &args.dir).await?;
     let cluster = &mut local.cluster;
     let leader = &cluster.nodes[cluster.leader().await.ok_or("no node reports a leader")?];
     let endpoints = cluster.nodes.iter().map(|node| node.grpc()).collect();
@@ -171,7 +173,7 @@ async fn measure(args: &Args) -> Result<(), String> {
     for watch in open_all(&client, (0..args.hot).map(|_| key(HOT))).await? {
         hot.spawn(follow(watch, events.clone()));
     }
-    time_events(args, &events, async || client.put(HOT, "v").await.map(drop).map_err(to_text)).await?;
+    let latency = time_events(args, &events, async || client.put(HOT, "v").await.map(drop).map_err(to_text)).await?;
     let started = Instant::now();
     let written = write_under_kills(cluster, &client, args).await?;
     let (seconds, writing_ended) = (started.elapsed().as_secs_f64(), Instant::now());
@@ -202,5 +204,6 @@ async fn measure(args: &Args) -> Result<(), String> {
         written as f64 / seconds,
         *events.borrow()
     );
-    cluster.stop_all(Duration::from_secs(20)).map_err(to_text)
+    cluster.stop_all(Duration::from_secs(20)).map_err(to_text)?;
+    Ok(latency)
 }

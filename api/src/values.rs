@@ -222,6 +222,23 @@ text_values! {
         Meta = "meta",
         /// The group stores a range of keys.
         Data = "data",
+        /// The group stores the keys of the etcd API.
+        Etcd = "etcd",
+    }
+}
+text_values! {
+    /// The state of the etcd API.
+    EtcdApiState {
+        /// The etcd group has a leader, and at least one member has the API enabled.
+        Serving = "serving",
+        /// The etcd group has no leader.
+        NoLeader = "no_leader",
+        /// The etcd group is being created.
+        Starting = "starting",
+        /// The etcd group cannot be created until the cluster's upgrade is finalized.
+        NeedsUpgrade = "needs_upgrade",
+        /// The etcd group exists, but no member has the API enabled.
+        Disabled = "disabled",
     }
 }
 text_values! {

@@ -262,6 +262,12 @@ fn render(status: &v1::ClusterStatusResponse) -> String {
         Some(bft) => bft_lines(status, bft),
         None => raft_lines(status),
     };
+    if let Some(etcd) = &status.etcd {
+        out.push_str(&format!("etcd API: {}\n", etcd.summary));
+        if !etcd.endpoints.is_empty() {
+            out.push_str(&format!("etcd endpoints: {}\n", etcd.endpoints.join(",")));
+        }
+    }
     for reason in &status.reasons {
         out.push_str(&render_reason(reason));
     }

@@ -5,6 +5,7 @@
 
 mod addresses;
 pub mod bounds;
+mod etcd;
 mod load;
 mod log_level;
 mod nearest;
@@ -32,5 +33,12 @@ impl Config {
             let host = nix::unistd::gethostname().unwrap_or_default();
             host.to_string_lossy().into_owned()
         })
+    }
+
+    /// Returns the number of file descriptors that a daemon may need for the connections on all ports, for peer streams
+    /// and for storage files.
+    pub fn descriptors_needed(&self) -> u64 {
+        let ports = 2 + u64::from(self.etcd.enabled);
+        self.limits.connections_max.saturating_mul(ports).saturating_add(1024)
     }
 }

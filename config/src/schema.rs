@@ -21,10 +21,12 @@ pub struct Config {
     pub limits: Limits,
     /// Logging settings.
     pub log: Log,
-    /// TLS settings for both ports.
+    /// TLS settings for all ports.
     pub tls: Tls,
     /// Audit log settings.
     pub audit: Audit,
+    /// The etcd v3 API.
+    pub etcd: Etcd,
 }
 
 /// `[server]`
@@ -33,7 +35,7 @@ pub struct Config {
 pub struct Server {
     /// Directory in which the node stores all its data. Only one node can use a directory at a time.
     pub data_dir: String,
-    /// IP address on which both ports listen.
+    /// IP address on which all ports listen.
     pub listen_addr: String,
     /// Port of the REST API and the console.
     pub rest_port: u16,
@@ -368,7 +370,7 @@ impl Default for Log {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Tls {
-    /// TLS mode: `off`, `permissive` (both ports accept TLS and plaintext connections) or `required` (only health
+    /// TLS mode: `off`, `permissive` (all ports accept TLS and plaintext connections) or `required` (only health
     /// checks are served in plaintext). See [TLS](tls.md). Since 0.2.
     pub mode: TlsMode,
     /// PEM file that contains the node's private key, its certificate and the CA certificates. Changes to the file take
@@ -420,4 +422,41 @@ pub struct Audit {
     pub prefixes: Vec<String>,
     /// Whether to reject audited requests while `file` cannot be written. Since 0.2.
     pub strict: bool,
+}
+
+/// `[etcd]`
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub struct Etcd {
+    /// Whether this node serves the [etcd v3 API](etcd.md). Its keys are separate from the native keys, and disabling
+    /// the API does not delete them. Not supported in BFT mode. Since 0.3.
+    pub enabled: bool,
+    /// Port for etcd clients, which serves both gRPC and JSON. Since 0.3.
+    pub port: u16,
+    /// URL under which the member list announces this node to etcd clients, such as `https://db1.example:2379`. If
+    /// empty, it consists of the node's advertised address and `port`. Since 0.3.
+    pub advertise_url: String,
+    /// Quota for the current etcd keys and values. Old versions do not count. When the data exceeds it, requests that
+    /// would grow it are rejected. 0 disables the quota. Use the same value on all members that serve the API, because
+    /// the leader's value applies. Since 0.3.
+    pub quota_bytes: u64,
+    /// Time for which old versions of etcd keys are retained. At least 1,000, or 0 to retain them until a client calls
+    /// Compact. Kubernetes does so, but Patroni and CoreDNS do not. Like `quota_bytes`, it should be the same on all
+    /// members. Since 0.3.
+    pub history_ms: u64,
+    /// Interval between progress notifications on an idle watch that has requested them. Between 100 and 3,600,000.
+    /// Since 0.3.
+    pub progress_ms: u64,
+}
+impl Default for Etcd {
+    fn default() -> Self {
+        Etcd {
+            enabled: false,
+            port: 2379,
+            advertise_url: String::new(),
+            quota_bytes: 0,
+            history_ms: 0,
+            progress_ms: 5_000,
+        }
+    }
 }

@@ -19,7 +19,7 @@ const NAME_BYTES_MAX: usize = 63;
 const TIMEOUT_MS_MIN: u64 = 5_000;
 /// Minimum `storage.history_ms`. All pages of a scan are read at one revision, which must remain readable between pages
 /// despite concurrent writes.
-const HISTORY_MS_MIN: u64 = 1_000;
+pub(crate) const HISTORY_MS_MIN: u64 = 1_000;
 
 /// Problems as pairs of `section.key` and message, without line numbers.
 pub(crate) type Findings = Vec<(String, String)>;
@@ -34,6 +34,7 @@ pub(crate) fn validate(config: &Config) -> Findings {
     check_limits(&config.limits, &mut findings);
     check_level(&config.log.level, &mut findings);
     crate::security::check_security(config, &mut findings);
+    crate::etcd::check_etcd(config, &mut findings);
     if !["text", "json"].contains(&config.log.format.as_str()) {
         add_finding(&mut findings, "log.format", format!("is '{}', but must be text or json", config.log.format));
     }
@@ -44,7 +45,7 @@ pub(crate) fn add_finding(findings: &mut Findings, key: &str, message: impl Into
     findings.push((key.to_owned(), message.into()));
 }
 
-fn check_range(findings: &mut Findings, key: &str, value: u64, from: u64, to: u64) {
+pub(crate) fn check_range(findings: &mut Findings, key: &str, value: u64, from: u64, to: u64) {
     if value < from || value > to {
         add_finding(findings, key, format!("is {value}, but must be between {from} and {to}"));
     }

@@ -311,6 +311,31 @@ fn file_encodings_are_accepted_or_explained() {
 }
 
 #[test]
+fn etcd_settings_are_validated() {
+    let enabled = "[etcd]\nenabled = true\n";
+    for (setting, problem) in [
+        ("port = 8080", ":3: etcd.port: is 8080, but must differ from server.rest_port"),
+        ("port = 7001", "must differ from cluster.consensus_port"),
+        ("port = 0", "must be between 1 and 65535"),
+        ("history_ms = 5", "must be 0 or at least 1000"),
+        ("progress_ms = 0", "etcd.progress_ms: is 0"),
+        ("advertise_url = 'db1:2379'", "has no http or https scheme"),
+        ("advertise_url = 'http://db1'", "has no port"),
+        ("advertise_url = 'http://db1:2379/v3'", "has a path"),
+        ("advertise_url = 'http://0.0.0.0:2379'", "is a wildcard address"),
+        ("advertise_url = 'http://a:2379,http://b:2379'", "lists several URLs"),
+        ("[cluster]\nbft_mode = true", "etcd.enabled: cannot be combined with cluster.bft_mode, because"),
+    ] {
+        let report = problems(&format!("{enabled}{setting}\n"));
+        assert!(report.contains(problem), "{setting}: {report}");
+    }
+    for url in ["https://db1.example:2379", "http://[fd00::1]:2379"] {
+        assert_eq!(parse(&format!("{enabled}advertise_url = '{url}'\n"), "x").unwrap().etcd.advertise_url, url);
+    }
+    assert!(parse("[server]\nrest_port = 2379\n", "x").is_ok(), "a disabled API reserves no port");
+}
+
+#[test]
 fn syntax_errors_have_a_line() {
     let text = problems("[server]\nrest_port = = 1\n");
     assert!(text.starts_with("maree-db.toml:2: "), "{text}");

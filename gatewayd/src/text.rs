@@ -1,5 +1,12 @@
 //! Formats numbers, lists and messages for display.
 
+use mareedb_ipc::wire::ETCD_GROUP;
+
+/// Names a group that holds keys: `partition 3` or `the etcd group`.
+pub(crate) fn data_group(id: u64) -> String {
+    if id == u64::from(ETCD_GROUP.0) { "the etcd group".to_owned() } else { format!("partition {id}") }
+}
+
 /// Formats a duration in a suitable unit, such as `1.4 s`, `5 min` or `3 days`.
 pub(crate) fn duration(ms: u64) -> String {
     const MINUTE: u64 = 60_000;

@@ -454,6 +454,7 @@ fn the_largest_manifest_fits_into_the_environment() {
             samples: Some(fd),
             rest: Some(fd),
             grpc: Some(fd),
+            etcd: Some(fd),
             lock: Some(fd),
         };
         let bytes = manifest.to_text().len();

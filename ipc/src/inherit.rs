@@ -62,6 +62,7 @@ pub(crate) struct Manifest {
     pub(crate) samples: Option<RawFd>,
     pub(crate) rest: Option<RawFd>,
     pub(crate) grpc: Option<RawFd>,
+    pub(crate) etcd: Option<RawFd>,
     pub(crate) lock: Option<RawFd>,
 }
 
@@ -129,7 +130,8 @@ impl Manifest {
         if !is_exactly(actual, others) {
             return malformed("expected one status page for each other process".into());
         }
-        if self.rest.is_some() != self.grpc.is_some() || (self.rest.is_some() && self.role != Role::Gateway) {
+        let has_listener = self.rest.or(self.grpc).or(self.etcd).is_some();
+        if has_listener && (self.rest.is_none() || self.grpc.is_none() || self.role != Role::Gateway) {
             return malformed("listening sockets must be passed together, and only to gatewayd".into());
         }
         if self.samples.is_some() != (self.role == Role::Gateway) {
@@ -153,7 +155,7 @@ impl Manifest {
             self.doorbells.iter().flat_map(|doorbell| [Some(doorbell.ring), doorbell.wait].into_iter().flatten()),
         );
         fds.extend(self.status_pages.iter().map(|(_, fd)| *fd));
-        fds.extend([self.samples, self.rest, self.grpc, self.lock].into_iter().flatten());
+        fds.extend([self.samples, self.rest, self.grpc, self.etcd, self.lock].into_iter().flatten());
         fds
     }
 }
@@ -169,6 +171,8 @@ pub struct Listeners {
     pub rest: OwnedFd,
     /// The gRPC socket, which also accepts peer connections.
     pub grpc: OwnedFd,
+    /// The socket of the etcd API, if it is enabled.
+    pub etcd: Option<OwnedFd>,
 }
 
 type Doorbells = BTreeMap<Waiter, Doorbell>;
@@ -253,7 +257,9 @@ impl Inheritance {
         }
         let config = read_config(take_fd(manifest.config), manifest.config_bytes)?;
         let listeners = match (manifest.rest, manifest.grpc) {
-            (Some(rest), Some(grpc)) => Some(Listeners { rest: take_fd(rest), grpc: take_fd(grpc) }),
+            (Some(rest), Some(grpc)) => {
+                Some(Listeners { rest: take_fd(rest), grpc: take_fd(grpc), etcd: manifest.etcd.map(&mut take_fd) })
+            }
             _ => None,
         };
         let samples = manifest.samples.map(|fd| SampleStore::new(take_fd(fd)));

@@ -45,7 +45,8 @@ pub use ring::RingError;
 pub use samples::{SAMPLE_BYTES_MAX, SampleStore, Series};
 pub use sender::Sender;
 pub use status::{
-    CorruptLink, DaemonState, DaemonStatus, GroupDigest, LastExit, LinkUsage, LogEnd, NodeStatus, SandboxStatus,
+    CorruptLink, DaemonState, DaemonStatus, EtcdUsage, GroupDigest, LastExit, LinkUsage, LogEnd, NodeStatus,
+    SandboxStatus,
 };
 pub use status_page::{CELL_BYTES_MAX, Cell, Gauge, StatusPageReader, StatusPageWriter};
 pub use topology::{Channel, LinkId, RING_BYTES, RingSizes, Role, Topology, Waiter};

@@ -48,6 +48,8 @@ pub struct ExtraFds {
     pub rest: Option<RawFd>,
     /// Listening socket of the gRPC port.
     pub grpc: Option<RawFd>,
+    /// Listening socket of the etcd port.
+    pub etcd: Option<RawFd>,
     /// The lock on the data directory.
     pub lock: Option<RawFd>,
 }
@@ -202,6 +204,7 @@ impl NodeMemory {
             samples: (role == Role::Gateway).then(|| self.samples.as_raw_fd()),
             rest: extras.rest,
             grpc: extras.grpc,
+            etcd: extras.etcd,
             lock: extras.lock,
         }
     }

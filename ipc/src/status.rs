@@ -123,6 +123,25 @@ pub struct GroupDigest {
     pub digest: String,
 }
 
+/// The size of this node's replica of the etcd key space, and the limits that apply to it.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct EtcdUsage {
+    /// The current revision.
+    pub revision: u64,
+    /// The oldest revision that can be read, or 0 if nothing has been compacted.
+    pub compact_revision: u64,
+    /// Size of the current keys and values.
+    pub data_bytes: u64,
+    /// Size of the replica's files, including old versions.
+    pub disk_bytes: u64,
+    /// The quota in the group's log, or 0 if there is none.
+    pub quota_bytes: u64,
+    /// The history retention in the group's log, or 0 if only clients compact.
+    pub history_ms: u64,
+    /// Number of leases.
+    pub leases: u64,
+}
+
 /// The acknowledged end of a shard's log. A later run that recovers less than this has lost data.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LogEnd {

@@ -96,6 +96,8 @@ pub enum Cell {
     /// The current findings as a `Vec<((String, String), u64)>` of code, node and start time in Unix milliseconds.
     /// Written by gatewayd.
     Findings,
+    /// An `Option` of [`crate::EtcdUsage`], written by storaged.
+    EtcdUsage,
 }
 impl Cell {
     fn index(self) -> usize {
@@ -110,6 +112,7 @@ impl Cell {
             Cell::LogWrites => 10,
             Cell::Unready => 11,
             Cell::Findings => 12,
+            Cell::EtcdUsage => 13,
         }
     }
 }

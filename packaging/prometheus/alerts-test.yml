@@ -384,3 +384,27 @@ tests:
     exp_samples:
     - {labels: '{alertname="MareeCertificateExpires",instance="n1"}', value: 1}
     - {labels: '{alertname="MareeAuditFails",instance="n2"}', value: 1}
+
+- name: one etcd key space is never compacted, and another is compacted but close to its quota
+  interval: 1m
+  input_series:
+  - {series: 'mareedb_etcd_data_bytes{job="mareedb",cluster="patroni"}', values: '1000000x20'}
+  - {series: 'mareedb_etcd_disk_bytes{job="mareedb",cluster="patroni"}', values: '3000000000x20'}
+  - {series: 'mareedb_etcd_quota_bytes{job="mareedb",cluster="patroni"}', values: '0x20'}
+  - {series: 'mareedb_etcd_history_seconds{job="mareedb",cluster="patroni"}', values: '0x20'}
+  - {series: 'mareedb_etcd_revision{job="mareedb",cluster="patroni"}', values: '100+50x20'}
+  - {series: 'mareedb_etcd_compact_revision{job="mareedb",cluster="patroni"}', values: '0x20'}
+  - {series: 'mareedb_free_bytes{job="mareedb",cluster="patroni"}', values: '90000000000x20'}
+  - {series: 'mareedb_etcd_data_bytes{job="mareedb",cluster="kubernetes"}', values: '1000000x20'}
+  - {series: 'mareedb_etcd_disk_bytes{job="mareedb",cluster="kubernetes"}', values: '3000000000x20'}
+  - {series: 'mareedb_etcd_quota_bytes{job="mareedb",cluster="kubernetes"}', values: '1100000x20'}
+  - {series: 'mareedb_etcd_history_seconds{job="mareedb",cluster="kubernetes"}', values: '0x20'}
+  - {series: 'mareedb_etcd_revision{job="mareedb",cluster="kubernetes"}', values: '100+50x20'}
+  - {series: 'mareedb_etcd_compact_revision{job="mareedb",cluster="kubernetes"}', values: '0+50x20'}
+  - {series: 'mareedb_free_bytes{job="mareedb",cluster="kubernetes"}', values: '90000000000x20'}
+  promql_expr_test:
+  - expr: 'count by (alertname, cluster) (ALERTS{alertstate="firing"})'
+    eval_time: 20m
+    exp_samples:
+    - {labels: '{alertname="MareeEtcdHistoryGrows",cluster="patroni"}', value: 1}
+    - {labels: '{alertname="MareeEtcdQuotaLow",cluster="kubernetes"}', value: 1}

@@ -218,3 +218,28 @@ groups:
     annotations:
       summary: "{{ $labels.instance }} cannot write its audit log."
       runbook: docs/runbooks/audit.md
+
+  # The etcd API. MareeNoLeader and the other per-group alerts also cover its group, which has the id 1073741824.
+  - alert: MareeEtcdQuotaLow
+    expr: max by (job, cluster) (mareedb_etcd_data_bytes / (mareedb_etcd_quota_bytes > 0)) >= 0.8
+    for: 5m
+    labels: {severity: ticket}
+    annotations:
+      summary: "The etcd keys of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} use {{ $value | humanizePercentage }} of their quota."
+      runbook: docs/runbooks/etcd-space.md
+
+  # Old versions make up most of the files, and neither a client nor etcd.history_ms removes them.
+  - alert: MareeEtcdHistoryGrows
+    expr: |
+      max by (job, cluster) (
+        mareedb_etcd_disk_bytes - mareedb_etcd_data_bytes > clamp(mareedb_free_bytes / 10, 250e6, 2e9)
+          and mareedb_etcd_disk_bytes > 2 * mareedb_etcd_data_bytes
+          and mareedb_etcd_history_seconds == 0
+          and mareedb_etcd_compact_revision < mareedb_etcd_revision
+          and changes(mareedb_etcd_compact_revision[1h]) == 0
+      )
+    for: 15m # longer than the compaction interval of Kubernetes
+    labels: {severity: ticket}
+    annotations:
+      summary: "Old versions of the etcd keys of {{ $labels.job }}{{ with $labels.cluster }} {{ . }}{{ end }} use {{ $value | humanize }}B, and nothing compacts them."
+      runbook: docs/runbooks/etcd-space.md

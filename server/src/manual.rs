@@ -27,6 +27,7 @@ pub const PAGES: Manual = pages![
     "runbooks/disk-fault.md",
     "runbooks/disk-full.md",
     "runbooks/elections.md",
+    "runbooks/etcd-space.md",
     "runbooks/lost-majority.md",
     "runbooks/lost-node.md",
     "runbooks/no-leader.md",

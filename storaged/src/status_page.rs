@@ -96,6 +96,7 @@ fn update(status_page: &StatusPageWriter, store: &Store, data_dir: &Path) -> boo
         })
         .collect();
     status_page.put(Cell::Digests, &digests);
+    status_page.put(Cell::EtcdUsage, &store.etcd_usage());
     update_space(status_page, store, data_dir)
 }
 

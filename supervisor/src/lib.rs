@@ -122,7 +122,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
              impact): {reason}"
         );
     }
-    if let Some(warning) = os_checks::raise_descriptor_limit(config.limits.connections_max) {
+    if let Some(warning) = os_checks::raise_descriptor_limit(config.descriptors_needed()) {
         tracing::warn!("{warning}");
     }
     let wait = Duration::from_millis(options.wait_limit_ms);
@@ -135,7 +135,7 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     let data_dir = Path::new(&config.server.data_dir);
     let lock = lock::DirLock::acquire(data_dir, wait, &signals)?;
     lock::check_access(data_dir)?;
-    let sockets = sockets::Sockets::bind(
+    let mut sockets = sockets::Sockets::bind(
         &config.server.listen_addr,
         config.server.rest_port,
         config.cluster.consensus_port,
@@ -143,6 +143,10 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
         &signals,
     )?;
     let [rest, grpc] = sockets.addresses;
+    if config.etcd.enabled {
+        let etcd = sockets.bind_etcd(&config.server.listen_addr, config.etcd.port, wait, &signals)?;
+        tracing::info!("etcd API on {etcd}");
+    }
     let start = RandomId::generate();
     // Daemons inherit a fully resolved configuration, so they need not determine the address or the I/O backend.
     let mut inherited = config.clone();

@@ -286,6 +286,7 @@ impl Node {
             Role::Gateway => {
                 extras.rest = Some(self.resources.sockets.rest());
                 extras.grpc = Some(self.resources.sockets.grpc());
+                extras.etcd = self.resources.sockets.etcd();
                 let (socket, others) = (&self.resources.admin_socket, &self.resources.for_gateway);
                 named.extend(socket.iter().map(|socket| (ADMIN_FD, socket.fd())));
                 named.extend(others.iter().map(|(name, fd)| (*name, fd.as_raw_fd())));

@@ -114,16 +114,14 @@ fn memlock_failure(shards: u16, needed: u64, available: u64) -> StartFailure {
     }
 }
 
-/// Raises the file descriptor limit. Returns a warning if it remains too low.
-pub fn raise_descriptor_limit(connections_max: u64) -> Option<String> {
-    // Allow for connections on both ports, peer streams and the files of the LSM trees.
-    let needed = connections_max.saturating_mul(2).saturating_add(1024);
+/// Raises the file descriptor limit. Returns a warning if it remains below `needed`.
+pub fn raise_descriptor_limit(needed: u64) -> Option<String> {
     // Each partition has its own files, so raise the limit further if possible.
     let available = raise_limit(Resource::RLIMIT_NOFILE, needed.max(1 << 20));
     (available < needed).then(|| {
         format!(
-            "this process may open only {available} file descriptors, but limits.connections_max = \
-             {connections_max} on two ports may need {needed}: set LimitNOFILE={needed} in the systemd unit"
+            "this process may open only {available} file descriptors, but limits.connections_max on all ports \
+             may need {needed}: set LimitNOFILE={needed} in the systemd unit"
         )
     })
 }

@@ -17,17 +17,20 @@ use std::time::Duration;
 /// Connections that may queue on a port while gatewayd restarts. The kernel caps it at net.core.somaxconn.
 pub const BACKLOG: i32 = 4096;
 
-/// The listening sockets of both ports.
+const ETCD_PORT_SETTING: &str = "etcd.port";
+
+/// The listening sockets of all ports.
 #[derive(Debug)]
 pub struct Sockets {
     rest: OwnedFd,
     grpc: OwnedFd,
+    etcd: Option<OwnedFd>,
     /// The bound REST and gRPC addresses, for logging.
     pub addresses: [SocketAddr; 2],
 }
 
 impl Sockets {
-    /// Binds and listens on both ports, waiting up to `timeout` for each port that is in use.
+    /// Binds and listens on the REST and gRPC ports, waiting up to `timeout` for each port that is in use.
     pub fn bind(
         host: &str,
         rest_port: u16,
@@ -46,7 +49,20 @@ impl Sockets {
         }
         let (rest, rest_address) = listen_on(host, rest_port, "server.rest_port", timeout, signals)?;
         let (grpc, grpc_address) = listen_on(host, consensus_port, "cluster.consensus_port", timeout, signals)?;
-        Ok(Sockets { rest, grpc, addresses: [rest_address, grpc_address] })
+        Ok(Sockets { rest, grpc, etcd: None, addresses: [rest_address, grpc_address] })
+    }
+
+    /// Also listens on the port of the etcd API, and returns its address.
+    pub fn bind_etcd(
+        &mut self,
+        host: &str,
+        port: u16,
+        timeout: Duration,
+        signals: &Signals,
+    ) -> Result<SocketAddr, StartError> {
+        let (socket, address) = listen_on(host, port, ETCD_PORT_SETTING, timeout, signals)?;
+        self.etcd = Some(socket);
+        Ok(address)
     }
 
     /// Returns the REST listener, which only gatewayd inherits.
@@ -57,6 +73,11 @@ impl Sockets {
     /// Returns the consensus port's listener, which only gatewayd inherits.
     pub fn grpc(&self) -> RawFd {
         self.grpc.as_raw_fd()
+    }
+
+    /// Returns the listener of the etcd API if it is enabled. Only gatewayd inherits it.
+    pub fn etcd(&self) -> Option<RawFd> {
+        self.etcd.as_ref().map(AsRawFd::as_raw_fd)
     }
 }
 
@@ -112,10 +133,11 @@ fn bind_and_listen(address: SocketAddr) -> Result<(OwnedFd, SocketAddr), Errno> 
 
 fn bind_failure(address: SocketAddr, setting: &str, errno: Errno, timeout: Duration) -> StartFailure {
     let waited = timeout.as_millis();
+    let holder = if setting == ETCD_PORT_SETTING { "another process, probably etcd," } else { "another process" };
     let (code, reason, remedy) = match errno {
         Errno::EADDRINUSE => (
             ExitCode::Unavailable,
-            format!("the address was still in use by another process after {waited} ms"),
+            format!("the address was still in use by {holder} after {waited} ms"),
             format!(
                 "find the process with `ss -ltnp 'sport = :{}'` and stop it, or change {setting} or server.listen_addr",
                 address.port()
@@ -148,7 +170,7 @@ mod tests {
     use super::*;
     use std::net::{TcpListener, TcpStream};
 
-    fn failure(result: Result<Sockets, StartError>) -> StartFailure {
+    fn failure(result: Result<impl std::fmt::Debug, StartError>) -> StartFailure {
         match result {
             Err(StartError::Failed(failure)) => failure,
             other => panic!("expected a failure, got {other:?}"),
@@ -176,6 +198,16 @@ mod tests {
         let text = failure.to_string();
         assert!(text.contains(&address.to_string()), "{text}");
         assert!(text.contains("server.rest_port"), "{text}");
+    }
+
+    #[test]
+    fn an_occupied_etcd_port_points_to_etcd() {
+        let signals = Signals::install().unwrap();
+        let taken = TcpListener::bind("127.0.0.1:0").unwrap();
+        let port = taken.local_addr().unwrap().port();
+        let mut sockets = Sockets::bind("127.0.0.1", 0, 0, Duration::ZERO, &signals).unwrap();
+        let text = failure(sockets.bind_etcd("127.0.0.1", port, Duration::ZERO, &signals)).to_string();
+        assert!(text.contains("probably etcd") && text.contains("change etcd.port"), "{text}");
     }
 
     #[test]

@@ -47,6 +47,9 @@ pub struct ClusterStatus {
     /// The validators; absent in Raft mode, and while the cluster forms.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bft: Option<v1::BftStatus>,
+    /// Status of the etcd API; absent if it has never been enabled.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub etcd: Option<v1::EtcdStatus>,
 }
 
 /// Licence details. They are only displayed and do not affect behaviour.
@@ -149,6 +152,7 @@ impl ClusterStatus {
             notices: status.notices.clone(),
             licence: status.licence.as_ref().map(Licence::from),
             bft: status.bft.clone(),
+            etcd: status.etcd.clone(),
         })
     }
 }
@@ -327,6 +331,7 @@ mod tests {
             replication_lag_ms_max: None,
             bft_mode: false,
             bft: None,
+            etcd: None,
             members: vec![v1::Member {
                 name: "node1".into(),
                 id: 1,

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 /// Timeout for probing one peer.
 pub const TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Checks that both ports are free or held by the configured node.
+/// Checks that all ports are free or held by the configured node.
 pub async fn ports(machine: &Machine) -> Vec<Finding> {
     let config = &machine.config;
     let Ok(host) = config.server.listen_addr.parse::<IpAddr>() else {
@@ -31,9 +31,9 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
     let ours = machine.node.as_ref();
     let ours = ours.filter(|node| name.is_none_or(|name| name == node.name));
     let mut findings = Vec::new();
-    for (port, setting) in
-        [(config.server.rest_port, "server.rest_port"), (config.cluster.consensus_port, "cluster.consensus_port")]
-    {
+    let ports =
+        [(config.server.rest_port, "server.rest_port"), (config.cluster.consensus_port, "cluster.consensus_port")];
+    for (port, setting) in ports.into_iter().chain(config.etcd.enabled.then_some((config.etcd.port, "etcd.port"))) {
         let address = SocketAddr::new(host, port);
         // Bind the same address as the node, and release it immediately.
         let bind_error = TcpListener::bind(address).err();
@@ -42,6 +42,10 @@ pub async fn ports(machine: &Machine) -> Vec<Finding> {
             (Some(_), None) if machine.is_denied => true,
             (Some(_), None) => matches!(machine.unresponsive, Unresponsive::Running(pid) if may_listen(pid)),
             (Some(_), Some(node)) if setting == "server.rest_port" => owns_rest_port(machine, node).await,
+            // The API may have been enabled since the node started, while an etcd still has the port.
+            (Some(_), Some(_)) if setting == "etcd.port" => {
+                process::directory_lock_holder(config.server.data_dir.as_ref()).ok().flatten().is_none_or(may_listen)
+            }
             (Some(_), node) => node.is_some(),
             (None, _) => false,
         };

@@ -35,7 +35,7 @@ pub fn find_unresponsive(dir: &Path, port: u16) -> Unresponsive {
 }
 
 /// Returns the PID that holds the lock on a data directory, which is that of the node's supervisor.
-fn directory_lock_holder(dir: &Path) -> io::Result<Option<u32>> {
+pub fn directory_lock_holder(dir: &Path) -> io::Result<Option<u32>> {
     let file = fs::metadata(dir.join(LOCK_FILE))?;
     let (major, minor) = (libc::major(file.dev()), libc::minor(file.dev()));
     let id = format!("{major:02x}:{minor:02x}:{}", file.ino());

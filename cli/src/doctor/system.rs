@@ -91,8 +91,7 @@ pub fn limits(machine: &Machine) -> Vec<Finding> {
         let message = "the limits of this process cannot be read";
         return vec![Finding::new("limits", Severity::Unknown, message, "", "")];
     };
-    let files = machine.config.limits.connections_max;
-    let files = files.saturating_mul(2).saturating_add(1024);
+    let files = machine.config.descriptors_needed();
     let mut findings = Vec::new();
     let mut check = |have: u64, needed: u64, level, name: &str, impact: &str, remedy: String| {
         if have < needed {

@@ -81,6 +81,7 @@ fn degraded() -> Sample {
             v1::NodeOverview { name: "node3".into(), ..v1::NodeOverview::default() },
         ],
         partitions: Some(v1::Partitions {
+            etcd: None,
             text: "1 partition.".into(),
             items: vec![v1::Partition {
                 id: 1,

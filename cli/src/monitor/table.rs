@@ -25,7 +25,7 @@ impl WriteRate {
     /// Returns the writes per second since the last successful sample, or `None` for the first sample.
     pub fn rate(&mut self, status: &v1::ClusterStatusResponse) -> Option<f64> {
         let now = Instant::now();
-        let data = status.groups.iter().filter(|group| group.kind == GroupKind::Data.as_str());
+        let data = status.groups.iter().filter(|group| group.kind != GroupKind::Meta.as_str());
         let commits: BTreeMap<u64, u64> = data.filter_map(|group| Some((group.id, group.commit_index?))).collect();
         let rate = self.previous.as_ref().map(|(at, then)| {
             // Skip replicas that are new since the previous sample, or their entire history would count as new writes.

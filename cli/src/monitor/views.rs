@@ -5,6 +5,7 @@ use super::sample::Sample;
 use super::table;
 use crate::table::{ago, size, thousands};
 use mareedb_api::v1;
+use mareedb_api::values::GroupKind;
 use std::cmp::Ordering;
 
 const UNKNOWN: &str = "—";
@@ -90,9 +91,9 @@ pub fn page(sample: &Sample, controls: &Controls) -> Page {
     let mut page = match (controls.view, &sample.overview, &sample.hour) {
         (View::Nodes, ..) => Page { text: String::new(), rows: nodes(sample) },
         (View::Daemons, Some(overview), _) => daemons(overview),
-        (View::Partitions, Some(overview), _) => partitions(overview),
+        (View::Partitions, Some(overview), _) => partitions(overview, &sample.status),
         (View::Slow, _, Some(hour)) => slow(hour),
-        (View::Leaders, _, Some(hour)) => leaders(hour),
+        (View::Leaders, _, Some(hour)) => leaders(hour, &sample.status),
         (_, None, _) => Page {
             text: format!(
                 "Not available: {} runs release 0.1, or you need the monitor privilege.",
@@ -172,7 +173,13 @@ fn daemons(overview: &v1::Overview) -> Page {
     Page { text, rows }
 }
 
-fn partitions(overview: &v1::Overview) -> Page {
+/// Returns the cell that identifies a group: a partition's id, or the word "etcd".
+fn group_cell(id: u64, status: &v1::ClusterStatusResponse) -> Cell {
+    let is_etcd = status.groups.iter().any(|group| group.id == id && group.kind == GroupKind::Etcd.as_str());
+    Cell::number(Some(id as f64), |_| if is_etcd { "etcd".into() } else { id.to_string() })
+}
+
+fn partitions(overview: &v1::Overview, status: &v1::ClusterStatusResponse) -> Page {
     let Some(partitions) = &overview.partitions else {
         return Page::default();
     };
@@ -184,7 +191,7 @@ fn partitions(overview: &v1::Overview) -> Page {
         let details = details.map(|replica| format!("{}: {}", replica.node, replica.text));
         Row {
             cells: vec![
-                Cell::number(Some(partition.id as f64), |_| partition.id.to_string()),
+                group_cell(partition.id, status),
                 Cell::text(&partition.start),
                 match &partition.leader {
                     Some(leader) => Cell::text(leader),
@@ -198,7 +205,7 @@ fn partitions(overview: &v1::Overview) -> Page {
             details: details.collect(),
         }
     };
-    Page { text: partitions.text.clone(), rows: partitions.items.iter().map(row).collect() }
+    Page { text: partitions.text.clone(), rows: partitions.items.iter().chain(&partitions.etcd).map(row).collect() }
 }
 
 fn slow(hour: &v1::History) -> Page {
@@ -231,12 +238,12 @@ fn slow(hour: &v1::History) -> Page {
     Page { text: slow.text.clone(), rows: slow.items.iter().map(row).collect() }
 }
 
-fn leaders(hour: &v1::History) -> Page {
+fn leaders(hour: &v1::History, status: &v1::ClusterStatusResponse) -> Page {
     let row = |change: &v1::LeaderChange| {
         let pause = change.pause_ms.map(|ms| ms as f64);
         let cells = vec![
             time(change.at_unix_ms),
-            Cell::number(Some(change.group as f64), |_| change.group.to_string()),
+            group_cell(change.group, status),
             Cell::text(if change.from.is_empty() { UNKNOWN } else { &change.from }),
             Cell::text(&change.to),
             Cell::number(pause, |_| ago(change.pause_ms.unwrap_or(0))),

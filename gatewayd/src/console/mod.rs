@@ -158,6 +158,7 @@ impl Console {
             chains: tamperlock::chains(&self.router, view),
             is_bft: self.router.is_bft(),
             requires_tls: self.router.config.tls.mode == mareedb_config::TlsMode::Required,
+            is_etcd_enabled: self.router.config.etcd.enabled,
             is_restoring: self.services.backups.is_restoring(),
         }
     }

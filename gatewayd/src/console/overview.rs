@@ -76,6 +76,7 @@ pub(super) fn overview(
         chains: input.chains.iter().cloned().map(without_notes).collect(),
         bft: Some(crate::diagnostics::bft::feature(view)),
         votes: view.bft.is_some().then(|| crate::service::bft::document(view, &input.chains)),
+        etcd: diagnosis.etcd.clone(),
         licence: crate::service::licence::status(view).map_or_else(String::new, |licence| licence.summary),
     }
 }
@@ -418,6 +419,7 @@ mod tests {
             is_bft: false,
             is_restoring: false,
             requires_tls: false,
+            is_etcd_enabled: false,
         };
         let view = crate::router::tests::view(1, 1);
         let diagnosis = diagnose(&input, &view, Vec::new());

@@ -4,11 +4,13 @@ use crate::diagnostics::{DiagnosticInput, member_status};
 use crate::text::bytes;
 use mareedb_api::v1;
 use mareedb_api::values::MemberStatus;
+use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
 use std::collections::BTreeMap;
 
 pub(super) fn partitions(input: &DiagnosticInput<'_>, view: &ClusterView) -> v1::Partitions {
-    let data = || view.groups.iter().filter(|group| !group.id.is_meta());
+    let data = || view.partitions().iter();
+    let etcd = view.group(ETCD_GROUP);
     let is_fully_online = |group: &GroupView| {
         let replicas = group.replicas.iter();
         replicas.filter_map(|(_, node, _)| view.member(*node)).all(|member| member.online && !member.joining)
@@ -18,6 +20,7 @@ pub(super) fn partitions(input: &DiagnosticInput<'_>, view: &ClusterView) -> v1:
     let fully_online = data().filter(|group| is_fully_online(group)).count();
     let keys = match number {
         0 => "This node has no partition information yet.".to_owned(),
+        1 if etcd.is_some() => "All native keys are in one partition.".to_owned(),
         1 => "All keys are in one partition.".to_owned(),
         some => format!("There are {some} partitions."),
     };
@@ -46,10 +49,10 @@ pub(super) fn partitions(input: &DiagnosticInput<'_>, view: &ClusterView) -> v1:
     };
     let rates = writes_per_s(input);
     let item = |group: &GroupView| v1::Partition {
-        writes_per_s: (number > 1).then(|| rates.get(&group.id.0.into()).copied().unwrap_or(0.0)),
+        writes_per_s: (number > 1 || group.id.is_etcd()).then(|| rates.get(&group.id.0.into()).copied().unwrap_or(0.0)),
         ..partition(input, view, group)
     };
-    v1::Partitions { text: keys + &state, items: data().map(item).collect() }
+    v1::Partitions { text: keys + &state, items: data().map(item).collect(), etcd: etcd.map(item) }
 }
 
 /// Returns each partition's write throughput, summed over the gateways that have reported recently.
@@ -73,12 +76,10 @@ fn count_with_verb(partitions: usize) -> String {
 fn partition(input: &DiagnosticInput<'_>, view: &ClusterView, group: &GroupView) -> v1::Partition {
     let replicas = group.replicas.iter().filter_map(|(_, node, _)| {
         let member = view.member(*node)?;
-        let stats = input.reports.get(&member.name);
-        let status = stats.and_then(|report| report.stats.status.as_ref());
-        let data = status.and_then(|status| status.disk.as_ref());
+        let stats = input.reports.get(&member.name).map(|report| &report.stats);
         let record = group.partition.as_ref();
         let size = record
-            .map_or(data.and_then(flushed_bytes), |record| record.bytes)
+            .map_or(stats.and_then(flushed_bytes), |record| record.bytes)
             .map_or_else(String::new, |size| format!(", {}", bytes(size)));
         let (state, label) = match member_status(member) {
             MemberStatus::Down => ("down", "down"),
@@ -97,14 +98,14 @@ fn partition(input: &DiagnosticInput<'_>, view: &ClusterView, group: &GroupView)
     let leader = group.leader.and_then(|leader| view.member(leader));
     let leader = leader.map(|member| member.name.clone());
     let report = leader.as_ref().and_then(|name| input.reports.get(name));
-    let disk = report.and_then(|report| report.stats.status.as_ref()?.disk.as_ref());
+    let stats = report.map(|report| &report.stats);
     v1::Partition {
         id: group.id.0.into(),
         start: key(&group.range.start),
         end: key(&group.range.end),
         leader,
-        // A partition without a metadata record holds all of its leader's data.
-        bytes: group.partition.as_ref().map_or(disk.and_then(flushed_bytes), |record| record.bytes),
+        // A partition without a metadata record holds all of its leader's native data.
+        bytes: group.partition.as_ref().map_or(stats.and_then(flushed_bytes), |record| record.bytes),
         writes_per_s: None,
         copies: replicas.collect(),
     }
@@ -117,10 +118,11 @@ fn is_quarantined(input: &DiagnosticInput<'_>, group: &GroupView, node: &str) ->
     replicas.any(|replica| replica.node == node && replica.quarantine.is_some())
 }
 
-/// Returns the size of a node's data files, or `None` before the first memtable flush. Until then the data is only in
+/// Returns the size of a node's native data, or `None` before the first memtable flush. Until then the data is only in
 /// the log and in memory, so a size of 0 does not mean that there is no data.
-fn flushed_bytes(disk: &v1::Disk) -> Option<u64> {
-    (disk.data_bytes > 0).then_some(disk.data_bytes)
+fn flushed_bytes(stats: &v1::VitalsResponse) -> Option<u64> {
+    let all = stats.status.as_ref()?.disk.as_ref()?.data_bytes;
+    all.checked_sub(stats.etcd.map_or(0, |etcd| etcd.disk_bytes)).filter(|native| *native > 0)
 }
 
 /// Formats a key for display, truncating it if it is long. As in the CLI, the key is escaped unless it is valid UTF-8
@@ -156,8 +158,15 @@ mod tests {
     }
 
     #[test]
-    fn the_size_is_unknown_before_the_first_flush() {
-        assert_eq!(flushed_bytes(&v1::Disk::default()), None);
-        assert_eq!(flushed_bytes(&v1::Disk { data_bytes: 4_096, ..v1::Disk::default() }), Some(4_096));
+    fn the_size_excludes_etcd_keys_and_is_unknown_before_the_first_flush() {
+        let size = |data_bytes, etcd_bytes: Option<u64>| {
+            let disk = Some(v1::Disk { data_bytes, ..Default::default() });
+            flushed_bytes(&v1::VitalsResponse {
+                status: Some(v1::NodeStatusResponse { disk, ..Default::default() }),
+                etcd: etcd_bytes.map(|disk_bytes| v1::EtcdUsage { disk_bytes, ..Default::default() }),
+                ..Default::default()
+            })
+        };
+        assert_eq!([size(0, None), size(4_096, None), size(4_096, Some(96))], [None, Some(4_096), Some(4_000)]);
     }
 }

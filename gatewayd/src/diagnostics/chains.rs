@@ -87,7 +87,7 @@ fn group_suffix(chain: &v1::Chain) -> String {
     match chain.group {
         _ if chain.kind == GroupKind::Meta.as_str() => " of the meta group".into(),
         1 => String::new(),
-        group => format!(" of partition {group}"),
+        group => format!(" of {}", crate::text::data_group(group)),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use super::DiagnosticInput;
 use super::explain::{Explain, finding, level};
-use crate::text::{count, list, sentence};
+use crate::text::{count, data_group, list, sentence};
 use crate::view::quorum_size;
 use mareedb_api::v1;
 use mareedb_api::values::{MemberStatus, Verdict};
@@ -169,14 +169,14 @@ fn rejected(input: &DiagnosticInput<'_>, me: &NodeIdentity, reason: &Reason) -> 
     found
 }
 
-/// Returns a finding if any partition has too few online voters for a quorum.
+/// Returns a finding if a partition or the etcd group has too few online voters for a quorum.
 fn partition_without_quorum(view: &ClusterView) -> Option<v1::Reason> {
-    let mut lost = view.partitions().iter().filter(|group| {
+    let mut lost = view.data_groups().iter().filter(|group| {
         let (online, quorum) = crate::view::count_voters(view, group, |member| member.online);
         group.partition.is_some() && group.leader.is_none() && online < quorum
     });
-    let (first, more) = (lost.next()?.id.0, lost.count());
-    let which = if more == 0 { format!("partition {first}") } else { format!("partition {first} and {more} more") };
+    let (first, more) = (data_group(lost.next()?.id.0.into()), lost.count());
+    let which = if more == 0 { first } else { format!("{first} and {more} more") };
     let explanation = "The affected keys cannot be read or written. Other partitions remain available. No acknowledged writes \
          are lost.";
     let found = finding("NO_QUORUM", format!("too few voters of {which} are online: start the nodes that are down"))
@@ -196,7 +196,7 @@ fn no_leadership(input: &DiagnosticInput<'_>, view: &ClusterView, voters: &Voter
         .groups
         .iter()
         .filter(|group| group.leader.is_none() || !group.quorum_ok)
-        .map(|group| group.id.to_string())
+        .map(|group| if group.id.is_etcd() { data_group(group.id.0.into()) } else { group.id.to_string() })
         .collect();
     let meta = view.group(META_GROUP);
     let meta_leader = meta.and_then(|meta| meta.leader);

@@ -5,6 +5,7 @@
 
 pub(crate) mod bft;
 mod chains;
+mod etcd;
 mod explain;
 mod findings;
 mod headline;
@@ -46,6 +47,8 @@ pub(crate) struct DiagnosticInput<'a> {
     pub(crate) is_restoring: bool,
     /// Whether this node requires TLS.
     pub(crate) requires_tls: bool,
+    /// Whether the etcd API is enabled on this node.
+    pub(crate) is_etcd_enabled: bool,
 }
 
 /// Time without contact after which a peer counts as unreachable.
@@ -146,6 +149,8 @@ pub(crate) struct Diagnosis {
     pub(crate) unstable: Vec<String>,
     /// Members that have a quarantined replica.
     pub(crate) quarantined: Vec<String>,
+    /// The status of the etcd API, if the cluster uses it.
+    pub(crate) etcd: Option<v1::EtcdStatus>,
 }
 
 impl Diagnosis {
@@ -192,10 +197,10 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
     let can_write = |member: &MemberView| {
         member.online && !member.disk_stalled && !full.iter().any(|found| found.node.as_ref() == Some(&member.name))
     };
-    let partitions = || view.partitions().iter().filter(|group| group.partition.is_some());
+    let groups = || view.data_groups().iter().filter(|group| group.partition.is_some());
     let writers = view.members.iter().filter(|member| is_voter(view, member) && can_write(member)).count();
     let mut group_counts =
-        partitions().map(|group| crate::view::count_voters(view, group, can_write)).chain([(writers, voters.quorum())]);
+        groups().map(|group| crate::view::count_voters(view, group, can_write)).chain([(writers, voters.quorum())]);
     let writes_blocked = view.members.iter().any(|member| member.online && !can_write(member))
         && group_counts.any(|(able, quorum)| able < quorum);
     let crash_looping = report_findings.iter().filter(|found| found.code == "CRASH_LOOP");
@@ -217,8 +222,8 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
             member.online && !member.disk_stalled && !lags && !unstable.contains(&member.name)
         };
         let stable = view.members.iter().filter(|member| is_voter(view, member) && is_stable(member));
-        // The least redundant partition determines the result.
-        let spares = partitions()
+        // The least redundant group determines the result.
+        let spares = groups()
             .map(|group| crate::view::count_voters(view, group, is_stable))
             .map(|(able, quorum)| able.saturating_sub(quorum));
         spares.fold(stable.count().saturating_sub(voters.quorum()), usize::min)
@@ -226,6 +231,8 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
     let mut notices = findings::notices(view, verdict != Verdict::NoQuorum);
     notices.extend(report_findings);
     notices.extend(chains::notices(&input.chains, input.now_ms));
+    let etcd = etcd::status(input, view);
+    notices.extend(etcd.iter().flat_map(|status| etcd::notices(input, view, status)));
     Diagnosis {
         verdict,
         reasons,
@@ -235,6 +242,7 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
         writes_blocked,
         unstable,
         quarantined: chains::quarantined_nodes(view, &input.chains),
+        etcd,
     }
 }
 

@@ -7,6 +7,7 @@
 mod poll;
 
 mod counters;
+mod etcd;
 pub(crate) mod load;
 mod recorder;
 
@@ -19,9 +20,10 @@ use crate::router::Router;
 use crate::status;
 use crate::telemetry::metrics::DISK;
 use counters::quantile_us;
+use etcd::CompactionTimer;
 use mareedb_api::v1;
 use mareedb_ipc::world::wall_ms;
-use mareedb_ipc::{SampleStore, Series};
+use mareedb_ipc::{Cell, EtcdUsage, SampleStore, Series};
 use parking_lot::Mutex;
 use poll::Poller;
 use recorder::Recorder;
@@ -60,6 +62,7 @@ pub struct NodeStats {
     /// Polls the peers. It has its own lock, which is held while waiting for their responses.
     poller: tokio::sync::Mutex<Poller>,
     watched_until: Mutex<Instant>,
+    compaction_timer: Mutex<CompactionTimer>,
 }
 
 #[derive(Default)]
@@ -101,6 +104,7 @@ impl NodeStats {
             cache: Mutex::default(),
             poller: tokio::sync::Mutex::default(),
             watched_until: Mutex::new(Instant::now()),
+            compaction_timer: Mutex::default(),
         })
     }
 
@@ -210,6 +214,8 @@ impl NodeStats {
             let baseline_us = recorder.baseline_us().to_vec();
             (minute, baseline_us, recorder.full_in_s(), sum(&recent))
         };
+        let etcd: Option<EtcdUsage> = self.status_pages.storage.read(Cell::EtcdUsage).flatten();
+        let etcd = etcd.map(|usage| self.compaction_timer.lock().report(usage, Instant::now().into_std()));
         let view = self.router.view();
         let contacts = view.iter().flat_map(|view| {
             let others = view.members.iter();
@@ -241,6 +247,7 @@ impl NodeStats {
             partitions: self.router.metrics.partition_writes.rates(),
             put_reserve_bytes: Some(self.router.disk_space.local().put_reserve),
             delete_reserve_bytes: Some(self.router.disk_space.local().delete_reserve),
+            etcd,
             ..v1::VitalsResponse::default()
         }
     }

@@ -10,7 +10,7 @@ use mareedb_api::values::{DaemonState, GroupKind, MemberRole, MemberStatus, Node
 use mareedb_api::{ApiError, ErrorCode, SCHEMA_VERSION, v1};
 use mareedb_config::StorageIo;
 use mareedb_ipc::wire::view::{ClusterView, GroupView, MemberView};
-use mareedb_ipc::wire::{META_GROUP, NodeId};
+use mareedb_ipc::wire::{ETCD_GROUP, META_GROUP, NodeId};
 use mareedb_ipc::world::wall_ms;
 use mareedb_ipc::{Cell, DaemonState as State, DaemonStatus, Gauge, GroupDigest, LinkUsage, NodeStatus, Role};
 
@@ -55,6 +55,7 @@ pub(crate) fn cluster(view: &ClusterView, diagnosis: Diagnosis, chains: &[v1::Ch
         groups: view.groups.iter().map(|group| group_status(view, group)).collect(),
         observed_by: view.me.name.clone(),
         notices: diagnosis.notices,
+        etcd: diagnosis.etcd,
         licence: crate::service::licence::status(view),
     }
 }
@@ -88,7 +89,12 @@ fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
         Some(member) => member.name.clone(),
         None => id.to_string(),
     };
-    let kind = if group.id.is_meta() { GroupKind::Meta } else { GroupKind::Data };
+    let kind = match group.id {
+        META_GROUP => GroupKind::Meta,
+        // ETCD-8: clients of all releases route native keys only to groups of the kind `data`.
+        ETCD_GROUP => GroupKind::Etcd,
+        _ => GroupKind::Data,
+    };
     v1::Group {
         id: u64::from(group.id.0),
         kind: kind.into(),

@@ -3,6 +3,7 @@
 use super::partition_writes::PartitionWrites;
 use super::slow_log::SlowLog;
 use futures::FutureExt;
+use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_ipc::wire::gateway::WriteSteps;
 use mareedb_ipc::{Histogram, HistogramSnapshot};
 use parking_lot::Mutex;
@@ -63,9 +64,9 @@ const _: () = {
 };
 
 /// Operations that may write.
-pub(crate) const WRITES: [&str; 3] = ["put", "delete", "txn"];
+pub(crate) const WRITES: [&str; 6] = ["put", "delete", "txn", "etcd_put", "etcd_delete", "etcd_txn"];
 /// Operations that only read.
-pub(crate) const READS: [&str; 2] = ["get", "range"];
+pub(crate) const READS: [&str; 3] = ["get", "range", "etcd_range"];
 
 /// Number of requests by operation and code.
 type RequestCounts = BTreeMap<(&'static str, &'static str), u64>;
@@ -80,7 +81,7 @@ pub struct Metrics {
     forwarded_writes: Histogram,
     /// The slowest requests.
     pub slow: SlowLog,
-    /// Client writes per partition, counted once the key space has been split.
+    /// Client writes per group. Partitions are counted once the key space has been split.
     pub partition_writes: PartitionWrites,
 }
 
@@ -88,6 +89,10 @@ impl Metrics {
     /// Records a completed request with its result code and latency.
     pub fn count_request(&self, operation: &'static str, code: &'static str, took: Duration) {
         *self.requests.lock().entry((operation, code)).or_default() += 1;
+        // The router counts native writes, because only it knows their partition.
+        if operation.starts_with("etcd_") && code == "OK" && WRITES.contains(&operation) {
+            self.partition_writes.count(ETCD_GROUP);
+        }
         let mut durations = self.durations.lock();
         durations.entry(operation).or_default().record(took);
     }

@@ -98,6 +98,43 @@ export interface Overview {
   chains: Chain[];
   /** The validators and their votes; absent in Raft mode. */
   votes: BftStatus | null;
+  /** Status of the etcd API; absent if it has never been enabled. */
+  etcd: EtcdStatus | null;
+}
+
+/** The status of the etcd API. */
+export interface EtcdStatus {
+  /** One of serving, no_leader, starting, needs_upgrade (the upgrade is not finalized) or disabled (the keys exist, but
+   * no member serves them). */
+  state: string;
+  /** Human-readable state, in one line. */
+  summary: string;
+  /** URLs of the members that have the API enabled. */
+  endpoints: string[];
+  /** Name of the etcd group's leader; absent when none is known. */
+  leader: string | null;
+  /** Size of the key space; absent if no replica has reported it. */
+  usage: EtcdUsage | null;
+}
+
+/** The size of the etcd key space on one replica. */
+export interface EtcdUsage {
+  /** The current revision. */
+  revision: string;
+  /** The oldest revision that can be read; 0 if nothing has been compacted. */
+  compact_revision: string;
+  /** Size of the current keys and values, which counts towards the quota. */
+  data_bytes: number;
+  /** Size of the replica's files, including old versions. */
+  disk_bytes: number;
+  /** The effective etcd.quota_bytes; 0 means no quota. */
+  quota_bytes: number;
+  /** The effective etcd.history_ms; 0 means that only clients compact. */
+  history_ms: number;
+  /** Number of leases. */
+  leases: number;
+  /** Time for which the node has observed the same compact_revision. */
+  uncompacted_ms: number;
 }
 
 /** The progress of a long-running operation. */
@@ -252,6 +289,8 @@ export interface Partitions {
   text: string;
   /** Partitions, in key order. */
   items: Partition[];
+  /** The group of the etcd API, which is not a partition of the native keys; absent if there is none. */
+  etcd: Partition | null;
 }
 
 /** A partition: a range of keys with its own log and leader. */
@@ -429,7 +468,8 @@ export interface SlowRequests {
 export interface SlowRequest {
   /** Time of the response. */
   at_unix_ms: number;
-  /** One of put, get, delete, range or txn. Transactions include the number of keys. */
+  /** One of put, get, delete, range or txn, prefixed with etcd_ for the etcd API. Transactions include the number of
+   * keys. */
   operation: string;
   /** The key, truncated after its last slash; empty if keys are hidden. */
   key: string;

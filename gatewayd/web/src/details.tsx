@@ -1,5 +1,6 @@
 // The panels below the health summary, in the order in which an operator investigates a problem.
 import type { Overview } from "./api";
+import { EtcdPanel } from "./etcd/panel";
 import type { FeedState, TimeWindow } from "./feed/feed";
 import { IntegrityPanel } from "./integrity/panel";
 import { Votes } from "./integrity/votes";
@@ -25,6 +26,7 @@ export function Details({ overview, feedState, select }: Props) {
   const all = nodes.map((node) => node.name);
   const names = shortNames(all, 16);
   const isBft = overview.bft?.state === "on" || overview.bft?.state === "alarm";
+  const hasGroups = (partitions?.items.length ?? 0) > 1 || Boolean(partitions?.etcd);
   return (
     <>
       <div class="with-sidebar">
@@ -33,14 +35,13 @@ export function Details({ overview, feedState, select }: Props) {
       </div>
       {history?.slow && <SlowRequestsPanel slow={history.slow} names={names} now={now} />}
       <Nodes nodes={nodes} now={now} />
+      {overview.etcd && <EtcdPanel status={overview.etcd} group={partitions?.etcd ?? null} />}
       <div class="with-aside">
         {partitions && <Partitions partitions={partitions} nodes={nodes} />}
         {links.length > 0 && <Connectivity links={links} nodes={all} />}
       </div>
       <div class="halves">
-        {history && !isBft && (
-          <Elections changes={history.leader_changes} names={names} now={now} hasGroups={(partitions?.items.length ?? 0) > 1} />
-        )}
+        {history && !isBft && <Elections changes={history.leader_changes} names={names} now={now} hasGroups={hasGroups} />}
         {overview.votes && <Votes votes={overview.votes} names={names} />}
         <IntegrityPanel overview={overview} names={names} />
       </div>

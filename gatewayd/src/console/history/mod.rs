@@ -273,7 +273,9 @@ fn explain_failure(code: ErrorCode) -> &'static str {
         ErrorCode::Overloaded => {
             "The node was overloaded. The requests were not executed and can be retried after a delay."
         }
-        ErrorCode::QuotaExceeded => "The storage quota is exhausted. Delete keys, or raise storage.quota_bytes.",
+        ErrorCode::QuotaExceeded => {
+            "A quota is exhausted. Delete keys, or raise storage.quota_bytes or etcd.quota_bytes."
+        }
         _ => "",
     }
 }

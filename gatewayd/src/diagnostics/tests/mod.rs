@@ -1,4 +1,5 @@
 mod chains;
+mod etcd;
 
 use super::findings::slow_link;
 use super::*;
@@ -48,6 +49,7 @@ impl Fixture {
             is_bft: self.view.bft.is_some(),
             is_restoring: false,
             requires_tls: false,
+            is_etcd_enabled: false,
         };
         let report_findings = report_findings(&input, &self.view);
         let diagnosis = diagnose(&input, &self.view, report_findings);

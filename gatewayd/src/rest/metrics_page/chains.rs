@@ -4,7 +4,7 @@ use super::text::Text;
 use super::{Family, zero_or_one};
 use mareedb_api::v1;
 use mareedb_api::values::Healing;
-use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::{ETCD_GROUP, Revision};
 
 /// The inputs for one group's samples.
 struct ChainInput<'a> {
@@ -57,7 +57,9 @@ pub(super) fn chains(out: &mut Text, chains: &[v1::Chain], me: &str, now_ms: u64
             "Age of the last seal, or of the chain if it has never been sealed.",
             |input| {
                 let seal = input.chain.seal.as_ref();
-                let since = seal.map_or(input.chain.since_revision, |seal| seal.revision);
+                // In the etcd group, only the revision of a seal encodes a time.
+                let start = (input.chain.group != u64::from(ETCD_GROUP.0)).then_some(input.chain.since_revision);
+                let since = seal.map(|seal| seal.revision).or(start)?;
                 let age_ms = input.now_ms.saturating_sub(Revision(since).unix_ms());
                 (since > 0).then_some(seconds(age_ms))
             },

@@ -2,6 +2,7 @@
 
 mod bft;
 mod chains;
+mod etcd;
 mod security;
 #[cfg(test)]
 mod tests;
@@ -41,6 +42,7 @@ pub(super) fn text(router: &Router, watches: &WatchService, status_pages: &Statu
     );
     appends(&mut out, &router.calls().appends(), view);
     storage(&mut out, status_pages);
+    etcd::usage(&mut out, status_pages.storage.read(Cell::EtcdUsage).flatten());
     security::security(&mut out, router);
     let known = view.map_or_else(Vec::new, |view| tamperlock::chains(router, view));
     let me = view.map_or("", |view| &view.me.name);

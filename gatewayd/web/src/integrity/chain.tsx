@@ -1,5 +1,6 @@
 // Shows a group's TamperLock chain: each replica's progress, and any quarantine or rebuild.
 import type { Chain, ChainCopy } from "../api";
+import { ETCD_GROUP } from "../etcd/group";
 import { formatTimestamp } from "../format";
 import { Icon } from "../ui/icon";
 import { Scroll } from "../ui/scroll";
@@ -25,7 +26,8 @@ export const hasIncident = (chain: Chain) =>
   chain.mismatch !== null || chain.nodes.some((replica) => replica.quarantine || replica.last_rebuild);
 
 export function ChainReplicas({ chain, names, now }: Props) {
-  const title = chain.kind === "meta" ? "Replicas of the meta group" : `Replicas of partition ${chain.group}`;
+  const dataGroup = chain.group === ETCD_GROUP ? "the etcd group" : `partition ${chain.group}`;
+  const title = `Replicas of ${chain.kind === "meta" ? "the meta group" : dataGroup}`;
   return (
     <div class="chain">
       <Scroll label={title}>

@@ -1,6 +1,7 @@
 // The integrity panel: the status of TamperLock and BFT mode.
 import type { ComponentChildren } from "preact";
 import type { Feature, Overview } from "../api";
+import { ETCD_GROUP } from "../etcd/group";
 import { Icon } from "../ui/icon";
 import { Panel } from "../ui/panel";
 import { ChainReplicas, hasIncident } from "./chain";
@@ -8,9 +9,9 @@ import { ChainReplicas, hasIncident } from "./chain";
 export function IntegrityPanel({ overview, names }: { overview: Overview; names: Map<string, string> }) {
   const { tamperlock, bft, chains } = overview;
   if (!tamperlock && !bft) return null;
-  // The first partition represents all groups without incidents. Nodes of earlier releases report no chains.
+  // The first partition represents all partitions without incidents. Nodes of earlier releases report no chains.
   const first = chains?.find((chain) => chain.kind === "data");
-  const shown = chains?.filter((chain) => chain === first || hasIncident(chain));
+  const shown = chains?.filter((chain) => chain === first || chain.group === ETCD_GROUP || hasIncident(chain));
   return (
     <Panel id="integrity" title="Integrity">
       {tamperlock && (

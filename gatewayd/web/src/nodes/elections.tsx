@@ -1,5 +1,6 @@
 // The leader election history.
 import type { LeaderChange } from "../api";
+import { ETCD_GROUP } from "../etcd/group";
 import { formatLatency, formatTimestamp } from "../format";
 import { Panel } from "../ui/panel";
 import { Scroll } from "../ui/scroll";
@@ -11,7 +12,7 @@ interface Props {
   /** Short names of the nodes. */
   names: Map<string, string>;
   now: number;
-  /** Whether there are several partitions. */
+  /** Whether several groups hold keys. */
   hasGroups: boolean;
 }
 
@@ -42,7 +43,7 @@ export function Elections({ changes, names, now, hasGroups }: Props) {
               {changes.slice(0, MAX_ROWS).map((change) => (
                 <tr key={`${change.at_unix_ms} ${change.group}`}>
                   <td>{formatTimestamp(change.at_unix_ms, now)}</td>
-                  {hasGroups && <td class="num">{change.group}</td>}
+                  {hasGroups && <td class="num">{change.group === ETCD_GROUP ? "etcd" : change.group}</td>}
                   <td class="nowrap">
                     {names.get(change.from) ?? (change.from || "?")} → {names.get(change.to) ?? (change.to || "none")}
                   </td>

@@ -1,8 +1,9 @@
-//! Compiles the protos without `protoc` and saves their descriptors for gRPC reflection.
+//! Compiles the protos without `protoc` and saves their descriptors for gRPC reflection and JSON transcoding.
 
 use prost::Message;
-use prost_types::FieldDescriptorProto;
 use prost_types::field_descriptor_proto::{Label, Type};
+use prost_types::{FieldDescriptorProto, FileDescriptorSet};
+use std::error::Error;
 use std::path::PathBuf;
 
 /// Files whose messages also serve as JSON documents of the REST API.
@@ -33,7 +34,16 @@ fn serde_module(field: &FieldDescriptorProto) -> Option<&'static str> {
     }
 }
 
-fn main() -> Result<(), Box<dyn std::error::Error>> {
+/// Parses the files `names` in `folder`, and saves their descriptors in a file that is named after the folder.
+fn parse(folder: &str, names: &[&str]) -> Result<FileDescriptorSet, Box<dyn Error>> {
+    let descriptors = protox::compile(names.iter().map(|name| format!("{folder}/{name}.proto")), ["proto"])?;
+    let out = PathBuf::from(std::env::var("OUT_DIR")?).join(format!("{}.bin", folder.replace('/', "_")));
+    // tonic ignores its own option for this when it is given precompiled descriptors.
+    std::fs::write(out, descriptors.encode_to_vec())?;
+    Ok(descriptors)
+}
+
+fn compile_native() -> Result<(), Box<dyn Error>> {
     let names = [
         "kv",
         "cluster",
@@ -49,12 +59,7 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
         "security",
         "partition",
     ];
-    let files = names.map(|name| format!("mareedb/v1/{name}.proto"));
-    println!("cargo:rerun-if-changed=proto");
-    let descriptors = protox::compile(files, ["proto"])?;
-    let out = PathBuf::from(std::env::var("OUT_DIR")?).join("mareedb_v1.bin");
-    // tonic ignores its own option for this when it is given precompiled descriptors.
-    std::fs::write(out, descriptors.encode_to_vec())?;
+    let descriptors = parse("mareedb/v1", &names)?;
     let mut builder = tonic_prost_build::configure().bytes(".").skip_debug([".mareedb.v1.UserChange"]);
     for file in &descriptors.file {
         if !DOCUMENTS.contains(&file.name()) {
@@ -74,6 +79,23 @@ fn main() -> Result<(), Box<dyn std::error::Error>> {
             }
         }
     }
+    // Release 0.2.0 rejects these fields, so they are sent only when they are used.
+    for field in [".mareedb.v1.Rights.etcd_read", ".mareedb.v1.Rights.etcd_write"] {
+        builder = builder.field_attribute(field, r#"#[serde(skip_serializing_if = "Vec::is_empty")]"#);
+    }
     builder.compile_fds(descriptors)?;
     Ok(())
+}
+
+fn compile_etcd() -> Result<(), Box<dyn Error>> {
+    let descriptors = parse("etcd", &["kv", "watch", "lease", "cluster", "auth", "lock", "election"])?;
+    let with_secrets = [".etcdserverpb.AuthenticateRequest", ".etcdserverpb.AuthenticateResponse"];
+    tonic_prost_build::configure().bytes(".").skip_debug(with_secrets).compile_fds(descriptors)?;
+    Ok(())
+}
+
+fn main() -> Result<(), Box<dyn Error>> {
+    println!("cargo:rerun-if-changed=proto");
+    compile_native()?;
+    compile_etcd()
 }

@@ -1,7 +1,8 @@
 //! The public contract of Maree-DB: the `mareedb.v1` protos, the JSON documents of the REST API, and the error codes.
 //!
 //! This crate defines every name that clients see, for both gatewayd and the command-line client. The JSON documents in
-//! [`rest`] are derived from the messages in [`v1`], so the two interfaces stay consistent.
+//! [`rest`] are derived from the messages in [`v1`], so the two interfaces stay consistent. [`etcd`] has the
+//! messages of the etcd-compatible API.
 //!
 //! Names can be added but are never renamed or removed. Decoders never panic on untrusted input. An error code has the
 //! same meaning over REST and gRPC.
@@ -10,6 +11,7 @@
 
 pub mod codes;
 pub mod error;
+pub mod etcd;
 pub mod keys;
 pub mod rest;
 pub mod time;

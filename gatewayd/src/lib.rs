@@ -8,6 +8,7 @@ pub mod console;
 pub mod daemons;
 mod diagnostics;
 pub mod discovery;
+pub mod etcd;
 pub mod grpc;
 pub mod limits;
 pub mod peer;
@@ -25,6 +26,8 @@ mod view;
 use console::Console;
 use daemons::{Calls, Channels, Pump, StatusPages};
 use discovery::{Discovery, SearchContext};
+use etcd::EtcdApi;
+use futures::future::OptionFuture;
 use mareedb_config::Config;
 use mareedb_ipc::{
     Cell, Channel, DaemonError, Doorbell, ExitCode, Gauge, Inheritance, Outbox, Role, Sender, StatusPageWriter, Waiter,
@@ -32,6 +35,7 @@ use mareedb_ipc::{
 use peer::Peers;
 use router::Router;
 use router::session::Sessions;
+use server::middleware::Gate;
 use server::{Port, ServerContext, admin_socket, serve};
 use service::{Services, security};
 use stats::NodeStats;
@@ -67,6 +71,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         .listeners()
         .ok_or_else(|| DaemonError::Failed(ExitCode::Internal, "no listening sockets were inherited".into()))?;
     let (rest, grpc) = (listener(listeners.rest)?, listener(listeners.grpc)?);
+    let etcd = listeners.etcd.map(listener).transpose()?;
     let wake = Arc::new(Notify::new());
     let mut reader_channels = Vec::new();
     for number in 0..inheritance.topology().readers {
@@ -135,6 +140,12 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         manual,
     });
     let grpc_routes = grpc::routes(&router, &services, &status_pages, &console).into_axum_router();
+    let rest = serve(context.clone(), rest, Gate::new(rest_routes.clone(), Port::Rest, router.clone()));
+    let grpc = serve(context.clone(), grpc, Gate::new(grpc_routes.clone(), Port::Grpc, router.clone()));
+    let etcd = OptionFuture::from(etcd.map(|listener| {
+        let api = EtcdApi::new(router.clone(), services.etcd.clone());
+        serve(context.clone(), listener, Gate::for_etcd(api, router.clone()))
+    }));
     let searching = discovery::search(Arc::new(search), context.stop.clone());
     let sampling = stats.run(context.stop.clone());
     let diagnosing = console.run(context.stop.clone());
@@ -144,9 +155,10 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         tokio::join!(
             sampling,
             diagnosing,
-            admin_socket::serve(context.clone(), status_pages, rest_routes.clone(), grpc_routes.clone()),
-            serve(context.clone(), rest, rest_routes, Port::Rest),
-            serve(context, grpc, grpc_routes, Port::Grpc),
+            admin_socket::serve(context, status_pages, rest_routes, grpc_routes),
+            rest,
+            grpc,
+            etcd,
             searching,
         );
     });

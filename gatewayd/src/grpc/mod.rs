@@ -3,6 +3,7 @@
 mod auth;
 mod backup;
 mod cluster;
+pub mod decompression;
 pub mod fast_path;
 mod health;
 mod lease;
@@ -41,6 +42,8 @@ use tonic::{Code, Request, Response, Status};
 
 /// The path prefix of all Maree-DB services.
 pub const PATHS: &str = "/mareedb.v1.";
+/// The path prefix of the standard health service.
+pub(crate) const HEALTH_PATHS: &str = "/grpc.health.v1.Health/";
 /// The size of the gRPC message prefix, which holds the compression flag and the length.
 pub(crate) const PREFIX_BYTES: usize = 5;
 /// The read-only methods of the `Cluster` service.
@@ -110,6 +113,27 @@ pub(crate) fn routes(
     let txn = axum::routing::any(move |request| txn(for_txn, request));
     let watch = axum::routing::any(move |request| watch::serve(handlers, request));
     builder.routes().into_axum_router().route(watch::PATH, watch).route("/mareedb.v1.Kv/Txn", txn).into()
+}
+
+/// Builds the routes of the health service alone.
+pub(crate) fn health_routes(router: &Arc<Router>) -> Routes {
+    Routes::new(health::service(router.clone()))
+}
+
+/// Appends an uncompressed, length-prefixed gRPC message to `out`.
+pub(crate) fn append_message(message: &impl prost::Message, out: &mut Vec<u8>) {
+    let len = message.encoded_len();
+    out.reserve(PREFIX_BYTES + len);
+    out.push(0);
+    out.extend_from_slice(&u32::try_from(len).expect("a message is far smaller than 4 GiB").to_be_bytes());
+    message.encode_raw(out);
+}
+
+/// Returns the trailers that end a response with `status`.
+pub(crate) fn trailers(status: Status) -> HeaderMap {
+    let mut trailers = status.into_http::<()>().into_parts().0.headers;
+    trailers.remove(http::header::CONTENT_TYPE);
+    trailers
 }
 
 /// Serves `Kv.Txn` with a codec that counts the operations before decoding them.

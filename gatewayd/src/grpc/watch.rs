@@ -3,20 +3,19 @@
 //! tonic retains a buffer per stream that is as large as the stream's largest message. 10,000 idle watches would hold
 //! 80 MiB, or 10 GiB after receiving a 1 MiB value.
 
-use super::Handlers;
+use super::{Handlers, append_message, trailers};
 use crate::auth::Caller;
 use crate::limits::decoding::{self, LimitedCodec};
 use crate::service::watch::Watch;
 use axum::body::Body;
 use axum::extract::Request;
 use axum::response::Response;
-use bytes::{BufMut, Bytes};
+use bytes::Bytes;
 use futures::StreamExt;
 use http::header::CONTENT_TYPE;
 use http_body_util::StreamBody;
 use hyper::body::Frame;
 use mareedb_api::{ApiError, v1};
-use prost::Message;
 use std::convert::Infallible;
 use tonic::metadata::GRPC_CONTENT_TYPE;
 use tonic::{Status, Streaming};
@@ -28,18 +27,11 @@ pub(super) const PATH: &str = "/mareedb.v1.Kv/Watch";
 fn frame(message: Result<v1::WatchResponse, ApiError>) -> Frame<Bytes> {
     match message {
         Ok(message) => {
-            let len = message.encoded_len();
-            let mut bytes = Vec::with_capacity(5 + len);
-            bytes.put_u8(0);
-            bytes.put_u32(u32::try_from(len).expect("a message is at most a few megabytes"));
-            message.encode_raw(&mut bytes);
+            let mut bytes = Vec::new();
+            append_message(&message, &mut bytes);
             Frame::data(bytes.into())
         }
-        Err(error) => {
-            let mut trailers = Status::from(error).into_http::<()>().into_parts().0.headers;
-            trailers.remove(CONTENT_TYPE);
-            Frame::trailers(trailers)
-        }
+        Err(error) => Frame::trailers(trailers(error.into())),
     }
 }
 

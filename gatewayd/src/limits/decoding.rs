@@ -27,22 +27,42 @@ fn too_many(max: usize) -> ApiError {
         .with_remedy("Split it into smaller requests.")
 }
 
-/// Counts length-delimited fields, recursing into each one because it could be a message.
-fn count(mut bytes: &[u8], depth: u32) -> usize {
-    let mut elements = 0;
-    while let Ok((tag, wire_type)) = decode_key(&mut bytes) {
-        if wire_type != WireType::LengthDelimited {
-            match skip_field(wire_type, tag, &mut bytes, DecodeContext::default()) {
-                Ok(()) => continue,
-                Err(_) => break,
+/// The value of a field in an encoded message.
+#[derive(Clone, Copy)]
+pub(crate) enum FieldValue<'a> {
+    Varint(u64),
+    Delimited(&'a [u8]),
+}
+
+/// Iterates over the field numbers and values of an encoded message, up to the first malformed field. Fields of other
+/// wire types are skipped.
+pub(crate) fn fields(mut bytes: &[u8]) -> impl Iterator<Item = (u32, FieldValue<'_>)> {
+    std::iter::from_fn(move || {
+        loop {
+            let (number, wire_type) = (!bytes.is_empty()).then(|| decode_key(&mut bytes))?.ok()?;
+            match wire_type {
+                WireType::Varint => return Some((number, FieldValue::Varint(decode_varint(&mut bytes).ok()?))),
+                WireType::LengthDelimited => {
+                    let length = usize::try_from(decode_varint(&mut bytes).ok()?).ok()?;
+                    return Some((number, FieldValue::Delimited(bytes.split_off(..length)?)));
+                }
+                _ => skip_field(wire_type, number, &mut bytes, DecodeContext::default()).ok()?,
             }
         }
-        let length = decode_varint(&mut bytes).ok().and_then(|length| usize::try_from(length).ok());
-        let Some((element, rest)) = length.and_then(|length| bytes.split_at_checked(length)) else { break };
-        elements += 1 + depth.checked_sub(1).map_or(0, |depth| count(element, depth));
-        bytes = rest;
-    }
-    elements
+    })
+}
+
+/// Iterates over the numbers and contents of the length-delimited fields of an encoded message.
+pub(crate) fn delimited_fields(bytes: &[u8]) -> impl Iterator<Item = (u32, &[u8])> {
+    fields(bytes).filter_map(|(number, value)| match value {
+        FieldValue::Delimited(contents) => Some((number, contents)),
+        FieldValue::Varint(_) => None,
+    })
+}
+
+/// Counts length-delimited fields, recursing into each one because it could be a message.
+fn count(bytes: &[u8], depth: u32) -> usize {
+    delimited_fields(bytes).map(|(_, element)| 1 + depth.checked_sub(1).map_or(0, |depth| count(element, depth))).sum()
 }
 
 impl ElementLimit {

@@ -34,8 +34,8 @@ tokio::task_local! {
 }
 
 /// Runs a request's future with the time of its connection in task-local storage.
-pub async fn serve<F: Future>(connected_at: ConnectedAt, work: F) -> F::Output {
-    CONNECTION.scope(connected_at, work).await
+pub fn serve<F: Future>(connected_at: ConnectedAt, work: F) -> impl Future<Output = F::Output> {
+    CONNECTION.scope(connected_at, work)
 }
 
 /// Detects pauses and rejects writes that may predate the most recent one.

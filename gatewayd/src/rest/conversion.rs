@@ -15,7 +15,7 @@ const LARGE_BYTES: usize = 64 << 10;
 static THREADS: Semaphore = Semaphore::const_new(2);
 
 /// Converts a document of about `bytes` bytes. Use this for requests and for responses that must not be rejected.
-pub(super) async fn convert<T: Send + 'static>(bytes: usize, convert: impl FnOnce() -> T + Send + 'static) -> T {
+pub(crate) async fn convert<T: Send + 'static>(bytes: usize, convert: impl FnOnce() -> T + Send + 'static) -> T {
     if bytes < LARGE_BYTES {
         return convert();
     }

@@ -20,7 +20,8 @@ pub mod token;
 mod watch;
 
 pub(crate) use body::expects_continue;
-pub(crate) use origin::{add_cors_headers, allowed_origin};
+pub(crate) use conversion::convert;
+pub(crate) use origin::{add_cors_headers, allowed_origin, screen_origin};
 pub use pages::Manual;
 
 use crate::console::Console;

@@ -22,16 +22,25 @@ const PREFLIGHT_CACHE_S: u32 = 600;
 
 /// Rejects requests from web pages whose origin is not allowed.
 pub(super) async fn check_origin(State(app): State<App>, request: Request, next: Next) -> Response {
+    match screen_origin(&app.router, &request) {
+        Ok(None) => next.run(request).await,
+        Ok(Some(preflight)) => preflight,
+        Err(error) => Failure::from(error).into_response(),
+    }
+}
+
+/// Checks that a request's origin is allowed. Returns the response if it is a CORS preflight request.
+pub(crate) fn screen_origin(router: &Router, request: &Request) -> Result<Option<Response>, ApiError> {
     let (method, headers) = (request.method(), request.headers());
-    if allowed_origin(&app.router, headers).is_none() {
+    if allowed_origin(router, headers).is_none() {
         let host = request.uri().authority().map(|host| host.as_str());
-        if is_cross_site(method, headers, host) || may_be_dns_rebinding(&app.router, method, headers) {
-            return forbidden(headers).into_response();
+        if is_cross_site(method, headers, host) || may_be_dns_rebinding(router, method, headers) {
+            return Err(forbidden(headers));
         }
     } else if method == Method::OPTIONS && headers.contains_key(header::ACCESS_CONTROL_REQUEST_METHOD) {
-        return preflight_response(headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned());
+        return Ok(Some(preflight_response(headers.get(header::ACCESS_CONTROL_REQUEST_HEADERS).cloned())));
     }
-    next.run(request).await
+    Ok(None)
 }
 
 /// Returns the request's `Origin` if `server.origins` allows it.
@@ -107,11 +116,11 @@ fn may_be_dns_rebinding(router: &Router, method: &Method, headers: &HeaderMap) -
         && !own.into_iter().flatten().any(|own| own.eq_ignore_ascii_case(host))
 }
 
-fn forbidden(headers: &HeaderMap) -> Failure {
+fn forbidden(headers: &HeaderMap) -> ApiError {
     let origin = headers.get(header::ORIGIN);
     let origin = origin.map_or("another site".into(), |origin| String::from_utf8_lossy(origin.as_bytes()));
     let message = format!("the request was not executed: browser requests from {origin} are not allowed");
-    ApiError::new(ErrorCode::Forbidden, message).into()
+    ApiError::new(ErrorCode::Forbidden, message)
 }
 
 #[cfg(test)]

@@ -50,6 +50,12 @@ const PENDING_RESETS_MAX: usize = 1_000;
 /// The maximum number of frames for closed streams over a connection's lifetime. Each upload rejected under overload
 /// may cause a few.
 const LATE_FRAMES_MAX: usize = 1 << 20;
+/// The maximum number of streams per connection on the etcd port. A client may open one for each watch, and its other
+/// calls block while it is at the limit.
+const ETCD_STREAMS_MAX: u32 = 1 << 15;
+/// The flow-control window of a connection on the etcd port. It is twice that of a stream, so that one stream with a
+/// backlog of requests does not block the others.
+const ETCD_WINDOW_BYTES: u32 = 2 << 20;
 /// The HTTP/2 ping interval. Pings detect a client that hangs while its kernel still responds.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// The idle time before the first TCP keepalive probe.
@@ -78,9 +84,11 @@ pub enum Port {
     Rest,
     /// gRPC and peer streams.
     Grpc,
+    /// etcd's gRPC API and its JSON gateway.
+    Etcd,
 }
 
-/// The state shared by both ports.
+/// The state shared by all ports.
 #[derive(Clone)]
 pub struct ServerContext {
     /// Routes and executes requests.
@@ -105,10 +113,9 @@ impl ServerContext {
 }
 
 /// Serves one port until shutdown, then gives in-flight requests a grace period to finish.
-pub async fn serve(context: ServerContext, listener: TcpListener, routes: axum::Router, port: Port) {
+pub async fn serve(context: ServerContext, listener: TcpListener, gate: Gate) {
     let slots = usize::try_from(context.router.config.limits.connections_max).unwrap_or(usize::MAX);
     let slots = Arc::new(Semaphore::new(slots.min(Semaphore::MAX_PERMITS)));
-    let gate = Gate::new(routes, port, context.router.clone());
     let mut connections = JoinSet::new();
     let mut stop = context.stop.clone();
     let mut paused = context.router.pauses.watch();
@@ -135,7 +142,7 @@ pub async fn serve(context: ServerContext, listener: TcpListener, routes: axum::
         // Peers need no slot, so one is acquired only once the connection is known to be a client's.
         let (context, gate, slots) = (context.clone(), gate.for_connection(queue.on_accepted()), slots.clone());
         connections.spawn(async move {
-            if let Err(error) = serve_connection(context, stream, gate, slots, port).await {
+            if let Err(error) = serve_connection(context, stream, gate, slots).await {
                 tracing::debug!(%error, "connection closed");
             }
         });
@@ -200,13 +207,8 @@ pub(crate) async fn serve_admin(context: ServerContext, mut stream: Socket, [res
     serve_http(&context, stream, rest, renewals, &watchdog, false).await
 }
 
-async fn serve_connection(
-    context: ServerContext,
-    stream: TcpStream,
-    gate: Gate,
-    slots: Arc<Semaphore>,
-    port: Port,
-) -> ServeResult {
+async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate, slots: Arc<Semaphore>) -> ServeResult {
+    let port = gate.port();
     stream.set_nodelay(true)?;
     keep_alive(&stream)?;
     // On a peer stream this affects only replies, since nothing else is sent on an accepted connection.
@@ -239,8 +241,8 @@ async fn serve_connection(
         return serve_http(&context, stream, gate, renewals, &watchdog, false).await;
     }
     // If required TLS is missing, bypass the fast path so that the middleware rejects everything except health checks.
-    if port == Port::Rest || gate.lacks_tls() {
-        let stream = ClientStream::http2(first, stream, port == Port::Grpc);
+    if port != Port::Grpc || gate.lacks_tls() {
+        let stream = ClientStream::http2(first, stream, port != Port::Rest);
         return serve_http(&context, stream, gate, renewals, &watchdog, true).await;
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
@@ -278,6 +280,14 @@ async fn serve_with_hyper(
         .max_concurrent_streams(STREAMS_MAX)
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .max_local_error_reset_streams(LATE_FRAMES_MAX);
+    if gate.port() == Port::Etcd {
+        builder
+            .http2()
+            .max_concurrent_streams(ETCD_STREAMS_MAX)
+            .max_pending_accept_reset_streams(ETCD_STREAMS_MAX as usize)
+            .initial_connection_window_size(ETCD_WINDOW_BYTES)
+            .auto_date_header(false);
+    }
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), gate));
     tokio::select! {
         biased;
@@ -407,7 +417,8 @@ mod tests {
         context.router.access.confirm(Instant::now());
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let addr = listener.local_addr().unwrap();
-        let serving = tokio::spawn(serve(context, listener, routes, Port::Grpc));
+        let gate = Gate::new(routes, Port::Grpc, context.router.clone());
+        let serving = tokio::spawn(serve(context, listener, gate));
         (addr, stop, serving)
     }
 

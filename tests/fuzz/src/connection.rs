@@ -1,8 +1,8 @@
 //! Fuzzes the layers below gRPC: the correction of an `:authority` field that has several addresses, and message
 //! decompression.
 
+use mareedb_gatewayd::grpc::decompression::{Encoding, decompress};
 use mareedb_gatewayd::server::authority::Authority;
-use mareedb_gatewayd::server::middleware::decompression::{Encoding, decompress};
 
 const MAX: usize = 64 << 10;
 

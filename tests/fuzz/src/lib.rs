@@ -9,6 +9,7 @@ pub mod bootstrap;
 pub mod command;
 pub mod config;
 pub mod connection;
+pub mod etcd;
 pub mod grpc;
 pub mod import;
 pub mod licence;
@@ -45,7 +46,9 @@ macro_rules! targets {
     };
 }
 targets! {
-backup bft command config connection grpc import licence log_segments log_unit peer_frame peer_stream records rest ring security snapshot trust unary wire }
+    backup bft command config connection etcd grpc import licence log_segments log_unit peer_frame peer_stream records rest
+    ring security snapshot trust unary wire
+}
 
 /// Initialises a target. If `MAREE_SEEDS=DIR` is set, writes the target's seeds to that directory and exits.
 pub fn start(name: &str) {

@@ -275,6 +275,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
             name: "n1".into(),
             addr: "a:1".into(),
             rest_addr: "a:2".into(),
+            etcd_url: "http://a:3".into(),
             version: "0".into(),
             known_level: Some(4),
             voter: true,

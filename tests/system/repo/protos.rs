@@ -6,7 +6,8 @@ use std::process::Command;
 #[test]
 fn protoc_compiles_every_file_of_the_api() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("../api/proto");
-    let files = std::fs::read_dir(root.join("mareedb/v1")).unwrap().map(|entry| entry.unwrap().path());
+    let folders = ["mareedb/v1", "etcd"].map(|folder| std::fs::read_dir(root.join(folder)).unwrap());
+    let files = folders.into_iter().flatten().map(|entry| entry.unwrap().path());
     let mut protoc = Command::new("protoc");
     protoc.args(["--fatal_warnings", "--descriptor_set_out=/dev/null", "--proto_path"]).arg(&root).args(files);
     let compiled = protoc.output().expect("protoc should have been installed by ./test");

@@ -100,6 +100,8 @@ pub(super) struct Outgoing {
     pub(super) yielded_bytes: usize,
     /// The end of the body, once known: either trailers or nothing.
     pub(super) end: Option<Option<Frame<Bytes>>>,
+    /// Returns the frame that ends the body if there is no capacity for its data.
+    rejection: fn() -> Frame<Bytes>,
 }
 
 /// Body data that has yet to be split into chunks, with its capacity.
@@ -117,21 +119,30 @@ impl ResponseBody {
         if exact == Some(0) {
             return Some(ResponseBody::small(body));
         }
-        let client = CLIENT.try_with(|client| (client.connection.clone(), client.stream.is_none()));
-        let (connection, http1) = client.unwrap_or_default();
         let mut capacity = None;
         if let Some(bytes) = exact {
             let bytes = usize::try_from(bytes).unwrap_or(usize::MAX);
-            capacity = kind.reserve(budget, &connection, bytes);
+            capacity = kind.reserve_for_client(budget, bytes);
             if capacity.is_none() {
                 budget.count_rejection();
                 return None;
             }
         }
-        Some(ResponseBody {
+        Some(ResponseBody::charged(body, budget.clone(), kind, capacity))
+    }
+
+    /// Wraps a body with a single data frame, for which `capacity` has been reserved.
+    pub(crate) fn reserved(body: Body, capacity: ResponseCapacity) -> ResponseBody {
+        ResponseBody::charged(body, capacity.budget.clone(), capacity.kind, Some(capacity))
+    }
+
+    fn charged(body: Body, budget: Arc<ByteBudget>, kind: ResponseKind, capacity: Option<ResponseCapacity>) -> Self {
+        let client = CLIENT.try_with(|client| (client.connection.clone(), client.stream.is_none()));
+        let (connection, http1) = client.unwrap_or_default();
+        ResponseBody {
             body,
             outgoing: Some(Outgoing {
-                budget: budget.clone(),
+                budget,
                 kind,
                 connection,
                 http1,
@@ -141,9 +152,10 @@ impl ResponseBody {
                 data_left: None,
                 yielded_bytes: 0,
                 end: None,
+                rejection: || Frame::trailers(rejection_trailers()),
             }),
             _open_request: None,
-        })
+        }
     }
 
     /// Wraps the message stream of a watch and charges it to the watch budget.
@@ -160,6 +172,14 @@ impl ResponseBody {
     /// Wraps a body that is too short to be charged to the budget.
     pub fn small(body: Body) -> ResponseBody {
         ResponseBody { body, outgoing: None, _open_request: None }
+    }
+
+    /// Replaces the frame that ends this body if there is no capacity for its data.
+    pub(crate) fn with_rejection(mut self, rejection: fn() -> Frame<Bytes>) -> ResponseBody {
+        if let Some(outgoing) = &mut self.outgoing {
+            outgoing.rejection = rejection;
+        }
+        self
     }
 
     /// Counts the request as open until this body is dropped.
@@ -269,7 +289,7 @@ impl hyper::body::Body for ResponseBody {
                     Ok(data) => {
                         if !outgoing.buffer_data(data) {
                             this.body = Body::empty();
-                            outgoing.end = Some(Some(Frame::trailers(rejection_trailers())));
+                            outgoing.end = Some(Some((outgoing.rejection)()));
                         }
                     }
                     Err(trailers) => outgoing.end = Some(Some(trailers)),

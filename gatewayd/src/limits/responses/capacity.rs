@@ -27,9 +27,17 @@ pub enum ResponseKind {
     Status,
     /// The messages of a watch, which have [a budget of their own](super::WatchBudget).
     Watch,
+    /// A long response of the etcd API, which returns a whole range in one message. These have their own budget and
+    /// share, so that a client's other calls succeed while it receives one.
+    Large,
 }
 
 impl ResponseKind {
+    /// Reserves capacity for a response to the client that this task serves.
+    pub(crate) fn reserve_for_client(self, budget: &Arc<ByteBudget>, bytes: usize) -> Option<ResponseCapacity> {
+        self.reserve(budget, &CLIENT.try_with(|client| client.connection.clone()).unwrap_or_default(), bytes)
+    }
+
     pub(super) fn reserve(
         self,
         budget: &Arc<ByteBudget>,
@@ -42,14 +50,16 @@ impl ResponseKind {
             ResponseKind::Read | ResponseKind::Watch => (max.saturating_add(max / 2), max / SHARES),
             ResponseKind::Written => (usize::MAX, usize::MAX),
             ResponseKind::Status => (max.saturating_mul(2), max / SHARES),
+            ResponseKind::Large => (max, max / 2),
         };
         let bytes = bytes.saturating_add(OVERHEAD_BYTES);
-        ResponseCapacity::reserve(budget, connection, bytes, max, share)
+        ResponseCapacity::reserve(self, budget, connection, bytes, max, share)
     }
 }
 
 /// Capacity reserved for a response, released on drop.
 pub(crate) struct ResponseCapacity {
+    pub(super) kind: ResponseKind,
     pub(super) budget: Arc<ByteBudget>,
     pub(super) connection: Arc<Connection>,
     pub(super) bytes: usize,
@@ -61,13 +71,14 @@ impl ResponseCapacity {
     /// Reserves capacity. Returns `None` if all responses together would exceed `max`, or the connection's responses
     /// would exceed `share`. An unused share admits one response of any size.
     pub(super) fn reserve(
+        kind: ResponseKind,
         budget: &Arc<ByteBudget>,
         connection: &Arc<Connection>,
         bytes: usize,
         max: usize,
         share: usize,
     ) -> Option<ResponseCapacity> {
-        let own = &connection.reserved_bytes;
+        let own = connection.share_of(kind);
         let reserved = own.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |own| {
             let after = own.checked_add(bytes)?;
             (own == 0 || after <= share).then_some(after)
@@ -77,7 +88,7 @@ impl ResponseCapacity {
             own.fetch_sub(bytes, Ordering::Relaxed);
             return None;
         }
-        Some(ResponseCapacity { budget: budget.clone(), connection: connection.clone(), bytes, backlog: None })
+        Some(ResponseCapacity { kind, budget: budget.clone(), connection: connection.clone(), bytes, backlog: None })
     }
 
     /// Reserves capacity for a watch message. The watch has already checked for capacity, but encoding or other watches
@@ -92,6 +103,7 @@ impl ResponseCapacity {
         budget.reserve(bytes, budget.max().saturating_add(budget.max() / 2)).then(|| {
             backlog.add(bytes);
             ResponseCapacity {
+                kind: ResponseKind::Watch,
                 budget: budget.clone(),
                 connection: connection.clone(),
                 bytes,
@@ -106,7 +118,7 @@ impl Drop for ResponseCapacity {
         self.budget.release(self.bytes);
         match &self.backlog {
             Some(backlog) => backlog.release(self.bytes),
-            None => drop(self.connection.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed)),
+            None => drop(self.connection.share_of(self.kind).fetch_sub(self.bytes, Ordering::Relaxed)),
         }
     }
 }
@@ -118,10 +130,8 @@ pub(crate) async fn wait_for_capacity(
     bytes: usize,
     deadline: Instant,
 ) -> Option<ResponseCapacity> {
-    let connection = CLIENT.try_with(|client| client.connection.clone());
-    let connection = connection.unwrap_or_default();
     loop {
-        if let Some(capacity) = ResponseKind::Read.reserve(budget, &connection, bytes) {
+        if let Some(capacity) = ResponseKind::Read.reserve_for_client(budget, bytes) {
             return Some(capacity);
         }
         let left = deadline.saturating_duration_since(Instant::now());

@@ -37,10 +37,19 @@ pub(super) struct Connection {
     pub(super) unwritten: UnwrittenChunks,
     /// Bytes of the budget reserved by this connection's responses.
     pub(super) reserved_bytes: AtomicUsize,
+    /// Bytes reserved by this connection's responses of the kind [`ResponseKind::Large`].
+    large_bytes: AtomicUsize,
     /// Notified when a stream's chunks can be freed only by closing the connection.
     pub(super) must_close: Notify,
     /// Has one receiver for each request whose response is not complete.
     pub(super) requests: watch::Sender<()>,
+}
+
+impl Connection {
+    /// Returns the counter of the share to which responses of this kind are charged.
+    pub(super) fn share_of(&self, kind: ResponseKind) -> &AtomicUsize {
+        if kind == ResponseKind::Large { &self.large_bytes } else { &self.reserved_bytes }
+    }
 }
 
 /// A guard that counts a request as open on its connection.

@@ -35,7 +35,7 @@ impl RequestAuth {
                 Port::Rest => {
                     format!("{} {}", request.method(), request.uri().path_and_query().map_or("", |it| it.as_str()))
                 }
-                Port::Grpc => request.uri().path().trim_start_matches(crate::grpc::PATHS).into(),
+                Port::Grpc | Port::Etcd => request.uri().path().trim_start_matches(crate::grpc::PATHS).into(),
             };
         }
         request.extensions_mut().insert(caller.clone());
@@ -53,7 +53,7 @@ impl RequestAuth {
                 return Err(match self.port {
                     Port::Rest => ApiError::new(ErrorCode::NotFound, "unknown path")
                         .with_remedy("See /openapi.json for the available paths."),
-                    Port::Grpc => ApiError::new(ErrorCode::Unsupported, "unknown gRPC method"),
+                    Port::Grpc | Port::Etcd => ApiError::new(ErrorCode::Unsupported, "unknown gRPC method"),
                 });
             }
             // The request is checked again after decoding, where it can wait for the policy until its own timeout.

@@ -7,14 +7,16 @@
 //! Single-key reads are not, because capacity for small responses lasts longer.
 
 mod authorization;
-pub mod decompression;
+mod etcd;
 mod route_rules;
 mod slow_body;
 
 use super::client_stream::Requests;
 use super::{KEEP_ALIVE, Port};
 use crate::auth::{Client, Transport};
+use crate::etcd::EtcdApi;
 use crate::grpc;
+use crate::grpc::decompression::{Encoding, Inflated};
 use crate::limits::byte_budget::{self, Metered, RequestCapacity};
 use crate::limits::pauses::{self, ConnectedAt};
 use crate::limits::responses::{self, OpenRequest, ResponseBody, ResponseKind};
@@ -24,7 +26,6 @@ use crate::tls::needs_tls;
 use authorization::RequestAuth;
 use axum::body::Body;
 use bytes::Bytes;
-use decompression::{Encoding, Inflated};
 use futures::future::{BoxFuture, Either, Ready, ready};
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::service::Service;
@@ -68,6 +69,8 @@ pub struct Gate {
     router: Arc<Router>,
     port: Port,
     routes: TowerToHyperService<axum::Router>,
+    /// On the etcd port, this serves everything except gRPC health checks.
+    etcd: Option<Arc<EtcdApi>>,
     /// The precomputed headers of the gRPC `OVERLOADED` response.
     overloaded_headers: Arc<HeaderMap>,
     /// The time limit for receiving a request body.
@@ -89,6 +92,7 @@ impl Gate {
             router,
             port,
             routes: TowerToHyperService::new(routes),
+            etcd: None,
             overloaded_headers: Arc::new(overloaded.headers().clone()),
             body_limit,
             connected_at,
@@ -96,6 +100,11 @@ impl Gate {
             // This placeholder is replaced once the client is identified.
             client: Arc::new(Client { is_local: false, ..Client::local(Transport::Plain) }),
         }
+    }
+
+    /// Creates the middleware for the etcd port.
+    pub(crate) fn for_etcd(api: Arc<EtcdApi>, router: Arc<Router>) -> Gate {
+        Gate { etcd: Some(api), ..Gate::new(grpc::health_routes(&router).into_axum_router(), Port::Etcd, router) }
     }
 
     /// Clones the middleware for a connection established at `connected_at`.
@@ -216,6 +225,9 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
     >;
 
     fn call(&self, mut request: Request<B>) -> Self::Future {
+        if let Some(api) = self.etcd.as_ref().filter(|_| !request.uri().path().starts_with(grpc::HEALTH_PATHS)) {
+            return Either::Right(self.clone().serve_etcd(api.clone(), request.map(Body::new)));
+        }
         let open = self.requests.open();
         let origin = rest::allowed_origin(&self.router, request.headers()).filter(|_| self.port == Port::Rest);
         let request_info = RequestInfo { version: request.version(), origin: origin.cloned() };
@@ -227,7 +239,7 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
         let kind = response_kind(request.method(), path);
         let api = if path.starts_with(grpc::PATHS) { Api::Grpc } else { Api::Rest };
         let rule = match self.port {
-            Port::Grpc => route_rules::for_grpc(path),
+            Port::Grpc | Port::Etcd => route_rules::for_grpc(path),
             Port::Rest => route_rules::for_rest(request.method(), path),
         };
         if rule != Rule::Health {
@@ -343,7 +355,7 @@ impl Gate {
         let body_capacity = capacity.clone();
         let mut metered = Metered::request(request, body_capacity, until);
         let encoding = match self.port {
-            Port::Grpc => Encoding::take(metered.headers_mut()),
+            Port::Grpc | Port::Etcd => Encoding::take(metered.headers_mut()),
             Port::Rest => None,
         };
         let request = match encoding {
@@ -389,7 +401,7 @@ impl From<Port> for Api {
     fn from(port: Port) -> Api {
         match port {
             Port::Rest => Api::Rest,
-            Port::Grpc => Api::Grpc,
+            Port::Grpc | Port::Etcd => Api::Grpc,
         }
     }
 }

@@ -1,0 +1,197 @@
+//! Splits a request body into messages, and returns each in protobuf encoding.
+
+use super::{Format, json};
+use crate::grpc::PREFIX_BYTES;
+use crate::grpc::decompression::{Encoding, decompress};
+use crate::limits::decoding::{REQUEST_LIMIT, delimited_fields};
+use crate::rest::convert;
+use crate::service::etcd::EtcdError;
+use bytes::{Bytes, BytesMut};
+use std::mem::take;
+use tonic::Code;
+
+/// The only method whose request has lists of messages.
+pub const TXN: &str = "/etcdserverpb.KV/Txn";
+/// The maximum nesting depth of transactions. It is below the recursion limits of prost and serde_json.
+const TXN_DEPTH_MAX: u32 = 32;
+/// The field numbers of `TxnRequest.success` and `TxnRequest.failure`.
+const BRANCH_FIELDS: [u32; 2] = [2, 3];
+/// The field number of `RequestOp.request_txn`.
+const NESTED_TXN_FIELD: u32 = 4;
+
+/// The reason why a request was not decoded.
+#[derive(Debug, PartialEq, Eq)]
+pub enum DecodeError {
+    /// A message exceeds the size limit.
+    TooLarge,
+    /// A transaction has too many elements, or is nested too deeply.
+    TooManyOperations,
+    /// The bytes are not a valid message, for the given reason.
+    Malformed(String),
+}
+
+impl From<DecodeError> for EtcdError {
+    fn from(error: DecodeError) -> EtcdError {
+        match error {
+            DecodeError::TooLarge => EtcdError::TooLarge,
+            DecodeError::TooManyOperations => EtcdError::TooManyOperations,
+            DecodeError::Malformed(reason) => {
+                EtcdError::Other(Code::InvalidArgument, format!("invalid request: {reason}"))
+            }
+        }
+    }
+}
+
+/// Decodes the request body of one call.
+pub struct Decoder {
+    format: Format,
+    method: &'static str,
+    encoding: Option<Encoding>,
+    message_bytes_max: usize,
+    buffer: BytesMut,
+    objects: json::ObjectScanner,
+}
+
+impl Decoder {
+    /// Creates a decoder for the requests of `method`, which must be one of [`json::methods`].
+    pub fn new(format: Format, method: &'static str, encoding: Option<Encoding>, message_bytes_max: usize) -> Decoder {
+        let (buffer, objects) = Default::default();
+        Decoder { format, method, encoding, message_bytes_max, buffer, objects }
+    }
+
+    /// Appends a part of the body.
+    pub fn push(&mut self, data: &[u8]) {
+        self.buffer.extend_from_slice(data);
+    }
+
+    /// Returns the number of bytes that have not been decoded yet.
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.buffer.len()
+    }
+
+    /// Frees the memory of the messages that have been decoded.
+    pub(super) fn shrink(&mut self) {
+        self.buffer = BytesMut::from(&self.buffer[..]);
+    }
+
+    /// Returns the next message, or `None` if it is not complete yet.
+    pub fn next_message(&mut self) -> Result<Option<Bytes>, DecodeError> {
+        let message = match self.format {
+            Format::Grpc => self.next_grpc()?,
+            Format::Json => self.next_json()?,
+        };
+        if let Some(txn) = message.as_ref().filter(|_| self.method == TXN) {
+            count_down(txn, REQUEST_LIMIT.max, TXN_DEPTH_MAX).ok_or(DecodeError::TooManyOperations)?;
+        }
+        Ok(message)
+    }
+
+    /// Returns [`Decoder::next_message`], but parses large JSON on another thread. This is not cancellation safe.
+    pub(super) async fn next_offloaded(&mut self) -> Result<Option<Bytes>, DecodeError> {
+        if self.format == Format::Grpc {
+            return self.next_message();
+        }
+        let mut moved = Decoder { buffer: take(&mut self.buffer), objects: take(&mut self.objects), ..*self };
+        let message;
+        (message, *self) = Box::pin(convert(moved.buffered_bytes(), move || (moved.next_message(), moved))).await;
+        message
+    }
+
+    /// Checks that the body has not ended inside a message.
+    pub fn finish(&self) -> Result<(), DecodeError> {
+        if self.buffer.is_empty() || (self.format == Format::Json && self.buffer.trim_ascii().is_empty()) {
+            return Ok(());
+        }
+        Err(DecodeError::Malformed("the body ends inside a message".into()))
+    }
+
+    fn next_grpc(&mut self) -> Result<Option<Bytes>, DecodeError> {
+        let Some(&[flag, ref length @ ..]) = self.buffer.first_chunk::<PREFIX_BYTES>() else { return Ok(None) };
+        let length = u32::from_be_bytes(*length) as usize;
+        if length > self.message_bytes_max {
+            return Err(DecodeError::TooLarge);
+        }
+        if self.buffer.len() < PREFIX_BYTES + length {
+            return Ok(None);
+        }
+        let message = self.buffer.split_to(PREFIX_BYTES + length).freeze().slice(PREFIX_BYTES..);
+        match (flag, self.encoding) {
+            (0, _) => Ok(Some(message)),
+            (1, Some(encoding)) => decompress(encoding, &message, self.message_bytes_max)
+                .map(|plain| Some(plain.into()))
+                .map_err(|error| DecodeError::Malformed(error.message)),
+            _ => Err(DecodeError::Malformed("a compressed message needs the grpc-encoding gzip or deflate".into())),
+        }
+    }
+
+    fn next_json(&mut self) -> Result<Option<Bytes>, DecodeError> {
+        let allowed = &self.buffer[..self.buffer.len().min(self.message_bytes_max)];
+        match self.objects.find_end(allowed).map_err(DecodeError::Malformed)? {
+            Some(end) => json::parse_request(self.method, &self.buffer.split_to(end))
+                .map(|message| Some(message.into()))
+                .map_err(DecodeError::Malformed),
+            None if self.buffer.len() > self.message_bytes_max => Err(DecodeError::TooLarge),
+            None => Ok(None),
+        }
+    }
+}
+
+/// Subtracts the conditions and operations of an encoded transaction from `allowed`. Returns `None` if there are too
+/// many, or more than `depth` levels. Two encoded bytes can become a large struct, so this precedes decoding.
+fn count_down(txn: &[u8], mut allowed: usize, depth: u32) -> Option<usize> {
+    let depth = depth.checked_sub(1)?;
+    for (number, element) in delimited_fields(txn) {
+        allowed = allowed.checked_sub(1)?;
+        if BRANCH_FIELDS.contains(&number) {
+            for (_, nested) in delimited_fields(element).filter(|(number, _)| *number == NESTED_TXN_FIELD) {
+                allowed = count_down(nested, allowed, depth)?;
+            }
+        }
+    }
+    Some(allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_api::etcd as pb;
+    use pb::request_op::Request;
+    use prost::Message;
+
+    fn txn_of(request: Request) -> pb::TxnRequest {
+        pb::TxnRequest { failure: vec![pb::RequestOp { request: Some(request) }], ..Default::default() }
+    }
+
+    fn check(txn: &pb::TxnRequest) -> Result<(), DecodeError> {
+        let (mut decoder, mut body) = (Decoder::new(Format::Grpc, TXN, None, 1 << 20), Vec::new());
+        crate::grpc::append_message(txn, &mut body);
+        decoder.push(&body);
+        assert_eq!(pb::TxnRequest::decode(decoder.next_message()?.unwrap()).as_ref(), Ok(txn));
+        Ok(())
+    }
+
+    #[test]
+    fn nested_operations_are_counted_but_values_that_resemble_them_are_not() {
+        let flood = pb::TxnRequest { success: vec![pb::RequestOp::default(); REQUEST_LIMIT.max], ..Default::default() };
+        let put = pb::PutRequest { value: flood.encode_to_vec().into(), ..Default::default() };
+        assert_eq!(check(&flood), Ok(()));
+        assert_eq!(check(&txn_of(Request::RequestPut(put))), Ok(()));
+        assert_eq!(check(&txn_of(Request::RequestTxn(flood))), Err(DecodeError::TooManyOperations));
+    }
+
+    #[test]
+    fn the_nesting_depth_is_limited() {
+        let nested = |depth| (1..depth).fold(pb::TxnRequest::default(), |inner, _| txn_of(Request::RequestTxn(inner)));
+        assert_eq!(check(&nested(TXN_DEPTH_MAX)), Ok(()));
+        assert_eq!(check(&nested(TXN_DEPTH_MAX + 1)), Err(DecodeError::TooManyOperations));
+    }
+
+    #[test]
+    fn an_oversized_message_is_rejected_before_it_is_complete() {
+        for (format, start) in [(Format::Grpc, &b"\0\0\0\0\x09"[..]), (Format::Json, br#"{"compare""#)] {
+            let mut decoder = Decoder::new(format, TXN, None, 8);
+            decoder.push(start);
+            assert_eq!(decoder.next_message(), Err(DecodeError::TooLarge));
+        }
+    }
+}

@@ -1,0 +1,62 @@
+//! An index of the descriptors of the etcd API, built on the first JSON request.
+
+use prost::Message;
+use prost_types::{DescriptorProto, EnumValueDescriptorProto, FileDescriptorSet, MethodDescriptorProto};
+use std::collections::{BTreeMap, HashMap};
+use std::sync::LazyLock;
+
+/// Methods by their gRPC path, and types by the qualified name with which descriptors refer to them.
+#[derive(Default)]
+pub(super) struct Schema {
+    pub(super) methods: BTreeMap<String, MethodDescriptorProto>,
+    pub(super) messages: HashMap<String, DescriptorProto>,
+    pub(super) enums: HashMap<String, Vec<EnumValueDescriptorProto>>,
+}
+
+pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
+    let descriptors = FileDescriptorSet::decode(mareedb_api::etcd::FILE_DESCRIPTOR_SET);
+    let mut schema = Schema::default();
+    for file in descriptors.expect("the build encodes valid descriptors").file {
+        let package = file.package();
+        for service in &file.service {
+            for method in &service.method {
+                schema.methods.insert(format!("/{package}.{}/{}", service.name(), method.name()), method.clone());
+            }
+        }
+        schema.enums.extend(file.enum_type.iter().map(|it| (format!(".{package}.{}", it.name()), it.value.clone())));
+        for message in &file.message_type {
+            let name = format!(".{package}.{}", message.name());
+            schema.enums.extend(message.enum_type.iter().map(|it| (format!("{name}.{}", it.name()), it.value.clone())));
+            schema.messages.insert(name, message.clone());
+        }
+    }
+    schema
+});
+
+/// Returns the gRPC paths of all methods, in alphabetical order.
+pub fn methods() -> impl Iterator<Item = &'static str> {
+    SCHEMA.methods.keys().map(String::as_str)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use prost_types::field_descriptor_proto::{Label, Type};
+
+    #[test]
+    fn the_protos_use_only_types_that_are_converted() {
+        for (name, message) in &SCHEMA.messages {
+            for field in &message.field {
+                // Lists of numbers are packed, and are therefore parsed but not printed.
+                let may_be_number = field.label() != Label::Repeated || name.ends_with("Request");
+                let is_converted = match field.r#type() {
+                    Type::Message => SCHEMA.messages.contains_key(field.type_name()),
+                    Type::Enum => may_be_number && SCHEMA.enums.contains_key(field.type_name()),
+                    Type::Int64 | Type::Uint64 | Type::Bool => may_be_number,
+                    other => matches!(other, Type::Bytes | Type::String),
+                };
+                assert!(is_converted, "{name}.{}", field.name());
+            }
+        }
+    }
+}

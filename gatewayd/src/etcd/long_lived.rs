@@ -1,0 +1,208 @@
+//! Serves the calls that have no deadline: streams, and the calls that wait for a lock or an election. They are not
+//! shed under overload, and they end with `Unavailable` when the node stops, so that clients resume on another node.
+
+use super::calls::{Messages, StreamHandler, UnaryHandler};
+use super::decoder::{DecodeError, Decoder};
+use super::format::{Reply, http_status};
+use super::{Exchange, Format, Response};
+use crate::auth::Caller;
+use crate::limits::byte_budget::{ByteBudget, RequestCapacity};
+use crate::limits::responses::{ResponseBody, ResponseKind};
+use crate::limits::shutdown::Phase;
+use crate::service::etcd::EtcdError;
+use axum::body::Body;
+use axum::extract::Request;
+use bytes::Bytes;
+use futures::future::BoxFuture;
+use futures::{FutureExt, StreamExt, stream};
+use http::{HeaderMap, StatusCode};
+use http_body_util::BodyExt;
+use hyper::body::Frame;
+use std::convert::Infallible;
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::sync::Arc;
+use std::task::{Context, Poll, ready};
+use std::time::Duration;
+use tonic::Code;
+
+/// The headers with which a client asks that its call end when the node has no leader, over gRPC and JSON.
+const REQUIRE_LEADER: [&str; 2] = ["hasleader", "grpc-metadata-hasleader"];
+/// A stream may buffer this many request bytes without capacity, so that leases are renewed even under overload.
+const UNCHARGED_BYTES_MAX: usize = 4 << 10;
+/// gRPC messages that are ready together are joined until they reach this size.
+const BATCH_BYTES: usize = 8 << 10;
+
+impl Exchange<'_> {
+    /// Admits a long-lived call. Returns a future that holds its slot, and that resolves when the call must end.
+    fn admit(&self, headers: &HeaderMap) -> Result<BoxFuture<'static, EtcdError>, EtcdError> {
+        let router = &self.api.router;
+        let Ok(slot) = self.api.long_lived_calls.clone().try_acquire_owned() else {
+            router.metrics.count_request(self.call.operation, EtcdError::TooManyRequests.label(), Duration::ZERO);
+            return Err(EtcdError::TooManyRequests);
+        };
+        let needs_leader = REQUIRE_LEADER.iter().any(|name| headers.get(*name).is_some_and(|value| value == "true"));
+        let (service, mut phase) = (self.api.service.clone(), router.shutdown.watch());
+        Ok(Box::pin(async move {
+            let _slot = slot;
+            tokio::select! {
+                // The text must differ from `no leader`, after which Go clients do not resume their watches.
+                _ = phase.wait_for(|phase| *phase == Phase::Stopping) => {
+                    EtcdError::Other(Code::Unavailable, "etcdserver: server stopped".into())
+                }
+                () = service.leader_lost(), if needs_leader => EtcdError::NoLeader,
+            }
+        }))
+    }
+
+    pub(super) async fn waiting(&self, handler: UnaryHandler, request: Request) -> Result<Response, EtcdError> {
+        let (interruption, deadline) = (self.admit(request.headers())?, self.deadline(request.headers()));
+        let response = async {
+            let (message, _) = self.read_message(request).await?;
+            let reply = tokio::select! {
+                biased;
+                reply = handler(&self.api.service, &self.caller, message, deadline) => reply?,
+                error = interruption => return Err(error),
+            };
+            self.respond(ResponseKind::Written, reply).await
+        };
+        self.api.router.metrics.measure(self.call.operation, response, EtcdError::label).await
+    }
+
+    pub(super) async fn stream(&self, handler: StreamHandler, mut request: Request) -> Result<Response, EtcdError> {
+        let (router, format) = (&self.api.router, self.format);
+        let (interruption, decoder) = (self.admit(request.headers())?, self.decoder(&mut request));
+        let requests =
+            Requests { body: request.into_body(), decoder, budget: router.request_bytes.clone(), capacity: None };
+        let requests = stream::try_unfold(Box::new(requests), |mut requests| async move {
+            Ok(requests.next().await?.map(|message| (message, requests)))
+        });
+        let replies = handler(self.api.service.clone(), self.caller.clone(), requests.fuse().boxed());
+        let mut replies = Replies {
+            format,
+            method: self.call.method,
+            caller: self.caller.clone(),
+            encoded: Vec::new(),
+            state: State::Open { replies, interruption },
+        };
+        let mut status = StatusCode::OK;
+        if format == Format::Json {
+            // An immediate error determines the HTTP status. Patroni would otherwise conclude that its lease is lost.
+            poll_fn(|context| replies.poll_encode(context)).await;
+            if let State::Ending(Err(error)) = &replies.state {
+                status = http_status(error.code());
+            }
+        }
+        let body = ResponseBody::for_watch(Body::new(replies), &router.watch_bytes).ok_or_else(out_of_memory)?;
+        let body = body.with_rejection(match format {
+            Format::Grpc => || Format::Grpc.last_frame(Err(out_of_memory())),
+            Format::Json => || Format::Json.last_frame(Err(out_of_memory())),
+        });
+        Ok(format.response(status, body))
+    }
+}
+
+/// Returns the error for a stream whose next message does not fit in the budget. Clients resume only after this code.
+fn out_of_memory() -> EtcdError {
+    EtcdError::Other(Code::Unavailable, EtcdError::TooManyRequests.to_string())
+}
+
+/// The requests of a stream. Only the bytes that are buffered at a time hold capacity.
+struct Requests {
+    body: Body,
+    decoder: Decoder,
+    budget: Arc<ByteBudget>,
+    capacity: Option<Arc<RequestCapacity>>,
+}
+
+impl Requests {
+    /// Returns the next request, or `None` once the client has closed its side of the stream.
+    async fn next(&mut self) -> Result<Option<Bytes>, EtcdError> {
+        if let Some(message) = self.decoder.next_offloaded().await? {
+            return Ok(Some(message));
+        }
+        self.decoder.shrink();
+        self.charge_buffer()?;
+        while let Some(frame) = self.body.frame().await {
+            let frame = frame.map_err(|error| DecodeError::Malformed(error.to_string()))?;
+            self.decoder.push(&frame.into_data().unwrap_or_default());
+            self.charge_buffer()?;
+            if let Some(message) = self.decoder.next_offloaded().await? {
+                return Ok(Some(message));
+            }
+        }
+        self.decoder.finish()?;
+        Ok(None)
+    }
+
+    fn charge_buffer(&mut self) -> Result<(), EtcdError> {
+        let bytes = self.decoder.buffered_bytes();
+        self.capacity = None;
+        if bytes > UNCHARGED_BYTES_MAX {
+            let capacity = self.budget.reserve_request().filter(|capacity| capacity.grow(bytes));
+            self.capacity = Some(capacity.ok_or_else(out_of_memory)?);
+        }
+        Ok(())
+    }
+}
+
+enum State {
+    Open {
+        replies: Messages<Reply>,
+        interruption: BoxFuture<'static, EtcdError>,
+    },
+    /// The outcome has yet to be sent.
+    Ending(Result<(), EtcdError>),
+    Ended,
+}
+
+/// The response body of a stream. It produces messages only when it is polled, and retains no buffer between them.
+struct Replies {
+    format: Format,
+    method: &'static str,
+    caller: Caller,
+    /// The messages of the next frame.
+    encoded: Vec<u8>,
+    state: State,
+}
+
+impl Replies {
+    /// Encodes messages until a frame is full or the stream ends. In JSON a frame has one message, because some clients
+    /// parse each HTTP chunk as one document.
+    fn poll_encode(&mut self, context: &mut Context<'_>) -> Poll<()> {
+        let full_bytes = if self.format == Format::Grpc { BATCH_BYTES } else { 1 };
+        while let State::Open { replies, interruption } = &mut self.state
+            && self.encoded.len() < full_bytes
+        {
+            let next = match interruption.poll_unpin(context) {
+                Poll::Ready(error) => Some(Err(error)),
+                Poll::Pending => ready!(replies.poll_next_unpin(context)),
+            };
+            match next {
+                Some(Ok(reply)) => self.format.encode_in_stream(self.method, reply, &mut self.encoded),
+                Some(Err(error)) => self.state = State::Ending(Err(error.for_caller(&self.caller))),
+                None => self.state = State::Ending(Ok(())),
+            }
+        }
+        Poll::Ready(())
+    }
+}
+
+impl hyper::body::Body for Replies {
+    type Data = Bytes;
+    type Error = Infallible;
+
+    fn poll_frame(
+        mut self: Pin<&mut Self>,
+        context: &mut Context<'_>,
+    ) -> Poll<Option<Result<Frame<Bytes>, Infallible>>> {
+        let progress = self.poll_encode(context);
+        if !self.encoded.is_empty() {
+            return Poll::Ready(Some(Ok(Frame::data(std::mem::take(&mut self.encoded).into()))));
+        }
+        progress.map(|()| match std::mem::replace(&mut self.state, State::Ended) {
+            State::Ending(outcome) => Some(Ok(self.format.last_frame(outcome))),
+            State::Open { .. } | State::Ended => None,
+        })
+    }
+}

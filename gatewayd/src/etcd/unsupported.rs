@@ -1,0 +1,42 @@
+//! Explains what to use instead of the parts of etcd's API that are not served.
+
+use super::Format;
+use super::calls::json_route;
+use crate::service::etcd::EtcdError;
+use tonic::Code;
+
+/// The start of a gRPC method, the start of its JSON route, and its replacement. The first match applies.
+const REPLACEMENTS: [(&str, &str, &str); 12] = [
+    ("Cluster/MemberAdd", "cluster/member/add", "use maree-db-cli cluster add-node"),
+    ("Cluster/MemberRemove", "cluster/member/remove", "use maree-db-cli cluster remove-node"),
+    ("Cluster/MemberPromote", "cluster/member/promote", "maree-db-cli cluster add-node also promotes the member"),
+    ("Cluster/MemberUpdate", "cluster/member/update", "see docs/members.md to change a member's address"),
+    ("Maintenance/MoveLeader", "maintenance/transfer-leadership", "use maree-db-cli cluster transfer-leadership"),
+    ("Maintenance/Snapshot", "maintenance/snapshot", "use maree-db-cli backup"),
+    ("Maintenance/Hash", "maintenance/hash", "use maree-db-cli tamperlock status"),
+    ("Maintenance/Downgrade", "maintenance/downgrade", "see docs/members.md for upgrades and rollbacks"),
+    ("Auth/User", "auth/user/", "use maree-db-cli user"),
+    ("Auth/Role", "auth/role/", "use maree-db-cli role"),
+    ("Auth/", "auth/", "use maree-db-cli auth"),
+    ("KV/RangeStream", "kv/rangestream", "use Range with a limit"),
+];
+
+/// Returns the error for a path that is not in the table of calls.
+pub(super) fn explain(format: Format, path: &str, rest_port: u16) -> EtcdError {
+    let replacement = REPLACEMENTS.iter().find(|(method, route, _)| match format {
+        Format::Grpc => path.strip_prefix("/etcdserverpb.").is_some_and(|path| path.starts_with(method)),
+        Format::Json => json_route(path).is_some_and(|path| path.starts_with(route)),
+    });
+    let advice = match (replacement, format) {
+        (Some((.., advice)), _) => advice,
+        (None, Format::Grpc) => "this port serves only the etcd calls that docs/etcd.md lists",
+        (None, Format::Json) => {
+            let message = format!(
+                "unknown path: this port serves only etcd's v3 API, under /v3/. Metrics, the console and Maree-DB's \
+                 REST API are on port {rest_port}"
+            );
+            return EtcdError::Other(Code::NotFound, message);
+        }
+    };
+    EtcdError::Other(Code::Unimplemented, format!("Maree-DB does not implement this call: {advice}"))
+}

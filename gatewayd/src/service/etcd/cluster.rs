@@ -1,0 +1,129 @@
+//! The calls with which etcd clients discover the members and check their health.
+
+use super::{EtcdError, EtcdService};
+use crate::auth::{Caller, ReadConsistency, Requirement};
+use crate::router::{PartitionRef, restoring};
+use mareedb_api::{ApiError, ErrorCode, etcd as pb};
+use mareedb_config::TlsMode;
+use mareedb_ipc::wire::view::MemberView;
+use mareedb_ipc::wire::{ETCD_GROUP, Revision};
+use pb::alarm_request::AlarmAction;
+use tokio::time::Instant;
+use tonic::Code;
+
+const OPERATION: &str = "etcd_status";
+
+impl EtcdService {
+    /// Checks that this node is ready and can read the etcd keys.
+    pub(crate) async fn check_health(&self, fresh: ReadConsistency, deadline: Instant) -> Result<(), ApiError> {
+        if fresh == ReadConsistency::Linearizable {
+            self.router.check_ready()?;
+        }
+        if self.router.view().is_none_or(|view| view.group(ETCD_GROUP).is_none()) {
+            let reason = "the etcd key space does not exist yet; maree-db-cli cluster status shows why";
+            return Err(ApiError::new(ErrorCode::NotReady, reason));
+        }
+        let status = self.router.status_of(&PartitionRef::etcd(), fresh, deadline).await?;
+        if status.is_restoring { Err(restoring()) } else { Ok(()) }
+    }
+
+    /// Authorizes a maintenance call and returns its header. Neither needs a quorum.
+    async fn maintenance_header(
+        &self,
+        caller: &Caller,
+        deadline: Instant,
+    ) -> Result<Option<pb::ResponseHeader>, EtcdError> {
+        self.router.allow_keys(caller, OPERATION, Requirement::AnyPermission, ReadConsistency::Local, deadline).await?;
+        let status = self.router.status_of(&PartitionRef::etcd(), ReadConsistency::Local, deadline).await?;
+        Ok(self.header(status.revision))
+    }
+
+    pub(crate) async fn status(
+        &self,
+        caller: &Caller,
+        _: pb::StatusRequest,
+        deadline: Instant,
+    ) -> Result<pb::StatusResponse, EtcdError> {
+        let header = self.maintenance_header(caller, deadline).await?;
+        let view = self.router.view().ok_or(EtcdError::NoLeader)?;
+        let group = view.group(ETCD_GROUP).ok_or(EtcdError::NoLeader)?;
+        let leader = group.leader.filter(|leader| Some(*leader) != view.me.id || group.quorum_ok);
+        let bytes = group.partition.as_ref().and_then(|partition| partition.bytes).unwrap_or(0).cast_signed();
+        let replica = group.local.as_ref();
+        Ok(pb::StatusResponse {
+            header,
+            version: pb::SERVER_VERSION.into(),
+            db_size: bytes,
+            db_size_in_use: bytes,
+            leader: leader.map_or(0, |leader| self.member_id(leader)),
+            raft_term: header.map_or(0, |header| header.raft_term),
+            raft_index: replica.and_then(|replica| replica.committed).map_or(0, |position| position.index),
+            raft_applied_index: replica.and_then(|replica| replica.applied).map_or(0, |position| position.index),
+            errors: leader.is_none().then(|| EtcdError::NoLeader.to_string()).into_iter().collect(),
+            is_learner: view.me.id.and_then(|me| view.member(me)).is_some_and(|me| me.joining),
+        })
+    }
+
+    /// Lists the members that this node knows, without contacting the leader.
+    ///
+    /// Patroni needs the client URLs before it logs in, and after its token has expired. As in etcd, they are therefore
+    /// public. Only the names and peer addresses require a permission.
+    pub(crate) async fn member_list(
+        &self,
+        caller: &Caller,
+        _: pb::MemberListRequest,
+        deadline: Instant,
+    ) -> Result<pb::MemberListResponse, EtcdError> {
+        // An anonymous call is expected, so it is not logged as a denial.
+        let is_anonymous = caller.credential.is_none() && caller.client.certificate.is_none();
+        let need = if is_anonymous { Requirement::Nothing } else { Requirement::AnyPermission };
+        let grant = self.router.allow(caller, OPERATION, need, ReadConsistency::Local, deadline).await;
+        let has_permission = match grant {
+            Ok(grant) => grant.missing_permission(Requirement::AnyPermission).is_none(),
+            Err(error) if matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::PermissionDenied) => false,
+            Err(error) => return Err(error.into()),
+        };
+        let view = self.router.view().filter(|view| !view.members.is_empty()).ok_or(EtcdError::NoLeader)?;
+        let members = view.members.iter().map(|member| self.member(member, has_permission)).collect();
+        Ok(pb::MemberListResponse { header: self.header(Revision(0)), members })
+    }
+
+    fn member(&self, member: &MemberView, with_details: bool) -> pb::Member {
+        let public = pb::Member {
+            id: self.member_id(member.id),
+            client_ur_ls: (!member.etcd_url.is_empty()).then(|| member.etcd_url.clone()).into_iter().collect(),
+            // Clients avoid learners. A member that merely has no vote serves all calls.
+            is_learner: member.joining,
+            ..Default::default()
+        };
+        if !with_details {
+            return public;
+        }
+        let scheme = if self.router.config.tls.mode == TlsMode::Required { "https" } else { "http" };
+        pb::Member { name: member.name.clone(), peer_ur_ls: vec![format!("{scheme}://{}", member.addr)], ..public }
+    }
+
+    /// Lists no alarms. Writes resume by themselves when there is space again, so there is nothing to disarm.
+    pub(crate) async fn alarm(
+        &self,
+        caller: &Caller,
+        request: pb::AlarmRequest,
+        deadline: Instant,
+    ) -> Result<pb::AlarmResponse, EtcdError> {
+        if request.action() == AlarmAction::Activate {
+            let message = "Maree-DB has no alarms to activate: maree-db-cli cluster status reports problems";
+            return Err(EtcdError::Other(Code::Unimplemented, message.into()));
+        }
+        Ok(pb::AlarmResponse { header: self.maintenance_header(caller, deadline).await?, alarms: Vec::new() })
+    }
+
+    /// Does nothing, because storaged reclaims disk space in the background.
+    pub(crate) async fn defragment(
+        &self,
+        caller: &Caller,
+        _: pb::DefragmentRequest,
+        deadline: Instant,
+    ) -> Result<pb::DefragmentResponse, EtcdError> {
+        Ok(pb::DefragmentResponse { header: self.maintenance_header(caller, deadline).await? })
+    }
+}

@@ -1,11 +1,13 @@
 //! Reads pages for watches that have fallen behind the shared buffer. When a node fails, thousands of watches move to
 //! another node at the same time, so waiting watches share reads.
 
+use super::feed::Feeds;
+use super::space::KeySpace;
+use super::subscription::UNBOUNDED;
 use super::watchers::WatchSpec;
-use super::{MESSAGE_BYTES_TARGET, RANGES_BYTES_MAX, RANGES_MAX, WatchService};
+use super::{MESSAGE_BYTES_TARGET, RANGES_BYTES_MAX, RANGES_MAX};
 use crate::router::about_to_stop;
 use mareedb_api::ApiError;
-use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::{ChangesPage, ChangesQuery, Detail, Filter, Position};
 use parking_lot::Mutex;
 use std::collections::VecDeque;
@@ -19,8 +21,6 @@ const READS_MAX: usize = 2;
 /// The queue length from which reads are shared. Below it, each watch gets its own read, which returns only matching
 /// changes.
 const SHARE_FROM: usize = 8;
-/// Maximum distance, in milliseconds, between the cursors of watches that share a read.
-const SHARE_MS: u64 = 20_000;
 
 /// A watch's request for the page after its cursor.
 #[derive(Clone)]
@@ -47,12 +47,9 @@ pub(super) struct CatchUpQueue(Mutex<(VecDeque<Waiter>, usize)>);
 
 impl PageRequest {
     /// Whether a page that starts at the cursor of `first` is likely to reach this watch's cursor.
-    fn can_share(&self, first: &PageRequest) -> bool {
+    fn can_share(&self, first: &PageRequest, space: KeySpace) -> bool {
         let (own, other) = (self.after.revision, first.after.revision);
-        self.after.key.is_none()
-            && first.after.key.is_none()
-            && own >= other
-            && own.unix_ms() - other.unix_ms() <= SHARE_MS
+        self.after.key.is_none() && first.after.key.is_none() && own >= other && space.are_close(other, own)
     }
 
     /// Whether a shared page extends past this watch's cursor and ends on a revision boundary. The rest of a split
@@ -81,7 +78,7 @@ fn build_query(all: &[&PageRequest]) -> ChangesQuery {
     let (values, previous) = (specs().any(|it| it.values), specs().any(|it| it.previous));
     ChangesQuery {
         after: all[0].after.clone(),
-        until: Revision(u64::MAX),
+        until: UNBOUNDED,
         filter,
         detail: Detail::Items { values, previous },
         target_bytes: MESSAGE_BYTES_TARGET,
@@ -91,24 +88,24 @@ fn build_query(all: &[&PageRequest]) -> ChangesQuery {
 impl CatchUpQueue {
     /// Returns the next page of a watch. Separate tasks perform the read, because a stalled client's stream is not
     /// polled and would block the other watches.
-    pub(super) async fn page(service: &Arc<WatchService>, request: PageRequest) -> Result<ChangesPage, ApiError> {
+    pub(super) async fn page(feeds: &Arc<Feeds>, request: PageRequest) -> Result<ChangesPage, ApiError> {
         // Wait for leaders in the watch's own task, because all watches share the two reader tasks.
         loop {
-            let deadline = service.router.deadline(0)?;
-            while let Err(error) = service.router.check_leaders(request.spec.filter.ranges()) {
+            let deadline = feeds.router.deadline(0)?;
+            while let Err(error) = feeds.space.check_leaders(&feeds.router, request.spec.filter.ranges()) {
                 if Instant::now() >= deadline {
                     return Err(error);
                 }
                 // A new leader produces a new view, which ends this wait early.
-                service.router.wait_to_retry(Duration::from_secs(1), deadline).await;
+                feeds.router.wait_to_retry(Duration::from_secs(1), deadline).await;
             }
             let (sender, receiver) = oneshot::channel();
             {
-                let (waiting, tasks) = &mut *service.feeds.catch_up.0.lock();
+                let (waiting, tasks) = &mut *feeds.catch_up.0.lock();
                 waiting.push_back((request.clone(), sender));
                 if *tasks < READS_MAX {
                     *tasks += 1;
-                    tokio::spawn(serve(service.clone()));
+                    tokio::spawn(serve(feeds.clone()));
                 }
             }
             match receiver.await.map_err(|_| about_to_stop())? {
@@ -133,7 +130,7 @@ impl CatchUpQueue {
 
     /// Dequeues the longest-waiting watch and those that can share its read. Returns `None` if the queue is empty, in
     /// which case the calling task must exit.
-    fn next_batch(&self) -> Option<(Waiter, Vec<Waiter>)> {
+    fn next_batch(&self, space: KeySpace) -> Option<(Waiter, Vec<Waiter>)> {
         let (waiting, tasks) = &mut *self.0.lock();
         waiting.retain(|(_, sender)| !sender.is_closed());
         let Some(first) = waiting.pop_front() else {
@@ -144,7 +141,8 @@ impl CatchUpQueue {
         for _ in 0..if waiting.len() >= SHARE_FROM { waiting.len() } else { 0 } {
             let next = waiting.pop_front()?;
             let (ranges, bytes) = next.0.spec.size();
-            if next.0.can_share(&first.0) && size.0 + ranges <= RANGES_MAX && size.1 + bytes <= RANGES_BYTES_MAX {
+            if next.0.can_share(&first.0, space) && size.0 + ranges <= RANGES_MAX && size.1 + bytes <= RANGES_BYTES_MAX
+            {
                 size = (size.0 + ranges, size.1 + bytes);
                 others.push(next);
             } else {
@@ -156,11 +154,11 @@ impl CatchUpQueue {
 }
 
 /// Reads pages until the queue is empty.
-async fn serve(service: Arc<WatchService>) {
-    let read = async |query| service.changes(query, service.router.deadline(0)?).await;
-    let (catch_up, has_leaders) =
-        (&service.feeds.catch_up, |it: &PageRequest| service.router.check_leaders(it.spec.filter.ranges()).is_ok());
-    while let Some(((first, sender), others)) = catch_up.next_batch() {
+async fn serve(feeds: Arc<Feeds>) {
+    let read = async |query| feeds.changes(query, feeds.router.deadline(0)?).await;
+    let catch_up = &feeds.catch_up;
+    let has_leaders = |it: &PageRequest| feeds.space.check_leaders(&feeds.router, it.spec.filter.ranges()).is_ok();
+    while let Some(((first, sender), others)) = catch_up.next_batch(feeds.space) {
         let all: Vec<&PageRequest> = [&first].into_iter().chain(others.iter().map(|it| &it.0)).collect();
         // A partition may have lost its leader while the watches were queued. Dismiss them together, because one
         // iteration each would block this thread for seconds.
@@ -173,8 +171,9 @@ async fn serve(service: Arc<WatchService>) {
         }
         // Ignore a failed shared read, because the error may apply to only some watches. Ranges that span partitions
         // need a leader in each.
-        let union = Some(build_query(&all))
-            .filter(|union| !others.is_empty() && service.router.check_leaders(union.filter.ranges()).is_ok());
+        let union = Some(build_query(&all)).filter(|union| {
+            !others.is_empty() && feeds.space.check_leaders(&feeds.router, union.filter.ranges()).is_ok()
+        });
         let shared = match union {
             Some(union) => read(union).await.ok().map(Arc::new),
             None => None,

@@ -1,16 +1,19 @@
 //! Feeds changes to watches. While a partition is watched, a single long-polling call to a reader serves all of its
 //! watches. The call returns the changed keys, and items are then read only for the keys that a watch matches.
 
-use super::WatchService;
 use super::catch_up::CatchUpQueue;
 use super::limits::Usage;
 use super::pages::PageWithAge;
 use super::sources::Sources;
+use super::space::KeySpace;
+use super::subscription::UNBOUNDED;
 use super::watchers::{BUFFER_BYTES, WatchSpec, Watchers};
 use crate::auth::ReadConsistency;
+use crate::limits::responses::POLL_INTERVAL;
 use crate::limits::shutdown::Phase;
-use crate::router::{about_to_stop, local_query_error};
+use crate::router::{Router, about_to_stop, local_query_error};
 use bytes::Bytes;
+use futures::future::try_join_all;
 use mareedb_api::ApiError;
 use mareedb_api::keys::next_key;
 use mareedb_ipc::wire::Revision;
@@ -22,8 +25,8 @@ use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::task::Waker;
 use std::time::Duration;
-use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 /// The time for which one long-polling call waits for a change.
@@ -34,16 +37,20 @@ pub(super) const RETRY_DELAY: Duration = Duration::from_millis(10);
 pub(super) const STALE_AFTER: Duration = Duration::from_secs(5);
 /// The size of an index page. The items for its keys are requested in one call.
 const INDEX_BYTES: u32 = 64 << 10;
+/// Maximum size of the changes whose items are requested by key. Each watch reads a larger revision on its own.
+const QUERY_BYTES_MAX: usize = 1 << 20;
 /// The number of watches to wake before yielding to their connections, so that clients read the first events while the
 /// rest are encoded.
 const WAKE_BATCH_SIZE: usize = 128;
 
-/// The feeds and other shared state of this node's watches.
-#[derive(Default)]
+/// The feeds and other shared state of this node's watches in one key space.
 pub(crate) struct Feeds {
+    pub(super) router: Arc<Router>,
+    pub(super) space: KeySpace,
     /// The feeds that have a reader task, by their ranges. Lock this before any feed's `watchers`.
     running: Mutex<HashMap<Ranges, Arc<Feed>>>,
-    pub(super) usage: Mutex<Usage>,
+    /// The usage of all key spaces together.
+    pub(super) usage: Arc<Mutex<Usage>>,
     pub(super) catch_up: CatchUpQueue,
     pub(super) sources: Mutex<Sources>,
 }
@@ -59,7 +66,19 @@ pub(super) struct Feed {
 }
 
 impl Feeds {
-    /// Returns the number of open watches.
+    pub(super) fn new(router: Arc<Router>, space: KeySpace, usage: Arc<Mutex<Usage>>) -> Arc<Feeds> {
+        let (running, catch_up, sources) = Default::default();
+        Arc::new(Feeds { router, space, running, usage, catch_up, sources })
+    }
+
+    /// Waits until the watch budget has capacity for a message with `bytes` of keys and values.
+    pub(crate) async fn wait_for_capacity(&self, bytes: usize) {
+        while !self.router.watch_bytes.has_capacity(bytes) {
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns the number of open watches in all key spaces.
     pub(crate) fn watches(&self) -> u64 {
         self.usage.lock().watches
     }
@@ -72,20 +91,20 @@ impl Feeds {
     /// Adds a watch for the changes after `from`, and returns its feed and its id in that feed. All of its partitions
     /// must have reached `newest` and be at most `age` stale.
     pub(super) fn add(
-        service: &Arc<WatchService>,
+        self: &Arc<Self>,
         spec: Arc<WatchSpec>,
         from: Revision,
-        wake: Arc<Notify>,
+        waker: Waker,
         (newest, age): (Revision, Duration),
     ) -> Result<(Arc<Feed>, u64), ApiError> {
-        let parts = service.router.partitions_of(spec.filter.ranges());
+        let parts = self.space.partitions_of(&self.router, spec.filter.ranges());
         let ranges = match &parts[..] {
             [part] => vec![(part.range.start.clone(), part.range.end.clone())],
             _ => spec.filter.ranges().to_vec(),
         };
-        let rebuild = Some(service.feeds.sources.lock().faulty_count());
-        let mut running = service.feeds.running.lock();
-        if service.router.shutdown.has_started() {
+        let rebuild = Some(self.sources.lock().faulty_count());
+        let mut running = self.running.lock();
+        if self.router.shutdown.has_started() {
             return Err(about_to_stop());
         }
         let feed = running.entry(ranges.clone()).or_insert_with(|| {
@@ -96,32 +115,33 @@ impl Feeds {
             });
             feed.watchers.lock().reset(newest, rebuild);
             feed.watchers.lock().set_stale(age > STALE_AFTER);
-            tokio::spawn(run(service.clone(), feed.clone(), parts.len(), age));
+            tokio::spawn(run(self.clone(), feed.clone(), parts.len(), age));
             feed
         });
         let mut watchers = feed.watchers.lock();
         watchers.check_rebuild(rebuild);
-        Ok((feed.clone(), watchers.add(spec, from, wake)))
+        Ok((feed.clone(), watchers.add(spec, from, waker)))
     }
 }
 
 /// Runs a feed until it has no watches, and closes them if the node shuts down. `parts` is the feed's initial number of
 /// partitions.
-async fn run(service: Arc<WatchService>, feed: Arc<Feed>, parts: usize, age: Duration) {
-    let mut phase = service.router.shutdown.watch();
+async fn run(feeds: Arc<Feeds>, feed: Arc<Feed>, parts: usize, age: Duration) {
+    let mut phase = feeds.router.shutdown.watch();
+    let shutdown = async { drop(phase.wait_for(|phase| *phase > Phase::Running).await) };
     tokio::select! {
-        () = read_loop(&service, &feed, parts, age) => {}
-        () = async { drop(phase.wait_for(|phase| *phase > Phase::Running).await) } => feed.watchers.lock().close_all(&about_to_stop()),
+        () = read_loop(&feeds, &feed, parts, age) => {}
+        () = shutdown => feed.watchers.lock().close_all(&about_to_stop()),
     }
 }
 
-async fn read_loop(service: &WatchService, feed: &Feed, parts: usize, age: Duration) {
+async fn read_loop(feeds: &Feeds, feed: &Feed, parts: usize, age: Duration) {
     // The last known staleness of the replicas, and the time at which it was measured.
     let mut known = (age, Instant::now());
     loop {
-        let is_split = parts == 1 && service.router.partitions_of(feed.filter.ranges()).len() > 1;
+        let is_split = parts == 1 && feeds.space.partitions_of(&feeds.router, feed.filter.ranges()).len() > 1;
         let after = {
-            let mut running = service.feeds.running.lock();
+            let mut running = feeds.running.lock();
             let mut watchers = feed.watchers.lock();
             let is_unused = watchers.len() == 0;
             if (is_unused || is_split) && !feed.is_outdated.swap(true, Ordering::Relaxed) {
@@ -131,18 +151,18 @@ async fn read_loop(service: &WatchService, feed: &Feed, parts: usize, age: Durat
             if is_unused {
                 return;
             }
-            if service.router.is_excluded() {
+            if feeds.router.is_excluded() {
                 // This node will receive no more changes. The error is retryable, so clients resume on another node.
-                watchers.close_all(&service.router.not_ready());
+                watchers.close_all(&feeds.router.not_ready());
             }
             // An idle watch must not appear up to date when it is stale.
             watchers.set_stale(known.0 + known.1.elapsed() > STALE_AFTER);
             watchers.published()
         };
-        let error = match read_index(service, feed, after).await {
+        let error = match read_index(feeds, feed, after).await {
             Ok((page, age)) => {
                 known = age.map_or(known, |age| (age, Instant::now()));
-                publish(service, feed, page).await;
+                publish(feeds, feed, page).await;
                 continue;
             }
             Err(error) => error,
@@ -150,13 +170,7 @@ async fn read_loop(service: &WatchService, feed: &Feed, parts: usize, age: Durat
         match error {
             LocalQueryError::Quarantined(_) => feed.watchers.lock().invalidate(),
             LocalQueryError::Read(ReadError::Compacted { .. }) => {
-                let (ranges, until) = (feed.filter.ranges(), Instant::now() + WAIT);
-                if let Ok(Some(newest)) = service
-                    .router
-                    .clocks(ranges, ReadConsistency::Local, until)
-                    .await
-                    .map(|clocks| clocks.into_iter().max())
-                {
+                if let Some(newest) = newest_revision(feeds, feed).await {
                     feed.watchers.lock().skip_to(newest);
                 }
             }
@@ -164,7 +178,7 @@ async fn read_loop(service: &WatchService, feed: &Feed, parts: usize, age: Durat
             // Close the watches only if this node is not participating in the cluster. A replica that has moved is
             // found on another node.
             LocalQueryError::Read(ReadError::NoReplica(_))
-                if service.router.view().is_none_or(|view| view.blocked.is_some()) =>
+                if feeds.router.view().is_none_or(|view| view.blocked.is_some()) =>
             {
                 feed.watchers.lock().close_all(&local_query_error(error));
             }
@@ -174,18 +188,26 @@ async fn read_loop(service: &WatchService, feed: &Feed, parts: usize, age: Durat
     }
 }
 
+/// Returns the highest revision among a feed's partitions, or `None` if one of them does not respond.
+async fn newest_revision(feeds: &Feeds, feed: &Feed) -> Option<Revision> {
+    let (parts, until) = (feeds.space.partitions_of(&feeds.router, feed.filter.ranges()), Instant::now() + WAIT);
+    let queries: Vec<_> =
+        parts.iter().map(|part| feeds.router.status_of(part, ReadConsistency::Local, until)).collect();
+    try_join_all(queries).await.ok()?.iter().map(|status| status.revision).max()
+}
+
 /// Waits for the next changes and reads them as complete revisions, without their items.
-async fn read_index(service: &WatchService, feed: &Feed, after: Revision) -> Result<PageWithAge, LocalQueryError> {
+async fn read_index(feeds: &Feeds, feed: &Feed, after: Revision) -> Result<PageWithAge, LocalQueryError> {
     let (mut after, mut changes) = (Position::after(after), Vec::new());
     loop {
         let query = ChangesQuery {
             after,
-            until: Revision(u64::MAX),
+            until: UNBOUNDED,
             filter: feed.filter.clone(),
             detail: Detail::Index,
             target_bytes: INDEX_BYTES,
         };
-        let (mut page, age) = service.try_changes(&query, true, Instant::now() + WAIT).await?;
+        let (mut page, age) = feeds.try_changes(&query, true, Instant::now() + WAIT).await?;
         changes.append(&mut page.changes);
         if page.upto.key.is_none() {
             return Ok((ChangesPage { changes, ..page }, age));
@@ -195,14 +217,14 @@ async fn read_index(service: &WatchService, feed: &Feed, after: Revision) -> Res
 }
 
 /// Reads the items of the changes that any watch matches, and publishes them.
-async fn publish(service: &WatchService, feed: &Feed, index: ChangesPage) {
+async fn publish(feeds: &Feeds, feed: &Feed, index: ChangesPage) {
     let (mut wanted, upto) = (index.changes, index.upto.revision);
     let previous = {
         let mut watchers = feed.watchers.lock();
         watchers.check_rebuild(index.rebuild);
         watchers.retain_matching(&mut wanted, upto)
     };
-    let (read, read_upto) = read_items(service, &wanted, previous).await;
+    let (read, read_upto) = read_items(feeds, leading_revisions(&wanted), previous).await;
     let unread = &wanted[wanted.partition_point(|change| change.revision <= read_upto)..];
     let wakes = {
         let mut watchers = feed.watchers.lock();
@@ -210,14 +232,24 @@ async fn publish(service: &WatchService, feed: &Feed, index: ChangesPage) {
         watchers.take_wakes()
     };
     for batch in wakes.chunks(WAKE_BATCH_SIZE) {
-        batch.iter().for_each(|wake| wake.notify_one());
+        batch.iter().for_each(Waker::wake_by_ref);
         tokio::task::yield_now().await;
     }
 }
 
+/// Returns the leading revisions of these changes whose keys fit in one query.
+fn leading_revisions(changes: &[Change]) -> &[Change] {
+    let mut bytes = 0;
+    let excess = changes.iter().find(|change| {
+        bytes += change.bytes();
+        bytes > QUERY_BYTES_MAX
+    });
+    &changes[..changes.partition_point(|change| excess.is_none_or(|excess| change.revision < excess.revision))]
+}
+
 /// Reads the items for as many leading revisions of these changes as fit in the buffer. Returns them and the last
 /// revision that they cover.
-async fn read_items(service: &WatchService, wanted: &[Change], previous: bool) -> (Vec<Change>, Revision) {
+async fn read_items(feeds: &Feeds, wanted: &[Change], previous: bool) -> (Vec<Change>, Revision) {
     let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else {
         return (Vec::new(), Revision(0));
     };
@@ -234,7 +266,7 @@ async fn read_items(service: &WatchService, wanted: &[Change], previous: bool) -
             target_bytes: u32::MAX,
         };
         // After an error, each watch reads on its own and receives the error if it persists.
-        let Some(page) = service.changes(query, deadline).await.ok().filter(|page| page.upto != after) else {
+        let Some(page) = feeds.changes(query, deadline).await.ok().filter(|page| page.upto != after) else {
             break;
         };
         bytes += page.changes.iter().map(Change::bytes).sum::<usize>();

@@ -1,6 +1,6 @@
 //! Limits the number of a node's watches, and the memory of their ranges.
 
-use super::WatchService;
+use super::feed::Feeds;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::local_query::Filter;
 use std::sync::Arc;
@@ -20,8 +20,8 @@ pub(super) struct Usage {
 }
 
 /// One watch's share of the limits, released on drop.
-pub(super) struct Reservation {
-    service: Arc<WatchService>,
+pub(crate) struct Reservation {
+    pub(super) feeds: Arc<Feeds>,
     ranges_bytes: u64,
 }
 
@@ -30,12 +30,12 @@ impl Reservation {
     ///
     /// # Errors
     /// Returns OVERLOADED if a limit has been reached.
-    pub(super) fn acquire(service: &Arc<WatchService>, filter: &Filter) -> Result<Reservation, ApiError> {
+    pub(crate) fn acquire(feeds: &Arc<Feeds>, filter: &Filter) -> Result<Reservation, ApiError> {
         let ranges_bytes =
             filter.ranges().iter().map(|(start, end)| RANGE_BYTES + (start.len() + end.len()) as u64).sum();
-        let watches_max = service.router.config.limits.watches_max;
+        let watches_max = feeds.router.config.limits.watches_max;
         let bytes_max = watches_max.saturating_mul(RANGES_BYTES_PER_WATCH).max(RANGES_BYTES_MIN);
-        let mut usage = service.feeds.usage.lock();
+        let mut usage = feeds.usage.lock();
         if usage.watches >= watches_max {
             let reason = format!("this node has reached its limit of {watches_max} watches (limits.watches_max)");
             return Err(ApiError::new(ErrorCode::Overloaded, reason)
@@ -51,13 +51,13 @@ impl Reservation {
         }
         usage.watches += 1;
         usage.ranges_bytes += ranges_bytes;
-        Ok(Reservation { service: service.clone(), ranges_bytes })
+        Ok(Reservation { feeds: feeds.clone(), ranges_bytes })
     }
 }
 
 impl Drop for Reservation {
     fn drop(&mut self) {
-        let mut usage = self.service.feeds.usage.lock();
+        let mut usage = self.feeds.usage.lock();
         usage.watches -= 1;
         usage.ranges_bytes -= self.ranges_bytes;
     }
@@ -77,9 +77,9 @@ mod tests {
         let range = |number| (Bytes::from(format!("key/{number:04}")), next_key(format!("key/{number:04}").as_bytes()));
         let wide = Filter::new((0..1_024).map(range).collect(), None);
         let mut all: Vec<_> =
-            std::iter::from_fn(|| Reservation::acquire(&node.services.watches, &wide).ok()).take(1_000).collect();
+            std::iter::from_fn(|| Reservation::acquire(&node.services.watches.feeds, &wide).ok()).take(1_000).collect();
         assert!((200..300).contains(&all.len()), "{}", all.len());
         all.pop();
-        assert!(Reservation::acquire(&node.services.watches, &wide).is_ok());
+        assert!(Reservation::acquire(&node.services.watches.feeds, &wide).is_ok());
     }
 }

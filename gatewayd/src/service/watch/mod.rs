@@ -3,41 +3,44 @@
 //! no change is lost if this process exits.
 
 mod catch_up;
+pub(crate) mod failpoint;
 mod feed;
 mod index;
 mod limits;
 mod pages;
 mod sources;
+mod space;
+mod subscription;
 #[cfg(test)]
 mod tests;
 mod watchers;
 
-pub(crate) use sources::check_former_sources;
+pub(crate) use feed::Feeds;
+pub(crate) use limits::Reservation;
+pub(crate) use subscription::{Batch, Subscription, UNBOUNDED};
+pub(crate) use watchers::WatchSpec;
 
 use crate::auth::{Caller, ReadConsistency};
-use crate::limits::responses;
 use crate::router::{KeyRequest, Router};
 use crate::service::kv::convert::to_change;
 use crate::service::kv::{KvService, key_range};
 use bytes::Bytes;
-use catch_up::{CatchUpQueue, PageRequest};
-use feed::{Feeds, STALE_AFTER};
-use limits::Reservation;
+use feed::STALE_AFTER;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::{Change, ChangeTypeFilter, ChangesQuery, Detail, Filter, Position};
+use space::KeySpace;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::task::Wake;
 use std::time::Duration;
 use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep};
-use watchers::{Next, WatchSpec};
 
 /// Maximum number of ranges in one watch.
 const RANGES_MAX: usize = 1024;
 /// Maximum total size of one watch's range bounds.
-const RANGES_BYTES_MAX: usize = 128 << 10;
+pub(crate) const RANGES_BYTES_MAX: usize = 128 << 10;
 /// The default idle time after which a progress notification is sent.
 const PROGRESS_MS: u64 = 10_000;
 const PROGRESS_MS_RANGE: std::ops::RangeInclusive<u64> = 100..=60_000;
@@ -55,13 +58,17 @@ const RELIST_REMEDY: &str = "List the keys again, and watch from the revision of
 pub(crate) struct WatchService {
     router: Arc<Router>,
     kv: Arc<KvService>,
-    /// The watches of this node.
-    feeds: Feeds,
+    /// The watches of native keys.
+    feeds: Arc<Feeds>,
+    /// The watches of the etcd API.
+    pub(super) etcd_feeds: Arc<Feeds>,
 }
 
 impl WatchService {
     pub(super) fn new(router: Arc<Router>, kv: Arc<KvService>) -> Arc<WatchService> {
-        Arc::new(WatchService { router, kv, feeds: Feeds::default() })
+        let feeds = Feeds::new(router.clone(), KeySpace::Native, Arc::default());
+        let etcd_feeds = Feeds::new(router.clone(), KeySpace::Etcd, feeds.usage.clone());
+        Arc::new(WatchService { router, kv, feeds, etcd_feeds })
     }
 
     /// Returns the number of open watches.
@@ -75,8 +82,14 @@ impl WatchService {
         changes.mark_changed();
         while changes.changed().await.is_ok() {
             self.feeds.wake_all();
+            self.etcd_feeds.wake_all();
         }
     }
+}
+
+/// Keeps checking the replicas that watches no longer read from.
+pub(crate) async fn check_former_sources(service: Arc<WatchService>) {
+    tokio::join!(sources::check_former(&service.feeds), sources::check_former(&service.etcd_feeds));
 }
 
 fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
@@ -115,10 +128,8 @@ fn filter(request: &v1::WatchRequest) -> Result<Filter, ApiError> {
 pub(crate) struct Watch {
     service: Arc<WatchService>,
     caller: Caller,
-    feed: Arc<feed::Feed>,
-    id: u64,
-    spec: Arc<WatchSpec>,
-    wake: Arc<Notify>,
+    subscription: Subscription,
+    signal: Arc<Signal>,
     progress: Duration,
     /// Fires when a progress notification is due, or earlier, because it is not reset for each message.
     timer: Pin<Box<Sleep>>,
@@ -128,12 +139,15 @@ pub(crate) struct Watch {
     was_stale: bool,
     /// The version of the policy under which its permission was last checked.
     policy_version: u64,
-    _reservation: Reservation,
 }
 
-impl Drop for Watch {
-    fn drop(&mut self) {
-        self.feed.watchers.lock().remove(self.id);
+/// Wakes the task of a watch that has a stream of its own.
+#[derive(Default)]
+struct Signal(Notify);
+
+impl Wake for Signal {
+    fn wake(self: Arc<Self>) {
+        self.0.notify_one();
     }
 }
 
@@ -225,10 +239,10 @@ impl Watch {
         if service.router.is_excluded() {
             return Err(service.router.not_ready());
         }
-        let reservation = Reservation::acquire(service, &filter)?;
+        let reservation = Reservation::acquire(&service.feeds, &filter)?;
         let started = start_revisions(service, caller, &request, &filter, deadline).await;
         let (from, newest) = permit.finish_read(&filter, started, |(from, _)| from.0, deadline).await?;
-        let spec = Arc::new(WatchSpec { filter, values: !request.keys_only, previous: request.previous });
+        let spec = WatchSpec { filter, values: !request.keys_only, previous: request.previous };
         // Detect a compacted revision before the first message, so that REST can report it in the HTTP status.
         let first = ChangesQuery {
             after: Position::after(from),
@@ -237,74 +251,40 @@ impl Watch {
             detail: Detail::Index,
             target_bytes: 0,
         };
-        let (_, age) = service.changes_with_age(first, deadline).await.map_err(with_remedy)?;
+        let (_, age) = service.feeds.changes_with_age(first, deadline).await.map_err(with_remedy)?;
         let age = confirmed_age(&service.router, &spec.filter, age, deadline).await;
-        let wake = Arc::new(Notify::new());
-        let (feed, id) = Feeds::add(service, spec.clone(), from, wake.clone(), (newest, age))?;
+        let signal = Arc::<Signal>::default();
         Ok(Watch {
-            feed,
-            id,
             service: service.clone(),
             caller: caller.clone(),
-            spec,
-            wake,
+            subscription: Subscription::new(reservation, spec, from, signal.clone().into(), (newest, age))?,
+            signal,
             progress: Duration::from_millis(progress_ms),
             timer: Box::pin(sleep(Duration::from_millis(progress_ms))),
             first: Some(from),
             was_stale: false,
             policy_version,
-            _reservation: reservation,
         })
     }
 
     /// Waits for the next message. No message follows an error.
     pub(crate) async fn next(&mut self) -> Result<v1::WatchResponse, ApiError> {
         if let Some(from) = self.first.take() {
-            let is_stale = self.feed.watchers.lock().is_stale;
+            let is_stale = self.subscription.is_stale();
             let first = self.message(Vec::new(), &Position::after(from), is_stale);
             return Ok(v1::WatchResponse { cluster_id: self.service.router.cluster_id(), ..first });
         }
         let progress_at = Instant::now() + self.progress;
         loop {
-            let fits = |bytes| self.service.router.watch_bytes.has_capacity(bytes);
-            let (next, is_stale) = {
-                let mut watchers = self.feed.watchers.lock();
-                (watchers.next(self.id, MESSAGE_BYTES_TARGET as usize, fits)?, watchers.is_stale)
-            };
-            let (changes, cursor) = match next {
-                Next::Changes(changes, cursor) => (changes, cursor),
-                // Boxed because most watches are idle and would otherwise hold this future's memory.
-                Next::Behind(cursor) => {
-                    match Box::pin(self.catch_up_page(&cursor, progress_at)).await.map_err(with_remedy)? {
-                        Some(page) => page,
-                        None => (Vec::new(), cursor),
-                    }
-                }
-                Next::NoCapacity(cursor) => {
-                    sleep(responses::POLL_INTERVAL).await;
-                    (Vec::new(), cursor)
-                }
-            };
-            if cursor.key.is_none() && self.feed.is_outdated.load(Ordering::Relaxed) {
-                // Switch feeds, because the old one now spans several partitions and any of them could delay this
-                // watch.
-                let age = if is_stale { STALE_AFTER * 2 } else { Duration::ZERO };
-                let (feed, id) = Feeds::add(
-                    &self.service,
-                    self.spec.clone(),
-                    cursor.revision,
-                    self.wake.clone(),
-                    (cursor.revision, age),
-                )?;
-                self.feed.watchers.lock().remove(self.id);
-                (self.feed, self.id) = (feed, id);
-            }
+            let Batch { changes, cursor } = self.subscription.read(UNBOUNDED, None).map_err(with_remedy)?;
+            let is_stale = self.subscription.is_stale();
+            self.subscription.follow_split(&cursor)?;
             // WATCH-3: a progress notification reports this watch's own cursor.
             let has_message = !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at;
             let policy_version = self.service.router.access.version();
             if std::mem::replace(&mut self.policy_version, policy_version) != policy_version || has_message {
                 // ACCESS-1: check the permission after reading the changes. Boxed to keep idle watches small.
-                let requirement = self.spec.filter.need();
+                let requirement = self.subscription.spec().filter.need();
                 Box::pin(self.service.router.allow(
                     &self.caller,
                     "watch",
@@ -317,11 +297,9 @@ impl Watch {
             if has_message {
                 return Ok(self.message(changes, &cursor, is_stale));
             }
-            if self.feed.watchers.lock().is_idle(self.id) {
-                tokio::select! {
-                    () = self.wake.notified() => {}
-                    () = &mut self.timer => self.timer.as_mut().reset(progress_at),
-                }
+            tokio::select! {
+                () = self.signal.0.notified() => {}
+                () = &mut self.timer => self.timer.as_mut().reset(progress_at),
             }
         }
     }
@@ -334,32 +312,6 @@ impl Watch {
             let continues = message.is_ok();
             Some((message, continues.then_some(watch)))
         })
-    }
-
-    /// Reads the changes after the cursor and advances it. If there is no capacity for them, returns `None` once
-    /// capacity may be available or a progress notification is due.
-    async fn catch_up_page(
-        &self,
-        after: &Position,
-        progress_at: Instant,
-    ) -> Result<Option<(Vec<Change>, Position)>, ApiError> {
-        let spec = self.spec.clone();
-        let page = CatchUpQueue::page(&self.service, PageRequest { spec, after: after.clone() }).await?;
-        let bytes = page.changes.iter().map(Change::bytes).sum();
-        let fits = || self.service.router.watch_bytes.has_capacity(bytes);
-        if !page.changes.is_empty() && !fits() {
-            drop(page);
-            while !fits() && !self.service.router.shutdown.has_started() && Instant::now() < progress_at {
-                sleep(responses::POLL_INTERVAL).await;
-            }
-            return Ok(None);
-        }
-        let has_moved = self.feed.watchers.lock().advance(self.id, &page.upto, page.rebuild)?;
-        if !has_moved {
-            // storaged has restarted and is reapplying entries.
-            sleep(feed::RETRY_DELAY).await;
-        }
-        Ok(Some((page.changes, page.upto)))
     }
 
     fn message(&mut self, changes: Vec<Change>, cursor: &Position, is_stale: bool) -> v1::WatchResponse {

@@ -1,15 +1,15 @@
 //! Reads pages of changes. Changes from several partitions are merged up to the lowest of their clocks, and a clock
 //! that holds back a change is advanced.
 
-use super::WatchService;
-use crate::limits::admission::Kind;
-use crate::router::{Authorized, Freshness, PartitionRef, local_query_error};
+use super::feed::Feeds;
+use super::space::KeySpace;
+use crate::router::{PartitionRef, local_query_error};
 use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream::FuturesUnordered;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::forwarded::{Query, ReadError};
+use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
     Change, ChangesPage, ChangesQuery, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, Position,
 };
@@ -82,7 +82,7 @@ fn merge(pages: Vec<ChangesPage>) -> Option<ChangesPage> {
     Some(all)
 }
 
-impl WatchService {
+impl Feeds {
     /// Reads a page of changes, retrying until the read succeeds, fails permanently or reaches `deadline`.
     pub(super) async fn changes(&self, query: ChangesQuery, deadline: Instant) -> Result<ChangesPage, ApiError> {
         Ok(self.changes_with_age(query, deadline).await?.0)
@@ -118,7 +118,7 @@ impl WatchService {
         waits: bool,
         until: Instant,
     ) -> Result<PageWithAge, LocalQueryError> {
-        let parts = self.router.partitions_of(query.filter.ranges());
+        let parts = self.space.partitions_of(&self.router, query.filter.ranges());
         if let [part] = &parts[..] {
             let page = self.page_of(part, query, query.after.clone(), waits, until).await?;
             let age = self.router.age(part.group, page.applied_index);
@@ -183,20 +183,19 @@ impl WatchService {
         };
         let local_query = LocalQuery { group, epoch: 0, min_index: 0, kind: LocalQueryKind::Changes(partition_query) };
         let response = self.router.query_node(node, local_query, waits, until).await;
-        self.feeds.sources.lock().record((group, node), &response);
+        self.sources.lock().record((group, node), &response);
         let LocalQueryResponse::Changes(mut page) = response? else {
             return Err(not_yet());
         };
-        self.router.observe_revision(page.newest);
-        page.rebuild = Some(self.feeds.sources.lock().faulty_count());
+        if self.space == KeySpace::Native {
+            self.router.observe_revision(page.newest);
+        }
+        page.rebuild = Some(self.sources.lock().faulty_count());
         let is_previous_missing = std::mem::take(&mut page.previous_omitted);
         if let Some(change) = page.changes.first_mut().filter(|_| is_previous_missing) {
-            let query = Query::Get { key: change.key.clone(), revision: Some(Revision(change.revision.0 - 1)) };
-            // The read is authorized because the key matched the watch's filter.
-            let query = Authorized::internal(query);
+            let before = Revision(change.revision.0 - 1);
             // Boxed because this case is rare.
-            let found =
-                Box::pin(self.router.read_partition(Kind::Other, &change.key, &query, Freshness::Stale, until)).await;
+            let found = Box::pin(self.space.item_at(&self.router, &change.key, before, until)).await;
             let oldest = change.revision;
             let to_query_error = |error: ApiError| {
                 if error.code == ErrorCode::RevisionCompacted {
@@ -205,7 +204,7 @@ impl WatchService {
                     not_yet()
                 }
             };
-            change.previous = found.map_err(to_query_error)?.items.pop();
+            change.previous = found.map_err(to_query_error)?;
             // Clear the lease's expiry time, as in other changes, because it is not part of the history.
             let expiry = change.previous.as_mut().and_then(|item| item.expiry.as_mut());
             if let Some(expiry) = expiry.filter(|expiry| expiry.lease != 0) {

@@ -3,7 +3,7 @@
 //! A node without a replica of a partition reads from the partition's leader. That replica may be found faulty after it
 //! has lost leadership, so it is checked for as long as this node has watches.
 
-use super::WatchService;
+use super::feed::Feeds;
 use futures::future::join_all;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
@@ -11,7 +11,6 @@ use mareedb_ipc::wire::stable::local_query::{
 };
 use mareedb_ipc::wire::{GroupId, NodeId, Revision};
 use std::collections::HashMap;
-use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
@@ -73,22 +72,22 @@ impl Sources {
 }
 
 /// Keeps checking the replicas that watches no longer read from.
-pub(crate) async fn check_former_sources(service: Arc<WatchService>) {
+pub(super) async fn check_former(feeds: &Feeds) {
     loop {
         sleep(CHECK_INTERVAL).await;
-        let (has_watches, view) = (service.feeds.watches() > 0, service.router.view());
+        let (has_watches, view) = (feeds.watches() > 0, feeds.router.view());
         let is_member = |node| view.as_ref().is_none_or(|view| view.members.is_empty() || view.member(node).is_some());
         let due = {
-            let mut sources = service.feeds.sources.lock();
+            let mut sources = feeds.sources.lock();
             sources.known.retain(|(_, node), _| has_watches && is_member(*node));
             sources.take_due()
         };
-        join_all(due.into_iter().map(|source| check(&service, source))).await;
+        join_all(due.into_iter().map(|source| check(feeds, source))).await;
     }
 }
 
 /// Requests an empty page, which still names the replica's last rebuild.
-async fn check(service: &WatchService, (group, node): Source) {
+async fn check(feeds: &Feeds, (group, node): Source) {
     let query = LocalQueryKind::Changes(ChangesQuery {
         after: Position::after(Revision(0)),
         until: Revision(0),
@@ -97,6 +96,6 @@ async fn check(service: &WatchService, (group, node): Source) {
         target_bytes: 0,
     });
     let local_query = LocalQuery { group, epoch: 0, min_index: 0, kind: query };
-    let response = service.router.query_node(node, local_query, false, Instant::now() + CHECK_INTERVAL).await;
-    service.feeds.sources.lock().record((group, node), &response);
+    let response = feeds.router.query_node(node, local_query, false, Instant::now() + CHECK_INTERVAL).await;
+    feeds.sources.lock().record((group, node), &response);
 }

@@ -1,6 +1,7 @@
 //! Tests the watchers and their buffer against a reference log, with watches that start at any time and read at any
 //! pace.
 
+use super::UNBOUNDED;
 use super::watchers::{Next, WatchSpec, Watchers};
 use crate::router::Authorized;
 use bytes::Bytes;
@@ -10,6 +11,7 @@ use mareedb_ipc::wire::stable::local_query::{Change, ChangeKind, ChangeTypeFilte
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::task::Waker;
 
 #[derive(Clone, Debug)]
 enum Step {
@@ -80,8 +82,8 @@ impl World {
     }
 
     fn read(&mut self, client: &mut Client, fits: bool) {
-        let (changes, cursor) = match self.watchers.next(client.id, 200, |_| fits).unwrap() {
-            Next::NoCapacity(_) => return,
+        let (changes, cursor) = match self.watchers.next(client.id, 200, UNBOUNDED, |_| fits).unwrap() {
+            Next::NoCapacity => return,
             Next::Changes(changes, cursor) => (changes, cursor),
             Next::Behind(cursor) => {
                 let upto = Position::after(cursor.last_complete_revision().next());
@@ -125,7 +127,7 @@ proptest! {
                 Step::Add(ranges, only, back) => {
                     let filter = Filter::new(ranges.into_iter().map(|(start, end)| (key(start), key(end))).collect(), only);
                     let (spec, from) = (Arc::new(WatchSpec { filter: Authorized::internal(filter), values: true, previous: true }), Revision(world.newest.0.saturating_sub(back)));
-                    let id = world.watchers.add(spec.clone(), from, Arc::default());
+                    let id = world.watchers.add(spec.clone(), from, Waker::noop().clone());
                     clients.push(Client { id, spec, from, received: Vec::new(), reported: from });
                 }
                 Step::Read(number, fits) => if let Some(client) = clients.get_mut(number) {
@@ -146,9 +148,12 @@ proptest! {
 fn watch_6_a_rebuild_closes_all_watches() {
     let mut watchers = Watchers::default();
     let spec = Arc::new(WatchSpec { filter: Authorized::internal(Filter::all()), values: true, previous: false });
-    let id = watchers.add(spec, Revision(0), Arc::default());
+    let id = watchers.add(spec, Revision(0), Waker::noop().clone());
     watchers.check_rebuild(None);
-    assert!(watchers.next(id, 1, |_| true).is_ok());
+    assert!(watchers.next(id, 1, UNBOUNDED, |_| true).is_ok());
     watchers.check_rebuild(Some(3));
-    assert_eq!(watchers.next(id, 1, |_| true).err().map(|error| error.code), Some(ErrorCode::RevisionCompacted));
+    assert_eq!(
+        watchers.next(id, 1, UNBOUNDED, |_| true).err().map(|error| error.code),
+        Some(ErrorCode::RevisionCompacted)
+    );
 }

@@ -1,15 +1,16 @@
 //! The cursors of a feed's watches and their shared buffer of changes. This module performs no I/O.
 
 use super::RELIST_REMEDY;
+use super::failpoint::{Failpoint, failpoint};
 use super::index::RangeIndex;
 use crate::router::Authorized;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::{Change, Filter, Position};
-use std::collections::{HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
-use tokio::sync::Notify;
+use std::task::Waker;
 
 /// The capacity of the shared buffer. It is small in tests so that watches fall behind it.
 pub(super) const BUFFER_BYTES: usize = if cfg!(test) { 2_000 } else { 16 << 20 };
@@ -17,10 +18,10 @@ pub(super) const BUFFER_BYTES: usize = if cfg!(test) { 2_000 } else { 16 << 20 }
 const MESSAGE_BYTES_MAX: usize = if cfg!(test) { 400 } else { 1 << 20 };
 
 /// The changes that a watch subscribes to, and the data to include with them.
-pub(super) struct WatchSpec {
-    pub(super) filter: Authorized<Filter>,
-    pub(super) values: bool,
-    pub(super) previous: bool,
+pub(crate) struct WatchSpec {
+    pub(crate) filter: Authorized<Filter>,
+    pub(crate) values: bool,
+    pub(crate) previous: bool,
 }
 
 impl WatchSpec {
@@ -57,7 +58,7 @@ struct Watcher {
     unbuffered: Revision,
     /// The range of buffer sequence numbers that contains this watch's unsent changes.
     pending: Range<u64>,
-    wake: Arc<Notify>,
+    waker: Waker,
     /// The error that closed the watch.
     error: Option<Box<ApiError>>,
 }
@@ -79,14 +80,23 @@ impl Watcher {
     }
 }
 
+/// Returns a watcher, or the error that closed it.
+fn open_watcher(all: &mut HashMap<u64, Watcher>, id: u64) -> Result<&mut Watcher, ApiError> {
+    let watcher = all.get_mut(&id).expect("a watch stays registered until it is dropped");
+    match &watcher.error {
+        Some(error) => Err(ApiError::clone(error)),
+        None => Ok(watcher),
+    }
+}
+
 /// The next action of a watch.
 pub(super) enum Next {
     /// Send these changes, which may be empty. The position is the new cursor.
     Changes(Vec<Change>, Position),
     /// Read a catch-up page from this cursor.
     Behind(Position),
-    /// Wait for capacity. The position is the current cursor.
-    NoCapacity(Position),
+    /// Wait for capacity.
+    NoCapacity,
 }
 
 #[derive(Default)]
@@ -109,8 +119,10 @@ pub(super) struct Watchers {
     rebuild: Option<u64>,
     /// Whether this node may be out of date.
     pub(super) is_stale: bool,
-    /// The notifiers of the watches that have become ready since the last [`Watchers::take_wakes`].
-    wakes: Vec<Arc<Notify>>,
+    /// The wakers of the watches that have become ready since the last [`Watchers::take_wakes`].
+    wakes: Vec<Waker>,
+    /// The watches to wake once a revision is published, whether or not it concerns them.
+    awaited: BTreeMap<u64, Revision>,
 }
 
 impl Watchers {
@@ -129,16 +141,23 @@ impl Watchers {
 
     /// Adds a watch for the changes after `from`. The watch uses catch-up reads for changes matched before it was
     /// added.
-    pub(super) fn add(&mut self, spec: Arc<WatchSpec>, from: Revision, wake: Arc<Notify>) -> u64 {
+    pub(super) fn add(&mut self, spec: Arc<WatchSpec>, from: Revision, waker: Waker) -> u64 {
         self.next_id += 1;
         self.index.add(self.next_id, spec.filter.ranges());
-        let watcher =
-            Watcher { spec, cursor: Position::after(from), unbuffered: self.matched, pending: 0..0, wake, error: None };
+        let watcher = Watcher {
+            spec,
+            cursor: Position::after(from),
+            unbuffered: self.matched,
+            pending: 0..0,
+            waker,
+            error: None,
+        };
         self.all.insert(self.next_id, watcher);
         self.next_id
     }
 
     pub(super) fn remove(&mut self, id: u64) {
+        self.awaited.remove(&id);
         if let Some(watcher) = self.all.remove(&id) {
             self.index.remove(id, watcher.spec.filter.ranges());
         }
@@ -181,6 +200,9 @@ impl Watchers {
             (self.first, self.bytes, self.evicted) = (self.first + 1, self.bytes - oldest.bytes(), oldest.revision);
         }
         self.published = self.published.max(upto);
+        for (id, _) in self.awaited.extract_if(.., |_, revision| *revision <= upto) {
+            self.wakes.push(self.all[&id].waker.clone());
+        }
     }
 
     /// Calls `mark` for each watch with the indices of its first and last matching change. A watch with several ranges
@@ -192,15 +214,15 @@ impl Watchers {
                 let Some((first, last)) = watcher.spec.matching_span(changes, &indices) else { continue };
                 watcher.catch_up(self.published);
                 if watcher.is_idle() {
-                    self.wakes.push(watcher.wake.clone());
+                    self.wakes.push(watcher.waker.clone());
                 }
                 mark(watcher, first, last);
             }
         }
     }
 
-    /// Returns the notifiers that the caller must signal after [`Watchers::publish`].
-    pub(super) fn take_wakes(&mut self) -> Vec<Arc<Notify>> {
+    /// Returns the wakers that the caller must signal after [`Watchers::publish`].
+    pub(super) fn take_wakes(&mut self) -> Vec<Waker> {
         std::mem::take(&mut self.wakes)
     }
 
@@ -210,7 +232,7 @@ impl Watchers {
         for watcher in self.all.values_mut() {
             watcher.catch_up(self.published);
             watcher.unbuffered = watcher.unbuffered.max(revision);
-            watcher.wake.notify_one();
+            watcher.waker.wake_by_ref();
         }
         (self.matched, self.published) = (self.matched.max(revision), self.published.max(revision));
     }
@@ -219,7 +241,7 @@ impl Watchers {
     pub(super) fn close_all(&mut self, error: &ApiError) {
         for watcher in self.all.values_mut() {
             watcher.error.get_or_insert_with(|| Box::new(error.clone()));
-            watcher.wake.notify_one();
+            watcher.waker.wake_by_ref();
         }
     }
 
@@ -245,7 +267,7 @@ impl Watchers {
     }
 
     pub(super) fn wake_all(&self) {
-        self.all.values().for_each(|watcher| watcher.wake.notify_one());
+        self.all.values().for_each(|watcher| watcher.waker.wake_by_ref());
     }
 
     /// Whether a watch is idle, in which case it is woken when it has work.
@@ -253,27 +275,43 @@ impl Watchers {
         self.all[&id].is_idle()
     }
 
-    /// Moves a watch's cursor to the end of a catch-up page. Returns whether the cursor moved.
-    pub(super) fn advance(&mut self, id: u64, upto: &Position, rebuild: Option<u64>) -> Result<bool, ApiError> {
-        self.check_rebuild(rebuild);
-        let watcher = self.all.get_mut(&id).expect("a watch stays registered until it is dropped");
-        match &watcher.error {
-            Some(error) => Err(ApiError::clone(error)),
-            None => Ok(std::mem::replace(&mut watcher.cursor, upto.clone()) != *upto),
-        }
+    /// Returns a watch's cursor, or the error that closed the watch.
+    pub(super) fn cursor(&mut self, id: u64) -> Result<Position, ApiError> {
+        let watcher = open_watcher(&mut self.all, id)?;
+        watcher.catch_up(self.published);
+        Ok(watcher.cursor.clone())
     }
 
-    /// Returns a watch's next changes if `fits` accepts their size: either complete revisions until `enough_bytes` is
-    /// reached, or part of one large revision.
+    /// Returns whether an open watch's cursor has reached `revision`. If not, the watch is woken when that revision is
+    /// published.
+    pub(super) fn has_reached(&mut self, id: u64, revision: Revision) -> bool {
+        let has_reached = self.cursor(id).is_ok_and(|cursor| cursor.last_complete_revision() >= revision);
+        // ETCD-7: nothing else wakes a watch whose keys do not change.
+        if !has_reached && self.published < revision && !failpoint(Failpoint::ProgressNeedsEvent) {
+            self.awaited.insert(id, revision);
+        }
+        has_reached
+    }
+
+    /// Moves a watch's cursor to the end of a catch-up page.
+    pub(super) fn advance(&mut self, id: u64, upto: &Position, rebuild: Option<u64>) -> Result<(), ApiError> {
+        self.check_rebuild(rebuild);
+        open_watcher(&mut self.all, id)?.cursor = upto.clone();
+        Ok(())
+    }
+
+    /// Returns a watch's next changes up to `until` if `fits` accepts their size: either complete revisions until
+    /// `enough_bytes` is reached, or part of one large revision.
     pub(super) fn next(
         &mut self,
         id: u64,
         enough_bytes: usize,
+        until: Revision,
         fits: impl Fn(usize) -> bool,
     ) -> Result<Next, ApiError> {
-        let watcher = self.all.get_mut(&id).expect("a watch stays registered until it is dropped");
-        if let Some(error) = &watcher.error {
-            return Err(ApiError::clone(error));
+        let watcher = open_watcher(&mut self.all, id)?;
+        if watcher.cursor.last_complete_revision() >= until {
+            return Ok(Next::Changes(Vec::new(), watcher.cursor.clone()));
         }
         if !watcher.pending.is_empty() && watcher.pending.start < self.first {
             watcher.unbuffered = watcher.unbuffered.max(self.evicted);
@@ -297,6 +335,7 @@ impl Watchers {
             let before = Position::after(Revision(change.revision.0 - 1));
             let is_full = bytes + change.bytes() > MESSAGE_BYTES_MAX;
             match last {
+                _ if change.revision > until => end = Some((before, number)),
                 Some(last) if last.revision != change.revision && (is_full || bytes >= enough_bytes) => {
                     end = Some((before, number))
                 }
@@ -317,7 +356,7 @@ impl Watchers {
             changes.push(change);
         }
         if !changes.is_empty() && !fits(bytes) {
-            return Ok(Next::NoCapacity(watcher.cursor.clone()));
+            return Ok(Next::NoCapacity);
         }
         match end {
             Some(end) => (watcher.cursor, watcher.pending.start) = end,

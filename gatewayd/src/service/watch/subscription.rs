@@ -1,0 +1,202 @@
+//! One watch's view of a feed. It switches between the shared buffer and catch-up reads, and waits for capacity. It
+//! signals a waker instead of blocking, so that one task can serve thousands of watches.
+
+use super::MESSAGE_BYTES_TARGET;
+use super::catch_up::{CatchUpQueue, PageRequest};
+use super::feed::{Feed, Feeds, RETRY_DELAY, STALE_AFTER};
+use super::limits::Reservation;
+use super::watchers::{Next, WatchSpec};
+use crate::limits::responses::POLL_INTERVAL;
+use futures::FutureExt;
+use futures::future::{BoxFuture, OptionFuture};
+use mareedb_api::ApiError;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::local_query::{Change, ChangesPage, Position};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+use tokio::sync::Semaphore;
+use tokio::time::sleep;
+
+/// A revision that no key space reaches.
+pub(crate) const UNBOUNDED: Revision = Revision(u64::MAX);
+
+/// Either complete revisions, possibly none, or part of one large revision.
+pub(crate) struct Batch {
+    pub(crate) changes: Vec<Change>,
+    /// The position up to which all changes have been returned.
+    pub(crate) cursor: Position,
+}
+
+impl Batch {
+    fn empty(cursor: Position) -> Batch {
+        Batch { changes: Vec::new(), cursor }
+    }
+}
+
+/// A watch that is registered with a feed until it is dropped.
+pub(crate) struct Subscription {
+    reservation: Reservation,
+    feed: Arc<Feed>,
+    id: u64,
+    spec: Arc<WatchSpec>,
+    waker: Waker,
+    /// The catch-up read in progress, or a wait for capacity, which yields no page.
+    pending: Option<BoxFuture<'static, Result<Option<ChangesPage>, ApiError>>>,
+}
+
+impl Drop for Subscription {
+    fn drop(&mut self) {
+        self.feed.watchers.lock().remove(self.id);
+    }
+}
+
+/// Reads a catch-up page. If the page does not move the cursor, a delay precedes the next attempt.
+async fn read_page(feeds: &Arc<Feeds>, request: PageRequest) -> Result<ChangesPage, ApiError> {
+    let after = request.after.clone();
+    let page = CatchUpQueue::page(feeds, request).await?;
+    if page.upto == after {
+        // storaged has restarted and is reapplying entries.
+        sleep(RETRY_DELAY).await;
+    }
+    Ok(page)
+}
+
+impl Subscription {
+    /// Subscribes to the changes after `from`. All watched partitions must have reached `newest` and be at most `age`
+    /// stale. After the first [`Self::read`], `waker` is signalled whenever another one is due.
+    pub(crate) fn new(
+        reservation: Reservation,
+        spec: WatchSpec,
+        from: Revision,
+        waker: Waker,
+        (newest, age): (Revision, Duration),
+    ) -> Result<Subscription, ApiError> {
+        let spec = Arc::new(spec);
+        let (feed, id) = reservation.feeds.add(spec.clone(), from, waker.clone(), (newest, age))?;
+        Ok(Subscription { reservation, feed, id, spec, waker, pending: None })
+    }
+
+    pub(super) fn spec(&self) -> &WatchSpec {
+        &self.spec
+    }
+
+    /// Returns whether this node may be out of date.
+    pub(super) fn is_stale(&self) -> bool {
+        self.feed.watchers.lock().is_stale
+    }
+
+    /// Returns whether all changes up to `revision` have been read. If not, the waker is signalled when that may have
+    /// changed, even if none of them concerns this watch.
+    pub(crate) fn has_reached(&self, revision: Revision) -> bool {
+        self.feed.watchers.lock().has_reached(self.id, revision)
+    }
+
+    /// Signals the waker.
+    pub(crate) fn wake(&self) {
+        self.waker.wake_by_ref();
+    }
+
+    /// Signals the waker if there are unread changes. Call this after raising the `until` of [`Self::read`].
+    pub(crate) fn resume(&self) {
+        if !self.feed.watchers.lock().is_idle(self.id) {
+            self.wake();
+        }
+    }
+
+    /// Returns the changes up to `until` that are available now. `slots` limits the catch-up pages that several
+    /// subscriptions hold together.
+    pub(crate) fn read(&mut self, until: Revision, slots: Option<&Arc<Semaphore>>) -> Result<Batch, ApiError> {
+        let batch = loop {
+            let batch = match self.pending.as_mut().map(|it| it.poll_unpin(&mut Context::from_waker(&self.waker))) {
+                None => self.read_buffer(until, slots)?,
+                Some(Poll::Pending) => return Ok(Batch::empty(self.feed.watchers.lock().cursor(self.id)?)),
+                Some(Poll::Ready(page)) => {
+                    self.pending = None;
+                    page?.filter(|page| self.admit(page)).map(|page| self.accept(page, until)).transpose()?
+                }
+            };
+            if let Some(batch) = batch {
+                break batch;
+            }
+        };
+        if batch.cursor.last_complete_revision() < until {
+            self.resume();
+        }
+        Ok(batch)
+    }
+
+    /// Reads from the shared buffer, or starts to wait for a page or for capacity.
+    fn read_buffer(&mut self, until: Revision, slots: Option<&Arc<Semaphore>>) -> Result<Option<Batch>, ApiError> {
+        let feeds = &self.reservation.feeds;
+        let fits = |bytes| feeds.router.watch_bytes.has_capacity(bytes);
+        let next = self.feed.watchers.lock().next(self.id, MESSAGE_BYTES_TARGET as usize, until, fits)?;
+        self.pending = Some(match next {
+            Next::Changes(changes, cursor) => return Ok(Some(Batch { changes, cursor })),
+            Next::NoCapacity => sleep(POLL_INTERVAL).map(|()| Ok(None)).boxed(),
+            Next::Behind(after) => {
+                let (feeds, spec, slots) = (feeds.clone(), self.spec.clone(), slots.cloned());
+                Box::pin(async move {
+                    let _slot = OptionFuture::from(slots.map(Semaphore::acquire_owned)).await;
+                    // Boxed, because thousands of watches may be waiting for a slot.
+                    Box::pin(read_page(&feeds, PageRequest { spec, after })).await.map(Some)
+                })
+            }
+        });
+        Ok(None)
+    }
+
+    /// Returns whether there is capacity for a page. If not, starts to wait for it, and the page is read again later.
+    fn admit(&mut self, page: &ChangesPage) -> bool {
+        let bytes = page.changes.iter().map(Change::bytes).sum();
+        let feeds = &self.reservation.feeds;
+        if page.changes.is_empty() || feeds.router.watch_bytes.has_capacity(bytes) {
+            return true;
+        }
+        let feeds = feeds.clone();
+        self.pending = Some(Box::pin(async move {
+            feeds.wait_for_capacity(bytes).await;
+            Ok(None)
+        }));
+        false
+    }
+
+    /// Moves the cursor to the end of a catch-up page, or to `until` if that is earlier.
+    fn accept(&self, page: ChangesPage, until: Revision) -> Result<Batch, ApiError> {
+        let ChangesPage { mut changes, mut upto, rebuild, .. } = page;
+        let mut watchers = self.feed.watchers.lock();
+        if upto.revision > until {
+            changes.retain(|change| change.revision <= until);
+            upto = Position::after(until.max(watchers.cursor(self.id)?.last_complete_revision()));
+        }
+        watchers.advance(self.id, &upto, rebuild)?;
+        Ok(Batch { changes, cursor: upto })
+    }
+
+    /// Reads from any position in the large revision of which [`Self::read`] has returned a part, regardless of
+    /// capacity. Call that method again only after a batch has completed the revision.
+    pub(crate) async fn reread(&mut self, after: Position, revision: Revision) -> Result<Batch, ApiError> {
+        let page = read_page(&self.reservation.feeds, PageRequest { spec: self.spec.clone(), after }).await?;
+        if page.upto.last_complete_revision() >= revision {
+            return self.accept(page, revision);
+        }
+        // Fail if the watch has been closed.
+        self.feed.watchers.lock().cursor(self.id)?;
+        Ok(Batch { changes: page.changes, cursor: page.upto })
+    }
+
+    /// Switches feeds after a split, because the old feed now spans several partitions and any of them could delay this
+    /// watch.
+    pub(super) fn follow_split(&mut self, cursor: &Position) -> Result<(), ApiError> {
+        if cursor.key.is_some() || !self.feed.is_outdated.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+        let (from, age) = (cursor.revision, if self.is_stale() { STALE_AFTER * 2 } else { Duration::ZERO });
+        let (feed, id) = self.reservation.feeds.add(self.spec.clone(), from, self.waker.clone(), (from, age))?;
+        self.feed.watchers.lock().remove(self.id);
+        (self.feed, self.id, self.pending) = (feed, id, None);
+        self.resume();
+        Ok(())
+    }
+}

@@ -1,0 +1,65 @@
+//! etcd's Watch call. A stream multiplexes any number of watches, each of which subscribes to the same kind of feed as
+//! a native watch ([`crate::service::watch`]). A message is produced only when the transport asks for one, so a slow
+//! client costs no more than its cursors.
+
+mod create;
+mod events;
+mod progress;
+mod ready;
+mod requests;
+mod stream;
+#[cfg(test)]
+mod tests;
+
+use super::{EtcdError, EtcdService};
+use crate::auth::Caller;
+use crate::service::watch::{Feeds, WatchService};
+use futures::StreamExt;
+use futures::stream::{BoxStream, unfold};
+use mareedb_api::{ApiError, etcd as pb};
+use std::sync::Arc;
+use stream::WatchStream;
+use tokio::sync::Semaphore;
+
+/// The watch id of a response that concerns all watches of a stream, or none.
+const NO_WATCH: i64 = -1;
+/// Maximum number of streams that assemble a message of a large revision at the same time.
+const LARGE_MESSAGES_MAX: usize = 2;
+
+/// The state that all watch streams of a node share.
+pub(super) struct Watches {
+    feeds: Arc<Feeds>,
+    /// Bounds the memory of large messages until they are complete and count against the watch budget.
+    large_messages: Semaphore,
+}
+
+impl Watches {
+    pub(super) fn new(watches: &WatchService) -> Watches {
+        Watches { feeds: watches.etcd_feeds.clone(), large_messages: Semaphore::new(LARGE_MESSAGES_MAX) }
+    }
+}
+
+/// Returns an error after which clients resume their watches on a new stream. Go's client gives up after any other
+/// code, and after `no leader`.
+fn interrupted(error: ApiError) -> EtcdError {
+    EtcdError::Other(tonic::Code::Unavailable, error.message)
+}
+
+impl EtcdService {
+    /// Serves a watch stream. It outlives `requests`, and ends only after an error.
+    pub(crate) fn watch(
+        self: &Arc<Self>,
+        caller: Caller,
+        requests: BoxStream<'static, Result<pb::WatchRequest, EtcdError>>,
+    ) -> BoxStream<'static, Result<pb::WatchResponse, EtcdError>> {
+        let requests = requests::with_history(self.router.clone(), requests);
+        let stream = Box::new(WatchStream::new(self.clone(), caller, requests));
+        let responses = unfold(Some(stream), |stream| async {
+            let mut stream = stream?;
+            let response = stream.next().await;
+            let continues = response.is_ok();
+            Some((response, continues.then_some(stream)))
+        });
+        responses.boxed()
+    }
+}

@@ -116,6 +116,7 @@ impl EtcdService {
         caller: Caller,
         requests: BoxStream<'static, Result<pb::LeaseKeepAliveRequest, EtcdError>>,
     ) -> BoxStream<'static, Result<pb::LeaseKeepAliveResponse, EtcdError>> {
+        caller.accept_expired_login();
         let service = self.clone();
         let renewals = requests.map(move |request| {
             let (service, caller) = (service.clone(), caller.clone());

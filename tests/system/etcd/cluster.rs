@@ -150,6 +150,8 @@ async fn killing_the_daemons_of_the_leader_causes_no_election() {
 async fn one_member_enables_the_api_while_another_is_down() {
     let mut testbed = healthy_three().await;
     let nodes = &mut testbed.cluster.nodes;
+    // The chain starts when the cluster reaches its format level, for which it needs all members.
+    await_json(&nodes[0], "/v1/tamperlock", |status| status["state"] == "on").await;
     nodes[1..].iter_mut().for_each(stop);
     nodes[1].enable_etcd().unwrap();
     nodes[1].add_setting("etcd", "quota_bytes = 1048576").unwrap();

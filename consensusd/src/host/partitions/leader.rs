@@ -14,7 +14,7 @@ use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::command::Command;
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
-use mareedb_ipc::wire::{GroupId, NodeId, encode};
+use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -209,7 +209,11 @@ impl Host {
         let stays = me.is_some_and(|me| record.role(me) == Some(Role::Voter))
             && voters.last().is_some_and(|last| last.contains(&replica.id()));
         let others = record.with_role(Role::Voter).map(|it| it.node).filter(|_| !stays);
-        let mut wanted = record.leader.into_iter().chain(others).filter(|node: &NodeId| Some(*node) != me);
+        // Do not hand the etcd group back to a former coordinator while the new one has yet to update the record.
+        let follows = self.cluster.metadata().is_some_and(|metadata| metadata.follows_coordinator(replica.group()));
+        let coordinator = || self.groups.get(META_GROUP).and_then(Replica::leader_node);
+        let preferred = record.leader.filter(|node| !follows || coordinator() == Some(*node));
+        let mut wanted = preferred.into_iter().chain(others).filter(|node: &NodeId| Some(*node) != me);
         wanted.any(|node| self.transfer_group_to(replica, node, now))
     }
 

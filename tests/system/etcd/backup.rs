@@ -1,12 +1,12 @@
 //! ETCD-11: tests backups of the etcd key space, and the import of a real etcd.
 
-use super::{EtcdClient, bytes, etcd_cluster, pb};
+use super::{EtcdClient, bytes, etcd_cluster, pb, serving_etcd};
 use crate::support::real_etcd::RealEtcd;
 use crate::support::{TIMEOUT, healthy, run, run_ok, test_cluster};
 use mareedb_client::backup::{Counts, Users};
 use mareedb_client::{Client, Connection, ErrorCode, Repeat, v1};
 use mareedb_testbed::cluster::Node;
-use mareedb_testbed::tls;
+use mareedb_testbed::tls::{self, Protection};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
@@ -18,12 +18,12 @@ fn native_client(node: &Node) -> Client {
     Client::from(Connection::secured(vec![node.grpc()], TIMEOUT, tls::security(node.rest())))
 }
 
-/// Writes leases, and enough keys for several pages.
+/// Writes leases and four pages of keys. A backup reads two pages ahead, and releases its pin with the last one.
 async fn fill(etcd: &EtcdClient) {
     for id in [LEASE, LEASE_WITHOUT_KEYS] {
         etcd.leases().lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
     }
-    for key in ["a", "b", "c", "d"] {
+    for key in ["a", "b", "c", "d", "e"] {
         etcd.put(key, &key.repeat(600_000)).await.unwrap();
     }
     etcd.kv().put(pb::PutRequest { key: bytes("a"), lease: LEASE, ..Default::default() }).await.unwrap();
@@ -75,7 +75,8 @@ async fn interrupt<T: std::fmt::Debug>(transfer: impl AsyncFnOnce(&dyn Fn(&v1::B
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn both_key_spaces_are_backed_up_and_restored_despite_interruptions() {
-    let clusters = tokio::join!(etcd_cluster(1, ""), etcd_cluster(1, ""), healthy(test_cluster(1, "")));
+    let with_users = || serving_etcd(test_cluster(1, "").protected_by(Protection::Users));
+    let clusters = tokio::join!(with_users(), with_users(), healthy(test_cluster(1, "")));
     let [old, new, plain] = [&clusters.0, &clusters.1, &clusters.2].map(|testbed| &testbed.cluster.nodes[0]);
     let (source, target) = (EtcdClient::new(old.etcd()), EtcdClient::new(new.etcd()));
     let dir = tempfile::tempdir().unwrap();
@@ -93,8 +94,8 @@ async fn both_key_spaces_are_backed_up_and_restored_despite_interruptions() {
     let later = source.put("d", "later").await.unwrap();
     source.kv().compact(pb::CompactionRequest { revision: later, physical: true }).await.unwrap();
     assert!(run_ok(old, &["backup", file]).contains("from an earlier run"));
-    assert!(run_ok(old, &["backup", "verify", file]).contains("etcd key space: 4 keys, 2 leases"));
-    assert_eq!(run_ok(old, &["backup", "cat", file, "--space", "etcd"]).lines().count(), 4);
+    assert!(run_ok(old, &["backup", "verify", file]).contains("etcd key space: 5 keys, 2 leases"));
+    assert_eq!(run_ok(old, &["backup", "cat", file, "--space", "etcd"]).lines().count(), 5);
     assert!(run_ok(old, &["export"]).contains("leaves out the etcd key space"));
 
     assert!(run(old, &["restore", file], 1).contains("the etcd key space is not empty"));
@@ -123,7 +124,7 @@ async fn etcd_is_imported_with_its_revisions_once_its_writers_have_stopped() {
         |options: &[&str], code| run(node, &[&["import", "--etcd", &url, "--space", "etcd"], options].concat(), code);
     fill(&source).await;
     run_ok(node, &["put", "a", "native"]);
-    assert!(import(&["--dry-run"], 0).contains("validated 4 keys and 2 leases"));
+    assert!(import(&["--dry-run"], 0).contains("validated 5 keys and 2 leases"));
     assert_eq!(contents(&target).await, (1, Vec::new()));
 
     let is_stopped = Arc::new(AtomicBool::new(false));

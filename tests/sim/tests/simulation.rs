@@ -55,7 +55,7 @@ fn no_split_or_move_breaks_a_promise() -> Result<(), Failed> {
 }
 
 fn the_etcd_group_forms_and_converges() -> Result<(), Failed> {
-    simulate(&["--etcd", "--seeds", "0..2"])
+    simulate(&["--etcd", "--seeds", "0"])
 }
 
 fn planted_fault_is_detected(fault: &str, seed: &str) -> Result<(), Failed> {

@@ -316,7 +316,7 @@ fn election_table(response: &v1::ElectionsResponse) -> String {
         out.push_str(&format!(
             "{:<20}  {:>5}  {:>6}  {:<leader$}  {}\n",
             humantime::format_rfc3339_seconds(at),
-            election.group,
+            crate::partition::label(election.group),
             election.term,
             election.leader,
             election.reason

@@ -104,7 +104,7 @@ fn render(status: &v1::NodeStatusResponse) -> String {
     let index = |index: Option<u64>| index.map_or_else(none, |index| index.to_string());
     for group in &status.groups {
         rows.push(vec![
-            group.id.to_string(),
+            crate::partition::label(group.id),
             group.role.clone(),
             group.term.to_string(),
             index(group.durable_index),

@@ -3,9 +3,9 @@
 use super::keys::{Controls, View};
 use super::sample::Sample;
 use super::table;
+use crate::partition::label;
 use crate::table::{ago, size, thousands};
 use mareedb_api::v1;
-use mareedb_api::values::GroupKind;
 use std::cmp::Ordering;
 
 const UNKNOWN: &str = "—";
@@ -91,9 +91,9 @@ pub fn page(sample: &Sample, controls: &Controls) -> Page {
     let mut page = match (controls.view, &sample.overview, &sample.hour) {
         (View::Nodes, ..) => Page { text: String::new(), rows: nodes(sample) },
         (View::Daemons, Some(overview), _) => daemons(overview),
-        (View::Partitions, Some(overview), _) => partitions(overview, &sample.status),
+        (View::Partitions, Some(overview), _) => partitions(overview),
         (View::Slow, _, Some(hour)) => slow(hour),
-        (View::Leaders, _, Some(hour)) => leaders(hour, &sample.status),
+        (View::Leaders, _, Some(hour)) => leaders(hour),
         (_, None, _) => Page {
             text: format!(
                 "Not available: {} runs release 0.1, or you need the monitor privilege.",
@@ -173,13 +173,7 @@ fn daemons(overview: &v1::Overview) -> Page {
     Page { text, rows }
 }
 
-/// Returns the cell that identifies a group: a partition's id, or the word "etcd".
-fn group_cell(id: u64, status: &v1::ClusterStatusResponse) -> Cell {
-    let is_etcd = status.groups.iter().any(|group| group.id == id && group.kind == GroupKind::Etcd.as_str());
-    Cell::number(Some(id as f64), |_| if is_etcd { "etcd".into() } else { id.to_string() })
-}
-
-fn partitions(overview: &v1::Overview, status: &v1::ClusterStatusResponse) -> Page {
+fn partitions(overview: &v1::Overview) -> Page {
     let Some(partitions) = &overview.partitions else {
         return Page::default();
     };
@@ -191,7 +185,7 @@ fn partitions(overview: &v1::Overview, status: &v1::ClusterStatusResponse) -> Pa
         let details = details.map(|replica| format!("{}: {}", replica.node, replica.text));
         Row {
             cells: vec![
-                group_cell(partition.id, status),
+                Cell::number(Some(partition.id as f64), |_| label(partition.id)),
                 Cell::text(&partition.start),
                 match &partition.leader {
                     Some(leader) => Cell::text(leader),
@@ -238,12 +232,12 @@ fn slow(hour: &v1::History) -> Page {
     Page { text: slow.text.clone(), rows: slow.items.iter().map(row).collect() }
 }
 
-fn leaders(hour: &v1::History, status: &v1::ClusterStatusResponse) -> Page {
+fn leaders(hour: &v1::History) -> Page {
     let row = |change: &v1::LeaderChange| {
         let pause = change.pause_ms.map(|ms| ms as f64);
         let cells = vec![
             time(change.at_unix_ms),
-            group_cell(change.group, status),
+            Cell::number(Some(change.group as f64), |_| label(change.group)),
             Cell::text(if change.from.is_empty() { UNKNOWN } else { &change.from }),
             Cell::text(&change.to),
             Cell::number(pause, |_| ago(change.pause_ms.unwrap_or(0))),

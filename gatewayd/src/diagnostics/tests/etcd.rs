@@ -1,9 +1,9 @@
 //! Tests the status and the findings of the etcd API.
 
 use super::*;
-use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
 use mareedb_ipc::wire::view::GroupView;
+use mareedb_ipc::wire::{ETCD_GROUP, ReplicaId};
 
 const GB: u64 = 1_000_000_000;
 
@@ -56,7 +56,7 @@ fn a_pending_upgrade_is_explained_without_changing_the_verdict() {
 #[test]
 fn the_etcd_group_needs_its_own_leader_and_quorum() {
     let mut fixture = serving();
-    fixture.view.groups[2].replicas.retain(|(_, node, _)| *node != NodeId(2));
+    fixture.view.groups[2].replicas = [1, 3].map(|id| (ReplicaId(id), NodeId(id), true)).into();
     assert_eq!(fixture.diagnose().0.failures_tolerated, 0);
     fixture.view.groups[2].leader = None;
     assert_eq!(state(&fixture), "no_leader");

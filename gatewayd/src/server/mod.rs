@@ -53,9 +53,11 @@ const LATE_FRAMES_MAX: usize = 1 << 20;
 /// The maximum number of streams per connection on the etcd port. A client may open one for each watch, and its other
 /// calls block while it is at the limit.
 const ETCD_STREAMS_MAX: u32 = 1 << 15;
-/// The flow-control window of a connection on the etcd port. It is twice that of a stream, so that one stream with a
-/// backlog of requests does not block the others.
-const ETCD_WINDOW_BYTES: u32 = 2 << 20;
+/// The flow-control window of a connection on the etcd port. h2 closes a connection that has more than one unread small
+/// frame per 512 bytes of this window, and clients send a frame for each new watch and each lease renewal.
+const ETCD_WINDOW_BYTES: u32 = 16 << 20;
+/// The flow-control window of a stream on the etcd port. It pauses a burst of small requests below h2's limit.
+const ETCD_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// The HTTP/2 ping interval. Pings detect a client that hangs while its kernel still responds.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// The idle time before the first TCP keepalive probe.
@@ -286,6 +288,7 @@ async fn serve_with_hyper(
             .max_concurrent_streams(ETCD_STREAMS_MAX)
             .max_pending_accept_reset_streams(ETCD_STREAMS_MAX as usize)
             .initial_connection_window_size(ETCD_WINDOW_BYTES)
+            .initial_stream_window_size(ETCD_STREAM_WINDOW_BYTES)
             .auto_date_header(false);
     }
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), gate));

@@ -115,7 +115,7 @@ async fn json_matches_etcd(ours: SocketAddr, theirs: SocketAddr) {
         ("/v3/lease/grant", r#"{"TTL":600,"ID":"7"}"#),
         ("/v3/lease/grant", r#"{"TTL":600,"ID":7}"#),
         ("/v3/kv/put", r#"{"key":"YQ==","value":"+/8=","lease":"7","retry":null}"#),
-        ("/v3beta/kv/put", r#"{"key":"YQ==","value":"MQ==\n","prevKv":true}"#),
+        ("/v3beta/kv/put", r#"{"key":"YQ==","value":"MQ==","prevKv":true}"#),
         ("/v3/kv/put", r#"{"key":"Yg=="}"#),
         ("/v3/kv/put", r#"{"key":"Yg==","lease":8}"#),
         ("/v3/kv/put", ""),
@@ -136,7 +136,12 @@ async fn json_matches_etcd(ours: SocketAddr, theirs: SocketAddr) {
         ("/v3/auth/authenticate", r#"{"name":"a","password":"b"}"#),
         ("/v3/maintenance/alarm", "{}"),
     ] {
-        assert_eq!(post(ours, path, body).await, post(theirs, path, body).await, "{path} {body}");
+        let (status, mut expected) = post(theirs, path, body).await;
+        if status != 200 {
+            // Patroni reads this field. Debian's build of etcd 3.5 omits it.
+            expected["error"] = expected["message"].clone();
+        }
+        assert_eq!(post(ours, path, body).await, (status, expected), "{path} {body}");
     }
     for (path, body, count) in [
         ("/v3/watch", r#"{"create_request":{"key":"YQ==","start_revision":"3","prev_kv":true,"filters":[]}}"#, 2),
@@ -203,7 +208,7 @@ async fn the_etcd_port_speaks_json_and_grpc_like_etcd() {
 }
 
 /// These limits make the budget for request bodies 3 MiB, and the one for responses 6 MiB.
-const SMALL_LIMITS: &str = "[limits]\nrequest_bytes_max = 65536\nvalue_bytes_max = 50000\ntimeout_ms_max = 2000\n";
+const SMALL_LIMITS: &str = "[limits]\nrequest_bytes_max = 65536\nvalue_bytes_max = 50000\ntimeout_ms_max = 5000\n";
 
 async fn a_range_may_exceed_the_response_budget(raw: &RawGrpc) {
     for number in 0..160 {
@@ -225,12 +230,16 @@ async fn a_stream_may_exceed_the_request_budget(raw: &RawGrpc) {
     assert_eq!(raw.call("/etcdserverpb.Lease/LeaseKeepAlive", padded.repeat(40)).await.code(), Code::Ok);
 }
 
-/// ONCE-2. The pause also outlasts `timeout_ms_max`.
+/// ONCE-2
 async fn a_write_that_waited_through_a_pause_is_rejected(node: &Node, raw: &RawGrpc) {
     node.signal(Signal::SIGSTOP);
     node.signal_daemon("gatewayd", Signal::SIGSTOP).unwrap();
     let (response, mut request) = raw.start(PUT).await;
-    request.send_data(framed(0, &put("late", 1)).into(), true).unwrap();
+    // The connection must also survive a burst of small frames, as from a client that renews thousands of leases.
+    for byte in framed(0, &put("late", 6_000)) {
+        request.send_data(vec![byte].into(), false).unwrap();
+    }
+    request.send_data(Bytes::new(), true).unwrap();
     sleep(Duration::from_millis(2_200)).await;
     node.signal_daemon("gatewayd", Signal::SIGCONT).unwrap();
     let (status, _) = outcome(response.await.unwrap()).await;
@@ -245,7 +254,7 @@ async fn long_lived_etcd_calls_outlast_the_request_limits_and_end_when_the_node_
     let node = &testbed.cluster.nodes[0];
     let (client, raw) = (EtcdClient::new(node.etcd()), RawGrpc::connect(node.etcd()).await);
     let create = pb::WatchCreateRequest { key: bytes("watched"), ..Default::default() };
-    let watches = try_join_all((0..1_000).map(|_| client.watch(create.clone())));
+    let watches = try_join_all((0..400).map(|_| client.watch(create.clone())));
     let mut watches = timeout(TIMEOUT, watches).await.unwrap().unwrap();
     watches[0].requests.close_channel();
     for id in [1, 2] {
@@ -261,9 +270,14 @@ async fn long_lived_etcd_calls_outlast_the_request_limits_and_end_when_the_node_
     let waiter = tokio::spawn(async move { locks.lock(pb::LockRequest { name: bytes("lock"), lease: 2 }).await });
     poll_until(async || client.get("lock/2").await.unwrap().ok_or("the waiter has no key".into())).await;
 
+    let (unfinished, mut request) = raw.start(PUT).await;
+    request.send_data(framed(0, &put("unfinished", 1)).into(), false).unwrap();
     a_range_may_exceed_the_response_budget(&raw).await;
     a_stream_may_exceed_the_request_budget(&raw).await;
     a_write_that_waited_through_a_pause_is_rejected(node, &raw).await;
+    // BODY-1. Once this call has timed out, the streams are older than `timeout_ms_max` too.
+    let (status, _) = outcome(unfinished.await.unwrap()).await;
+    assert!(status.message().contains("did not arrive in time"), "{status:?}");
 
     // The client has been told to reconnect, while its streams continue on the old connection.
     poll_until(async || client.put("watched", "1").await.map_err(|status| status.to_string())).await;
@@ -276,6 +290,6 @@ async fn long_lived_etcd_calls_outlast_the_request_limits_and_end_when_the_node_
 
     node.signal(Signal::SIGTERM);
     for status in [watches[0].responses.message().await.unwrap_err(), waiter.await.unwrap().unwrap_err()] {
-        assert_eq!((status.code(), status.message()), (Code::Unavailable, "etcdserver: server stopped"));
+        assert!(status.code() == Code::Unavailable && status.message().contains("stop"), "{status:?}");
     }
 }

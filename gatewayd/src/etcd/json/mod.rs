@@ -25,7 +25,7 @@ mod tests {
         let create = pb::WatchCreateRequest { key, filters, watch_id: i64::MIN, ..Default::default() };
         let expected = Some(pb::watch_request::RequestUnion::CreateRequest(create));
         for json in [
-            r#"{"create_request":{"key":"+/8=","filters":["NODELETE"],"watch_id":"-9223372036854775808"}}"#,
+            r#"{"create_request":{"key":"+/8=\n","filters":["NODELETE"],"watch_id":"-9223372036854775808"}}"#,
             r#"{"createRequest":{"key":"-_8","filters":[1],"watchId":-9223372036854775808,"prevKv":null},"retry":[]}"#,
         ] {
             let message = parse_request(WATCH, json.as_bytes()).unwrap();

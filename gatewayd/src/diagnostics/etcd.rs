@@ -31,6 +31,10 @@ pub(super) fn status(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<
     let is_enabled = input.is_etcd_enabled || !endpoints.is_empty();
     let group = view.group(ETCD_GROUP);
     let leader = group.filter(|group| group.quorum_ok).and_then(|group| group.leader).map(|id| node_name(view, id));
+    let reports = view.members.iter().filter_map(|member| input.recent_stats(&member.name));
+    // Lease changes and compactions do not advance the revision, so the newer report wins a tie.
+    let reports = reports.filter_map(|report| Some((report.etcd?, report.at_unix_ms)));
+    let usage = reports.max_by_key(|(usage, at_ms)| (usage.revision, *at_ms)).map(|(usage, _)| usage);
     let (state, mut summary) = match (group, &leader) {
         (None, _) if !is_enabled => return None,
         (None, _) if needs_upgrade(view) => {
@@ -39,12 +43,11 @@ pub(super) fn status(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<
         (None, _) => (EtcdApiState::Starting, "starting".to_owned()),
         _ if !is_enabled => (EtcdApiState::Disabled, "disabled on all members".to_owned()),
         (_, None) => (EtcdApiState::NoLeader, "no leader".to_owned()),
+        _ if usage.as_ref().is_some_and(is_restoring) => {
+            (EtcdApiState::Starting, "not served until the import or restore completes".to_owned())
+        }
         (_, Some(leader)) => (EtcdApiState::Serving, format!("serving, leader {leader}")),
     };
-    let reports = view.members.iter().filter_map(|member| input.recent_stats(&member.name));
-    // Lease changes and compactions do not advance the revision, so the newer report wins a tie.
-    let reports = reports.filter_map(|report| Some((report.etcd?, report.at_unix_ms)));
-    let usage = reports.max_by_key(|(usage, at_ms)| (usage.revision, *at_ms)).map(|(usage, _)| usage);
     if let Some(usage) = usage {
         let leases = count(usize::try_from(usage.leases).unwrap_or(usize::MAX), "lease");
         summary += &format!(", revision {}, {} of data, {leases}", usage.revision, bytes(usage.data_bytes));
@@ -56,7 +59,8 @@ pub(super) fn status(input: &DiagnosticInput<'_>, view: &ClusterView) -> Option<
 pub(super) fn notices(input: &DiagnosticInput<'_>, view: &ClusterView, status: &v1::EtcdStatus) -> Vec<v1::Reason> {
     let not_served = (status.state == EtcdApiState::NeedsUpgrade.as_str()).then(|| not_served(view));
     let history = view.members.iter().find_map(|member| history_grows(input.recent_stats(&member.name)?));
-    [not_served, status.usage.as_ref().and_then(quota_low), history].into_iter().flatten().collect()
+    let restoring = status.usage.filter(is_restoring).map(|_| restoring());
+    [not_served, restoring, status.usage.as_ref().and_then(quota_low), history].into_iter().flatten().collect()
 }
 
 /// Returns the names of the members whose release has no etcd API.
@@ -80,6 +84,19 @@ fn not_served(view: &ClusterView) -> v1::Reason {
         .with_summary("The etcd API is not served yet", sentence(message))
         .with_command(step, "maree-db-cli cluster finalize")
         .with_runbook("docs/members.md")
+}
+
+/// Any other write of a key advances the revision, but an import or restore does so only in its last step (ETCD-11).
+fn is_restoring(usage: &v1::EtcdUsage) -> bool {
+    usage.revision == 1 && usage.data_bytes > 0
+}
+
+fn restoring() -> v1::Reason {
+    let message = "etcd requests fail because an import or restore of the etcd keys is in progress or was interrupted";
+    finding("ETCD_RESTORING", message)
+        .with_summary("The etcd keys are incomplete", sentence(message))
+        .with_command("If it was interrupted, run it again, or discard its keys:", "maree-db-cli restore --abandon")
+        .with_runbook("docs/backup.md")
 }
 
 fn quota_low(usage: &v1::EtcdUsage) -> Option<v1::Reason> {

@@ -65,6 +65,13 @@ fn the_etcd_group_needs_its_own_leader_and_quorum() {
 }
 
 #[test]
+fn an_unfinished_import_is_reported() {
+    for (revision, data_bytes, expected) in [(1, 0, ""), (1, 50, "ETCD_RESTORING"), (2, 50, "")] {
+        assert_eq!(problems(v1::EtcdUsage { revision, data_bytes, ..Default::default() }, GB), expected);
+    }
+}
+
+#[test]
 fn a_nearly_used_quota_is_reported() {
     for (data_bytes, quota_bytes, expected) in [(79, 100, ""), (80, 100, "ETCD_QUOTA_LOW"), (GB, 0, "")] {
         assert_eq!(problems(v1::EtcdUsage { data_bytes, quota_bytes, ..Default::default() }, GB), expected);

@@ -39,6 +39,11 @@ impl GroupId {
     pub fn is_meta(self) -> bool {
         self == META_GROUP
     }
+
+    /// Returns the name by which operators refer to a partition: its number, or `etcd`.
+    pub fn label(self) -> String {
+        if self.is_etcd() { "etcd".into() } else { self.0.to_string() }
+    }
 }
 impl fmt::Display for GroupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

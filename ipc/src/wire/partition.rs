@@ -5,13 +5,6 @@ use super::stable::partition::SplitRejection;
 use super::{GroupId, NodeId};
 use serde::{Deserialize, Serialize};
 
-impl GroupId {
-    /// Returns the name by which operators refer to a partition: its number, or `etcd`.
-    pub fn label(self) -> String {
-        if self.is_etcd() { "etcd".into() } else { self.0.to_string() }
-    }
-}
-
 /// The state of a partition in this node's state machine.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PartitionState {

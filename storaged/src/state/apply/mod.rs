@@ -144,11 +144,15 @@ pub(super) fn apply(batch: &mut Batch, entry: &LogEntry, range: &KeyRange) -> Re
             if let Command::Raise { level } = command
                 && level >= WATCH_LEVEL
                 && batch.state.level < WATCH_LEVEL
-                && batch.state.etcd.is_none()
             {
-                // Every write has a session, and a session can expire only after some time has been logged.
-                batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
-                batch.state.extension.changes_since = revision;
+                if batch.state.etcd.is_some() {
+                    // A recovery may already have skipped revisions.
+                    batch.state.extension.changes_since = batch.state.oldest;
+                } else {
+                    // Every write has a session, and a session can expire only after some time has been logged.
+                    batch.state.extension.is_written = before.0 > 0 || batch.sessions().next().is_some();
+                    batch.state.extension.changes_since = revision;
+                }
             }
             if !batch.state.partition.is_frozen() {
                 dedup::expire_keys(batch, &context)?;
@@ -212,6 +216,11 @@ fn seal_outcome(batch: &Batch) -> Bytes {
 
 fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<Bytes, StoreError> {
     Ok(match command {
+        // This applies at any level, because a survivor may lack the entry that raised the group's level.
+        Command::Advance { to: Revision(0) } if batch.state.etcd.is_some() => {
+            etcd::skip_lost_revisions(&mut batch.state);
+            encode(&Outcome::Ticked).into()
+        }
         Command::BeginSplit(_)
         | Command::EndSplit { .. }
         | Command::Sweep
@@ -222,10 +231,6 @@ fn run(batch: &mut Batch, command: Command, context: &ApplyContext) -> Result<By
             encode(&Outcome::Unsupported).into()
         }
         Command::BeginSplit(_) if batch.state.etcd.is_some() => encode(&Outcome::Unsupported).into(),
-        Command::Advance { to: Revision(0) } if batch.state.etcd.is_some() => {
-            etcd::skip_lost_revisions(&mut batch.state);
-            encode(&Outcome::Ticked).into()
-        }
         Command::BeginSplit(request) => {
             split::begin(batch, *request, context.range)?;
             encode(&Outcome::Ticked).into()

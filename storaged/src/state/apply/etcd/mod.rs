@@ -13,7 +13,7 @@ use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::records::{EtcdState, StateRecord};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, Op, OpResult, Outcome, Txn, TxnResult};
+use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, Op, OpResult, Outcome, Txn, TxnResult, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, LOST_REVISIONS_MAX, Rejection};
 
 /// The reason why a request had no effect.
@@ -49,7 +49,11 @@ pub(crate) fn initialize(state: &mut StateRecord) {
 /// Continues above any revision that lost nodes may have issued, and makes clients read everything again.
 pub(super) fn skip_lost_revisions(state: &mut StateRecord) {
     state.clock.0 += LOST_REVISIONS_MAX;
-    (state.oldest, state.extension.changes_since) = (state.clock, state.clock);
+    state.oldest = state.clock;
+    // DET-1: the extension is not stored below this level, so a restart would lose the value.
+    if state.level >= WATCH_LEVEL {
+        state.extension.changes_since = state.clock;
+    }
 }
 
 /// Executes a transaction, which in this group always consists of one operation.

@@ -16,10 +16,18 @@ struct Space {
 
 impl Space {
     fn new() -> Space {
+        Space::starting_with(&[])
+    }
+
+    /// Applies `commands` before the format level is raised.
+    fn starting_with(commands: &[Command]) -> Space {
         let dir = TempDir::new().unwrap();
         let store = Store::open(options(dir.path())).unwrap();
         store.create_replica(ETCD_GROUP, ReplicaId(1), KeyRange::full()).unwrap();
         let mut space = Space { store, index: 0, dir };
+        for command in commands {
+            space.apply(0, command);
+        }
         space.apply(0, &Command::Raise { level: ETCD_LEVEL });
         space.apply(0, &open_session());
         space
@@ -179,6 +187,13 @@ fn a_recovery_skips_the_revisions_that_lost_nodes_may_have_issued() {
     space.apply(0, &Command::Advance { to: Revision(0) });
     assert_eq!(space.steps([set("b", 0)]), Ok(LOST_REVISIONS_MAX + 3));
     assert_eq!((space.events(3), space.count(LOST_REVISIONS_MAX + 2)), (None, Some(1)));
+}
+
+#[test]
+fn a_survivor_that_missed_the_first_entries_also_skips_revisions() {
+    let mut space = Space::starting_with(&[Command::Advance { to: Revision(0) }]);
+    assert_eq!(space.steps([set("a", 0)]), Ok(LOST_REVISIONS_MAX + 2));
+    assert_eq!((space.events(2), space.events(LOST_REVISIONS_MAX + 2)), (None, Some(1)));
 }
 
 /// ETCD-4

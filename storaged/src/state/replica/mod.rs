@@ -449,8 +449,8 @@ impl Replica {
         self.tree.compact()
     }
 
-    /// Returns the revision before which history may be dropped and the newest revision under which any is stored, with a
-    /// matching pin of the tree.
+    /// Returns the revision before which history may be dropped and the newest revision under which any is stored,
+    /// with a matching pin of the tree.
     pub(super) fn history_bounds(&self) -> (Revision, Revision, Pin) {
         let state = self.state.read();
         let offset = |revision: Revision| Revision(revision.0 + state.collection_offset());

@@ -1,7 +1,7 @@
 //! Executes the steps of an etcd put, delete or transaction.
 //!
-//! As in etcd, this takes three passes. All conditions are evaluated against the state before the request, which selects
-//! the steps. Those are checked for errors, and then run in order.
+//! As in etcd, this takes three passes. All conditions are evaluated against the state before the request, which
+//! selects the steps. Those are checked for errors, and then run in order.
 
 use super::{Failure, at_next_revision, check_revision, leases};
 use crate::state::apply::ApplyContext;

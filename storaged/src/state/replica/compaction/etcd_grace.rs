@@ -1,8 +1,8 @@
 //! Delays the effect of an etcd compaction on running watches.
 //!
-//! A replica may apply several writes and a compaction of them in one batch. Watches that were up to date must still get
-//! those events, so garbage collection follows the compaction point only after a grace period. The gateway rejects new
-//! watches by the compaction point itself.
+//! A replica may apply several writes and a compaction of them in one batch. Watches that were up to date must still
+//! get those events, so garbage collection follows the compaction point only after a grace period. The gateway rejects
+//! new watches by the compaction point itself.
 
 use mareedb_ipc::wire::Revision;
 use std::time::{Duration, Instant};

@@ -188,7 +188,8 @@ impl Router {
             "{LOW_DISK}{}: the remaining space is reserved for compaction, so the write was rejected",
             low.join(", ")
         );
-        Err(ApiError::new(code, reason).with_remedy(remedy))
+        let compact = view.group(ETCD_GROUP).map_or("", |_| " Old versions of etcd keys need etcdctl compact.");
+        Err(ApiError::new(code, reason).with_remedy(format!("{remedy}{compact}")))
     }
 }
 

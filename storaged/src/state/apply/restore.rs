@@ -87,7 +87,9 @@ pub(super) fn etcd_step(
         // The gateway sends this step again.
         return Ok(OpResult::Expire { more: true });
     }
-    let is_unused = batch.state.clock == Revision(1) && batch.state.extension.leases == 0;
+    // A recovery moves the clock of a key space that was never written, too.
+    let is_unused =
+        (batch.state.clock == Revision(1) || !batch.state.extension.is_written) && batch.state.extension.leases == 0;
     let mut restore = match batch.state.extension.restore {
         Some(restore) if restore.backup == step.backup => restore,
         Some(restore) if !restore.is_complete => return Err(Abort::Rejected(Outcome::Restoring)),

@@ -183,7 +183,7 @@ fn run(batch: &mut Batch, step: &Step, budget: &mut Budget) -> Result<Selected, 
             selector.finish()
         }
         Step::Put { key, value, lease, previous } => put(batch, key, value.as_ref(), *lease, *previous)?,
-        Step::Delete { span, previous } => delete(batch, span, *previous)?,
+        Step::Delete { span, previous } => return delete(batch, span, *previous, budget),
     };
     budget.add_result(selected.items.iter().map(item_bytes).sum())?;
     Ok(selected)
@@ -210,7 +210,7 @@ fn put(
     Ok(Selected { items: old.filter(|_| previous).into_iter().collect(), count: 1, more: false })
 }
 
-fn delete(batch: &mut Batch, span: &Span, previous: bool) -> Result<Selected, Failure> {
+fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -> Result<Selected, Failure> {
     let (mut remaining, mut deleted) = (span.clone(), Selected::default());
     loop {
         let mut found = Vec::new();
@@ -223,8 +223,9 @@ fn delete(batch: &mut Batch, span: &Span, previous: bool) -> Result<Selected, Fa
                 return Err(Rejection::TooLarge.into());
             }
             check_unwritten(batch, key)?;
-            if previous {
-                deleted.items.extend(get(batch, key)?);
+            if previous && let Some(item) = get(batch, key)? {
+                budget.add_result(item_bytes(&item))?;
+                deleted.items.push(item);
             }
             deleted.count += u64::from(write::delete(batch, key, Cause::Request)?);
         }

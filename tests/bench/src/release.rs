@@ -35,7 +35,7 @@ pub struct Args {
     /// Number of times to measure each throughput on both builds.
     #[arg(long, default_value_t = 9, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub pairs: usize,
-    /// Length of each throughput measurement in milliseconds.
+    /// Length of each throughput measurement in milliseconds. It is tripled for 512 KiB values and in BFT mode.
     #[arg(long, default_value_t = 400, value_parser = clap::value_parser!(u64).range(1..))]
     pub window_ms: u64,
     /// Number of times to kill each daemon of the leader.
@@ -110,14 +110,18 @@ pub async fn run(args: &Args) -> Result<(), String> {
     let (this, run_dir) = (this_server()?, lock_and_empty(&args.dir)?);
     let (mut figures, mut problems) = (Vec::new(), Vec::new());
     for part in if args.parts.is_empty() { Part::value_variants() } else { &args.parts } {
-        let dir = run_dir.path().join(format!("{part:?}").to_lowercase());
+        let name = format!("{part:?}").to_lowercase();
+        let dir = run_dir.path().join(&name);
         match Box::pin(measure(args, *part, [&release, &this], dir.clone())).await {
             Ok(measured) => {
                 figures.extend(measured);
                 // Together, the parts write many gigabytes.
                 std::fs::remove_dir_all(&dir).map_err(|error| format!("{}: {error}", dir.display()))?;
             }
-            Err(reason) => problems.push(format!("{}: {reason}", dir.display())),
+            Err(reason) => {
+                eprintln!("the part {name} failed: {reason}");
+                problems.push(format!("the part {name} failed; its logs are in {}", dir.display()));
+            }
         }
     }
     println!("\n{:<56} {:>10} {:>10} {:>8}", "", "release", "this build", "slower");
@@ -193,6 +197,9 @@ async fn throughput(
         _ => "",
     };
     let keys = ((32 << 20) / value_bytes as u64).min(5_000);
+    // A window must span many requests of each client.
+    let factor = if matches!(part, Part::Large | Part::Bft) { 3 } else { 1 };
+    let (grpc, time) = (GrpcClient::Minimal, Duration::from_millis(args.window_ms) * factor);
     let mut figures = Vec::new();
     for &api in &args.apis {
         let run_dir = lock_and_empty(dir)?;
@@ -201,7 +208,6 @@ async fn throughput(
         for &(operation, clients) in loads {
             let name = format!("{api}{mode}: {operation}, {value_bytes} bytes, {clients} clients (ops/s)");
             eprintln!("measuring {name}");
-            let (grpc, time) = (GrpcClient::Minimal, Duration::from_millis(args.window_ms));
             let workload = Workload { operation, clients, grpc, rate: 0, time, value_bytes, keys, key };
             let pairs = builds.measure(&workload, args.pairs, false).await?;
             if pairs.iter().any(|(before, now)| before.errors + now.errors > 0) {

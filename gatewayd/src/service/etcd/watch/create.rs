@@ -89,9 +89,7 @@ async fn authorize(
     if request.key.len() + request.range_end.len() > RANGES_BYTES_MAX {
         return Err(Failure::Rejected(EtcdError::TooLarge.to_string()));
     }
-    // Copied, because a slice would keep the whole request in memory for as long as the watch lasts.
-    let span =
-        Span::new(Bytes::copy_from_slice(&request.key).max(FIRST_KEY), Bytes::copy_from_slice(&request.range_end));
+    let span = Span::new(request.key.clone().max(FIRST_KEY), request.range_end.clone());
     let deadline = router.deadline(0)?;
     let (span, permit) = router.authorize(caller, CALL, span, ReadConsistency::Local, deadline).await?;
     permit.finish_read(&span, Ok(()), |()| from.0, deadline).await?;

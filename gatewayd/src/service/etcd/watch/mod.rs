@@ -17,6 +17,7 @@ use crate::service::watch::{Feeds, WatchService};
 use futures::StreamExt;
 use futures::stream::{BoxStream, unfold};
 use mareedb_api::{ApiError, etcd as pb};
+use requests::{Incoming, Requests};
 use std::sync::Arc;
 use stream::WatchStream;
 use tokio::sync::Semaphore;
@@ -50,10 +51,9 @@ impl EtcdService {
     pub(crate) fn watch(
         self: &Arc<Self>,
         caller: Caller,
-        requests: BoxStream<'static, Result<pb::WatchRequest, EtcdError>>,
+        requests: Incoming,
     ) -> BoxStream<'static, Result<pb::WatchResponse, EtcdError>> {
-        let requests = requests::with_history(self.router.clone(), requests);
-        let stream = Box::new(WatchStream::new(self.clone(), caller, requests));
+        let stream = Box::new(WatchStream::new(self.clone(), caller, Requests::new(requests)));
         let responses = unfold(Some(stream), |stream| async {
             let mut stream = stream?;
             let response = stream.next().await;

@@ -3,23 +3,28 @@
 use super::{EtcdError, interrupted};
 use crate::auth::ReadConsistency;
 use crate::router::{PartitionRef, Router, restoring};
-use futures::stream::{BoxStream, iter};
+use bytes::Bytes;
+use futures::future::{BoxFuture, MaybeDone, maybe_done};
+use futures::stream::{BoxStream, Fuse};
 use futures::{FutureExt, StreamExt};
 use mareedb_api::{ApiError, etcd as pb};
 use mareedb_ipc::wire::{ETCD_GROUP, Revision};
 use pb::watch_request::RequestUnion;
+use std::collections::VecDeque;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::task::{Context, Poll, ready};
 use std::time::Duration;
 use tokio::time::Instant;
 
-/// Maximum number of pipelined requests that share one query.
-const BATCH_SIZE: usize = 16;
+/// The size of the queued requests at which a stream stops reading more.
+const QUEUE_BYTES_MAX: usize = 1 << 20;
 /// The time allowed for one attempt to have the leader confirm the latest revision.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(1);
 /// The number of attempts after which a leader counts as unreachable.
 const CONFIRMATION_ATTEMPTS: usize = 4;
 
-pub(super) type Requests = BoxStream<'static, Result<(RequestUnion, History), EtcdError>>;
+pub(super) type Incoming = BoxStream<'static, Result<pb::WatchRequest, EtcdError>>;
 
 /// The revisions that can be watched.
 #[derive(Clone, Copy)]
@@ -64,23 +69,66 @@ impl History {
     }
 }
 
-/// Adds the latest history to each request, and drops requests of unknown kinds. The result never ends, because a
-/// half-closed stream keeps its watches.
-pub(super) fn with_history(
-    router: Arc<Router>,
-    requests: BoxStream<'static, Result<pb::WatchRequest, EtcdError>>,
-) -> Requests {
-    let known = requests.filter_map(|request| std::future::ready(request.map(|it| it.request_union).transpose()));
-    let batches = known.ready_chunks(BATCH_SIZE).then(move |batch| {
-        let router = router.clone();
-        let starts_now =
-            batch.iter().any(|it| matches!(it, Ok(RequestUnion::CreateRequest(create)) if create.start_revision == 0));
-        let paired = async move {
-            let history = History::latest(&router, starts_now).await;
-            iter(batch.into_iter().map(move |request| Ok((request?, history.clone()?))))
-        };
-        // Boxed to keep idle streams small.
-        paired.boxed()
-    });
-    batches.flatten().chain(futures::stream::pending()).boxed()
+fn queued_bytes(request: &RequestUnion) -> usize {
+    size_of::<RequestUnion>() + request.encoded_len()
+}
+
+fn starts_now(request: &RequestUnion) -> bool {
+    matches!(request, RequestUnion::CreateRequest(create) if create.start_revision == 0)
+}
+
+/// The requests that a stream has yet to execute. All that arrive during one query for the history share the next.
+pub(super) struct Requests {
+    incoming: Fuse<Incoming>,
+    queue: VecDeque<RequestUnion>,
+    bytes: usize,
+    query: MaybeDone<BoxFuture<'static, Result<History, EtcdError>>>,
+    /// The number of queued requests that arrived before `query` started.
+    covered: usize,
+}
+
+impl Requests {
+    pub(super) fn new(incoming: Incoming) -> Requests {
+        Requests { incoming: incoming.fuse(), queue: VecDeque::new(), bytes: 0, query: MaybeDone::Gone, covered: 0 }
+    }
+
+    /// Queues the requests that have arrived, and ignores those of unknown kinds. They cannot wait in the transport,
+    /// which closes a connection that has a few thousand unread frames.
+    pub(super) fn read_ahead(&mut self, context: &mut Context<'_>) -> Result<(), EtcdError> {
+        while self.bytes < QUEUE_BYTES_MAX
+            && let Poll::Ready(Some(request)) = self.incoming.poll_next_unpin(context)
+        {
+            let Some(mut request) = request?.request_union else { continue };
+            if let RequestUnion::CreateRequest(pb::WatchCreateRequest { key, range_end, .. }) = &mut request {
+                // Copied, because a slice would keep its whole buffer in memory for as long as the watch lasts.
+                (*key, *range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
+            }
+            self.bytes += queued_bytes(&request);
+            self.queue.push_back(request);
+        }
+        Ok(())
+    }
+
+    /// Polls for the next queued request. There is no last one, because a half-closed stream keeps its watches.
+    pub(super) fn poll_next(
+        &mut self,
+        router: &Arc<Router>,
+        context: &mut Context<'_>,
+    ) -> Poll<Result<(RequestUnion, History), EtcdError>> {
+        if self.queue.is_empty() {
+            self.queue.shrink_to_fit();
+            return Poll::Pending;
+        }
+        if self.covered == 0 {
+            let (router, awaits_election) = (router.clone(), self.queue.iter().any(starts_now));
+            self.query = maybe_done(async move { History::latest(&router, awaits_election).await }.boxed());
+            self.covered = self.queue.len();
+        }
+        ready!(self.query.poll_unpin(context));
+        let history = Pin::new(&mut self.query).output_mut().expect("the query has completed").clone();
+        let request = self.queue.pop_front().expect("the queue is not empty");
+        self.bytes -= queued_bytes(&request);
+        self.covered -= 1;
+        Poll::Ready(history.map(|history| (request, history)))
+    }
 }

@@ -8,7 +8,6 @@ use super::requests::{History, Requests};
 use super::{EtcdError, EtcdService, NO_WATCH, interrupted};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::service::watch::UNBOUNDED;
-use futures::StreamExt;
 use mareedb_api::{ApiError, etcd as pb};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::Position;
@@ -98,11 +97,14 @@ impl WatchStream {
     }
 
     fn poll_work(&mut self, context: &mut Context<'_>) -> Poll<Work> {
+        if let Err(error) = self.requests.read_ahead(context) {
+            return Poll::Ready(Work::Request(Err(error)));
+        }
         if let Some((id, after)) = self.fragmented.take() {
             return Poll::Ready(Work::Watch(id, Some(after)));
         }
         if self.progress_request.is_none()
-            && let Poll::Ready(Some(request)) = self.requests.poll_next_unpin(context)
+            && let Poll::Ready(request) = self.requests.poll_next(&self.service.router, context)
         {
             return Poll::Ready(Work::Request(request));
         }

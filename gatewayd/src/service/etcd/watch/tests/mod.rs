@@ -85,13 +85,8 @@ fn describe(response: &pb::WatchResponse) -> String {
     }
 }
 
-/// Checks that a watch has received exactly its events up to `revision`, so that a client can resume after it.
-fn check_resumable(
-    replica: &Replica,
-    watch: &pb::WatchCreateRequest,
-    received: &[pb::KeyValue],
-    revision: i64,
-) -> bool {
+/// Returns whether a watch has received exactly its events up to `revision`, so that a client can resume after it.
+fn can_resume(replica: &Replica, watch: &pb::WatchCreateRequest, received: &[pb::KeyValue], revision: i64) -> bool {
     let all = replica.log.iter().map(|change| (change.revision.0.cast_signed(), &change.key));
     all.filter(|(at, key)| {
         (watch.start_revision..=revision).contains(at) && (&watch.key..&watch.range_end).contains(key)
@@ -121,7 +116,7 @@ async fn watch_under_load() -> Result<(), &'static str> {
             let (id, revision) = (response.watch_id, response.header.unwrap().revision);
             assert!(unfinished.is_none_or(|it| it == id) && (id == 1 || !response.fragment), "{response:?}");
             unfinished = response.fragment.then_some(id);
-            let is_resumable = |id: usize, kvs: &[_]| check_resumable(&replica.lock(), &watches[id], kvs, revision);
+            let is_resumable = |id: usize, kvs: &[_]| can_resume(&replica.lock(), &watches[id], kvs, revision);
             if id == NO_WATCH {
                 assert!(revision >= requested_at);
                 (0..4).all(|id| is_resumable(id, &received[id])).then_some(()).ok_or("wrong progress")?;
@@ -219,6 +214,18 @@ async fn rejected_watches_take_no_id_and_leave_the_stream_open() {
     assert_eq!(services.watches.count(), 3);
     drop(client);
     assert_eq!(services.watches.count(), 0);
+}
+
+#[tokio::test]
+async fn a_busy_stream_reads_thousands_of_requests_ahead_but_not_all() {
+    let (services, replica) = replica::start(Config::default());
+    let mut client = Client::new(&services);
+    replica.lock().is_slow = true;
+    client.create(watch("a", "", 1));
+    client.request_progress();
+    (0..20_000).for_each(|id| client.cancel(id));
+    assert_eq!(client.drain().await, ["0: created"]);
+    assert!((1..15_000).contains(&client.requests.len()), "{} are unread", client.requests.len());
 }
 
 #[tokio::test]

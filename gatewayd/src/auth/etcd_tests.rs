@@ -1,7 +1,7 @@
 //! Tests the permissions and credentials of the etcd API.
 
-use super::failpoint::{Failpoint, PLANTED};
 use super::*;
+use crate::failpoint::{Failpoint, PLANTED};
 use mareedb_api::v1;
 use mareedb_api::values::Power;
 use mareedb_ipc::wire::Revision;

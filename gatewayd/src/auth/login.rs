@@ -4,8 +4,8 @@
 //! the policy's login key. Every node can therefore verify a token without a record of the login, and setting a
 //! password invalidates the user's tokens.
 
-use super::failpoint::{Failpoint, failpoint};
 use super::{Grant, Policy, unauthenticated};
+use crate::failpoint::{Failpoint, failpoint};
 use base64::Engine;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD as BASE64;
 use mareedb_api::{ApiError, v1};
@@ -117,8 +117,8 @@ impl Logins {
 
 #[cfg(test)]
 mod tests {
-    use super::super::failpoint::PLANTED;
     use super::*;
+    use crate::failpoint::PLANTED;
     use prost::Message;
 
     /// Returns the successor of `before` in which the given users have the same password hash.

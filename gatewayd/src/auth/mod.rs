@@ -11,7 +11,6 @@ mod change;
 mod checked_leases;
 #[cfg(test)]
 mod etcd_tests;
-mod failpoint;
 pub(crate) mod login;
 pub(crate) mod password;
 mod permissions;

@@ -1,6 +1,6 @@
 //! The permissions that a caller has and those that a request requires.
 
-use super::failpoint::{Failpoint, failpoint};
+use crate::failpoint::{Failpoint, failpoint};
 use bytes::Bytes;
 use mareedb_api::keys::after_prefix;
 use mareedb_api::v1;

@@ -3,7 +3,6 @@
 //! no change is lost if this process exits.
 
 mod catch_up;
-pub(crate) mod failpoint;
 mod feed;
 mod index;
 mod limits;

@@ -1,8 +1,8 @@
 //! The cursors of a feed's watches and their shared buffer of changes. This module performs no I/O.
 
 use super::RELIST_REMEDY;
-use super::failpoint::{Failpoint, failpoint};
 use super::index::RangeIndex;
+use crate::failpoint::{Failpoint, failpoint};
 use crate::router::Authorized;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::Revision;

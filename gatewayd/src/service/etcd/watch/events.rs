@@ -2,9 +2,9 @@
 
 use super::EtcdService;
 use super::create::{Activity, Watch};
+use crate::failpoint::{Failpoint, failpoint};
 use crate::service::etcd::convert::key_value;
 use crate::service::watch::Batch;
-use crate::service::watch::failpoint::{Failpoint, failpoint};
 use mareedb_api::{ApiError, etcd as pb};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::{Change, Position};

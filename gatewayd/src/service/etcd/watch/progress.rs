@@ -6,8 +6,8 @@
 //! have also reached the highest revision that one of them has sent (ETCD-7).
 
 use super::create::Watch;
+use crate::failpoint::{Failpoint, failpoint};
 use crate::service::watch::UNBOUNDED;
-use crate::service::watch::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::Revision;
 use std::collections::HashMap;
 

@@ -5,8 +5,8 @@ mod replica;
 
 use super::{EtcdError, NO_WATCH};
 use crate::auth::Caller;
+use crate::failpoint::{Failpoint, PLANTED};
 use crate::service::Services;
-use crate::service::watch::failpoint::{Failpoint, PLANTED};
 use futures::channel::mpsc;
 use futures::stream::BoxStream;
 use futures::{StreamExt, poll};

@@ -1,4 +1,4 @@
-//! Planted faults for watches. A unit test enables one for its thread. They are disabled in the server.
+//! Planted faults. A unit test enables one for its thread. They are disabled in the server.
 
 /// A bug that the tests must detect.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -11,6 +11,10 @@ pub(crate) enum Failpoint {
     ProgressOvertakesEvents,
     /// A progress request waits for a change to a watched key (ETCD-7).
     ProgressNeedsEvent,
+    /// Permissions on native keys are applied to etcd keys (ETCD-9).
+    KeySpacesConfused,
+    /// A login token does not depend on the user's password (ETCD-10).
+    LoginOutlivesPassword,
 }
 
 #[cfg(test)]

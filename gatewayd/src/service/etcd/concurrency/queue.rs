@@ -3,6 +3,7 @@
 
 use super::{EtcdError, EtcdService, delete, equals, failure, is_queued, next_events, revision_of, transaction};
 use crate::auth::Caller;
+use crate::limits::pauses;
 use crate::router::about_to_stop;
 use bytes::Bytes;
 use mareedb_api::etcd as pb;
@@ -101,9 +102,10 @@ impl Queue {
         lease: i64,
         value: Bytes,
     ) -> Result<(Option<pb::ResponseHeader>, pb::LeaderKey), EtcdError> {
+        // ONCE-2: a new task does not inherit the time of the connection.
+        let join = pauses::serve(self.service.router.pauses.connection(), Box::pin(self.clone().join(lease, value)));
         // A task finishes the write even if this future is dropped, and then drops the member.
-        let (mut member, mut header) =
-            tokio::spawn(self.clone().join(lease, value)).await.map_err(|_| about_to_stop())??;
+        let (mut member, mut header) = tokio::spawn(join).await.map_err(|_| about_to_stop())??;
         while header.is_none() {
             header = self.check_or_wait(&member.id).await?;
         }

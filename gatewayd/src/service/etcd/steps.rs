@@ -153,29 +153,47 @@ impl<'a> Writes<'a> {
             match &op.request {
                 Some(Request::RequestDeleteRange(delete)) => writes.deletes.push(delete),
                 Some(Request::RequestTxn(txn)) => nested.push(txn),
-                Some(Request::RequestPut(put)) => puts.push(&put.key),
+                Some(Request::RequestPut(put)) => puts.push(&put.key[..]),
                 Some(Request::RequestRange(_)) | None => {}
             }
         }
         for txn in nested {
             // Only one of the two branches runs, so they may write the same keys.
             let (success, failure) = (Writes::of(&txn.success)?, Writes::of(&txn.failure)?);
-            success.puts.union(&failure.puts).try_for_each(|key| writes.add_put(key))?;
+            writes.add_puts(success.puts.union(&failure.puts).copied().collect())?;
             writes.deletes.extend(success.deletes.into_iter().chain(failure.deletes));
         }
-        puts.into_iter().try_for_each(|key| writes.add_put(key))?;
+        writes.add_puts(puts)?;
         Ok(writes)
     }
 
-    fn add_put(&mut self, key: &'a [u8]) -> Result<(), EtcdError> {
-        let mut deletes = self.deletes.iter();
-        let is_deleted = deletes.any(|delete| match delete.range_end.is_empty() {
-            true => delete.key == key,
-            false => delete.key <= key && delete.range_end > key,
+    /// Nested transactions can hold thousands of puts and deletes, which is too many to compare in pairs.
+    fn add_puts(&mut self, mut keys: Vec<&'a [u8]>) -> Result<(), EtcdError> {
+        keys.sort_unstable();
+        let is_deleted = self.deletes.iter().any(|delete| {
+            let (start, end) = (&delete.key[..], &delete.range_end[..]);
+            let first = keys.get(keys.partition_point(|key| *key < start));
+            first.is_some_and(|key| if end.is_empty() { *key == start } else { *key < end })
         });
-        if is_deleted || !self.puts.insert(key) {
+        if is_deleted || !keys.into_iter().all(|key| self.puts.insert(key)) {
             return Err(EtcdError::DuplicateKey);
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_delete_conflicts_only_with_the_puts_in_its_range() {
+        let put = |key: &'static str| Request::RequestPut(pb::PutRequest { key: key.into(), ..Default::default() });
+        for (start, end, conflicts) in [("b", "", true), ("c", "", false), ("c", "d", false), ("c", "e", true)] {
+            let delete = pb::DeleteRangeRequest { key: start.into(), range_end: end.into(), prev_kv: false };
+            let requests = [put("d"), put("b"), Request::RequestDeleteRange(delete)];
+            let ops = requests.map(|request| pb::RequestOp { request: Some(request) });
+            assert_eq!(Writes::of(&ops).is_err(), conflicts, "{start}..{end}");
+        }
     }
 }

@@ -394,8 +394,8 @@ impl Node {
 
     /// Polls every status page and handles any changes.
     fn tick(&mut self) {
-        // Count one tick regardless of how many intervals have passed (see `restart_policy::Heartbeats`). `WouldBlock` means that
-        // the timer was already read.
+        // Count one tick regardless of how many intervals have passed (see `restart_policy::Heartbeats`). `WouldBlock`
+        // means that the timer was already read.
         let mut count = [0u8; 8];
         let _ = nix::unistd::read(&self.tick, &mut count);
         self.ticks += 1;

@@ -6,7 +6,7 @@ use super::decoder::{DecodeError, Decoder};
 use super::format::{Reply, http_status};
 use super::{Exchange, Format, Response};
 use crate::auth::Caller;
-use crate::limits::byte_budget::{ByteBudget, RequestCapacity};
+use crate::limits::byte_budget::{BufferCapacity, ByteBudget};
 use crate::limits::responses::{ResponseBody, ResponseKind};
 use crate::limits::shutdown::Phase;
 use crate::service::etcd::EtcdError;
@@ -28,8 +28,6 @@ use tonic::Code;
 
 /// The headers with which a client asks that its call end when the node has no leader, over gRPC and JSON.
 const REQUIRE_LEADER: [&str; 2] = ["hasleader", "grpc-metadata-hasleader"];
-/// A stream may buffer this many request bytes without capacity, so that leases are renewed even under overload.
-const UNCHARGED_BYTES_MAX: usize = 4 << 10;
 /// gRPC messages that are ready together are joined until they reach this size.
 const BATCH_BYTES: usize = 8 << 10;
 
@@ -39,7 +37,7 @@ impl Exchange<'_> {
         let router = &self.api.router;
         let Ok(slot) = self.api.long_lived_calls.clone().try_acquire_owned() else {
             router.metrics.count_request(self.call.operation, EtcdError::TooManyRequests.label(), Duration::ZERO);
-            return Err(EtcdError::TooManyRequests);
+            return Err(out_of_memory());
         };
         let needs_leader = REQUIRE_LEADER.iter().any(|name| headers.get(*name).is_some_and(|value| value == "true"));
         let (service, mut phase) = (self.api.service.clone(), router.shutdown.watch());
@@ -72,8 +70,12 @@ impl Exchange<'_> {
     pub(super) async fn stream(&self, handler: StreamHandler, mut request: Request) -> Result<Response, EtcdError> {
         let (router, format) = (&self.api.router, self.format);
         let (interruption, decoder) = (self.admit(request.headers())?, self.decoder(&mut request));
-        let requests =
-            Requests { body: request.into_body(), decoder, budget: router.request_bytes.clone(), capacity: None };
+        let requests = Requests {
+            body: request.into_body(),
+            decoder,
+            budget: router.request_bytes.clone(),
+            capacity: BufferCapacity::default(),
+        };
         let requests = stream::try_unfold(Box::new(requests), |mut requests| async move {
             Ok(requests.next().await?.map(|message| (message, requests)))
         });
@@ -102,7 +104,7 @@ impl Exchange<'_> {
     }
 }
 
-/// Returns the error for a stream whose next message does not fit in the budget. Clients resume only after this code.
+/// Returns the error for a stream that exceeds a limit of this node. Clients resume only after this code.
 fn out_of_memory() -> EtcdError {
     EtcdError::Other(Code::Unavailable, EtcdError::TooManyRequests.to_string())
 }
@@ -112,7 +114,7 @@ struct Requests {
     body: Body,
     decoder: Decoder,
     budget: Arc<ByteBudget>,
-    capacity: Option<Arc<RequestCapacity>>,
+    capacity: BufferCapacity,
 }
 
 impl Requests {
@@ -136,13 +138,7 @@ impl Requests {
     }
 
     fn charge_buffer(&mut self) -> Result<(), EtcdError> {
-        let bytes = self.decoder.buffered_bytes();
-        self.capacity = None;
-        if bytes > UNCHARGED_BYTES_MAX {
-            let capacity = self.budget.reserve_request().filter(|capacity| capacity.grow(bytes));
-            self.capacity = Some(capacity.ok_or_else(out_of_memory)?);
-        }
-        Ok(())
+        if self.capacity.resize(&self.budget, self.decoder.buffered_bytes()) { Ok(()) } else { Err(out_of_memory()) }
     }
 }
 

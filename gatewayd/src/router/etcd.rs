@@ -9,6 +9,7 @@ use mareedb_ipc::wire::stable::etcd::{Page, PageQuery, Rejection};
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::{ETCD_GROUP, NodeId};
+use std::pin::pin;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -64,8 +65,8 @@ impl Router {
         let leader = match self.leader_of(ETCD_GROUP) {
             Ok(Leader::Remote(leader, _)) => leader,
             Err(error) if !is_local => return Err(error),
-            // Leadership may move while this node's storaged is hung, so the attempt ends after a while.
-            _ => return timeout(4 * READ_TIMEOUT, read(None, deadline)).await.unwrap_or(Err(AttemptError::Uncertain)),
+            // Leadership moves away if this node's storaged is hung.
+            _ => return self.unless_leader_changes(ETCD_GROUP, &Leader::Local, pin!(read(None, deadline))).await,
         };
         if is_local
             && let Ok(result @ (Ok(_) | Err(AttemptError::Final(_)))) =

@@ -1,4 +1,4 @@
-//! TLS for both ports and for connections to other nodes (docs/tls.md). The supervisor reads and validates the
+//! TLS for all ports and for connections to other nodes (docs/tls.md). The supervisor reads and validates the
 //! certificate files, and this module holds the active configuration.
 
 mod plaintext;

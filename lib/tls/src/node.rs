@@ -1,4 +1,4 @@
-//! A node's TLS configurations for clients and peers. SEC-7: both ports use only these configurations.
+//! A node's TLS configurations for clients and peers. SEC-7: all ports use only these configurations.
 
 use crate::chain::Authorities;
 use crate::pem_file::pem_error;

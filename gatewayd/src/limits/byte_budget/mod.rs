@@ -104,6 +104,23 @@ impl Drop for RequestCapacity {
     }
 }
 
+/// The capacity of a long-lived stream's buffer. A small buffer needs none, so that leases are renewed even under
+/// overload.
+#[derive(Default)]
+pub(crate) struct BufferCapacity(Option<Arc<RequestCapacity>>);
+
+impl BufferCapacity {
+    /// Adjusts the reservation to the size of the buffer. Returns `false` if the budget is exhausted.
+    pub(crate) fn resize(&mut self, budget: &Arc<ByteBudget>, bytes: usize) -> bool {
+        self.0 = None;
+        if bytes <= OVERHEAD_BYTES {
+            return true;
+        }
+        self.0 = budget.reserve_request().filter(|capacity| capacity.grow(bytes));
+        self.0.is_some()
+    }
+}
+
 /// A request body that reserves capacity as it arrives and must be complete by a deadline. Its errors carry an
 /// [`ApiError`].
 #[derive(Debug)]

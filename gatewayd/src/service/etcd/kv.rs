@@ -4,7 +4,7 @@ use super::read::Snapshot;
 use super::{EtcdError, EtcdService, convert, steps};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
-use crate::router::{ReadFrom, unexpected_response};
+use crate::router::ReadFrom;
 use mareedb_api::etcd as pb;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Rejection, Selected, Step, StepResult};
@@ -67,7 +67,7 @@ impl EtcdService {
         } else {
             self.read_steps(caller, "etcd_txn", steps, is_serializable(&request), deadline).await?
         };
-        let response = convert::txn(&request, results, revision).ok_or_else(unexpected_response)?;
+        let response = convert::txn(&request, results, revision).ok_or(EtcdError::TimedOut)?;
         Ok(pb::TxnResponse { header: self.header(revision), ..response })
     }
 
@@ -91,7 +91,7 @@ impl EtcdService {
     ) -> Result<T, EtcdError> {
         match results.pop() {
             Some((_, StepResult::Keys(selected))) => Ok(convert(self.header(revision), selected)),
-            _ => Err(unexpected_response().into()),
+            _ => Err(EtcdError::TimedOut),
         }
     }
 
@@ -140,15 +140,15 @@ impl EtcdService {
         }
         let request = EtcdRequest::Steps { steps, restriction };
         let (EtcdResult::Steps(results), revision) = self.write(caller, operation, request, deadline).await? else {
-            return Err(unexpected_response().into());
+            return Err(EtcdError::TimedOut);
         };
         let results = results.into_iter().map(|(index, result)| (index, history.remove(&index).unwrap_or(result)));
         Ok((results.collect(), revision))
     }
 }
 
-/// Executes the historical reads of all branches, and returns their results by index. An unreadable revision is recorded
-/// in its step, because it fails the transaction only if that branch is taken.
+/// Executes the historical reads of all branches, and returns their results by index. An unreadable revision is
+/// recorded in its step, because it fails the transaction only if that branch is taken.
 async fn read_history(
     snapshot: &mut Snapshot<'_>,
     steps: &mut [Step],

@@ -24,7 +24,7 @@ const TTL_S_MIN: i64 = 2;
 /// Longer TTLs are rejected.
 const TTL_S_MAX: i64 = 9_000_000_000;
 /// Maximum number of renewals in flight per stream. Further requests wait in the client's flow-control window.
-const PIPELINED_MAX: usize = 1024;
+const PIPELINED_MAX: usize = 256;
 
 /// A lease id and the permissions of the caller who renews it.
 pub(super) type EtcdRenewal = (u64, Option<Restriction>);

@@ -15,7 +15,7 @@ pub(crate) use error::EtcdError;
 
 use crate::auth::Caller;
 use crate::limits::admission::Kind;
-use crate::router::{Router, unexpected_response};
+use crate::router::Router;
 use crate::service::lease::Renewals;
 use crate::service::watch::WatchService;
 use mareedb_api::etcd as pb;
@@ -77,7 +77,7 @@ impl EtcdService {
         })
     }
 
-    /// Waits until this node has known no working leader for several seconds.
+    /// Waits until this node has known no working leader for several seconds, or its watches have stopped following it.
     pub(crate) async fn leader_lost(&self) {
         let mut failed_checks = 0;
         while failed_checks < LEADER_CHECKS {
@@ -86,7 +86,7 @@ impl EtcdService {
                 let group = view.group(ETCD_GROUP).filter(|group| group.leader.is_some());
                 group.is_some_and(|group| group.leader != view.me.id || group.quorum_ok)
             });
-            failed_checks = if has_leader { 0 } else { failed_checks + 1 };
+            failed_checks = if has_leader && !self.watches.feeds.is_stale() { 0 } else { failed_checks + 1 };
         }
     }
 
@@ -105,7 +105,8 @@ impl EtcdService {
         match outcome.results.pop() {
             Some(OpResult::Etcd(EtcdResult::Rejected(rejection))) => Err(rejection.into()),
             Some(OpResult::Etcd(result)) => Ok((result, outcome.revision)),
-            _ => Err(unexpected_response().into()),
+            // The request was applied, so the error must not invite a retry.
+            _ => Err(EtcdError::TimedOut),
         }
     }
 }

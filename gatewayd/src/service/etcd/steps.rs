@@ -1,5 +1,5 @@
-//! Validates etcd's key-value requests and translates them into steps. The checks run in etcd's order, so that a request
-//! with several faults gets the same error.
+//! Validates etcd's key-value requests and translates them into steps. The checks run in etcd's order, so that a
+//! request with several faults gets the same error.
 
 use super::EtcdError;
 use crate::router::Router;

@@ -83,6 +83,11 @@ impl Feeds {
         self.usage.lock().watches
     }
 
+    /// Returns whether a feed has not been confirmed up to date for [`STALE_AFTER`].
+    pub(crate) fn is_stale(&self) -> bool {
+        self.running.lock().values().any(|feed| feed.watchers.lock().is_stale)
+    }
+
     /// Wakes every watch so that it rechecks its state.
     pub(crate) fn wake_all(&self) {
         self.running.lock().values().for_each(|feed| feed.watchers.lock().wake_all());

@@ -47,7 +47,13 @@ impl Drop for Member {
         }
         // A later request with the same lease rewrites the key, so that a late removal cannot release its lock.
         let is_unchanged = equals(&self.id.key, CompareTarget::Mod, TargetUnion::ModRevision(self.written));
-        let request = transaction(is_unchanged, [Request::RequestDeleteRange(delete(&self.id.key))]);
+        let mut request = transaction(is_unchanged, [Request::RequestDeleteRange(delete(&self.id.key))]);
+        if self.id.rev < self.written {
+            // An earlier request with the same lease may have been granted the lock by now.
+            let queue = Queue::new(&self.service, Caller::internal(), self.id.name.clone());
+            let failure = vec![pb::RequestOp { request: Some(Request::RequestTxn(request)) }];
+            request = pb::TxnRequest { compare: vec![queue.is_first(&self.id)], success: Vec::new(), failure };
+        }
         let (service, deadline) = (self.service.clone(), Instant::now() + REMOVAL_TIMEOUT);
         tokio::spawn(async move {
             // The node removes the key itself, because the wait may have ended with the caller's permission.
@@ -88,6 +94,18 @@ impl Queue {
     fn first(&self, order: SortOrder) -> pb::RangeRequest {
         let ((key, range_end), sort_target) = (self.bounds(), SortTarget::Create.into());
         pb::RangeRequest { key, range_end, limit: 1, sort_order: order.into(), sort_target, ..Default::default() }
+    }
+
+    /// Returns the condition that no key of the queue is older than this member.
+    fn is_first(&self, member: &pb::LeaderKey) -> pb::Compare {
+        let (key, range_end) = self.bounds();
+        pb::Compare {
+            key,
+            range_end,
+            target: CompareTarget::Create.into(),
+            result: pb::compare::CompareResult::Greater.into(),
+            target_union: Some(TargetUnion::CreateRevision(member.rev - 1)),
+        }
     }
 
     /// Reads the member that holds the lock, if any.

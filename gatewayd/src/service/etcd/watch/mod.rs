@@ -29,7 +29,7 @@ const LARGE_MESSAGES_MAX: usize = 2;
 
 /// The state that all watch streams of a node share.
 pub(super) struct Watches {
-    feeds: Arc<Feeds>,
+    pub(super) feeds: Arc<Feeds>,
     /// Bounds the memory of large messages until they are complete and count against the watch budget.
     large_messages: Semaphore,
 }

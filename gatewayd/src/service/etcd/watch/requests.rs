@@ -2,6 +2,7 @@
 
 use super::{EtcdError, interrupted};
 use crate::auth::ReadConsistency;
+use crate::limits::byte_budget::{BufferCapacity, no_capacity};
 use crate::router::{PartitionRef, Router, restoring};
 use bytes::Bytes;
 use futures::future::{BoxFuture, MaybeDone, maybe_done};
@@ -9,6 +10,7 @@ use futures::stream::{BoxStream, Fuse};
 use futures::{FutureExt, StreamExt};
 use mareedb_api::{ApiError, etcd as pb};
 use mareedb_ipc::wire::{ETCD_GROUP, Revision};
+use pb::watch_create_request::FilterType;
 use pb::watch_request::RequestUnion;
 use std::collections::VecDeque;
 use std::pin::Pin;
@@ -82,6 +84,7 @@ pub(super) struct Requests {
     incoming: Fuse<Incoming>,
     queue: VecDeque<RequestUnion>,
     bytes: usize,
+    capacity: BufferCapacity,
     query: MaybeDone<BoxFuture<'static, Result<History, EtcdError>>>,
     /// The number of queued requests that arrived before `query` started.
     covered: usize,
@@ -89,24 +92,35 @@ pub(super) struct Requests {
 
 impl Requests {
     pub(super) fn new(incoming: Incoming) -> Requests {
-        Requests { incoming: incoming.fuse(), queue: VecDeque::new(), bytes: 0, query: MaybeDone::Gone, covered: 0 }
+        Requests {
+            incoming: incoming.fuse(),
+            queue: VecDeque::new(),
+            bytes: 0,
+            capacity: BufferCapacity::default(),
+            query: MaybeDone::Gone,
+            covered: 0,
+        }
     }
 
     /// Queues the requests that have arrived, and ignores those of unknown kinds. They cannot wait in the transport,
     /// which closes a connection that has a few thousand unread frames.
-    pub(super) fn read_ahead(&mut self, context: &mut Context<'_>) -> Result<(), EtcdError> {
+    pub(super) fn read_ahead(&mut self, router: &Router, context: &mut Context<'_>) -> Result<(), EtcdError> {
         while self.bytes < QUEUE_BYTES_MAX
             && let Poll::Ready(Some(request)) = self.incoming.poll_next_unpin(context)
         {
             let Some(mut request) = request?.request_union else { continue };
-            if let RequestUnion::CreateRequest(pb::WatchCreateRequest { key, range_end, .. }) = &mut request {
+            if let RequestUnion::CreateRequest(pb::WatchCreateRequest { key, range_end, filters, .. }) = &mut request {
+                *filters = [FilterType::Noput.into(), FilterType::Nodelete.into()]
+                    .into_iter()
+                    .filter(|known| filters.contains(known))
+                    .collect();
                 // Copied, because a slice would keep its whole buffer in memory for as long as the watch lasts.
                 (*key, *range_end) = (Bytes::copy_from_slice(key), Bytes::copy_from_slice(range_end));
             }
             self.bytes += queued_bytes(&request);
             self.queue.push_back(request);
         }
-        Ok(())
+        if self.capacity.resize(&router.request_bytes, self.bytes) { Ok(()) } else { Err(interrupted(no_capacity())) }
     }
 
     /// Polls for the next queued request. There is no last one, because a half-closed stream keeps its watches.

@@ -97,7 +97,7 @@ impl WatchStream {
     }
 
     fn poll_work(&mut self, context: &mut Context<'_>) -> Poll<Work> {
-        if let Err(error) = self.requests.read_ahead(context) {
+        if let Err(error) = self.requests.read_ahead(&self.service.router, context) {
             return Poll::Ready(Work::Request(Err(error)));
         }
         if let Some((id, after)) = self.fragmented.take() {

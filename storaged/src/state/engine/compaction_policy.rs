@@ -11,6 +11,8 @@ pub(super) const L0_RUNS: usize = 16;
 /// The target size of level 1.
 pub(super) const L1_BYTES: u64 = 256 << 20;
 const LEVEL_FACTOR: u64 = 10;
+/// Tree size above which tables of 16 MiB would outnumber the engine's 256 cached file descriptors.
+const LARGE_TREE_BYTES: u64 = 4 << 30;
 
 /// The properties of a level that the compaction policy uses.
 #[derive(Clone, Copy, Debug, Default)]
@@ -20,20 +22,41 @@ pub(super) struct Level {
     pub(super) bytes: u64,
 }
 
+/// Returns whether a level exceeds its target size. The first non-empty level below level 0 has depth 0.
+fn exceeds((depth, level): (u32, &Level)) -> bool {
+    level.bytes > L1_BYTES * LEVEL_FACTOR.pow(depth)
+}
+
+/// Returns whether a level between level 0 and the last one exceeds its target size.
+fn has_oversized_level(levels: &[Level]) -> bool {
+    let [_, upper @ .., _] = levels else {
+        return false;
+    };
+    (0..).zip(upper.iter().skip_while(|level| level.tables == 0)).any(exceeds)
+}
+
+/// If level 0 competes with an oversized level, returns a higher threshold to use in place of [`L0_TABLES`].
+///
+/// The engine compacts the level that exceeds its target by the largest factor. Under sustained writes that is always
+/// level 0, so the level below it would keep growing and be rewritten in full each time.
+///
+/// The engine's target for level 1 is the threshold times the table size, so a higher threshold means smaller tables.
+pub(super) fn raised_l0_threshold(levels: &[Level]) -> Option<u8> {
+    let is_large = levels.iter().map(|level| level.bytes).sum::<u64>() > LARGE_TREE_BYTES;
+    (levels.first()?.tables >= L0_TABLES && has_oversized_level(levels)).then_some(if is_large { 8 } else { 16 })
+}
+
 /// If the compaction of level 0 should wait for more data, returns the maximum bytes that it would write now.
 pub(super) fn postponed_bytes(levels: &[Level]) -> Option<u64> {
     let (newest, below) = levels.split_first().filter(|(newest, _)| newest.tables >= L0_TABLES)?;
     let first = below.iter().position(|level| level.tables > 0)?;
-    let exceeds = |(depth, level): (u32, &Level)| level.bytes > L1_BYTES * LEVEL_FACTOR.pow(depth);
     let mut depths = (0..).zip(&below[first..]);
     // If all levels exceed their target, which can happen after a snapshot is installed, a new level starts above them.
     if first > 0 && depths.all(|(depth, level)| level.tables == 0 || exceeds((depth, level))) {
         return None;
     }
-    // The last level is never compacted further down, regardless of its size.
-    let upper = &below[first..below.len() - 1];
     let is_small = newest.runs < L0_RUNS && newest.bytes * L0_SIZE_DIVISOR < below[first].bytes;
-    (is_small && newest.runs > 1 && !(0..).zip(upper).any(exceeds)).then_some(newest.bytes + below[first].bytes)
+    (is_small && newest.runs > 1 && !has_oversized_level(levels)).then_some(newest.bytes + below[first].bytes)
 }
 
 #[cfg(test)]
@@ -51,6 +74,21 @@ mod tests {
             levels[*at] = Level { tables: 1, runs: 1, bytes: mib * MIB };
         }
         postponed_bytes(&levels).map(|bytes| bytes / MIB)
+    }
+
+    #[test]
+    fn level_zero_yields_to_an_oversized_level() {
+        let threshold = |tables, upper: u64, last: u64| {
+            let mut levels = [Level::default(); 7];
+            levels[0] = Level { tables, runs: tables, bytes: MIB };
+            levels[5] = Level { tables: 1, runs: 1, bytes: upper * MIB };
+            levels[6] = Level { tables: 1, runs: 1, bytes: last * MIB };
+            raised_l0_threshold(&levels)
+        };
+        assert_eq!(threshold(8, 257, 500), Some(16));
+        assert_eq!(threshold(8, 257, 9000), Some(8));
+        assert_eq!(threshold(8, 256, 9000), None);
+        assert_eq!(threshold(3, 257, 500), None);
     }
 
     #[test]

@@ -22,7 +22,7 @@ use crate::disk_error;
 use crate::io::free_bytes;
 use bytes::Bytes;
 use compaction_horizon::{CompactionHorizon, SharedHorizon};
-use compaction_policy::{L0_RUNS, L1_BYTES, Level, postponed_bytes};
+use compaction_policy::{L0_RUNS, L1_BYTES, Level, postponed_bytes, raised_l0_threshold};
 use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Guard, Memtable, SequenceNumberCounter};
@@ -318,7 +318,7 @@ impl Lsm {
         {
             return Ok(false);
         }
-        match self.compact_leveled(compactions, Leveled::default(), watermark) {
+        match self.compact_leveled(compactions, self.strategy(), watermark) {
             // Level 0 must not pile up behind a compaction that is too large for the disk: flushes would stop, and with
             // them all cleanups.
             Err(error) if error.is_disk_full() && self.tree.l0_run_count() >= L0_RUNS => {
@@ -327,6 +327,17 @@ impl Lsm {
             }
             compacted => compacted,
         }
+    }
+
+    /// Returns the strategy for the next compaction. The caller holds the compaction lock.
+    fn strategy(&self) -> Leveled {
+        let Some(tables) = raised_l0_threshold(&self.levels()) else {
+            return Leveled::default();
+        };
+        let raised = Leveled::default().with_l0_threshold(tables).with_table_target_size(L1_BYTES / u64::from(tables));
+        let version = self.tree.current_version();
+        let choice = raised.choose(&version, self.tree.tree_config(), &Default::default());
+        if choice == Choice::DoNothing { Leveled::default() } else { raised }
     }
 
     /// Runs the compaction that `strategy` chooses, at any level, if the disk has space for a copy of its input.

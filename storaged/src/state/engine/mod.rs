@@ -8,6 +8,7 @@
 //! `drop_range` resurrects deleted keys if it drops their tombstones, so it is used only on tables whose tombstones are
 //! not needed.
 
+mod appends;
 mod cleanup_flush;
 pub(super) mod compaction_horizon;
 mod compaction_policy;
@@ -20,6 +21,7 @@ use super::error::StoreError;
 use super::keys;
 use crate::disk_error;
 use crate::io::free_bytes;
+use appends::Appends;
 use bytes::Bytes;
 use compaction_horizon::{CompactionHorizon, SharedHorizon};
 use compaction_policy::{L0_RUNS, L1_BYTES, Level, postponed_bytes, raised_l0_threshold};
@@ -132,6 +134,7 @@ pub(super) struct Lsm {
     /// The number of compactions started. Locked during a compaction.
     compaction_lock: Mutex<u64>,
     obsolete: ObsoleteFiles,
+    appends: Appends,
     horizon: SharedHorizon,
     /// Last-level tables with a lower id contain nothing that a compaction would drop.
     clean_below_id: AtomicU64,
@@ -185,8 +188,10 @@ impl Lsm {
             numbers.fetch_max(highest + 1);
         }
         let dir = dir.to_owned();
+        let appends = Appends::new(tree.get_highest_persisted_seqno().is_none());
         Ok(Lsm {
             tree,
+            appends,
             numbers,
             dir,
             durability_unknown: AtomicBool::new(false),
@@ -441,6 +446,7 @@ impl Engine for Lsm {
     }
 
     fn insert(&self, key: Vec<u8>, value: &[u8], seqno: u64) {
+        self.appends.record(&key);
         self.tree.insert(key, value, seqno);
     }
 
@@ -449,6 +455,9 @@ impl Engine for Lsm {
     }
 
     fn get(&self, key: &[u8], seqno: u64) -> Result<Option<Bytes>, StoreError> {
+        if self.appends.is_known_absent(key) {
+            return Ok(None);
+        }
         let value = self.map_error(self.tree.get(key, seqno))?;
         Ok(value.map(Bytes::from_owner))
     }

@@ -136,6 +136,20 @@ fn flushes_continue_without_space_to_compact_level_zero_into_the_next_level() {
     assert_eq!(lsm.get(b"d\x07", u64::MAX).unwrap(), None);
 }
 
+#[test]
+fn only_lookups_above_all_current_keys_are_skipped() {
+    let dir = tempfile::tempdir().unwrap();
+    let lsm = open(dir.path());
+    write_table(&lsm, 6, [5, 3].into_iter(), Some(b"value"));
+    assert!(lsm.appends.is_known_absent(b"d\x06"));
+    assert!(!lsm.appends.is_known_absent(b"s-state"));
+    assert!(lsm.get(b"d\x05", u64::MAX).unwrap().is_some());
+    drop(lsm);
+    let lsm = open(dir.path());
+    lsm.insert(b"d\x01".to_vec(), b"value", lsm.allocate_seqno());
+    assert!(lsm.get(b"d\x05", u64::MAX).unwrap().is_some());
+}
+
 fn pairs(tree: &Arc<Tree>) -> Vec<Pair> {
     tree.pin().range(Bound::Unbounded, Bound::Unbounded).map(Result::unwrap).collect()
 }

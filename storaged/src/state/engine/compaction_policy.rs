@@ -8,6 +8,8 @@ pub(super) const L0_TABLES: usize = 4;
 const L0_SIZE_DIVISOR: u64 = 2;
 /// Number of runs at which level 0 is compacted regardless of its size, because every read searches each run.
 pub(super) const L0_RUNS: usize = 16;
+/// Replaces [`L0_RUNS`] during a sorted bulk load, whose lookups search no runs and which leaves nothing to drop.
+const BULK_L0_RUNS: usize = 48;
 /// The target size of level 1.
 pub(super) const L1_BYTES: u64 = 256 << 20;
 const LEVEL_FACTOR: u64 = 10;
@@ -59,6 +61,13 @@ pub(super) fn postponed_bytes(levels: &[Level]) -> Option<u64> {
     (is_small && newest.runs > 1 && !has_oversized_level(levels)).then_some(newest.bytes + below[first].bytes)
 }
 
+/// Like [`postponed_bytes`], but for a tree that is receiving a sorted bulk load.
+pub(super) fn bulk_postponed_bytes(levels: &[Level]) -> Option<u64> {
+    let newest = levels.first()?;
+    // A single run, such as a received snapshot, may be moved down without being rewritten.
+    ((2..BULK_L0_RUNS).contains(&newest.runs) && !has_oversized_level(levels)).then_some(newest.bytes + L1_BYTES)
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -89,6 +98,20 @@ mod tests {
         assert_eq!(threshold(8, 257, 9000), Some(8));
         assert_eq!(threshold(8, 256, 9000), None);
         assert_eq!(threshold(3, 257, 500), None);
+    }
+
+    #[test]
+    fn a_bulk_load_accumulates_more_runs() {
+        let is_postponed = |runs, upper: u64| {
+            let mut levels = [Level::default(); 7];
+            levels[0] = Level { tables: runs, runs, bytes: 300 * MIB };
+            levels[5] = Level { tables: 1, runs: 1, bytes: upper * MIB };
+            bulk_postponed_bytes(&levels).is_some()
+        };
+        assert!(is_postponed(BULK_L0_RUNS - 1, 100));
+        assert!(!is_postponed(BULK_L0_RUNS, 100));
+        assert!(!is_postponed(1, 100));
+        assert!(!is_postponed(4, 257));
     }
 
     #[test]

@@ -24,7 +24,7 @@ use crate::io::free_bytes;
 use appends::Appends;
 use bytes::Bytes;
 use compaction_horizon::{CompactionHorizon, SharedHorizon};
-use compaction_policy::{L0_RUNS, L1_BYTES, Level, postponed_bytes, raised_l0_threshold};
+use compaction_policy::{L0_RUNS, L1_BYTES, Level, bulk_postponed_bytes, postponed_bytes, raised_l0_threshold};
 use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Guard, Memtable, SequenceNumberCounter};
@@ -317,6 +317,11 @@ impl Lsm {
     fn compact_by_policy(&self, compactions: &mut CompactionGuard<'_>, watermark: u64) -> Result<bool, StoreError> {
         // Remove obsolete files first, because a full disk may need their space.
         self.obsolete.remove_unlisted(&self.tree);
+        if self.appends.is_bulk_load()
+            && bulk_postponed_bytes(&self.levels()).is_some_and(|bytes| self.check_space(2 * bytes).is_ok())
+        {
+            return Ok(false);
+        }
         // Do not postpone a small compaction if it may no longer fit on the disk once it has grown by half.
         if let Some(bytes) = postponed_bytes(&self.levels())
             && (self.check_space(2 * bytes).is_ok() || self.check_space(bytes).is_err())
@@ -446,8 +451,11 @@ impl Engine for Lsm {
     }
 
     fn insert(&self, key: Vec<u8>, value: &[u8], seqno: u64) {
-        self.appends.record(&key);
-        self.tree.insert(key, value, seqno);
+        let is_append = self.appends.record(&key);
+        let (bytes, _) = self.tree.insert(key, value, seqno);
+        if is_append {
+            self.appends.add_bytes(bytes);
+        }
     }
 
     fn remove(&self, key: Vec<u8>, seqno: u64) {
@@ -507,6 +515,7 @@ impl Engine for Lsm {
         const LARGE_BYTES: u64 = 256 << 10;
         if let Some(memtable) = self.tree.rotate_memtable() {
             self.holds_flushed.fetch_or(memtable.size() > LARGE_BYTES, Ordering::Relaxed);
+            self.appends.on_seal(memtable.size());
             self.sealed.lock().push(memtable);
         }
     }

@@ -274,13 +274,18 @@ impl Client {
         if let Some(etcd) = &mut etcd {
             resumed_at += etcd.begin(Bytes::new()).await?.records;
         }
-        while let Some(page) = reader.page()? {
+        let (moment, mut next) = (reader.moment.clone(), reader.page()?);
+        while let Some(page) = next {
+            let counts = reader.counts();
+            // Read, verify and decode the next page while the cluster applies this one.
+            let reading = tokio::task::spawn_blocking(move || reader.page().map(|next| (reader, next)));
             let (etcd_records, native_records): (Vec<_>, Vec<_>) = page.records.into_iter().partition(file::is_etcd);
             native.send(&native_records).await?;
             if let Some(etcd) = &mut etcd {
                 etcd.send(&etcd_records).await?;
             }
-            progress(&reader.moment, reader.counts());
+            progress(&moment, counts);
+            (reader, next) = reading.await.map_err(io::Error::other)??;
         }
         if let Some(etcd) = etcd {
             etcd.finish().await?;

@@ -5,6 +5,7 @@
 
 mod allocator;
 mod audit_file;
+mod before_threads;
 mod certificates;
 mod daemon;
 mod logging;

@@ -31,14 +31,11 @@ use crate::io::StdDisk;
 use crate::log::Log;
 use crate::state::Store;
 use futures::channel::mpsc;
-use glommio::net::UnixStream;
 use glommio::{LocalExecutorBuilder, Placement};
 use main_loop::run::{Executor, Runtime, Thread};
 use mareedb_config::{Config, StorageIo};
 use mareedb_ipc::{Doorbell, ExitCode, Gauge, Receiver, StatusPageWriter};
 use parking_lot::Mutex;
-use std::io::ErrorKind;
-use std::os::fd::{FromRawFd, IntoRawFd};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64};
@@ -106,15 +103,9 @@ fn on_io_uring(parts: Parts, doorbell: Doorbell) -> ExitReason {
     parts.status_page.set(Gauge::UsesIoThreads, 0);
     executor.run(async move {
         // Multiple wake-ups are coalesced.
-        let (wake, woken) = mpsc::channel(1);
-        // SAFETY: the doorbell was the sole owner of this stream socket, and transfers ownership here.
-        let stream = unsafe { UnixStream::from_raw_fd(doorbell.into_fd().into_raw_fd()) };
-        let listener = glommio::spawn_local(listen(stream, wake.clone())).detach();
+        let (wake, written) = mpsc::channel(1);
         let writer = writer::uring::Writer::new(StdDisk::unlocked(&parts.log_dir), wake);
-        let exit_reason = run_on(parts, writer, Executor(woken)).await;
-        // The supervisor may close the doorbell during shutdown, which would make the listener panic.
-        listener.cancel();
-        exit_reason
+        run_on(parts, writer, Executor { doorbell, written }).await
     })
 }
 
@@ -170,28 +161,6 @@ fn exit_code_without_executor(executor_error: Option<i32>) -> ExitCode {
 fn disk_at(log_dir: &Path) -> threads::Disks {
     let log_dir = log_dir.to_owned();
     Arc::new(move || Box::new(StdDisk::unlocked(&log_dir)))
-}
-
-/// Wakes the main loop whenever the doorbell rings.
-///
-/// # Panics
-/// Panics if the doorbell cannot be read, because the shard would then run only on its timer.
-async fn listen(mut stream: UnixStream, mut wake: mpsc::Sender<()>) {
-    use futures::AsyncReadExt;
-    let mut bytes = [0; 512];
-    loop {
-        match stream.read(&mut bytes).await {
-            // The supervisor and the threads here keep the other end open.
-            Ok(0) => panic!("the shard's doorbell was closed"),
-            Ok(_) => match wake.try_send(()) {
-                Err(error) if error.is_disconnected() => return,
-                // If the channel is full, the main loop is about to be woken.
-                _ => {}
-            },
-            Err(error) if error.kind() == ErrorKind::Interrupted => {}
-            Err(error) => panic!("cannot read the shard's doorbell: {error}"),
-        }
-    }
 }
 
 #[cfg(test)]

@@ -11,6 +11,9 @@ use std::time::Duration;
 
 /// Maximum interval between loop iterations, which serve as proof of liveness.
 const TURN_INTERVAL: Duration = Duration::from_millis(40);
+/// Minimum time that the executor waits for a write before it looks for messages for a concurrent one.
+const OVERLAP_DELAY: Duration = Duration::from_millis(1);
+
 /// Number of consecutive iterations after which the loop yields to other tasks.
 const TURNS_IN_A_ROW: u32 = 4;
 /// Interval at which latencies are published on the status page.
@@ -18,21 +21,32 @@ const PUBLISH_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The runtime that drives the main loop.
 pub(crate) trait Runtime {
-    /// Waits until the doorbell rings or the next iteration is due. Multiple wake-ups are coalesced.
-    async fn wait(&mut self);
+    /// Waits until there is work or the next iteration is due. `oldest_write` is the age of the oldest write in flight.
+    async fn wait(&mut self, oldest_write: Option<Duration>);
     /// Lets other tasks on the same thread run.
     async fn yield_now(&mut self);
 }
 
-/// An io_uring executor, on which another task reads the doorbell.
-pub(crate) struct Executor(pub(crate) Receiver<()>);
+/// An io_uring executor. Sleeping in it costs about ten system calls, so it runs only while a write is in flight.
+pub(crate) struct Executor {
+    pub(crate) doorbell: Doorbell,
+    /// Signalled when a write completes.
+    pub(crate) written: Receiver<()>,
+}
 
 impl Runtime for Executor {
-    async fn wait(&mut self) {
+    async fn wait(&mut self, oldest_write: Option<Duration>) {
+        let Some(age) = oldest_write else {
+            self.doorbell.wait(Some(TURN_INTERVAL));
+            return;
+        };
+        // The doorbell is ignored meanwhile, because no new message can be acknowledged before this write. Only on a
+        // slow disk is it worth starting the next write before this one completes.
+        let limit = (age / 8).clamp(OVERLAP_DELAY, TURN_INTERVAL);
         let wake =
-            glommio::timer::timeout(TURN_INTERVAL, async { Ok::<_, glommio::GlommioError<()>>(self.0.next().await) });
+            glommio::timer::timeout(limit, async { Ok::<_, glommio::GlommioError<()>>(self.written.next().await) });
         if wake.await.is_ok() {
-            while self.0.try_recv().is_ok() {}
+            while self.written.try_recv().is_ok() {}
         }
     }
 
@@ -45,7 +59,7 @@ impl Runtime for Executor {
 pub(crate) struct Thread(pub(crate) Doorbell);
 
 impl Runtime for Thread {
-    async fn wait(&mut self) {
+    async fn wait(&mut self, _: Option<Duration>) {
         self.0.wait(Some(TURN_INTERVAL));
     }
 
@@ -99,8 +113,12 @@ impl<W: BatchWriter> ShardLoop<W> {
                 Ok(Next::Turn) => continue,
                 Err(exit_reason) => return exit_reason,
             }
-            runtime.wait().await;
+            runtime.wait(self.oldest_write()).await;
         }
+    }
+
+    fn oldest_write(&self) -> Option<Duration> {
+        (self.log.lock().in_flight() > 0).then(|| self.writer.oldest_age())
     }
 
     /// Stops gracefully: logs commit positions or a closing mark, and flushes the state machines.
@@ -127,7 +145,7 @@ impl<W: BatchWriter> ShardLoop<W> {
                 self.latencies.publish(&self.status_page);
                 return Ok(());
             }
-            runtime.wait().await;
+            runtime.wait(self.oldest_write()).await;
         }
     }
 }

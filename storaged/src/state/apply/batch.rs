@@ -11,6 +11,7 @@ use crate::state::records::change_list::ChangeList;
 use crate::state::records::digest::{is_in_digest, pair_hash};
 use crate::state::records::{self, Session, StateRecord};
 use crate::state::tree::{Change, Changes, Pin, after_prefix, change_bytes};
+use crate::state::values::large_bytes;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use mareedb_ipc::wire::stable::log::LogEntry;
@@ -124,9 +125,11 @@ impl<'a> Batch<'a> {
         if let Some(value) = self.cache.borrow_mut().get(key) {
             return Ok(value);
         }
-        // Copy the value so that the cache does not keep its whole block alive.
+        // Copy the value so that the cache does not keep its whole block alive. A large value already makes up most of
+        // its buffer.
         let found = self.base.get(key)?;
-        let found = found.map(|value| Bytes::copy_from_slice(&value));
+        let found =
+            found.map(|value| if value.len() >= large_bytes() { value } else { Bytes::copy_from_slice(&value) });
         self.cache.borrow_mut().put(key.to_vec(), found.clone());
         Ok(found)
     }

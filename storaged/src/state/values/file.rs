@@ -23,6 +23,8 @@ use std::path::{Path, PathBuf};
 
 pub(super) const HEADER: &[u8] = b"MAREEVAL\0\0\0\0";
 const FOOTER_BYTES: usize = 12;
+/// Smaller values are combined into writes of up to this size.
+const WRITE_BYTES: usize = 256 << 10;
 /// Size of the header that precedes the first value.
 pub(super) const HEADER_BYTES: u64 = HEADER.len() as u64;
 
@@ -44,7 +46,7 @@ pub(super) fn path(dir: &Path, number: u64) -> PathBuf {
 /// Writes a value file atomically and durably.
 pub(super) fn write(dir: &Path, number: u64, index: &[IndexEntry], values: &[Bytes]) -> io::Result<()> {
     let new = dir.join(format!("new-{number}"));
-    let mut file = BufWriter::new(File::create(&new)?);
+    let mut file = BufWriter::with_capacity(WRITE_BYTES, File::create(&new)?);
     file.write_all(HEADER)?;
     for value in values {
         file.write_all(value)?;

@@ -16,6 +16,8 @@ use std::time::{Duration, Instant};
 
 /// Size of the reply backlog at which the reader stops accepting calls.
 const BACKLOG_BYTES_MAX: usize = 8 << 20;
+/// Size of the reply backlog at which it is sent without waiting for the remaining calls.
+const BATCH_BYTES: usize = 256 << 10;
 
 /// A call with its deadline.
 pub(super) type Call = (Instant, ReadCall);
@@ -59,6 +61,11 @@ impl Calls {
 
     fn has_capacity(&self) -> bool {
         self.replies.bytes() < BACKLOG_BYTES_MAX
+    }
+
+    /// Returns whether the queued replies should be sent before the next call is received.
+    pub(super) fn has_full_batch(&self) -> bool {
+        self.replies.bytes() >= BATCH_BYTES
     }
 
     /// Receives the next call from the ring, unless the reply backlog is full.

@@ -138,6 +138,9 @@ impl Reader {
                 if !self.execute(&mut serving, call) {
                     return Ok(());
                 }
+                if serving.calls.has_full_batch() {
+                    break;
+                }
             }
             serving.calls.check_parked(&self.store);
             while let Some(call) = serving.calls.next_due() {

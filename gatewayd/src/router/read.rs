@@ -139,6 +139,9 @@ impl Router {
             let failure = match timeout_at(until, attempt).await {
                 Ok(Ok(mut response)) => {
                     query.confine(&mut response.items);
+                    if let Some(item) = response.items.first() {
+                        self.read_indexes.on_value(item.value.len());
+                    }
                     if let Some(slot) = slot {
                         slot.on_served();
                     }

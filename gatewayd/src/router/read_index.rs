@@ -19,7 +19,7 @@ use mareedb_ipc::world::uptime_us;
 use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Notify, oneshot};
 use tokio::time::{Instant, sleep_until};
@@ -28,6 +28,8 @@ use tokio::time::{Instant, sleep_until};
 /// already applied its read index, whereas this node may learn of it milliseconds later. Chaos builds have few clients,
 /// so a lower threshold lets them serve most reads locally.
 const READS_MIN: usize = if cfg!(feature = "faults") { 2 } else { 8 };
+/// After a value of this size, two concurrent reads are enough, because relaying such values costs more than waiting.
+const LARGE_VALUE_BYTES: usize = 16 << 10;
 /// Period for which reads go to the leader after this node lagged too far to serve one.
 const BEHIND_PAUSE: Duration = Duration::from_millis(20);
 /// Period for which reads go to the leader after this node's storaged failed to serve one.
@@ -61,6 +63,8 @@ pub(super) struct ReadIndexes {
     waiting: Mutex<HashMap<(GroupId, Leader), Waiting>>,
     /// Number of linearizable reads in flight for groups that other nodes lead.
     reads: AtomicUsize,
+    /// Whether the last read returned a large value.
+    has_large_values: AtomicBool,
     /// Until this time, the node serves no reads at a new index.
     behind_until: Mutex<Option<Instant>>,
     /// Until this time, the node serves no reads at any index, new or cached.
@@ -107,6 +111,7 @@ impl ReadIndexes {
             fetch: Box::new(fetch),
             waiting: Mutex::default(),
             reads: AtomicUsize::new(0),
+            has_large_values: AtomicBool::new(false),
             behind_until: Mutex::default(),
             failed_until: Mutex::default(),
             known: KnownIndexes::default(),
@@ -116,7 +121,13 @@ impl ReadIndexes {
     /// Registers a read, and returns whether enough are in flight for this node to serve them itself.
     pub(super) fn start_read(&self) -> (ReadGuard<'_>, bool) {
         let reads = self.reads.fetch_add(1, Ordering::Relaxed) + 1;
-        (ReadGuard(self), reads >= READS_MIN)
+        let reads_min = if self.has_large_values.load(Ordering::Relaxed) { 2 } else { READS_MIN };
+        (ReadGuard(self), reads >= reads_min)
+    }
+
+    /// Records the size of a value that was read, as an estimate for the next reads.
+    pub(super) fn on_value(&self, bytes: usize) {
+        self.has_large_values.store(bytes >= LARGE_VALUE_BYTES, Ordering::Relaxed);
     }
 
     /// Returns whether reads temporarily go to the leader because this node lagged or failed.
@@ -275,6 +286,15 @@ mod tests {
         }
         assert_eq!(known(in_flight_us), None);
         assert!(received.try_recv().is_err(), "only one refresh runs at a time");
+    }
+
+    #[test]
+    fn concurrent_reads_of_large_values_are_served_locally() {
+        let indexes = ReadIndexes::new(|_, _| Box::pin(async { Err(CallError::Lost) }));
+        indexes.on_value(LARGE_VALUE_BYTES);
+        let (_first, is_busy) = indexes.start_read();
+        assert!(!is_busy);
+        assert!(indexes.start_read().1);
     }
 
     #[tokio::test]

@@ -7,6 +7,7 @@ mod condition;
 mod console;
 mod conversion;
 mod kv;
+mod layer;
 mod lease;
 mod members;
 mod metrics_page;
@@ -30,15 +31,16 @@ use crate::router::Router;
 use crate::service::Services;
 use crate::status;
 use axum::extract::{Path, State};
-use axum::http::{HeaderValue, Method, StatusCode, Uri, header};
-use axum::middleware::{from_fn_with_state, map_response};
+use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Redirect, Response};
-use axum::routing::{delete, get, post, put};
+use axum::routing::{Route, delete, get, post, put};
+use layer::BrowserRules;
 use mareedb_api::rest::{ClusterStatus, Elections, NodeStatus, TransferAnswer};
 use mareedb_api::{ApiError, ErrorCode};
 use query::Params;
 use reply::{Failure, json};
 use std::sync::Arc;
+use tower::layer::layer_fn;
 
 /// The state shared by all handlers.
 #[derive(Clone)]
@@ -86,6 +88,7 @@ pub(crate) fn changes_cluster(path: &str) -> bool {
 
 /// Builds all REST routes.
 pub fn routes(app: App) -> axum::Router {
+    let router = app.router.clone();
     axum::Router::new()
         .route(KEYS, get(kv::list).delete(kv::delete_range))
         .route(&format!("{KEYS}/"), get(kv::list))
@@ -125,9 +128,8 @@ pub fn routes(app: App) -> axum::Router {
         .route("/docs/{*page}", get(manual))
         .fallback(not_found)
         .method_not_allowed_fallback(method_not_allowed)
-        .with_state(app.clone())
-        .layer(map_response(no_store))
-        .layer(from_fn_with_state(app, origin::check_origin))
+        .with_state(app)
+        .layer(layer_fn(move |route: Route| BrowserRules { router: router.clone(), route }))
 }
 
 async fn not_found(method: Method, uri: Uri) -> Response {
@@ -150,12 +152,6 @@ async fn method_not_allowed(method: Method, uri: Uri) -> Response {
         ApiError::bad_request(message).with_remedy("See /openapi.json for the supported methods."),
     )
     .into_response()
-}
-
-/// Disables caching by default, because responses quickly become stale.
-async fn no_store(mut response: Response) -> Response {
-    response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
-    response
 }
 
 async fn cluster(

@@ -4,11 +4,9 @@
 //! Browsers identify the site in `Sec-Fetch-Site` over HTTPS and on localhost, and otherwise in `Origin` if the request
 //! can modify state. Other clients send neither header. Following a link is allowed.
 
-use super::{App, Failure};
 use crate::router::Router;
-use axum::extract::{Request, State};
+use axum::extract::Request;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
-use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use mareedb_api::{AGE_HEADER, ApiError, EXPIRES_HEADER, ErrorCode, LEASE_HEADER, REVISION_HEADER};
 use std::net::IpAddr;
@@ -19,15 +17,6 @@ const FETCH_MODE: &str = "sec-fetch-mode";
 const FORWARDED_HOST: &str = "x-forwarded-host";
 /// How long a browser may cache a preflight response, in seconds.
 const PREFLIGHT_CACHE_S: u32 = 600;
-
-/// Rejects requests from web pages whose origin is not allowed.
-pub(super) async fn check_origin(State(app): State<App>, request: Request, next: Next) -> Response {
-    match screen_origin(&app.router, &request) {
-        Ok(None) => next.run(request).await,
-        Ok(Some(preflight)) => preflight,
-        Err(error) => Failure::from(error).into_response(),
-    }
-}
 
 /// Checks that a request's origin is allowed. Returns the response if it is a CORS preflight request.
 pub(crate) fn screen_origin(router: &Router, request: &Request) -> Result<Option<Response>, ApiError> {

@@ -10,7 +10,8 @@ use crate::auth::Caller;
 use crate::service::kv::{Page, remaining_ms};
 use axum::Extension;
 use axum::body::Body;
-use axum::extract::State;
+use axum::extract::{Request, State};
+use axum::http::request::Parts;
 use axum::http::{HeaderMap, HeaderName, HeaderValue, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use mareedb_api::rest::{
@@ -65,11 +66,11 @@ fn signature(headers: &HeaderMap) -> Result<String, ApiError> {
 pub(super) async fn put(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-    uri: Uri,
     params: Params,
-    headers: HeaderMap,
-    body: Body,
+    request: Request,
 ) -> Result<Response, Failure> {
+    // The extractors for the URI and the headers would clone them.
+    let (Parts { uri, headers, .. }, body) = request.into_parts();
     let response = async {
         let deadline = app.router.deadline(params.timeout_ms())?;
         let (ttl_ms, lease) = (params.positive("ttl_ms")?, params.positive("lease")?);
@@ -103,10 +104,10 @@ pub(super) async fn put(
 pub(super) async fn get(
     State(app): State<App>,
     Extension(caller): Extension<Caller>,
-    uri: Uri,
     params: Params,
-    headers: HeaderMap,
+    request: Request,
 ) -> Result<Response, Failure> {
+    let (Parts { uri, headers, .. }, _) = request.into_parts();
     let response = async {
         // Invalid conditions are ignored, for compatibility with the first release.
         let condition = condition(&headers).unwrap_or_default();
@@ -153,8 +154,8 @@ pub(super) async fn get(
         if condition.if_none_match.is_some_and(|versions| versions.matches(revision)) {
             return Ok((StatusCode::NOT_MODIFIED, headers, more).into_response());
         }
-        let kind = [(header::CONTENT_TYPE, "application/octet-stream")];
-        Ok((headers, more, kind, item.value).into_response())
+        // The content type of `Bytes` is application/octet-stream.
+        Ok((headers, more, item.value).into_response())
     };
     app.measure("get", response).await
 }

@@ -57,13 +57,13 @@ pub struct App {
 }
 
 impl App {
-    /// Awaits a response and records it in the metrics under `operation`.
-    async fn measure<T>(
+    /// Records a response in the metrics under `operation`. An `async fn` would store the large future twice.
+    fn measure<T>(
         &self,
         operation: &'static str,
         response: impl Future<Output = Result<T, Failure>>,
-    ) -> Result<T, Failure> {
-        self.router.metrics.measure(operation, response, Failure::code).await
+    ) -> impl Future<Output = Result<T, Failure>> {
+        self.router.metrics.measure(operation, response, Failure::code)
     }
 }
 

@@ -1,5 +1,6 @@
 //! Converts JSON documents and API errors into HTTP responses.
 
+use axum::body::Body;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use mareedb_api::ApiError;
@@ -27,7 +28,10 @@ impl Json {
 
     fn with_status(self, status: StatusCode) -> Response {
         match self.0 {
-            Ok(body) => (status, [(header::CONTENT_TYPE, "application/json")], body).into_response(),
+            Ok(body) => {
+                let kind = [(header::CONTENT_TYPE, HeaderValue::from_static("application/json"))];
+                (status, kind, Body::from(body)).into_response()
+            }
             Err(error) => (StatusCode::INTERNAL_SERVER_ERROR, error.to_string()).into_response(),
         }
     }

@@ -26,8 +26,8 @@ use crate::tls::needs_tls;
 use authorization::RequestAuth;
 use axum::body::Body;
 use bytes::Bytes;
-use futures::future::{BoxFuture, Either, Ready, ready};
-use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Version, header};
+use futures::future::{BoxFuture, Either, FutureExt, Ready, ready};
+use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version, header};
 use hyper::service::Service;
 use hyper_util::service::TowerToHyperService;
 use mareedb_api::{ApiError, ErrorCode};
@@ -174,7 +174,7 @@ impl Gate {
             if self.router.shutdown.has_started() {
                 headers.insert(header::CONNECTION, HeaderValue::from_static("close"));
             } else {
-                headers.insert("keep-alive", HeaderValue::from_static(KEEP_ALIVE));
+                headers.insert(const { HeaderName::from_static("keep-alive") }, HeaderValue::from_static(KEEP_ALIVE));
             }
         }
         response
@@ -281,10 +281,7 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
         }
         let request_auth = RequestAuth::new(&mut request, rule, self.port, self.client.clone());
         let response = self.serve(request, request_auth, capacity, api, kind, request_info);
-        Either::Right(Box::pin(async move {
-            let _open = open;
-            response.await
-        }))
+        Either::Right(Box::pin(response.inspect(move |_| drop(open))))
     }
 }
 

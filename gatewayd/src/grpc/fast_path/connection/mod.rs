@@ -27,8 +27,9 @@ const HELD_MAX: usize = 1 << 20;
 const TABLE_BYTES: u32 = 4096;
 /// The initial flow control window of a stream or connection.
 const WINDOW: i64 = 65_535;
-/// The number of received bytes that triggers a WINDOW_UPDATE.
-const UNACKNOWLEDGED_MAX: u32 = 32 << 10;
+/// The number of received bytes that triggers a WINDOW_UPDATE. It must stay well below the windows of 1 MiB that hyper
+/// advertises, because hyper delays its own updates too.
+const UNACKNOWLEDGED_MAX: u32 = 256 << 10;
 /// The size above which a buffer to the client or to hyper applies backpressure.
 pub const WAITING_MAX: usize = 64 << 10;
 

@@ -246,7 +246,7 @@ fn received_data_is_acknowledged_and_a_rejected_upload_is_reset() {
     let mut connection = Connection::default();
     events(&mut connection, &start_call(1));
     let part = frame(kind::DATA, 0, 1, &[0; PAYLOAD_BYTES_MAX]);
-    events(&mut connection, &[&part[..], &part].concat());
+    events(&mut connection, &part.repeat(UNACKNOWLEDGED_MAX as usize / PAYLOAD_BYTES_MAX));
     let frames = sent(&mut connection);
     let updates: Vec<_> = frames.iter().map(|(header, _)| header.stream).collect();
     assert_eq!(updates, [0, 1]);

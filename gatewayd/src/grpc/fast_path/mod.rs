@@ -391,7 +391,7 @@ impl ClientSocket {
             incoming.body = bytes;
         } else {
             // Copy the chunk, so that a slow request does not pin a much larger receive buffer.
-            incoming.body.extend_from_slice(&bytes);
+            append_chunk(&mut incoming.body, &bytes);
         }
         if !is_end {
             return;
@@ -475,6 +475,21 @@ impl ClientSocket {
         }
         Ok(Poll::Ready(()))
     }
+}
+
+/// Appends a chunk to a request body. The buffer grows to the declared message size in one step, but only once a
+/// quarter has arrived, because the byte budget covers only received bytes.
+fn append_chunk(body: &mut BytesMut, chunk: &[u8]) {
+    let received = body.len() + chunk.len();
+    let start = if body.is_empty() { chunk } else { &body[..] };
+    let declared = start.get(1..super::PREFIX_BYTES).map_or(0, |mut len| len.get_u32() as usize);
+    let total = declared.saturating_add(super::PREFIX_BYTES);
+    if received > body.capacity() && (received..=4 * received).contains(&total) {
+        let mut whole = BytesMut::with_capacity(total);
+        whole.extend_from_slice(&body[..]);
+        *body = whole;
+    }
+    body.extend_from_slice(chunk);
 }
 
 /// Appends up to [`READ_BYTES`] to `buffer`, allocating only for the bytes that actually arrive.

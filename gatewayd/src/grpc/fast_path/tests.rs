@@ -96,6 +96,21 @@ async fn incomplete_message_does_not_pin_the_receive_buffer() {
     assert!(received.try_reclaim(READ_BYTES_MAX), "the receive buffer is still referenced");
 }
 
+#[test]
+fn body_buffer_grows_with_the_received_bytes_up_to_the_declared_size() {
+    let mut message = vec![0_u8, 0, 1, 0, 0];
+    message.resize(5 + (1 << 16), 7);
+    for chunk_bytes in [3, 1 << 10, 1 << 15] {
+        let mut body = BytesMut::new();
+        for chunk in message.chunks(chunk_bytes) {
+            append_chunk(&mut body, chunk);
+            assert!(body.capacity() <= 4 * body.len());
+        }
+        assert_eq!(body, message);
+        assert_eq!(body.capacity(), message.len());
+    }
+}
+
 /// Returns a DATA frame from hyper for stream 3.
 fn hyper_data() -> BytesMut {
     let mut out = BytesMut::new();

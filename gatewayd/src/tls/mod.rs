@@ -2,6 +2,7 @@
 //! certificate files, and this module holds the active configuration.
 
 mod plaintext;
+mod read_ahead;
 
 pub(crate) use plaintext::{PlaintextConnection, PlaintextKind, PlaintextStats};
 
@@ -12,6 +13,7 @@ use mareedb_ipc::file_broker::Certificates;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::server::Acceptor;
 use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemError, PemFile};
+use read_ahead::ReadAhead;
 use std::collections::BTreeSet;
 use std::io;
 use std::net::IpAddr;
@@ -189,7 +191,7 @@ impl Tls {
 
     /// Performs the server side of a TLS handshake. The caller must enforce a timeout.
     pub(crate) async fn accept(&self, stream: TcpStream, from: IpAddr) -> io::Result<Secured> {
-        let handshake = LazyConfigAcceptor::new(Acceptor::default(), stream).await?;
+        let handshake = LazyConfigAcceptor::new(Acceptor::default(), ReadAhead::new(stream)).await?;
         let protocols = handshake.client_hello().alpn();
         let is_node = protocols.is_some_and(|mut all| all.any(|one| one == PEER_PROTOCOL));
         // SEC-6: up to this point, a silent client has cost nothing and holds no shared resource. Nodes are limited by
@@ -217,7 +219,7 @@ impl Tls {
     pub(crate) async fn connect(&self, stream: TcpStream) -> io::Result<(Socket, Certificate)> {
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
         let address = ServerName::from(stream.peer_addr()?.ip());
-        let stream = TlsConnector::from(node.dial.clone()).connect(address, stream).await?;
+        let stream = TlsConnector::from(node.dial.clone()).connect(address, ReadAhead::new(stream)).await?;
         let presented = stream.get_ref().1.peer_certificates().and_then(<[_]>::first);
         let certificate = presented.and_then(Certificate::read).ok_or(io::ErrorKind::InvalidData)?;
         Ok((Box::new(stream), certificate))

@@ -33,6 +33,8 @@ const BACKOFF_MIN: Duration = Duration::from_millis(5);
 const BACKOFF_MAX: Duration = Duration::from_millis(200);
 /// Maximum number of frames written between flushes of the socket.
 const BATCH: usize = 64;
+/// Queued consensusd frames are combined into writes of about this size.
+const BATCH_BYTES: usize = 64 << 10;
 /// Maximum number of unsent bytes in the kernel, so that newly written data is sent promptly.
 const UNSENT_BYTES_MAX: u32 = 128 << 10;
 /// A larger command is sent in its own frame, ahead of its timestamp.
@@ -215,6 +217,10 @@ impl Dial {
         }
         // BFT-14: only calls have replies, and BFT mode makes no calls.
         *framed.codec_mut() = if self.purpose == Purpose::Client { Codec::default() } else { Codec::NOTHING };
+        // Calls keep the small default, because a command ages while it is buffered (LIVE-6).
+        if self.purpose != Purpose::Client {
+            framed.set_backpressure_boundary(BATCH_BYTES);
+        }
         if !self.has_clock(&hello) {
             // The peer may have been rolled back to an older release.
             *self.clock.lock() = Clock::default();

@@ -3,7 +3,7 @@
 use super::stable::forwarded::{ReadError, ReadRequest, ReadResponse};
 use super::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryResponse};
 use serde::{Deserialize, Serialize};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 /// A request from gatewayd to a reader thread.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,11 +44,12 @@ impl SentReadCall {
         SentReadCall { sent_us: monotonic_us(), call }
     }
 
-    /// Returns the time remaining until the call times out.
-    pub fn remaining(&self) -> Duration {
+    /// Returns the time at which the call times out, which may be in the past.
+    pub fn deadline(&self) -> Instant {
         let wait = Duration::from_millis(u64::from(self.call.wait_ms));
         let age = Duration::from_micros(monotonic_us().saturating_sub(self.sent_us));
-        wait.saturating_sub(age)
+        let now = Instant::now();
+        (now + wait).checked_sub(age).unwrap_or(now)
     }
 }
 

@@ -79,7 +79,7 @@ impl Calls {
         // Release the call before serving it, so that a call that crashes this process does not also crash its
         // successor. gatewayd resends outstanding calls.
         self.receiver.release(end);
-        Ok(Some((Instant::now() + sent.remaining(), sent.call)))
+        Ok(Some((sent.deadline(), sent.call)))
     }
 
     /// Queues the parked calls that should be retried.

@@ -29,6 +29,9 @@ use std::time::{Duration, Instant};
 const THREADS: usize = 4;
 /// Duration after which a read counts as long.
 const LONG_READ_THRESHOLD: Duration = Duration::from_millis(1);
+/// A get is still executed this long after its deadline. Followers set a very short deadline to limit the wait for an
+/// index, and would mistake time spent in the queue for replication lag.
+const LATE_GET_GRACE: Duration = Duration::from_millis(100);
 
 /// The resources that a reader is started with.
 pub struct Parts {
@@ -165,8 +168,10 @@ impl Reader {
             ),
         };
         let is_possible = !may_be_long || serving.spares > 0;
+        let is_get = !may_be_long && matches!(call.read, Read::Keys(_));
+        let start_by = if is_get { deadline + LATE_GET_GRACE } else { deadline };
         // A call that timed out waiting for a revision is still executed, so that it reports the newest revision.
-        let is_wanted = Instant::now() < deadline || call.awaits_revision;
+        let is_wanted = Instant::now() < start_by || call.awaits_revision;
         if !is_possible || !is_wanted {
             let outcome = match call.read {
                 Read::Keys(_) => CallResult::Keys(Err(ReadError::NotApplied)),

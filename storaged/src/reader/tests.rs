@@ -300,6 +300,26 @@ fn an_expired_call_is_not_executed() {
     assert_eq!((call, result.unwrap().applied_index), (2, index));
 }
 
+#[test]
+fn a_get_is_executed_shortly_after_its_deadline_but_not_long_after() {
+    let mut fixture = Fixture::new();
+    let index = fixture.put(b"k", b"v");
+    let _reader = fixture.start();
+    fixture.up();
+    let mut is_served = |min_index: u64, late_us: u64| {
+        let mut get = SentReadCall::now(fixture.range_call(1, min_index, Duration::ZERO));
+        let Read::Keys(read) = &mut get.call.read else { unreachable!() };
+        read.query = Query::Get { key: Bytes::from_static(b"k"), revision: None };
+        get.sent_us -= late_us;
+        fixture.send(&get);
+        fixture.response().1.is_ok()
+    };
+    // A busy machine may delay some attempts beyond the grace period.
+    assert!((0..100).any(|_| is_served(index, 1_000)));
+    assert!(!is_served(index + 1, 1_000), "LIN-1");
+    assert!(!is_served(index, 1_000_000));
+}
+
 /// If a call that crashes the process stayed in the ring, it would also crash every successor.
 #[test]
 fn a_call_is_released_from_the_ring_before_it_is_executed() {

@@ -5,6 +5,10 @@ use nix::libc;
 use std::alloc::{GlobalAlloc, Layout};
 use tikv_jemallocator::Jemalloc;
 
+/// Zeroed allocations up to this size are overwritten. They are mostly read buffers, which jemalloc would zero by
+/// discarding their pages, so that each page faults again.
+const OVERWRITTEN_BYTES_MAX: usize = 2 << 20;
+
 /// A jemalloc wrapper that exits immediately when an allocation fails, so that the process is restarted.
 ///
 /// The standard library would first print a backtrace, which allocates and can deadlock on a lock that the thread
@@ -19,6 +23,14 @@ unsafe impl GlobalAlloc for Allocator {
     }
 
     unsafe fn alloc_zeroed(&self, layout: Layout) -> *mut u8 {
+        if layout.size() <= OVERWRITTEN_BYTES_MAX {
+            // SAFETY: The caller upholds the same `GlobalAlloc` contract, and `alloc` never returns null.
+            unsafe {
+                let memory = self.alloc(layout);
+                memory.write_bytes(0, layout.size());
+                return memory;
+            }
+        }
         // SAFETY: The caller upholds the same `GlobalAlloc` contract.
         check(unsafe { Jemalloc.alloc_zeroed(layout) }, layout.size())
     }

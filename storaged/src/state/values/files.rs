@@ -237,10 +237,7 @@ impl ValueFiles {
             let at = pointer.offset;
             StoreError::Damaged(format!("{}: corrupt value at byte {at}", path.display()))
         };
-        // Avoid `vec![0; n]`: jemalloc zeroes a large allocation by discarding its pages, and each then faults again.
-        // `black_box` keeps the compiler from merging these two steps into a zeroed allocation.
-        let mut value = std::hint::black_box(Vec::<u8>::with_capacity(pointer.bytes as usize));
-        value.resize(pointer.bytes as usize, 0);
+        let mut value = vec![0; pointer.bytes as usize];
         match self.handle(pointer.file)?.read_exact_at(&mut value, pointer.offset) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(damaged()),
             result => result?,

@@ -162,14 +162,18 @@ impl Reader {
         // Getting a key's newest version or a page of the change index is cheap. Other reads may scan many entries.
         let may_be_long = match &call.read {
             Read::Keys(read) => !matches!(read.query, Query::Get { revision: None, .. }),
-            Read::LocalQuery(local_query) => !matches!(
-                &local_query.kind,
-                LocalQueryKind::Status | LocalQueryKind::Changes(ChangesQuery { detail: Detail::Index, .. })
-            ),
+            Read::LocalQuery(local_query) => match &local_query.kind {
+                LocalQueryKind::Status | LocalQueryKind::Changes(ChangesQuery { detail: Detail::Index, .. }) => false,
+                LocalQueryKind::EtcdPage(page) => page.revision.is_some() || page.span.single_key().is_none(),
+                _ => true,
+            },
         };
         let is_possible = !may_be_long || serving.spares > 0;
-        let is_get = !may_be_long && matches!(call.read, Read::Keys(_));
-        let start_by = if is_get { deadline + LATE_GET_GRACE } else { deadline };
+        let may_start_late = match &call.read {
+            Read::Keys(_) => !may_be_long,
+            Read::LocalQuery(local_query) => matches!(local_query.kind, LocalQueryKind::EtcdPage(_)),
+        };
+        let start_by = if may_start_late { deadline + LATE_GET_GRACE } else { deadline };
         // A call that timed out waiting for a revision is still executed, so that it reports the newest revision.
         let is_wanted = Instant::now() < start_by || call.awaits_revision;
         if !is_possible || !is_wanted {

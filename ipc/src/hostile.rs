@@ -1,7 +1,7 @@
 //! Tests with shared memory that a faulty peer has overwritten. The other end must return `Corrupt` and must never
 //! panic, loop forever or read out of bounds.
 
-use crate::doorbell::{Doorbell, DoorbellKind};
+use crate::doorbell::Doorbell;
 use crate::inherit::Manifest;
 use crate::mapping::{Mapping, read_only, sealed_memfd};
 use crate::memory::{ExtraFds, NodeMemory};
@@ -42,7 +42,7 @@ impl TestRing {
     }
     fn doorbell() -> Arc<Doorbell> {
         let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).unwrap();
-        Arc::new(Doorbell::new(event.into(), DoorbellKind::Event))
+        Arc::new(Doorbell::new(event.into()))
     }
     fn sender(&self) -> Result<Sender, RingError> {
         Sender::attach(self.open()?, TestRing::doorbell(), true)

@@ -3,7 +3,6 @@
 
 use crate::doorbell::Doorbell;
 use crate::mapping::Mapping;
-use crate::memory::doorbell_kind;
 use crate::receiver::Receiver;
 use crate::ring::{HEADER_BYTES, Ring, RingError};
 use crate::samples::SampleStore;
@@ -386,11 +385,10 @@ fn take_doorbells(manifest: &Manifest, take_fd: &mut impl FnMut(RawFd) -> OwnedF
     let mut doorbells = BTreeMap::new();
     let mut ringers = BTreeMap::new();
     for fds in &manifest.doorbells {
-        let kind = doorbell_kind(fds.waiter);
-        let ringer = Doorbell::inherited(take_fd(fds.ring), kind, fds.waiter);
+        let ringer = Doorbell::inherited(take_fd(fds.ring), fds.waiter);
         ringers.insert(fds.waiter, Arc::new(ringer));
         if let Some(wait) = fds.wait {
-            doorbells.insert(fds.waiter, Doorbell::new(take_fd(wait), kind));
+            doorbells.insert(fds.waiter, Doorbell::new(take_fd(wait)));
         }
     }
     (doorbells, ringers)

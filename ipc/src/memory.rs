@@ -1,6 +1,5 @@
 //! The supervisor's side of IPC: creates all shared memory and doorbells, and holds them across daemon restarts.
 
-use crate::doorbell::DoorbellKind;
 use crate::inherit::{CONFIG_BYTES_MAX, DoorbellFds, Manifest, RingFd};
 use crate::mapping::{Mapping, frozen_memfd, read_only, sealed_memfd};
 use crate::ring::{AT_HEAD, AT_TAIL, HEADER_BYTES, Ring};
@@ -10,7 +9,6 @@ use crate::status_page::{STATUS_PAGE_BYTES, StatusPageReader, StatusPageWriter};
 use crate::topology::{LinkId, Role, Topology, Waiter};
 use crate::wire::RandomId;
 use nix::sys::eventfd::{EfdFlags, EventFd};
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, socketpair};
 use std::collections::BTreeMap;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
@@ -79,7 +77,7 @@ impl NodeMemory {
         }
         let mut doorbells = BTreeMap::new();
         for waiter in topology.waiters() {
-            doorbells.insert(waiter, create_doorbell(waiter)?);
+            doorbells.insert(waiter, create_doorbell()?);
         }
         let mut status_pages = BTreeMap::new();
         for role in [Role::Supervisor].into_iter().chain(Role::DAEMONS) {
@@ -224,27 +222,8 @@ impl SharedRing {
     }
 }
 
-pub(crate) fn doorbell_kind(waiter: Waiter) -> DoorbellKind {
-    match waiter {
-        Waiter::Shard(_) => DoorbellKind::Socket,
-        _ => DoorbellKind::Event,
-    }
-}
-
-fn create_doorbell(waiter: Waiter) -> io::Result<(OwnedFd, OwnedFd)> {
-    match doorbell_kind(waiter) {
-        DoorbellKind::Event => {
-            let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
-            let wait: OwnedFd = event.into();
-            let ring = wait.try_clone()?;
-            Ok((wait, ring))
-        }
-        // The supervisor never closes either end, so neither side ever sees end of file.
-        DoorbellKind::Socket => Ok(socketpair(
-            AddressFamily::Unix,
-            SockType::Stream,
-            None,
-            SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK,
-        )?),
-    }
+fn create_doorbell() -> io::Result<(OwnedFd, OwnedFd)> {
+    let wait: OwnedFd = EventFd::from_value_and_flags(0, EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?.into();
+    let ring = wait.try_clone()?;
+    Ok((wait, ring))
 }

@@ -300,7 +300,7 @@ mod tests {
 
     fn doorbell() -> Arc<Doorbell> {
         let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK).unwrap();
-        Arc::new(Doorbell::new(event.into(), crate::doorbell::DoorbellKind::Event))
+        Arc::new(Doorbell::new(event.into()))
     }
 
     fn message(number: u64) -> Vec<u8> {

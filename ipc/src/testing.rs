@@ -1,7 +1,7 @@
 //! A node's shared memory within a single process, for daemon tests. Attaching a role again simulates a restart of that
 //! daemon on the same memory.
 
-use crate::doorbell::{Doorbell, DoorbellKind};
+use crate::doorbell::Doorbell;
 use crate::inherit::Manifest;
 use crate::inherit::{InheritError, Inheritance};
 use crate::mapping::{Mapping, sealed_memfd};
@@ -112,7 +112,7 @@ pub fn receive_from_image(tail: u64, head: u64, data: &[u8]) -> Result<Vec<Bytes
     let link = LinkId { from: Role::Consensus, to: Role::Storage, channel: Channel::Log(0) };
     let event = EventFd::from_value_and_flags(0, EfdFlags::EFD_NONBLOCK | EfdFlags::EFD_CLOEXEC)
         .expect("cannot create eventfd");
-    let doorbell = Arc::new(Doorbell::new(event.into(), DoorbellKind::Event));
+    let doorbell = Arc::new(Doorbell::new(event.into()));
     let ring = Ring::open(map(), link, CAPACITY as u64, generation)?;
     let mut receiver = Receiver::attach(ring, doorbell)?;
     let mut records = Vec::new();

@@ -67,7 +67,7 @@ pub enum Waiter {
     Gateway,
     /// consensusd's event loop.
     Consensus,
-    /// A shard's executor, whose doorbell is a stream socket.
+    /// A shard's main loop.
     Shard(u16),
     /// A reader thread.
     Reader(u16),

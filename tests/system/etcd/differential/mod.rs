@@ -1,7 +1,7 @@
 //! Sends the same random calls to a real etcd and to a cluster, and compares every response.
 //!
-//! The seed determines all calls. `ETCD_SEED` selects it, and `ETCD_SECONDS` continues with the following seeds for that
-//! long. [`differences`] lists everything that is not compared.
+//! The seed determines all calls. `ETCD_SEED` selects it, and `ETCD_SECONDS` continues with the following seeds for
+//! that long. [`differences`] lists everything that is not compared.
 
 mod calls;
 mod coverage;
@@ -137,7 +137,9 @@ async fn random_calls_get_the_same_responses_as_from_etcd() {
     let (started, mut coverage) = (Instant::now(), Coverage::default());
     for seed in variable("ETCD_SEED").. {
         eprintln!("ETCD_SEED={seed} ./test etcd::differential");
-        let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(3, "")).await else { return };
+        // One node is several times faster, and three nodes also cover followers.
+        let nodes = if seed % 2 == 0 { 1 } else { 3 };
+        let (Some(etcd), testbed) = join(start_reference(), etcd_cluster(nodes, "")).await else { return };
         let mut generator = Generator::new(seed);
         for node in testbed.cluster.nodes.iter().cycle().take(ROUNDS) {
             let expected = Side::new(EtcdClient::new(etcd.addr), Server::Etcd).await;

@@ -96,7 +96,7 @@ impl Exchange<'_> {
             }
         }
         let body = ResponseBody::for_watch(Body::new(replies), &router.watch_bytes).ok_or_else(out_of_memory)?;
-        let body = body.with_rejection(match format {
+        let body = body.with_whole_messages().with_rejection(match format {
             Format::Grpc => || Format::Grpc.last_frame(Err(out_of_memory())),
             Format::Json => || Format::Json.last_frame(Err(out_of_memory())),
         });

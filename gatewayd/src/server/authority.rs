@@ -1,14 +1,28 @@
-//! Repairs invalid `:authority` headers sent by gRPC's C core, which the C++, Python, Ruby and PHP clients use.
+//! Repairs the invalid `:authority` headers of two gRPC clients, which hyper would reject. gRPC does not use the
+//! header.
 //!
-//! Given several addresses, such a client puts all of them in the header, and hyper rejects the request. The header is
-//! unused here, so every potentially invalid character is replaced with a dot. This preserves lengths and thus keeps
-//! the HPACK tables in sync. The header is found by its literal name, which only the C core sends. Scanning stops after
-//! the first request unless that request lists several addresses.
+//! - gRPC's C core, which the C++, Python, Ruby and PHP clients use, lists all of its addresses. The header is found by
+//!   its literal name, which only the C core sends.
+//! - etcd's Go client 3.5.0 sends `#initially=[ADDRESSES]`. The header is found by its position after the path.
+//!
+//! The value is overwritten in place. It never decodes to more bytes than before, so every entry of the client's HPACK
+//! table keeps its index. Scanning stops after the first request unless that request has an invalid header.
 
 use crate::grpc::fast_path::frames::{HEADER_BYTES, kind};
 
 /// The header name as a length-prefixed HPACK literal.
 const NAME: &[u8; 11] = b"\x0a:authority";
+
+/// The HPACK encodings of `:method: POST`, and of `:scheme: http` and `https`.
+const POST: u8 = 0x83;
+const SCHEMES: [u8; 2] = [0x86, 0x87];
+/// The first byte of a new table entry for `:authority`, and of one for `:path`.
+const NEW_AUTHORITY: u8 = 0x41;
+const NEW_PATHS: [u8; 2] = [0x44, 0x45];
+/// The first byte of the Huffman code of `#`. No host name starts with it.
+const HUFFMAN_PUNCTUATION: u8 = 0xff;
+/// The Huffman code of `X`, which takes exactly one byte.
+const HUFFMAN_LETTER: u8 = 0xfc;
 
 /// Scans the frames that follow the HTTP/2 preface and repairs `:authority`.
 #[derive(Debug, Default)]
@@ -19,27 +33,39 @@ pub struct Authority {
     /// The number of payload bytes remaining in the current frame.
     payload_left: usize,
     field: Field,
-    /// Whether `:authority` lists several addresses.
-    has_several: bool,
+    /// Whether the value is Huffman-coded.
+    is_huffman: bool,
+    /// Whether `:authority` was invalid in an earlier request.
+    is_invalid: bool,
     is_done: bool,
 }
 
-/// The scanner's position in an HPACK block.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Sender {
+    CCore,
+    Go,
+}
+
+/// The scanner's position in an HPACK block.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 enum Field {
+    /// Expecting the first field of a Go client. The next three states follow its order.
+    #[default]
+    GoMethod,
+    GoScheme,
+    GoPath,
+    GoPathLength,
+    /// Skipping this many bytes of the path, which `:authority` follows.
+    GoAuthority(u8),
+    /// Expecting the first byte of a Go client's value, which has this length.
+    GoValue(usize),
     /// Matching [`NAME`], with the number of bytes matched so far.
     Name(usize),
     /// Reading the value's length, with the partial length and the shift for the next byte.
-    Length(usize, Option<u32>),
+    Length(Sender, usize, Option<u32>),
     /// Reading the value, with the number of bytes remaining.
     Value(usize),
     Past,
-}
-
-impl Default for Field {
-    fn default() -> Field {
-        Field::Name(0)
-    }
 }
 
 impl Authority {
@@ -67,38 +93,60 @@ impl Authority {
             }
             if self.header_len == HEADER_BYTES && self.payload_left == 0 {
                 self.header_len = 0;
-                self.is_done = self.header[3] == kind::HEADERS && !self.has_several;
+                self.is_done = self.header[3] == kind::HEADERS && !self.is_invalid;
             }
         }
     }
 
     fn next(&mut self, byte: &mut u8) -> Field {
         match self.field {
+            Field::GoMethod if *byte == POST => Field::GoScheme,
+            Field::GoScheme if SCHEMES.contains(byte) => Field::GoPath,
+            Field::GoPath if NEW_PATHS.contains(byte) => Field::GoPathLength,
+            // An index into the table, which continues in a second byte from 127 on.
+            Field::GoPath if *byte & 128 != 0 => Field::GoAuthority((*byte == u8::MAX).into()),
+            Field::GoPathLength if *byte & 127 < 127 => Field::GoAuthority(*byte & 127),
+            Field::GoAuthority(left @ 1..) => Field::GoAuthority(left - 1),
+            Field::GoAuthority(0) if *byte == NEW_AUTHORITY => Field::Length(Sender::Go, 0, None),
             Field::Name(len) if *byte == NAME[len] => match len + 1 {
-                11 => Field::Length(0, None),
+                11 => Field::Length(Sender::CCore, 0, None),
                 more => Field::Name(more),
             },
-            Field::Name(_) => Field::Name(usize::from(*byte == NAME[0])),
-            // The length has a 7-bit prefix, and 127 means that it continues. The high bit marks Huffman coding, which
-            // the C core does not use.
-            Field::Length(_, None) => match *byte {
-                127 => Field::Length(127, Some(0)),
-                length @ 1..127 => Field::Value(length.into()),
-                _ => Field::Past,
-            },
-            Field::Length(known, Some(shift)) => {
-                let part = usize::from(*byte & 127).checked_shl(shift).unwrap_or(0);
-                let length = known.saturating_add(part);
-                if *byte & 128 == 0 { Field::Value(length) } else { Field::Length(length, Some(shift + 7)) }
+
+            Field::Length(sender, known, shift) => {
+                // The length has a 7-bit prefix, and 127 means that it continues. The high bit marks Huffman coding.
+                let (part, has_flag) = (usize::from(*byte & 127), *byte & 128 != 0);
+                let (length, next_shift) = match shift {
+                    None => {
+                        self.is_huffman = has_flag;
+                        (part, (part == 127).then_some(0))
+                    }
+                    Some(shift) => {
+                        (known.saturating_add(part.checked_shl(shift).unwrap_or(0)), has_flag.then_some(shift + 7))
+                    }
+                };
+                match sender {
+                    _ if next_shift.is_some() => Field::Length(sender, length, next_shift),
+                    Sender::Go if length > 0 => Field::GoValue(length),
+                    Sender::CCore if length > 0 && !self.is_huffman => Field::Value(length),
+                    _ => Field::Past,
+                }
+            }
+            Field::GoValue(length) if *byte == if self.is_huffman { HUFFMAN_PUNCTUATION } else { b'#' } => {
+                (self.field, self.is_invalid) = (Field::Value(length), true);
+                self.next(byte)
             }
             Field::Value(left) => {
-                self.has_several |= *byte == b',';
-                if !byte.is_ascii_alphanumeric() && *byte != b'-' {
+                self.is_invalid |= *byte == b',';
+                if self.is_huffman {
+                    *byte = HUFFMAN_LETTER;
+                } else if !byte.is_ascii_alphanumeric() && *byte != b'-' {
                     *byte = b'.';
                 }
                 if left > 1 { Field::Value(left - 1) } else { Field::Past }
             }
-            Field::Past => Field::Past,
+            Field::GoValue(_) | Field::Past => Field::Past,
+            _ => Field::Name(usize::from(*byte == NAME[0])),
         }
     }
 }
@@ -147,6 +195,28 @@ mod tests {
             }
             let name: http::uri::Authority = expected.parse().unwrap();
             assert_eq!(name, expected);
+        }
+    }
+
+    #[test]
+    fn the_authority_of_etcds_go_client_becomes_valid_in_every_request() {
+        let huffman = |text: &str| {
+            let code = crate::grpc::fast_path::huffman::encode(text.as_bytes());
+            [&[128 | u8::try_from(code.len()).unwrap()], &code[..]].concat()
+        };
+        let requests = |authority: &[u8]| {
+            let first = [b"\x83\x86\x45", &huffman("/etcdserverpb.KV/Range")[..], b"\x41", authority, b"\x90"].concat();
+            [frame(1, &first), frame(1, &[b"\x83\x87\xc0\x41", authority].concat())].concat()
+        };
+        let invalid = huffman("#initially=[http://a:2379;http://b:2379]");
+        for (sent, expected) in [
+            (&invalid[..], huffman(&"X".repeat(invalid.len() - 1))),
+            (b"\x04#i=[", b"\x04.i..".to_vec()),
+            (&huffman("db1:2379"), huffman("db1:2379")),
+        ] {
+            for chunk in [1, 7, usize::MAX] {
+                assert_eq!(corrected(&requests(sent), chunk), requests(&expected));
+            }
         }
     }
 

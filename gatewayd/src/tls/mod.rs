@@ -228,5 +228,5 @@ impl Tls {
 
 pub(crate) fn needs_tls() -> ApiError {
     ApiError::bad_request("the request was not executed because this node requires TLS: use https:// on the same port")
-        .with_remedy("Pass the CA certificate with --ca ca.pem (maree-db-cli) or --cacert ca.pem (curl).")
+        .with_remedy("Pass the CA certificate with --ca ca.pem (maree-db-cli) or --cacert ca.pem (curl, etcdctl).")
 }

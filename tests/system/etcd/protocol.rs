@@ -168,6 +168,15 @@ async fn describes_itself(node: &Node) {
     assert_eq!(post(addr, "/v3/maintenance/status", "").await.1["leader"], member["ID"]);
 }
 
+/// The Python client etcd3gw parses each HTTP chunk as one document.
+async fn a_large_json_event_is_one_chunk(addr: SocketAddr) {
+    let value = "A".repeat(200_000);
+    let put = post(addr, "/v3/kv/put", &json!({"key": "eg==", "value": value}).to_string()).await.1;
+    let create = json!({"create_request": {"key": "eg==", "start_revision": put["header"]["revision"]}});
+    let messages = json_stream(addr, "/v3/watch", &create.to_string(), 2).await;
+    assert_eq!(messages[1]["result"]["events"][0]["kv"]["value"], value);
+}
+
 async fn rejects_in_etcds_terms(node: &Node) {
     let (addr, raw) = (node.etcd(), RawGrpc::connect(node.etcd()).await);
     let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
@@ -205,6 +214,7 @@ async fn the_etcd_port_speaks_json_and_grpc_like_etcd() {
     }
     describes_itself(node).await;
     rejects_in_etcds_terms(node).await;
+    a_large_json_event_is_one_chunk(node.etcd()).await;
 }
 
 /// These limits make the budget for request bodies 3 MiB, and the one for responses 6 MiB.

@@ -10,7 +10,7 @@ mod calls;
 pub mod connection;
 pub(crate) mod frames;
 pub mod headers;
-mod huffman;
+pub(crate) mod huffman;
 #[cfg(test)]
 mod tests;
 
@@ -477,14 +477,14 @@ impl ClientSocket {
     }
 }
 
-/// Appends a chunk to a request body. The buffer grows to the declared message size in one step, but only once a
-/// quarter has arrived, because the byte budget covers only received bytes.
+/// Appends a chunk to a request body. The buffer grows to the declared message size in one step, but only once
+/// half has arrived, because the byte budget covers only received bytes.
 fn append_chunk(body: &mut BytesMut, chunk: &[u8]) {
     let received = body.len() + chunk.len();
     let start = if body.is_empty() { chunk } else { &body[..] };
     let declared = start.get(1..super::PREFIX_BYTES).map_or(0, |mut len| len.get_u32() as usize);
     let total = declared.saturating_add(super::PREFIX_BYTES);
-    if received > body.capacity() && (received..=4 * received).contains(&total) {
+    if received > body.capacity() && (received..=2 * received).contains(&total) {
         let mut whole = BytesMut::with_capacity(total);
         whole.extend_from_slice(&body[..]);
         *body = whole;

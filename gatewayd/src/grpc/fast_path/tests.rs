@@ -104,7 +104,7 @@ fn body_buffer_grows_with_the_received_bytes_up_to_the_declared_size() {
         let mut body = BytesMut::new();
         for chunk in message.chunks(chunk_bytes) {
             append_chunk(&mut body, chunk);
-            assert!(body.capacity() <= 4 * body.len());
+            assert!(body.capacity() <= 2 * body.len().max(4));
         }
         assert_eq!(body, message);
         assert_eq!(body.capacity(), message.len());

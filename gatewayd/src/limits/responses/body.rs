@@ -89,6 +89,7 @@ pub(super) struct Outgoing {
     pub(super) kind: ResponseKind,
     pub(super) connection: Arc<Connection>,
     http1: bool,
+    chunk_bytes_max: usize,
     /// Set for a watch.
     backlog: Option<Arc<Backlog>>,
     /// The unwritten chunks of an HTTP/2 response, set once it turns out to be long.
@@ -147,6 +148,7 @@ impl ResponseBody {
                 connection,
                 http1,
                 backlog: None,
+                chunk_bytes_max: if http1 { HTTP1_CHUNK_BYTES } else { CHUNK_BYTES },
                 unwritten: None,
                 capacity,
                 data_left: None,
@@ -182,6 +184,14 @@ impl ResponseBody {
         self
     }
 
+    /// Sends each message as one HTTP/1.1 chunk, for clients that parse every chunk as a document.
+    pub(crate) fn with_whole_messages(mut self) -> ResponseBody {
+        if let Some(outgoing) = self.outgoing.as_mut().filter(|outgoing| outgoing.http1) {
+            outgoing.chunk_bytes_max = usize::MAX;
+        }
+        self
+    }
+
     /// Counts the request as open until this body is dropped.
     pub fn for_request(mut self, open_request: Option<OpenRequest>) -> ResponseBody {
         self._open_request = open_request;
@@ -192,7 +202,7 @@ impl ResponseBody {
 impl Outgoing {
     pub(super) fn next_chunk(&mut self) -> Option<Bytes> {
         let mut data = self.data_left.take()?;
-        let max = if self.http1 { HTTP1_CHUNK_BYTES } else { CHUNK_BYTES };
+        let max = self.chunk_bytes_max;
         let (bytes, capacity) = if data.bytes.len() <= max {
             (data.bytes, data.capacity)
         } else {

@@ -53,8 +53,9 @@ impl EtcdService {
         Ok(pb::StatusResponse {
             header,
             version: pb::SERVER_VERSION.into(),
-            db_size: bytes,
-            db_size_in_use: bytes,
+            // JSON omits a zero, and clients expect these fields.
+            db_size: bytes.max(1),
+            db_size_in_use: bytes.max(1),
             leader: leader.map_or(0, |leader| self.member_id(leader)),
             raft_term: header.map_or(0, |header| header.raft_term),
             raft_index: replica.and_then(|replica| replica.committed).map_or(0, |position| position.index),

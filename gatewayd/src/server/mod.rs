@@ -3,6 +3,7 @@
 pub(crate) mod admin_socket;
 pub mod authority;
 pub mod client_stream;
+mod coalescing;
 mod http2;
 pub mod middleware;
 mod peer;
@@ -242,9 +243,14 @@ async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate,
         let stream = ClientStream::http1(first, stream, gate.requests());
         return serve_http(&context, stream, gate, renewals, &watchdog, false).await;
     }
+    if port == Port::Etcd {
+        let socket = coalescing::Coalescing::new(stream);
+        let stream = ClientStream::http2(first, Box::new(socket.clone()) as Socket, true);
+        return socket.drive(Box::pin(serve_http(&context, stream, gate, renewals, &watchdog, true))).await?;
+    }
     // If required TLS is missing, bypass the fast path so that the middleware rejects everything except health checks.
-    if port != Port::Grpc || gate.lacks_tls() {
-        let stream = ClientStream::http2(first, stream, port != Port::Rest);
+    if port == Port::Rest || gate.lacks_tls() {
+        let stream = ClientStream::http2(first, stream, port == Port::Grpc);
         return serve_http(&context, stream, gate, renewals, &watchdog, true).await;
     }
     let (near, far) = tokio::io::duplex(PIPE_BYTES);
@@ -328,12 +334,17 @@ async fn serve_http(
     let served = async {
         // When draining starts, HTTP/2 clients immediately get a GOAWAY. HTTP/1 clients get `Connection: close` with
         // their next response, and idle connections stay open because a request may be in transit.
+        let must_close = async {
+            tokio::select! {
+                _ = stop.wait_for(|stop| *stop) => false,
+                () = pauses.wait_to_close(connected_at, is_http2) => false,
+                () = outdated() => false,
+                Ok(()) = shutdown.changed(), if is_http2 => true,
+            }
+        };
         let is_draining = tokio::select! {
             served = serving.as_mut() => return served,
-            _ = stop.wait_for(|stop| *stop) => false,
-            () = pauses.wait_to_close(connected_at, is_http2) => false,
-            () = outdated() => false,
-            Ok(()) = shutdown.changed(), if is_http2 => true,
+            is_draining = polled_when_woken(must_close) => is_draining,
         };
         closing.notify_one();
         if is_draining {
@@ -356,6 +367,12 @@ async fn serve_http(
         // In-flight requests get a grace period, after which watches are terminated.
         () = outdated().then(|()| sleep(STOP_LIMIT)) => Err("the client certificate may no longer be valid".into()),
     }
+}
+
+/// Wraps a future that waits for rare events, so that it is not polled for every request of its task.
+fn polled_when_woken<F: Future>(future: F) -> impl Future<Output = F::Output> {
+    let one = futures::stream::FuturesUnordered::from_iter([future]);
+    futures::StreamExt::into_future(one).map(|(output, _)| output.expect("the set has one future"))
 }
 
 /// Reads enough to detect the protocol: eight bytes, which is less than the shortest request. An HTTP/2 preface is read

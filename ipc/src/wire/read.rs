@@ -11,7 +11,7 @@ pub struct ReadCall {
     /// The call id, echoed in the reply.
     pub call: u64,
     /// The caller's timeout in milliseconds, measured from when the call was sent. The reader waits at most this long
-    /// for `min_index` to be applied and then drops the call.
+    /// for `min_index` to be applied.
     pub wait_ms: u32,
     /// Whether to also wait until the requested revision is applied. A query for changes waits until a later revision
     /// exists.

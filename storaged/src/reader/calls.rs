@@ -39,6 +39,8 @@ pub(super) struct Calls {
     /// Whether the store must ring the doorbell after it applies entries.
     has_parked: Arc<AtomicBool>,
     replies: Backlog,
+    /// The size of the replies that did not fit in the ring at the last attempt.
+    unsent_bytes: usize,
 }
 
 impl Calls {
@@ -54,6 +56,7 @@ impl Calls {
             due: VecDeque::new(),
             has_parked,
             replies: Backlog::default(),
+            unsent_bytes: 0,
         };
         calls.reply(&up);
         calls
@@ -65,7 +68,7 @@ impl Calls {
 
     /// Returns whether the queued replies should be sent before the next call is received.
     pub(super) fn has_full_batch(&self) -> bool {
-        self.replies.bytes() >= BATCH_BYTES
+        self.replies.bytes() >= self.unsent_bytes + BATCH_BYTES
     }
 
     /// Receives the next call from the ring, unless the reply backlog is full.
@@ -121,6 +124,7 @@ impl Calls {
     /// work.
     pub(super) fn send(&mut self) -> Result<Option<Duration>, RingError> {
         let may_sleep = self.replies.flush(&mut self.sender)?;
+        self.unsent_bytes = self.replies.bytes();
         if !may_sleep || (self.has_capacity() && (!self.due.is_empty() || !self.receiver.arm()?)) {
             return Ok(None);
         }

@@ -6,7 +6,7 @@
 //!
 //! The serving thread sleeps on one doorbell. gatewayd rings it after sending calls or freeing ring space. The store
 //! rings it after applying a batch, but only while calls are parked. A thread that finishes a long read rings it to
-//! have its reply sent. Expired calls are not executed, so that they do not delay others.
+//! have its reply sent. Calls that have long expired are not executed, so that they do not delay others.
 
 mod calls;
 
@@ -29,8 +29,8 @@ use std::time::{Duration, Instant};
 const THREADS: usize = 4;
 /// Duration after which a read counts as long.
 const LONG_READ_THRESHOLD: Duration = Duration::from_millis(1);
-/// A get is still executed this long after its deadline. Followers set a very short deadline to limit the wait for an
-/// index, and would mistake time spent in the queue for replication lag.
+/// A get or an etcd page is still executed this long after its deadline. Followers set a very short deadline to limit
+/// the wait for an index, and would mistake time spent in the queue for replication lag.
 const LATE_GET_GRACE: Duration = Duration::from_millis(100);
 
 /// The resources that a reader is started with.

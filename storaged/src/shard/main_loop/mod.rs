@@ -88,7 +88,7 @@ struct Creating {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Next {
     Turn,
-    /// Sleep until the doorbell rings.
+    /// Sleep until there is more work.
     Wait,
 }
 

@@ -22,7 +22,6 @@ use std::fs::{File, OpenOptions};
 use std::io::{Read, Write};
 use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt;
-use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
@@ -223,30 +222,14 @@ fn write_status_page(inheritance: &Inheritance) {
     }
 }
 
-/// Returns a disconnected replacement of the same kind for each doorbell that `role` rings.
-fn disconnected_doorbells(role: Role, fds: &[RawFd]) -> Vec<(RawFd, OwnedFd)> {
-    // The doorbell of storaged's shard is a socket. All others are eventfds.
-    let kind = match role {
-        Role::Consensus => "socket:",
-        _ => "anon_inode:[eventfd]",
-    };
-    fds.iter()
-        .filter(|fd| {
-            let link = std::fs::read_link(format!("/proc/self/fd/{fd}")).unwrap();
-            link.to_string_lossy().starts_with(kind)
-        })
-        .map(|fd| {
-            let end: OwnedFd = match role {
-                Role::Consensus => {
-                    let (end, other) = UnixStream::pair().unwrap();
-                    drop(other);
-                    end.into()
-                }
-                _ => EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK).unwrap().into(),
-            };
-            (*fd, end)
-        })
-        .collect()
+/// Returns a disconnected replacement for each doorbell.
+fn disconnected_doorbells(fds: &[RawFd]) -> Vec<(RawFd, OwnedFd)> {
+    let is_doorbell =
+        |fd: &&RawFd| std::fs::read_link(format!("/proc/self/fd/{fd}")).unwrap() == Path::new("anon_inode:[eventfd]");
+    let replacement = || EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK).unwrap().into();
+    let replacements: Vec<_> = fds.iter().filter(is_doorbell).map(|fd| (*fd, replacement())).collect();
+    assert!(!replacements.is_empty());
+    replacements
 }
 
 /// A child process that never outlives the test.
@@ -257,7 +240,7 @@ impl Process {
         let mut command = Command::new(std::env::current_exe().unwrap());
         command.env(plan.env.0, plan.env.1).env(DIRECTORY, directory).env(ROUND, round.to_string());
         let fds = plan.fds;
-        let replacements = if mute { disconnected_doorbells(role, &fds) } else { Vec::new() };
+        let replacements = if mute { disconnected_doorbells(&fds) } else { Vec::new() };
         // SAFETY: between fork and exec, the closure makes only plain system calls and does not allocate. The
         // descriptors are open in the child.
         unsafe {

@@ -5,6 +5,6 @@ mod diagnosis;
 mod end_to_end;
 mod http2;
 mod licence;
-mod receipts;
+pub(crate) mod receipts;
 mod staleness;
 mod unary;

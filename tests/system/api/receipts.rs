@@ -37,7 +37,7 @@ impl Auditor {
 }
 
 /// Starts the nodes and waits until each has the data group's chain. A new cluster becomes healthy slightly earlier.
-async fn start_with_chains(testbed: TestCluster) -> TestCluster {
+pub(crate) async fn start_with_chains(testbed: TestCluster) -> TestCluster {
     let testbed = healthy(testbed).await;
     let all_sign = async {
         for node in &testbed.cluster.nodes {

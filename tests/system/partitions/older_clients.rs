@@ -7,7 +7,7 @@ use mareedb_client::{Connection, Repeat};
 use std::time::Instant;
 
 async fn split_at_m(nodes: u8) -> TestCluster {
-    let testbed = healthy(test_cluster(nodes, "")).await;
+    let testbed = crate::api::receipts::start_with_chains(test_cluster(nodes, "")).await;
     run_ok(&testbed.cluster.nodes[0], &["put", "early", "1"]);
     run_ok(&testbed.cluster.nodes[0], &["partition", "split", "m"]);
     testbed

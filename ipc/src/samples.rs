@@ -51,6 +51,8 @@ impl Series {
 
 /// Size of a slot, which holds the interval number, length, checksum and sample.
 const SLOT_BYTES: usize = 416;
+/// gatewayd reads thousands of slots when it starts, while writes wait for it.
+const SLOTS_PER_READ: usize = 64;
 const HEADER_BYTES: usize = 16;
 /// Maximum size of a sample, in bytes.
 pub const SAMPLE_BYTES_MAX: usize = SLOT_BYTES - HEADER_BYTES;
@@ -90,19 +92,30 @@ impl SampleStore {
 
     /// Returns the samples for the given intervals in order, skipping intervals that have none.
     pub fn read(&self, series: Series, intervals: std::ops::Range<u64>) -> Vec<(u64, Vec<u8>)> {
-        let from = intervals.start.max(intervals.end.saturating_sub(series.slots()));
-        let mut slot = [0; SLOT_BYTES];
-        let read = |interval: u64| {
-            self.memory.read_exact_at(&mut slot, slot_at(series, interval)).ok()?;
-            let (header, sample) = slot.split_at(HEADER_BYTES);
-            let word = |at: usize| header[at..at + 4].try_into().map(u32::from_le_bytes).ok();
-            let len = usize::try_from(word(8)?).ok()?;
-            let sample = sample.get(..len)?;
-            let is_intact = header[..8] == interval.to_le_bytes() && word(12)? == checksum(interval, sample);
-            is_intact.then(|| (interval, sample.to_vec()))
-        };
-        (from..intervals.end).filter_map(read).collect()
+        let mut next = intervals.start.max(intervals.end.saturating_sub(series.slots()));
+        let (mut buffer, mut samples) = (vec![0; SLOTS_PER_READ * SLOT_BYTES], Vec::new());
+        while next < intervals.end {
+            // A read stops where the series wraps around.
+            let left = (intervals.end - next).min(series.slots() - next % series.slots());
+            let count = usize::try_from(left).map_or(SLOTS_PER_READ, |left| left.min(SLOTS_PER_READ));
+            let slots = &mut buffer[..count * SLOT_BYTES];
+            if self.memory.read_exact_at(slots, slot_at(series, next)).is_ok() {
+                let found = (next..intervals.end).zip(slots.chunks_exact(SLOT_BYTES));
+                samples
+                    .extend(found.filter_map(|(interval, slot)| Some((interval, sample_in(slot, interval)?.to_vec()))));
+            }
+            next += count as u64;
+        }
+        samples
     }
+}
+
+/// Returns the sample in a slot if it is intact and belongs to `interval`.
+fn sample_in(slot: &[u8], interval: u64) -> Option<&[u8]> {
+    let (header, sample) = slot.split_at(HEADER_BYTES);
+    let word = |at: usize| header[at..at + 4].try_into().map(u32::from_le_bytes).ok();
+    let sample = sample.get(..usize::try_from(word(8)?).ok()?)?;
+    (header[..8] == interval.to_le_bytes() && word(12)? == checksum(interval, sample)).then_some(sample)
 }
 
 fn slot_at(series: Series, interval: u64) -> u64 {

@@ -9,6 +9,7 @@ mod health;
 mod lease;
 mod lock;
 mod partitions;
+mod reflection;
 mod trust;
 mod watch;
 
@@ -101,18 +102,16 @@ pub(crate) fn routes(
         .add_service(TrustServer::new(handlers.clone()))
         .add_service(VitalsServer::new(handlers.clone()))
         .add_service(health::service(router.clone()));
-    // Older clients support only v1alpha.
-    let reflection = reflection().build_v1().and_then(|new| Ok((new, reflection().build_v1alpha()?)));
-    match reflection {
-        Ok((new, old)) => {
-            builder.add_service(new).add_service(old);
-        }
-        Err(error) => tracing::error!(%error, "failed to enable gRPC reflection"),
-    }
     let for_txn = handlers.clone();
     let txn = axum::routing::any(move |request| txn(for_txn, request));
     let watch = axum::routing::any(move |request| watch::serve(handlers, request));
-    builder.routes().into_axum_router().route(watch::PATH, watch).route("/mareedb.v1.Kv/Txn", txn).into()
+    builder
+        .routes()
+        .into_axum_router()
+        .merge(reflection::routes())
+        .route(watch::PATH, watch)
+        .route("/mareedb.v1.Kv/Txn", txn)
+        .into()
 }
 
 /// Builds the routes of the health service alone.
@@ -141,12 +140,6 @@ async fn txn(handlers: Handlers, request: axum::extract::Request) -> http::Respo
     let grpc = tonic::server::Grpc::new(LimitedCodec::new(decoding::REQUEST_LIMIT));
     let mut grpc = grpc.max_decoding_message_size(handlers.router.body_bytes_max());
     grpc.unary(tower::service_fn(|request| mareedb_api::v1::kv_server::Kv::txn(&handlers, request)), request).await
-}
-
-fn reflection() -> tonic_reflection::server::Builder<'static> {
-    tonic_reflection::server::Builder::configure()
-        .register_encoded_file_descriptor_set(mareedb_api::FILE_DESCRIPTOR_SET)
-        .register_encoded_file_descriptor_set(tonic_health::pb::FILE_DESCRIPTOR_SET)
 }
 
 /// Returns the caller that the middleware attached to the request.

@@ -103,7 +103,7 @@ pub async fn change(
     let call = connection.call(Repeat::Never, async |channel, timeout_ms| {
         Connection::auth(channel).change(v1::AuthChange { timeout_ms, ..change.clone() }).await
     });
-    let changed = match call.await {
+    let changed = match Box::pin(call).await {
         Err(Error::OutcomeUnknown { error, .. }) => {
             return Err(error.with_remedy("Run maree-db-cli auth log to see whether the change was applied.").into());
         }

@@ -147,7 +147,7 @@ async fn etcd_is_imported_with_its_revisions_once_its_writers_have_stopped() {
     source.kv().delete_range(pb::DeleteRangeRequest { key: bytes("b"), ..Default::default() }).await.unwrap();
     let (revision, keys) = contents(&source).await;
     let summary: serde_json::Value = serde_json::from_str(&import(&["-o", "json"], 0)).unwrap();
-    assert!(summary["imported"] == keys.len() && summary["revision"] == revision.to_string(), "{summary}");
+    assert!(summary["imported"] == keys.len() && summary["revision"] == revision.to_string().as_str(), "{summary}");
     assert!(import(&[], 1).contains("the etcd key space is not empty"));
     assert_continues(&target, revision, &keys).await;
 }

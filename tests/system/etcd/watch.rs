@@ -95,6 +95,7 @@ async fn a_lock_passes_to_the_next_waiter_that_is_still_there(client: &EtcdClien
         let mut locks = LockClient::new(client.channel.clone());
         tokio::spawn(async move { locks.lock(pb::LockRequest { name: bytes("lock"), lease }).await })
     };
+    #[allow(clippy::async_yields_async, reason = "the waiter stays in the queue")]
     let enqueue = async |id: i64| {
         client.leases().lease_grant(pb::LeaseGrantRequest { id, ttl: 600 }).await.unwrap();
         let waiter = lock(id);

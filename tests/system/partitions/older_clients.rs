@@ -1,7 +1,7 @@
 //! Tests the requests that 0.2.0 clients send. Those clients are unaware of partitions.
 
 use super::{await_partitions, client_at, run_ok};
-use crate::support::{TIMEOUT, TestCluster, cli_at, healthy, test_cluster};
+use crate::support::{TIMEOUT, TestCluster, cli_at, test_cluster};
 use mareedb_api::v1::{self, backup_record::Record};
 use mareedb_client::{Connection, Repeat};
 use std::time::Instant;

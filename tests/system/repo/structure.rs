@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 /// Libraries that are confined to the listed folders, so that they are easy to replace.
 const ONLY_IN: [(&str, &[&str]); 4] = [
     ("malachite", &["consensusd/src/bft/core/"]),
-    ("openraft", &["consensusd/src/raft/"]),
+    ("openraft", &["lib/no-histograms/", "consensusd/src/raft/"]),
     ("glommio", &["storaged/src/shard/"]),
     ("lsm_tree", &["storaged/src/state/", "storaged/tests/crash/"]),
 ];

@@ -9,7 +9,8 @@
 //! - Progress requests while a watch waits for a future revision. Only etcd reports a revision before its start.
 //! - More than 12 keys, because etcd's sort is not stable beyond that.
 //!
-//! Of a lease id that the server chooses, only the sign is compared.
+//! Of a lease id that the server chooses, only the sign is compared. A serializable read is repeated until its node
+//! has caught up.
 
 use super::calls::Response;
 use mareedb_api::etcd as pb;

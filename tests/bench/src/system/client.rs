@@ -1,5 +1,6 @@
 //! A client of one node, with the operations that Maree-DB and etcd have in common.
 
+use super::http1::Http1;
 use crate::http2::{Http2, MESSAGE_HEADER};
 use crate::outcome::Outcome;
 use ::http::uri::PathAndQuery;
@@ -56,7 +57,7 @@ impl fmt::Display for Api {
 pub enum GrpcClient {
     /// The benchmark's own client, which uses little of the CPU that clients and servers share.
     Minimal,
-    /// tonic, as used by typical applications.
+    /// tonic, or hyper for REST, as used by typical applications.
     Tonic,
     /// The `mareedb-client` crate, which adds idempotency keys to writes. Falls back to tonic for etcd.
     Rust,
@@ -81,7 +82,8 @@ pub struct Client {
 }
 
 enum Connection {
-    Rest(Box<http::Client>),
+    /// hyper, and the minimal client if it is used for gets and puts.
+    Rest(Box<http::Client>, Option<Http1>),
     Tonic(Box<tonic::client::Grpc<Channel>>),
     Minimal(Box<Minimal>),
     Rust(mareedb_client::Client),
@@ -98,7 +100,10 @@ impl Client {
     /// Connects to a node with the given gRPC client implementation.
     pub async fn connect_with(grpc: GrpcClient, api: Api, addr: SocketAddr) -> Result<Client, String> {
         let connection = match grpc {
-            _ if api == Api::MareeRest => Connection::Rest(Box::new(http::Client::new(addr))),
+            _ if api == Api::MareeRest => Connection::Rest(
+                Box::new(http::Client::new(addr)),
+                (grpc == GrpcClient::Minimal).then(|| Http1::new(addr)),
+            ),
             GrpcClient::Minimal => Connection::Minimal(Box::new(Minimal::connect(addr).await?)),
             GrpcClient::Rust if api == Api::MareeGrpc => Connection::Rust(
                 mareedb_client::Connection::secured(vec![addr.to_string()], REQUEST_TIMEOUT, security(addr)).into(),
@@ -123,6 +128,9 @@ impl Client {
                 }
                 let request = v1::PutRequest { key: key.into(), value, ..v1::PutRequest::default() };
                 self.call::<_, v1::PutResponse>("/mareedb.v1.Kv/Put", request).await
+            }
+            Api::MareeRest if let Connection::Rest(_, Some(client)) = &mut self.connection => {
+                with_timeout(client.send("PUT", &key, &value)).await
             }
             Api::MareeRest => check_status(self.rest()?.put(&key, &value).await).map(drop),
             Api::Etcd | Api::MareeEtcd => {
@@ -159,6 +167,9 @@ impl Client {
                     return discard_response(client.get_by(request).await);
                 }
                 self.call::<_, v1::GetResponse>("/mareedb.v1.Kv/Get", request).await
+            }
+            Api::MareeRest if let Connection::Rest(_, Some(client)) = &mut self.connection => {
+                with_timeout(client.send("GET", &key, &[])).await
             }
             Api::MareeRest => {
                 let response = self.rest()?.get(&format!("/v1/kv/{key}")).await;
@@ -263,7 +274,7 @@ impl Client {
 
     fn rest(&mut self) -> Result<&mut http::Client, String> {
         match &mut self.connection {
-            Connection::Rest(client) => Ok(client),
+            Connection::Rest(client, _) => Ok(client),
             _ => Err("not connected over REST".into()),
         }
     }
@@ -294,12 +305,10 @@ impl Client {
         A: prost::Message + Default + 'static,
     {
         match &mut self.connection {
-            Connection::Rest(_) => Err("transactions can be benchmarked only over gRPC".into()),
+            Connection::Rest(..) => Err("transactions can be benchmarked only over gRPC".into()),
             Connection::Rust(_) => unreachable!("the Rust client has a dedicated method for each request"),
             Connection::Minimal(client) => {
-                let call = client.call(path, &request, needs_message);
-                let result = tokio::time::timeout(REQUEST_TIMEOUT, call).await;
-                result.unwrap_or_else(|_| Err(format!("no response within {REQUEST_TIMEOUT:?}")))?;
+                with_timeout(client.call(path, &request, needs_message)).await?;
                 let message = client.http2.bodies.as_ref().and_then(|body| body.get(MESSAGE_HEADER..));
                 message.map(A::decode).transpose().map_err(|error| error.to_string())
             }
@@ -315,6 +324,13 @@ impl Client {
                 Ok(first)
             }
         }
+    }
+}
+
+async fn with_timeout<E: fmt::Display>(request: impl Future<Output = Result<(), E>>) -> Result<(), String> {
+    match tokio::time::timeout(REQUEST_TIMEOUT, request).await {
+        Ok(result) => result.map_err(|error| error.to_string()),
+        Err(_) => Err(format!("no response within {REQUEST_TIMEOUT:?}")),
     }
 }
 

@@ -6,6 +6,7 @@
 pub(crate) mod bulk;
 mod client;
 mod etcd;
+mod http1;
 mod servers;
 mod uncached;
 mod update;
@@ -201,6 +202,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
 
 async fn repetitions(args: &Args, run_dir: &RunDirectory, rows: &mut Vec<Row>) -> Result<(), String> {
     for repetition in 0..args.repeat {
+        // The order rotates because the disk and CPU slow down over time.
         for system in rotated(&args.systems, repetition) {
             eprintln!("repetition {} of {}: {system}", repetition + 1, args.repeat);
             let plan = Plan {
@@ -216,7 +218,7 @@ async fn repetitions(args: &Args, run_dir: &RunDirectory, rows: &mut Vec<Row>) -
             workload::fill(&servers, args.keys, args.value_bytes).await?;
             // `scripts/allocations`, `scripts/count` and `scripts/profile` wait for this text.
             eprintln!("  {} keys are there", args.keys);
-            run_workloads(args, &servers, rows).await?;
+            run_workloads(args, &servers, repetition, rows).await?;
             eprintln!("  {}", servers.footprint());
             servers.stop().await?;
         }
@@ -224,15 +226,11 @@ async fn repetitions(args: &Args, run_dir: &RunDirectory, rows: &mut Vec<Row>) -
     Ok(())
 }
 
-/// Returns the order of the systems for a repetition. The order rotates because the disk and CPU slow down over time.
-fn rotated(systems: &[Api], repetition: usize) -> Vec<Api> {
-    let mut systems = systems.to_vec();
-    let first = repetition % systems.len().max(1);
-    systems.rotate_left(first);
-    systems
+fn rotated<T: Clone>(items: &[T], by: usize) -> Vec<T> {
+    items.iter().cycle().skip(by).take(items.len()).cloned().collect()
 }
 
-async fn run_workloads(args: &Args, servers: &Servers, rows: &mut Vec<Row>) -> Result<(), String> {
+async fn run_workloads(args: &Args, servers: &Servers, repetition: usize, rows: &mut Vec<Row>) -> Result<(), String> {
     let mut uncached = None;
     if args.uncached {
         // Compactions of the new data would otherwise read from disk during the measurement.
@@ -257,7 +255,13 @@ async fn run_workloads(args: &Args, servers: &Servers, rows: &mut Vec<Row>) -> R
         // Look up the leader for each workload, because leadership may have moved.
         let addrs = match args.to {
             Target::Leader => vec![servers.leader_of_keys().await?],
-            Target::All => servers.addrs.clone(),
+            Target::All if args.bft => servers.addrs.clone(),
+            // A single client must not find the leader of one system and a follower of the other.
+            Target::All => {
+                let leader = servers.leader_of_keys().await?;
+                let first = servers.addrs.iter().position(|addr| *addr == leader).unwrap_or(0);
+                rotated(&servers.addrs, first + repetition)
+            }
         };
         // Versions are retained for one eighth longer than the configured period.
         let history = Duration::from_millis(args.history_ms.unwrap_or(0)).mul_f64(1.5);

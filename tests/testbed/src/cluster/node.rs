@@ -4,7 +4,7 @@ use super::{ETCD_PORT, GRPC_PORT, Placement, REST_PORT};
 use crate::http::Client;
 use crate::process::spawn_child;
 use nix::sys::signal::{Signal, kill};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getsid};
 use serde_json::Value;
 use std::ffi::OsString;
 use std::fs::{self, File};
@@ -289,10 +289,15 @@ impl Drop for Node {
 
 /// Returns the child of `parent` whose `comm` is `name`, ignoring zombies.
 fn child_named(parent: u32, name: &str) -> Option<u32> {
+    let session = getsid(Some(to_pid(parent))).ok()?;
     for process in fs::read_dir("/proc").ok()?.flatten() {
         let Some(pid) = process.file_name().to_str().and_then(|pid| pid.parse().ok()) else {
             continue;
         };
+        // Reading the status of every process would take CPU time from the nodes that are being measured.
+        if getsid(Some(to_pid(pid))) != Ok(session) {
+            continue;
+        }
         // The format is `pid (comm) state ppid ...`. A process may exit during the scan.
         let stat = fs::read_to_string(process.path().join("stat")).unwrap_or_default();
         let Some((head, tail)) = stat.rsplit_once(") ") else {

@@ -84,9 +84,8 @@ pub async fn run(mut inheritance: Inheritance, config: Config) -> Result<(), Dae
         }
         tokio::select! {
             ready = doorbell.readable() => {
-                let mut ready = ready.map_err(DaemonError::with(ExitCode::Failed))?;
-                doorbell.get_ref().drain();
-                ready.clear_ready();
+                // The registration is edge-triggered, so the doorbell need not be drained.
+                ready.map_err(DaemonError::with(ExitCode::Failed))?.clear_ready();
             }
             () = wake.notified() => {}
             // The tick is measured from the last iteration, whatever triggered it.

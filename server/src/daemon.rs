@@ -100,7 +100,7 @@ fn dispatch(role: Role, inheritance: Inheritance, config: Config) -> ExitCode {
 
 /// Number of tasks that run before the daemon's main loop gets a turn to send heartbeats and move messages. A single
 /// task can take milliseconds, for example to write a large response.
-const EVENT_INTERVAL: u32 = 16;
+const EVENT_INTERVAL: u32 = 32;
 
 /// Runs a daemon on a single-threaded runtime.
 fn block_on(status_page: &StatusPageWriter, daemon: impl Future<Output = Result<(), DaemonError>>) -> ExitCode {

@@ -362,7 +362,8 @@ impl RaftLogStorage<C> for LogStore {
         }
         self.inner.lock().committed = committed;
         let operation = ToStorage::SaveCommitted { group: self.group, committed: committed.as_ref().map(position) };
-        self.link.send(&operation, OnDurable::Nothing).await;
+        // The request to apply the entries follows.
+        self.link.send_with_next(&operation).await;
         Ok(())
     }
 

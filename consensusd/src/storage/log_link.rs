@@ -26,7 +26,7 @@ pub struct LogLink {
 
 struct Inner {
     sender: Sender,
-    /// Operations that are not yet durable, ordered by their end position in the ring.
+    /// Awaited operations that are not yet durable, ordered by their end position in the ring.
     waiting: VecDeque<(u64, OnDurable)>,
     requests: BTreeMap<u64, Request>,
     /// Requests not yet sent to the current run of storaged. They are sent in order as ring space becomes available.
@@ -142,9 +142,9 @@ impl LogLink {
         match inner.sender.try_send_message(message) {
             Ok(Some(end)) => {
                 inner.sender.publish();
-                inner.waiting.push_back((end, on_durable.take().unwrap_or(OnDurable::Nothing)));
-                // The main loop must arm the doorbell to be notified when the head advances.
-                self.wake.notify_one();
+                let action = on_durable.take().filter(|action| !matches!(action, OnDurable::Nothing));
+                inner.waiting.extend(action.map(|action| (end, action)));
+                self.watch_head(&inner);
                 true
             }
             Ok(None) => {
@@ -156,6 +156,22 @@ impl LogLink {
                 self.wake.notify_one();
                 false
             }
+        }
+    }
+
+    /// Has the main loop request a wake-up for when the head advances, if anything depends on that.
+    fn watch_head(&self, inner: &Inner) {
+        if inner.awaits_head() || inner.error.is_some() {
+            self.wake.notify_one();
+        }
+    }
+
+    /// Sends an operation that nothing waits for. It becomes visible with the next message, which saves storaged a
+    /// wake-up, and in any case before the main loop next sends anything to gatewayd.
+    pub async fn send_with_next(&self, operation: &ToStorage) {
+        let written = self.inner.lock().sender.try_send(operation);
+        if !matches!(written, Ok(Some(_))) {
+            self.send(operation, OnDurable::Nothing).await;
         }
     }
 
@@ -181,10 +197,9 @@ impl LogLink {
             let mut inner = self.inner.lock();
             let number = inner.add(body, Some(reply), closed);
             inner.send_requests();
+            self.watch_head(&inner);
             number
         };
-        // The main loop must arm the doorbell to be notified when the head advances.
-        self.wake.notify_one();
         let guard = RequestGuard { link: self, number };
         let response =
             response.await.unwrap_or_else(|_| StorageResponse::Failed { message: "the request was dropped".into() });
@@ -256,10 +271,11 @@ impl LogLink {
             }
             inner.send_requests();
             inner.sender.reclaim_if_idle()?;
-            let idle = head >= inner.sender.tail() || inner.sender.arm_progress(head)?;
             // Compare the head itself, because messages from the previous run free space without completing any
             // operation here.
-            (idle, std::mem::replace(&mut inner.head, head) != head)
+            let has_moved = std::mem::replace(&mut inner.head, head) != head;
+            let idle = head >= inner.sender.tail() || !inner.awaits_head() || inner.sender.arm_progress(head)?;
+            (idle, has_moved)
         };
         if has_moved {
             self.space_freed.notify_waiters();
@@ -276,6 +292,12 @@ impl LogLink {
 }
 
 impl Inner {
+    /// Returns whether a task may be waiting for durability or for space. Otherwise storaged need not wake this process.
+    fn awaits_head(&self) -> bool {
+        let is_nearly_empty = self.sender.written() - self.head < self.sender.capacity() / 64;
+        !self.waiting.is_empty() || !self.unsent.is_empty() || !is_nearly_empty
+    }
+
     fn add(
         &mut self,
         body: StorageRequest,
@@ -298,9 +320,8 @@ impl Inner {
                 continue;
             };
             match self.sender.try_send_message(&request.message) {
-                Ok(Some(end)) => {
+                Ok(Some(_)) => {
                     self.unsent.remove(&number);
-                    self.waiting.push_back((end, OnDurable::Nothing));
                 }
                 Ok(None) => break,
                 Err(error) => {

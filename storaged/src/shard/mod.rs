@@ -105,7 +105,7 @@ fn on_io_uring(parts: Parts, doorbell: Doorbell) -> ExitReason {
         // Multiple wake-ups are coalesced.
         let (wake, written) = mpsc::channel(1);
         let writer = writer::uring::Writer::new(StdDisk::unlocked(&parts.log_dir), wake);
-        run_on(parts, writer, Executor { doorbell, written }).await
+        run_on(parts, writer, Executor { doorbell, written, is_fast: false }).await
     })
 }
 

@@ -13,6 +13,10 @@ use std::time::Duration;
 const TURN_INTERVAL: Duration = Duration::from_millis(40);
 /// Minimum time that the executor waits for a write before it looks for messages for a concurrent one.
 const OVERLAP_DELAY: Duration = Duration::from_millis(1);
+/// The same time after a fast write. A timer that expires before the next scheduler tick is costly in a virtual machine.
+const FAST_OVERLAP_DELAY: Duration = Duration::from_millis(10);
+/// The longest write that counts as fast.
+const FAST_WRITE: Duration = Duration::from_millis(2);
 
 /// Number of consecutive iterations after which the loop yields to other tasks.
 const TURNS_IN_A_ROW: u32 = 4;
@@ -32,6 +36,8 @@ pub(crate) struct Executor {
     pub(crate) doorbell: Doorbell,
     /// Signalled when a write completes.
     pub(crate) written: Receiver<()>,
+    /// Whether the last write was fast.
+    pub(crate) is_fast: bool,
 }
 
 impl Runtime for Executor {
@@ -42,10 +48,13 @@ impl Runtime for Executor {
         };
         // The doorbell is ignored meanwhile, because no new message can be acknowledged before this write. Only on a
         // slow disk is it worth starting the next write before this one completes.
-        let limit = (age / 8).clamp(OVERLAP_DELAY, TURN_INTERVAL);
+        let limit = if self.is_fast { FAST_OVERLAP_DELAY } else { (age / 8).clamp(OVERLAP_DELAY, TURN_INTERVAL) };
+        let started = now();
         let wake =
             glommio::timer::timeout(limit, async { Ok::<_, glommio::GlommioError<()>>(self.written.next().await) });
-        if wake.await.is_ok() {
+        let is_written = wake.await.is_ok();
+        self.is_fast = is_written && age + now().saturating_duration_since(started) <= FAST_WRITE;
+        if is_written {
             while self.written.try_recv().is_ok() {}
         }
     }

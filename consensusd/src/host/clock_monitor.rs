@@ -137,6 +137,7 @@ impl Host {
         }
         let wall_ms = self.clock.wall_ms();
         self.clocks.round_trips.sent(wall_ms, now);
+        self.rpc.set_distant_peer(self.clocks.round_trips.has_distant());
         for addr in self.member_addrs() {
             let frame =
                 Frame::Clock { wall_ms, echo: self.clocks.offsets.echo(&addr, now), ahead: self.clocks.is_ahead() };

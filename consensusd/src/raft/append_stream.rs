@@ -15,6 +15,7 @@ use crate::rpc::{RpcError, StreamCall};
 use crate::rt;
 use futures::{Stream, StreamExt};
 use mareedb_ipc::world::{Failpoint, failpoint};
+use openraft::alias::LogIdOf;
 use openraft::errors::{NetworkError, RPCError};
 use openraft::raft::{AppendEntriesRequest, StreamAppendResult};
 use std::collections::VecDeque;
@@ -44,6 +45,8 @@ pub(super) struct AppendStream<S> {
     call: StreamCall,
     responses: Receiver<Result<Response, RpcError>>,
     sent: u64,
+    /// The commit index in the last request.
+    sent_commit: Option<LogIdOf<C>>,
     /// The size in bytes and the send time of each in-flight request.
     in_flight: VecDeque<(usize, Instant)>,
     /// A delayed request and its deadline. If it has no entries, the next request supersedes it.
@@ -76,6 +79,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
             call,
             responses,
             sent: 0,
+            sent_commit: None,
             in_flight: VecDeque::new(),
             held: None,
             quiet_since: rt::now(),
@@ -208,7 +212,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
 
     /// Sends or delays the next request. `None` means that openraft has no more requests.
     fn send_or_hold(&mut self, request: Option<AppendEntriesRequest<C>>) -> Result<(), RpcError> {
-        let Some(request) = request else {
+        let Some(mut request) = request else {
             self.input = None;
             return self.send_held();
         };
@@ -226,8 +230,30 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
             self.held = Some((request, rt::now()));
             return Ok(());
         }
-        self.held = None;
+        self.held = self.held.take().and_then(|(_, until)| self.hold_commit(&mut request, until));
         self.send(request)
+    }
+
+    /// Continues to delay a commit index when a single write follows it closely, so that the follower applies several
+    /// writes at once. Removes the new index from `request`, and returns a request that delivers it by `until`.
+    fn hold_commit(
+        &self,
+        request: &mut AppendEntriesRequest<C>,
+        until: Instant,
+    ) -> Option<(AppendEntriesRequest<C>, Instant)> {
+        let [entry] = &request.entries[..] else { return None };
+
+        // Close to the deadline, the index would probably need a request of its own.
+        if rt::now() + COMMIT_HOLD / 3 >= until {
+            return None;
+        }
+        let held = AppendEntriesRequest {
+            vote: request.vote,
+            prev_log_id: Some(entry.log_id),
+            entries: Vec::new(),
+            leader_commit: std::mem::replace(&mut request.leader_commit, self.sent_commit),
+        };
+        Some((held, until))
     }
 
     fn send_held(&mut self) -> Result<(), RpcError> {
@@ -239,6 +265,7 @@ impl<S: Stream<Item = AppendEntriesRequest<C>> + Unpin> AppendStream<S> {
 
     fn send(&mut self, request: AppendEntriesRequest<C>) -> Result<(), RpcError> {
         let bytes = request_bytes(&request.entries);
+        self.sent_commit = request.leader_commit;
         if self.sent == 0 {
             self.matched = Some(request.prev_log_id.map_or(0, |at| at.index));
         }
@@ -314,6 +341,33 @@ mod tests {
         let end = stream.next().await;
         assert!(matches!(end, Some(Err(RPCError::Network(_)))), "{end:?}");
         assert!(stream.next().await.is_none());
+    }
+
+    #[tokio::test]
+    async fn a_commit_index_that_a_write_leaves_out_is_still_delivered_by_its_deadline() {
+        let node = NodeInProcess::small("{}");
+        let (rpc, route) = testing::rpc(&node);
+        let (mut stream, _) = open(&rpc, route, futures::stream::pending().boxed(), &CatchingUp::default());
+        let at = |index| log_id(LogPosition { term: 1, index });
+        let after = |committed, entries| AppendEntriesRequest::<C> {
+            vote: VoteOf::<C>::new_committed(1, 1),
+            prev_log_id: Some(at(committed)),
+            entries: (1..=entries)
+                .map(|n| openraft::Entry { log_id: at(committed + n), payload: openraft::EntryPayload::Blank })
+                .collect(),
+            leader_commit: Some(at(committed)),
+        };
+        stream.send_or_hold(Some(after(1, 1))).unwrap();
+        let deadline = rt::now() + TIMEOUT;
+        stream.held = Some((after(2, 0), deadline));
+        stream.send_or_hold(Some(after(2, 1))).unwrap();
+        assert_eq!((stream.sent, stream.sent_commit), (2, Some(at(1))));
+        let (held, until) = stream.held.as_ref().unwrap();
+        assert_eq!((held.prev_log_id, held.leader_commit, *until), (Some(at(3)), Some(at(2)), deadline));
+        // Under load, followers serve reads and must not lag.
+        stream.send_or_hold(Some(after(3, 2))).unwrap();
+        assert_eq!(stream.sent_commit, Some(at(3)));
+        assert!(stream.held.is_none());
     }
 
     /// LIVE-6: a response also covers earlier lost responses, and duplicates are ignored.

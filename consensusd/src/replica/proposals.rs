@@ -26,13 +26,17 @@ use parking_lot::Mutex;
 use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore};
 
 /// The number of attempts to write a leader's first entry before the commands waiting for it are rejected.
 const FIRST_ENTRY_TRIES: u32 = 10;
 const FIRST_ENTRY_RETRY_DELAY: Duration = Duration::from_millis(1);
 /// In-flight bytes are counted in units of this size.
 const UNIT: usize = 64;
+/// With fewer commands than this in flight, new ones are proposed immediately.
+const BUSY_COMMANDS: usize = 8;
+/// The longest time that commands wait for their batch to grow.
+const BATCH_DELAY_MAX: Duration = Duration::from_millis(5);
 
 /// A group's proposal queue. Clones share the same queue.
 #[derive(Clone)]
@@ -52,6 +56,8 @@ struct Shared {
     in_flight: Arc<Semaphore>,
     units_max: usize,
     queue: Mutex<Queue>,
+    /// Notified when commands are queued or completed.
+    queue_changed: Notify,
     /// The unreported limit that the last warning was about. Used to suppress repeated warnings.
     warned_of: Mutex<Option<LimitSource>>,
     slowest: Arc<Slowest>,
@@ -72,6 +78,15 @@ struct Queue {
     waiting: VecDeque<Proposal>,
     units: usize,
     running: bool,
+    /// The number of proposed commands that have no outcome yet.
+    proposed: usize,
+}
+
+impl Queue {
+    /// Returns whether the queued commands are too few, compared with those in flight, for a batch of their own.
+    fn should_grow(&self) -> bool {
+        self.proposed >= BUSY_COMMANDS && (1..self.proposed).contains(&self.waiting.len())
+    }
 }
 
 impl Shared {
@@ -123,6 +138,7 @@ impl Proposals {
             in_flight: Arc::new(Semaphore::new(units_max)),
             units_max,
             queue: Mutex::default(),
+            queue_changed: Notify::new(),
             warned_of: Mutex::default(),
             slowest: Arc::default(),
         }))
@@ -147,6 +163,7 @@ impl Proposals {
         }
         let start = !queue.waiting.is_empty() && !std::mem::replace(&mut queue.running, true);
         drop(queue);
+        me.queue_changed.notify_waiters();
         for (call, reason) in rejected {
             me.replies.proposed(call, Err(reason));
         }
@@ -321,6 +338,7 @@ impl Proposals {
     async fn run(&self) {
         let me = &self.0;
         loop {
+            self.wait_for_batch().await;
             me.link.uncongested().await;
             let Some((batch, units)) = self.next_batch() else {
                 return;
@@ -330,6 +348,23 @@ impl Proposals {
                 return;
             };
             self.propose(batch, permit).await;
+        }
+    }
+
+    /// Lets a batch grow under load. Replicating one costs as much CPU time as about ten small commands in it.
+    async fn wait_for_batch(&self) {
+        // With distant nodes, many commands are in flight even while the CPUs are idle.
+        if self.0.rpc.has_distant_peer() {
+            return;
+        }
+        let until = rt::now() + BATCH_DELAY_MAX;
+        loop {
+            let changed = self.0.queue_changed.notified();
+            if !self.0.queue.lock().should_grow()
+                || rt::timeout(until.saturating_duration_since(rt::now()), changed).await.is_err()
+            {
+                return;
+            }
         }
     }
 
@@ -382,10 +417,13 @@ impl Proposals {
         });
         match me.raft.propose_all(stamped).await {
             Ok(results) => {
-                let replies = me.replies.clone();
+                let (me, count) = (me.clone(), calls.len());
+                me.queue.lock().proposed += count;
                 let steps = WriteTracer::new(me.raft.clone(), me.slowest.clone());
                 rt::spawn(async move {
-                    reply_to_all(&replies, calls, results, steps).await;
+                    reply_to_all(&me.replies, calls, results, steps).await;
+                    me.queue.lock().proposed -= count;
+                    me.queue_changed.notify_waiters();
                     drop(permit);
                 });
             }

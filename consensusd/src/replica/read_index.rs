@@ -18,14 +18,20 @@ use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 use tokio::sync::Notify;
 
 /// The delay after which a new round starts even if another is in flight. Without overlapping rounds, a read would wait
 /// for two round trips to distant voters.
 const OVERLAP: Duration = Duration::from_micros(500);
+/// The same delay if all nodes are close. A slow round then indicates busy CPUs, to which more rounds would only add.
+const NEAR_OVERLAP: Duration = Duration::from_millis(4);
 /// The maximum number of concurrent rounds.
 const ROUNDS_MAX: usize = 16;
+/// For this long after a round that queried all voters, rounds start with only the majority that responded first.
+const FASTEST_VALID: Duration = Duration::from_millis(50);
+/// The delay after which such a round queries the other voters too.
+const HEDGE_DELAY: Duration = Duration::from_millis(5);
 /// The delay before retrying an unreachable voter.
 const RETRY_DELAY: Duration = Duration::from_millis(10);
 
@@ -39,6 +45,8 @@ pub struct Reads(Arc<Shared>);
 struct Shared {
     /// Starts a round.
     round: Box<dyn Fn() -> BoxFuture<'static, IndexResult> + Send + Sync>,
+    /// Returns the delay between overlapping rounds.
+    overlap: Box<dyn Fn() -> Duration + Send + Sync>,
     replies: Arc<GatewayReplies>,
     queue: Mutex<Queue>,
     /// Notified whenever a call is queued.
@@ -55,19 +63,26 @@ struct Queue {
 impl Reads {
     /// Creates the read queue of a group. `route` identifies the group and, as `to`, this replica.
     pub fn new(raft: Raft, route: Route, rpc: Arc<PeerRpc>, replies: Arc<GatewayReplies>) -> Reads {
-        let voters = Arc::new(Voters { raft, route, rpc });
+        let voters = Arc::new(Voters::new(raft, route, rpc.clone()));
         let round = move || {
             let voters = voters.clone();
             async move { voters.index().await }.boxed()
         };
-        Reads::with_round(round, replies)
+        Reads::with_round(round, move || if rpc.has_distant_peer() { OVERLAP } else { NEAR_OVERLAP }, replies)
     }
 
     fn with_round(
         round: impl Fn() -> BoxFuture<'static, IndexResult> + Send + Sync + 'static,
+        overlap: impl Fn() -> Duration + Send + Sync + 'static,
         replies: Arc<GatewayReplies>,
     ) -> Reads {
-        Reads(Arc::new(Shared { round: Box::new(round), replies, queue: Mutex::default(), queued: Notify::new() }))
+        Reads(Arc::new(Shared {
+            round: Box::new(round),
+            overlap: Box::new(overlap),
+            replies,
+            queue: Mutex::default(),
+            queued: Notify::new(),
+        }))
     }
 
     /// Queues a call. A call that arrives during a round waits for the next one, because the current round may have
@@ -97,7 +112,7 @@ impl Reads {
             if !calls.is_empty() {
                 rounds.push(self.serve(calls));
             }
-            let next = rt::now() + OVERLAP;
+            let next = rt::now() + (self.0.overlap)();
             if rounds.len() == ROUNDS_MAX {
                 rounds.next().await;
                 continue;
@@ -128,7 +143,7 @@ impl Reads {
 
 /// Returns whether a majority of a group's voters responds within an election timeout, and none of them has voted yet.
 pub async fn are_voters_new(raft: Raft, route: Route, rpc: Arc<PeerRpc>) -> bool {
-    Voters { raft, route, rpc }.confirm_leadership(0).await.is_ok()
+    Voters::new(raft, route, rpc).confirm_leadership(0).await.is_ok()
 }
 
 /// Queries the voters of a group.
@@ -137,9 +152,15 @@ struct Voters {
     /// Identifies the cluster, the group and, as `to`, this replica.
     route: Route,
     rpc: Arc<PeerRpc>,
+    /// The majority that responded first when all voters were last queried, and the time of that round.
+    fastest: Mutex<Option<(BTreeSet<ReplicaId>, Instant)>>,
 }
 
 impl Voters {
+    fn new(raft: Raft, route: Route, rpc: Arc<PeerRpc>) -> Voters {
+        Voters { raft, route, rpc, fastest: Mutex::default() }
+    }
+
     /// Runs one round and returns the read index.
     async fn index(&self) -> IndexResult {
         let raft = &self.raft;
@@ -166,9 +187,17 @@ impl Voters {
         let members = self.raft.members();
         let voters = members.voters();
         let others = members.all().filter(|(replica, _)| *replica != me && voters.contains(replica));
+        let started = rt::now();
+        let fastest = self.fastest.lock().clone().filter(|(_, at)| started < *at + FASTEST_VALID);
         let mut votes: FuturesUnordered<_> = others
             .map(|(voter, location)| {
-                self.query_term(voter, self.rpc.addresses().resolve(location), term, attempt_timeout)
+                let is_spare = fastest.as_ref().is_some_and(|(fastest, _)| !fastest.contains(&voter));
+                async move {
+                    if is_spare {
+                        rt::sleep(HEDGE_DELAY).await;
+                    }
+                    self.query_term(voter, self.rpc.addresses().resolve(location), term, attempt_timeout).await
+                }
             })
             .collect();
         let mut agree = BTreeSet::from([me]);
@@ -178,6 +207,9 @@ impl Voters {
                 Some(_) => return Err(ConsensusError::NotLeader { leader: None }),
                 None => return Err(ConsensusError::NoQuorum),
             };
+        }
+        if fastest.is_none_or(|(fastest, _)| fastest != agree) {
+            *self.fastest.lock() = Some((agree, started));
         }
         Ok(())
     }
@@ -245,7 +277,7 @@ mod tests {
             started.send(index_sender).unwrap();
             async { Ok(index.await.unwrap()) }.boxed()
         };
-        let reads = Reads::with_round(round, replies.clone());
+        let reads = Reads::with_round(round, || OVERLAP, replies.clone());
         // Each call arrives while the earlier rounds are in flight. The last one arrives when the round limit is
         // reached.
         let mut in_flight = Vec::new();

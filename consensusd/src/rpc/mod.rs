@@ -30,6 +30,7 @@ use parking_lot::Mutex;
 use peers::PEERS_MAX;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 use tokio::sync::{Semaphore, mpsc, oneshot};
 
@@ -64,6 +65,7 @@ pub enum RpcError {
 
 /// The peer RPC client, which tracks all pending calls of this process.
 pub struct PeerRpc {
+    has_distant_peer: AtomicBool,
     peer: Arc<Outbox>,
     bulk: Arc<Outbox>,
     inner: Mutex<Inner>,
@@ -139,6 +141,7 @@ impl PeerRpc {
     /// Creates a client that sends through the outboxes of the peer channel and the bulk channel.
     pub fn new(peer: Arc<Outbox>, bulk: Arc<Outbox>, command_limit: CommandLimit) -> Arc<PeerRpc> {
         Arc::new(PeerRpc {
+            has_distant_peer: AtomicBool::new(false),
             peer,
             bulk,
             addresses: Addresses::default(),
@@ -229,6 +232,16 @@ impl PeerRpc {
     /// Returns the maximum message size on the peer channel in bytes, including the frame's envelope.
     pub fn message_max(&self) -> usize {
         self.peer.message_max()
+    }
+
+    /// Returns whether some node is outside the local network.
+    pub fn has_distant_peer(&self) -> bool {
+        self.has_distant_peer.load(Ordering::Relaxed)
+    }
+
+    /// Records the result of the latest round-trip measurements.
+    pub fn set_distant_peer(&self, has_distant_peer: bool) {
+        self.has_distant_peer.store(has_distant_peer, Ordering::Relaxed);
     }
 
     /// Returns the command size limit, which depends on the rings of all members.

@@ -8,6 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 const SAMPLES: usize = 8;
 /// The number of sent timestamps retained for matching echoes.
 const SENT_MAX: usize = 64;
+/// The longest round trip in a local network, allowing for rounding to milliseconds.
+const LOCAL_MS: u64 = 3;
 
 /// Round-trip times to the other nodes, in milliseconds.
 #[derive(Debug, Default)]
@@ -38,6 +40,11 @@ impl RoundTrips {
             samples.pop_front();
         }
         samples.push_back(round_trip);
+    }
+
+    /// Returns whether the round trip to any node exceeds that of a local network.
+    pub fn has_distant(&self) -> bool {
+        self.by_addr.values().any(|samples| samples.iter().all(|ms| *ms > LOCAL_MS))
     }
 
     /// Returns the shortest recent round-trip time, or `None` if there are too few samples.

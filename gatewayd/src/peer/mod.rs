@@ -53,6 +53,8 @@ pub struct Peers {
     /// The pause detector. Peers' clocks can reveal a pause that the local clock missed.
     pub(crate) pauses: Arc<Pauses>,
     pub(crate) tls: crate::tls::Tls,
+    /// Notified when a stream for forwarded calls comes up.
+    pub(crate) forwarding_resumed: tokio::sync::Notify,
 }
 
 #[derive(Default)]
@@ -150,6 +152,7 @@ impl Peers {
             identities: watch::Sender::new(0),
             pauses: Pauses::new(),
             tls: crate::tls::Tls::default(),
+            forwarding_resumed: tokio::sync::Notify::new(),
         })
     }
 

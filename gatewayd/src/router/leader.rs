@@ -87,12 +87,13 @@ impl Router {
         Err(last_error)
     }
 
-    /// Waits for a new view, but no longer than `delay`.
+    /// Waits for a new view or a new connection to a peer, but no longer than `delay`.
     pub(crate) async fn wait_to_retry(&self, delay: Duration, deadline: Instant) {
         let mut view = self.calls.watch_view();
         let delay = sleep(delay.min(deadline.saturating_duration_since(Instant::now())));
         tokio::select! {
             _ = view.changed() => {}
+            () = self.peers.forwarding_resumed.notified() => {}
             () = delay => {}
         }
     }

@@ -31,10 +31,12 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval_at};
 
 /// Interval at which this node is sampled.
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay before the first samples are loaded. After a restart, the requests that have been waiting come first.
+const START_DELAY: Duration = Duration::from_millis(50);
 /// How long peers are polled every second after a console request.
 const WATCHED_FOR: Duration = Duration::from_secs(5);
 /// Maximum number of slow-request parts cached per node. A node retains 20 per minute, but also reports some that it
@@ -110,7 +112,7 @@ impl NodeStats {
 
     /// Samples this node and polls its peers until the node stops.
     pub async fn run(self: Arc<NodeStats>, mut stopping: watch::Receiver<bool>) {
-        let mut ticks = interval(SAMPLE_INTERVAL);
+        let mut ticks = interval_at(Instant::now() + START_DELAY, SAMPLE_INTERVAL);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         loop {
             tokio::select! {

@@ -101,6 +101,8 @@ impl Dial {
                     if let Some(way) = self.purpose.way() {
                         let message = PeerIn::Up { addr: self.addr.clone(), peer: hello };
                         self.peers.send_to_consensus(&message, way);
+                    } else {
+                        self.peers.forwarding_resumed.notify_waiters();
                     }
                     let result = tokio::select! {
                         result = self.run_stream(stream, &mut queued) => result,

@@ -133,15 +133,16 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         stop: stopping,
         clients: Arc::default(),
     };
-    let rest_routes = rest::routes(rest::App {
+    let app = rest::App {
         router: router.clone(),
         services: services.clone(),
         status_pages: status_pages.clone(),
         console: console.clone(),
         manual,
-    });
+    };
+    let rest_routes = rest::routes(app.clone());
     let grpc_routes = grpc::routes(&router, &services, &status_pages, &console).into_axum_router();
-    let rest = serve(context.clone(), rest, Gate::new(rest_routes.clone(), Port::Rest, router.clone()));
+    let rest = serve(context.clone(), rest, Gate::for_rest(rest_routes.clone(), app));
     let grpc = serve(context.clone(), grpc, Gate::new(grpc_routes.clone(), Port::Grpc, router.clone()));
     let etcd = OptionFuture::from(etcd.map(|listener| {
         let api = EtcdApi::new(router.clone(), services.etcd.clone());
@@ -226,9 +227,8 @@ async fn main_loop(
         }
         tokio::select! {
             ready = doorbell.readable() => {
-                let mut ready = ready.map_err(DaemonError::with(ExitCode::Failed))?;
-                doorbell.get_ref().drain();
-                ready.clear_ready();
+                // The registration is edge-triggered, so the doorbell need not be drained.
+                ready.map_err(DaemonError::with(ExitCode::Failed))?.clear_ready();
             }
             () = wake.notified() => {}
             // The timer restarts on every iteration, whatever triggered it.

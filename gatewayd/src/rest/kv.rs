@@ -69,6 +69,10 @@ pub(super) async fn put(
     params: Params,
     request: Request,
 ) -> Result<Response, Failure> {
+    put_key(&app, &caller, params, request).await
+}
+
+pub(super) async fn put_key(app: &App, caller: &Caller, params: Params, request: Request) -> Result<Response, Failure> {
     // The extractors for the URI and the headers would clone them.
     let (Parts { uri, headers, .. }, body) = request.into_parts();
     let response = async {
@@ -95,7 +99,7 @@ pub(super) async fn put(
             app.router.check_value(format_args!("the value"), bytes)?;
         }
         (request.value, request.timeout_ms) = read_body(&app.router, body, deadline).await?;
-        let outcome = app.services.kv.put_if(&caller, request, &condition).await?;
+        let outcome = app.services.kv.put_if(caller, request, &condition).await?;
         Ok(json(&PutAnswer { key, revision: Decimal(outcome.revision) }))
     };
     app.measure("put", response).await
@@ -107,6 +111,10 @@ pub(super) async fn get(
     params: Params,
     request: Request,
 ) -> Result<Response, Failure> {
+    get_key(&app, &caller, params, request).await
+}
+
+pub(super) async fn get_key(app: &App, caller: &Caller, params: Params, request: Request) -> Result<Response, Failure> {
     let (Parts { uri, headers, .. }, _) = request.into_parts();
     let response = async {
         // Invalid conditions are ignored, for compatibility with the first release.
@@ -115,10 +123,10 @@ pub(super) async fn get(
         if let Some(nonce) = params.text("attest") {
             params.finish()?;
             let request = v1::AttestRequest { key, nonce, timeout_ms: params.timeout_ms() };
-            return Ok(json(&Box::pin(crate::service::bft::attest(&app.router, &caller, request)).await?));
+            return Ok(json(&Box::pin(crate::service::bft::attest(&app.router, caller, request)).await?));
         }
         if let Some(limit) = params.number("history")? {
-            return Box::pin(versions(&app, &caller, &params, key, limit)).await;
+            return Box::pin(versions(app, caller, &params, key, limit)).await;
         }
         let request = v1::GetRequest {
             key: key.clone(),
@@ -129,7 +137,7 @@ pub(super) async fn get(
             timeout_ms: params.timeout_ms(),
         };
         params.finish()?;
-        let v1::GetResponse { item, age_ms } = app.services.kv.get(&caller, request).await?;
+        let v1::GetResponse { item, age_ms } = app.services.kv.get(caller, request).await?;
         let item = item.ok_or_else(|| {
             let age = age_ms.map(|ms| format!(" (as of at most {ms} ms ago)")).unwrap_or_default();
             ApiError::new(ErrorCode::NotFound, format!("{} does not exist{age}", crate::text::display_key(&key)))

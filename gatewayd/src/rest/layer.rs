@@ -40,7 +40,7 @@ impl<S: Service<Request, Response = Response>> Service<Request> for BrowserRules
 }
 
 /// Disables caching by default, because responses quickly become stale.
-fn no_store(mut response: Response) -> Response {
+pub(super) fn no_store(mut response: Response) -> Response {
     response.headers_mut().entry(header::CACHE_CONTROL).or_insert(HeaderValue::from_static("no-store"));
     response
 }

@@ -6,6 +6,7 @@ mod body;
 mod condition;
 mod console;
 mod conversion;
+pub(crate) mod direct;
 mod kv;
 mod layer;
 mod lease;

@@ -5,6 +5,7 @@
 use super::App;
 use super::reply::Failure;
 use axum::extract::FromRequestParts;
+use axum::http::Uri;
 use axum::http::request::Parts;
 use mareedb_api::ApiError;
 use mareedb_api::rest::{Encoding, decode_key};
@@ -33,6 +34,13 @@ impl Params {
         Params::parse_with(query, &[])
     }
 
+    /// Parses the query string of a request. The timeout is validated even for requests that never wait.
+    pub(super) fn of(uri: &Uri, app: &App) -> Result<Params, Failure> {
+        let params = Params::parse(uri.query().unwrap_or_default())?;
+        app.router.deadline(params.timeout_ms)?;
+        Ok(params)
+    }
+
     /// Like [`Params::parse`], but allows the `repeatable` parameters to occur more than once.
     pub(super) fn parse_with(query: &str, repeatable: &[&str]) -> Result<Params, ApiError> {
         let mut values = BTreeMap::<_, Vec<_>>::new();
@@ -48,7 +56,8 @@ impl Params {
                 return Err(duplicate_error(name));
             }
         }
-        let mut params = Params { timeout_ms: 0, encoding: Encoding::default(), values, seen: Mutex::default() };
+        let mut params =
+            Params { timeout_ms: 0, encoding: Encoding::default(), values, seen: Mutex::new(Vec::with_capacity(16)) };
         params.timeout_ms = match params.number("timeout_ms")? {
             Some(0) => {
                 return Err(ApiError::bad_request("timeout_ms is 0, but must be at least 1"));
@@ -202,10 +211,7 @@ impl Params {
 impl FromRequestParts<App> for Params {
     type Rejection = Failure;
     async fn from_request_parts(parts: &mut Parts, app: &App) -> Result<Params, Failure> {
-        let params = Params::parse(parts.uri.query().unwrap_or_default())?;
-        // Validate the timeout even for requests that never wait.
-        app.router.deadline(params.timeout_ms)?;
-        Ok(params)
+        Params::of(&parts.uri, app)
     }
 }
 

@@ -16,7 +16,7 @@ use std::sync::Arc;
 
 /// The authorization state of one request.
 pub(crate) struct RequestAuth {
-    caller: Caller,
+    pub(super) caller: Caller,
     rule: Rule,
     port: Port,
     /// The REST method and path, or the gRPC method. Empty unless the request is an audited action.
@@ -24,8 +24,8 @@ pub(crate) struct RequestAuth {
 }
 
 impl RequestAuth {
-    /// Identifies the caller and attaches it to the request for the handlers.
-    pub(crate) fn new<B>(request: &mut Request<B>, rule: Rule, port: Port, client: Arc<Client>) -> RequestAuth {
+    /// Identifies the caller.
+    pub(crate) fn new<B>(request: &Request<B>, rule: Rule, port: Port, client: Arc<Client>) -> RequestAuth {
         let mut caller = Caller::new(client, Credential::from_headers(request.headers()));
         let mut call = String::new();
         if matches!(rule, Rule::Needs(_, Requirement::Privilege(power), _) if !matches!(power, Power::Monitor | Power::Proofs))
@@ -38,7 +38,6 @@ impl RequestAuth {
                 Port::Grpc | Port::Etcd => request.uri().path().trim_start_matches(crate::grpc::PATHS).into(),
             };
         }
-        request.extensions_mut().insert(caller.clone());
         RequestAuth { caller, rule, port, call }
     }
 

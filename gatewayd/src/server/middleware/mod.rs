@@ -13,6 +13,7 @@ mod slow_body;
 
 use super::client_stream::Requests;
 use super::{KEEP_ALIVE, Port};
+use crate::auth::Caller;
 use crate::auth::{Client, Transport};
 use crate::etcd::EtcdApi;
 use crate::grpc;
@@ -71,6 +72,8 @@ pub struct Gate {
     routes: TowerToHyperService<axum::Router>,
     /// On the etcd port, this serves everything except gRPC health checks.
     etcd: Option<Arc<EtcdApi>>,
+    /// On the REST port, this serves gets and puts.
+    rest: Option<Arc<rest::App>>,
     /// The precomputed headers of the gRPC `OVERLOADED` response.
     overloaded_headers: Arc<HeaderMap>,
     /// The time limit for receiving a request body.
@@ -93,6 +96,7 @@ impl Gate {
             port,
             routes: TowerToHyperService::new(routes),
             etcd: None,
+            rest: None,
             overloaded_headers: Arc::new(overloaded.headers().clone()),
             body_limit,
             connected_at,
@@ -100,6 +104,12 @@ impl Gate {
             // This placeholder is replaced once the client is identified.
             client: Arc::new(Client { is_local: false, ..Client::local(Transport::Plain) }),
         }
+    }
+
+    /// Creates the middleware for the REST port.
+    pub(crate) fn for_rest(routes: axum::Router, app: rest::App) -> Gate {
+        let gate = Gate::new(routes, Port::Rest, app.router.clone());
+        Gate { rest: Some(Arc::new(app)), ..gate }
     }
 
     /// Creates the middleware for the etcd port.
@@ -224,7 +234,7 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
         BoxFuture<'static, Result<Response<ResponseBody>, Infallible>>,
     >;
 
-    fn call(&self, mut request: Request<B>) -> Self::Future {
+    fn call(&self, request: Request<B>) -> Self::Future {
         if let Some(api) = self.etcd.as_ref().filter(|_| !request.uri().path().starts_with(grpc::HEALTH_PATHS)) {
             return Either::Right(self.clone().serve_etcd(api.clone(), request.map(Body::new)));
         }
@@ -279,7 +289,7 @@ impl<B: ReceivedBody> Service<Request<B>> for Gate {
                 return Either::Left(ready(Ok(self.with_headers(full, request_info))));
             }
         }
-        let request_auth = RequestAuth::new(&mut request, rule, self.port, self.client.clone());
+        let request_auth = RequestAuth::new(&request, rule, self.port, self.client.clone());
         let response = self.serve(request, request_auth, capacity, api, kind, request_info);
         Either::Right(Box::pin(response.inspect(move |_| drop(open))))
     }
@@ -338,6 +348,15 @@ fn with_capacity(router: &Router, response: Response<Body>, api: Api, kind: Resp
 }
 
 impl Gate {
+    /// Passes an authorized request to its handler.
+    async fn route(&self, mut request: Request<Body>, caller: &Caller) -> Result<Response<Body>, Infallible> {
+        if let Some(app) = self.rest.as_ref().filter(|_| rest::direct::matches(&request)) {
+            return Ok(rest::direct::serve(app, caller, request).await);
+        }
+        request.extensions_mut().insert(caller.clone());
+        self.routes.call(request).await
+    }
+
     /// Authorizes and serves an admitted request. `capacity` is held until the handler returns.
     fn serve<B: ReceivedBody>(
         &self,
@@ -362,19 +381,17 @@ impl Gate {
                 metered.map(|body| Body::new(Inflated::new(body, encoding, capacity, max)))
             }
         };
-        let reply = self.routes.call(request.map(|body| request_auth.check_at_end(&self.router, body)));
-        let reply = pauses::serve(self.connected_at, reply);
+        let request = request.map(|body| request_auth.check_at_end(&self.router, body));
         let gate = self.clone();
         let open_request = OpenRequest::start();
         async move {
-            // The handler does not run until its future is awaited below.
             let entry = match request_auth.authorize(&gate.router).await {
                 Ok(entry) => entry,
                 Err(error) => {
                     return Ok(gate.with_headers(error_response(error, gate.port.into()), request_info));
                 }
             };
-            let mut response = reply.await?;
+            let mut response = pauses::serve(gate.connected_at, gate.route(request, &request_auth.caller)).await?;
             drop(capacity);
             RequestAuth::log_outcome(entry, &response);
             if api == Api::Grpc

@@ -5,6 +5,7 @@ use crate::cluster::{BackgroundTasks, Setup, TestCluster, copy_dir};
 use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
 use crate::partitions;
+use crate::release::Release;
 use crate::results::{append, read};
 use crate::round::{Plan, Round, recheck_retained, run};
 use crate::workload::PlantedFault;
@@ -53,6 +54,18 @@ pub struct Args {
     /// Security mode of the cluster. By default, the seed of each cluster's first round selects it.
     #[arg(long, value_enum)]
     pub protection: Option<Protection>,
+    /// Form each cluster with this release, and upgrade it during its first round.
+    #[arg(long, value_enum, value_name = "RELEASE")]
+    pub upgrade_from: Option<Release>,
+    /// Start a new cluster every five rounds, and let the seed choose its size, features and initial release.
+    #[arg(long, conflicts_with_all = ["nodes", "partitions", "etcd", "protection", "upgrade_from"])]
+    pub mixed: bool,
+    /// Allow write pauses to exceed their limits by this time, because other work shares the machine.
+    #[arg(long, default_value_t = 0)]
+    pub pause_allowance_ms: u64,
+    /// The commit to record in the results. By default, it is the one that is checked out.
+    #[arg(long)]
+    pub commit: Option<String>,
     /// Faults to inject: all, none, or a list of names and families, for example kill,net-oneway.
     #[arg(long, default_value = "all")]
     pub faults: String,
@@ -98,6 +111,7 @@ pub struct Args {
 struct Session {
     cluster: Arc<TestCluster>,
     cursors: LogCursors,
+    first_seed: u64,
     /// The retained keys of an earlier round, and the number of rounds since then.
     retained: Option<(RetainedKeys, u64)>,
     _tasks: BackgroundTasks,
@@ -117,6 +131,13 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     if args.partitions && args.nodes < 3 {
         return Err("--partitions needs 3 nodes or more".into());
     }
+    if args.bft && args.upgrade_from == Some(Release::First) {
+        return Err("release 0.1.0 has no BFT mode".into());
+    }
+    for release in if args.mixed { Release::value_variants() } else { args.upgrade_from.as_slice() } {
+        release.server()?;
+    }
+    let commit = args.commit.clone().unwrap_or_else(checked_out_commit);
     let network = !args.loopback && Network::is_available();
     if !network && !args.loopback {
         println!("skipping network faults: they require root, ip, nsenter and /dev/net/tun");
@@ -137,6 +158,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         has_partitions: args.partitions,
         uses_etcd: args.etcd,
         protection: Protection::Open,
+        upgrades_from: args.upgrade_from,
     };
     let mut seed = args.seed;
     if let (true, Some(path)) = (args.resume, &args.results)
@@ -157,9 +179,12 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             None => {
                 let chosen = *Random::new(seed).fork("protection", 0).pick(Protection::value_variants());
                 setup.protection = args.protection.unwrap_or(chosen);
-                println!("starting a new cluster with --protection {}", name_of(setup.protection));
+                if args.mixed {
+                    setup.choose_features(seed);
+                }
+                println!("starting a new cluster with {}", setup.options());
                 let (cluster, tasks) = TestCluster::start(&setup).await?;
-                Session { cluster, cursors: LogCursors::default(), retained: None, _tasks: tasks }
+                Session { cluster, cursors: LogCursors::default(), first_seed: seed, retained: None, _tasks: tasks }
             }
         };
         let plan = Plan {
@@ -170,11 +195,14 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             faults: faults.clone(),
             planted_fault: args.plant,
             keep_keys: session.retained.is_none(),
+            pause_allowance_ms: args.pause_allowance_ms,
         };
         let mut round = run(&session.cluster, &plan, &mut session.cursors).await?;
+        round.line.commit.clone_from(&commit);
+        let is_last = (args.mixed || args.partitions) && seed.is_multiple_of(partitions::ROUNDS);
         if let Some((retained, rounds)) = &mut session.retained {
             *rounds += 1;
-            if *rounds >= RECHECK_AFTER && round.findings.is_empty() {
+            if (is_last || *rounds >= RECHECK_AFTER) && round.findings.is_empty() {
                 round.add_finding(recheck_retained(&session.cluster, retained).await.err());
                 session.retained = None;
             }
@@ -189,7 +217,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         if args.keep {
             save(&round, &dir.join(format!("kept-{seed}"))).map_err(to_text)?;
         }
-        if round.findings.is_empty() && args.partitions && seed.is_multiple_of(partitions::ROUNDS) {
+        if round.findings.is_empty() && is_last {
             session.cluster.stop()?;
         } else if round.findings.is_empty() {
             session.cursors.truncate_large(&session.cluster, LOG_BYTES_MAX);
@@ -199,7 +227,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             session.cluster.stop().unwrap_or_else(|reason| println!("{reason}"));
             save(&round, &saved).map_err(to_text)?;
             copy_dir(&session.cluster.dir, &saved.join("nodes")).map_err(to_text)?;
-            let text = failure_report(&round, args, setup.protection, &saved);
+            let text = failure_report(&round, args, &setup, session.first_seed, &saved);
             println!("{text}");
             failed_seeds.push(seed);
             if !args.keep_going {
@@ -254,7 +282,7 @@ fn save(round: &Round, to: &Path) -> std::io::Result<()> {
 }
 
 /// Formats a round's violations and the command that reruns the round.
-fn failure_report(round: &Round, args: &Args, protection: Protection, saved: &Path) -> String {
+fn failure_report(round: &Round, args: &Args, setup: &Setup, first_seed: u64, saved: &Path) -> String {
     let first: Vec<String> = round
         .findings
         .iter()
@@ -265,27 +293,25 @@ fn failure_report(round: &Round, args: &Args, protection: Protection, saved: &Pa
         })
         .collect();
     let schedule = serde_json::to_string(&round.schedule).unwrap_or_else(|error| error.to_string());
+    let seed = round.line.seed;
+    // Only a cluster's first round upgrades it, so a later round cannot be rerun alone.
+    let from = if setup.upgrades_from.is_some() { first_seed } else { seed };
     format!(
-        "FAILED with seed {seed}:\n{}\nschedule: {schedule}\nsaved in {}\nto reproduce: cargo chaos --seed {seed} \
-         --rounds 1 --nodes {} --faults {} --load-s {} --rate {} --clients {}{}{} --protection {}",
+        "FAILED with seed {seed}:\n{}\nschedule: {schedule}\nsaved in {}\nto reproduce: cargo chaos --seed {from} \
+         --rounds {} --faults {} --load-s {} --rate {} --clients {} {}",
         first.join("\n"),
         saved.display(),
-        args.nodes,
+        seed - from + 1,
         args.faults,
         args.load_s,
         args.rate,
         args.clients,
-        match (args.bft, args.partitions) {
-            (true, _) => " --bft",
-            (_, true) => " --partitions",
-            _ => "",
-        },
-        if args.etcd { " --etcd" } else { "" },
-        name_of(protection),
-        seed = round.line.seed,
+        setup.options(),
     )
 }
 
-fn name_of(protection: Protection) -> String {
-    format!("{protection:?}").to_lowercase()
+/// Returns the commit in the current directory, or an empty string outside a repository.
+fn checked_out_commit() -> String {
+    let output = std::process::Command::new("git").args(["describe", "--always", "--dirty", "--exclude=*"]).output();
+    output.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned()).unwrap_or_default()
 }

@@ -1,6 +1,7 @@
 //! The cluster under test. Starts real nodes, restarts them when they exit, and tracks the leader.
 
 use crate::checks::{Finding, Leaders};
+use crate::release::Release;
 use crate::{byzantine, partitions};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::directory::{self, RunDirectory};
@@ -65,6 +66,8 @@ pub struct Setup {
     pub uses_etcd: bool,
     /// The security mode. Users are not enabled in BFT mode, where each node has its own.
     pub protection: Protection,
+    /// The release that forms the cluster. The first round then upgrades it to `server`.
+    pub upgrades_from: Option<Release>,
 }
 
 /// A recorded node exit.
@@ -136,6 +139,8 @@ pub struct TestCluster {
     pub(crate) operator: tokio::sync::Mutex<Option<Spare>>,
     /// Whether a fault has made a state machine diverge and the replica has not been repaired yet.
     pub(crate) has_diverged: AtomicBool,
+    setup: Setup,
+    is_upgraded: AtomicBool,
     slots: Vec<NodeSlot>,
     leader: AtomicUsize,
     exits: Mutex<Vec<Exit>>,
@@ -201,7 +206,7 @@ impl TestCluster {
         }
         let cli = setup.server.with_file_name("maree-db-cli");
         for node in &prepared.nodes {
-            if setup.protection != Protection::Open {
+            if setup.protection != Protection::Open && !setup.is_secured_after_upgrade() {
                 tls::require(node, &cli).map_err(to_text)?;
             }
             node.set_peers(&members).map_err(to_text)?;
@@ -220,7 +225,7 @@ impl TestCluster {
         });
         let mut slots = Vec::new();
         let mut disks = Vec::new();
-        for node in prepared.nodes {
+        for mut node in prepared.nodes {
             if setup.disks {
                 let image = node.config.with_file_name(IMAGE);
                 disks.push(Disk::new(&image, &node.data).map_err(to_text)?);
@@ -230,6 +235,9 @@ impl TestCluster {
                 let text = std::fs::read_to_string(&node.config).map_err(to_text)?;
                 let all = format!("replication_factor = {}", setup.nodes);
                 std::fs::write(&node.config, text.replace("replication_factor = 3", &all)).map_err(to_text)?;
+            }
+            if let Some(release) = setup.upgrades_from {
+                release.install(&mut node).map_err(to_text)?;
             }
             slots.push(NodeSlot {
                 node: parking_lot::Mutex::new(node),
@@ -248,6 +256,8 @@ impl TestCluster {
             uses_etcd: setup.uses_etcd,
             operator: tokio::sync::Mutex::new(spare),
             has_diverged: AtomicBool::new(false),
+            setup: setup.clone(),
+            is_upgraded: AtomicBool::new(false),
             slots,
             leader: AtomicUsize::new(0),
             exits: Mutex::default(),
@@ -265,7 +275,7 @@ impl TestCluster {
             tokio::spawn(watch_leaders(cluster.clone())),
         ]);
         cluster.await_healthy(START_TIMEOUT).await?;
-        if has_spare {
+        if has_spare && setup.upgrades_from != Some(Release::First) {
             let deadline = Instant::now() + START_TIMEOUT;
             let mut client = cluster.node(0).client();
             while !client.finalize().await {
@@ -275,18 +285,67 @@ impl TestCluster {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
-        for at in (0..cluster.count()).filter(|_| setup.uses_etcd) {
-            let addr = cluster.node(at).etcd();
+        if setup.upgrades_from.is_none() {
+            cluster.await_groups().await?;
+        }
+        if setup.has_users() && !setup.is_secured_after_upgrade() {
+            cluster.require_authentication(&cli).await?;
+        }
+        Ok((cluster, tasks))
+    }
+
+    /// Waits until the etcd group and the partitions are ready, if the cluster has them.
+    async fn await_groups(&self) -> Result<(), String> {
+        for at in (0..self.count()).filter(|_| self.uses_etcd) {
+            let addr = self.node(at).etcd();
             mareedb_testbed::etcd::await_healthy(addr, START_TIMEOUT).await?;
         }
-        if setup.protection == Protection::Users && !setup.is_bft {
-            let spare = cluster.operator.lock().await;
-            let nodes: Vec<_> = (0..cluster.count()).map(|at| cluster.node(at)).collect();
-            let all = nodes.iter().map(|node| &**node).chain(spare.as_ref().map(|spare| &spare.node));
-            tls::require_authentication(&nodes[0], all, &cli).map_err(to_text)?;
+        self.await_partitions_settled().await.map_err(|finding| finding.evidence)
+    }
+
+    async fn require_authentication(&self, cli: &Path) -> Result<(), String> {
+        let spare = self.operator.lock().await;
+        let nodes: Vec<_> = (0..self.count()).map(|at| self.node(at)).collect();
+        let all = nodes.iter().map(|node| &**node).chain(spare.as_ref().map(|spare| &spare.node));
+        tls::require_authentication(&nodes[0], all, cli).map_err(to_text)
+    }
+
+    /// Returns the release that formed the cluster, until the round that upgrades it is over.
+    pub(crate) fn upgrading_from(&self) -> Option<Release> {
+        self.setup.upgrades_from.filter(|_| !self.is_upgraded.load(Ordering::Relaxed))
+    }
+
+    /// Returns whether the clients of the current round use the etcd API, which no earlier release has.
+    pub(crate) fn has_etcd_clients(&self) -> bool {
+        self.uses_etcd && self.upgrading_from().is_none()
+    }
+
+    /// Returns the names of the features that the current round exercises.
+    pub(crate) fn feature_names(&self) -> Vec<String> {
+        self.setup.feature_names(self.upgrading_from().is_some())
+    }
+
+    /// Enables the features that the old release did not have, after the round that upgraded the cluster.
+    pub(crate) async fn complete_upgrade(&self) -> Result<(), String> {
+        self.is_upgraded.store(true, Ordering::Relaxed);
+        let cli = self.server.with_file_name("maree-db-cli");
+        if self.setup.is_secured_after_upgrade() {
+            if let Some(spare) = &*self.operator.lock().await {
+                tls::require(&spare.node, &cli).map_err(to_text)?;
+            }
+            for at in 0..self.count() {
+                // `restart_exited_nodes` starts the node when it is unlocked.
+                let mut node = self.node(at);
+                node.kill9().and_then(|()| tls::require(&node, &cli)).map_err(to_text)?;
+            }
+            self.await_healthy(START_TIMEOUT).await?;
+            if self.setup.has_users() {
+                self.require_authentication(&cli).await?;
+            }
+        } else if self.setup.has_users() && self.uses_etcd {
+            tls::grant_etcd_keys(&self.node(0), &cli).map_err(to_text)?;
         }
-        cluster.await_partitions_settled().await.map_err(|finding| finding.evidence)?;
-        Ok((cluster, tasks))
+        self.await_groups().await
     }
 
     /// Returns the number of nodes.
@@ -494,8 +553,8 @@ async fn restart_exited_nodes(cluster: Arc<TestCluster>) {
 /// (RAFT-1).
 async fn watch_leaders(cluster: Arc<TestCluster>) {
     let mut leaders = Leaders::default();
-    let tracked = if cluster.uses_etcd { ETCD_GROUP } else { FIRST_DATA_GROUP };
     loop {
+        let tracked = if cluster.has_etcd_clients() { ETCD_GROUP } else { FIRST_DATA_GROUP };
         tokio::time::sleep(LEADER_POLL).await;
         let names = cluster.names();
         let requests: Vec<_> = (0..cluster.count())

@@ -4,7 +4,7 @@
 //! because it is a sum over changes, and linearizable reads would miss it because the leader serves them.
 
 use crate::checks::{Finding, HEAL_TIMEOUT, await_equal_replicas};
-use crate::client::{Client, Item, Reply, Request};
+use crate::client::{Api, Client, Item, Reply, Request};
 use crate::cluster::TestCluster;
 use mareedb_history::Consistency;
 
@@ -17,6 +17,8 @@ const ATTEMPTS: usize = 4;
 pub struct RetainedKeys {
     /// Prefix of the round's keys.
     pub label: String,
+    /// The API through which the keys were read, which determines their key space.
+    pub api: Api,
     items: Vec<Item>,
 }
 
@@ -48,6 +50,7 @@ async fn retry<T>(
 
 async fn compare_all(clients: &mut [Client], label: &str) -> Result<RetainedKeys, Finding> {
     let mut first: Option<(usize, Vec<Item>)> = None;
+    let api = clients[0].api();
     for client in clients {
         let items = read_keys(client, label).await?;
         match &first {
@@ -58,7 +61,7 @@ async fn compare_all(clients: &mut [Client], label: &str) -> Result<RetainedKeys
             })?,
         }
     }
-    Ok(RetainedKeys { label: label.to_owned(), items: first.map_or_else(Vec::new, |(_, items)| items) })
+    Ok(RetainedKeys { label: label.to_owned(), api, items: first.map_or_else(Vec::new, |(_, items)| items) })
 }
 
 /// Checks that the retained keys are unchanged on all nodes (DUR-1).

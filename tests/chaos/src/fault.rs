@@ -93,7 +93,7 @@ pub enum Action {
     Move,
     /// Erases a member's disk and replaces the member with an empty node.
     Replace,
-    /// Upgrades a separate cluster from release 0.1.0, and kills a member during finalization.
+    /// Upgrades a separate cluster from an earlier release, and kills a member during finalization.
     Upgrade,
     /// Splits a partition among the clients' keys. Half of the time, also kills a daemon or a node.
     SplitPartition,
@@ -116,8 +116,8 @@ pub enum Requirement {
     ControlGroups,
     /// An executable with injectable faults.
     InjectableFaults,
-    /// The executable of release 0.1.0.
-    FirstRelease,
+    /// The executables of the earlier releases.
+    Releases,
     /// A cluster that was started with `--partitions`.
     Partitions,
 }
@@ -190,9 +190,9 @@ const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u
         | Action::Refuse
         | Action::DeafLeader
         | Action::Wan
-| Action::KillDiscovering
-// A node on an incomplete copy must not reach the cluster.
-        | Action::CopyData => Requirement::Network,
+        | Action::KillDiscovering => Requirement::Network,
+        // A node on an incomplete copy must not reach the cluster.
+        Action::CopyData => Requirement::Network,
         Action::StallDisk | Action::StutterDisk | Action::FillDisk => Requirement::Disk,
         Action::LimitMemory => Requirement::ControlGroups,
         Action::SlowWrites
@@ -202,8 +202,9 @@ const fn fault(name: &'static str, action: Action, scope: Scope, duration_ms: (u
         | Action::LoseWrite
         | Action::Diverge
         | Action::JumpClock => Requirement::InjectableFaults,
-        Action::Upgrade => Requirement::FirstRelease,
-        Action::SplitPartition | Action::MoveReplica | Action::MoveLeader => Requirement::Partitions, _ => Requirement::Nothing,
+        Action::Upgrade => Requirement::Releases,
+        Action::SplitPartition | Action::MoveReplica | Action::MoveLeader => Requirement::Partitions,
+        _ => Requirement::Nothing,
     };
     Fault { name, action, requirement, scope, duration_ms, weight }
 }

@@ -20,6 +20,12 @@ pub struct RoundResult {
     pub seed: u64,
     /// Number of nodes.
     pub nodes: usize,
+    /// The commit from which the executables were built, or empty if it is unknown.
+    #[serde(default)]
+    pub commit: String,
+    /// The features that the round exercised, such as `etcd`, `users` or `upgrading-0.2.0`.
+    #[serde(default)]
+    pub features: Vec<String>,
     /// The fault pattern: `alone`, `pairs` or `storm`.
     pub manner: String,
     /// Duration of the load, in seconds.
@@ -70,6 +76,8 @@ impl RoundResult {
         RoundResult {
             seed: plan.seed,
             nodes,
+            commit: String::new(),
+            features: Vec::new(),
             manner: manner.to_owned(),
             load_s: plan.load.as_secs(),
             clients: plan.clients,
@@ -218,6 +226,8 @@ mod tests {
         RoundResult {
             seed,
             nodes: 3,
+            commit: "23c1f6e".into(),
+            features: vec!["tls".into()],
             manner: "alone".into(),
             load_s: 36,
             clients: 4,

@@ -8,8 +8,9 @@ use crate::cluster::TestCluster;
 use crate::contents::{self, RetainedKeys};
 use crate::fault::{Fault, Requirement};
 use crate::gaps::{AckLog, InjectedFault};
-use crate::inject;
+use crate::inject::{self, rolling_upgrade};
 use crate::programs::Programs;
+use crate::release::Release;
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
 use crate::workload::{PlantedFault, Workload, read_all, run_client};
@@ -38,6 +39,8 @@ pub struct Plan {
     pub planted_fault: PlantedFault,
     /// Whether the keys are retained, to be checked again after later rounds.
     pub keep_keys: bool,
+    /// Time in ms by which a write pause may exceed its limit, because other work shares the machine.
+    pub pause_allowance_ms: u64,
 }
 
 /// A completed round.
@@ -66,7 +69,7 @@ impl Round {
     }
 }
 
-/// Runs a round on a healthy cluster.
+/// Runs a round on a healthy cluster. If the cluster runs an earlier release, the round also upgrades it.
 ///
 /// # Errors
 /// Returns an error if the runner itself fails.
@@ -75,9 +78,15 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     // Remove inapplicable partition faults before scheduling. Their high weights would crowd out the other faults.
     let mut faults = plan.faults.clone();
     faults.retain(|fault| cluster.has_partitions || fault.requirement != Requirement::Partitions);
+    let old_release = cluster.upgrading_from();
+    faults.retain(|fault| old_release.is_none() || rolling_upgrade::supports(fault));
     let mut schedule = Schedule::new(plan.seed, cluster.count(), load_ms, &faults);
     schedule.injections.retain(|injection| inject::is_possible(cluster, injection));
-    let byzantine_behaviour = byzantine::start(cluster, plan.seed).map_err(|error| error.to_string())?;
+    let byzantine_behaviour = match old_release {
+        // An upgrade cannot be finalized while a member is silent.
+        Some(_) => None,
+        None => byzantine::start(cluster, plan.seed).map_err(|error| error.to_string())?,
+    };
     if plan.planted_fault == PlantedFault::ScanAtOldestClock {
         for at in 0..cluster.count() {
             std::fs::write(cluster.node(at).data.join("scans-unsynchronized"), "")
@@ -94,17 +103,20 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         plan.planted_fault,
         cluster.has_partitions,
     );
-    if cluster.has_partitions {
+    if cluster.has_partitions && old_release.is_none() {
         for boundary in workload.initial_boundaries(plan.load) {
             inject::split_at(cluster, &boundary).await?;
         }
     }
-    let mut programs = Programs::start(cluster, &label).await?;
+    let mut programs = match old_release {
+        Some(Release::First) => None,
+        _ => Some(Programs::start(cluster, &label).await?),
+    };
     let acks = Arc::new(AckLog::new(cluster.honest()));
     let targets = Arc::new(targets(cluster)[..cluster.honest()].to_vec());
     let root = Random::new(plan.seed);
     let new_client = |number: usize| {
-        let api = if cluster.uses_etcd {
+        let api = if cluster.has_etcd_clients() {
             Api::Etcd
         } else if (number / cluster.honest()).is_multiple_of(2) {
             Api::Rest
@@ -132,6 +144,12 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         })
         .collect();
     let load = async {
+        if let Some(from) = old_release
+            && let Err(finding) =
+                rolling_upgrade::run(cluster, &workload, from, plan.load, root.fork("upgrade", 0)).await
+        {
+            cluster.report_violation(&finding.invariant, finding.evidence);
+        }
         tokio::time::sleep_until((acks.started() + plan.load).into()).await;
         workload.stop();
     };
@@ -141,7 +159,9 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         injected_faults.extend(injection_task.await.map_err(|error| error.to_string())?);
     }
     let end_ms = acks.now_ms().min(load_ms);
-    programs.stop().await;
+    if let Some(programs) = &mut programs {
+        programs.stop().await;
+    }
     cluster.heal();
     for client in clients_running {
         client.await.map_err(|error| error.to_string())?;
@@ -152,8 +172,9 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     let healed = checks::await_recovery(cluster, &label).await;
     let random = root.fork("client", clients as u64);
     if healed.is_ok() {
-        if cluster.uses_etcd {
-            findings.extend(checks::await_writes(&mut readers(cluster, &label), &label).await.err());
+        let api = if cluster.has_etcd_clients() { Api::Etcd } else { Api::Rest };
+        if cluster.has_etcd_clients() {
+            findings.extend(checks::await_writes(&mut readers(cluster, &label, api), &label).await.err());
         }
         let unread = read_all(workload, new_client(clients), random, checks::HEAL_TIMEOUT).await;
         findings.extend(unread.into_iter().map(|message| {
@@ -162,13 +183,15 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         }));
         let is_tampered =
             injected_faults.iter().any(|fault| fault.kind == "odd-outcome" || fault.kind == "tree-edited");
-        let found;
-        (found, program_counts) = programs.check(is_tampered).await;
-        findings.extend(found);
+        if let Some(programs) = programs {
+            let found;
+            (found, program_counts) = programs.check(is_tampered).await;
+            findings.extend(found);
+        }
         findings.extend(heads.check(cluster).await.err());
         findings.extend(checks::check_leaders(cluster).await);
         findings.extend(byzantine::check_no_forged_writes(cluster).await);
-        match contents::check_equal(cluster, &mut readers(cluster, &label), &label).await {
+        match contents::check_equal(cluster, &mut readers(cluster, &label, api), &label).await {
             Ok(keys) => retained = Some(keys),
             Err(finding) => findings.push(finding),
         }
@@ -191,15 +214,18 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
     findings.extend(malformed.into_iter().map(|message| Finding::new("ANSWER", message)));
     let history = recorder.take().map_err(|error| error.to_string())?;
     // Use a blocking thread, so that the cluster's background tasks keep running.
-    let (copy, has_partitions) = (history.clone(), cluster.has_partitions && !cluster.uses_etcd);
+    let (copy, has_partitions) = (history.clone(), cluster.has_partitions && !cluster.has_etcd_clients());
     let reports = tokio::task::spawn_blocking(move || checks::check_history(&copy, has_partitions))
         .await
         .map_err(|error| error.to_string())?;
     findings.extend(checks::violations(&reports));
 
     let mut line = RoundResult::new(plan, cluster.count(), &schedule, &injected_faults);
-    for (at, gap_ms) in acks.gaps(&injected_faults, end_ms) {
+    line.features = cluster.feature_names();
+    // The restarts of an upgrade overlap the faults, so no pause can be attributed to one fault.
+    for (at, gap_ms) in acks.gaps(&injected_faults, end_ms).into_iter().filter(|_| old_release.is_none()) {
         line.add_gap(injected_faults[at].kind, gap_ms);
+        let gap_ms = gap_ms.saturating_sub(plan.pause_allowance_ms);
         // With two Byzantine nodes, any further fault exceeds what the cluster tolerates, so pauses are expected.
         findings.extend(checks::check_gap(&injected_faults[at], gap_ms).filter(|_| byzantine_behaviour.is_none()));
     }
@@ -214,10 +240,14 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         });
     }
     line.programs = program_counts;
-    line.add_reports(&reports, heal_ms, &findings);
     if findings.is_empty() && !plan.keep_keys {
         delete_keys(new_client(clients), &label).await;
     }
+    if findings.is_empty() && old_release.is_some() {
+        let completed = cluster.complete_upgrade().await;
+        findings.extend(completed.err().map(|reason| Finding::new("LIVE-4", format!("after the upgrade: {reason}"))));
+    }
+    line.add_reports(&reports, heal_ms, &findings);
     Ok(Round { retained: retained.filter(|_| plan.keep_keys), line, schedule, byzantine_behaviour, history, findings })
 }
 
@@ -231,13 +261,12 @@ fn targets(cluster: &TestCluster) -> Vec<Target> {
 }
 
 /// Creates one client per node, for reading from that node only.
-fn readers(cluster: &TestCluster, label: &str) -> Vec<Client> {
+fn readers(cluster: &TestCluster, label: &str, api: Api) -> Vec<Client> {
     let (targets, acks) = (Arc::new(targets(cluster)), Arc::new(AckLog::new(cluster.count())));
     (0..cluster.count())
         .map(|at| {
             let (targets, acks) = (targets.clone(), acks.clone());
             let random = Random::new(at as u64);
-            let api = if cluster.uses_etcd { Api::Etcd } else { Api::Rest };
             Client::new(at as u64, api, at, targets, acks, label.to_owned(), random)
         })
         .collect()
@@ -248,7 +277,7 @@ fn readers(cluster: &TestCluster, label: &str) -> Vec<Client> {
 /// # Errors
 /// Returns a finding if the keys have changed.
 pub async fn recheck_retained(cluster: &TestCluster, retained: &RetainedKeys) -> Result<(), Finding> {
-    let mut clients = readers(cluster, &retained.label);
+    let mut clients = readers(cluster, &retained.label, retained.api);
     contents::check_retained(cluster, &mut clients, retained).await?;
     delete_keys(clients.swap_remove(0), &retained.label).await;
     Ok(())

@@ -26,6 +26,7 @@ fn plan(seed: u64, faults: &str, planted_fault: PlantedFault) -> Plan {
         faults: parse_list(faults).expect("the fault names should be valid"),
         planted_fault,
         keep_keys: false,
+        pause_allowance_ms: 0,
     }
 }
 
@@ -51,6 +52,7 @@ async fn rounds_on(adjust: fn(Setup) -> Setup, before: impl FnOnce(&TestCluster)
         is_bft: false,
         has_partitions: false,
         uses_etcd: false,
+        upgrades_from: None,
         // Enable TLS and users for seeds 11 to 14, which select from all kinds of faults.
         protection: if plans.first().is_some_and(|plan| plan.seed == 11) {
             Protection::Users

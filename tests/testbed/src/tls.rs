@@ -83,17 +83,25 @@ pub fn require(node: &Node, cli: &Path) -> io::Result<()> {
 /// Makes a cluster require authentication. `node` must be running and require TLS. Clients of the nodes in `all` then
 /// authenticate as [`USER`].
 pub fn require_authentication<'a>(node: &Node, all: impl IntoIterator<Item = &'a Node>, cli: &Path) -> io::Result<()> {
-    let as_root = |line: &str| {
-        let mut command = Command::new(cli);
-        output(command.env_clear().arg("--config").arg(&node.config).args(["--timeout", "30s"]).args(line.split(' ')))
-    };
+    let as_root = |line: &str| run_as_root(node, cli, line);
     // Older format levels reject permissions on etcd keys.
-    let etcd = if std::fs::read_to_string(&node.config)?.contains("[etcd]") { " --etcd-write=" } else { "" };
+    let etcd = if std::fs::read_to_string(&node.config)?.contains("\n[etcd]") { " --etcd-write=" } else { "" };
     as_root(&format!("user add {USER} --no-password --power admin,backup --write={etcd}"))?;
     let token = as_root(&format!("user token {USER}"))?;
     std::fs::write(authority_dir(node).join("token"), token.lines().next().unwrap_or_default())?;
     all.into_iter().try_for_each(use_credentials)?;
     as_root("auth close").map(drop)
+}
+
+/// Allows [`USER`] to write all etcd keys, in a cluster that required authentication before it had the etcd API.
+pub fn grant_etcd_keys(node: &Node, cli: &Path) -> io::Result<()> {
+    run_as_root(node, cli, &format!("user grant {USER} --etcd-write=")).map(drop)
+}
+
+/// Runs a CLI command with the node's own credentials.
+fn run_as_root(node: &Node, cli: &Path, line: &str) -> io::Result<String> {
+    let mut command = Command::new(cli);
+    output(command.env_clear().arg("--config").arg(&node.config).args(["--timeout", "30s"]).args(line.split(' ')))
 }
 
 /// Sets up the certificate, if needed, and the client security settings for a new or moved node.

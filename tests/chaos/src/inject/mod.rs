@@ -11,6 +11,7 @@ mod partitions;
 mod process;
 mod requested;
 mod ring;
+pub(crate) mod rolling_upgrade;
 mod tampering;
 mod upgrade;
 
@@ -19,8 +20,10 @@ pub(crate) use partitions::split_at;
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Requirement};
 use crate::gaps::InjectedFault;
+use crate::release::Release;
 use crate::schedule::{Injection, NodeSelector};
 use crate::workload::Workload;
+use clap::ValueEnum;
 use mareedb_history::Random;
 use requested::LogFault;
 use std::sync::Arc;
@@ -74,7 +77,7 @@ pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
         Requirement::Disk => cluster.disk(0).is_some(),
         Requirement::ControlGroups => memory::is_available(),
         Requirement::InjectableFaults => cluster.injects_faults,
-        Requirement::FirstRelease => upgrade::released().is_some(),
+        Requirement::Releases => Release::value_variants().iter().all(|release| release.server().is_ok()),
     }
 }
 

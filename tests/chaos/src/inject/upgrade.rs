@@ -1,11 +1,13 @@
-//! Performs a rolling upgrade of a separate cluster from release 0.1.0, and kills a member during finalization (MEM-6).
+//! Upgrades a separate cluster from an earlier release, and kills a member during finalization (MEM-6).
 
 use super::ActiveFault;
 use crate::checks::Finding;
+use crate::release::Release;
+use clap::ValueEnum;
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options};
 use mareedb_testbed::http::Client;
 use nix::sys::signal::Signal;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
@@ -13,16 +15,8 @@ const MEMBERS: u8 = 3;
 const STOP_TIMEOUT: Duration = Duration::from_secs(20);
 const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The exit code of release 0.1.0 for data that only a later release can read.
-const NEWER_DATA: i32 = 82;
 /// The error code that release 0.1.0 logs for a record that only a later release can read.
 const UNREADABLE: &str = "RECORD_DAMAGED";
-
-/// Returns the release 0.1.0 executable in the directory given by `MAREEDB_RELEASED`, if it exists.
-pub(super) fn released() -> Option<PathBuf> {
-    let server = PathBuf::from(std::env::var_os("MAREEDB_RELEASED")?).join("maree-db-server");
-    server.is_file().then_some(server)
-}
 
 impl ActiveFault<'_> {
     pub(super) async fn inject_upgrade(&mut self) -> Option<u64> {
@@ -32,10 +26,15 @@ impl ActiveFault<'_> {
         let addresses = Addresses::claim(MEMBERS);
         // Remove any directory left by an earlier fault of this kind.
         let _ = std::fs::remove_dir_all(&dir);
-        let options =
-            Options { server: released()?, dir: dir.clone(), hosts: addresses.hosts.clone(), config: String::new() };
+        let from = *self.random.pick(Release::value_variants());
+        let options = Options {
+            server: from.server().ok()?,
+            dir: dir.clone(),
+            hosts: addresses.hosts.clone(),
+            config: String::new(),
+        };
         let victim = usize::try_from(self.random.below(MEMBERS.into())).ok()?;
-        match self.upgrade(&options, &cluster.server, victim).await {
+        match self.upgrade(&options, from, &cluster.server, victim).await {
             // If removal fails, the next fault of this kind retries it.
             Ok(()) => drop(std::fs::remove_dir_all(&dir)),
             Err(Finding { invariant, evidence }) => cluster.report_violation(&invariant, evidence),
@@ -43,7 +42,7 @@ impl ActiveFault<'_> {
         Some(0)
     }
 
-    async fn upgrade(&self, options: &Options, new: &Path, victim: usize) -> Result<(), Finding> {
+    async fn upgrade(&self, options: &Options, from: Release, new: &Path, victim: usize) -> Result<(), Finding> {
         let unhealthy = |reason: String| Finding::new("LIVE-4", format!("during an upgrade: {reason}"));
         let mut cluster = Cluster::prepare(options).map_err(Finding::runner)?;
         cluster.start_all().map_err(Finding::runner)?;
@@ -75,28 +74,32 @@ impl ActiveFault<'_> {
             block_in_place(|| node.kill9()).map_err(Finding::runner)?;
             node.set_executable(options.server.clone());
             node.start().map_err(Finding::runner)?;
-            await_rejection(node).await?;
+            await_rejection(node, from).await?;
         }
         Ok(())
     }
 }
 
-/// Waits for release 0.1.0 to reject the upgraded data. Depending on what was persisted, it either exits or serves no
-/// requests.
-async fn await_rejection(node: &mut Node) -> Result<(), Finding> {
+/// Waits for a release to reject the upgraded data. Depending on what was persisted, release 0.1.0 either exits or
+/// serves no requests.
+async fn await_rejection(node: &mut Node, release: Release) -> Result<(), Finding> {
+    let version = release.version();
+    let newer_data_code = match release {
+        Release::First => 82,
+        Release::Second => 84,
+    };
     let deadline = Instant::now() + STOP_TIMEOUT;
     loop {
         match node.await_exit(Duration::ZERO) {
-            Ok(Some(NEWER_DATA)) => return Ok(()),
+            Ok(Some(code)) if code == newer_data_code => return Ok(()),
             Ok(code) => {
-                let reason =
-                    format!("release 0.1.0 exited with unexpected code {code:?} on the data of a finalized upgrade");
+                let reason = format!("release {version} exited with code {code:?} on the data of a finalized upgrade");
                 return Err(Finding::new("MEM-6", format!("{reason}\n{}", node.log_tail())));
             }
             // The node is still running.
             Err(_) if node.log_tail().contains(UNREADABLE) => return Ok(()),
             Err(_) if Instant::now() > deadline => {
-                let reason = format!("release 0.1.0 accepted the data of a finalized upgrade\n{}", node.log_tail());
+                let reason = format!("release {version} accepted the data of a finalized upgrade\n{}", node.log_tail());
                 return Err(Finding::new("MEM-6", reason));
             }
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,

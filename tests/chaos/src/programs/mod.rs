@@ -51,7 +51,7 @@ impl Programs {
     pub async fn start(cluster: &TestCluster, label: &str) -> Result<Programs, String> {
         let (shared, mut tasks) = (Arc::new(Shared::new(label)), Tasks::default());
         let endpoints: Vec<_> = (0..cluster.honest()).map(|at| cluster.node(at).grpc()).collect();
-        let client = if cluster.uses_etcd {
+        let client = if cluster.has_etcd_clients() {
             let addrs: Vec<_> = (0..cluster.honest()).map(|at| cluster.node(at).etcd()).collect();
             Client::Etcd(Box::new(etcd::start(&shared, &addrs, &mut tasks).await?))
         } else {
@@ -62,7 +62,7 @@ impl Programs {
             shared.clone(),
             native::connect(&endpoints, 2),
             dir,
-            cluster.uses_etcd,
+            cluster.has_etcd_clients(),
         ));
         Ok(Programs { shared, client, tasks })
     }

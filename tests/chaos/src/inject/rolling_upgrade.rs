@@ -1,0 +1,66 @@
+//! Upgrades the cluster under test from an earlier release, during the load and faults of its first round.
+
+use super::ActiveFault;
+use crate::checks::{Finding, HEAL_TIMEOUT};
+use crate::cluster::TestCluster;
+use crate::fault::{Action, Fault};
+use crate::release::{Release, install_current};
+use crate::workload::Workload;
+use mareedb_history::Random;
+use nix::sys::signal::Signal;
+use std::time::{Duration, Instant};
+
+/// Returns whether a fault may occur during an upgrade. Releases have no injectable faults, and members and partitions
+/// cannot change until the upgrade is finalized.
+pub(crate) fn supports(fault: &Fault) -> bool {
+    use Action::{Kill, KillAll, KillDaemons, KillMajority, KillNode};
+    matches!(fault.action, Kill(_) | KillDaemons | KillNode | KillMajority | KillAll) || fault.name.starts_with("net-")
+}
+
+/// Restarts one node after another with the current executable, and finalizes the upgrade. Half of the time, one node
+/// is rolled back and upgraded again. The steps are spread over `load`, but faults may delay them beyond it.
+pub(crate) async fn run(
+    cluster: &TestCluster,
+    workload: &Workload,
+    from: Release,
+    load: Duration,
+    mut random: Random,
+) -> Result<(), Finding> {
+    let (count, first) = (cluster.count(), random.index(cluster.count()));
+    let mut steps: Vec<_> = (0..count).map(|step| ((first + step) % count, None)).collect();
+    if random.percent(50) {
+        steps.insert(1 + random.index(count), (first, Some(from)));
+        steps.push((first, None));
+    }
+    let mut pace = tokio::time::interval(load.div_f64(steps.len() as f64 + 3.0).max(Duration::from_millis(1)));
+    pace.tick().await;
+    for (node, release) in steps {
+        pace.tick().await;
+        let restart = ActiveFault { cluster, node, duration: Duration::ZERO, random: random.clone(), workload };
+        restart.stop_and_hold_down(Signal::SIGTERM).await;
+        let installed = match release {
+            Some(release) => release.install(&mut cluster.node(node)),
+            None => install_current(&mut cluster.node(node), &cluster.server),
+        };
+        cluster.release(node);
+        installed.map_err(Finding::runner)?;
+        restart.await_serving(&[node]).await;
+    }
+    pace.tick().await;
+    finalize(cluster).await
+}
+
+/// Requests finalization until every node confirms it. In BFT mode, each request is one node's approval.
+async fn finalize(cluster: &TestCluster) -> Result<(), Finding> {
+    let deadline = Instant::now() + HEAL_TIMEOUT;
+    let mut clients: Vec<_> = (0..cluster.count()).map(|at| cluster.node(at).client()).collect();
+    while futures::future::join_all(clients.iter_mut().map(|client| client.finalize())).await.contains(&false) {
+        if Instant::now() > deadline {
+            let status = cluster.get_json(0, "/v1/cluster").await.unwrap_or_default();
+            let reason = format!("the upgrade was not finalized: {} {}", status["reasons"], status["notices"]);
+            return Err(Finding::new("LIVE-4", reason));
+        }
+        tokio::time::sleep(Duration::from_millis(100)).await;
+    }
+    Ok(())
+}

@@ -173,7 +173,7 @@ impl Follower {
             range: KeyRange::full(),
             me: ME,
             formed: formed(),
-            initial_members: None,
+            etcd: None,
             is_initial_member: true,
             recovers: false,
             level: 0,

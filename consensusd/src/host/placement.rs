@@ -145,7 +145,7 @@ impl Host {
             parent,
             me,
             formed: formed.clone(),
-            initial_members: self.initial_etcd_members(replica),
+            etcd: self.initial_etcd_record(replica),
             is_initial_member: bootstrap.is_initial_member(),
             recovers: bootstrap.is_recovering() || self.is_sole_survivor(),
             level: bootstrap.saved_level(),

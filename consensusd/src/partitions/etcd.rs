@@ -33,7 +33,7 @@ pub fn next(
     let is_agreed = |limits: &&EtcdLimits| configured.iter().filter(|other| other == limits).count() == urls.len();
     let limits = *configured.first().filter(is_agreed).unwrap_or(&before.limits);
     ((limits, &urls) != (before.limits, &before.urls)).then(|| {
-        let record = EtcdRecord { initial_members: before.initial_members.clone(), limits, urls };
+        let record = EtcdRecord { limits, urls, ..EtcdRecord::clone(before) };
         Metadata { etcd: Some(Box::new(record)), ..metadata.clone() }
     })
 }
@@ -47,7 +47,8 @@ fn create(
     let voters = record.with_role(Role::Voter).map(|it| it.id).collect();
     let initial_members = steps::membership(metadata, vec![voters], record.replicas.iter().map(|it| (it.id, it.node)));
     let mut next = metadata.clone();
-    next.etcd = Some(Box::new(EtcdRecord { initial_members, limits, urls }));
+    let earlier_recoveries = metadata.predecessors.len() as u64;
+    next.etcd = Some(Box::new(EtcdRecord { initial_members, limits, urls, earlier_recoveries }));
     next.partitions.insert(ETCD_GROUP, PartitionRecord { is_pending: true, ..record });
     next
 }

@@ -1,6 +1,6 @@
 //! Starts a replica from the state that storaged recovered. This is the only way to start a replica.
 
-use crate::members::{InitialCluster, Member};
+use crate::members::{EtcdRecord, InitialCluster, Member};
 use crate::messages::raft::{Membership, ReplicaLocation};
 use crate::raft::catch_up::CatchingUp;
 use crate::raft::last_contact::Contact;
@@ -39,8 +39,8 @@ pub struct Start {
     pub me: NodeId,
     /// The initial cluster, whose members form the first configuration of a new group.
     pub formed: InitialCluster,
-    /// The first membership of a group that was created empty after the cluster formed, if this replica is part of it.
-    pub initial_members: Option<Membership>,
+    /// The etcd group's record, if this is one of that group's initial replicas.
+    pub etcd: Option<EtcdRecord>,
     /// Whether this node is an initial member and may initialise a log (MEM-7). A node that was added later receives
     /// its logs from the other members.
     pub is_initial_member: bool,
@@ -123,13 +123,23 @@ pub fn has_no_log(state: &ReplicaState) -> bool {
     state.last.is_none() && state.applied.last_applied.is_none()
 }
 
-/// FORM-3: writes the first entry of an empty log. The entry is identical on all members, so any majority can elect a
+/// FORM-3: writes the first entries of an empty log. They are identical on all members, so any majority can elect a
 /// leader. The Raft library's `initialize` is not used, because it rejects a replica that has voted and makes every
-/// member campaign immediately.
-async fn initialize_log(start: &Start, membership: &Membership) {
+/// member campaign immediately. Returns the position of the last entry.
+async fn initialize_log(start: &Start, membership: &Membership) -> LogPosition {
     let first = LogEntry { position: FIRST, body: EntryBody::Membership(encode(membership).into()) };
-    let append = ToStorage::Append { group: start.group, entries: vec![first] };
+    let recoveries = start.etcd.as_ref().map_or(0, |etcd| etcd.earlier_recoveries);
+    let position = |index| LogPosition { index, ..FIRST };
+    let skips = (1..=recoveries).map(|index| LogEntry { position: position(index), body: skip_lost_revisions() });
+    let append = ToStorage::Append { group: start.group, entries: std::iter::once(first).chain(skips).collect() };
     start.link.send_durably(&append).await;
+    position(recoveries)
+}
+
+/// Returns the entry that makes a group skip the revisions that lost nodes may have issued.
+fn skip_lost_revisions() -> EntryBody {
+    let stamp = Stamp { revision: Revision(0), elapsed_ms: 0 };
+    EntryBody::Normal(stamp.prepend_to(&encode_command(&Command::Advance { to: Revision(0) })))
 }
 
 /// REC-2: makes this replica the group's only member by appending a membership entry. Entries that only other replicas
@@ -147,8 +157,7 @@ async fn force_single_member(start: &Start, state: &mut ReplicaState) -> Result<
     if start.level >= PARTITION_LEVEL {
         // LEASE-5: revisions that are ahead of the wall clock increase by one, so the lost nodes may already have
         // issued the next ones.
-        let stamp = Stamp { revision: Revision(0), elapsed_ms: 0 };
-        bodies.push(EntryBody::Normal(stamp.prepend_to(&encode_command(&Command::Advance { to: Revision(0) }))));
+        bodies.push(skip_lost_revisions());
     }
     let position = LogPosition { term, index: last.index + bodies.len() as u64 };
     let entries = (last.index + 1..)
@@ -209,11 +218,10 @@ pub async fn start_replica(start: Start) -> Result<Started, String> {
         && (start.founder || !failpoint(Failpoint::FounderBegins));
     let initial_members = match new {
         true => Some(Membership::from_voters(initial_locations(&start.formed, start.group))),
-        false => start.initial_members.clone().filter(|_| has_no_log(&state)),
+        false => start.etcd.as_ref().filter(|_| has_no_log(&state)).map(|etcd| etcd.initial_members.clone()),
     };
     if let Some(membership) = initial_members {
-        initialize_log(&start, &membership).await;
-        state.last = Some(FIRST);
+        state.last = Some(initialize_log(&start, &membership).await);
     }
     if start.recovers {
         force_single_member(&start, &mut state).await?;

@@ -211,3 +211,29 @@ async fn an_upgraded_cluster_gets_the_group_when_it_is_finalized() {
     await_etcd(&testbed).await;
     assert_eq!(put(first, "k", "etcd").await, 2);
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs in ./test --long"]
+async fn revisions_are_skipped_although_the_survivor_never_had_the_group() {
+    let mut testbed = healthy_three().await;
+    let nodes = &mut testbed.cluster.nodes;
+    await_json(&nodes[0], "/v1/tamperlock", |status| status["state"] == "on").await;
+    nodes[..2].iter_mut().for_each(stop);
+    nodes[1].enable_etcd().unwrap();
+    nodes[1].start().unwrap();
+    await_voters(&nodes[1], &["node1", "node2", "node3"]).await;
+    assert_eq!(put(&nodes[1], "k", "lost").await, 2);
+    nodes[1..].iter_mut().for_each(|node| node.kill9().unwrap());
+    recover(&mut nodes[0]);
+    await_members(&testbed, 0, &["node1"]).await;
+
+    // Only the last node serves the API, so the group is created with several replicas.
+    let nodes = &mut testbed.cluster.nodes;
+    for index in [2, 1] {
+        restart_empty(&mut nodes[index]);
+        run_ok(&nodes[0], &["cluster", "add-node", &nodes[index].peer_addr()]);
+    }
+    await_chain(&nodes[1], |chain| chain["agreeing"] == 3).await;
+    assert_eq!(range(&nodes[1], "k", 2).await.unwrap_err().code(), Code::OutOfRange);
+    assert_eq!(put(&nodes[1], "k", "new").await, 1_000_000_002);
+}

@@ -80,7 +80,7 @@ pub async fn migrate(
         copy(source, &mut scan, &mut import).await?;
         let revision = if is_dry_run { scan.revision() } else { final_revision(source, scan.revision()).await? };
         let counts = import.counts();
-        import.finish(revision.cast_unsigned()).await.map_err(Failure::rerunnable)?;
+        let revision = import.finish(revision.cast_unsigned()).await.map_err(Failure::rerunnable)?;
         Ok((counts, revision))
     })
     .await;

@@ -2,9 +2,8 @@
 
 use crate::host::Host;
 use crate::host::cluster::own_addr;
-use crate::members::Metadata;
+use crate::members::{EtcdRecord, Metadata};
 use crate::messages::partition_report::{EtcdLimits, EtcdSettings};
-use crate::messages::raft::Membership;
 use mareedb_config::TlsMode;
 use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, Rules};
@@ -44,10 +43,10 @@ impl Host {
         }
     }
 
-    /// Returns the etcd group's first membership if `replica` is part of it.
-    pub(crate) fn initial_etcd_members(&self, replica: ReplicaId) -> Option<Membership> {
-        let members = &self.cluster.metadata()?.etcd.as_ref()?.initial_members;
-        members.locations.contains_key(&replica).then(|| members.clone())
+    /// Returns the etcd group's record if `replica` is part of its first membership.
+    pub(crate) fn initial_etcd_record(&self, replica: ReplicaId) -> Option<EtcdRecord> {
+        let record = self.cluster.metadata()?.etcd.as_deref()?;
+        record.initial_members.locations.contains_key(&replica).then(|| record.clone())
     }
 
     /// Whether this node should become the first leader of a new etcd group.

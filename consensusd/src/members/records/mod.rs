@@ -101,6 +101,9 @@ pub struct EtcdRecord {
     pub limits: EtcdLimits,
     /// The URL of each member that serves the API.
     pub urls: BTreeMap<NodeId, String>,
+    /// The number of recoveries before the group was created. Each lost cluster may have had an etcd group that its
+    /// survivor never learned of, so the new group skips those revisions (ETCD-11). It never changes.
+    pub earlier_recoveries: u64,
 }
 
 /// All metadata records at one revision of the meta group.
@@ -431,10 +434,11 @@ mod tests {
             initial_members: Membership::default(),
             limits: EtcdLimits { quota_bytes: 7, history_ms: 8 },
             urls: [(NodeId(2), "u".into())].into(),
+            earlier_recoveries: 3,
         }));
         let mut map = written(&before);
         assert!(apply_txn(&mut map, Metadata { etcd: etcd.clone(), ..before.clone() }.change(&before)));
-        assert_eq!(map[&b"etcd"[..]], hex("01 0000 07 08 01020175"));
+        assert_eq!(map[&b"etcd"[..]], hex("01 0000 07 08 01020175 03"));
         assert_eq!(Metadata::read(map.iter()).unwrap().unwrap().etcd, etcd);
     }
 

@@ -89,15 +89,16 @@ impl EtcdImport<'_> {
         self.counts
     }
 
-    /// Completes the import. The key space continues at `revision`, or at the import's revision if that is higher.
+    /// Completes the import, and returns the revision at which the key space continues. That is `revision`, unless the
+    /// import or the key space already has a higher one. A dry run returns `revision`.
     ///
     /// # Errors
     /// Returns an [`Error`] if a limit is exceeded or a request fails.
-    pub async fn finish(mut self, revision: u64) -> Result<(), Error> {
+    pub async fn finish(mut self, revision: u64) -> Result<u64, Error> {
         let etcd = self.upload.moment.etcd.get_or_insert_default();
         *etcd = v1::EtcdMoment { revision: revision.max(etcd.revision), data_bytes: self.counts.etcd_data_bytes };
         if self.is_dry_run {
-            return self.upload.check_etcd(&[]).await;
+            return self.upload.check_etcd(&[]).await.map(|()| revision);
         }
         self.flush().await?;
         self.upload.finish().await

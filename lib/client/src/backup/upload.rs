@@ -85,8 +85,8 @@ impl<'a> Upload<'a> {
         Ok(())
     }
 
-    /// Completes the restore, after which the key space serves requests.
-    pub(super) async fn finish(self) -> Result<(), Error> {
+    /// Completes the restore, after which the key space serves requests. Returns its revision.
+    pub(super) async fn finish(self) -> Result<u64, Error> {
         let finished = self.step(Bytes::new(), self.restored, Vec::new(), true).await?;
         if !finished.whole || finished.records != self.offered {
             return Err(precondition_failed(
@@ -94,6 +94,6 @@ impl<'a> Upload<'a> {
                 "Empty the data directories, stop other clients, and restore the backup again.",
             ));
         }
-        Ok(())
+        Ok(finished.revision)
     }
 }

@@ -58,6 +58,7 @@ pub(super) fn skip_lost_revisions(state: &mut StateRecord) {
 
 /// Executes a transaction, which in this group always consists of one operation.
 pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> Result<Outcome, StoreError> {
+    let was_restoring = batch.state.extension.is_restoring();
     let result = match (&txn.success[..], txn.etcd()) {
         _ if batch.state.level < ETCD_LEVEL => return Ok(Outcome::Unsupported),
         (_, Some(request)) => execute(batch, request, context),
@@ -73,6 +74,11 @@ pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> 
         Err(Failure::Aborted(Abort::Failed(error))) => return Err(error),
     };
     batch.commit_writes();
+    let state = &mut batch.state.extension;
+    if was_restoring && state.restore.is_none_or(|restore| restore.records == 0) {
+        // A restore that was discarded or had no records leaves the key space unused, so another one may follow.
+        state.is_written = false;
+    }
     Ok(Outcome::Done(TxnResult { succeeded: true, revision: batch.state.clock, results: vec![result] }))
 }
 

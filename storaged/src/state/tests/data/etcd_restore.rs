@@ -147,3 +147,22 @@ fn invalid_etcd_restore_and_dry_run_change_nothing() {
     assert_eq!(space.put("k"), Ok(2));
     assert_eq!(space.restore(50, u64::MAX, &[], false), Err(Outcome::NotEmpty));
 }
+
+#[test]
+fn etcd_restore_without_records_can_be_followed_by_another() {
+    let mut space = Space::new();
+    space.restore(20, 0, &[], false).unwrap();
+    assert_eq!(space.restore(20, 0, &[], true), Ok(20));
+    restore_and_check(&mut space);
+    assert_eq!(space.restore(60, 0, &[], false), Err(Outcome::NotEmpty));
+}
+
+#[test]
+fn completed_etcd_restore_is_not_abandoned_and_can_be_repeated() {
+    let (mut space, records) = (Space::new(), [Record::Item(item("k", 50))]);
+    space.restore(50, 0, &records, true).unwrap();
+    assert_eq!(space.run(Op::AbandonRestore), Ok((50, OpResult::Done)));
+    assert_eq!(space.items(50), Ok(vec![item("k", 50)]));
+    assert_eq!(space.restore(60, 0, &[], false), Err(Outcome::NotEmpty));
+    assert_eq!(space.restore(50, 0, &records, true), Ok(50));
+}

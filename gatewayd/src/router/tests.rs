@@ -14,6 +14,7 @@ use mareedb_ipc::wire::read::{ReadReply, SentReadCall};
 use mareedb_ipc::wire::stable::command::{Command, Op, Outcome, Txn};
 use mareedb_ipc::wire::stable::forwarded::{ConsensusError, Query, ReadResponse};
 use mareedb_ipc::wire::stable::hello::NodeIdentity;
+use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::{GroupView, MemberView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, NodeId, RandomId, decode, encode};
@@ -87,6 +88,35 @@ impl TestNode {
         match self.next_call(request).await {
             ToConsensus::Propose { call, command, .. } => (call, command),
             other => panic!("{other:?}"),
+        }
+    }
+
+    /// Runs `request` to completion. Every read index is 1, and `respond` serves the local queries as storaged.
+    pub(crate) async fn serve_queries<T>(
+        &mut self,
+        request: impl Future<Output = T>,
+        mut respond: impl FnMut(&mut TestNode, &LocalQuery) -> Result<LocalQueryResponse, LocalQueryError>,
+    ) -> T {
+        let mut storage = self._node.attach(Role::Storage);
+        let mut replies = storage.sender(Role::Gateway, Channel::Read(0));
+        let mut calls = storage.receiver(Role::Gateway, Channel::Read(0));
+        tokio::pin!(request);
+        loop {
+            if let std::task::Poll::Ready(response) = futures::poll!(request.as_mut()) {
+                return response;
+            }
+            self.pump.turn().unwrap();
+            if let Some(ToConsensus::ReadIndex { call, .. }) = self.consensus.receive() {
+                self.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(1) });
+            }
+            while let Some((SentReadCall { call, .. }, end)) = calls.try_recv().unwrap() {
+                calls.release(end);
+                let mareedb_ipc::wire::read::Read::LocalQuery(query) = &call.read else { panic!("{call:?}") };
+                let reply = ReadReply::LocalQuery { call: call.call, result: respond(self, query) };
+                replies.try_send(&reply).unwrap().expect("the ring has free space");
+                replies.publish();
+            }
+            tokio::task::yield_now().await;
         }
     }
 
@@ -172,6 +202,31 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         access: None,
         partition_settings: Default::default(),
         other_settings: Vec::new(),
+    }
+}
+
+/// Returns a view with the etcd group and a second partition that starts at "m". Node 1 leads all groups.
+pub(crate) fn split_view() -> ClusterView {
+    let mut view = view(1, 1);
+    let whole = view.groups[1].clone();
+    view.groups[1].range = KeyRange { start: Bytes::new(), end: "m".into(), epoch: 2 };
+    let range = KeyRange { start: "m".into(), ..KeyRange::full() };
+    view.groups.push(GroupView { id: mareedb_ipc::wire::GroupId(2), range, ..whole.clone() });
+    view.groups.push(GroupView { id: mareedb_ipc::wire::ETCD_GROUP, ..whole });
+    view
+}
+
+/// Returns the status of a replica that has reached `revision` and holds one lease.
+pub(crate) fn status_at(revision: u64) -> ReplicaStatus {
+    ReplicaStatus {
+        level: mareedb_ipc::wire::stable::command::LEVEL,
+        revision: Revision(revision),
+        clock_ms: 0,
+        due_ms: None,
+        leases: 1,
+        is_restoring: false,
+        oldest: Revision(0),
+        retained: Vec::new(),
     }
 }
 

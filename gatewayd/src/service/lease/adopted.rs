@@ -119,8 +119,9 @@ pub(super) async fn run_adopted_expiry(service: &LeaseService, interval: Duratio
         pass = Pass { missing_before: pass.missing, ..Pass::default() };
         let all = if service.router.is_partitioned() { expiring(&service.router).await } else { Vec::new() };
         for (part, status) in all {
+            let owns_leases = part.is_first() || part.group.is_etcd();
             if status.leases > 0
-                && !part.is_first()
+                && !owns_leases
                 && let Err(error) = service.expire_adopted(&part, &mut pass).await
             {
                 tracing::debug!(group = %part.group, reason = error.message, "failed to check adopted leases");
@@ -128,5 +129,34 @@ pub(super) async fn run_adopted_expiry(service: &LeaseService, interval: Duratio
         }
         // Sleep longer after a slow pass, so that most of the time remains for clients even with many leases.
         sleep(interval.max(started.elapsed().min(PROPOSAL_TIMEOUT) * 2)).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::tests::{TestNode, split_view, status_at};
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId};
+
+    /// LEASE-6
+    #[tokio::test]
+    async fn the_leases_of_the_etcd_group_are_not_expired_as_adopted_ones() {
+        let mut node = TestNode::new(Config::default());
+        node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+        let (services, (sender, mut checked)) = (node.services.clone(), tokio::sync::mpsc::unbounded_channel());
+        let expiry = node.serve_queries(run_adopted_expiry(&services.leases, Duration::ZERO), |_, query| {
+            if matches!(query.kind, LocalQueryKind::Expiring) {
+                let groups = [FIRST_DATA_GROUP, ETCD_GROUP, GroupId(2)];
+                return Ok(LocalQueryResponse::Expiring(groups.map(|group| (group, status_at(1))).into()));
+            }
+            sender.send(query.group).unwrap();
+            Ok(LocalQueryResponse::Leases(Vec::new()))
+        });
+        tokio::select! {
+            first = checked.recv() => assert_eq!(first, Some(GroupId(2))),
+            () = expiry => unreachable!(),
+        }
     }
 }

@@ -41,6 +41,11 @@ def planted(_: int) -> list[Step]:
     return [fixed(fault, f"{BIN}/mareedb-sim --planted {fault}") for fault in faults]
 
 
+def rules(_: int) -> list[Step]:
+    """Checks that tests detect the faults of tests/planted-faults.txt."""
+    return [fixed("planted faults", "python3 scripts/runner/planted.py")]
+
+
 def seeds(first: int) -> list[Step]:
     def step(name: str, options: str) -> Step:
         return Step(name, lambda s: f"{BIN}/mareedb-sim {options} --seeds {first}.. --limit-s {s:.0f}", True)
@@ -90,6 +95,7 @@ def docs(_: int) -> list[Step]:
 # Each job with its share of the budget. The time that a job does not use goes to the later ones.
 JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
     "docs": (1, docs),
+    "rules": (1, rules),
     "planted": (3, planted),
     "crash": (1, crash),
     "guide": (4, guide),

@@ -8,6 +8,7 @@
 use super::{ACCEPTED, Action, Bootstrap, IDENTITY, Message, Pending, REJECTED};
 use crate::members::{InitialCluster, Member, NodeInfo};
 use bytes::Bytes;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::log::NodeRecord;
 use mareedb_ipc::wire::{RandomId, encode};
 
@@ -24,7 +25,7 @@ impl Bootstrap {
     /// Whether this node is free to accept a cluster.
     pub fn may_accept(&self) -> bool {
         let is_writing = |name: &str| self.pending.contains_key(name);
-        self.viable_cluster().is_none()
+        (self.viable_cluster().is_none() || planted("second-cluster-accepted"))
             && self.identity.formed.is_none()
             && !is_writing(ACCEPTED)
             && !is_writing(IDENTITY)

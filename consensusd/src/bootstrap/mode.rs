@@ -5,6 +5,7 @@ use crate::members::{InitialCluster, NodeInfo};
 use bytes::Bytes;
 use mareedb_config::Cluster;
 use mareedb_config::bounds::BFT_VALIDATORS_MIN;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::RandomId;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::stable::log::NodeRecord;
@@ -92,7 +93,7 @@ impl Bootstrap {
             .filter(|member| member.incarnation != self.me.incarnation && !self.is_peer(member.incarnation));
         let unlisted: Vec<&str> = unlisted.map(|member| member.addr.as_str()).collect();
         let allowed = usize::from(members.count() <= BFT_VALIDATORS_MIN);
-        (self.is_bft && unlisted.len() > allowed).then(|| {
+        (self.is_bft && unlisted.len() > allowed && !planted("unlisted-members")).then(|| {
             format!(
                 "cluster.peers of {} does not list {}: in BFT mode it may omit one node of a seven-node \
                  cluster, and none of a larger one. List all intended members and stop the other nodes",

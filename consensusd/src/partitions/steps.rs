@@ -4,6 +4,7 @@
 use crate::members::{Metadata, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
 use crate::messages::raft::{Membership, ReplicaLocation};
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::{NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeSet;
@@ -90,6 +91,7 @@ pub fn next(
     // PART-7: a change must not reduce the number of healthy voters, unless all remaining voters are healthy.
     let loses_none = healthy(&desired) >= healthy(&last).min(desired.len())
         && desired.difference(&last).all(|id| is_healthy(report, observed, *id));
+    let loses_none = loses_none || planted("healthy-voter-lost");
     if desired == last || !has_majority(&last) || !has_majority(&desired) || !loses_none {
         return Step::Wait;
     }

@@ -1,5 +1,6 @@
 //! Tallies the replicas' roots for one tree and identifies the replicas that differ from the majority (TL-2, TL-3).
 
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::tamperlock::{Difference, Hash};
 use mareedb_ipc::wire::tamperlock::Mismatch;
@@ -39,6 +40,7 @@ pub fn mismatch(ballots: &[Ballot], majority: usize, difference: Difference) -> 
     if ballots.is_sorted_by(|one, next| one.root == next.root) {
         return None;
     }
+    let majority = if planted("absent-voters-ignored") { ballots.len() / 2 + 1 } else { majority };
     let winning_root = majority_root(ballots, majority);
     let divergent = ballots.iter().filter(|ballot| Some(ballot.root) != winning_root);
     Some(Mismatch {

@@ -9,6 +9,7 @@ use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::bounds::USER_BYTES_MAX;
+use mareedb_ipc::planted;
 use parking_lot::Mutex;
 use ring::hmac;
 use ring::rand::{SecureRandom, SystemRandom};
@@ -55,6 +56,7 @@ impl Password {
         if user.len() > USER_BYTES_MAX || text.len() > *PASSWORD_BYTES.end() {
             return None;
         }
+        planted("password-logged").then(|| tracing::warn!(user, text, "login"));
         let tag = hmac::sign(&KEY, format!("{user}:{text}").as_bytes());
         Some(Password {
             user: user.into(),
@@ -108,7 +110,7 @@ impl Default for Passwords {
             verified: Mutex::default(),
             wrong: Mutex::default(),
             checks: Mutex::default(),
-            hash_permit: Arc::new(Semaphore::new(1)),
+            hash_permit: Arc::new(Semaphore::new(if planted("hashes-in-parallel") { WAITING_MAX } else { 1 })),
             by_user: RateLimit::new(10, Duration::from_secs(1)),
             by_address: RateLimit::new(100, Duration::from_millis(200)),
         }
@@ -198,5 +200,21 @@ impl Passwords {
         let check = check.map(|is_correct| is_correct.unwrap_or(false)).boxed().shared();
         checks.insert(id, check.clone());
         Ok(check)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn sec_9_one_hash_runs_on_another_thread_even_if_its_request_is_cancelled() {
+        let runtime = tokio::runtime::Builder::new_current_thread().max_blocking_threads(1).build().unwrap();
+        let (_context, passwords) = (runtime.enter(), Passwords::default());
+        // Occupy the only other thread until the test ends, so that the hash cannot finish.
+        let (_release, released) = std::sync::mpsc::channel::<()>();
+        runtime.spawn_blocking(move || released.recv());
+        assert!(passwords.hash("a password".into()).now_or_never().is_none(), "the serving thread has hashed");
+        assert_eq!(passwords.hash_permit.available_permits(), 0, "a second hash could start");
     }
 }

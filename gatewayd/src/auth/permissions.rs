@@ -5,6 +5,7 @@ use bytes::Bytes;
 use mareedb_api::keys::after_prefix;
 use mareedb_api::v1;
 use mareedb_api::values::Power;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Op, Txn};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, Restriction, Span, Step};
 use mareedb_ipc::wire::stable::forwarded::Query;
@@ -205,7 +206,7 @@ fn keys_of(op: &Op) -> [Option<(Keys<'_>, bool)>; 2] {
         // `Requirement::etcd_uses` lists these keys.
         Op::Etcd(_) => return [None, None],
     };
-    [Some(own), second.map(|keys| (keys, true))]
+    [Some(own), second.filter(|_| !planted("second-key-unchecked")).map(|keys| (keys, true))]
 }
 
 impl<'a> Requirement<'a> {
@@ -286,7 +287,7 @@ impl Prefixes {
                 Keys::Range(_, end) => prefix_end.is_empty() || (!end.is_empty() && end <= prefix_end),
                 Keys::One(_) | Keys::Prefix(_) => true,
             };
-            keys.first().starts_with(prefix.as_bytes()) && ends_within
+            keys.first().starts_with(prefix.as_bytes()) && (ends_within || planted("range-end-unchecked"))
         })
     }
 
@@ -352,6 +353,7 @@ impl Grant {
             Power::Monitor => [Power::Monitor, Power::Operator, Power::Admin].into_iter().any(named),
             Power::Operator => named(Power::Operator) || named(Power::Admin),
             Power::Proofs => has_named_proofs || has_implied_proofs,
+            Power::Admin if planted("operator-is-admin") && named(Power::Operator) => true,
             Power::Backup | Power::Admin => named(*privilege),
         };
         Grant {

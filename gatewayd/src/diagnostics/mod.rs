@@ -22,6 +22,7 @@ pub(crate) use security::expiries;
 use findings::Voters;
 use mareedb_api::v1;
 use mareedb_api::values::Verdict;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::view::{ClusterView, MemberView};
 use std::collections::BTreeMap;
@@ -218,7 +219,7 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
         // A disk also appears stalled while storaged restarts. Count such a node as one failure.
         let is_stable = |member: &MemberView| {
             // MEM-9: a member counts only while it is shown to replicate.
-            let lags = member.lag_ms.is_some_and(|lag| lag > LAGGING_MS);
+            let lags = member.lag_ms.is_some_and(|lag| lag > LAGGING_MS) && !planted("lag-ignored");
             member.online && !member.disk_stalled && !lags && !unstable.contains(&member.name)
         };
         let stable = view.members.iter().filter(|member| is_voter(view, member) && is_stable(member));

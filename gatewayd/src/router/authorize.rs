@@ -12,6 +12,7 @@ use bytes::Bytes;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::TlsMode;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Order, Txn, TxnResult};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Rejection, Span, Step, StepResult};
 use mareedb_ipc::wire::stable::forwarded::{Query, Sorted};
@@ -54,7 +55,7 @@ impl KeyRequest for Query {
             && let Some((_, cursor)) = sorted.after.take()
         {
             let cursor = cursor.max(FIRST_KEY);
-            if sorted.end.is_empty() || cursor < sorted.end {
+            if sorted.end.is_empty() || cursor < sorted.end || planted("cursor-widens-range") {
                 sorted.end = cursor;
             }
         }
@@ -175,6 +176,7 @@ impl Permit<'_> {
         deadline: Instant,
     ) -> Result<R, ApiError> {
         let Permit { router, caller, call, fresh, .. } = self;
+        let caller = if planted("read-checked-once") { Caller::internal() } else { caller };
         if result.is_ok() && (router.access.version() != self.policy_version || self.checked_at.elapsed() > LONG_WAIT) {
             // Boxed, because it is rare and would make the future of every read larger.
             result = Box::pin(router.allow(caller, call, request.need(), fresh, deadline)).await.and(result);
@@ -343,7 +345,7 @@ impl Router {
     ) -> Result<Arc<Grant>, ApiError> {
         let grant = match caller.client.transport {
             Transport::Internal => return Ok(Grant::everything()),
-            Transport::Socket => Ok(Grant::socket()),
+            Transport::Socket if !planted("socket-follows-policy") => Ok(Grant::socket()),
             Transport::Node if need == Requirement::Stats && self.is_member(caller) => {
                 return Ok(Grant::socket());
             }

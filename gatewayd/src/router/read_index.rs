@@ -13,6 +13,7 @@ use crate::peer::{CallError, Peers};
 use futures::StreamExt;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::world::uptime_us;
@@ -218,7 +219,7 @@ impl ReadIndexes {
         let started_us = uptime_us();
         let index = (self.fetch)(*group, leader.clone()).await;
         if let Ok(Ok(index)) = index {
-            self.known.add(*group, started_us, index);
+            self.known.add(*group, if planted("index-dated-on-arrival") { uptime_us() } else { started_us }, index);
         }
         for read in reads {
             let _ = read.send(index.clone());

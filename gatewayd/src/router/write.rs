@@ -12,6 +12,7 @@ use crate::text::display_key;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_config::MESSAGE_EXTRA_BYTES;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{
     ClientSignature, Command, IdempotencyKey, Op, OpResult, Outcome, SessionRef, Txn, TxnResult, encode_command,
 };
@@ -137,7 +138,7 @@ impl Router {
 
     fn command(&self, write: &Write<'_>, origin: SessionRef, epoch: u64) -> Command {
         let (txn, by) = (Txn::clone(write.txn), write.by.to_owned());
-        match (write.idempotency.clone(), write.signature.clone()) {
+        match (write.idempotency.clone().filter(|_| !planted("idempotency-key-dropped")), write.signature.clone()) {
             (Some(IdempotencyKey { key, .. }), Some(signature)) => {
                 Command::Signed { origin, epoch, idempotency_key: key, txn, signature }
             }
@@ -251,7 +252,7 @@ impl Router {
                     other => return Err(outcome_error(other)),
                 },
                 // This rejection does not rule out that an earlier attempt takes effect (ONCE-1).
-                Err(AttemptError::Final(error)) if uncertain => {
+                Err(AttemptError::Final(error)) if uncertain && !planted("uncertainty-forgotten") => {
                     return Err(ApiError::new(
                         ErrorCode::OutcomeUnknown,
                         format!(
@@ -264,6 +265,7 @@ impl Router {
                 Err(AttemptError::Final(error)) => return Err(error),
                 Err(AttemptError::Uncertain) => {
                     uncertain = true;
+                    request.take_if(|_| planted("retry-renumbered"));
                     AttemptError::Uncertain
                 }
                 Err(not_proposed) => not_proposed,

@@ -27,6 +27,11 @@ use rustls::{AlertDescription, CertificateError, ClientConfig, Error, RootCertSt
 use std::io::{self, Read, Write};
 use std::sync::Arc;
 
+/// Returns whether a fault of tests/planted-faults.txt is enabled, which only this crate's unit tests can do.
+fn planted(fault: &str) -> bool {
+    cfg!(test) && std::env::var("MAREEDB_PLANTED").is_ok_and(|name| name == fault)
+}
+
 /// Returns the crypto provider. It is always passed explicitly, because rustls has no default if a program links two.
 #[expect(deprecated, reason = "ring has no post-quantum key exchange: docs/adr/0043")]
 fn provider() -> Arc<CryptoProvider> {
@@ -70,7 +75,7 @@ pub fn server_certificates(stream: &mut (impl Read + Write), host: &str) -> io::
 fn roots(authorities: &[CertificateDer<'static>]) -> Result<Arc<RootCertStore>, PemError> {
     let mut roots = RootCertStore::empty();
     match roots.add_parsable_certificates(authorities.iter().cloned()) {
-        (0, _) => Err(PemError::NoAuthority),
+        (0, _) if !planted("ca-optional") => Err(PemError::NoAuthority),
         _ => Ok(Arc::new(roots)),
     }
 }

@@ -91,6 +91,7 @@ fn pem_order_and_whitespace_are_tolerated() {
 
 #[test]
 fn sec_5_unusable_file_is_rejected_with_the_cause() {
+    assert!(matches!(crate::client(&[], None), Err(PemError::NoAuthority)));
     let (ca, until) = (authority("ca"), now() + DAY_S);
     let [key, own, root] = parts(&ca, &[NODE1], &[ServerAuth, ClientAuth], until);
     let other_key = KeyPair::generate().unwrap().serialize_pem();

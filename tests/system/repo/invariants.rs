@@ -159,6 +159,27 @@ fn each_invariant_id_appears_in_the_code_and_in_a_test() {
 }
 
 #[test]
+fn the_table_of_planted_faults_matches_the_code_and_covers_each_security_rule() {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
+    let read = |path: &str| std::fs::read_to_string(root.join(path)).unwrap();
+    let (table, mut files) = (read("tests/planted-faults.txt"), Vec::new());
+    sources(&root, &root, &mut files);
+    let entries = table.lines().filter(|line| line.starts_with(char::is_uppercase));
+    let entries: Vec<Vec<&str>> = entries.map(|line| line.split(' ').collect()).collect();
+    let lines = || files.iter().flat_map(|file| file.text.lines());
+    let hooks: BTreeSet<&str> = lines().filter_map(|line| line.split_once("planted(\"")?.1.split('"').next()).collect();
+    assert_eq!(hooks, entries.iter().map(|entry| entry[1]).collect::<BTreeSet<_>>());
+    let functions: Vec<&str> = lines().filter_map(|line| Some(line.split_once("fn ")?.1)).collect();
+    for entry in entries.iter().filter(|entry| entry[2] != "chaos") {
+        assert!(functions.iter().any(|name| name.starts_with(entry[3])), "the test does not exist: {entry:?}");
+    }
+    for id in rows(&read(PAGE)).iter().flat_map(|row| &row.ids) {
+        let is_security_rule = id.split('-').next().is_some_and(|family| ["ACCESS", "BOX", "SEC"].contains(&family));
+        assert!(!is_security_rule || entries.iter().any(|entry| entry[0] == id), "{id} has no planted fault");
+    }
+}
+
+#[test]
 fn each_test_of_the_threat_model_exists() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
     let page = std::fs::read_to_string(root.join("docs/threat-model.md")).unwrap();

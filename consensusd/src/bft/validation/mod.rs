@@ -10,6 +10,7 @@ use crate::bft_types::config::ClusterConfig;
 use crate::bft_types::keys::{Keys, Purpose};
 use crate::bft_types::tip::{ELAPSED_MS_MAX, Tip};
 use bytes::Bytes;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{ClientSignature, Command, Op, SessionRef, Txn};
 use mareedb_ipc::wire::{NodeId, RandomId, decode_record};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -194,7 +195,7 @@ impl ValidationContext<'_> {
             let content = (config.number, &approved.change);
             let is_valid = |node, signature| self.keys.is_signed(node, Purpose::Approval, &content, &signature);
             require(
-                approved.approvals.are_quorum(config, is_valid),
+                approved.approvals.are_quorum(config, is_valid) || planted("approvals-unchecked"),
                 "a configuration change that no quorum has approved",
             )?;
             require(config.with_change(&approved.change).is_ok(), "an invalid configuration change")?;

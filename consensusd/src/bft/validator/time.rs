@@ -5,6 +5,7 @@ use crate::bft::io::To;
 use crate::bft_types::block::Header;
 use crate::bft_types::messages::Message;
 use crate::rt;
+use mareedb_ipc::planted;
 use mareedb_ipc::world::{Failpoint, failpoint};
 
 /// Interval at which the monotonic time limit is reported.
@@ -38,6 +39,7 @@ impl Validator {
         // The time of a quorum falls back to that of the tip when most validators restart.
         let started_ms = self.height.as_ref().and_then(|height| height.started_ms).min(self.monotonic_time());
         header.monotonic_ms.is_some_and(|ms| Some(ms.saturating_add(STALE_MS)) < started_ms)
+            && !planted("stale-block-accepted")
     }
 
     /// Broadcasts this node's limit if a report is due.

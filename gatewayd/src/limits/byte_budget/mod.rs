@@ -13,6 +13,7 @@ use bytes::Bytes;
 use http::{Request, Version};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::planted;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
@@ -166,6 +167,7 @@ where
             return timer.as_mut().poll(context).map(|()| Some(Err(timed_out().to_status())));
         };
         Poll::Ready(match frame {
+            None if planted("early-end-accepted") => None,
             None => (!self.is_complete()).then(|| Err(truncated("the stream ended early"))),
             Some(Err(error)) => Some(Err(truncated(error))),
             Some(Ok(frame)) => {

@@ -12,6 +12,7 @@ use http::{Request, Response};
 use mareedb_api::error::ERROR_CODE;
 use mareedb_api::values::{AuthMode, Power};
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::planted;
 use std::sync::Arc;
 
 /// The authorization state of one request.
@@ -45,6 +46,7 @@ impl RequestAuth {
     pub(crate) async fn authorize<'a>(&self, router: &'a Router) -> Result<Option<Box<Entry<'a>>>, ApiError> {
         let caller = &self.caller;
         let (name, need, fresh) = match self.rule {
+            Rule::Unlisted if planted("unlisted-route-served") => return Ok(None),
             // SEC-3: unlisted routes are not served while authentication is enabled.
             Rule::Unlisted
                 if router.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.mode != AuthMode::Off) =>
@@ -80,6 +82,7 @@ impl RequestAuth {
     /// they are decoded.
     pub(crate) fn check_at_end(&self, router: &Arc<Router>, body: Body) -> Body {
         let (name, need, fresh) = match self.rule {
+            _ if planted("body-checked-once") => return body,
             Rule::Needs(name, need, fresh)
                 if need != Requirement::AnyKey && !hyper::body::Body::is_end_stream(&body) =>
             {
@@ -101,5 +104,27 @@ impl RequestAuth {
         let has_failed =
             !response.status().is_success() || headers.get("grpc-status").is_some_and(|status| status != "0");
         entry.set_action_outcome(code.unwrap_or(if has_failed { ErrorCode::BadRequest.as_str() } else { "OK" }));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::{Policy, Transport};
+    use crate::router::tests::TestNode;
+    use prost::Message;
+
+    #[tokio::test]
+    async fn sec_3_an_unlisted_route_is_served_only_without_authentication() {
+        let node = TestNode::new(mareedb_config::Config::default());
+        for mode in [AuthMode::Off, AuthMode::On, AuthMode::Closed] {
+            let policy = mareedb_api::v1::Policy { number: 1, mode: mode.into(), ..Default::default() };
+            node.router.access.set_policy(Policy::decode(policy.encode_to_vec().into()));
+            for port in [Port::Rest, Port::Grpc] {
+                let client = Arc::new(Client::local(Transport::Plain));
+                let request = RequestAuth::new(&mut Request::new(()), Rule::Unlisted, port, client);
+                assert_eq!(request.authorize(&node.router).await.is_ok(), mode == AuthMode::Off, "mode {mode:?}");
+            }
+        }
     }
 }

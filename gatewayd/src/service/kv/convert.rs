@@ -4,6 +4,7 @@ use super::KvService;
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_config::bounds::{ON_EXPIRY_BYTES_MAX, TTL_MS_MAX, TTL_MS_MIN};
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, Order};
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::local_query::Change;
@@ -40,6 +41,7 @@ pub(super) fn life(
         }
         (0, 0) => Ok(None),
         (0, lease) => Ok(Some(KeyLifetime::Lease(lease))),
+        (ttl_ms, 0) if planted("ttl-shortened") => Ok(Some(KeyLifetime::Ttl(ttl_ms / 10))),
         (ttl_ms, 0) => check_ttl(at, ttl_ms).map(|()| Some(KeyLifetime::Ttl(ttl_ms))),
         _ => Err(ApiError::bad_request(format!("{at} has both ttl_ms and lease; specify only one"))),
     }

@@ -3,6 +3,7 @@
 use super::{LeaseService, PROPOSAL_TIMEOUT, adopted};
 use crate::router::{PartitionRef, Router};
 use futures::future::join_all;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse, ReplicaStatus};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
@@ -84,7 +85,7 @@ async fn poll_expiries(router: &Router) {
         let (all, stagger) = (expiring(router).await, stagger(router));
         let (mut next_poll, mut expiries) = (Instant::now() + POLL_INTERVAL, Vec::new());
         for (part, status) in all {
-            let Some(due_ms) = status.due_ms else {
+            let Some(due_ms) = status.due_ms.filter(|_| !planted("expiry-not-proposed")) else {
                 continue;
             };
             let seen =

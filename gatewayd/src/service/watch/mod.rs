@@ -26,6 +26,7 @@ use crate::service::kv::{KvService, key_range};
 use bytes::Bytes;
 use feed::STALE_AFTER;
 use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::{Change, ChangeTypeFilter, ChangesQuery, Detail, Filter, Position};
 use space::KeySpace;
@@ -241,6 +242,7 @@ impl Watch {
         let reservation = Reservation::acquire(&service.feeds, &filter)?;
         let started = start_revisions(service, caller, &request, &filter, deadline).await;
         let (from, newest) = permit.finish_read(&filter, started, |(from, _)| from.0, deadline).await?;
+        let from = if planted("watch-resumes-at-newest") { from.max(newest) } else { from };
         let spec = WatchSpec { filter, values: !request.keys_only, previous: request.previous };
         // Detect a compacted revision before the first message, so that REST can report it in the HTTP status.
         let first = ChangesQuery {
@@ -285,7 +287,7 @@ impl Watch {
                 // ACCESS-1: check the permission after reading the changes. Boxed to keep idle watches small.
                 let requirement = self.subscription.spec().filter.need();
                 Box::pin(self.service.router.allow(
-                    &self.caller,
+                    if planted("watch-checked-once") { Caller::internal() } else { &self.caller },
                     "watch",
                     requirement,
                     ReadConsistency::Local,
@@ -318,7 +320,11 @@ impl Watch {
         v1::WatchResponse {
             revision: cursor.last_complete_revision().0,
             more: cursor.key.is_some(),
-            changes: changes.into_iter().map(to_change).collect(),
+            changes: changes
+                .into_iter()
+                .take(if planted("watch-change-dropped") { 1 } else { usize::MAX })
+                .map(to_change)
+                .collect(),
             stale: is_stale,
             cluster_id: String::new(),
         }

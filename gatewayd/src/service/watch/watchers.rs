@@ -5,6 +5,7 @@ use super::index::RangeIndex;
 use crate::failpoint::{Failpoint, failpoint};
 use crate::router::Authorized;
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::local_query::{Change, Filter, Position};
 use std::collections::{BTreeMap, HashMap, VecDeque};
@@ -255,7 +256,7 @@ impl Watchers {
 
     /// Invalidates the watches if the replica was rebuilt. Call this with the `rebuild` field of every page.
     pub(super) fn check_rebuild(&mut self, rebuild: Option<u64>) {
-        if std::mem::replace(&mut self.rebuild, rebuild) != rebuild {
+        if std::mem::replace(&mut self.rebuild, rebuild) != rebuild && !planted("rebuild-ignored") {
             self.invalidate();
         }
     }

@@ -1,12 +1,14 @@
 //! ETCD-11: tests backups of the etcd key space, and the import of a real etcd.
 
-use super::{EtcdClient, bytes, etcd_cluster, pb, serving_etcd};
+use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
 use crate::support::real_etcd::RealEtcd;
-use crate::support::{TIMEOUT, healthy, run, run_ok, test_cluster};
+use crate::support::releases::{Release, this_server};
+use crate::support::{TIMEOUT, healthy, plain_test_cluster_of, recover, run, run_ok, stop, test_cluster};
 use mareedb_client::backup::{Counts, Users};
 use mareedb_client::{Client, Connection, ErrorCode, Repeat, v1};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::tls::{self, Protection};
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use tokio::sync::Notify;
@@ -58,6 +60,14 @@ async fn assert_continues(etcd: &EtcdClient, revision: i64, keys: &[pb::KeyValue
     assert_eq!((deletion.kv.unwrap().mod_revision, deletion.prev_kv.as_ref()), (revision + 1, keys.first()));
 }
 
+/// Checks that a client that cannot store the etcd key space gets no backup.
+async fn assert_rejects_older_client(db: &Client) {
+    let begin = db.connection().call(Repeat::Read, async |channel, _| {
+        Connection::backups(channel).begin(v1::BeginBackupRequest::default()).await
+    });
+    assert_eq!(begin.await.unwrap_err().code(), Some(ErrorCode::PreconditionFailed));
+}
+
 /// Runs a backup or restore until it has transferred its first etcd keys.
 async fn interrupt<T: std::fmt::Debug>(transfer: impl AsyncFnOnce(&dyn Fn(&v1::BackupMoment, Counts)) -> T) {
     let halfway = Notify::new();
@@ -86,10 +96,7 @@ async fn both_key_spaces_are_backed_up_and_restored_despite_interruptions() {
     db.put("a", "native").await.unwrap();
     let (revision, keys) = contents(&source).await;
 
-    let older_client = db.connection().call(Repeat::Read, async |channel, _| {
-        Connection::backups(channel).begin(v1::BeginBackupRequest::default()).await
-    });
-    assert_eq!(older_client.await.unwrap_err().code(), Some(ErrorCode::PreconditionFailed));
+    assert_rejects_older_client(&db).await;
     interrupt(async |progress| db.backup(&path, None, progress).await).await;
     let later = source.put("d", "later").await.unwrap();
     source.kv().compact(pb::CompactionRequest { revision: later, physical: true }).await.unwrap();
@@ -150,4 +157,53 @@ async fn etcd_is_imported_with_its_revisions_once_its_writers_have_stopped() {
     assert!(summary["imported"] == keys.len() && summary["revision"] == revision.to_string().as_str(), "{summary}");
     assert!(import(&[], 1).contains("the etcd key space is not empty"));
     assert_continues(&target, revision, &keys).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_recovered_cluster_is_backed_up_until_an_import_into_it_succeeds() {
+    const SKIPPED_TO: i64 = 1_000_000_001;
+    let mut testbed = healthy(plain_test_cluster_of(this_server(), 1, "")).await;
+    let node = &mut testbed.cluster.nodes[0];
+    run_ok(node, &["put", "a", "native"]);
+    stop(node);
+    node.enable_etcd().unwrap();
+    recover(node);
+    await_etcd(&testbed).await;
+    let node = &testbed.cluster.nodes[0];
+    let (db, etcd, dir) = (native_client(node), EtcdClient::new(node.etcd()), tempfile::tempdir().unwrap());
+    let path = dir.path().join("backup");
+    assert_eq!(contents(&etcd).await, (SKIPPED_TO, Vec::new()));
+
+    if let Some(released) = Release::Second.dir() {
+        let mut older_cli = Command::new(released.join("maree-db-cli"));
+        let output = older_cli.args(["--endpoint", &node.grpc(), "backup"]).arg(&path).output().unwrap();
+        assert!(output.status.success(), "{output:?}");
+        assert!(run_ok(node, &["backup", "cat", path.to_str().unwrap()]).contains("native"));
+    }
+    etcd.leases().lease_grant(pb::LeaseGrantRequest { id: LEASE, ttl: 600 }).await.unwrap();
+    assert_rejects_older_client(&db).await;
+    etcd.leases().lease_revoke(pb::LeaseRevokeRequest { id: LEASE }).await.unwrap();
+
+    // Two of these records do not fit into one step, so adding the second one sends the first.
+    let record = |key| {
+        let (key, value) = (bytes(key), vec![7; 600_000].into());
+        let item = v1::Item { key, value, create_revision: 2, mod_revision: 5, version: 1, ..Default::default() };
+        v1::BackupRecord { record: Some(v1::backup_record::Record::EtcdItem(item)), left_ms: 0 }
+    };
+    let mut unfinished = db.import_etcd(5, false).await.unwrap();
+    for key in ["a", "b"] {
+        unfinished.add(record(key)).await.unwrap();
+    }
+    let backup = db.backup(&path, None, |_, _| {}).await.unwrap();
+    assert_eq!((backup.counts.keys, backup.moment.etcd), (1, None));
+
+    let mut import = db.import_etcd(5, false).await.unwrap();
+    import.add(record("c")).await.unwrap();
+    assert_eq!(import.finish(5).await, Ok(SKIPPED_TO.cast_unsigned()));
+    let keys = Vec::from_iter(contents(&etcd).await.1.into_iter().map(|pair| (pair.key, pair.mod_revision)));
+    assert_eq!(keys, [(bytes("c"), 5)]);
+    assert_rejects_older_client(&db).await;
+    etcd.kv().delete_range(pb::DeleteRangeRequest { key: bytes("c"), ..Default::default() }).await.unwrap();
+    assert_eq!(contents(&etcd).await, (SKIPPED_TO + 1, Vec::new()));
+    assert_rejects_older_client(&db).await;
 }

@@ -2,11 +2,12 @@
 
 use super::{BackupService, from_bytes, step_error};
 use crate::auth::{Caller, ReadConsistency};
-use crate::router::{PartitionRef, is_low_disk, restoring};
+use crate::router::{PartitionRef, ReadFrom, is_low_disk, outdated, restoring, unexpected_response};
+use bytes::Bytes;
 use mareedb_api::v1::restore_request::Target;
 use mareedb_api::{ApiError, ErrorCode, RESTORE_CHECK, v1};
 use mareedb_ipc::wire::stable::command::{Op, OpResult};
-use mareedb_ipc::wire::stable::etcd::{EtcdRequest, LOST_REVISIONS_MAX};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, LOST_REVISIONS_MAX, PageQuery, Span};
 use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::stable::members::ETCD_RECORD_KEY;
 use mareedb_ipc::wire::stable::restore::RestoreStep;
@@ -25,6 +26,26 @@ impl BackupService {
         }
         let query = Query::Get { key: ETCD_RECORD_KEY.into(), revision: None };
         if self.router.read_metadata(query, deadline).await?.items.is_empty() { Ok(false) } else { Err(not_created()) }
+    }
+
+    /// Returns whether a backup includes the cluster's etcd key space. It may be left out only if it has no
+    /// acknowledged data, so otherwise a client that cannot store it is rejected.
+    pub(super) async fn includes_etcd(&self, is_supported: bool, deadline: Instant) -> Result<bool, ApiError> {
+        let status = self.router.status_of(&PartitionRef::etcd(), ReadConsistency::Linearizable, deadline).await?;
+        if status.is_restoring {
+            tracing::warn!("a backup leaves out the etcd key space, whose import is unfinished");
+            return Ok(false);
+        }
+        if is_supported {
+            return Ok(true);
+        }
+        let span = Span { start: Bytes::new(), end: Bytes::new() };
+        let query = PageQuery { span, revision: None, limit: 1, keys_only: true, counts: false };
+        let page = self.router.read_etcd_page(&query, ReadFrom::Quorum, deadline).await.map_err(pin_error)?;
+        let is_empty = page.map_err(|_| unexpected_response())?.items.is_empty() && status.leases == 0;
+        // The revision matters even without keys, because clients use it as a fencing token. That of an unused key
+        // space is 1, plus what recoveries and restores have skipped.
+        if is_empty && status.revision.0 % LOST_REVISIONS_MAX == 1 { Ok(false) } else { Err(outdated_client()) }
     }
 
     /// Explains why the cluster has no etcd key space.
@@ -104,14 +125,14 @@ fn unfinished() -> ApiError {
         .with_remedy("Finish it, or discard it with: maree-db-cli restore --abandon")
 }
 
-pub(super) fn outdated_client() -> ApiError {
+fn outdated_client() -> ApiError {
     ApiError::new(ErrorCode::PreconditionFailed, "this client cannot back up the cluster's etcd key space")
         .with_remedy("Take the backup with the maree-db-cli of the release that the cluster runs.")
 }
 
-/// Adapts an error from pinning the etcd key space for a backup.
+/// Makes a backup start over if an import has started since [`BackupService::includes_etcd`] checked for one.
 pub(super) fn pin_error(error: ApiError) -> ApiError {
-    if error == restoring() { unfinished() } else { error }
+    if error == restoring() { outdated() } else { error }
 }
 
 /// Replaces the errors of a step that describe the native key space.

@@ -131,13 +131,10 @@ impl BackupService {
 
     async fn pin(&self, supports_etcd: bool, deadline: Instant) -> Result<Pins, ApiError> {
         let has_etcd = self.has_etcd(deadline).await?;
-        if has_etcd && !supports_etcd {
-            return Err(etcd::outdated_client());
-        }
         if has_etcd
             || self.router.view().is_some_and(|view| view.partitions().iter().any(|group| group.partition.is_some()))
         {
-            return self.pin_parts(has_etcd, deadline).await;
+            return self.pin_parts(has_etcd, supports_etcd, deadline).await;
         }
         let (only, query) = (self.router.partition_of(b""), LocalQueryKind::BeginBackup);
         match self.router.query_partition(&only, query, ReadConsistency::Linearizable, deadline).await? {

@@ -110,8 +110,13 @@ pub(super) struct Pins {
 }
 
 impl BackupService {
-    /// Pins all partitions, and the etcd key space if `has_etcd` is set.
-    pub(super) async fn pin_parts(&self, has_etcd: bool, deadline: Instant) -> Result<Pins, ApiError> {
+    /// Pins all partitions, and the etcd key space if the cluster has one that the backup must include.
+    pub(super) async fn pin_parts(
+        &self,
+        has_etcd: bool,
+        supports_etcd: bool,
+        deadline: Instant,
+    ) -> Result<Pins, ApiError> {
         let (backup, all) = (RandomId::generate(), [Default::default()]);
         let revision = self.router.common_revision(&all, deadline).await?;
         let pin = |part: PartitionRef| async move {
@@ -133,7 +138,8 @@ impl BackupService {
         let mut parts = self.router.for_each_partition(&all, deadline, pin).await?;
         let data_bytes = parts.iter().map(|part| part.moment.data_bytes).sum();
         let mut etcd = None;
-        if has_etcd {
+        // This is decided after the native pins, so that a restore that has just completed is included as a whole.
+        if has_etcd && self.includes_etcd(supports_etcd, deadline).await? {
             let part = pin(PartitionRef::etcd()).await.map_err(etcd::pin_error)?;
             etcd = Some(v1::EtcdMoment { revision: part.moment.revision.0, data_bytes: part.moment.data_bytes });
             parts.push(part);

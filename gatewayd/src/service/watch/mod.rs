@@ -189,19 +189,21 @@ async fn start_revisions(
     if from <= newest {
         return Ok((from, newest));
     }
-    if service.router.is_partitioned() {
-        if !service.router.is_issued(from, deadline).await? {
-            return Err(unknown_revision(from, service.router.highest_seen()));
+    if !service.router.is_partitioned() {
+        // Only a quorum can distinguish a nonexistent revision from one that this node has not yet applied. The query
+        // also waits until this node learns of a split that it has missed.
+        let clocks = service.router.clocks(ranges, ReadConsistency::Linearizable, deadline).await?;
+        if !service.router.is_partitioned() {
+            let latest = clocks.into_iter().max().unwrap_or_default();
+            return if from > latest { Err(unknown_revision(from, latest)) } else { Ok((from, newest)) };
         }
-        // WATCH-7: advance all partitions to `from`, or a later write could get an earlier revision.
-        service.router.advance_all(ranges, from, deadline).await?;
-        return Ok((from, from));
     }
-    // Only a quorum can distinguish a nonexistent revision from one that this node has not yet applied.
-    match service.router.replica_status(ReadConsistency::Linearizable, deadline).await? {
-        status if from > status.revision => Err(unknown_revision(from, status.revision)),
-        _ => Ok((from, newest)),
+    if !service.router.is_issued(from, deadline).await? {
+        return Err(unknown_revision(from, service.router.highest_seen()));
     }
+    // WATCH-7: advance all partitions to `from`, or a later write could get an earlier revision.
+    service.router.advance_all(ranges, from, deadline).await?;
+    Ok((from, from))
 }
 
 /// Returns an upper bound on the staleness of this node's data for the filter's ranges. `known` is the bound that is

@@ -1,13 +1,21 @@
 //! Tests the watchers and their buffer against a reference log, with watches that start at any time and read at any
-//! pace.
+//! pace. Also tests where a watch starts.
 
 use super::UNBOUNDED;
 use super::watchers::{Next, WatchSpec, Watchers};
+use crate::auth::Caller;
+use crate::daemons::tests::later;
 use crate::router::Authorized;
+use crate::router::tests::{TestNode, split_view, status_at};
 use bytes::Bytes;
-use mareedb_api::ErrorCode;
+use mareedb_api::{ErrorCode, v1};
+use mareedb_config::Config;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::local_query::{Change, ChangeKind, ChangeTypeFilter, Filter, Position};
+use mareedb_ipc::wire::gateway::FromConsensus;
+use mareedb_ipc::wire::stable::forwarded::ReadError;
+use mareedb_ipc::wire::stable::local_query::{
+    Change, ChangeKind, ChangeTypeFilter, Filter, LocalQueryResponse, Position,
+};
 use proptest::prelude::*;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -156,4 +164,23 @@ fn watch_6_a_rebuild_closes_all_watches() {
         watchers.next(id, 1, UNBOUNDED, |_| true).err().map(|error| error.code),
         Some(ErrorCode::RevisionCompacted)
     );
+}
+
+#[tokio::test]
+async fn a_watch_resumes_on_a_node_that_has_missed_the_first_split() {
+    let mut node = TestNode::new(Config::default());
+    node.set_leaders(1, 1);
+    let (services, filter) = (node.services.clone(), Filter::new(vec![("x".into(), "y".into())], None));
+    let request = v1::WatchRequest { from_revision: 9, ..Default::default() };
+    let start = super::start_revisions(&services.watches, Caller::internal(), &request, &filter, later());
+    let started = node.serve_queries(start, |node, query| match (query.group.0, query.epoch, query.min_index) {
+        // The replica applies the split while it catches up with the read index.
+        (1, 1, 1) => {
+            node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+            Err(ReadError::WrongEpoch { epoch: 2 }.into())
+        }
+        (1, ..) => Ok(LocalQueryResponse::Status(status_at(5))),
+        _ => Ok(LocalQueryResponse::Status(status_at(9))),
+    });
+    assert_eq!(started.await.unwrap().0, Revision(9));
 }

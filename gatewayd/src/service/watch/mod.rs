@@ -280,7 +280,7 @@ impl Watch {
         let progress_at = Instant::now() + self.progress;
         loop {
             let Batch { changes, cursor } = self.subscription.read(UNBOUNDED, None).map_err(with_remedy)?;
-            let is_stale = self.subscription.is_stale();
+            let is_stale = self.subscription.is_stale() || self.subscription.is_stalled();
             self.subscription.follow_split(&cursor)?;
             // WATCH-3: a progress notification reports this watch's own cursor.
             let has_message = !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at;

@@ -17,7 +17,7 @@ use std::sync::atomic::Ordering;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 /// A revision that no key space reaches.
 pub(crate) const UNBOUNDED: Revision = Revision(u64::MAX);
@@ -44,6 +44,8 @@ pub(crate) struct Subscription {
     waker: Waker,
     /// The catch-up read in progress, or a wait for capacity, which yields no page.
     pending: Option<BoxFuture<'static, Result<Option<ChangesPage>, ApiError>>>,
+    /// The time since which every read has had to wait for `pending`.
+    waiting_since: Option<Instant>,
 }
 
 impl Drop for Subscription {
@@ -75,7 +77,7 @@ impl Subscription {
     ) -> Result<Subscription, ApiError> {
         let spec = Arc::new(spec);
         let (feed, id) = reservation.feeds.add(spec.clone(), from, waker.clone(), (newest, age))?;
-        Ok(Subscription { reservation, feed, id, spec, waker, pending: None })
+        Ok(Subscription { reservation, feed, id, spec, waker, pending: None, waiting_since: None })
     }
 
     pub(super) fn spec(&self) -> &WatchSpec {
@@ -85,6 +87,12 @@ impl Subscription {
     /// Returns whether this node may be out of date.
     pub(super) fn is_stale(&self) -> bool {
         self.feed.watchers.lock().is_stale
+    }
+
+    /// Returns whether this watch has long been waiting for a catch-up read or for capacity, so that another node may
+    /// serve it sooner.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.waiting_since.is_some_and(|since| since.elapsed() >= STALE_AFTER)
     }
 
     /// Returns whether all changes up to `revision` have been read. If not, the waker is signalled when that may have
@@ -111,7 +119,10 @@ impl Subscription {
         let batch = loop {
             let batch = match self.pending.as_mut().map(|it| it.poll_unpin(&mut Context::from_waker(&self.waker))) {
                 None => self.read_buffer(until, slots)?,
-                Some(Poll::Pending) => return Ok(Batch::empty(self.feed.watchers.lock().cursor(self.id)?)),
+                Some(Poll::Pending) => {
+                    self.waiting_since.get_or_insert_with(Instant::now);
+                    return Ok(Batch::empty(self.feed.watchers.lock().cursor(self.id)?));
+                }
                 Some(Poll::Ready(page)) => {
                     self.pending = None;
                     page?.filter(|page| self.admit(page)).map(|page| self.accept(page, until)).transpose()?
@@ -121,6 +132,7 @@ impl Subscription {
                 break batch;
             }
         };
+        self.waiting_since = None;
         if batch.cursor.last_complete_revision() < until {
             self.resume();
         }
@@ -198,5 +210,46 @@ impl Subscription {
         (self.feed, self.id, self.pending) = (feed, id, None);
         self.resume();
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::super::Watch;
+    use super::*;
+    use crate::auth::Caller;
+    use crate::router::tests::{TestNode, status_at};
+    use mareedb_api::v1;
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
+
+    #[tokio::test]
+    async fn a_watch_is_stale_while_it_cannot_catch_up() {
+        let mut node = TestNode::new(Config::default());
+        node.set_leaders(1, 1);
+        let (services, ranges) = (node.services.clone(), vec![v1::KeyRange::default()]);
+        let request = v1::WatchRequest { ranges, from_revision: 1, progress_ms: 100, ..Default::default() };
+        let page = ChangesPage {
+            changes: Vec::new(),
+            upto: Position::after(Revision(9)),
+            previous_omitted: false,
+            applied_index: 1,
+            newest: Revision(9),
+            rebuild: Some(0),
+        };
+        let open = Watch::open(&services.watches, Caller::internal(), request);
+        let opened = node.serve_queries(open, |_, query| match query.kind {
+            LocalQueryKind::Status => Ok(LocalQueryResponse::Status(status_at(9))),
+            _ => Ok(LocalQueryResponse::Changes(page.clone())),
+        });
+        let mut watch = opened.await.unwrap();
+        let next = async |watch: &mut Watch| watch.next().await.map(|it| (it.revision, it.stale)).unwrap();
+        assert_eq!(next(&mut watch).await, (1, false));
+        // The catch-up read gets no response.
+        assert_eq!(next(&mut watch).await, (1, false));
+        *watch.subscription.waiting_since.as_mut().unwrap() -= STALE_AFTER;
+        assert_eq!(next(&mut watch).await, (1, true));
+        watch.subscription.pending = Some(std::future::ready(Ok(Some(page))).boxed());
+        assert_eq!(next(&mut watch).await, (9, false));
     }
 }

@@ -14,11 +14,11 @@ impl Partitioning for Handlers {
 
     async fn split(&self, request: Request<v1::SplitRequest>) -> GrpcResult<v1::PartitionList> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        Ok(Response::new(partitions::split(&self.services.cluster, &caller, request).await?))
+        self.measure("split_partition", partitions::split(&self.services.cluster, &caller, request)).await
     }
 
     async fn r#move(&self, request: Request<v1::MoveRequest>) -> GrpcResult<v1::PartitionList> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
-        Ok(Response::new(partitions::move_partition(&self.services.cluster, &caller, request).await?))
+        self.measure("move_partition", partitions::move_partition(&self.services.cluster, &caller, request)).await
     }
 }

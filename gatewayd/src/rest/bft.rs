@@ -25,7 +25,7 @@ async fn approve(app: &App, caller: &Caller, params: &Params, keys: Vec<Bytes>) 
     let prefix = prefix
         .ok_or_else(|| ApiError::bad_request("parameter prefix is missing; use an empty prefix to select all keys"))?;
     let request = v1::GuardRequest { prefix, keys, timeout_ms: params.timeout_ms() };
-    Ok(json(&bft::set_guard(&app.services.cluster, caller, request).await?))
+    Ok(json(&app.measure_call("set_guard", bft::set_guard(&app.services.cluster, caller, request)).await?))
 }
 
 pub(super) async fn set_guard(

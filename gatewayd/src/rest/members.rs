@@ -50,10 +50,16 @@ impl FromRequestParts<App> for Name {
     }
 }
 
-async fn change(app: &App, caller: &Caller, params: Params, action: MembersAction) -> Result<Response, Failure> {
+async fn change(
+    app: &App,
+    caller: &Caller,
+    operation: &'static str,
+    params: Params,
+    action: MembersAction,
+) -> Result<Response, Failure> {
     let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    let jobs = app.services.cluster.change_members(caller, action, deadline).await?;
+    let jobs = app.measure_call(operation, app.services.cluster.change_members(caller, action, deadline)).await?;
     Ok(json(&Jobs::from(&jobs)))
 }
 
@@ -62,7 +68,7 @@ pub(super) async fn jobs(
     Extension(caller): Extension<Caller>,
     params: Params,
 ) -> Result<Response, Failure> {
-    change(&app, &caller, params, MembersAction::Jobs).await
+    change(&app, &caller, "jobs", params, MembersAction::Jobs).await
 }
 
 pub(super) async fn add(
@@ -75,7 +81,7 @@ pub(super) async fn add(
         replaces: params.text("replace").unwrap_or_default(),
         reads_only: params.flag("reads_only")?,
     };
-    change(&app, &caller, params, action).await
+    change(&app, &caller, "add_node", params, action).await
 }
 
 pub(super) async fn remove(
@@ -85,7 +91,7 @@ pub(super) async fn remove(
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
     let force = params.flag("force")?;
-    change(&app, &caller, params, MembersAction::Remove { name, force }).await
+    change(&app, &caller, "remove_node", params, MembersAction::Remove { name, force }).await
 }
 
 pub(super) async fn cancel(
@@ -94,7 +100,7 @@ pub(super) async fn cancel(
     Name(name): Name,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    change(&app, &caller, params, MembersAction::Cancel { name }).await
+    change(&app, &caller, "cancel_job", params, MembersAction::Cancel { name }).await
 }
 
 pub(super) async fn finalize(
@@ -102,7 +108,7 @@ pub(super) async fn finalize(
     Extension(caller): Extension<Caller>,
     NoBody(params): NoBody,
 ) -> Result<Response, Failure> {
-    change(&app, &caller, params, MembersAction::Finalize).await
+    change(&app, &caller, "finalize", params, MembersAction::Finalize).await
 }
 
 /// Installs a licence. The request body is the unmodified licence file.
@@ -117,7 +123,8 @@ pub(super) async fn install_licence(
     let file = read_short_body(body, BYTES_MAX, deadline).await?;
     let file =
         file.ok_or_else(|| ApiError::bad_request(format!("a licence file must be at most {BYTES_MAX} bytes")))?;
-    let licence = licence::install(&app.services.cluster, &caller, &file, deadline).await?;
+    let licence =
+        app.measure_call("install_licence", licence::install(&app.services.cluster, &caller, &file, deadline)).await?;
     Ok(json(&Licence::from(&licence)))
 }
 
@@ -125,7 +132,7 @@ async fn set_drained(app: &App, name: &str, params: Params, drains: bool) -> Res
     let dry_run = params.flag("dry_run")?;
     let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    app.services.cluster.drain(name, drains, dry_run, deadline).await?;
+    app.measure_call("drain_node", app.services.cluster.drain(name, drains, dry_run, deadline)).await?;
     Ok(json(&serde_json::json!({})))
 }
 

@@ -31,6 +31,7 @@ use crate::daemons::StatusPages;
 use crate::router::Router;
 use crate::service::Services;
 use crate::status;
+use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{Method, StatusCode, Uri};
 use axum::response::{IntoResponse, Redirect, Response};
@@ -65,6 +66,15 @@ impl App {
         response: impl Future<Output = Result<T, Failure>>,
     ) -> impl Future<Output = Result<T, Failure>> {
         self.router.metrics.measure(operation, response, Failure::code)
+    }
+
+    /// Records a call of a service in the metrics under `operation`.
+    fn measure_call<T>(
+        &self,
+        operation: &'static str,
+        call: impl Future<Output = Result<T, ApiError>>,
+    ) -> impl Future<Output = Result<T, ApiError>> {
+        self.router.metrics.measure(operation, call, |error: &ApiError| error.code.as_str())
     }
 }
 
@@ -171,15 +181,23 @@ async fn cluster(
 async fn elections(State(app): State<App>, params: Params) -> Result<Response, Failure> {
     params.finish()?;
     let deadline = app.router.deadline(params.timeout_ms())?;
-    let response = crate::status::elections::elections(&app.router, deadline).await?;
+    let response = app.measure_call("elections", status::elections::elections(&app.router, deadline)).await?;
     Ok(json(&Elections::from(&response)))
 }
 
-async fn transfer(State(app): State<App>, params: Params) -> Result<Response, Failure> {
+async fn transfer(State(app): State<App>, params: Params, body: Body) -> Result<Response, Failure> {
     let to = params.text("to");
     let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    let leader = app.services.cluster.transfer_to(to.as_deref().unwrap_or_default(), deadline).await?;
+    // An ignored `{"to": ...}` would make the wrong node the leader. Clients of earlier releases may send an empty
+    // document, which is harmless.
+    let body = body::read_short_body(body, "null\r\n".len(), deadline).await?;
+    if !body.is_some_and(|body| matches!(body.trim_ascii(), b"" | b"{}" | b"null")) {
+        let reason = "a leadership transfer takes no body: pass parameters in the query string, as in ?to=node2";
+        return Err(ApiError::bad_request(reason).into());
+    }
+    let transfer = app.services.cluster.transfer_to(to.as_deref().unwrap_or_default(), deadline);
+    let leader = app.measure_call("transfer_leadership", transfer).await?;
     Ok(json(&TransferAnswer { leader }))
 }
 

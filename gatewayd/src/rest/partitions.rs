@@ -23,7 +23,8 @@ pub(super) async fn split(
 ) -> Result<Response, Failure> {
     let request = v1::SplitRequest { key: params.bytes("key").unwrap_or_default(), timeout_ms: params.timeout_ms() };
     params.finish()?;
-    Ok(json(&partitions::split(&app.services.cluster, &caller, request).await?))
+    let call = partitions::split(&app.services.cluster, &caller, request);
+    Ok(json(&app.measure_call("split_partition", call).await?))
 }
 
 pub(super) async fn move_one(
@@ -42,5 +43,6 @@ pub(super) async fn move_one(
         timeout_ms: params.timeout_ms(),
     };
     params.finish()?;
-    Ok(json(&partitions::move_partition(&app.services.cluster, &caller, request).await?))
+    let call = partitions::move_partition(&app.services.cluster, &caller, request);
+    Ok(json(&app.measure_call("move_partition", call).await?))
 }

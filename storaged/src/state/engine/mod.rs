@@ -10,30 +10,32 @@
 
 mod appends;
 mod cleanup_flush;
+mod compaction;
 pub(super) mod compaction_horizon;
 mod compaction_policy;
 pub(super) mod corruption;
 mod evacuation;
+mod failed_writes;
 mod forced_compaction;
+mod links;
 mod obsolete_files;
+mod space;
+
+pub(super) use links::link;
 
 use super::error::StoreError;
 use super::keys;
-use crate::disk_error;
 use crate::io::free_bytes;
 use appends::Appends;
 use bytes::Bytes;
 use compaction_horizon::{CompactionHorizon, SharedHorizon};
-use compaction_policy::{L0_RUNS, L1_BYTES, Level, bulk_postponed_bytes, postponed_bytes, raised_l0_threshold};
-use lsm_tree::compaction::{Choice, CompactionStrategy, Leveled, MoveDown, PullDown};
+use lsm_tree::compaction::MoveDown;
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Guard, Memtable, SequenceNumberCounter};
 use obsolete_files::ObsoleteFiles;
 use parking_lot::{Mutex, MutexGuard};
-use std::collections::BTreeSet;
 use std::io;
 use std::ops::Bound;
-use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -58,6 +60,7 @@ const _: () = assert!(2 * keys::BOUND_BYTES_MAX + keys::EXTRA_BYTES <= KEY_BYTES
 
 /// Free space that flushes and compactions leave for the log, which every write needs.
 pub(super) const RESERVE_BYTES: u64 = 16 << 20;
+
 /// The storage engine interface. A read at a sequence number sees only the versions below it.
 pub(super) trait Engine: Send + Sync {
     /// Allocates the next sequence number.
@@ -106,21 +109,6 @@ pub(super) trait Engine: Send + Sync {
     fn lsm(&self) -> &Lsm;
 }
 
-/// Hard-links `file` into `dir`, or copies it durably if the file system does not allow the link.
-pub(super) fn link(file: &Path, dir: &Path) -> io::Result<()> {
-    let to = dir.join(file.file_name().unwrap_or_default());
-    std::fs::hard_link(file, &to).or_else(|error| {
-        tracing::warn!(%error, file = %file.display(), "cannot hard-link the file; copying it instead, which blocks writes");
-        write_file(&to, &mut std::fs::File::open(file)?)
-    })
-}
-
-fn write_file(path: &Path, content: &mut impl io::Read) -> io::Result<()> {
-    let mut file = std::fs::File::create_new(path)?;
-    io::copy(content, &mut file)?;
-    file.sync_all()
-}
-
 /// A guard that excludes other compactions and holds the compaction counter.
 type CompactionGuard<'a> = MutexGuard<'a, u64>;
 
@@ -148,10 +136,6 @@ pub(super) struct Lsm {
     free_bytes: fn(&Path) -> io::Result<u64>,
     /// The first damage that was found.
     damage: Arc<OnceLock<String>>,
-}
-
-fn durability_unknown(dir: &Path, message: &str) -> StoreError {
-    StoreError::DurabilityUnknown(format!("{}: {message}", dir.display()))
 }
 
 impl Lsm {
@@ -207,233 +191,10 @@ impl Lsm {
         })
     }
 
-    /// Runs an engine call that writes files.
-    ///
-    /// If the call fails after `current` refers to the new file list, the engine continues from the previous list and
-    /// would overwrite the referenced file. All further writes therefore fail until the tree is reopened.
-    fn write(&self, write: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>) -> Result<(), StoreError> {
-        if self.durability_unknown.load(Ordering::Acquire) {
-            return Err(durability_unknown(&self.dir, "an earlier write failed"));
-        }
-        let Err(error) = self.map_error(write(&self.tree)) else {
-            return Ok(());
-        };
-        let in_memory = self.tree.current_version().id();
-        if corruption::read_current(&self.dir).is_ok_and(|(listed, _)| listed == in_memory) {
-            return Err(error);
-        }
-        self.durability_unknown.store(true, Ordering::Release);
-        // Reopening the tree would not fix a disk fault.
-        if matches!(&error, StoreError::Io(error) if disk_error::is_fault(error)) {
-            return Err(error);
-        }
-        Err(durability_unknown(&self.dir, &error.to_string()))
-    }
-
-    /// Checks that the disk has space for a write of `bytes`. A write that fails halfway leaves partial files, which
-    /// use up the remaining space.
-    ///
-    /// # Errors
-    /// Returns an error if free space is insufficient or cannot be determined.
-    fn check_space(&self, bytes: u64) -> Result<(), StoreError> {
-        self.check_free(bytes.saturating_add(RESERVE_BYTES))
-    }
-
-    /// Checks the free space for a step of a cleanup. A small step may use the log's reserve, because it frees space.
-    fn check_cleanup_space(&self, bytes: u64) -> Result<(), StoreError> {
-        let margin = RESERVE_BYTES.min((1 << 20) + bytes / 4);
-        self.check_free(bytes.saturating_add(margin))
-    }
-
-    /// Checks the free space for a cleanup that copies `bytes` out of `files`.
-    ///
-    /// After a split, a shared file is freed only when every tree has rewritten it, so the log's reserve is used only
-    /// if all the copies fit.
-    fn check_rewrite_space<'a>(&self, bytes: u64, files: impl Iterator<Item = &'a Path>) -> Result<(), StoreError> {
-        self.check_space(bytes).or_else(|_| {
-            let links = files.filter_map(|file| Some(file.metadata().ok()?.nlink())).max();
-            self.check_cleanup_space(bytes.saturating_mul(links.unwrap_or(1)))
-        })
-    }
-
-    fn sealed_bytes(&self) -> u64 {
-        self.sealed.lock().iter().map(|memtable| memtable.size()).sum()
-    }
-
-    fn check_free(&self, bytes: u64) -> Result<(), StoreError> {
-        if (self.free_bytes)(&self.dir)? < bytes {
-            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
-        }
-        Ok(())
-    }
-
-    /// Runs a flush of all sealed memtables, and removes its tables if it fails. The caller holds the flush lock.
-    fn flush_with(&self, flush: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>) -> Result<(), StoreError> {
-        let first = self.tree.next_table_id();
-        let compactions = self.compaction_lock.try_lock().map(|compactions| *compactions);
-        let result = self.write(flush);
-        if result.is_ok() {
-            self.sealed.lock().clear();
-        } else if let Some(now) = self.compaction_lock.try_lock()
-            // The input tables of a concurrent compaction are no longer listed, but may still be read.
-            && compactions == Some(*now)
-        {
-            self.remove_partial_tables(first);
-        }
-        result
-    }
-
-    fn levels(&self) -> Vec<Level> {
-        let version = self.tree.current_version();
-        let levels = version.iter_levels().map(|level| Level {
-            tables: level.table_count(),
-            runs: level.run_count(),
-            bytes: level.size(),
-        });
-        levels.collect()
-    }
-
     /// Returns the number of tables in each level.
     #[cfg(test)]
     pub(super) fn tables(&self) -> Vec<usize> {
         self.levels().iter().map(|level| level.tables).collect()
-    }
-
-    /// Removes the tables left by a failed flush or compaction, starting at id `first`. The caller must ensure that no
-    /// other thread has created a table since, or is creating one.
-    fn remove_partial_tables(&self, first: u64) {
-        if self.durability_unknown.load(Ordering::Acquire) {
-            // The durable file list may refer to these tables.
-            return;
-        }
-        let version = self.tree.current_version();
-        let listed: BTreeSet<u64> = version.iter_tables().map(|table| table.id()).collect();
-        for table in (first..self.tree.next_table_id()).filter(|table| !listed.contains(table)) {
-            // If the removal fails, the next start cleans up.
-            let _ = std::fs::remove_file(self.dir.join("tables").join(table.to_string()));
-        }
-    }
-
-    fn compact_by_policy(&self, compactions: &mut CompactionGuard<'_>, watermark: u64) -> Result<bool, StoreError> {
-        // Remove obsolete files first, because a full disk may need their space.
-        self.obsolete.remove_unlisted(&self.tree);
-        if self.appends.is_bulk_load()
-            && bulk_postponed_bytes(&self.levels()).is_some_and(|bytes| self.check_space(2 * bytes).is_ok())
-        {
-            return Ok(false);
-        }
-        // Do not postpone a small compaction if it may no longer fit on the disk once it has grown by half.
-        if let Some(bytes) = postponed_bytes(&self.levels())
-            && (self.check_space(2 * bytes).is_ok() || self.check_space(bytes).is_err())
-        {
-            return Ok(false);
-        }
-        match self.compact_leveled(compactions, self.strategy(), watermark) {
-            // Level 0 must not pile up behind a compaction that is too large for the disk: flushes would stop, and with
-            // them all cleanups.
-            Err(error) if error.is_disk_full() && self.tree.l0_run_count() >= L0_RUNS => {
-                self.check_space(self.levels()[0].bytes)?;
-                if self.compact_level_zero(compactions, Lsm::check_space, watermark)? { Ok(true) } else { Err(error) }
-            }
-            compacted => compacted,
-        }
-    }
-
-    /// Returns the strategy for the next compaction. The caller holds the compaction lock.
-    fn strategy(&self) -> Leveled {
-        let Some(tables) = raised_l0_threshold(&self.levels()) else {
-            return Leveled::default();
-        };
-        let raised = Leveled::default().with_l0_threshold(tables).with_table_target_size(L1_BYTES / u64::from(tables));
-        let version = self.tree.current_version();
-        let choice = raised.choose(&version, self.tree.tree_config(), &Default::default());
-        if choice == Choice::DoNothing { Leveled::default() } else { raised }
-    }
-
-    /// Runs the compaction that `strategy` chooses, at any level, if the disk has space for a copy of its input.
-    fn compact_leveled(
-        &self,
-        compactions: &mut CompactionGuard<'_>,
-        strategy: Leveled,
-        watermark: u64,
-    ) -> Result<bool, StoreError> {
-        let version = self.tree.current_version();
-        // The last argument lists the tables of running compactions, and the guard ensures that there are none.
-        match strategy.choose(&version, self.tree.tree_config(), &Default::default()) {
-            Choice::DoNothing => return Ok(false),
-            Choice::Merge(input) => {
-                let tables = version.iter_tables().filter(|table| input.table_ids.contains(&table.id()));
-                self.check_space(tables.map(|table| table.metadata.file_size).sum())?;
-            }
-            Choice::Move(_) | Choice::Drop(_) => {}
-        }
-        self.compact_with_strategy(compactions, Arc::new(strategy), watermark)
-    }
-
-    fn compact_with_strategy(
-        &self,
-        compactions: &mut CompactionGuard<'_>,
-        strategy: Arc<dyn CompactionStrategy>,
-        watermark: u64,
-    ) -> Result<bool, StoreError> {
-        self.run_compaction(compactions, |tree| tree.compact(strategy, watermark))
-    }
-
-    fn run_compaction(
-        &self,
-        compactions: &mut CompactionGuard<'_>,
-        compact: impl FnOnce(&AnyTree) -> lsm_tree::Result<()>,
-    ) -> Result<bool, StoreError> {
-        **compactions += 1;
-        let first = self.tree.next_table_id();
-        let compact = || self.write(compact);
-        let compacted = self.obsolete.retain_during(&self.tree, compact);
-        if compacted.is_err() {
-            let _no_flush = self.tree.get_flush_lock();
-            self.remove_partial_tables(first);
-        }
-        compacted
-    }
-
-    /// Drops a table that contains only expired history. Returns whether there was one.
-    fn drop_expired(&self, compactions: &mut CompactionGuard<'_>) -> Result<bool, StoreError> {
-        // A flush could add a table within the range.
-        let _no_flush = self.tree.get_flush_lock();
-        let version = self.tree.current_version();
-        let tables: Vec<_> = version.iter_tables().cloned().collect();
-        let Some(range) = self.horizon.get().droppable(&tables) else {
-            return Ok(false);
-        };
-        **compactions += 1;
-        let range = range.min().clone()..=range.max().clone();
-        let dropping = || self.write(|tree| tree.drop_range(range));
-        self.obsolete.retain_during(&self.tree, dropping)
-    }
-
-    /// Rewrites the last level if it is small and contains expired history, since an idle tree never compacts it.
-    /// Returns whether it was rewritten.
-    fn rewrite_last_level(&self, compactions: &mut CompactionGuard<'_>, watermark: u64) -> Result<bool, StoreError> {
-        let horizon = self.horizon.get();
-        let version = self.tree.current_version();
-        let Some((last, level)) = (0..).zip(version.iter_levels()).last() else {
-            return Ok(false);
-        };
-        let tables: Vec<_> = level.iter().flat_map(|run| run.iter()).collect();
-        let end = tables.iter().map(|table| table.id() + 1).max().unwrap_or(0);
-        let is_due = end > self.clean_below_id.load(Ordering::Relaxed)
-            && level.size() <= L1_BYTES
-            && tables.iter().all(|table| horizon.is_after(table));
-        if !is_due {
-            return Ok(false);
-        }
-        for table in tables {
-            if self.map_error(horizon.would_drop(table))? {
-                self.check_space(level.size())?;
-                return self.compact_with_strategy(compactions, Arc::new(PullDown(last, last)), watermark);
-            }
-        }
-        self.clean_below_id.store(end, Ordering::Relaxed);
-        Ok(false)
     }
 
     fn map_error<T>(&self, result: lsm_tree::Result<T>) -> Result<T, StoreError> {
@@ -605,35 +366,7 @@ impl Engine for Lsm {
     }
 
     fn link_into(&self, dir: &Path) -> Result<(), StoreError> {
-        // Avoid waiting for a compaction, which can take minutes. It swaps the file list quickly, and no table is
-        // deleted while `version` refers to it.
-        let read = || -> Result<_, StoreError> {
-            let version = self.tree.current_version();
-            let name = format!("v{}", version.id());
-            let (current, list) = (std::fs::read(self.dir.join("current"))?, std::fs::read(self.dir.join(&name)).ok());
-            Ok(list
-                .filter(|_| current.starts_with(&version.id().to_le_bytes()))
-                .map(|list| (version, [(name, list), ("current".into(), current)])))
-        };
-        let (version, lists) = match read()? {
-            Some(read) => read,
-            None => {
-                let _no_compaction = self.compaction_lock.lock();
-                read()?.ok_or_else(|| {
-                    StoreError::Rejected(format!(
-                        "{}: the file list on disk is not the current one",
-                        self.dir.display()
-                    ))
-                })?
-            }
-        };
-        for table in version.iter_tables() {
-            link(&table.path, &dir.join("tables"))?;
-        }
-        for (name, bytes) in lists {
-            write_file(&dir.join(name), &mut &bytes[..])?;
-        }
-        Ok(())
+        self.link_tables(dir)
     }
 
     fn lsm(&self) -> &Lsm {

@@ -3,6 +3,7 @@
 use super::compaction_policy::L0_TABLES;
 use super::*;
 use crate::state::tree::Tree;
+use lsm_tree::compaction::Leveled;
 use std::os::unix::fs::FileExt;
 
 const MIB: u64 = 1 << 20;

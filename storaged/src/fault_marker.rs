@@ -6,6 +6,7 @@
 //! published on the status page before the marker is written, so the supervisor does not restart the process even if it
 //! dies in between.
 
+use crate::disk_error::is_fault;
 use crate::exit::ExitReason;
 use crate::io::sync_dir;
 use mareedb_ipc::ExitCode;
@@ -38,7 +39,12 @@ fn reject_if_marked(data_dir: &Path, read: io::Result<Vec<u8>>) -> Result<(), Ex
             );
             return Err(ExitReason::Failed(ExitCode::NoPermission, reason));
         }
-        Err(error) => error.to_string().into_bytes(),
+        Err(error) if is_fault(&error) || error.kind() == io::ErrorKind::IsADirectory => error.to_string().into_bytes(),
+        // A lack of file descriptors or memory says nothing about the disk, and the next start checks again.
+        Err(error) => {
+            let reason = format!("cannot check for {}: {error}", marker_path.display());
+            return Err(ExitReason::Failed(ExitCode::Io, reason));
+        }
     };
     drop_cached_pages(data_dir);
     let excerpt = &content[..content.len().min(EXCERPT_BYTES_MAX)];
@@ -91,10 +97,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_permission_error_is_not_a_disk_fault() {
+    fn a_lack_of_permissions_or_resources_is_not_a_disk_fault() {
         let check_with = |code| reject_if_marked(Path::new("/d"), Err(io::Error::from_raw_os_error(code)));
         assert!(check_with(libc::ENOENT).is_ok());
-        for (code, exit) in [(libc::EACCES, ExitCode::NoPermission), (libc::EIO, ExitCode::DiskFault)] {
+        for (code, exit) in [
+            (libc::EACCES, ExitCode::NoPermission),
+            (libc::EMFILE, ExitCode::Io),
+            (libc::ENOMEM, ExitCode::Io),
+            (libc::EIO, ExitCode::DiskFault),
+        ] {
             assert!(matches!(check_with(code), Err(ExitReason::Failed(actual, _)) if actual == exit));
         }
     }

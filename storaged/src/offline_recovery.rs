@@ -44,7 +44,11 @@ pub fn survey(config: &Config) -> Result<Survey, String> {
     if !dir.is_dir() {
         return Err(failed(&"the log directory does not exist, so this node has no data"));
     }
-    let mut disk = StdDisk::open(&dir).map_err(|error| failed(&error))?;
+    // Reading a log that has no key file would create one.
+    if !dir.join("key").try_exists().map_err(|error| failed(&error))? {
+        return Err(failed(&"the log's key file is missing"));
+    }
+    let mut disk = StdDisk::unlocked(&dir);
     let options =
         LogOptions { segment_bytes: config.storage.segment_bytes, cache_bytes_max: 0, writer: 0, acknowledged: 0 };
     let unsealed = Unsealed::read(&mut disk, options, &|| {}).map_err(|error| failed(&error))?;
@@ -100,5 +104,28 @@ pub(crate) fn request_record(data_dir: &Path) -> io::Result<Option<NodeRecord>> 
         Ok(value) => Ok(Some(NodeRecord { name: REQUEST.into(), value: Bytes::from(value) })),
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
         Err(error) => Err(error),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::io::Disk;
+
+    #[test]
+    fn a_survey_neither_creates_nor_removes_files() {
+        let data_dir = tempfile::tempdir().unwrap();
+        let mut config = Config::default();
+        config.server.data_dir = data_dir.path().display().to_string();
+        let dir = data_dir.path().join("log/shard-0");
+        let mut disk = StdDisk::open(&dir).unwrap();
+        assert!(survey(&config).is_err());
+        assert_eq!(fs::read_dir(&dir).unwrap().count(), 0);
+
+        disk.key().unwrap();
+        let unfinished = dir.join("new-segment");
+        fs::write(&unfinished, b"").unwrap();
+        assert!(survey(&config).unwrap().groups.is_empty());
+        assert!(unfinished.exists());
     }
 }

@@ -52,7 +52,8 @@ impl StdDisk {
         Ok(disk)
     }
 
-    /// Returns a handle to a log directory without waiting for locks, for a log that this process has already opened.
+    /// Returns a handle to a log directory without waiting for locks or removing files, for a log that this process
+    /// has already opened or only reads.
     pub fn unlocked(dir: &Path) -> StdDisk {
         StdDisk { dir: dir.to_owned() }
     }

@@ -50,7 +50,7 @@ async fn install(connection: &Connection, path: PathBuf) -> Result<v1::Licence, 
         .map_err(|error| Failure::file(&path, &error))?;
     // Installing a licence is idempotent, so it is safe to retry.
     let installed = connection
-        .call(Repeat::Read, |channel, timeout_ms| {
+        .call(Repeat::Harmless, |channel, timeout_ms| {
             let file = file.clone().into();
             let request = v1::InstallLicenceRequest { file, timeout_ms };
             async move { Connection::cluster(channel).install_licence(request).await }

@@ -136,7 +136,7 @@ async fn split(connection: &Connection, keys: &[OsString], report: &mut String) 
             let request = v1::SplitRequest { key: key.to_vec().into(), timeout_ms };
             async move { Connection::partitioning(channel).split(request).await }
         };
-        list = connection.call(Repeat::Read, call).await?.into_inner();
+        list = connection.call(Repeat::Harmless, call).await?.into_inner();
         let new = list
             .partitions
             .iter()
@@ -156,7 +156,7 @@ async fn move_one(
         let request = v1::MoveRequest { timeout_ms, ..request.clone() };
         async move { Connection::partitioning(channel).r#move(request).await }
     };
-    let mut current = connection.call(Repeat::Read, call).await?.into_inner();
+    let mut current = connection.call(Repeat::Harmless, call).await?.into_inner();
     let v1::MoveRequest { from, to, leader, unpin, .. } = &request;
     let id = label(request.id);
     let mut progress = Progress::new();

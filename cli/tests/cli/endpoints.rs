@@ -114,6 +114,18 @@ fn a_write_of_unknown_outcome_reports_its_idempotency_key() {
 }
 
 #[test]
+fn administrative_change_without_response_has_an_unknown_outcome() {
+    let (_open, silent) = stopped();
+    for change in
+        [&["licence", "install", "/dev/null"][..], &["partition", "split", "m"], &["partition", "move", "2", "--unpin"]]
+    {
+        let (output, _) = run(&[&silent], &[&["--timeout", "200ms"], change].concat());
+        let text = stderr(&output);
+        assert!(text.contains("OUTCOME_UNKNOWN") && text.contains("safe to retry"), "{change:?}: {text}");
+    }
+}
+
+#[test]
 fn failed_retry_does_not_mask_unknown_outcome() {
     let hangs = Fake::start(Mode::Hangs);
     let no_quorum = Fake::start(Mode::NoQuorum);

@@ -206,6 +206,11 @@ impl Follower {
 
     /// Lets the follower's tasks run, then drains the requests that they have sent to peers.
     pub(crate) async fn sent_requests(&mut self) -> Vec<Request> {
+        self.sent_calls().await.into_iter().map(|(.., request)| request).collect()
+    }
+
+    /// Like [`Follower::sent_requests`], but includes the route and call id that a response needs.
+    pub(crate) async fn sent_calls(&mut self) -> Vec<(Route, u64, Request)> {
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
@@ -215,8 +220,8 @@ impl Follower {
         while let Some((message, end)) = self.at_gateway.try_recv::<PeerOut>().expect(intact) {
             self.at_gateway.release(end);
             let PeerOut::Frame { frame, .. } = message;
-            if let Ok(Frame::Request { request, .. }) = decode(&frame) {
-                requests.push(request);
+            if let Ok(Frame::Request { route, call, request }) = decode(&frame) {
+                requests.push((route, call, request));
             }
         }
         requests

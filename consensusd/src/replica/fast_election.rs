@@ -18,7 +18,7 @@ use mareedb_ipc::wire::peer::PeerChannel;
 use mareedb_ipc::wire::stable::command::Cause;
 use mareedb_ipc::wire::{LogPosition, ReplicaId};
 use std::cmp::Reverse;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
@@ -104,14 +104,15 @@ impl Replica {
             {
                 return;
             }
-            let quorum = voters.len() / 2 + 1;
             let (last, name) = self.rank_inputs();
             let own: Rank = (last, self.candidacy() == Candidacy::Yes, Reverse(name));
             let others = self.poll(&voters, leader, term).await;
-            if others.len() + 1 >= quorum && self.confirms_leader_down(leader, term) {
+            // During a joint membership change, the election needs a majority of both voter sets.
+            let has_quorum = members.is_majority(|voter| voter == self.id() || others.contains_key(&voter));
+            if has_quorum && self.confirms_leader_down(leader, term) {
                 // All polling voters see the same ranks, so only one campaigns. If two or none do, the normal election
                 // timeout resolves it.
-                if others.iter().all(|rank| *rank < own) {
+                if others.values().all(|rank| *rank < own) {
                     tracing::info!(group = %self.group(), %leader, term, "the leader's node is down: starting an election");
                     if let Some(location) = members.location(leader) {
                         self.election_cause().set_campaign(Cause::Refused(location.node));
@@ -127,7 +128,8 @@ impl Replica {
         }
     }
 
-    async fn poll(&self, voters: &BTreeSet<ReplicaId>, leader: ReplicaId, term: u64) -> Vec<Rank> {
+    /// Returns the other voters that confirm that the leader is down, with their ranks.
+    async fn poll(&self, voters: &BTreeSet<ReplicaId>, leader: ReplicaId, term: u64) -> BTreeMap<ReplicaId, Rank> {
         let members = self.raft().members();
         let polls = voters
             .iter()
@@ -139,7 +141,7 @@ impl Replica {
                 let call = self.rpc().call(PeerChannel::Peer, &addr, route, request);
                 match rt::timeout(POLL_TIMEOUT, call).await {
                     Ok(Ok(Response::LeaderDown { confirmed: true, last, fit, name })) => {
-                        Some((last, fit, Reverse(name)))
+                        Some((voter, (last, fit, Reverse(name))))
                     }
                     _ => None,
                 }
@@ -151,7 +153,44 @@ impl Replica {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::members::InitialCluster;
+    use crate::messages::raft::{Membership, ReplicaLocation};
     use crate::testing::{self, Follower};
+    use mareedb_ipc::wire::{FIRST_DATA_GROUP, NodeId, decode, encode};
+
+    /// Returns whether node 2 campaigns after one poll while the voters change from nodes 1 to 3 to `new_voters`.
+    async fn campaigns_in_joint_change(new_voters: [u64; 3], confirming: &[u64]) -> bool {
+        let id = |node| InitialCluster::replica(FIRST_DATA_GROUP, NodeId(node));
+        let mut state = testing::state(FIRST_DATA_GROUP);
+        let (_, stored) = state.applied.membership.as_mut().unwrap();
+        let mut joint: Membership = decode(stored).unwrap();
+        joint.voters.push(new_voters.map(id).into());
+        for node in new_voters {
+            let (name, addr) = (format!("node{node}"), format!("node{node}:7001"));
+            let location = ReplicaLocation { node: NodeId(node), name, addr, rest_addr: String::new() };
+            joint.locations.entry(id(node)).or_insert(location);
+        }
+        *stored = encode(&joint).into();
+        state.persisted = state.applied.clone();
+        let mut follower = Follower::start_from(state).await;
+        follower.wait_for_leader().await;
+        let leader = &joint.locations[&id(1)].addr;
+        follower.replica.rpc().down_nodes().connection_refused(leader);
+        follower.replica.set_candidacy(Candidacy::Yes);
+        follower.replica.suspect(leader);
+        for (route, call, _) in follower.sent_calls().await {
+            let confirmed = confirming.iter().any(|node| id(*node) == route.to);
+            let response = Response::LeaderDown { confirmed, last: None, fit: true, name: String::new() };
+            follower.replica.rpc().response_received(Route { from: route.to, to: route.from, ..route }, call, response);
+        }
+        follower.sent_requests().await.iter().any(|request| !matches!(request, Request::LeaderDown { .. }))
+    }
+
+    #[tokio::test]
+    async fn a_fast_election_needs_a_majority_of_both_voter_sets() {
+        assert!(campaigns_in_joint_change([2, 3, 4], &[3]).await);
+        assert!(!campaigns_in_joint_change([1, 4, 5], &[3, 4]).await);
+    }
 
     #[tokio::test]
     async fn a_replica_that_must_not_campaign_starts_no_fast_election() {

@@ -314,7 +314,8 @@ pub fn remove(
     Ok(Some(next))
 }
 
-/// Checks that all of a member's partitions have a leader, so that the member can leave them.
+/// Checks that all of a member's partitions have a leader, so that the member can leave them. This includes pending
+/// partitions, because the replicas of both halves cannot change until their split has finished.
 ///
 /// # Errors
 /// Returns an error if one of the partitions has no leader.
@@ -326,9 +327,13 @@ pub fn check_partitions(
     let Some((&id, _)) = metadata.current_nodes().find(|(_, record)| record.info.name == name) else { return Ok(()) };
     match metadata.partitions.iter().find(|(group, record)| record.on(id).is_some() && !has_leader(**group)) {
         None => Ok(()),
-        Some((group, _)) => Err(MembersError::new(
+        Some((group, record)) => Err(MembersError::new(
             MembersErrorKind::NoQuorum,
-            format!("partition {} has no leader, so {name} cannot leave it", group.label()),
+            // A pending partition is not listed yet, so name its parent.
+            match record.parent.filter(|_| record.is_pending) {
+                Some(parent) => format!("partition {} is still being split, so {name} cannot leave it", parent.label()),
+                None => format!("partition {} has no leader, so {name} cannot leave it", group.label()),
+            },
             "Start the partition's nodes first (see maree-db-cli partition list). If most of them are permanently \
              lost, restore a backup.",
         )),

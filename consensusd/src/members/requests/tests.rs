@@ -244,6 +244,10 @@ fn no_member_leaves_a_partition_without_a_leader() {
     assert_eq!(check_partitions(&metadata, "node1", |_| false).unwrap_err().kind, MembersErrorKind::NoQuorum);
     assert_eq!(check_partitions(&metadata, "node1", |_| true), Ok(()));
     assert_eq!(check_partitions(&metadata, "node2", |_| false), Ok(()));
+    let child = metadata.partitions.get_mut(&GroupId(2)).unwrap();
+    (child.parent, child.is_pending) = (Some(GroupId(1)), true);
+    let error = check_partitions(&metadata, "node1", |_| false).unwrap_err();
+    assert!(error.message.starts_with("partition 1 is still being split"), "{error:?}");
 }
 
 #[test]

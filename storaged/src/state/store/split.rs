@@ -152,10 +152,17 @@ impl Store {
     }
 
     pub(super) fn drop_idle_clones(&self) {
-        let is_idle =
-            |_: &GroupId, cloned: &mut ClonedTree| now().saturating_duration_since(cloned.created) >= CLONE_IDLE_MAX;
-        let idle: Vec<_> = self.0.clones.lock().extract_if(.., is_idle).collect();
-        for (_, cloned) in idle {
+        self.drop_clones(|cloned| now().saturating_duration_since(cloned.created) >= CLONE_IDLE_MAX);
+    }
+
+    /// Discards the unclaimed clones of a parent.
+    pub(super) fn drop_clones_of(&self, parent: GroupId) {
+        self.drop_clones(|cloned| cloned.parent == parent);
+    }
+
+    fn drop_clones(&self, is_unwanted: impl Fn(&ClonedTree) -> bool) {
+        let unwanted: Vec<_> = self.0.clones.lock().extract_if(.., |_, cloned| is_unwanted(cloned)).collect();
+        for (_, cloned) in unwanted {
             cloned.tree.abandon();
         }
     }

@@ -9,6 +9,8 @@ use mareedb_ipc::wire::stable::command::{
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::partition::Split;
+use mareedb_ipc::wire::stable::tamperlock::QuarantineCause;
+use mareedb_ipc::wire::tamperlock::IntegrityChange;
 use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision, decode};
 use std::path::Path;
 
@@ -144,4 +146,26 @@ fn each_half_serves_its_own_keys_only_and_sweeps_out_the_others() {
     assert_eq!((count(&store, PARENT, "", "1200"), count(&store, CHILD, "1200", "")), (Ok(1_199), Ok(1_301)));
     copy(&store, &learner, PARENT);
     copy(&store, &learner, CHILD);
+}
+
+/// TL-4
+#[test]
+fn child_does_not_inherit_the_state_that_a_rebuild_of_its_parent_replaced() {
+    let dirs = [(); 2].map(|()| tempfile::tempdir().unwrap());
+    let [correct, divergent] = dirs.each_ref().map(|dir| open(dir.path()));
+    for (store, key) in [(&correct, "written"), (&divergent, "tampered")] {
+        apply(store, PARENT, 1, [Command::Raise { level: LEVEL }, OPEN, put(1, key)]);
+        let split = Split { at: "m".into(), child: CHILD, members: "m".into() };
+        apply(store, PARENT, 1, [Command::BeginSplit(Box::new(split))]);
+    }
+    let tree = divergent.chain_status(PARENT, Some(true)).unwrap().tree;
+    divergent.change_integrity(PARENT, tree, IntegrityChange::Quarantine(QuarantineCause::Ordered)).unwrap();
+    assert!(divergent.clone_from_parent(CHILD, PARENT).is_err());
+    // A snapshot is installed only if it is ahead of the replica.
+    apply(&correct, PARENT, 1, [Command::Sweep]);
+    copy(&correct, &divergent, PARENT);
+    for store in [&correct, &divergent] {
+        store.clone_from_parent(CHILD, PARENT).unwrap();
+    }
+    assert_eq!(divergent.digest(CHILD), correct.digest(CHILD));
 }

@@ -419,6 +419,10 @@ impl Store {
             }
             integrity
         };
+        if old.integrity.is_quarantined() {
+            // TL-4: a child that was cloned from the quarantined state would serve it again.
+            self.drop_clones_of(old.group);
+        }
         self.activate(old, (received.tree_number, &received.tree), integrity, is_needed)
     }
 

@@ -76,6 +76,10 @@ fn progress(
     is_current: bool,
 ) -> ControlFlow<Result<String, Failure>, String> {
     let Some(replica) = replicas(now, group).iter().find(|replica| replica.node == node) else {
+        let had_replica = replicas(before, group).iter().any(|replica| replica.node == node);
+        if had_replica && !replicas(now, group).is_empty() {
+            return Break(Ok(format!("Group {}: {node} no longer has a replica to rebuild.", label(group))));
+        }
         return Continue(format!("no status from {node}"));
     };
     let (rebuilt, group) = (rebuilt_since(before, group, replica), label(group));
@@ -136,5 +140,22 @@ fn with_tamperlock_remedy(failure: Failure) -> Failure {
             error.with_remedy("Check maree-db-cli tamperlock status before you retry.").into()
         }
         other => other,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn status(nodes: &[&str]) -> v1::TrustStatus {
+        let nodes = nodes.iter().map(|&node| v1::ChainCopy { node: node.into(), ..Default::default() }).collect();
+        v1::TrustStatus { groups: vec![v1::Chain { group: 2, nodes, ..Default::default() }], ..Default::default() }
+    }
+
+    #[test]
+    fn a_rebuild_stops_waiting_for_a_replica_that_has_moved_away() {
+        let progress_with = |now| progress("node1", 2, (&status(&["node1", "node2"]), &now), true);
+        assert!(matches!(progress_with(status(&["node2", "node3"])), Break(Ok(_))));
+        assert!(progress_with(status(&[])).is_continue());
     }
 }

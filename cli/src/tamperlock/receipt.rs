@@ -112,6 +112,7 @@ pub struct ReceiptCommand {
     etcd: bool,
     /// Key and value that the etcd revision put. Can be repeated.
     #[arg(long, requires = "etcd", conflicts_with = "key", num_args = 2, value_names = ["KEY", "VALUE"])]
+    #[arg(allow_hyphen_values = true)]
     put: Vec<OsString>,
     /// Key that the etcd revision deleted. Can be repeated.
     #[arg(long, requires = "etcd", conflicts_with = "key", value_name = "KEY")]

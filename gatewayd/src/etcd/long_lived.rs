@@ -6,7 +6,7 @@ use super::decoder::{DecodeError, Decoder};
 use super::format::{Reply, http_status};
 use super::{Exchange, Format, Response};
 use crate::auth::Caller;
-use crate::limits::byte_budget::{BufferCapacity, ByteBudget};
+use crate::limits::byte_budget::{BufferCapacity, ByteBudget, OVERHEAD_BYTES, timed_out};
 use crate::limits::responses::{ResponseBody, ResponseKind};
 use crate::limits::shutdown::Phase;
 use crate::service::etcd::EtcdError;
@@ -24,6 +24,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
+use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
 /// The headers with which a client asks that its call end when the node has no leader, over gRPC and JSON.
@@ -75,6 +76,7 @@ impl Exchange<'_> {
             decoder,
             budget: router.request_bytes.clone(),
             capacity: BufferCapacity::default(),
+            message_timeout: Duration::from_millis(router.config.limits.timeout_ms_max),
         };
         let requests = stream::try_unfold(Box::new(requests), |mut requests| async move {
             Ok(requests.next().await?.map(|message| (message, requests)))
@@ -115,21 +117,23 @@ struct Requests {
     decoder: Decoder,
     budget: Arc<ByteBudget>,
     capacity: BufferCapacity,
+    /// The time for which an incomplete message may hold capacity.
+    message_timeout: Duration,
 }
 
 impl Requests {
     /// Returns the next request, or `None` once the client has closed its side of the stream.
     async fn next(&mut self) -> Result<Option<Bytes>, EtcdError> {
-        if let Some(message) = self.decoder.next_offloaded().await? {
+        if let Some(message) = self.decode().await? {
             return Ok(Some(message));
         }
         self.decoder.shrink();
-        self.charge_buffer()?;
-        while let Some(frame) = self.body.frame().await {
-            let frame = frame.map_err(|error| DecodeError::Malformed(error.to_string()))?;
+        self.charge(0)?;
+        let mut deadline = None;
+        while let Some(frame) = self.next_frame(&mut deadline).await? {
             self.decoder.push(&frame.into_data().unwrap_or_default());
-            self.charge_buffer()?;
-            if let Some(message) = self.decoder.next_offloaded().await? {
+            self.charge(0)?;
+            if let Some(message) = self.decode().await? {
                 return Ok(Some(message));
             }
         }
@@ -137,8 +141,35 @@ impl Requests {
         Ok(None)
     }
 
-    fn charge_buffer(&mut self) -> Result<(), EtcdError> {
-        if self.capacity.resize(&self.budget, self.decoder.buffered_bytes()) { Ok(()) } else { Err(out_of_memory()) }
+    /// Waits for more of the body. A message gets its `deadline` when it starts to hold capacity.
+    async fn next_frame(&mut self, deadline: &mut Option<Instant>) -> Result<Option<Frame<Bytes>>, EtcdError> {
+        let frame = if self.decoder.buffered_bytes() > OVERHEAD_BYTES {
+            let deadline = *deadline.get_or_insert_with(|| Instant::now() + self.message_timeout);
+            let frame = timeout_at(deadline, self.body.frame()).await;
+            frame.map_err(|_| EtcdError::Other(Code::Unavailable, timed_out().message))?
+        } else {
+            self.body.frame().await
+        };
+        frame.transpose().map_err(|error| DecodeError::Malformed(error.to_string()).into())
+    }
+
+    /// Returns the next buffered message, and charges for it if decompression has made it larger than the buffer.
+    async fn decode(&mut self) -> Result<Option<Bytes>, EtcdError> {
+        let charged = self.decoder.buffered_bytes().max(OVERHEAD_BYTES);
+        let Some(message) = self.decoder.next_offloaded().await? else { return Ok(None) };
+        if message.len() > charged {
+            self.decoder.shrink();
+            self.charge(message.len())?;
+            // Streams read hundreds of requests ahead, and decompressing them all in one turn would block the thread.
+            tokio::task::yield_now().await;
+        }
+        Ok(Some(message))
+    }
+
+    /// Reserves capacity for the buffer and for a message outside it.
+    fn charge(&mut self, message_bytes: usize) -> Result<(), EtcdError> {
+        let bytes = self.decoder.buffered_bytes() + message_bytes;
+        if self.capacity.resize(&self.budget, bytes) { Ok(()) } else { Err(out_of_memory()) }
     }
 }
 
@@ -200,5 +231,33 @@ impl hyper::body::Body for Replies {
             State::Ending(outcome) => Some(Ok(self.format.last_frame(outcome))),
             State::Open { .. } | State::Ended => None,
         })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::grpc::decompression::Encoding;
+    use flate2::{Compression, write::GzEncoder};
+    use std::io::Write;
+
+    #[tokio::test]
+    async fn a_compressed_stream_message_is_charged_at_its_full_size() {
+        let compressed = |bytes: usize| {
+            let mut gzip = GzEncoder::new(Vec::new(), Compression::fast());
+            gzip.write_all(&vec![0; bytes]).unwrap();
+            let message = gzip.finish().unwrap();
+            [&[1], &u32::try_from(message.len()).unwrap().to_be_bytes()[..], &message[..]].concat()
+        };
+        let mut requests = Requests {
+            body: Body::from([50_000, 50_000, 100_000].map(compressed).concat()),
+            decoder: Decoder::new(Format::Grpc, "/etcdserverpb.Watch/Watch", Some(Encoding::Gzip), 1 << 20),
+            budget: ByteBudget::new(80_000),
+            capacity: BufferCapacity::default(),
+            message_timeout: Duration::from_secs(60),
+        };
+        for expected in [Ok(50_000), Ok(50_000), Err(out_of_memory())] {
+            assert_eq!(requests.next().await.map(|message| message.unwrap().len()), expected);
+        }
     }
 }

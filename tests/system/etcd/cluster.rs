@@ -71,7 +71,7 @@ fn check_receipts(node: &Node) {
     let dir = tempfile::tempdir().unwrap();
     let [history, receipt] = ["history", "receipt"].map(|name| dir.path().join(name).display().to_string());
     let fetch = |value| ["tamperlock", "receipt", &receipt, "--etcd", "--revision", "2", "--put", "k", value];
-    run(node, &fetch("forged"), 13);
+    run(node, &fetch("-forged"), 13);
     run_ok(node, &fetch("etcd"));
     assert!(run_ok(node, &["tamperlock", "checkpoint", &history]).contains("and 1 more with"));
     run_ok(node, &["tamperlock", "verify", "--receipt", &receipt, "--since", &history]);

@@ -168,6 +168,20 @@ async fn describes_itself(node: &Node) {
     assert_eq!(post(addr, "/v3/maintenance/status", "").await.1["leader"], member["ID"]);
 }
 
+async fn reflection_on_the_native_port_lists_no_etcd_service(node: &Node) {
+    /// A `ServerReflectionRequest` with the field `list_services`.
+    const LIST_SERVICES: &[u8] = b"\x3a\0";
+    let raw = RawGrpc::connect(node.grpc().parse().unwrap()).await;
+    for version in ["v1", "v1alpha"] {
+        let path = format!("/grpc.reflection.{version}.ServerReflection/ServerReflectionInfo");
+        let (response, mut request) = raw.start(&path).await;
+        request.send_data(framed(0, LIST_SERVICES).into(), true).unwrap();
+        let (status, body) = outcome(response.await.unwrap()).await;
+        let names = String::from_utf8_lossy(&body);
+        assert!(names.contains("mareedb.v1.Kv") && !names.contains("etcdserverpb"), "{status:?}: {names}");
+    }
+}
+
 /// The Python client etcd3gw parses each HTTP chunk as one document.
 async fn a_large_json_event_is_one_chunk(addr: SocketAddr) {
     let value = "A".repeat(200_000);
@@ -213,6 +227,7 @@ async fn the_etcd_port_speaks_json_and_grpc_like_etcd() {
         json_matches_etcd(node.etcd(), real.addr).await;
     }
     describes_itself(node).await;
+    reflection_on_the_native_port_lists_no_etcd_service(node).await;
     rejects_in_etcds_terms(node).await;
     a_large_json_event_is_one_chunk(node.etcd()).await;
 }
@@ -250,12 +265,18 @@ async fn a_write_that_waited_through_a_pause_is_rejected(node: &Node, raw: &RawG
         request.send_data(vec![byte].into(), false).unwrap();
     }
     request.send_data(Bytes::new(), true).unwrap();
+    let (lock, mut request) = raw.start("/v3lockpb.Lock/Lock").await;
+    let message = pb::LockRequest { name: bytes("late"), lease: 1 }.encode_to_vec();
+    request.send_data(framed(0, &message).into(), true).unwrap();
     sleep(Duration::from_millis(2_200)).await;
     node.signal_daemon("gatewayd", Signal::SIGCONT).unwrap();
-    let (status, _) = outcome(response.await.unwrap()).await;
+    let responses = [("late", response.await), ("late/1", lock.await)];
     node.signal(Signal::SIGCONT);
-    assert_eq!(status.code(), Code::Unavailable, "{status:?}");
-    assert_eq!(EtcdClient::new(node.etcd()).get("late").await.unwrap(), None);
+    for (key, response) in responses {
+        let (status, _) = outcome(response.unwrap()).await;
+        assert_eq!(status.code(), Code::Unavailable, "{key}: {status:?}");
+        assert_eq!(EtcdClient::new(node.etcd()).get(key).await.unwrap(), None);
+    }
 }
 
 #[tokio::test]
@@ -282,12 +303,16 @@ async fn long_lived_etcd_calls_outlast_the_request_limits_and_end_when_the_node_
 
     let (unfinished, mut request) = raw.start(PUT).await;
     request.send_data(framed(0, &put("unfinished", 1)).into(), false).unwrap();
+    let (stalled, mut renewals) = raw.start("/etcdserverpb.Lease/LeaseKeepAlive").await;
+    renewals.send_data(framed(0, &put("", 20_000))[..10_000].to_vec().into(), false).unwrap();
     a_range_may_exceed_the_response_budget(&raw).await;
     a_stream_may_exceed_the_request_budget(&raw).await;
     a_write_that_waited_through_a_pause_is_rejected(node, &raw).await;
-    // BODY-1. Once this call has timed out, the streams are older than `timeout_ms_max` too.
-    let (status, _) = outcome(unfinished.await.unwrap()).await;
-    assert!(status.message().contains("did not arrive in time"), "{status:?}");
+    // BODY-1. Once these calls have timed out, the other streams are older than `timeout_ms_max` too.
+    for response in [unfinished, stalled] {
+        let (status, _) = timeout(TIMEOUT, outcome(response.await.unwrap())).await.unwrap();
+        assert!(status.message().contains("did not arrive in time"), "{status:?}");
+    }
 
     // The client has been told to reconnect, while its streams continue on the old connection.
     poll_until(async || client.put("watched", "1").await.map_err(|status| status.to_string())).await;

@@ -62,6 +62,7 @@ async fn etcd_clients_are_authenticated_authorized_and_audited() {
     let anna = fixture.clients_continue_until_authentication_is_required().await;
     fixture.permissions_are_separate(&anna).await;
     fixture.leases_belong_to_their_user(&anna).await;
+    fixture.no_indirect_route_bypasses_permissions(&anna).await;
     fixture.audit_lines_have_the_outcome_of_their_step(&anna).await;
     fixture.etcdctl_accepts_each_kind_of_credential();
     fixture.a_login_survives_an_import_but_not_a_new_password(&anna).await;
@@ -143,6 +144,37 @@ impl Fixture<'_> {
         ben.kv().put(leased_put("own/k", id)).await.unwrap();
         self.admin("user revoke ben --etcd-write own/");
         assert_eq!(error_of(renew(&ben, id).await), DENIED);
+    }
+
+    /// Tries the routes of etcd's security advisories, and similar ones. ben's lease 7 has the key `own/k`.
+    async fn no_indirect_route_bypasses_permissions(&self, anna: &EtcdClient) {
+        // GHSA-rfx7-8w68-q57q, CVE-2026-44283
+        let txn =
+            |request| pb::TxnRequest { success: vec![pb::RequestOp { request: Some(request) }], ..Default::default() };
+        for request in [
+            Request::RequestRange(pb::RangeRequest { key: bytes("own/k"), ..Default::default() }),
+            Request::RequestPut(pb::PutRequest { prev_kv: true, ..leased_put("own/k", 0) }),
+            Request::RequestPut(leased_put("pay/nested", 7)),
+        ] {
+            assert_eq!(error_of(anna.kv().txn(txn(Request::RequestTxn(txn(request)))).await), DENIED);
+        }
+        // CVE-2023-32082
+        let with_keys = pb::LeaseTimeToLiveRequest { id: 7, keys: true };
+        assert_eq!(error_of(anna.leases().lease_time_to_live(with_keys).await), DENIED);
+        assert_eq!(anna.leases().lease_leases(pb::LeaseLeasesRequest {}).await.unwrap().get_ref().leases, []);
+        // GHSA-xg4h-6gfc-h4m8, and a request that is also too large.
+        for range_end in [bytes("\0"), bytes(&"z".repeat(200_000))] {
+            let request = pb::WatchCreateRequest { key: bytes("pay/k"), range_end, ..Default::default() };
+            let response = anna.watch(request).await.unwrap().next().await;
+            assert!(response.cancel_reason.ends_with(DENIED) && response.header.unwrap().revision == 0, "{response:?}");
+        }
+        let mut locks = pb::lock_client::LockClient::new(anna.channel.clone());
+        assert_eq!(error_of(locks.lock(pb::LockRequest { name: bytes("own"), lease: 0 }).await), DENIED);
+        assert_eq!(error_of(locks.unlock(pb::UnlockRequest { key: bytes("own/k") }).await), DENIED);
+        let mut elections = pb::election_client::ElectionClient::new(anna.channel.clone());
+        let mut leaders = elections.observe(pb::LeaderRequest { name: bytes("own") }).await.unwrap().into_inner();
+        assert_eq!(error_of(leaders.message().await), DENIED);
+        assert_eq!(error_of(log_in(anna, "ben", "").await), LOGIN_FAILED, "ben has no password");
     }
 
     async fn await_audit(&self, call: &str, key: &str, outcome: &str) {

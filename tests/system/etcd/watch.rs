@@ -117,6 +117,33 @@ async fn a_lock_passes_to_the_next_waiter_that_is_still_there(client: &EtcdClien
     assert_eq!(lock(0xc).await.unwrap().unwrap().into_inner().key, "lock/c", "the holder may repeat its request");
 }
 
+/// Two calls wait with one lease. The later one's node learns of its cancellation after the earlier one has the lock.
+async fn a_cancelled_call_does_not_release_the_lock_of_its_lease(client: &EtcdClient, slow_node: &Node) {
+    let (slow, lease) = (EtcdClient::new(slow_node.etcd()), 0xd);
+    client.leases().lease_grant(pb::LeaseGrantRequest { id: lease, ttl: 600 }).await.unwrap();
+    client.put("shared/ff", "").await.unwrap();
+    let version = async || client.get("shared/d").await.unwrap().map(|kv| kv.version);
+    let mut calls = Vec::new();
+    for (count, caller) in [(1, client), (2, &slow)] {
+        let mut locks = LockClient::new(caller.channel.clone());
+        calls.push(tokio::spawn(async move { locks.lock(pb::LockRequest { name: bytes("shared"), lease }).await }));
+        poll_until(async || (version().await == Some(count)).then_some(()).ok_or("the call is not queued".into()))
+            .await;
+    }
+    slow_node.signal(Signal::SIGSTOP);
+    slow_node.signal_daemon("gatewayd", Signal::SIGSTOP).unwrap();
+    calls[1].abort();
+    LockClient::new(client.channel.clone()).unlock(pb::UnlockRequest { key: bytes("shared/ff") }).await.unwrap();
+    calls.remove(0).await.unwrap().unwrap();
+    slow_node.signal_daemon("gatewayd", Signal::SIGCONT).unwrap();
+    slow_node.signal(Signal::SIGCONT);
+    // The node starts its removal before it completes the first of these writes, so the second follows it in the log.
+    for _ in 0..2 {
+        poll_until(async || slow.put("other", "").await.map_err(|status| status.to_string())).await;
+    }
+    assert_eq!(version().await, Some(2));
+}
+
 async fn an_observer_sees_each_leader_and_value(client: &EtcdClient) {
     let (mut elections, name) =
         (ElectionClient::new(client.channel.clone()), pb::LeaderRequest { name: bytes("vote") });
@@ -177,6 +204,7 @@ async fn watches_locks_and_elections_work_on_three_nodes() {
     a_follower_reflects_every_acknowledged_write(leader, follower).await;
     a_large_revision_is_split_only_on_request(follower).await;
     a_lock_passes_to_the_next_waiter_that_is_still_there(follower).await;
+    a_cancelled_call_does_not_release_the_lock_of_its_lease(leader, nodes[2].0).await;
     an_observer_sees_each_leader_and_value(follower).await;
     no_event_is_lost_or_repeated_when_daemons_die(leader_node, follower).await;
     poll_until(async || match metric(follower_node, "mareedb_watches").await {

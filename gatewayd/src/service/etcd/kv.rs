@@ -135,6 +135,9 @@ impl EtcdService {
             let need = Requirement::EtcdSteps(&steps);
             let grant = self.router.allow(caller, operation, need, ReadConsistency::Linearizable, deadline).await?;
             restriction = grant.etcd_restriction();
+        }
+        if steps.iter().any(|step| matches!(step, Step::Historical { .. })) {
+            let _slot = self.router.admit(Kind::Other)?;
             // Boxed, because it is rare and would make the future of every write larger.
             history = Box::pin(read_history(&mut snapshot, &mut steps)).await?;
         }

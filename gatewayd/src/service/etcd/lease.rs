@@ -7,7 +7,7 @@ use crate::limits::admission::Kind;
 use crate::router::{PartitionRef, ReadFrom, unexpected_response};
 use crate::service::lease::{Renewal, expire_due};
 use bytes::Bytes;
-use futures::stream::{BoxStream, StreamExt};
+use futures::stream::{BoxStream, StreamExt, TryStreamExt};
 use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, etcd as pb};
 use mareedb_config::bounds::TTL_MS_MAX;
@@ -17,6 +17,7 @@ use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Rejection, Restri
 use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::world::wall_ms;
 use std::sync::Arc;
+use tokio::sync::Semaphore;
 use tokio::time::Instant;
 
 /// Shorter TTLs are raised to this one, as by an etcd with default timeouts.
@@ -25,6 +26,8 @@ const TTL_S_MIN: i64 = 2;
 const TTL_S_MAX: i64 = 9_000_000_000;
 /// Maximum number of renewals in flight per stream. Further requests wait in the client's flow-control window.
 const PIPELINED_MAX: usize = 256;
+/// Maximum number of renewals in flight per node, in addition to one for each stream.
+pub(super) const SHARED_RENEWALS_MAX: usize = 1 << 14;
 
 /// A lease id and the permissions of the caller who renews it.
 pub(super) type EtcdRenewal = (u64, Option<Restriction>);
@@ -65,6 +68,11 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<Arc<Grant>, ApiError> {
         self.router.allow_keys(caller, operation, need, ReadConsistency::Linearizable, deadline).await
+    }
+
+    /// ACCESS-2: checks the caller's permissions again after a read of leases, which may have waited.
+    async fn reauthorize(&self, caller: &Caller, deadline: Instant) -> Result<Arc<Grant>, ApiError> {
+        self.router.allow(caller, "etcd_leases", Requirement::EtcdAnyKey, ReadConsistency::Linearizable, deadline).await
     }
 
     pub(crate) async fn lease_grant(
@@ -117,18 +125,29 @@ impl EtcdService {
         requests: BoxStream<'static, Result<pb::LeaseKeepAliveRequest, EtcdError>>,
     ) -> BoxStream<'static, Result<pb::LeaseKeepAliveResponse, EtcdError>> {
         caller.accept_expired_login();
-        let service = self.clone();
-        let renewals = requests.map(move |request| {
+        let (service, shared, own) = (self.clone(), self.renewal_slots.clone(), Arc::new(Semaphore::new(1)));
+        let admitted = requests.then(move |request| {
+            let (own, shared) = (own.clone(), shared.clone());
+            async move {
+                // A stream never queues for a shared slot, because its own becomes free with its next responses.
+                match own.clone().try_acquire_owned().or_else(|_| shared.try_acquire_owned()) {
+                    Ok(slot) => (request, Some(slot)),
+                    Err(_) => (request, own.acquire_owned().await.ok()),
+                }
+            }
+        });
+        let renewals = admitted.map(move |(request, slot)| {
             let (service, caller) = (service.clone(), caller.clone());
             async move {
-                service
+                let response = service
                     .router
                     .metrics
                     .measure("etcd_renew", service.renew(&caller, request?.id), EtcdError::label)
-                    .await
+                    .await;
+                response.map(|response| (response, slot))
             }
         });
-        renewals.buffered(PIPELINED_MAX).boxed()
+        renewals.buffered(PIPELINED_MAX).map_ok(|(response, _slot)| response).boxed()
     }
 
     async fn renew(&self, caller: &Caller, id: i64) -> Result<pb::LeaseKeepAliveResponse, EtcdError> {
@@ -152,15 +171,17 @@ impl EtcdService {
         request: pb::LeaseTimeToLiveRequest,
         deadline: Instant,
     ) -> Result<pb::LeaseTimeToLiveResponse, EtcdError> {
-        let grant = self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
+        self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
         let mut snapshot = Snapshot::new(self, ReadFrom::Quorum, deadline);
         let (id, header) = (request.id, self.header(snapshot.revision().await?));
         let first = self.leases_from(id.cast_unsigned(), 1, deadline).await?.pop();
         let Some(lease) = first.filter(|first| first.id == id.cast_unsigned()) else {
+            self.reauthorize(caller, deadline).await?;
             return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
         };
         let keys = if request.keys { self.keys_of_lease(lease.id, &mut snapshot, deadline).await? } else { Vec::new() };
+        let grant = self.reauthorize(caller, deadline).await?;
         if !keys.iter().all(|key| grant.can_read_etcd(Keys::One(key))) {
             return Err(self.router.deny(caller, &grant, "etcd_leases", "read all keys of the lease").into());
         }
@@ -175,7 +196,7 @@ impl EtcdService {
         _: pb::LeaseLeasesRequest,
         deadline: Instant,
     ) -> Result<pb::LeaseLeasesResponse, EtcdError> {
-        let grant = self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
+        self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
         let mut snapshot = Snapshot::new(self, ReadFrom::Quorum, deadline);
         let header = self.header(snapshot.revision().await?);
@@ -183,6 +204,7 @@ impl EtcdService {
         while let Some(from) = next {
             let page = self.leases_from(from, u32::MAX, deadline).await?;
             next = page.last().and_then(|last| last.id.checked_add(1));
+            let grant = self.reauthorize(caller, deadline).await?;
             let visible = page.iter().filter(|lease| lease.by == grant.user || grant.can_read_etcd(Keys::Prefix(b"")));
             found.extend(visible.map(|lease| (lease.unix_ms, lease.id.cast_signed())));
             snapshot.reserve(size_of_val(&found[..]))?;

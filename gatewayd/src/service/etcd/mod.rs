@@ -9,6 +9,8 @@ mod kv;
 mod lease;
 mod read;
 mod steps;
+#[cfg(test)]
+mod tests;
 mod watch;
 
 pub(crate) use error::EtcdError;
@@ -26,6 +28,7 @@ use mareedb_ipc::wire::{ETCD_GROUP, NodeId, Revision};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 /// The interval at which a stream that requires a leader checks for one.
@@ -39,6 +42,8 @@ pub(crate) struct EtcdService {
     watches: watch::Watches,
     reads: read::Reads,
     renewals: Arc<Renewals<lease::EtcdRenewal>>,
+    /// Bounds the memory of the renewals that streams read ahead.
+    renewal_slots: Arc<Semaphore>,
     /// The highest term in any header. Patroni leaves a node whose term falls, and the view has none while consensusd
     /// restarts.
     term: AtomicU64,
@@ -55,6 +60,7 @@ impl EtcdService {
             watches: watch::Watches::new(watches),
             reads: read::Reads::default(),
             renewals: Renewals::new(router.clone()),
+            renewal_slots: Arc::new(Semaphore::new(lease::SHARED_RENEWALS_MAX)),
             term: AtomicU64::new(1),
             router,
         })
@@ -82,12 +88,16 @@ impl EtcdService {
         let mut failed_checks = 0;
         while failed_checks < LEADER_CHECKS {
             sleep(LEADER_CHECK_INTERVAL).await;
-            let has_leader = self.router.view().is_some_and(|view| {
-                let group = view.group(ETCD_GROUP).filter(|group| group.leader.is_some());
-                group.is_some_and(|group| group.leader != view.me.id || group.quorum_ok)
-            });
-            failed_checks = if has_leader && !self.watches.feeds.is_stale() { 0 } else { failed_checks + 1 };
+            failed_checks = if self.follows_leader() { 0 } else { failed_checks + 1 };
         }
+    }
+
+    fn follows_leader(&self) -> bool {
+        let has_leader = self.router.view().is_some_and(|view| {
+            let group = view.group(ETCD_GROUP).filter(|group| group.leader.is_some());
+            group.is_some_and(|group| group.leader != view.me.id || group.quorum_ok)
+        });
+        has_leader && !self.watches.feeds.is_stale()
     }
 
     /// Authorizes a request and applies it exactly once. Returns its result and the revision after it.

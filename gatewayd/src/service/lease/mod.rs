@@ -100,10 +100,13 @@ impl LeaseService {
     /// Reads a lease with its keys.
     pub(crate) async fn get_lease(&self, caller: &Caller, request: v1::LeaseRequest) -> Result<v1::Lease, ApiError> {
         let (lease, deadline) = (request.lease, self.router.deadline(request.timeout_ms)?);
-        let grant = self.router.allow_lease(caller, lease, LeaseUse::Inspect, deadline).await?;
+        self.router.allow_lease(caller, lease, LeaseUse::Inspect, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
         let status = self.live_lease(lease, deadline).await?;
         let (mut keys, more) = self.keys_of_lease(lease, ReadConsistency::Linearizable, deadline).await?;
+        // ACCESS-2: the reads may have waited.
+        let grant =
+            self.router.allow(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
         keys.retain(|key| grant.can_read(Keys::One(key)));
         Ok(v1::Lease { keys, more, ..to_lease(&status) })
     }
@@ -115,12 +118,8 @@ impl LeaseService {
         request: v1::ListLeasesRequest,
     ) -> Result<v1::ListLeasesResponse, ApiError> {
         let deadline = self.router.deadline(request.timeout_ms)?;
-        let grant = self
-            .router
-            .allow_keys(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline)
-            .await?;
+        self.router.allow_keys(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
         let _slot = self.router.admit(Kind::Other)?;
-        let is_visible = |lease: &LeaseStatus| lease.by == grant.user || grant.can_read(Keys::Prefix(b""));
         let mut after = request.after;
         // Skip pages without visible leases, because an empty page tells the client that the list is complete.
         let leases = loop {
@@ -135,7 +134,12 @@ impl LeaseService {
                 .await?;
             let Some(last) = page.last() else { break page };
             after = last.id;
-            page.retain(is_visible);
+            // ACCESS-2: the read may have waited.
+            let grant = self
+                .router
+                .allow(caller, "leases", Requirement::AnyKey, ReadConsistency::Linearizable, deadline)
+                .await?;
+            page.retain(|lease| lease.by == grant.user || grant.can_read(Keys::ALL));
             if !page.is_empty() {
                 break page;
             }

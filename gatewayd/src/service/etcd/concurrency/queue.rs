@@ -3,6 +3,7 @@
 
 use super::{EtcdError, EtcdService, delete, equals, failure, is_queued, next_events, revision_of, transaction};
 use crate::auth::Caller;
+use crate::limits::byte_budget::BufferCapacity;
 use crate::limits::pauses;
 use crate::router::about_to_stop;
 use bytes::Bytes;
@@ -132,8 +133,16 @@ impl Queue {
     }
 
     /// Writes a member's key, which keeps its place if it exists. Also returns the header if the member is the first.
+    ///
+    /// The key is not removed if the write times out, because it cannot be distinguished from the key of a retry, which
+    /// may hold the lock.
     async fn join(self, mut lease: i64, value: Bytes) -> Result<(Member, Option<pb::ResponseHeader>), EtcdError> {
         let deadline = self.service.router.deadline(0)?;
+        // The transport holds no capacity for a call that may wait indefinitely.
+        let mut capacity = BufferCapacity::default();
+        if !capacity.resize(&self.service.router.request_bytes, self.name.len() + value.len()) {
+            return Err(EtcdError::TooManyRequests);
+        }
         if lease == 0 {
             let request = pb::LeaseGrantRequest { ttl: DEFAULT_TTL_S, id: 0 };
             lease = self.service.lease_grant(&self.caller, request, deadline).await?.id;

@@ -86,13 +86,14 @@ async fn authorize(
     request: &pb::WatchCreateRequest,
     from: Revision,
 ) -> Result<Authorized<Span>, Failure> {
-    if request.key.len() + request.range_end.len() > RANGES_BYTES_MAX {
-        return Err(Failure::Rejected(EtcdError::TooLarge.to_string()));
-    }
     let span = Span::new(request.key.clone().max(FIRST_KEY), request.range_end.clone());
     let deadline = router.deadline(0)?;
     let (span, permit) = router.authorize(caller, CALL, span, ReadConsistency::Local, deadline).await?;
     permit.finish_read(&span, Ok(()), |()| from.0, deadline).await?;
+    // These rejections reveal the revision, so they follow the permission check.
+    if request.key.len() + request.range_end.len() > RANGES_BYTES_MAX {
+        return Err(Failure::Rejected(EtcdError::TooLarge.to_string()));
+    }
     if !span.end.is_empty() && span.end <= span.start {
         return Err(Failure::Rejected("mvcc: watcher range is empty".into()));
     }

@@ -287,7 +287,7 @@ fn check_signers(saved: &EvidenceFile, pinned: &Keys, presented: &Evidence) -> R
 fn contradiction(saved: &EvidenceFile, reason: &VerifyError) -> Failure {
     let file = saved.path.display();
     let remedy = match reason {
-        VerifyError::OriginMismatch { .. } => {
+        VerifyError::OtherOrigin { .. } => {
             "Check --endpoint. If it is correct, the cluster was recovered, restored or recreated, each of which \
              gives it a new id (docs/receipts.md), or the file is from another cluster."
         }

@@ -18,7 +18,7 @@ pub enum VerifyError {
     },
     /// The checkpoint belongs to a different tree.
     #[error("the checkpoint is for {found}, not for {expected}")]
-    OriginMismatch {
+    OtherOrigin {
         /// The saved or requested origin.
         expected: String,
         /// The checkpoint's origin.
@@ -39,29 +39,29 @@ pub enum VerifyError {
         size: u64,
     },
     /// A consistency proof is invalid.
-    #[error("the consistency proof from {from} to {to} entries is invalid: {reason}")]
+    #[error("the consistency proof from {from} to {to} entries is invalid: {why}")]
     Inconsistent {
         /// The older size.
         from: u64,
         /// The newer size.
         to: u64,
         /// The reason that the proof is invalid.
-        reason: ProofError,
+        why: ProofError,
     },
     /// An inclusion proof is invalid.
-    #[error("the inclusion proof for entry {leaf} is invalid: {reason}")]
+    #[error("the inclusion proof for entry {leaf} is invalid: {why}")]
     NotIncluded {
         /// The index of the leaf.
         leaf: u64,
         /// The reason that the proof is invalid.
-        reason: ProofError,
+        why: ProofError,
     },
     /// The receipt's leaf does not record a client write.
     #[error("the receipt's entry is not a write")]
-    NotAWrite,
+    NoWrite,
     /// The receipt's leaf records a different write.
     #[error("the receipt's entry has revision {found}, not {expected}")]
-    RevisionMismatch {
+    OtherRevision {
         /// The revision that the receipt claims.
         expected: u64,
         /// The leaf's revision.
@@ -69,7 +69,7 @@ pub enum VerifyError {
     },
     /// The receipt's keys and values do not hash to the root in its leaf.
     #[error("the entry at revision {revision} did not write exactly these keys and values")]
-    WritesMismatch {
+    OtherWrites {
         /// The leaf's revision.
         revision: u64,
     },

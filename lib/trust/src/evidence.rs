@@ -28,7 +28,7 @@ impl Prefix {
     pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), VerifyError> {
         let (from, to) = (self.size, checkpoint.size);
         verify_consistency((from, &self.root), (to, &checkpoint.root), &self.path)
-            .map_err(|reason| VerifyError::Inconsistent { from, to, reason })
+            .map_err(|why| VerifyError::Inconsistent { from, to, why })
     }
 
     /// Verifies that this is a prefix of the checkpoint's tree, and that its root is the one that the client saved.
@@ -110,7 +110,7 @@ impl Evidence {
         let saved = self.checkpoint();
         if later.origin != saved.origin {
             let (expected, found) = (saved.origin.clone(), later.origin.clone());
-            return Err(VerifyError::OriginMismatch { expected, found });
+            return Err(VerifyError::OtherOrigin { expected, found });
         }
         if later.size < saved.size {
             let (before, now) = (saved.size, later.size);

@@ -13,7 +13,7 @@ use std::ops::Range;
 pub enum ProofError {
     /// The leaf or the older tree lies outside the tree.
     #[error("it refers to more leaves than the tree has")]
-    OutOfRange,
+    Beyond,
     /// The proof has the wrong number of hashes.
     #[error("it has {found} hashes, but needs {expected}")]
     Length {
@@ -24,7 +24,7 @@ pub enum ProofError {
     },
     /// The hashes produce a different root.
     #[error("its hashes produce a different root")]
-    RootMismatch,
+    OtherRoot,
 }
 
 /// The right edge of a tree: the roots of its complete subtrees, largest first. This is all the state needed to append
@@ -114,7 +114,7 @@ fn descend(size: u64, leaf: u64, is_target: impl Fn(&Range<u64>) -> bool) -> (Ra
 /// Returns an error if `leaf` is not less than `size`.
 pub fn inclusion_ranges(leaf: u64, size: u64) -> Result<Vec<Range<u64>>, ProofError> {
     if leaf >= size {
-        return Err(ProofError::OutOfRange);
+        return Err(ProofError::Beyond);
     }
     Ok(descend(size, leaf, |node| node.end - node.start == 1).1)
 }
@@ -125,7 +125,7 @@ pub fn inclusion_ranges(leaf: u64, size: u64) -> Result<Vec<Range<u64>>, ProofEr
 /// Returns an error if `from` is greater than `to`.
 pub fn consistency_ranges(from: u64, to: u64) -> Result<Vec<Range<u64>>, ProofError> {
     if from > to {
-        return Err(ProofError::OutOfRange);
+        return Err(ProofError::Beyond);
     }
     if from == 0 {
         return Ok(Vec::new());
@@ -144,7 +144,7 @@ fn check_length(ranges: &[Range<u64>], proof: &[Hash]) -> Result<(), ProofError>
 }
 
 fn check_roots(are_equal: bool) -> Result<(), ProofError> {
-    are_equal.then_some(()).ok_or(ProofError::RootMismatch)
+    are_equal.then_some(()).ok_or(ProofError::OtherRoot)
 }
 
 /// Verifies that `hash` is the leaf at index `leaf` in the tree with the given size and root.

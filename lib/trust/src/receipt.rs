@@ -15,6 +15,10 @@ pub struct OwnedWrite {
     pub value: Option<Vec<u8>>,
 }
 
+/// The name of [`OwnedWrite`] in release 0.2.0.
+#[deprecated(note = "use `OwnedWrite`")]
+pub type Written = OwnedWrite;
+
 impl OwnedWrite {
     /// Borrows the key and value as a [`Write`].
     pub fn as_write(&self) -> Write<'_> {
@@ -42,23 +46,23 @@ impl Receipt {
     /// Verifies the receipt against a checkpoint. The caller must verify the checkpoint's signatures.
     ///
     /// # Errors
-    /// Returns an error if the leaf is not in the tree or does not match the write. [`VerifyError::WritesMismatch`] is
+    /// Returns an error if the leaf is not in the tree or does not match the write. [`VerifyError::OtherWrites`] is
     /// returned only if all other checks pass.
     pub fn verify(&self, checkpoint: &Checkpoint) -> Result<(), VerifyError> {
         let (leaf, revision) = (self.leaf, self.revision);
         let tree = (checkpoint.size, &checkpoint.root);
         verify_inclusion((leaf, &self.data.hash()), tree, &self.path)
-            .map_err(|reason| VerifyError::NotIncluded { leaf, reason })?;
+            .map_err(|why| VerifyError::NotIncluded { leaf, why })?;
         if self.data.kind != Kind::Write {
-            return Err(VerifyError::NotAWrite);
+            return Err(VerifyError::NoWrite);
         }
         if self.data.revision != revision {
             let (expected, found) = (revision, self.data.revision);
-            return Err(VerifyError::RevisionMismatch { expected, found });
+            return Err(VerifyError::OtherRevision { expected, found });
         }
         match &self.writes {
             Some(writes) if writes_root(writes.iter().map(OwnedWrite::as_write)) != self.data.writes => {
-                Err(VerifyError::WritesMismatch { revision })
+                Err(VerifyError::OtherWrites { revision })
             }
             _ => Ok(()),
         }

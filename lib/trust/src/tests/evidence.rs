@@ -107,7 +107,7 @@ fn only_a_write_has_a_receipt() {
     data.kind = Kind::Other;
     let tree = Checkpoint { root: data.hash(), ..checkpoint(1) };
     let receipt = Receipt { revision: data.revision, writes: Some(vec![written(0)]), leaf: 0, data, path: Vec::new() };
-    assert_eq!(receipt.verify(&tree), Err(VerifyError::NotAWrite));
+    assert_eq!(receipt.verify(&tree), Err(VerifyError::NoWrite));
 }
 
 #[test]
@@ -124,7 +124,7 @@ fn later_checkpoint_must_extend_the_saved_one() {
     assert_eq!(saved.check_successor(&other), rewritten);
     other.origin.push('1');
     let found = saved.check_successor(&other);
-    assert!(matches!(found, Err(VerifyError::OriginMismatch { .. })));
+    assert!(matches!(found, Err(VerifyError::OtherOrigin { .. })));
 
     let (proof, later) = (prefix(10, 20), checkpoint(20));
     assert_eq!(proof.verify_root(&root(0..10), &later), Ok(()));

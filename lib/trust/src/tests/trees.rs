@@ -72,7 +72,7 @@ fn another_implementation_has_the_same_roots_and_proofs() {
 
 #[test]
 fn out_of_range_proofs_are_rejected() {
-    let (hash, out_of_range) = (leaf(0).hash(), Err(ProofError::OutOfRange));
+    let (hash, out_of_range) = (leaf(0).hash(), Err(ProofError::Beyond));
     assert_eq!(verify_inclusion((1, &hash), (1, &hash), &[]), out_of_range);
     assert_eq!(verify_inclusion((0, &EMPTY), (0, &EMPTY), &[]), out_of_range);
     assert_eq!(verify_consistency((2, &hash), (1, &hash), &[]), out_of_range);

@@ -100,13 +100,13 @@ pub struct Cluster {
     pub replication_factor: u32,
     /// Replica placement. With `"everywhere"`, every member holds every partition. With `"spread"`, each partition is
     /// held by `replication_factor` members. Like `split_bytes`, it takes effect once all members are configured with
-    /// the same value. See [partitions](partitions.md). Since 0.2.
+    /// the same value. See [partitions](partitions.md). Since 0.3.
     pub placement: Placement,
     /// Total size of keys and values above which a partition is split in half. 0 disables automatic splits. After a
-    /// split, transactions whose keys span two partitions are rejected. Since 0.2.
+    /// split, transactions whose keys span two partitions are rejected. Since 0.3.
     pub split_bytes: u64,
     /// Time for which a node may be offline before its replicas are recreated on other nodes. Applies only with
-    /// `placement = "spread"`. Since 0.2.
+    /// `placement = "spread"`. Since 0.3.
     pub heal_after_ms: u64,
     /// Whether the cluster tolerates Byzantine nodes. Requires at least 7 nodes, must be the same on all of them, and
     /// cannot be changed once the cluster has formed. See [BFT mode](bft.md). Since 0.2.

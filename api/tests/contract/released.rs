@@ -1,4 +1,4 @@
-//! Checks compatibility with clients built from the protos of release 0.1.0. Every name, number and type of that
+//! Checks compatibility with clients built from the protos of earlier releases. Every name, number and type of a
 //! release must be unchanged.
 
 use mareedb_api::FILE_DESCRIPTOR_SET;
@@ -6,7 +6,7 @@ use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use std::collections::BTreeSet;
 
-const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/system/upgrade/0.1.0/proto");
+const RELEASED: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../tests/system/upgrade");
 
 fn collect_message(message: &DescriptorProto, at: &str, signatures: &mut BTreeSet<String>) {
     let at = format!("{at}.{}", message.name());
@@ -64,11 +64,15 @@ fn signatures(files: &FileDescriptorSet) -> BTreeSet<String> {
 
 #[test]
 fn released_definitions_are_unchanged() {
-    let files = ["kv", "cluster", "node"].map(|name| format!("mareedb/v1/{name}.proto"));
-    let old = protox::compile(files, [RELEASED]).expect("the released protos should compile");
-    let new = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("descriptors");
-    let (old, new) = (signatures(&old), signatures(&new));
-    assert!(old.len() > 50, "{old:?}");
-    let missing: Vec<&String> = old.difference(&new).collect();
-    assert!(missing.is_empty(), "{missing:#?}");
+    for release in ["0.1.0", "0.2.0"] {
+        let root = format!("{RELEASED}/{release}/proto");
+        let files = std::fs::read_dir(format!("{root}/mareedb/v1")).expect("the released protos should exist");
+        let files = files.flatten().map(|file| format!("mareedb/v1/{}", file.file_name().display()));
+        let old = protox::compile(files, [root]).expect("the released protos should compile");
+        let new = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("descriptors");
+        let (old, new) = (signatures(&old), signatures(&new));
+        assert!(old.len() > 50, "{old:?}");
+        let missing: Vec<&String> = old.difference(&new).collect();
+        assert!(missing.is_empty(), "{release}: {missing:#?}");
+    }
 }

@@ -33,7 +33,7 @@ pub struct Partitioned {
     /// `cluster.heal_after_ms`.
     heal_after_ms: u64,
     /// `etcd.enabled`.
-    has_etcd: bool,
+    pub has_etcd: bool,
     /// Whether the operator splits and moves partitions.
     has_operator: bool,
 }

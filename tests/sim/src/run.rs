@@ -231,6 +231,9 @@ impl Run {
             None => world.spawn(None, operator::run(cluster.clone(), self.seed)),
         }
         world.spawn(None, partitions::operate(cluster.clone(), self.seed));
+        if cluster.plan.partitions.is_some_and(|settings| settings.has_etcd) {
+            world.spawn(None, client::write_etcd(cluster.clone(), self.clients.clone(), self.seed));
+        }
         world.spawn(None, tamper::run(cluster.clone(), self.seed));
         world.spawn(None, rebuilds::run(cluster.clone(), self.seed));
         world.run(cluster.plan.faulty_s * SECOND, &|| self.is_violated())?;

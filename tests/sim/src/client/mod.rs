@@ -5,6 +5,7 @@
 //! `Client::run_operation` picks the operations.
 
 mod bank;
+mod etcd;
 mod final_reads;
 mod paused_gateway;
 mod request;
@@ -12,6 +13,7 @@ mod routes;
 mod session;
 mod txn;
 
+pub use etcd::write_etcd;
 pub use final_reads::read_all;
 
 use crate::cluster::Cluster;

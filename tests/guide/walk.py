@@ -17,7 +17,7 @@ SETTINGS = "/etc/mareedb/maree-db.toml"
 
 def normalize(text):
     """Returns a screen's lines with sizes, times, rates and spacing normalized, minus three lines not in the guide."""
-    text = re.sub(r"(?m)^(Can still lose: \d+ nodes?\.|Licence: .*|Quorum: 5/7\.)$", "", text)
+    text = re.sub(r"(?m)^(Can still lose: \d+ nodes?\.|Licence: .*|Quorum: \d+/\d+\.)$", "", text)
     text = re.sub(r"\d+(\.\d+)? [kMGT]?B\b", "N GB", text)
     text = re.sub(r"\d+ms\b", "Nms", text)
     text = re.sub(r"│ [1-9][\d,]* ", "│ N ", text)
@@ -31,8 +31,8 @@ class Walk:
         self.differences = 0
         # The headers that clients send once authentication is enabled.
         self.credentials = {}
-        workstation.copy(package, "/root/maree-db.deb")
-        self.type(workstation, "dpkg -i /root/maree-db.deb && maree-db-cli cert init")
+        self.install_files(workstation)
+        self.type(workstation, "maree-db-cli cert init")
         self.ca = workstation.run("cat ca.pem").stdout
 
     def type(self, machine, command, screen=None):
@@ -57,10 +57,14 @@ class Walk:
             lines = difflib.unified_diff(normalize(screen), normalize(output), "guide", "printed", lineterm="", n=9)
             print("".join(f"    {line}\n" for line in lines), flush=True)
 
+    def install_files(self, machine):
+        machine.copy(self.package, "/root/maree-db.deb")
+        self.type(machine, "dpkg -i /root/maree-db.deb")
+
     def install(self, machine, settings):
         """Installs the package, checks that this did not start the server, and writes the configuration."""
-        machine.copy(self.package, "/root/maree-db.deb")
-        self.type(machine, "useradd -m anna && dpkg -i /root/maree-db.deb")
+        self.install_files(machine)
+        self.type(machine, "useradd -m anna")
         self.type(machine, "systemctl is-active mareedb || true", "inactive")
         machine.run(f"cat >{SETTINGS}", settings + ("" if self.is_secure else "[server]\nsandbox = false\n"))
         if self.is_secure:
@@ -99,6 +103,15 @@ class Walk:
                 sys.exit(f"error: after a minute {machine.name} still reports:\n{output}")
             time.sleep(0.2)
 
+    def await_healthy(self, machines):
+        for machine in machines:
+            self.await_status(machine, lambda output: "HEALTHY" in output and "MEMBER_OPEN" not in output)
+
+    def monitor(self, machine):
+        """Runs the guide's monitor command, interrupts it, and returns its last screen."""
+        output = self.type_as_user(machine, "timeout -s INT 5 maree-db-cli cluster monitor --interval 2s || true")
+        return output[output.rfind("┌"):]
+
     def restart(self, machine):
         self.type(machine, "systemctl restart mareedb && maree-db-cli cluster wait --healthy")
 
@@ -131,3 +144,26 @@ class Walk:
         login = {"CA": self.ca, "PASSWORD": PASSWORD} if self.is_secure else {}
         command = [f"{ROOT}/gatewayd/web/tools/run", "test/guide.ts", address, "bft" if is_bft else "raft", *(member.name for member in members)]
         self.differences += subprocess.run(command, env={**os.environ, **login}).returncode != 0
+
+
+class SourceWalk(Walk):
+    """Follows "Install from source" in docs/install.md. `package` has the clone and what cargo installed from it."""
+
+    def install_files(self, machine):
+        for name in os.listdir(f"{self.package}/bin"):
+            machine.copy(f"{self.package}/bin/{name}", f"/usr/local/bin/{name}")
+        self.type(machine, "ls /usr/local/bin", "maree-db-cli\nmaree-db-server")
+        for command in self.commands("# cargo install", "Continue with"):
+            for file in re.findall(r"packaging/\S+", command):
+                machine.run(f"mkdir -p {os.path.dirname(file)}")
+                machine.copy(f"{self.package}/clone/{file}", file)
+            self.type(machine, command)
+
+    def uninstall(self, machine):
+        for command in self.commands("To uninstall, run", "\n## "):
+            self.type(machine, command)
+
+    def commands(self, after, before):
+        """Returns the commands between two passages of the page."""
+        with open(f"{self.package}/clone/docs/install.md") as file:
+            return re.findall(r"(?m)^    # (.*)", file.read().split(after)[1].split(before)[0])

@@ -79,12 +79,13 @@ def soak(first: int) -> list[Step]:
         step("partitions", "--partitions --rate 150"),
         step("etcd", "--etcd --rate 300"),
         step("etcd-partitions-users", "--etcd --partitions --protection users --rate 150"),
+        step("mixed", "--mixed --rate 150"),
         step("bft", "--bft --rate 50 --clients 2"),
     ]
 
 
 def guide(_: int) -> list[Step]:
-    return [fixed(part, f"scripts/guide {part}") for part in ("raft", "bft", "discovery")]
+    return [fixed(part, f"scripts/guide {part}") for part in ("raft", "bft", "sizes", "discovery", "source")]
 
 
 def docs(_: int) -> list[Step]:

@@ -122,7 +122,7 @@ mod tests {
             node.router.access.set_policy(Policy::decode(policy.encode_to_vec().into()));
             for port in [Port::Rest, Port::Grpc] {
                 let client = Arc::new(Client::local(Transport::Plain));
-                let request = RequestAuth::new(&mut Request::new(()), Rule::Unlisted, port, client);
+                let request = RequestAuth::new(&Request::new(()), Rule::Unlisted, port, client);
                 assert_eq!(request.authorize(&node.router).await.is_ok(), mode == AuthMode::Off, "mode {mode:?}");
             }
         }

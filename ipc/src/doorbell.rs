@@ -1,7 +1,8 @@
 //! Doorbells (eventfds) that wake sleeping threads. A thread has one doorbell for all of its rings.
 //!
 //! A wake-up does not identify the ring that changed. A waiter therefore drains its doorbell first and then polls all
-//! of its rings, so that a wake-up between the two steps is not lost.
+//! of its rings, so that a wake-up between the two steps is not lost. A waiter with edge-triggered epoll need not
+//! drain, because every wake-up is a new event.
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};

@@ -137,7 +137,7 @@ impl Host {
         }
         let wall_ms = self.clock.wall_ms();
         self.clocks.round_trips.sent(wall_ms, now);
-        self.rpc.set_distant_peer(self.clocks.round_trips.has_distant());
+        self.rpc.set_distant_peer(self.member_addrs().iter().any(|addr| self.clocks.round_trips.is_distant(addr)));
         for addr in self.member_addrs() {
             let frame =
                 Frame::Clock { wall_ms, echo: self.clocks.offsets.echo(&addr, now), ahead: self.clocks.is_ahead() };

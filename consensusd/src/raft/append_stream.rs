@@ -22,8 +22,8 @@ use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 use tokio::sync::mpsc::Receiver;
 
-/// How long a request that only carries the commit index waits to be superseded by a request with entries. Nothing
-/// waits for a follower to apply, and such requests would double the frames sent by a leader with a single client.
+/// How long a new commit index may wait for a request with entries. No write waits for a follower to apply, and
+/// separate requests would double the frames sent by a leader with a single client.
 const COMMIT_HOLD: Duration = Duration::from_millis(5);
 
 /// The number of in-flight bytes at which sending pauses. This is far below the capacity of a peer's queue, and above

@@ -83,9 +83,11 @@ struct Queue {
 }
 
 impl Queue {
-    /// Returns whether the queued commands are too few, compared with those in flight, for a batch of their own.
-    fn should_grow(&self) -> bool {
-        self.proposed >= BUSY_COMMANDS && (1..self.proposed).contains(&self.waiting.len())
+    /// Returns when the queued commands must be proposed, if they are still few compared with those in flight.
+    fn grows_until(&self, units_max: usize) -> Option<Instant> {
+        let is_small = self.waiting.len() < self.proposed && self.units < units_max / 16;
+        let oldest = self.waiting.front().filter(|_| is_small && self.proposed >= BUSY_COMMANDS)?;
+        Some(oldest.arrived + BATCH_DELAY_MAX)
     }
 }
 
@@ -357,12 +359,11 @@ impl Proposals {
         if self.0.rpc.has_distant_peer() {
             return;
         }
-        let until = rt::now() + BATCH_DELAY_MAX;
         loop {
             let changed = self.0.queue_changed.notified();
-            if !self.0.queue.lock().should_grow()
-                || rt::timeout(until.saturating_duration_since(rt::now()), changed).await.is_err()
-            {
+            let until = self.0.queue.lock().grows_until(self.0.units_max);
+            let Some(left) = until.and_then(|until| until.checked_duration_since(rt::now())) else { return };
+            if rt::timeout(left, changed).await.is_err() {
                 return;
             }
         }
@@ -467,6 +468,27 @@ mod tests {
     use mareedb_ipc::wire::gateway::FromConsensus;
     use mareedb_ipc::{Channel, Outbox, Role};
     use std::collections::BTreeSet;
+
+    #[test]
+    fn only_a_small_batch_under_load_waits_to_grow() {
+        let node = NodeInProcess::small("{}");
+        let sender = node.attach(Role::Consensus).sender(Role::Gateway, Channel::Client);
+        let (replies, arrived) = (GatewayReplies::new(Outbox::for_sender(&sender, || {})), rt::now());
+        let deadline = Deadline::after(0, Duration::ZERO);
+        let grows_until = |waiting, units, proposed| {
+            let waiting = (0..waiting).map(|call| Proposal {
+                call: replies.call(call),
+                command: Bytes::new(),
+                deadline,
+                arrived,
+            });
+            Queue { waiting: waiting.collect(), units, running: true, proposed }.grows_until(1600)
+        };
+        assert_eq!(grows_until(5, 10, 30), Some(arrived + BATCH_DELAY_MAX));
+        assert_eq!(grows_until(1, 2, 3), None, "the load is light");
+        assert_eq!(grows_until(30, 60, 30), None, "the batch has enough commands");
+        assert_eq!(grows_until(1, 100, 30), None, "waiting could fill the queue");
+    }
 
     /// A member that has not reported its limit may be about to do so, so it must not cause a permanent rejection.
     #[tokio::test]

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, VecDeque};
 const SAMPLES: usize = 8;
 /// The number of sent timestamps retained for matching echoes.
 const SENT_MAX: usize = 64;
-/// The longest round trip in a local network, allowing for rounding to milliseconds.
-const LOCAL_MS: u64 = 3;
+/// A node is in the local network if one of this many samples was below a millisecond. Load inflates most of them.
+const LOCAL_SAMPLES: u32 = 256;
 
 /// Round-trip times to the other nodes, in milliseconds.
 #[derive(Debug, Default)]
@@ -17,6 +17,8 @@ pub struct RoundTrips {
     /// The wall clock times that were sent, each with its monotonic send time.
     sent: VecDeque<(u64, u64)>,
     by_addr: BTreeMap<String, VecDeque<u64>>,
+    /// The number of further samples for which each node counts as local.
+    local_for: BTreeMap<String, u32>,
 }
 
 impl RoundTrips {
@@ -40,11 +42,13 @@ impl RoundTrips {
             samples.pop_front();
         }
         samples.push_back(round_trip);
+        let local_for = self.local_for.entry(addr.to_owned()).or_default();
+        *local_for = if round_trip == 0 { LOCAL_SAMPLES } else { local_for.saturating_sub(1) };
     }
 
-    /// Returns whether the round trip to any node exceeds that of a local network.
-    pub fn has_distant(&self) -> bool {
-        self.by_addr.values().any(|samples| samples.iter().all(|ms| *ms > LOCAL_MS))
+    /// Returns whether the node at `addr` has been measured, and is outside the local network.
+    pub fn is_distant(&self, addr: &str) -> bool {
+        self.local_for.get(addr) == Some(&0)
     }
 
     /// Returns the shortest recent round-trip time, or `None` if there are too few samples.
@@ -57,6 +61,20 @@ impl RoundTrips {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn load_does_not_make_a_local_node_distant() {
+        let mut trips = RoundTrips::default();
+        trips.sent(7, 0);
+        let mut is_distant_after = |ms| {
+            trips.echoed("a", ClockEcho { wall_ms: 7, age_ms: 0 }, ms);
+            trips.is_distant("a")
+        };
+        assert!(is_distant_after(2));
+        assert!(!is_distant_after(0));
+        assert!(!(1..LOCAL_SAMPLES).any(|_| is_distant_after(20)));
+        assert!(is_distant_after(20));
+    }
 
     #[test]
     fn the_time_before_an_echo_is_sent_does_not_count() {

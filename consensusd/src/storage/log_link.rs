@@ -269,6 +269,7 @@ impl LogLink {
             while inner.waiting.front().is_some_and(|(end, _)| *end <= head) {
                 completed.extend(inner.waiting.pop_front().map(|(_, action)| action));
             }
+            // This also publishes what `send_with_next` has written.
             inner.send_requests();
             inner.sender.reclaim_if_idle()?;
             // Compare the head itself, because messages from the previous run free space without completing any

@@ -1,4 +1,5 @@
-//! The layer around every REST route. It implements [`Service`] directly, because axum's function middleware clones and
+//! The layer around every REST route. [`super::direct`] bypasses it, and must apply the same rules.
+//! It implements [`Service`] directly, because axum's function middleware clones and
 //! boxes the route several times per request.
 
 use super::origin::screen_origin;

@@ -45,7 +45,7 @@ pub struct Args {
     /// Client counts to test. Each client has one request in flight.
     #[arg(long, value_delimiter = ',', default_values_t = [1, 64, 256], value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub clients: Vec<usize>,
-    /// gRPC client implementations to use. The minimal client uses less of the CPU that it shares with the nodes.
+    /// Client implementations to use. The minimal client uses less of the CPU that it shares with the nodes.
     #[arg(long, value_delimiter = ',', default_values_t = [GrpcClient::Minimal, GrpcClient::Tonic])]
     pub grpc_clients: Vec<GrpcClient>,
     /// Nodes that the clients connect to.
@@ -68,7 +68,7 @@ pub struct Args {
     /// Number of keys to read and write.
     #[arg(long, default_value_t = 20_000, value_parser = clap::value_parser!(u64).range(1..))]
     pub keys: u64,
-    /// Number of times to run the whole benchmark.
+    /// Number of times to run the whole benchmark. A single client uses the leader first, then each follower in turn.
     #[arg(long, default_value_t = 3, value_parser = RangedU64ValueParser::<usize>::new().range(1..))]
     pub repeat: usize,
     /// Extra configuration lines for each Maree-DB node, for example `[storage]` followed by the line `io = "threads"`.
@@ -319,7 +319,8 @@ fn print_table(args: &Args, rows: &[Row]) {
 pub fn median(values: impl Iterator<Item = f64>) -> f64 {
     let mut values: Vec<f64> = values.collect();
     values.sort_by(f64::total_cmp);
-    values.get(values.len() / 2).copied().unwrap_or(0.0)
+    let Some(upper) = values.get(values.len() / 2) else { return 0.0 };
+    upper.midpoint(values[(values.len() - 1) / 2])
 }
 
 #[cfg(test)]
@@ -345,6 +346,6 @@ mod tests {
         assert_eq!(rotated(&both, 0), both);
         assert_eq!(rotated(&both, 1), [Api::Etcd, Api::MareeGrpc]);
         assert_eq!(rotated(&both, 2), both);
-        assert!(rotated(&[], 1).is_empty());
+        assert!(rotated::<Api>(&[], 1).is_empty());
     }
 }

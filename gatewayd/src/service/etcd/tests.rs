@@ -43,6 +43,7 @@ fn respond(read: &Read) -> Option<LocalQueryResponse> {
             LocalQueryResponse::Leases((from <= LEASE).then_some(lease).into_iter().collect())
         }
         LocalQueryKind::LeaseItems { .. } => LocalQueryResponse::LeaseItems(Vec::new(), false),
+        LocalQueryKind::LeaseKeys { .. } => LocalQueryResponse::LeaseKeys(Vec::new(), false),
         _ => return None,
     })
 }

@@ -131,7 +131,8 @@ pub(crate) struct Watch {
     subscription: Subscription,
     signal: Arc<Signal>,
     progress: Duration,
-    /// Fires when a progress notification is due, or earlier, because it is not reset for each message.
+    /// Fires when a progress notification is due or the watch stalls. It may fire earlier, because it is not reset for
+    /// each message.
     timer: Pin<Box<Sleep>>,
     /// The revision of the first message, until that is sent.
     first: Option<Revision>,
@@ -280,7 +281,8 @@ impl Watch {
         let progress_at = Instant::now() + self.progress;
         loop {
             let Batch { changes, cursor } = self.subscription.read(UNBOUNDED, None).map_err(with_remedy)?;
-            let is_stale = self.subscription.is_stale() || self.subscription.is_stalled();
+            let stalls_at = self.subscription.stalls_at();
+            let is_stale = self.subscription.is_stale() || stalls_at.is_some_and(|at| at <= Instant::now());
             self.subscription.follow_split(&cursor)?;
             // WATCH-3: a progress notification reports this watch's own cursor.
             let has_message = !changes.is_empty() || is_stale != self.was_stale || Instant::now() >= progress_at;
@@ -299,6 +301,9 @@ impl Watch {
             }
             if has_message {
                 return Ok(self.message(changes, &cursor, is_stale));
+            }
+            if let Some(at) = stalls_at.filter(|at| !is_stale && *at < self.timer.deadline()) {
+                self.timer.as_mut().reset(at);
             }
             tokio::select! {
                 () = self.signal.0.notified() => {}

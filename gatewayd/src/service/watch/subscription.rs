@@ -89,10 +89,10 @@ impl Subscription {
         self.feed.watchers.lock().is_stale
     }
 
-    /// Returns whether this watch has long been waiting for a catch-up read or for capacity, so that another node may
-    /// serve it sooner.
-    pub(super) fn is_stalled(&self) -> bool {
-        self.waiting_since.is_some_and(|since| since.elapsed() >= STALE_AFTER)
+    /// Returns the time from which this watch has waited so long for a catch-up read or for capacity that another node
+    /// may serve it sooner, or `None` if it is not waiting.
+    pub(super) fn stalls_at(&self) -> Option<Instant> {
+        self.waiting_since.map(|since| since + STALE_AFTER)
     }
 
     /// Returns whether all changes up to `revision` have been read. If not, the waker is signalled when that may have
@@ -228,7 +228,7 @@ mod tests {
         let mut node = TestNode::new(Config::default());
         node.set_leaders(1, 1);
         let (services, ranges) = (node.services.clone(), vec![v1::KeyRange::default()]);
-        let request = v1::WatchRequest { ranges, from_revision: 1, progress_ms: 100, ..Default::default() };
+        let request = v1::WatchRequest { ranges, from_revision: 1, progress_ms: 60_000, ..Default::default() };
         let page = ChangesPage {
             changes: Vec::new(),
             upto: Position::after(Revision(9)),
@@ -246,9 +246,10 @@ mod tests {
         let next = async |watch: &mut Watch| watch.next().await.map(|it| (it.revision, it.stale)).unwrap();
         assert_eq!(next(&mut watch).await, (1, false));
         // The catch-up read gets no response.
-        assert_eq!(next(&mut watch).await, (1, false));
-        *watch.subscription.waiting_since.as_mut().unwrap() -= STALE_AFTER;
+        assert!(watch.next().now_or_never().is_none());
+        *watch.subscription.waiting_since.as_mut().unwrap() -= STALE_AFTER.saturating_sub(Duration::from_millis(100));
         assert_eq!(next(&mut watch).await, (1, true));
+        assert!(!watch.subscription.is_stale(), "the watch's own timer should have woken it, not the feed");
         watch.subscription.pending = Some(std::future::ready(Ok(Some(page))).boxed());
         assert_eq!(next(&mut watch).await, (9, false));
     }

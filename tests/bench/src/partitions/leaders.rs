@@ -1,5 +1,5 @@
-//! Compares write throughput with one partition and with several. Each node gets a fixed CPU quota, to simulate
-//! separate machines.
+//! Compares the write throughput of three nodes with that of more nodes, with one partition and with several. Each node
+//! gets a fixed CPU quota, to simulate separate machines.
 
 use super::{await_partitions, is_settled, split};
 use crate::output::to_text;
@@ -66,6 +66,9 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
         limits: Limits { cores: Some(args.cores_per_node), memory_bytes: None },
         ..Plan::new(Api::MareeGrpc, "")
     };
+    let three = Servers::start(&Plan { nodes: 3, limits: plan.limits, ..Plan::new(Api::MareeGrpc, "") }, dir).await?;
+    print_writes(&three, args, "3 nodes, 1 partition").await?;
+    three.stop().await?;
     let mut servers = Servers::start(&plan, dir).await?;
     for node in &servers.cluster().expect("the cluster runs Maree-DB").nodes {
         node.add_setting("cluster", "placement = \"spread\"").map_err(to_text)?;
@@ -75,7 +78,7 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
     let has_three =
         |it: &mareedb_api::v1::PartitionStatus| is_settled(it) && it.voters.len() == 3 && it.learners.is_empty();
     await_partitions(first, "three replicas", |all| all.iter().all(has_three)).await?;
-    print_writes(&servers, args, "1 partition").await?;
+    print_writes(&servers, args, &format!("{} nodes, 1 partition", args.nodes)).await?;
     let count = u64::from(args.nodes);
     split(first, (1..count).map(|number| key(number * KEYS / count)))?;
     await_partitions(first, "a leader on each node", |all| {
@@ -83,6 +86,6 @@ pub(super) async fn run(args: &Args, dir: &RunDirectory) -> Result<(), String> {
         all.iter().all(has_three) && leaders.len() == all.len()
     })
     .await?;
-    print_writes(&servers, args, &format!("{count} partitions")).await?;
+    print_writes(&servers, args, &format!("{count} nodes, {count} partitions")).await?;
     servers.stop().await
 }

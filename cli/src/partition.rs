@@ -35,7 +35,7 @@ pub fn label(id: u64) -> String {
 }
 
 /// Returns the partitions, followed by the etcd group.
-fn groups(list: &v1::PartitionList) -> impl Iterator<Item = &v1::PartitionStatus> {
+pub fn groups(list: &v1::PartitionList) -> impl Iterator<Item = &v1::PartitionStatus> {
     list.partitions.iter().chain(&list.etcd)
 }
 
@@ -107,7 +107,8 @@ impl Command {
     }
 }
 
-async fn list(connection: &Connection) -> Result<v1::PartitionList, Failure> {
+/// Requests the partition list.
+pub async fn list(connection: &Connection) -> Result<v1::PartitionList, Failure> {
     let call = |channel, _| async move { Connection::partitioning(channel).list(v1::ListPartitionsRequest {}).await };
     Ok(connection.call(Repeat::Read, call).await?.into_inner())
 }

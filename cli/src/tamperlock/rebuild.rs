@@ -4,7 +4,7 @@ use super::status::{agrees, get_status};
 use super::watch::{rebuilt_since, replicas, watch};
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
-use crate::partition::{label, parse_id};
+use crate::partition::{self, label, parse_id};
 use clap::Args;
 use mareedb_api::values::Healing;
 use mareedb_api::{ApiError, ErrorCode, v1};
@@ -43,11 +43,19 @@ impl Rebuild {
         });
         let response = call.await.map_err(Failure::from).map_err(with_tamperlock_remedy)?.into_inner();
         let started = Instant::now();
-        let check = |status: v1::TrustStatus| {
+        let check = async |status: v1::TrustStatus| {
             // Shortly after the request, the status may still report that the replica is waiting for an operator.
             let is_current = started.elapsed() >= connection.timeout();
             let mut lines = Vec::new();
             for &group in &response.groups {
+                // The status also omits a non-voter while the responding node restarts its own replica.
+                let node = &response.node;
+                if replicas(&status, group).iter().all(|replica| replica.node != *node)
+                    && partition::list(connection).await.is_ok_and(|list| has_moved_away(&list, group, node))
+                {
+                    lines.push(format!("Group {}: {node} no longer has a replica to rebuild.", label(group)));
+                    continue;
+                }
                 match progress(&response.node, group, (&before, &status), is_current) {
                     Break(Ok(line)) => lines.push(line),
                     Break(Err(failure)) => return Break(Err(failure)),
@@ -67,6 +75,14 @@ impl Rebuild {
     }
 }
 
+/// Returns whether the list shows that `node` has no replica of a partition. Without a leader, it may be incomplete.
+fn has_moved_away(list: &v1::PartitionList, group: u64, node: &str) -> bool {
+    partition::groups(list).any(|it| {
+        let mut nodes = it.voters.iter().chain(&it.learners).chain(&it.arriving).chain(&it.leaving);
+        it.id == group && it.leader.is_some() && nodes.all(|name| name != node)
+    })
+}
+
 /// Returns the outcome of one replica's rebuild, or a description of the pending step. `is_current` is true once the
 /// status can be assumed to reflect the rebuild request.
 fn progress(
@@ -76,10 +92,6 @@ fn progress(
     is_current: bool,
 ) -> ControlFlow<Result<String, Failure>, String> {
     let Some(replica) = replicas(now, group).iter().find(|replica| replica.node == node) else {
-        let had_replica = replicas(before, group).iter().any(|replica| replica.node == node);
-        if had_replica && !replicas(now, group).is_empty() {
-            return Break(Ok(format!("Group {}: {node} no longer has a replica to rebuild.", label(group))));
-        }
         return Continue(format!("no status from {node}"));
     };
     let (rebuilt, group) = (rebuilt_since(before, group, replica), label(group));
@@ -147,15 +159,19 @@ fn with_tamperlock_remedy(failure: Failure) -> Failure {
 mod tests {
     use super::*;
 
-    fn status(nodes: &[&str]) -> v1::TrustStatus {
-        let nodes = nodes.iter().map(|&node| v1::ChainCopy { node: node.into(), ..Default::default() }).collect();
-        v1::TrustStatus { groups: vec![v1::Chain { group: 2, nodes, ..Default::default() }], ..Default::default() }
-    }
-
     #[test]
-    fn a_rebuild_stops_waiting_for_a_replica_that_has_moved_away() {
-        let progress_with = |now| progress("node1", 2, (&status(&["node1", "node2"]), &now), true);
-        assert!(matches!(progress_with(status(&["node2", "node3"])), Break(Ok(_))));
-        assert!(progress_with(status(&[])).is_continue());
+    fn a_replica_has_moved_away_only_if_its_partition_no_longer_lists_it() {
+        let partition = v1::PartitionStatus {
+            id: 2,
+            leader: Some("node1".into()),
+            voters: vec!["node1".into()],
+            learners: vec!["node2".into()],
+            ..Default::default()
+        };
+        let mut list = v1::PartitionList { partitions: vec![partition], ..Default::default() };
+        assert_eq!(["node1", "node2", "node3"].map(|node| has_moved_away(&list, 2, node)), [false, false, true]);
+        assert!(!has_moved_away(&list, 0, "node3"), "the meta group is not listed");
+        list.partitions[0].leader = None;
+        assert!(!has_moved_away(&list, 2, "node3"));
     }
 }

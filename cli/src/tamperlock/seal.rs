@@ -46,7 +46,7 @@ impl Seal {
         });
         let seals = call.await?.into_inner().seals;
         let started = Instant::now();
-        let check = |status: v1::TrustStatus| {
+        let check = async |status: v1::TrustStatus| {
             let tallies: Vec<Tally> = seals.iter().map(|seal| Tally::new(seal, &before, &status)).collect();
             // Wait at most one request timeout for a node that is down.
             let wait_for_unresponsive = started.elapsed() < connection.timeout();

@@ -18,15 +18,17 @@ const INTERVAL: Duration = Duration::from_millis(200);
 pub async fn watch<T>(
     connection: &Connection,
     limit: Duration,
-    mut check: impl FnMut(v1::TrustStatus) -> ControlFlow<T, String>,
+    mut check: impl AsyncFnMut(v1::TrustStatus) -> ControlFlow<T, String>,
 ) -> Result<Result<T, Exit>, Failure> {
     let mut pending = String::from("no response yet");
     let polling = async {
         let mut progress = Progress::new();
         loop {
-            pending = match get_status(connection).await.map(&mut check) {
-                Ok(ControlFlow::Break(outcome)) => return Ok(outcome),
-                Ok(ControlFlow::Continue(pending)) => pending,
+            pending = match get_status(connection).await {
+                Ok(status) => match check(status).await {
+                    ControlFlow::Break(outcome) => return Ok(outcome),
+                    ControlFlow::Continue(pending) => pending,
+                },
                 Err(Failure::NoConnection(_)) => "no node is responding".into(),
                 Err(Failure::Api(error)) if error.retryable => error.message,
                 Err(other) => return Err(other),

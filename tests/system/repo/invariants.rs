@@ -196,7 +196,7 @@ fn each_test_of_the_threat_model_exists() {
 #[test]
 fn each_promise_refers_to_existing_tests() {
     let root = Path::new(env!("CARGO_MANIFEST_DIR")).join("..");
-    let page = std::fs::read_to_string(root.join("docs/guarantees.md")).unwrap();
+    let page = std::fs::read_to_string(root.join("docs/promises.md")).unwrap();
     for row in page.lines().filter(|line| line.starts_with("| **")) {
         let quoted: Vec<&str> = row.split(" | ").nth(2).unwrap().split('`').skip(1).step_by(2).collect();
         assert!(!quoted.is_empty(), "{row}");

@@ -236,7 +236,7 @@ fn proposals_wait_while_the_disk_stalls() {
 /// FORM-2, RAFT-5: frames with the wrong cluster, replica or sender never reach Raft. Malformed frames are ignored.
 #[test]
 fn foreign_frames_do_not_reach_raft() {
-    use mareedb_consensusd::messages::raft::{AppendRequest, VoteRequest};
+    use mareedb_consensusd::messages::raft::AppendRequest;
     use mareedb_consensusd::rpc::frame::Route;
     use mareedb_ipc::wire::{RandomId, ReplicaId, Vote};
 
@@ -251,17 +251,22 @@ fn foreign_frames_do_not_reach_raft() {
         let own = group.local.clone()?.replica;
         Some((own, other.0, view.me.cluster?, member.me.clone()))
     });
-    let vote_request = |cluster: RandomId, from: ReplicaId, to: ReplicaId| Frame::Request {
+    let append = |cluster: RandomId, from: ReplicaId, to: ReplicaId| Frame::Request {
         route: Route { cluster, group: FIRST_DATA_GROUP, from, to },
         call: 1,
-        // A vote request with a much higher term would depose the leader.
-        request: Request::Vote(VoteRequest::campaign(term + 100, from, None)),
+        // An append with a higher term would depose the leader. A vote request would not, because of its lease.
+        request: Request::Append(AppendRequest {
+            vote: Vote { term: term + 100, voted_for: Some(from), committed: true },
+            previous: None,
+            entries: Vec::new(),
+            committed: None,
+        }),
     };
     let encode_frame = |frame: &Frame| mareedb_ipc::wire::encode(frame);
     for frame in [
-        encode_frame(&vote_request(RandomId(7), other, own)),
-        encode_frame(&vote_request(id, other, ReplicaId(own.0 + 999))),
-        encode_frame(&vote_request(id, own, own)),
+        encode_frame(&append(RandomId(7), other, own)),
+        encode_frame(&append(id, other, ReplicaId(own.0 + 999))),
+        encode_frame(&append(id, own, own)),
         encode_frame(&Frame::Response {
             route: Route { cluster: id, group: FIRST_DATA_GROUP, from: other, to: own },
             call: 1,
@@ -270,21 +275,14 @@ fn foreign_frames_do_not_reach_raft() {
         vec![0xff; 40],
         Vec::new(),
     ] {
-        cluster.network().inject(leader, (leader + 1) % 3, frame);
+        // Only one of the followers holds the replica `other`.
+        for follower in [(leader + 1) % 3, (leader + 2) % 3] {
+            cluster.network().inject(leader, follower, frame.clone());
+        }
     }
     // This node has a member's address, but is no longer that member because its data directory was wiped.
     let wiped = NodeIdentity { id: None, cluster: None, ..member };
-    let deposes = Frame::Request {
-        route: Route { cluster: id, group: FIRST_DATA_GROUP, from: other, to: own },
-        call: 1,
-        request: Request::Append(AppendRequest {
-            vote: Vote { term: term + 100, voted_for: Some(other), committed: true },
-            previous: None,
-            entries: Vec::new(),
-            committed: None,
-        }),
-    };
-    cluster.network().inject_as(leader, wiped, encode_frame(&deposes));
+    cluster.network().inject_as(leader, wiped, encode_frame(&append(id, other, own)));
     cluster.write(&[leader], "still", "1");
     assert_eq!(cluster.term(leader), term, "an invalid frame changed the term");
 }

@@ -41,7 +41,7 @@ pub(super) fn life(
         }
         (0, 0) => Ok(None),
         (0, lease) => Ok(Some(KeyLifetime::Lease(lease))),
-        (ttl_ms, 0) if planted("ttl-shortened") => Ok(Some(KeyLifetime::Ttl(ttl_ms / 10))),
+        (ttl_ms, 0) if planted("ttl-shortened") => Ok(Some(KeyLifetime::Ttl(ttl_ms.min(100)))),
         (ttl_ms, 0) => check_ttl(at, ttl_ms).map(|()| Some(KeyLifetime::Ttl(ttl_ms))),
         _ => Err(ApiError::bad_request(format!("{at} has both ttl_ms and lease; specify only one"))),
     }

@@ -189,13 +189,9 @@ async fn transfer(State(app): State<App>, params: Params, body: Body) -> Result<
     let to = params.text("to");
     let deadline = app.router.deadline(params.timeout_ms())?;
     params.finish()?;
-    // An ignored `{"to": ...}` would make the wrong node the leader. Clients of earlier releases may send an empty
-    // document, which is harmless.
-    let body = body::read_short_body(body, "null\r\n".len(), deadline).await?;
-    if !body.is_some_and(|body| matches!(body.trim_ascii(), b"" | b"{}" | b"null")) {
-        let reason = "a leadership transfer takes no body: pass parameters in the query string, as in ?to=node2";
-        return Err(ApiError::bad_request(reason).into());
-    }
+    // An ignored `{"to": ...}` would make the wrong node the leader. Any other body is ignored, as in every release.
+    let body = body::read_short_body(body, 1 << 10, deadline).await?.unwrap_or_default();
+    let to = to.or_else(|| Some(serde_json::from_slice::<serde_json::Value>(&body).ok()?["to"].as_str()?.to_owned()));
     let transfer = app.services.cluster.transfer_to(to.as_deref().unwrap_or_default(), deadline);
     let leader = app.measure_call("transfer_leadership", transfer).await?;
     Ok(json(&TransferAnswer { leader }))

@@ -444,8 +444,7 @@ async fn single_node_cannot_transfer_leadership() {
     assert_error(&alone, 412, "PRECONDITION_FAILED");
     let itself = call(node, Method::POST, &format!("{path}?to={}", node.name), &[], b"").await;
     assert_eq!(itself.status, 200, "{itself:?}");
-    assert_error(&call(node, Method::POST, path, &[], br#"{"to": "node1"}"#).await, 400, "BAD_REQUEST");
-    assert_error(&call(node, Method::POST, path, &[], b"{}").await, 412, "PRECONDITION_FAILED");
+    assert_error(&call(node, Method::POST, path, &[], b"any text").await, 412, "PRECONDITION_FAILED");
 
     // Admin calls over REST are counted like those over gRPC.
     call(node, Method::POST, "/v1/cluster/partitions/split", &[], b"").await;
@@ -456,4 +455,5 @@ async fn single_node_cannot_transfer_leadership() {
         let series = format!(r#"mareedb_requests_total{{operation="{operation}",code="{code}"}}"#);
         assert_eq!(metric(node, &series).await, 1, "{series}");
     }
+    assert_eq!(call(node, Method::POST, path, &[], br#"{"to": "node1"}"#).await.status, 200);
 }

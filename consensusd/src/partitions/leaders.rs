@@ -27,7 +27,8 @@ impl Leaders {
     /// Records a node's message. Returns whether the node is back online, leads different partitions, or reports a
     /// change in their membership or splits.
     pub fn update(&mut self, node: NodeId, mut message: PartitionReports, now: u64) -> bool {
-        let mut has_changes = !self.has_reported_within(node, now, OFFLINE_MS) || self.has_restarted(node, &message);
+        let mut has_changes = !self.has_reported_within(node, now, OFFLINE_MS)
+            || self.nodes.get(&node).is_some_and(|(last, _)| last.run != message.run);
 
         let mut reports = std::mem::take(&mut message.partitions);
         reports.sort_by_key(|report| report.group);
@@ -47,11 +48,6 @@ impl Leaders {
         }
         self.nodes.insert(node, (message, Some(now)));
         has_changes
-    }
-
-    /// Whether `message` is from another run of a node's consensusd than its last recorded message.
-    pub fn has_restarted(&self, node: NodeId, message: &PartitionReports) -> bool {
-        self.nodes.get(&node).is_some_and(|(last, _)| last.run != message.run)
     }
 
     /// Records that a node refuses connections and therefore leads no partition.

@@ -1,14 +1,10 @@
 //! Tests restart and single-node recovery after all nodes are killed during partition splits.
 
 use super::{are_stable, await_partitions, client_at};
-use crate::support::{
-    TIMEOUT, TestCluster, cli_at, healthy, healthy_three, poll_until, recover, run_ok, run_recover, stop, test_cluster,
-};
+use crate::support::{TestCluster, healthy, healthy_three, recover, run_ok, run_recover, stop, test_cluster};
 use mareedb_client::prefix;
 use mareedb_testbed::cluster::Node;
-use nix::sys::signal::Signal;
 use std::process::Command;
-use std::time::Duration;
 
 const KEYS: usize = 40;
 
@@ -28,7 +24,8 @@ async fn killed_while_splitting(partitions: usize) -> TestCluster {
     let splits = async {
         for number in 1..KEYS {
             let path = format!("/v1/cluster/partitions/split?key={}", key(number));
-            let _ = rest.request(http::Method::POST, &path, &[], bytes::Bytes::new(), TIMEOUT).await;
+            let limit = crate::support::TIMEOUT;
+            let _ = rest.request(http::Method::POST, &path, &[], bytes::Bytes::new(), limit).await;
         }
     };
     tokio::select! {
@@ -56,19 +53,7 @@ async fn all_partitions_elect_leaders_after_a_restart_of_all_nodes() {
     check_keys(&testbed.cluster.nodes[2]).await;
     let sleep =
         |all: &[mareedb_api::v1::PartitionStatus]| are_stable(all) && all[1..].iter().all(|it| it.state == "asleep");
-    let node = &testbed.cluster.nodes[2];
-    await_partitions(node, "sleep", sleep).await;
-
-    // After three seconds, sleeping replicas report their chains only once a minute. No event marks that change.
-    tokio::time::sleep(Duration::from_secs(4)).await;
-    let killed = node.signal_daemon("consensusd", Signal::SIGKILL).unwrap();
-    node.await_restart("consensusd", killed, TIMEOUT).await.unwrap();
-    client_at(node).get(key(0)).await.unwrap();
-    let compared = poll_until(async || match cli_at(node, &["tamperlock", "status"]) {
-        (0, _) => Ok(()),
-        (_, text) => Err(text),
-    });
-    tokio::time::timeout(Duration::from_secs(30), compared).await.expect("the peers should report their chains again");
+    await_partitions(&testbed.cluster.nodes[2], "sleep", sleep).await;
 }
 
 /// REC-3

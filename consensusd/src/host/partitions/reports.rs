@@ -136,10 +136,6 @@ impl Host {
             }
         }
         let has_records = self.cluster.metadata().is_some_and(|metadata| !metadata.partitions.is_empty());
-        if has_records && self.partitions.leaders.has_restarted(node, &reports) {
-            // The node has lost the chain reports of sleeping partitions, and cannot compare or rebuild without them.
-            self.tamperlock.poll_now();
-        }
         if self.partitions.leaders.update(node, reports, now) && has_records {
             let batch_ms = self.batch_ms();
             self.announcer.build_within(now, batch_ms);

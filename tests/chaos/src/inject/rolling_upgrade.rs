@@ -50,11 +50,10 @@ pub(crate) async fn run(
     finalize(cluster).await
 }
 
-/// Requests finalization until every node confirms it. In BFT mode, each request is one node's approval.
+/// Requests finalization until every node confirms it.
 async fn finalize(cluster: &TestCluster) -> Result<(), Finding> {
     let deadline = Instant::now() + HEAL_TIMEOUT;
-    let mut clients: Vec<_> = (0..cluster.count()).map(|at| cluster.node(at).client()).collect();
-    while futures::future::join_all(clients.iter_mut().map(|client| client.finalize())).await.contains(&false) {
+    while futures::future::join_all((0..cluster.count()).map(|at| finalize_on(cluster, at))).await.contains(&false) {
         if Instant::now() > deadline {
             let status = cluster.get_json(0, "/v1/cluster").await.unwrap_or_default();
             let reason = format!("the upgrade was not finalized: {} {}", status["reasons"], status["notices"]);
@@ -63,4 +62,20 @@ async fn finalize(cluster: &TestCluster) -> Result<(), Finding> {
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Ok(())
+}
+
+/// Requests finalization on one node. Returns whether that node reports it as complete.
+async fn finalize_on(cluster: &TestCluster, at: usize) -> bool {
+    if !cluster.is_bft {
+        let mut client = cluster.node(at).client();
+        return client.finalize().await;
+    }
+    // A validator accepts an approval only from its own machine, so the CLI runs in the node's network namespace.
+    let config = cluster.node(at).config.clone();
+    let mut command = cluster.node(at).command(&cluster.server.with_file_name("maree-db-cli"));
+    command.arg("--config").arg(config).args(["cluster", "finalize"]);
+    let approval = tokio::task::spawn_blocking(move || command.output()).await;
+    let status = cluster.get_json(at, "/v1/cluster").await;
+    matches!(approval, Ok(Ok(output)) if output.status.success())
+        && status.is_some_and(|status| !status["notices"].to_string().contains("UPGRADE_"))
 }

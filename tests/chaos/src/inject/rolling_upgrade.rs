@@ -75,7 +75,5 @@ async fn finalize_on(cluster: &TestCluster, at: usize) -> bool {
     let mut command = cluster.node(at).command(&cluster.server.with_file_name("maree-db-cli"));
     command.arg("--config").arg(config).args(["cluster", "finalize"]);
     let approval = tokio::task::spawn_blocking(move || command.output()).await;
-    let status = cluster.get_json(at, "/v1/cluster").await;
-    matches!(approval, Ok(Ok(output)) if output.status.success())
-        && status.is_some_and(|status| !status["notices"].to_string().contains("UPGRADE_"))
+    matches!(approval, Ok(Ok(output)) if output.stdout.starts_with(b"The upgrade is finished"))
 }

@@ -233,7 +233,8 @@ impl TestCluster {
             if !setup.has_partitions {
                 // Replicate all data to every node, so that a fault on any node can affect all of it.
                 let text = std::fs::read_to_string(&node.config).map_err(to_text)?;
-                let all = format!("replication_factor = {}", setup.nodes);
+                // The setting must be odd.
+                let all = format!("replication_factor = {}", (setup.nodes - 1) | 1);
                 std::fs::write(&node.config, text.replace("replication_factor = 3", &all)).map_err(to_text)?;
             }
             if let Some(release) = setup.upgrades_from {

@@ -102,6 +102,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         plan.clients,
         plan.planted_fault,
         cluster.has_partitions,
+        old_release != Some(Release::First),
     );
     if cluster.has_partitions && old_release.is_none() {
         for boundary in workload.initial_boundaries(plan.load) {

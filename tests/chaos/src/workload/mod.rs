@@ -56,6 +56,8 @@ pub struct Workload {
     /// Whether the cluster has partitions. If so, one bank is used for the whole round and one set is long-lived, so
     /// that both span a partition boundary for a long time.
     has_partitions: bool,
+    /// Whether clients abort some uploads. Release 0.1.0 can apply such a put, which violates BODY-1.
+    truncates_uploads: bool,
     planted: PlantedFault,
     lost: Mutex<Option<LostWrite>>,
 }
@@ -91,6 +93,7 @@ impl Workload {
         clients: u8,
         planted: PlantedFault,
         has_partitions: bool,
+        truncates_uploads: bool,
     ) -> Arc<Workload> {
         Arc::new(Workload {
             label,
@@ -102,6 +105,7 @@ impl Workload {
             banks: Mutex::default(),
             objects: Mutex::default(),
             has_partitions,
+            truncates_uploads,
             planted,
             lost: Mutex::default(),
         })

@@ -21,7 +21,7 @@ impl Worker {
                 None => self.get(&key, Consistency::Linearizable).await,
             },
             48..=70 => self.put(&key).await,
-            71..=74 => self.put_truncated(&key).await,
+            71..=74 if self.workload.truncates_uploads => self.put_truncated(&key).await,
             75..=79 => self.delete(&key).await,
             _ => self.swap(&key).await,
         }

@@ -72,10 +72,10 @@ def check_quorum(walk, members, quorum):
     for machine in members[quorum:]:
         walk.type(machine, KILL)
     put = "maree-db-cli put guide-quorum"
-    walk.type(first, f"{put} reached --timeout 30s")
-    walk.type(members[1], "maree-db-cli get guide-quorum --timeout 30s", "reached")
+    walk.type_as_user(first, f"{put} reached --timeout 30s")
+    walk.type_as_user(members[1], "maree-db-cli get guide-quorum --timeout 30s", "reached")
     walk.type(members[quorum - 1], KILL)
-    walk.type(first, f"! {put} missed --timeout 3s")
+    walk.type_as_user(first, f"{put} missed --timeout 3s 2>&1 | grep -e NO_QUORUM -e OUTCOME_UNKNOWN")
     for machine in members[quorum - 1:]:
         walk.type(machine, "systemctl start mareedb")
     walk.await_healthy(members)
@@ -126,12 +126,14 @@ def raft(walk, machines, next_server):
 
     section("Rolling upgrades")
     upgrade(walk, members, next_server)
+    failed = load.finish()
+    check_quorum(walk, members, 2)
+    load = walk.load(members)
     section("Backups (not in the guide)")
     back_up(walk, node1)
     section("Turning TLS and authentication " + ("off" if walk.is_secure else "on") + " under load (not in the guide)")
     (disable_security if walk.is_secure else enable_security)(walk, members, load)
-    failed = load.finish()
-    check_quorum(walk, members, 2)
+    failed += load.finish()
     section("Uninstalling, with the data on a separate volume")
     walk.type(node1, "systemctl stop mareedb && mount -t tmpfs data /var/lib/mareedb && touch /var/lib/mareedb/LOCK && dpkg --purge maree-db")
     walk.type(node1, "find /etc/mareedb /var/lib/mareedb /var/log/mareedb -type f 2>/dev/null || true", "/etc/mareedb/backup.key")
@@ -149,6 +151,8 @@ def replace_server(walk, machine, next_server, is_last):
     machine.copy(next_server, f"maree-db-server-{version}")
     walk.type(machine, "systemctl stop mareedb", "")
     walk.type(machine, f"cp maree-db-server-{version} /usr/local/bin/maree-db-server", "")
+    # The machines share one disk. If their copies were written back together, every node would report a stalled disk.
+    machine.run(f"rm maree-db-server-{version}; sync /usr/local/bin/maree-db-server")
     walk.type(machine, "systemctl start mareedb", "")
     # The guide shows these lines after `systemctl start`, which cannot print a service's output.
     screen = f"{machine.name} upgraded to {version} and rejoined cluster.\n"

@@ -117,7 +117,7 @@ class Walk:
 
     def add_users(self, machine):
         """Adds an operator and an application user. Anonymous clients are still allowed."""
-        self.type(machine, f"echo {PASSWORD} | maree-db-cli user add anna --power admin")
+        self.type(machine, f"echo {PASSWORD} | maree-db-cli user add anna --power admin --write guide-")
         self.type(machine, "maree-db-cli user add till --write guide- --no-password")
         self.type(machine, "maree-db-cli auth on")
         self.credentials = {"Authorization": "Bearer " + machine.run("maree-db-cli user token till").stdout.strip()}

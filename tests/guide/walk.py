@@ -18,6 +18,8 @@ SETTINGS = "/etc/mareedb/maree-db.toml"
 def normalize(text):
     """Returns a screen's lines with sizes, times, rates and spacing normalized, minus three lines not in the guide."""
     text = re.sub(r"(?m)^(Can still lose: \d+ nodes?\.|Licence: .*|Quorum: \d+/\d+\.)$", "", text)
+    # This notice and its remedy describe the host, whose disk all machines share.
+    text = re.sub(r"(?m)^DISK_SLOW: .*(\n  .*)*", "", text)
     text = re.sub(r"\d+(\.\d+)? [kMGT]?B\b", "N GB", text)
     text = re.sub(r"\d+ms\b", "Nms", text)
     text = re.sub(r"│ [1-9][\d,]* ", "│ N ", text)

@@ -35,6 +35,7 @@ use openraft::raft::{
 use std::future::Future;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 use tokio::sync::oneshot;
 
@@ -97,6 +98,8 @@ pub struct Connection {
     contact: Contact,
     catching_up: CatchingUp,
     timeline: Timeline,
+    /// The log length that the replica last acknowledged on any stream of this connection.
+    acknowledged: AtomicU64,
 }
 
 impl RaftNetworkFactory<C> for Factory {
@@ -110,6 +113,7 @@ impl RaftNetworkFactory<C> for Factory {
             contact: self.contact.clone(),
             catching_up: self.catching_up.clone(),
             timeline: self.timeline.clone(),
+            acknowledged: AtomicU64::new(0),
         }
     }
 }
@@ -187,15 +191,36 @@ impl Connection {
             (Response::Append(appended), _) => {
                 // A heartbeat refers to the last entry that the receiver acknowledged.
                 if *appended == AppendResponse::Conflict && last.is_none() {
-                    let (group, node) = (self.route.group, &self.location.name);
-                    tracing::warn!(%group, node, "a member is missing entries that it acknowledged earlier: check whether it was started \
-                         from an older copy of its directory");
+                    self.warn_of_lost_entries();
                 }
                 let appended = to_append_response(appended).map_err(invalid)?;
                 Ok(appended.into_stream_result(before, last.or(before)))
             }
             _ => unexpected(&response),
         }
+    }
+
+    /// MEM-9: reports a conflict at an entry that the replica has acknowledged. A stream can find and repair the loss
+    /// before the next heartbeat does.
+    fn check_for_lost_entries(&self, result: &StreamAppendResult<C>) {
+        match result {
+            Ok(Some(matched)) => self.acknowledged.store(matched.index.saturating_add(1), Ordering::Relaxed),
+            Err(StreamAppendError::Conflict(at)) if at.index < self.acknowledged.load(Ordering::Relaxed) => {
+                // The search for the end of the replica's log causes further conflicts.
+                self.acknowledged.store(0, Ordering::Relaxed);
+                self.warn_of_lost_entries();
+            }
+            _ => {}
+        }
+    }
+
+    fn warn_of_lost_entries(&self) {
+        tracing::warn!(
+            group = %self.route.group,
+            node = self.location.name,
+            "a member is missing entries that it acknowledged earlier: check whether it was started from an older copy \
+             of its directory"
+        );
     }
 
     /// Sends `probe`, a request without entries, and returns whether the receiver's log contains its previous entry.
@@ -419,8 +444,11 @@ impl RaftNetworkV2<C> for Connection {
             };
             let input = futures::stream::iter([first]).chain(input);
             let appends = AppendStream::new(input, call, responses, contact, catching_up, timeline);
-            futures::stream::unfold(appends, |mut appends| async move {
+            futures::stream::unfold(appends, move |mut appends| async move {
                 let item = appends.next().await?;
+                if let Ok(result) = &item {
+                    connection.check_for_lost_entries(result);
+                }
                 Some((item, appends))
             })
             .boxed()

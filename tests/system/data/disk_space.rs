@@ -100,8 +100,10 @@ async fn a_node_that_has_filled_its_disk_accepts_deletes_and_then_puts_again() {
     assert_eq!(error.code(), Some(ErrorCode::QuotaExceeded), "{error}");
     assert!(error.to_string().contains("the disk is nearly full on node1"), "{error}");
     await_stored(node, 16 * MIB..u64::MAX).await;
-    run_ok(node, &["del", "--prefix", "old/"]);
-    await_stored(node, 0..2 * MIB).await;
+    // Deletes pause for a cleanup if they use up half of the reserve. The rest may be too little for another cleanup.
+    poll_until(async || db.delete_range(prefix("old/")).await.map_err(|error| error.to_string())).await;
+    await_stored(node, 0..4 * MIB).await;
+    assert_eq!(db.count(prefix("")).await, Ok(0));
     poll_until(async || db.put("first", "").await.map_err(|error| error.to_string())).await;
     fill(&db, "new/", 24).await.unwrap();
 }

@@ -80,7 +80,7 @@ async fn the_leader_serves_for_a_node_whose_storaged_hangs() {
     let mut others = testbed.cluster.nodes.iter();
     let hung_node = others.find(|node| node.name != leader.name).unwrap();
     prepare(hung_node, HOUR_MS, leader, "1").await;
-    hung_node.signal_daemon("storaged", Signal::SIGSTOP).unwrap();
+    hung_node.suspend_daemon("storaged").unwrap();
     write(leader, "2").await;
     assert_eq!(value(&read(hung_node, HOUR_MS, "").await), "2");
     hung_node.signal_daemon("storaged", Signal::SIGKILL).unwrap();

@@ -32,7 +32,7 @@ async fn rec_4_recovery_is_rejected_with_an_unresponsive_member_or_on_a_removed_
     stop(first);
     // The second node's ports still accept connections, but the node does not respond.
     second.signal(Signal::SIGSTOP);
-    second.signal_daemon("gatewayd", Signal::SIGSTOP).unwrap();
+    second.suspend_daemon("gatewayd").unwrap();
     let (succeeds, text) = try_recover(first, &["apply", "--cluster", &id]);
     assert!(!succeeds && text.contains("--assume-lost") && text.contains(&second.rest().to_string()), "{text}");
     assert!(try_recover(first, &["apply", "--cluster", &id, "--assume-lost"]).0);

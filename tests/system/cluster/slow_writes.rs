@@ -16,7 +16,7 @@ struct Stopped(Pid);
 
 impl Stopped {
     fn consensusd_of(node: &Node) -> Stopped {
-        let pid = node.signal_daemon("consensusd", Signal::SIGSTOP);
+        let pid = node.suspend_daemon("consensusd");
         Stopped(Pid::from_raw(pid.expect("the process should be running").cast_signed()))
     }
 }

@@ -258,7 +258,7 @@ async fn a_stream_may_exceed_the_request_budget(raw: &RawGrpc) {
 /// ONCE-2
 async fn a_write_that_waited_through_a_pause_is_rejected(node: &Node, raw: &RawGrpc) {
     node.signal(Signal::SIGSTOP);
-    node.signal_daemon("gatewayd", Signal::SIGSTOP).unwrap();
+    node.suspend_daemon("gatewayd").unwrap();
     let (response, mut request) = raw.start(PUT).await;
     // The connection must also survive a burst of small frames, as from a client that renews thousands of leases.
     for byte in framed(0, &put("late", 6_000)) {

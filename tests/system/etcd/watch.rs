@@ -131,7 +131,7 @@ async fn a_cancelled_call_does_not_release_the_lock_of_its_lease(client: &EtcdCl
             .await;
     }
     slow_node.signal(Signal::SIGSTOP);
-    slow_node.signal_daemon("gatewayd", Signal::SIGSTOP).unwrap();
+    slow_node.suspend_daemon("gatewayd").unwrap();
     calls[1].abort();
     LockClient::new(client.channel.clone()).unlock(pb::UnlockRequest { key: bytes("shared/ff") }).await.unwrap();
     calls.remove(0).await.unwrap().unwrap();

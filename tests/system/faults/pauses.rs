@@ -6,6 +6,7 @@ use mareedb_api::v1::kv_client::KvClient;
 use mareedb_history::check::late;
 use mareedb_history::{Call, Consistency, Outcome, Recorder, Response, Verdict};
 use mareedb_testbed::cluster::{DAEMONS, Node};
+use mareedb_testbed::process::suspend;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use std::io::{Read, Write};
@@ -22,7 +23,10 @@ fn signal_all(node: &Node, signal: Signal) {
     pids.extend(node.pid());
     assert_eq!(pids.len(), 4);
     for pid in pids {
-        kill(Pid::from_raw(pid.cast_signed()), signal).expect("the process should be running");
+        match signal {
+            Signal::SIGSTOP => suspend(pid).expect("the process should stop"),
+            _ => kill(Pid::from_raw(pid.cast_signed()), signal).expect("the process should be running"),
+        }
     }
 }
 

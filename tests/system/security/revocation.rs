@@ -172,7 +172,7 @@ async fn access_7_node_with_auth_hides_its_status_until_it_has_loaded_its_users(
     };
     assert_eq!(poll_until(async || status(node).await).await, 401);
     // The new gatewayd cannot load the users until the stopped consensusd is replaced.
-    node.signal_daemon("consensusd", Signal::SIGSTOP).unwrap();
+    node.suspend_daemon("consensusd").unwrap();
     let pid = node.signal_daemon("gatewayd", Signal::SIGKILL).unwrap();
     node.await_restart("gatewayd", pid, TIMEOUT).await.unwrap();
     assert_ne!(poll_until(async || status(node).await).await, 200);

@@ -1,14 +1,15 @@
-//! Spawns child processes that die with this process, and handles termination signals.
+//! Spawns child processes that die with this process, suspends processes, and handles termination signals.
 
 use nix::sys::prctl::set_pdeathsig;
-use nix::sys::signal::Signal;
-use nix::unistd::{getpid, getppid};
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::{Pid, getpid, getppid};
 use std::io;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command};
 use std::sync::OnceLock;
 use std::sync::mpsc;
+use std::time::{Duration, Instant};
 
 /// A command to spawn and the channel for the result.
 type SpawnRequest = (Command, mpsc::Sender<io::Result<Child>>);
@@ -52,6 +53,26 @@ fn spawner() -> io::Result<&'static mpsc::Sender<SpawnRequest>> {
     })?;
     // If two threads race here, the second spawner exits unused.
     Ok(SPAWNER.get_or_init(|| requests))
+}
+
+/// Sends SIGSTOP to a process and waits until it has stopped.
+///
+/// The kernel delivers the signal to one thread, which then stops the others. Until that thread is scheduled, the
+/// others still serve requests.
+///
+/// # Errors
+/// Returns an error if the process does not exist or does not stop within ten seconds.
+pub fn suspend(pid: u32) -> io::Result<()> {
+    kill(Pid::from_raw(pid.cast_signed()), Signal::SIGSTOP)?;
+    let deadline = Instant::now() + Duration::from_secs(10);
+    // Only the parent of a process can wait for this event.
+    while !std::fs::read_to_string(format!("/proc/{pid}/status"))?.contains("State:\tT") {
+        if Instant::now() > deadline {
+            return Err(io::Error::new(io::ErrorKind::TimedOut, format!("process {pid} did not stop")));
+        }
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok(())
 }
 
 /// Returns a cargo command for use in a program that cargo itself started.
@@ -150,9 +171,7 @@ pub(crate) fn stale_entries(dir: impl AsRef<Path>, prefix: &str, separator: char
 #[cfg(test)]
 mod tests {
     use super::*;
-    use nix::unistd::Pid;
     use std::process::Stdio;
-    use std::time::Duration;
 
     #[test]
     fn a_child_outlives_the_thread_that_started_it_and_has_its_own_group() {

@@ -4,7 +4,6 @@ use super::*;
 use crate::support::{healthy, healthy_three, metric};
 use mareedb_api::v1::GetResponse;
 use mareedb_api::{ApiError, ErrorCode};
-use nix::sys::signal::Signal;
 use std::net::SocketAddr;
 use std::time::Instant;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -144,10 +143,10 @@ async fn a_stale_read_of_a_future_revision_is_retryable() {
     assert_error(&stale, 503, "NOT_READY");
     assert_eq!(stale.json()["retryable"], true);
     // A stale read that times out is also retryable. It needs no leader, so the error must not mention one.
-    let index = node.signal_daemon("storaged", Signal::SIGSTOP);
+    node.suspend_daemon("storaged").unwrap();
     let path = "/v1/kv/a?consistency=stale&timeout_ms=100";
     let slow = call(node, Method::GET, path, &[], b"").await;
-    assert!(index.is_some() && !message(&slow).contains("leader"), "{slow:?}");
+    assert!(!message(&slow).contains("leader"), "{slow:?}");
     assert_error(&slow, 503, "NOT_READY");
 }
 
@@ -428,7 +427,7 @@ async fn leadership_transfer_completes_before_it_responds() {
     assert_error(&unknown_node, 404, "NOT_FOUND");
     // The request respects its timeout even if the leader hangs.
     let leader = testbed.cluster.leader().await.unwrap();
-    testbed.cluster.nodes[leader].signal_daemon("consensusd", Signal::SIGSTOP);
+    testbed.cluster.nodes[leader].suspend_daemon("consensusd").unwrap();
     let start = Instant::now();
     let late = transfer((leader + 1) % 3, "?timeout_ms=300").await;
     assert!(start.elapsed() < Duration::from_secs(2), "{late:?}");

@@ -2,7 +2,7 @@
 
 use super::{ETCD_PORT, GRPC_PORT, Placement, REST_PORT};
 use crate::http::Client;
-use crate::process::spawn_child;
+use crate::process::{spawn_child, suspend};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::{Pid, getsid};
 use serde_json::Value;
@@ -207,6 +207,15 @@ impl Node {
         let pid = self.daemon_pid(daemon)?;
         kill(to_pid(pid), signal).ok()?;
         Some(pid)
+    }
+
+    /// Stops a daemon with SIGSTOP, waits until it has stopped, and returns its pid.
+    ///
+    /// # Errors
+    /// Returns an error if the daemon is not running or does not stop.
+    pub fn suspend_daemon(&self, daemon: &str) -> io::Result<u32> {
+        let pid = self.daemon_pid(daemon).ok_or_else(|| io::Error::other(format!("{daemon} is not running")))?;
+        suspend(pid).map(|()| pid)
     }
 
     /// Waits until a daemon is running with a pid other than `old`.

@@ -29,6 +29,7 @@ use crate::io::free_bytes;
 use appends::Appends;
 use bytes::Bytes;
 use compaction_horizon::{CompactionHorizon, SharedHorizon};
+use failed_writes::FailedFlushes;
 use lsm_tree::compaction::MoveDown;
 use lsm_tree::config::PinningPolicy;
 use lsm_tree::{AbstractTree, AnyTree, Cache, Guard, Memtable, SequenceNumberCounter};
@@ -121,6 +122,7 @@ pub(super) struct Lsm {
     durability_unknown: AtomicBool,
     /// The number of compactions started. Locked during a compaction.
     compaction_lock: Mutex<u64>,
+    failed_flushes: Mutex<FailedFlushes>,
     obsolete: ObsoleteFiles,
     appends: Appends,
     horizon: SharedHorizon,
@@ -180,6 +182,7 @@ impl Lsm {
             dir,
             durability_unknown: AtomicBool::new(false),
             compaction_lock: Mutex::default(),
+            failed_flushes: Mutex::default(),
             obsolete: ObsoleteFiles::default(),
             horizon,
             clean_below_id: AtomicU64::new(0),
@@ -314,6 +317,7 @@ impl Engine for Lsm {
 
     fn compact(&self, watermark: u64) -> Result<bool, StoreError> {
         let compactions = &mut self.compaction_lock.lock();
+        self.remove_failed_flushes(compactions);
         // Drop expired tables first, because that needs no free space.
         Ok(self.drop_expired(compactions)?
             || self.compact_by_policy(compactions, watermark)?
@@ -325,7 +329,9 @@ impl Engine for Lsm {
         // flush writes one. Level 0 is unsuitable: concurrent flushes could fill it with overlapping tables, which
         // cannot be moved. Only compactions add tables to lower levels, and the lock excludes them.
         self.holds_flushed.fetch_and(self.tree.sealed_memtable_count() > 0, Ordering::Relaxed);
-        let _guard = self.compaction_lock.lock();
+        let compactions = self.compaction_lock.lock();
+        // A failed flush may have taken the space for the new list.
+        self.remove_failed_flushes(&compactions);
         let version = self.tree.current_version();
         let mut levels = (0u8..).zip(version.iter_levels()).skip(1);
         let Some((empty, _)) = levels.find(|(_, level)| level.is_empty()) else {

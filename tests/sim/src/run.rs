@@ -42,6 +42,9 @@ const READ_TIMEOUT_NS: u64 = 40 * SECOND;
 
 /// The name prefix of a run's temporary directory.
 pub const DIR_PREFIX: &str = "mareedb-sim-";
+/// The path of that directory is padded to this length. Nodes send each other the paths of damaged files, and the size
+/// of a frame affects when it arrives.
+const DIR_PATH_BYTES: usize = 80;
 
 /// The options of a run, apart from its seed.
 #[derive(Clone, Debug, Default)]
@@ -120,11 +123,13 @@ pub struct Report {
     pub healed_ns: Option<u64>,
 }
 
-fn scratch(options: &Options) -> PathBuf {
-    options.dir.clone().unwrap_or_else(|| {
+fn create_dir(options: &Options) -> std::io::Result<tempfile::TempDir> {
+    let parent = std::path::absolute(options.dir.clone().unwrap_or_else(|| {
         let memory = PathBuf::from("/dev/shm");
         if memory.is_dir() { memory } else { std::env::temp_dir() }
-    })
+    }))?;
+    let padding = DIR_PATH_BYTES.saturating_sub(parent.join(DIR_PREFIX).as_os_str().len());
+    tempfile::Builder::new().prefix(DIR_PREFIX).rand_bytes(padding.max(6)).tempdir_in(parent)
 }
 
 /// Runs a seed.
@@ -134,10 +139,7 @@ fn scratch(options: &Options) -> PathBuf {
 pub fn run(seed: u64, options: &Options) -> Report {
     panics::enable_capture();
     let plan = options.plan(seed);
-    let dir = tempfile::Builder::new()
-        .prefix(DIR_PREFIX)
-        .tempdir_in(scratch(options))
-        .expect("failed to create a temporary directory for the trees");
+    let dir = create_dir(options).expect("failed to create a temporary directory for the trees");
     world::plant(options.planted);
     let executor = Executor::new(seed, plan.machines());
     executor.cancel_by(options.cancelled.clone());
@@ -496,5 +498,19 @@ impl Run {
             own.eq(wanted.map(|(group, state)| (*group, *state)))
         };
         !first.is_empty() && self.usable_nodes().zip(&states).all(has_its_groups)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_path_of_a_run_has_the_same_length_in_any_parent() {
+        let nested = tempfile::tempdir_in("/tmp").unwrap();
+        for parent in [None, Some("/tmp/".into()), Some(nested.path().to_owned())] {
+            let dir = create_dir(&Options { dir: parent, ..Options::default() }).unwrap();
+            assert_eq!(dir.path().as_os_str().len(), DIR_PATH_BYTES);
+        }
     }
 }

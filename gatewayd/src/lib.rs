@@ -131,6 +131,7 @@ pub async fn run(mut inheritance: Inheritance, config: Config, manual: rest::Man
         kv: services.kv.clone(),
         peers,
         stop: stopping,
+        blocked: server::watch_blocked(&router),
         clients: Arc::default(),
     };
     let app = rest::App {

@@ -103,6 +103,8 @@ pub struct ServerContext {
     pub peers: Arc<Peers>,
     /// Becomes true when a graceful shutdown starts.
     pub stop: watch::Receiver<bool>,
+    /// Whether the node cannot take part in its cluster; see [`watch_blocked`].
+    pub blocked: watch::Receiver<bool>,
     /// Tracks client connections, each of which holds a receiver.
     pub clients: Arc<watch::Sender<()>>,
 }
@@ -114,6 +116,25 @@ impl ServerContext {
         let _ = self.stop.clone().wait_for(|stop| *stop).await;
         self.clients.closed().await;
     }
+}
+
+/// Tracks whether the node cannot take part in its cluster, for example because it was removed. Such a node closes the
+/// gRPC connections of etcd clients, which spread writes over all open connections and do not retry them.
+pub fn watch_blocked(router: &Router) -> watch::Receiver<bool> {
+    let (sender, receiver) = watch::channel(false);
+    let mut views = router.calls().watch_view();
+    // The view changes too often for every connection to watch it.
+    tokio::spawn(async move {
+        loop {
+            let is_blocked =
+                views.borrow_and_update().as_ref().is_some_and(|view| view.blocked.is_some() && !view.ready);
+            sender.send_if_modified(|known| std::mem::replace(known, is_blocked) != is_blocked);
+            if views.changed().await.is_err() {
+                return;
+            }
+        }
+    });
+    receiver
 }
 
 /// Serves one port until shutdown, then gives in-flight requests a grace period to finish.
@@ -245,6 +266,9 @@ async fn serve_connection(context: ServerContext, stream: TcpStream, gate: Gate,
         return serve_http(&context, stream, gate, renewals, &watchdog, false).await;
     }
     if port == Port::Etcd {
+        if *context.blocked.borrow() {
+            return Ok(());
+        }
         let socket = coalescing::Coalescing::new(stream);
         let stream = ClientStream::http2(first, Box::new(socket.clone()) as Socket, true);
         return socket.drive(Box::pin(serve_http(&context, stream, gate, renewals, &watchdog, true))).await?;
@@ -322,6 +346,8 @@ async fn serve_http(
     let mut stop = context.stop.clone();
     let mut shutdown = context.router.shutdown.watch();
     shutdown.mark_unchanged();
+    let is_etcd_grpc = is_http2 && gate.port() == Port::Etcd;
+    let blocked = async || drop(context.blocked.clone().wait_for(|is_blocked| *is_blocked).await);
     let closing = Notify::new();
     let mut serving = pin!(if is_http2 && gate.port() == Port::Rest {
         Box::pin(http2::serve(stream, gate, watchdog, &closing)).left_future()
@@ -340,6 +366,7 @@ async fn serve_http(
                 _ = stop.wait_for(|stop| *stop) => false,
                 () = pauses.wait_to_close(connected_at, is_http2) => false,
                 () = outdated() => false,
+                () = blocked(), if is_etcd_grpc => false,
                 Ok(()) = shutdown.changed(), if is_http2 => true,
             }
         };
@@ -359,6 +386,8 @@ async fn serve_http(
             served = serving.as_mut() => served,
             // hyper would keep waiting for a partial request or an unresponsive HTTP/2 client.
             () = watchdog.idle_for(IDLE_LIMIT) => Ok(()),
+            // Open watches and lease renewals move to another node.
+            () = blocked().then(|()| sleep(STOP_LIMIT)), if is_etcd_grpc => Ok(()),
         }
     };
     let unread = "the client is not reading its responses";
@@ -428,6 +457,7 @@ mod tests {
         let (stop, stopping) = watch::channel(false);
         let router = Router::new(calls, peers.clone(), Sessions::new(), Config::default());
         let context = ServerContext {
+            blocked: watch_blocked(&router),
             kv: KvService::new(router.clone()),
             router,
             peers,

@@ -14,6 +14,8 @@ use mareedb_testbed::cluster::{DAEMONS, Node};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use std::process::Command;
+use std::time::Duration;
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
 use tonic::Code;
 
 const PARTITIONS: &str = "/v1/cluster/partitions";
@@ -25,6 +27,14 @@ async fn put(node: &Node, key: &str, value: &str) -> i64 {
 async fn range(node: &Node, key: &str, revision: i64) -> Result<pb::RangeResponse, tonic::Status> {
     let request = pb::RangeRequest { key: bytes(key), revision, ..Default::default() };
     Ok(EtcdClient::new(node.etcd()).kv().range(request).await?.into_inner())
+}
+
+/// Connects to the etcd port, and sends the HTTP/2 preface with empty settings.
+async fn open_http2(node: &Node) -> impl AsyncRead + Unpin + use<> {
+    let security = mareedb_testbed::tls::security(node.rest());
+    let mut stream = security.open(&node.etcd().to_string(), b"h2").await.unwrap();
+    stream.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await.unwrap();
+    stream
 }
 
 /// Waits until the etcd group has a leader and exactly these voters.
@@ -121,7 +131,14 @@ async fn the_group_follows_membership_changes() {
     for node in &nodes[1..] {
         run_ok(&nodes[0], &["cluster", "add-node", &node.peer_addr()]);
     }
+    let mut connection = open_http2(&nodes[0]).await;
+    assert!(connection.read(&mut [0]).await.unwrap() > 0);
     run_ok(&nodes[1], &["cluster", "remove-node", "node1"]);
+    // Clients avoid a removed node only if it closes their connections and accepts no new ones. The time limit is below
+    // the one for unanswered pings.
+    let closed = tokio::time::timeout(Duration::from_secs(15), connection.read_to_end(&mut Vec::new())).await.is_ok();
+    assert!(closed, "the removed node should close the connection");
+    assert_eq!(open_http2(&nodes[0]).await.read(&mut [0]).await.unwrap_or(0), 0);
     await_voters(&nodes[3], &["node2", "node3", "node4"]).await;
     await_urls(&nodes[3], &nodes[1..]).await;
     assert_eq!(range(&nodes[3], "k", 0).await.unwrap().kvs[0].value, "etcd");

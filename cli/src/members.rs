@@ -13,6 +13,7 @@ use mareedb_api::values::{JobKind, MemberStatus};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_client::Connection;
 use mareedb_client::Repeat;
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
@@ -424,9 +425,13 @@ pub async fn undrain(connection: &Connection, name: String, format: Format) -> R
 
 /// Runs `cluster finalize`.
 pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, Failure> {
-    // In BFT mode, release 0.2.0 reports success and does nothing.
-    if crate::partition::is_unsupported(connection).await && get_status(connection).await?.bft.is_some() {
-        return Err(Failure::Local("this node still runs the previous release: upgrade all nodes first".into()));
+    // Release 0.2.0 reports success and does nothing in BFT mode, and while other members run a later release.
+    if crate::partition::is_unsupported(connection).await {
+        let status = get_status(connection).await?;
+        let versions: BTreeSet<_> = status.members.iter().map(|it| &it.version).collect();
+        if status.bft.is_some() || versions.len() > 1 {
+            return Err(Failure::Local("this node still runs the previous release: upgrade all nodes first".into()));
+        }
     }
     let is_job = |job: &v1::Job| job.kind == JobKind::Finalize.as_str();
     // In BFT mode, the job also disappears when approvals are withdrawn. Only a request that starts no job proves

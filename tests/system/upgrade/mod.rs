@@ -44,6 +44,9 @@ async fn a_cluster_of_the_second_release_with_users_is_upgraded_and_split_under_
     // A node can be downgraded until the upgrade is finalized.
     replace(&mut testbed, 1, &old, &load).await;
     run(&testbed.cluster.nodes[0], &["cluster", "finalize"], 1);
+    let old_node = &testbed.cluster.nodes[1];
+    assert!(run(old_node, &["cluster", "finalize"], 1).contains("still runs the previous release"));
+    assert!(run(old_node, &["role", "add", "patroni", "--etcd-read", "/"], 1).contains("finish the upgrade first"));
     replace(&mut testbed, 1, &this_server(), &load).await;
     let node = &testbed.cluster.nodes[0];
     run_ok(node, &["cluster", "finalize"]);

@@ -45,6 +45,10 @@ impl ActiveFault<'_> {
     async fn upgrade(&self, options: &Options, from: Release, new: &Path, victim: usize) -> Result<(), Finding> {
         let unhealthy = |reason: String| Finding::new("LIVE-4", format!("during an upgrade: {reason}"));
         let mut cluster = Cluster::prepare(options).map_err(Finding::runner)?;
+        for node in &cluster.nodes {
+            // On a busy machine, consensusd of the earlier releases needs more than a second to start its replicas.
+            node.add_setting("server", "hang_limit_ms = 10000").map_err(Finding::runner)?;
+        }
         cluster.start_all().map_err(Finding::runner)?;
         let healthy = cluster.await_healthy(HEALTH_TIMEOUT).await;
         healthy.map_err(unhealthy)?;

@@ -1,12 +1,16 @@
-//! The cluster under test. Starts real nodes, restarts them when they exit, and tracks the leader.
+//! The cluster under test. Starts real nodes and holds the state that faults share.
 
-use crate::checks::{Finding, Leaders};
+mod background;
+
+pub use background::BackgroundTasks;
+
+use crate::checks::Finding;
 use crate::release::Release;
 use crate::{byzantine, partitions};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::directory::{self, RunDirectory};
 use mareedb_testbed::disk::{Disk, unmount_stale};
-use mareedb_testbed::http::json_u64;
+use mareedb_testbed::http::{Client, RequestError};
 use mareedb_testbed::net::Network;
 use mareedb_testbed::tls::{self, Protection};
 use nix::sys::signal::Signal;
@@ -15,16 +19,11 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
-use tokio::task::JoinHandle;
 
 /// Maximum wait for a new cluster to become healthy.
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for locking a node. No operation holds the lock this long.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
-const EXIT_POLL: Duration = Duration::from_millis(20);
-/// Delay before restarting a node that exited unexpectedly, as under systemd.
-const RESTART_DELAY: Duration = Duration::from_millis(200);
-const LEADER_POLL: Duration = Duration::from_millis(150);
 /// Timeout for a status request, which is needed because a stopped node never responds.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(400);
 
@@ -39,9 +38,6 @@ const SETTINGS: &str = "[storage]\nsegment_bytes = 8388608\nlog_retain_bytes = 1
 pub const SERVER_WITH_FAULTS: &str = "maree-db-server-faults";
 /// Minimum cluster size for faults that change the membership.
 const MEMBERSHIP_CHANGE_NODES_MIN: u8 = 3;
-/// The ids of the groups that store the clients' keys.
-const FIRST_DATA_GROUP: u64 = 1;
-const ETCD_GROUP: u64 = 1 << 30;
 /// File name of a node's disk image, which is stored next to its configuration.
 const IMAGE: &str = "disk.image";
 
@@ -108,6 +104,8 @@ struct NodeSlot {
     /// Set while a fault is stopping the node, so that its exit is not reported as a violation.
     exit_expected: AtomicBool,
     files: FilesLock,
+    /// An idle connection for status requests. A TLS handshake for each would take more CPU time than the workload.
+    status_client: parking_lot::Mutex<Option<Client>>,
 }
 
 /// A node that is a member only while a fault has added it to the cluster.
@@ -151,17 +149,6 @@ pub struct TestCluster {
     _addresses: Option<Addresses>,
     /// The directory lock. It is dropped last, so that nothing is still mounted when the next run acquires it.
     _run_dir: RunDirectory,
-}
-
-/// The tasks that restart nodes and track the leader. They are aborted on drop.
-pub struct BackgroundTasks(Vec<JoinHandle<()>>);
-
-impl Drop for BackgroundTasks {
-    fn drop(&mut self) {
-        for task in &self.0 {
-            task.abort();
-        }
-    }
 }
 
 fn to_text(error: std::io::Error) -> String {
@@ -245,6 +232,7 @@ impl TestCluster {
                 holds: AtomicU32::new(0),
                 exit_expected: AtomicBool::new(false),
                 files: FilesLock::default(),
+                status_client: parking_lot::Mutex::default(),
             });
         }
         let cluster = Arc::new(TestCluster {
@@ -271,10 +259,7 @@ impl TestCluster {
         for at in 0..cluster.count() {
             cluster.node(at).start().map_err(to_text)?;
         }
-        let tasks = BackgroundTasks(vec![
-            tokio::spawn(restart_exited_nodes(cluster.clone())),
-            tokio::spawn(watch_leaders(cluster.clone())),
-        ]);
+        let tasks = BackgroundTasks::start(&cluster);
         cluster.await_healthy(START_TIMEOUT).await?;
         if has_spare && setup.upgrades_from != Some(Release::First) {
             let deadline = Instant::now() + START_TIMEOUT;
@@ -422,10 +407,19 @@ impl TestCluster {
     /// within `STATUS_TIMEOUT`.
     pub async fn get_json(&self, at: usize, path: &str) -> Option<Value> {
         let addr = self.node(at).rest();
-        let mut client = mareedb_testbed::http::Client::new(addr);
-        let response = client.request(http::Method::GET, path, &[], bytes::Bytes::new(), STATUS_TIMEOUT);
-        let response = response.await.ok()?;
-        (response.status == 200).then(|| response.json())
+        let idle = self.slots[at].status_client.lock().take();
+        // An idle connection may be broken or have outdated credentials, so a new one gets a second attempt.
+        for mut client in idle.into_iter().chain([Client::new(addr)]) {
+            match client.request(http::Method::GET, path, &[], bytes::Bytes::new(), STATUS_TIMEOUT).await {
+                Ok(response) if response.status == 200 => {
+                    *self.slots[at].status_client.lock() = Some(client);
+                    return Some(response.json());
+                }
+                Err(RequestError::TimedOut) => break,
+                Ok(_) | Err(_) => {}
+            }
+        }
+        None
     }
 
     /// Waits until every node reports the verdict `healthy` with all members online.
@@ -515,72 +509,6 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         // A process that waits for a frozen file system cannot be killed.
         self.heal();
-    }
-}
-
-/// Restarts nodes that have exited, as systemd does.
-async fn restart_exited_nodes(cluster: Arc<TestCluster>) {
-    let mut not_before = vec![Instant::now(); cluster.count()];
-    loop {
-        tokio::time::sleep(EXIT_POLL).await;
-        if cluster.stopping.load(Ordering::Relaxed) {
-            return;
-        }
-        for (at, slot) in cluster.slots.iter().enumerate() {
-            let mut node = cluster.node(at);
-            if node.pid().is_some() {
-                // An error means that the node is still running.
-                let Ok(code) = node.await_exit(Duration::ZERO) else {
-                    continue;
-                };
-                let expected = slot.exit_expected.swap(false, Ordering::Relaxed);
-                if !expected {
-                    not_before[at] = Instant::now() + RESTART_DELAY;
-                }
-                cluster.exits.lock().expect("the mutex is not poisoned").push(Exit { node: at, code, expected });
-            }
-            let holds = slot.holds.load(Ordering::Relaxed) > 0;
-            if !holds && Instant::now() >= not_before[at] {
-                slot.exit_expected.store(false, Ordering::Relaxed);
-                if let Err(error) = node.start() {
-                    eprintln!("cannot start {}: {error}", node.name);
-                }
-            }
-        }
-    }
-}
-
-/// Tracks the leader of the latest term that any node reports, and checks that all nodes agree on each term's leader
-/// (RAFT-1).
-async fn watch_leaders(cluster: Arc<TestCluster>) {
-    let mut leaders = Leaders::default();
-    loop {
-        let tracked = if cluster.has_etcd_clients() { ETCD_GROUP } else { FIRST_DATA_GROUP };
-        tokio::time::sleep(LEADER_POLL).await;
-        let names = cluster.names();
-        let requests: Vec<_> = (0..cluster.count())
-            .map(|at| {
-                let cluster = cluster.clone();
-                tokio::spawn(async move { cluster.get_json(at, "/v1/cluster").await })
-            })
-            .collect();
-        let mut latest = None;
-        for task in requests {
-            let Ok(Some(status)) = task.await else {
-                continue;
-            };
-            for finding in leaders.add_all(&status["groups"], "id") {
-                cluster.report_violation(&finding.invariant, finding.evidence);
-            }
-            let mut groups = status["groups"].as_array().into_iter().flatten();
-            let Some(group) = groups.find(|group| json_u64(&group["id"]) == Some(tracked)) else { continue };
-            let leader = names.iter().position(|name| group["leader"] == name.as_str());
-            let term = json_u64(&group["term"]);
-            latest = latest.max(term.zip(leader));
-        }
-        if let Some((_, leader)) = latest {
-            cluster.leader.store(leader, Ordering::Relaxed);
-        }
     }
 }
 

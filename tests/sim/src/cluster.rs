@@ -183,6 +183,14 @@ impl Cluster {
         }
     }
 
+    /// Returns whether the leader lists the member as joining.
+    pub fn is_joining(&self, id: NodeId) -> bool {
+        nemesis::leader(self).is_some_and(|leader| {
+            let gateway = self.nodes[leader].gateway.borrow();
+            gateway.view.as_ref().and_then(|view| view.member(id)).is_some_and(|member| member.joining)
+        })
+    }
+
     /// Returns whether a node is joining or leaving, according to the leader.
     pub fn is_changing(&self) -> bool {
         let leader = nemesis::leader(self);

@@ -134,7 +134,8 @@ impl Operator {
                 && self.cluster.voters() >= MEMBERS_MIN
                 && partitions::tolerate_disk_loss(&self.cluster) =>
             {
-                if let Some(id) = self.cluster.member_at(member) {
+                // A joining node cannot be replaced, and its addition expires only long after the run has ended.
+                if let Some(id) = self.cluster.member_at(member).filter(|id| !self.cluster.is_joining(*id)) {
                     self.note(format!("the disk of {} is lost", name(member)));
                     self.cluster.wiped.set(Some((member, id)));
                     self.cluster.wipe(member);

@@ -309,7 +309,7 @@ impl Client {
         self.cluster.world.trace.note(end_ns, || {
             let text = format!("client{}: {call:?} -> {outcome:?}", self.number);
             // Omit the padding of values.
-            text.replace(&"x".repeat(self.cluster.plan.value_bytes.max(1)), "")
+            text.replace(&"x".repeat(self.cluster.plan.value_bytes), "")
         });
         let operation = Operation {
             process: self.process,

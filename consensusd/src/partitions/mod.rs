@@ -5,6 +5,7 @@
 //! ([`steps`]). This module performs no I/O; [`crate::host`] executes its decisions.
 
 pub mod etcd;
+mod leader_balance;
 pub mod leaders;
 pub mod plan;
 pub mod requests;

@@ -6,6 +6,7 @@
 //! keeps a replica in its group until its replacement has caught up.
 
 use super::Reports;
+use super::leader_balance::{Choice, even_out};
 use super::steps::is_healthy;
 use crate::members::voters::voter_count;
 use crate::members::{MemberRecord, Metadata, NodeState, Observation, Observations, PartitionRecord, Role};
@@ -378,7 +379,7 @@ impl<'a> Planner<'a> {
                 *counts.entry(node).or_default() += 1;
             }
         }
-        let mut has_changed = true;
+        let (mut has_changed, mut choices) = (true, BTreeMap::new());
         while std::mem::take(&mut has_changed) {
             for (group, (leader, report)) in input.reports {
                 let Some(record) = self
@@ -392,7 +393,8 @@ impl<'a> Planner<'a> {
                 let count = |node: NodeId| counts.get(&node).copied().unwrap_or(0);
                 let is_fit = |node: NodeId| fit_ms(node).is_some_and(|ms| ms >= STABLE_MS || node == *leader);
                 let eligible = record.with_role(Role::Voter).filter(|it| report.is_voter(it.id) && is_fit(it.node));
-                let Some(best) = eligible.map(|it| it.node).min_by_key(|node| (count(*node), node != leader)) else {
+                let eligible: Vec<NodeId> = eligible.map(|it| it.node).collect();
+                let Some(best) = eligible.iter().copied().min_by_key(|node| (count(*node), node != leader)) else {
                     continue;
                 };
                 if record.leader.is_none_or(|node| count(node) >= count(best) + 2) {
@@ -402,7 +404,12 @@ impl<'a> Planner<'a> {
                     *counts.entry(best).or_default() += 1;
                     has_changed = true;
                 }
+                choices.insert(*group, Choice { leader: record.leader.unwrap_or(best), eligible });
             }
+        }
+        even_out(&mut choices, counts);
+        for (group, choice) in choices {
+            self.metadata.partitions.entry(group).and_modify(|record| record.leader = Some(choice.leader));
         }
     }
 }

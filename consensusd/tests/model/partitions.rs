@@ -259,6 +259,17 @@ fn twenty_nodes_with_ten_terabytes_converge_with_minimal_movement() {
     assert!((held..=held * 110 / 100).contains(&removed), "{removed} transfers for {held} removed replicas");
 }
 
+/// If all nodes host equally many partitions, each node can lead one of them.
+#[test]
+fn six_nodes_lead_one_of_six_partitions_each() {
+    for seed in 0..40 {
+        let mut model = Model::new(seed, 6, 6, 1);
+        model.converge();
+        let leaders: BTreeSet<_> = model.groups.values().map(|(leader, _)| leader).collect();
+        assert_eq!(leaders.len(), 6, "seed {seed}: {:?}", model.groups);
+    }
+}
+
 #[test]
 fn nothing_is_moved_because_of_an_election_or_a_sweep() {
     for seed in 0..12 {

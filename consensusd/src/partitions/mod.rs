@@ -11,6 +11,7 @@ pub mod plan;
 pub mod requests;
 pub mod splits;
 pub mod steps;
+pub mod transfer;
 
 use crate::messages::partition_report::PartitionReport;
 use mareedb_ipc::wire::{GroupId, NodeId};

@@ -5,7 +5,7 @@ use super::PartitionEvent;
 use crate::host::Host;
 use crate::host::events::Event;
 use crate::members::{Metadata, PartitionRecord, Role};
-use crate::partitions::steps;
+use crate::partitions::{steps, transfer};
 use crate::replica::Replica;
 use crate::rt;
 use crate::storage::log_link::LogLink;
@@ -14,7 +14,7 @@ use mareedb_ipc::wire::partition::PartitionState;
 use mareedb_ipc::wire::stable::command::Command;
 use mareedb_ipc::wire::stable::partition::{BOUNDARY_BYTES_MAX, Split};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
-use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, encode};
+use mareedb_ipc::wire::{GroupId, META_GROUP, encode};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -204,17 +204,13 @@ impl Host {
         if replica.raft().is_asleep() && record.leader == me && me.and_then(|me| record.role(me)) == Some(Role::Voter) {
             return false;
         }
-        // A leader that is only among the old voters cannot complete a joint change, whatever the record now specifies.
-        let voters = replica.raft().members().voter_sets();
-        let stays = me.is_some_and(|me| record.role(me) == Some(Role::Voter))
-            && voters.last().is_some_and(|last| last.contains(&replica.id()));
-        let others = record.with_role(Role::Voter).map(|it| it.node).filter(|_| !stays);
         // Do not hand the etcd group back to a former coordinator while the new one has yet to update the record.
         let follows = self.cluster.metadata().is_some_and(|metadata| metadata.follows_coordinator(replica.group()));
         let coordinator = || self.groups.get(META_GROUP).and_then(Replica::leader_node);
         let preferred = record.leader.filter(|node| !follows || coordinator() == Some(*node));
-        let mut wanted = preferred.into_iter().chain(others).filter(|node: &NodeId| Some(*node) != me);
-        wanted.any(|node| self.transfer_group_to(replica, node, now))
+        let voters = replica.raft().members().voter_sets().pop().unwrap_or_default();
+        let targets = transfer::targets(record, &voters, replica.id(), preferred);
+        targets.into_iter().any(|node| self.transfer_group_to(replica, node, now))
     }
 
     pub(super) fn task_finished(&mut self, group: GroupId) {

@@ -27,6 +27,8 @@ fn has_nothing_to_do(replica: &Replica, online: &BTreeSet<NodeId>) -> bool {
     replica.raft().are_heartbeats_paused()
         && has_committed_all(replica, online)
         && status.applied == status.committed
+        // A joint change may need another leader, and a sleeping leader does not check for that.
+        && status.members.voter_sets().len() == 1
         && members.all(|(id, location)| has_all(id) || !online.contains(&location.node))
 }
 

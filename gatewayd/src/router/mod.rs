@@ -321,7 +321,7 @@ impl Router {
     /// Returns whether this node is excluded from its cluster and not ready until an operator intervenes, for example
     /// after its removal.
     pub(crate) fn is_excluded(&self) -> bool {
-        self.view().is_some_and(|view| view.blocked.is_some() && !view.ready)
+        self.view().is_some_and(|view| view.is_excluded())
     }
 
     /// Returns [`Router::not_ready`] for an attempt that found no group. The error is final on a rejected node, because

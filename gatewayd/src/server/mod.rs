@@ -126,8 +126,7 @@ pub fn watch_blocked(router: &Router) -> watch::Receiver<bool> {
     // The view changes too often for every connection to watch it.
     tokio::spawn(async move {
         loop {
-            let is_blocked =
-                views.borrow_and_update().as_ref().is_some_and(|view| view.blocked.is_some() && !view.ready);
+            let is_blocked = views.borrow_and_update().as_ref().is_some_and(|view| view.is_excluded());
             sender.send_if_modified(|known| std::mem::replace(known, is_blocked) != is_blocked);
             if views.changed().await.is_err() {
                 return;

@@ -48,6 +48,11 @@ pub struct ClusterView {
 }
 
 impl ClusterView {
+    /// Returns whether this node cannot take part in its cluster, for example because it was removed.
+    pub fn is_excluded(&self) -> bool {
+        self.blocked.is_some() && !self.ready
+    }
+
     /// Returns the member with the given id.
     pub fn member(&self, id: NodeId) -> Option<&MemberView> {
         self.members.iter().find(|member| member.id == id)

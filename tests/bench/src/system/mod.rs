@@ -180,6 +180,9 @@ pub async fn run(args: &Args) -> Result<(), String> {
     }
     check_installed(&args.systems)?;
     check_value_bytes(args.value_bytes, &args.systems, &args.config)?;
+    if args.bft && args.nodes < 7 {
+        return Err("--bft requires at least seven nodes; add --nodes 7".into());
+    }
     if args.history_ms > Some(args.seconds * 250) {
         return Err("--seconds must be at least four times the duration of --history-ms".into());
     }
@@ -301,10 +304,13 @@ fn print_table(args: &Args, rows: &[Row]) {
             let (low, high) = matching
                 .iter()
                 .fold((f64::MAX, 0.0_f64), |(low, high), row| (low.min(row.ops_per_s), high.max(row.ops_per_s)));
+            let spread = match matching.len() {
+                1 => "-".to_owned(),
+                _ => format!("{:.0}%", (high - low) / rate.max(1.0) * 100.0),
+            };
             println!(
-                "{load:<6} {clients:>7} {grpc:<7}  {system:<11} {rate:>9.0} {:>7.0}% {:>8.2} {:>8.2} {:>9.0} {:>7}  \
+                "{load:<6} {clients:>7} {grpc:<7}  {system:<11} {rate:>9.0} {spread:>8} {:>8.2} {:>8.2} {:>9.0} {:>7}  \
                  {:>6.2}",
-                (high - low) / rate.max(1.0) * 100.0,
                 of(|row| row.p50_ms),
                 of(|row| row.p99_ms),
                 of(|row| row.cpu_us_per_op),

@@ -78,7 +78,7 @@ impl Heads {
 async fn await_root(cluster: &TestCluster, at: usize, path: &str) -> Result<String, Finding> {
     let deadline = Instant::now() + HEAL_TIMEOUT;
     while Instant::now() < deadline {
-        let proof = cluster.get_json(at, path).await.unwrap_or_default();
+        let proof = cluster.get_json_for_check(at, path).await.unwrap_or_default();
         if let Some(root) = proof["from_root"].as_str() {
             return Ok(root.to_owned());
         }

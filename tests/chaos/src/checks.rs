@@ -104,7 +104,7 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
     loop {
         let mut indexes: BTreeMap<u64, Vec<u64>> = BTreeMap::new();
         for at in 0..cluster.count() {
-            let Some(status) = cluster.get_json(at, "/v1/node").await else {
+            let Some(status) = cluster.get_json_for_check(at, "/v1/node").await else {
                 continue;
             };
             for (number, group) in status["groups"].as_array().into_iter().flatten().enumerate() {
@@ -185,7 +185,7 @@ pub async fn check_leaders(cluster: &TestCluster) -> Vec<Finding> {
     let mut leaders = Leaders::default();
     let mut findings = Vec::new();
     for at in 0..cluster.count() {
-        if let Some(elections) = cluster.get_json(at, "/v1/cluster/elections").await {
+        if let Some(elections) = cluster.get_json_for_check(at, "/v1/cluster/elections").await {
             findings.extend(leaders.add_all(&elections["items"], "group"));
         }
     }

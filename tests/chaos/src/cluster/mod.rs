@@ -26,6 +26,8 @@ const START_TIMEOUT: Duration = Duration::from_secs(60);
 const LOCK_TIMEOUT: Duration = Duration::from_secs(60);
 /// Timeout for a status request, which is needed because a stopped node never responds.
 const STATUS_TIMEOUT: Duration = Duration::from_millis(400);
+/// On a busy machine, a TLS handshake alone can take longer than [`STATUS_TIMEOUT`].
+const CHECK_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Configuration shared by all nodes. Small segments cause the log to be recycled, purged and replaced by snapshots
 /// within a round. Short retention bounds the data size in long runs. The rings are small enough to fill up, which
@@ -406,11 +408,20 @@ impl TestCluster {
     /// Sends `GET path` to a node and parses the body as JSON. Returns `None` unless the node responds with status 200
     /// within `STATUS_TIMEOUT`.
     pub async fn get_json(&self, at: usize, path: &str) -> Option<Value> {
+        self.get_json_within(at, path, STATUS_TIMEOUT).await
+    }
+
+    /// Like [`Cluster::get_json`], with a longer timeout. Use it if a missing response counts as a violation.
+    pub async fn get_json_for_check(&self, at: usize, path: &str) -> Option<Value> {
+        self.get_json_within(at, path, CHECK_TIMEOUT).await
+    }
+
+    async fn get_json_within(&self, at: usize, path: &str, limit: Duration) -> Option<Value> {
         let addr = self.node(at).rest();
         let idle = self.slots[at].status_client.lock().take();
         // An idle connection may be broken or have outdated credentials, so a new one gets a second attempt.
         for mut client in idle.into_iter().chain([Client::new(addr)]) {
-            match client.request(http::Method::GET, path, &[], bytes::Bytes::new(), STATUS_TIMEOUT).await {
+            match client.request(http::Method::GET, path, &[], bytes::Bytes::new(), limit).await {
                 Ok(response) if response.status == 200 => {
                     *self.slots[at].status_client.lock() = Some(client);
                     return Some(response.json());
@@ -431,7 +442,7 @@ impl TestCluster {
         loop {
             let mut unhealthy = Vec::new();
             for at in 0..self.count() {
-                match self.get_json(at, "/v1/cluster").await {
+                match self.get_json_for_check(at, "/v1/cluster").await {
                     Some(status)
                         if (status["verdict"] == "healthy" || byzantine::explains_status(self, &status))
                             && status["members_online"] == self.count() => {}

@@ -27,7 +27,7 @@ impl ActiveFault<'_> {
         let mut rejected = false;
         while !rejected && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(50)).await;
-            let status = cluster.get_json(at, "/v1/node").await;
+            let status = cluster.get_json_for_check(at, "/v1/node").await;
             rejected = status.is_some_and(|status| status["state"] == "refused");
         }
         if !rejected {

@@ -193,7 +193,7 @@ impl ActiveFault<'_> {
             let states = diverged_states(cluster).await;
             let diverged = (0..cluster.count()).filter(|at| states[*at] == Some(true));
             victims |= diverged.map(Self::node_bit).sum::<u64>();
-            let status = cluster.get_json(self.node, "/v1/tamperlock").await;
+            let status = cluster.get_json_for_check(self.node, "/v1/tamperlock").await;
             let status = status.unwrap_or_default();
             if is_file_gone && states.iter().all(|it| *it == Some(false)) && is_intact(&status) {
                 let earlier = rebuilds(before, &name);

@@ -107,12 +107,13 @@ pub async fn await_equal_replicas(cluster: &TestCluster) -> Result<(), Finding> 
             let Some(status) = cluster.get_json_for_check(at, "/v1/node").await else {
                 continue;
             };
-            for (number, group) in status["groups"].as_array().into_iter().flatten().enumerate() {
+            let Some(groups) = status["groups"].as_array() else { continue };
+            for group in groups {
                 let digest = group["digest"].as_str().filter(|digest| !digest.is_empty());
                 let (Some(id), Some(index)) = (json_u64(&group["id"]), json_u64(&group["applied_index"])) else {
                     continue;
                 };
-                if digest.is_some() || number >= partitions::DIGESTS_SHOWN {
+                if digest.is_some() || groups.len() > partitions::DIGESTS_SHOWN {
                     indexes.entry(id).or_default().push(index);
                 }
                 let Some(digest) = digest else { continue };

@@ -88,7 +88,9 @@ fn to_change(change: v1::Change) -> events::Change {
 
 /// Records a finding unless a fault can explain the error.
 pub(super) fn record_error(shared: &Shared, context: &str, error: &Error) {
-    if !error.is_temporary() && !matches!(error.code(), Some(ErrorCode::NotFound | ErrorCode::RevisionCompacted)) {
+    // Leases expire, history is compacted, and a full disk rejects puts while another node is offline.
+    let expected = [ErrorCode::NotFound, ErrorCode::RevisionCompacted, ErrorCode::QuotaExceeded];
+    if !error.is_temporary() && error.code().is_none_or(|code| !expected.contains(&code)) {
         shared.seen().findings.push(Finding::new("ANSWER", format!("{context}: {error}")));
     }
 }

@@ -15,8 +15,8 @@ from pathlib import Path
 BUILD = "cargo build --workspace --locked --features maree-db-server/faults --tests --bin maree-db-chaos"
 # A seed does not determine how processes interleave, so a fault gets several rounds. The first violation ends the run.
 CHAOS_OPTIONS = "--loopback --protection open --rounds 12 --load-s 3 --rate 400"
-# The first three entries only wait, which leaves two workers for the others.
-WORKERS = 5
+# The first five entries only wait, which leaves two workers for the others.
+WORKERS = 7
 LIMIT_S = 240
 
 

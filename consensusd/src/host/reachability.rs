@@ -12,11 +12,11 @@ use super::Host;
 use crate::replica::Replica;
 use crate::rpc::peers::PEERS_MAX;
 use mareedb_config::TlsMode;
-use mareedb_ipc::world::{Failpoint, failpoint};
-
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PeerHello};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{META_GROUP, NodeId};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// Time without a known leader after which a node may have missed a membership change.
@@ -179,7 +179,7 @@ impl Host {
         }
         // A node that is not in the local metadata yet can be reached only at its advertised address.
         let known = sender.id.and_then(|id| self.rpc.addresses().get(id));
-        if known.is_none() && !self.accepts_unknown_nodes() {
+        if known.is_none() && !self.accepts_unknown_nodes() && !self.is_member_in_quarantine(sender) {
             return None;
         }
         let addr = known.unwrap_or_else(|| sender.addr.clone());
@@ -206,6 +206,27 @@ impl Host {
     /// certificate, so when TLS is required, the metadata from a known leader takes precedence.
     fn accepts_unknown_nodes(&self) -> bool {
         !self.requires_tls() || self.bft.is_some() || self.now() >= self.reachability.led_at + LEADERLESS_MS
+    }
+
+    /// Whether the meta replica is quarantined and `sender` is a member of its group (MEM-2). Such a replica cannot
+    /// read the metadata, yet its rebuild may need the members that only the metadata would have named.
+    fn is_member_in_quarantine(&self, sender: &NodeIdentity) -> bool {
+        let (Some(meta), Some(node)) = (self.groups.get(META_GROUP), sender.id) else {
+            return false;
+        };
+        if self.tamperlock.quarantine(META_GROUP).is_none() || planted("added-members-unknown") {
+            return false;
+        }
+        let members = meta.raft().members();
+        if members.voters().is_empty() {
+            // The tree cannot be opened, and the log has purged the membership.
+            return self.tamperlock.is_reported_voter(META_GROUP, node);
+        }
+        // MEM-1: a copy of the member's data directory has the same id and name.
+        let is_known_addr = self.known_addrs().any(|addr| *addr == sender.addr);
+        members
+            .all()
+            .any(|(_, it)| it.node == node && it.name == sender.name && (is_known_addr || it.addr == sender.addr))
     }
 
     /// Returns the name and address of each node without a cluster that has made contact recently.

@@ -63,6 +63,55 @@ async fn membership_changes_and_data_transfers_work_with_tls_and_auth() {
     await_members(&testbed, 0, &["node1", "node2"]).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mem_2_damaged_metadata_is_rebuilt_with_the_members_in_the_log() {
+    rebuild_metadata_after_a_replacement(async |_| {}).await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn mem_2_damaged_metadata_is_rebuilt_after_the_log_was_purged() {
+    rebuild_metadata_after_a_replacement(async |node| {
+        // Each change logs the whole policy. The meta log shrinks to 2 MiB once all logs exceed their limit.
+        for number in 0..80 {
+            run_as_root(node, &format!("user add u{number} --no-password --read {}", "p".repeat(1000)));
+        }
+        for _ in 0..100 {
+            assert_eq!(node.client().put("large", &vec![b'v'; 512 << 10]).await.unwrap().status, 200);
+        }
+    })
+    .await;
+}
+
+/// The rebuild needs both other members, and only the damaged metadata has a record of the newer one.
+async fn rebuild_metadata_after_a_replacement(prepare: impl AsyncFnOnce(&Node)) {
+    let mut testbed = with_spares(4).protected_by(Protection::Users);
+    form_cluster(&mut testbed).await;
+    let [first, second, third, fourth] = &mut testbed.cluster.nodes[..] else { unreachable!() };
+    fourth.start().unwrap();
+    run_as_root(first, &format!("cluster add-node {} --replace node3", fourth.peer_addr()));
+    stop(third);
+    prepare(second).await;
+    stop(second);
+    // Under a leader that it does not know, a node would accept all senders after a while.
+    poll_until(async || {
+        let (code, text) = run(&mut command(first, "cluster transfer-leadership --to node1"), "");
+        (code == 0).then_some(()).ok_or(text)
+    })
+    .await;
+    for table in std::fs::read_dir(second.data.join("state/tree-0/tables")).unwrap() {
+        std::fs::write(table.unwrap().path(), "damaged").unwrap();
+    }
+    second.start().unwrap();
+    poll_until(async || {
+        let status = first.get_json("/v1/tamperlock").await.unwrap_or_default();
+        let replica = &status["groups"][0]["nodes"][1];
+        let is_rebuilt = replica["last_rebuild"].is_object() && replica["agreement"] == "equal";
+        is_rebuilt.then_some(()).ok_or_else(|| replica.to_string())
+    })
+    .await;
+    await_members(&testbed, 1, &["node1", "node2", "node4"]).await;
+}
+
 /// REC-4
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn cluster_with_auth_is_recovered_only_when_the_other_members_are_down() {

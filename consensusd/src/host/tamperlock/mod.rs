@@ -210,6 +210,11 @@ impl TamperLock {
         report.is_some_and(|report| !report.is_serving())
     }
 
+    /// Whether `node` is a voter of a group according to the other replicas' reports.
+    pub(super) fn is_reported_voter(&self, group: GroupId, node: NodeId) -> bool {
+        self.chains.get(&group).is_some_and(|chain| chain.monitor.reported_voters().contains(&node))
+    }
+
     /// Whether any of a node's replicas is in quarantine according to its last reports.
     pub(super) fn is_quarantined(&self, node: NodeId) -> bool {
         let chains = self.chains.values();

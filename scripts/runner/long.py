@@ -42,8 +42,11 @@ def planted(_: int) -> list[Step]:
 
 
 def rules(_: int) -> list[Step]:
-    """Checks that tests detect the faults of tests/planted-faults.txt."""
-    return [fixed("planted faults", "python3 scripts/runner/planted.py")]
+    """Runs the slow security tests, and checks that tests detect the faults of tests/planted-faults.txt."""
+    return [
+        fixed("slow tests", "./test --profile long --run-ignored only security::"),
+        fixed("planted faults", "python3 scripts/runner/planted.py"),
+    ]
 
 
 def seeds(first: int) -> list[Step]:

@@ -50,7 +50,7 @@ def find_executables() -> dict[str, str]:
 
 def run_test(entry: Entry, executable: str) -> subprocess.CompletedProcess[str]:
     with tempfile.TemporaryDirectory() as directory:
-        arguments = [f"::{entry.test}", "--nocapture"]
+        arguments = [f"::{entry.test}", "--nocapture", "--include-ignored"]
         if entry.target == "chaos":
             arguments = [*CHAOS_OPTIONS.split(), *entry.test.split(), "--dir", directory]
         return subprocess.run(

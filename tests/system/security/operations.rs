@@ -69,6 +69,7 @@ async fn mem_2_damaged_metadata_is_rebuilt_with_the_members_in_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs in ./test --long"]
 async fn mem_2_damaged_metadata_is_rebuilt_after_the_log_was_purged() {
     rebuild_metadata_after_a_replacement(async |node| {
         // Each change logs the whole policy. The meta log shrinks to 2 MiB once all logs exceed their limit.

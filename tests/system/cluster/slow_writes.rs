@@ -1,6 +1,6 @@
 //! Tests that the logs of real nodes show where a slow write spent its time.
 
-use crate::support::{TIMEOUT, await_one_leader, healthy, test_cluster};
+use crate::support::{TIMEOUT, await_one_leader, healthy, metric, poll_until, test_cluster};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;
 use nix::sys::signal::{Signal, kill};
@@ -8,8 +8,10 @@ use nix::unistd::Pid;
 use std::fs;
 use std::time::Duration;
 
-/// How long a follower is stopped while the write waits for it.
+/// How long a follower stays stopped after the leader has persisted the write.
 const PAUSE: Duration = Duration::from_millis(400);
+/// The size of the write. It is far larger than the entries that the leader appends by itself.
+const VALUE_BYTES: usize = 256 << 10;
 
 /// A guard that keeps a daemon stopped (SIGSTOP) until it is dropped.
 struct Stopped(Pid);
@@ -42,6 +44,22 @@ async fn await_log_line(node: &Node, words: &[&str]) -> String {
     };
     let found = tokio::time::timeout(TIMEOUT, found).await;
     found.unwrap_or_else(|_| panic!("no line with {words:?}: {}", node.log_tail()))
+}
+
+/// Returns the number of bytes that a node has submitted to its log.
+async fn log_bytes(node: &Node) -> u64 {
+    metric(node, "mareedb_log_written_bytes_total").await
+}
+
+/// Waits until a leader without a quorum has persisted the large write. `before` is its earlier [`log_bytes`].
+async fn await_persisted(leader: &Node, before: u64) {
+    let index = async |name: &str| metric(leader, &format!("mareedb_raft_{name}_index{{group=\"1\"}}")).await;
+    poll_until(async || {
+        let submitted = log_bytes(leader).await - before;
+        let is_persisted = submitted >= VALUE_BYTES as u64 && index("durable").await > index("commit").await;
+        is_persisted.then_some(()).ok_or(format!("the write is not on disk; {submitted} bytes were submitted"))
+    })
+    .await;
 }
 
 /// Returns the duration of a slow request's step in seconds, or `None` if the line has no such step.
@@ -83,17 +101,20 @@ async fn the_steps_of_a_slow_write_name_the_follower_that_it_waited_for() {
     // The first write opens the gateway's session.
     let mut client = other.client();
     assert_eq!(client.put("first", b"v").await.expect("the node should respond").status, 200);
+    let before = log_bytes(leader).await;
     let _stopped = Stopped::consensusd_of(other);
     let stopped = Stopped::consensusd_of(awaited);
     let resume = async {
+        // The leader's disk may be slower than any fixed pause, so the pause starts when it has finished.
+        await_persisted(leader, before).await;
         tokio::time::sleep(PAUSE).await;
         drop(stopped);
     };
-    let (put, ()) = tokio::join!(client.put("steps%2F1", b"v"), resume);
+    let value = vec![b'v'; VALUE_BYTES];
+    let (put, ()) = tokio::join!(client.put("steps%2F1", &value), resume);
     assert_eq!(put.expect("the node should respond").status, 200);
 
-    // Part of the pause elapses before the write reaches the log.
-    let threshold = Some(PAUSE.as_secs_f64() / 2.0);
+    let threshold = Some(PAUSE.as_secs_f64());
     let gateway_line = await_log_line(other, &["part=put steps/ "]).await;
     let forward = step_seconds(&gateway_line, &format!("forward/n{}", id(leader)));
     assert!(forward >= threshold, "{gateway_line}");
@@ -104,6 +125,7 @@ async fn the_steps_of_a_slow_write_name_the_follower_that_it_waited_for() {
         let waited = step_seconds(&leader_line, &format!("{step}/n{}", id(awaited)));
         assert!(waited >= threshold, "{step}: {leader_line}");
     }
-    assert!(step_seconds(&leader_line, &format!("disk/n{}", id(leader))) < threshold, "{leader_line}");
-    assert_eq!(step_seconds(&leader_line, &format!("disk/n{}", id(other))), None, "{leader_line}");
+    let disk = |node: &Node| step_seconds(&leader_line, &format!("disk/n{}", id(node)));
+    assert!(disk(leader).is_some() && disk(leader) < disk(awaited), "{leader_line}");
+    assert_eq!(disk(other), None, "{leader_line}");
 }

@@ -88,7 +88,8 @@ fn a_leader_that_is_restored_with_a_lost_log_tail_diverges() {
 /// same term.
 #[test]
 fn leader_whose_ring_survives_resumes_its_term() {
-    let mut cluster = Cluster::form(&DEFAULT, None);
+    // No follower may time out while the leader restarts.
+    let mut cluster = Cluster::form(&LONG_TIMEOUTS, None);
     let (leader, term) = lose_an_entry(&mut cluster, false);
     assert_eq!(cluster.write(&[leader], "after", "2"), leader);
     assert_eq!(cluster.term(leader), term);

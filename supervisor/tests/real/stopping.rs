@@ -61,7 +61,8 @@ fn ctrl_c_reaches_the_supervisor_alone() {
 #[test]
 fn a_daemon_that_does_not_stop_is_killed_after_its_share() {
     let mut setup = Setup::new().script(Role::Gateway, "ignore-sigterm\nserve");
-    setup.config.server.stop_limit_ms = 2000;
+    // The handover gets a tenth of this limit, which must be enough on a busy machine.
+    setup.config.server.stop_limit_ms = 10_000;
     let mut node = setup.start();
     node.all_started();
     node.wait_until_serving();

@@ -182,6 +182,8 @@ async fn the_command_line_shows_the_status_as_in_the_guide() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn heartbeats_do_not_interrupt_a_stream_of_appends() {
     let testbed = healthy(test_cluster(3, "[log]\nlevel = \"info,consensusd::replica=debug\"\n")).await;
+    // A leadership transfer would open new streams.
+    await_one_leader(&testbed).await;
     let cluster = &testbed.cluster;
     let leader = cluster.leader().await.unwrap();
     let streams_opened = || -> usize {

@@ -1,6 +1,6 @@
 //! Tests reads with `max_staleness_ms` on a node that has lost its peers, its network or a daemon.
 
-use crate::support::{TIMEOUT, block_on, cli, healthy, healthy_three, metric, test_cluster_at};
+use crate::support::{TIMEOUT, block_on, cli, healthy, healthy_three, metric, poll_until, test_cluster_at};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::Response;
 use mareedb_testbed::net::Network;
@@ -50,12 +50,16 @@ async fn last_surviving_node_serves_reads_within_the_staleness_limit() {
     let survivor = (leader + 1) % 3;
     let nodes = &testbed.cluster.nodes;
     let revision = prepare(&nodes[survivor], HOUR_MS, &nodes[leader], "v").await;
-    let before = forwarded(&nodes[survivor]).await;
-    for _ in 0..100 {
-        assert_eq!(value(&read(&nodes[survivor], HOUR_MS, "").await), "v");
-    }
-    let after = forwarded(&nodes[survivor]).await;
-    assert!(after - before < 50, "the number of forwarded requests grew from {before} to {after}");
+    // After one slow local read, the node forwards all reads for a second. The measurement is then repeated.
+    poll_until(async || {
+        let before = forwarded(&nodes[survivor]).await;
+        for _ in 0..100 {
+            assert_eq!(value(&read(&nodes[survivor], HOUR_MS, "").await), "v");
+        }
+        let count = forwarded(&nodes[survivor]).await - before;
+        (count < 50).then_some(()).ok_or(format!("{count} of 100 reads were forwarded"))
+    })
+    .await;
     for index in (0..3).filter(|index| *index != survivor) {
         testbed.cluster.nodes[index].kill9().unwrap();
     }
@@ -108,9 +112,9 @@ fn lin_4_isolated_node_never_exceeds_the_staleness_limit() {
             network.switch.change(isolated, other, |link| link.cut = true);
             network.switch.change(other, isolated, |link| link.cut = true);
         }
+        assert_eq!(value(&read(node, limit_ms, "").await), "old", "the node should serve reads within the limit");
         write(leader, "new").await;
         let written = Instant::now();
-        let mut served = 0;
         let rejected = loop {
             let start = Instant::now();
             let read = read(node, limit_ms, "&timeout_ms=200").await;
@@ -120,10 +124,8 @@ fn lin_4_isolated_node_never_exceeds_the_staleness_limit() {
             // The isolated node cannot have received the new value.
             assert_eq!(value(&read), "old");
             assert!(start < written + LIMIT, "{:?}", start - written);
-            served += 1;
         };
         assert_eq!(rejected["code"], "NOT_READY", "{rejected}");
-        assert!(served > 0, "the isolated node should serve reads within the limit");
         network.switch.heal();
         let deadline = Instant::now() + TIMEOUT;
         while read(node, limit_ms, "").await.body != "new" {

@@ -73,6 +73,17 @@ fn on_host(host: &Placement, arguments: &[&str]) -> Output {
     command.output().expect("maree-db-cli should run")
 }
 
+/// Repeats a command until it is rejected with one of `codes`. It must never succeed. A node reports the reason only
+/// shortly before the client's timeout, so on a busy machine the client may time out first.
+async fn await_rejection(codes: &[&str], command: impl Fn() -> Output) {
+    poll_until(async || {
+        let output = command();
+        assert!(!output.status.success(), "{output:?}");
+        codes.iter().any(|code| text(&output).contains(code)).then_some(()).ok_or(text(&output))
+    })
+    .await;
+}
+
 /// BFT-17
 #[test]
 fn the_guide_cluster_halts_with_three_nodes_down_and_resumes_when_one_returns() {
@@ -113,8 +124,7 @@ fn the_guide_cluster_halts_with_three_nodes_down_and_resumes_when_one_returns() 
         let halted = status(0, "4 of 7 validators are voting, 5 are needed; missing: host15, host16, host17").await;
         assert!(!halted.status.success() && !text(&halted).contains("guaranteed"), "{halted:?}");
         for arguments in [&["--timeout", "1s", "put", "kept", "2"][..], &["--timeout", "1s", "get", "kept"]] {
-            let rejected = on_host(&hosts[0], arguments);
-            assert!(text(&rejected).contains("NO_QUORUM"), "{rejected:?}");
+            await_rejection(&["NO_QUORUM"], || on_host(&hosts[0], arguments)).await;
         }
 
         nodes[6].start().expect("the node should start");
@@ -254,8 +264,8 @@ fn a_second_node_on_a_copy_of_a_validators_directory_does_not_vote() {
         let load = load_on(&testbed.cluster.nodes);
         await_json(&clone, "/v1/bft", |status| status["validators"][6]["state"] == "abstains").await;
         await_blocks(&testbed.cluster.nodes, 21).await;
-        let rejected = text(&cli(&clone.grpc(), &["--timeout", "1s", "put", "cloned", "1"]));
-        assert!(rejected.contains("NO_QUORUM") || rejected.contains("NOT_READY"), "{rejected}");
+        let put = || cli(&clone.grpc(), &["--timeout", "1s", "put", "cloned", "1"]);
+        await_rejection(&["NO_QUORUM", "NOT_READY"], put).await;
         let status =
             await_json(&testbed.cluster.nodes[0], "/v1/bft", |status| status["validators"][6]["state"] == "voting")
                 .await;

@@ -115,6 +115,15 @@ async fn rejected_reads(node: &Node) -> usize {
     rejected
 }
 
+/// Asserts that a node's local replica serves all initial keys.
+async fn assert_serves_all_keys(node: &Node) {
+    let mut client = node.client();
+    for key in 0..KEYS {
+        let read = client.get(&format!("/v1/kv/old-{key}?consistency=stale")).await.unwrap();
+        assert!(read.body == value(key), "the read failed or returned a wrong value: {read:?}");
+    }
+}
+
 async fn post(node: &Node, path: &str) {
     let mut client = node.client();
     let response = client.request(Method::POST, path, &[], bytes::Bytes::new(), TIMEOUT);
@@ -200,7 +209,7 @@ async fn a_corrupt_byte_on_the_leader_is_detected_reported_and_healed_under_load
     assert!(cause.contains(&file), "{file}: {rebuilt}");
     let old_files = node.data.join(rebuilt["old_files"].as_str().unwrap());
     assert!(old_files.join("current").is_file(), "{rebuilt}");
-    assert_eq!(rejected_reads(node).await, 0);
+    assert_serves_all_keys(node).await;
     // After a second corruption, the node waits for an operator.
     corrupt_table(node, 300_000);
     let healing = |chain: &Value| chain["nodes"][index]["quarantine"]["healing"].clone();
@@ -244,7 +253,7 @@ async fn two_corrupt_replicas_wait_for_an_operator_while_the_third_serves() {
     // A majority is then intact, so the second node is rebuilt automatically.
     for index in [0, 1] {
         await_rebuilt(&testbed, index).await;
-        assert_eq!(rejected_reads(&testbed.cluster.nodes[index]).await, 0);
+        assert_serves_all_keys(&testbed.cluster.nodes[index]).await;
     }
 }
 

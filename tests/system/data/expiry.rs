@@ -61,8 +61,10 @@ async fn leases_and_ttls_over_rest_and_the_command_line() {
     let txn = format!(
         r#"{{"success": [{{"put": {{"key": "b", "value": "", "lease": "{lease}"}}}}, {{"put": {{"key": "c", "value": "", "ttl_ms": 100}}}}]}}"#
     );
-    assert_eq!(rest(node, Method::POST, "/v1/txn?encoding=utf8", &txn).await.status, 200);
-    assert!(run_ok(node, &["watch", "--since", "1ms", "--only", "expired", "--count", "1"]).contains("\texpire\tc"));
+    let written = rest(node, Method::POST, "/v1/txn?encoding=utf8", &txn).await;
+    assert_eq!(written.status, 200, "{written:?}");
+    let revision = written.json()["revision"].as_str().unwrap().to_owned();
+    assert!(run_ok(node, &["watch", "--from", &revision, "--only", "expired", "--count", "1"]).contains("\texpire\tc"));
     run_ok(node, &["lease", "revoke", &lease]);
     assert_eq!(run_ok(node, &["scan", "--count"]), "0\n");
     assert_eq!(rest(node, Method::POST, "/v1/txn?encoding=utf8", &txn).await.status, 404);

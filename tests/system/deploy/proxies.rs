@@ -1,7 +1,7 @@
 //! Tests HAProxy and nginx with the settings in docs/proxies.md. No request fails during a rolling restart of three
 //! nodes, although the clients do not retry.
 
-use crate::support::{TIMEOUT, TestCluster, block_on, healthy_three};
+use crate::support::{TIMEOUT, TestCluster, block_on, healthy_three, poll_until};
 use bytes::Bytes;
 use http::Method;
 use mareedb_testbed::http::Client;
@@ -11,7 +11,7 @@ use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 use std::time::Duration;
 
 const CLIENTS: usize = 16;
@@ -54,24 +54,39 @@ fn start(program: &str, arguments: &[&str], dir: &Path) -> Option<Proxy> {
     child.ok().map(Proxy)
 }
 
-/// Reads and writes through the proxy until `stop` is set. Returns the number of successful requests and a description
-/// of each failure.
-async fn run_client(index: usize, proxy: SocketAddr, stop: Arc<AtomicBool>) -> (u32, Vec<String>) {
+/// The state that a test shares with its clients.
+#[derive(Default)]
+struct Traffic {
+    succeeded: AtomicU32,
+    stop: AtomicBool,
+}
+
+impl Traffic {
+    /// Waits until enough further requests have succeeded that every node is likely to have served some.
+    async fn await_progress(&self) {
+        let succeeded = || self.succeeded.load(Ordering::Relaxed);
+        let goal = succeeded() + 300;
+        poll_until(async || (succeeded() >= goal).then_some(()).ok_or("the clients make no progress".into())).await;
+    }
+}
+
+/// Reads and writes through the proxy until the traffic is stopped. Returns a description of each failure.
+async fn run_client(index: usize, proxy: SocketAddr, traffic: Arc<Traffic>) -> Vec<String> {
     let mut client = Client::new(proxy);
-    let (mut succeeded, mut failures) = (0, Vec::new());
+    let mut failures = Vec::new();
     let path = format!("/v1/kv/k{index}");
-    while !stop.load(Ordering::Relaxed) {
+    while !traffic.stop.load(Ordering::Relaxed) {
         for method in [Method::PUT, Method::GET] {
             let body = Bytes::from_static(if method == Method::PUT { b"v" } else { b"" });
             match client.request(method.clone(), &path, &[], body, TIMEOUT).await {
-                Ok(response) if response.status == 200 => succeeded += 1,
+                Ok(response) if response.status == 200 => _ = traffic.succeeded.fetch_add(1, Ordering::Relaxed),
                 Ok(response) => failures.push(format!("{method}: {response:?}")),
                 Err(error) => failures.push(format!("{method}: {error}")),
             }
         }
         tokio::time::sleep(Duration::from_millis(5)).await;
     }
-    (succeeded, failures)
+    failures
 }
 
 async fn rolling_restart_behind(start: impl FnOnce(&TestCluster, SocketAddr, &Path) -> Option<Proxy>) {
@@ -89,28 +104,26 @@ async fn rolling_restart_behind(start: impl FnOnce(&TestCluster, SocketAddr, &Pa
         assert!(started.elapsed() < TIMEOUT, "{}", log());
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
-    let stop = Arc::new(AtomicBool::new(false));
-    let clients = (0..CLIENTS).map(|index| tokio::spawn(run_client(index, listen, stop.clone())));
+    let traffic = Arc::new(Traffic::default());
+    let clients = (0..CLIENTS).map(|index| tokio::spawn(run_client(index, listen, traffic.clone())));
     let clients: Vec<_> = clients.collect();
     for index in 0..testbed.cluster.nodes.len() {
         // Proxies check health once a second. A node whose health has not been checked would stop immediately, without
         // draining.
-        tokio::time::sleep(Duration::from_secs(2)).await;
+        tokio::join!(tokio::time::sleep(Duration::from_secs(2)), traffic.await_progress());
         let node = &mut testbed.cluster.nodes[index];
         node.signal(Signal::SIGTERM);
         assert_eq!(node.await_exit(TIMEOUT).unwrap(), Some(0), "{}", node.log_tail());
         node.start().unwrap();
         crate::support::await_healthy(&testbed).await;
     }
-    stop.store(true, Ordering::Relaxed);
-    let (mut succeeded, mut failures) = (0, Vec::new());
+    traffic.await_progress().await;
+    traffic.stop.store(true, Ordering::Relaxed);
+    let mut failures = Vec::new();
     for client in clients {
-        let (count, failed) = client.await.unwrap();
-        succeeded += count;
-        failures.extend(failed);
+        failures.extend(client.await.unwrap());
     }
-    assert_eq!(failures, Vec::<String>::new(), "{succeeded} other requests succeeded\n{}", log());
-    assert!(succeeded > 1000, "{succeeded}");
+    assert_eq!(failures, Vec::<String>::new(), "{:?} other requests succeeded\n{}", traffic.succeeded, log());
 }
 
 #[test]

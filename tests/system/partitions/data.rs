@@ -2,7 +2,7 @@
 //! boundaries.
 
 use super::{are_stable, await_partitions, cli, client_at, run_ok};
-use crate::support::{TIMEOUT, healthy, healthy_three, test_cluster};
+use crate::support::{TIMEOUT, healthy, healthy_three, poll_until, test_cluster};
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::{Client, Watch, prefix};
 use std::collections::BTreeSet;
@@ -110,10 +110,16 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
     assert!(mareedb_testbed::http::json_u64(&exported["expires_unix_ms"]) > Some(1), "{exported}");
     lease.revoke().await.unwrap();
     assert_eq!((other.get("k/o").await.unwrap(), other.get("z/before").await.unwrap()), (None, None));
-    let short = run_ok(&nodes[0], &["lease", "grant", "2s"]);
-    let short = short.split_whitespace().find(|word| word.len() > 12).unwrap();
     let mut expiry_watch = other.watch(prefix("y/")).await.unwrap();
-    run_ok(&nodes[0], &["put", "y/lease", "1", "--lease", short]);
+    // On a busy machine, the lease may expire before the put uses it.
+    poll_until(async || {
+        let short = run_ok(&nodes[0], &["lease", "grant", "2s"]);
+        let short = short.split_whitespace().find(|word| word.len() > 12).unwrap();
+        let (code, text) = cli(&nodes[0], &["put", "y/lease", "1", "--lease", short]);
+        assert!(code == 0 || text.contains("NOT_FOUND"), "{text}");
+        (code == 0).then_some(()).ok_or(text)
+    })
+    .await;
     client.put("y/ttl", "1").ttl(Duration::from_secs(1)).await.unwrap();
     changes(&mut expiry_watch, 4).await;
     assert_eq!(client.count(prefix("y/")).await.unwrap(), 0);

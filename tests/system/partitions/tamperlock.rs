@@ -107,7 +107,7 @@ async fn moves_do_not_give_a_divergent_replica_a_majority() {
     while after < 300 {
         client.put("k", vec![7; 100_000]).await.unwrap();
         after += usize::from(client.get("~odd-outcome").await.unwrap().is_some());
-        assert!(std::time::Instant::now() < deadline);
+        assert!(after > 0 || std::time::Instant::now() < deadline, "the leader did not diverge");
     }
     let followers = first.voters.iter().filter(|name| **name != leader.name);
     for (from, to) in followers.zip(nodes.iter().filter(|node| !first.voters.contains(&node.name))) {

@@ -55,8 +55,12 @@ async fn admin_events_denials_and_audited_keys_are_logged_and_strict_mode_blocks
     fs::rename(&logs, &moved).unwrap();
     anna.put("pay/waits", "v").await.unwrap();
     await_cli_output(node, "node status", "The audit log is not being written").await;
-    let rejected = anna.with_timeout(Duration::from_secs(1)).put("pay/refused", "v").await.unwrap_err();
-    assert_eq!(rejected.code(), Some(ErrorCode::NotReady), "{rejected}");
+    // The client retries until its timeout. If an attempt is in flight then, it reports an unknown outcome instead.
+    poll_until(async || {
+        let rejected = anna.with_timeout(Duration::from_secs(1)).put("pay/refused", "v").await.unwrap_err();
+        (rejected.code() == Some(ErrorCode::NotReady)).then_some(()).ok_or(rejected.to_string())
+    })
+    .await;
     anna.put("other/k", "v").await.unwrap();
     fs::create_dir(&logs).unwrap();
     await_line(&file, &[("what", "pay/waits")]).await;

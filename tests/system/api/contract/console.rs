@@ -1,6 +1,7 @@
 //! Tests the console: the cluster page, its JSON documents and its event stream.
 
 use super::*;
+use crate::support::await_json;
 use nix::sys::signal::Signal;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
@@ -63,25 +64,12 @@ async fn console_shows_all_nodes_and_survives_a_gateway_restart() {
         let put = node.client().put(&format!("orders%2F{number}"), b"paid").await;
         assert_eq!(put.unwrap().status, 200);
     }
-    let overview = async |condition: &dyn Fn(&Value) -> bool| {
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        loop {
-            // The request can fail while gatewayd restarts.
-            let overview = node.get_json("/v1/cluster/overview").await;
-            if let Ok(overview) = &overview
-                && condition(overview)
-            {
-                return overview.clone();
-            }
-            assert!(tokio::time::Instant::now() < deadline, "{overview:?}");
-        }
-    };
-    let all_reported = |overview: &Value| {
+    let is_complete_and_healthy = |overview: &Value| {
         let nodes = overview["nodes"].as_array().unwrap();
-        nodes.len() == 3 && nodes.iter().all(|node| node["daemons"].as_array().unwrap().len() == 3)
+        let all_reported = nodes.iter().all(|node| node["daemons"].as_array().unwrap().len() == 3);
+        nodes.len() == 3 && all_reported && overview["verdict"] == "healthy"
     };
-    let first = overview(&all_reported).await;
-    assert_eq!(first["verdict"], "healthy", "{first}");
+    let first = await_json(node, "/v1/cluster/overview", is_complete_and_healthy).await;
     assert_eq!(first["spare"]["nodes"], 1, "{first}");
     assert_eq!(first["links"].as_array().unwrap().len(), 6);
     // The first sample is complete within ten seconds.
@@ -90,24 +78,14 @@ async fn console_shows_all_nodes_and_survives_a_gateway_restart() {
         let counts = points.flat_map(|point| point["write_counts"].as_array().unwrap());
         counts.map(|count| count.as_u64().unwrap()).sum::<u64>()
     };
-    let await_history = async || {
-        let deadline = tokio::time::Instant::now() + TIMEOUT;
-        loop {
-            let history = node.get_json("/v1/cluster/history").await.unwrap();
-            if writes(&history) >= 30 {
-                return;
-            }
-            assert!(tokio::time::Instant::now() < deadline, "{history}");
-        }
-    };
+    let await_history = async || await_json(node, "/v1/cluster/history", |history| writes(history) >= 30).await;
     await_history().await;
     let mut events = Events::open(node).await;
     events.wait_for("overview", 2).await.expect("the event stream should stay open");
     let killed = node.signal_daemon("gatewayd", Signal::SIGKILL);
     assert!(killed.is_some());
     assert!(events.wait_for("overview", 99).await.is_none(), "the stream should close when gatewayd is killed");
-    let again = overview(&all_reported).await;
-    assert_eq!(again["verdict"], "healthy", "{again}");
+    await_json(node, "/v1/cluster/overview", is_complete_and_healthy).await;
     await_history().await;
 }
 
@@ -127,8 +105,8 @@ async fn node_accepts_64_viewers_and_closes_their_streams_on_shutdown() {
     drop(viewers.pop());
     let start = tokio::time::Instant::now();
     testbed.cluster.nodes[0].signal(Signal::SIGTERM);
-    let code = testbed.cluster.nodes[0].await_exit(TIMEOUT).unwrap();
-    assert_eq!(code, Some(0));
-    assert!(start.elapsed() < Duration::from_secs(4), "open event streams delayed the shutdown");
     assert!(viewers[0].wait_for("overview", 999).await.is_none());
+    // gatewayd would give a request that is still in flight three seconds to finish.
+    assert!(start.elapsed() < Duration::from_secs(3), "open event streams delayed the shutdown");
+    assert_eq!(testbed.cluster.nodes[0].await_exit(TIMEOUT).unwrap(), Some(0));
 }

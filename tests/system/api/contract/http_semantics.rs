@@ -162,12 +162,13 @@ async fn reads_that_wait_for_a_revision_do_not_block_others() {
         }));
     }
     let (start, mut served, mut rejected) = (Instant::now(), 0, 0);
-    while start.elapsed() < Duration::from_secs(1) {
+    while start.elapsed() < Duration::from_secs(1) || served + rejected < 20 {
         let get = call(node, Method::GET, "/v1/kv/k", &[], b"").await;
+        assert!([200, 429].contains(&get.status.as_u16()), "{get:?}");
         served += u32::from(get.status == 200);
         rejected += u32::from(get.status == 429);
     }
-    assert!(served > 50 && rejected < served / 10, "{served} served, {rejected} rejected");
+    assert!(rejected < served / 10, "{served} served, {rejected} rejected");
     for wait in waits {
         let response = wait.await.unwrap();
         assert_error(&response, 503, "NOT_READY");

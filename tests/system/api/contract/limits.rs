@@ -136,10 +136,10 @@ async fn every_request_accepts_a_timeout_and_an_encoding() {
 async fn a_stale_read_of_a_future_revision_is_retryable() {
     let testbed = one_node().await;
     let node = &testbed.cluster.nodes[0];
-    let path = format!("/v1/kv/a?revision={}&timeout_ms=200", u64::MAX);
+    let path = format!("/v1/kv/a?revision={}", u64::MAX);
     let fresh = call(node, Method::GET, &path, &[], b"").await;
     assert_error(&fresh, 400, "BAD_REQUEST");
-    let stale = call(node, Method::GET, &format!("{path}&consistency=stale"), &[], b"").await;
+    let stale = call(node, Method::GET, &format!("{path}&consistency=stale&timeout_ms=200"), &[], b"").await;
     assert_error(&stale, 503, "NOT_READY");
     assert_eq!(stale.json()["retryable"], true);
     // A stale read that times out is also retryable. It needs no leader, so the error must not mention one.

@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 MEMORY = "/dev/shm"
-MEMORY_BYTES_MIN = 1 << 30
+MEMORY_BYTES_MIN = 2 << 30
 
 
 def unmount_below(directory: Path) -> None:

@@ -63,10 +63,11 @@ struct Traffic {
 
 impl Traffic {
     /// Waits until enough further requests have succeeded that every node is likely to have served some.
-    async fn await_progress(&self) {
+    async fn await_progress(&self, proxy_log: impl Fn() -> String) {
         let succeeded = || self.succeeded.load(Ordering::Relaxed);
         let goal = succeeded() + 300;
-        poll_until(async || (succeeded() >= goal).then_some(()).ok_or("the clients make no progress".into())).await;
+        poll_until(async || (succeeded() >= goal).then_some(()).ok_or_else(|| format!("no progress\n{}", proxy_log())))
+            .await;
     }
 }
 
@@ -110,14 +111,14 @@ async fn rolling_restart_behind(start: impl FnOnce(&TestCluster, SocketAddr, &Pa
     for index in 0..testbed.cluster.nodes.len() {
         // Proxies check health once a second. A node whose health has not been checked would stop immediately, without
         // draining.
-        tokio::join!(tokio::time::sleep(Duration::from_secs(2)), traffic.await_progress());
+        tokio::join!(tokio::time::sleep(Duration::from_secs(2)), traffic.await_progress(log));
         let node = &mut testbed.cluster.nodes[index];
         node.signal(Signal::SIGTERM);
         assert_eq!(node.await_exit(TIMEOUT).unwrap(), Some(0), "{}", node.log_tail());
         node.start().unwrap();
         crate::support::await_healthy(&testbed).await;
     }
-    traffic.await_progress().await;
+    traffic.await_progress(log).await;
     traffic.stop.store(true, Ordering::Relaxed);
     let mut failures = Vec::new();
     for client in clients {

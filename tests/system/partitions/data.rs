@@ -6,7 +6,7 @@ use crate::support::{TIMEOUT, healthy, healthy_three, poll_until, test_cluster};
 use mareedb_api::{ErrorCode, v1};
 use mareedb_client::{Client, Watch, prefix};
 use std::collections::BTreeSet;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 async fn keys(client: &Client, request: v1::RangeRequest) -> Vec<String> {
     let mut request = v1::RangeRequest { prefix: Some("k/".into()), ..request };
@@ -113,10 +113,11 @@ async fn a_split_is_transparent_except_for_cross_partition_transactions() {
     let mut expiry_watch = other.watch(prefix("y/")).await.unwrap();
     // On a busy machine, the lease may expire before the put uses it.
     poll_until(async || {
+        let start = Instant::now();
         let short = run_ok(&nodes[0], &["lease", "grant", "2s"]);
         let short = short.split_whitespace().find(|word| word.len() > 12).unwrap();
         let (code, text) = cli(&nodes[0], &["put", "y/lease", "1", "--lease", short]);
-        assert!(code == 0 || text.contains("NOT_FOUND"), "{text}");
+        assert!(code == 0 || start.elapsed() >= Duration::from_secs(2), "{text}");
         (code == 0).then_some(()).ok_or(text)
     })
     .await;

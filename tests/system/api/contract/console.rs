@@ -64,12 +64,12 @@ async fn console_shows_all_nodes_and_survives_a_gateway_restart() {
         let put = node.client().put(&format!("orders%2F{number}"), b"paid").await;
         assert_eq!(put.unwrap().status, 200);
     }
-    let is_complete_and_healthy = |overview: &Value| {
+    let all_reported = |overview: &Value| {
         let nodes = overview["nodes"].as_array().unwrap();
-        let all_reported = nodes.iter().all(|node| node["daemons"].as_array().unwrap().len() == 3);
-        nodes.len() == 3 && all_reported && overview["verdict"] == "healthy"
+        nodes.len() == 3 && nodes.iter().all(|node| node["daemons"].as_array().unwrap().len() == 3)
     };
-    let first = await_json(node, "/v1/cluster/overview", is_complete_and_healthy).await;
+    let first = await_json(node, "/v1/cluster/overview", all_reported).await;
+    assert_eq!(first["verdict"], "healthy", "{first}");
     assert_eq!(first["spare"]["nodes"], 1, "{first}");
     assert_eq!(first["links"].as_array().unwrap().len(), 6);
     // The first sample is complete within ten seconds.
@@ -85,7 +85,8 @@ async fn console_shows_all_nodes_and_survives_a_gateway_restart() {
     let killed = node.signal_daemon("gatewayd", Signal::SIGKILL);
     assert!(killed.is_some());
     assert!(events.wait_for("overview", 99).await.is_none(), "the stream should close when gatewayd is killed");
-    await_json(node, "/v1/cluster/overview", is_complete_and_healthy).await;
+    let again = await_json(node, "/v1/cluster/overview", all_reported).await;
+    assert_eq!(again["verdict"], "healthy", "{again}");
     await_history().await;
 }
 

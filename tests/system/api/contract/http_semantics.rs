@@ -162,7 +162,7 @@ async fn reads_that_wait_for_a_revision_do_not_block_others() {
         }));
     }
     let (start, mut served, mut rejected) = (Instant::now(), 0, 0);
-    while start.elapsed() < Duration::from_secs(1) || served + rejected < 20 {
+    while start.elapsed() < Duration::from_secs(1) || served + rejected < 100 {
         let get = call(node, Method::GET, "/v1/kv/k", &[], b"").await;
         assert!([200, 429].contains(&get.status.as_u16()), "{get:?}");
         served += u32::from(get.status == 200);

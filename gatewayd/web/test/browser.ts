@@ -10,9 +10,10 @@ const require = createRequire(import.meta.url);
 
 function executable(): string {
   const configured = process.env.MAREEDB_CHROMIUM;
-  const candidates = (process.env.PATH ?? "")
-    .split(delimiter)
-    .flatMap((folder) => ["chromium", "chromium-browser", "google-chrome"].map((name) => join(folder, name)));
+  const folders = (process.env.PATH ?? "").split(delimiter);
+  // The headless shell is preferred, because the full browser also renders its own interface for every page.
+  const names = ["chromium-headless-shell", "chromium", "chromium-browser", "google-chrome"];
+  const candidates = names.flatMap((name) => folders.map((folder) => join(folder, name)));
   const found = [configured, ...candidates].find((path) => {
     try {
       accessSync(path ?? "", constants.X_OK);

@@ -92,7 +92,7 @@ def guide(_: int) -> list[Step]:
 
 
 def docs(_: int) -> list[Step]:
-    """Checks the documentation comments of all crates. `.ci/run` checks those of the client library."""
+    """Checks the documentation comments of all crates."""
     return [fixed("rustdoc", "env -u RUSTC_WORKSPACE_WRAPPER scripts/lints docs")]
 
 

@@ -60,7 +60,7 @@ async fn elections(cluster: &Cluster, leader: &str) -> serde_json::Value {
 }
 
 /// Transfers the leadership of all groups to a node.
-async fn make_leader(cluster: &Cluster, name: &str) {
+pub(super) async fn make_leader(cluster: &Cluster, name: &str) {
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let response = cluster.nodes[0]

@@ -1,6 +1,7 @@
 //! Tests that the logs of real nodes show where a slow write spent its time.
 
-use crate::support::{TIMEOUT, await_one_leader, healthy, metric, poll_until, test_cluster};
+use super::replicas::make_leader;
+use crate::support::{TIMEOUT, healthy, metric, poll_until, test_cluster};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::json_u64;
 use nix::sys::signal::{Signal, kill};
@@ -76,9 +77,10 @@ fn step_seconds(line: &str, step: &str) -> Option<f64> {
 async fn the_steps_of_a_slow_write_name_the_follower_that_it_waited_for() {
     let testbed = test_cluster(3, "[log]\nlevel = \"mareedb_gatewayd=debug\"\n");
     for node in &testbed.cluster.nodes {
-        // Raise the timeouts so that the paused daemons are not considered dead.
+        // Raise the timeouts so that neither the paused daemons nor a slow disk cause a leader change.
         for (section, line) in [
             ("server", "hang_limit_ms = 600000"),
+            ("storage", "stall_limit_ms = 600000"),
             ("cluster", "election_timeout_min_ms = 10000"),
             ("cluster", "election_timeout_max_ms = 20000"),
         ] {
@@ -86,10 +88,9 @@ async fn the_steps_of_a_slow_write_name_the_follower_that_it_waited_for() {
         }
     }
     let testbed = healthy(testbed).await;
-    await_one_leader(&testbed).await;
-    let nodes = &testbed.cluster.nodes;
-    let index = testbed.cluster.leader().await.expect("the cluster should have a leader");
-    let (leader, awaited, other) = (&nodes[index], &nodes[(index + 1) % 3], &nodes[(index + 2) % 3]);
+    let [leader, awaited, other] = &testbed.cluster.nodes[..] else { unreachable!() };
+    // With these timeouts, groups that elected different leaders would take 40 s to settle on one.
+    make_leader(&testbed.cluster, &leader.name).await;
     let status = leader.get_json("/v1/cluster").await.expect("the node should return its status");
     let id = |node: &Node| {
         let members = status["members"].as_array().expect("the status should list the members");

@@ -49,6 +49,12 @@ def rules(_: int) -> list[Step]:
     ]
 
 
+def system(_: int) -> list[Step]:
+    """Runs the slow system tests that belong to no other job."""
+    others = "test(/^(etcd|security)::/)"
+    return [fixed("slow tests", f"./test --profile long --run-ignored only -E 'binary(system) & not {others}'")]
+
+
 def seeds(first: int) -> list[Step]:
     def step(name: str, options: str) -> Step:
         return Step(name, lambda s: f"{BIN}/mareedb-sim {options} --seeds {first}.. --limit-s {s:.0f}", True)
@@ -100,6 +106,7 @@ def docs(_: int) -> list[Step]:
 JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
     "docs": (1, docs),
     "rules": (1, rules),
+    "system": (1, system),
     "planted": (3, planted),
     "crash": (1, crash),
     "guide": (4, guide),

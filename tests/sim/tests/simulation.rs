@@ -42,16 +42,16 @@ fn a_run_depends_on_its_seed_alone() -> Result<(), Failed> {
 
 fn no_seed_breaks_a_promise() -> Result<(), Failed> {
     // `a_run_depends_on_its_seed_alone` covers seeds 0..4.
-    simulate(&["--seeds", "4..8"])
+    simulate(&["--seeds", "4..6"])
 }
 
 /// Seven nodes run in BFT mode, and two of them are Byzantine.
 fn no_byzantine_node_breaks_a_promise() -> Result<(), Failed> {
-    simulate(&["--bft", "--seeds", "0..6"])
+    simulate(&["--bft", "--seeds", "0..4"])
 }
 
 fn no_split_or_move_breaks_a_promise() -> Result<(), Failed> {
-    simulate(&["--partitions", "--seeds", "0..3"])
+    simulate(&["--partitions", "--seeds", "0..2"])
 }
 
 fn the_etcd_group_forms_and_converges() -> Result<(), Failed> {

@@ -25,6 +25,7 @@ async fn await_expiry(node: &Node, key: &str) {
 
 /// BFT-22, BFT-23
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs in ./test --long"]
 async fn writes_expiry_and_seals_are_on_time_when_all_clocks_step_ahead_and_back() {
     let testbed = start_bft(test_cluster_of(server_with_faults(), 7, "")).await;
     let nodes = &testbed.cluster.nodes;

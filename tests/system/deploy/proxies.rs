@@ -128,6 +128,7 @@ async fn rolling_restart_behind(start: impl FnOnce(&TestCluster, SocketAddr, &Pa
 }
 
 #[test]
+#[ignore = "runs in ./test --long"]
 fn a_rolling_restart_behind_haproxy_fails_no_request() {
     block_on(rolling_restart_behind(|testbed, listen, dir| {
         let file = dir.join("haproxy.cfg");

@@ -2,14 +2,15 @@
 //! metadata. From then on it is a job, which the current coordinator executes.
 
 use super::Host;
+use super::announce::PING_MS;
 use crate::gateway_replies::Call;
 use crate::members::plan::{next_level, nodes_without_saved_level};
 use crate::members::requests::{self, Add, NewNode};
 use crate::members::{Metadata, NodeState, Observation, Observations, voters};
 use crate::partitions::requests::Decision;
 
-use mareedb_ipc::Gauge;
 use mareedb_ipc::wire::NodeId;
+use mareedb_ipc::{Gauge, planted};
 
 use mareedb_ipc::wire::peer::DownReason;
 use mareedb_ipc::wire::stable::members::{
@@ -286,10 +287,17 @@ impl Host {
             let remedy = "Correct its server.advertise_addr, and restart it.";
             return Err(MembersError::new(MembersErrorKind::Precondition, message, remedy));
         }
-        let reached = reached.filter(|peer| peer.reported_at >= since);
-        let report = reached.and_then(|peer| peer.report.clone());
         let node = &hello.identity;
-        let is_new = node.cluster.is_none() && metadata.by_incarnation(node.incarnation).is_none();
+        let state = metadata.by_incarnation(node.incarnation).map(|(_, record)| record.state);
+        // MEM-10: after a member's directory is emptied, the hello of its previous run remains until the connection
+        // fails. Frames that arrive right after the request may also be from that run.
+        let sender = self.sender_addr(&hello).map_or(reached, |addr| self.peers.get(&addr));
+        let is_current = sender.and_then(|peer| peer.received_at).is_some_and(|at| at >= since + PING_MS);
+        if state == Some(NodeState::Member) && !is_current && !planted("stale-hello") {
+            return Err(not_ready(&format!("{} has not responded at {addr} since the request arrived", node.name)));
+        }
+        let report = reached.filter(|peer| peer.reported_at >= since).and_then(|peer| peer.report.clone());
+        let is_new = node.cluster.is_none() && state.is_none();
         if report.is_none() && is_new && hello.has_release(0, 2) {
             let message = format!("the node at {addr} has not reported its state: it cannot reach this node");
             let remedy = "Check the network and firewall rules in both directions.";

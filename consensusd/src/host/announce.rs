@@ -14,7 +14,7 @@ use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, META_GROUP, NodeId, RandomId, ReplicaId};
 use std::collections::BTreeMap;
 
-const PING_MS: u64 = 300;
+pub(super) const PING_MS: u64 = 300;
 /// Maximum interval between sends of the full view.
 const VIEW_MS: u64 = 200;
 /// Interval at which the view is rebuilt. Leadership changes are detected in every loop iteration.

@@ -216,3 +216,36 @@ fn leader_isolated_from_the_meta_group_does_not_change_membership() {
         assert_eq!(last_members(&cluster, old).locations.len(), 4);
     }
 }
+
+/// MEM-10: a member falls silent while its connection appears to be up, as when its machine is reinstalled. Its last
+/// hello must not be taken as proof that the node at its address is still that member.
+#[test]
+fn mem_10_silent_node_is_not_assumed_to_be_the_member() {
+    let cluster = form(None);
+    let leader = cluster.leader_of_all();
+    let silent = (leader + 1) % 3;
+    let name = format!("node{}", silent + 1);
+    let wait_until_online_is = |online: bool| {
+        cluster.network().wait("the member's state to change", |views| {
+            views
+                .get(&leader)?
+                .members
+                .iter()
+                .any(|member| member.name == name && member.online == online)
+                .then_some(())
+        });
+    };
+    let addr = format!("127.0.0.{}:7001", silent + 1);
+    let replace = MembersAction::Add { addr, replaces: name.clone(), reads_only: false };
+    let rejection = || members_request(&cluster, leader, replace.clone()).expect_err("the node is a member").kind;
+    cluster.network().delay(silent, |_, _| true);
+    wait_until_online_is(false);
+    assert_eq!(rejection(), MembersErrorKind::NotReady, "the last hello was trusted");
+
+    cluster.network().heal();
+    wait_until_online_is(true);
+    let deadline = Instant::now() + TIMEOUT;
+    while rejection() != MembersErrorKind::IsMember {
+        assert!(Instant::now() < deadline, "the member was not recognised");
+    }
+}

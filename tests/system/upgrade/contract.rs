@@ -1,4 +1,4 @@
-//! Checks that the API, metrics and settings recorded in `0.1.0/` still exist. Additions are allowed.
+//! Checks that the API, metrics and settings recorded for each release still exist. Additions are allowed.
 
 use crate::support::releases::this_server;
 use crate::support::{TIMEOUT, healthy, plain_test_cluster_of};
@@ -8,8 +8,8 @@ use std::fs;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-fn released(name: &str) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/system/upgrade/0.1.0");
+fn released(release: &str, name: &str) -> String {
+    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/system/upgrade").join(release);
     fs::read_to_string(path.join(name)).expect("the release's file should be readable")
 }
 
@@ -75,21 +75,25 @@ async fn the_released_api_and_metrics_still_exist() {
     let testbed = healthy(plain_test_cluster_of(this_server(), 3, "")).await;
     let node = &testbed.cluster.nodes[0];
     let new = node.get_json("/openapi.json").await.expect("the node should serve the OpenAPI document");
-    let old: Value = serde_json::from_str(&released("openapi.json")).expect("the released document should be JSON");
     let mut differences = Vec::new();
-    for part in ["/paths", "/components/schemas"] {
-        let [old, new] = [&old, &new].map(|all| normalize(all, all.pointer(part).expect(part)));
-        compare(part, &old, &new, &mut differences);
+    for release in ["0.1.0", "0.2.0"] {
+        let old: Value = serde_json::from_str(&released(release, "openapi.json")).expect("the document should be JSON");
+        for part in ["/paths", "/components/schemas"] {
+            let [old, new] = [&old, &new].map(|all| normalize(all, all.pointer(part).expect(part)));
+            compare(&format!("{release}{part}"), &old, &new, &mut differences);
+        }
     }
     assert_eq!(differences, Vec::<String>::new());
-    let old = released("metrics.txt");
+    let [first, second] = ["0.1.0", "0.2.0"].map(|release| released(release, "metrics.txt"));
     // storaged reports its applied index shortly after it starts.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let page = node.client().get("/metrics").await.expect("the node should serve its metrics");
         let page = String::from_utf8_lossy(&page.body).into_owned();
         let present = metrics(&page);
-        let missing: Vec<&str> = old.lines().filter(|name| !present.contains(name)).collect();
+        let mut missing: Vec<&str> = first.lines().filter(|name| !present.contains(name)).collect();
+        // Release 0.2.0 added histograms, and metrics that have no sample on an idle node.
+        missing.extend(second.lines().filter(|name| !page.contains(&format!("# TYPE {name} "))));
         if missing.is_empty() {
             break;
         }
@@ -106,7 +110,7 @@ fn settings(page: &str) -> BTreeSet<(String, String, String)> {
         if let Some(name) = line.strip_prefix("## `[") {
             section = name.trim_end_matches("]`");
         }
-        let mut cells = line.split(" | ");
+        let mut cells = line.trim_end_matches(" |").split(" | ");
         if let (Some(key), Some(default)) = (cells.next(), cells.next())
             && let Some(key) = key.strip_prefix("| `")
         {
@@ -118,10 +122,12 @@ fn settings(page: &str) -> BTreeSet<(String, String, String)> {
 
 #[test]
 fn the_released_settings_keep_their_defaults() {
-    let (old, new) = (released("config.md"), mareedb_config::reference::page());
-    let (old, new) = (settings(&old), settings(&new));
-    assert!(old.len() > 40, "{old:?}");
-    let changed: Vec<&str> = old.difference(&new).map(|(_, key, _)| key.as_str()).collect();
+    let new = settings(&mareedb_config::reference::page());
     // The default rose from 100 ms to half the minimum election timeout, so that responses from distant nodes count.
-    assert_eq!(changed, ["heartbeat_ms`"]);
+    for (release, expected) in [("0.1.0", vec!["heartbeat_ms`"]), ("0.2.0", vec![])] {
+        let old = settings(&released(release, "config.md"));
+        assert!(old.len() > 40, "{old:?}");
+        let changed: Vec<&str> = old.difference(&new).map(|(_, key, _)| key.as_str()).collect();
+        assert_eq!(changed, expected, "{release}");
+    }
 }

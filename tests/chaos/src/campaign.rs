@@ -1,7 +1,8 @@
 //! Runs rounds until the time limit, records their results, and saves the evidence for violations.
 
 use crate::checks::{Finding, LogCursors};
-use crate::cluster::{BackgroundTasks, Setup, TestCluster, copy_dir};
+use crate::cluster::files::copy_dir;
+use crate::cluster::{BackgroundTasks, Setup, TestCluster};
 use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
 use crate::partitions;

@@ -1,12 +1,14 @@
 //! The cluster under test. Starts real nodes and holds the state that faults share.
 
 mod background;
+pub mod files;
 
 pub use background::BackgroundTasks;
 
 use crate::checks::Finding;
 use crate::release::Release;
 use crate::{byzantine, partitions};
+use files::{FilesGuard, FilesLock};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
 use mareedb_testbed::directory::{self, RunDirectory};
 use mareedb_testbed::disk::{Disk, unmount_stale};
@@ -77,25 +79,6 @@ pub struct Exit {
     pub code: Option<i32>,
     /// Whether a fault caused the exit.
     pub expected: bool,
-}
-
-/// A lock on a node's files. It prevents one fault from filling the disk while another needs free space to move the
-/// files.
-#[derive(Debug, Default)]
-pub struct FilesLock(tokio::sync::Mutex<()>);
-
-/// Keeps a node's files locked until it is dropped.
-#[derive(Debug)]
-pub struct FilesGuard<'a> {
-    _files: tokio::sync::MutexGuard<'a, ()>,
-}
-
-impl FilesLock {
-    /// Locks the files. Returns `None` if another fault holds the lock.
-    pub fn try_lock(&self) -> Option<FilesGuard<'_>> {
-        let files = self.0.try_lock().ok()?;
-        Some(FilesGuard { _files: files })
-    }
 }
 
 /// A node and its fault injection state.
@@ -520,38 +503,5 @@ impl Drop for TestCluster {
     fn drop(&mut self) {
         // A process that waits for a frozen file system cannot be killed.
         self.heal();
-    }
-}
-
-/// Copies a directory recursively. Skips disk images, whose mounted contents are copied instead, and the marker that
-/// permits emptying the directory.
-///
-/// # Errors
-/// Returns an error if a file cannot be read or written.
-pub fn copy_dir(from: &Path, to: &Path) -> std::io::Result<()> {
-    std::fs::create_dir_all(to)?;
-    for entry in std::fs::read_dir(from)? {
-        let entry = entry?;
-        let target = to.join(entry.file_name());
-        if entry.file_type()?.is_dir() {
-            copy_dir(&entry.path(), &target)?;
-        } else if entry.file_type()?.is_file() && entry.file_name() != IMAGE && entry.file_name() != directory::MARKER {
-            std::fs::copy(entry.path(), target)?;
-        }
-    }
-    Ok(())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn only_one_fault_can_lock_a_nodes_files() {
-        let files = FilesLock::default();
-        let guard = files.try_lock();
-        assert!(guard.is_some() && files.try_lock().is_none());
-        drop(guard);
-        assert!(files.try_lock().is_some());
     }
 }

@@ -2,8 +2,7 @@
 //! running.
 
 use super::ActiveFault;
-use super::data::{empty, move_all};
-use crate::cluster::copy_dir;
+use crate::cluster::files::{copy_dir, empty, move_all};
 use mareedb_testbed::cluster::Node;
 use nix::sys::signal::Signal;
 use std::fs;
@@ -39,8 +38,8 @@ impl ActiveFault<'_> {
         let missing = *self.random.pick(&[Missing::Nothing, Missing::EndOfLog, Missing::State]);
         let result = match block_in_place(|| copy_dir(&data, &copy).and_then(|()| remove_part(&copy, missing))) {
             Ok(Missing::Nothing) => {
-                let moved = block_in_place(|| empty(&data) && move_all(&copy, &data, &files));
-                moved.then_some(()).ok_or("cannot move the copy into the data directory".to_owned())
+                let moved = block_in_place(|| empty(&data).and_then(|()| move_all(&copy, &data, &files)));
+                moved.map_err(|error| format!("cannot move the copy into the data directory: {error}"))
             }
             Ok(missing) => {
                 let node = cluster.node(at).isolated_copy(&copy);

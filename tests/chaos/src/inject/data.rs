@@ -1,10 +1,10 @@
 //! Starts a node without its data. The cluster must reject it, because it has lost its votes and log entries.
 
 use super::ActiveFault;
-use crate::cluster::FilesGuard;
+use crate::cluster::files::{empty, move_all};
 use nix::sys::signal::Signal;
 use std::fs;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
@@ -19,8 +19,9 @@ impl ActiveFault<'_> {
         let aside: PathBuf = data.with_extension("aside");
         self.stop_and_hold_down(Signal::SIGKILL).await;
         // This can block, because another fault may have frozen the file system.
-        if !block_in_place(|| fs::create_dir_all(&aside).is_ok() && move_all(&data, &aside, &files)) {
-            cluster.report_violation("RUNNER", format!("{} cannot be emptied", data.display()));
+        if let Err(error) = block_in_place(|| fs::create_dir_all(&aside).and_then(|()| move_all(&data, &aside, &files)))
+        {
+            cluster.report_violation("RUNNER", format!("{} cannot be emptied: {error}", data.display()));
         }
         cluster.release(at);
         let deadline = Instant::now() + REJECTION_TIMEOUT;
@@ -37,38 +38,11 @@ impl ActiveFault<'_> {
         self.wait_for_end().await;
         self.stop_and_hold_down(Signal::SIGKILL).await;
         // First delete the files that the empty node created.
-        if !block_in_place(|| empty(&data) && move_all(&aside, &data, &files)) {
-            cluster.report_violation("RUNNER", format!("{} cannot be restored", data.display()));
+        if let Err(error) = block_in_place(|| empty(&data).and_then(|()| move_all(&aside, &data, &files))) {
+            cluster.report_violation("RUNNER", format!("{} cannot be restored: {error}", data.display()));
         }
         cluster.release(at);
         self.await_serving(&[at]).await;
         Some(Self::node_bit(at))
     }
-}
-
-/// Deletes everything in a directory. Returns whether that succeeded.
-pub(super) fn empty(dir: &Path) -> bool {
-    fs::read_dir(dir).into_iter().flatten().flatten().all(|entry| {
-        let path = entry.path();
-        fs::remove_dir_all(&path).is_ok() || fs::remove_file(&path).is_ok()
-    })
-}
-
-/// Moves everything in a directory except `lost+found`. Returns whether that succeeded.
-pub(super) fn move_all(from: &Path, to: &Path, _: &FilesGuard<'_>) -> bool {
-    fs::read_dir(from).into_iter().flatten().flatten().all(|entry| {
-        let (path, target) = (entry.path(), to.join(entry.file_name()));
-        if entry.file_name() == "lost+found" || fs::rename(&path, &target).is_ok() {
-            return true;
-        }
-        let copied = if path.is_dir() {
-            crate::cluster::copy_dir(&path, &target).and_then(|()| fs::remove_dir_all(&path))
-        } else if !path.is_file() {
-            // A socket left behind by a killed node cannot be copied to another file system.
-            fs::remove_file(&path)
-        } else {
-            fs::copy(&path, &target).and_then(|_| fs::remove_file(&path))
-        };
-        copied.is_ok()
-    })
 }

@@ -2,8 +2,8 @@
 //! is replaced.
 
 use super::ActiveFault;
-use super::data::empty;
 use crate::checks::Finding;
+use crate::cluster::files::empty;
 use crate::cluster::{Spare, TestCluster};
 use bytes::Bytes;
 use http::Method;
@@ -146,8 +146,8 @@ impl ActiveFault<'_> {
         };
         let lost = member(&cluster.get_json(at, "/v1/cluster").await?, &name)?["id"].clone();
         self.stop_and_hold_down(Signal::SIGKILL).await;
-        if !block_in_place(|| empty(&data)) {
-            cluster.report_violation("RUNNER", format!("{} cannot be emptied", data.display()));
+        if let Err(error) = block_in_place(|| empty(&data)) {
+            cluster.report_violation("RUNNER", format!("{} cannot be emptied: {error}", data.display()));
         }
         self.wait_for_end().await;
         cluster.release(at);

@@ -190,8 +190,12 @@ pub fn unfinished(cluster: &Cluster) -> Option<String> {
     let Some(leader) = nemesis::leader(cluster) else {
         return Some("the first partition has no leader".into());
     };
-    // A replica move may be blocked by a node that has lost its disk.
-    let all_disks_work = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
+    let gateway = cluster.nodes[leader].gateway.borrow();
+    let view = gateway.view.as_ref()?;
+    // A replica move may be blocked by a node that has lost its disk. The operator's request to replace an emptied
+    // member fails if the leader cannot reach it at that moment.
+    let is_unreplaced = cluster.wiped.get().is_some_and(|(_, member)| view.member(member).is_some());
+    let all_disks_work = !is_unreplaced && cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
     let is_settled = |group: &&GroupView| {
         group.leader.is_some()
             && group.partition.as_ref().is_none_or(|it| {
@@ -199,8 +203,6 @@ pub fn unfinished(cluster: &Cluster) -> Option<String> {
                 !(it.is_splitting || it.is_sweeping || moves && all_disks_work)
             })
     };
-    let gateway = cluster.nodes[leader].gateway.borrow();
-    let view = gateway.view.as_ref()?;
     if settings.has_etcd && view.level >= ETCD_LEVEL && view.group(ETCD_GROUP).is_none() {
         return Some("the etcd group was not created".into());
     }

@@ -171,6 +171,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     let deadline = Instant::now() + Duration::from_secs_f64(args.minutes * 60.0);
     let mut running: Option<Session> = None;
     let mut failed_seeds = Vec::new();
+    let failure_dir = |seed: u64| dir.join(format!("failed-{seed}-{}", std::process::id()));
     for _ in 0..args.rounds.unwrap_or(u64::MAX) {
         if Instant::now() >= deadline {
             break;
@@ -184,7 +185,14 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
                     setup.choose_features(seed);
                 }
                 println!("starting a new cluster with {}", setup.options());
-                let (cluster, tasks) = TestCluster::start(&setup).await?;
+                let (cluster, tasks) = TestCluster::start(&setup).await.map_err(|reason| {
+                    // The next run would delete the nodes' logs.
+                    let saved = failure_dir(seed);
+                    match copy_dir(&setup.dir, &saved.join("nodes")) {
+                        Ok(()) => format!("{reason}\nsaved in {}", saved.display()),
+                        Err(_) => reason,
+                    }
+                })?;
                 Session { cluster, cursors: LogCursors::default(), first_seed: seed, retained: None, _tasks: tasks }
             }
         };
@@ -224,7 +232,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             session.cursors.truncate_large(&session.cluster, LOG_BYTES_MAX);
             running = Some(session);
         } else {
-            let saved = dir.join(format!("failed-{seed}-{}", std::process::id()));
+            let saved = failure_dir(seed);
             session.cluster.stop().unwrap_or_else(|reason| println!("{reason}"));
             save(&round, &saved).map_err(to_text)?;
             copy_dir(&session.cluster.dir, &saved.join("nodes")).map_err(to_text)?;

@@ -9,7 +9,7 @@ use crate::exits::{classify, describe_kill, final_code};
 use crate::lock::DirLock;
 use crate::log_level::{LEVEL_FD, SharedLevel};
 use crate::notify::Notifier;
-use crate::restart_policy::{Action, Event, Limits, Millis, START_ORDER, State, decide, index_of};
+use crate::restart_policy::{Action, Event, Limits, Liveness, Millis, START_ORDER, State, decide, index_of};
 use crate::sandbox::Sandboxes;
 use crate::signals::{Request, Signals};
 use crate::slot::Slot;
@@ -409,7 +409,7 @@ impl Node {
             if slot.process.is_none() {
                 continue;
             }
-            let (silent, serving) = slot.poll(&self.limits);
+            let (liveness, serving) = slot.poll(&self.limits);
             if serving != slot.serving {
                 slot.serving = serving;
                 changed = true;
@@ -426,9 +426,15 @@ impl Node {
                 process.signal(Signal::SIGHUP);
                 slot.missed_reload = false;
             }
-            if silent && slot.killed.is_none() {
-                let for_ms = slot.heartbeats.silent_for_ms(self.limits.tick_ms);
-                events.push(Event::Hung(slot.role, for_ms));
+            let (role, silent_ms) = (slot.role, slot.heartbeats.silent_for_ms(self.limits.tick_ms));
+            match liveness {
+                Liveness::Hung if slot.killed.is_none() => events.push(Event::Hung(role, silent_ms)),
+                Liveness::Starved if slot.killed.is_none() => tracing::warn!(
+                    child = role.name(),
+                    silent_ms,
+                    "{role} is not getting enough CPU time: reduce the machine's load or raise the node's CPU limit"
+                ),
+                _ => {}
             }
         }
         for event in events {

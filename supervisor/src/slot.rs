@@ -1,6 +1,6 @@
 //! The supervisor's per-daemon state: the process, its heartbeats and its published status.
 
-use crate::restart_policy::{Heartbeats, KillReason, Limits};
+use crate::restart_policy::{Heartbeats, KillReason, Limits, Liveness};
 use crate::spawn::Process;
 use crate::threads::Threads;
 use mareedb_ipc::world::wall_ms;
@@ -30,6 +30,8 @@ pub(crate) struct Slot {
     rss_bytes: u64,
     threads: Threads,
     busiest_thread: u32,
+    /// Samples that are taken on every tick while the heartbeat is late.
+    late_threads: Threads,
 }
 
 impl Slot {
@@ -49,6 +51,7 @@ impl Slot {
             rss_bytes: 0,
             threads: Threads::default(),
             busiest_thread: 0,
+            late_threads: Threads::default(),
         }
     }
 
@@ -84,15 +87,16 @@ impl Slot {
         self.last_exit = Some(exit);
     }
 
-    /// Reads the status page. Returns whether the heartbeat has timed out and whether the process is serving. Call this
-    /// once per tick.
+    /// Reads the status page. Returns the state of the heartbeat and whether the process is serving. Call this once per
+    /// tick.
     ///
     /// Until the first heartbeat, `Ready` may be left over from the previous run. A daemon clears it before its first
     /// heartbeat, so reading the heartbeat counter first guarantees that a stale value is never used.
-    pub fn poll(&mut self, limits: &Limits) -> (bool, bool) {
-        let silent = self.heartbeats.tick(self.status_page.heartbeats(), self.serving, limits);
+    pub fn poll(&mut self, limits: &Limits) -> (Liveness, bool) {
+        let waiting = || self.process.as_ref().map_or(0, |process| self.late_threads.waiting(process.pid()));
+        let liveness = self.heartbeats.tick(self.status_page.heartbeats(), self.serving, limits, waiting);
         let ready = self.status_page.get(Gauge::Ready) == 1;
-        (silent, ready && self.heartbeats.is_alive())
+        (liveness, ready && self.heartbeats.is_alive())
     }
 
     /// Returns the number of starts after the first.

@@ -35,6 +35,23 @@ impl Threads {
         let share = u128::from(max_delta) * 1_000 / elapsed.max(1);
         u32::try_from(share.min(1_000)).unwrap_or(1_000)
     }
+
+    /// Estimates how long the process has waited for a CPU since the last sample, in thousandths of that time. If a
+    /// thread is runnable now, that is the time in which even the busiest thread did not run. Returns 0 if all threads
+    /// are blocked or stopped, or if the kernel does not report CPU times.
+    ///
+    /// Every thread counts, because storaged's heartbeat depends on several. The kernel's own counter is of no use
+    /// here, because it includes a wait only after the wait has ended.
+    pub(crate) fn waiting(&mut self, pid: u32) -> u32 {
+        let busiest = self.busiest(pid);
+        if self.used.keys().any(|thread| is_runnable(pid, thread)) { 1_000 - busiest } else { 0 }
+    }
+}
+
+fn is_runnable(pid: u32, thread: &str) -> bool {
+    // The state follows the thread's name, which is in parentheses and may contain any character.
+    let text = fs::read_to_string(format!("/proc/{pid}/task/{thread}/stat")).unwrap_or_default();
+    text.rsplit_once(") ").is_some_and(|(_, fields)| fields.starts_with('R'))
 }
 
 /// Returns the CPU time of each thread in nanoseconds.

@@ -38,7 +38,7 @@ mod shutdown;
 #[cfg(test)]
 mod tests;
 
-pub use heartbeat::{Heartbeats, Limits};
+pub use heartbeat::{Heartbeats, Limits, Liveness};
 
 use mareedb_ipc::{ExitCode, Role};
 use shutdown::Shutdown;

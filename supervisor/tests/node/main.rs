@@ -167,6 +167,9 @@ impl Daemon {
             "serve" => status_page.set(Gauge::Ready, 1),
             "wait" => {}
             "hang" => self.beats = false,
+            "spin" => loop {
+                std::hint::spin_loop();
+            },
             "ignore-sigterm" => self.stops_at_sigterm = false,
             "stop-with" => self.stops_with = argument.parse().expect("the argument should be an exit code"),
             "fault" => {

@@ -3,9 +3,12 @@
 use crate::harness::{Setup, descriptors, send};
 use mareedb_ipc::{DaemonState, ExitCode, Role};
 use nix::libc;
+use nix::sched::{CpuSet, sched_getcpu, sched_setaffinity};
 use nix::sys::signal::Signal;
+use nix::unistd::Pid;
 use std::io::{BufRead, BufReader};
 use std::net::TcpStream;
+use std::sync::mpsc;
 
 #[test]
 fn only_the_killed_daemon_restarts_and_its_exit_is_reported() {
@@ -62,7 +65,7 @@ fn a_daemon_without_heartbeats_is_killed_and_restarted() {
     setup.config.server.hang_limit_ms = 1000;
     let node = setup.start();
     let before = node.all_started();
-    // Both a stopped process and a running process without heartbeats count as hung. Wait until the daemons are
+    // A stopped, an idle and a spinning process without heartbeats all count as hung. Wait until the daemons are
     // serving, because the longer recovery timeout applies before that.
     node.wait_until_serving();
     send(before[1].pid, Signal::SIGSTOP);
@@ -73,7 +76,35 @@ fn a_daemon_without_heartbeats_is_killed_and_restarted() {
     assert_eq!(exit.signal, Some(9));
     assert!(exit.reason.contains("no heartbeat"), "{}", exit.reason);
     node.command(Role::Consensus, "hang");
-    assert_eq!(node.next_start().role, Role::Consensus);
+    node.command(Role::Gateway, "spin");
+    let mut restarted = [node.next_start().role, node.next_start().role];
+    restarted.sort_by_key(|role| role.name());
+    assert_eq!(restarted, [Role::Consensus, Role::Gateway]);
+}
+
+#[test]
+fn sup_3_a_daemon_that_waits_for_a_cpu_is_not_killed() {
+    const LIMIT_MS: u64 = 500;
+    let mut setup = Setup::new();
+    setup.config.server.hang_limit_ms = LIMIT_MS;
+    let node = setup.start();
+    let gateway = node.all_started().into_iter().find(|start| start.role == Role::Gateway).unwrap();
+    node.wait_until_serving();
+    // The daemon has the lowest priority and shares one CPU with a busy thread, so it gets 1.5 % of that CPU.
+    let mut cpu = CpuSet::new();
+    cpu.set(sched_getcpu().unwrap()).unwrap();
+    sched_setaffinity(Pid::from_raw(gateway.pid.try_into().unwrap()), &cpu).unwrap();
+    // SAFETY: the call takes no pointers.
+    assert_eq!(unsafe { libc::setpriority(libc::PRIO_PROCESS, gateway.pid, 19) }, 0);
+    // The thread ends when `_test` is dropped, even after a failure.
+    let (_test, running) = mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        sched_setaffinity(Pid::from_raw(0), &cpu).unwrap();
+        while running.try_recv() == Err(mpsc::TryRecvError::Empty) {}
+    });
+    node.command(Role::Gateway, "spin");
+    let status = node.status_when(Role::Storage, Role::Gateway, |it| it.heartbeat_age_ms >= 3 * LIMIT_MS);
+    assert_eq!((status.pid, status.state), (gateway.pid, DaemonState::Running));
 }
 
 /// Simulates a paused virtual machine or a suspended laptop, where all processes stop while the clock advances.

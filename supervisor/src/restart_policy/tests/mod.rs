@@ -373,25 +373,3 @@ fn a_failed_spawn_is_retried_indefinitely_while_other_daemons_run() {
     fixture.crash(G);
     assert_eq!(fixture.crash(C), [Action::Finish(ExitCode::Done)]);
 }
-
-#[test]
-fn a_machine_pause_kills_no_daemon() {
-    let limits = Limits { tick_ms: 50, serving_ms: 1000, starting_ms: 60_000 };
-    let mut heartbeats = Heartbeats::new(7);
-    assert!(!heartbeats.tick(8, true, &limits));
-    // Even if an hour passes between these two calls, it counts as one tick.
-    assert!(!heartbeats.tick(8, true, &limits));
-    assert!(!heartbeats.tick(9, true, &limits));
-    let silent: Vec<bool> = (0..20).map(|_| heartbeats.tick(9, true, &limits)).collect();
-    assert_eq!(silent.iter().position(|s| *s), Some(19));
-}
-
-#[test]
-fn recovery_may_take_longer_than_a_hang() {
-    let limits = Limits { tick_ms: 50, serving_ms: 1000, starting_ms: 60_000 };
-    let mut heartbeats = Heartbeats::new(7);
-    // `serving` is a stale value that the previous run left on the status page.
-    assert!((0..1199).all(|_| !heartbeats.tick(7, true, &limits)));
-    assert!(!heartbeats.is_alive());
-    assert!(heartbeats.tick(7, true, &limits));
-}

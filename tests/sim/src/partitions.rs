@@ -194,13 +194,15 @@ pub fn unfinished(cluster: &Cluster) -> Option<String> {
     let view = gateway.view.as_ref()?;
     // A replica move may be blocked by a node that has lost its disk. The operator's request to replace an emptied
     // member fails if the leader cannot reach it at that moment.
-    let is_unreplaced = cluster.wiped.get().is_some_and(|(_, member)| view.member(member).is_some());
-    let all_disks_work = !is_unreplaced && cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
+    let unreplaced = cluster.wiped.get().map(|(_, member)| member).filter(|member| view.member(*member).is_some());
+    let all_disks_work = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
     let is_settled = |group: &&GroupView| {
         group.leader.is_some()
             && group.partition.as_ref().is_none_or(|it| {
                 let moves = !it.arriving.is_empty() || !it.leaving.is_empty();
-                !(it.is_splitting || it.is_sweeping || moves && all_disks_work)
+                let mut nodes = group.replicas.iter().map(|(_, on, _)| on).chain(&it.arriving).chain(&it.leaving);
+                let can_move = all_disks_work && nodes.all(|node| Some(*node) != unreplaced);
+                !(it.is_splitting || it.is_sweeping || moves && can_move)
             })
     };
     if settings.has_etcd && view.level >= ETCD_LEVEL && view.group(ETCD_GROUP).is_none() {

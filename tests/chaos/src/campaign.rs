@@ -1,7 +1,7 @@
 //! Runs rounds until the time limit, records their results, and saves the evidence for violations.
 
 use crate::checks::{Finding, LogCursors};
-use crate::cluster::files::copy_dir;
+use crate::cluster::files::{copy_dir, save_failed_start};
 use crate::cluster::{BackgroundTasks, Setup, TestCluster};
 use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
@@ -186,9 +186,8 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
                 }
                 println!("starting a new cluster with {}", setup.options());
                 let (cluster, tasks) = TestCluster::start(&setup).await.map_err(|reason| {
-                    // The next run would delete the nodes' logs.
                     let saved = failure_dir(seed);
-                    match copy_dir(&setup.dir, &saved.join("nodes")) {
+                    match save_failed_start(&setup.dir, &saved.join("nodes")) {
                         Ok(()) => format!("{reason}\nsaved in {}", saved.display()),
                         Err(_) => reason,
                     }

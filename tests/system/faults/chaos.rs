@@ -111,19 +111,12 @@ async fn invariants_hold_over_the_etcd_api_while_daemons_are_killed() {
 /// PART-6: in the second round, a planted fault makes the nodes read ranges at a revision that is too old.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invariants_hold_during_splits_and_moves_and_a_stale_scan_is_detected() {
-    let plans = [plan(3, "partition", PlantedFault::None), plan(4, "partition-split", PlantedFault::ScanAtOldestClock)];
-    let mut found: Vec<String> = Vec::new();
-    // A scan is stale only if it races with a write, which a short round can miss.
-    for _ in 0..2 {
-        let rounds = rounds_on(|setup| Setup { nodes: 4, has_partitions: true, ..setup }, |_| (), &plans).await;
-        assert!(rounds[0].findings.is_empty(), "{:#?}", rounds[0].findings);
-        assert!(rounds[0].line.faults.contains_key("partition-split"), "{:?}", rounds[0].line);
-        found.clone_from(&rounds[1].line.violations);
-        if !found.is_empty() {
-            break;
-        }
-    }
-    assert!(found.iter().any(|id| ["set", "bank"].contains(&&**id)), "{found:?}");
+    let stale = Plan { load: Duration::from_secs(4), ..plan(4, "none", PlantedFault::ScanAtOldestClock) };
+    let plans = [plan(3, "partition", PlantedFault::None), stale];
+    let rounds = rounds_on(|setup| Setup { nodes: 4, has_partitions: true, ..setup }, |_| (), &plans).await;
+    assert!(rounds[0].findings.is_empty(), "{:#?}", rounds[0].findings);
+    assert!(rounds[0].line.faults.contains_key("partition-split"), "{:?}", rounds[0].line);
+    assert!(rounds[1].line.violations.iter().any(|id| id == "set"), "{:?}", rounds[1].line);
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

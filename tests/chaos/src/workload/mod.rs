@@ -250,9 +250,9 @@ impl Worker {
             self.bounded_reads_only = self.random.percent(25);
             self.seen.clear();
         }
-        // Only range reads expose this bug, and the mixed workload would issue too few of them on a busy machine.
+        // Writes to both sides of a boundary would advance both clocks and hide this bug, so only one client works.
         if self.workload.planted == PlantedFault::ScanAtOldestClock {
-            return self.set().await;
+            return self.client.number != 0 || self.add_and_read_long_set().await;
         }
         if self.bounded_reads_only {
             let key = self.name("r", REGISTERS);

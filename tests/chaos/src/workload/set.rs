@@ -27,6 +27,13 @@ impl Worker {
         }
     }
 
+    /// Adds an element to the set that spans a partition boundary, and then reads the set.
+    pub(super) async fn add_and_read_long_set(&mut self) -> bool {
+        let set = self.workload.long_set(self.generation);
+        self.workload.add_object(Object::Set(set.clone()));
+        self.add(&set).await && self.read_set(&set, Consistency::Linearizable).await
+    }
+
     async fn add(&mut self, set: &str) -> bool {
         let element = self.unique();
         let call = Call::SetAdd { set: set.to_owned(), element };

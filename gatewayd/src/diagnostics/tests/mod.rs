@@ -277,6 +277,9 @@ fn node_downtime_is_not_reported_as_a_broken_link() {
     assert!(!is_cut(&fixture));
     fixture.last_offline_ms.insert("node2".into(), now_ms - 10_000);
     assert!(is_cut(&fixture));
+    // node3 has restarted without its data since node2's report, and accepts connections again.
+    fixture.unreachable.clear();
+    assert!(!is_cut(&fixture));
     // node2 is lagging because its leader is down.
     let mut fixture = Fixture::healthy().without(3, DownReason::Refused);
     for group in &mut fixture.view.groups {

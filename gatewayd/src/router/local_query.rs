@@ -13,7 +13,7 @@ use mareedb_ipc::wire::stable::hello::is_at_least_release;
 use mareedb_ipc::wire::stable::local_query::{
     LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, ReplicaStatus,
 };
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
+use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, NodeId, Revision};
 use std::pin::pin;
 use tokio::time::{Instant, timeout_at};
 
@@ -25,6 +25,13 @@ const RESPONSE_GRACE: std::time::Duration = std::time::Duration::from_secs(1);
 pub(crate) fn unexpected_response() -> ApiError {
     ApiError::new(ErrorCode::NotReady, "internal error: the response from storaged does not match the query")
         .with_remedy("Retry on another node, and report this as a bug.")
+}
+
+/// How a node that is still joining, or is quarantined, handles a query.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum WithoutData {
+    Reject,
+    AskLeader,
 }
 
 impl Router {
@@ -66,7 +73,7 @@ impl Router {
         fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<LocalQueryResponse, ApiError> {
-        self.query_group((FIRST_DATA_GROUP, 0), kind, fresh, deadline).await
+        self.query_group((FIRST_DATA_GROUP, 0), kind, fresh, WithoutData::Reject, deadline).await
     }
 
     /// Queries a partition. Fails with [`super::outdated`] if it has been split.
@@ -77,7 +84,25 @@ impl Router {
         fresh: ReadConsistency,
         deadline: Instant,
     ) -> Result<LocalQueryResponse, ApiError> {
-        self.query_group((partition.group, partition.range.epoch), kind, fresh, deadline).await
+        self.query_group((partition.group, partition.range.epoch), kind, fresh, WithoutData::Reject, deadline).await
+    }
+
+    /// Queries the etcd group, through its leader if necessary. etcd clients do not try another node after a rejection.
+    pub(crate) async fn query_etcd(
+        &self,
+        kind: LocalQueryKind,
+        fresh: ReadConsistency,
+        deadline: Instant,
+    ) -> Result<LocalQueryResponse, ApiError> {
+        self.query_group((ETCD_GROUP, 0), kind, fresh, WithoutData::AskLeader, deadline).await
+    }
+
+    /// Returns a recent revision of the etcd keys, for a response that does not depend on them.
+    pub(crate) async fn etcd_revision(&self, deadline: Instant) -> Result<Revision, ApiError> {
+        match self.query_etcd(LocalQueryKind::Status, ReadConsistency::Local, deadline).await? {
+            LocalQueryResponse::Status(status) => Ok(status.revision),
+            _ => Err(unexpected_response()),
+        }
     }
 
     /// Queries a group, retrying until the result is final or `deadline` passes.
@@ -86,21 +111,24 @@ impl Router {
         (group, epoch): (GroupId, u64),
         kind: LocalQueryKind,
         fresh: ReadConsistency,
+        without_data: WithoutData,
         deadline: Instant,
     ) -> Result<LocalQueryResponse, ApiError> {
         let timed_out = ApiError::new(ErrorCode::NotReady, "this node's replica did not respond in time")
             .with_remedy("Retry with a larger timeout_ms, or use another node.");
         let query = LocalQuery { group, epoch, min_index: 0, kind };
-        self.retry(|| self.try_query(query.clone(), fresh, deadline), timed_out, deadline).await
+        self.retry(|| self.try_query(query.clone(), fresh, without_data, deadline), timed_out, deadline).await
     }
 
     async fn try_query(
         &self,
         mut query: LocalQuery,
         fresh: ReadConsistency,
+        without_data: WithoutData,
         deadline: Instant,
     ) -> Result<LocalQueryResponse, AttemptError> {
-        if self.lacks_data() {
+        let lacks_data = self.lacks_data();
+        if lacks_data && without_data == WithoutData::Reject {
             return Err(AttemptError::Final(self.not_ready()));
         }
         let group = query.group;
@@ -108,7 +136,13 @@ impl Router {
             // LIN-1
             query.min_index = self.fetch_read_index(group).await?;
         }
-        let node = self.replica_node(group)?;
+        let node = match lacks_data {
+            false => self.replica_node(group)?,
+            true => match self.leader_of(group)? {
+                Leader::Remote(leader, _) => Some(leader),
+                Leader::Local => return Err(AttemptError::Final(self.not_ready())),
+            },
+        };
         self.try_node(node, query, false, deadline).await?.map_err(|error| match error {
             LocalQueryError::Read(ReadError::WrongEpoch { .. }) => AttemptError::Final(super::outdated()),
             LocalQueryError::Read(

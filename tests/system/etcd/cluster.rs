@@ -115,6 +115,42 @@ async fn the_group_follows_the_leader_and_outlives_a_split_and_a_recovery() {
     assert!(verified.status.success(), "{verified:?}");
 }
 
+/// Calls Status, AuthStatus and LeaseLeases, none of which reads a key. Returns whether the node is joining.
+async fn is_joining(client: &EtcdClient) -> Result<bool, tonic::Status> {
+    let mut maintenance = pb::maintenance_client::MaintenanceClient::new(client.channel.clone());
+    let status = maintenance.status(pb::StatusRequest::default()).await?.into_inner();
+    assert!(status.header.is_some_and(|header| header.revision > 1), "{status:?}");
+    pb::auth_client::AuthClient::new(client.channel.clone()).auth_status(pb::AuthStatusRequest::default()).await?;
+    client.leases().lease_leases(pb::LeaseLeasesRequest::default()).await?;
+    Ok(status.is_learner)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_joining_node_serves_status_auth_and_lease_calls_through_the_leader() {
+    let mut testbed = with_spares(4);
+    testbed.cluster.enable_etcd().unwrap();
+    form_cluster(&mut testbed).await;
+    await_etcd(&testbed).await;
+    let nodes = &mut testbed.cluster.nodes;
+    put(&nodes[0], "k", "v").await;
+    nodes[3].start().unwrap();
+    let (first, new) = (&nodes[0], &nodes[3]);
+    let runtime = tokio::runtime::Handle::current();
+    let call_until_joined = async {
+        // The node forwards writes as soon as it has been accepted, long before a seal has confirmed its replicas.
+        let client = EtcdClient::new(new.etcd());
+        poll_until(async || client.put("k", "v").await.map_err(|error| error.to_string())).await;
+        poll_until(async || if is_joining(&client).await.unwrap() { Err("still joining".into()) } else { Ok(()) })
+            .await;
+    };
+    tokio::task::block_in_place(|| {
+        std::thread::scope(|scope| {
+            scope.spawn(|| run_ok(first, &["cluster", "add-node", &new.peer_addr()]));
+            runtime.block_on(call_until_joined);
+        });
+    });
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs in ./test --long"]
 async fn the_group_follows_membership_changes() {

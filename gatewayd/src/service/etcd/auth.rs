@@ -2,7 +2,6 @@
 
 use super::{EtcdError, EtcdService};
 use crate::auth::{Caller, Credential, ReadConsistency, Requirement, login};
-use crate::router::PartitionRef;
 use mareedb_api::values::AuthMode;
 use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::world::wall_ms;
@@ -25,7 +24,7 @@ fn login_error(caller: &Caller, error: ApiError) -> EtcdError {
 
 impl EtcdService {
     async fn auth_header(&self, deadline: Instant) -> Result<Option<pb::ResponseHeader>, ApiError> {
-        Ok(self.header(self.router.status_of(&PartitionRef::etcd(), ReadConsistency::Local, deadline).await?.revision))
+        Ok(self.header(self.router.etcd_revision(deadline).await?))
     }
 
     /// Exchanges a password for a login token. One of the user's own tokens is also accepted, and returned unchanged.

@@ -34,8 +34,7 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<Option<pb::ResponseHeader>, EtcdError> {
         self.router.allow_keys(caller, OPERATION, Requirement::AnyPermission, ReadConsistency::Local, deadline).await?;
-        let status = self.router.status_of(&PartitionRef::etcd(), ReadConsistency::Local, deadline).await?;
-        Ok(self.header(status.revision))
+        Ok(self.header(self.router.etcd_revision(deadline).await?))
     }
 
     pub(crate) async fn status(

@@ -217,7 +217,7 @@ impl EtcdService {
     }
 
     async fn query_leases(&self, kind: LocalQueryKind, deadline: Instant) -> Result<LocalQueryResponse, ApiError> {
-        self.router.query_partition(&PartitionRef::etcd(), kind, ReadConsistency::Linearizable, deadline).await
+        self.router.query_etcd(kind, ReadConsistency::Linearizable, deadline).await
     }
 
     async fn leases_from(&self, from: u64, limit: u32, deadline: Instant) -> Result<Vec<LeaseStatus>, ApiError> {

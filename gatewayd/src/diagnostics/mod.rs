@@ -86,8 +86,9 @@ impl DiagnosticInput<'_> {
     /// Returns whether the online member `third` has had contact with `other` since this node lost it. If so, only this
     /// node's link to `other` is down.
     fn still_reaches(&self, third: &MemberView, other: &MemberView) -> bool {
-        // A different node responds at the member's address, so a report of contact with the member is outdated.
-        if other.last_contact_ms.is_none() && self.down_reason(&other.addr).is_none() {
+        // This node is connected to the member's address, but has no hello from the member: a different node responds
+        // there, so a report of contact with the member is outdated.
+        if other.last_contact_ms.is_none() && other.version.is_empty() && self.down_reason(&other.addr).is_none() {
             return false;
         }
         let report = self.reports.get(&third.name).filter(|_| third.online);

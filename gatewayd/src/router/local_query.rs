@@ -140,11 +140,15 @@ impl Router {
             false => self.replica_node(group)?,
             true => match self.leader_of(group)? {
                 Leader::Remote(leader, _) => Some(leader),
-                Leader::Local => return Err(AttemptError::Final(self.not_ready())),
+                // A quarantined leader gives up its leadership.
+                Leader::Local => return Err(self.no_group()),
             },
         };
         self.try_node(node, query, false, deadline).await?.map_err(|error| match error {
             LocalQueryError::Read(ReadError::WrongEpoch { .. }) => AttemptError::Final(super::outdated()),
+            LocalQueryError::Quarantined(_) if without_data == WithoutData::AskLeader => {
+                AttemptError::NotProposed(ErrorCode::NotReady, error.to_string())
+            }
             LocalQueryError::Read(
                 ReadError::NotApplied
                 | ReadError::NoReplica(_)

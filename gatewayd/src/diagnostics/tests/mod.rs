@@ -277,8 +277,12 @@ fn node_downtime_is_not_reported_as_a_broken_link() {
     assert!(!is_cut(&fixture));
     fixture.last_offline_ms.insert("node2".into(), now_ms - 10_000);
     assert!(is_cut(&fixture));
-    // node3 has restarted without its data since node2's report, and accepts connections again.
+    // node3 accepts this node's connections, but cannot open its own.
     fixture.unreachable.clear();
+    fixture.view.members[2].version = "0.3.0".into();
+    assert!(is_cut(&fixture));
+    // node3 has restarted without its data since node2's report.
+    fixture.view.members[2].version.clear();
     assert!(!is_cut(&fixture));
     // node2 is lagging because its leader is down.
     let mut fixture = Fixture::healthy().without(3, DownReason::Refused);

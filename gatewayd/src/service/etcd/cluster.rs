@@ -27,7 +27,7 @@ impl EtcdService {
         if status.is_restoring { Err(restoring()) } else { Ok(()) }
     }
 
-    /// Authorizes a maintenance call and returns its header. Neither needs a quorum.
+    /// Authorizes a maintenance call and returns its header. Neither needs a quorum if this node has its data.
     async fn maintenance_header(
         &self,
         caller: &Caller,
@@ -49,6 +49,7 @@ impl EtcdService {
         let leader = group.leader.filter(|leader| Some(*leader) != view.me.id || group.quorum_ok);
         let bytes = group.partition.as_ref().and_then(|partition| partition.bytes).unwrap_or(0).cast_signed();
         let replica = group.local.as_ref();
+        let no_leader = leader.is_none().then(|| EtcdError::NoLeader.to_string());
         Ok(pb::StatusResponse {
             header,
             version: pb::SERVER_VERSION.into(),
@@ -59,7 +60,7 @@ impl EtcdService {
             raft_term: header.map_or(0, |header| header.raft_term),
             raft_index: replica.and_then(|replica| replica.committed).map_or(0, |position| position.index),
             raft_applied_index: replica.and_then(|replica| replica.applied).map_or(0, |position| position.index),
-            errors: leader.is_none().then(|| EtcdError::NoLeader.to_string()).into_iter().collect(),
+            errors: no_leader.into_iter().chain(view.quarantine.clone()).collect(),
             is_learner: view.me.id.and_then(|me| view.member(me)).is_some_and(|me| me.joining),
         })
     }

@@ -36,9 +36,9 @@ impl Threads {
         u32::try_from(share.min(1_000)).unwrap_or(1_000)
     }
 
-    /// Estimates how long the process has waited for a CPU since the last sample, in thousandths of that time. If a
-    /// thread is runnable now, that is the time in which even the busiest thread did not run. Returns 0 if all threads
-    /// are blocked or stopped, or if the kernel does not report CPU times.
+    /// SUP-3: estimates how long the process has waited for a CPU since the last sample, in thousandths of that time.
+    /// If a thread is runnable now, that is the time in which even the busiest thread did not run. Returns 0 if all
+    /// threads are blocked or stopped, or if the kernel does not report CPU times.
     ///
     /// Every thread counts, because storaged's heartbeat depends on several. The kernel's own counter is of no use
     /// here, because it includes a wait only after the wait has ended.

@@ -251,7 +251,7 @@ fn a_second_node_on_a_copy_of_a_validators_directory_does_not_vote() {
         let mut clone = take_spare_node(&mut testbed);
         let mut testbed = healthy(testbed).await;
         let original = &mut testbed.cluster.nodes[6];
-        original.kill9().expect("the node should be killed");
+        crate::support::kill_and_await_daemons(original);
         let _ = fs::remove_dir(&clone.data);
         let copied = Command::new("cp").arg("-a").args([&original.data, &clone.data]).status();
         assert!(copied.expect("cp should run").success());

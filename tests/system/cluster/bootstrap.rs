@@ -79,7 +79,7 @@ async fn a_newly_formed_cluster_survives_the_loss_of_any_one_node() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_with_an_empty_directory_is_rejected_with_a_remedy() {
     let mut testbed = healthy_three().await;
-    testbed.cluster.nodes[2].kill9().unwrap();
+    crate::support::kill_and_await_daemons(&mut testbed.cluster.nodes[2]);
     std::fs::remove_dir_all(&testbed.cluster.nodes[2].data).unwrap();
     testbed.cluster.nodes[2].start().unwrap();
     let deadline = std::time::Instant::now() + TIMEOUT;

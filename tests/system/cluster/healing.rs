@@ -2,7 +2,7 @@
 //! receives wrong data.
 
 use crate::support::{TIMEOUT, TestCluster, healthy, is_degraded_by, stop_and_verify, test_cluster};
-use crate::support::{code_and_text, stop};
+use crate::support::{code_and_text, kill_and_await_daemons, stop};
 use http::Method;
 use mareedb_ipc::wire::stable::command::Rules;
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
@@ -273,7 +273,7 @@ async fn a_forged_history_is_outvoted_at_its_first_leaf_and_healed() {
     testbed.cluster.await_healthy(TIMEOUT).await.unwrap();
     let node = &mut testbed.cluster.nodes[victim];
     assert_eq!(node.client().get(&read).await.unwrap().status, 200);
-    node.kill9().unwrap();
+    kill_and_await_daemons(node);
     let store = Store::open(StoreOptions {
         dir: node.data.join("state"),
         cache_bytes: 1 << 20,

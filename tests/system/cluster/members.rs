@@ -1,7 +1,7 @@
 //! Tests membership changes under load, using the commands and output of docs/members.md, and recovery from the loss of
 //! a majority.
 
-use crate::support::{TestCluster, await_reason, cli, recover, run_recover, test_cluster};
+use crate::support::{TestCluster, await_reason, cli, kill_and_await_daemons, recover, run_recover, test_cluster};
 use mareedb_testbed::cluster::{GRPC_PORT, Node, Placement};
 use mareedb_testbed::load::{Load, Plan, check};
 use std::fs;
@@ -76,7 +76,7 @@ fn add(testbed: &TestCluster, index: usize, options: &[&str], members: usize) {
 }
 
 pub fn restart_empty(node: &mut Node) {
-    node.kill9().expect("the node should be killed");
+    kill_and_await_daemons(node);
     fs::remove_dir_all(&node.data).expect("the data directory should exist");
     node.start().expect("the node should start");
 }

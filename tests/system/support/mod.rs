@@ -153,6 +153,14 @@ pub fn stop(node: &mut Node) {
     assert_eq!(node.await_exit(TIMEOUT).expect("the node should exit"), Some(0));
 }
 
+/// Kills a node and waits until its files are no longer in use. The daemons briefly outlive a killed supervisor.
+pub fn kill_and_await_daemons(node: &mut Node) {
+    node.kill9().expect("the node should be killed");
+    // A node that was killed early in its first start has no lock file.
+    let Ok(lock) = fs::File::open(node.data.join(mareedb_supervisor::lock::LOCK_FILE)) else { return };
+    lock.lock().expect("the data directory should be locked");
+}
+
 /// Waits until one node leads all groups. If two nodes were elected, one transfers its leadership a few seconds later.
 pub async fn await_one_leader(testbed: &TestCluster) {
     let has_one_leader = |status: &Value| {

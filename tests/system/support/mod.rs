@@ -153,12 +153,19 @@ pub fn stop(node: &mut Node) {
     assert_eq!(node.await_exit(TIMEOUT).expect("the node should exit"), Some(0));
 }
 
-/// Kills a node and waits until its files are no longer in use. The daemons briefly outlive a killed supervisor.
+/// Kills a node and waits until its files are no longer in use.
 pub fn kill_and_await_daemons(node: &mut Node) {
     node.kill9().expect("the node should be killed");
+    await_daemons(node);
+}
+
+/// Waits until the files of a stopped node are no longer in use. The daemons briefly outlive a killed supervisor.
+fn await_daemons(node: &Node) {
     // A node that was killed early in its first start has no lock file.
     let Ok(lock) = fs::File::open(node.data.join(mareedb_supervisor::lock::LOCK_FILE)) else { return };
-    lock.lock().expect("the data directory should be locked");
+    let (sender, receiver) = std::sync::mpsc::channel();
+    std::thread::spawn(move || sender.send(lock.lock().and_then(|()| lock.unlock())));
+    receiver.recv_timeout(TIMEOUT).expect("the daemons should exit").expect("the data directory should be lockable");
 }
 
 /// Waits until one node leads all groups. If two nodes were elected, one transfers its leadership a few seconds later.
@@ -291,22 +298,14 @@ pub fn run_ok(node: &Node, arguments: &[&str]) -> String {
 
 /// Runs `maree-db-server recover` on a node that was killed.
 pub fn run_recover(node: &Node, arguments: &[&str]) -> Output {
-    let deadline = Instant::now() + TIMEOUT;
-    loop {
-        let output = Command::new(env!("CARGO_BIN_EXE_maree-db-server"))
-            .arg("recover")
-            .args(arguments)
-            .arg("--config")
-            .arg(&node.config)
-            .output()
-            .expect("the server should run");
-        // The daemons briefly outlive a killed supervisor.
-        let is_running = String::from_utf8_lossy(&output.stderr).contains("the node is running");
-        if !is_running || Instant::now() >= deadline {
-            return output;
-        }
-        std::thread::sleep(Duration::from_millis(20));
-    }
+    await_daemons(node);
+    Command::new(env!("CARGO_BIN_EXE_maree-db-server"))
+        .arg("recover")
+        .args(arguments)
+        .arg("--config")
+        .arg(&node.config)
+        .output()
+        .expect("the server should run")
 }
 
 /// Recovers the cluster from a stopped node's data, and starts that node.

@@ -24,7 +24,7 @@ impl TestCluster {
 
     /// Waits until no partition is being split or moved, and each has all its replicas on current members (LIVE-4).
     pub(crate) async fn await_partitions_settled(&self) -> Result<(), Finding> {
-        let (deadline, names) = (Instant::now() + HEAL_TIMEOUT, self.names());
+        let (deadline, names) = (self.deadline_after_faults(HEAL_TIMEOUT), self.names());
         let is_settled = |it: &PartitionStatus| {
             ["serving", "asleep"].contains(&&*it.state)
                 && it.voters.len() == REPLICAS

@@ -114,6 +114,7 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         _ => Some(Programs::start(cluster, &label).await?),
     };
     let acks = Arc::new(AckLog::new(cluster.honest()));
+    *cluster.load_ends_at.lock() = acks.started() + plan.load;
     let targets = Arc::new(targets(cluster)[..cluster.honest()].to_vec());
     let root = Random::new(plan.seed);
     let new_client = |number: usize| {

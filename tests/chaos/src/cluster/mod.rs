@@ -5,7 +5,7 @@ pub mod files;
 
 pub use background::BackgroundTasks;
 
-use crate::checks::Finding;
+use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::release::Release;
 use crate::{byzantine, partitions};
 use files::{FilesGuard, FilesLock};
@@ -122,6 +122,8 @@ pub struct TestCluster {
     pub(crate) operator: tokio::sync::Mutex<Option<Spare>>,
     /// Whether a fault has made a state machine diverge and the replica has not been repaired yet.
     pub(crate) has_diverged: AtomicBool,
+    /// The end of the current round's load, after which no further fault starts.
+    pub(crate) load_ends_at: parking_lot::Mutex<Instant>,
     setup: Setup,
     is_upgraded: AtomicBool,
     slots: Vec<NodeSlot>,
@@ -230,6 +232,7 @@ impl TestCluster {
             uses_etcd: setup.uses_etcd,
             operator: tokio::sync::Mutex::new(spare),
             has_diverged: AtomicBool::new(false),
+            load_ends_at: parking_lot::Mutex::new(Instant::now()),
             setup: setup.clone(),
             is_upgraded: AtomicBool::new(false),
             slots,
@@ -327,6 +330,12 @@ impl TestCluster {
     /// Returns the number of honest nodes, which have the lowest indexes.
     pub fn honest(&self) -> usize {
         self.count() - if self.is_bft { byzantine::COUNT } else { 0 }
+    }
+
+    /// Returns the deadline for work that overlaps other faults. Those may prevent all progress, so the work has
+    /// [`HEAL_TIMEOUT`] after the round's load has ended (LIVE-4), and at least `timeout` from now.
+    pub(crate) fn deadline_after_faults(&self, timeout: Duration) -> Instant {
+        (*self.load_ends_at.lock() + HEAL_TIMEOUT).max(Instant::now() + timeout)
     }
 
     /// Locks a node. Never hold the guard across an await, or call this twice in one statement.

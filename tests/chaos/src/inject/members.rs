@@ -13,7 +13,7 @@ use serde_json::Value;
 use std::time::{Duration, Instant};
 use tokio::task::block_in_place;
 
-/// Timeout for a membership change. Allows for concurrent faults.
+/// Minimum timeout for a membership change.
 const CHANGE_TIMEOUT: Duration = Duration::from_secs(90);
 /// Timeout for one request, which is needed because a leader that crashes never responds.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
@@ -37,7 +37,7 @@ async fn change(
     path: &str,
     is_done: impl Fn(&str, &Value) -> bool,
 ) -> Result<(), Finding> {
-    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    let deadline = cluster.deadline_after_faults(CHANGE_TIMEOUT);
     let mut last = String::new();
     for at in (0..cluster.count()).cycle() {
         let mut client = cluster.node(at).client();
@@ -56,7 +56,7 @@ async fn change(
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
-    let reason = format!("{method} {path} had no effect within {CHANGE_TIMEOUT:?}: {last}");
+    let reason = format!("{method} {path} had no effect in time: {last}");
     Err(Finding::new("LIVE-4", reason))
 }
 
@@ -173,7 +173,7 @@ async fn leave(cluster: &TestCluster, node: &Node) -> Result<(), Finding> {
     let path = format!("/v1/cluster/nodes/{}?timeout_ms=2000", node.name);
     // Rely on the leader's response, because another member may not yet know that the node had joined.
     change(cluster, Method::DELETE, &path, |response, _| response.contains("NOT_FOUND")).await?;
-    let deadline = Instant::now() + CHANGE_TIMEOUT;
+    let deadline = cluster.deadline_after_faults(CHANGE_TIMEOUT);
     loop {
         let status = node.get_json("/v1/cluster").await.unwrap_or_default();
         let mut reasons = status["reasons"].as_array().into_iter().flatten();

@@ -52,7 +52,7 @@ pub(crate) async fn run(
 
 /// Requests finalization until every node confirms it.
 async fn finalize(cluster: &TestCluster) -> Result<(), Finding> {
-    let deadline = Instant::now() + HEAL_TIMEOUT;
+    let deadline = cluster.deadline_after_faults(HEAL_TIMEOUT);
     while futures::future::join_all((0..cluster.count()).map(|at| finalize_on(cluster, at))).await.contains(&false) {
         if Instant::now() > deadline {
             let status = cluster.get_json(0, "/v1/cluster").await.unwrap_or_default();

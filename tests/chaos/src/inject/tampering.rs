@@ -24,8 +24,8 @@ const DIVERGE_REQUEST: &str = "odd-outcome";
 const DIVERGENT_KEY: &str = "~odd-outcome";
 /// Maximum wait for storaged to pick up the request file, which it polls once a second.
 const PICKUP_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum wait for a replica to be repaired. Allows for concurrent faults.
-const HEAL_TIMEOUT: Duration = Duration::from_secs(90);
+/// Minimum timeout for the repair of a replica.
+const REPAIR_TIMEOUT: Duration = Duration::from_secs(90);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(1);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 /// Time allowed for a seal or a rebuild before the runner requests another.
@@ -184,7 +184,7 @@ impl ActiveFault<'_> {
     async fn await_healed(&self, tampering: &Tampering, before: &Value) -> Option<u64> {
         let (cluster, name) = (self.cluster, self.cluster.node(self.node).name.clone());
         let mut victims = Self::node_bit(self.node);
-        let (started, mut next_request) = (Instant::now(), Instant::now());
+        let (deadline, mut next_request) = (cluster.deadline_after_faults(REPAIR_TIMEOUT), Instant::now());
         loop {
             let is_file_gone = match tampering {
                 Tampering::Edited(file) => !block_in_place(|| file.exists()),
@@ -206,7 +206,7 @@ impl ActiveFault<'_> {
                 }
                 return (rebuilt.is_some() || victims.count_ones() > 1).then_some(victims);
             }
-            if started.elapsed() > HEAL_TIMEOUT {
+            if Instant::now() > deadline {
                 let reason = format!("{name} was not repaired; diverged nodes: {states:?}; {status}");
                 cluster.report_violation("HEALED", reason);
                 return Some(victims);

@@ -44,7 +44,7 @@ pub struct Server {
     /// same for all of them. A loopback address is allowed only if all peers are on loopback.
     pub advertise_addr: Option<String>,
     /// Time without a heartbeat after which a daemon is killed and restarted. Time spent waiting for a CPU extends it,
-    /// to at most one minute.
+    /// but not beyond one minute.
     pub hang_limit_ms: u64,
     /// Time allowed for a graceful shutdown after `drain_ms`. Daemons that are still running are then killed. If the
     /// two settings add up to more than 20,000, increase `TimeoutStopSec` in the systemd unit accordingly.

@@ -6,6 +6,8 @@ use std::path::{Path, PathBuf};
 
 /// Comments out a line of the configuration while the node runs a release that would reject it.
 const DISABLED: &str = "# after the upgrade: ";
+/// The earlier releases do not have SUP-3. On a saturated machine, they would kill their daemons after every start.
+const LONG_HANG_LIMIT: &str = "hang_limit_ms = 10000";
 
 /// An earlier release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
@@ -58,12 +60,14 @@ impl Release {
             };
             text.extend([if is_unknown { DISABLED } else { "" }, line, "\n"]);
         }
-        std::fs::write(&node.config, text)
+        std::fs::write(&node.config, text)?;
+        node.add_setting("server", LONG_HANG_LIMIT)
     }
 }
 
 /// Undoes [`Release::install`]: the node runs `server` with all its settings from its next start.
 pub(crate) fn install_current(node: &mut Node, server: &Path) -> io::Result<()> {
     node.set_executable(server.to_owned());
-    std::fs::write(&node.config, std::fs::read_to_string(&node.config)?.replace(DISABLED, ""))
+    let text = std::fs::read_to_string(&node.config)?;
+    std::fs::write(&node.config, text.replace(DISABLED, "").replace(LONG_HANG_LIMIT, ""))
 }

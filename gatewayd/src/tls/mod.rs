@@ -10,12 +10,15 @@ use crate::limits::rate::{RateLimit, network};
 use mareedb_api::ApiError;
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::file_broker::Certificates;
+use mareedb_ipc::planted;
 use mareedb_tls::rustls::pki_types::ServerName;
 use mareedb_tls::rustls::server::Acceptor;
 use mareedb_tls::{Certificate, Kind, NodeTls, PEER_PROTOCOL, PemError, PemFile};
 use read_ahead::ReadAhead;
+use socket2::SockRef;
 use std::collections::BTreeSet;
 use std::io;
+use std::mem::MaybeUninit;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -197,6 +200,7 @@ impl Tls {
         // SEC-6: up to this point, a silent client has cost nothing and holds no shared resource. Nodes are limited by
         // address, because they share their network with other hosts.
         let caller = (if is_node { from } else { network(from) }, is_node);
+        self.check_connected(handshake.io.get_ref())?;
         let wait = self.handshakes.wait(&caller);
         if wait > HANDSHAKE_WAIT_MAX {
             return Err(io::Error::other("too many TLS handshakes from one address"));
@@ -204,6 +208,7 @@ impl Tls {
         self.handshakes.charge(caller);
         if !wait.is_zero() {
             tokio::time::sleep(wait).await;
+            self.check_connected(handshake.io.get_ref())?;
         }
         let node = self.node().ok_or(io::ErrorKind::Unsupported)?;
         let config = if is_node { &node.peers } else { &node.clients };
@@ -212,6 +217,20 @@ impl Tls {
         })?;
         let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| node.client_certificate(chain));
         Ok(Secured { socket: Box::new(stream), certificate, is_node })
+    }
+
+    /// SEC-6: fails if the client has closed the connection. On an overloaded node, clients time out and reconnect. Key
+    /// exchanges for their earlier connections would take the CPU time that the current ones need.
+    fn check_connected(&self, stream: &TcpStream) -> io::Result<()> {
+        let is_closed = match SockRef::from(stream).peek(&mut [MaybeUninit::uninit()]) {
+            Ok(bytes) => bytes == 0,
+            Err(error) => error.kind() != io::ErrorKind::WouldBlock,
+        };
+        if is_closed && !planted("abandoned-handshake-continued") {
+            self.failed_handshakes.fetch_add(1, Ordering::Relaxed);
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
+        Ok(())
     }
 
     /// Performs the TLS handshake with another node. Only the first read reveals whether the peer accepted this node's

@@ -22,6 +22,10 @@ impl<S> ReadAhead<S> {
     pub(super) fn new(stream: S) -> ReadAhead<S> {
         ReadAhead { stream, buffered: BytesMut::new(), expects_more: false }
     }
+
+    pub(super) fn get_ref(&self) -> &S {
+        &self.stream
+    }
 }
 
 impl<S: AsyncRead + Unpin> AsyncRead for ReadAhead<S> {

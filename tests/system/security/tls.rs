@@ -172,6 +172,31 @@ async fn sec_8_cluster_with_expired_certificates_starts_reports_them_and_accepts
     await_healthy(&testbed).await;
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn sec_6_an_abandoned_handshake_gets_no_response() {
+    use mareedb_tls::rustls::ClientConnection;
+    use std::io::Read;
+    let testbed = test_cluster(1, "");
+    require_tls(&testbed);
+    let testbed = healthy(testbed).await;
+    let node = &testbed.cluster.nodes[0];
+    let authorities = mareedb_tls::PemFile::parse(&fs::read(node.config.with_file_name("ca.pem")).unwrap()).unwrap();
+    let config = std::sync::Arc::new(mareedb_tls::client(&authorities.authorities, None).unwrap());
+    let send_hello = || {
+        let mut stream = std::net::TcpStream::connect(node.grpc()).unwrap();
+        stream.set_read_timeout(Some(TIMEOUT)).unwrap();
+        let mut tls = ClientConnection::new(config.clone(), "localhost".try_into().unwrap()).unwrap();
+        tls.write_tls(&mut stream).unwrap();
+        stream
+    };
+    node.suspend_daemon("gatewayd").unwrap();
+    let (mut abandoned, mut waiting) = (send_hello(), send_hello());
+    abandoned.shutdown(std::net::Shutdown::Write).unwrap();
+    node.signal_daemon("gatewayd", Signal::SIGCONT);
+    assert_eq!(waiting.read(&mut [0]).unwrap(), 1);
+    assert_eq!(abandoned.read(&mut [0]).unwrap(), 0, "the node continued the abandoned handshake");
+}
+
 #[test]
 fn sec_6_stalled_handshakes_do_not_block_clients_and_are_closed() {
     use nix::sys::resource::{Resource, getrlimit, setrlimit};

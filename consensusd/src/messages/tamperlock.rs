@@ -49,6 +49,11 @@ impl ChainReport {
         self.integrity.quarantine.is_none()
     }
 
+    /// Returns whether the replica is serving and confirmed, computes no seal, and knows of no mismatch.
+    pub fn is_settled(&self) -> bool {
+        self.is_serving() && !self.is_sealing && !self.integrity.is_unconfirmed && self.mismatch.is_none()
+    }
+
     /// Returns where the replica diverges from the majority, if it was quarantined for being outvoted.
     pub fn outvoted_at(&self) -> Option<Difference> {
         self.integrity.quarantine.as_ref()?.cause.difference()

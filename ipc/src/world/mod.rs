@@ -131,6 +131,8 @@ pub enum Failpoint {
     DropsUnconfirmed,
     /// A sleeping follower does not wake when its leader stops reporting (LIVE-8).
     SleepsUnheard,
+    /// A partition sleeps while one of its replicas waits for a seal (LIVE-9).
+    SleepsUnconfirmed,
     /// Metadata records are written without checking for concurrent changes (MEM-3).
     RowsUncompared,
     /// The voter set changes even though no majority of it could commit a write (MEM-5).
@@ -170,7 +172,7 @@ pub enum Failpoint {
 impl Failpoint {
     /// The failpoints that the simulation detects. The others need a specific order of events and are covered by tests
     /// in consensusd and storaged.
-    pub const ALL: [Failpoint; 54] = [
+    pub const ALL: [Failpoint; 55] = [
         Failpoint::RestoreAlways,
         Failpoint::LeaseReads,
         Failpoint::RestoredReads,
@@ -225,6 +227,7 @@ impl Failpoint {
         Failpoint::KeysNotInherited,
         Failpoint::DropsUnconfirmed,
         Failpoint::SleepsUnheard,
+        Failpoint::SleepsUnconfirmed,
     ];
 }
 

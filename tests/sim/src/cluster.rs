@@ -54,6 +54,8 @@ pub struct Cluster {
     pub kill_storage_at_start: Cell<Option<usize>>,
     /// Whether the last injected divergence can be detected only by a seal.
     pub needs_seal: Cell<bool>,
+    /// A node whose chain reports for one group are lost.
+    pub loses_chain_reports: Cell<Option<(usize, GroupId)>>,
     rng: RefCell<Random>,
 }
 
@@ -93,6 +95,7 @@ impl Cluster {
             kill_storage_at_start: Cell::new(None),
             wiped: Cell::new(None),
             needs_seal: Cell::new(false),
+            loses_chain_reports: Cell::new(None),
             rng: RefCell::new(Random::of(seed, 4)),
             plan,
         })

@@ -66,6 +66,7 @@ pub fn symptoms(fault: Failpoint) -> &'static [&'static str] {
         Failpoint::SplitUnfrozen => &["PART-2"],
         Failpoint::SplitEndsEarly => &["PART-3"],
         Failpoint::SleepsUnheard => &["LIVE-8"],
+        Failpoint::SleepsUnconfirmed => &["LIVE-9"],
         Failpoint::KeysNotInherited => &["ONCE-1"],
         // The partition is permanently leaderless.
         Failpoint::DropsUnconfirmed => &["LIVE"],
@@ -124,6 +125,7 @@ pub fn requires_partitions(fault: Failpoint) -> bool {
             | Failpoint::KeysNotInherited
             | Failpoint::DropsUnconfirmed
             | Failpoint::SleepsUnheard
+            | Failpoint::SleepsUnconfirmed
     )
 }
 
@@ -137,7 +139,9 @@ pub fn can_detect(fault: Failpoint, plan: &Plan) -> bool {
         | Failpoint::JoinerBegins
         | Failpoint::LevelAssumed => plan.spares > 0,
         Failpoint::QuarantineServes | Failpoint::CopiesOutvote => plan.honest.is_some(),
-        Failpoint::DropsUnconfirmed => plan.partitions.is_some_and(|it| it.spreads) && plan.machines() > 3,
+        Failpoint::DropsUnconfirmed | Failpoint::SleepsUnconfirmed => {
+            plan.partitions.is_some_and(|it| it.spreads) && plan.machines() > 3
+        }
         Failpoint::SplitUnfrozen => plan.think_ms <= 150 && plan.write_us >= 2_000,
         Failpoint::NotAsked => plan.kinds == [Kind::OldDisk],
         // The height must still be undecided when the node restarts.

@@ -10,6 +10,7 @@ use crate::discovery::Discovered;
 use crate::executor::yield_now;
 use crate::network::{ConnectionKey, Sent, down_reason};
 use crate::node::Node;
+use crate::partitions;
 use bytes::Bytes;
 use futures::channel::oneshot;
 use futures::future::select;
@@ -143,7 +144,9 @@ fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool,
         while let Some((message, end)) = channel.1.try_recv::<PeerOut>()? {
             channel.1.release(end);
             let PeerOut::Frame { addr, frame } = message;
-            send_or_report(cluster, number, addr, bulk, frame);
+            if !partitions::is_lost_report(cluster, number, &frame) {
+                send_or_report(cluster, number, addr, bulk, frame);
+            }
         }
     }
     let gateway = &mut *cluster.nodes[number].gateway.borrow_mut();

@@ -8,12 +8,14 @@ use crate::operator::Operator;
 use crate::plan::{Kind, Plan};
 use bytes::Bytes;
 use mareedb_config::{Config, Placement};
+use mareedb_consensusd::messages::tamperlock::ChainReport;
+use mareedb_consensusd::rpc::frame::Frame;
 use mareedb_history::Random;
 use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
-use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId, decode_record};
 use std::rc::Rc;
 
 /// Mean time between actions.
@@ -172,6 +174,48 @@ pub fn sleeping(cluster: &Cluster) -> Option<(GroupId, NodeId)> {
     let group =
         all.find(|group| group.partition.as_ref().is_some_and(|it| it.is_asleep) && voters(group).all(is_online))?;
     Some((group.id, group.leader?))
+}
+
+/// Requests that a follower's replica moves to a node without one, and drops that node's chain reports for the group.
+/// Returns `false` if every available node has a replica.
+pub fn move_without_reports(cluster: &Rc<Cluster>, group: GroupId, seed: u64) -> bool {
+    let choose = || {
+        let view = view(cluster)?;
+        let partition = view.group(group)?;
+        let from = view.member(voters(partition).find(|node| Some(*node) != partition.leader)?)?;
+        let mut available = view.members.iter().filter(|it| it.online && !(it.joining || it.leaving || it.draining));
+        let to = available.find(|member| partition.replicas.iter().all(|(_, on, _)| *on != member.id))?;
+        Some((cluster.node_of(to.id)?, PartitionAction::Move { group, from: from.name.clone(), to: to.name.clone() }))
+    };
+    let Some((node, action)) = choose() else {
+        return false;
+    };
+    cluster.world.note(|| format!("the operator asks to {action}, and the new replica's chain reports are lost"));
+    cluster.loses_chain_reports.set(Some((node, group)));
+    let mut operator = Operator::new(cluster.clone(), Random::of(seed, 25));
+    cluster.world.spawn(None, async move {
+        operator.submit(MembersAction::Partition(action)).await;
+    });
+    true
+}
+
+/// Returns whether a frame is one of the reports that [`move_without_reports`] drops.
+pub fn is_lost_report(cluster: &Cluster, from: usize, frame: &Bytes) -> bool {
+    let Some((_, group)) = cluster.loses_chain_reports.get().filter(|(node, _)| *node == from) else {
+        return false;
+    };
+    let Ok(Frame::Chain(report)) = decode_record(frame) else {
+        return false;
+    };
+    ChainReport::decode(&report).is_ok_and(|report| report.group == group)
+}
+
+/// Returns whether a replica of the group is being added or removed.
+pub fn is_moving(cluster: &Cluster, group: GroupId) -> bool {
+    view(cluster).is_none_or(|view| {
+        let partition = view.group(group).and_then(|group| group.partition.as_ref());
+        partition.is_some_and(|it| !it.arriving.is_empty() || !it.leaving.is_empty())
+    })
 }
 
 /// Returns whether a node should have a replica of the group.

@@ -8,8 +8,8 @@ use crate::executor::{Executor, Panicked};
 use crate::node::Node;
 use crate::plan::Plan;
 use crate::{bft, nemesis, operator, panics, partitions, rebuilds, tamper, trace};
-use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::view::ClusterView;
+use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_ipc::world::{self, Failpoint};
 use std::collections::BTreeMap;
 use std::path::PathBuf;
@@ -37,6 +37,8 @@ const DETECTION_DELAY_NS: u64 = 4 * SECOND;
 const REBUILD_TIMEOUT_NS: u64 = 90 * SECOND;
 /// Time allowed for an idle partition to go to sleep.
 const SLEEP_DELAY_NS: u64 = 4 * SECOND;
+/// How long a new replica's chain reports are lost. Its partition has time to go idle and to stop repeating reports.
+const REPORT_LOSS_NS: u64 = 12 * SECOND;
 /// Time limit for the final reads.
 const READ_TIMEOUT_NS: u64 = 40 * SECOND;
 
@@ -289,23 +291,51 @@ impl Run {
             return Ok(());
         }
         self.check_final_state()?;
+        self.check_idle_move()?;
         self.check_sleeping_leader()
     }
 
-    /// LIVE-8: checks that a sleeping partition elects a new leader, even without client requests or refused
-    /// connections.
-    fn check_sleeping_leader(&self) -> Result<(), Panicked> {
-        let (cluster, world) = (&self.cluster, &self.cluster.world);
+    /// Waits for idle partitions to sleep, and returns one with its leader. Returns `None` if the cluster could not
+    /// tolerate another fault.
+    fn await_sleeping_partition(&self) -> Result<Option<(GroupId, NodeId)>, Panicked> {
+        let cluster = &self.cluster;
         let all_disks_work = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
         if cluster.plan.partitions.is_none()
             || self.is_violated()
             || !all_disks_work
             || !partitions::tolerate_disk_loss(cluster)
         {
+            return Ok(None);
+        }
+        cluster.world.run(SLEEP_DELAY_NS, &|| self.is_violated())?;
+        Ok(partitions::sleeping(cluster))
+    }
+
+    /// LIVE-9: checks that the move of an idle partition finishes although the new replica's first reports are lost.
+    fn check_idle_move(&self) -> Result<(), Panicked> {
+        let (cluster, world) = (&self.cluster, &self.cluster.world);
+        let Some((group, _)) = self.await_sleeping_partition()? else {
+            return Ok(());
+        };
+        // A member that was emptied and not replaced blocks the moves of its replicas.
+        if cluster.wiped.get().is_some() || !partitions::move_without_reports(cluster, group, self.seed) {
             return Ok(());
         }
-        world.run(SLEEP_DELAY_NS, &|| self.is_violated())?;
-        let Some((group, id)) = partitions::sleeping(cluster) else {
+        world.run(REPORT_LOSS_NS, &|| self.is_violated())?;
+        cluster.loses_chain_reports.set(None);
+        let timeout_ns = CONVERGE_TIMEOUT_NS * cluster.plan.timeout_factor();
+        world.run(timeout_ns, &|| self.is_violated() || !partitions::is_moving(cluster, group))?;
+        if !self.is_violated() && partitions::is_moving(cluster, group) {
+            cluster.report_violation("LIVE-9", format!("the move of {group} did not finish"));
+        }
+        Ok(())
+    }
+
+    /// LIVE-8: checks that a sleeping partition elects a new leader, even without client requests or refused
+    /// connections.
+    fn check_sleeping_leader(&self) -> Result<(), Panicked> {
+        let (cluster, world) = (&self.cluster, &self.cluster.world);
+        let Some((group, id)) = self.await_sleeping_partition()? else {
             return Ok(());
         };
         let Some(number) = cluster.node_of(id) else {

@@ -1,8 +1,9 @@
-//! Decides which partitions sleep (ADR 48). A leader sleeps after a period of inactivity. A follower sleeps for as long
-//! as its leader keeps reporting that it is asleep.
+//! Decides which partitions sleep (ADR 48). A leader sleeps after a period of inactivity, once TamperLock has no work
+//! left. A follower sleeps for as long as its leader keeps reporting that it is asleep.
 
 use super::heartbeats::{has_committed_all, is_up_to_date};
 use crate::host::Host;
+use crate::host::tamperlock::TamperLock;
 use crate::replica::Replica;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_ipc::world::{Failpoint, failpoint};
@@ -32,6 +33,21 @@ fn has_nothing_to_do(replica: &Replica, online: &BTreeSet<NodeId>) -> bool {
         && members.all(|(id, location)| has_all(id) || !online.contains(&location.node))
 }
 
+/// LIVE-9: whether no online replica waits for a seal or a rebuild. Both depend on chain reports, which can be lost and
+/// which sleeping replicas repeat only once a minute. With `fresh_at`, only reports that are valid at that time count.
+fn is_chain_settled(
+    replica: &Replica,
+    tamperlock: &TamperLock,
+    online: &BTreeSet<NodeId>,
+    fresh_at: Option<u64>,
+) -> bool {
+    let (group, members) = (replica.group(), replica.raft().members());
+    let mut nodes = members.all().map(|(_, location)| location.node).filter(|node| online.contains(node));
+    !tamperlock.has_chain(group)
+        || nodes.all(|node| tamperlock.is_settled_in(group, node, fresh_at))
+        || failpoint(Failpoint::SleepsUnconfirmed)
+}
+
 impl Host {
     /// Returns the nodes that have reported within the lease, including this one.
     pub(super) fn reporting_nodes(&self, now: u64) -> BTreeSet<NodeId> {
@@ -57,8 +73,14 @@ impl Host {
                     if is_used {
                         *used_at = now;
                     }
-                    (raft.is_asleep() && !have_changed)
-                        || (now - *used_at >= IDLE_MS && has_nothing_to_do(replica, online))
+                    if raft.is_asleep() && !have_changed {
+                        // Reports expire when this process is paused, which must not wake all partitions.
+                        is_chain_settled(replica, &self.tamperlock, online, None)
+                    } else {
+                        now - *used_at >= IDLE_MS
+                            && has_nothing_to_do(replica, online)
+                            && is_chain_settled(replica, &self.tamperlock, online, Some(now))
+                    }
                 } else {
                     let has_applied = || replica.applied().map(|at| at.index) >= Some(report.committed);
                     report.is_asleep

@@ -46,10 +46,10 @@ impl ChainMonitor {
         (now.saturating_sub(reported.at) <= FRESH_MS).then(|| reported.report.clone())
     }
 
-    /// Extends the validity of the reports and comparison results of online nodes, which send no reports while the
+    /// Extends the validity of the reports and comparison results of online members, which send no reports while the
     /// group sleeps.
-    pub(super) fn keep_fresh(&mut self, is_online: impl Fn(NodeId) -> bool, now: u64) {
-        for (_, reported) in self.reported.iter_mut().filter(|(node, _)| is_online(**node)) {
+    pub(super) fn keep_fresh(&mut self, is_present: impl Fn(NodeId) -> bool, now: u64) {
+        for (_, reported) in self.reported.iter_mut().filter(|(node, _)| is_present(**node)) {
             let is_fresh = |at: &u64| now.saturating_sub(*at) <= FRESH_MS;
             if is_fresh(&reported.at) {
                 reported.at = now;

@@ -210,6 +210,15 @@ impl TamperLock {
         report.is_some_and(|report| !report.is_serving())
     }
 
+    /// Whether a node's replica of a group is settled according to its last report. It is not if there is no report, or
+    /// if the report has expired at `fresh_at`.
+    pub(super) fn is_settled_in(&self, group: GroupId, node: NodeId, fresh_at: Option<u64>) -> bool {
+        self.chains.get(&group).is_some_and(|Chain { monitor, .. }| match fresh_at {
+            Some(now) => monitor.report_of(node, now).is_some_and(|report| report.is_settled()),
+            None => monitor.last_report_of(node).is_some_and(ChainReport::is_settled),
+        })
+    }
+
     /// Whether `node` is a voter of a group according to the other replicas' reports.
     pub(super) fn is_reported_voter(&self, group: GroupId, node: NodeId) -> bool {
         self.chains.get(&group).is_some_and(|chain| chain.monitor.reported_voters().contains(&node))
@@ -338,14 +347,17 @@ impl Host {
                 continue;
             };
             if !chain.is_polling && chain.poll.fires(now, POLL_MS) {
-                let is_asleep = self.groups.get(id).is_some_and(|replica| replica.raft().is_asleep());
-                if is_asleep {
-                    let leaders = self.partitions.leaders();
-                    chain
-                        .monitor
-                        .keep_fresh(|node| leaders.has_reported_within(node, now, crate::rpc::peers::OFFLINE_MS), now);
+                let sleeping = self.groups.get(id).filter(|replica| replica.raft().is_asleep());
+                if let Some(replica) = sleeping {
+                    let (leaders, members) = (self.partitions.leaders(), replica.raft().members());
+                    // TL-3: a former member's report must expire, or it would count for a new replica on that node.
+                    let is_present = |node| {
+                        members.all().any(|(_, location)| location.node == node)
+                            && leaders.has_reported_within(node, now, crate::rpc::peers::OFFLINE_MS)
+                    };
+                    chain.monitor.keep_fresh(is_present, now);
                 }
-                if !chain.skips_poll(is_asleep, now) {
+                if !chain.skips_poll(sleeping.is_some(), now) {
                     self.poll_chain(id);
                 }
             } else if std::mem::take(&mut chain.has_new_report) {

@@ -76,12 +76,8 @@ impl Host {
         let continues =
             proposals.is_none() && members.iter().any(|own| seals::is_due_despite_outvoted(own, is_old || is_awaited));
         let due = seals::due(&members, own.seal, is_old || is_awaited).or(continues.then_some(Due::Regular));
-        let is_confirmed = |it: &Member| {
-            it.report.as_ref().is_some_and(|it| {
-                it.is_serving() && !it.is_sealing && !it.integrity.is_unconfirmed && it.mismatch.is_none()
-            })
-        };
-        if due.is_none() && proposals.is_some() && members.iter().filter(|it| it.report.is_some()).all(is_confirmed) {
+        let mut reports = members.iter().filter_map(|it| it.report.as_ref());
+        if due.is_none() && proposals.is_some() && reports.all(|it| it.is_settled()) {
             // The last seal has confirmed all replicas, so reset the backoff for the next new replica.
             chain.seal_series.expire();
         }

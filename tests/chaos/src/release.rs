@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 /// Comments out a line of the configuration while the node runs a release that would reject it.
 const DISABLED: &str = "# after the upgrade: ";
 /// The earlier releases do not have SUP-3. On a saturated machine, they would kill their daemons after every start.
-const LONG_HANG_LIMIT: &str = "hang_limit_ms = 10000";
+pub(crate) const LONG_HANG_LIMIT: &str = "hang_limit_ms = 10000";
 
 /// An earlier release.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]

@@ -2,7 +2,7 @@
 
 use super::ActiveFault;
 use crate::checks::Finding;
-use crate::release::Release;
+use crate::release::{LONG_HANG_LIMIT, Release};
 use clap::ValueEnum;
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options};
 use mareedb_testbed::http::Client;
@@ -46,8 +46,7 @@ impl ActiveFault<'_> {
         let unhealthy = |reason: String| Finding::new("LIVE-4", format!("during an upgrade: {reason}"));
         let mut cluster = Cluster::prepare(options).map_err(Finding::runner)?;
         for node in &cluster.nodes {
-            // On a busy machine, consensusd of the earlier releases needs more than a second to start its replicas.
-            node.add_setting("server", "hang_limit_ms = 10000").map_err(Finding::runner)?;
+            node.add_setting("server", LONG_HANG_LIMIT).map_err(Finding::runner)?;
         }
         cluster.start_all().map_err(Finding::runner)?;
         let healthy = cluster.await_healthy(HEALTH_TIMEOUT).await;

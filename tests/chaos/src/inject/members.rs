@@ -2,6 +2,7 @@
 //! is replaced.
 
 use super::ActiveFault;
+use super::move_deadline::MoveDeadline;
 use crate::checks::Finding;
 use crate::cluster::files::empty;
 use crate::cluster::{Spare, TestCluster};
@@ -37,7 +38,7 @@ async fn change(
     path: &str,
     is_done: impl Fn(&str, &Value) -> bool,
 ) -> Result<(), Finding> {
-    let deadline = cluster.deadline_after_faults(CHANGE_TIMEOUT);
+    let mut deadline = MoveDeadline::new(cluster.deadline_after_faults(CHANGE_TIMEOUT));
     let mut last = String::new();
     for at in (0..cluster.count()).cycle() {
         let mut client = cluster.node(at).client();
@@ -47,10 +48,13 @@ async fn change(
             Err(error) => error.to_string(),
         };
         let status = cluster.get_json(at, "/v1/cluster").await;
-        if status.as_ref().is_some_and(|status| is_done(&last, status)) {
-            return Ok(());
+        if let Some(status) = &status {
+            if is_done(&last, status) {
+                return Ok(());
+            }
+            deadline.observe(status, Instant::now());
         }
-        if Instant::now() > deadline {
+        if deadline.has_passed(Instant::now()) {
             last = format!("{last}; {status:?}");
             break;
         }

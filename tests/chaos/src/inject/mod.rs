@@ -6,6 +6,7 @@ mod disk;
 mod forming;
 mod members;
 mod memory;
+mod move_deadline;
 mod net;
 mod partitions;
 mod process;

@@ -54,6 +54,17 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     }
 }
 
+/// Returns whether a group has no majority until the operator orders a rebuild. Its quarantined replicas stop
+/// accepting entries once their logs are full, so writes may legitimately fail until then.
+pub fn majority_needs_operator(cluster: &Cluster) -> bool {
+    let needs_operator = |view: &ChainView| {
+        let quarantined = view.replicas.iter().filter(|it| it.integrity.quarantine.is_some()).count();
+        quarantined * 2 >= view.replicas.len()
+            && view.replicas.iter().any(|it| matches!(it.healing, Some(Healing::NeedsOperator(_))))
+    };
+    cluster.nodes.iter().any(|node| node.gateway.borrow().chains.iter().any(needs_operator))
+}
+
 /// Returns whether a node is not a clone and has a working disk.
 fn is_usable(node: &Node) -> bool {
     node.clone_of.get().is_none() && !node.lost.get() && !node.broken.get()

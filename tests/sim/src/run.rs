@@ -11,6 +11,7 @@ use crate::{bft, nemesis, operator, panics, partitions, rebuilds, tamper, trace}
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_ipc::world::{self, Failpoint};
+use std::cell::Cell;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -366,8 +367,18 @@ impl Run {
         world.spawn(None, body);
         let limit = RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor();
         let probed = || self.clients.probed_ns.get();
-        world.run(limit, &|| self.is_violated() || probed().is_some())?;
-        if probed().is_none() && !self.is_violated() {
+        let needs_operator = Cell::new(false);
+        let is_over = || {
+            needs_operator.set(needs_operator.get() || rebuilds::majority_needs_operator(cluster));
+            self.is_violated() || probed().is_some()
+        };
+        world.run(limit, &is_over)?;
+        if !is_over() && needs_operator.get() {
+            // The time that the operator takes to react is not the cluster's recovery time.
+            self.await_rebuilds()?;
+            world.run(limit, &is_over)?;
+        }
+        if !is_over() {
             let message = format!("no write succeeded within {} s {when}", limit / SECOND);
             cluster.report_violation("LIVE", message);
         }

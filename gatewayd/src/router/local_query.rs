@@ -140,8 +140,8 @@ impl Router {
             false => self.replica_node(group)?,
             true => match self.leader_of(group)? {
                 Leader::Remote(leader, _) => Some(leader),
-                // A quarantined leader gives up its leadership.
-                Leader::Local => return Err(self.no_group()),
+                // The quarantine may concern another group. If not, storaged rejects the query and it is retried.
+                Leader::Local => None,
             },
         };
         self.try_node(node, query, false, deadline).await?.map_err(|error| match error {

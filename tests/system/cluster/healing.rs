@@ -54,8 +54,8 @@ async fn await_rebuilt(testbed: &TestCluster, index: usize) -> Value {
     chain["nodes"][index]["last_rebuild"].clone()
 }
 
-async fn filled_cluster() -> TestCluster {
-    let testbed = healthy(test_cluster(3, "")).await;
+/// Writes the initial keys, and waits until each of the three nodes has them in a table.
+async fn fill(testbed: &TestCluster) {
     let mut client = testbed.cluster.nodes[0].client();
     for key in 0..KEYS {
         let response = client.put(&format!("old-{key}"), &value(key)).await;
@@ -64,7 +64,23 @@ async fn filled_cluster() -> TestCluster {
     for node in &testbed.cluster.nodes {
         await_chain(node, |it| is_intact(it) && largest_table(node).is_some()).await;
     }
+}
+
+async fn filled_cluster() -> TestCluster {
+    let testbed = healthy(test_cluster(3, "")).await;
+    fill(&testbed).await;
     testbed
+}
+
+/// Corrupts the native keys on all three nodes, and waits until each replica is quarantined.
+pub async fn quarantine_all_nodes(testbed: &TestCluster) {
+    fill(testbed).await;
+    for node in &testbed.cluster.nodes {
+        corrupt_table(node, 300_000);
+    }
+    for (index, node) in testbed.cluster.nodes.iter().enumerate() {
+        await_chain(node, |it| it["nodes"][index]["quarantine"].is_object()).await;
+    }
 }
 
 fn largest_table(node: &Node) -> Option<PathBuf> {

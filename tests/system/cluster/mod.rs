@@ -2,7 +2,7 @@
 
 mod bootstrap;
 mod discovery;
-mod healing;
+pub mod healing;
 pub mod members;
 mod node_states;
 mod replicas;

@@ -2,6 +2,7 @@
 //! and recovery.
 
 use super::{EtcdClient, await_etcd, bytes, etcd_cluster};
+use crate::cluster::healing::quarantine_all_nodes;
 use crate::cluster::members::{await_members, form_cluster, restart_empty, with_spares};
 use crate::support::releases::{Release, this_server};
 use crate::support::{
@@ -115,14 +116,31 @@ async fn the_group_follows_the_leader_and_outlives_a_split_and_a_recovery() {
     assert!(verified.status.success(), "{verified:?}");
 }
 
-/// Calls Status, AuthStatus and LeaseLeases, none of which reads a key. Returns whether the node is joining.
-async fn is_joining(client: &EtcdClient) -> Result<bool, tonic::Status> {
+/// Calls Status, AuthStatus and LeaseLeases, none of which reads a key. Returns the status.
+async fn query_without_keys(client: &EtcdClient) -> Result<pb::StatusResponse, tonic::Status> {
     let mut maintenance = pb::maintenance_client::MaintenanceClient::new(client.channel.clone());
     let status = maintenance.status(pb::StatusRequest::default()).await?.into_inner();
     assert!(status.header.is_some_and(|header| header.revision > 1), "{status:?}");
     pb::auth_client::AuthClient::new(client.channel.clone()).auth_status(pb::AuthStatusRequest::default()).await?;
     client.leases().lease_leases(pb::LeaseLeasesRequest::default()).await?;
-    Ok(status.is_learner)
+    Ok(status)
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs in ./test --long"]
+async fn a_leader_serves_status_auth_and_lease_calls_while_another_group_is_quarantined() {
+    let testbed = etcd_cluster(3, "").await;
+    put(&testbed.cluster.nodes[0], "k", "v").await;
+    // A quarantined node keeps its leadership only if no other node can take over.
+    quarantine_all_nodes(&testbed).await;
+    for node in &testbed.cluster.nodes {
+        let client = EtcdClient::new(node.etcd());
+        poll_until(async || {
+            let status = query_without_keys(&client).await.map_err(|error| error.to_string())?;
+            status.errors.first().map(drop).ok_or("the status does not report the quarantine".into())
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -140,8 +158,8 @@ async fn a_joining_node_serves_status_auth_and_lease_calls_through_the_leader() 
         // The node forwards writes as soon as it has been accepted, long before a seal has confirmed its replicas.
         let client = EtcdClient::new(new.etcd());
         poll_until(async || client.put("k", "v").await.map_err(|error| error.to_string())).await;
-        poll_until(async || if is_joining(&client).await.unwrap() { Err("still joining".into()) } else { Ok(()) })
-            .await;
+        let is_joining = async || query_without_keys(&client).await.unwrap().is_learner;
+        poll_until(async || if is_joining().await { Err("still joining".into()) } else { Ok(()) }).await;
     };
     tokio::task::block_in_place(|| {
         std::thread::scope(|scope| {

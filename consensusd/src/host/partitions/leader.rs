@@ -24,6 +24,8 @@ use std::time::Duration;
 const TASKS_MAX: usize = 2;
 /// Minimum pause after a task.
 const PAUSE: Duration = Duration::from_millis(5);
+/// Pause after a failed proposal. A leader without a majority fails every proposal immediately.
+const RETRY_PAUSE: Duration = Duration::from_millis(100);
 /// Age at which a split key is recomputed, because keys have been added and deleted.
 const SPLIT_KEY_TTL_MS: u64 = 60_000;
 /// Number of maximum election timeouts within one term before each attempt to transfer to the preferred leader.
@@ -57,6 +59,17 @@ impl LeaderTasks {
 
 fn is_too_large(state: &PartitionState, split_bytes: u64) -> bool {
     split_bytes > 0 && state.bytes > split_bytes && !state.is_sweeping && !state.group.is_etcd()
+}
+
+/// Logs a committed command if it is a step of a split.
+fn log_split(group: GroupId, command: &Command) {
+    match command {
+        Command::BeginSplit(split) => {
+            tracing::info!(%group, child = %split.child, at = %split.at.escape_ascii(), "starting a split")
+        }
+        Command::EndSplit { child } => tracing::info!(%group, %child, "finishing a split"),
+        _ => {}
+    }
 }
 
 /// Finds the shortest key that follows the first half of a partition's bytes.
@@ -178,21 +191,22 @@ impl Host {
 
     fn propose_for(&self, replica: &Replica, command: Command) {
         let (group, proposals) = (replica.group(), replica.proposals().clone());
-        match &command {
-            Command::BeginSplit(split) => {
-                tracing::info!(%group, child = %split.child, at = %split.at.escape_ascii(), "starting a split")
-            }
-            Command::EndSplit { child } => tracing::info!(%group, %child, "finishing a split"),
-            _ => {}
-        }
         self.events.spawn(async move {
             let started = rt::now();
-            if let Err(reason) = proposals.execute(&command).await {
-                tracing::debug!(%group, %reason, "failed to commit a partition command");
-            }
-            // A sweep yields half of the time to writes.
-            let elapsed = rt::now().saturating_duration_since(started);
-            rt::sleep(if command == Command::Sweep { elapsed.max(PAUSE) } else { PAUSE }).await;
+            let result = proposals.execute(&command).await;
+            let pause = match (result, &command) {
+                (Err(reason), _) => {
+                    tracing::debug!(%group, %reason, "failed to commit a partition command");
+                    RETRY_PAUSE
+                }
+                // A sweep yields half of the time to writes.
+                (Ok(_), Command::Sweep) => rt::now().saturating_duration_since(started).max(PAUSE),
+                (Ok(_), command) => {
+                    log_split(group, command);
+                    PAUSE
+                }
+            };
+            rt::sleep(pause).await;
             Event::Partition(PartitionEvent::TaskFinished(group))
         });
     }

@@ -53,6 +53,7 @@ pub(super) struct Partitions {
     tick: Timer,
     leaders: Leaders,
     report: Timer,
+    pending_changes: reports::PendingChanges,
     leader_tasks: leader::LeaderTasks,
     idle: sleep::Idle,
     heartbeats: heartbeats::Heartbeats,

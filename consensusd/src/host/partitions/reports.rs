@@ -6,14 +6,37 @@ use crate::messages::partition_report::{PartitionReport, PartitionReports, Repor
 use crate::replica::Replica;
 use crate::rpc::frame::Frame;
 use mareedb_config::Placement;
-use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::partition::PartitionSettings;
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId};
 use std::collections::BTreeMap;
 
 /// Interval between reports. LIVE-8: a shorter lease shortens the interval, so that two lost reports are tolerated.
 const REPORT_MS: u64 = 300;
 /// Interval between reports while the coordinator is waiting for one.
 const BUSY_REPORT_MS: u64 = 30;
+/// Time without progress after which the normal interval applies again. A change can be blocked indefinitely, for
+/// example by a mismatch that needs an operator.
+const BLOCKED_MS: u64 = 5_000;
+
+/// A partition that does not match its record, with the position of its membership if it has a report.
+type PendingChange = (GroupId, Option<LogPosition>);
+
+/// Tracks whether the changes of the partitions that this node leads make progress.
+#[derive(Default)]
+pub(super) struct PendingChanges {
+    changes: Vec<PendingChange>,
+    progressed_at: u64,
+}
+
+impl PendingChanges {
+    /// Records the current changes, and returns whether they justify frequent reports.
+    fn update(&mut self, changes: Vec<PendingChange>, now: u64) -> bool {
+        if changes != self.changes {
+            *self = PendingChanges { changes, progressed_at: now };
+        }
+        !self.changes.is_empty() && now - self.progressed_at < BLOCKED_MS
+    }
+}
 
 impl Host {
     /// Returns the partition settings in this node's configuration.
@@ -79,15 +102,18 @@ impl Host {
             return;
         };
         let behind = self.partitions_behind(now);
-        let (mut lags, mut partitions, mut is_busy) = (BTreeMap::new(), Vec::new(), false);
+        let (mut lags, mut partitions, mut changes) = (BTreeMap::new(), Vec::new(), Vec::new());
         for replica in self.groups.partitions().filter(|replica| replica.raft().is_leader()) {
             let report = self.report_of(replica, &mut lags, now);
             let record = self.cluster.metadata().and_then(|metadata| metadata.partitions.get(&replica.group()));
-            is_busy |= !replica.raft().is_asleep()
+            let is_changing = !replica.raft().is_asleep()
                 && report
                     .as_ref()
                     .zip(record)
                     .is_none_or(|(report, record)| report.is_splitting || !record.is_satisfied(report));
+            if is_changing {
+                changes.push((replica.group(), report.as_ref().map(|report| report.since)));
+            }
             partitions.extend(report);
         }
         let reports = PartitionReports {
@@ -103,7 +129,7 @@ impl Host {
             self.rpc.send(&addr, &frame);
         }
         let mut next_ms = REPORT_MS.min(self.config.cluster.election_timeout_max_ms * 3 / 10);
-        if is_busy {
+        if self.partitions.pending_changes.update(changes, now) {
             next_ms = next_ms.min(BUSY_REPORT_MS + self.batch_ms());
         }
         self.partitions.report.start(now, next_ms);
@@ -150,5 +176,22 @@ impl Host {
             self.partitions.leaders.node_down(node);
         }
         self.partitions.tick.expire();
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reports_are_frequent_only_while_a_change_makes_progress() {
+        let mut pending = PendingChanges::default();
+        let at = |index| vec![(GroupId(7), Some(LogPosition { term: 1, index }))];
+        assert!(!pending.update(Vec::new(), 0));
+        assert!(pending.update(at(3), 10));
+        assert!(pending.update(at(3), 9 + BLOCKED_MS));
+        assert!(!pending.update(at(3), 10 + BLOCKED_MS));
+        assert!(pending.update(at(4), 20 + BLOCKED_MS));
+        assert!(!pending.update(Vec::new(), 30 + BLOCKED_MS));
     }
 }

@@ -133,6 +133,8 @@ pub enum Failpoint {
     SleepsUnheard,
     /// A partition sleeps while one of its replicas waits for a seal (LIVE-9).
     SleepsUnconfirmed,
+    /// The chain report of a node's previous replica counts for its new one (TL-3).
+    PreviousReportCounts,
     /// Metadata records are written without checking for concurrent changes (MEM-3).
     RowsUncompared,
     /// The voter set changes even though no majority of it could commit a write (MEM-5).
@@ -172,7 +174,7 @@ pub enum Failpoint {
 impl Failpoint {
     /// The failpoints that the simulation detects. The others need a specific order of events and are covered by tests
     /// in consensusd and storaged.
-    pub const ALL: [Failpoint; 55] = [
+    pub const ALL: [Failpoint; 56] = [
         Failpoint::RestoreAlways,
         Failpoint::LeaseReads,
         Failpoint::RestoredReads,
@@ -228,6 +230,7 @@ impl Failpoint {
         Failpoint::DropsUnconfirmed,
         Failpoint::SleepsUnheard,
         Failpoint::SleepsUnconfirmed,
+        Failpoint::PreviousReportCounts,
     ];
 }
 

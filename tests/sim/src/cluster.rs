@@ -101,6 +101,11 @@ impl Cluster {
         })
     }
 
+    /// Returns whether a violation has been reported.
+    pub fn is_violated(&self) -> bool {
+        self.checks.borrow().violation().is_some()
+    }
+
     /// Reports a violation.
     pub fn report_violation(&self, id: &'static str, message: String) {
         self.world.note(|| format!("{id}: {message}"));

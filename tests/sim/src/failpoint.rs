@@ -67,6 +67,7 @@ pub fn symptoms(fault: Failpoint) -> &'static [&'static str] {
         Failpoint::SplitEndsEarly => &["PART-3"],
         Failpoint::SleepsUnheard => &["LIVE-8"],
         Failpoint::SleepsUnconfirmed => &["LIVE-9"],
+        Failpoint::PreviousReportCounts => &["TL-3"],
         Failpoint::KeysNotInherited => &["ONCE-1"],
         // The partition is permanently leaderless.
         Failpoint::DropsUnconfirmed => &["LIVE"],
@@ -126,6 +127,7 @@ pub fn requires_partitions(fault: Failpoint) -> bool {
             | Failpoint::DropsUnconfirmed
             | Failpoint::SleepsUnheard
             | Failpoint::SleepsUnconfirmed
+            | Failpoint::PreviousReportCounts
     )
 }
 
@@ -139,7 +141,7 @@ pub fn can_detect(fault: Failpoint, plan: &Plan) -> bool {
         | Failpoint::JoinerBegins
         | Failpoint::LevelAssumed => plan.spares > 0,
         Failpoint::QuarantineServes | Failpoint::CopiesOutvote => plan.honest.is_some(),
-        Failpoint::DropsUnconfirmed | Failpoint::SleepsUnconfirmed => {
+        Failpoint::DropsUnconfirmed | Failpoint::SleepsUnconfirmed | Failpoint::PreviousReportCounts => {
             plan.partitions.is_some_and(|it| it.spreads) && plan.machines() > 3
         }
         Failpoint::SplitUnfrozen => plan.think_ms <= 150 && plan.write_us >= 2_000,

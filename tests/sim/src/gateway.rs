@@ -8,9 +8,9 @@ use crate::bft::BftChecks;
 use crate::cluster::Cluster;
 use crate::discovery::Discovered;
 use crate::executor::yield_now;
+use crate::idle_partitions;
 use crate::network::{ConnectionKey, Sent, down_reason};
 use crate::node::Node;
-use crate::partitions;
 use bytes::Bytes;
 use futures::channel::oneshot;
 use futures::future::select;
@@ -144,7 +144,7 @@ fn turn(cluster: &Rc<Cluster>, number: usize, rings: &mut Rings) -> Result<bool,
         while let Some((message, end)) = channel.1.try_recv::<PeerOut>()? {
             channel.1.release(end);
             let PeerOut::Frame { addr, frame } = message;
-            if !partitions::is_lost_report(cluster, number, &frame) {
+            if !idle_partitions::is_lost_report(cluster, number, &frame) {
                 send_or_report(cluster, number, addr, bulk, frame);
             }
         }

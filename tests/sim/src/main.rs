@@ -20,6 +20,7 @@ mod executor;
 mod failpoint;
 mod gateway;
 mod history_check;
+mod idle_partitions;
 mod nemesis;
 mod network;
 mod node;

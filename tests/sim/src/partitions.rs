@@ -8,14 +8,12 @@ use crate::operator::Operator;
 use crate::plan::{Kind, Plan};
 use bytes::Bytes;
 use mareedb_config::{Config, Placement};
-use mareedb_consensusd::messages::tamperlock::ChainReport;
-use mareedb_consensusd::rpc::frame::Frame;
 use mareedb_history::Random;
 use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
 use mareedb_ipc::wire::stable::members::MembersAction;
 use mareedb_ipc::wire::stable::partition::PartitionAction;
 use mareedb_ipc::wire::view::{ClusterView, GroupView};
-use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId, decode_record};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
 use std::rc::Rc;
 
 /// Mean time between actions.
@@ -94,12 +92,13 @@ pub fn plan_with_etcd(seed: u64) -> Plan {
 }
 
 /// Returns the view of the node that leads the first partition.
-fn view(cluster: &Cluster) -> Option<ClusterView> {
+pub fn view(cluster: &Cluster) -> Option<ClusterView> {
     let node = &cluster.nodes[nemesis::leader(cluster)?];
     node.gateway.borrow().view.clone()
 }
 
-fn voters(group: &GroupView) -> impl Iterator<Item = NodeId> {
+/// Returns the nodes that vote in a group.
+pub fn voters(group: &GroupView) -> impl Iterator<Item = NodeId> {
     let voters = group.replicas.iter().filter(|(.., votes)| *votes);
     voters.map(|(_, node, _)| *node)
 }
@@ -165,59 +164,6 @@ pub fn tolerate_disk_loss(cluster: &Cluster) -> bool {
         || view(cluster).is_some_and(|view| view.data_groups().iter().all(|it| tolerates(&view, it)))
 }
 
-/// Returns a sleeping partition whose voters are all online, and its leader. A voter can be offline if it lost its disk
-/// and was never replaced.
-pub fn sleeping(cluster: &Cluster) -> Option<(GroupId, NodeId)> {
-    let view = view(cluster)?;
-    let mut all = view.data_groups().iter();
-    let is_online = |node| view.member(node).is_some_and(|it| it.online);
-    let group =
-        all.find(|group| group.partition.as_ref().is_some_and(|it| it.is_asleep) && voters(group).all(is_online))?;
-    Some((group.id, group.leader?))
-}
-
-/// Requests that a follower's replica moves to a node without one, and drops that node's chain reports for the group.
-/// Returns `false` if every available node has a replica.
-pub fn move_without_reports(cluster: &Rc<Cluster>, group: GroupId, seed: u64) -> bool {
-    let choose = || {
-        let view = view(cluster)?;
-        let partition = view.group(group)?;
-        let from = view.member(voters(partition).find(|node| Some(*node) != partition.leader)?)?;
-        let mut available = view.members.iter().filter(|it| it.online && !(it.joining || it.leaving || it.draining));
-        let to = available.find(|member| partition.replicas.iter().all(|(_, on, _)| *on != member.id))?;
-        Some((cluster.node_of(to.id)?, PartitionAction::Move { group, from: from.name.clone(), to: to.name.clone() }))
-    };
-    let Some((node, action)) = choose() else {
-        return false;
-    };
-    cluster.world.note(|| format!("the operator asks to {action}, and the new replica's chain reports are lost"));
-    cluster.loses_chain_reports.set(Some((node, group)));
-    let mut operator = Operator::new(cluster.clone(), Random::of(seed, 25));
-    cluster.world.spawn(None, async move {
-        operator.submit(MembersAction::Partition(action)).await;
-    });
-    true
-}
-
-/// Returns whether a frame is one of the reports that [`move_without_reports`] drops.
-pub fn is_lost_report(cluster: &Cluster, from: usize, frame: &Bytes) -> bool {
-    let Some((_, group)) = cluster.loses_chain_reports.get().filter(|(node, _)| *node == from) else {
-        return false;
-    };
-    let Ok(Frame::Chain(report)) = decode_record(frame) else {
-        return false;
-    };
-    ChainReport::decode(&report).is_ok_and(|report| report.group == group)
-}
-
-/// Returns whether a replica of the group is being added or removed.
-pub fn is_moving(cluster: &Cluster, group: GroupId) -> bool {
-    view(cluster).is_none_or(|view| {
-        let partition = view.group(group).and_then(|group| group.partition.as_ref());
-        partition.is_some_and(|it| !it.arriving.is_empty() || !it.leaving.is_empty())
-    })
-}
-
 /// Returns whether a node should have a replica of the group.
 pub fn is_assigned(cluster: &Cluster, group: GroupId, node: &Node) -> bool {
     if cluster.plan.partitions.is_none() || group.is_meta() {
@@ -244,8 +190,10 @@ pub fn unfinished(cluster: &Cluster) -> Option<String> {
         group.leader.is_some()
             && group.partition.as_ref().is_none_or(|it| {
                 let moves = !it.arriving.is_empty() || !it.leaving.is_empty();
-                let mut nodes = group.replicas.iter().map(|(_, on, _)| on).chain(&it.arriving).chain(&it.leaving);
-                let can_move = all_disks_work && nodes.all(|node| Some(*node) != unreplaced);
+                let others = voters(group).filter(|node| Some(*node) != unreplaced).count();
+                let can_move = all_disks_work
+                    && others > voters(group).count() / 2
+                    && it.arriving.iter().all(|node| Some(*node) != unreplaced);
                 !(it.is_splitting || it.is_sweeping || moves && can_move)
             })
     };

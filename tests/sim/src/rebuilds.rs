@@ -54,13 +54,14 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     }
 }
 
-/// Returns whether a group has no majority until the operator orders a rebuild. Its quarantined replicas stop
-/// accepting entries once their logs are full, so writes may legitimately fail until then.
+/// Returns whether at least half of a group's voters are quarantined and one of them waits for the operator. They stop
+/// accepting entries once their logs are full, so writes may fail until the rebuild. The nodes do not report whether
+/// a log is full, so this does not check it.
 pub fn majority_needs_operator(cluster: &Cluster) -> bool {
     let needs_operator = |view: &ChainView| {
-        let quarantined = view.replicas.iter().filter(|it| it.integrity.quarantine.is_some()).count();
-        quarantined * 2 >= view.replicas.len()
-            && view.replicas.iter().any(|it| matches!(it.healing, Some(Healing::NeedsOperator(_))))
+        let voters = || view.replicas.iter().filter(|it| it.is_voter);
+        voters().filter(|it| it.integrity.quarantine.is_some()).count() * 2 >= voters().count()
+            && voters().any(|it| matches!(it.healing, Some(Healing::NeedsOperator(_))))
     };
     cluster.nodes.iter().any(|node| node.gateway.borrow().chains.iter().any(needs_operator))
 }

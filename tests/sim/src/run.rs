@@ -7,9 +7,9 @@ use crate::early_loss::EarlyLoss;
 use crate::executor::{Executor, Panicked};
 use crate::node::Node;
 use crate::plan::Plan;
-use crate::{bft, nemesis, operator, panics, partitions, rebuilds, tamper, trace};
+use crate::{bft, idle_partitions, nemesis, operator, panics, partitions, rebuilds, tamper, trace};
+use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::view::ClusterView;
-use mareedb_ipc::wire::{GroupId, NodeId};
 use mareedb_ipc::world::{self, Failpoint};
 use std::cell::Cell;
 use std::collections::BTreeMap;
@@ -18,7 +18,7 @@ use std::rc::Rc;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
 
-const SECOND: u64 = 1_000_000_000;
+pub const SECOND: u64 = 1_000_000_000;
 /// Time limit for a cluster to form without faults.
 const FORM_TIMEOUT_NS: u64 = 30 * SECOND;
 /// Time limit for a formed cluster to become ready without some nodes. It covers a lease, an election timeout and a
@@ -29,17 +29,13 @@ const READY_TIMEOUT_NS: u64 = 10 * SECOND;
 const RETURN_DELAY_NS: u64 = 5 * SECOND;
 /// Time limit for the first write after the faults. It covers a lease, an election timeout, and the time that nodes
 /// need to start and connect.
-const RECOVERY_TIMEOUT_NS: u64 = 10 * SECOND;
+pub const RECOVERY_TIMEOUT_NS: u64 = 10 * SECOND;
 /// Time limit for all replicas to converge and all clients to finish, which may take several round trips.
-const CONVERGE_TIMEOUT_NS: u64 = 40 * SECOND;
+pub const CONVERGE_TIMEOUT_NS: u64 = 40 * SECOND;
 /// Time allowed for a node to detect an edited file. The node may have to start first, and checks once per second.
 const DETECTION_DELAY_NS: u64 = 4 * SECOND;
 /// Time limit for rebuilding all tampered replicas. After failed attempts, a rebuild backs off for up to a minute.
 const REBUILD_TIMEOUT_NS: u64 = 90 * SECOND;
-/// Time allowed for an idle partition to go to sleep.
-const SLEEP_DELAY_NS: u64 = 4 * SECOND;
-/// How long a new replica's chain reports are lost. Its partition has time to go idle and to stop repeating reports.
-const REPORT_LOSS_NS: u64 = 12 * SECOND;
 /// Time limit for the final reads.
 const READ_TIMEOUT_NS: u64 = 40 * SECOND;
 
@@ -199,7 +195,7 @@ struct Run {
 
 impl Run {
     fn is_violated(&self) -> bool {
-        self.cluster.checks.borrow().violation().is_some()
+        self.cluster.is_violated()
     }
 
     fn run(&self, healed_ns: &mut Option<u64>) -> Result<(), Panicked> {
@@ -292,70 +288,8 @@ impl Run {
             return Ok(());
         }
         self.check_final_state()?;
-        self.check_idle_move()?;
-        self.check_sleeping_leader()
-    }
-
-    /// Waits for idle partitions to sleep, and returns one with its leader. Returns `None` if the cluster could not
-    /// tolerate another fault.
-    fn await_sleeping_partition(&self) -> Result<Option<(GroupId, NodeId)>, Panicked> {
-        let cluster = &self.cluster;
-        let all_disks_work = cluster.nodes.iter().all(|node| !node.lost.get() && !node.broken.get());
-        if cluster.plan.partitions.is_none()
-            || self.is_violated()
-            || !all_disks_work
-            || !partitions::tolerate_disk_loss(cluster)
-        {
-            return Ok(None);
-        }
-        cluster.world.run(SLEEP_DELAY_NS, &|| self.is_violated())?;
-        Ok(partitions::sleeping(cluster))
-    }
-
-    /// LIVE-9: checks that the move of an idle partition finishes although the new replica's first reports are lost.
-    fn check_idle_move(&self) -> Result<(), Panicked> {
-        let (cluster, world) = (&self.cluster, &self.cluster.world);
-        let Some((group, _)) = self.await_sleeping_partition()? else {
-            return Ok(());
-        };
-        // A member that was emptied and not replaced blocks the moves of its replicas.
-        if cluster.wiped.get().is_some() || !partitions::move_without_reports(cluster, group, self.seed) {
-            return Ok(());
-        }
-        world.run(REPORT_LOSS_NS, &|| self.is_violated())?;
-        cluster.loses_chain_reports.set(None);
-        let timeout_ns = CONVERGE_TIMEOUT_NS * cluster.plan.timeout_factor();
-        world.run(timeout_ns, &|| self.is_violated() || !partitions::is_moving(cluster, group))?;
-        if !self.is_violated() && partitions::is_moving(cluster, group) {
-            cluster.report_violation("LIVE-9", format!("the move of {group} did not finish"));
-        }
-        Ok(())
-    }
-
-    /// LIVE-8: checks that a sleeping partition elects a new leader, even without client requests or refused
-    /// connections.
-    fn check_sleeping_leader(&self) -> Result<(), Panicked> {
-        let (cluster, world) = (&self.cluster, &self.cluster.world);
-        let Some((group, id)) = self.await_sleeping_partition()? else {
-            return Ok(());
-        };
-        let Some(number) = cluster.node_of(id) else {
-            return Ok(());
-        };
-        world.note(|| format!("node{}, which leads {group}, stops", number + 1));
-        cluster.kill_node(number, true);
-        let is_replaced = || {
-            cluster.nodes.iter().any(|node| {
-                let gateway = node.gateway.borrow();
-                let leader = gateway.view.as_ref().and_then(|view| view.group(group)?.leader);
-                leader.is_some_and(|leader| leader != id)
-            })
-        };
-        world.run(RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor(), &|| self.is_violated() || is_replaced())?;
-        if !is_replaced() {
-            cluster.report_violation("LIVE-8", format!("{group} did not elect a new leader"));
-        }
-        Ok(())
+        idle_partitions::check_moves(cluster, self.seed)?;
+        idle_partitions::check_failover(cluster)
     }
 
     /// Writes a key and returns how long that took. A timeout is a violation.
@@ -367,16 +301,16 @@ impl Run {
         world.spawn(None, body);
         let limit = RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor();
         let probed = || self.clients.probed_ns.get();
-        let needs_operator = Cell::new(false);
+        // The time that the operator takes to react is not the cluster's recovery time.
+        let (start, latest_start) = (Cell::new(from), from + REBUILD_TIMEOUT_NS);
         let is_over = || {
-            needs_operator.set(needs_operator.get() || rebuilds::majority_needs_operator(cluster));
+            if rebuilds::majority_needs_operator(cluster) {
+                start.set(world.now_ns().min(latest_start));
+            }
             self.is_violated() || probed().is_some()
         };
-        world.run(limit, &is_over)?;
-        if !is_over() && needs_operator.get() {
-            // The time that the operator takes to react is not the cluster's recovery time.
-            self.await_rebuilds()?;
-            world.run(limit, &is_over)?;
+        while !is_over() && world.now_ns() < start.get() + limit {
+            world.run(start.get() + limit - world.now_ns(), &is_over)?;
         }
         if !is_over() {
             let message = format!("no write succeeded within {} s {when}", limit / SECOND);

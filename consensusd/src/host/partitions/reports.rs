@@ -3,11 +3,12 @@
 use super::etcd;
 use crate::host::Host;
 use crate::messages::partition_report::{PartitionReport, PartitionReports, ReportedReplica};
+use crate::raft::Status;
 use crate::replica::Replica;
 use crate::rpc::frame::Frame;
 use mareedb_config::Placement;
 use mareedb_ipc::wire::partition::PartitionSettings;
-use mareedb_ipc::wire::{GroupId, LogPosition, NodeId};
+use mareedb_ipc::wire::{GroupId, LogPosition, NodeId, ReplicaId};
 use std::collections::BTreeMap;
 
 /// Interval between reports. LIVE-8: a shorter lease shortens the interval, so that two lost reports are tolerated.
@@ -38,6 +39,14 @@ impl PendingChanges {
     }
 }
 
+/// Returns the learners that have acknowledged an entry or a snapshot.
+fn responding_learners(status: &Status) -> impl Iterator<Item = (ReplicaId, NodeId)> {
+    let voters = status.members.voters();
+    let has_responded = |id: &ReplicaId| status.matched.get(id).is_some_and(Option::is_some);
+    let members = status.members.all().map(|(id, location)| (id, location.node));
+    members.filter(move |(id, _)| !voters.contains(id) && has_responded(id))
+}
+
 impl Host {
     /// Returns the partition settings in this node's configuration.
     pub(super) fn own_partition_settings(&self) -> PartitionSettings {
@@ -49,13 +58,19 @@ impl Host {
     }
 
     /// Builds a partition's report. Returns `None` unless the replica is certain that it leads.
-    fn report_of(&self, replica: &Replica, lags: &mut BTreeMap<NodeId, u64>, now: u64) -> Option<PartitionReport> {
+    fn report_of(
+        &self,
+        replica: &Replica,
+        status: &Status,
+        lags: &mut BTreeMap<NodeId, u64>,
+        now: u64,
+    ) -> Option<PartitionReport> {
         let (raft, group) = (replica.raft(), replica.group());
-        let (term, status, state) = (raft.leading_term()?, replica.status(), self.partitions.state(group)?);
+        let (term, state) = (raft.leading_term()?, self.partitions.state(group)?);
         let committed = status.committed.filter(|at| at.term == term)?;
         if !etcd::is_usable(state)
             || !raft.has_contact()
-            || !crate::host::view::has_quorum(replica, &status, self.config.cluster.election_timeout_max_ms)
+            || !crate::host::view::has_quorum(replica, status, self.config.cluster.election_timeout_max_ms)
         {
             return None;
         }
@@ -104,7 +119,11 @@ impl Host {
         let behind = self.partitions_behind(now);
         let (mut lags, mut partitions, mut changes) = (BTreeMap::new(), Vec::new(), Vec::new());
         for replica in self.groups.partitions().filter(|replica| replica.raft().is_leader()) {
-            let report = self.report_of(replica, &mut lags, now);
+            let status = replica.status();
+            for (id, node) in responding_learners(&status) {
+                self.tamperlock.learner_responded(replica.group(), node, id);
+            }
+            let report = self.report_of(replica, &status, &mut lags, now);
             let record = self.cluster.metadata().and_then(|metadata| metadata.partitions.get(&replica.group()));
             let is_changing = !replica.raft().is_asleep()
                 && report

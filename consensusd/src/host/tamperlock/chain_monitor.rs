@@ -2,9 +2,10 @@
 
 use crate::messages::tamperlock::ChainReport;
 use crate::tamperlock::{Group, Member, Tree, seals};
-use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::tamperlock::{Head, SignedHead};
 use mareedb_ipc::wire::tamperlock::{Agreement, ChainState, ChainStatus, ChainView, Healing, Mismatch, ReplicaChain};
+use mareedb_ipc::wire::{NodeId, ReplicaId};
+use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 
@@ -29,6 +30,8 @@ pub(super) struct ChainMonitor {
     pub(super) status: Option<ChainStatus>,
     /// The reported state of each replica, including the local one.
     reported: BTreeMap<NodeId, ReportedState>,
+    /// The last learner that has responded on each node.
+    learners: BTreeMap<NodeId, ReplicaId>,
     /// The mismatch found by the last chain comparison, if any.
     chain_mismatch: Option<Mismatch>,
     /// Timestamped samples of the largest chain size among the replicas, covering the last few seconds.
@@ -82,11 +85,23 @@ impl ChainMonitor {
         self.reported.insert(node, reported);
     }
 
+    /// TL-3: records that a learner has responded to the local leader. A report from before its first response may
+    /// describe the node's previous replica, and would let the new one vote without a seal.
+    pub(super) fn learner_responded(&mut self, node: NodeId, replica: ReplicaId) {
+        let is_first_response = self.learners.insert(node, replica) != Some(replica);
+        // A quarantine stays known, because it can only delay the vote.
+        let is_serving = self.last_report_of(node).is_some_and(ChainReport::is_serving);
+        if is_first_response && is_serving && !failpoint(Failpoint::PreviousReportCounts) {
+            self.reported.remove(&node);
+        }
+    }
+
     /// Forgets nodes that no longer have a replica, and samples the progress of the others.
     pub(super) fn sample_progress(&mut self, members: &[Member], byzantine_max: usize, now: u64) {
         self.reported.retain(|node, reported| {
             now.saturating_sub(reported.at) <= FRESH_MS || members.iter().any(|member| member.node == *node)
         });
+        self.learners.retain(|node, _| members.iter().any(|member| member.node == *node));
         let heads = members.iter().filter_map(|it| it.healthy_report()?.head.as_ref());
         let mut sizes: Vec<u64> = heads.map(|signed| signed.head.size).collect();
         sizes.sort_unstable();

@@ -23,7 +23,7 @@ use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Quarantine};
 
 use chain_monitor::ChainMonitor;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, ChainView};
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
+use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId, ReplicaId};
 use mareedb_ipc::world::wall_ms;
 use rebuild::Rebuild;
 use std::collections::{BTreeMap, BTreeSet};
@@ -153,6 +153,13 @@ impl TamperLock {
         }
         self.sent.remove(&group);
         self.quarantined.remove(&group);
+    }
+
+    /// Records that a learner has responded to the local leader of a group.
+    pub(super) fn learner_responded(&mut self, group: GroupId, node: NodeId, replica: ReplicaId) {
+        if let Some(chain) = self.chains.get_mut(&group) {
+            chain.monitor.learner_responded(node, replica);
+        }
     }
 
     /// Starts holding back writes until the chain starts. Call this when initialising the logs of a new cluster.
@@ -302,7 +309,7 @@ impl Host {
     }
 
     /// Returns a group's replica ids by node, as far as its partition record lists them.
-    fn replica_ids(&self, group: GroupId, me: NodeId) -> BTreeMap<NodeId, mareedb_ipc::wire::ReplicaId> {
+    fn replica_ids(&self, group: GroupId, me: NodeId) -> BTreeMap<NodeId, ReplicaId> {
         let record = self.cluster.metadata().and_then(|metadata| metadata.partitions.get(&group));
         let named = record.iter().flat_map(|record| &record.replicas).map(|it| (it.node, it.id));
         named.chain(self.groups.registered(group).map(|own| (me, own))).collect()

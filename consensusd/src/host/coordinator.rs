@@ -239,6 +239,10 @@ impl Host {
                 None => return,
             }
         }
+        // Without a majority, each of the following steps would fail, and be logged and repeated until it returns.
+        if self.groups.get(META_GROUP).is_none_or(|meta| !meta.raft().has_contact()) {
+            return;
+        }
         if let Some(next) =
             plan::next(&metadata, &observed, me).or_else(|| self.plan_partitions(&metadata, &observed, me, now))
         {

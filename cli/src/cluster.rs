@@ -135,7 +135,8 @@ pub fn document(status: &v1::ClusterStatusResponse) -> Result<ClusterStatus, Fai
 }
 
 impl Command {
-    pub async fn run(self, connection: Connection, format: Format) -> Result<Exit, Failure> {
+    pub async fn run(self, connect: impl Fn() -> Result<Connection, Failure>, format: Format) -> Result<Exit, Failure> {
+        let connection = connect()?;
         match self {
             Command::Status => status(&connection, format).await,
             Command::Bft => bft::status(&connection, format).await,
@@ -148,14 +149,13 @@ impl Command {
                 let condition =
                     Condition { only_healthy, node, version, limit: timeout.filter(|_| healthy).unwrap_or(limit) };
                 if healthy {
-                    let connection = connection.with_timeout(crate::TIMEOUT);
-                    return condition.run(&connection, format).await;
+                    return condition.run(connection.with_timeout(crate::TIMEOUT), connect, format).await;
                 }
                 if let Some(timeout) = timeout.filter(|timeout| *timeout > crate::TIMEOUT_MAX) {
                     let reason = "the request timeout cannot exceed 60s: use --limit to set how long to wait";
                     return Err(Failure::Usage(format!("--timeout {timeout:?}: {reason}")));
                 }
-                condition.run(&connection, format).await
+                condition.run(connection, connect, format).await
             }
             Command::AddNode { addr, cancel: true, .. } => members::cancel(&connection, addr, format).await,
             Command::AddNode { addr, replace, reads_only, .. } => {

@@ -327,7 +327,7 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         Command::Restore(restore) => restore.run(connect_bulk()?, format).await,
         Command::Export(export) => export.run(connect_bulk()?).await,
         Command::Import(import) => import.run(connect_bulk()?, format).await,
-        Command::Cluster(command) => command.run(connect()?, format).await,
+        Command::Cluster(command) => command.run(connect, format).await,
         Command::Node(command) => command.run(connect()?, format).await,
         Command::Tamperlock(command) => Box::pin(command.run(connect, format)).await,
         Command::Key(command) => command.run(format),

@@ -28,15 +28,20 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// Waits until the selected nodes are online with the required version and the cluster is healthy.
-    pub async fn run(self, connection: &Connection, format: Format) -> Result<Exit, Failure> {
+    /// Waits until the selected nodes are online with the required version and the cluster is healthy. `connect`
+    /// creates a connection like the given one.
+    pub async fn run(
+        self,
+        mut connection: Connection,
+        connect: impl Fn() -> Result<Connection, Failure>,
+        format: Format,
+    ) -> Result<Exit, Failure> {
         let started = Instant::now();
         let mut last_reason = String::new();
         loop {
             // An unresponsive node must not extend the wait beyond the limit.
             let left = self.limit.saturating_sub(started.elapsed()).max(POLL_TIMEOUT_MIN);
-            let connection = &connection.with_timeout(connection.timeout().min(left));
-            let (reason, exit) = match get_status(connection).await {
+            let (reason, exit) = match get_status(&connection.with_timeout(connection.timeout().min(left))).await {
                 Ok(status) => match self.unmet_reason(&status)? {
                     Some(reason) => (reason, exit_code(&status)),
                     None if format == Format::Json => return output::json(&document(&status)?),
@@ -45,6 +50,14 @@ impl Condition {
                 // The endpoint may be the node that is restarting.
                 Err(failure @ Failure::NoConnection(_)) => ("no node responded".to_owned(), failure.exit()),
                 Err(Failure::Api(error)) if error.code == ErrorCode::NotReady => (error.message, Exit::Failed),
+                // The node's admin socket did not exist yet if this command was started before the node.
+                Err(Failure::Api(error)) if error.code == ErrorCode::Unauthenticated && is_anonymous(&connection) => {
+                    connection = connect()?.with_timeout(connection.timeout());
+                    if is_anonymous(&connection) {
+                        return Err(error.into());
+                    }
+                    continue;
+                }
                 Err(failure) => return Err(failure),
             };
             if started.elapsed() >= self.limit {
@@ -109,6 +122,11 @@ impl Condition {
         }
         text
     }
+}
+
+/// Returns whether a connection uses neither the admin socket nor a token or password.
+fn is_anonymous(connection: &Connection) -> bool {
+    !connection.security().has_socket() && connection.security().authorization().is_none()
 }
 
 /// Returns the exit code for a wait that timed out. It matches that of `cluster status`, except that a healthy cluster

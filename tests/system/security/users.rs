@@ -7,6 +7,7 @@ use http::Method;
 use mareedb_client::{Repeat, prefix, v1};
 use mareedb_testbed::cluster::Placement;
 use std::fs;
+use std::io::{BufRead, BufReader, Read};
 use std::path::Path;
 
 const PASSWORD: &str = "correct horse battery";
@@ -214,6 +215,25 @@ async fn access_2_restarted_node_does_not_accept_writes_with_stale_permissions()
     let write = tokio::spawn(async move { error_code(anna.put("k", "late").await) });
     testbed.cluster.start_all().unwrap();
     assert_eq!(write.await.unwrap(), UNAUTHENTICATED);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_wait_that_starts_before_the_node_uses_its_admin_socket() {
+    let testbed = test_cluster(1, "");
+    require_tls(&testbed);
+    let mut testbed = healthy(testbed).await;
+    require_auth(&testbed);
+    let node = &mut testbed.cluster.nodes[0];
+    let over_tcp = format!("--endpoint {} cluster wait", node.peer_addr());
+    assert_fails(&mut command(node, &over_tcp), "UNAUTHENTICATED");
+    stop(node);
+    let mut wait =
+        command(node, "cluster wait --limit 60s").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+    let (mut stderr, mut text) = (BufReader::new(wait.stderr.take().unwrap()), String::new());
+    stderr.read_line(&mut text).unwrap();
+    node.start().unwrap();
+    stderr.read_to_string(&mut text).unwrap();
+    assert!(wait.wait().unwrap().success() && text.starts_with("waiting: no node responded"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -276,7 +276,7 @@ impl Report {
             ));
         }
         lines.extend(self.files.iter().find(|file| file.is_newest).map(|file| {
-            format!("Nothing was added since {}. If there were writes, this node is hiding them.", file.file)
+            format!("Nothing was added since {}. If you know of later writes, this node is hiding them.", file.file)
         }));
         lines.extend(self.receipts.iter().flat_map(Claim::lines));
         lines.extend(self.saved.iter().map(|file| format!("Saved: {file}")));

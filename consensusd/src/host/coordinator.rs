@@ -240,7 +240,8 @@ impl Host {
             }
         }
         // Without a majority, each of the following steps would fail, and be logged and repeated until it returns.
-        if self.groups.get(META_GROUP).is_none_or(|meta| !meta.raft().has_contact()) {
+        let has_majority = self.groups.get(META_GROUP).is_some_and(|meta| meta.raft().has_contact());
+        if !has_majority && !failpoint(Failpoint::RowsOutdated) {
             return;
         }
         if let Some(next) =

@@ -2,6 +2,7 @@
 
 use crate::address::host;
 use crate::bft;
+use crate::connect::AdminSocket;
 use crate::failure::{Exit, Failure};
 use crate::members;
 use crate::monitor;
@@ -135,8 +136,12 @@ pub fn document(status: &v1::ClusterStatusResponse) -> Result<ClusterStatus, Fai
 }
 
 impl Command {
-    pub async fn run(self, connect: impl Fn() -> Result<Connection, Failure>, format: Format) -> Result<Exit, Failure> {
-        let connection = connect()?;
+    pub async fn run(
+        self,
+        connection: Connection,
+        socket: Option<AdminSocket>,
+        format: Format,
+    ) -> Result<Exit, Failure> {
         match self {
             Command::Status => status(&connection, format).await,
             Command::Bft => bft::status(&connection, format).await,
@@ -149,13 +154,13 @@ impl Command {
                 let condition =
                     Condition { only_healthy, node, version, limit: timeout.filter(|_| healthy).unwrap_or(limit) };
                 if healthy {
-                    return condition.run(connection.with_timeout(crate::TIMEOUT), connect, format).await;
+                    return condition.run(connection.with_timeout(crate::TIMEOUT), socket, format).await;
                 }
                 if let Some(timeout) = timeout.filter(|timeout| *timeout > crate::TIMEOUT_MAX) {
                     let reason = "the request timeout cannot exceed 60s: use --limit to set how long to wait";
                     return Err(Failure::Usage(format!("--timeout {timeout:?}: {reason}")));
                 }
-                condition.run(connection, connect, format).await
+                condition.run(connection, socket, format).await
             }
             Command::AddNode { addr, cancel: true, .. } => members::cancel(&connection, addr, format).await,
             Command::AddNode { addr, replace, reads_only, .. } => {

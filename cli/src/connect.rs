@@ -68,11 +68,12 @@ impl Options {
         Ok(all)
     }
 
-    /// Returns the TLS settings and credentials for connecting to `target`.
+    /// Returns the TLS settings and credentials for connecting to `target`, and the admin socket if the command may use
+    /// it. The settings already use that socket if it can be opened now.
     ///
     /// # Errors
     /// Returns an error if a file is unusable or the credentials are incomplete.
-    pub fn security(&self, target: &Target, access: AccessKind) -> Result<Security, Failure> {
+    pub fn security(&self, target: &Target, access: AccessKind) -> Result<(Security, Option<AdminSocket>), Failure> {
         let (mut credentials, local) = (self.credentials()?, target.local.as_ref());
         let has_tls_files = credentials.ca.is_some() || credentials.cert.is_some();
         let security = if target.is_https {
@@ -85,17 +86,40 @@ impl Options {
             Security::new(&credentials).map(|it| if is_required { it } else { it.or_plain() })
         };
         let security = security.map_err(usage)?;
-        Ok(
-            match local
-                .filter(|_| access == AccessKind::Administration && !target.is_explicit && !credentials.name_a_user())
-            {
-                Some(local) => security.through_socket(
-                    &config::node_endpoint(local),
-                    Path::new(&local.server.data_dir).join(ADMIN_SOCKET),
-                ),
-                None => security,
-            },
-        )
+        let may_use_socket = access == AccessKind::Administration && !target.is_explicit && !credentials.name_a_user();
+        let socket = local.filter(|_| may_use_socket).map(AdminSocket::of);
+        let security = match &socket {
+            Some(socket) => socket.prefer_in(security),
+            None => security,
+        };
+        Ok((security, socket))
+    }
+}
+
+/// The local node's admin socket, which accepts connections only while the node runs.
+pub struct AdminSocket {
+    endpoint: String,
+    path: PathBuf,
+}
+
+impl AdminSocket {
+    fn of(local: &Config) -> AdminSocket {
+        let path = Path::new(&local.server.data_dir).join(ADMIN_SOCKET);
+        AdminSocket { endpoint: config::node_endpoint(local), path }
+    }
+
+    fn prefer_in(&self, security: Security) -> Security {
+        security.through_socket(&self.endpoint, self.path.clone())
+    }
+
+    /// Returns a copy of `connection` that uses the socket, if the socket has become available since it was created.
+    pub fn upgrade(&self, connection: &Connection) -> Option<Connection> {
+        if connection.security().has_socket() {
+            return None;
+        }
+        let security = self.prefer_in(connection.security().clone());
+        let endpoints = connection.endpoints().map(str::to_owned).collect();
+        security.has_socket().then(|| Connection::secured(endpoints, connection.timeout(), security))
     }
 }
 

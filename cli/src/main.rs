@@ -296,19 +296,20 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
     let format = cli.output;
     let file = cli.config.as_deref();
     let access = cli.command.access_kind();
-    let connect = || -> Result<Connection, Failure> {
+    let connect_with_socket = || -> Result<_, Failure> {
         let target = Target::new(&cli.endpoint, file)?;
-        let security = cli.security.security(&target, access)?;
-        Ok(Connection::secured(target.endpoints, cli.timeout.unwrap_or(TIMEOUT), security))
+        let (security, socket) = cli.security.security(&target, access)?;
+        Ok((Connection::secured(target.endpoints, cli.timeout.unwrap_or(TIMEOUT), security), socket))
     };
+    let connect = || -> Result<Connection, Failure> { Ok(connect_with_socket()?.0) };
     let connect_bulk = || Ok(connect()?.with_timeout(cli.timeout.unwrap_or(BULK_TIMEOUT)));
     let settings = file.unwrap_or(Path::new(config::FILE));
     // Diagnostic commands must work even if the configuration, or the disk that it is on, is broken.
     let lenient = async || {
         let target = Target::given(&cli.endpoint, doctor::settings(settings).await)?;
-        let security = cli.security.security(&target, access).unwrap_or_else(|failure| {
+        let (security, _) = cli.security.security(&target, access).unwrap_or_else(|failure| {
             output::to_stderr(&(failure.text() + "note: connecting without TLS or credentials\n"));
-            Security::default()
+            (Security::default(), None)
         });
         Ok::<_, Failure>((target.endpoints, security))
     };
@@ -327,7 +328,10 @@ async fn run(cli: Cli) -> Result<Exit, Failure> {
         Command::Restore(restore) => restore.run(connect_bulk()?, format).await,
         Command::Export(export) => export.run(connect_bulk()?).await,
         Command::Import(import) => import.run(connect_bulk()?, format).await,
-        Command::Cluster(command) => command.run(connect, format).await,
+        Command::Cluster(command) => {
+            let (connection, socket) = connect_with_socket()?;
+            command.run(connection, socket, format).await
+        }
         Command::Node(command) => command.run(connect()?, format).await,
         Command::Tamperlock(command) => Box::pin(command.run(connect, format)).await,
         Command::Key(command) => command.run(format),

@@ -2,6 +2,7 @@
 //! upgrades.
 
 use crate::cluster::{document, get_status};
+use crate::connect::AdminSocket;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use mareedb_api::v1;
@@ -28,12 +29,11 @@ pub struct Condition {
 }
 
 impl Condition {
-    /// Waits until the selected nodes are online with the required version and the cluster is healthy. `connect`
-    /// creates a connection like the given one.
+    /// Waits until the selected nodes are online with the required version and the cluster is healthy.
     pub async fn run(
         self,
         mut connection: Connection,
-        connect: impl Fn() -> Result<Connection, Failure>,
+        socket: Option<AdminSocket>,
         format: Format,
     ) -> Result<Exit, Failure> {
         let started = Instant::now();
@@ -41,7 +41,15 @@ impl Condition {
         loop {
             // An unresponsive node must not extend the wait beyond the limit.
             let left = self.limit.saturating_sub(started.elapsed()).max(POLL_TIMEOUT_MIN);
-            let (reason, exit) = match get_status(&connection.with_timeout(connection.timeout().min(left))).await {
+            let status = get_status(&connection.with_timeout(connection.timeout().min(left))).await;
+            // The admin socket did not exist yet if this command was started before the node.
+            if status.is_err()
+                && let Some(local) = socket.as_ref().and_then(|socket| socket.upgrade(&connection))
+            {
+                connection = local;
+                continue;
+            }
+            let (reason, exit) = match status {
                 Ok(status) => match self.unmet_reason(&status)? {
                     Some(reason) => (reason, exit_code(&status)),
                     None if format == Format::Json => return output::json(&document(&status)?),
@@ -50,14 +58,6 @@ impl Condition {
                 // The endpoint may be the node that is restarting.
                 Err(failure @ Failure::NoConnection(_)) => ("no node responded".to_owned(), failure.exit()),
                 Err(Failure::Api(error)) if error.code == ErrorCode::NotReady => (error.message, Exit::Failed),
-                // The node's admin socket did not exist yet if this command was started before the node.
-                Err(Failure::Api(error)) if error.code == ErrorCode::Unauthenticated && is_anonymous(&connection) => {
-                    connection = connect()?.with_timeout(connection.timeout());
-                    if is_anonymous(&connection) {
-                        return Err(error.into());
-                    }
-                    continue;
-                }
                 Err(failure) => return Err(failure),
             };
             if started.elapsed() >= self.limit {
@@ -122,11 +122,6 @@ impl Condition {
         }
         text
     }
-}
-
-/// Returns whether a connection uses neither the admin socket nor a token or password.
-fn is_anonymous(connection: &Connection) -> bool {
-    !connection.security().has_socket() && connection.security().authorization().is_none()
 }
 
 /// Returns the exit code for a wait that timed out. It matches that of `cluster status`, except that a healthy cluster

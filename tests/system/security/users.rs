@@ -220,20 +220,25 @@ async fn access_2_restarted_node_does_not_accept_writes_with_stale_permissions()
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_wait_that_starts_before_the_node_uses_its_admin_socket() {
     let testbed = test_cluster(1, "");
-    require_tls(&testbed);
+    let (ca, other_ca) = (require_tls(&testbed).file("ca"), authority(&testbed, "other").file("ca"));
     let mut testbed = healthy(testbed).await;
     require_auth(&testbed);
     let node = &mut testbed.cluster.nodes[0];
-    let over_tcp = format!("--endpoint {} cluster wait", node.peer_addr());
-    assert_fails(&mut command(node, &over_tcp), "UNAUTHENTICATED");
-    stop(node);
-    let mut wait =
-        command(node, "cluster wait --limit 60s").stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
-    let (mut stderr, mut text) = (BufReader::new(wait.stderr.take().unwrap()), String::new());
-    stderr.read_line(&mut text).unwrap();
-    node.start().unwrap();
-    stderr.read_to_string(&mut text).unwrap();
-    assert!(wait.wait().unwrap().success() && text.starts_with("waiting: no node responded"), "{text}");
+    // An explicit endpoint never uses the socket, and a CA from a pipe can be read only once.
+    let over_tcp = format!("--endpoint {} --ca /dev/stdin cluster wait", node.peer_addr());
+    let (code, text) = run(&mut command(node, &over_tcp), &fs::read_to_string(&ca).unwrap());
+    assert!(code == 1 && text.contains("UNAUTHENTICATED"), "{code}: {text}");
+    // Over TCP, the first CA leads to UNAUTHENTICATED and the second to a failed handshake.
+    for ca in [ca, other_ca] {
+        stop(node);
+        let line = format!("--ca {} cluster wait --limit 30s", ca.display());
+        let mut wait = command(node, &line).stdout(Stdio::null()).stderr(Stdio::piped()).spawn().unwrap();
+        let (mut stderr, mut text) = (BufReader::new(wait.stderr.take().unwrap()), String::new());
+        stderr.read_line(&mut text).unwrap();
+        node.start().unwrap();
+        stderr.read_to_string(&mut text).unwrap();
+        assert!(wait.wait().unwrap().success() && text.starts_with("waiting: no node responded"), "{line}: {text}");
+    }
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

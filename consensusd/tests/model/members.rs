@@ -156,10 +156,13 @@ fn is_campaign(frame: &Frame) -> bool {
 
 /// MEM-8: the data group's leader does not know that another node has taken over the meta group and added a member.
 /// Without the rule, it removes that member.
+///
+/// `LeadsUnheard` leaves the rule in place, but makes the old leader believe that a majority still responds. Otherwise
+/// the coordinator would pause before it reached the rule's check.
 #[test]
 fn leader_isolated_from_the_meta_group_does_not_change_membership() {
-    for planted in [None, Some(Failpoint::RowsOutdated)] {
-        let mut cluster = form(planted);
+    for planted in [Failpoint::LeadsUnheard, Failpoint::RowsOutdated] {
+        let mut cluster = form(Some(planted));
         let old = cluster.leader_of_all();
         let others = [(old + 1) % 3, (old + 2) % 3];
         for other in others {
@@ -199,13 +202,15 @@ fn leader_isolated_from_the_meta_group_does_not_change_membership() {
         cluster
             .network()
             .wait("the old leader to lead the data group", |views| leads_data_group(views.get(&old)?).then_some(()));
-        if planted.is_some() {
+        if planted == Failpoint::RowsOutdated {
             cluster.disk(old).wait("the new node to be removed", |content| {
                 let log = &content.groups[&FIRST_DATA_GROUP].log;
                 (members_in(log).locations.len() == 3).then_some(())
             });
             continue;
         }
+        // The coordinator changes a membership only once it knows that the previous one is committed.
+        cluster.write(&[old], "key", "value");
         // The old leader believes that it leads all groups. The second response arrives only after the coordinator pass
         // that produced the first one has finished.
         for _ in 0..2 {

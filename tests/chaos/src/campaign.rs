@@ -1,7 +1,7 @@
 //! Runs rounds until the time limit, records their results, and saves the evidence for violations.
 
 use crate::checks::{Finding, LogCursors};
-use crate::cluster::files::{copy_dir, save_failed_start};
+use crate::cluster::files::copy_dir;
 use crate::cluster::{BackgroundTasks, Setup, TestCluster};
 use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
@@ -185,13 +185,12 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
                     setup.choose_features(seed);
                 }
                 println!("starting a new cluster with {}", setup.options());
-                let (cluster, tasks) = TestCluster::start(&setup).await.map_err(|reason| {
+                let (cluster, tasks) = TestCluster::spawn(&setup)?;
+                if let Err(reason) = cluster.await_ready().await {
                     let saved = failure_dir(seed);
-                    match save_failed_start(&setup.dir, &saved.join("nodes")) {
-                        Ok(()) => format!("{reason}\nsaved in {}", saved.display()),
-                        Err(_) => reason,
-                    }
-                })?;
+                    stop_and_save(&cluster, &saved).map_err(|error| format!("{reason}\nnot saved: {error}"))?;
+                    return Err(format!("{reason}\nsaved in {}", saved.display()));
+                }
                 Session { cluster, cursors: LogCursors::default(), first_seed: seed, retained: None, _tasks: tasks }
             }
         };
@@ -232,9 +231,8 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             running = Some(session);
         } else {
             let saved = failure_dir(seed);
-            session.cluster.stop().unwrap_or_else(|reason| println!("{reason}"));
             save(&round, &saved).map_err(to_text)?;
-            copy_dir(&session.cluster.dir, &saved.join("nodes")).map_err(to_text)?;
+            stop_and_save(&session.cluster, &saved)?;
             let text = failure_report(&round, args, &setup, session.first_seed, &saved);
             println!("{text}");
             failed_seeds.push(seed);
@@ -248,6 +246,12 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         session.cluster.stop()?;
     }
     if failed_seeds.is_empty() { Ok(()) } else { Err(format!("guarantees were violated with seeds {failed_seeds:?}")) }
+}
+
+/// Stops the nodes and copies their files, which the next cluster would delete.
+fn stop_and_save(cluster: &TestCluster, to: &Path) -> Result<(), String> {
+    cluster.stop().unwrap_or_else(|reason| println!("{reason}"));
+    copy_dir(&cluster.dir, &to.join("nodes")).map_err(|error| error.to_string())
 }
 
 fn summary_line(round: &Round) -> String {

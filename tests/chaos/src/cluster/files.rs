@@ -42,15 +42,6 @@ pub fn copy_dir(from: &Path, to: &Path) -> io::Result<()> {
     })
 }
 
-/// Copies the nodes' files after a failed start, because the next run would delete their logs.
-///
-/// # Errors
-/// Returns an error if the copy fails, or if the directory belongs to another run or to none.
-pub(crate) fn save_failed_start(dir: &Path, to: &Path) -> Result<(), String> {
-    let locked = directory::lock(dir)?;
-    copy_dir(locked.path(), to).map_err(|error| error.to_string())
-}
-
 /// Calls `action` for each entry of a directory. An entry may disappear meanwhile, because other faults withdraw their
 /// request files from a data directory at any time.
 fn for_each_entry(dir: &Path, mut action: impl FnMut(&fs::DirEntry) -> io::Result<()>) -> io::Result<()> {
@@ -101,18 +92,6 @@ mod tests {
         assert!(open_other.is_err());
         let remove_twice = |entry: &fs::DirEntry| (0..2).try_for_each(|_| fs::remove_file(entry.path()));
         for_each_entry(dir.path(), remove_twice).unwrap();
-    }
-
-    #[test]
-    fn only_the_files_of_a_run_are_saved_after_a_failed_start() {
-        let root = tempfile::tempdir().unwrap();
-        let (dir, saved) = (root.path().join("running"), root.path().join("saved"));
-        drop(directory::lock(&dir).unwrap());
-        fs::write(dir.join("stderr.log"), "the cause").unwrap();
-        save_failed_start(&dir, &saved).unwrap();
-        assert_eq!(fs::read_to_string(saved.join("stderr.log")).unwrap(), "the cause");
-        let foreign = root.path().join("foreign");
-        assert!(save_failed_start(&saved, &foreign).is_err() && !foreign.exists());
     }
 
     #[test]

@@ -149,6 +149,13 @@ impl TestCluster {
     /// Returns an error if the directory, the network or a node cannot be set up, or if the cluster is not healthy
     /// within a minute.
     pub async fn start(setup: &Setup) -> Result<(Arc<TestCluster>, BackgroundTasks), String> {
+        let (cluster, tasks) = TestCluster::spawn(setup)?;
+        cluster.await_ready().await?;
+        Ok((cluster, tasks))
+    }
+
+    /// Empties the directory and starts all nodes, without waiting for them.
+    pub(crate) fn spawn(setup: &Setup) -> Result<(Arc<TestCluster>, BackgroundTasks), String> {
         let run_dir = directory::lock(&setup.dir)?;
         unmount_stale(&setup.dir);
         run_dir.empty()?;
@@ -248,10 +255,17 @@ impl TestCluster {
             cluster.node(at).start().map_err(to_text)?;
         }
         let tasks = BackgroundTasks::start(&cluster);
-        cluster.await_healthy(START_TIMEOUT).await?;
+        Ok((cluster, tasks))
+    }
+
+    /// Waits until a new cluster is healthy, and enables its features.
+    pub(crate) async fn await_ready(&self) -> Result<(), String> {
+        let setup = &self.setup;
+        self.await_healthy(START_TIMEOUT).await?;
+        let has_spare = self.operator.lock().await.is_some();
         if has_spare && setup.upgrades_from != Some(Release::First) {
             let deadline = Instant::now() + START_TIMEOUT;
-            let mut client = cluster.node(0).client();
+            let mut client = self.node(0).client();
             while !client.finalize().await {
                 if Instant::now() > deadline {
                     return Err("timed out finalizing the new cluster, so its membership cannot change".into());
@@ -260,12 +274,12 @@ impl TestCluster {
             }
         }
         if setup.upgrades_from.is_none() {
-            cluster.await_groups().await?;
+            self.await_groups().await?;
         }
         if setup.has_users() && !setup.is_secured_after_upgrade() {
-            cluster.require_authentication(&cli).await?;
+            self.require_authentication(&setup.server.with_file_name("maree-db-cli")).await?;
         }
-        Ok((cluster, tasks))
+        Ok(())
     }
 
     /// Waits until the etcd group and the partitions are ready, if the cluster has them.

@@ -135,6 +135,8 @@ pub enum Failpoint {
     SleepsUnconfirmed,
     /// The chain report of a node's previous replica counts for its new one (TL-3).
     PreviousReportCounts,
+    /// A rejected seal proposal doubles the pause before the next one (LIVE-10).
+    RejectedSealsCount,
     /// Metadata records are written without checking for concurrent changes (MEM-3).
     RowsUncompared,
     /// The voter set changes even though no majority of it could commit a write (MEM-5).
@@ -174,7 +176,7 @@ pub enum Failpoint {
 impl Failpoint {
     /// The failpoints that the simulation detects. The others need a specific order of events and are covered by tests
     /// in consensusd and storaged.
-    pub const ALL: [Failpoint; 56] = [
+    pub const ALL: [Failpoint; 57] = [
         Failpoint::RestoreAlways,
         Failpoint::LeaseReads,
         Failpoint::RestoredReads,
@@ -231,6 +233,7 @@ impl Failpoint {
         Failpoint::SleepsUnheard,
         Failpoint::SleepsUnconfirmed,
         Failpoint::PreviousReportCounts,
+        Failpoint::RejectedSealsCount,
     ];
 }
 

@@ -68,6 +68,7 @@ pub fn symptoms(fault: Failpoint) -> &'static [&'static str] {
         Failpoint::SleepsUnheard => &["LIVE-8"],
         Failpoint::SleepsUnconfirmed => &["LIVE-9"],
         Failpoint::PreviousReportCounts => &["TL-3"],
+        Failpoint::RejectedSealsCount => &["LIVE-10"],
         Failpoint::KeysNotInherited => &["ONCE-1"],
         // The partition is permanently leaderless.
         Failpoint::DropsUnconfirmed => &["LIVE"],
@@ -128,6 +129,7 @@ pub fn requires_partitions(fault: Failpoint) -> bool {
             | Failpoint::SleepsUnheard
             | Failpoint::SleepsUnconfirmed
             | Failpoint::PreviousReportCounts
+            | Failpoint::RejectedSealsCount
     )
 }
 
@@ -141,9 +143,10 @@ pub fn can_detect(fault: Failpoint, plan: &Plan) -> bool {
         | Failpoint::JoinerBegins
         | Failpoint::LevelAssumed => plan.spares > 0,
         Failpoint::QuarantineServes | Failpoint::CopiesOutvote => plan.honest.is_some(),
-        Failpoint::DropsUnconfirmed | Failpoint::SleepsUnconfirmed | Failpoint::PreviousReportCounts => {
-            plan.partitions.is_some_and(|it| it.spreads) && plan.machines() > 3
-        }
+        Failpoint::DropsUnconfirmed
+        | Failpoint::SleepsUnconfirmed
+        | Failpoint::PreviousReportCounts
+        | Failpoint::RejectedSealsCount => plan.partitions.is_some_and(|it| it.spreads) && plan.machines() > 3,
         Failpoint::SplitUnfrozen => plan.think_ms <= 150 && plan.write_us >= 2_000,
         Failpoint::NotAsked => plan.kinds == [Kind::OldDisk],
         // The height must still be undecided when the node restarts.

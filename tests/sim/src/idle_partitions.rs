@@ -19,6 +19,10 @@ use std::rc::Rc;
 const SLEEP_DELAY_NS: u64 = 4 * SECOND;
 /// How long a new replica's chain reports are lost. Its partition has time to go idle and to stop repeating reports.
 const REPORT_LOSS_NS: u64 = 12 * SECOND;
+/// How long all heartbeats are late. A pause that doubled meanwhile would exceed [`RECOVERY_TIMEOUT_NS`].
+const LATE_HEARTBEATS_NS: u64 = 40 * SECOND;
+/// The share of moves that meet late heartbeats, in thousandths.
+const LATE_HEARTBEATS_SHARE: u64 = 150;
 
 /// Moves a follower's replica of a sleeping partition to another node, and straight back.
 pub fn check_moves(cluster: &Rc<Cluster>, seed: u64) -> Result<(), Panicked> {
@@ -29,14 +33,22 @@ pub fn check_moves(cluster: &Rc<Cluster>, seed: u64) -> Result<(), Panicked> {
     let Some((from, to)) = possible_move(cluster, group).filter(|_| cluster.wiped.get().is_none()) else {
         return Ok(());
     };
-    check_move(cluster, group, (from, to), seed)?;
+    let mut rng = Random::of(seed, 26);
+    check_move(cluster, group, (from, to), seed, rng.chance(LATE_HEARTBEATS_SHARE))?;
     // The leader still has a recent report from the node's previous replica.
-    check_move(cluster, group, (to, from), seed)
+    check_move(cluster, group, (to, from), seed, rng.chance(LATE_HEARTBEATS_SHARE))
 }
 
 /// Moves a replica, and drops the new replica's first chain reports. It must not vote without them (TL-3), and the move
-/// must finish once they arrive (LIVE-9).
-fn check_move(cluster: &Rc<Cluster>, group: GroupId, (from, to): (NodeId, NodeId), seed: u64) -> Result<(), Panicked> {
+/// must finish once they arrive (LIVE-9). With `has_late_heartbeats`, the leader then rejects its own seal proposals
+/// for a while, and the replica must vote soon afterwards (LIVE-10).
+fn check_move(
+    cluster: &Rc<Cluster>,
+    group: GroupId,
+    (from, to): (NodeId, NodeId),
+    seed: u64,
+    has_late_heartbeats: bool,
+) -> Result<(), Panicked> {
     let world = &cluster.world;
     if cluster.is_violated() {
         return Ok(());
@@ -50,6 +62,18 @@ fn check_move(cluster: &Rc<Cluster>, group: GroupId, (from, to): (NodeId, NodeId
     cluster.loses_chain_reports.set(None);
     if new_replica_votes() {
         cluster.report_violation("TL-3", format!("the replica of {group} on {to} votes before it is confirmed"));
+    }
+    if has_late_heartbeats {
+        let is_over = || cluster.is_violated() || new_replica_votes();
+        world.note(|| "a round trip takes longer than the heartbeat interval".into());
+        let heartbeat_ns = cluster.nodes[0].initial_config.cluster.heartbeat_interval_ms() * 1_000_000;
+        cluster.network.borrow_mut().fixed_delay_ns = heartbeat_ns * 3 / 5;
+        world.run(LATE_HEARTBEATS_NS, &is_over)?;
+        cluster.network.borrow_mut().fixed_delay_ns = 0;
+        world.run(RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor(), &is_over)?;
+        if !is_over() {
+            cluster.report_violation("LIVE-10", format!("the replica of {group} on {to} still waits for a seal"));
+        }
     }
     let has_left = |group: &GroupView| {
         group.replicas.iter().all(|(_, node, _)| *node != from)

@@ -72,6 +72,8 @@ pub struct Network {
     numbers: u64,
     /// Mean delay of a frame, in nanoseconds.
     pub delay_ns: u64,
+    /// A constant that is added to the delay of every frame, in nanoseconds.
+    pub fixed_delay_ns: u64,
     /// The transmission time per byte, in nanoseconds.
     byte_ns: u64,
     /// Additional delay of slow directions.
@@ -89,6 +91,7 @@ impl Network {
             connections: BTreeMap::new(),
             numbers: 0,
             delay_ns,
+            fixed_delay_ns: 0,
             slow: BTreeMap::new(),
         }
     }
@@ -217,7 +220,7 @@ impl Network {
     pub fn delay(&mut self, from: usize, to: usize) -> u64 {
         let slow = self.slow.get(&(from, to)).copied().unwrap_or(0);
         let slow = if slow == 0 { 0 } else { self.rng.around(slow) };
-        20_000 + self.rng.around(self.delay_ns) + slow
+        20_000 + self.fixed_delay_ns + self.rng.around(self.delay_ns) + slow
     }
 
     /// Establishes a connection, given the hello of the dialling node.

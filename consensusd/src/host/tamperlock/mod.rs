@@ -4,6 +4,7 @@
 mod calls;
 mod chain_monitor;
 mod rebuild;
+mod seal_backoff;
 mod sealing;
 
 use super::Host;
@@ -26,6 +27,7 @@ use mareedb_ipc::wire::tamperlock::{ChainStatus, ChainView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId, ReplicaId};
 use mareedb_ipc::world::wall_ms;
 use rebuild::Rebuild;
+use seal_backoff::SealBackoff;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use tokio::sync::Semaphore;
@@ -53,7 +55,10 @@ pub(super) enum ChainEvent {
     Fetched(Result<SnapshotMeta, String>),
     Finished(Result<(), String>),
     IntegrityChanged,
-    Sealed,
+    /// A seal proposal has ended. A rejected seal is not in the log.
+    SealProposed {
+        is_rejected: bool,
+    },
 }
 
 /// The TamperLock state of one group.
@@ -72,11 +77,7 @@ struct Chain {
     /// Whether a report has arrived since the last evaluation.
     has_new_report: bool,
     seal_age: SealAge,
-    seal: Timer,
-    /// Number of consecutive seals that had to be repeated.
-    repeated_seals: u32,
-    /// The deadline until which a repeated seal counts as consecutive.
-    seal_series: Timer,
+    seal_backoff: SealBackoff,
 }
 
 impl Chain {
@@ -412,7 +413,10 @@ impl Host {
                 self.restart_after_recovery(id);
             }
             ChainEvent::IntegrityChanged => chain.is_changing_integrity = false,
-            ChainEvent::Sealed => {
+            ChainEvent::SealProposed { is_rejected } => {
+                if is_rejected {
+                    chain.seal_backoff.cancel(now);
+                }
                 chain.is_proposing_seal = false;
                 chain.poll.expire();
             }

@@ -6,13 +6,11 @@ use crate::host::Host;
 use crate::host::events::Event;
 use crate::tamperlock::seals::{self, Due};
 use crate::tamperlock::{Group, Member};
+use mareedb_ipc::wire::stable::forwarded::ConsensusError;
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, QuarantineCause};
 use mareedb_ipc::wire::storage::StorageRequest;
 use mareedb_ipc::wire::tamperlock::{ChainStatus, IntegrityChange, Mismatch};
 use mareedb_ipc::wire::{GroupId, NodeId};
-
-/// Initial and maximum delay after a seal. The delay doubles while seals keep being repeated.
-const SEAL_PAUSE_MS: (u64, u64) = (1_000, 3_600_000);
 
 /// Time after process start during which the peers' reports may still be missing.
 const FIRST_REPORTS_MS: u64 = 3_000;
@@ -79,27 +77,24 @@ impl Host {
         let mut reports = members.iter().filter_map(|it| it.report.as_ref());
         if due.is_none() && proposals.is_some() && reports.all(|it| it.is_settled()) {
             // The last seal has confirmed all replicas, so reset the backoff for the next new replica.
-            chain.seal_series.expire();
+            chain.seal_backoff.end_series();
         }
-        let Some(due) = due.filter(|_| is_settled && chain.seal.is_due(now)) else {
+        let Some(due) = due.filter(|_| is_settled && chain.seal_backoff.is_over(now)) else {
             return;
         };
-        let is_repeated = due == Due::Again && !chain.seal_series.is_due(now);
-        chain.repeated_seals = if is_repeated { chain.repeated_seals + 1 } else { 0 };
-        let (first, longest) = SEAL_PAUSE_MS;
-        let pause = (first << chain.repeated_seals.min(16)).min(longest);
-        chain.seal.start(now, pause);
-        chain.seal_series.start(now, 4 * pause);
+        chain.seal_backoff.start(due, now);
         let Some(proposals) = proposals else {
             return self.validator_mut().map_or((), Validator::request_seal);
         };
         chain.is_proposing_seal = true;
         let id = group.id;
         self.events.spawn(async move {
-            if let Err(reason) = proposals.seal().await {
+            let sealed = proposals.seal().await;
+            if let Err(reason) = &sealed {
                 tracing::debug!(group = %id, %reason, "failed to commit a seal");
             }
-            Event::Chain(id, ChainEvent::Sealed)
+            let is_rejected = matches!(sealed, Err(ConsensusError::NotLeader { .. }));
+            Event::Chain(id, ChainEvent::SealProposed { is_rejected })
         });
     }
 }

@@ -55,7 +55,7 @@ pub enum Command {
         txn: Txn,
     },
     /// Advances logged time only. It removes expired sessions, as `OpenSession` does, and expired idempotency keys, as
-    /// every command does. This command is never proposed. It remains to preserve the on-disk tags of later variants.
+    /// every command does. A leader proposes it before it transfers leadership.
     Tick,
     /// Reserved by release 0.1.0. Applying it yields [`Outcome::Unsupported`]. See [`Command::BeginSplit`].
     Split {

@@ -249,6 +249,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
 }
 
 /// Stops the nodes and copies their files, which the next cluster would delete.
+#[allow(clippy::print_stdout, reason = "the runner prints its results")]
 fn stop_and_save(cluster: &TestCluster, to: &Path) -> Result<(), String> {
     cluster.stop().unwrap_or_else(|reason| println!("{reason}"));
     copy_dir(&cluster.dir, &to.join("nodes")).map_err(|error| error.to_string())

@@ -64,7 +64,8 @@ def seeds(first: int) -> list[Step]:
 
 def crash(_: int) -> list[Step]:
     """Runs the crash suite of storaged with increasing numbers of seeds."""
-    suite = "./test --profile long -E 'package(mareedb-storaged) & (binary(crash) | test(crash))'"
+    tests = "binary(crash) | test(crash) | test(corruption_of_acknowledged)"
+    suite = f"./test --profile long -E 'package(mareedb-storaged) & ({tests})'"
     return [fixed(f"{count} seeds", f"env CRASH_SEEDS={count} {suite}") for count in (100, 1000, 5000)]
 
 

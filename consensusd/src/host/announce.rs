@@ -211,6 +211,8 @@ impl Host {
             // The metadata has been read, so a missing policy means that no records exist yet.
             view.access.get_or_insert_default();
         }
+        // A cluster of release 0.1 has no records, whereas an added node has yet to receive them.
+        view.has_metadata |= self.metadata.was_read() && !view.is_missing_data;
         self.record_leader(&view, now);
         self.add_validator_status(&mut view);
         if isolation_reason.is_some() {
@@ -295,6 +297,8 @@ fn rejected(by: &[&str]) -> Reason {
 fn differs(before: &ClusterView, after: &ClusterView) -> bool {
     let without_ages = |view: &ClusterView| {
         let mut view = view.clone();
+        // It is sent with the change of `level` that follows it, or with the next periodic view.
+        view.saved_level = 0;
         for member in &mut view.members {
             member.last_contact_ms = None;
             member.lag_ms = None;

@@ -29,6 +29,8 @@ const PAGE_BYTES: u32 = 256 << 10;
 pub(super) struct MetadataSync {
     /// The meta group's applied index when the metadata was read, or `None` if it has not been read.
     read_at: Option<u64>,
+    /// Whether any read has succeeded. Unlike `read_at`, a write does not reset this.
+    was_read: bool,
     is_reading: bool,
     is_writing: bool,
 }
@@ -36,6 +38,10 @@ pub(super) struct MetadataSync {
 impl MetadataSync {
     pub(super) fn read_at(&self) -> Option<u64> {
         self.read_at
+    }
+
+    pub(super) fn was_read(&self) -> bool {
+        self.was_read
     }
 
     pub(super) fn is_writing(&self) -> bool {
@@ -111,6 +117,7 @@ impl Host {
         match metadata {
             Ok(metadata) => {
                 self.metadata.read_at = Some(applied);
+                self.metadata.was_read = true;
                 if metadata.is_none() {
                     self.write_initial_metadata();
                 }

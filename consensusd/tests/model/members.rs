@@ -5,11 +5,13 @@ use mareedb_consensusd::members::Metadata;
 use mareedb_consensusd::messages::raft::Membership;
 use mareedb_consensusd::rpc::frame::{Frame, Request};
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
+use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::log::{EntryBody, LogEntry};
 use mareedb_ipc::wire::stable::members::{MembersAction, MembersErrorKind, MembersReply, MembersRequest};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, META_GROUP, decode};
 use mareedb_ipc::world::Failpoint;
 use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 /// Forms a cluster and waits until its format level allows membership changes.
@@ -253,4 +255,26 @@ fn mem_10_silent_node_is_not_assumed_to_be_the_member() {
     while rejection() != MembersErrorKind::IsMember {
         assert!(Instant::now() < deadline, "the member was not recognised");
     }
+}
+
+/// MEM-11, MEM-12: a node can be ready before it has read the metadata, so its view must show what it does not know.
+#[test]
+fn a_restarted_node_reports_its_saved_level_and_that_it_lacks_the_metadata() {
+    let mut cluster = form(None);
+    let node = (cluster.leader_of_all() + 1) % 3;
+    let ready_at_level = |cluster: &Cluster, level: u32| {
+        cluster.network().wait("a ready view at the level", |views| {
+            let view = views.get(&node).filter(|view| view.ready && view.level == level)?;
+            Some((view.has_metadata, view.saved_level))
+        })
+    };
+    assert_eq!(ready_at_level(&cluster, LEVEL), (true, LEVEL));
+
+    cluster.kill_consensus(node);
+    cluster.disk(node).rejects_reads.store(true, Ordering::SeqCst);
+    cluster.start_consensus(node);
+    assert_eq!(ready_at_level(&cluster, 0), (false, LEVEL));
+
+    cluster.disk(node).rejects_reads.store(false, Ordering::SeqCst);
+    assert_eq!(ready_at_level(&cluster, LEVEL), (true, LEVEL));
 }

@@ -8,7 +8,7 @@ use crate::cluster::{TIMEOUT, lock};
 use bytes::Bytes;
 use mareedb_consensusd::members::testing::apply_txn;
 use mareedb_ipc::wire::stable::command::{Command, Item, Outcome, TxnResult, unstamp};
-use mareedb_ipc::wire::stable::forwarded::ReadResponse;
+use mareedb_ipc::wire::stable::forwarded::{ReadError, ReadResponse};
 use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry, NodeRecord, SnapshotChunk, SnapshotMeta};
 use mareedb_ipc::wire::stable::tamperlock::{Head, IntegrityStatus, SealMark};
 use mareedb_ipc::wire::storage::{FromStorage, ReplicaState, StorageRequest, StorageResponse, ToStorage};
@@ -60,6 +60,8 @@ impl Default for State {
 pub struct Disk {
     content: Mutex<Content>,
     changed: Condvar,
+    /// While set, reads of the state fail, as they do while a replica restarts.
+    pub rejects_reads: AtomicBool,
 }
 
 #[derive(Default)]
@@ -279,6 +281,9 @@ impl Running<'_> {
             StorageRequest::ReadLog { group, from, to, .. } => StorageResponse::Log {
                 entries: content.groups[&group].log.range(from..to).map(|(_, entry)| entry.clone()).collect(),
             },
+            StorageRequest::Read(_) if self.disk.rejects_reads.load(Ordering::SeqCst) => {
+                StorageResponse::Read(Err(ReadError::NotApplied))
+            }
             StorageRequest::Read(request) => {
                 let state = &content.groups[&request.group].state;
                 StorageResponse::Read(Ok(read_all(state)))

@@ -35,6 +35,7 @@ pub struct Calls {
     found: Mutex<Option<ToConsensus>>,
     readers: Vec<Reader>,
     view: watch::Sender<Option<Arc<ClusterView>>>,
+    last_complete_view: Mutex<Option<Arc<ClusterView>>>,
     /// The most recent [`FromConsensus::Appends`].
     appends: Mutex<Vec<(NodeId, HistogramSnapshot)>>,
     /// The chains reported by [`FromConsensus::Chains`], sorted by group.
@@ -180,6 +181,7 @@ impl Calls {
             found: Mutex::default(),
             readers: readers.into_iter().map(|outbox| Reader { outbox, pending: Mutex::default() }).collect(),
             view: watch::Sender::new(None),
+            last_complete_view: Mutex::default(),
             appends: Mutex::default(),
             chains: Mutex::default(),
         })
@@ -188,6 +190,11 @@ impl Calls {
     /// Returns the latest cluster view from consensusd, or `None` if it has not reported one yet.
     pub fn view(&self) -> Option<Arc<ClusterView>> {
         self.view.borrow().clone()
+    }
+
+    /// Returns the latest view that had the metadata, which may be from before a restart of consensusd (MEM-12).
+    pub fn last_complete_view(&self) -> Option<Arc<ClusterView>> {
+        self.last_complete_view.lock().clone()
     }
 
     /// Subscribes to changes of the cluster view.
@@ -449,7 +456,11 @@ impl Calls {
             }
             FromConsensus::Appends(appends) => *self.appends.lock() = appends,
             FromConsensus::View(view) => {
-                self.view.send_replace(Some(Arc::new(*view)));
+                let view = Arc::new(*view);
+                if view.has_metadata || mareedb_ipc::planted("metadata-forgotten") {
+                    *self.last_complete_view.lock() = Some(view.clone());
+                }
+                self.view.send_replace(Some(view));
             }
             FromConsensus::Targets { me, targets, recovered_from } => {
                 peers.set_recovered_from(recovered_from);

@@ -71,7 +71,8 @@ fn older_members(view: &ClusterView) -> Vec<&str> {
 
 /// A new cluster also starts below the required level, but reaches it without an operator.
 fn needs_upgrade(view: &ClusterView) -> bool {
-    view.level < ETCD_LEVEL && (view.can_finalize || !older_members(view).is_empty())
+    let can_finalize = view.can_finalize && !view.may_have_level(ETCD_LEVEL);
+    view.level < ETCD_LEVEL && (can_finalize || !older_members(view).is_empty())
 }
 
 fn not_served(view: &ClusterView) -> v1::Reason {

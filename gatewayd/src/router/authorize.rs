@@ -318,7 +318,8 @@ impl Router {
     /// ACCESS-3: a member of a cluster with users serves no request without TLS, whatever its own `tls.mode` is.
     pub(crate) fn check_transport(&self, caller: &Caller, policy: &Policy) -> Result<(), ApiError> {
         let is_plain = caller.client.transport == Transport::Plain;
-        if is_plain && policy.is_used() && self.view().is_some_and(|view| view.members.len() > 1) {
+        let view = || self.calls.last_complete_view().or_else(|| self.view());
+        if is_plain && policy.is_used() && view().is_some_and(|view| view.members.len() > 1) {
             return Err(crate::tls::needs_tls());
         }
         Ok(())

@@ -259,7 +259,11 @@ impl Router {
     /// Makes the partition of `key` adopt the transaction's live leases. Returns whether it adopted any.
     pub(crate) async fn adopt_leases(&self, key: &Bytes, txn: &Txn, deadline: Instant) -> Result<bool, ApiError> {
         let mut has_adopted = false;
-        for lease in leases_of(txn).into_iter().filter(|_| !self.partition_of(key).is_first()) {
+        for lease in leases_of(txn) {
+            self.await_metadata(deadline).await?;
+            if self.partition_of(key).is_first() {
+                break;
+            }
             if self
                 .leases_from(lease, 1, ReadConsistency::Linearizable, deadline)
                 .await?

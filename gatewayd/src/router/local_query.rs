@@ -1,15 +1,13 @@
-//! Local queries, which read replica state other than keys, from this node's replica if it has one. This module also
-//! waits for the format level that most of these queries require.
+//! Local queries, which read replica state other than keys, from this node's replica if it has one.
 
 use super::errors::{consensus_error, local_query_error};
-use super::{AttemptError, BUSY_RETRY_DELAY, Leader, PartitionRef, RETRY_DELAY, Router};
+use super::{AttemptError, Leader, PartitionRef, RETRY_DELAY, Router};
 use crate::auth::ReadConsistency;
 use crate::peer::CallError;
 use crate::peer::frame::{Call, Reply};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
-use mareedb_ipc::wire::stable::hello::is_at_least_release;
 use mareedb_ipc::wire::stable::local_query::{
     LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, ReplicaStatus,
 };
@@ -35,37 +33,6 @@ enum WithoutData {
 }
 
 impl Router {
-    /// Waits until all members support format level 3, which includes watches and expiry. A new cluster reaches it
-    /// shortly after forming.
-    pub(crate) async fn await_watch_level(&self, deadline: Instant) -> Result<(), ApiError> {
-        self.await_level(WATCH_LEVEL, deadline).await
-    }
-
-    /// Waits until the cluster has reached the given format level.
-    pub(crate) async fn await_level(&self, level: u32, deadline: Instant) -> Result<(), ApiError> {
-        loop {
-            let view = self.view();
-            if view.as_ref().is_some_and(|view| view.level >= level) {
-                return Ok(());
-            }
-            let is_old = |version: &str| !version.is_empty() && !is_at_least_release(version, 0, 2);
-            let is_upgrading = view
-                .as_ref()
-                .is_some_and(|view| view.can_finalize || view.members.iter().any(|it| is_old(&it.version)));
-            let is_late = Instant::now() >= deadline;
-            if is_upgrading || (is_late && view.is_some_and(|view| view.ready)) {
-                let reason = "the request was not executed: this feature is unavailable until the cluster's upgrade is \
-                     finalized";
-                return Err(ApiError::new(ErrorCode::Unsupported, reason)
-                    .with_remedy("When all nodes are online and on this release, run maree-db-cli cluster finalize."));
-            }
-            if is_late {
-                return Err(self.not_ready());
-            }
-            self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
-        }
-    }
-
     /// Queries the first partition, which holds the leases and receives a restore.
     pub(crate) async fn query_first_partition(
         &self,

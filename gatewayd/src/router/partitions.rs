@@ -58,7 +58,7 @@ pub(crate) fn is_outdated(error: &ApiError) -> bool {
 impl Router {
     /// Whether there are several partitions.
     pub(crate) fn is_partitioned(&self) -> bool {
-        self.view().is_some_and(|view| view.partitions().len() > 1)
+        self.calls.last_complete_view().is_some_and(|view| view.partitions().len() > 1)
     }
 
     /// Returns the partitions of `[start, end)` in key order. If none are known yet, returns the first partition as if

@@ -92,7 +92,7 @@ impl Router {
         }
     }
 
-    async fn follow_views(&self) {
+    pub(super) async fn follow_views(&self) {
         let mut views = self.calls.watch_view();
         loop {
             let view = views.borrow_and_update().clone();
@@ -106,8 +106,8 @@ impl Router {
                 let (is_read, has_others) = (view.access.is_some(), view.members.len() > 1);
                 let has_users = self.access.policy(ReadConsistency::Local).is_some_and(|policy| policy.is_used());
                 let mode = self.config.tls.mode;
-                self.access
-                    .set_may_change_elsewhere(has_others && !self.is_bft() && (has_users || mode == TlsMode::Required));
+                let may_have_users = has_users || mode == TlsMode::Required;
+                self.access.set_may_change_elsewhere(may_have_users && !view.is_alone() && !self.is_bft());
                 // Without TLS, only a single-node cluster can have users (ACCESS-3). In BFT mode each node has its own
                 // users.
                 let has_none =

@@ -195,10 +195,12 @@ pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
         waiting: Vec::new(),
         moved: Vec::new(),
         is_missing_data: false,
+        has_metadata: true,
         can_finalize: false,
         licence: String::new(),
         bft: None,
         level: mareedb_ipc::wire::stable::command::LEVEL,
+        saved_level: mareedb_ipc::wire::stable::command::LEVEL,
         access: None,
         partition_settings: Default::default(),
         other_settings: Vec::new(),
@@ -230,7 +232,7 @@ pub(crate) fn status_at(revision: u64) -> ReplicaStatus {
     }
 }
 
-fn put() -> Txn {
+pub(super) fn put() -> Txn {
     Txn { success: vec![Op::Put { key: Bytes::from_static(b"k"), value: Bytes::from_static(b"v") }], ..Txn::default() }
 }
 

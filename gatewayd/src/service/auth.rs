@@ -63,8 +63,8 @@ impl AuthService {
     /// Checks that all members require TLS, because authentication is useless while anyone can impersonate a node
     /// (ACCESS-3). In BFT mode only the local setting counts, because other nodes are untrusted and each has its own
     /// users.
-    async fn require_tls(&self) -> Result<(), ApiError> {
-        let is_alone = self.router.view().is_some_and(|view| view.members.len() == 1);
+    async fn require_tls(&self, deadline: Instant) -> Result<(), ApiError> {
+        let is_alone = !self.router.is_bft() && self.router.await_metadata(deadline).await?.is_alone();
         let mut members = self.members_security(false).await;
         members.retain(|(_, security, _)| match security {
             _ if self.router.is_bft() => self.router.config.tls.mode != TlsMode::Required,
@@ -154,7 +154,7 @@ impl AuthService {
                 self.router.await_level(ETCD_LEVEL, deadline).await?;
             }
             if !before.is_used() {
-                self.require_tls().await?;
+                self.require_tls(deadline).await?;
             }
             if next.refused_certificates != before.document.refused_certificates && !self.router.is_bft() {
                 self.check_denied_certificates(&next).await?;
@@ -379,7 +379,10 @@ impl AuthService {
                      --without-users, which leaves the restored keys open to all clients.",
                 )
         })?;
-        self.require_tls().await.map_err(|error| {
+        self.require_tls(deadline).await.map_err(|error| {
+            if error.code == ErrorCode::NotReady {
+                return error;
+            }
             error.with_remedy(
                 "Follow docs/tls.md to require TLS. Alternatively, use --without-users, which leaves the \
                  restored keys open to all clients.",

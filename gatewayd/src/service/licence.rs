@@ -14,10 +14,10 @@ use std::sync::Arc;
 use std::time::SystemTime;
 use tokio::time::{Instant, timeout_at};
 
-/// Returns the licence status, or `None` if the node is standalone or still waiting for other members.
+/// Returns the licence status, or `None` if the node is standalone or has not read the cluster's metadata.
 pub fn status(view: &ClusterView) -> Option<v1::Licence> {
     let nodes = view.members.len();
-    (nodes > 1).then(|| describe(&view.licence, nodes, SystemTime::now()))
+    (nodes > 1 && view.has_metadata).then(|| describe(&view.licence, nodes, SystemTime::now()))
 }
 
 fn describe(text: &str, member_count: usize, now: SystemTime) -> v1::Licence {

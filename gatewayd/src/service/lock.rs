@@ -123,7 +123,7 @@ impl LockService {
             let page = self.kv.page_with_deadline(caller, &request, self.router.page_items(0), deadline).await?;
             items.extend(page.items.into_iter().filter(|item| is_in_queue(name, item) || is_detached(name, item)));
             let Some(next) = page.next else {
-                let may_have_level = self.router.view().is_some_and(|view| view.level >= PARTITION_LEVEL);
+                let may_have_level = self.router.view().is_some_and(|view| view.may_have_level(PARTITION_LEVEL));
                 if may_have_level && items.iter().any(|item| is_detached(name, item)) {
                     let response = self
                         .router

@@ -5,7 +5,7 @@
 mod auth;
 pub mod backup;
 pub(crate) mod bft;
-mod cluster;
+pub(crate) mod cluster;
 pub(crate) mod etcd;
 pub mod kv;
 mod lease;

@@ -50,7 +50,8 @@ fn status(view: &ClusterView, group: &GroupView) -> v1::PartitionStatus {
 }
 
 pub(crate) fn list(router: &Router) -> Result<v1::PartitionList, ApiError> {
-    let view = router.view().filter(|view| !view.partitions().is_empty()).ok_or_else(|| router.not_ready())?;
+    let view = router.view().filter(|view| view.has_metadata && !view.partitions().is_empty());
+    let view = view.ok_or_else(|| router.not_ready())?;
     let settings = view.partition_settings;
     Ok(v1::PartitionList {
         schema_version: SCHEMA_VERSION,

@@ -18,6 +18,9 @@ pub struct ClusterView {
     pub forming: Option<Forming>,
     /// The reason why this node will not participate until an operator intervenes, if any.
     pub blocked: Option<Reason>,
+    /// Whether consensusd has read the cluster's metadata. Until then, the view has only the initial members and the
+    /// first partition, so it does not show that others do not exist (MEM-12).
+    pub has_metadata: bool,
     /// The members, ordered by id.
     pub members: Vec<MemberView>,
     /// Whether this node was added to the cluster and has not received all data yet.
@@ -38,6 +41,9 @@ pub struct ClusterView {
     pub can_finalize: bool,
     /// The format level that all members have saved and that the logs may therefore use, or 0 if unknown.
     pub level: u32,
+    /// The format level in this node's data directory. Unlike `level`, it is known before the metadata has been read,
+    /// and does not decrease while the metadata is rebuilt.
+    pub saved_level: u32,
     /// The text of the installed licence, or empty if there is none.
     pub licence: String,
     /// The users and permissions, as encoded by a gateway. This is empty if there are none, and `None` until they have
@@ -51,6 +57,17 @@ impl ClusterView {
     /// Returns whether this node cannot take part in its cluster, for example because it was removed.
     pub fn is_excluded(&self) -> bool {
         self.blocked.is_some() && !self.ready
+    }
+
+    /// Returns whether the cluster may have reached a format level, which every node saves first (MEM-6). A lower
+    /// `self.level` does not rule that out, because this node's metadata can be missing or outdated (MEM-11).
+    pub fn may_have_level(&self, level: u32) -> bool {
+        self.level >= level || (self.saved_level >= level && !crate::planted("saved-level-ignored"))
+    }
+
+    /// Returns whether the cluster is known to have no other member.
+    pub fn is_alone(&self) -> bool {
+        self.members.len() <= 1 && (self.has_metadata || crate::planted("initial-member-is-alone"))
     }
 
     /// Returns the member with the given id.

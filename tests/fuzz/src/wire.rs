@@ -311,8 +311,10 @@ pub fn seeds() -> Vec<Vec<u8>> {
         moved: Vec::new(),
         is_missing_data: false,
         quarantine: Some("why".into()),
+        has_metadata: true,
         can_finalize: true,
         level: 3,
+        saved_level: 4,
         licence: String::new(),
         access: None,
     };

@@ -42,7 +42,7 @@ fn the_api_is_reported_only_if_it_is_enabled_or_has_keys() {
 fn a_pending_upgrade_is_explained_without_changing_the_verdict() {
     let mut fixture = serving();
     fixture.view.groups.pop();
-    fixture.view.level = ETCD_LEVEL - 1;
+    (fixture.view.level, fixture.view.saved_level) = (ETCD_LEVEL - 1, ETCD_LEVEL - 1);
     assert_eq!(state(&fixture), "starting");
     fixture.view.members[2].known_level = Some(ETCD_LEVEL - 1);
     let (diagnosis, headline) = fixture.diagnose();

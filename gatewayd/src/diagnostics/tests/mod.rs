@@ -448,3 +448,14 @@ fn mem_9_lagging_voter_reduces_fault_tolerance() {
     fixture.view.members[2].lag_ms = Some(LAGGING_MS + 1);
     assert_eq!(fixture.diagnose().0.failures_tolerated, 0);
 }
+
+#[test]
+fn mem_12_a_node_without_the_metadata_reports_that_it_is_starting() {
+    let degraded = Fixture::healthy().without(3, DownReason::Refused);
+    for (mut fixture, verdict) in [(Fixture::healthy(), Verdict::NoQuorum), (degraded, Verdict::Degraded)] {
+        fixture.view.has_metadata = false;
+        let (diagnosis, _) = fixture.diagnose();
+        assert_eq!(diagnosis.verdict, verdict);
+        assert!(diagnosis.reasons.iter().any(|reason| reason.code == "STARTING"), "{:?}", diagnosis.reasons);
+    }
+}

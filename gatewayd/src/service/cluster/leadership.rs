@@ -35,7 +35,7 @@ impl ClusterAdmin {
         let view = self.router.view().filter(|view| !view.groups.is_empty());
         let view = view.ok_or_else(|| self.router.not_ready())?;
         if !name.is_empty() {
-            let to = view.member_named(name).ok_or_else(|| no_member(name))?;
+            let to = view.member_named(name).ok_or_else(|| no_member(&view, name))?;
             let all: Vec<GroupId> =
                 view.groups.iter().filter(|group| shares_leader(&view, group)).map(|group| group.id).collect();
             if !led_elsewhere(&view, &all, to.id).is_empty()
@@ -45,7 +45,7 @@ impl ClusterAdmin {
             }
             return self.transfer_groups(to.id, all, BTreeSet::new(), deadline).await;
         }
-        if view.members.len() < 2 {
+        if view.is_alone() {
             let alone = "the cluster has no other member to transfer leadership to";
             return Err(ApiError::new(ErrorCode::PreconditionFailed, alone)
                 .with_remedy("A single-node cluster needs no leadership transfer."));

@@ -4,7 +4,7 @@ use super::{ClusterAdmin, precondition};
 use crate::auth::{Caller, Policy, ReadConsistency, Requirement};
 use crate::diagnostics::LAGGING_MS;
 use crate::peer::frame::{Call, Reply};
-use crate::router::{AttemptError, FORWARD_TIMEOUT, Leader, RETRY_DELAY};
+use crate::router::{AttemptError, FORWARD_TIMEOUT, Leader, RETRY_DELAY, if_metadata_is_known};
 use crate::service::stats_client::new_node_requires_auth;
 use crate::view::count_voters;
 use http::uri::Authority;
@@ -53,10 +53,11 @@ fn api_error(error: MembersError) -> ApiError {
     ApiError::new(code, error.message).with_remedy(error.remedy)
 }
 
-/// Builds the error for an unknown member name.
-pub(crate) fn no_member(name: &str) -> ApiError {
-    ApiError::new(ErrorCode::NotFound, format!("no member is called '{name}'"))
-        .with_remedy("To list the members, run: maree-db-cli cluster status")
+/// Builds the error for a member name that is not in the view.
+pub(crate) fn no_member(view: &ClusterView, name: &str) -> ApiError {
+    let error = ApiError::new(ErrorCode::NotFound, format!("no member is called '{name}'"))
+        .with_remedy("To list the members, run: maree-db-cli cluster status");
+    if_metadata_is_known(view, error)
 }
 
 /// Rejects a malformed address before any node tries to connect to it.
@@ -224,9 +225,13 @@ impl ClusterAdmin {
     /// # Errors
     /// Returns an error if the member is unknown, does not respond, or is needed for a quorum.
     pub async fn drain(&self, name: &str, drains: bool, dry_run: bool, deadline: Instant) -> Result<(), ApiError> {
+        if drains {
+            // The member may be needed for the quorum of any partition.
+            self.router.await_metadata(deadline).await?;
+        }
         let view = self.router.view().filter(|view| !view.members.is_empty());
         let view = view.ok_or_else(|| self.router.not_ready())?;
-        let member = view.member_named(name).ok_or_else(|| no_member(name))?;
+        let member = view.member_named(name).ok_or_else(|| no_member(&view, name))?;
         let id = member.id;
         let knows_voters = |group: &GroupView| group.replicas.iter().any(|(.., votes)| *votes);
         if self.router.is_bft() && !dry_run && view.me.id != Some(id) {
@@ -302,8 +307,10 @@ impl ClusterAdmin {
     /// drains sees the other.
     async fn confirm_drain(&self, view: &ClusterView, member: &MemberView, deadline: Instant) -> Result<(), ApiError> {
         tokio::time::sleep(DRAIN_REPORT_DELAY).await;
+        // If consensusd does not return in time, its last complete view is the best evidence.
+        let now = self.router.await_metadata(deadline).await.ok().or_else(|| self.router.calls().last_complete_view());
         // Ignore lag here, because a node that takes over a partition lags briefly.
-        let Some(reason) = self.router.view().and_then(|now| self.quorum_risk(&now, member.id, u64::MAX)) else {
+        let Some(reason) = now.and_then(|now| self.quorum_risk(&now, member.id, u64::MAX)) else {
             return Ok(());
         };
         let reverted = self.set_drained(view, member, false, deadline).await;

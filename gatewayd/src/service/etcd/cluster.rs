@@ -84,7 +84,12 @@ impl EtcdService {
             Err(error) if matches!(error.code, ErrorCode::Unauthenticated | ErrorCode::PermissionDenied) => false,
             Err(error) => return Err(error.into()),
         };
-        let view = self.router.view().filter(|view| !view.members.is_empty()).ok_or(EtcdError::NoLeader)?;
+        // Clients replace their endpoints with this list, so it must be complete.
+        let view = match self.router.calls().last_complete_view() {
+            None => self.router.await_metadata(deadline).await.ok(),
+            view => view,
+        };
+        let view = view.filter(|view| !view.members.is_empty()).ok_or(EtcdError::NoLeader)?;
         let members = view.members.iter().map(|member| self.member(member, has_permission)).collect();
         Ok(pb::MemberListResponse { header: self.header(Revision(0)), members })
     }

@@ -1,7 +1,7 @@
 //! TamperLock's operator commands: seal, rebuild, and release from quarantine.
 
 use super::{formed_view, group_of};
-use crate::router::Router;
+use crate::router::{Router, if_metadata_is_known};
 use crate::service::cluster::no_member;
 use crate::view::is_quarantined;
 use futures::{StreamExt, TryStreamExt, stream};
@@ -18,6 +18,7 @@ const CONCURRENT_SEALS_MAX: usize = 64;
 /// Starts a seal in each group that has a chain.
 pub(crate) async fn seal(router: &Router, request: v1::SealRequest) -> Result<v1::SealResponse, ApiError> {
     let deadline = router.deadline(request.timeout_ms)?;
+    router.await_metadata(deadline).await?;
     let groups = groups_where(&all_chains(router).await?, |_| true);
     let seals = groups.into_iter().map(|group| async move {
         let size = router.propose_seal(group, deadline).await?;
@@ -81,8 +82,9 @@ pub(crate) async fn release(router: &Router, request: v1::ReleaseRequest) -> Res
     }
     if groups.is_empty() {
         let message = format!("{} is not in quarantine", request.node);
-        return Err(ApiError::new(ErrorCode::PreconditionFailed, message)
-            .with_remedy("To see the state of each replica, run: maree-db-cli tamperlock status"));
+        let error = ApiError::new(ErrorCode::PreconditionFailed, message)
+            .with_remedy("To see the state of each replica, run: maree-db-cli tamperlock status");
+        return Err(if_metadata_is_known(&view, error));
     }
     let order = OperatorOrder::Release;
     send_order(router, &groups, ChainCall::Order { node, order }, deadline).await?;
@@ -93,7 +95,7 @@ fn node_named(view: &ClusterView, name: &str) -> Result<NodeId, ApiError> {
     if name.is_empty() {
         return Err(ApiError::bad_request("node is required: specify a member name"));
     }
-    let member = view.member_named(name).ok_or_else(|| no_member(name))?;
+    let member = view.member_named(name).ok_or_else(|| no_member(view, name))?;
     Ok(member.id)
 }
 

@@ -14,7 +14,7 @@ pub(crate) use proofs::{checkpoint, consistency, proof, receipt, tile};
 pub(crate) use signed_notes::verifier_key;
 pub(crate) use status::{chains, status};
 
-use crate::router::Router;
+use crate::router::{Router, if_metadata_is_known};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
@@ -35,9 +35,10 @@ fn group_of(view: &ClusterView, number: Option<u64>) -> Result<GroupId, ApiError
     let group = u32::try_from(number).ok().map(GroupId);
     let group = group.filter(|group| view.group(*group).is_some());
     group.ok_or_else(|| {
-        ApiError::new(ErrorCode::NotFound, format!("group {number} does not exist")).with_remedy(
+        let error = ApiError::new(ErrorCode::NotFound, format!("group {number} does not exist")).with_remedy(
             "Group 0 holds the cluster metadata. To list the groups that hold keys, run: maree-db-cli partition list",
-        )
+        );
+        if_metadata_is_known(view, error)
     })
 }
 

@@ -22,12 +22,13 @@ pub(crate) async fn checkpoint(
     request: v1::CheckpointRequest,
 ) -> Result<v1::Checkpoint, ApiError> {
     let deadline = router.deadline(request.timeout_ms)?;
-    let view = formed_view(router)?;
-    let group = group_of(&view, request.group)?;
+    let group = group_of(&*formed_view(router)?, request.group)?;
     router.allow_chain(caller, group, deadline).await?;
     let ChainReply::Checkpoint(signed) = router.request_checkpoint(group, deadline).await? else {
         return Err(unexpected());
     };
+    // The checkpoint lists the partitions, and clients verify only those.
+    let view = router.await_metadata(deadline).await?;
     let mut checkpoint = signed_notes::cosigned(&view, group, &signed);
     // Clients go on to request the checkpoint of every listed group, so omit one that would be denied.
     if view.group(ETCD_GROUP).is_some() {
@@ -52,7 +53,7 @@ pub(crate) async fn receipt(
     let deadline = router.deadline(request.timeout_ms)?;
     let view = formed_view(router)?;
     let revision = Revision(request.revision);
-    let group = if request.group.is_none() && view.level >= PARTITION_LEVEL && !router.is_bft() {
+    let group = if request.group.is_none() && view.may_have_level(PARTITION_LEVEL) && !router.is_bft() {
         partition_of_write(router, &request.key, revision, deadline).await?
     } else {
         group_of(&view, request.group)?
@@ -62,7 +63,7 @@ pub(crate) async fn receipt(
     let ChainReply::Receipt(inclusion, signed) = reply.await? else {
         return Err(unexpected());
     };
-    let signed = signed_notes::cosigned(&*formed_view(router)?, group, &signed);
+    let signed = signed_notes::cosigned(&*router.await_metadata(deadline).await?, group, &signed);
     Ok(v1::Receipt {
         checkpoint: signed.checkpoint,
         keys: signed.keys,

@@ -148,6 +148,9 @@ async fn a_size_is_not_found_only_when_all_acknowledged_writes_are_applied() {
 #[tokio::test]
 async fn final_errors_have_a_code_and_a_remedy() {
     let (mut node, router) = healthy_node();
+    let mut before_upgrade = (*router.view().unwrap()).clone();
+    (before_upgrade.level, before_upgrade.saved_level) = (0, 0);
+    node.consensus_sends(&FromConsensus::View(Box::new(before_upgrade)));
     let since = Revision(5);
     for (error, code, remedy) in [
         (ChainError::Off, ErrorCode::PreconditionFailed, "cluster finalize"),

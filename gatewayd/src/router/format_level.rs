@@ -1,0 +1,92 @@
+//! Delays or rejects requests that need a higher format level than the cluster is known to have.
+
+use super::{BUSY_RETRY_DELAY, Router};
+use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
+use mareedb_ipc::wire::stable::hello::is_at_least_release;
+use mareedb_ipc::wire::view::ClusterView;
+use tokio::time::Instant;
+
+impl Router {
+    /// Waits until all members support format level 3, which includes watches and expiry. A new cluster reaches it
+    /// shortly after forming.
+    pub(crate) async fn await_watch_level(&self, deadline: Instant) -> Result<(), ApiError> {
+        self.await_level(WATCH_LEVEL, deadline).await
+    }
+
+    /// Waits until the cluster has reached the given format level.
+    pub(crate) async fn await_level(&self, level: u32, deadline: Instant) -> Result<(), ApiError> {
+        loop {
+            let is_late = Instant::now() >= deadline;
+            match self.view() {
+                Some(view) if view.level >= level => return Ok(()),
+                // MEM-11: clients do not retry this error.
+                Some(view) if !view.may_have_level(level) && (is_upgrading(&view) || (is_late && view.ready)) => {
+                    return Err(not_finalized());
+                }
+                Some(view) if is_late && view.ready => return Err(level_unconfirmed()),
+                _ if is_late => return Err(self.not_ready()),
+                _ => {}
+            }
+            self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
+        }
+    }
+}
+
+/// Returns whether the format level will not rise without an operator.
+fn is_upgrading(view: &ClusterView) -> bool {
+    let is_old = |version: &str| !version.is_empty() && !is_at_least_release(version, 0, 2);
+    view.can_finalize || view.members.iter().any(|member| is_old(&member.version))
+}
+
+fn not_finalized() -> ApiError {
+    let reason = "the request was not executed: this feature is unavailable until the cluster's upgrade is finalized";
+    ApiError::new(ErrorCode::Unsupported, reason)
+        .with_remedy("When all nodes are online and on this release, run maree-db-cli cluster finalize.")
+}
+
+fn level_unconfirmed() -> ApiError {
+    let reason = "the request was not executed: this node has not yet confirmed that all members support this feature";
+    ApiError::new(ErrorCode::NotReady, reason)
+        .with_remedy("Retry, or use another node. If the error persists, run maree-db-cli cluster status.")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, view};
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+
+    fn node_at_level_0(saved_level: u32, can_finalize: bool) -> TestNode {
+        let mut node = TestNode::new(Config::default());
+        let view = ClusterView { level: 0, saved_level, can_finalize, ..view(1, 1) };
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        node
+    }
+
+    #[tokio::test]
+    async fn mem_11_a_node_without_current_metadata_waits_for_it() {
+        // Metadata from before an upgrade also makes the node believe that the upgrade can be finalized.
+        for can_finalize in [false, true] {
+            let mut node = node_at_level_0(WATCH_LEVEL, can_finalize);
+            let router = node.router.clone();
+            assert_eq!(router.await_watch_level(Instant::now()).await.unwrap_err().code, ErrorCode::NotReady);
+
+            let mut request = std::pin::pin!(router.await_watch_level(later()));
+            assert!(futures::poll!(request.as_mut()).is_pending());
+            node.set_leaders(1, 1);
+            request.await.unwrap();
+        }
+    }
+
+    #[tokio::test]
+    async fn a_level_that_this_node_has_not_saved_is_unsupported() {
+        for (can_finalize, deadline) in [(true, later()), (false, Instant::now())] {
+            let node = node_at_level_0(WATCH_LEVEL - 1, can_finalize);
+            let response = futures::FutureExt::now_or_never(node.router.await_watch_level(deadline));
+            assert_eq!(response.unwrap().unwrap_err().code, ErrorCode::Unsupported);
+        }
+    }
+}

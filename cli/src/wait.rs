@@ -82,7 +82,11 @@ impl Condition {
     fn unmet_reason(&self, status: &v1::ClusterStatusResponse) -> Result<Option<String>, Failure> {
         let is_awaited = |member: &&v1::Member| self.node.as_ref().is_none_or(|node| *node == member.name);
         let awaited: Vec<&v1::Member> = status.members.iter().filter(is_awaited).collect();
-        if let (Some(node), true) = (&self.node, awaited.is_empty() && !status.members.is_empty()) {
+        // A node that is starting or has no quorum may not know the members that were added later.
+        let knows_members = !status.members.is_empty()
+            && status.verdict != Verdict::NoQuorum.as_str()
+            && status.reasons.iter().all(|reason| reason.code != "STARTING");
+        if let (Some(node), true) = (&self.node, awaited.is_empty() && knows_members) {
             let message = format!("no member is called '{node}'");
             return Err(ApiError::new(ErrorCode::NotFound, message)
                 .with_remedy("Run maree-db-cli cluster status to list the members.")
@@ -174,6 +178,21 @@ mod tests {
         assert_eq!(all.report(&done), "All nodes running 1.1.0. Rolling upgrade complete.\n");
         let last = condition(Some("node1"), Some("1.1.0")).report(&done);
         assert_eq!(last.lines().count(), 2, "{last}");
+    }
+
+    #[test]
+    fn a_member_that_a_starting_node_does_not_list_is_awaited() {
+        let node4 = condition(Some("node4"), None);
+        let mut status = status(["1.1.0"; 3], ["ok"; 3]);
+        for (verdict, code, waits) in [
+            (Verdict::NoQuorum, "NO_QUORUM", true),
+            (Verdict::Degraded, "STARTING", true),
+            (Verdict::Degraded, "MEMBER_DOWN", false),
+        ] {
+            status.verdict = verdict.into();
+            status.reasons = vec![v1::Reason { code: code.into(), ..v1::Reason::default() }];
+            assert_eq!(matches!(node4.unmet_reason(&status), Ok(Some(_))), waits, "{code}");
+        }
     }
 
     #[test]

@@ -113,7 +113,8 @@ pub(crate) fn verdict(input: &DiagnosticInput<'_>, view: &ClusterView) -> (Verdi
     let joined = view.members.iter().filter(|member| !member.joining);
     reasons.extend(joined.flat_map(|member| problems(input, view, member)));
     // Writes block until a new cluster's chain has started. A client that waits for "healthy" must find the node ready.
-    let is_starting = !(view.ready && view.has_metadata) && !view.is_missing_data && view.quarantine.is_none();
+    let has_started = view.ready && view.has_metadata;
+    let is_starting = !has_started && !view.is_missing_data && view.quarantine.is_none();
     if !reasons.is_empty() {
         // MEM-12: the other reasons cover only the initial members.
         reasons.extend((is_starting && !view.has_metadata).then(starting));

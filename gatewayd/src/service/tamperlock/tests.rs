@@ -77,6 +77,12 @@ fn healthy_node() -> (TestNode, Arc<Router>) {
     node_with(vec![healthy_chain(META_GROUP), healthy_chain(FIRST_DATA_GROUP)])
 }
 
+fn set_level(node: &mut TestNode, level: u32) {
+    let mut view = (*node.router.view().unwrap()).clone();
+    (view.level, view.saved_level) = (level, level);
+    node.consensus_sends(&FromConsensus::View(Box::new(view)));
+}
+
 /// Responds to the next call, which must be a chain request, and returns that request.
 async fn respond<T: Debug>(
     node: &mut TestNode,
@@ -148,9 +154,7 @@ async fn a_size_is_not_found_only_when_all_acknowledged_writes_are_applied() {
 #[tokio::test]
 async fn final_errors_have_a_code_and_a_remedy() {
     let (mut node, router) = healthy_node();
-    let mut before_upgrade = (*router.view().unwrap()).clone();
-    (before_upgrade.level, before_upgrade.saved_level) = (0, 0);
-    node.consensus_sends(&FromConsensus::View(Box::new(before_upgrade)));
+    set_level(&mut node, CHAIN_LEVEL - 1);
     let since = Revision(5);
     for (error, code, remedy) in [
         (ChainError::Off, ErrorCode::PreconditionFailed, "cluster finalize"),
@@ -223,9 +227,12 @@ async fn requests_are_bounded_in_number_and_in_time() {
 #[tokio::test]
 async fn a_seal_is_proposed_only_where_there_is_a_chain() {
     let (mut node, router) = node_with(Vec::new());
-    let off = seal(&router, v1::SealRequest::default()).await.unwrap_err();
-    assert_eq!(off.code, ErrorCode::PreconditionFailed);
-    assert!(node.has_no_call());
+    // MEM-11: only a cluster below the level needs to be finalized.
+    for (level, code) in [(CHAIN_LEVEL - 1, ErrorCode::PreconditionFailed), (CHAIN_LEVEL, ErrorCode::NotReady)] {
+        set_level(&mut node, level);
+        assert_eq!(seal(&router, v1::SealRequest::default()).await.unwrap_err().code, code);
+        assert!(node.has_no_call());
+    }
 
     node.consensus_sends(&FromConsensus::Chains(vec![healthy_chain(META_GROUP)]));
     let mut pending = pin!(seal(&router, v1::SealRequest { timeout_ms: 60_000 }));

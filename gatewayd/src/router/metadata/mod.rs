@@ -5,7 +5,11 @@ use super::{BUSY_RETRY_DELAY, Router};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::view::ClusterView;
 use std::sync::Arc;
+use std::time::Duration;
 use tokio::time::Instant;
+
+/// How long to wait for a member's first message. Members send several per second.
+const FIRST_CONTACT_TIMEOUT: Duration = Duration::from_millis(1_500);
 
 impl Router {
     /// Waits for a view with the metadata. Fails immediately if this node cannot expect it soon.
@@ -21,6 +25,28 @@ impl Router {
             }
             self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
         }
+    }
+
+    /// Waits until the view can be trusted to show which members are down. A restarted consensusd reports each member
+    /// as offline until its first message arrives.
+    pub(crate) async fn await_first_contacts(&self, deadline: Instant) -> Result<(), ApiError> {
+        let until = Instant::now() + FIRST_CONTACT_TIMEOUT;
+        while Instant::now() < until {
+            let silent = self.view().and_then(|view| {
+                let member = view.members.iter().find(|member| !member.online && member.last_contact_ms.is_none())?;
+                Some(member.name.clone())
+            });
+            let Some(name) = silent else {
+                break;
+            };
+            if Instant::now() >= deadline {
+                let reason = format!("this node has received no message from {name} since it started");
+                return Err(ApiError::new(ErrorCode::NotReady, reason)
+                    .with_remedy("Retry with a longer timeout, or use another node."));
+            }
+            self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
+        }
+        Ok(())
     }
 }
 

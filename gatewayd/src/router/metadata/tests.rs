@@ -7,7 +7,7 @@ use crate::service::{licence, partitions};
 use mareedb_config::{Config, TlsMode};
 use mareedb_ipc::wire::gateway::FromConsensus;
 use mareedb_ipc::wire::stable::command::Command;
-use mareedb_ipc::wire::{Revision, decode};
+use mareedb_ipc::wire::{NodeId, ReplicaId, Revision, decode};
 use std::pin::pin;
 
 /// The first view of a restarted consensusd in a cluster that grew from this node.
@@ -73,4 +73,25 @@ async fn requests_wait_for_the_metadata_unless_it_is_quarantined() {
         let response = futures::FutureExt::now_or_never(request).expect("the view should end the wait");
         assert_eq!(response.ok().map(|view| view.partitions().len()), partitions);
     }
+}
+
+#[tokio::test]
+async fn a_drain_waits_for_the_first_message_of_each_member() {
+    let mut node = TestNode::new(Config::default());
+    let cluster = node.services.cluster.clone();
+    let mut healthy = view(1, 1);
+    for group in &mut healthy.groups {
+        group.replicas = [1, 2, 3].map(|id| (ReplicaId(id), NodeId(id), true)).into();
+    }
+    let mut restarted = healthy.clone();
+    (restarted.members[1].online, restarted.members[1].last_contact_ms) = (false, None);
+    report(&mut node, restarted);
+    let dry_run = |deadline| cluster.drain("node3", true, true, deadline);
+    assert_eq!(dry_run(Instant::now()).await.unwrap_err().code, ErrorCode::NotReady);
+    assert_eq!(dry_run(later()).await.unwrap_err().code, ErrorCode::PreconditionFailed, "node2 stayed silent");
+
+    let mut request = pin!(dry_run(later()));
+    assert!(futures::poll!(request.as_mut()).is_pending());
+    report(&mut node, healthy);
+    request.await.unwrap();
 }

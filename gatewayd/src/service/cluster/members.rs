@@ -229,6 +229,7 @@ impl ClusterAdmin {
             // The member may be needed for the quorum of any partition.
             self.router.await_metadata(deadline).await?;
         }
+        self.router.await_first_contacts(deadline).await?;
         let view = self.router.view().filter(|view| !view.members.is_empty());
         let view = view.ok_or_else(|| self.router.not_ready())?;
         let member = view.member_named(name).ok_or_else(|| no_member(&view, name))?;
@@ -308,7 +309,10 @@ impl ClusterAdmin {
     async fn confirm_drain(&self, view: &ClusterView, member: &MemberView, deadline: Instant) -> Result<(), ApiError> {
         tokio::time::sleep(DRAIN_REPORT_DELAY).await;
         // If consensusd does not return in time, its last complete view is the best evidence.
-        let now = self.router.await_metadata(deadline).await.ok().or_else(|| self.router.calls().last_complete_view());
+        if self.router.await_metadata(deadline).await.is_ok() {
+            let _ = self.router.await_first_contacts(deadline).await;
+        }
+        let now = self.router.calls().last_complete_view();
         // Ignore lag here, because a node that takes over a partition lags briefly.
         let Some(reason) = now.and_then(|now| self.quorum_risk(&now, member.id, u64::MAX)) else {
             return Ok(());

@@ -9,6 +9,7 @@ use crate::limits::responses::{ResponseBody, Watchdog};
 use crate::rest::expects_continue;
 use crate::tls::Socket;
 use bytes::Bytes;
+use futures::future::{FusedFuture, FutureExt};
 use h2::server::SendResponse;
 use h2::{Ping, PingPong, Reason, RecvStream, SendStream};
 use http::{Method, Request, Response, StatusCode, header};
@@ -22,7 +23,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::{Duration, SystemTime};
-use tokio::sync::Notify;
+use tokio::sync::{Notify, oneshot};
 use tokio::time::{sleep, timeout};
 
 /// The flow control window for request bodies, both per stream and per connection.
@@ -30,6 +31,10 @@ const WINDOW_BYTES: u32 = 1 << 20;
 const HEADER_BYTES_MAX: u32 = 16 << 10;
 /// The time limit for the response to a ping, which may be queued behind a slow upload.
 const PONG_LIMIT: Duration = Duration::from_secs(60);
+/// The longest delay of a response while the unread rest of its request arrives.
+const DISCARD_LIMIT: Duration = Duration::from_millis(500);
+/// The most that is received of a request body that nobody reads.
+const DISCARD_BYTES_MAX: usize = 4 << 20;
 
 /// Serves a connection until it ends. After `closing` is notified, the client may start no more requests.
 pub(super) async fn serve(
@@ -56,8 +61,8 @@ pub(super) async fn serve(
             accepted = connection.accept() => {
                 let Some((request, sender)) = accepted.transpose()? else { return Ok(()) };
                 let (body_wanted, is_head) = (Arc::new(Notify::new()), request.method() == Method::HEAD);
-                let response = gate.call(RequestBody::wrap(request, &body_wanted));
-                executor.execute(respond(response, sender, body_wanted, is_head));
+                let (request, unread) = RequestBody::wrap(request, &body_wanted);
+                executor.execute(respond(gate.call(request), sender, body_wanted, unread, is_head));
             }
             () = &mut hangs => return Err("the client does not respond to pings".into()),
         }
@@ -78,9 +83,11 @@ async fn respond(
     response: impl Future<Output = Result<Response<ResponseBody>, Infallible>>,
     mut sender: SendResponse<Bytes>,
     body_wanted: Arc<Notify>,
+    unread: oneshot::Receiver<RecvStream>,
     is_head: bool,
 ) -> ServeResult {
     let mut response = pin!(response);
+    let mut discarded = pin!(discard(unread).fuse());
     let (mut head, body) = loop {
         tokio::select! {
             biased;
@@ -89,8 +96,14 @@ async fn respond(
                 sender.send_informational(Response::builder().status(StatusCode::CONTINUE).body(())?)?;
             }
             _ = poll_fn(|context| sender.poll_reset(context)) => return Ok(()),
+            () = &mut discarded => {}
         }
     };
+    // A response that precedes the end of its request resets the stream. RFC 9113 allows that, but curl 7.88 then
+    // reports a framing error instead of the response.
+    if !discarded.is_terminated() {
+        let _ = timeout(DISCARD_LIMIT, discarded).await;
+    }
     head.headers.insert(header::DATE, httpdate::fmt_http_date(SystemTime::now()).try_into()?);
     let is_empty = is_head || body.is_end_stream();
     if let Some(bytes) = body.size_hint().exact().filter(|_| !is_empty) {
@@ -98,6 +111,18 @@ async fn respond(
     }
     let stream = sender.send_response(Response::from_parts(head, ()), is_empty)?;
     if is_empty { Ok(()) } else { send_body(body, stream).await }
+}
+
+/// Receives and drops the part of a request body that its handler did not read.
+async fn discard(unread: oneshot::Receiver<RecvStream>) {
+    let Ok(mut stream) = unread.await else { return };
+    let mut bytes = 0;
+    while let Some(Ok(data)) = stream.data().await {
+        bytes += data.len();
+        if stream.flow_control().release_capacity(data.len()).is_err() || bytes > DISCARD_BYTES_MAX {
+            return;
+        }
+    }
 }
 
 /// Sends a body no faster than the client reads it.
@@ -126,7 +151,8 @@ async fn send_body(mut body: ResponseBody, mut stream: SendStream<Bytes>) -> Ser
 }
 
 struct RequestBody {
-    stream: RecvStream,
+    /// The stream, and where to pass it if it is dropped before its end. Only `drop` takes them.
+    open: Option<(RecvStream, oneshot::Sender<RecvStream>)>,
     /// The number of bytes remaining according to `content-length`.
     left_bytes: Option<u64>,
     /// Notified on the first read if the client waits for `100 Continue`, so that a request can be rejected before its
@@ -135,10 +161,23 @@ struct RequestBody {
 }
 
 impl RequestBody {
-    fn wrap(request: Request<RecvStream>, wanted: &Arc<Notify>) -> Request<RequestBody> {
+    fn wrap(request: Request<RecvStream>, wanted: &Arc<Notify>) -> (Request<Self>, oneshot::Receiver<RecvStream>) {
         let left_bytes = request.headers().get(header::CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
         let wanted = expects_continue(request.headers()).then(|| wanted.clone());
-        request.map(|stream| RequestBody { stream, left_bytes, wanted })
+        let (sender, unread) = oneshot::channel();
+        (request.map(|stream| RequestBody { open: Some((stream, sender)), left_bytes, wanted }), unread)
+    }
+}
+
+impl Drop for RequestBody {
+    fn drop(&mut self) {
+        // A client that still waits for `100 Continue` sends nothing more.
+        if let Some((stream, sender)) = self.open.take()
+            && !stream.is_end_stream()
+            && self.wanted.is_none()
+        {
+            let _ = sender.send(stream);
+        }
     }
 }
 
@@ -155,16 +194,17 @@ impl Body for RequestBody {
         if let Some(wanted) = self.wanted.take() {
             wanted.notify_one();
         }
-        let Some(data) = ready!(self.stream.poll_data(context)).transpose()? else {
-            return self.stream.poll_trailers(context).map_ok(|it| it.map(Frame::trailers)).map(Result::transpose);
+        let Some((stream, _)) = &mut self.open else { return Poll::Ready(None) };
+        let Some(data) = ready!(stream.poll_data(context)).transpose()? else {
+            return stream.poll_trailers(context).map_ok(|it| it.map(Frame::trailers)).map(Result::transpose);
         };
-        self.stream.flow_control().release_capacity(data.len())?;
+        stream.flow_control().release_capacity(data.len())?;
         self.left_bytes = self.left_bytes.map(|left| left.saturating_sub(data.len() as u64));
         Poll::Ready(Some(Ok(Frame::data(data))))
     }
 
     fn is_end_stream(&self) -> bool {
-        self.stream.is_end_stream()
+        self.open.as_ref().is_none_or(|(stream, _)| stream.is_end_stream())
     }
 
     fn size_hint(&self) -> SizeHint {

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use http::{Request, StatusCode};
 use mareedb_testbed::tls::Protection;
 use std::future::poll_fn;
+use std::time::{Duration, Instant};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -58,4 +59,20 @@ async fn a_head_request_that_is_rejected_before_its_route_gets_no_body() {
     let without_tls = Request::head(format!("http://{addr}/v1/kv/k")).body(()).unwrap();
     let response = client.send_request(without_tls, true).unwrap().0.await.unwrap();
     assert!(response.status() == StatusCode::BAD_REQUEST && response.body().is_end_stream(), "{response:?}");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_rejection_waits_for_the_request_body_for_a_limited_time() {
+    let testbed = healthy(test_cluster(1, "").protected_by(Protection::Tls)).await;
+    let addr = testbed.cluster.nodes[0].rest();
+    let (mut client, connection) = h2::client::handshake(TcpStream::connect(addr).await.unwrap()).await.unwrap();
+    tokio::spawn(connection);
+    for is_complete in [true, false] {
+        let without_tls = Request::put(format!("http://{addr}/v1/kv/k")).body(()).unwrap();
+        let started = Instant::now();
+        let (response, mut body) = client.send_request(without_tls, false).unwrap();
+        body.send_data("value".into(), is_complete).unwrap();
+        assert_eq!(timeout(TIMEOUT, response).await.unwrap().unwrap().status(), StatusCode::BAD_REQUEST);
+        assert!(is_complete || started.elapsed() >= Duration::from_millis(500), "the stream was reset immediately");
+    }
 }

@@ -5,7 +5,7 @@ use super::client_stream::ClientStream;
 use super::middleware::{Gate, ReceivedBody};
 use super::{LATE_FRAMES_MAX, PENDING_RESETS_MAX, PING_INTERVAL, ServeResult};
 use crate::limits::STREAMS_MAX;
-use crate::limits::responses::{ResponseBody, Watchdog};
+use crate::limits::responses::{OpenRequest, ResponseBody, Watchdog};
 use crate::rest::expects_continue;
 use crate::tls::Socket;
 use bytes::Bytes;
@@ -102,6 +102,8 @@ async fn respond(
     // A response that precedes the end of its request resets the stream. RFC 9113 allows that, but curl 7.88 then
     // reports a framing error instead of the response.
     if !discarded.is_terminated() {
+        // Keep a closing connection open until the response is sent.
+        let _open = OpenRequest::start();
         let _ = timeout(DISCARD_LIMIT, discarded).await;
     }
     head.headers.insert(header::DATE, httpdate::fmt_http_date(SystemTime::now()).try_into()?);

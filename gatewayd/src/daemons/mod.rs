@@ -36,6 +36,7 @@ pub struct Calls {
     readers: Vec<Reader>,
     view: watch::Sender<Option<Arc<ClusterView>>>,
     last_complete_view: Mutex<Option<Arc<ClusterView>>>,
+    metadata_since: Mutex<Option<Instant>>,
     /// The most recent [`FromConsensus::Appends`].
     appends: Mutex<Vec<(NodeId, HistogramSnapshot)>>,
     /// The chains reported by [`FromConsensus::Chains`], sorted by group.
@@ -182,6 +183,7 @@ impl Calls {
             readers: readers.into_iter().map(|outbox| Reader { outbox, pending: Mutex::default() }).collect(),
             view: watch::Sender::new(None),
             last_complete_view: Mutex::default(),
+            metadata_since: Mutex::default(),
             appends: Mutex::default(),
             chains: Mutex::default(),
         })
@@ -195,6 +197,11 @@ impl Calls {
     /// Returns the latest view that had the metadata, which may be from before a restart of consensusd (MEM-12).
     pub fn last_complete_view(&self) -> Option<Arc<ClusterView>> {
         self.last_complete_view.lock().clone()
+    }
+
+    /// Returns since when the views have had the metadata, or `None` if the latest one lacks it.
+    pub fn metadata_since(&self) -> Option<Instant> {
+        *self.metadata_since.lock()
     }
 
     /// Subscribes to changes of the cluster view.
@@ -460,6 +467,8 @@ impl Calls {
                 if view.has_metadata || mareedb_ipc::planted("metadata-forgotten") {
                     *self.last_complete_view.lock() = Some(view.clone());
                 }
+                let since = view.has_metadata.then(|| self.metadata_since().unwrap_or_else(Instant::now));
+                *self.metadata_since.lock() = since;
                 self.view.send_replace(Some(view));
             }
             FromConsensus::Targets { me, targets, recovered_from } => {

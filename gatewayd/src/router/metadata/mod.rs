@@ -27,26 +27,22 @@ impl Router {
         }
     }
 
-    /// Waits until the view can be trusted to show which members are down. A restarted consensusd reports each member
-    /// as offline until its first message arrives.
-    pub(crate) async fn await_first_contacts(&self, deadline: Instant) -> Result<(), ApiError> {
-        let until = Instant::now() + FIRST_CONTACT_TIMEOUT;
-        while Instant::now() < until {
-            let silent = self.view().and_then(|view| {
-                let member = view.members.iter().find(|member| !member.online && member.last_contact_ms.is_none())?;
-                Some(member.name.clone())
-            });
-            let Some(name) = silent else {
-                break;
+    /// Waits for a view that has the metadata and shows which members are down. A restarted consensusd reports each
+    /// member as offline until its first message arrives.
+    pub(crate) async fn await_first_contacts(&self, deadline: Instant) -> Result<Arc<ClusterView>, ApiError> {
+        loop {
+            let view = self.await_metadata(deadline).await?;
+            let is_recent = self.calls.metadata_since().is_none_or(|since| since.elapsed() < FIRST_CONTACT_TIMEOUT);
+            let silent = view.members.iter().find(|member| !member.online && member.last_contact_ms.is_none());
+            let Some(member) = silent.filter(|_| is_recent) else {
+                return Ok(view);
             };
             if Instant::now() >= deadline {
-                let reason = format!("this node has received no message from {name} since it started");
-                return Err(ApiError::new(ErrorCode::NotReady, reason)
-                    .with_remedy("Retry with a longer timeout, or use another node."));
+                let reason = format!("this node has just started and has no message from {} yet", member.name);
+                return Err(ApiError::new(ErrorCode::NotReady, reason).with_remedy("Retry, or use another node."));
             }
             self.wait_to_retry(BUSY_RETRY_DELAY, deadline).await;
         }
-        Ok(())
     }
 }
 

@@ -85,11 +85,14 @@ async fn a_drain_waits_for_the_first_message_of_each_member() {
     }
     let mut restarted = healthy.clone();
     (restarted.members[1].online, restarted.members[1].last_contact_ms) = (false, None);
-    report(&mut node, restarted);
+    report(&mut node, restarted.clone());
     let dry_run = |deadline| cluster.drain("node3", true, true, deadline);
     assert_eq!(dry_run(Instant::now()).await.unwrap_err().code, ErrorCode::NotReady);
     assert_eq!(dry_run(later()).await.unwrap_err().code, ErrorCode::PreconditionFailed, "node2 stayed silent");
+    assert_eq!(dry_run(Instant::now()).await.unwrap_err().code, ErrorCode::PreconditionFailed, "the wait is over");
 
+    report(&mut node, view_after_restart());
+    report(&mut node, restarted);
     let mut request = pin!(dry_run(later()));
     assert!(futures::poll!(request.as_mut()).is_pending());
     report(&mut node, healthy);

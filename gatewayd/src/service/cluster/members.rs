@@ -225,13 +225,14 @@ impl ClusterAdmin {
     /// # Errors
     /// Returns an error if the member is unknown, does not respond, or is needed for a quorum.
     pub async fn drain(&self, name: &str, drains: bool, dry_run: bool, deadline: Instant) -> Result<(), ApiError> {
-        if drains {
-            // The member may be needed for the quorum of any partition.
-            self.router.await_metadata(deadline).await?;
+        let view = match self.router.view() {
+            // An undrain needs only its member, so it also works if the metadata is damaged.
+            Some(view) if !drains && view.member_named(name).is_some_and(|member| member.online) => view,
+            _ => self.router.await_first_contacts(deadline - DRAIN_REPORT_DELAY).await?,
+        };
+        if view.members.is_empty() {
+            return Err(self.router.not_ready());
         }
-        self.router.await_first_contacts(deadline).await?;
-        let view = self.router.view().filter(|view| !view.members.is_empty());
-        let view = view.ok_or_else(|| self.router.not_ready())?;
         let member = view.member_named(name).ok_or_else(|| no_member(&view, name))?;
         let id = member.id;
         let knows_voters = |group: &GroupView| group.replicas.iter().any(|(.., votes)| *votes);
@@ -308,11 +309,9 @@ impl ClusterAdmin {
     /// drains sees the other.
     async fn confirm_drain(&self, view: &ClusterView, member: &MemberView, deadline: Instant) -> Result<(), ApiError> {
         tokio::time::sleep(DRAIN_REPORT_DELAY).await;
-        // If consensusd does not return in time, its last complete view is the best evidence.
-        if self.router.await_metadata(deadline).await.is_ok() {
-            let _ = self.router.await_first_contacts(deadline).await;
-        }
-        let now = self.router.calls().last_complete_view();
+        // If consensusd has restarted meanwhile, wait for it only as long as that leaves time to revert.
+        let now = self.router.await_first_contacts(deadline - DRAIN_REPORT_DELAY).await.ok();
+        let now = now.or_else(|| self.router.calls().last_complete_view());
         // Ignore lag here, because a node that takes over a partition lags briefly.
         let Some(reason) = now.and_then(|now| self.quorum_risk(&now, member.id, u64::MAX)) else {
             return Ok(());

@@ -14,6 +14,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, MutexGuard};
+use std::time::{Duration, Instant};
 
 /// The user with all permissions in a cluster that requires authentication.
 pub const USER: &str = "all";
@@ -101,7 +102,17 @@ pub fn grant_etcd_keys(node: &Node, cli: &Path) -> io::Result<()> {
 /// Runs a CLI command with the node's own credentials.
 fn run_as_root(node: &Node, cli: &Path, line: &str) -> io::Result<String> {
     let mut command = Command::new(cli);
-    output(command.env_clear().arg("--config").arg(&node.config).args(["--timeout", "30s"]).args(line.split(' ')))
+    command.env_clear().arg("--config").arg(&node.config).args(["--timeout", "30s"]).args(line.split(' '));
+    // On a saturated machine, members may report their TLS mode too late, and nothing is changed. The second text is
+    // that of release 0.2.0.
+    let is_unreported = |error: &str| error.contains("did not report its mode") || error.contains("does not say");
+    let deadline = Instant::now() + Duration::from_secs(30);
+    loop {
+        match output(&mut command) {
+            Err(error) if is_unreported(&error.to_string()) && Instant::now() < deadline => {}
+            result => return result,
+        }
+    }
 }
 
 /// Sets up the certificate, if needed, and the client security settings for a new or moved node.

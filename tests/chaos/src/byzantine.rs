@@ -66,8 +66,10 @@ pub(crate) fn explains_status(cluster: &TestCluster, status: &Value) -> bool {
 pub(crate) async fn check_no_forged_writes(cluster: &TestCluster) -> Vec<Finding> {
     let mut findings = Vec::new();
     for at in (0..cluster.count()).filter(|_| cluster.is_bft) {
-        let page = cluster.get_json(at, &format!("/v1/kv?prefix={FORGED_KEY}&consistency=stale")).await;
-        if page.is_some_and(|page| !page["items"][0].is_null()) {
+        let page = cluster.get_json_for_check(at, &format!("/v1/kv?prefix={FORGED_KEY}&consistency=stale")).await;
+        if page.is_none() && at < cluster.honest() {
+            findings.push(Finding::new("LIVE-4", format!("node{} does not serve reads after healing", at + 1)));
+        } else if page.is_some_and(|page| !page["items"][0].is_null()) {
             findings.push(Finding::new("BFT-10", format!("node{} has the forged key '{FORGED_KEY}'", at + 1)));
         }
     }

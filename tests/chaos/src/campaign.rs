@@ -172,7 +172,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     let mut running: Option<Session> = None;
     let mut failed_seeds = Vec::new();
     let failure_dir = |seed: u64| dir.join(format!("failed-{seed}-{}", std::process::id()));
-    for _ in 0..args.rounds.unwrap_or(u64::MAX) {
+    for rounds_left in (0..args.rounds.unwrap_or(u64::MAX)).rev() {
         if Instant::now() >= deadline {
             break;
         }
@@ -206,7 +206,9 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         };
         let mut round = run(&session.cluster, &plan, &mut session.cursors).await?;
         round.line.commit.clone_from(&commit);
-        let is_last = (args.mixed || args.partitions) && seed.is_multiple_of(partitions::ROUNDS);
+        let is_last = rounds_left == 0
+            || Instant::now() >= deadline
+            || (args.mixed || args.partitions) && seed.is_multiple_of(partitions::ROUNDS);
         if let Some((retained, rounds)) = &mut session.retained {
             *rounds += 1;
             if (is_last || *rounds >= RECHECK_AFTER) && round.findings.is_empty() {

@@ -116,6 +116,7 @@ async fn invariants_hold_during_splits_and_moves_and_a_stale_scan_is_detected() 
     let rounds = rounds_on(|setup| Setup { nodes: 4, has_partitions: true, ..setup }, |_| (), &plans).await;
     assert!(rounds[0].findings.is_empty(), "{:#?}", rounds[0].findings);
     assert!(rounds[0].line.faults.contains_key("partition-split"), "{:?}", rounds[0].line);
+    assert!(["events", "final-backups"].iter().all(|kind| rounds[0].line.programs[*kind] > 0), "{:?}", rounds[0].line);
     assert!(rounds[1].line.violations.iter().any(|id| id == "set"), "{:?}", rounds[1].line);
 }
 

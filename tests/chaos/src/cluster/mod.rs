@@ -124,6 +124,8 @@ pub struct TestCluster {
     pub(crate) has_diverged: AtomicBool,
     /// The end of the current round's load, after which no further fault starts.
     pub(crate) load_ends_at: parking_lot::Mutex<Instant>,
+    /// The name and log file of the spare node.
+    spare_log: Option<(String, PathBuf)>,
     setup: Setup,
     is_upgraded: AtomicBool,
     slots: Vec<NodeSlot>,
@@ -237,6 +239,7 @@ impl TestCluster {
             is_bft: setup.is_bft,
             has_partitions: setup.has_partitions,
             uses_etcd: setup.uses_etcd,
+            spare_log: spare.as_ref().map(|spare| (spare.node.name.clone(), spare.node.log.clone())),
             operator: tokio::sync::Mutex::new(spare),
             has_diverged: AtomicBool::new(false),
             load_ends_at: parking_lot::Mutex::new(Instant::now()),
@@ -511,13 +514,14 @@ impl TestCluster {
         last
     }
 
-    /// Returns the name and log file of each node.
+    /// Returns the name and log file of each node. The spare node is the last.
     pub fn logs(&self) -> Vec<(String, PathBuf)> {
         (0..self.count())
             .map(|at| {
                 let node = self.node(at);
                 (node.name.clone(), node.log.clone())
             })
+            .chain(self.spare_log.clone())
             .collect()
     }
 }

@@ -12,14 +12,16 @@ mod observations;
 use crate::checks::{Finding, HEAL_TIMEOUT, violations};
 use crate::cluster::TestCluster;
 use mareedb_history::check::{events, locks};
-use observations::Shared;
+use observations::{Contents, Shared};
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::task::JoinSet;
+use tokio::task::{JoinError, JoinSet};
 use tokio::time::timeout;
 
 const TIMEOUT: Duration = Duration::from_secs(3);
+/// A backup starts by pinning every partition, which rarely fits into one endpoint's share of [`TIMEOUT`].
+const PARTITIONED_BACKUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between two steps of a program.
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const HOLDERS: usize = 3;
@@ -28,6 +30,7 @@ const HOLDERS: usize = 3;
 pub struct Programs {
     shared: Arc<Shared>,
     client: Client,
+    backup_client: mareedb_client::Client,
     tasks: Tasks,
 }
 
@@ -58,66 +61,87 @@ impl Programs {
             Client::Native(native::start(&shared, &endpoints, &mut tasks).await?)
         };
         let dir = tempfile::tempdir().map_err(|error| error.to_string())?;
+        let backup_timeout = if cluster.has_partitions { PARTITIONED_BACKUP_TIMEOUT } else { TIMEOUT };
+        let backup_client = native::connect(&endpoints, 2).with_timeout(backup_timeout);
         tasks.working.spawn(backups::take_periodically(
             shared.clone(),
-            native::connect(&endpoints, 2),
+            backup_client.clone(),
             dir,
             cluster.has_etcd_clients(),
         ));
-        Ok(Programs { shared, client, tasks })
+        Ok(Programs { shared, client, backup_client, tasks })
     }
 
     /// Stops all programs except the watches.
     pub async fn stop(&mut self) {
-        self.tasks.working.shutdown().await;
+        shut_down(&self.shared, &mut self.tasks.working).await;
     }
 
-    async fn settle(&mut self) -> Result<(), mareedb_client::Error> {
-        match &mut self.client {
-            Client::Native(client) => native::settle(&self.shared, client).await?,
-            Client::Etcd(client) => client.settle().await,
+    /// Waits until keys have expired and the watches have caught up. Returns the workload's keys.
+    async fn settle(&mut self) -> Result<Contents, Finding> {
+        let listing = async {
+            match &mut self.client {
+                Client::Native(client) => native::settle(&self.shared, client).await,
+                Client::Etcd(client) => Ok(client.settle().await),
+            }
+        };
+        timeout(HEAL_TIMEOUT, listing)
+            .await
+            .map_err(|_| {
+                Finding::new("LIVE-4", "keys did not expire, or watches stalled, after the cluster was healed")
+            })?
+            .map_err(|error| Finding::new("LIVE-4", format!("cannot list keys after the cluster was healed: {error}")))
+    }
+
+    /// Compares a new backup with a listing. Unlike the backups during the faults, this needs no watch, so every round
+    /// checks at least one backup.
+    async fn settle_and_check_backup(&mut self) -> Result<(), Finding> {
+        let uses_etcd = matches!(self.client, Client::Etcd(_));
+        let mut listing = self.settle().await?;
+        loop {
+            let backup = backups::take_final(&self.shared, &self.backup_client, uses_etcd).await?;
+            let Some(key) = backups::find_difference(&backup, &listing) else { return Ok(()) };
+            // A write with an unknown outcome may have been applied after the listing.
+            let later = self.settle().await?;
+            if later == listing {
+                let evidence = format!("'{}' in the final backup does not match the cluster", key.escape_ascii());
+                return Err(Finding::new("BACKUP", evidence));
+            }
+            listing = later;
         }
-        Ok(())
     }
 
     /// Checks the programs' observations on a healed cluster. Returns the findings and the number of items checked of
     /// each kind. `is_tampered` means that a replica was deliberately corrupted and may have returned arbitrary data.
     pub async fn check(mut self, is_tampered: bool) -> (Vec<Finding>, BTreeMap<String, u64>) {
-        let settled = timeout(HEAL_TIMEOUT, self.settle()).await;
-        self.tasks.watching.shutdown().await;
+        let settled = self.settle_and_check_backup().await;
+        shut_down(&self.shared, &mut self.tasks.watching).await;
         let mut seen = std::mem::take(&mut *self.shared.seen());
-        match settled {
-            Ok(Ok(())) => {}
-            Ok(Err(error)) => seen
-                .findings
-                .push(Finding::new("LIVE-4", format!("cannot list keys after the cluster was healed: {error}"))),
-            Err(_) => seen
-                .findings
-                .push(Finding::new("LIVE-4", "keys did not expire, or watches stalled, after the cluster was healed")),
-        }
-        let watches: Vec<events::Watch> = seen.watches.into_values().filter(|_| !is_tampered).collect();
+        let final_backups = u64::from(settled.is_ok());
+        seen.findings.extend(settled.err());
+        let watches = if is_tampered { Vec::new() } else { seen.take_watches() };
         if !is_tampered {
             seen.findings.extend(seen.cancellations.iter().map(|evidence| Finding::new("ETCD-3", evidence)));
         }
         seen.findings.extend(watches.iter().filter_map(etcd::check_dense));
         let mut backups = 0;
-        for (revision, contents) in &seen.backups {
-            let Some(watch) =
-                watches.iter().find(|watch| self.shared.covers_all_prefixes(watch) && watch.progress() >= *revision)
-            else {
-                continue;
-            };
-            backups += 1;
-            if let Some(key) = backups::find_mismatch(&self.shared, contents, watch, *revision) {
-                seen.findings.push(Finding::new(
-                    "BACKUP",
-                    format!("'{}' in the backup does not match its state at revision {revision}", key.escape_ascii()),
-                ));
+        for backup in &seen.backups {
+            if let Some(result) = backups::check(&self.shared, backup, &watches) {
+                backups += 1;
+                seen.findings.extend(result.err());
             }
         }
         let reports = vec![events::check(&watches, &seen.writes), locks::check(&seen.holds, &seen.expirations)];
         seen.findings.extend(violations(&reports));
         let checked = reports.iter().map(|it| (it.checker.into(), it.operations));
-        (seen.findings, checked.chain([("backups".into(), backups)]).collect())
+        (seen.findings, checked.chain([("backups".into(), backups), ("final-backups".into(), final_backups)]).collect())
+    }
+}
+
+/// Stops the tasks, and records a finding for each one that has panicked.
+async fn shut_down(shared: &Shared, tasks: &mut JoinSet<()>) {
+    tasks.abort_all();
+    while let Some(result) = tasks.join_next().await {
+        shared.seen().findings.extend(result.err().filter(JoinError::is_panic).map(Finding::runner));
     }
 }

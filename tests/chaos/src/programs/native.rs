@@ -1,9 +1,9 @@
 //! The programs that use the Rust client.
 
-use super::observations::Shared;
+use super::observations::{Contents, Shared};
 use super::{HOLDERS, STEP_INTERVAL, TIMEOUT, Tasks};
 use crate::checks::{Finding, HEAL_TIMEOUT};
-use mareedb_client::{Client, Connection, Error, ErrorCode, Event, prefix, v1};
+use mareedb_client::{Client, Connection, Error, ErrorCode, Event, Watch, prefix, v1};
 use mareedb_history::check::events;
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,19 +24,11 @@ pub(super) async fn start(shared: &Arc<Shared>, endpoints: &[String], tasks: &mu
     let client = |number| connect(endpoints, number);
     let Tasks { watching, working } = tasks;
     for number in 0..endpoints.len() {
-        let ranges = shared.prefixes.iter().map(prefix).collect();
-        let request = v1::WatchRequest { ranges, previous: true, progress_ms: 200, ..v1::WatchRequest::default() };
-        // Retry, because on a busy machine a newly split partition may not be ready within one request timeout.
-        let watch = loop {
-            match client(number).watch_by(request.clone()).await {
-                Err(error) if error.is_temporary() && shared.started.elapsed() < HEAL_TIMEOUT => {
-                    tokio::time::sleep(Duration::from_millis(50)).await;
-                }
-                opened => break opened.map_err(|error| format!("cannot open a watch: {error}"))?,
-            }
-        };
-        shared.add_watch(number, &shared.prefixes, watch.revision());
-        watching.spawn(follow(shared.clone(), number, watch));
+        let client = client(number);
+        let watch = open_watch(shared, &client, number, Some(HEAL_TIMEOUT))
+            .await
+            .map_err(|error| format!("cannot open a watch: {error}"))?;
+        watching.spawn(keep_watching(shared.clone(), client, number, watch));
     }
     for number in 0..HOLDERS {
         let (shared, client) = (shared.clone(), client(number));
@@ -62,19 +54,19 @@ pub(super) async fn start(shared: &Arc<Shared>, endpoints: &[String], tasks: &mu
 }
 
 /// Waits until all keys with a TTL or lease have expired and all watches have caught up. Records the round's remaining
-/// keys as writes that the watches must have seen.
-pub(super) async fn settle(shared: &Shared, client: &Client) -> Result<(), Error> {
+/// keys as writes that the watches must have seen, and returns them.
+pub(super) async fn settle(shared: &Shared, client: &Client) -> Result<Contents, Error> {
     let [round, own] = &shared.prefixes;
     // LEASE-2
     while client.list(prefix(own)).await?.items.iter().any(|item| item.expires_unix_ms != 0 || item.lease != 0) {
         sleep(STEP_INTERVAL).await;
     }
     let list = client.list(prefix(round)).await?;
-    for item in &list.items {
-        shared.record_write(item.mod_revision, &item.key, &item.value);
-    }
+    let listing = list.items.iter().map(|item| (item.key.to_vec(), (item.mod_revision, item.value.to_vec()))).collect();
+    shared.record_listing(&listing);
     shared.await_watches(list.revision).await;
-    client.delete_range(prefix(own)).await.map(drop)
+    client.delete_range(prefix(own)).await?;
+    Ok(listing)
 }
 
 fn to_change(change: v1::Change) -> events::Change {
@@ -95,16 +87,49 @@ pub(super) fn record_error(shared: &Shared, context: &str, error: &Error) {
     }
 }
 
-async fn follow(shared: Arc<Shared>, number: usize, mut watch: mareedb_client::Watch) {
+/// Opens and registers a watch of the changes from now on. Retries until `limit` after the start of the round, because
+/// on a busy machine a newly split partition may not be ready within one request timeout.
+async fn open_watch(shared: &Shared, client: &Client, number: usize, limit: Option<Duration>) -> Result<Watch, Error> {
+    let ranges = shared.prefixes.iter().map(prefix).collect();
+    let request = v1::WatchRequest { ranges, previous: true, progress_ms: 200, ..v1::WatchRequest::default() };
+    loop {
+        match client.watch_by(request.clone()).await {
+            Err(error)
+                if (error.is_temporary() || is_compacted(&error))
+                    && limit.is_none_or(|limit| shared.started.elapsed() < limit) =>
+            {
+                sleep(STEP_INTERVAL).await;
+            }
+            opened => return opened.inspect(|watch| shared.add_watch(number, &shared.prefixes, watch.revision())),
+        }
+    }
+}
+
+fn is_compacted(error: &Error) -> bool {
+    error.code() == Some(ErrorCode::RevisionCompacted)
+}
+
+/// Replaces the watch whenever it has fallen behind the retained history, or has read from a rebuilt replica (WATCH-6).
+async fn keep_watching(shared: Arc<Shared>, client: Client, number: usize, watch: Watch) {
+    let mut error = follow(&shared, number, watch).await;
+    while is_compacted(&error) {
+        error = match open_watch(&shared, &client, number, None).await {
+            Ok(watch) => follow(&shared, number, watch).await,
+            Err(error) => error,
+        };
+    }
+    shared.seen().findings.push(Finding::new("ANSWER", format!("watch failed: {error}")));
+    shared.end_watch(number);
+}
+
+/// Records the watch's events, and returns the error that ends it.
+async fn follow(shared: &Shared, number: usize, mut watch: Watch) -> Error {
     loop {
         let (revision, changes) = match watch.next().await {
             Ok(Event::Changes { revision, changes }) => (revision, changes),
             Ok(Event::Progress(revision)) => (revision, Vec::new()),
             Ok(Event::Interrupted(_)) => continue,
-            Err(error) => {
-                record_error(&shared, "watch failed", &error);
-                return shared.discard_watch(number);
-            }
+            Err(error) => return error,
         };
         for change in changes.iter().filter(|change| change.expired) {
             shared.record_expiry(&change.key);

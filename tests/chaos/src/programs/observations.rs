@@ -10,9 +10,16 @@ use tokio::sync::watch;
 /// Maps each key to the revision of its last write and its value.
 pub(super) type Contents = BTreeMap<Vec<u8>, (u64, Vec<u8>)>;
 
+pub(super) struct Backup {
+    pub revision: u64,
+    pub contents: Contents,
+}
+
 #[derive(Default)]
 pub(super) struct Observations {
     pub watches: BTreeMap<usize, events::Watch>,
+    /// The watches that have terminated. Their events are still checked.
+    ended_watches: Vec<events::Watch>,
     /// Descriptions of the etcd watches that a node has cancelled.
     pub cancellations: Vec<String>,
     pub writes: Vec<events::Change>,
@@ -20,8 +27,15 @@ pub(super) struct Observations {
     /// The earliest time at which each key may expire, in ns since the start.
     earliest_expiry_ns: BTreeMap<Vec<u8>, u64>,
     pub expirations: Vec<locks::Expiry>,
-    pub backups: Vec<(u64, Contents)>,
+    pub backups: Vec<Backup>,
     pub findings: Vec<Finding>,
+}
+
+impl Observations {
+    /// Removes and returns all watches, including those that have terminated.
+    pub fn take_watches(&mut self) -> Vec<events::Watch> {
+        self.ended_watches.drain(..).chain(std::mem::take(&mut self.watches).into_values()).collect()
+    }
 }
 
 /// The state that the programs share.
@@ -99,11 +113,20 @@ impl Shared {
         });
     }
 
-    /// Registers a watch that covers the changes after revision `from`.
+    /// Records the result of a listing as writes.
+    pub fn record_listing(&self, listing: &Contents) {
+        for (key, (revision, value)) in listing {
+            self.record_write(*revision, key, value);
+        }
+    }
+
+    /// Registers a watch that covers the changes after revision `from`. It ends any earlier watch with this number.
     pub fn add_watch(&self, number: usize, prefixes: &[String], from: u64) {
         let prefixes = prefixes.iter().cloned().map(String::into_bytes).collect();
         let watch = events::Watch { name: number.to_string(), prefixes, from, messages: Vec::new() };
-        self.seen().watches.insert(number, watch);
+        let mut seen = self.seen();
+        let ended = seen.watches.insert(number, watch);
+        seen.ended_watches.extend(ended);
     }
 
     /// Records a message, after which the watch must have all changes up to revision `progress`.
@@ -112,9 +135,10 @@ impl Shared {
         self.progress.send_replace(());
     }
 
-    /// Discards the events of a terminated watch, which may have been incorrect (WATCH-6).
-    pub fn discard_watch(&self, number: usize) {
-        self.seen().watches.remove(&number);
+    /// Records that a watch has terminated and is not replaced.
+    pub fn end_watch(&self, number: usize) {
+        let ended = self.seen().watches.remove(&number);
+        self.seen().ended_watches.extend(ended);
         self.progress.send_replace(());
     }
 

@@ -111,7 +111,7 @@ impl Worker {
                 return Err(malformed());
             };
             let [Some(payer), Some(payee)] = &read[..] else {
-                return Err(Failure::NoEffect("NO_ACCOUNT".to_owned()));
+                return Err(Failure::Malformed(format!("an account of an open bank is missing: {keys:?}")));
             };
             let money = |text: &str| text.parse::<i64>().map_err(|_| malformed());
             let (has, gets) = (money(&payer.value)?, money(&payee.value)?);

@@ -3,7 +3,7 @@
 mod lock;
 mod watch;
 
-use super::observations::Shared;
+use super::observations::{Contents, Shared};
 use super::{HOLDERS, STEP_INTERVAL, TIMEOUT, Tasks};
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::client::Failure;
@@ -127,8 +127,8 @@ impl Client {
     }
 
     /// Waits until all keys with a lease have expired and all watches have caught up. Records the round's remaining
-    /// keys as writes that the watches must have seen.
-    pub(super) async fn settle(&mut self) {
+    /// keys as writes that the watches must have seen, and returns them.
+    pub(super) async fn settle(&mut self) -> Contents {
         let shared = self.shared.clone();
         let [round, own] = &shared.prefixes;
         // LEASE-2
@@ -136,12 +136,13 @@ impl Client {
             sleep(STEP_INTERVAL).await;
         }
         let (revision, pairs) = self.list(round).await;
-        for pair in pairs {
-            shared.record_write(pair.mod_revision.cast_unsigned(), &pair.key, &pair.value);
-        }
+        let listing =
+            pairs.iter().map(|it| (it.key.to_vec(), (it.mod_revision.cast_unsigned(), it.value.to_vec()))).collect();
+        shared.record_listing(&listing);
         shared.await_watches(revision).await;
         // A leftover key is harmless, because later rounds use different prefixes.
         let _ = self.kv().delete_range(delete_request(shared.fenced_key())).await;
+        listing
     }
 }
 

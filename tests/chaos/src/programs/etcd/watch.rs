@@ -60,7 +60,7 @@ impl Watcher {
         };
         self.client.shared.seen().cancellations.push(format!("a node cancelled a watch: {cancellation:?}"));
         for number in self.numbers {
-            self.client.shared.discard_watch(number);
+            self.client.shared.end_watch(number);
         }
     }
 

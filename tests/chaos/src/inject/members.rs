@@ -47,7 +47,7 @@ async fn change(
             Ok(response) => String::from_utf8_lossy(&response.body).into_owned(),
             Err(error) => error.to_string(),
         };
-        let status = cluster.get_json(at, "/v1/cluster").await;
+        let status = cluster.get_json_for_check(at, "/v1/cluster").await;
         if let Some(status) = &status {
             if is_done(&last, status) {
                 return Ok(());

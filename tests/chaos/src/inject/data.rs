@@ -24,7 +24,7 @@ impl ActiveFault<'_> {
             cluster.report_violation("RUNNER", format!("{} cannot be emptied: {error}", data.display()));
         }
         cluster.release(at);
-        let deadline = Instant::now() + REJECTION_TIMEOUT;
+        let deadline = cluster.deadline_after_faults(REJECTION_TIMEOUT);
         let mut rejected = false;
         while !rejected && Instant::now() < deadline {
             tokio::time::sleep(Duration::from_millis(50)).await;

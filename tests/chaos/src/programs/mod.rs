@@ -25,6 +25,8 @@ const PARTITIONED_BACKUP_TIMEOUT: Duration = Duration::from_secs(20);
 /// Delay between two steps of a program.
 const STEP_INTERVAL: Duration = Duration::from_millis(100);
 const HOLDERS: usize = 3;
+/// The clients have stopped by the time of the final backup, so only a few late writes can invalidate it.
+const FINAL_BACKUP_ATTEMPTS: usize = 5;
 
 /// The programs of a round.
 pub struct Programs {
@@ -98,7 +100,7 @@ impl Programs {
     async fn settle_and_check_backup(&mut self) -> Result<(), Finding> {
         let uses_etcd = matches!(self.client, Client::Etcd(_));
         let mut listing = self.settle().await?;
-        loop {
+        for _ in 0..FINAL_BACKUP_ATTEMPTS {
             let backup = backups::take_final(&self.shared, &self.backup_client, uses_etcd).await?;
             let Some(key) = backups::find_difference(&backup, &listing) else { return Ok(()) };
             // A write with an unknown outcome may have been applied after the listing.
@@ -109,6 +111,7 @@ impl Programs {
             }
             listing = later;
         }
+        Err(Finding::new("LIVE-4", "keys kept changing after the clients had stopped and the cluster was healed"))
     }
 
     /// Checks the programs' observations on a healed cluster. Returns the findings and the number of items checked of

@@ -4,6 +4,7 @@ use super::*;
 use crate::bft::validation::signed_write;
 use crate::bft_types::tip::blocks_of;
 use mareedb_ipc::wire::stable::command::ClientSignature;
+use mareedb_ipc::wire::stable::etcd::EtcdRequest;
 
 /// BFT-5
 #[test]
@@ -46,6 +47,20 @@ fn a_node_bundles_only_what_its_own_gateway_could_have_sent() {
     assert!(chain.rejection(&chain.block(vec![forged])).contains("has not signed"));
     let non_member = chain.bundle(8, 1, &[write(8, "k")]);
     assert!(chain.rejection(&chain.block(vec![non_member])).contains("not a validator"));
+}
+
+/// BFT-9
+#[test]
+fn operations_that_release_0_2_cannot_decode_are_rejected() {
+    let chain = Chain::new(7);
+    let etcd = Op::Etcd(Box::new(EtcdRequest::Grant { lease: 1, ttl_ms: 1_000 }));
+    for op in [etcd, Op::AdoptLease { lease: 1 }, Op::ExpireLeases { leases: vec![1] }] {
+        for txn in [Txn::from(op.clone()), Txn { failure: vec![op], ..put("k") }] {
+            let command = Command::Write { origin: origin(2), epoch: 1, idempotency: None, txn };
+            let block = chain.block(vec![chain.bundle(2, 1, &[encode_command(&command)])]);
+            assert_eq!(chain.rejection(&block), "an operation that no gateway sends", "{command:?}");
+        }
+    }
 }
 
 /// BFT-12

@@ -64,6 +64,31 @@ fn check_origin(origin: SessionRef, author: NodeId) -> Result<(), ValidationErro
     )
 }
 
+/// BFT-9: returns whether BFT mode has this operation. Validators of all releases must agree on that, so a new
+/// operation may be accepted only from a new format level on.
+fn is_supported(op: &Op) -> bool {
+    match op {
+        Op::Put { .. }
+        | Op::Delete { .. }
+        | Op::Get { .. }
+        | Op::Range { .. }
+        | Op::PutExpiring { .. }
+        | Op::Sorted { .. }
+        | Op::Count { .. }
+        | Op::DeleteRange { .. }
+        | Op::Take(_)
+        | Op::Grant { .. }
+        | Op::Renew { .. }
+        | Op::Revoke { .. }
+        | Op::ExpireDue
+        | Op::Retain { .. }
+        | Op::Restore(_)
+        | Op::AbandonRestore => true,
+        // BFT mode has neither partitions nor the etcd API, and release 0.2.0 cannot decode these operations.
+        Op::AdoptLease { .. } | Op::ExpireLeases { .. } | Op::Etcd(_) => planted("any-operation"),
+    }
+}
+
 impl ValidationContext<'_> {
     /// Validates a command from `author` for any block time in `times`.
     ///
@@ -82,9 +107,7 @@ impl ValidationContext<'_> {
             }
             Ok(Command::Write { origin, txn, .. } | Command::WriteBy { origin, txn, .. }) => {
                 check_origin(origin, author)?;
-                // BFT-9: BFT mode has only one partition, and release 0.2.0 cannot decode these operations.
-                let is_for_partitions = |op: &Op| matches!(op, Op::AdoptLease { .. } | Op::ExpireLeases { .. });
-                require(!txn.ops().any(is_for_partitions), "an operation that no gateway sends")?;
+                require(txn.ops().all(is_supported), "an operation that no gateway sends")?;
                 guards::check(self.config, &txn, None)
             }
             Ok(Command::Signed { origin, idempotency_key, txn, signature, .. }) => {

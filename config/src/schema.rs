@@ -206,10 +206,10 @@ pub struct Storage {
     /// Storage quota. When the data exceeds it, commands that would grow the store are rejected. 0 disables the quota.
     pub quota_bytes: u64,
     /// Space that each group uses for its most recent TamperLock leaves, at 50 bytes per write. No new receipts can be
-    /// issued for older writes. At least 65,536.
+    /// issued for older writes. At least 65,536. Since 0.2.
     pub proofs_bytes: u64,
     /// Interval between TamperLock seals. Every node reads all its data to compute a seal. At least 1,000, or 0 to seal
-    /// only on request or when a new replica needs a seal.
+    /// only on request or when a new replica needs a seal. Since 0.2.
     pub seal_interval_ms: u64,
     /// Flush duration above which the disk is marked as stalled.
     pub stall_limit_ms: u64,

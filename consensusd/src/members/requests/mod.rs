@@ -97,7 +97,8 @@ impl Add<'_> {
         check_level(metadata, self.replaces)?;
         let report = new_node.report.as_ref();
         let known_level = report.map_or(0, |report| report.known_level);
-        if known_level < metadata.cluster.level {
+        // A node that does not support the next level would keep the cluster from reaching it.
+        if known_level < metadata.cluster.next_level {
             return Err(precondition_failed(
                 format!("the node at {addr} runs {}, which is older than this cluster's data format", node.version),
                 "Install the version that the members run.",

@@ -60,6 +60,10 @@ fn node_that_cannot_join_is_rejected_with_a_remedy() {
     let mut old = new_node("node4");
     old.report = None;
     assert!(rejection(&metadata, &old, "").contains("older than"));
+    let (mut finalizing, mut previous) = (metadata.clone(), new_node("node4"));
+    finalizing.cluster.level = LEVEL - 1;
+    previous.report.as_mut().unwrap().known_level = LEVEL - 1;
+    assert!(rejection(&finalizing, &previous, "").contains("older than"));
     let mut small = new_node("node4");
     small.report.as_mut().unwrap().free_bytes = DATA;
     assert!(rejection(&metadata, &small, "").contains("MiB free"));

@@ -11,7 +11,9 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::wire::bft::Attested;
 use mareedb_ipc::wire::stable::command::{Command, Outcome, encode_command};
 use mareedb_ipc::wire::stable::tamperlock::CHAIN_LEVEL;
-use mareedb_ipc::wire::tamperlock::{ChainCall, ChainError, ChainQuery, ChainReply, ChainView, ReplicaChain};
+use mareedb_ipc::wire::tamperlock::{
+    ChainCall, ChainError, ChainQuery, ChainQueryResponse, ChainReply, ChainView, ReplicaChain,
+};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, NodeId};
 use std::collections::BTreeMap;
 use std::pin::pin;
@@ -31,6 +33,10 @@ enum Effect {
     Changes,
 }
 
+fn not_applied() -> AttemptError {
+    AttemptError::NotProposed(ErrorCode::NotReady, "this node has not applied all acknowledged writes yet".into())
+}
+
 impl Router {
     /// Queries this node's chain for a proof, a tile or a receipt. An item is reported as missing only after this node
     /// has applied all acknowledged writes, so that a lagging node does not appear to have lost history.
@@ -44,8 +50,14 @@ impl Router {
             let mut reply = self.call_chain(group, call).await;
             if let Err(ChainError::NotReached { .. } | ChainError::NoSuchWrite) = reply {
                 let newest = |min_index| ChainCall::Query(ChainQuery::Newest { min_index });
-                self.call_by_read_index(group, newest).await?;
+                let newest = self.call_by_read_index(group, newest).await?;
                 reply = self.call_chain(group, call).await;
+                // The chain is shorter again if storaged has restarted between the two calls.
+                if let ChainReply::Query(ChainQueryResponse::Head(head)) = newest
+                    && matches!(reply, Err(ChainError::NotReached { size }) if size < head.size)
+                {
+                    return Err(not_applied());
+                }
             }
             reply.map_err(|error| self.chain_error(error))
         };
@@ -143,10 +155,7 @@ impl Router {
         // LIN-1
         let min_index = index.map_err(consensus_error)?;
         match self.call_chain(group, call(min_index)).await {
-            Err(ChainError::NotReached { .. }) => Err(AttemptError::NotProposed(
-                ErrorCode::NotReady,
-                "this node has not applied all acknowledged writes yet".into(),
-            )),
+            Err(ChainError::NotReached { .. }) => Err(not_applied()),
             reply => reply.map_err(|error| self.chain_error(error)),
         }
     }

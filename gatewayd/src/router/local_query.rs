@@ -126,6 +126,12 @@ impl Router {
         })
     }
 
+    /// Returns an index that covers all acknowledged writes of a group.
+    pub(crate) async fn await_read_index(&self, group: GroupId, deadline: Instant) -> Result<u64, ApiError> {
+        let timed_out = ApiError::new(ErrorCode::NoQuorum, "the leader did not respond in time");
+        self.retry(|| self.fetch_read_index(group), timed_out, deadline).await
+    }
+
     /// Fetches a new read index from a group's leader.
     pub(super) async fn fetch_read_index(&self, group: GroupId) -> Result<u64, AttemptError> {
         let leader = self.leader_of(group)?;

@@ -10,6 +10,7 @@ use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::try_join_all;
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Command, Order, Outcome, encode_command};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadResponse, Sorted};
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse, ReplicaStatus};
@@ -177,8 +178,12 @@ impl Router {
         if std::path::Path::new(&self.config.server.data_dir).join("scans-unsynchronized").exists() {
             return Ok(clocks.into_iter().min().unwrap_or_default());
         }
-        let newest = clocks.into_iter().max().unwrap_or_default();
-        self.advance_all(ranges, newest, deadline).await?;
+        let newest = clocks.iter().copied().max().unwrap_or_default();
+        // MEM-6: a single partition has reached this revision, even if its local replica has restarted and is behind.
+        // It may also have replicas of an earlier release, which cannot decode the command that advances a clock.
+        if clocks.len() > 1 || planted("single-partition-advanced") {
+            self.advance_all(ranges, newest, deadline).await?;
+        }
         Ok(newest)
     }
 

@@ -106,8 +106,14 @@ impl TestNode {
                 return response;
             }
             self.pump.turn().unwrap();
-            if let Some(ToConsensus::ReadIndex { call, .. }) = self.consensus.receive() {
-                self.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(1) });
+            match self.consensus.receive() {
+                Some(ToConsensus::ReadIndex { call, .. }) => {
+                    self.consensus_sends(&FromConsensus::ReadIndex { call, result: Ok(1) });
+                }
+                Some(ToConsensus::Propose { command, .. }) => {
+                    panic!("unexpected proposal: {:?}", decode::<Command>(&command))
+                }
+                _ => {}
             }
             while let Some((SentReadCall { call, .. }, end)) = calls.try_recv().unwrap() {
                 calls.release(end);

@@ -7,12 +7,13 @@ use crate::auth::ReadConsistency;
 use crate::router::{PartitionRef, local_query_error, outdated, unexpected_response};
 use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode, v1};
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
     BackupPoint, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse,
 };
 use mareedb_ipc::wire::stable::restore::Record;
-use mareedb_ipc::wire::{GroupId, NodeId, RandomId, decode, encode};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId, RandomId, decode, encode};
 use mareedb_ipc::world::wall_ms;
 use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
@@ -119,13 +120,13 @@ impl BackupService {
     ) -> Result<Pins, ApiError> {
         let (backup, all) = (RandomId::generate(), [Default::default()]);
         let revision = self.router.common_revision(&all, deadline).await?;
-        let pin = |part: PartitionRef| async move {
+        let pin = |part: PartitionRef, min_index| async move {
             // A linearizable read ensures that the queried replica has reached the revision.
             self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await?;
             let (group, epoch, node) =
                 (part.group, part.range.epoch, self.router.node_for(part.group).ok_or_else(outdated)?);
             let local_query =
-                LocalQuery { group, epoch, min_index: 0, kind: LocalQueryKind::PinBackup { backup, revision } };
+                LocalQuery { group, epoch, min_index, kind: LocalQueryKind::PinBackup { backup, revision } };
             match self.router.query_node(node, local_query, false, deadline.min(Instant::now() + QUERY_TIMEOUT)).await {
                 Ok(LocalQueryResponse::BeginBackup(moment)) => Ok(Pinned { group, epoch, node, moment }),
                 Ok(_) => Err(unexpected_response()),
@@ -135,12 +136,16 @@ impl BackupService {
                 Err(error) => Err(local_query_error(error)),
             }
         };
-        let mut parts = self.router.for_each_partition(&all, deadline, pin).await?;
+        let mut parts = self.router.for_each_partition(&all, deadline, |part| pin(part, 0)).await?;
         let data_bytes = parts.iter().map(|part| part.moment.data_bytes).sum();
         let mut etcd = None;
         // This is decided after the native pins, so that a restore that has just completed is included as a whole.
         if has_etcd && self.includes_etcd(supports_etcd, deadline).await? {
-            let part = pin(PartitionRef::etcd()).await.map_err(etcd::pin_error)?;
+            // LIN-1: storaged cannot check this pin against `revision`, so only the index excludes a replica that
+            // has just restarted and is replaying its log.
+            let index = self.router.await_read_index(ETCD_GROUP, deadline).await?;
+            let min_index = if planted("etcd-pinned-early") { 0 } else { index };
+            let part = pin(PartitionRef::etcd(), min_index).await.map_err(etcd::pin_error)?;
             etcd = Some(v1::EtcdMoment { revision: part.moment.revision.0, data_bytes: part.moment.data_bytes });
             parts.push(part);
         }
@@ -216,5 +221,30 @@ impl BackupService {
             }
         }
         Err(error)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, split_view, status_at};
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+
+    #[tokio::test]
+    async fn lin_1_a_backup_does_not_pin_a_replica_that_is_replaying_its_log() {
+        let mut node = TestNode::new(Config::default());
+        node.consensus_sends(&FromConsensus::View(Box::new(split_view())));
+        let backups = node.services.backups.clone();
+        let pins = node.serve_queries(backups.pin_parts(true, true, later()), |_, query| {
+            let status = status_at(if query.group.is_etcd() && query.min_index == 0 { 5 } else { 9 });
+            let point = BackupPoint { pin: RandomId(1), revision: status.revision, clock_ms: 0, data_bytes: 0 };
+            Ok(match query.kind {
+                LocalQueryKind::PinBackup { .. } => LocalQueryResponse::BeginBackup(point),
+                _ => LocalQueryResponse::Status(status),
+            })
+        });
+        assert_eq!(pins.await.unwrap().etcd.unwrap().revision, 9);
     }
 }

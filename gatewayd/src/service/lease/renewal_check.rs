@@ -7,6 +7,7 @@ use super::LeaseService;
 use crate::auth::{Caller, Grant, ReadConsistency};
 use crate::router::leases::{LeaseUse, is_forbidden, writes_all};
 use mareedb_api::ApiError;
+use mareedb_ipc::planted;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
@@ -49,15 +50,37 @@ impl LeaseService {
 
     async fn check_keys_of_lease(self: Arc<Self>, policy_version: u64, lease: u64, grant: Arc<Grant>) {
         let is_forbidden = |item: &_| is_forbidden(item, &grant, &grant.user, LeaseUse::Renew);
-        let forbidden = self
-            .router
-            .lease_items(lease, is_forbidden, 1, ReadConsistency::Local, || Instant::now() + PAGE_TIMEOUT)
-            .await;
+        // A local read cannot lift a denial, because a restarted replica may not have replayed the forbidden key yet.
+        let is_denied = self.router.checked_leases.is_denied(lease) && !planted("denial-lifted-locally");
+        let fresh = if is_denied { ReadConsistency::Linearizable } else { ReadConsistency::Local };
+        let forbidden = self.router.lease_items(lease, is_forbidden, 1, fresh, || Instant::now() + PAGE_TIMEOUT).await;
         self.router.checked_leases.finish(
             policy_version,
             lease,
             &grant.user,
             forbidden.ok().map(|items| items.is_empty()),
         );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::router::tests::TestNode;
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
+
+    #[tokio::test]
+    async fn access_8_only_a_linearizable_read_lifts_a_denial() {
+        let mut node = TestNode::new(Config::default());
+        node.set_leaders(1, 1);
+        node.router.checked_leases.finish(0, 7, "anna", Some(false));
+        let check = node.services.leases.clone().check_keys_of_lease(0, 7, Grant::socket());
+        let checked = node.serve_queries(check, |_, query| {
+            assert!(query.min_index > 0, "the keys were read without a read index");
+            Ok(LocalQueryResponse::LeaseItems(Vec::new(), false))
+        });
+        checked.await;
+        assert!(!node.router.checked_leases.is_denied(7));
     }
 }

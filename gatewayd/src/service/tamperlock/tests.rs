@@ -152,6 +152,18 @@ async fn a_size_is_not_found_only_when_all_acknowledged_writes_are_applied() {
 }
 
 #[tokio::test]
+async fn a_proof_is_retried_if_storaged_restarts_after_it_has_caught_up() {
+    let (mut node, router) = healthy_node();
+    let not_reached = || Err(ChainError::NotReached { size: 200 });
+    let mut pending = pin!(proof(&router, Caller::internal(), proof_request(0, HEAD.size)));
+    let first = respond(&mut node, pending.as_mut(), not_reached()).await;
+    respond_to_read_index(&mut node, pending.as_mut(), 77).await;
+    respond(&mut node, pending.as_mut(), Ok(ChainReply::Query(ChainQueryResponse::Head(HEAD)))).await;
+    respond(&mut node, pending.as_mut(), not_reached()).await;
+    assert_eq!(respond(&mut node, pending.as_mut(), not_reached()).await, first);
+}
+
+#[tokio::test]
 async fn final_errors_have_a_code_and_a_remedy() {
     let (mut node, router) = healthy_node();
     set_level(&mut node, CHAIN_LEVEL - 1);

@@ -184,3 +184,17 @@ async fn a_watch_resumes_on_a_node_that_has_missed_the_first_split() {
     });
     assert_eq!(started.await.unwrap().0, Revision(9));
 }
+
+#[tokio::test]
+async fn mem_6_a_watch_proposes_nothing_while_the_only_partition_replays_its_log() {
+    let mut node = TestNode::new(Config::default());
+    node.set_leaders(1, 1);
+    let (services, filter) = (node.services.clone(), Filter::new(vec![("x".into(), "y".into())], None));
+    let request = v1::WatchRequest::default();
+    let start = super::start_revisions(&services.watches, Caller::internal(), &request, &filter, later());
+    // After a restart of storaged, a query without a read index sees the state of the last flush.
+    let started = node.serve_queries(start, |_, query| {
+        Ok(LocalQueryResponse::Status(status_at(if query.min_index == 0 { 5 } else { 9 })))
+    });
+    assert_eq!(started.await.unwrap().0, Revision(9));
+}

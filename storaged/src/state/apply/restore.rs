@@ -17,6 +17,7 @@ use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys;
 use crate::state::records::{self, EtcdState, Restore, Version};
 use mareedb_config::bounds::{IDEMPOTENCY_KEY_BYTES_MAX, TTL_MS_MAX};
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL};
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
@@ -183,6 +184,13 @@ fn invalid_item(item: &Item, above: Revision, has_lease: bool) -> Option<String>
         .or_else(|| validation::invalid_on_expiry(expiry?.on_expiry.as_ref()?))
 }
 
+/// DET-1: returns whether these bytes are the result of a native transaction. Release 0.2.0 cannot decode an etcd
+/// result, so its replicas reject one, and this replica must do the same.
+fn is_native_result(outcome: &[u8]) -> bool {
+    let Ok(Outcome::Done(done)) = records::read(outcome) else { return false };
+    !done.results.iter().any(|result| matches!(result, OpResult::Etcd(_))) || planted("etcd-result-restored")
+}
+
 /// Returns whether the etcd key space can contain a record. Its first write has revision 2.
 fn fits_etcd(record: &Record) -> bool {
     match record {
@@ -228,7 +236,7 @@ fn check(batch: &Batch, records: &[Record], above: Revision, context: &ApplyCont
             Record::IdempotencyKey { key, outcome, .. } => {
                 let is_valid = (1..=IDEMPOTENCY_KEY_BYTES_MAX).contains(&key.len())
                     && outcome.len() <= 2 * mareedb_config::bounds::OUTCOME_BYTES_MAX
-                    && matches!(records::read(outcome), Ok(Outcome::Done(_)));
+                    && is_native_result(outcome);
                 (!is_valid).then(|| "an impossible idempotency key".into())
             }
             Record::Retention { prefix, history_ms } => {

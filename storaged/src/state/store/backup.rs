@@ -129,22 +129,22 @@ fn page(
 
 impl Store {
     /// Pins the current state. The pin is released after the last page, or after ten idle minutes.
-    pub(super) fn begin_backup(&self, group: GroupId) -> Result<BackupPoint, StoreError> {
+    pub(in crate::state) fn begin_backup(&self, group: GroupId) -> Result<BackupPoint, StoreError> {
         let (pin, _) = self.open_snapshot(group)?;
         self.limit_pins(pin);
         let state = &self.use_snapshot(pin)?.record;
-        if state.partition.range.is_some() {
-            // The partition was split after the query was validated, so it no longer has all keys.
+        if state.partition.range.is_some() || state.extension.is_restoring() {
+            // This happened after the query was validated, and the pin does not have all keys.
             self.close_snapshot(pin);
             return Err(StoreError::Rejected(
-                "the partition was split while the backup was starting; retry the backup".into(),
+                "a split or a restore began while the backup was starting; retry the backup".into(),
             ));
         }
         Ok(BackupPoint { pin, revision: state.clock, clock_ms: state.extension.clock_ms, data_bytes: state.data_bytes })
     }
 
     /// Pins one of several partitions for a backup at `revision`. The inner error is a rejection of the query.
-    pub(super) fn pin_backup(
+    pub(in crate::state) fn pin_backup(
         &self,
         local_query: &LocalQuery,
         backup: RandomId,
@@ -154,7 +154,10 @@ impl Store {
         let snapshot = self.use_snapshot(opened)?;
         self.close_snapshot(opened);
         let state = &snapshot.record;
-        // The partition may have been split after the query was validated.
+        // A restore or a split may have begun after the query was validated.
+        if state.extension.is_restoring() {
+            return Ok(Err(ReadError::Restoring));
+        }
         let epoch = state.partition.range.as_ref().map_or(local_query.epoch, |range| range.epoch);
         if epoch != local_query.epoch {
             return Ok(Err(ReadError::WrongEpoch { epoch }));

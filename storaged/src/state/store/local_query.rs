@@ -157,20 +157,22 @@ impl Store {
     }
 }
 
-fn status(replica: &Replica, view: &View) -> ReplicaStatus {
+/// PART-6: the revision is that of `view`, whose range the caller has checked. The replica may have been split since,
+/// and its child would not have reached a later revision.
+pub(in crate::state) fn status(replica: &Replica, view: &View) -> ReplicaStatus {
     let awaits_history = replica.awaits_history();
     replica.with_state(|state| {
         let extension = &state.extension;
         let retained = extension.retained.iter();
         ReplicaStatus {
             level: state.level,
-            revision: state.clock,
+            revision: view.state.clock,
             clock_ms: extension.clock_ms,
             due_ms: (extension.due_pairs > 0)
                 .then_some(extension.due_ms)
                 .or(awaits_history.then_some(extension.clock_ms + state.rules.history_ms)),
             leases: extension.leases,
-            is_restoring: extension.is_restoring(),
+            is_restoring: view.state.is_restoring,
             oldest: view.state.oldest,
             retained: retained.map(|it| (it.prefix.clone(), it.history_ms, view.oldest_of(&it.prefix).0)).collect(),
         }

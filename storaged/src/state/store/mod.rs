@@ -6,7 +6,7 @@ mod disk_reserve;
 mod etcd_usage;
 mod integrity_checks;
 mod lifecycle;
-mod local_query;
+pub(super) mod local_query;
 mod open;
 mod quarantine;
 #[cfg(feature = "simulation")]

@@ -334,3 +334,16 @@ fn idle_snapshots_are_closed_and_old_versions_removed() {
         assert!(left < 1_500_000, "200 versions of 20 kB were written: {left} bytes are left");
     }
 }
+
+/// PART-6
+#[test]
+fn a_status_has_the_revision_of_the_view_that_was_validated() {
+    let dir = TempDir::new().unwrap();
+    let store = store(dir.path());
+    outcome(&store, &entry(0, 10, &open_session()));
+    let replica = store.replica(GROUP).unwrap();
+    let earlier = replica.view(0).unwrap();
+    outcome(&store, &entry(1, 20, &write(1, 1, None, put(b"k", b"v").into())));
+    let revision = |view| crate::state::store::local_query::status(&replica, &view).revision;
+    assert!(revision(earlier) < revision(replica.view(0).unwrap()));
+}

@@ -1,7 +1,9 @@
 //! Tests that a backup captures a single point in time, and that a restore reproduces it completely.
 
 use super::*;
-use mareedb_ipc::wire::stable::local_query::BackupPoint;
+use mareedb_ipc::wire::stable::command::TxnResult;
+use mareedb_ipc::wire::stable::etcd::EtcdResult;
+use mareedb_ipc::wire::stable::local_query::{BackupPoint, LocalQuery};
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 
 /// A backup page, with the cursor that fetches it.
@@ -182,6 +184,8 @@ fn invalid_restore_step_changes_nothing() {
         expiring(Expiry { due_ms: u64::MAX, ..Expiry::default() }),
         expiring(Expiry { on_expiry: Some(OnExpiry { key: Bytes::new(), value: None }), ..Expiry::default() }),
     ];
+    let results = vec![OpResult::Etcd(EtcdResult::Done)];
+    let etcd = mareedb_ipc::wire::encode(&Outcome::Done(TxnResult { succeeded: true, revision: Revision(1), results }));
     let others = [
         lease(1, 100, 100),
         lease(0, 100, 100),
@@ -190,6 +194,7 @@ fn invalid_restore_step_changes_nothing() {
         retention("r/1", 1_000),
         retention("q/", 0),
         Record::IdempotencyKey { key: "i".into(), fingerprint: 0, outcome: "no outcome".into() },
+        Record::IdempotencyKey { key: "etcd".into(), fingerprint: 0, outcome: etcd.into() },
     ];
     let records = items.map(Record::Item).into_iter().chain(others);
     let steps = records.map(|bad| step(0, &[&good[..], &[bad]].concat(), true));
@@ -203,6 +208,17 @@ fn invalid_restore_step_changes_nothing() {
         assert_eq!(read_all(&harness.store, None).unwrap().items, []);
     }
     assert!(has_restored(&apply(&mut harness, step(0, &good, true)), 3, true));
+}
+
+#[test]
+fn a_restore_that_begins_after_a_backup_was_validated_is_not_pinned() {
+    let mut harness = Harness::new();
+    assert!(has_restored(&apply(&mut harness, step(0, &[Record::Item(item("k"))], false)), 1, false));
+    assert!(harness.store.begin_backup(GROUP).is_err());
+    let (backup, revision) = (RandomId(1), harness.status().revision);
+    let query =
+        LocalQuery { group: GROUP, epoch: 1, min_index: 0, kind: LocalQueryKind::PinBackup { backup, revision } };
+    assert!(matches!(harness.store.pin_backup(&query, backup, revision), Ok(Err(ReadError::Restoring))));
 }
 
 /// Creates a group at format level 4 with an abandoned restore. The restored key `timed` has since expired.

@@ -123,6 +123,7 @@ async fn invalid_backup_is_rejected_with_a_reason_and_changes_nothing() {
     assert_eq!(files(), retained);
     let intact = std::fs::read(&retained[0]).unwrap();
     let with_byte = |offset: usize, byte| [&intact[..offset], &[byte], &intact[offset + 1..]].concat();
+    let (empty, empty_db) = cluster(1, "").await;
     for (file, cause) in [
         (intact[..intact.len() / 2].to_vec(), "is truncated"),
         (with_byte(2_000_000, 0xff), "damaged or edited at byte"),
@@ -131,8 +132,10 @@ async fn invalid_backup_is_rejected_with_a_reason_and_changes_nothing() {
         (intact.clone(), "the cluster is not empty"),
     ] {
         std::fs::write(&bad, &file).unwrap();
-        let (code, text) = cli(node, &["restore", &bad]);
+        let target = if file == intact { node } else { &empty.cluster.nodes[0] };
+        let (code, text) = cli(target, &["restore", &bad]);
         assert!(code == 1 && text.contains(cause), "{text}");
+        assert_eq!(empty_db.count(prefix("")).await, Ok(0));
         assert_eq!(cli(node, &["backup", "verify", &bad]).0, i32::from(file != intact));
     }
     assert_eq!(db.count(prefix("")).await, Ok(800));

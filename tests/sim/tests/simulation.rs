@@ -54,6 +54,11 @@ fn no_split_or_move_breaks_a_promise() -> Result<(), Failed> {
     simulate(&["--partitions", "--seeds", "0..2"])
 }
 
+/// In this seed, one node misses a split, and another is lost before the coordinator learns that the split is done.
+fn a_node_that_missed_a_split_helps_to_elect_a_leader() -> Result<(), Failed> {
+    simulate(&["--partitions", "--seeds", "13004"])
+}
+
 fn the_etcd_group_forms_and_converges() -> Result<(), Failed> {
     simulate(&["--etcd", "--seeds", "0"])
 }
@@ -73,6 +78,10 @@ fn main() {
         Trial::test("no_seed_breaks_a_promise", no_seed_breaks_a_promise),
         Trial::test("no_byzantine_node_breaks_a_promise", no_byzantine_node_breaks_a_promise),
         Trial::test("no_split_or_move_breaks_a_promise", no_split_or_move_breaks_a_promise),
+        Trial::test(
+            "a_node_that_missed_a_split_helps_to_elect_a_leader",
+            a_node_that_missed_a_split_helps_to_elect_a_leader,
+        ),
         Trial::test("the_etcd_group_forms_and_converges", the_etcd_group_forms_and_converges),
     ];
     for line in include_str!("../planted-seeds.txt").lines() {

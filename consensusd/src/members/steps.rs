@@ -4,6 +4,7 @@
 //! new voters, and then the new membership. The leader may crash in between, so every leader first completes a joint
 //! membership, regardless of which node started it (MEM-4).
 
+use super::voters::UNAVAILABLE_MS;
 use super::{InitialCluster, Metadata, NodeState, Observation, Observations};
 use crate::messages::raft::{Membership, ReplicaLocation};
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
@@ -110,10 +111,12 @@ impl Group<'_> {
             return Step::Nothing;
         }
         if !desired.contains(&me) {
-            if !desired.is_disjoint(last) {
+            let is_unavailable =
+                |node: &NodeId| observed.get(node).is_some_and(|it| it.unavailable_ms >= UNAVAILABLE_MS);
+            if self.voters.iter().any(|node| last.contains(&self.replica(*node)) && !is_unavailable(node)) {
                 return Step::TransferLeadership;
             }
-            // Only a voter can take over leadership, so the new voters first join alongside this node.
+            // Only an available voter can take over leadership, so the new voters first join alongside this node.
             desired.insert(me);
         }
         let added = metadata.current_nodes().filter(|(id, record)| {
@@ -251,6 +254,16 @@ mod tests {
         assert_eq!(next(&three, &[2, 3, 4], &metadata, &observed), Step::TransferLeadership);
         let joint = members(4, &[&[1, 2, 3], &[2, 3, 4]]);
         assert_eq!(next(&joint, &[2, 3, 4], &metadata, &observed), Step::TransferLeadership);
+    }
+
+    #[test]
+    fn new_voters_are_promoted_first_if_the_only_remaining_voter_is_lost() {
+        let metadata = metadata_of(5);
+        let mut observed = all_healthy(&metadata);
+        observed.insert(NodeId(3), Observation { unavailable_ms: UNAVAILABLE_MS, ..Observation::default() });
+        let step = |voters: &[u64]| next(&members(5, &[voters]), &[3, 4, 5], &metadata, &observed);
+        assert_eq!(step(&[1, 2, 3]), Step::Change(members(5, &[&[1, 2, 3], &[1, 3, 4, 5]])));
+        assert_eq!(step(&[1, 3, 4, 5]), Step::TransferLeadership);
     }
 
     /// A single-node cluster moves to another machine.

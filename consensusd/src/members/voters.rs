@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 /// Maximum number of voters. Seven tolerate three failures, and more would slow down writes.
 const VOTERS_MAX: usize = 7;
 /// How long a voter may be unable to acknowledge entries before a caught-up learner replaces it. No data is copied.
-const UNAVAILABLE_MS: u64 = 30_000;
+pub(super) const UNAVAILABLE_MS: u64 = 30_000;
 
 /// Returns the number of voters for `nodes` eligible nodes.
 pub fn voter_count(nodes: usize) -> usize {

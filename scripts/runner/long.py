@@ -95,7 +95,8 @@ def soak(first: int) -> list[Step]:
 
 
 def guide(_: int) -> list[Step]:
-    return [fixed(part, f"scripts/guide {part}") for part in ("raft", "bft", "sizes", "discovery", "source")]
+    parts = "raft", "bft", "sizes", "discovery", "source", "from-0.1.0", "from-0.2.0"
+    return [fixed(part, f"scripts/guide {part}") for part in parts]
 
 
 def docs(_: int) -> list[Step]:

@@ -1,11 +1,12 @@
 """Runs every step of the clustering guide. scripts/guide starts this as the init process of new namespaces."""
 import os
-import re
 import subprocess
 import sys
 
 from machine import Machine
-from walk import SETTINGS, SourceWalk, Walk
+from releases import from_first_release, from_second_release
+from security import copy_users, disable_security, enable_security, require_authentication
+from walk import SourceWalk, Walk, section, settings
 
 KILL = "systemctl kill --signal KILL mareedb; systemctl stop mareedb"
 ADDED = """
@@ -24,23 +25,8 @@ scenario. Only use --force when you are certain the node is permanently unavaila
 """
 
 
-def settings(machine, members):
-    peers = ", ".join(f'"{other.host}:7001"' for other in members if other is not machine)
-    return f"""[cluster]
-enabled = true
-node_id = "{machine.name}"
-peers = [{peers}]
-consensus_port = 7001
-replication_factor = 3
-"""
-
-
 def bft_settings(machine, members):
     return settings(machine, members) + "bft_mode = true\n"
-
-
-def section(title):
-    print(f"\n== {title}", flush=True)
 
 
 def set_up_three(walk, members):
@@ -188,62 +174,6 @@ def back_up(walk, machine):
     walk.type(machine, "maree-db-cli backup verify --key-file /etc/mareedb/backup.key /var/backups/mareedb/$(ls /var/backups/mareedb | tail -1)")
 
 
-def require_authentication(walk, members):
-    """Requires authentication on a new cluster that already requires TLS, following docs/users.md."""
-    walk.add_users(members[0])
-    walk.type(members[0], "maree-db-cli auth close")
-    for machine in members:
-        walk.log_in(machine)
-        walk.check_secure(machine)
-
-
-def set_everywhere(walk, members, old, new):
-    for machine in members:
-        walk.type(machine, f"sed -i 's/{old}/{new}/' {SETTINGS}")
-        walk.restart(machine)
-
-
-def enable_security(walk, members, load):
-    """Secures a running cluster, following docs/tls.md, docs/users.md and docs/sandbox.md."""
-    first = members[0]
-    for machine in members:
-        walk.certify(machine, "permissive")
-    set_everywhere(walk, members, "sandbox = false", "sandbox = true")
-    load.tls = walk.tls()
-    set_everywhere(walk, members, "permissive", "required")
-    walk.add_users(first)
-    load.credentials = walk.credentials
-    walk.type(first, "maree-db-cli auth show")
-    walk.type(first, "maree-db-cli auth close")
-    walk.check_secure(first)
-    walk.type(first, "grep -c 'close the cluster' /var/log/mareedb/audit.jsonl", "1")
-    walk.type(first, "mkdir /etc/systemd/system/mareedb.service.d")
-    first.run("cat >/etc/systemd/system/mareedb.service.d/port.conf && systemctl daemon-reload", "[Service]\nAmbientCapabilities=CAP_NET_BIND_SERVICE\n")
-    walk.restart(first)
-    exposure = walk.type(first, "systemd-analyze security mareedb | tail -1")
-    if float(re.search(r"\d+\.\d", exposure)[0]) >= 2:
-        sys.exit("error: the unit's exposure score must be below 2")
-
-
-def disable_security(walk, members, load):
-    """Disables authentication and TLS on a running cluster, following docs/tls.md."""
-    first = members[0]
-    walk.type(first, "maree-db-cli auth off")
-    load.credentials = {}
-    walk.type(first, "maree-db-cli user remove till && maree-db-cli user remove anna")
-    set_everywhere(walk, members, "required", "permissive")
-    load.tls = None
-    set_everywhere(walk, members, "permissive", "off")
-    walk.type(walk.workstation, f"maree-db-cli --endpoint {first.host} put guide-open yes")
-
-
-def copy_users(walk, source, machine):
-    """Gives a node the users of another one. In BFT mode, each node stores its own."""
-    machine.run("cat >users.json", source.run("maree-db-cli auth export").stdout)
-    walk.type(machine, "maree-db-cli auth import users.json")
-    walk.log_in(machine)
-
-
 def start_bft(walk, members):
     walk.start_together(members)
     if walk.is_secure:
@@ -378,6 +308,8 @@ PARTS = {
     "sizes": (sizes, 15),
     "discovery": (discovery, 4),
     "source": (from_source, 3),
+    "from-0.1.0": (from_first_release, 3),
+    "from-0.2.0": (from_second_release, 3),
 }
 
 

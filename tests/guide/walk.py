@@ -15,6 +15,27 @@ PASSWORD = "correct horse battery"
 SETTINGS = "/etc/mareedb/maree-db.toml"
 
 
+def settings(machine, members):
+    peers = ", ".join(f'"{other.host}:7001"' for other in members if other is not machine)
+    return f"""[cluster]
+enabled = true
+node_id = "{machine.name}"
+peers = [{peers}]
+consensus_port = 7001
+replication_factor = 3
+"""
+
+
+def section(title):
+    print(f"\n== {title}", flush=True)
+
+
+def documented_commands(root, after, before):
+    """Returns the commands between two passages of docs/install.md."""
+    with open(f"{root}/docs/install.md") as file:
+        return re.findall(r"(?m)^    [#$] (.*)", file.read().split(after)[1].split(before)[0])
+
+
 def normalize(text):
     """Returns a screen's lines with sizes, times, rates and spacing normalized, minus three lines not in the guide."""
     text = re.sub(r"(?m)^(Can still lose: \d+ nodes?\.|Licence: .*|Quorum: \d+/\d+\.)$", "", text)
@@ -33,9 +54,13 @@ class Walk:
         self.differences = 0
         # The headers that clients send once authentication is enabled.
         self.credentials = {}
-        self.install_files(workstation)
-        self.type(workstation, "maree-db-cli cert init")
-        self.ca = workstation.run("cat ca.pem").stdout
+        self.create_ca()
+
+    def create_ca(self):
+        """Installs the package on the workstation, and creates a new CA with its CLI."""
+        self.install_files(self.workstation)
+        self.type(self.workstation, "rm -f ca.* && maree-db-cli cert init")
+        self.ca = self.workstation.run("cat ca.pem").stdout
 
     def type(self, machine, command, screen=None):
         """Runs a command as root and exits if it fails. Compares its output with `screen`, if given."""
@@ -155,17 +180,12 @@ class SourceWalk(Walk):
         for name in os.listdir(f"{self.package}/bin"):
             machine.copy(f"{self.package}/bin/{name}", f"/usr/local/bin/{name}")
         self.type(machine, "ls /usr/local/bin", "maree-db-cli\nmaree-db-server")
-        for command in self.commands("# cargo install", "Continue with"):
+        for command in documented_commands(f"{self.package}/clone", "# cargo install", "Continue with"):
             for file in re.findall(r"packaging/\S+", command):
                 machine.run(f"mkdir -p {os.path.dirname(file)}")
                 machine.copy(f"{self.package}/clone/{file}", file)
             self.type(machine, command)
 
     def uninstall(self, machine):
-        for command in self.commands("To uninstall, run", "\n## "):
+        for command in documented_commands(f"{self.package}/clone", "To uninstall, run", "\n## "):
             self.type(machine, command)
-
-    def commands(self, after, before):
-        """Returns the commands between two passages of the page."""
-        with open(f"{self.package}/clone/docs/install.md") as file:
-            return re.findall(r"(?m)^    # (.*)", file.read().split(after)[1].split(before)[0])

@@ -54,14 +54,23 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     }
 }
 
-/// Returns whether at least half of a group's voters are quarantined and one of them waits for the operator. They stop
-/// accepting entries once their logs are full, so writes may fail until the rebuild. The nodes do not report whether
-/// a log is full, so this does not check it.
+/// Returns whether at least half of a group's voters are lost or quarantined, and one of them waits for the operator.
+/// A quarantined voter stops accepting entries once its log is full, so writes may fail until the rebuild. The nodes do
+/// not report whether a log is full, so this does not check it.
 pub fn majority_needs_operator(cluster: &Cluster) -> bool {
+    let is_lost = |id| running(cluster, id).is_none();
     let needs_operator = |view: &ChainView| {
         let voters = || view.replicas.iter().filter(|it| it.is_voter);
-        voters().filter(|it| it.integrity.quarantine.is_some()).count() * 2 >= voters().count()
-            && voters().any(|it| matches!(it.healing, Some(Healing::NeedsOperator(_))))
+        let has_lost = || voters().any(|it| is_lost(it.node));
+        let waits = voters().any(|it| match (&it.healing, &it.integrity.quarantine) {
+            (Some(Healing::NeedsOperator(_)), _) => true,
+            // The replica waits for a majority to confirm a source, and only the operator knows that it never will.
+            (Some(Healing::Waiting(_)), Some(quarantine)) => quarantine.order.is_none() && has_lost(),
+            _ => false,
+        });
+        waits
+            && voters().filter(|it| it.integrity.quarantine.is_some() || is_lost(it.node)).count() * 2
+                >= voters().count()
     };
     cluster.nodes.iter().any(|node| node.gateway.borrow().chains.iter().any(needs_operator))
 }

@@ -258,12 +258,18 @@ impl Run {
         }
         self.clients.stopping.set(true);
         let timeout_ns = CONVERGE_TIMEOUT_NS * cluster.plan.timeout_factor();
-        world.run(timeout_ns, &|| {
+        let is_over = || {
             let is_quiet = self.clients.busy.get() == 0
                 && !self.cluster.is_changing()
                 && partitions::unfinished(cluster).is_none();
             self.is_violated() || (is_quiet && self.are_replicas_equal())
-        })?;
+        };
+        world.run(timeout_ns, &is_over)?;
+        if !is_over() && partitions::move_awaits_clocks(cluster) {
+            world.note(|| "the operator corrects the clocks".into());
+            (0..cluster.nodes.len()).for_each(|node| world.set_wall(node, 0));
+            world.run(timeout_ns, &is_over)?;
+        }
         if self.is_violated() {
             return Ok(());
         }

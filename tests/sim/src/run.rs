@@ -390,7 +390,16 @@ impl Run {
         };
         world.run(limit, &|| self.is_violated() || serve())?;
         let formed = left().any(|node| view_matches(node, |view| view.me.cluster.is_some()));
-        if !self.is_violated() && formed && !serve() {
+        // A partition may already have shrunk to three voters, which cannot lose as many nodes as five can.
+        let left_ids: Vec<_> = left().filter_map(|node| node.gateway.borrow().id()).collect();
+        let has_lost_majority = left().any(|node| {
+            node.gateway.borrow().view.iter().flat_map(ClusterView::data_groups).any(|group| {
+                let voters = partitions::voters(group).count();
+                let remaining = partitions::voters(group).filter(|id| left_ids.contains(id)).count();
+                group.partition.is_some() && (1..cluster.plan.nodes).contains(&voters) && remaining <= voters / 2
+            })
+        });
+        if !self.is_violated() && formed && !serve() && !has_lost_majority {
             let message = format!("the cluster formed but did not become ready without nodes {:?}", loss.nodes);
             cluster.report_violation("FORM-3", message);
         }

@@ -265,6 +265,10 @@ impl Run {
             self.is_violated() || (is_quiet && self.are_replicas_equal())
         };
         world.run(timeout_ns, &is_over)?;
+        if let Some(node) = operator::added_with_old_directory(cluster) {
+            world.spawn(None, operator::add_again(cluster.clone(), self.seed, node));
+            world.run(timeout_ns, &is_over)?;
+        }
         if !is_over() && partitions::move_awaits_clocks(cluster) {
             world.note(|| "the operator corrects the clocks".into());
             (0..cluster.nodes.len()).for_each(|node| world.set_wall(node, 0));

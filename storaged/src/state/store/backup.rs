@@ -21,6 +21,7 @@ use mareedb_ipc::wire::stable::command::{Item, Outcome};
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{BackupPoint, LocalQuery, LocalQueryError, LocalQueryResponse};
 use mareedb_ipc::wire::stable::log::KeyRange;
+use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::stable::restore::Record;
 use mareedb_ipc::wire::{GroupId, RandomId, Revision};
 use std::collections::BTreeMap;
@@ -127,17 +128,23 @@ fn page(
     Ok((found, None))
 }
 
+/// Returns whether a pinned state lacks the entry at `min_index`. A rebuild may have installed an older state after the
+/// query was validated.
+fn is_behind(meta: &SnapshotMeta, min_index: u64) -> bool {
+    meta.last_applied.map_or(0, |at| at.index) < min_index
+}
+
 impl Store {
     /// Pins the current state. The pin is released after the last page, or after ten idle minutes.
-    pub(in crate::state) fn begin_backup(&self, group: GroupId) -> Result<BackupPoint, StoreError> {
-        let (pin, _) = self.open_snapshot(group)?;
+    pub(in crate::state) fn begin_backup(&self, group: GroupId, min_index: u64) -> Result<BackupPoint, StoreError> {
+        let (pin, meta) = self.open_snapshot(group)?;
         self.limit_pins(pin);
         let state = &self.use_snapshot(pin)?.record;
-        if state.partition.range.is_some() || state.extension.is_restoring() {
+        if state.partition.range.is_some() || state.extension.is_restoring() || is_behind(&meta, min_index) {
             // This happened after the query was validated, and the pin does not have all keys.
             self.close_snapshot(pin);
             return Err(StoreError::Rejected(
-                "a split or a restore began while the backup was starting; retry the backup".into(),
+                "a split, a restore or a rebuild began while the backup was starting; retry the backup".into(),
             ));
         }
         Ok(BackupPoint { pin, revision: state.clock, clock_ms: state.extension.clock_ms, data_bytes: state.data_bytes })
@@ -150,7 +157,7 @@ impl Store {
         backup: RandomId,
         revision: Revision,
     ) -> Result<Result<BackupPoint, ReadError>, StoreError> {
-        let (opened, _) = self.open_snapshot(local_query.group)?;
+        let (opened, meta) = self.open_snapshot(local_query.group)?;
         let snapshot = self.use_snapshot(opened)?;
         self.close_snapshot(opened);
         let state = &snapshot.record;
@@ -163,7 +170,7 @@ impl Store {
             return Ok(Err(ReadError::WrongEpoch { epoch }));
         }
         let revision = if state.etcd.is_some() { state.clock } else { revision };
-        if revision > state.clock {
+        if revision > state.clock || is_behind(&meta, local_query.min_index) {
             return Ok(Err(ReadError::NotApplied));
         }
         if revision < state.oldest {

@@ -145,7 +145,9 @@ impl Store {
                     Err(rejection) => Err(rejection.into()),
                 }
             }
-            LocalQueryKind::BeginBackup => Ok(LocalQueryResponse::BeginBackup(self.begin_backup(local_query.group)?)),
+            LocalQueryKind::BeginBackup => {
+                Ok(LocalQueryResponse::BeginBackup(self.begin_backup(local_query.group, local_query.min_index)?))
+            }
             LocalQueryKind::PinBackup { backup, revision } => self
                 .pin_backup(local_query, *backup, *revision)?
                 .map(LocalQueryResponse::BeginBackup)

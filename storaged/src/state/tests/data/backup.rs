@@ -214,11 +214,23 @@ fn invalid_restore_step_changes_nothing() {
 fn a_restore_that_begins_after_a_backup_was_validated_is_not_pinned() {
     let mut harness = Harness::new();
     assert!(has_restored(&apply(&mut harness, step(0, &[Record::Item(item("k"))], false)), 1, false));
-    assert!(harness.store.begin_backup(GROUP).is_err());
+    assert!(harness.store.begin_backup(GROUP, 0).is_err());
     let (backup, revision) = (RandomId(1), harness.status().revision);
     let query =
         LocalQuery { group: GROUP, epoch: 1, min_index: 0, kind: LocalQueryKind::PinBackup { backup, revision } };
     assert!(matches!(harness.store.pin_backup(&query, backup, revision), Ok(Err(ReadError::Restoring))));
+}
+
+#[test]
+fn a_state_that_is_older_than_the_read_index_is_not_pinned() {
+    let harness = Harness::new();
+    let (backup, revision) = (RandomId(1), harness.status().revision);
+    for (min_index, is_pinned) in [(0, true), (u64::MAX, false)] {
+        let query =
+            LocalQuery { group: GROUP, epoch: 1, min_index, kind: LocalQueryKind::PinBackup { backup, revision } };
+        assert_eq!(harness.store.begin_backup(GROUP, min_index).is_ok(), is_pinned);
+        assert_eq!(harness.store.pin_backup(&query, backup, revision).unwrap().is_ok(), is_pinned);
+    }
 }
 
 /// Creates a group at format level 4 with an abandoned restore. The restored key `timed` has since expired.

@@ -204,7 +204,7 @@ impl Host {
                 }
             }
             MembersAction::Add { addr, replaces, reads_only } => {
-                let new_node = match self.new_node(addr, metadata, pending.since) {
+                let new_node = match self.new_node(addr, metadata, pending) {
                     Ok(new_node) => new_node,
                     Err(_) if now < pending.deadline => return Evaluation::Wait,
                     Err(error) => return Evaluation::Reply(Err(error)),
@@ -247,9 +247,15 @@ impl Host {
         }
     }
 
-    /// Returns the node at `addr` once it has responded and has reported its state after `since`. An earlier report may
-    /// be from another node. A node that cannot be added sends no report, and is rejected based on its identity.
-    pub(super) fn new_node(&self, addr: &str, metadata: &Metadata, since: u64) -> Result<NewNode, MembersError> {
+    /// Returns the node at `addr` once it has responded and has reported its state since `request` arrived. An earlier
+    /// report may be from another node. A node that cannot be added sends no report, and is rejected by its identity.
+    pub(super) fn new_node(
+        &self,
+        addr: &str,
+        metadata: &Metadata,
+        request: &PendingRequest,
+    ) -> Result<NewNode, MembersError> {
+        let since = request.since;
         if addr == self.cluster.addr() {
             let message = format!("the node at {addr} is already a member: {}", self.cluster.identity().name);
             return Err(MembersError::new(MembersErrorKind::IsMember, message, "No action is needed."));
@@ -310,6 +316,13 @@ impl Host {
                 message,
                 "Correct its configuration file and restart it.",
             ));
+        }
+        // MEM-10: an early report may be from a data directory that has just been emptied, which could never join.
+        // A request with a short timeout cannot wait for a later report.
+        let trusted_from = (since + PING_MS).min(request.deadline.saturating_sub(2 * PING_MS));
+        let may_be_stale = report.is_some() && reached.is_some_and(|peer| peer.reported_at < trusted_from);
+        if is_new && may_be_stale && !planted("stale-report") {
+            return Err(not_ready(&format!("{} has not confirmed its state since the request arrived", node.name)));
         }
         Ok(NewNode { hello, report })
     }

@@ -63,6 +63,11 @@ impl Observation {
         self.is_responsive() && self.can_write && self.is_caught_up
     }
 
+    /// Whether the node accepts leadership, has a correct clock and is not quarantined.
+    pub fn is_fit_to_lead(&self) -> bool {
+        self.fit_ms.is_some() && !self.has_only_log
+    }
+
     /// Whether the node could acknowledge an entry now, which is possible even in quarantine.
     pub fn could_acknowledge(&self) -> bool {
         self.is_responsive() && self.can_write && (self.is_caught_up || self.has_only_log)

@@ -7,6 +7,7 @@
 use super::voters::UNAVAILABLE_MS;
 use super::{InitialCluster, Metadata, NodeState, Observation, Observations};
 use crate::messages::raft::{Membership, ReplicaLocation};
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::{GroupId, NodeId, ReplicaId};
 use mareedb_ipc::world::{Failpoint, failpoint};
 use std::collections::BTreeSet;
@@ -90,6 +91,19 @@ impl Group<'_> {
         }
     }
 
+    /// LIVE-11: returns whether to wait for one of the `current` voters that stay to take over leadership. A voter that
+    /// is offline gets time to return. A voter that is unfit to lead does not count if a new voter could lead instead.
+    fn has_successor(&self, current: &BTreeSet<ReplicaId>, observed: &Observations) -> bool {
+        let (staying, new): (Vec<NodeId>, Vec<NodeId>) =
+            self.voters.iter().partition(|node| current.contains(&self.replica(**node)));
+        let has_alternative = new.iter().filter_map(|node| observed.get(node)).any(Observation::is_fit_to_lead);
+        let is_ruled_out = |node: &Observation| {
+            let is_unfit = node.could_acknowledge() && !node.is_fit_to_lead() && !planted("unfit-successor");
+            node.unavailable_ms >= UNAVAILABLE_MS || (is_unfit && has_alternative)
+        };
+        staying.iter().any(|node| !observed.get(node).is_some_and(is_ruled_out))
+    }
+
     /// Returns the next step, given the metadata and the observed state of the nodes.
     pub fn next(&self, metadata: &Metadata, observed: &Observations) -> Step {
         let Some(last) = self.members.voters.last() else {
@@ -111,12 +125,10 @@ impl Group<'_> {
             return Step::Nothing;
         }
         if !desired.contains(&me) {
-            let is_unavailable =
-                |node: &NodeId| observed.get(node).is_some_and(|it| it.unavailable_ms >= UNAVAILABLE_MS);
-            if self.voters.iter().any(|node| last.contains(&self.replica(*node)) && !is_unavailable(node)) {
+            if self.has_successor(last, observed) {
                 return Step::TransferLeadership;
             }
-            // Only an available voter can take over leadership, so the new voters first join alongside this node.
+            // Only a voter can take over leadership, so the new voters first join alongside this node.
             desired.insert(me);
         }
         let added = metadata.current_nodes().filter(|(id, record)| {
@@ -257,13 +269,18 @@ mod tests {
     }
 
     #[test]
-    fn new_voters_are_promoted_first_if_the_only_remaining_voter_is_lost() {
+    fn live_11_new_voters_are_promoted_first_if_the_remaining_voter_cannot_lead() {
         let metadata = metadata_of(5);
         let mut observed = all_healthy(&metadata);
-        observed.insert(NodeId(3), Observation { unavailable_ms: UNAVAILABLE_MS, ..Observation::default() });
-        let step = |voters: &[u64]| next(&members(5, &[voters]), &[3, 4, 5], &metadata, &observed);
-        assert_eq!(step(&[1, 2, 3]), Step::Change(members(5, &[&[1, 2, 3], &[1, 3, 4, 5]])));
-        assert_eq!(step(&[1, 3, 4, 5]), Step::TransferLeadership);
+        observed.insert(NodeId(4), Observation { fit_ms: Some(0), ..healthy_node() });
+        let lost = Observation { unavailable_ms: UNAVAILABLE_MS, ..Observation::default() };
+        let drained = Observation { fit_ms: None, ..healthy_node() };
+        for remaining in [lost, drained] {
+            observed.insert(NodeId(3), remaining);
+            let step = |voters: &[u64]| next(&members(5, &[voters]), &[3, 4, 5], &metadata, &observed);
+            assert_eq!(step(&[1, 2, 3]), Step::Change(members(5, &[&[1, 2, 3], &[1, 3, 4, 5]])));
+            assert_eq!(step(&[1, 3, 4, 5]), Step::TransferLeadership);
+        }
     }
 
     /// A single-node cluster moves to another machine.

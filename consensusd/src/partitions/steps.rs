@@ -1,7 +1,7 @@
 //! Computes the next step that moves a partition's membership towards its record. Each step is one log entry,
 //! conditional on the membership still being the reported one.
 
-use crate::members::{Metadata, Observations, PartitionRecord, Role};
+use crate::members::{Metadata, Observation, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
 use crate::messages::raft::{Membership, ReplicaLocation};
 use mareedb_ipc::planted;
@@ -81,7 +81,17 @@ pub fn next(
     }
     let mut desired: BTreeSet<ReplicaId> = record.with_role(Role::Voter).map(|it| it.id).collect();
     if !desired.contains(&me.id) {
-        if desired.is_empty() || desired.intersection(&last).any(|id| is_healthy(report, observed, *id)) {
+        // LIVE-11: a voter may be healthy but unfit to lead, for example because its clock is ahead.
+        let can_lead = |id: &ReplicaId| {
+            let node = report.replica(*id).and_then(|replica| observed.get(&replica.node));
+            is_healthy(report, observed, *id) && node.is_some_and(Observation::is_fit_to_lead)
+        };
+        let has_successor = if desired.difference(&last).any(can_lead) && !planted("unfit-successor") {
+            desired.intersection(&last).any(can_lead)
+        } else {
+            desired.intersection(&last).any(|id| is_healthy(report, observed, *id))
+        };
+        if desired.is_empty() || has_successor {
             // The leader must transfer leadership first.
             return Step::Wait;
         }

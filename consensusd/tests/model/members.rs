@@ -257,6 +257,25 @@ fn mem_10_silent_node_is_not_assumed_to_be_the_member() {
     }
 }
 
+/// MEM-10: a report that arrives within a ping interval of the request may be from a directory that has been emptied.
+#[test]
+fn mem_10_new_node_is_not_added_based_on_an_early_report() {
+    let mut cluster = form(None);
+    let leader = cluster.leader_of_all();
+    cluster.network().delay(SPARE, |_, frame| matches!(frame, Frame::Report(_)));
+    let add = MembersAction::Add { addr: cluster.start_spare(), replaces: String::new(), reads_only: false };
+    members_request(&cluster, leader, add.clone()).expect_err("the node has not reported");
+
+    let (sent, request) = (Instant::now(), MembersRequest { by: String::new(), wait_ms: 10_000, action: add });
+    let replies = cluster.network().call(leader, |call| ToConsensus::Members { call, request });
+    // Requests are handled in order, so the old reports arrive after the addition.
+    members_request(&cluster, leader, MembersAction::Jobs).expect("the leader should list its jobs");
+    cluster.network().heal();
+    let reply = replies.recv_timeout(TIMEOUT).expect("the request timed out");
+    assert!(matches!(reply, FromConsensus::Members { reply: Ok(_), .. }), "{reply:?}");
+    assert!(sent.elapsed().as_millis() >= 290, "the report was trusted");
+}
+
 /// MEM-11, MEM-12: a node can be ready before it has read the metadata, so its view must show what it does not know.
 #[test]
 fn a_restarted_node_reports_its_saved_level_and_that_it_lacks_the_metadata() {

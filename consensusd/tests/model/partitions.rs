@@ -104,6 +104,7 @@ impl Model {
             let can_lead = |node: &NodeId| {
                 report.replicas.iter().any(|it| {
                     it.node == *node
+                        && self.observations[node].is_fit_to_lead()
                         && report.voters.last().unwrap().contains(&it.id)
                         && steps::is_healthy(report, &self.observations, it.id)
                 })
@@ -368,6 +369,20 @@ fn manually_moved_replica_stays_until_its_node_is_lost() {
     assert_eq!(model.metadata.partitions[&group].role(NodeId(2)), Some(Role::Voter));
     model.metadata.placement.spread = None;
     assert!(model.request(action).unwrap_err().contains("cannot move the replica: every node already has"));
+}
+
+#[test]
+fn live_11_replica_moves_away_from_the_only_voter_that_can_lead() {
+    let mut model = Model::new(1, 4, 1, 0);
+    for node in [2, 3] {
+        model.observations.insert(NodeId(node), Observation { fit_ms: None, ..healthy_node() });
+    }
+    let action = PartitionAction::Move { group: GroupId(1), from: "node1".into(), to: "node4".into() };
+    let Ok(Decision::Write(metadata)) = model.request(action) else { panic!("the move should be accepted") };
+    model.metadata = metadata;
+    model.converge();
+    assert_eq!(model.metadata.partitions[&GroupId(1)].role(NodeId(1)), None, "the move did not finish");
+    assert_eq!(model.groups[&GroupId(1)].0, NodeId(4));
 }
 
 #[test]

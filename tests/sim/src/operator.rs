@@ -50,24 +50,6 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     }
 }
 
-/// Returns a joining node that reports that it was added with another data directory. This happens if the request
-/// reaches the leader less than a network delay after the node was emptied.
-pub fn added_with_old_directory(cluster: &Cluster) -> Option<usize> {
-    let leader = cluster.nodes[nemesis::leader(cluster)?].gateway.borrow();
-    let members = &leader.view.as_ref()?.members;
-    cluster.nodes.iter().position(|node| {
-        let gateway = node.gateway.borrow();
-        let reason = gateway.view.as_ref().and_then(|view| view.blocked.as_ref());
-        members.iter().any(|member| member.joining && member.addr == node.addr())
-            && reason.is_some_and(|reason| reason.code == "EMPTY_DIRECTORY")
-    })
-}
-
-/// Repeats the addition of a node, which replaces the earlier attempt.
-pub async fn add_again(cluster: Rc<Cluster>, seed: u64, node: usize) {
-    Operator::new(cluster, Random::of(seed, 13)).add(node, None).await;
-}
-
 /// A simulated operator that requests cluster changes.
 pub struct Operator {
     cluster: Rc<Cluster>,

@@ -174,8 +174,8 @@ pub fn is_assigned(cluster: &Cluster, group: GroupId, node: &Node) -> bool {
     group.is_some_and(|group| group.replicas.iter().any(|(_, on, _)| Some(*on) == gateway.id()))
 }
 
-/// Returns whether a partition's leader has to leave while the clocks of all other voters are reported as ahead. Such
-/// nodes do not take over leadership, and clock faults last until the operator corrects them.
+/// Returns whether a partition's leader has to leave while the clocks of all remaining replicas are reported as ahead.
+/// Such nodes do not take over leadership, and clock faults last until the operator corrects them.
 pub fn move_awaits_clocks(cluster: &Cluster) -> bool {
     let Some(leader) = nemesis::leader(cluster) else { return false };
     let gateway = cluster.nodes[leader].gateway.borrow();
@@ -183,7 +183,8 @@ pub fn move_awaits_clocks(cluster: &Cluster) -> bool {
     let is_ahead = |node| view.member(node).is_some_and(|member| member.clock_ahead);
     view.data_groups().iter().any(|group| {
         let leaves = |node| group.partition.as_ref().is_some_and(|it| it.leaving.contains(&node));
-        group.leader.is_some_and(leaves) && voters(group).all(|node| Some(node) == group.leader || is_ahead(node))
+        let mut remaining = group.replicas.iter().map(|(_, node, _)| *node).filter(|node| !leaves(*node)).peekable();
+        group.leader.is_some_and(leaves) && remaining.peek().is_some() && remaining.all(is_ahead)
     })
 }
 

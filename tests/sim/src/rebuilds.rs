@@ -54,16 +54,17 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     }
 }
 
-/// Returns whether at least half of a group's voters are lost or quarantined, and one of them waits for the operator.
-/// A quarantined voter stops accepting entries once its log is full, so writes may fail until the rebuild. The nodes do
-/// not report whether a log is full, so this does not check it.
-pub fn majority_needs_operator(cluster: &Cluster) -> bool {
-    let is_lost = |id| running(cluster, id).is_none();
-    let needs_operator = |view: &ChainView| {
+/// Returns whether at least half of a group's voters are lost or quarantined, and one of them waits for the operator
+/// or copies a snapshot over a slow link. A quarantined voter stops accepting entries once its log is full, so writes
+/// may fail until the rebuild. The nodes do not report whether a log is full, so this does not check it.
+pub fn majority_awaits_rebuild(cluster: &Cluster) -> bool {
+    let is_lost = |id| may_stay_down(cluster) && running(cluster, id).is_none();
+    let awaits_rebuild = |view: &ChainView| {
         let voters = || view.replicas.iter().filter(|it| it.is_voter);
         let has_lost = || voters().any(|it| is_lost(it.node));
         let waits = voters().any(|it| match (&it.healing, &it.integrity.quarantine) {
             (Some(Healing::NeedsOperator(_)), _) => true,
+            (Some(Healing::Copying { .. }), _) => cluster.plan.byte_ns > 0,
             // The replica waits for a majority to confirm a source, and only the operator knows that it never will.
             (Some(Healing::Waiting(_)), Some(quarantine)) => quarantine.order.is_none() && has_lost(),
             _ => false,
@@ -72,7 +73,12 @@ pub fn majority_needs_operator(cluster: &Cluster) -> bool {
             && voters().filter(|it| it.integrity.quarantine.is_some() || is_lost(it.node)).count() * 2
                 >= voters().count()
     };
-    cluster.nodes.iter().any(|node| node.gateway.borrow().chains.iter().any(needs_operator))
+    cluster.nodes.iter().any(|node| node.gateway.borrow().chains.iter().any(awaits_rebuild))
+}
+
+/// Returns whether any node has a fault that outlasts the others.
+fn may_stay_down(cluster: &Cluster) -> bool {
+    cluster.wiped.get().is_some() || !cluster.nodes.iter().all(is_usable)
 }
 
 /// Returns whether a node is not a clone and has a working disk.
@@ -101,7 +107,7 @@ fn needed_rebuild(cluster: &Cluster, node: &Node, view: &ChainView) -> Option<Re
     let mut replicas = view.replicas.iter();
     let is_any_down = replicas.any(|replica| running(cluster, replica.node).is_none());
     // Wait for a node that is down, unless it may never return.
-    let may_stay_down = cluster.wiped.get().is_some() || !cluster.nodes.iter().all(is_usable);
+    let may_stay_down = may_stay_down(cluster);
     let is_due = match (&own.integrity.quarantine, &own.healing) {
         (Some(_), Some(Healing::NeedsOperator(_))) => true,
         (Some(quarantine), Some(Healing::Waiting(_))) => match quarantine.order.and_then(|order| order.from) {

@@ -265,10 +265,6 @@ impl Run {
             self.is_violated() || (is_quiet && self.are_replicas_equal())
         };
         world.run(timeout_ns, &is_over)?;
-        if let Some(node) = operator::added_with_old_directory(cluster) {
-            world.spawn(None, operator::add_again(cluster.clone(), self.seed, node));
-            world.run(timeout_ns, &is_over)?;
-        }
         if !is_over() && partitions::move_awaits_clocks(cluster) {
             world.note(|| "the operator corrects the clocks".into());
             (0..cluster.nodes.len()).for_each(|node| world.set_wall(node, 0));
@@ -311,10 +307,10 @@ impl Run {
         world.spawn(None, body);
         let limit = RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor();
         let probed = || self.clients.probed_ns.get();
-        // The time that the operator takes to react is not the cluster's recovery time.
+        // The time that the operator takes to react, or a slow link to copy the data, is not the cluster's recovery time.
         let (start, latest_start) = (Cell::new(from), from + REBUILD_TIMEOUT_NS);
         let is_over = || {
-            if rebuilds::majority_needs_operator(cluster) {
+            if rebuilds::majority_awaits_rebuild(cluster) {
                 start.set(world.now_ns().min(latest_start));
             }
             self.is_violated() || probed().is_some()
@@ -403,7 +399,9 @@ impl Run {
                 group.partition.is_some() && (1..cluster.plan.nodes).contains(&voters) && remaining <= voters / 2
             })
         });
-        if !self.is_violated() && formed && !serve() && !has_lost_majority {
+        let has_meta_leader = |view: &ClusterView| view.groups.iter().any(|it| it.id.is_meta() && it.leader.is_some());
+        let is_expected = has_lost_majority && left().all(|node| view_matches(node, has_meta_leader));
+        if !self.is_violated() && formed && !serve() && !is_expected {
             let message = format!("the cluster formed but did not become ready without nodes {:?}", loss.nodes);
             cluster.report_violation("FORM-3", message);
         }

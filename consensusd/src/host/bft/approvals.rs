@@ -128,7 +128,7 @@ impl Host {
                 if config.members().any(|node| !config.is_validator(node) && config.nodes[&node].info.addr == *addr) {
                     return Some(Ok(()));
                 }
-                match self.new_node(addr, &config.rows(), waiting.since) {
+                match self.new_node(addr, &config.rows(), waiting) {
                     Err(reason) if now < waiting.deadline && reason.kind != MembersErrorKind::IsMember => {
                         return None;
                     }

@@ -56,7 +56,11 @@ fn check_move(
     if request_move(cluster, group, (from, to), seed).is_none() {
         cluster.report_violation("LIVE-9", format!("{from} or {to} is no longer a member"));
     }
-    let new_replica_votes = || group_matches(cluster, group, |it| voters(it).any(|node| node == to));
+    // While the new replica replays the log, its node may list its previous replica as a voter. Replica ids increase.
+    let newest = view(cluster).and_then(|view| view.group(group)?.replicas.iter().map(|(id, ..)| *id).max());
+    let has_new_voter =
+        |it: &GroupView| it.replicas.iter().any(|(id, node, votes)| *votes && *node == to && Some(*id) > newest);
+    let new_replica_votes = || group_matches(cluster, group, has_new_voter);
     cluster.loses_chain_reports.set(cluster.node_of(to).map(|node| (node, group)));
     world.run(REPORT_LOSS_NS, &|| cluster.is_violated() || new_replica_votes())?;
     cluster.loses_chain_reports.set(None);

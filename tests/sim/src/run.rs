@@ -307,7 +307,7 @@ impl Run {
         world.spawn(None, body);
         let limit = RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor();
         let probed = || self.clients.probed_ns.get();
-        // The time that the operator takes to react, or a slow link to copy the data, is not the cluster's recovery time.
+        // Waiting for the operator or for a copy over a slow link does not count as recovery time.
         let (start, latest_start) = (Cell::new(from), from + REBUILD_TIMEOUT_NS);
         let is_over = || {
             if rebuilds::majority_awaits_rebuild(cluster) {

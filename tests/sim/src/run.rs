@@ -36,6 +36,8 @@ pub const CONVERGE_TIMEOUT_NS: u64 = 40 * SECOND;
 const DETECTION_DELAY_NS: u64 = 4 * SECOND;
 /// Time limit for rebuilding all tampered replicas. After failed attempts, a rebuild backs off for up to a minute.
 const REBUILD_TIMEOUT_NS: u64 = 90 * SECOND;
+/// Network delays in a probe's write: a session and a put, each forwarded to the leader and replicated.
+const PROBE_HOPS: u64 = 8;
 /// Time limit for the final reads.
 const READ_TIMEOUT_NS: u64 = 40 * SECOND;
 
@@ -305,7 +307,10 @@ impl Run {
         self.clients.probed_ns.set(None);
         let body = client::probe(cluster.clone(), self.clients.clone(), self.seed, number);
         world.spawn(None, body);
-        let limit = RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor();
+        // The probe writes to one partition after another, which takes seconds if the nodes are far apart.
+        let more_writes = partitions::view(cluster).map_or(0, |view| view.data_groups().len().saturating_sub(1));
+        let travel_ns = more_writes as u64 * PROBE_HOPS * cluster.plan.delay_us * 1_000;
+        let limit = RECOVERY_TIMEOUT_NS * cluster.plan.timeout_factor() + travel_ns;
         let probed = || self.clients.probed_ns.get();
         // Waiting for the operator or for a copy over a slow link does not count as recovery time.
         let (start, latest_start) = (Cell::new(from), from + REBUILD_TIMEOUT_NS);

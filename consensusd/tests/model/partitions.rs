@@ -371,6 +371,7 @@ fn manually_moved_replica_stays_until_its_node_is_lost() {
     assert!(model.request(action).unwrap_err().contains("cannot move the replica: every node already has"));
 }
 
+/// LIVE-11: the other voters are healthy but unfit to lead, as when their clocks are ahead.
 #[test]
 fn live_11_replica_moves_away_from_the_only_voter_that_can_lead() {
     let mut model = Model::new(1, 4, 1, 0);

@@ -203,6 +203,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             planted_fault: args.plant,
             keep_keys: session.retained.is_none(),
             pause_allowance_ms: args.pause_allowance_ms,
+            min_writes: 0,
         };
         let mut round = run(&session.cluster, &plan, &mut session.cursors).await?;
         round.line.commit.clone_from(&commit);

@@ -2,6 +2,7 @@
 
 use std::sync::{Mutex, MutexGuard};
 use std::time::Instant;
+use tokio::sync::watch;
 
 /// Time after the end of a fault during which pauses are still attributed to it.
 pub const AFTERMATH_MS: u64 = 2500;
@@ -15,6 +16,8 @@ const BACKOFF_MS: u64 = 2000;
 pub struct AckLog {
     started: Instant,
     nodes: Vec<Mutex<Vec<u64>>>,
+    /// The number of writes that all nodes together have acknowledged.
+    writes: watch::Sender<u64>,
     /// The node index and time of each refused connection.
     refused: Mutex<Vec<(usize, u64)>>,
     /// Descriptions of malformed responses.
@@ -46,6 +49,7 @@ impl AckLog {
         AckLog {
             started: Instant::now(),
             nodes: (0..nodes).map(|_| Mutex::default()).collect(),
+            writes: watch::Sender::new(0),
             refused: Mutex::default(),
             malformed: Mutex::default(),
         }
@@ -65,6 +69,12 @@ impl AckLog {
     pub fn record_write(&self, node: usize) {
         let now = self.now_ms();
         self.lock_node(node).push(now);
+        self.writes.send_modify(|writes| *writes += 1);
+    }
+
+    /// Waits until at least `count` writes have been acknowledged.
+    pub(crate) async fn wait_for_writes(&self, count: u64) {
+        self.writes.subscribe().wait_for(|writes| *writes >= count).await.expect("the log owns the sender");
     }
 
     fn lock_node(&self, node: usize) -> MutexGuard<'_, Vec<u64>> {

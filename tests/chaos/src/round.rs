@@ -29,6 +29,9 @@ pub struct Plan {
     pub seed: u64,
     /// Duration of the load.
     pub load: Duration,
+    /// The load continues after the last fault until this many writes are acknowledged. Overlapping faults can leave a
+    /// cluster without a quorum for most of a short round, which would leave the checkers too little to check.
+    pub min_writes: u64,
     /// Maximum number of operations per second, across all clients.
     pub rate: u32,
     /// Number of clients per node. With the native APIs, half of them use REST and half gRPC.
@@ -153,6 +156,9 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
             cluster.report_violation(&finding.invariant, finding.evidence);
         }
         tokio::time::sleep_until((acks.started() + plan.load).into()).await;
+        if tokio::time::timeout(checks::HEAL_TIMEOUT, acks.wait_for_writes(plan.min_writes)).await.is_err() {
+            cluster.report_violation("LIVE-4", format!("fewer than {} writes were acknowledged", plan.min_writes));
+        }
         workload.stop();
     };
     let ((), heads) = tokio::join!(load, Heads::watch(cluster, plan.load));

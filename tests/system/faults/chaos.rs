@@ -21,6 +21,7 @@ fn plan(seed: u64, faults: &str, planted_fault: PlantedFault) -> Plan {
     Plan {
         seed,
         load: Duration::from_secs(8),
+        min_writes: 0,
         rate: 400,
         clients: 4,
         faults: parse_list(faults).expect("the fault names should be valid"),
@@ -75,7 +76,7 @@ async fn rounds_on(adjust: fn(Setup) -> Setup, before: impl FnOnce(&TestCluster)
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invariants_hold_under_seeded_faults() {
     // These seeds cover every kind of schedule and most faults.
-    let plans: Vec<Plan> = [11, 12, 13, 14].map(|seed| plan(seed, "all", PlantedFault::None)).into();
+    let plans = [11, 12, 13, 14].map(|seed| Plan { min_writes: 100, ..plan(seed, "all", PlantedFault::None) });
     let rounds = rounds(&plans).await;
     for round in &rounds {
         assert!(
@@ -85,7 +86,6 @@ async fn invariants_hold_under_seeded_faults() {
             round.findings,
             round.schedule
         );
-        // This threshold is below what an idle machine achieves, but high enough for a meaningful check.
         assert!(round.line.ops["ok"] > 100, "{:?}", round.line);
         assert_eq!(round.line.undecided, 0, "{:?}", round.line);
     }
@@ -100,7 +100,8 @@ async fn invariants_hold_under_seeded_faults() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn invariants_hold_over_the_etcd_api_while_daemons_are_killed() {
     // This seed kills each daemon of the leader once.
-    let plan = Plan { load: Duration::from_secs(4), rate: 200, ..plan(200, "kill", PlantedFault::None) };
+    let plan =
+        Plan { load: Duration::from_secs(4), min_writes: 50, rate: 200, ..plan(200, "kill", PlantedFault::None) };
     let etcd = |setup| Setup { uses_etcd: true, protection: Protection::Users, network: false, disks: false, ..setup };
     let Round { findings, line, schedule, .. } = rounds_on(etcd, |_| (), &[plan]).await.remove(0);
     assert!(findings.is_empty(), "{findings:#?}\n{schedule:#?}");

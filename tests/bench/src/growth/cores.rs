@@ -64,6 +64,11 @@ impl Cores {
         vec!["env".into(), variable("LD_PRELOAD=", &self.library), variable("MAREEDB_BENCH_CORES=", &self.file)]
     }
 
+    /// Returns the files that a node must be able to read.
+    pub(super) fn files(&self) -> Vec<PathBuf> {
+        vec![self.library.clone(), self.file.clone()]
+    }
+
     /// Returns the CPU count that is reported to nodes.
     pub(super) fn number(&self) -> u32 {
         self.number

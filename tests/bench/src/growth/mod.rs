@@ -132,7 +132,12 @@ struct Results {
 
 async fn measure(args: &Args, run_dir: &RunDirectory, results: &mut Results) -> Result<(), String> {
     let cores = Cores::new(run_dir.path(), args.cores[0])?;
-    let plan = Plan { nodes: args.nodes, launcher: cores.launcher(), ..Plan::new(Api::MareeGrpc, &args.config) };
+    let plan = Plan {
+        nodes: args.nodes,
+        launcher: cores.launcher(),
+        sandbox_reads: cores.files(),
+        ..Plan::new(Api::MareeGrpc, &args.config)
+    };
     let mut run = Run { args, servers: Servers::start(&plan, run_dir).await?, cores, first: args.deletions, results };
     queue::write(&run.servers, run.first..run.first + queue::TAIL_KEYS).await?;
     let mut stage = Stage { keys: 0, deletions: 0 };

@@ -52,6 +52,8 @@ pub struct Plan<'a> {
     pub has_tls: bool,
     /// Prefix for each node's command line, for example `env`. It must exec the node, so that the pid is preserved.
     pub launcher: Vec<OsString>,
+    /// Additional files that the sandboxed daemons of Maree-DB may read.
+    pub sandbox_reads: Vec<PathBuf>,
     /// Resource limits per node. Setting any limit requires root.
     pub limits: Limits,
 }
@@ -70,6 +72,7 @@ impl<'a> Plan<'a> {
             is_bft: false,
             has_tls: false,
             launcher: Vec::new(),
+            sandbox_reads: Vec::new(),
             limits: Limits::default(),
         }
     }
@@ -182,6 +185,11 @@ impl Servers {
             let mut cluster = Cluster::prepare_at(&options, &placements).map_err(to_text)?;
             for node in &cluster.nodes {
                 create_data_dir(&node.data, prepare)?;
+                // Release 0.1.0 rejects this setting even if it is empty.
+                if !plan.sandbox_reads.is_empty() {
+                    node.add_setting("server", &format!("sandbox_reads = {:?}", plan.sandbox_reads))
+                        .map_err(to_text)?;
+                }
                 if plan.has_tls {
                     tls::require(node, &server.with_file_name("maree-db-cli")).map_err(to_text)?;
                 }

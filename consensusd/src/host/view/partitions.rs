@@ -7,7 +7,7 @@ use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::partition::PartitionView;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
-use mareedb_ipc::wire::{ETCD_GROUP, GroupId};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, ReplicaId};
 
 /// Returns all partitions in key order, followed by the etcd group. A pending partition is included once it has had a
 /// leader, which proves that the split took place.
@@ -26,15 +26,22 @@ pub(super) fn views(sources: &Sources<'_>, metadata: &Metadata) -> Vec<GroupView
     views
 }
 
+/// Whether a local replica's view is at least as recent as the leader's last report. A replica that is not among its
+/// own members has left the group, or has joined it and is still replaying earlier memberships.
+fn supersedes_report(view: &GroupView, replica: ReplicaId, reported_term: Option<u64>) -> bool {
+    let Some(term) = reported_term else {
+        return !view.replicas.is_empty();
+    };
+    let is_member = view.replicas.iter().any(|(id, ..)| *id == replica);
+    is_member && (view.term > term || (view.term == term && view.leader.is_some()))
+}
+
 fn view(sources: &Sources<'_>, id: GroupId, record: &PartitionRecord) -> GroupView {
     let own = sources.replicas.get(&id);
     let (last, current) = (sources.leaders.last(id), sources.leaders.current(id, sources.now, OFFLINE_MS));
     let votes = |it: &ReplicaAssignment| last.map_or(it.role == Role::Voter, |report| report.is_voter(it.id));
-    // A replica that has left its group or has just joined knows less than the leader's report.
-    let awake = own.filter(|own| !own.raft().is_asleep()).map(|own| group(sources, id, own));
-    let newest = awake.filter(|own| {
-        !own.replicas.is_empty()
-            && last.is_none_or(|report| own.term > report.term || (own.term == report.term && own.leader.is_some()))
+    let newest = own.filter(|own| !own.raft().is_asleep()).and_then(|own| {
+        Some(group(sources, id, own)).filter(|view| supersedes_report(view, own.id(), last.map(|report| report.term)))
     });
     let view = newest.unwrap_or_else(|| GroupView {
         id,
@@ -78,5 +85,32 @@ fn view(sources: &Sources<'_>, id: GroupId, record: &PartitionRecord) -> GroupVi
         range: KeyRange { start: record.start.clone(), ..KeyRange::full() },
         partition: Some(partition),
         ..view
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_ipc::wire::NodeId;
+
+    #[test]
+    fn a_replica_that_replays_earlier_memberships_defers_to_the_leader() {
+        let mut view = GroupView {
+            id: GroupId(2),
+            range: KeyRange::full(),
+            replicas: vec![(ReplicaId(1), NodeId(1), true), (ReplicaId(2), NodeId(2), true)],
+            leader: Some(NodeId(1)),
+            quorum_ok: true,
+            term: 5,
+            local: None,
+            partition: None,
+        };
+        // Node 2 held the partition before, with another replica id.
+        let own = ReplicaId(7);
+        assert!(!supersedes_report(&view, own, Some(5)));
+        assert!(supersedes_report(&view, own, None));
+        view.replicas[1].0 = own;
+        assert!(supersedes_report(&view, own, Some(5)));
+        assert!(!supersedes_report(&view, own, Some(6)));
     }
 }

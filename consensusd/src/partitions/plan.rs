@@ -11,6 +11,7 @@ use super::steps::is_healthy;
 use crate::members::voters::voter_count;
 use crate::members::{MemberRecord, Metadata, NodeState, Observation, Observations, PartitionRecord, Role};
 use crate::messages::partition_report::PartitionReport;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::{ETCD_GROUP, GroupId, NodeId};
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -371,10 +372,16 @@ impl<'a> Planner<'a> {
         }
         let fit_ms = |node: NodeId| input.observed.get(&node).and_then(|observed| observed.fit_ms);
         let mut counts: BTreeMap<NodeId, usize> = BTreeMap::new();
-        for record in self.metadata.partitions.values_mut() {
+        for (group, record) in &mut self.metadata.partitions {
             let votes = record.leader.is_some_and(|node| record.role(node) == Some(Role::Voter));
             record.is_leader_pinned &= votes;
-            record.leader = record.leader.filter(|node| votes && (record.is_leader_pinned || fit_ms(*node).is_some()));
+            // LIVE-12: a node is also unfit while one of its daemons restarts. If it stays unfit, it transfers
+            // leadership itself or is replaced in an election.
+            let has_lost = |node: NodeId| {
+                let has_successor = input.reports.get(group).is_some_and(|(leader, _)| *leader != node);
+                fit_ms(node).is_none() && (has_successor || planted("restart-moves-leaders"))
+            };
+            record.leader = record.leader.filter(|node| votes && (record.is_leader_pinned || !has_lost(*node)));
             if let Some(node) = record.leader {
                 *counts.entry(node).or_default() += 1;
             }

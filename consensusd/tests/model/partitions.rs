@@ -386,6 +386,28 @@ fn live_11_replica_moves_away_from_the_only_voter_that_can_lead() {
     assert_eq!(model.groups[&GroupId(1)].0, NodeId(4));
 }
 
+/// LIVE-12: the node still reports while storaged restarts, but not while consensusd or gatewayd does.
+#[test]
+fn live_12_an_unfit_node_stays_preferred_until_another_node_leads() {
+    for restarting in [Observation { fit_ms: None, ..healthy_node() }, Observation::default()] {
+        let mut model = Model::new(1, 3, 6, 0);
+        model.converge();
+        let preferred = |model: &Model| model.metadata.partitions.values().map(|it| it.leader).collect::<Vec<_>>();
+        let before = preferred(&model);
+        assert!(before.contains(&Some(NodeId(2))));
+        for observed in [restarting.clone(), Observation { fit_ms: Some(0), ..healthy_node() }, healthy_observation()] {
+            model.observations.insert(NodeId(2), observed);
+            model.coordinate();
+            assert_eq!(preferred(&model), before, "a restart changed the preferred leaders");
+        }
+        model.observations.insert(NodeId(2), restarting);
+        model.converge();
+        for node in [NodeId(1), NodeId(3)] {
+            assert_eq!(preferred(&model).iter().filter(|it| **it == Some(node)).count(), 3);
+        }
+    }
+}
+
 #[test]
 fn split_waits_until_a_majority_can_clone_the_child() {
     let mut model = Model::new(1, 3, 1, 0);

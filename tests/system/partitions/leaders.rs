@@ -1,0 +1,43 @@
+//! Tests that partition leaders stay in place while daemons restart.
+
+use super::{are_stable, await_partitions};
+use crate::support::{healthy_three, run_ok, stop_and_verify};
+use mareedb_api::v1::PartitionStatus;
+use mareedb_testbed::cluster::{DAEMONS, Node};
+use mareedb_testbed::failover::{Failure, Role, fail_daemon};
+use mareedb_testbed::load::{Load, Plan};
+use std::collections::BTreeSet;
+
+/// Waits until each of the three nodes leads one partition, and returns each group's term.
+async fn balanced_terms(node: &Node) -> Vec<String> {
+    let leaders = |all: &[PartitionStatus]| all.iter().flat_map(|it| &it.leader).collect::<BTreeSet<_>>().len();
+    await_partitions(node, "one leader per node", |all| are_stable(all) && leaders(all) == 3).await;
+    let metrics = node.client().get("/metrics").await.unwrap().body;
+    let lines = std::str::from_utf8(&metrics).unwrap().lines();
+    let terms: Vec<String> = lines.filter(|line| line.starts_with("mareedb_raft_term{")).map(str::to_owned).collect();
+    assert_eq!(terms.len(), 4, "the meta group and three partitions should have a term: {terms:?}");
+    terms
+}
+
+/// LIVE-12: one partition is under load, and the other two are idle.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn partitions_keep_their_leaders_when_daemons_are_killed() {
+    let testbed = healthy_three().await;
+    let nodes = &testbed.cluster.nodes;
+    run_ok(&nodes[0], &["partition", "split", "m", "t"]);
+    let targets = nodes.iter().map(Node::rest).collect();
+    let load = Load::start(Plan { targets, clients: 6, rate: 100, value_bytes: 100, prefix: "p-".into() });
+    let (mut terms, mut changes) = (balanced_terms(&nodes[0]).await, Vec::new());
+    for daemon in DAEMONS {
+        for role in [Role::Leader, Role::Follower] {
+            fail_daemon(&testbed.cluster, &load, daemon, role, Failure::Crash).await.unwrap();
+            let before = std::mem::replace(&mut terms, balanced_terms(&nodes[0]).await);
+            if before != terms {
+                changes.push(format!("{daemon} of the {role:?}: {before:?} -> {terms:?}"));
+            }
+        }
+    }
+    stop_and_verify(&testbed, load).await;
+    // On a busy machine, a follower may occasionally time out before the daemon restarts.
+    assert!(changes.len() <= 1, "terms changed: {changes:#?}");
+}

@@ -64,11 +64,14 @@ pub enum Failure {
 }
 
 /// Waits until one node leads all groups, so that a failure affects all or none, and until clients have caught up after
-/// the last failure.
+/// the last failure. The partitions of a split cluster may have different leaders.
 async fn await_steady_state(cluster: &Cluster, load: &Load, limit: Duration) -> Result<(), String> {
     let one_leader = |status: &serde_json::Value| {
         let groups = status["groups"].as_array();
-        groups.is_some_and(|groups| groups.iter().all(|group| group["leader"] == status["leader"]))
+        groups.is_some_and(|groups| {
+            let is_split = groups.iter().filter(|group| group["kind"] == "data").count() > 1;
+            is_split || groups.iter().all(|group| group["leader"] == status["leader"])
+        })
     };
     cluster.await_status(limit, one_leader).await?;
     await_quick_writes(load, limit).await

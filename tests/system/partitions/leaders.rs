@@ -1,6 +1,6 @@
 //! Tests that partition leaders stay in place while daemons restart.
 
-use super::{are_stable, await_partitions};
+use super::{are_stable, await_partitions, client_at};
 use crate::support::{healthy_three, run_ok, stop_and_verify};
 use mareedb_api::v1::PartitionStatus;
 use mareedb_testbed::cluster::{DAEMONS, Node};
@@ -25,10 +25,14 @@ async fn partitions_keep_their_leaders_when_daemons_are_killed() {
     let testbed = healthy_three().await;
     let nodes = &testbed.cluster.nodes;
     run_ok(&nodes[0], &["partition", "split", "m", "t"]);
+    // With an empty log, storaged would restart between two checks of the coordinator.
+    for number in 0..48 {
+        client_at(&nodes[0]).put(format!("a{number}"), vec![0_u8; 1 << 20]).await.unwrap();
+    }
     let targets = nodes.iter().map(Node::rest).collect();
     let load = Load::start(Plan { targets, clients: 6, rate: 100, value_bytes: 100, prefix: "p-".into() });
     let (mut terms, mut changes) = (balanced_terms(&nodes[0]).await, Vec::new());
-    for daemon in DAEMONS {
+    for daemon in DAEMONS.into_iter().chain(["storaged"]) {
         for role in [Role::Leader, Role::Follower] {
             fail_daemon(&testbed.cluster, &load, daemon, role, Failure::Crash).await.unwrap();
             let before = std::mem::replace(&mut terms, balanced_terms(&nodes[0]).await);

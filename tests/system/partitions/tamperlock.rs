@@ -101,13 +101,14 @@ async fn moves_do_not_give_a_divergent_replica_a_majority() {
     let client = client_at(leader);
     run_ok(leader, &["partition", "move", "1", "--leader", &leader.name]);
     put_file(leader, "odd-outcome", "pair");
-    // Write enough data that the start of the log is purged.
     let deadline = std::time::Instant::now() + TIMEOUT;
-    let mut after = 0;
-    while after < 300 {
+    while client.get("~odd-outcome").await.unwrap().is_none() {
+        assert!(std::time::Instant::now() < deadline, "the leader did not diverge");
         client.put("k", vec![7; 100_000]).await.unwrap();
-        after += usize::from(client.get("~odd-outcome").await.unwrap().is_some());
-        assert!(after > 0 || std::time::Instant::now() < deadline, "the leader did not diverge");
+    }
+    // Write enough data that the start of the log is purged. A seal may heal the leader meanwhile.
+    for _ in 0..300 {
+        client.put("k", vec![7; 100_000]).await.unwrap();
     }
     let followers = first.voters.iter().filter(|name| **name != leader.name);
     for (from, to) in followers.zip(nodes.iter().filter(|node| !first.voters.contains(&node.name))) {

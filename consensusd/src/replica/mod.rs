@@ -91,7 +91,7 @@ pub enum Candidacy {
 
 /// Controls which data a replica accepts from its leader. Only a quarantined replica rejects any, and heartbeats are
 /// always accepted.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AcceptPolicy {
     /// Whether entries are accepted. This is `false` while the log is full.
     pub entries: bool,
@@ -100,10 +100,12 @@ pub struct AcceptPolicy {
 }
 
 /// The sources from which a replica accepts snapshots.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SnapshotSources {
     /// Any leader.
     All,
+    /// Any leader but these, whose data may have diverged (TL-8).
+    AllExcept(Vec<ReplicaId>),
     /// Only the source that an operator has specified.
     Only(ReplicaId),
     /// No source. The replica's state must not be replaced at present.

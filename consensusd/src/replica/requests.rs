@@ -129,13 +129,16 @@ impl Replica {
 
     /// Returns the reason, if any, that this replica's [`AcceptPolicy`] rejects a request.
     fn policy_rejection(&self, from: ReplicaId, request: &Request) -> Option<&'static str> {
-        let AcceptPolicy { entries, snapshots } = *self.0.accept_policy.lock();
+        let AcceptPolicy { entries, snapshots } = self.0.accept_policy.lock().clone();
         match (snapshots, request) {
             (SnapshotSources::None, Request::Snapshot { .. }) => {
                 Some("the replica is quarantined and cannot be replaced now")
             }
             (SnapshotSources::Only(source), Request::Snapshot { .. }) if source != from => {
                 Some("the replica is waiting for a snapshot from another node")
+            }
+            (SnapshotSources::AllExcept(suspects), Request::Snapshot { .. }) if suspects.contains(&from) => {
+                Some("the replica is quarantined and no seal has confirmed the sender's data yet")
             }
             (_, Request::Append(request) | Request::Stream { request, .. })
                 if !entries && !request.entries.is_empty() =>

@@ -2,6 +2,7 @@
 
 use super::{Member, majority, signed_size};
 use crate::messages::tamperlock::ChainReport;
+use mareedb_ipc::planted;
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::tamperlock::{Difference, IntegrityStatus, Quarantine, QuarantineCause};
 use mareedb_ipc::wire::tamperlock::Healing;
@@ -66,9 +67,26 @@ pub fn sources(
         let reason = format!("{} is being rebuilt first", first.name);
         return Err(Healing::Waiting(reason));
     }
-    let mut healthy: Vec<_> = healthy.collect();
+    let suspects = suspects(members, quarantine);
+    let mut healthy: Vec<_> = healthy.filter(|(member, _)| !suspects.contains(&member.node)).collect();
+    if healthy.is_empty() {
+        return Err(Healing::Waiting("a majority of the replicas must first report the same seal".into()));
+    }
     healthy.sort_by_key(|(_, it)| std::cmp::Reverse(it.head.as_ref().map_or(0, signed_size)));
     Ok(healthy.iter().map(|(member, _)| member.node).collect())
+}
+
+/// TL-8: returns the nodes that may have the same wrong data as a replica that was outvoted at a seal. The chain does
+/// not reveal such data, so a node is cleared only if it agrees with a majority on that seal or a later one.
+pub fn suspects(members: &[Member], quarantine: &Quarantine) -> Vec<NodeId> {
+    let Some(Difference::Seal(lost)) = quarantine.cause.difference().filter(|_| !planted("source-unsealed")) else {
+        return Vec::new();
+    };
+    let seal_of = |report: &ChainReport| Some(report.seal.as_ref()?.head).filter(|head| head.size >= lost.size);
+    let witnessed = members.iter().filter_map(Member::witness_report).filter_map(seal_of);
+    let has_majority = |seal| witnessed.clone().filter(|it| *it == seal).count() >= majority(members);
+    let is_cleared = |member: &Member| member.healthy_report().and_then(seal_of).is_some_and(has_majority);
+    members.iter().filter(|member| !is_cleared(member)).map(|member| member.node).collect()
 }
 
 /// Checks whether the local replica may be replaced now in BFT mode, where reports may be false and snapshots carry
@@ -190,6 +208,31 @@ mod tests {
         assert!(planned(&members).contains("node2 is also in quarantine"));
         order(&mut members, Some(3));
         assert_eq!(planned(&members), "[3]");
+    }
+
+    /// Node 1 is a learner that copied the divergent node 2, which is the last to finish the seal.
+    #[test]
+    fn tl_8_a_source_must_have_the_seal_of_the_majority() {
+        let mut members = first_outvoted(4);
+        members[0].is_voter = false;
+        change(&mut members, 1, |it| {
+            it.integrity.quarantine.as_mut().unwrap().cause = QuarantineCause::Outvoted(Difference::Seal(SEAL));
+        });
+        let (earlier, later) = (SEAL.size - 1, SEAL.size + 1);
+        for seal in [None, Some(signed(earlier, 2)), Some(signed(SEAL.size, 9)), Some(signed(later, 9))] {
+            change(&mut members, 2, |it| it.seal = seal);
+            assert_eq!(planned(&members), "[3, 4]", "node 2 must not be a source");
+        }
+        change(&mut members, 3, |it| it.seal = Some(signed(later, 3)));
+        assert!(planned(&members).starts_with("Waiting(\"a majority"));
+        change(&mut members, 4, |it| it.seal = Some(signed(later, 3)));
+        assert_eq!(planned(&members), "[3, 4]");
+        for node in 2..=4 {
+            change(&mut members, node, |it| it.seal = Some(signed(earlier, 2)));
+        }
+        assert!(planned(&members).starts_with("Waiting(\"a majority"));
+        order(&mut members, Some(2));
+        assert_eq!(planned(&members), "[2]");
     }
 
     #[test]

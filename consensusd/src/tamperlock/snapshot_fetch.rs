@@ -249,8 +249,8 @@ mod tests {
         let fetch = fetch(QuarantineCause::Ordered, None);
         let full = fetch.intake(AcceptPolicy::ALL, false);
         // If the leader has purged the missing entries, only its snapshot can help.
-        assert_eq!((full.entries, full.snapshots), (false, SnapshotSources::All));
-        assert_eq!(fetch.intake(full, true), AcceptPolicy::ALL);
+        assert_eq!((full.entries, &full.snapshots), (false, &SnapshotSources::All));
+        assert_eq!(fetch.intake(full.clone(), true), AcceptPolicy::ALL);
         fetch.awaits_log.store(true, Ordering::Relaxed);
         assert_eq!(fetch.intake(full, false), AcceptPolicy::ALL);
         fetch.cancel();

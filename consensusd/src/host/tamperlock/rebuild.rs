@@ -95,7 +95,7 @@ impl Host {
                 fetch.cancel();
             }
             if let Some(replica) = replica {
-                replica.update_accept_policy(|intake| *intake = fetch.intake(*intake, has_space));
+                replica.update_accept_policy(|intake| *intake = fetch.intake(intake.clone(), has_space));
             }
             let (from, bytes) = (fetch.from, fetch.bytes());
             let copying = Healing::Copying { from, bytes };
@@ -115,7 +115,11 @@ impl Host {
         let snapshots = match quarantine.order.and_then(|order| order.from) {
             _ if sources.is_err() => SnapshotSources::None,
             Some(source) => SnapshotSources::Only(group.route_to(source).to),
-            None => SnapshotSources::All,
+            None => {
+                // A list of allowed sources could lack the leader, because the local membership may be outdated.
+                let suspects = healing::suspects(&group.members, quarantine);
+                SnapshotSources::AllExcept(suspects.into_iter().map(|node| group.route_to(node).to).collect())
+            }
         };
         replica.update_accept_policy(|intake| (intake.entries, intake.snapshots) = (has_space, snapshots));
         rebuild.reset_if_changed(quarantine);

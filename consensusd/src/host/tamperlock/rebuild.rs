@@ -6,14 +6,14 @@ use super::super::events::Event;
 use super::super::timer::Timer;
 use super::ChainEvent;
 use crate::bft::Validator;
-use crate::replica::{AcceptPolicy, SnapshotSources};
+use crate::replica::{AcceptPolicy, Replica, SnapshotSources};
 use crate::tamperlock::snapshot_fetch::SnapshotFetch;
 use crate::tamperlock::{Group, healing};
-use mareedb_ipc::wire::GroupId;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::stable::tamperlock::{IntegrityStatus, Quarantine};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::tamperlock::Healing;
+use mareedb_ipc::wire::{GroupId, ReplicaId};
 use mareedb_ipc::world::wall_ms;
 use std::sync::Arc;
 
@@ -71,6 +71,13 @@ impl Rebuild {
     }
 }
 
+/// Returns the replicas whose snapshots must be rejected (TL-8). A list of allowed replicas could lack the leader,
+/// because the local membership may be outdated.
+fn suspect_replicas(group: &Group, replica: &Replica, quarantine: &Quarantine) -> Vec<ReplicaId> {
+    let (suspects, members) = (healing::suspects(&group.members, quarantine), replica.raft().members());
+    members.all().filter(|(_, location)| suspects.contains(&location.node)).map(|(id, _)| id).collect()
+}
+
 impl Host {
     /// Advances the rebuild of a replica with the given integrity status. Returns the rebuild status, or `None` if the
     /// replica is not in quarantine.
@@ -95,7 +102,14 @@ impl Host {
                 fetch.cancel();
             }
             if let Some(replica) = replica {
-                replica.update_accept_policy(|intake| *intake = fetch.intake(intake.clone(), has_space));
+                let suspects = suspect_replicas(group, &replica, &fetch.quarantine);
+                replica.update_accept_policy(|intake| {
+                    *intake = fetch.intake(intake.clone(), has_space);
+                    // The leader may finish its seal during the fetch. A later seal must not interrupt its transfer.
+                    if let SnapshotSources::AllExcept(rejected) = &mut intake.snapshots {
+                        rejected.retain(|id| suspects.contains(id));
+                    }
+                });
             }
             let (from, bytes) = (fetch.from, fetch.bytes());
             let copying = Healing::Copying { from, bytes };
@@ -115,11 +129,7 @@ impl Host {
         let snapshots = match quarantine.order.and_then(|order| order.from) {
             _ if sources.is_err() => SnapshotSources::None,
             Some(source) => SnapshotSources::Only(group.route_to(source).to),
-            None => {
-                // A list of allowed sources could lack the leader, because the local membership may be outdated.
-                let suspects = healing::suspects(&group.members, quarantine);
-                SnapshotSources::AllExcept(suspects.into_iter().map(|node| group.route_to(node).to).collect())
-            }
+            None => SnapshotSources::AllExcept(suspect_replicas(group, &replica, quarantine)),
         };
         replica.update_accept_policy(|intake| (intake.entries, intake.snapshots) = (has_space, snapshots));
         rebuild.reset_if_changed(quarantine);

@@ -3,6 +3,7 @@
 mod check;
 mod etcd_import;
 mod file;
+mod lock;
 mod upload;
 
 pub use check::{Inspected, inspect};
@@ -11,9 +12,9 @@ pub use file::{Counts, FileError, Reader, Writer};
 
 use crate::{Client, Connection, Error, ErrorCode, Repeat, call, status_of, v1};
 use bytes::Bytes;
-use std::fs::{File, TryLockError};
+use std::fs::File;
 use std::io::{self, BufReader, Seek, SeekFrom};
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use upload::{Upload, precondition_failed};
@@ -198,12 +199,7 @@ impl Client {
         secret: Option<&[u8]>,
         mut progress: impl FnMut(&v1::BackupMoment, Counts),
     ) -> Result<Summary, BackupError> {
-        let mut part =
-            File::options().read(true).write(true).create(true).truncate(false).mode(0o600).open(part_of(path))?;
-        part.try_lock().map_err(|error| match error {
-            TryLockError::WouldBlock => io::Error::other("another backup is already being written to this file"),
-            TryLockError::Error(error) => error,
-        })?;
+        let mut part = lock::open_locked(&part_of(path)).await?;
         let (mut connection, cluster) = self.source(None).await;
         let (mut earlier, mut starts) = (resume(part.try_clone()?, &cluster, secret), 0);
         loop {

@@ -168,6 +168,11 @@ impl Network {
         self.slow.insert((from, to), by_ns);
     }
 
+    /// Returns whether a slow link will still be transmitting queued entries or snapshot chunks to `node` at `at_ns`.
+    pub fn has_backlog_for(&self, node: usize, at_ns: u64) -> bool {
+        self.connections.iter().any(|(key, connection)| key.bulk && key.to == node && connection.left_ns > at_ns)
+    }
+
     /// Sends a frame over a connection.
     pub fn send(&mut self, key: ConnectionKey, frame: Bytes, now: u64) -> Sent {
         let passes = self.passes(key.from, key.to);

@@ -6,6 +6,7 @@
 
 use crate::cluster::Cluster;
 use crate::node::Node;
+use crate::run::SECOND;
 use crate::tamper::{diverged_since, is_intact};
 use crate::{gateway, nemesis};
 use mareedb_history::Random;
@@ -54,11 +55,14 @@ pub async fn run(cluster: Rc<Cluster>, seed: u64) {
     }
 }
 
-/// Returns whether at least half of a group's voters are lost or quarantined, and one of them waits for the operator
-/// or copies a snapshot over a slow link. A quarantined voter stops accepting entries once its log is full, so writes
-/// may fail until the rebuild. The nodes do not report whether a log is full, so this does not check it.
+/// Returns whether at least half of a group's voters are lost, quarantined or catching up over a slow link, and a
+/// quarantined one waits for the operator or copies a snapshot over such a link. It stops accepting entries once its
+/// log is full, so writes may fail until the rebuild. The nodes do not report a full log, so this does not check it.
 pub fn majority_awaits_rebuild(cluster: &Cluster) -> bool {
     let is_lost = |id| may_stay_down(cluster) && running(cluster, id).is_none();
+    let in_a_second = cluster.world.now_ns() + SECOND;
+    let is_catching_up =
+        |id| cluster.node_of(id).is_some_and(|it| cluster.network.borrow().has_backlog_for(it, in_a_second));
     let awaits_rebuild = |view: &ChainView| {
         let voters = || view.replicas.iter().filter(|it| it.is_voter);
         let has_lost = || voters().any(|it| is_lost(it.node));
@@ -69,9 +73,9 @@ pub fn majority_awaits_rebuild(cluster: &Cluster) -> bool {
             (Some(Healing::Waiting(_)), Some(quarantine)) => quarantine.order.is_none() && has_lost(),
             _ => false,
         });
-        waits
-            && voters().filter(|it| it.integrity.quarantine.is_some() || is_lost(it.node)).count() * 2
-                >= voters().count()
+        let absent =
+            voters().filter(|it| it.integrity.quarantine.is_some() || is_lost(it.node) || is_catching_up(it.node));
+        waits && absent.count() * 2 >= voters().count()
     };
     cluster.nodes.iter().any(|node| node.gateway.borrow().chains.iter().any(awaits_rebuild))
 }

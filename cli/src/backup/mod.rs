@@ -102,6 +102,9 @@ struct ExistingBackup {
 
 fn file_failure(path: &Path, error: &FileError) -> Failure {
     let remedy = match error {
+        FileError::Io(error) if error.kind() == ErrorKind::ResourceBusy => {
+            "Wait until the file is no longer in use, or choose another name."
+        }
         FileError::Io(_) => "Check the path and its permissions.",
         FileError::Foreign(_) => "Specify a file written by maree-db-cli backup.",
         FileError::Newer(_) => "Use maree-db-cli from the release that wrote the backup, or from a later one.",
@@ -203,11 +206,16 @@ fn timestamped_path(dir: &Path, unix_ms: u64) -> PathBuf {
 fn prepare_path(dir: &Path) -> PathBuf {
     let path = timestamped_path(dir, crate::now_ms());
     for part in backups_in(dir, ".part") {
-        if std::fs::File::open(&part).is_ok_and(|file| file.try_lock().is_ok()) {
+        if let Some(_lock) = backup::lock_idle_part(&part) {
             let _ = std::fs::rename(&part, backup::part_of(&path));
         }
     }
     path
+}
+
+/// Removes a partial file, unless another backup has taken it over. Returns whether it was removed.
+fn remove_part(part: &Path) -> bool {
+    backup::lock_idle_part(part).is_some_and(|_lock| std::fs::remove_file(part).is_ok())
 }
 
 async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) -> Result<Summary, Failure> {
@@ -230,7 +238,7 @@ async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) ->
             Ok(summary)
         }
         Err(BackupError::File(FileError::Io(error))) if error.kind() == ErrorKind::AlreadyExists => {
-            let _ = std::fs::remove_file(&part);
+            remove_part(&part);
             Err(Failure::Usage(format!(
                 "{}: {error}\n       Move the existing file, or choose another name.",
                 path.display()
@@ -241,10 +249,9 @@ async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) ->
         {
             // Remove the partial file, because a node on the same disk may need the space.
             let written = std::fs::metadata(&part).map_or(0, |it| it.len());
-            let _ = std::fs::remove_file(&part);
+            let removed = if remove_part(&part) { ", and the partial file was removed" } else { "" };
             Err(Failure::Local(format!(
-                "{}: {error} after {}; no backup was created, and the partial file was removed\n       Free up \
-                 space, or write to another disk.",
+                "{}: {error} after {}; no backup was created{removed}\n       Free up space, or write to another disk.",
                 path.display(),
                 size(written)
             )))
@@ -252,7 +259,7 @@ async fn back_up_to_file(client: &Client, path: &Path, secret: Option<&[u8]>) ->
         Err(BackupError::File(error)) => Err(file_failure(&part, &error)),
         Err(BackupError::Cluster(error)) => {
             if std::fs::metadata(&part).is_ok_and(|it| it.len() == 0) {
-                let _ = std::fs::remove_file(&part);
+                remove_part(&part);
             } else {
                 output::to_stderr(&format!(
                     "note: the backup is incomplete. Run the same command within ten minutes to resume from {}.\n",
@@ -388,6 +395,8 @@ impl Backup {
             )));
         }
         let client = with_members(connect()?).await?;
+        // Only backups that are complete by now may be deleted. Otherwise, overlapping runs would delete each other's.
+        let existing = backups_in(&given, "");
         let mut path = file.unwrap_or_else(|| prepare_path(&given));
         let summary = back_up_to_file(&client, &path, secret.as_deref()).await?;
         if given.is_dir() && summary.resumed_at > 0 {
@@ -403,9 +412,13 @@ impl Backup {
             let is_same_cluster = |other: &PathBuf| {
                 backup::open(other, secret.as_deref()).is_ok_and(|it| it.moment.cluster_id == summary.moment.cluster_id)
             };
-            let others = backups_in(&given, "").into_iter().filter(|other| *other != path && is_same_cluster(other));
+            let others = existing.into_iter().filter(|other| *other != path && is_same_cluster(other));
             for old in others.rev().skip(usize::from(keep) - 1) {
-                std::fs::remove_file(&old).map_err(|error| file_failure(&old, &error.into()))?;
+                if let Err(error) = std::fs::remove_file(&old)
+                    && error.kind() != ErrorKind::NotFound
+                {
+                    return Err(file_failure(&old, &error.into()));
+                }
             }
         }
         show("backed up", &path, &summary, format)

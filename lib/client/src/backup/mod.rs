@@ -9,6 +9,7 @@ mod upload;
 pub use check::{Inspected, inspect};
 pub use etcd_import::EtcdImport;
 pub use file::{Counts, FileError, Reader, Writer};
+pub use lock::lock_idle_part;
 
 use crate::{Client, Connection, Error, ErrorCode, Repeat, call, status_of, v1};
 use bytes::Bytes;
@@ -149,8 +150,14 @@ fn other_backup(path: &Path, cluster: &str, secret: Option<&[u8]>) -> Option<Str
 
 /// Moves a complete backup to its final path. An existing backup of another cluster is always preserved, because this
 /// cluster may have been recreated by accident.
-fn publish(path: &Path, cluster: &str, counts: Counts, secret: Option<&[u8]>) -> io::Result<()> {
-    if let Some((other, kept)) = other_backup(path, cluster, secret).zip(kept_name(path)) {
+fn publish(part: &File, path: &Path, cluster: &str, counts: Counts, secret: Option<&[u8]>) -> io::Result<()> {
+    let existing = other_backup(path, cluster, secret).zip(kept_name(path));
+    // The lock does not stop other programs from removing the file, after which another backup can create a new one.
+    if !lock::is_at(part, &part_of(path))? {
+        let reason = "the partial file was removed or replaced during the backup, so no backup was created";
+        return Err(io::Error::new(io::ErrorKind::NotFound, reason));
+    }
+    if let Some((other, kept)) = existing {
         if counts.keys + counts.etcd_keys == 0 {
             let reason = format!("the file was not replaced: it is a backup {other}, and this cluster has no keys");
             return Err(io::Error::new(io::ErrorKind::AlreadyExists, reason));
@@ -231,7 +238,7 @@ impl Client {
             };
             let (file, counts) = writer.finish()?;
             file.sync_all()?;
-            publish(path, &moment.cluster_id, counts, secret)?;
+            publish(&file, path, &moment.cluster_id, counts, secret)?;
             return Ok(Summary { moment, counts, resumed_at });
         }
     }
@@ -337,4 +344,22 @@ async fn copy(
         progress(&moment, writer.counts());
     }
     Ok(writer)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_partial_file_of_another_backup_is_not_published() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("backup");
+        std::fs::write(&path, "previous").unwrap();
+        let own = File::create(part_of(&path)).unwrap();
+        std::fs::remove_file(part_of(&path)).unwrap();
+        std::fs::write(part_of(&path), "incomplete").unwrap();
+        let error = publish(&own, &path, "cluster", Counts::default(), None).unwrap_err();
+        assert!(error.to_string().contains("removed or replaced"));
+        assert_eq!(std::fs::read(&path).unwrap(), b"previous");
+    }
 }

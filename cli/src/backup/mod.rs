@@ -213,6 +213,15 @@ fn prepare_path(dir: &Path) -> PathBuf {
     path
 }
 
+/// Returns whether `new` makes the backup at `other` obsolete. Backups of other clusters never are, because this
+/// cluster may be empty by accident. A resumed backup can be older than one that completed before it.
+fn supersedes(new: &Summary, other: &Path, secret: Option<&[u8]>) -> bool {
+    backup::open(other, secret).is_ok_and(|other| {
+        other.moment.cluster_id == new.moment.cluster_id
+            && (new.resumed_at == 0 || other.moment.taken_unix_ms < new.moment.taken_unix_ms)
+    })
+}
+
 /// Removes a partial file, unless another backup has taken it over. Returns whether it was removed.
 fn remove_part(part: &Path) -> bool {
     backup::lock_idle_part(part).is_some_and(|_lock| std::fs::remove_file(part).is_ok())
@@ -396,7 +405,7 @@ impl Backup {
         }
         let client = with_members(connect()?).await?;
         // Only backups that are complete by now may be deleted. Otherwise, overlapping runs would delete each other's.
-        let existing = backups_in(&given, "");
+        let mut existing = backups_in(&given, "");
         let mut path = file.unwrap_or_else(|| prepare_path(&given));
         let summary = back_up_to_file(&client, &path, secret.as_deref()).await?;
         if given.is_dir() && summary.resumed_at > 0 {
@@ -407,17 +416,13 @@ impl Backup {
             path = earlier;
         }
         if let Some(keep) = self.keep {
-            // Always keep the new backup, even if the clock was set back. Keep the backups of other clusters too,
-            // because this cluster may be empty by accident.
-            let is_same_cluster = |other: &PathBuf| {
-                backup::open(other, secret.as_deref()).is_ok_and(|it| it.moment.cluster_id == summary.moment.cluster_id)
-            };
-            let others = existing.into_iter().filter(|other| *other != path && is_same_cluster(other));
-            for old in others.rev().skip(usize::from(keep) - 1) {
-                if let Err(error) = std::fs::remove_file(&old)
+            // Always keep the new backup, even if the clock was set back.
+            existing.retain(|other| *other != path && supersedes(&summary, other, secret.as_deref()));
+            for old in existing.iter().rev().skip(usize::from(keep) - 1) {
+                if let Err(error) = std::fs::remove_file(old)
                     && error.kind() != ErrorKind::NotFound
                 {
-                    return Err(file_failure(&old, &error.into()));
+                    return Err(file_failure(old, &error.into()));
                 }
             }
         }

@@ -1,11 +1,12 @@
 //! Tests backup and restore.
 
-use super::{Protection, cli, cluster, cluster_with, run_ok};
+use super::{ChildProcess, Protection, cli, cluster, cluster_with, run_ok};
 use crate::support::{TIMEOUT, cli_path};
 use futures::FutureExt;
 use mareedb_client::{Client, ErrorCode, backup, prefix, v1};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::tls;
+use nix::sys::signal::Signal;
 use std::cell::Cell;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
@@ -207,4 +208,41 @@ async fn backup_works_through_pipes_and_restore_reports_what_it_skips() {
     db.put("later", "v").await.unwrap();
     assert!(pipe("export /dev/stdout", new, "import /dev/stdin").0);
     assert_eq!(new_db.count(prefix("")).await, Ok(2));
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn overlapping_backups_do_not_delete_each_other() {
+    let testbed = crate::support::test_cluster(1, "");
+    testbed.cluster.nodes[0].add_setting("server", "hang_limit_ms = 60000").unwrap();
+    let testbed = crate::support::healthy(testbed).await;
+    let (dir, db) = (tempfile::tempdir().unwrap(), super::client_at(&testbed, 0));
+    let (node, command) = (&testbed.cluster.nodes[0], ["backup", dir.path().to_str().unwrap(), "--keep", "1"]);
+    db.put("k", "v").await.unwrap();
+    let files = || Vec::from_iter(std::fs::read_dir(dir.path()).unwrap().map(|entry| entry.unwrap().path()));
+    run_ok(node, &command);
+    let previous = files();
+    // Neither backup can complete before both have created their partial files.
+    node.suspend_daemon("storaged").unwrap();
+    let deadline = Instant::now() + TIMEOUT;
+    let backups = [2, 3].map(|expected_files| {
+        let backup = ChildProcess::start(Command::new(cli_path()).args(command), &testbed);
+        while files().len() < expected_files {
+            assert!(Instant::now() < deadline, "{:?}", files());
+        }
+        backup
+    });
+    node.signal_daemon("storaged", Signal::SIGCONT).unwrap();
+    for mut backup in backups {
+        assert_eq!(backup.wait().1, Some(0));
+    }
+    assert!(files().len() == 2 && !previous[0].exists(), "{:?}", files());
+    let older = std::fs::read(&files()[0]).unwrap();
+    db.put("later", "v").await.unwrap();
+    run_ok(node, &command);
+    let newest = files();
+    assert_eq!(newest.len(), 1);
+    // Simulate an earlier backup that was killed just before it renamed its file.
+    std::fs::write(backup::part_of(&previous[0]), older).unwrap();
+    assert!(run_ok(node, &command).contains("resumed after"));
+    assert!(newest[0].exists());
 }

@@ -186,11 +186,7 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
                 }
                 println!("starting a new cluster with {}", setup.options());
                 let (cluster, tasks) = TestCluster::spawn(&setup)?;
-                if let Err(reason) = cluster.await_ready().await {
-                    let saved = failure_dir(seed);
-                    stop_and_save(&cluster, &saved).map_err(|error| format!("{reason}\nnot saved: {error}"))?;
-                    return Err(format!("{reason}\nsaved in {}", saved.display()));
-                }
+                cluster.await_ready().await.map_err(|reason| abort(&cluster, &reason, &failure_dir(seed)))?;
                 Session { cluster, cursors: LogCursors::default(), first_seed: seed, retained: None, _tasks: tasks }
             }
         };
@@ -205,7 +201,8 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
             pause_allowance_ms: args.pause_allowance_ms,
             min_writes: 0,
         };
-        let mut round = run(&session.cluster, &plan, &mut session.cursors).await?;
+        let round = run(&session.cluster, &plan, &mut session.cursors).await;
+        let mut round = round.map_err(|reason| abort(&session.cluster, &reason, &failure_dir(seed)))?;
         round.line.commit.clone_from(&commit);
         let is_last = rounds_left == 0
             || Instant::now() >= deadline
@@ -249,6 +246,14 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
         session.cluster.stop()?;
     }
     if failed_seeds.is_empty() { Ok(()) } else { Err(format!("guarantees were violated with seeds {failed_seeds:?}")) }
+}
+
+/// Saves a cluster on which a round could not run, and returns the error message.
+fn abort(cluster: &TestCluster, reason: &str, to: &Path) -> String {
+    match stop_and_save(cluster, to) {
+        Ok(()) => format!("{reason}\nsaved in {}", to.display()),
+        Err(error) => format!("{reason}\nnot saved: {error}"),
+    }
 }
 
 /// Stops the nodes and copies their files, which the next cluster would delete.

@@ -11,12 +11,16 @@ use std::time::Duration;
 
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Requests a partition change. Returns whether the node reported it as started or complete.
-async fn request_change(cluster: &TestCluster, at: usize, request: &str) -> bool {
+/// Requests a partition change. Succeeds if the node reports it as started or complete.
+async fn request_change(cluster: &TestCluster, at: usize, request: &str) -> Result<(), String> {
     let mut client = cluster.node(at).client();
     let path = format!("/v1/cluster/partitions/{request}&timeout_ms=2500");
     let response = client.request(Method::POST, &path, &[], Bytes::new(), REQUEST_TIMEOUT);
-    response.await.is_ok_and(|response| response.status == 200)
+    match response.await {
+        Ok(response) if response.status == 200 => Ok(()),
+        Ok(response) => Err(format!("{} {}", response.status, String::from_utf8_lossy(&response.body))),
+        Err(error) => Err(format!("{error:?}")),
+    }
 }
 
 fn split(boundary: &str) -> String {
@@ -25,18 +29,20 @@ fn split(boundary: &str) -> String {
 
 /// Splits a partition of a healthy cluster before a round.
 pub(crate) async fn split_at(cluster: &TestCluster, boundary: &str) -> Result<(), String> {
+    let mut errors = Vec::new();
     for at in 0..cluster.count() {
-        if request_change(cluster, at, &split(boundary)).await {
-            return Ok(());
+        match request_change(cluster, at, &split(boundary)).await {
+            Ok(()) => return Ok(()),
+            Err(error) => errors.push(error),
         }
     }
-    Err(format!("no node accepted the split at {boundary}"))
+    Err(format!("no node accepted the split at {boundary}:\n{}", errors.join("\n")))
 }
 
 impl ActiveFault<'_> {
     /// Requests a partition change through a node other than the fault's target.
     async fn request_change(&self, request: &str) -> bool {
-        request_change(self.cluster, (self.node + 1) % self.cluster.count(), request).await
+        request_change(self.cluster, (self.node + 1) % self.cluster.count(), request).await.is_ok()
     }
 
     /// Requests a partition change. After the fault's duration, may kill the target node or one of its daemons.

@@ -9,13 +9,17 @@ use mareedb_testbed::cluster::DAEMONS;
 use mareedb_testbed::http::percent_encode;
 use std::time::Duration;
 
-const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
+const REQUEST_TIMEOUT: Duration = Duration::from_millis(2500);
+/// Time allowed for a split before a round. It may have to wait for a move, which includes a snapshot and a seal.
+const SETUP_TIMEOUT: Duration = Duration::from_secs(15);
+/// Time allowed for the response to a request that has timed out on the node.
+const RESPONSE_MARGIN: Duration = Duration::from_millis(500);
 
 /// Requests a partition change. Succeeds if the node reports it as started or complete.
-async fn request_change(cluster: &TestCluster, at: usize, request: &str) -> Result<(), String> {
+async fn request_change(cluster: &TestCluster, at: usize, request: &str, timeout: Duration) -> Result<(), String> {
     let mut client = cluster.node(at).client();
-    let path = format!("/v1/cluster/partitions/{request}&timeout_ms=2500");
-    let response = client.request(Method::POST, &path, &[], Bytes::new(), REQUEST_TIMEOUT);
+    let path = format!("/v1/cluster/partitions/{request}&timeout_ms={}", timeout.as_millis());
+    let response = client.request(Method::POST, &path, &[], Bytes::new(), timeout + RESPONSE_MARGIN);
     match response.await {
         Ok(response) if response.status == 200 => Ok(()),
         Ok(response) => Err(format!("{} {}", response.status, String::from_utf8_lossy(&response.body))),
@@ -31,7 +35,7 @@ fn split(boundary: &str) -> String {
 pub(crate) async fn split_at(cluster: &TestCluster, boundary: &str) -> Result<(), String> {
     let mut errors = Vec::new();
     for at in 0..cluster.count() {
-        match request_change(cluster, at, &split(boundary)).await {
+        match request_change(cluster, at, &split(boundary), SETUP_TIMEOUT).await {
             Ok(()) => return Ok(()),
             Err(error) => errors.push(error),
         }
@@ -42,7 +46,7 @@ pub(crate) async fn split_at(cluster: &TestCluster, boundary: &str) -> Result<()
 impl ActiveFault<'_> {
     /// Requests a partition change through a node other than the fault's target.
     async fn request_change(&self, request: &str) -> bool {
-        request_change(self.cluster, (self.node + 1) % self.cluster.count(), request).await.is_ok()
+        request_change(self.cluster, (self.node + 1) % self.cluster.count(), request, REQUEST_TIMEOUT).await.is_ok()
     }
 
     /// Requests a partition change. After the fault's duration, may kill the target node or one of its daemons.

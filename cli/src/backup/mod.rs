@@ -218,8 +218,16 @@ fn prepare_path(dir: &Path) -> PathBuf {
 fn supersedes(new: &Summary, other: &Path, secret: Option<&[u8]>) -> bool {
     backup::open(other, secret).is_ok_and(|other| {
         other.moment.cluster_id == new.moment.cluster_id
-            && (new.resumed_at == 0 || other.moment.taken_unix_ms < new.moment.taken_unix_ms)
+            && (new.resumed_at == 0 || precedes(&other.moment, &new.moment))
     })
+}
+
+/// Returns whether `first` is older than `second`. The times alone can mislead, because they may come from different
+/// clocks. The revisions alone miss changes to users.
+fn precedes(first: &v1::BackupMoment, second: &v1::BackupMoment) -> bool {
+    first.taken_unix_ms < second.taken_unix_ms
+        && first.revision <= second.revision
+        && first.etcd.map(|etcd| etcd.revision) <= second.etcd.map(|etcd| etcd.revision)
 }
 
 /// Removes a partial file, unless another backup has taken it over. Returns whether it was removed.
@@ -427,5 +435,25 @@ impl Backup {
             }
         }
         show("backed up", &path, &summary, format)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_backup_with_newer_data_is_not_older_whatever_its_time() {
+        let moment = |taken_unix_ms, revision, etcd| v1::BackupMoment {
+            taken_unix_ms,
+            revision,
+            etcd: Some(v1::EtcdMoment { revision: etcd, ..Default::default() }),
+            ..Default::default()
+        };
+        let resumed = moment(400, 100, 7);
+        assert!(precedes(&moment(200, 100, 7), &resumed));
+        for newer in [moment(600, 100, 7), moment(200, 101, 7), moment(200, 100, 8)] {
+            assert!(!precedes(&newer, &resumed), "{newer:?}");
+        }
     }
 }

@@ -83,6 +83,10 @@ fn compile_native() -> Result<(), Box<dyn Error>> {
     for field in [".mareedb.v1.Rights.etcd_read", ".mareedb.v1.Rights.etcd_write"] {
         builder = builder.field_attribute(field, r#"#[serde(skip_serializing_if = "Vec::is_empty")]"#);
     }
+    // prost omits these traits if a message has a list of messages. The status types of release 0.1.0 have them.
+    for (message, traits) in [("Reason", "Eq, Hash"), ("Security", "Eq"), ("BftStatus", "Eq")] {
+        builder = builder.type_attribute(format!(".mareedb.v1.{message}"), format!("#[derive({traits})]"));
+    }
     builder.compile_fds(descriptors)?;
     Ok(())
 }

@@ -43,7 +43,7 @@ pub enum ErrorCode {
 }
 
 impl ErrorCode {
-    /// All error codes, in declaration order.
+    /// All error codes, in declaration order. The length grows with each new code, so do not depend on it.
     pub const ALL: [ErrorCode; 17] = [
         ErrorCode::BadRequest,
         ErrorCode::KeyTooLarge,

@@ -6,7 +6,7 @@ use crate::v1::{self, Reason};
 use serde::{Deserialize, Serialize};
 
 /// The responding node's view of the cluster.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClusterStatus {
     /// Schema version, currently 1. It increases when the meaning of a field changes.
     pub schema_version: u32,

@@ -5,7 +5,7 @@ use crate::v1;
 use serde::{Deserialize, Serialize};
 
 /// Status of the responding node.
-#[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct NodeStatus {
     /// Schema version, currently 1. It increases when the meaning of a field changes.
     pub schema_version: u32,

@@ -4,10 +4,10 @@
 . scripts/fast-builds.sh
 export PYTHONDONTWRITEBYTECODE=1
 
-# supervise MINUTES SCRIPT [ARGUMENT ...]
+# supervise SCRIPT [ARGUMENT ...]
 # Restarts the calling script under scripts/runner/supervise.py, unless it already runs there.
 supervise() {
-    [ -n "${MAREEDB_REPORT:-}" ] || exec python3 scripts/runner/supervise.py "$(($1 * 60))" "${@:2}"
+    [ -n "${MAREEDB_REPORT:-}" ] || exec python3 scripts/runner/supervise.py "$@"
 }
 
 # phase NAME COMMAND [ARGUMENT ...]

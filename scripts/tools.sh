@@ -3,6 +3,12 @@
 
 tools=$PWD/target/tools
 
+# from_conda_forge NAME VERSION
+# Fails if micromamba is not installed.
+from_conda_forge() {
+    micromamba create --quiet --yes --prefix "$tools/$1-$2" --channel conda-forge "$1=$2" 2>/dev/null
+}
+
 # need_cargo_tool NAME VERSION
 # Any version in PATH that is at least as new is accepted.
 need_cargo_tool() {
@@ -11,10 +17,24 @@ need_cargo_tool() {
     found=$("$1" --version 2>/dev/null | sed -n '1s/^[^ ]* \([^ ]*\).*/\1/p') || true
     [ -z "$found" ] || [ "$(printf '%s\n' "$2" "$found" | sort -V | head -n 1)" != "$2" ] || return 0
     echo "installing $1 $2"
-    # The package from conda-forge takes seconds, and a build takes minutes.
-    micromamba create --quiet --yes --prefix "$prefix" --channel conda-forge "$1=$2" 2>/dev/null ||
-        cargo install --locked --root "$prefix" "$1@$2" || return
+    # The package from conda-forge takes seconds. A build takes minutes, and several times as long with optimization.
+    from_conda_forge "$1" "$2" ||
+        cargo install --locked --root "$prefix" "$1@$2" --debug --config profile.dev.debug=false \
+            --config 'profile.dev.package."*".opt-level=0' --target-dir "$prefix.build" || return
+    # An interrupted build would have resumed there.
+    rm -rf "$prefix.build"
     hash -r
+}
+
+need_actionlint() {
+    local version=1.7.12 architecture
+    local bin=$tools/actionlint-$version/bin downloads=https://github.com/rhysd/actionlint/releases/download
+    PATH=$bin:$PATH
+    if command -v actionlint >/dev/null || from_conda_forge actionlint "$version"; then return; fi
+    architecture=$(uname -m | sed 's/x86_64/amd64/; s/aarch64/arm64/')
+    mkdir -p "$bin"
+    curl --proto '=https' -sSfL "$downloads/v$version/actionlint_${version}_linux_$architecture.tar.gz" |
+        tar -xz -C "$bin" actionlint
 }
 
 # need_python_tools NAME==VERSION ...

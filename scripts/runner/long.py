@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import processes
+from releases import RELEASES
 from report import Status
 
 BIN = Path(os.environ.get("CARGO_TARGET_DIR", "target")) / "debug"
@@ -95,7 +96,7 @@ def soak(first: int) -> list[Step]:
 
 
 def guide(_: int) -> list[Step]:
-    parts = "raft", "bft", "sizes", "discovery", "source", "from-0.1.0", "from-0.2.0"
+    parts = "raft", "bft", "sizes", "discovery", "source", *(f"from-{version}" for version in RELEASES)
     return [fixed(part, f"scripts/guide {part}") for part in parts]
 
 
@@ -104,9 +105,15 @@ def docs(_: int) -> list[Step]:
     return [fixed("rustdoc", "env -u RUSTC_WORKSPACE_WRAPPER scripts/lints docs")]
 
 
+def libraries(_: int) -> list[Step]:
+    """Compares the public items of the Rust libraries with each release."""
+    return [fixed("public items", "env -u RUSTC_WORKSPACE_WRAPPER scripts/semver")]
+
+
 # Each job with its share of the budget. The time that a job does not use goes to the later ones.
 JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
     "docs": (1, docs),
+    "libraries": (3, libraries),
     "rules": (1, rules),
     "system": (1, system),
     "planted": (3, planted),
@@ -166,8 +173,7 @@ def parse_arguments(arguments: list[str]) -> argparse.Namespace:
 def main() -> bool:
     arguments = parse_arguments(sys.argv[1:])
     if "MAREEDB_REPORT" not in os.environ:
-        # ./test first asks for the limit of the whole run, which also checks the arguments before anything is built.
-        print(arguments.minutes + 60)
+        # ./test first has the arguments checked, before anything is built.
         return True
     # A step that is stopped may leave orphans, which must not run beside the next one.
     processes.adopt_orphans()

@@ -87,6 +87,12 @@ def print_table(title: str, results: list[Result]) -> None:
         print(f"{minutes:>5}:{seconds:02}  {result.name}" + (f" ({result.reason})" if result.reason else ""))
 
 
+def print_skipped(results: list[Result]) -> None:
+    for reason in sorted({result.reason for result in results}):
+        names = sorted(result.name for result in results if result.reason == reason)
+        print(f"\nSkipped, in whole or in part: {reason}", *names, sep="\n    ")
+
+
 def print_summary(directory: Path, seconds: float, problems: list[str]) -> bool:
     """Prints the summary, and returns whether the run has passed. `problems` are failures of the run as a whole."""
     phases, tests = read_phases(directory), read_tests(directory)
@@ -100,8 +106,8 @@ def print_summary(directory: Path, seconds: float, problems: list[str]) -> bool:
     timed = [test for test in tests if test.seconds > 0]
     print_table("Phases", [*phases, Result("total", Status.PASSED, seconds)])
     print_table("Slowest tests", sorted(timed, key=lambda test: -test.seconds)[:SLOWEST])
-    print_table("Skipped, in whole or in part", having(Status.SKIPPED, tests))
+    print_skipped(skipped := having(Status.SKIPPED, tests))
     print_table("Not reached within the time budget", having(Status.NOT_REACHED, tests))
     print_table("FAILED", failed)
-    print(f"\n{len(having(Status.PASSED, tests))} passed, {len(failed)} failed", flush=True)
+    print(f"\n{len(having(Status.PASSED, tests))} passed, {len(failed)} failed, {len(skipped)} skipped", flush=True)
     return not failed

@@ -1,6 +1,8 @@
-"""Runs a test script with a time limit, cleans up its processes and files, and prints the summary.
+"""Runs a test script, cleans up its processes and files, and prints the summary.
 
-Usage: supervise.py SECONDS COMMAND [ARGUMENT ...]
+Usage: supervise.py COMMAND [ARGUMENT ...]
+
+The script has no time limit, because a build takes as long as the machine needs. Each test has its own.
 """
 
 import os
@@ -24,9 +26,8 @@ class Stopped(Exception):
     """Raised when the script must be stopped early."""
 
 
-def wait_for_exit(pid: int, limit_s: float) -> int:
+def wait_for_exit(pid: int) -> int:
     """Returns the exit code of a child, and reaps adopted processes meanwhile. The signals it waits for must be blocked."""
-    deadline = time.monotonic() + limit_s
     # A signal that was ignored at the start, as by nohup, stays ignored.
     signals = {number for number in STOP_SIGNALS if signal.getsignal(number) != signal.SIG_IGN} | {signal.SIGCHLD}
     while True:
@@ -35,9 +36,7 @@ def wait_for_exit(pid: int, limit_s: float) -> int:
             return os.waitstatus_to_exitcode(status)
         if exited != 0:
             continue
-        received = signal.sigtimedwait(signals, max(0, deadline - time.monotonic()))
-        if received is None:
-            raise Stopped(f"the run exceeded its time limit of {limit_s / 60:g} minutes")
+        received = signal.sigwaitinfo(signals)
         if received.si_signo != signal.SIGCHLD:
             raise Stopped(f"the run was interrupted by {signal.Signals(received.si_signo).name}")
 
@@ -46,7 +45,7 @@ def print_processes(why: str, running: list[processes.Process]) -> None:
     print(f"\nerror: {why}. These processes are still running, and are stopped now:", *running, sep="\n", flush=True)
 
 
-def supervise(limit_s: float, command: list[str]) -> bool:
+def supervise(command: list[str]) -> bool:
     started = time.monotonic()
     processes.adopt_orphans()
     with scratch.scratch_directory() as directory, scratch.memory_directory() as memory:
@@ -57,7 +56,7 @@ def supervise(limit_s: float, command: list[str]) -> bool:
         signal.pthread_sigmask(signal.SIG_BLOCK, {*STOP_SIGNALS, signal.SIGCHLD})
         problems = []
         try:
-            code = wait_for_exit(script.pid, limit_s)
+            code = wait_for_exit(script.pid)
             if code != 0 and all(phase.status is report.Status.PASSED for phase in report.read_phases(results)):
                 problems.append(f"{command[0]} exited with code {code}")
             if code == 0 and not report.read_tests(results):
@@ -77,4 +76,4 @@ def supervise(limit_s: float, command: list[str]) -> bool:
 
 
 if __name__ == "__main__":
-    sys.exit(0 if supervise(float(sys.argv[1]), sys.argv[2:]) else 1)
+    sys.exit(0 if supervise(sys.argv[1:]) else 1)

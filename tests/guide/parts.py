@@ -2,9 +2,10 @@
 import os
 import subprocess
 import sys
+from functools import partial
 
 from machine import Machine
-from releases import from_first_release, from_second_release
+from releases import from_first_release, from_package
 from security import copy_users, disable_security, enable_security, require_authentication
 from walk import SourceWalk, Walk, section, settings
 
@@ -301,7 +302,7 @@ auto_discover = true
     return load.finish()
 
 
-# Each part's function and the number of machines that it needs.
+# Each part's function and the number of machines that it needs. Any other part upgrades a packaged release.
 PARTS = {
     "raft": (raft, 4),
     "bft": (bft, 8),
@@ -309,7 +310,6 @@ PARTS = {
     "discovery": (discovery, 4),
     "source": (from_source, 3),
     "from-0.1.0": (from_first_release, 3),
-    "from-0.2.0": (from_second_release, 3),
 }
 
 
@@ -320,7 +320,7 @@ def main(package, source, next_server, base, scratch, cgroup, *parts):
     results = []
     for is_secure in (True, False):
         for name in parts:
-            part, count = PARTS[name]
+            part, count = PARTS.get(name) or (partial(from_package, name.removeprefix("from-")), 3)
             title = f"{name}, with TLS, authentication and sandboxes {'on' if is_secure else 'off'}"
             print(f"\n==== {title}", flush=True)
             run = f"{name}-{is_secure}"

@@ -31,9 +31,9 @@ def from_first_release(walk, machines, next_server):
     return load.finish()
 
 
-def from_second_release(walk, machines, next_server):
-    section("Installing release 0.2.0")
-    package, walk.package = walk.package, f"{RELEASES}/0.2.0/maree-db.deb"
+def from_package(version, walk, machines, next_server):
+    section(f"Installing release {version}")
+    package, walk.package = walk.package, f"{RELEASES}/{version}/maree-db.deb"
     walk.create_ca()
     for machine in machines:
         walk.install(machine, settings(machine, machines))

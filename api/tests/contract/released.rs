@@ -1,7 +1,7 @@
 //! Checks compatibility with clients built from the protos of earlier releases. Every name, number and type of a
 //! release must be unchanged.
 
-use mareedb_api::FILE_DESCRIPTOR_SET;
+use mareedb_api::{FILE_DESCRIPTOR_SET, etcd};
 use prost::Message;
 use prost_types::{DescriptorProto, EnumDescriptorProto, FileDescriptorSet};
 use std::collections::BTreeSet;
@@ -39,20 +39,22 @@ fn collect_enum(kind: &EnumDescriptorProto, at: &str, signatures: &mut BTreeSet<
 /// Returns the signature of every field, enum value and method that a client can depend on.
 fn signatures(files: &FileDescriptorSet) -> BTreeSet<String> {
     let mut signatures = BTreeSet::new();
-    for file in files.file.iter().filter(|file| file.package() == "mareedb.v1") {
+    for file in &files.file {
+        let package = file.package();
         for message in &file.message_type {
-            collect_message(message, "", &mut signatures);
+            collect_message(message, package, &mut signatures);
         }
         for kind in &file.enum_type {
-            collect_enum(kind, "", &mut signatures);
+            collect_enum(kind, package, &mut signatures);
         }
         for service in &file.service {
             for method in &service.method {
                 signatures.insert(format!(
-                    "{}.{}: {} -> {} {}",
+                    "{package}.{}.{}: {} {} -> {} {}",
                     service.name(),
                     method.name(),
                     method.input_type(),
+                    method.client_streaming(),
                     method.output_type(),
                     method.server_streaming()
                 ));
@@ -64,13 +66,17 @@ fn signatures(files: &FileDescriptorSet) -> BTreeSet<String> {
 
 #[test]
 fn released_definitions_are_unchanged() {
-    for release in ["0.1.0", "0.2.0"] {
+    // Concatenating encoded messages merges them.
+    let new = FileDescriptorSet::decode(&*[FILE_DESCRIPTOR_SET, etcd::FILE_DESCRIPTOR_SET].concat());
+    let new = signatures(&new.expect("the descriptors should be valid"));
+    let releases =
+        include_str!("../../../tests/releases.txt").lines().filter(|line| line.starts_with(char::is_numeric));
+    for release in releases.filter_map(|line| line.split(' ').next()) {
         let root = format!("{RELEASED}/{release}/proto");
-        let files = std::fs::read_dir(format!("{root}/mareedb/v1")).expect("the released protos should exist");
-        let files = files.flatten().map(|file| format!("mareedb/v1/{}", file.file_name().display()));
-        let old = protox::compile(files, [root]).expect("the released protos should compile");
-        let new = FileDescriptorSet::decode(FILE_DESCRIPTOR_SET).expect("descriptors");
-        let (old, new) = (signatures(&old), signatures(&new));
+        // Releases before 0.3.0 have no etcd folder.
+        let folders = ["mareedb/v1", "etcd"].into_iter().flat_map(|name| std::fs::read_dir(format!("{root}/{name}")));
+        let files = folders.flatten().map(|file| file.expect("the entry should be readable").path());
+        let old = signatures(&protox::compile(files, [&root]).expect("the released protos should compile"));
         assert!(old.len() > 50, "{old:?}");
         let missing: Vec<&String> = old.difference(&new).collect();
         assert!(missing.is_empty(), "{release}: {missing:#?}");

@@ -11,11 +11,10 @@ use crate::{backup, compare, failover, members, watch};
 use clap::ValueEnum;
 use clap::builder::RangedU64ValueParser;
 use mareedb_testbed::directory::lock_and_empty;
+use mareedb_testbed::release::Release;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
-
-const LAST_RELEASE: &str = "0.2.0";
 
 /// Command-line options of the benchmark.
 #[derive(Debug, clap::Args)]
@@ -138,7 +137,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
 /// Returns the directory with the executables of the last release, which are built on first use.
 fn last_release() -> Result<PathBuf, String> {
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/released"));
-    output_of(command.args([LAST_RELEASE, "--optimized"]).stderr(Stdio::inherit())).map(PathBuf::from)
+    output_of(command.args(["--optimized", Release::latest().version]).stderr(Stdio::inherit())).map(PathBuf::from)
 }
 
 async fn measure(args: &Args, part: Part, [release, this]: [&Path; 2], dir: PathBuf) -> Result<Vec<Figure>, String> {

@@ -6,7 +6,6 @@ use crate::cluster::{BackgroundTasks, Setup, TestCluster};
 use crate::contents::RetainedKeys;
 use crate::fault::parse_list;
 use crate::partitions;
-use crate::release::Release;
 use crate::results::{append, read};
 use crate::round::{Plan, Round, recheck_retained, run};
 use crate::workload::PlantedFault;
@@ -15,6 +14,7 @@ use mareedb_history::Random;
 use mareedb_history::json;
 use mareedb_testbed::disk::Disk;
 use mareedb_testbed::net::Network;
+use mareedb_testbed::release::Release;
 use mareedb_testbed::tls::Protection;
 use std::fs::File;
 use std::io::BufWriter;
@@ -56,7 +56,7 @@ pub struct Args {
     #[arg(long, value_enum)]
     pub protection: Option<Protection>,
     /// Form each cluster with this release, and upgrade it during its first round.
-    #[arg(long, value_enum, value_name = "RELEASE")]
+    #[arg(long, value_name = "VERSION")]
     pub upgrade_from: Option<Release>,
     /// Start a new cluster every five rounds, and let the seed choose its size, features and initial release.
     #[arg(long, conflicts_with_all = ["nodes", "partitions", "etcd", "protection", "upgrade_from"])]
@@ -132,10 +132,10 @@ pub async fn campaign(args: &Args, server: &Path) -> Result<(), String> {
     if args.partitions && args.nodes < 3 {
         return Err("--partitions needs 3 nodes or more".into());
     }
-    if args.bft && args.upgrade_from == Some(Release::First) {
+    if args.bft && args.upgrade_from.is_some_and(Release::is_first) {
         return Err("release 0.1.0 has no BFT mode".into());
     }
-    for release in if args.mixed { Release::value_variants() } else { args.upgrade_from.as_slice() } {
+    for release in Release::all().filter(|release| args.mixed || args.upgrade_from == Some(*release)) {
         release.server()?;
     }
     let commit = args.commit.clone().unwrap_or_else(checked_out_commit);

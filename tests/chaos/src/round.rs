@@ -10,12 +10,12 @@ use crate::fault::{Fault, Requirement};
 use crate::gaps::{AckLog, InjectedFault};
 use crate::inject::{self, rolling_upgrade};
 use crate::programs::Programs;
-use crate::release::Release;
 use crate::results::RoundResult;
 use crate::schedule::Schedule;
 use crate::workload::{PlantedFault, Workload, read_all, run_client};
 use mareedb_history::Random;
 use mareedb_history::{Consistency, History, Outcome, Recorder};
+use mareedb_testbed::release::Release;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -105,15 +105,15 @@ pub async fn run(cluster: &Arc<TestCluster>, plan: &Plan, cursors: &mut LogCurso
         plan.clients,
         plan.planted_fault,
         cluster.has_partitions,
-        old_release != Some(Release::First),
+        !old_release.is_some_and(Release::is_first),
     );
-    if cluster.has_partitions && old_release.is_none() {
+    if cluster.has_partitions && old_release.is_none_or(Release::has_partitions_and_etcd) {
         for boundary in workload.initial_boundaries(plan.load) {
             inject::split_at(cluster, &boundary).await?;
         }
     }
     let mut programs = match old_release {
-        Some(Release::First) => None,
+        Some(release) if release.is_first() => None,
         _ => Some(Programs::start(cluster, &label).await?),
     };
     let acks = Arc::new(AckLog::new(cluster.honest()));

@@ -1,16 +1,17 @@
-//! Tests a rolling upgrade from 0.2.0, the first release with BFT mode.
+//! Tests rolling upgrades from 0.2.0, the first release with BFT mode, and from the latest release.
 
 use super::{QUORUM, load_on, start_bft};
-use crate::support::releases::{Release, replace, this_server};
+use crate::support::releases::{released_server, replace, this_server};
 use crate::support::{
     TIMEOUT, await_healthy, await_json, cli_at, plain_test_cluster_of, poll_until, run, run_ok, stop, stop_and_verify,
 };
+use mareedb_testbed::release::Release;
 use mareedb_testbed::tls::Protection;
 
 /// MEM-6, BFT-20
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn seven_nodes_are_upgraded_under_load_and_a_quorum_finalizes_the_upgrade() {
-    let Some(old) = Release::Second.server() else {
+    let Some(old) = released_server("0.2.0") else {
         return;
     };
     let (new, finalize) = (this_server(), ["cluster", "finalize"]);
@@ -60,5 +61,23 @@ async fn seven_nodes_are_upgraded_under_load_and_a_quorum_finalizes_the_upgrade(
     stop_and_verify(&testbed, load).await;
     for command in [["get", "lasts"], ["tamperlock", "seal"], ["tamperlock", "verify"]] {
         run_ok(&testbed.cluster.nodes[6], &command);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn validators_of_the_latest_release_and_of_this_build_form_a_quorum() {
+    let Some(old) = released_server(Release::latest().version) else {
+        return;
+    };
+    let mut testbed = start_bft(plain_test_cluster_of(old.clone(), 7, "")).await;
+    let load = load_on(&testbed.cluster.nodes);
+    // With three upgraded nodes, neither version has a quorum of its own.
+    for index in 0..3 {
+        replace(&mut testbed, index, &this_server(), &load).await;
+    }
+    replace(&mut testbed, 0, &old, &load).await;
+    stop_and_verify(&testbed, load).await;
+    for command in ["seal", "verify"] {
+        run_ok(&testbed.cluster.nodes[1], &["tamperlock", command]);
     }
 }

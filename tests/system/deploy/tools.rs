@@ -1,7 +1,7 @@
 //! Runs the checks that are written in other languages: the console in a browser, the alerts in Prometheus, and the
 //! proofs in Go's verifier.
 
-use crate::support::cli_path;
+use crate::support::{are_installed, cli_path};
 use mareedb_testbed::net::Network;
 use std::path::Path;
 use std::process::Command;
@@ -15,6 +15,10 @@ fn check(command: &mut Command) {
 
 /// Runs one file of `gatewayd/web/test/`.
 fn check_console(file: &str) {
+    let packages = concat!(env!("CARGO_MANIFEST_DIR"), "/../gatewayd/web/node_modules/.installed");
+    if !are_installed(&["node", packages, "chromium-headless-shell|chromium|chromium-browser|google-chrome"]) {
+        return;
+    }
     let mut command = Command::new("sh");
     let mut script = format!("exec gatewayd/web/tools/run test/{file}.ts");
     // Chromium aborts its requests when a network interface appears, and other tests create some.
@@ -48,15 +52,21 @@ fn console_on_real_nodes() {
 
 #[test]
 fn console_with_tls_and_users() {
-    check_console("secure");
+    if are_installed(&["certutil"]) {
+        check_console("secure");
+    }
 }
 
 #[test]
 fn alerts_and_dashboard_queries_work_on_real_nodes() {
-    check(Command::new("python3").arg("packaging/check"));
+    if are_installed(&["prometheus", "promtool"]) {
+        check(Command::new("python3").arg("packaging/check"));
+    }
 }
 
 #[test]
 fn an_independent_verifier_accepts_the_proofs() {
-    check(Command::new("bash").arg("scripts/outside-verifier"));
+    if are_installed(&["go", "/usr/share/gocode/src/golang.org/x/mod"]) {
+        check(Command::new("bash").arg("scripts/outside-verifier"));
+    }
 }

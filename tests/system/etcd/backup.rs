@@ -2,7 +2,7 @@
 
 use super::{EtcdClient, await_etcd, bytes, etcd_cluster, pb, serving_etcd};
 use crate::support::real_etcd::RealEtcd;
-use crate::support::releases::{Release, this_server};
+use crate::support::releases::{executables, this_server};
 use crate::support::{TIMEOUT, healthy, plain_test_cluster_of, recover, run, run_ok, stop, test_cluster};
 use mareedb_client::backup::{Counts, Users};
 use mareedb_client::{Client, Connection, ErrorCode, Repeat, v1};
@@ -174,7 +174,7 @@ async fn a_recovered_cluster_is_backed_up_until_an_import_into_it_succeeds() {
     let path = dir.path().join("backup");
     assert_eq!(contents(&etcd).await, (SKIPPED_TO, Vec::new()));
 
-    if let Some(released) = Release::Second.dir() {
+    if let Some(released) = executables("0.2.0") {
         let mut older_cli = Command::new(released.join("maree-db-cli"));
         let output = older_cli.args(["--endpoint", &node.grpc(), "backup"]).arg(&path).output().unwrap();
         assert!(output.status.success(), "{output:?}");

@@ -4,7 +4,7 @@
 use super::{EtcdClient, await_etcd, bytes, etcd_cluster};
 use crate::cluster::healing::quarantine_all_nodes;
 use crate::cluster::members::{await_members, form_cluster, restart_empty, with_spares};
-use crate::support::releases::{Release, this_server};
+use crate::support::releases::{released_server, this_server};
 use crate::support::{
     TIMEOUT, TestCluster, await_healthy, await_json, await_one_leader, healthy, healthy_three, plain_test_cluster_of,
     poll_until, put_file, recover, run, run_ok, stop,
@@ -265,7 +265,7 @@ async fn a_divergent_replica_is_rebuilt_with_its_history() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs in ./test --long"]
 async fn an_upgraded_cluster_gets_the_group_when_it_is_finalized() {
-    let Some(released) = Release::Second.server() else { return };
+    let Some(released) = released_server("0.2.0") else { return };
     let mut testbed = healthy(plain_test_cluster_of(released, 3, "")).await;
     for index in 0..3 {
         let node = &mut testbed.cluster.nodes[index];

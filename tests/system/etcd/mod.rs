@@ -27,7 +27,7 @@ async fn etcd_cluster(count: u8, config: &str) -> TestCluster {
 }
 
 /// Enables the etcd API on prepared nodes, starts them, and waits until all of them serve it.
-async fn serving_etcd(mut testbed: TestCluster) -> TestCluster {
+pub async fn serving_etcd(mut testbed: TestCluster) -> TestCluster {
     testbed.cluster.enable_etcd().expect("the configuration files should be writable");
     testbed.cluster.start_all().expect("the nodes should start");
     await_healthy(&testbed).await;
@@ -37,7 +37,7 @@ async fn serving_etcd(mut testbed: TestCluster) -> TestCluster {
 }
 
 /// Waits until all running nodes serve the etcd API.
-async fn await_etcd(testbed: &TestCluster) {
+pub async fn await_etcd(testbed: &TestCluster) {
     testbed.cluster.await_etcd(TIMEOUT).await.unwrap_or_else(|error| panic!("{error}"));
 }
 
@@ -47,13 +47,13 @@ fn bytes(text: &str) -> Bytes {
 
 /// A gRPC client of the etcd API. It connects on first use, and never retries a request.
 #[derive(Clone)]
-struct EtcdClient {
+pub struct EtcdClient {
     channel: Channel,
 }
 
 impl EtcdClient {
     /// Creates a client with the TLS settings and credentials that the testbed uses for `addr`.
-    fn new(addr: SocketAddr) -> EtcdClient {
+    pub fn new(addr: SocketAddr) -> EtcdClient {
         EtcdClient::secured(addr, &tls::security(addr))
     }
 
@@ -70,12 +70,12 @@ impl EtcdClient {
     }
 
     /// Writes a key and returns the revision.
-    async fn put(&self, key: &str, value: &str) -> Result<i64, Status> {
+    pub async fn put(&self, key: &str, value: &str) -> Result<i64, Status> {
         let request = pb::PutRequest { key: bytes(key), value: bytes(value), ..Default::default() };
         Ok(self.kv().put(request).await?.into_inner().header.unwrap().revision)
     }
 
-    async fn get(&self, key: &str) -> Result<Option<pb::KeyValue>, Status> {
+    pub async fn get(&self, key: &str) -> Result<Option<pb::KeyValue>, Status> {
         let request = pb::RangeRequest { key: bytes(key), ..Default::default() };
         Ok(self.kv().range(request).await?.into_inner().kvs.pop())
     }

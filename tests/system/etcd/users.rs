@@ -3,7 +3,7 @@
 use super::{EtcdClient, bytes, serving_etcd};
 use crate::security::audit::await_line;
 use crate::security::{add_user, assert_fails, command, require_tls, run, run_as_root, token};
-use crate::support::releases::{Release, this_server};
+use crate::support::releases::{released_server, this_server};
 use crate::support::{TIMEOUT, await_healthy, healthy, plain_test_cluster_of, poll_until, stop, test_cluster};
 use mareedb_api::etcd as pb;
 use mareedb_ipc::wire::ETCD_GROUP;
@@ -258,7 +258,7 @@ impl Fixture<'_> {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 #[ignore = "runs in ./test --long"]
 async fn etcd_permissions_wait_for_the_upgrade_and_the_policy_stays_readable_by_the_previous_release() {
-    let Some(released) = Release::Second.server() else { return };
+    let Some(released) = released_server("0.2.0") else { return };
     let mut testbed = healthy(plain_test_cluster_of(released.clone(), 1, "")).await;
     add_user(&testbed.cluster.nodes[0], "anna", "");
     for (round, server) in [this_server(), released, this_server()].into_iter().enumerate() {

@@ -1,6 +1,7 @@
 //! Checks the rules of ARCHITECTURE.md: some libraries are confined to one folder, and links between pages are valid.
 
 use mareedb_ipc::planted;
+use mareedb_testbed::release::Release;
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
@@ -166,4 +167,17 @@ fn links_between_pages_are_valid() {
         }
     }
     assert!(dead.is_empty(), "{dead:#?}");
+}
+
+#[test]
+fn each_release_is_documented_and_older_than_this_version() {
+    let read = |page: &str| std::fs::read_to_string(root().join(page)).expect("the page should be readable");
+    let numbers = |version: &str| version.split('.').map(|it| it.parse().unwrap()).collect::<Vec<u32>>();
+    for Release { version, commit, .. } in Release::all() {
+        assert!(read("CHANGELOG.md").contains(&format!("## {version}\n\nCommit {commit}.")), "{version}");
+        assert!(numbers(version) < numbers(env!("CARGO_PKG_VERSION")), "raise the version in Cargo.toml");
+        for row in read("docs/formats/README.md").lines().filter(|row| row.contains(&format!("| {version} |"))) {
+            assert!(row.contains(commit), "{row}");
+        }
+    }
 }

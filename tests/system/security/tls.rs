@@ -1,6 +1,7 @@
 //! Tests the migration to TLS, certificate renewal and expiry, and third-party clients.
 
 use super::*;
+use crate::support::releases::released_server;
 use crate::support::{block_on, healthy, plain_test_cluster_of, stop_and_verify, test_cluster};
 use mareedb_testbed::tls::set_security;
 use std::fs;
@@ -32,8 +33,8 @@ async fn restart(testbed: &mut TestCluster, index: usize) {
 async fn plaintext_cluster_migrates_to_tls_and_rotates_its_ca_under_load() {
     let server = Path::new(env!("CARGO_BIN_EXE_maree-db-server"));
     let mut testbed = plain_test_cluster_of(server.into(), 3, "");
-    if let Some(released) = std::env::var_os("MAREEDB_RELEASED") {
-        testbed.cluster.nodes[2].set_executable(Path::new(&released).join("maree-db-server"));
+    if let Some(released) = released_server("0.1.0") {
+        testbed.cluster.nodes[2].set_executable(released);
     }
     let mut testbed = healthy(testbed).await;
     let (ca, load) = (authority(&testbed, "ca"), load(&testbed));

@@ -54,6 +54,18 @@ impl TestCluster {
     }
 }
 
+/// Returns whether all these programs are installed, and reports the test as skipped if not. Each is a name in `PATH`
+/// or an absolute path, and `|` separates alternatives.
+pub fn are_installed(programs: &[&str]) -> bool {
+    let path = std::env::var_os("PATH").unwrap_or_default();
+    let exists = |name: &str| std::env::split_paths(&path).any(|dir| dir.join(name).exists());
+    let missing = programs.iter().find(|names| !names.split('|').any(exists));
+    if let Some(names) = missing {
+        eprintln!("SKIPPED: {} is not installed; see ./test --install", names.replace('|', " or "));
+    }
+    missing.is_none()
+}
+
 /// Prepares `count` nodes without starting them.
 pub fn test_cluster(count: u8, config: &str) -> TestCluster {
     test_cluster_of(env!("CARGO_BIN_EXE_maree-db-server").into(), count, config)

@@ -1,40 +1,31 @@
-//! The executables of earlier releases, which `./test` gets from `scripts/released`.
+//! The executables of earlier releases, which `scripts/released` provides.
 
 use super::{TestCluster, await_healthy, poll_until, stop};
 use mareedb_testbed::load::Load;
+use mareedb_testbed::release::Release;
 use std::path::{Path, PathBuf};
 
-#[derive(Clone, Copy)]
-pub enum Release {
-    /// 0.1.0, commit 5eb6252.
-    First,
-    /// 0.2.0, commit 23c1f6e.
-    Second,
+/// Returns the directory with the executables of a release. If they are missing, reports the test as skipped and
+/// returns `None`, or fails the test in `.ci/run`.
+pub fn executables(version: &str) -> Option<PathBuf> {
+    let found = version.parse::<Release>().expect("the release should be listed").dir();
+    match &found {
+        // A test that loops over the releases shows with which one it failed.
+        Ok(dir) => eprintln!("using release {version} in {}", dir.display()),
+        Err(reason) if std::env::var_os("MAREEDB_REQUIRE_RELEASES").is_some() => panic!("{version}: {reason}"),
+        Err(reason) => eprintln!("SKIPPED: {reason}"),
+    }
+    found.ok()
 }
 
-impl Release {
-    /// Returns the name of the environment variable that points to the release's directory.
-    pub fn variable(self) -> &'static str {
-        match self {
-            Release::First => "MAREEDB_RELEASED",
-            Release::Second => "MAREEDB_RELEASED_0_2",
-        }
-    }
+/// Like [`executables`], but returns the path of the server.
+pub fn released_server(version: &str) -> Option<PathBuf> {
+    executables(version).map(|dir| dir.join("maree-db-server"))
+}
 
-    /// Returns the directory with the release's executables. If none is set, reports the test as skipped and returns
-    /// `None`.
-    pub fn dir(self) -> Option<PathBuf> {
-        let Some(dir) = std::env::var_os(self.variable()).map(PathBuf::from) else {
-            eprintln!("SKIPPED: {} is not set (see scripts/released)", self.variable());
-            return None;
-        };
-        assert!(dir.join("maree-db-server").is_file(), "{}: {} has no server", self.variable(), dir.display());
-        Some(dir)
-    }
-
-    pub fn server(self) -> Option<PathBuf> {
-        self.dir().map(|dir| dir.join("maree-db-server"))
-    }
+/// Returns the path of a file that the repository records for a release.
+pub fn recorded(release: Release, name: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join(format!("../tests/system/upgrade/{release}/{name}"))
 }
 
 /// Returns the path of the server under test.

@@ -1,16 +1,15 @@
 //! Checks that the API, metrics and settings recorded for each release still exist. Additions are allowed.
 
-use crate::support::releases::this_server;
+use crate::support::releases::{recorded, this_server};
 use crate::support::{TIMEOUT, healthy, plain_test_cluster_of};
+use mareedb_testbed::release::Release;
 use serde_json::Value;
 use std::collections::BTreeSet;
 use std::fs;
-use std::path::Path;
 use std::time::{Duration, Instant};
 
-fn released(release: &str, name: &str) -> String {
-    let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/system/upgrade").join(release);
-    fs::read_to_string(path.join(name)).expect("the release's file should be readable")
+fn released(release: Release, name: &str) -> String {
+    fs::read_to_string(recorded(release, name)).expect("the release's file should be readable")
 }
 
 /// Normalizes part of an OpenAPI document by inlining references and removing documentation. Required fields and
@@ -76,7 +75,7 @@ async fn the_released_api_and_metrics_still_exist() {
     let node = &testbed.cluster.nodes[0];
     let new = node.get_json("/openapi.json").await.expect("the node should serve the OpenAPI document");
     let mut differences = Vec::new();
-    for release in ["0.1.0", "0.2.0"] {
+    for release in Release::all() {
         let old: Value = serde_json::from_str(&released(release, "openapi.json")).expect("the document should be JSON");
         for part in ["/paths", "/components/schemas"] {
             let [old, new] = [&old, &new].map(|all| normalize(all, all.pointer(part).expect(part)));
@@ -84,16 +83,17 @@ async fn the_released_api_and_metrics_still_exist() {
         }
     }
     assert_eq!(differences, Vec::<String>::new());
-    let [first, second] = ["0.1.0", "0.2.0"].map(|release| released(release, "metrics.txt"));
+    let lists: Vec<String> = Release::all().map(|release| released(release, "metrics.txt")).collect();
     // storaged reports its applied index shortly after it starts.
     let deadline = Instant::now() + TIMEOUT;
     loop {
         let page = node.client().get("/metrics").await.expect("the node should serve its metrics");
         let page = String::from_utf8_lossy(&page.body).into_owned();
         let present = metrics(&page);
-        let mut missing: Vec<&str> = first.lines().filter(|name| !present.contains(name)).collect();
-        // Release 0.2.0 added histograms, and metrics that have no sample on an idle node.
-        missing.extend(second.lines().filter(|name| !page.contains(&format!("# TYPE {name} "))));
+        let mut missing: Vec<&str> = lists[0].lines().filter(|name| !present.contains(name)).collect();
+        // Later releases added histograms, and metrics that have no sample on an idle node.
+        let later = lists[1..].iter().flat_map(|list| list.lines());
+        missing.extend(later.filter(|name| !page.contains(&format!("# TYPE {name} "))));
         if missing.is_empty() {
             break;
         }
@@ -123,8 +123,9 @@ fn settings(page: &str) -> BTreeSet<(String, String, String)> {
 #[test]
 fn the_released_settings_keep_their_defaults() {
     let new = settings(&mareedb_config::reference::page());
-    // The default rose from 100 ms to half the minimum election timeout, so that responses from distant nodes count.
-    for (release, expected) in [("0.1.0", vec!["heartbeat_ms`"]), ("0.2.0", vec![])] {
+    for release in Release::all() {
+        // The default rose from 100 ms to half the minimum election timeout, so that distant nodes' responses count.
+        let expected = if release.is_first() { vec!["heartbeat_ms`"] } else { vec![] };
         let old = settings(&released(release, "config.md"));
         assert!(old.len() > 40, "{old:?}");
         let changed: Vec<&str> = old.difference(&new).map(|(_, key, _)| key.as_str()).collect();

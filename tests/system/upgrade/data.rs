@@ -1,12 +1,14 @@
 //! Fills a cluster with data before an upgrade, and verifies the data afterwards.
 
-use crate::support::{TIMEOUT, TestCluster};
+use crate::etcd::{EtcdClient, await_etcd};
+use crate::support::{TIMEOUT, TestCluster, await_json, run_ok};
 use base64::Engine;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use hyper::Method;
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::http::{Client, Response, percent_encode};
+use mareedb_testbed::release::Release;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 use std::collections::BTreeMap;
@@ -15,12 +17,15 @@ use std::collections::BTreeMap;
 type Items = BTreeMap<String, (String, String, String, u64)>;
 
 /// The client-visible contents of a cluster.
-#[derive(Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
     /// The first three octets of the nodes' addresses.
     pub base: String,
     pub cluster_id: String,
     pub items: Items,
+    /// The keys of the etcd API, each with its value and `mod_revision`.
+    #[serde(default)]
+    pub etcd: BTreeMap<String, (String, i64)>,
     /// A write that must take effect only once, regardless of which version receives the retry.
     #[serde(default)]
     pub idempotent: Option<Idempotent>,
@@ -49,12 +54,26 @@ async fn put(client: &mut Client, key: &str, value: Vec<u8>, headers: &[(&str, &
 }
 
 /// Performs a variety of writes, and returns the resulting contents of the cluster.
-pub async fn fill(testbed: &TestCluster) -> Content {
+pub async fn fill(testbed: &TestCluster, release: Release) -> Content {
     let node = &testbed.cluster.nodes[0];
     let mut client = node.client();
+    if !release.is_first() {
+        // A new cluster raises its format level by itself, which also starts TamperLock.
+        await_json(node, "/v1/tamperlock", |status| status["state"] == "on").await;
+    }
     for number in 0..60 {
         let value = format!("value {number}").repeat(number);
         put(&mut client, &format!("many/{number:03}"), value.into(), &[]).await;
+    }
+    let mut etcd = BTreeMap::new();
+    if release.has_partitions_and_etcd() {
+        run_ok(node, &["partition", "split", "many/030"]);
+        let client = EtcdClient::new(node.etcd());
+        for number in 0..15 {
+            let (key, value) = (format!("many/{:03}", number % 10), format!("etcd {number}"));
+            let revision = client.put(&key, &value).await.expect("the put should succeed");
+            etcd.insert(key, (value, revision));
+        }
     }
     for round in 0..3 {
         for key in ["changed", "a b", "a/b", "a%2Fb", "schl\u{fc}ssel \u{9375}", &"k".repeat(3_000)] {
@@ -73,17 +92,15 @@ pub async fn fill(testbed: &TestCluster) -> Content {
     let key = "once".to_owned();
     let response = put(&mut client, &key, b"once".to_vec(), &[("idempotency-key", "the only one")]).await;
     let revision = response.json()["revision"].as_str().expect("the response should have a revision").to_owned();
-    let mut content = read(node).await;
-    content.idempotent = Some(Idempotent { key, revision });
-    content
+    Content { etcd, idempotent: Some(Idempotent { key, revision }), ..read(node).await }
 }
 
-/// Reads the contents of the cluster through `node`.
+/// Reads the native keys of the cluster through `node`.
 pub async fn read(node: &Node) -> Content {
     let status = node.get_json("/v1/cluster").await.expect("the node should return its status");
     let cluster_id = status["cluster_id"].as_str().unwrap_or_default().to_owned();
     let [a, b, c, _] = node.host.octets();
-    let mut content = Content { base: format!("{a}.{b}.{c}"), cluster_id, items: Items::new(), idempotent: None };
+    let mut content = Content { base: format!("{a}.{b}.{c}"), cluster_id, ..Content::default() };
     let mut token = String::new();
     loop {
         let path = format!("/v1/kv?page_token={}", percent_encode(&token));
@@ -109,7 +126,14 @@ pub async fn assert_content(testbed: &TestCluster, expected: &Content) {
         let retry = put(&mut client, key, b"once".to_vec(), &[("idempotency-key", "the only one")]).await;
         assert_eq!(retry.json()["revision"], revision.as_str(), "the write was applied twice");
     }
+    if !expected.etcd.is_empty() {
+        await_etcd(testbed).await;
+    }
     for node in &testbed.cluster.nodes {
+        for (key, (value, revision)) in &expected.etcd {
+            let item = EtcdClient::new(node.etcd()).get(key).await.expect("the get should succeed").expect(key);
+            assert_eq!((&item.value[..], item.mod_revision), (value.as_bytes(), *revision), "{}: {key}", node.name);
+        }
         let found = read(node).await;
         assert_eq!(found.cluster_id, expected.cluster_id, "{}", node.name);
         let missing: Vec<&String> = expected

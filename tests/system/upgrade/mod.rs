@@ -1,25 +1,20 @@
 //! Tests compatibility with earlier releases: rolling upgrades and downgrades under load, stored data, and the released
 //! CLI. Without the released executables, only the data stored next to this file is tested.
 
+mod all_features;
+mod cli;
 mod contract;
 mod data;
+mod stored;
 
-use crate::support::releases::{Release, replace, this_server};
-use crate::support::{
-    TIMEOUT, TestCluster, await_one_leader, block_on, healthy, plain_test_cluster_of, run, run_ok, stop_and_verify,
-};
-use data::Content;
-use mareedb_testbed::cluster::{Cluster, GRPC_PORT, Node, Options};
+use crate::support::releases::{executables, released_server, replace, this_server};
+use crate::support::{TIMEOUT, TestCluster, block_on, healthy, plain_test_cluster_of, run, run_ok, stop_and_verify};
+use mareedb_testbed::cluster::{GRPC_PORT, Node};
 use mareedb_testbed::load::{Load, Plan};
 use mareedb_testbed::tls::Protection;
 use nix::sys::signal::Signal;
 use serde_json::Value;
-use std::collections::BTreeSet;
-use std::fs;
-use std::net::{Ipv4Addr, TcpListener};
-use std::path::{Path, PathBuf};
-use std::process::{Command, Output};
-use std::time::{Duration, Instant};
+use std::path::Path;
 
 /// Restarts the nodes with `server` one at a time, waiting for a healthy cluster after each.
 async fn replace_all(testbed: &mut TestCluster, server: &Path, load: &Load) {
@@ -35,7 +30,7 @@ fn load_on(testbed: &TestCluster, prefix: &str) -> Load {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_cluster_of_the_second_release_with_users_is_upgraded_and_split_under_load() {
-    let Some(old) = Release::Second.server() else {
+    let Some(old) = released_server("0.2.0") else {
         return;
     };
     let mut testbed = healthy(plain_test_cluster_of(old.clone(), 3, "").protected_by(Protection::Users)).await;
@@ -58,7 +53,7 @@ async fn a_cluster_of_the_second_release_with_users_is_upgraded_and_split_under_
 
 #[test]
 fn a_cluster_is_upgraded_and_downgraded_under_load() {
-    let Some(released) = Release::First.dir() else {
+    let Some(released) = executables("0.1.0") else {
         return;
     };
     let old = released.join("maree-db-server");
@@ -83,7 +78,7 @@ fn run_cli(node: &Node, arguments: &[&str]) -> (Option<i32>, String) {
 /// downgraded.
 #[test]
 fn members_can_change_once_the_upgrade_is_finalized() {
-    let Some(released) = Release::First.dir() else {
+    let Some(released) = executables("0.1.0") else {
         return;
     };
     let old = released.join("maree-db-server");
@@ -160,206 +155,5 @@ fn members_can_change_once_the_upgrade_is_finalized() {
         node.start().expect("the node should start");
 
         crate::support::await_healthy(&testbed).await;
-    });
-}
-
-/// The environment variable that names a file in which the test below archives its data. At each release, such an
-/// archive is committed next to this file.
-const ARCHIVE_VARIABLE: &str = "MAREEDB_STORE_DATA";
-
-/// Writes the archive that [`assert_archive_opens`] reads.
-fn write_archive(testbed: &TestCluster, content: &Content, archive: &Path) {
-    let dir = tempfile::tempdir().expect("the temporary directory should be created");
-    let expected = serde_json::to_vec(content).expect("the content should serialize");
-    fs::write(dir.path().join("expected.json"), expected).expect("the file should be writable");
-    for (node, name) in testbed.cluster.nodes.iter().zip(["n1", "n2", "n3"]) {
-        std::os::unix::fs::symlink(&node.data, dir.path().join(name)).expect("the symlink should be created");
-    }
-    let stored = Command::new("tar")
-        .args(["--directory", &dir.path().to_string_lossy()])
-        .args(["--create", "--gzip", "--dereference", "--owner=0", "--group=0"])
-        .args(["--file", &archive.to_string_lossy(), "expected.json", "n1", "n2", "n3"])
-        .status();
-    assert!(stored.is_ok_and(|status| status.success()));
-}
-
-#[test]
-fn data_written_by_released_nodes_is_intact_after_an_upgrade() {
-    let Some(released) = Release::First.dir() else {
-        return;
-    };
-    block_on(async {
-        let old = released.join("maree-db-server");
-        let small = "[storage]\nsegment_bytes = 4325376\n";
-        let mut testbed = healthy(plain_test_cluster_of(old, 3, small)).await;
-        let content = data::fill(&testbed).await;
-        // Two nodes stop gracefully, and the third is killed.
-        testbed.cluster.nodes[2].signal(Signal::SIGKILL);
-        testbed.cluster.stop_all(TIMEOUT).expect("the nodes should stop");
-        if let Some(archive) = std::env::var_os(ARCHIVE_VARIABLE) {
-            write_archive(&testbed, &content, Path::new(&archive));
-        }
-        for node in &mut testbed.cluster.nodes {
-            node.set_executable(this_server());
-        }
-        let testbed = healthy(testbed).await;
-        data::assert_content(&testbed, &content).await;
-    });
-}
-
-/// Starts a cluster from an archive and verifies its data. The archive holds the data directories `n1`, `n2` and `n3`,
-/// and a [`Content`] in `expected.json`.
-fn assert_archive_opens(archive: &Path) {
-    let dir = tempfile::tempdir().expect("the temporary directory should be created");
-    let extracted = Command::new("tar")
-        .args(["--directory", &dir.path().to_string_lossy()])
-        .args(["--extract", "--file", &archive.to_string_lossy()])
-        .status();
-    assert!(extracted.is_ok_and(|status| status.success()), "{}", archive.display());
-    let expected = fs::read(dir.path().join("expected.json")).expect("the archive should contain expected.json");
-    let expected: Content = serde_json::from_slice(&expected).expect("expected.json should be valid");
-    // The data contains the members' addresses, so the nodes must reuse them.
-    let host =
-        |last: u8| -> Ipv4Addr { format!("{}.{last}", expected.base).parse().expect("the address should be valid") };
-    let deadline = Instant::now() + TIMEOUT;
-    let _claim = loop {
-        match TcpListener::bind((host(254), GRPC_PORT)) {
-            Ok(claim) => break claim,
-            // Another run of this test on the same machine is using the addresses.
-            Err(error) if Instant::now() < deadline => {
-                eprintln!("waiting for {}: {error}", host(254));
-                std::thread::sleep(Duration::from_millis(200));
-            }
-            Err(error) => panic!("{}: {error}", host(254)),
-        }
-    };
-    let hosts = vec![host(1), host(2), host(3)];
-    let cluster = Cluster::prepare(&Options {
-        server: this_server(),
-        dir: dir.path().to_owned(),
-        hosts: hosts.clone(),
-        config: String::new(),
-    });
-    let cluster = cluster.expect("the configuration files should be writable");
-    for (node, name) in cluster.nodes.iter().zip(["n1", "n2", "n3"]) {
-        fs::rename(dir.path().join(name), &node.data).expect("the data directory should be writable");
-    }
-    block_on(async {
-        let testbed = healthy(TestCluster::from_parts(cluster, dir)).await;
-        data::assert_content(&testbed, &expected).await;
-    });
-}
-
-#[test]
-fn archived_data_of_the_first_release_opens_intact() {
-    let here = Path::new(env!("CARGO_MANIFEST_DIR")).join("../tests/system/upgrade");
-    assert_archive_opens(&here.join("0.1.0/data.tar.gz"));
-    let larger = std::env::var_os(Release::First.variable()).map(|dir| PathBuf::from(dir).join("data.tar.zst"));
-    if let Some(larger) = larger.filter(|larger| larger.is_file()) {
-        assert_archive_opens(&larger);
-    }
-}
-
-/// CLI commands of release 0.1.0. The order matters, because later commands use the keys of earlier ones.
-const COMMANDS: [&str; 19] = [
-    "put k1 v1",
-    "put k1 v2",
-    "-o json put k2 v",
-    "get k1",
-    "-o json get k1",
-    "get absent",
-    "scan k",
-    "-o json scan k",
-    "scan absent",
-    "del k1",
-    "del k1",
-    "put",
-    "cluster status",
-    "-o json cluster status",
-    "cluster elections",
-    "cluster remove-node nobody",
-    "cluster transfer-leadership --to nobody",
-    "node status",
-    "-o json node status",
-];
-
-/// Units that are ignored in output, because they vary with the measured value.
-const UNITS: [&str; 9] = ["B", "kB", "MB", "GB", "TB", "us", "ms", "s", "min"];
-
-/// Returns a command's exit code and the parts of its output that are stable between runs: the field paths and types of
-/// JSON, or the words of text without numbers and units.
-fn shape(output: &Output) -> (Option<i32>, BTreeSet<String>) {
-    // Compare only the first line of an error. The remedy that follows is meant for people and may change.
-    let error = output.stderr.split(|byte| *byte == b'\n').next();
-    let text = [&output.stdout[..], error.unwrap_or_default()].concat();
-    let text = String::from_utf8_lossy(&text);
-    let words = match serde_json::from_str::<Value>(&text) {
-        Ok(json) => {
-            let mut names = BTreeSet::new();
-            collect_fields(&json, "", &mut names);
-            names
-        }
-        Err(_) => text
-            .split_whitespace()
-            .filter(|word| !word.contains(|c: char| c.is_ascii_digit()))
-            .filter(|word| !UNITS.contains(&word.trim_end_matches(',')))
-            .map(str::to_owned)
-            .collect(),
-    };
-    (output.status.code(), words)
-}
-
-/// Collects the field paths of a JSON document, each with the type of its value.
-fn collect_fields(json: &Value, path: &str, names: &mut BTreeSet<String>) {
-    match json {
-        Value::Object(fields) => {
-            for (name, value) in fields {
-                collect_fields(value, &format!("{path}.{name}"), names);
-            }
-        }
-        Value::Array(items) => {
-            for item in items {
-                collect_fields(item, &format!("{path}[]"), names);
-            }
-        }
-        Value::Null => {}
-        Value::Bool(_) => drop(names.insert(format!("{path}: bool"))),
-        Value::Number(_) => drop(names.insert(format!("{path}: number"))),
-        Value::String(_) => drop(names.insert(format!("{path}: string"))),
-    }
-}
-
-#[test]
-fn the_released_cli_works_with_new_nodes() {
-    let Some(released) = Release::First.dir() else {
-        return;
-    };
-    // Always query the leader, because the output depends on the node's role and any node may win the election.
-    let run = async |testbed: &TestCluster, command: &str| {
-        await_one_leader(testbed).await;
-        let leader = testbed.cluster.leader().await.unwrap_or_default();
-        let output = Command::new(released.join("maree-db-cli"))
-            .args(["--endpoint", &testbed.cluster.nodes[leader].grpc()])
-            .args(command.split(' '))
-            .env_remove("MAREEDB_ENDPOINT")
-            .output();
-        shape(&output.expect("the released CLI should run"))
-    };
-    block_on(async {
-        let old = plain_test_cluster_of(released.join("maree-db-server"), 3, "");
-        let (old, new) = (healthy(old).await, healthy(plain_test_cluster_of(this_server(), 3, "")).await);
-        for command in COMMANDS {
-            // A new leader reports replication lag only after a short delay.
-            let deadline = Instant::now() + TIMEOUT;
-            loop {
-                let (before, now) = (run(&old, command).await, run(&new, command).await);
-                assert_eq!(before.0, now.0, "{command}: {now:?}");
-                let missing: Vec<&String> = before.1.difference(&now.1).collect();
-                if missing.is_empty() {
-                    break;
-                }
-                assert!(Instant::now() < deadline, "{command}: {missing:?} missing from {:?}", now.1);
-            }
-        }
     });
 }

@@ -1,9 +1,10 @@
 //! Finds a real etcd to compare with, and waits for servers of the etcd API.
 
 use crate::http::Client;
+use crate::process::directory_from_script;
 use std::ffi::OsStr;
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -12,12 +13,7 @@ use std::time::{Duration, Instant};
 /// # Errors
 /// Returns the script's error message if the programs are neither installed nor available for download.
 pub fn executable(name: &str) -> Result<PathBuf, String> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../scripts/etcd");
-    let output = Command::new(script).output().map_err(|error| format!("cannot run {script}: {error}"))?;
-    if !output.status.success() {
-        return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
-    }
-    Ok(Path::new(String::from_utf8_lossy(&output.stdout).trim_end()).join(name))
+    Ok(directory_from_script("etcd", &[])?.join(name))
 }
 
 /// Returns a command for etcd or etcdctl that ignores the user's settings. Both programs read each option from an

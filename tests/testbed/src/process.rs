@@ -108,6 +108,17 @@ pub fn build_executables() -> Result<(), String> {
     if status.success() { Ok(()) } else { Err("the build failed".into()) }
 }
 
+/// Runs a script of `scripts/`, and returns the directory that it prints or its error message.
+pub(crate) fn directory_from_script(name: &str, arguments: &[&str]) -> Result<PathBuf, String> {
+    let script = format!("{}/../../scripts/{name}", env!("CARGO_MANIFEST_DIR"));
+    let output = Command::new(&script).args(arguments).output();
+    let output = output.map_err(|error| format!("cannot run {script}: {error}"))?;
+    if !output.status.success() {
+        return Err(String::from_utf8_lossy(&output.stderr).trim().to_owned());
+    }
+    Ok(String::from_utf8_lossy(&output.stdout).trim_end().into())
+}
+
 /// Returns the path of a workspace executable, which cargo places next to the running one.
 ///
 /// # Errors

@@ -6,7 +6,7 @@ pub mod files;
 pub use background::BackgroundTasks;
 
 use crate::checks::{Finding, HEAL_TIMEOUT};
-use crate::release::Release;
+use crate::release::install_release;
 use crate::{byzantine, partitions};
 use files::{FilesGuard, FilesLock};
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options, Placement};
@@ -14,6 +14,7 @@ use mareedb_testbed::directory::{self, RunDirectory};
 use mareedb_testbed::disk::{Disk, unmount_stale};
 use mareedb_testbed::http::{Client, RequestError};
 use mareedb_testbed::net::Network;
+use mareedb_testbed::release::Release;
 use mareedb_testbed::tls::{self, Protection};
 use nix::sys::signal::Signal;
 use serde_json::Value;
@@ -221,7 +222,7 @@ impl TestCluster {
                 std::fs::write(&node.config, text.replace("replication_factor = 3", &all)).map_err(to_text)?;
             }
             if let Some(release) = setup.upgrades_from {
-                release.install(&mut node).map_err(to_text)?;
+                install_release(&mut node, release).map_err(to_text)?;
             }
             slots.push(NodeSlot {
                 node: parking_lot::Mutex::new(node),
@@ -266,7 +267,7 @@ impl TestCluster {
         let setup = &self.setup;
         self.await_healthy(START_TIMEOUT).await?;
         let has_spare = self.operator.lock().await.is_some();
-        if has_spare && setup.upgrades_from != Some(Release::First) {
+        if has_spare && !setup.upgrades_from.is_some_and(Release::is_first) {
             let deadline = Instant::now() + START_TIMEOUT;
             let mut client = self.node(0).client();
             while !client.finalize().await {
@@ -276,7 +277,7 @@ impl TestCluster {
                 tokio::time::sleep(Duration::from_millis(50)).await;
             }
         }
-        if setup.upgrades_from.is_none() {
+        if !setup.gets_groups_after_upgrade() {
             self.await_groups().await?;
         }
         if setup.has_users() && !setup.is_secured_after_upgrade() {
@@ -306,9 +307,9 @@ impl TestCluster {
         self.setup.upgrades_from.filter(|_| !self.is_upgraded.load(Ordering::Relaxed))
     }
 
-    /// Returns whether the clients of the current round use the etcd API, which no earlier release has.
+    /// Returns whether the clients of the current round use the etcd API.
     pub(crate) fn has_etcd_clients(&self) -> bool {
-        self.uses_etcd && self.upgrading_from().is_none()
+        self.uses_etcd && self.upgrading_from().is_none_or(Release::has_partitions_and_etcd)
     }
 
     /// Returns the names of the features that the current round exercises.
@@ -333,7 +334,7 @@ impl TestCluster {
             if self.setup.has_users() {
                 self.require_authentication(&cli).await?;
             }
-        } else if self.setup.has_users() && self.uses_etcd {
+        } else if self.setup.has_users() && self.uses_etcd && self.setup.gets_groups_after_upgrade() {
             tls::grant_etcd_keys(&self.node(0), &cli).map_err(to_text)?;
         }
         self.await_groups().await

@@ -21,10 +21,8 @@ pub(crate) use partitions::split_at;
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Requirement};
 use crate::gaps::InjectedFault;
-use crate::release::Release;
 use crate::schedule::{Injection, NodeSelector};
 use crate::workload::Workload;
-use clap::ValueEnum;
 use mareedb_history::Random;
 use requested::LogFault;
 use std::sync::Arc;
@@ -78,7 +76,7 @@ pub fn is_possible(cluster: &TestCluster, injection: &Injection) -> bool {
         Requirement::Disk => cluster.disk(0).is_some(),
         Requirement::ControlGroups => memory::is_available(),
         Requirement::InjectableFaults => cluster.injects_faults,
-        Requirement::Releases => Release::value_variants().iter().all(|release| release.server().is_ok()),
+        Requirement::Releases => upgrade::older_formats().all(|release| release.server().is_ok()),
     }
 }
 

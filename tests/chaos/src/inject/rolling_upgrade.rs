@@ -4,9 +4,10 @@ use super::ActiveFault;
 use crate::checks::{Finding, HEAL_TIMEOUT};
 use crate::cluster::TestCluster;
 use crate::fault::{Action, Fault};
-use crate::release::{Release, install_current};
+use crate::release::{install_current, install_release};
 use crate::workload::Workload;
 use mareedb_history::Random;
+use mareedb_testbed::release::Release;
 use nix::sys::signal::Signal;
 use std::time::{Duration, Instant};
 
@@ -39,7 +40,7 @@ pub(crate) async fn run(
         let restart = ActiveFault { cluster, node, duration: Duration::ZERO, random: random.clone(), workload };
         restart.stop_and_hold_down(Signal::SIGTERM).await;
         let installed = match release {
-            Some(release) => release.install(&mut cluster.node(node)),
+            Some(release) => install_release(&mut cluster.node(node), release),
             None => install_current(&mut cluster.node(node), &cluster.server),
         };
         cluster.release(node);

@@ -2,10 +2,11 @@
 
 use super::ActiveFault;
 use crate::checks::Finding;
-use crate::release::{LONG_HANG_LIMIT, Release};
-use clap::ValueEnum;
+use crate::release::LONG_HANG_LIMIT;
+use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_testbed::cluster::{Addresses, Cluster, Node, Options};
 use mareedb_testbed::http::Client;
+use mareedb_testbed::release::Release;
 use nix::sys::signal::Signal;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,6 +19,11 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The error code that release 0.1.0 logs for a record that only a later release can read.
 const UNREADABLE: &str = "RECORD_DAMAGED";
 
+/// Returns the releases from which an upgrade raises the format level.
+pub(super) fn older_formats() -> impl Iterator<Item = Release> {
+    Release::all().filter(|release| release.level < LEVEL)
+}
+
 impl ActiveFault<'_> {
     pub(super) async fn inject_upgrade(&mut self) -> Option<u64> {
         let cluster = self.cluster;
@@ -26,7 +32,7 @@ impl ActiveFault<'_> {
         let addresses = Addresses::claim(MEMBERS);
         // Remove any directory left by an earlier fault of this kind.
         let _ = std::fs::remove_dir_all(&dir);
-        let from = *self.random.pick(Release::value_variants());
+        let from = *self.random.pick(&older_formats().collect::<Vec<_>>());
         let options = Options {
             server: from.server().ok()?,
             dir: dir.clone(),
@@ -86,23 +92,19 @@ impl ActiveFault<'_> {
 /// Waits for a release to reject the upgraded data. Depending on what was persisted, release 0.1.0 either exits or
 /// serves no requests.
 async fn await_rejection(node: &mut Node, release: Release) -> Result<(), Finding> {
-    let version = release.version();
-    let newer_data_code = match release {
-        Release::First => 82,
-        Release::Second => 84,
-    };
+    let newer_data_code = if release.is_first() { 82 } else { 84 };
     let deadline = Instant::now() + STOP_TIMEOUT;
     loop {
         match node.await_exit(Duration::ZERO) {
             Ok(Some(code)) if code == newer_data_code => return Ok(()),
             Ok(code) => {
-                let reason = format!("release {version} exited with code {code:?} on the data of a finalized upgrade");
+                let reason = format!("release {release} exited with code {code:?} on the data of a finalized upgrade");
                 return Err(Finding::new("MEM-6", format!("{reason}\n{}", node.log_tail())));
             }
             // The node is still running.
             Err(_) if node.log_tail().contains(UNREADABLE) => return Ok(()),
             Err(_) if Instant::now() > deadline => {
-                let reason = format!("release {version} accepted the data of a finalized upgrade\n{}", node.log_tail());
+                let reason = format!("release {release} accepted the data of a finalized upgrade\n{}", node.log_tail());
                 return Err(Finding::new("MEM-6", reason));
             }
             Err(_) => tokio::time::sleep(POLL_INTERVAL).await,

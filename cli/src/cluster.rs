@@ -101,7 +101,7 @@ pub enum Command {
         /// Name of the node.
         name: String,
     },
-    /// Finalize an upgrade once all nodes run the new release. No node can be downgraded afterwards.
+    /// Finalize an upgrade once all nodes run the new release. A newer storage format then prevents downgrades.
     ///
     /// In BFT mode, run this on a quorum of the nodes.
     Finalize,

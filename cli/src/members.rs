@@ -454,7 +454,7 @@ pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, F
     match format {
         Format::Json => output::json(&document(&get_status(connection).await?)?),
         Format::Table => {
-            output::line("The upgrade is finished: nodes can no longer be downgraded to the previous release.")
+            output::line("The upgrade is finished: nodes can no longer be downgraded to an older storage format.")
         }
     }
 }

@@ -23,7 +23,12 @@ LIBRARIES = {
 WORK = Path("target/semver").resolve()
 RELEASED_CHANGES = Path("tests/system/upgrade/library-changes.txt")
 # The lints that report a new field, variant or gRPC method.
-ADDITIONS = {"constructible_struct_adds_field", "enum_variant_added", "trait_method_added", "trait_associated_type_added"}
+ADDITIONS = {
+    "constructible_struct_adds_field",
+    "enum_variant_added",
+    "trait_associated_type_added",
+    "trait_method_added",
+}
 # These types mirror the API and grow with it (docs/clients.md): the code generated from protobuf files, and ErrorCode.
 GROWING = re.compile(r"/build/mareedb-api-\w+/out/|\bErrorCode\b")
 
@@ -32,8 +37,9 @@ def describe(source: Path, output: Path) -> None:
     """Saves rustdoc's JSON description of each library that the workspace in `source` has."""
     locked = (source / "Cargo.lock").read_text()
     packages = [package for package in LIBRARIES if f'name = "{package}"' in locked]
-    # cargo-semver-checks would use the same options, but ignore the lock file and build the dependencies for each crate.
-    flags = "-Z unstable-options --output-format json --document-private-items --document-hidden-items --cap-lints allow"
+    # cargo-semver-checks would use the same options, but ignore the lock file and build the dependencies repeatedly.
+    flags = "-Z unstable-options --output-format json --cap-lints allow"
+    flags += " --document-private-items --document-hidden-items"
     variables = {"RUSTC_BOOTSTRAP": "1", "RUSTDOCFLAGS": flags, "CARGO_TARGET_DIR": str(WORK / "target")}
     # All versions write to the same files, so cargo must not consider one of them up to date.
     shutil.rmtree(WORK / "target/doc", ignore_errors=True)

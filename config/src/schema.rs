@@ -329,6 +329,9 @@ pub struct Limits {
     /// Maximum number of watches on a node, including requests that wait for a lock. Further watches fail with
     /// `OVERLOADED`. At most 1,048,576. Since 0.2.
     pub watches_max: u64,
+    /// Memory of the node, from which the budgets for requests, responses and watches are derived. 0 means the limit of
+    /// its container, systemd unit or `ulimit -d`, or 1 GiB if there is none. Otherwise at least 67,108,864. Since 0.4.
+    pub memory_bytes: u64,
 }
 impl Default for Limits {
     fn default() -> Self {
@@ -347,6 +350,7 @@ impl Default for Limits {
             idempotency_ttl_ms: 300_000,
             session_ttl_ms: 600_000,
             watches_max: 20_000,
+            memory_bytes: 0,
         }
     }
 }

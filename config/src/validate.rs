@@ -398,6 +398,9 @@ fn check_limits(limits: &Limits, findings: &mut Findings) {
     check_range(findings, "limits.queueing_target_ms", limits.queueing_target_ms, 0, 60_000);
     check_range(findings, "limits.connections_max", limits.connections_max, 1, 1 << 20);
     check_range(findings, "limits.watches_max", limits.watches_max, 1, 1 << 20);
+    if limits.memory_bytes != 0 {
+        check_range(findings, "limits.memory_bytes", limits.memory_bytes, 64 << 20, 1 << 50);
+    }
     check_range(findings, "limits.timeout_ms_max", limits.timeout_ms_max, TIMEOUT_MS_MIN, 3_600_000);
     check_range(findings, "limits.idempotency_keys_max", limits.idempotency_keys_max, 1, 1 << 32);
     check_range(findings, "limits.idempotency_ttl_ms", limits.idempotency_ttl_ms, 1_000, 86_400_000);

@@ -154,7 +154,8 @@ fn start(config: &Config, mut options: Options) -> Result<Node, StartError> {
     address::save(config, &address);
     inherited.server.advertise_addr = Some(address.clone());
     inherited.storage.io = log_io.io;
-    if let Some(limit) = memory::shrink_caches(&mut inherited.storage, memory::limit()) {
+    inherited.limits.memory_bytes = memory::resolve(config.limits.memory_bytes, memory::limit());
+    if let Some(limit) = memory::shrink_caches(&mut inherited.storage, inherited.limits.memory_bytes) {
         topology.sizes.may_retain_memory = false;
         let mib = limit >> 20;
         tracing::info!(

@@ -9,6 +9,18 @@ use std::path::Path;
 const FULL_CACHES_MEMORY_BYTES: u64 = 512 << 20;
 /// Minimum size of a cache.
 const CACHE_BYTES_MIN: u64 = 1 << 20;
+/// The memory for which a node without a limit sizes its budgets.
+const UNLIMITED_BYTES: u64 = 1 << 30;
+
+/// Returns the memory that the node may use, given `limits.memory_bytes` and the result of [`limit`].
+pub fn resolve(configured: u64, limit: u64) -> u64 {
+    match configured {
+        // cgroup v1 reports the absence of a limit as nearly 2^63 bytes.
+        0 if limit >= 1 << 62 => UNLIMITED_BYTES,
+        0 => limit,
+        _ => configured.min(limit),
+    }
+}
 
 /// Shrinks the caches in proportion to `limit`, except those with a non-default size. Returns the limit if it is too
 /// low for the defaults.

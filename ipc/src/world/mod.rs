@@ -165,6 +165,12 @@ pub enum Failpoint {
     EtcdRevisionsSkipped,
     /// A rejected etcd request keeps the writes of its earlier steps (ETCD-2).
     EtcdStepsKept,
+    /// The cached key counts ignore a deletion (SM-14).
+    CountsMissDeletion,
+    /// Garbage collection passes a revision from which a response is being streamed (ETCD-12).
+    HoldIgnored,
+    /// Several etcd leases end in one revision (ETCD-13).
+    LeasesShareRevision,
     /// The events of the revision that was passed to Compact are dropped too (ETCD-3).
     EtcdBoundaryDropped,
     /// Any caller may use any etcd lease (ETCD-4).

@@ -13,6 +13,7 @@ mod calls;
 use crate::state::Store;
 use calls::{Call, CallResult, Calls};
 use mareedb_ipc::wire::read::Read;
+use mareedb_ipc::wire::stable::etcd::ScanQuery;
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError};
 use mareedb_ipc::wire::stable::local_query::{ChangesQuery, Detail, LocalQueryKind};
 use mareedb_ipc::{Doorbell, Receiver, RingError, Sender};
@@ -164,14 +165,19 @@ impl Reader {
             Read::Keys(read) => !matches!(read.query, Query::Get { revision: None, .. }),
             Read::LocalQuery(local_query) => match &local_query.kind {
                 LocalQueryKind::Status | LocalQueryKind::Changes(ChangesQuery { detail: Detail::Index, .. }) => false,
-                LocalQueryKind::EtcdPage(page) => page.revision.is_some() || page.span.single_key().is_none(),
+                LocalQueryKind::EtcdScan(scan) if !scan.keys.is_empty() => true,
+                LocalQueryKind::EtcdPage(page) | LocalQueryKind::EtcdScan(ScanQuery { page, .. }) => {
+                    page.revision.is_some() || page.span.single_key().is_none()
+                }
                 _ => true,
             },
         };
         let is_possible = !may_be_long || serving.spares > 0;
         let may_start_late = match &call.read {
             Read::Keys(_) => !may_be_long,
-            Read::LocalQuery(local_query) => matches!(local_query.kind, LocalQueryKind::EtcdPage(_)),
+            Read::LocalQuery(local_query) => {
+                matches!(local_query.kind, LocalQueryKind::EtcdPage(_) | LocalQueryKind::EtcdScan(_))
+            }
         };
         let start_by = if may_start_late { deadline + LATE_GET_GRACE } else { deadline };
         // A call that timed out waiting for a revision is still executed, so that it reports the newest revision.

@@ -87,6 +87,9 @@ pub fn symptoms(fault: Failpoint) -> &'static [&'static str] {
         | Failpoint::LeasesBeginAnew
         | Failpoint::EtcdRevisionsSkipped
         | Failpoint::EtcdStepsKept
+        | Failpoint::CountsMissDeletion
+        | Failpoint::HoldIgnored
+        | Failpoint::LeasesShareRevision
         | Failpoint::EtcdBoundaryDropped
         | Failpoint::EtcdLeasesShared
         | Failpoint::EndingRenewed => &[],

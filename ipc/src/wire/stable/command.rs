@@ -163,7 +163,12 @@ pub struct ClientSignature {
 /// - 2: the group maintains a chain (TamperLock).
 /// - 3: [`WATCH_LEVEL`].
 /// - 4: [`PARTITION_LEVEL`].
-pub const LEVEL: u32 = 4;
+/// - 5: [`SCALE_LEVEL`].
+pub const LEVEL: u32 = 5;
+/// The format level from which an etcd write may read and delete any number of keys, each etcd lease ends in its own
+/// revision, and the events of an etcd revision are in the order of its operations.
+pub const SCALE_LEVEL: u32 = 5;
+
 /// The format level from which a group can be split.
 pub const PARTITION_LEVEL: u32 = 4;
 

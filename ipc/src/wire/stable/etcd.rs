@@ -13,6 +13,11 @@ use crate::wire::Revision;
 /// The number of revisions that a restore or a recovery skips, because the lost cluster may have issued them.
 pub const LOST_REVISIONS_MAX: u64 = 1_000_000_000;
 
+/// Maximum size of a response, which is that of a gRPC message.
+pub const RESPONSE_BYTES_MAX: u64 = i32::MAX as u64;
+/// The time for which a replica keeps a revision readable after a [`ScanQuery`] that holds it.
+pub const HOLD_MS: u64 = 5_000;
+
 /// A write to the etcd key space. Lease ids are the client's signed ids, reinterpreted as unsigned.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum EtcdRequest {
@@ -262,6 +267,12 @@ pub enum StepResult {
     If(bool),
     /// The keys that a step has read or replaced. It is empty for `Historical`.
     Keys(Selected),
+    /// The step's items are too large for an outcome, so the gateway reads them from the history. A key that an earlier
+    /// step has changed is read at the request's revision, and any other key at the revision before it. Since level 5.
+    Deferred {
+        /// The number of keys that the step has changed.
+        changed: u64,
+    },
 }
 
 /// The keys that were read or replaced.
@@ -324,4 +335,28 @@ pub struct Page {
     pub newest: Revision,
     /// The replica's applied index.
     pub applied_index: u64,
+}
+
+/// Requests a page of a response that is streamed. Other nodes understand it since level 5.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScanQuery {
+    /// The keys and the revision.
+    pub page: PageQuery,
+    /// If not empty, these keys are read in the given order instead of the span. Absent keys are skipped.
+    pub keys: Vec<Bytes>,
+    /// Maximum size of the items, as counted by [`crate::wire::selector::item_bytes`]. A page whose first item is
+    /// larger is empty, and its `next` is that item's key.
+    pub bytes_max: u32,
+    /// Whether the revision was valid when the request started. It is then read even if it has been compacted since,
+    /// provided that the replica still has it, and it is held for [`HOLD_MS`]. So is that of any incomplete page.
+    pub is_continued: bool,
+}
+
+/// The response to a [`ScanQuery`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ScanPage {
+    /// The items and the count.
+    pub page: Page,
+    /// The length of each item's value if the query omits the values, and otherwise empty.
+    pub value_bytes: Vec<u32>,
 }

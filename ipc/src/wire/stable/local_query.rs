@@ -2,7 +2,7 @@
 //! level 4, they can also be forwarded to a replica on another node.
 
 use super::command::Item;
-use super::etcd::{Page, PageQuery};
+use super::etcd::{Page, PageQuery, ScanPage, ScanQuery};
 use super::forwarded::ReadError;
 use super::restore::Record;
 use crate::wire::{GroupId, RandomId, Revision};
@@ -89,6 +89,13 @@ pub enum LocalQueryKind {
     PartitionLevelSince,
     /// Returns a page of the etcd key space.
     EtcdPage(PageQuery),
+    /// Returns a page of the etcd key space, of a given size. Since level 5.
+    EtcdScan(ScanQuery),
+    /// Returns a live lease and the time that it has left. Since level 5.
+    Lease {
+        /// The lease id.
+        id: u64,
+    },
 }
 
 /// A position in the sequence of changes, which is ordered by revision and then by key.
@@ -343,6 +350,10 @@ pub enum LocalQueryResponse {
     PartitionLevelSince(Option<Revision>),
     /// The response to [`LocalQueryKind::EtcdPage`].
     EtcdPage(Page),
+    /// The response to [`LocalQueryKind::EtcdScan`].
+    EtcdScan(ScanPage),
+    /// The response to [`LocalQueryKind::Lease`], with the remaining milliseconds as of the last applied entry.
+    Lease(Option<(LeaseStatus, u64)>),
 }
 
 /// An error from a [`LocalQuery`].

@@ -4,10 +4,12 @@ use super::Replica;
 use crate::state::apply::{elections, expiry};
 use crate::state::error::StoreError;
 use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
+use crate::state::read::etcd;
 use crate::state::read::query::{self, Limits, ReadPoint, View};
+use mareedb_ipc::wire::stable::etcd::{ScanPage, ScanQuery};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
-use mareedb_ipc::world::{Failpoint, failpoint};
+use mareedb_ipc::world::{Failpoint, failpoint, now};
 
 /// Maximum size of a range response, regardless of the requested limit.
 const PAGE_BYTES_MAX: usize = 8 << 20;
@@ -36,6 +38,31 @@ impl Replica {
             view.state.compacted = compaction.lock().effective();
             view.state.oldest = Revision(view.state.compacted.0.saturating_sub(1)).max(self.floor);
         }
+    }
+
+    /// Reads a page of the etcd key space, and keeps its revision readable if another page will follow. The inner error
+    /// is a rejection of the query.
+    pub(crate) fn scan_etcd(
+        &self,
+        mut view: View,
+        request: &ScanQuery,
+        bytes_max: usize,
+    ) -> Result<Result<ScanPage, ReadError>, StoreError> {
+        let span = &request.page.span;
+        let mut keys = request.keys.iter().chain([&span.start, &span.end]);
+        if let Err(rejection) = keys.try_for_each(|key| check_length(key.len(), BOUND_BYTES_MAX)) {
+            return Ok(Err(rejection));
+        }
+        if request.is_continued {
+            self.widen_for_changes(&mut view);
+        }
+        let page = etcd::page(&view, request, bytes_max)?;
+        if let (Ok(page), Some(compaction)) = (&page, &self.compaction)
+            && (request.is_continued || page.page.next.is_some())
+        {
+            compaction.lock().hold(request.page.revision.unwrap_or(view.state.clock), now());
+        }
+        Ok(page)
     }
 
     /// Executes a read without waiting for entries to be applied. The inner error is a rejection of the request.

@@ -2,16 +2,17 @@
 //! backup pages.
 
 use super::Store;
+use crate::state::apply::expiry;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, KEY_BYTES_MAX};
 use crate::state::read::changes;
-use crate::state::read::etcd;
 use crate::state::read::query::{self, Limits, View};
 use crate::state::records::{self, Lease};
 use crate::state::replica::{Replica, check_length};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{PARTITION_LEVEL, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::etcd::ScanQuery;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{
     LeaseStatus, LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse, ReplicaStatus,
@@ -137,14 +138,18 @@ impl Store {
                 Ok(()) => Ok(lease_items(&view, *lease, from, bytes_max)?),
                 Err(rejection) => Err(rejection.into()),
             },
-            LocalQueryKind::EtcdPage(request) => {
-                match check_length(request.span.start.len().max(request.span.end.len()), keys::BOUND_BYTES_MAX) {
-                    Ok(()) => {
-                        etcd::page(&view, request, bytes_max)?.map(LocalQueryResponse::EtcdPage).map_err(Into::into)
-                    }
-                    Err(rejection) => Err(rejection.into()),
-                }
+            LocalQueryKind::EtcdPage(page) => {
+                let request =
+                    ScanQuery { page: page.clone(), keys: Vec::new(), bytes_max: u32::MAX, is_continued: false };
+                replica
+                    .scan_etcd(view, &request, bytes_max)?
+                    .map(|it| LocalQueryResponse::EtcdPage(it.page))
+                    .map_err(Into::into)
             }
+            LocalQueryKind::EtcdScan(request) => {
+                replica.scan_etcd(view, request, bytes_max)?.map(LocalQueryResponse::EtcdScan).map_err(Into::into)
+            }
+            LocalQueryKind::Lease { id } => Ok(lease(replica, &view, *id)?),
             LocalQueryKind::BeginBackup => {
                 Ok(LocalQueryResponse::BeginBackup(self.begin_backup(local_query.group, local_query.min_index)?))
             }
@@ -179,6 +184,14 @@ pub(in crate::state) fn status(replica: &Replica, view: &View) -> ReplicaStatus 
             retained: retained.map(|it| (it.prefix.clone(), it.history_ms, view.oldest_of(&it.prefix).0)).collect(),
         }
     })
+}
+
+fn lease(replica: &Replica, view: &View, id: u64) -> Result<LocalQueryResponse, StoreError> {
+    let lease = view.pin.get(&keys::lease(id))?.map(|raw| records::read::<Lease>(&raw)).transpose()?;
+    Ok(LocalQueryResponse::Lease(lease.filter(|it| it.has_expired.is_none()).map(|it| {
+        let remaining_ms = replica.with_state(|state| expiry::remaining_ms(state, it.due_ms, state.extension.clock_ms));
+        (LeaseStatus { id, ttl_ms: it.ttl_ms, unix_ms: it.unix_ms, by: it.user }, remaining_ms)
+    })))
 }
 
 fn leases(view: &View, from: u64, limit: usize) -> Result<LocalQueryResponse, StoreError> {

@@ -1,10 +1,12 @@
-//! Delays the effect of an etcd compaction on running watches.
+//! Delays the effect of an etcd compaction on running watches and lists.
 //!
 //! A replica may apply several writes and a compaction of them in one batch. Watches that were up to date must still
 //! get those events, so garbage collection follows the compaction point only after a grace period. The gateway rejects
 //! new watches by the compaction point itself.
 
 use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::etcd::HOLD_MS;
+use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
 /// Unit tests rely on the delay of one round alone.
@@ -15,21 +17,29 @@ pub(crate) struct DelayedCompaction {
     effective: Revision,
     /// A later compaction point, and the time at which it was first seen.
     pending: Option<(Revision, Instant)>,
+    /// The revisions from which responses are being streamed, each with the time of its last use.
+    holds: BTreeMap<Revision, Instant>,
 }
 
 impl DelayedCompaction {
     pub(crate) fn new(compacted: Revision) -> DelayedCompaction {
-        DelayedCompaction { effective: compacted, pending: None }
+        DelayedCompaction { effective: compacted, pending: None, holds: BTreeMap::new() }
     }
 
     pub(crate) fn effective(&self) -> Revision {
         self.effective
     }
 
+    /// Keeps the effective point from passing `revision` for [`HOLD_MS`].
+    pub(crate) fn hold(&mut self, revision: Revision, now: Instant) {
+        self.holds.insert(revision, now);
+    }
+
     /// Records the current compaction point in a round of garbage collection, and returns the effective one.
     pub(crate) fn advance(&mut self, compacted: Revision, now: Instant) -> Revision {
+        self.holds.retain(|_, used| now.saturating_duration_since(*used) < Duration::from_millis(HOLD_MS));
         if let Some((due, _)) = self.pending.take_if(|(_, seen)| now.saturating_duration_since(*seen) >= GRACE) {
-            self.effective = due;
+            self.effective = self.holds.range(self.effective..).next().map_or(due, |(held, _)| due.min(*held));
         }
         if compacted > self.effective {
             self.pending.get_or_insert((compacted, now));

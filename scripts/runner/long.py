@@ -4,6 +4,7 @@ import argparse
 import os
 import random
 import shlex
+import shutil
 import subprocess
 import sys
 import time
@@ -29,6 +30,8 @@ class Step:
     command: Callable[[float], str]
     # An open-ended step uses all the time that it is given. Any other one has a fixed amount of work.
     is_open_ended: bool = False
+    # The reason why the step cannot run on this machine, if any.
+    skip_reason: str = ""
 
 
 def fixed(name: str, command: str) -> Step:
@@ -79,6 +82,14 @@ def etcd(first: int) -> list[Step]:
     ]
 
 
+def kubernetes(_: int) -> list[Step]:
+    """Starts a real kube-apiserver on 1 GB of objects, while daemons are killed."""
+    apiserver = shutil.which("kube-apiserver")
+    reason = "" if apiserver and os.geteuid() == 0 else "this needs root, and kube-apiserver beside kubectl in PATH"
+    options = f"--kubernetes {shlex.quote(os.path.dirname(apiserver or ''))} --dir {BIN.parent}/kubernetes-startup"
+    return [Step("startup", lambda _: f"{BIN}/maree-db-bench kubernetes-startup {options}", skip_reason=reason)]
+
+
 def soak(first: int) -> list[Step]:
     def step(name: str, options: str) -> Step:
         runner = f"{BIN}/maree-db-chaos {options} --seed {first} --dir {BIN.parent}/chaos/{name}"
@@ -120,12 +131,16 @@ JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
     "crash": (1, crash),
     "guide": (4, guide),
     "etcd": (1, etcd),
+    "kubernetes": (1, kubernetes),
     "seeds": (2, seeds),
     "soak": (2, soak),
 }
 
 
 def run_step(step: Step, seconds: float) -> Status:
+    if step.skip_reason:
+        print(f"\nSKIPPED: {step.name}: {step.skip_reason}", flush=True)
+        return Status.SKIPPED
     if seconds < STEP_MIN_S:
         return Status.NOT_REACHED
     command = step.command(seconds)

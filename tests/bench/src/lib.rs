@@ -17,6 +17,7 @@ pub mod partitions;
 mod process;
 pub mod proofs;
 pub mod release;
+pub mod scale;
 pub mod space;
 pub mod stall;
 pub mod system;

@@ -31,6 +31,10 @@ enum Command {
     Etcd(mareedb_bench::etcd::Args),
     /// Kill the leader's processes under a real kube-apiserver, and compare the stalls with etcd.
     Kubernetes(mareedb_bench::kubernetes::Args),
+    /// Test that a real kube-apiserver starts on 1 GB of objects while daemons are killed. Requires root.
+    KubernetesStartup(mareedb_bench::kubernetes::startup::Args),
+    /// Compare the cost of a large Kubernetes cluster's data and requests with etcd.
+    Scale(mareedb_bench::scale::Args),
     /// Compare memory, idle CPU, disk usage and restart time with etcd.
     Footprint(mareedb_bench::footprint::Args),
     /// Measure the cost of gets and puts with few keys, with many keys, and after many deletions.
@@ -108,6 +112,8 @@ async fn run(command: &Command) -> Result<(), String> {
         Command::Release(args) => mareedb_bench::release::run(args).await,
         Command::Etcd(args) => mareedb_bench::etcd::run(args).await,
         Command::Kubernetes(args) => mareedb_bench::kubernetes::run(args).await,
+        Command::KubernetesStartup(args) => mareedb_bench::kubernetes::startup::run(args).await,
+        Command::Scale(args) => mareedb_bench::scale::run(args).await,
         Command::Footprint(args) => mareedb_bench::footprint::run(args).await,
         Command::Growth(args) => mareedb_bench::growth::run(args).await,
         Command::Overload(args) => mareedb_bench::overload::run(args).await,

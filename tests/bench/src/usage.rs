@@ -68,6 +68,25 @@ pub fn cpu(pid: u32) -> Option<Duration> {
     Some(Duration::from_nanos(ns))
 }
 
+/// Like [`cpu`], but includes the threads that have exited.
+pub fn total_cpu(pid: u32) -> Option<Duration> {
+    let clock = nix::time::clock_getcpuclockid(nix::unistd::Pid::from_raw(pid.cast_signed())).ok()?;
+    clock.now().ok().map(Duration::from)
+}
+
+/// Returns the resident anonymous and shared memory of a process in KiB. Unlike [`Memory::of`], this does not slow the
+/// process down, but it counts shared pages in full.
+pub fn unevictable_kib(pid: u32) -> Option<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    Some(field(&text, "RssAnon:")? + field(&text, "RssShmem:")?)
+}
+
+/// Returns the number of bytes that a process has written to disk, or `None` if it has exited.
+pub fn disk_written(pid: u32) -> Option<u64> {
+    let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;
+    field(&text, "write_bytes:")
+}
+
 /// Returns the number of bytes that a process has read from disk, or `None` if it has exited.
 pub fn disk_read(pid: u32) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;

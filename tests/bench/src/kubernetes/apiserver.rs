@@ -12,6 +12,15 @@ use std::time::{Duration, Instant};
 const PORT: u16 = 6443;
 const START_LIMIT: Duration = Duration::from_secs(180);
 
+/// Checks that a directory contains kube-apiserver and kubectl, and returns its absolute path.
+pub(super) fn find_executables(dir: &Path) -> Result<PathBuf, String> {
+    let executables = std::path::absolute(dir).map_err(to_text)?;
+    if let Some(missing) = ["kube-apiserver", "kubectl"].iter().find(|name| !executables.join(name).is_file()) {
+        return Err(format!("{} does not contain {missing}; check --kubernetes", executables.display()));
+    }
+    Ok(executables)
+}
+
 /// A running kube-apiserver, which is killed when this is dropped.
 pub(super) struct ApiServer {
     process: Background,

@@ -3,10 +3,11 @@
 
 mod apiserver;
 mod kubectl;
+pub mod startup;
 
 use crate::output::to_text;
 use crate::system::{Api, Plan, Servers, Stop, check_installed, median};
-use apiserver::ApiServer;
+use apiserver::{ApiServer, find_executables};
 use kubectl::{Creator, Kubectl};
 use mareedb_api::etcd::{RangeRequest, kv_client::KvClient};
 use mareedb_api::keys::after_prefix;
@@ -86,10 +87,7 @@ pub async fn run(args: &Args) -> Result<(), String> {
     if let Some(other) = args.systems.iter().find(|api| !api.is_etcd_protocol()) {
         return Err(format!("Kubernetes needs etcd's protocol; remove {other} from --systems"));
     }
-    let executables = std::path::absolute(&args.kubernetes).map_err(to_text)?;
-    if let Some(missing) = ["kube-apiserver", "kubectl"].iter().find(|name| !executables.join(name).is_file()) {
-        return Err(format!("{} does not contain {missing}; check --kubernetes", executables.display()));
-    }
+    let executables = find_executables(&args.kubernetes)?;
     check_installed(&args.systems)?;
     let run_dir = lock_and_empty(&args.dir)?;
     println!("longest stall after each kill in ms, as the median and maximum of {} rounds", args.rounds);

@@ -392,7 +392,8 @@ impl Servers {
         }
     }
 
-    fn pids(&self) -> Vec<u32> {
+    /// Returns the pids of all running processes.
+    pub fn pids(&self) -> Vec<u32> {
         let all = self.all_processes().into_iter().flatten();
         all.map(|(_, pid)| pid).collect()
     }

@@ -7,13 +7,13 @@ use crate::connect::has_local_only_permissions;
 use crate::failure::{Exit, Failure};
 use crate::output::{self, Format};
 use crate::progress::Progress;
+use crate::wait::is_older;
 use mareedb_api::rest::Jobs;
 use mareedb_api::v1;
 use mareedb_api::values::{JobKind, MemberStatus};
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_client::Connection;
 use mareedb_client::Repeat;
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use tokio::time::sleep;
 
@@ -425,13 +425,13 @@ pub async fn undrain(connection: &Connection, name: String, format: Format) -> R
 
 /// Runs `cluster finalize`.
 pub async fn finalize(connection: &Connection, format: Format) -> Result<Exit, Failure> {
-    // Release 0.2.0 reports success and does nothing in BFT mode, and while other members run a later release.
-    if crate::partition::is_unsupported(connection).await {
-        let status = get_status(connection).await?;
-        let versions: BTreeSet<_> = status.members.iter().map(|it| &it.version).collect();
-        if status.bft.is_some() || versions.len() > 1 {
-            return Err(Failure::Local("this node still runs the previous release: upgrade all nodes first".into()));
-        }
+    // A node that is at its own highest format level reports success, even if other members run a later release.
+    // Release 0.2.0 always does so in BFT mode.
+    let status = get_status(connection).await?;
+    let responder = status.members.iter().find(|member| member.name == status.observed_by);
+    let is_behind = responder.is_some_and(|own| status.members.iter().any(|it| is_older(&own.version, &it.version)));
+    if is_behind || (status.bft.is_some() && crate::partition::is_unsupported(connection).await) {
+        return Err(Failure::Local("this node still runs the previous release: upgrade all nodes first".into()));
     }
     let is_job = |job: &v1::Job| job.kind == JobKind::Finalize.as_str();
     // In BFT mode, the job also disappears when approvals are withdrawn. Only a request that starts no job proves

@@ -111,7 +111,11 @@ impl Condition {
         if self.only_healthy {
             return "Cluster: HEALTHY\n".into();
         }
+        // The previous version is unknown. If a later one is in use, this may be a rollback.
+        let mut known = status.members.iter().map(|member| &*member.version).chain([env!("CARGO_PKG_VERSION")]);
+        let is_upgrade = self.version.as_ref().is_some_and(|version| !known.any(|other| is_older(version, other)));
         let mut text = match (&self.node, &self.version) {
+            (Some(node), Some(version)) if !is_upgrade => format!("{node} rejoined cluster, running {version}.\n"),
             (Some(node), Some(version)) => {
                 format!("{node} upgraded to {version} and rejoined cluster.\n")
             }
@@ -122,10 +126,18 @@ impl Condition {
         if let Some(version) = &self.version
             && status.members.iter().all(|member| member.version == *version)
         {
-            text.push_str(&format!("All nodes running {version}. Rolling upgrade complete.\n"));
+            let conclusion = if is_upgrade { " Rolling upgrade complete." } else { "" };
+            text.push_str(&format!("All nodes running {version}.{conclusion}\n"));
         }
         text
     }
+}
+
+/// Returns whether `version` precedes `other`. The result is false if either is unknown.
+pub fn is_older(version: &str, other: &str) -> bool {
+    let numbers =
+        |text: &str| -> Option<Vec<u64>> { text.split(['.', '-', '+']).take(3).map(|it| it.parse().ok()).collect() };
+    numbers(version).zip(numbers(other)).is_some_and(|(version, other)| version < other)
 }
 
 /// Returns the exit code for a wait that timed out. It matches that of `cluster status`, except that a healthy cluster
@@ -178,6 +190,15 @@ mod tests {
         assert_eq!(all.report(&done), "All nodes running 1.1.0. Rolling upgrade complete.\n");
         let last = condition(Some("node1"), Some("1.1.0")).report(&done);
         assert_eq!(last.lines().count(), 2, "{last}");
+    }
+
+    #[test]
+    fn a_rollback_is_not_called_an_upgrade() {
+        let report =
+            |versions: [&str; 3]| condition(Some("node1"), Some(versions[0])).report(&status(versions, ["ok"; 3]));
+        assert_eq!(report(["9.9.0", "9.10.0", ""]), "node1 rejoined cluster, running 9.9.0.\n");
+        assert_eq!(report(["9.10.0", "9.9.0", ""]), "node1 upgraded to 9.10.0 and rejoined cluster.\n");
+        assert_eq!(report(["0.3.0"; 3]), "node1 rejoined cluster, running 0.3.0.\nAll nodes running 0.3.0.\n");
     }
 
     #[test]

@@ -9,7 +9,7 @@ use crate::view::node_name;
 use mareedb_api::v1;
 use mareedb_api::values::EtcdApiState;
 use mareedb_ipc::wire::ETCD_GROUP;
-use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
+use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, LEVEL};
 use mareedb_ipc::wire::view::ClusterView;
 
 const RUNBOOK: &str = "docs/runbooks/etcd-space.md";
@@ -63,21 +63,22 @@ pub(super) fn notices(input: &DiagnosticInput<'_>, view: &ClusterView, status: &
     [not_served, restoring, status.usage.as_ref().and_then(quota_low), history].into_iter().flatten().collect()
 }
 
-/// Returns the names of the members whose release has no etcd API.
-fn older_members(view: &ClusterView) -> Vec<&str> {
-    let older = view.members.iter().filter(|member| member.known_level.is_some_and(|level| level < ETCD_LEVEL));
+/// Returns the names of the members whose release does not support a format level.
+fn older_members(view: &ClusterView, required: u32) -> Vec<&str> {
+    let older = view.members.iter().filter(|member| member.known_level.is_some_and(|level| level < required));
     older.map(|member| member.name.as_str()).collect()
 }
 
 /// A new cluster also starts below the required level, but reaches it without an operator.
 fn needs_upgrade(view: &ClusterView) -> bool {
-    let can_finalize = view.can_finalize && !view.may_have_level(ETCD_LEVEL);
-    view.level < ETCD_LEVEL && (can_finalize || !older_members(view).is_empty())
+    let is_upgrading = view.can_finalize || !older_members(view, LEVEL).is_empty();
+    let needs_operator = is_upgrading && !view.may_have_level(ETCD_LEVEL);
+    view.level < ETCD_LEVEL && (needs_operator || !older_members(view, ETCD_LEVEL).is_empty())
 }
 
 fn not_served(view: &ClusterView) -> v1::Reason {
     let message = "the etcd API is enabled, but its requests fail until the cluster's upgrade is finalized";
-    let step = match older_members(view).as_slice() {
+    let step = match older_members(view, LEVEL).as_slice() {
         [] => "Once you no longer need to downgrade:".to_owned(),
         older => format!("Upgrade {}, and then run:", list(older)),
     };

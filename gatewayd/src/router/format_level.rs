@@ -21,7 +21,9 @@ impl Router {
             match self.view() {
                 Some(view) if view.level >= level => return Ok(()),
                 // MEM-11: clients do not retry this error.
-                Some(view) if !view.may_have_level(level) && (is_upgrading(&view) || (is_late && view.ready)) => {
+                Some(view)
+                    if !view.may_have_level(level) && (is_upgrading(&view, level) || (is_late && view.ready)) =>
+                {
                     return Err(not_finalized());
                 }
                 Some(view) if is_late && view.ready => return Err(level_unconfirmed()),
@@ -33,10 +35,11 @@ impl Router {
     }
 }
 
-/// Returns whether the format level will not rise without an operator.
-fn is_upgrading(view: &ClusterView) -> bool {
+/// Returns whether the format level will not rise to `level` without an operator.
+fn is_upgrading(view: &ClusterView, level: u32) -> bool {
     let is_old = |version: &str| !version.is_empty() && !is_at_least_release(version, 0, 2);
-    view.can_finalize || view.members.iter().any(|member| is_old(&member.version))
+    let lacks_level = |known: Option<u32>| known.is_some_and(|known| known < level);
+    view.can_finalize || view.members.iter().any(|member| is_old(&member.version) || lacks_level(member.known_level))
 }
 
 fn not_finalized() -> ApiError {
@@ -79,6 +82,15 @@ mod tests {
             node.set_leaders(1, 1);
             request.await.unwrap();
         }
+    }
+
+    #[tokio::test]
+    async fn a_level_that_a_member_lacks_is_rejected_without_waiting() {
+        let (mut node, mut view) = (TestNode::new(Config::default()), view(1, 1));
+        (view.level, view.saved_level, view.members[2].known_level) = (4, 4, Some(4));
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let response = futures::FutureExt::now_or_never(node.router.await_level(5, later()));
+        assert_eq!(response.unwrap().unwrap_err().code, ErrorCode::Unsupported);
     }
 
     #[tokio::test]

@@ -4,9 +4,10 @@
 use super::{next, stream};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{
-    Cause, Command, Compare, CompareOp, CompareTarget, IdempotencyKey, Item, LEVEL, Move, Op, Order, Rules, SessionRef,
-    Stamp, Take, Txn, WATCH_LEVEL, encode_command,
+    Cause, Command, Compare, CompareOp, CompareTarget, ETCD_LEVEL, IdempotencyKey, Item, LEVEL, Move, Op, Order, Rules,
+    SCALE_LEVEL, SessionRef, Stamp, Take, Txn, WATCH_LEVEL, encode_command,
 };
+use mareedb_ipc::wire::stable::etcd::{self, EtcdRequest};
 use mareedb_ipc::wire::stable::expiry::{KeyLifetime, OnExpiry};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::stable::local_query::{ChangesQuery, Detail, Filter, LocalQuery, LocalQueryKind, Position};
@@ -14,12 +15,12 @@ use mareedb_ipc::wire::stable::log::{EntryBody, KeyRange, LogEntry};
 use mareedb_ipc::wire::stable::restore::{Record, RestoreStep};
 use mareedb_ipc::wire::stable::tamperlock::{CHAIN_LEVEL, Head};
 use mareedb_ipc::wire::tamperlock::ChainQuery;
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, LogPosition, NodeId, RandomId, ReplicaId, Revision};
+use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId, LogPosition, NodeId, RandomId, ReplicaId, Revision};
 use mareedb_storaged::state::{Store, StoreOptions};
 use serde::{Deserialize, Serialize};
 use std::path::Path;
 
-const GROUP: mareedb_ipc::wire::GroupId = FIRST_DATA_GROUP;
+const GROUP: GroupId = FIRST_DATA_GROUP;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) enum Step {
@@ -43,6 +44,8 @@ pub(crate) enum Step {
     Blanks(u8),
     /// A local query that runs on both replicas at the end.
     QueryLocal(LocalQueryKind),
+    /// As the first step, selects the etcd group instead of a partition.
+    Etcd,
 }
 
 pub(crate) fn open(dir: &Path) -> Store {
@@ -57,7 +60,11 @@ pub(crate) fn open(dir: &Path) -> Store {
 }
 
 pub(crate) fn create(store: &Store) {
-    store.create_replica(GROUP, ReplicaId(1), KeyRange::full()).expect("failed to create the replica");
+    create_group(store, GROUP);
+}
+
+fn create_group(store: &Store, group: GroupId) {
+    store.create_replica(group, ReplicaId(1), KeyRange::full()).expect("failed to create the replica");
 }
 
 /// Restricts a command to a few sessions and usually to the current epoch. Otherwise almost every command would be
@@ -84,9 +91,9 @@ pub(crate) fn read(store: &Store, query: Query) -> Result<ReadResponse, ReadErro
 
 /// Computes any pending seal and returns the latest one. Asserts that sealing finds no inconsistency in the applied
 /// state.
-fn seal(store: &Store) -> Option<Head> {
+fn seal(store: &Store, group: GroupId) -> Option<Head> {
     // Mark the replica as having peers, because only then is it quarantined for an inconsistency.
-    let status = || store.chain_status(GROUP, Some(true)).expect("the replica should exist");
+    let status = || store.chain_status(group, Some(true)).expect("the replica should exist");
     status();
     while store.compute_seals().expect("failed to compute the seals") {}
     let integrity = status().integrity;
@@ -95,10 +102,11 @@ fn seal(store: &Store) -> Option<Head> {
 }
 
 pub fn run(mut bytes: &[u8]) {
+    let group = if matches!(next(&mut &*bytes), Some(Step::Etcd)) { ETCD_GROUP } else { GROUP };
     let (first, second) = (tempfile::tempdir(), tempfile::tempdir());
     let (first, second) = (first.expect("failed to create a directory"), second.expect("failed to create a directory"));
     let mut one = open(first.path());
-    create(&one);
+    create_group(&one, group);
     let mut log: Vec<LogEntry> = Vec::new();
     let mut outcomes = Vec::new();
     let mut reads = Vec::new();
@@ -129,7 +137,7 @@ pub fn run(mut bytes: &[u8]) {
                 continue;
             }
             Step::Flush => {
-                one.flush(GROUP).expect("flush failed");
+                one.flush(group).expect("flush failed");
                 continue;
             }
             Step::Maintain => {
@@ -137,13 +145,13 @@ pub fn run(mut bytes: &[u8]) {
                 continue;
             }
             Step::Reopen => {
-                one.flush(GROUP).expect("flush failed");
+                one.flush(group).expect("flush failed");
                 // Compute any pending seal, which a restart would discard.
-                seal(&one);
-                let digest = one.digest(GROUP);
+                seal(&one, group);
+                let digest = one.digest(group);
                 drop(one);
                 one = open(first.path());
-                assert_eq!(one.digest(GROUP), digest);
+                assert_eq!(one.digest(group), digest);
                 continue;
             }
             Step::Read(query) => {
@@ -152,6 +160,11 @@ pub fn run(mut bytes: &[u8]) {
             }
             // The responses would differ, because each replica generates a random id for its pin.
             Step::QueryLocal(LocalQueryKind::BeginBackup) => continue,
+            // These may read compacted revisions, which each replica drops in its own time.
+            Step::QueryLocal(
+                LocalQueryKind::Changes(_) | LocalQueryKind::EtcdScan(etcd::ScanQuery { is_continued: true, .. }),
+            ) if group == ETCD_GROUP => continue,
+            Step::Etcd => continue,
             Step::QueryLocal(kind) => {
                 local_queries.push(kind);
                 continue;
@@ -167,28 +180,28 @@ pub fn run(mut bytes: &[u8]) {
                 .take(count.into())
                 .map(|index| LogEntry { position: LogPosition { term, index }, body: body.clone() }),
         );
-        outcomes.extend(one.apply(GROUP, &log[first..], 0).expect("apply failed"));
+        outcomes.extend(one.apply(group, &log[first..], 0).expect("apply failed"));
     }
     if log.is_empty() {
         return;
     }
     let other = open(second.path());
-    create(&other);
-    let same = other.apply(GROUP, &log, 0).expect("apply failed");
+    create_group(&other, group);
+    let same = other.apply(group, &log, 0).expect("apply failed");
     assert_eq!(same, outcomes, "DET-1");
-    let digest = one.digest(GROUP);
-    assert_eq!(other.digest(GROUP), digest, "DET-1");
+    let digest = one.digest(group);
+    assert_eq!(other.digest(group), digest, "DET-1");
     // Reapply the entries, as happens after a restart.
-    one.apply(GROUP, &log, 0).expect("apply failed");
-    assert_eq!(one.digest(GROUP), digest, "ONCE-1");
+    one.apply(group, &log, 0).expect("apply failed");
+    assert_eq!(one.digest(group), digest, "ONCE-1");
     one.maintain().expect("maintenance failed");
-    assert_eq!(seal(&one), seal(&other), "TL-1");
+    assert_eq!(seal(&one, group), seal(&other, group), "TL-1");
     for query in chain_queries {
-        let (here, there) = (one.query_chain(GROUP, query), other.query_chain(GROUP, query));
+        let (here, there) = (one.query_chain(group, query), other.query_chain(group, query));
         assert_eq!(here, there, "TL-1: {query:?}");
     }
     for kind in local_queries {
-        let local_query = LocalQuery { group: GROUP, min_index: 0, epoch: 0, kind };
+        let local_query = LocalQuery { group, min_index: 0, epoch: 0, kind };
         let (here, there) = (one.local_query(&local_query, 1 << 10), other.local_query(&local_query, 1 << 10));
         assert_eq!(here, there, "WATCH-2: {local_query:?}");
     }
@@ -202,8 +215,8 @@ pub fn run(mut bytes: &[u8]) {
     });
     reads.push(Query::Elections);
     for query in reads {
-        let (here, there) = (read(&one, query.clone()), read(&other, query.clone()));
-        assert_eq!(here, there, "SM-6: {query:?}");
+        let request = ReadRequest { group, epoch: 0, min_index: 0, query };
+        assert_eq!(one.read(&request), other.read(&request), "SM-6: {request:?}");
     }
 }
 
@@ -331,6 +344,35 @@ pub(crate) fn steps_of_level_3() -> Vec<Step> {
     watched
 }
 
+/// Returns steps that write etcd keys and let their leases expire, at format levels 4 and 5, and then read them.
+fn etcd_steps() -> Vec<Step> {
+    let span = etcd::Span { start: key("a"), end: key("z") };
+    let put = |name, bytes, lease| etcd::Step::Put {
+        key: key(name),
+        value: Some(vec![7; bytes].into()),
+        lease: Some(lease),
+        previous: true,
+    };
+    let mut steps = vec![Step::Etcd, Step::Apply(1, Command::OpenSession { session: RandomId(1), node: NodeId(1) })];
+    let mut numbers = 1..;
+    for level in [ETCD_LEVEL, SCALE_LEVEL] {
+        let grants = [(1, 2_000), (2, 2_000), (3, 60_000)].map(|(lease, ttl_ms)| EtcdRequest::Grant { lease, ttl_ms });
+        let delete = etcd::Step::Delete { span: span.clone(), previous: true };
+        let writes = [vec![delete], vec![put("c", 4_096, 3), put("b", 1, 2), put("a", 1, 1)]];
+        let requests = grants.into_iter().chain(writes.map(|steps| EtcdRequest::Steps { steps, restriction: None }));
+        steps.push(Step::Apply(1, Command::Raise { level }));
+        for (request, number) in requests.zip(&mut numbers) {
+            steps.push(Step::Apply(1, write(number, None, Op::Etcd(Box::new(request)).into())));
+        }
+        steps.extend([Step::Flush, Step::Apply(5_000, Command::Tick), Step::Apply(1, Command::Seal), Step::Reopen]);
+    }
+    let page = etcd::PageQuery { span, revision: None, limit: 2, keys_only: true, counts: true };
+    let scan = |keys| etcd::ScanQuery { page: page.clone(), keys, bytes_max: 500, is_continued: false };
+    steps.extend([vec![], vec![key("c"), key("a")]].map(scan).map(LocalQueryKind::EtcdScan).map(Step::QueryLocal));
+    steps.extend([LocalQueryKind::EtcdPage(page), LocalQueryKind::Lease { id: 3 }].map(Step::QueryLocal));
+    steps
+}
+
 pub fn seeds() -> Vec<Vec<u8>> {
     let session = || Command::OpenSession { session: RandomId(1), node: NodeId(1) };
     let writes = |idempotency: Option<&'static str>, delay_ms: u32| {
@@ -367,5 +409,5 @@ pub fn seeds() -> Vec<Vec<u8>> {
     chained.extend([Step::Apply(1, Command::Seal), Step::Blanks(255)]);
     chained.extend([Step::Reopen, Step::Apply(1, Command::Seal)]);
     chained.extend(chain_queries().map(Step::QueryChain));
-    [plain, ruled, short, chained, steps_of_level_3()].map(|it| stream(&it)).into()
+    [plain, ruled, short, chained, steps_of_level_3(), etcd_steps()].map(|it| stream(&it)).into()
 }

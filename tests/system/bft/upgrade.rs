@@ -5,8 +5,22 @@ use crate::support::releases::{released_server, replace, this_server};
 use crate::support::{
     TIMEOUT, await_healthy, await_json, cli_at, plain_test_cluster_of, poll_until, run, run_ok, stop, stop_and_verify,
 };
+use mareedb_testbed::cluster::Node;
 use mareedb_testbed::release::Release;
 use mareedb_testbed::tls::Protection;
+
+fn can_finalize(status: &serde_json::Value) -> bool {
+    status["notices"].to_string().contains("UPGRADE_CAN_BE_FINISHED")
+}
+
+async fn finalize_on_a_quorum(nodes: &[Node]) {
+    for node in &nodes[..QUORUM] {
+        await_json(node, "/v1/cluster", can_finalize).await;
+        run_ok(node, &["cluster", "finalize"]);
+    }
+    await_json(&nodes[6], "/v1/cluster", |status| !can_finalize(status)).await;
+    assert!(run_ok(&nodes[6], &["cluster", "finalize"]).starts_with("The upgrade is finished"));
+}
 
 /// MEM-6, BFT-20
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -30,7 +44,6 @@ async fn seven_nodes_are_upgraded_under_load_and_a_quorum_finalizes_the_upgrade(
     replace(&mut testbed, 6, &new, &load).await;
 
     // A node can be downgraded until a quorum has approved. The downgrade cancels the approvals.
-    let can_finalize = |status: &serde_json::Value| status["notices"].to_string().contains("UPGRADE_CAN_BE_FINISHED");
     await_json(&testbed.cluster.nodes[0], "/v1/cluster", can_finalize).await;
     assert!(run_ok(&testbed.cluster.nodes[0], &finalize).contains("run the same command on the others"));
     replace(&mut testbed, 6, &old, &load).await;
@@ -39,12 +52,7 @@ async fn seven_nodes_are_upgraded_under_load_and_a_quorum_finalizes_the_upgrade(
 
     let nodes = &mut testbed.cluster.nodes;
     run_ok(&nodes[0], &["put", "expires", "v", "--ttl", "2s"]);
-    for node in &nodes[..QUORUM] {
-        await_json(node, "/v1/cluster", can_finalize).await;
-        run_ok(node, &finalize);
-    }
-    await_json(&nodes[6], "/v1/cluster", |status| !can_finalize(status)).await;
-    assert!(run_ok(&nodes[6], &finalize).starts_with("The upgrade is finished"));
+    finalize_on_a_quorum(nodes).await;
     poll_until(async || {
         let (_, text) = cli_at(&nodes[6], &["get", "expires"]);
         text.contains("NOT_FOUND").then_some(()).ok_or(text)
@@ -76,6 +84,16 @@ async fn validators_of_the_latest_release_and_of_this_build_form_a_quorum() {
         replace(&mut testbed, index, &this_server(), &load).await;
     }
     replace(&mut testbed, 0, &old, &load).await;
+    let finalize = ["cluster", "finalize"];
+    assert!(run(&testbed.cluster.nodes[0], &finalize, 1).contains("still runs the previous release"));
+    assert!(run(&testbed.cluster.nodes[1], &finalize, 1).contains("must be online with this release"));
+    run_ok(&testbed.cluster.nodes[1], &["tamperlock", "seal"]);
+
+    // The cluster has raised its format level once before, when it was formed.
+    for index in [0, 3, 4, 5, 6] {
+        replace(&mut testbed, index, &this_server(), &load).await;
+    }
+    finalize_on_a_quorum(&testbed.cluster.nodes).await;
     stop_and_verify(&testbed, load).await;
     for command in ["seal", "verify"] {
         run_ok(&testbed.cluster.nodes[1], &["tamperlock", command]);

@@ -61,11 +61,11 @@ impl EtcdClient {
         EtcdClient { channel: security.channel(&addr.to_string(), |endpoint| endpoint.timeout(TIMEOUT)).unwrap() }
     }
 
-    fn kv(&self) -> KvClient<Channel> {
+    pub fn kv(&self) -> KvClient<Channel> {
         KvClient::new(self.channel.clone()).max_decoding_message_size(usize::MAX)
     }
 
-    fn leases(&self) -> LeaseClient<Channel> {
+    pub fn leases(&self) -> LeaseClient<Channel> {
         LeaseClient::new(self.channel.clone())
     }
 

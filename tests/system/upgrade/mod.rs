@@ -5,6 +5,7 @@ mod all_features;
 mod cli;
 mod contract;
 mod data;
+mod etcd_values;
 mod stored;
 
 use crate::support::releases::{executables, released_server, replace, this_server};

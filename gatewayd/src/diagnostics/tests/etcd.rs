@@ -1,7 +1,7 @@
 //! Tests the status and the findings of the etcd API.
 
 use super::*;
-use mareedb_ipc::wire::stable::command::ETCD_LEVEL;
+use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, LEVEL};
 use mareedb_ipc::wire::view::GroupView;
 use mareedb_ipc::wire::{ETCD_GROUP, ReplicaId};
 
@@ -49,7 +49,10 @@ fn a_pending_upgrade_is_explained_without_changing_the_verdict() {
     assert_eq!(diagnosis.verdict, Verdict::Healthy);
     assert_eq!(headline.title, "Available, but the etcd API is not served yet");
     assert_eq!(diagnosis.problems()[0].steps[0].text, "Upgrade node3, and then run:");
-    (fixture.view.members[2].known_level, fixture.view.can_finalize) = (Some(ETCD_LEVEL), true);
+    // Release 0.3.0 has the etcd API, but it also prevents this release from finalizing.
+    fixture.view.members[2].known_level = Some(ETCD_LEVEL);
+    assert_eq!(fixture.diagnose().0.problems()[0].steps[0].text, "Upgrade node3, and then run:");
+    (fixture.view.members[2].known_level, fixture.view.can_finalize) = (Some(LEVEL), true);
     assert_eq!(state(&fixture), "needs_upgrade");
 }
 

@@ -308,9 +308,23 @@ fn etcd_requests_and_results() {
     )]);
     use super::local_query::{LocalQueryKind, LocalQueryResponse};
     let query = PageQuery { span, revision: Some(Revision(5)), limit: 6, keys_only: true, counts: false };
-    assert_encodings(vec![(LocalQueryKind::EtcdPage(query), "0c 0161 0162 0105 06 01 00")]);
+    assert_encodings(vec![(LocalQueryKind::EtcdPage(query.clone()), "0c 0161 0162 0105 06 01 00")]);
     let page = Page { items: vec![], count: 3, next: Some(letter("k")), newest: Revision(5), applied_index: 6 };
-    assert_encodings(vec![(LocalQueryResponse::EtcdPage(page), "0b 00 03 01016b 05 06")]);
+    assert_encodings(vec![(LocalQueryResponse::EtcdPage(page.clone()), "0b 00 03 01016b 05 06")]);
+
+    // Format level 5.
+    assert_encodings(vec![(StepResult::Deferred { changed: 300 }, "02 ac02")]);
+    let scan = ScanQuery { page: query, keys: vec![letter("k")], bytes_max: 7, is_continued: true };
+    assert_encodings(vec![
+        (LocalQueryKind::EtcdScan(scan), "0d 0161 0162 0105 06 01 00 01016b 07 01"),
+        (LocalQueryKind::Lease { id: 9 }, "0e 09"),
+    ]);
+    let lease = super::local_query::LeaseStatus { id: 9, ttl_ms: 8, unix_ms: 7, by: "u".into() };
+    assert_encodings(vec![
+        (LocalQueryResponse::EtcdScan(ScanPage { page, value_bytes: vec![4] }), "0c 00 03 01016b 05 06 0104"),
+        (LocalQueryResponse::Lease(Some((lease, 6))), "0d 01 09 08 07 0175 06"),
+        (LocalQueryResponse::Lease(None), "0d 00"),
+    ]);
 }
 
 #[test]

@@ -74,13 +74,6 @@ pub fn total_cpu(pid: u32) -> Option<Duration> {
     clock.now().ok().map(Duration::from)
 }
 
-/// Returns the resident anonymous and shared memory of a process in KiB. Unlike [`Memory::of`], this does not slow the
-/// process down, but it counts shared pages in full.
-pub fn unevictable_kib(pid: u32) -> Option<u64> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
-    Some(field(&text, "RssAnon:")? + field(&text, "RssShmem:")?)
-}
-
 /// Returns the number of bytes that a process has written to disk, or `None` if it has exited.
 pub fn disk_written(pid: u32) -> Option<u64> {
     let text = std::fs::read_to_string(format!("/proc/{pid}/io")).ok()?;

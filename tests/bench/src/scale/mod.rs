@@ -11,7 +11,7 @@ mod rows;
 use crate::local::this_server;
 use crate::output::{to_text, write_json};
 use crate::system::{Api, Plan, Servers, Stop, check_installed};
-use crate::usage;
+use crate::usage::Memory;
 use mareedb_testbed::control_group::Limits;
 use mareedb_testbed::directory::{RunDirectory, lock_and_empty};
 use objects::{PODS, Sizes};
@@ -22,7 +22,7 @@ use std::time::{Duration, Instant};
 
 /// The limits of each node with `--large`.
 const LARGE_LIMITS: Limits = Limits { cores: None, memory_bytes: Some(1 << 30) };
-const SAMPLE_INTERVAL: Duration = Duration::from_millis(100);
+const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(15);
 
 /// Command-line options of the benchmark.
@@ -152,9 +152,9 @@ pub async fn run(args: &Args) -> Result<(), String> {
 fn pods_that_fit(gigabytes: f64, dir: &Path) -> Result<u64, String> {
     let disk = nix::sys::statvfs::statvfs(dir).map_err(to_text)?;
     let free = disk.blocks_available() as f64 * disk.fragment_size() as f64 / 1e9;
-    let size = gigabytes.min((free - 4.0) / 2.4);
+    let size = gigabytes.min((free - 2.0) / 2.25);
     if gigabytes.is_nan() || size < 0.01 {
-        return Err(format!("--large needs at least 0.01 GB of pods and 5 GB of disk space; {free:.1} GB are free"));
+        return Err(format!("--large needs at least 0.01 GB of pods and 3 GB of disk space; {free:.1} GB are free"));
     }
     eprintln!("loading {size:.2} GB of pods; {free:.0} GB are free");
     Ok((size * 1e9) as u64 / PODS.object_bytes())
@@ -211,7 +211,8 @@ impl Run<'_> {
             let mut next_progress = PROGRESS_INTERVAL;
             while started.elapsed() < limit {
                 for node in &processes {
-                    peak_kib = peak_kib.max(node.iter().filter_map(|(_, pid)| usage::unevictable_kib(*pid)).sum());
+                    let memory = Memory::sum(node.iter().map(|(_, pid)| *pid));
+                    peak_kib = peak_kib.max(memory.anon_kib + memory.shmem_kib);
                 }
                 if started.elapsed() > next_progress {
                     eprintln!("  {api}: {row:?} has run for {next_progress:?}, in up to {} MiB", peak_kib >> 10);

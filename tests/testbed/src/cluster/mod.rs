@@ -145,7 +145,7 @@ impl Cluster {
                 placement.advertised,
                 placements.len() > 1,
                 peers.join(", "),
-                placements.len().min(3),
+                if placements.len() < 3 { 1 } else { 3 },
                 options.config,
             );
             fs::write(&config, text)?;

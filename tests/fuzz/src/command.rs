@@ -364,7 +364,11 @@ fn etcd_steps() -> Vec<Step> {
         for (request, number) in requests.zip(&mut numbers) {
             steps.push(Step::Apply(1, write(number, None, Op::Etcd(Box::new(request)).into())));
         }
-        steps.extend([Step::Flush, Step::Apply(5_000, Command::Tick), Step::Apply(1, Command::Seal), Step::Reopen]);
+        steps.push(Step::Flush);
+        for number in (&mut numbers).take(2) {
+            steps.push(Step::Apply(5_000, write(number, None, Op::ExpireDue.into())));
+        }
+        steps.extend([Step::Apply(1, Command::Seal), Step::Reopen]);
     }
     let page = etcd::PageQuery { span, revision: None, limit: 2, keys_only: true, counts: true };
     let scan = |keys| etcd::ScanQuery { page: page.clone(), keys, bytes_max: 500, is_continued: false };

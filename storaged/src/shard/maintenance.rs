@@ -13,6 +13,10 @@ use std::time::{Duration, Instant};
 /// Interval at which the trees are flushed if they hold enough data for a file. A restart reapplies the rest from the
 /// log.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
+/// The work since the last flush, which a restart would repeat, that triggers the next flush (LIVE-1).
+const REPLAY_TIME_MAX: Duration = Duration::from_millis(60);
+/// Replaces [`CHECK_INTERVAL`] while entries are being applied.
+const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the amount of unflushed data is checked.
 const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 /// Interval between rounds of garbage collection and compaction. There is no pause while work remains, because flushes
@@ -20,9 +24,10 @@ const CHECK_INTERVAL: Duration = Duration::from_millis(100);
 const COMPACTION_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) fn run(shared: &Shared, jobs: &Receiver<MaintenanceJob>) -> Result<(), ExitReason> {
-    let mut maintainer = Maintainer::new();
+    let (mut maintainer, mut replay_time) = (Maintainer::new(), Duration::ZERO);
     loop {
-        match jobs.recv_timeout(CHECK_INTERVAL) {
+        let is_busy = std::mem::replace(&mut replay_time, shared.store.replay_time()) != replay_time;
+        match jobs.recv_timeout(if is_busy { BUSY_CHECK_INTERVAL } else { CHECK_INTERVAL }) {
             Ok(job) => maintainer.serve(shared, job)?,
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return Ok(()),
@@ -34,6 +39,7 @@ pub(super) fn run(shared: &Shared, jobs: &Receiver<MaintenanceJob>) -> Result<()
 /// Flushes trees on request, and when enough unflushed data has accumulated.
 pub(super) struct Maintainer {
     last_flush: Instant,
+    last_flush_duration: Duration,
     flush_full: FullDisk,
     /// `BuildSnapshot` requests that await a response.
     requests: Vec<Request>,
@@ -44,6 +50,7 @@ impl Maintainer {
     pub(super) fn new() -> Maintainer {
         Maintainer {
             last_flush: now(),
+            last_flush_duration: Duration::ZERO,
             flush_full: FullDisk::default(),
             requests: Vec::new(),
             requests_full: FullDisk::default(),
@@ -98,9 +105,13 @@ impl Maintainer {
         let unflushed = shared.store.unflushed_bytes();
         let elapsed = now().saturating_duration_since(self.last_flush);
         let due = elapsed > FLUSH_INTERVAL && unflushed > shared.unflushed_bytes_max / 8;
-        if due || unflushed > shared.unflushed_bytes_max {
+        // Flushing hundreds of trees takes long, and must leave the disk to the log at least half of the time.
+        let is_slow_to_replay = shared.store.replay_time() > REPLAY_TIME_MAX && elapsed > 2 * self.last_flush_duration;
+        if due || is_slow_to_replay || unflushed > shared.unflushed_bytes_max {
             self.last_flush = now();
-            match shared.store.flush_all() {
+            let flushed = shared.store.flush_all();
+            self.last_flush_duration = now().saturating_duration_since(self.last_flush);
+            match flushed {
                 // The status page reports the free space, and the next call retries.
                 Err(error) if error.is_disk_full() => {
                     self.flush_full.report(true, format_args!("flush: {error}"));

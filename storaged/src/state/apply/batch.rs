@@ -2,25 +2,29 @@
 //! none.
 
 use super::sessions::{SessionBatch, Sessions};
-use super::write::WriteSet;
+use super::write::{KeyWrite, WriteSet};
 use super::write_cache::WriteCache;
 use crate::state::chain::{ChainDelta, NewLeaves};
 use crate::state::engine::Pair;
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
+use crate::state::read::counts::Delta;
 use crate::state::records::change_list::ChangeList;
 use crate::state::records::digest::{is_in_digest, pair_hash};
 use crate::state::records::{self, Session, StateRecord};
-use crate::state::tree::{Change, Changes, Pin, after_prefix, change_bytes};
+use crate::state::tree::{Change, Changes, LargeBatch, Pin, after_prefix, change_bytes};
 use crate::state::values::large_bytes;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::WATCH_LEVEL;
 use mareedb_ipc::wire::stable::log::LogEntry;
-use mareedb_ipc::wire::{RandomId, encode};
+use mareedb_ipc::wire::{RandomId, Revision, encode};
 use mareedb_trust::leaf::{Kind, Write};
 use serde::Serialize;
 use std::cell::RefCell;
 use std::ops::Bound;
+
+/// Size of the changed pairs after which a batch is finished. Even tiny entries can supersede large values.
+const BYTES_MAX: u64 = 16 << 20;
 
 /// The state to restore when a transaction is rolled back.
 struct Savepoint {
@@ -58,6 +62,12 @@ pub(crate) struct Batch<'a> {
     pub(crate) user: String,
     /// The changes made by the batch's earlier entries, for watches.
     change_list: ChangeList,
+    /// The changes that a bulk delete has moved out of memory. Reads through the batch do not see them.
+    spilled: Option<LargeBatch>,
+    /// The etcd keys that were created and deleted, until the batch was spilled.
+    deltas: Vec<Delta>,
+    /// The oldest revision at which a gateway will read the response to one of the entries.
+    pub(crate) held: Option<Revision>,
     pub(crate) state: StateRecord,
 }
 
@@ -65,6 +75,10 @@ pub(crate) struct Batch<'a> {
 pub(crate) struct FinishedBatch {
     /// The changes to write to the tree.
     pub(crate) changes: Vec<Change>,
+    /// The other changes, if the batch has a bulk delete.
+    pub(crate) spilled: Option<LargeBatch>,
+    /// The etcd keys that were created and deleted. The list is incomplete if the batch has a bulk delete.
+    pub(crate) deltas: Vec<Delta>,
     /// The new state record.
     pub(crate) state: StateRecord,
     /// Size of the outcomes, which are written to the tree later.
@@ -97,6 +111,9 @@ impl<'a> Batch<'a> {
             superseded_bytes: 0,
             retained_bytes: 0,
             savepoint: None,
+            spilled: None,
+            deltas: Vec::new(),
+            held: None,
             new_leaves: NewLeaves::with_capacity(entries.len()),
             written: WriteSet::new(&state),
             user: String::new(),
@@ -109,9 +126,20 @@ impl<'a> Batch<'a> {
         }
     }
 
-    /// Returns the approximate memory that the batch holds until it finishes.
-    pub(crate) fn bytes(&self) -> u64 {
-        self.bytes
+    /// Returns whether the batch must finish before another entry is applied.
+    pub(crate) fn is_full(&self) -> bool {
+        self.bytes > BYTES_MAX || self.spilled.is_some()
+    }
+
+    /// Returns the tree as it was before the batch.
+    pub(super) fn base(&self) -> &Pin {
+        &self.base
+    }
+
+    /// Moves the changes that are never read out of the batch. From now on, that includes all removals.
+    pub(super) fn spill(&mut self) -> Result<(), StoreError> {
+        self.history.extend(self.change_list.take_pairs());
+        self.spilled.get_or_insert_with(|| LargeBatch::new(&self.base)).add(std::mem::take(&mut self.history))
     }
 
     /// Returns the value of a tree key. Sessions and their outcomes cannot be read this way.
@@ -206,7 +234,11 @@ impl<'a> Batch<'a> {
             savepoint.changes.push((key.clone(), before));
         }
         self.bytes += change_bytes(&key, value.as_deref());
-        self.changes.insert(key, value);
+        if value.is_none() && self.spilled.is_some() && !self.changes.contains_key(&key) {
+            self.history.push((key, None));
+        } else {
+            self.changes.insert(key, value);
+        }
     }
 
     /// Adds a history pair for a superseded version. Applying an entry never reads it.
@@ -228,9 +260,23 @@ impl<'a> Batch<'a> {
 
     /// Commits the writes of the current entry, recording them for the chain and for watches.
     pub(super) fn commit_writes(&mut self) {
-        let writes = self.written.in_key_order();
+        let mut writes = std::mem::take(&mut self.written.writes);
+        if !self.state.is_scaled_etcd() {
+            writes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
+        }
         if self.state.chain.is_some() {
             self.new_leaves.add_writes(writes.iter().map(|it| Write { key: &it.key, value: it.value.as_deref() }));
+        }
+        self.list_changes(&writes);
+        self.written.writes = writes;
+        self.written.clear();
+    }
+
+    /// Records writes of the current entry for watches and counts.
+    pub(super) fn list_changes(&mut self, writes: &[KeyWrite]) {
+        if self.state.etcd.is_some() && self.spilled.is_none() {
+            let counted = writes.iter().filter(|write| write.delta != 0);
+            self.deltas.extend(counted.map(|it| (self.state.clock, Bytes::copy_from_slice(&it.key), it.delta)));
         }
         if self.state.level >= WATCH_LEVEL && !writes.is_empty() {
             // Keys of an abandoned restore that merely expire do not prevent the next restore.
@@ -244,12 +290,10 @@ impl<'a> Batch<'a> {
                 }
             }
         }
-        self.written.clear();
     }
 
-    /// Injects a write that the entry does not make into the next leaf.
-    #[cfg(any(feature = "faults", feature = "simulation"))]
-    pub(crate) fn inject_leaf_write(&mut self, write: Write<'_>) {
+    /// Appends a write to the leaf of the current entry.
+    pub(crate) fn add_leaf_write(&mut self, write: Write<'_>) {
         self.new_leaves.add_writes(std::iter::once(write));
     }
 
@@ -317,6 +361,16 @@ impl<'a> Batch<'a> {
         to: Bound<Vec<u8>>,
         mut visit: impl FnMut(Vec<u8>, Bytes) -> Result<bool, StoreError>,
     ) -> Result<(), StoreError> {
+        self.scan_stored(from, to, |key, stored| self.base.resolve(&key, stored).and_then(|value| visit(key, value)))
+    }
+
+    /// Like [`Batch::scan`], but may visit pointers in place of large values.
+    pub(super) fn scan_stored(
+        &self,
+        from: Vec<u8>,
+        to: Bound<Vec<u8>>,
+        mut visit: impl FnMut(Vec<u8>, Bytes) -> Result<bool, StoreError>,
+    ) -> Result<(), StoreError> {
         if matches!(&to, Bound::Excluded(to) if *to <= from) {
             return Ok(());
         }
@@ -324,7 +378,7 @@ impl<'a> Batch<'a> {
         let base_pairs: Box<dyn Iterator<Item = Result<Pair, StoreError>> + '_> = if from.first() == Some(&b'd') {
             Box::new(self.base.current_range(from, to))
         } else {
-            Box::new(self.base.range(Bound::Included(from), to))
+            Box::new(self.base.stored().range(Bound::Included(from), to))
         };
         for pair in base_pairs {
             let (key, value) = pair?;
@@ -363,6 +417,9 @@ impl<'a> Batch<'a> {
         changes.extend(self.sessions.commit());
         changes.extend(self.change_list.finish());
         let mut cache = self.cache.borrow_mut();
+        if self.spilled.is_some() {
+            cache.clear();
+        }
         for (key, value) in &self.changes {
             if WriteCache::is_cacheable(key) && !failpoint(Failpoint::RecentOutdated) {
                 cache.put(key.clone(), value.clone());
@@ -371,6 +428,8 @@ impl<'a> Batch<'a> {
         changes.extend(self.changes);
         FinishedBatch {
             changes,
+            spilled: self.spilled,
+            deltas: self.deltas,
             state: self.state,
             outcome_bytes: self.outcome_bytes,
             superseded_bytes: self.superseded_bytes,

@@ -4,10 +4,10 @@
 //! An `x` pair schedules the next expiry check of a key or lease. A renewal does not move the lease's `x` pair; the
 //! check reschedules it instead.
 
-use super::ApplyContext;
 use super::batch::Batch;
 use super::txn::Abort;
 use super::write::{self, Cause};
+use super::{ApplyContext, bulk_delete};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys::{self, Due};
@@ -29,6 +29,8 @@ const STEP_MS_MAX: u64 = 15_000;
 const LEASES_MAX: u64 = 1_000_000;
 /// Maximum number of `x` pairs that one entry checks.
 const CHECKS_PER_ENTRY_MAX: usize = 4096;
+/// Replaces [`CHECKS_PER_ENTRY_MAX`] where an entry ends with the first lease that has keys.
+const ETCD_CHECKS_PER_ENTRY_MAX: usize = 64;
 /// Maximum time to scan ahead for the next `x` pair. Overwritten keys leave tombstones, which are slow to skip.
 const LOOK_AHEAD_MS: u64 = 5_000;
 /// Number of a lease's keys that are fetched at a time for removal.
@@ -280,9 +282,13 @@ fn remove_lease(batch: &mut Batch, id: u64, mut lease: Lease) -> Result<bool, St
     unschedule_check(batch, id, &lease);
     let mut from = keys::leased(id, b"");
     let to = after_prefix(&from);
-    loop {
+    'keys: loop {
         let mut attached = batch.range(from, to.clone(), LEASE_KEYS_BATCH_SIZE)?;
         for (pair, _) in &attached {
+            if batch.state.is_scaled_etcd() && batch.written.is_large() {
+                bulk_delete::add_lease(batch, id, cause);
+                break 'keys;
+            }
             let key =
                 keys::parse_leased(pair).ok_or_else(|| StoreError::Damaged("invalid key in the lease index".into()))?;
             if !expire_key(batch, key, cause, |expiry| expiry.lease == id)? {
@@ -336,14 +342,18 @@ pub(super) fn expire_due(batch: &mut Batch) -> Result<OpResult, StoreError> {
     }
     let mut next_ms = now_ms.saturating_add(LOOK_AHEAD_MS);
     let to = Bound::Excluded(keys::due_from(next_ms));
-    let pairs = batch.range(keys::due_from(state.due_ms), to, CHECKS_PER_ENTRY_MAX + 1)?;
+    // ETCD-13: each etcd lease ends in a revision of its own.
+    let ends_one = batch.state.is_scaled_etcd() && !failpoint(Failpoint::LeasesShareRevision);
+    let checks_max = if ends_one { ETCD_CHECKS_PER_ENTRY_MAX } else { CHECKS_PER_ENTRY_MAX };
+    let pairs = batch.range(keys::due_from(state.due_ms), to, checks_max + 1)?;
     // Any `x` pair added below may lower this value again.
     batch.state.extension.due_ms = next_ms;
     for (number, (pair, _)) in pairs.iter().enumerate() {
         let (at_ms, target) =
             keys::parse_due(pair).ok_or_else(|| StoreError::Damaged("invalid key in the expiry index".into()))?;
         let is_done = match target {
-            _ if at_ms > now_ms || number == CHECKS_PER_ENTRY_MAX || batch.written.is_full() => false,
+            _ if at_ms > now_ms || number == checks_max || batch.written.is_full() => false,
+            _ if ends_one && !batch.written.is_empty() => false,
             Due::Key(key) => expire_key(batch, key, Cause::Expiry, |it| (it.lease, it.due_ms) == (0, at_ms))?,
             Due::Lease(id) => check_lease(batch, id)?,
         };

@@ -8,6 +8,7 @@
 
 mod abandoned_restore;
 pub(super) mod batch;
+mod bulk_delete;
 mod dedup;
 pub(super) mod elections;
 pub(super) mod etcd;

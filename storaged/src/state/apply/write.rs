@@ -2,6 +2,7 @@
 //! recorded for the chain and for watches.
 
 use super::batch::Batch;
+use super::bulk_delete::BulkDelete;
 use super::{expiry, retained_prefixes};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
@@ -26,7 +27,7 @@ struct UnnamedLimits {
 
 const NATIVE_LIMITS: UnnamedLimits = UnnamedLimits { keys: 4096, key_bytes: 1 << 20, value_bytes: 16 << 20 };
 
-/// etcd clients cannot delete a range in parts.
+/// Below format level 5, these also limit an etcd delete, which clients cannot divide into parts.
 const ETCD_LIMITS: UnnamedLimits = UnnamedLimits { keys: 100_000, key_bytes: 16 << 20, value_bytes: 128 << 20 };
 
 /// The cause of a change to a key.
@@ -42,6 +43,8 @@ pub(super) struct KeyWrite {
     /// The new value, or `None` for a deletion.
     pub(super) value: Option<Bytes>,
     cause: Cause,
+    /// The change in the number of keys.
+    pub(super) delta: i64,
 }
 
 impl KeyWrite {
@@ -54,7 +57,10 @@ impl KeyWrite {
 #[derive(Default)]
 pub(super) struct WriteSet {
     limits: UnnamedLimits,
-    writes: Vec<KeyWrite>,
+    /// The writes in the order in which they were made.
+    pub(super) writes: Vec<KeyWrite>,
+    /// The ranges that are deleted when the entry is committed.
+    pub(super) bulk: Vec<BulkDelete>,
     /// An index of the keys in `writes`. It is filled lazily, because most entries never query it.
     keys: BTreeSet<Bytes>,
     key_bytes: usize,
@@ -87,14 +93,14 @@ impl WriteSet {
             || self.superseded_bytes >= self.limits.value_bytes
     }
 
-    /// Sorts and returns all writes. The next call must be [`WriteSet::clear`].
-    pub(super) fn in_key_order(&mut self) -> &[KeyWrite] {
-        self.writes.sort_unstable_by(|a, b| a.key.cmp(&b.key));
-        &self.writes
+    /// Returns whether further deletes should be bulk deletes. This does not affect any outcome.
+    pub(super) fn is_large(&self) -> bool {
+        self.writes.len() >= if cfg!(test) { 4 } else { 4096 } || self.key_bytes + self.superseded_bytes >= 4 << 20
     }
 
     pub(super) fn clear(&mut self) {
         self.writes.clear();
+        self.bulk.clear();
         self.keys.clear();
         self.put_on_expiry.clear();
         (self.key_bytes, self.superseded_bytes, self.scanned) = (0, 0, (0, 0));
@@ -148,7 +154,7 @@ pub(super) fn put(
     if let Some((old, raw)) = old {
         supersede(batch, key, old, raw, revision)?;
     }
-    let write = KeyWrite { key: key.clone(), value: new.value.clone(), cause };
+    let write = KeyWrite { key: key.clone(), value: new.value.clone(), cause, delta: before.is_none().into() };
     retained_prefixes::record_change(batch, &write, old);
     set_current(batch, current, before.as_ref(), &new, write);
     Ok(())
@@ -156,7 +162,7 @@ pub(super) fn put(
 
 /// Writes a version from a backup unchanged. The key must not exist.
 pub(super) fn restore(batch: &mut Batch, key: &Bytes, version: &Version) {
-    let write = KeyWrite { key: key.clone(), value: version.value.clone(), cause: Cause::Request };
+    let write = KeyWrite { key: key.clone(), value: version.value.clone(), cause: Cause::Request, delta: 1 };
     set_current(batch, keys::current(key), None, version, write);
 }
 
@@ -176,19 +182,20 @@ fn record_write(batch: &mut Batch, write: KeyWrite) {
 
 /// Deletes a key at the entry's revision. Returns whether it existed.
 pub(super) fn delete(batch: &mut Batch, key: &Bytes, cause: Cause) -> Result<bool, StoreError> {
-    let revision = batch.state.clock;
-    let current = keys::current(key);
-    let Some(raw) = batch.get(&current)? else {
-        return Ok(false);
-    };
+    batch.get(&keys::current(key))?.map_or(Ok(false), |raw| delete_version(batch, key, raw, cause).map(|()| true))
+}
+
+/// Deletes a key whose current version is `raw`.
+pub(super) fn delete_version(batch: &mut Batch, key: &Bytes, raw: Bytes, cause: Cause) -> Result<(), StoreError> {
+    let (revision, current) = (batch.state.clock, keys::current(key));
     let old = VersionRef::decode(&raw)?;
     let has_end_revision = supersede(batch, key, &old, &raw, revision)?;
     batch.replace(current, Some(&raw), None);
-    let write = KeyWrite { key: key.clone(), value: None, cause };
+    let write = KeyWrite { key: key.clone(), value: None, cause, delta: -1 };
     retained_prefixes::record_change(batch, &write, Some((&old, &raw)));
     record_write(batch, write);
     if has_end_revision {
-        return Ok(true);
+        return Ok(());
     }
     let deletion = Version {
         create: old.create,
@@ -202,7 +209,7 @@ pub(super) fn delete(batch: &mut Batch, key: &Bytes, cause: Cause) -> Result<boo
     // A deletion counts as superseded immediately, because it leaves no current version.
     batch.add_history(keys::garbage(revision, &history), Bytes::new());
     batch.add_history(history, deletion.encode());
-    Ok(true)
+    Ok(())
 }
 
 /// Removes a key that belongs to another partition, without recording a change. `raw` is its encoded version.
@@ -222,7 +229,7 @@ pub(super) fn remove_foreign(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Resu
 pub(super) fn erase(batch: &mut Batch, key: &[u8], raw: &Bytes) -> Result<(), StoreError> {
     release_version(batch, key, &VersionRef::decode(raw)?)?;
     batch.replace(keys::current(key), Some(raw), None);
-    record_write(batch, KeyWrite { key: Bytes::copy_from_slice(key), value: None, cause: Cause::Request });
+    record_write(batch, KeyWrite { key: Bytes::copy_from_slice(key), value: None, cause: Cause::Request, delta: -1 });
     Ok(())
 }
 

@@ -69,6 +69,11 @@ impl WriteCache {
         }
     }
 
+    pub(super) fn clear(&mut self) {
+        self.rotate();
+        self.rotate();
+    }
+
     fn rotate(&mut self) {
         self.old = std::mem::take(&mut self.young);
         self.bytes = 0;

@@ -1,20 +1,20 @@
 //! Collects the leaves of a batch, one for each entry. They are added to the chain when the batch ends.
 
 use mareedb_ipc::wire::Revision;
-use mareedb_trust::Hash;
+
 use mareedb_trust::leaf::{Kind, Leaf, Write, in_key_order};
-use mareedb_trust::merkle::root_of;
+use mareedb_trust::merkle::Frontier;
 
 pub(crate) struct NewLeaves {
     leaves: Vec<Leaf>,
     /// The hashes of the current entry's writes.
-    writes: Vec<Hash>,
+    writes: Frontier,
 }
 
 impl NewLeaves {
     /// Reserves memory for the given number of entries.
     pub(crate) fn with_capacity(entries: usize) -> NewLeaves {
-        NewLeaves { leaves: Vec::with_capacity(entries), writes: Vec::new() }
+        NewLeaves { leaves: Vec::with_capacity(entries), writes: Frontier::default() }
     }
 
     /// Adds writes to the current entry.
@@ -24,11 +24,7 @@ impl NewLeaves {
 
     /// Completes the current entry's leaf. `outcome` is the encoded result of a command, or the list of members.
     pub(crate) fn end_entry(&mut self, kind: Kind, revision: Revision, outcome: &[u8]) {
-        let writes = match self.writes[..] {
-            [only] => only,
-            _ => root_of(self.writes.iter().copied()),
-        };
-        self.writes.clear();
+        let writes = std::mem::take(&mut self.writes).root();
         self.leaves.push(Leaf { kind, revision: revision.0, outcome: xxhash_rust::xxh3::xxh3_64(outcome), writes });
     }
 

@@ -1,131 +1,109 @@
-//! Decides when to compact level 0. A compaction rewrites the level below, but every read must search each uncompacted
-//! run.
+//! Chooses the tables to compact.
+//!
+//! Levels have no target sizes. Tables sink as far as they can, and one is merged into the next level only when what it
+//! overlaps there is not much larger than itself. The bytes written thus follow the bytes that have changed, and idle
+//! data stays where it is.
 
-/// Minimum number of tables at which the engine compacts level 0.
-pub(super) const L0_TABLES: usize = 4;
-/// Level 0 is not compacted until it reaches `1 / L0_SIZE_DIVISOR` of the size of the level below, which is rewritten
-/// too.
-const L0_SIZE_DIVISOR: u64 = 2;
-/// Number of runs at which level 0 is compacted regardless of its size, because every read searches each run.
-pub(super) const L0_RUNS: usize = 16;
-/// Replaces [`L0_RUNS`] during a sorted bulk load, whose lookups search no runs and which leaves nothing to drop.
-const BULK_L0_RUNS: usize = 48;
-/// The target size of level 1.
-pub(super) const L1_BYTES: u64 = 256 << 20;
-const LEVEL_FACTOR: u64 = 10;
-/// Tree size above which tables of 16 MiB would outnumber the engine's 256 cached file descriptors.
-const LARGE_TREE_BYTES: u64 = 4 << 30;
+use super::levels::{DEPTH, Levels, Run};
+use super::table::{FAMILIES, Table, bytes, family};
 
-/// The properties of a level that the compaction policy uses.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Level {
-    pub(super) tables: usize,
-    pub(super) runs: usize,
-    pub(super) bytes: u64,
+/// Unit tests scale all sizes down, so that small trees have several levels.
+const MIB: u64 = if cfg!(test) { 256 } else { 1 << 20 };
+pub(super) const TABLE_BYTES_MAX: u64 = 64 << 20;
+const TABLE_BYTES_MIN: u64 = 16 * MIB;
+/// A tree up to this size is kept in one table, because a node may have a thousand trees.
+pub(super) const SMALL_TREE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 2 * MIB };
+/// The number of runs at which a small tree is compacted.
+const SMALL_TREE_RUNS: usize = 4;
+/// The number of runs at which level 0 is compacted. Every lookup checks each of them.
+pub(super) const FLUSHED_RUNS: usize = if cfg!(test) { 3 } else { 8 };
+/// The size that a family may reach in level 1, which most compactions of level 0 rewrite.
+const FIRST_LEVEL_BYTES: u64 = 4 * MIB;
+/// Maximum number of tables that one compaction takes from a level other than 0.
+const GROUP_MAX: usize = 4;
+/// The number of adjacent small tables that are combined.
+const SMALL_TABLES: usize = 8;
+
+/// A compaction. Its inputs include every table of the target level that another input overlaps.
+pub(super) struct Job {
+    pub(super) inputs: Vec<Table>,
+    pub(super) level: usize,
 }
 
-/// Returns whether a level exceeds its target size. The first non-empty level below level 0 has depth 0.
-fn exceeds((depth, level): (u32, &Level)) -> bool {
-    level.bytes > L1_BYTES * LEVEL_FACTOR.pow(depth)
+/// Returns the size of the tables that compactions write.
+pub(super) fn table_bytes(levels: &Levels) -> u64 {
+    (bytes(levels.tables()) / 128).clamp(TABLE_BYTES_MIN, TABLE_BYTES_MAX)
 }
 
-/// Returns whether a level between level 0 and the last one exceeds its target size.
-fn has_oversized_level(levels: &[Level]) -> bool {
-    let [_, upper @ .., _] = levels else {
-        return false;
-    };
-    (0..).zip(upper.iter().skip_while(|level| level.tables == 0)).any(exceeds)
+/// Returns the ratio between two levels, in halves, at which the levels have room for a family of this size.
+fn ratio_in_halves(family_bytes: u64) -> u64 {
+    let capacity = |halves: u64| (1..DEPTH).fold(FIRST_LEVEL_BYTES, |bytes, _| bytes.saturating_mul(halves) / 2);
+    (3..64).find(|halves| capacity(*halves) >= family_bytes).unwrap_or(64)
 }
 
-/// If level 0 competes with an oversized level, returns a higher threshold to use in place of [`L0_TABLES`].
-///
-/// The engine compacts the level that exceeds its target by the largest factor. Under sustained writes that is always
-/// level 0, so the level below it would keep growing and be rewritten in full each time.
-///
-/// The engine's target for level 1 is the threshold times the table size, so a higher threshold means smaller tables.
-pub(super) fn raised_l0_threshold(levels: &[Level]) -> Option<u8> {
-    let is_large = levels.iter().map(|level| level.bytes).sum::<u64>() > LARGE_TREE_BYTES;
-    (levels.first()?.tables >= L0_TABLES && has_oversized_level(levels)).then_some(if is_large { 8 } else { 16 })
-}
-
-/// If the compaction of level 0 should wait for more data, returns the maximum bytes that it would write now.
-pub(super) fn postponed_bytes(levels: &[Level]) -> Option<u64> {
-    let (newest, below) = levels.split_first().filter(|(newest, _)| newest.tables >= L0_TABLES)?;
-    let first = below.iter().position(|level| level.tables > 0)?;
-    let mut depths = (0..).zip(&below[first..]);
-    // If all levels exceed their target, which can happen after a snapshot is installed, a new level starts above them.
-    if first > 0 && depths.all(|(depth, level)| level.tables == 0 || exceeds((depth, level))) {
-        return None;
+/// Estimates how much of the next level lies within a table's range.
+fn bytes_below(table: &Table, below: &Run) -> u64 {
+    match below.overlapping(table) {
+        all @ [first, .., last] => bytes(all) - bytes([first, last]) / 2,
+        all => bytes(all),
     }
-    let is_small = newest.runs < L0_RUNS && newest.bytes * L0_SIZE_DIVISOR < below[first].bytes;
-    (is_small && newest.runs > 1 && !has_oversized_level(levels)).then_some(newest.bytes + below[first].bytes)
 }
 
-/// Like [`postponed_bytes`], but for a tree that is receiving a sorted bulk load.
-pub(super) fn bulk_postponed_bytes(levels: &[Level]) -> Option<u64> {
-    let newest = levels.first()?;
-    // A single run, such as a received snapshot, may be moved down without being rewritten.
-    ((2..BULK_L0_RUNS).contains(&newest.runs) && !has_oversized_level(levels)).then_some(newest.bytes + L1_BYTES)
+/// Returns the job that merges tables into `level`.
+fn merge_into(levels: &Levels, mut inputs: Vec<Table>, level: usize) -> Job {
+    let mut below: Vec<_> = inputs.iter().flat_map(|it| levels.compacted[level - 1].overlapping(it)).cloned().collect();
+    below.sort_by_key(|table| table.id());
+    below.dedup_by_key(|table| table.id());
+    inputs.extend(below);
+    Job { inputs, level }
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    const MIB: u64 = 1 << 20;
-
-    /// Calls `postponed_bytes` with the runs and size of level 0 and the sizes of the non-empty lower levels. All sizes
-    /// are in MiB.
-    fn postponed(runs: usize, mib: u64, below: &[(usize, u64)]) -> Option<u64> {
-        let mut levels = [Level::default(); 7];
-        levels[0] = Level { tables: runs, runs, bytes: mib * MIB };
-        for (at, mib) in below {
-            levels[*at] = Level { tables: 1, runs: 1, bytes: mib * MIB };
-        }
-        postponed_bytes(&levels).map(|bytes| bytes / MIB)
+/// Returns the compactions that are due, the most urgent first.
+pub(super) fn due(levels: &Levels) -> Vec<Job> {
+    if bytes(levels.tables()) <= SMALL_TREE_BYTES {
+        let is_due = levels.runs().filter(|run| !run.0.is_empty()).count() >= SMALL_TREE_RUNS;
+        return Vec::from_iter(is_due.then(|| Job { inputs: levels.tables().cloned().collect(), level: DEPTH }));
     }
-
-    #[test]
-    fn level_zero_yields_to_an_oversized_level() {
-        let threshold = |tables, upper: u64, last: u64| {
-            let mut levels = [Level::default(); 7];
-            levels[0] = Level { tables, runs: tables, bytes: MIB };
-            levels[5] = Level { tables: 1, runs: 1, bytes: upper * MIB };
-            levels[6] = Level { tables: 1, runs: 1, bytes: last * MIB };
-            raised_l0_threshold(&levels)
-        };
-        assert_eq!(threshold(8, 257, 500), Some(16));
-        assert_eq!(threshold(8, 257, 9000), Some(8));
-        assert_eq!(threshold(8, 256, 9000), None);
-        assert_eq!(threshold(3, 257, 500), None);
+    let mut jobs = merges(levels);
+    if levels.flushed.len() >= FLUSHED_RUNS {
+        let job = merge_into(levels, levels.flushed_tables(), 1);
+        // Under sustained writes, level 1 must be drained first, or it would grow and be rewritten each time.
+        let is_cheap = bytes(&job.inputs) <= 2 * bytes(&levels.flushed_tables());
+        jobs.insert(if is_cheap { 0 } else { jobs.len() }, job);
     }
+    jobs.extend(rewrites(levels));
+    jobs
+}
 
-    #[test]
-    fn a_bulk_load_accumulates_more_runs() {
-        let is_postponed = |runs, upper: u64| {
-            let mut levels = [Level::default(); 7];
-            levels[0] = Level { tables: runs, runs, bytes: 300 * MIB };
-            levels[5] = Level { tables: 1, runs: 1, bytes: upper * MIB };
-            bulk_postponed_bytes(&levels).is_some()
-        };
-        assert!(is_postponed(BULK_L0_RUNS - 1, 100));
-        assert!(!is_postponed(BULK_L0_RUNS, 100));
-        assert!(!is_postponed(1, 100));
-        assert!(!is_postponed(4, 257));
+/// Returns the merges of tables that are large compared with what they overlap in the next level. Those with the least
+/// overlap come first, so that no level falls far behind.
+fn merges(levels: &Levels) -> Vec<Job> {
+    let mut families = [0; FAMILIES];
+    levels.tables().for_each(|table| families[family(table.first_key())] += bytes([table]));
+    let (halves, mut groups) = (families.map(ratio_in_halves), Vec::new());
+    for (level, pair) in (2..).zip(levels.compacted.windows(2)) {
+        let percent =
+            |table: &Table| 200 * bytes_below(table, &pair[1]) / (halves[family(table.first_key())] * bytes([table]));
+        let is_due = |table: &Table| percent(table) <= 100;
+        let adjacent = pair[0].0.chunk_by(|a, b| is_due(a) && is_due(b)).filter(|tables| is_due(&tables[0]));
+        groups.extend(
+            adjacent.flat_map(|tables| tables.chunks(GROUP_MAX)).map(|group| (percent(&group[0]), group, level)),
+        );
     }
+    groups.sort_by_key(|(percent, ..)| *percent);
+    groups.into_iter().map(|(_, group, level)| merge_into(levels, group.to_vec(), level)).collect()
+}
 
-    #[test]
-    fn small_level_zero_compactions_are_postponed_until_runs_accumulate() {
-        assert_eq!(postponed(4, 4, &[(6, 200)]), Some(204));
-        assert_eq!(postponed(4, 99, &[(6, 200)]), Some(299));
-        assert_eq!(postponed(4, 100, &[(6, 200)]), None);
-        assert_eq!(postponed(15, 15, &[(6, 200)]), Some(215));
-        assert_eq!(postponed(16, 16, &[(6, 200)]), None);
-        assert_eq!(postponed(4, 4, &[(5, 200), (6, 9000)]), Some(204));
-        // The only level exceeds its target, so level 0 goes into a new one.
-        assert_eq!(postponed(4, 4, &[(6, 257)]), None);
-        // The engine may compact the level below first.
-        assert_eq!(postponed(4, 4, &[(5, 257), (6, 500)]), None);
-        assert_eq!(postponed(4, 4, &[(4, 100), (5, 2561), (6, 500)]), None);
+/// Returns the rewrites within a level: of many small tables, and of a pinned one that an earlier release has moved
+/// there.
+fn rewrites(levels: &Levels) -> Vec<Job> {
+    let is_small = |table: &Table| bytes([table]) < TABLE_BYTES_MIN / SMALL_TABLES as u64;
+    let mut jobs = Vec::new();
+    for (level, run) in (1..).zip(&levels.compacted) {
+        let groups = run.0.chunk_by(|a, b| is_small(a) && is_small(b) && family(a.first_key()) == family(b.last_key()));
+        let groups = groups.flat_map(|group| group.chunks(8 * SMALL_TABLES));
+        let due = groups.filter(|group| group.len() >= SMALL_TABLES || group.iter().any(|table| table.is_pinned()));
+        jobs.extend(due.map(|group| Job { inputs: group.to_vec(), level }));
     }
+    jobs
 }

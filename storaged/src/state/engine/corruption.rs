@@ -1,42 +1,20 @@
-//! Detects corruption in a tree and identifies the damaged file (DUR-2). The engine verifies each block that it reads,
-//! but not its file list, and its errors do not name a file.
+//! Detects and locates corruption in tables (DUR-2). lsm-tree verifies each block that it reads, but its errors name
+//! neither the file nor the position.
 
 use crate::state::error::StoreError;
+use lsm_tree::CompressionType;
 use lsm_tree::table::Block;
-use lsm_tree::{AbstractTree, AnyTree, CompressionType};
 use std::fs;
-use std::io::{BufRead, BufReader, ErrorKind, Read, Seek};
+use std::io::{BufRead, BufReader, ErrorKind, Seek};
 use std::os::unix::fs::FileExt;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::OnceLock;
 
-/// Size of the `current` file: the file list's number (u64), its XXH3-128 (u128) and the checksum type (u8), all
-/// little-endian.
-const CURRENT_BYTES: usize = 25;
-const XXH3: u8 = 0;
 /// Sanity limit on the sections of a table. A valid table has far fewer.
 const SECTIONS_MAX: u32 = 256;
 
 pub(crate) fn damaged(path: &Path, message: &str) -> StoreError {
     StoreError::Damaged(format!("{}: {message}", path.display()))
-}
-
-/// Verifies the checksum of the file list that `current` refers to. The list defines which tables exist and how to read
-/// them, so a flipped bit could silently change the state.
-///
-/// # Errors
-/// Returns an error if the list is damaged or cannot be read.
-pub(crate) fn check_file_list(dir: &Path) -> Result<(), StoreError> {
-    let (number, checksum) = read_current(dir)?;
-    let list = dir.join(format!("v{number}"));
-    match fs::read(&list) {
-        Ok(bytes) if xxhash_rust::xxh3::xxh3_128(&bytes) == checksum => Ok(()),
-        Ok(_) => Err(damaged(&list, "checksum mismatch")),
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            Err(damaged(&list, "file is missing, but 'current' refers to it"))
-        }
-        Err(error) => Err(error.into()),
-    }
 }
 
 /// Verifies the whole-file checksum of a table.
@@ -69,45 +47,14 @@ pub(crate) fn check_table(path: &Path, checksum: u128) -> Result<(), StoreError>
     Err(damaged(path, &message))
 }
 
-/// Returns the tables in a tree's file list with their checksums. This works even if the tree cannot be opened.
+/// Checks that a table does not claim too many sections.
 ///
-/// # Errors
-/// Returns an error if the list is damaged or cannot be read.
-pub(crate) fn listed_tables(dir: &Path) -> Result<Vec<(PathBuf, u128)>, StoreError> {
-    fn next<const N: usize>(section: &mut impl Read) -> std::io::Result<[u8; N]> {
-        let mut bytes = [0; N];
-        section.read_exact(&mut bytes).map(|()| bytes)
-    }
-    check_file_list(dir)?;
-    let list = dir.join(format!("v{}", read_current(dir)?.0));
-    let archive = sfa::Reader::new(&list).map_err(|error| store_error(error.into(), &list))?;
-    let section = archive.toc().section(b"tables");
-    let section = section.ok_or_else(|| damaged(&list, "the 'tables' section is missing"))?;
-    let section = &mut section.buf_reader(&list)?;
-    let mut tables = Vec::new();
-    // The engine writes levels, their runs, and for each table its id, checksum type, checksum and a sequence number.
-    for _level in 0..u8::from_le_bytes(next(section)?) {
-        for _run in 0..u8::from_le_bytes(next(section)?) {
-            for _table in 0..u32::from_le_bytes(next(section)?) {
-                let id = u64::from_le_bytes(next(section)?);
-                next::<1>(section)?;
-                let checksum = u128::from_le_bytes(next(section)?);
-                next::<8>(section)?;
-                tables.push((dir.join("tables").join(id.to_string()), checksum));
-            }
-        }
-    }
-    Ok(tables)
-}
-
-/// Checks that no listed table claims too many sections.
-///
-/// The engine allocates memory for the sections before it verifies their checksum, so one flipped bit would abort the
-/// process on every start. The engine detects all other corruption itself.
+/// lsm-tree allocates memory for the sections before it verifies their checksum, so one flipped bit would abort the
+/// process on every start. It detects all other corruption itself.
 ///
 /// # Errors
 /// Returns an error if such a table is damaged or cannot be read.
-pub(super) fn check_section_counts(dir: &Path) -> Result<(), StoreError> {
+pub(super) fn check_section_count(path: &Path, checksum: u128) -> Result<(), StoreError> {
     // A table ends with the offset and length of its section list, which starts with a four-byte magic and the section
     // count.
     let is_too_large = |path: &Path| -> std::io::Result<bool> {
@@ -118,47 +65,10 @@ pub(super) fn check_section_counts(dir: &Path) -> Result<(), StoreError> {
         file.read_exact_at(&mut count, u64::from_le_bytes(offset).saturating_add(4))?;
         Ok(u32::from_le_bytes(count) > SECTIONS_MAX)
     };
-    for (path, checksum) in listed_tables(dir).unwrap_or_default() {
-        if is_too_large(&path).unwrap_or(false) {
-            check_table(&path, checksum)?;
-        }
-    }
-    Ok(())
+    if is_too_large(path).unwrap_or(false) { check_table(path, checksum) } else { Ok(()) }
 }
 
-/// Adds the name of the damaged table to an error from opening a tree. The engine's error does not include it.
-pub(super) fn open_error(error: StoreError, dir: &Path) -> StoreError {
-    let StoreError::Damaged(damage) = error else {
-        return error;
-    };
-    let tables = listed_tables(dir).unwrap_or_default();
-    match tables.iter().find(|(path, _)| !path.exists()) {
-        Some((missing, _)) => damaged(missing, "file is missing"),
-        None => StoreError::Damaged(with_table(damage, tables)),
-    }
-}
-
-/// Returns the number and checksum of the file list that `current` refers to.
-///
-/// # Errors
-/// Returns an error if `current` is damaged, missing or cannot be read.
-pub(crate) fn read_current(dir: &Path) -> Result<(u64, u128), StoreError> {
-    let current = dir.join("current");
-    let bytes = match fs::read(&current) {
-        Err(error) if error.kind() == ErrorKind::NotFound => {
-            return Err(damaged(&current, "file is missing"));
-        }
-        read => read?,
-    };
-    if bytes.len() != CURRENT_BYTES || bytes[CURRENT_BYTES - 1] != XXH3 {
-        return Err(damaged(&current, "file is corrupt"));
-    }
-    let number = u64::from_le_bytes(bytes[..8].try_into().expect("the slice has 8 bytes"));
-    let checksum = u128::from_le_bytes(bytes[8..24].try_into().expect("the slice has 16 bytes"));
-    Ok((number, checksum))
-}
-
-/// Classifies an engine error as either a disk failure or damage to the tree in `path`.
+/// Classifies an error of lsm-tree as either a disk failure or damage to the file `path`.
 pub(super) fn store_error(error: lsm_tree::Error, path: &Path) -> StoreError {
     match error {
         // These kinds indicate damage: a file is missing, or contains invalid offsets or lengths.
@@ -174,38 +84,21 @@ pub(super) fn store_error(error: lsm_tree::Error, path: &Path) -> StoreError {
     }
 }
 
-/// Converts an engine error from an open tree. On damage, it reads all tables to find the damaged one. That is slow, so
-/// the result is cached in `first_damage`.
-pub(super) fn tree_error(
+/// Converts an error from reading a table. Locating damage is slow, so the result is cached in `first_damage`.
+pub(super) fn table_error(
     error: lsm_tree::Error,
-    tree: &AnyTree,
-    dir: &Path,
+    path: &Path,
+    checksum: u128,
     first_damage: &OnceLock<String>,
 ) -> StoreError {
-    match store_error(error, dir) {
-        StoreError::Damaged(damage) => {
-            StoreError::Damaged(first_damage.get_or_init(|| with_table(damage, tables_of(tree).1)).clone())
-        }
+    let locate = |damage| match check_table(path, checksum) {
+        Err(StoreError::Damaged(located)) => located,
+        _ => damage,
+    };
+    match store_error(error, path) {
+        StoreError::Damaged(damage) => StoreError::Damaged(first_damage.get_or_init(|| locate(damage)).clone()),
         other => other,
     }
-}
-
-fn with_table(damage: String, tables: Vec<(PathBuf, u128)>) -> String {
-    // Skip tables that a compaction has since removed. An unreadable table is a different error and is skipped too.
-    for (path, checksum) in tables.iter().filter(|(path, _)| path.exists()) {
-        if let Err(StoreError::Damaged(message)) = check_table(path, *checksum) {
-            return format!("{message} ({damage})");
-        }
-    }
-    damage
-}
-
-/// Returns the number of an open tree's file list, and its tables with their checksums.
-pub(super) fn tables_of(tree: &AnyTree) -> (u64, Vec<(PathBuf, u128)>) {
-    let version = tree.current_version();
-    let tables = version.iter_tables();
-    let tables = tables.map(|table| (table.path.to_path_buf(), table.checksum().into_u128()));
-    (version.id(), tables.collect())
 }
 
 #[cfg(test)]

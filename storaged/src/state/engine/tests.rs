@@ -1,29 +1,175 @@
-//! Tests for the behaviour that the adapter adds to lsm-tree.
-
-use super::compaction_policy::L0_TABLES;
+use super::flush::RUNS_MAX;
 use super::*;
-use crate::state::tree::Tree;
-use lsm_tree::compaction::Leveled;
+use lsm_tree::{AbstractTree, Guard, SequenceNumberCounter};
+use mareedb_ipc::wire::Revision;
+use proptest::prelude::*;
+use std::collections::{BTreeMap, BTreeSet};
+use std::ops::Bound::{Excluded, Included, Unbounded};
 use std::os::unix::fs::FileExt;
+use tempfile::TempDir;
 
 const MIB: u64 = 1 << 20;
+
+fn try_open(dir: &TempDir) -> Result<Engine, StoreError> {
+    Engine::open(dir.path(), Arc::new(Cache::with_capacity_bytes(MIB)))
+}
+
+fn create() -> (Engine, TempDir) {
+    let dir = TempDir::new().unwrap();
+    (try_open(&dir).unwrap(), dir)
+}
+
+fn key(number: u8) -> Vec<u8> {
+    vec![b'd', number]
+}
+
+fn write(engine: &Engine, keys: impl IntoIterator<Item = Vec<u8>>, value: Option<&[u8]>) {
+    let seqno = engine.allocate_seqno();
+    engine.write(keys.into_iter().map(|key| (key, value.map(Bytes::copy_from_slice))), seqno);
+    engine.publish(seqno);
+}
+
+fn flush(engine: &Engine) {
+    engine.seal();
+    engine.flush(CompactionHorizon::default()).unwrap();
+}
+
+fn write_table(engine: &Engine, keys: impl IntoIterator<Item = u8>, value: Option<&[u8]>) {
+    write(engine, keys.into_iter().map(key), value);
+    flush(engine);
+}
+
+fn compact(engine: &Engine) {
+    assert!((0..1_000).any(|_| !engine.compact().unwrap()), "compactions should come to an end");
+}
+
+fn pairs(snapshot: &Snapshot) -> Vec<Pair> {
+    snapshot.range(Unbounded, Unbounded).map(Result::unwrap).collect()
+}
+
+fn files(dir: &TempDir) -> usize {
+    std::fs::read_dir(dir.path().join("tables")).unwrap().count()
+}
+
+/// Opens a tree as releases up to 0.3 do.
+fn open_with_library(dir: &TempDir) -> lsm_tree::AnyTree {
+    lsm_tree::Config::new(dir.path(), SequenceNumberCounter::new(1_000), SequenceNumberCounter::default())
+        .open()
+        .unwrap()
+}
+
+proptest! {
+    #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
+
+    /// SM-4
+    #[test]
+    fn every_snapshot_matches_a_map(steps in prop::collection::vec(any::<[u8; 4]>(), 150)) {
+        check_against_a_map(&steps);
+    }
+
+    #[test]
+    fn a_list_of_arbitrary_tables_is_decoded_or_rejected(bytes in prop::collection::vec(0..3_u8, 0..200)) {
+        let levels = file_list::decode_tables(&[&[7], &bytes[..]].concat());
+        prop_assert!(levels.is_none_or(|levels| levels.len() == 7));
+    }
+}
+
+fn check_against_a_map(steps: &[[u8; 4]]) {
+    let (mut engine, dir) = create();
+    let (mut map, mut held) = (BTreeMap::new(), Vec::new());
+    for [action, space, first, count] in steps.iter().copied() {
+        let space = b"addddgkx"[usize::from(space % 8)];
+        let keys = (0..=count % 40).map(|at| vec![space, first.wrapping_add(at * (1 + count % 5))]);
+        let value = (action % 5 > 0).then(|| Bytes::from(vec![action; 200]));
+        let (seqno, mut changes) = (engine.allocate_seqno(), keys.map(|key| (key, value.clone())).collect::<Vec<_>>());
+        if action % 16 == 0 {
+            let mut staged = Staged::default();
+            changes.chunks_mut(4).for_each(|part| engine.stage(&mut staged, part, seqno).unwrap());
+            engine.write_parts(staged);
+        } else {
+            engine.write(changes.clone(), seqno);
+        }
+        if action % 8 == 0 {
+            held.push((engine.snapshot(), map.clone()));
+        }
+        engine.publish(seqno);
+        for (key, value) in changes {
+            match value {
+                Some(value) => map.insert(key, value),
+                None => map.remove(&key),
+            };
+        }
+        match action / 16 {
+            0..=5 => flush(&engine),
+            6..=9 => drop(engine.compact().unwrap()),
+            10 | 11 => engine
+                .table_ids()
+                .into_iter()
+                .skip((count % 3).into())
+                .step_by(3)
+                .for_each(|id| _ = engine.purge(id, 8).unwrap()),
+            12 if count < 64 => {
+                flush(&engine);
+                held.drain(..).for_each(|(snapshot, map)| assert_eq!(pairs(&snapshot), Vec::from_iter(map)));
+                drop(engine);
+                engine = try_open(&dir).unwrap();
+            }
+            _ => {}
+        }
+        let (snapshot, from, to) = (engine.snapshot(), key(first / 2), key(first / 2 + count / 2));
+        let expected: Vec<_> =
+            map.range(from.clone()..to.clone()).map(|(key, value)| (key.clone(), value.clone())).collect();
+        assert_eq!(snapshot.get(&from).unwrap().as_ref(), map.get(&from));
+        assert!(snapshot.range(Included(from.clone()), Excluded(to.clone())).map(Result::unwrap).eq(expected.clone()));
+        assert!(snapshot.range_backwards(from, Excluded(to)).map(Result::unwrap).eq(expected.into_iter().rev()));
+    }
+    flush(&engine);
+    compact(&engine);
+    held.into_iter().for_each(|(snapshot, map)| assert_eq!(pairs(&snapshot), Vec::from_iter(map)));
+    compact(&engine);
+    assert_eq!(files(&dir), engine.table_ids().len());
+    drop(engine);
+    // A node can be rolled back to an earlier release.
+    let library = open_with_library(&dir);
+    library.compact(Arc::new(lsm_tree::compaction::Leveled::default().with_l0_threshold(1)), 0).unwrap();
+    assert_eq!(library.iter(u64::MAX, None).map(|it| it.key().unwrap()).count(), map.len());
+    for (key, value) in map {
+        assert_eq!(library.get(key, u64::MAX).unwrap().unwrap(), value);
+    }
+}
+
+#[test]
+fn tables_of_an_earlier_release_are_read_and_lose_their_pinned_index() {
+    let dir = TempDir::new().unwrap();
+    let library = open_with_library(&dir);
+    for seqno in 1..=3 {
+        (0..100).for_each(|number| _ = library.insert(key(number), [seqno; 200], seqno.into()));
+    }
+    library.flush_active_memtable(0).unwrap();
+    library.compact(Arc::new(lsm_tree::compaction::MoveDown(0, 6)), 0).unwrap();
+    drop(library);
+    let engine = try_open(&dir).unwrap();
+    let expected: Vec<_> = (0..100).map(|number| (key(number), Bytes::from_static(&[3; 200]))).collect();
+    for is_pinned in [true, false] {
+        assert_eq!(engine.levels().tables().any(|table| table.is_pinned()), is_pinned);
+        assert_eq!(pairs(&engine.snapshot()), expected);
+        assert!(engine.snapshot().range_backwards(key(0), Unbounded).flatten().eq(expected.iter().rev().cloned()));
+        compact(&engine);
+    }
+}
 
 /// DUR-2
 #[test]
 fn any_flipped_bit_in_a_table_is_reported_or_harmless() {
-    let dir = tempfile::tempdir().unwrap();
-    let open = || Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(MIB)));
-    let tree = open().unwrap();
-    tree.insert(b"key".to_vec(), b"value", tree.allocate_seqno());
-    tree.rotate();
-    tree.flush(0).unwrap();
-    let (path, _) = tree.file_list().1.remove(0);
-    drop(tree);
+    let (engine, dir) = create();
+    write_table(&engine, [1], Some(b"value"));
+    let (path, _) = engine.file_list().1.remove(0);
+    drop(engine);
     let original = std::fs::read(&path).unwrap();
     let file = std::fs::File::options().write(true).open(&path).unwrap();
     for (at, byte) in (0..).zip(original) {
         file.write_all_at(&[byte ^ 0x80], at).unwrap();
-        match open().and_then(|tree| tree.get(b"key", tree.next_seqno())) {
+        match try_open(&dir).and_then(|engine| engine.snapshot().get(&key(1))) {
             Ok(value) => assert_eq!(value.as_deref(), Some(&b"value"[..]), "byte {at}"),
             Err(StoreError::Damaged(message)) => assert!(message.contains("tables/"), "{message}"),
             Err(other) => panic!("byte {at}: {other}"),
@@ -32,252 +178,160 @@ fn any_flipped_bit_in_a_table_is_reported_or_harmless() {
     }
 }
 
-/// lsm-tree would delete obsolete files under the lock that every read and write acquires, which can take seconds.
+/// The next file list is a pipe, so the compaction blocks on it as it would on a slow disk.
 #[test]
-fn obsolete_files_are_not_removed_by_the_engine() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(1 << 20))).unwrap();
-    let files = || std::fs::read_dir(dir.path().join("tables")).unwrap().count();
-    for _ in 0..L0_TABLES {
-        lsm.insert(b"key".to_vec(), b"value", lsm.allocate_seqno());
-        lsm.rotate();
-        lsm.flush(lsm.next_seqno()).unwrap();
-    }
-    let snapshot = lsm.snapshot(lsm.next_seqno());
-    assert!(lsm.compact(lsm.next_seqno()).unwrap());
-    let compacted = L0_TABLES + 1;
-    assert_eq!(files(), compacted);
-    // Write new file lists until none refers to the obsolete files.
-    for _ in 0..2 {
-        lsm.allocate_seqno();
-        let nothing = Arc::new(MoveDown(1, 1));
-        lsm.tree.compact(nothing, lsm.next_seqno()).unwrap();
-    }
-    assert_eq!(lsm.tree.version_free_list_len(), 1);
-    lsm.obsolete.remove_unlisted(&lsm.tree);
-    assert!(!lsm.has_obsolete());
-    // Closing a snapshot must not delete files, because consensusd waits for that call.
-    drop(snapshot);
-    assert_eq!(files(), compacted);
-    lsm.obsolete.remove_unlisted(&lsm.tree);
-    assert_eq!(files(), 1);
-}
-
-#[test]
-fn compaction_is_postponed_while_disk_space_allows() {
-    let compacted = |free_bytes| {
-        let dir = tempfile::tempdir().unwrap();
-        let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
-        let lsm = Lsm::open(dir.path(), cache).unwrap();
-        let write = |bytes: usize| {
-            lsm.insert(b"key".to_vec(), &vec![7; bytes], lsm.allocate_seqno());
-            lsm.rotate();
-            lsm.flush(0).unwrap();
-        };
-        for _ in 0..L0_TABLES {
-            write(250_000);
-        }
-        assert!(lsm.compact(0).unwrap());
-        for _ in 0..L0_TABLES {
-            write(10);
-        }
-        lsm.with_free_bytes(free_bytes).compact(0).unwrap()
-    };
-    // The compaction writes one megabyte.
-    assert!(!compacted(|_| Ok(RESERVE_BYTES + 100 * MIB)));
-    assert!(compacted(|_| Ok(RESERVE_BYTES + 1_500_000)));
-    assert!(!compacted(|_| Ok(RESERVE_BYTES + 500_000)));
-}
-
-/// Writes a table into an empty level. If `value` is `None`, the table holds tombstones.
-fn write_table(lsm: &Lsm, level: u8, keys: impl Iterator<Item = u8>, value: Option<&[u8]>) {
-    for key in keys {
-        match value {
-            Some(value) => lsm.insert(vec![b'd', key], value, lsm.allocate_seqno()),
-            None => lsm.remove(vec![b'd', key], lsm.allocate_seqno()),
-        }
-    }
-    lsm.rotate();
-    lsm.flush(0).unwrap();
-    lsm.tree.compact(Arc::new(MoveDown(0, level)), 0).unwrap();
-}
-
-fn open(dir: &Path) -> Lsm {
-    Lsm::open(dir, Arc::new(Cache::with_capacity_bytes(MIB))).unwrap()
-}
-
-#[test]
-fn compacting_deeper_levels_needs_space_for_the_input() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = open(dir.path());
-    for level in [6, 5] {
-        write_table(&lsm, level, 0..100, Some(&[level; 1_000]));
-    }
-    let strategy = Leveled::default().with_table_target_size(10_000);
-    let compact = |lsm: &Lsm| lsm.compact_leveled(&mut lsm.compaction_lock.lock(), strategy.clone(), 0);
-    let lsm = lsm.with_free_bytes(|_| Ok(RESERVE_BYTES + 150_000));
-    assert!(compact(&lsm).unwrap_err().is_disk_full());
-    let lsm = lsm.with_free_bytes(|_| Ok(RESERVE_BYTES + 250_000));
-    assert!(compact(&lsm).unwrap());
-    assert_eq!(lsm.tables()[5], 0);
-}
-
-#[test]
-fn flushes_continue_without_space_to_compact_level_zero_into_the_next_level() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = open(dir.path());
-    write_table(&lsm, 6, 0..200, Some(&[6; 10_000]));
-    let lsm = lsm.with_free_bytes(|_| Ok(RESERVE_BYTES + MIB));
-    for _ in 0..=RUNS_MAX {
-        lsm.remove(b"d\x07".to_vec(), lsm.allocate_seqno());
-        lsm.rotate();
-        lsm.flush(0).unwrap();
-    }
-    assert_eq!(lsm.tables(), [1, 0, 0, 0, 0, 1, 1]);
-    assert_eq!(lsm.get(b"d\x07", u64::MAX).unwrap(), None);
-}
-
-#[test]
-fn only_lookups_above_all_current_keys_are_skipped() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = open(dir.path());
-    write_table(&lsm, 6, [5, 3].into_iter(), Some(b"value"));
-    assert!(lsm.appends.is_known_absent(b"d\x06"));
-    assert!(!lsm.appends.is_known_absent(b"s-state"));
-    assert!(lsm.get(b"d\x05", u64::MAX).unwrap().is_some());
-    drop(lsm);
-    let lsm = open(dir.path());
-    lsm.insert(b"d\x01".to_vec(), b"value", lsm.allocate_seqno());
-    assert!(lsm.get(b"d\x05", u64::MAX).unwrap().is_some());
-}
-
-fn pairs(tree: &Arc<Tree>) -> Vec<Pair> {
-    tree.pin().range(Bound::Unbounded, Bound::Unbounded).map(Result::unwrap).collect()
-}
-
-#[test]
-fn evacuations_free_dead_tables_and_preserve_reads_even_if_interrupted() {
-    for is_oldest_first in [true, false] {
-        let dir = tempfile::tempdir().unwrap();
-        let lsm = open(dir.path());
-        write_table(&lsm, 6, 0..200, Some(&[6; 1_000]));
-        write_table(&lsm, 5, (100..250).step_by(2), Some(&[5; 1_000]));
-        // The table of level 5 contains this one, whose tombstones also hide values in level 6.
-        write_table(&lsm, 4, 110..240, None);
-        write_table(&lsm, 3, [0, 150, 255].into_iter(), Some(b"new"));
-        let mut tree = Tree::with_engine(Box::new(lsm), dir.path()).unwrap();
-        let (expected, mut ids) = (pairs(&tree), tree.table_ids().split_off(2));
-        if is_oldest_first {
-            ids.reverse();
-        }
-        for (id, is_flushed) in ids.into_iter().flat_map(|id| [(id, false), (id, true)]) {
-            let flush = || if is_flushed { tree.flush() } else { Err(StoreError::Rejected("crash".into())) };
-            let pin = tree.pin();
-            assert_eq!(tree.evacuate(id, 4, flush).ok(), is_flushed.then_some(true));
-            assert_eq!(pin.get(b"d\x01").unwrap().unwrap()[..], [6; 1_000]);
-            assert_eq!(pairs(&tree), expected);
-            drop((pin, tree));
-            tree = Tree::with_engine(Box::new(open(dir.path())), dir.path()).unwrap();
-            assert_eq!(pairs(&tree), expected);
-        }
-        assert!(tree.table_bytes() < 130_000, "{} bytes for 114 values", tree.table_bytes());
-    }
-}
-
-#[test]
-fn an_evacuation_keeps_live_tables_and_concurrent_writes() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = open(dir.path());
-    write_table(&lsm, 6, 0..100, Some(&[6; 1_000]));
-    let tree = Tree::with_engine(Box::new(lsm), dir.path()).unwrap();
-    let id = tree.table_ids()[0];
-    assert!(!tree.evacuate(id, 4, || tree.flush()).unwrap());
-    tree.write((0..50).map(|key| (vec![b'd', key], None))).publish();
-    let flush_and_write_within_the_range = || {
-        tree.flush()?;
-        tree.write([(b"d\x07".to_vec(), Some("new".into()))]).publish();
-        tree.flush()
-    };
-    assert!(!tree.evacuate(id, 4, flush_and_write_within_the_range).unwrap());
-    assert!(tree.evacuate(id, 4, || tree.flush()).unwrap());
-    assert_eq!(pairs(&tree).len(), 51);
-}
-
-#[test]
-fn an_idle_tree_does_not_keep_the_memtable_that_it_has_flushed() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(MIB))).unwrap();
-    let inner = lsm.tree.clone();
-    let tree = Tree::with_engine(Box::new(lsm), dir.path()).unwrap();
-    tree.write((0..10_000u32).map(|key| (key.to_be_bytes().to_vec(), Some(Bytes::from_static(&[7; 100]))))).publish();
-    tree.flush().unwrap();
-    let run_idle_maintenance = || (0..3).for_each(|_| drop(tree.compact()));
-    run_idle_maintenance();
-    assert_eq!(inner.version_memtable_size_sum(), 0);
-    tree.write([(b"unflushed".to_vec(), Some(Bytes::from(vec![7; 1_000])))]).publish();
-    let list = inner.current_version().id();
-    run_idle_maintenance();
-    assert_eq!(inner.current_version().id(), list, "no further file list should be written");
-}
-
-/// Writes wait for the flush, so it should not wait for a second compaction.
-#[test]
-fn a_flush_that_waited_for_a_compaction_does_not_compact_again() {
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(1 << 20))).unwrap();
-    let write = || {
-        lsm.insert(b"key".to_vec(), b"value", lsm.allocate_seqno());
-        lsm.rotate();
-    };
-    for _ in 0..RUNS_MAX {
-        write();
-        lsm.flush(0).unwrap();
-    }
-    write();
-    let mut compactions = lsm.compaction_lock.lock();
-    let (sender, receiver) = std::sync::mpsc::channel();
+fn reads_and_writes_do_not_wait_for_the_disk_writes_of_a_compaction() {
+    let (engine, dir) = create();
+    (0..4).for_each(|_| write_table(&engine, [1], Some(b"old")));
+    let list = file_list::path(dir.path(), engine.levels().number + 1);
+    nix::unistd::mkfifo(&list, nix::sys::stat::Mode::S_IRWXU).unwrap();
     std::thread::scope(|scope| {
-        let flush = scope.spawn(|| {
-            sender.send(nix::unistd::gettid()).unwrap();
-            lsm.flush(0)
-        });
-        let stat = format!("/proc/self/task/{}/stat", receiver.recv().unwrap());
-        // Wait until the flush thread sleeps on the lock.
-        while !std::fs::read_to_string(&stat).unwrap().contains(") S ") {
+        scope.spawn(|| engine.compact());
+        while !engine.durability_unknown.is_locked() {
             std::thread::yield_now();
         }
-        assert!(lsm.compact_by_policy(&mut compactions, 0).unwrap());
-        drop(compactions);
-        flush.join().unwrap().unwrap();
+        write(&engine, [key(2)], Some(b"new"));
+        assert_eq!(pairs(&engine.snapshot()).len(), 2);
+        std::fs::read(&list).unwrap();
     });
-    assert_eq!(*lsm.compaction_lock.lock(), 1);
-    assert_eq!(lsm.tree.l0_run_count(), 1);
+}
+
+#[test]
+fn closing_a_snapshot_leaves_the_removal_of_its_files_to_the_next_compaction() {
+    let (engine, dir) = create();
+    (0..4).for_each(|_| write_table(&engine, [1], Some(b"value")));
+    let snapshot = engine.snapshot();
+    compact(&engine);
+    drop(snapshot);
+    assert_eq!(files(&dir), 5);
+    compact(&engine);
+    assert_eq!(files(&dir), 1);
+}
+
+#[test]
+fn overwriting_a_few_keys_does_not_rewrite_idle_data() {
+    let (engine, _dir) = create();
+    write_table(&engine, 0..200, Some(&[6; 1_000]));
+    let idle = engine.table_ids()[0];
+    for round in 0..40 {
+        write(&engine, [vec![b'c', round], key(0), key(199), vec![b'h', 0, round], b"s".to_vec()], Some(&[round; 200]));
+        flush(&engine);
+        compact(&engine);
+    }
+    assert!(engine.table_ids().contains(&idle));
+    assert!(engine.levels().flushed.len() < compaction_policy::FLUSHED_RUNS);
+}
+
+/// The tables of a received snapshot do not overlap, and may occupy most of the disk.
+#[test]
+fn appended_tables_reach_the_last_level_without_space_and_without_pinned_indexes() {
+    let (engine, _dir) = create();
+    (0..5).for_each(|number| write_table(&engine, [number], Some(&[number; 10_000])));
+    let engine = engine.with_free_bytes(|_| Ok(0));
+    assert!(engine.compact().unwrap());
+    assert_eq!(engine.levels().compacted[5].0.iter().filter(|table| !table.is_pinned()).count(), 5);
+}
+
+#[test]
+fn flushes_continue_without_space_for_ordinary_compactions() {
+    let (engine, dir) = create();
+    write_table(&engine, 0..200, Some(&[6; 10_000]));
+    let engine = engine.with_free_bytes(|_| Ok(2 * MIB));
+    (0..RUNS_MAX + 5).for_each(|_| write_table(&engine, [7], None));
+    assert!(engine.levels().flushed.len() < RUNS_MAX);
+    drop(engine);
+    assert_eq!(pairs(&try_open(&dir).unwrap().snapshot()).len(), 199);
+}
+
+#[test]
+fn a_purge_needs_space_only_for_live_entries_and_trusts_only_durable_deletes() {
+    let (engine, _dir) = create();
+    write_table(&engine, 0..200, Some(&[6; 10_000]));
+    let (id, engine) = (engine.table_ids()[0], engine.with_free_bytes(|_| Ok(MIB + 500_000)));
+    write(&engine, (0..100).map(key), None);
+    assert!(!engine.purge(id, 8).unwrap());
+    flush(&engine);
+    assert!(engine.purge(id, 8).unwrap_err().is_disk_full());
+    write_table(&engine, 100..190, None);
+    assert!(engine.table_ids().into_iter().rev().all(|id| engine.purge(id, 8).unwrap()));
+    assert_eq!(engine.levels().tables().map(|table| table.metadata.item_count).sum::<u64>(), 10);
+}
+
+/// SM-1
+#[test]
+fn staged_parts_are_invisible_and_temporary_until_their_batch_is_complete() {
+    let (engine, dir) = create();
+    let stage = |seqno| {
+        let mut staged = Staged::default();
+        for part in 0..20 {
+            engine
+                .stage(&mut staged, &mut [part, 100 + part].map(|it| (key(it), Some("value".into()))), seqno)
+                .unwrap();
+        }
+        staged
+    };
+    drop(stage(engine.allocate_seqno()));
+    assert_eq!(files(&dir), 0);
+    let seqno = engine.allocate_seqno();
+    engine.write_parts(stage(seqno));
+    assert_eq!(pairs(&engine.snapshot()), []);
+    engine.publish(seqno);
+    assert_eq!(pairs(&engine.snapshot()).len(), 40);
+    // A crash before the flush runs no destructors.
+    std::mem::forget(engine);
+    assert_eq!((pairs(&try_open(&dir).unwrap().snapshot()), files(&dir)), (vec![], 0));
+}
+
+fn history(key: &[u8], superseded: u64) -> Vec<u8> {
+    keys::superseded(key, Revision(superseded - 1), Revision(superseded))
 }
 
 /// SM-6
 #[test]
-fn a_cleanup_flush_omits_only_expired_history_and_shadowed_versions() {
-    use mareedb_ipc::wire::Revision;
-    let dir = tempfile::tempdir().unwrap();
-    let lsm = open(dir.path());
-    write_table(&lsm, 6, 0..2, Some(b"old"));
-    let lsm = lsm.with_free_bytes(|_| Ok(2 * MIB));
-    let history = |at| crate::state::keys::superseded(b"key", Revision(at - 1), Revision(at));
-    let large = vec![7; 1 << 20];
-    lsm.insert(history(9), &large, lsm.allocate_seqno());
-    lsm.insert(history(10), b"kept", lsm.allocate_seqno());
-    lsm.insert(b"d\0".to_vec(), &large, lsm.allocate_seqno());
-    lsm.rotate();
-    let earlier_read = lsm.next_seqno();
-    lsm.remove(b"d\0".to_vec(), lsm.allocate_seqno());
-    lsm.rotate();
+fn a_flush_omits_only_expired_history_and_shadowed_versions() {
+    let (engine, dir) = create();
+    write_table(&engine, 0..2, Some(b"old"));
+    let (engine, large) = (engine.with_free_bytes(|_| Ok(2 * MIB)), vec![7; 1 << 20]);
+    write(&engine, [history(b"key", 9), key(0)], Some(&large));
+    write(&engine, [history(b"key", 10)], Some(b"kept"));
+    engine.seal();
+    let earlier_read = engine.snapshot();
+    write(&engine, [key(0)], None);
+    engine.seal();
     let horizon = |at| CompactionHorizon { revision: Revision(at), seqno: 0 };
-    assert!(lsm.flush(0).unwrap_err().is_disk_full());
-    assert!(lsm.check_cleanup_flush(horizon(9), 0).unwrap_err().is_disk_full());
-    lsm.check_cleanup_flush(horizon(10), 0).unwrap();
-    lsm.flush_for_cleanup(horizon(10), 0).unwrap();
-    assert_eq!(lsm.get(b"d\0", earlier_read).unwrap().unwrap(), large);
-    drop(lsm);
-    let stored: Vec<_> = open(dir.path()).range(Bound::Unbounded, Bound::Unbounded, u64::MAX).flatten().collect();
-    assert_eq!(stored, [(b"d\x01".to_vec(), "old".into()), (history(10), "kept".into())]);
+    assert!(engine.check_flush(horizon(10), 0, Urgency::Normal).unwrap_err().is_disk_full());
+    assert!(engine.check_flush(horizon(9), 0, Urgency::Cleanup).unwrap_err().is_disk_full());
+    engine.check_flush(horizon(10), 0, Urgency::Cleanup).unwrap();
+    engine.flush(horizon(10)).unwrap();
+    assert_eq!(earlier_read.get(&key(0)).unwrap().unwrap(), large);
+    drop(engine);
+    assert_eq!(
+        pairs(&try_open(&dir).unwrap().snapshot()),
+        [(key(1), "old".into()), (history(b"key", 10), "kept".into())]
+    );
+}
+
+#[test]
+fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
+    let (engine, _dir) = create();
+    let removed = keys::history(b"b", Revision(1));
+    for (keys, value) in [
+        (vec![key(0), removed.clone()], Some(&[0; 9_000][..])),
+        (vec![removed.clone()], None),
+        (vec![history(b"c", 2)], Some(b"v")),
+    ] {
+        write(&engine, keys, value);
+        flush(&engine);
+    }
+    let (before, horizon) = (engine.snapshot(), |seqno| CompactionHorizon { revision: Revision(3), seqno });
+    let stored = |snapshot: &Snapshot| BTreeSet::from_iter(pairs(snapshot).into_iter().map(|(key, _)| key));
+    // The table's batch may have superseded other versions, so the table must stay.
+    engine.set_horizon(horizon(before.seqno() - 1));
+    compact(&engine);
+    assert_eq!(stored(&engine.snapshot()), stored(&before));
+    assert!(engine.newly_expired_bytes(horizon(before.seqno())) > 0);
+    engine.set_horizon(horizon(before.seqno()));
+    compact(&engine);
+    assert_eq!((stored(&engine.snapshot()), stored(&before).len()), ([key(0)].into(), 2));
+    assert_eq!(engine.levels().tables().map(|table| table.tombstone_count()).sum::<u64>(), 1);
 }

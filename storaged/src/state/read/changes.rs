@@ -5,7 +5,9 @@
 //! replicas, so the digest excludes these pairs. Compaction drops them together with the versions of the same age
 //! ([`crate::state::engine::compaction_horizon`]).
 
+use super::events::EventReader;
 use super::query::{self, View};
+use super::stored::Stored;
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::keys::{self, HistorySpace};
@@ -14,19 +16,31 @@ use crate::state::records::change_list::{ListedChange, RetainedChange, decode_ch
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::Item;
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{Change, ChangeKind, ChangesPage, ChangesQuery, Detail, Position};
+use parking_lot::Mutex;
+use std::collections::VecDeque;
 use std::ops::{Bound, ControlFlow};
 
 /// Number of scanned changes, matching or not, after which a page stops at the end of the current revision. The scan
 /// blocks other reads.
 const SCAN_CHANGES_MAX: usize = if cfg!(test) { 7 } else { 2_000 };
 
+/// The number of positions within large revisions that a replica remembers.
+const BOOKMARKS_MAX: usize = 64;
+
+/// Positions at which pages have ended within a revision, each with the key of its `c` pair. Without them, every page
+/// of a large revision would scan it from the start.
+pub(crate) type Bookmarks = Mutex<VecDeque<(Position, Vec<u8>)>>;
+
 /// A page of changes under construction.
 struct PageBuilder<'a> {
     view: &'a View,
-    space: HistorySpace,
+    events: EventReader<'a>,
+    /// The batch that wrote the pair that is being scanned.
+    seqno: u64,
+    /// Whether the scan has passed the key of the cursor.
+    is_past_key: bool,
     request: &'a ChangesQuery,
     bytes_max: usize,
     page: ChangesPage,
@@ -37,15 +51,7 @@ struct PageBuilder<'a> {
 }
 
 impl PageBuilder<'_> {
-    fn item(&self, key: &[u8], at: Revision, with_value: bool) -> Result<Option<Item>, StoreError> {
-        let mut item = query::get(&self.view.pin, key, Some((at, self.space)))?;
-        if let Some(item) = item.as_mut().filter(|_| !with_value) {
-            item.value.clear();
-        }
-        Ok(item)
-    }
-
-    fn change(&self, (revision, kind, user, key): ListedChange<'_>) -> Result<Change, StoreError> {
+    fn change(&mut self, (revision, kind, user, key): ListedChange<'_>) -> Result<Change, StoreError> {
         let mut change = Change {
             revision,
             key: Bytes::copy_from_slice(key),
@@ -55,11 +61,15 @@ impl PageBuilder<'_> {
             previous: None,
         };
         if let Detail::Items { values, previous } = self.request.detail {
+            let load = |stored: Option<Stored>| stored.map(|it| it.item(&self.view.pin, !values)).transpose();
             if !kind.is_deletion {
-                change.item = self.item(key, revision, values)?;
+                change.item = load(self.events.written(&change.key, revision, self.seqno)?)?;
             }
-            if previous && revision > self.view.state.compacted {
-                change.previous = self.item(key, Revision(revision.0 - 1), values)?;
+            // A native lock key can count as created although it existed (LEASE-7).
+            let is_new =
+                self.view.state.is_etcd && change.item.as_ref().is_some_and(|it| it.create_revision == revision);
+            if previous && !is_new && revision > self.view.state.compacted {
+                change.previous = load(self.events.replaced(&change.key, revision, self.seqno)?)?;
             }
         }
         Ok(change)
@@ -69,7 +79,15 @@ impl PageBuilder<'_> {
     fn push(&mut self, listed: ListedChange<'_>) -> Result<ControlFlow<()>, StoreError> {
         let (revision, kind, _, key) = listed;
         // WATCH-4: this is the only place where a change is compared with the cursor.
-        if !self.request.after.is_before(revision, key) {
+        let after = &self.request.after;
+        // The changes of an etcd revision are not in key order.
+        let is_new = if self.view.state.is_etcd && revision == after.revision {
+            self.is_past_key
+        } else {
+            after.is_before(revision, key)
+        };
+        if !is_new {
+            self.is_past_key = revision == after.revision && after.key.as_deref() == Some(key);
             return Ok(ControlFlow::Continue(()));
         }
         if revision > self.request.until {
@@ -114,13 +132,27 @@ impl PageBuilder<'_> {
         ControlFlow::Break(())
     }
 
-    fn read_recent(&mut self, from: Revision) -> Result<(), StoreError> {
-        for pair in self.view.pin.range(Bound::Included(keys::changes(from, 0)), after_prefix(b"c")) {
-            for change in decode_changes(&pair?.1) {
+    fn read_recent(&mut self, from: Revision, bookmarks: &Bookmarks) -> Result<(), StoreError> {
+        let marked = bookmarks.lock().iter().find(|(at, _)| *at == self.request.after).map(|(_, pair)| pair.clone());
+        // This is the pair of the last returned change.
+        let mut last_pair = marked.unwrap_or_else(|| keys::changes(from, 0));
+        let mut pairs = self.view.pin.stored().range(Bound::Included(last_pair.clone()), after_prefix(b"c"));
+        'pairs: while let Some((pair, list)) = pairs.next().transpose()? {
+            self.seqno = pairs.written_at();
+            for change in decode_changes(&list) {
+                let returned = self.page.changes.len();
                 if self.push(change?)?.is_break() {
-                    return Ok(());
+                    break 'pairs;
+                }
+                if self.page.changes.len() > returned {
+                    last_pair.clone_from(&pair);
                 }
             }
+        }
+        if self.page.upto.key.is_some() {
+            let mut bookmarks = bookmarks.lock();
+            bookmarks.truncate(BOOKMARKS_MAX - 1);
+            bookmarks.push_front((self.page.upto.clone(), last_pair));
         }
         Ok(())
     }
@@ -147,6 +179,7 @@ pub(crate) fn page(
     request: &ChangesQuery,
     bytes_max: usize,
     rebuild: Option<u64>,
+    bookmarks: &Bookmarks,
 ) -> Result<Result<ChangesPage, ReadError>, StoreError> {
     if let Err(rejection) =
         view.check_range(|range| request.filter.ranges().iter().all(|(start, end)| range.covers(start, end)))
@@ -177,10 +210,20 @@ pub(crate) fn page(
             Ok(retained) => retained,
         };
     let space = retained.map_or(HistorySpace::Recent, |_| HistorySpace::Retained);
-    let mut reading =
-        PageBuilder { view, space, request, bytes_max, page, bytes: 0, scanned: 0, revision: Revision(0) };
+    let mut reading = PageBuilder {
+        view,
+        events: EventReader::new(&view.pin, space),
+        seqno: 0,
+        is_past_key: false,
+        request,
+        bytes_max,
+        page,
+        bytes: 0,
+        scanned: 0,
+        revision: Revision(0),
+    };
     match retained {
-        None => reading.read_recent(after.last_complete_revision().next())?,
+        None => reading.read_recent(after.last_complete_revision().next(), bookmarks)?,
         Some(id) => reading.read_retained(id, after.last_complete_revision().next())?,
     }
     Ok(Ok(reading.page))

@@ -1,18 +1,18 @@
 //! Reads keys and ranges from a pinned tree, at any readable revision.
 
+use super::range::{self, ReadPoint, current_bounds, history_bounds};
 use super::sorted::TopKeys;
-use crate::state::engine;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, HistorySpace};
 use crate::state::records::{StateRecord, Version};
-use crate::state::tree::{Pin, TreeSnapshot, after_prefix};
+use crate::state::tree::{Pin, after_prefix};
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Item, Order};
+use mareedb_ipc::wire::stable::command::{Item, Order, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::forwarded::{ReadError, Sorted};
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::world::{Failpoint, failpoint};
-use std::iter::Peekable;
+
 use std::ops::Bound;
 
 /// Maximum number of keys in a range that is sorted by revision. Each page scans the whole range.
@@ -20,15 +20,14 @@ const SORT_KEYS_MAX: u64 = 1_000_000;
 /// Maximum size of the keys and values in a range that is sorted by revision.
 const SORT_BYTES_MAX: u64 = 256 << 20;
 
-/// A past revision and the keyspace that holds its versions.
-pub(crate) type ReadPoint = (Revision, HistorySpace);
-
 /// The parts of the state record that a read needs.
 pub(crate) struct ViewState {
     pub(crate) applied_index: u64,
     pub(crate) clock: Revision,
     pub(crate) oldest: Revision,
     pub(crate) changes_since: Revision,
+    records_changes: bool,
+    pub(super) is_etcd: bool,
     /// The oldest revision at which keys can be read in the etcd key space, and 0 in other groups.
     pub(crate) compacted: Revision,
     pub(crate) is_restoring: bool,
@@ -53,6 +52,8 @@ impl View {
             clock: state.clock,
             oldest: state.oldest.max(floor),
             changes_since: state.extension.changes_since,
+            records_changes: state.level >= WATCH_LEVEL,
+            is_etcd: state.etcd.is_some(),
             compacted: state.etcd.map_or(Revision(0), |_| state.oldest_readable()),
             is_restoring: state.extension.is_restoring(),
             range: state.partition.range.clone(),
@@ -104,21 +105,23 @@ impl View {
         }
     }
 
-    /// Selects the history from which to read `[start, end)` at revision `at`.
+    /// Selects the history from which to read `[start, end)` at revision `at`. The newest revision needs none.
     ///
     /// # Errors
     /// Returns an error if the revision is in the future or has been compacted.
-    pub(crate) fn at(&self, start: &[u8], end: &[u8], at: Revision) -> Result<ReadPoint, ReadError> {
+    pub(crate) fn at(&self, start: &[u8], end: &[u8], at: Revision) -> Result<Option<ReadPoint>, ReadError> {
         // LIN-3: the value of a key at a future revision may still change.
         if at > self.state.clock {
             return Err(ReadError::FutureRevision { newest: self.state.clock });
         }
         let retained = self.retained_for(&[(start, end)], at, self.state.compacted)?;
-        Ok((at, retained.map_or(HistorySpace::Recent, |_| HistorySpace::Retained)))
+        let space = retained.map_or(HistorySpace::Recent, |_| HistorySpace::Retained);
+        let has_changes = retained.is_none() && self.state.records_changes && at >= self.state.changes_since;
+        Ok((at < self.state.clock).then_some(ReadPoint { revision: at, space, has_changes }))
     }
 
     /// Returns the oldest revision at which a key can be read.
-    pub(crate) fn oldest_of(&self, key: &[u8]) -> ReadPoint {
+    pub(crate) fn oldest_of(&self, key: &[u8]) -> (Revision, HistorySpace) {
         match self.state.retained.iter().find(|(prefix, ..)| key.starts_with(prefix)) {
             Some((.., prefix_oldest)) if *prefix_oldest < self.state.oldest => (*prefix_oldest, HistorySpace::Retained),
             _ => (self.state.oldest, HistorySpace::Recent),
@@ -130,27 +133,9 @@ fn current(pin: &Pin, key: &[u8]) -> Result<Option<Version>, StoreError> {
     pin.get(&keys::current(key))?.map(|bytes| Version::decode(&bytes)).transpose()
 }
 
-/// Returns the history pairs of a key at or before revision `at`, newest first.
-fn history_pairs<'a>(
-    pin: &'a Pin,
-    key: &[u8],
-    (at, space): ReadPoint,
-) -> impl Iterator<Item = Result<engine::Pair, StoreError>> + use<'a> {
-    let from = Bound::Included(space.key(keys::history(key, at)));
-    pin.range(from, after_prefix(&space.key(keys::history_prefix(key))))
-}
-
 /// Reads a key as of `at`, or its current version if `at` is `None`.
-pub(crate) fn get(pin: &Pin, key: &[u8], at: Option<ReadPoint>) -> Result<Option<Item>, StoreError> {
-    let version = match (current(pin, key)?, at) {
-        (current, None) => current,
-        (Some(current), Some((at, _))) if current.modified <= at => Some(current),
-        (_, Some(at)) => match history_pairs(pin, key, at).next() {
-            None => None,
-            Some(pair) => Some(as_of(at, &pair?)?.1),
-        },
-    };
-    Ok(version.and_then(|version| version.into_item(key)))
+pub(crate) fn get(pin: &Pin, key: &[u8], at: Option<ReadPoint>, keys_only: bool) -> Result<Option<Item>, StoreError> {
+    range::find(pin, key, at)?.map(|stored| stored.item(pin, keys_only)).transpose()
 }
 
 /// Returns the versions and deletions of a key before revision `before`, newest first, back to its value at `oldest`.
@@ -164,7 +149,8 @@ pub(super) fn versions<'a>(
     let current = current(pin, key)?;
     // The revision of the next newer version.
     let mut next = current.as_ref().map(|current| current.modified);
-    let mut pairs = history_pairs(pin, key, (Revision(u64::MAX), space));
+    let prefix = space.key(keys::history_prefix(key));
+    let mut pairs = pin.range(Bound::Included(prefix.clone()), after_prefix(&prefix));
     let mut found = Vec::from_iter(current);
     let mut read_next = move |found: &mut Vec<Version>| -> Result<(), StoreError> {
         let Some(pair) = pairs.next().filter(|_| next.is_none_or(|next| next > oldest)) else {
@@ -197,35 +183,6 @@ pub(super) fn versions<'a>(
     Ok(all.filter(move |version| version.as_ref().map_or(true, |version| version.modified < before)))
 }
 
-/// Decodes a history pair into its user key and version, for a read at revision `at`. A version that was superseded by
-/// then counts as deleted, because its successor was a deletion or may already be garbage-collected (SM-6).
-fn as_of((at, space): ReadPoint, (key, value): &engine::Pair) -> Result<(Vec<u8>, Version), StoreError> {
-    let older = space.parse(key);
-    let older = older.ok_or_else(|| StoreError::Damaged("invalid history key".into()))?;
-    let mut version = Version::decode(value)?;
-    if older.superseded.is_some_and(|superseded| superseded <= at) {
-        version.value = None;
-    }
-    Ok((older.key, version))
-}
-
-/// Returns a filter that selects each key's newest version up to revision `at`. It must be called with history keys in
-/// order. This avoids loading the many, possibly large, other versions of a frequently written key.
-fn is_newest_up_to((at, space): ReadPoint) -> impl FnMut(&[u8]) -> bool {
-    let mut found = None;
-    move |key| {
-        let Some(older) = space.parse(key) else {
-            // The key is damaged, which is reported when the pair is decoded.
-            return true;
-        };
-        let is_newest = older.revision <= at && found.as_ref() != Some(&older.key);
-        if is_newest {
-            found = Some(older.key);
-        }
-        is_newest
-    }
-}
-
 /// The limits of a range read.
 pub(crate) struct Limits {
     pub(crate) items: usize,
@@ -235,66 +192,14 @@ pub(crate) struct Limits {
 
 type Items<'a> = Box<dyn Iterator<Item = Result<Item, StoreError>> + 'a>;
 
-/// Returns the bounds of `[start, end)` in the keyspace of current versions.
-pub(crate) fn current_bounds(start: &[u8], end: &[u8]) -> (Vec<u8>, Bound<Vec<u8>>) {
-    let to = if end.is_empty() { after_prefix(b"d") } else { Bound::Excluded(keys::current(end)) };
-    (keys::current(start), to)
-}
-
-/// Returns the bounds of `[start, end)` in a history keyspace.
-fn history_bounds(start: &[u8], end: &[u8], space: HistorySpace) -> (Vec<u8>, Bound<Vec<u8>>) {
-    let bound = |key| space.key(keys::history_from(key));
-    let to = if end.is_empty() { after_prefix(&[space as u8]) } else { Bound::Excluded(bound(end)) };
-    (bound(start), to)
-}
-
-/// Returns the items of `[start, end)` in key order.
-pub(crate) fn items<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<ReadPoint>) -> Items<'a> {
-    if !end.is_empty() && end <= start {
-        return Box::new(std::iter::empty());
-    }
-    let (from, to) = current_bounds(start, end);
-    let current = pin.current_range(from, to).map(|pair| {
-        let (key, value) = pair?;
-        Ok((key[1..].to_vec(), Version::decode(&value)?))
-    });
-    let Some(at) = at else {
-        return Box::new(current.filter_map(|pair| pair.map(|(key, version)| version.into_item(&key)).transpose()));
-    };
-    let (from, to) = history_bounds(start, end, at.1);
-    let history = pin.filtered_range(Bound::Included(from), to, is_newest_up_to(at)).map(move |pair| as_of(at, &pair?));
-    Box::new(AsOf { current: current.peekable(), history: history.peekable(), at: at.0 })
-}
-
-/// Like [`items`] at revision `at`, but reads from a long-lived snapshot whose latest revision is `newest`.
-pub(crate) fn snapshot_items<'a>(
-    snapshot: &'a TreeSnapshot,
-    start: &[u8],
-    end: &[u8],
-    (at, newest): (Revision, Revision),
-) -> Items<'a> {
-    let (from, to) = current_bounds(start, end);
-    let current = snapshot.range(Bound::Included(from), to).map(|pair| {
-        let (key, value) = pair?;
-        Ok((key[1..].to_vec(), Version::decode(&value)?))
-    });
-    let (from, to) = history_bounds(start, end, HistorySpace::Recent);
-    let history = (at < newest)
-        .then(|| snapshot.range(Bound::Included(from), to))
-        .into_iter()
-        .flatten()
-        .map(move |pair| as_of((at, HistorySpace::Recent), &pair?));
-    Box::new(AsOf { current: current.peekable(), history: history.peekable(), at })
-}
-
 /// Returns the items of `[start, end)` in descending key order.
-fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<ReadPoint>) -> Items<'a> {
+fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<ReadPoint>, keys_only: bool) -> Items<'a> {
     if !end.is_empty() && end <= start {
         return Box::new(std::iter::empty());
     }
     let (from, to) = current_bounds(start, end);
     let mut current = pin.keys_backwards(from, to).map(|key| Ok(key?[1..].to_vec())).peekable();
-    let older = at.map(|(_, space)| {
+    let older = at.map(|ReadPoint { space, .. }| {
         let (from, to) = history_bounds(start, end, space);
         pin.keys_backwards(from, to).map(move |key| {
             let older = space.parse(&key?).map(|older| older.key);
@@ -314,7 +219,7 @@ fn items_backwards<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<ReadPo
         }
         Some(key)
     });
-    Box::new(keys.filter_map(move |key| key.and_then(|key| get(pin, &key, at)).transpose()))
+    Box::new(keys.filter_map(move |key| key.and_then(|key| get(pin, &key, at, keys_only)).transpose()))
 }
 
 /// Returns the first items that fit the limits, and whether there are more.
@@ -324,10 +229,7 @@ pub(crate) fn page(
 ) -> Result<(Vec<Item>, bool), StoreError> {
     let (mut items, mut bytes) = (Vec::new(), 0);
     for item in all {
-        let mut item = item?;
-        if limits.keys_only {
-            item.value.clear();
-        }
+        let item = item?;
         bytes += item.bytes();
         if items.len() >= limits.items || (bytes > limits.bytes && !items.is_empty()) {
             return Ok((items, true));
@@ -352,68 +254,19 @@ pub(crate) fn sorted(
             Some((_, cursor)) if sorted.end.is_empty() || *cursor < sorted.end => cursor,
             _ => &sorted.end,
         };
-        return page(items_backwards(pin, &sorted.start, end, at), limits).map(Ok);
+        return page(items_backwards(pin, &sorted.start, end, at, limits.keys_only), limits).map(Ok);
     }
     let mut first = TopKeys::new(sorted.order, limits.items, sorted.after.clone());
     let mut bytes = 0;
-    for (number, item) in (1..).zip(items(pin, &sorted.start, &sorted.end, at)) {
-        let item = item?;
-        bytes += item.bytes() as u64;
+    for (number, stored) in (1..).zip(range::versions(pin, &sorted.start, &sorted.end, at)) {
+        let (item, value_bytes) = stored?.load(pin, true)?;
+        bytes += (item.bytes() + value_bytes) as u64;
         if number > SORT_KEYS_MAX || bytes > SORT_BYTES_MAX {
             return Ok(Err(ReadError::TooLargeToSort { keys: SORT_KEYS_MAX, bytes: SORT_BYTES_MAX }));
         }
         first.add(&item.key, item.create_revision, item.mod_revision);
     }
     let (keys, more) = first.finish();
-    let (items, is_truncated) = page(keys.filter_map(|key| get(pin, &key, at).transpose()), limits)?;
+    let (items, is_truncated) = page(keys.filter_map(|key| get(pin, &key, at, limits.keys_only).transpose()), limits)?;
     Ok(Ok((items, more || is_truncated)))
-}
-
-type Pair = Result<(Vec<u8>, Version), StoreError>;
-
-/// Merges current versions and history, key by key, into the items as of revision `at`.
-struct AsOf<A: Iterator<Item = Pair>, B: Iterator<Item = Pair>> {
-    current: Peekable<A>,
-    history: Peekable<B>,
-    at: Revision,
-}
-
-impl<A: Iterator<Item = Pair>, B: Iterator<Item = Pair>> Iterator for AsOf<A, B> {
-    type Item = Result<Item, StoreError>;
-
-    fn next(&mut self) -> Option<Self::Item> {
-        loop {
-            for failed in [self.current.next_if(Result::is_err), self.history.next_if(Result::is_err)] {
-                if let Some(Err(error)) = failed {
-                    return Some(Err(error));
-                }
-            }
-            let key_of = |pair: Option<&Pair>| pair.and_then(|pair| pair.as_ref().ok()).map(|(key, _)| key.clone());
-            let (current, history) = (key_of(self.current.peek()), key_of(self.history.peek()));
-            let key = match (current, history) {
-                (None, None) => return None,
-                (Some(a), Some(b)) => a.min(b),
-                (Some(key), None) | (None, Some(key)) => key,
-            };
-            let mut best: Option<Version> = None;
-            let mut consider = |version: Version| {
-                if version.modified <= self.at && best.as_ref().is_none_or(|best| best.modified < version.modified) {
-                    best = Some(version);
-                }
-            };
-            while let Some(Ok((_, version))) = self.current.next_if(|pair| has_key(pair, &key)) {
-                consider(version);
-            }
-            while let Some(Ok((_, version))) = self.history.next_if(|pair| has_key(pair, &key)) {
-                consider(version);
-            }
-            if let Some(found) = best.and_then(|version| version.into_item(&key)) {
-                return Some(Ok(found));
-            }
-        }
-    }
-}
-
-fn has_key(pair: &Pair, key: &[u8]) -> bool {
-    pair.as_ref().is_ok_and(|(found, _)| found == key)
 }

@@ -17,6 +17,8 @@ pub(crate) type ListedChange<'a> = (Revision, ChangeKind, &'a str, &'a [u8]);
 /// A builder that encodes the changes of a batch into `c` pairs.
 pub(crate) struct ChangeList {
     pairs: Vec<tree::Change>,
+    /// The number of the next pair.
+    number: u32,
     open: Vec<u8>,
     last: Revision,
     offset: u64,
@@ -25,10 +27,10 @@ pub(crate) struct ChangeList {
 impl ChangeList {
     /// Creates an empty list. `offset` is added to the revision in the key of each pair.
     pub(crate) fn new(offset: u64) -> ChangeList {
-        ChangeList { pairs: Vec::new(), open: Vec::new(), last: Revision(0), offset }
+        ChangeList { pairs: Vec::new(), number: 0, open: Vec::new(), last: Revision(0), offset }
     }
 
-    /// Adds a change. Changes must be added in order of revision, then key.
+    /// Adds a change. Changes must be added in the order in which watches report them.
     pub(crate) fn add(&mut self, revision: Revision, key: &[u8], kind: ChangeKind, user: &str) {
         encode_into(&(revision, kind, user, key.len()), &mut self.open);
         self.open.extend_from_slice(key);
@@ -39,9 +41,15 @@ impl ChangeList {
     }
 
     fn end_pair(&mut self) {
-        let number = u32::try_from(self.pairs.len()).expect("a batch is limited to a few megabytes");
+        let number = self.number;
+        self.number += 1;
         let value = std::mem::take(&mut self.open);
         self.pairs.push((keys::changes(Revision(self.last.0 + self.offset), number), Some(value.into())));
+    }
+
+    /// Removes and returns the pairs that are complete.
+    pub(crate) fn take_pairs(&mut self) -> Vec<tree::Change> {
+        std::mem::take(&mut self.pairs)
     }
 
     pub(crate) fn finish(mut self) -> Vec<tree::Change> {

@@ -13,7 +13,9 @@ use super::keys;
 use super::tree::Pin;
 use super::values::large_bytes;
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::{Election, Item, LEVEL, Outcome, PARTITION_LEVEL, Rules, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::command::{
+    Election, Item, LEVEL, Outcome, PARTITION_LEVEL, Rules, SCALE_LEVEL, WATCH_LEVEL,
+};
 use mareedb_ipc::wire::stable::expiry::Expiry;
 use mareedb_ipc::wire::stable::log::{KeyRange, SnapshotMeta};
 use mareedb_ipc::wire::stable::partition::SplitRejection;
@@ -83,12 +85,14 @@ impl VersionRef<'_> {
 }
 
 impl Version {
-    /// Decodes a version. A large value shares the buffer instead of being copied, since it makes up most of it.
+    /// Takes a value out of its encoded version. A large value shares the buffer, since it makes up most of it.
+    pub(super) fn detach(encoded: &Bytes, value: &[u8]) -> Bytes {
+        if value.len() >= large_bytes() { encoded.slice_ref(value) } else { Bytes::copy_from_slice(value) }
+    }
+
     pub(super) fn decode(bytes: &Bytes) -> Result<Version, StoreError> {
         let VersionRef { create, modified, version, value, expiry, user } = VersionRef::decode(bytes)?;
-        let value = value.map(|value| {
-            if value.len() >= large_bytes() { bytes.slice_ref(value) } else { Bytes::copy_from_slice(value) }
-        });
+        let value = value.map(|value| Version::detach(bytes, value));
         Ok(Version { create, modified, version, value, expiry, user: user.to_owned() })
     }
 
@@ -347,6 +351,11 @@ impl StateRecord {
     /// Returns the oldest revision at which keys can be read.
     pub(super) fn oldest_readable(&self) -> Revision {
         self.oldest.max(self.etcd.and_then(|etcd| etcd.compacted).unwrap_or_default())
+    }
+
+    /// Returns whether this is the etcd group at a format level without limits on the size of a write.
+    pub(super) fn is_scaled_etcd(&self) -> bool {
+        self.etcd.is_some() && self.level >= SCALE_LEVEL
     }
 
     /// Returns whether history expires with time. Otherwise it is kept until an etcd client compacts it.

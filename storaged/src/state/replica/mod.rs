@@ -14,14 +14,16 @@ use super::apply::sessions::Sessions;
 use super::apply::write_cache::WriteCache;
 use super::apply::{self, split};
 use super::chain::{ChainReader, Leaves};
-use super::engine::compaction_horizon::CompactionHorizon;
+use super::engine::Urgency;
 use super::error::StoreError;
 use super::keys;
 use super::manifest::ListedReplica;
 use super::options::StoreOptions;
+use super::read::changes::Bookmarks;
+use super::read::counts::KeyCounts;
 use super::records::{self, StateRecord};
 use super::seal::{Sealed, Sealing};
-use super::tree::{Changes, Flush, Pin, Tree};
+use super::tree::{Changes, Pin, Tree};
 use bytes::Bytes;
 use compaction::cleanup::Cleanup;
 use compaction::etcd_grace::DelayedCompaction;
@@ -36,9 +38,8 @@ use parking_lot::{Mutex, MutexGuard, RwLock};
 use std::cell::RefCell;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
 
-/// Size of the changed pairs after which a batch is finished. Even tiny entries can supersede large values.
-const BATCH_BYTES_MAX: u64 = 16 << 20;
 /// The write cache uses `1 / WRITE_CACHE_DIVISOR` of the block cache's size, in addition to it.
 const WRITE_CACHE_DIVISOR: u64 = 2;
 /// Maximum total size of the outcomes that one call returns.
@@ -57,6 +58,11 @@ pub(super) struct Replica {
     /// Present only in the etcd group. Lock order: `state` first.
     compaction: Option<Mutex<DelayedCompaction>>,
     writer: Mutex<WriterState>,
+    /// Used only in the etcd group. Lock order: `state` first.
+    counts: Mutex<KeyCounts>,
+    pub(super) bookmarks: Bookmarks,
+    /// The time spent applying entries since the last flush began.
+    replay_time: Mutex<Duration>,
     /// The state record of the last visible batch. Locked while the batch becomes visible in the tree.
     state: RwLock<StateRecord>,
     /// The chain's leaves, consistent with `state`. Lock order: `state` first.
@@ -119,9 +125,7 @@ impl Replica {
         if listed.group.is_etcd() && state.etcd.is_none() {
             apply::etcd::initialize(&mut state);
         }
-        if state.level > 0 {
-            tree.separate_values();
-        }
+        tree.values().set_level(state.level);
         let writer = WriterState {
             replaced: false,
             sessions: Sessions::read(&pin)?,
@@ -141,11 +145,14 @@ impl Replica {
             integrity: SharedIntegrity::new(listed.integrity.clone(), chain_size),
             leaves: Mutex::new(leaves),
             seals: Mutex::default(),
-            cleanup: Mutex::new(Cleanup::new(tree.disk_bytes(), state.data_bytes, state.clock)),
+            cleanup: Mutex::new(Cleanup::new(tree.disk_bytes(), state.data_bytes, state.oldest..state.clock)),
             tree,
             floor,
             compaction: state.etcd.map(|_| Mutex::new(DelayedCompaction::new(state.oldest_readable()))),
             writer: Mutex::new(writer),
+            counts: Mutex::new(KeyCounts::new(state.clock)),
+            bookmarks: Bookmarks::default(),
+            replay_time: Mutex::default(),
             persisted: Mutex::new(state.meta.clone()),
             state: RwLock::new(state),
             written: AtomicU64::new(0),
@@ -180,6 +187,11 @@ impl Replica {
         let flushed = self.flushed.load(Ordering::Acquire);
         self.written.load(Ordering::Acquire).saturating_sub(flushed)
     }
+    /// Estimates the time that a restart would spend applying entries again.
+    pub(super) fn replay_time(&self) -> Duration {
+        if self.unflushed() == 0 { Duration::ZERO } else { *self.replay_time.lock() }
+    }
+
     /// Returns the bytes written since the replica was opened.
     pub(super) fn written(&self) -> u64 {
         self.written.load(Ordering::Acquire)
@@ -231,10 +243,11 @@ impl Replica {
         }
         self.integrity.check()?;
         let mut outcomes = Outcomes::default();
-        let mut rest = entries;
+        let (mut rest, started) = (entries, now());
         while !rest.is_empty() {
             rest = self.apply_batch(&mut writer, rest, results_from, &mut outcomes)?;
         }
+        *self.replay_time.lock() += now().saturating_duration_since(started);
         Ok(Some(outcomes.first))
     }
 
@@ -259,7 +272,7 @@ impl Replica {
         for entry in entries {
             // A seal covers the state immediately after its entry. Removed history must not be rewritten in the same
             // batch.
-            if batch.bytes() > BATCH_BYTES_MAX || last_seal(&batch.state) != seal_before || is_cleared(&batch.state) {
+            if batch.is_full() || last_seal(&batch.state) != seal_before || is_cleared(&batch.state) {
                 break;
             }
             taken += 1;
@@ -288,18 +301,26 @@ impl Replica {
             }
         }
         if changed {
+            if let Some((revision, compaction)) = batch.held.zip(self.compaction.as_ref()) {
+                compaction.lock().hold(revision, now());
+            }
             let mut finished = batch.finish();
             split::save_child_record(&mut finished.state);
             let is_sealed = last_seal(&finished.state) != seal_before;
             let tiles = self.leaves.lock().changes(&finished.added);
             finished.changes.extend(tiles);
-            let written = self.tree.write(finished.changes);
+            let is_spilled = finished.spilled.is_some();
+            let written = self.tree.write_rest(finished.spilled, finished.changes);
             // Readers pin the tree and read the record under this lock, so that the index in their response matches the
             // data (SM-1).
             let mut state = self.state.write();
             let bytes = written.publish() + finished.outcome_bytes;
-            if finished.state.level > state.level {
-                self.tree.separate_values();
+            self.tree.values().set_level(finished.state.level);
+            // SM-14: a restore writes keys without a revision of their own.
+            if is_spilled || state.extension.restore != finished.state.extension.restore {
+                *self.counts.lock() = KeyCounts::new(finished.state.clock);
+            } else {
+                self.counts.lock().apply(finished.deltas);
             }
             let has_cleared = is_cleared(&finished.state);
             let has_swept = state.partition.sweep_from.is_some() && finished.state.partition.sweep_from.is_none();
@@ -323,7 +344,7 @@ impl Replica {
             self.written.fetch_add(bytes, Ordering::AcqRel);
             if is_sealed {
                 self.write_back(writer);
-                let sealing = Sealing::new(Arc::new(self.tree.pin().snapshot()), self.state.read().clone());
+                let sealing = Sealing::new(Arc::new(self.tree.pin()), self.state.read().clone());
                 self.seals.lock().next = Some(sealing);
             }
         }
@@ -387,18 +408,15 @@ impl Replica {
 
     /// Persists the applied state. Blocks on disk I/O, but does not wait for readers or later batches.
     pub(super) fn flush(&self) -> Result<SnapshotMeta, StoreError> {
-        self.flush_with(|flush, _| flush.write())
+        self.flush_with(Urgency::Normal)
     }
 
     /// Flushes so that files can be removed. This succeeds with less free space than [`Replica::flush`] needs.
     pub(super) fn flush_for_cleanup(&self) -> Result<(), StoreError> {
-        self.flush_with(|flush, horizon| flush.write_for_cleanup(horizon)).map(drop)
+        self.flush_with(Urgency::Cleanup).map(drop)
     }
 
-    fn flush_with(
-        &self,
-        write: fn(Flush<'_>, CompactionHorizon) -> Result<(), StoreError>,
-    ) -> Result<SnapshotMeta, StoreError> {
+    fn flush_with(&self, urgency: Urgency) -> Result<SnapshotMeta, StoreError> {
         self.integrity.check()?;
         let mut flush = self.tree.begin_flush();
         let (meta, bytes, horizon) = {
@@ -407,9 +425,10 @@ impl Replica {
             // Read the horizon before sealing the memtable, so that the flush includes all removals up to it.
             let horizon = self.gc_progress.lock().horizon();
             flush.seal();
+            *self.replay_time.lock() = Duration::ZERO;
             (self.applied(), self.written.load(Ordering::Acquire), horizon)
         };
-        write(flush, horizon)?;
+        flush.write(horizon, urgency)?;
         self.tree.set_horizon(horizon);
         self.flushed.fetch_max(bytes, Ordering::AcqRel);
         let mut persisted = self.persisted.lock();

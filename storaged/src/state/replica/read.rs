@@ -5,7 +5,8 @@ use crate::state::apply::{elections, expiry};
 use crate::state::error::StoreError;
 use crate::state::keys::{BOUND_BYTES_MAX, KEY_BYTES_MAX};
 use crate::state::read::etcd;
-use crate::state::read::query::{self, Limits, ReadPoint, View};
+use crate::state::read::query::{self, Limits, View};
+use crate::state::read::range::{self, ReadPoint};
 use mareedb_ipc::wire::stable::etcd::{ScanPage, ScanQuery};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadError, ReadRequest, ReadResponse};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, Revision};
@@ -56,7 +57,7 @@ impl Replica {
         if request.is_continued {
             self.widen_for_changes(&mut view);
         }
-        let page = etcd::page(&view, request, bytes_max)?;
+        let page = etcd::page(&view, request, bytes_max, &self.counts)?;
         if let (Ok(page), Some(compaction)) = (&page, &self.compaction)
             && (request.is_continued || page.page.next.is_some())
         {
@@ -87,9 +88,9 @@ impl Replica {
         };
         match &request.query {
             Query::Elections => response.elections = elections::read_all(&pin)?,
-            Query::Get { key, .. } => response.items.extend(query::get(&pin, key, at)?),
+            Query::Get { key, .. } => response.items.extend(query::get(&pin, key, at, false)?),
             Query::Range { start, end, limit, max_bytes, keys_only, .. } => {
-                let items = query::items(&pin, start, end, at);
+                let items = range::items(&pin, start, end, at, *keys_only);
                 (response.items, response.more) = query::page(items, &limits(*limit, *max_bytes, *keys_only))?;
             }
             Query::Sorted(sorted) => {
@@ -121,15 +122,14 @@ impl Replica {
             (Query::Sorted(sorted), _) => view.check_range(|range| range.covers(&sorted.start, &sorted.end))?,
             (Query::Elections, _) => {}
         }
-        let at = match (&request.query, request.query.revision()) {
-            (Query::Elections, _) => return Ok(None),
-            _ if view.state.is_restoring => return Err(ReadError::Restoring),
-            (_, None) => return Ok(None),
+        match (&request.query, request.query.revision()) {
+            (Query::Elections, _) => Ok(None),
+            _ if view.state.is_restoring => Err(ReadError::Restoring),
+            (_, None) => Ok(None),
             (Query::Get { key, .. }, Some(at)) => view.at(key, &[&key[..], &[0]].concat(), at),
             (Query::Range { start, end, .. }, Some(at)) => view.at(start, end, at),
             (Query::Sorted(sorted), Some(at)) => view.at(&sorted.start, &sorted.end, at),
-        };
-        at.map(Some)
+        }
     }
 }
 

@@ -14,12 +14,12 @@ use std::ops::Bound;
 /// Returns whether a tree is a received snapshot that has not been flushed since. Also returns `true` for a state
 /// without elections, which predates the first leader and any acknowledged write.
 pub(super) fn is_received_snapshot(pin: &Pin) -> Result<bool, StoreError> {
-    let Some(state) = pin.written_at(keys::STATE_RECORD)? else {
+    let Some(state) = pin.stored().written_at(keys::STATE_RECORD)? else {
         return Ok(false);
     };
     let mut elections = pin.range(Bound::Included(b"v".to_vec()), after_prefix(b"v"));
     let Some((election, _)) = elections.next().transpose()? else {
         return Ok(true);
     };
-    Ok(pin.written_at(&election)? >= Some(state))
+    Ok(pin.stored().written_at(&election)? >= Some(state))
 }

@@ -34,7 +34,7 @@ impl Replica {
         batch.state.data_bytes += (DIVERGENT_KEY.len() + value.len()) as u64;
         if divergence == Divergence::Leaf {
             let (key, value) = (DIVERGENT_KEY, Some(&value[..]));
-            batch.inject_leaf_write(Write { key, value });
+            batch.add_leaf_write(Write { key, value });
         }
         let version = Version {
             create: batch.state.clock,

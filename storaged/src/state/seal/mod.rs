@@ -8,7 +8,7 @@ pub(super) mod totals;
 use super::error::StoreError;
 use super::records::chunk::chunk;
 use super::records::{StateRecord, digest};
-use super::tree::TreeSnapshot;
+use super::tree::Pin;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::stable::tamperlock::Head;
 use mareedb_trust::leaf::Write;
@@ -51,7 +51,7 @@ impl SealTree {
 
 /// A seal that is being computed.
 pub(super) struct Sealing {
-    pairs: Arc<TreeSnapshot>,
+    pairs: Arc<Pin>,
     state: StateRecord,
     next_key: Vec<u8>,
     tree: SealTree,
@@ -71,7 +71,7 @@ pub(super) struct Sealed {
 
 impl Sealing {
     /// Starts a seal computation. `pairs` must be a complete tree (SM-8) whose record is `state`.
-    pub(super) fn new(pairs: Arc<TreeSnapshot>, state: StateRecord) -> Sealing {
+    pub(super) fn new(pairs: Arc<Pin>, state: StateRecord) -> Sealing {
         Sealing {
             pairs,
             state,

@@ -12,7 +12,8 @@ use super::snapshot::OpenSnapshot;
 use crate::state::apply::expiry;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, BOUND_BYTES_MAX};
-use crate::state::read::query::{self, View};
+use crate::state::read::query::View;
+use crate::state::read::range::{self, ReadPoint};
 use crate::state::records::{self, IdempotencyRecord, Lease, StateRecord};
 use crate::state::replica::{Replica, check_length};
 use crate::state::tree::after_prefix;
@@ -92,7 +93,8 @@ fn pinned<'a>(snapshot: &'a OpenSnapshot, point: &'a BackupPoint, cursor: &'a [u
     });
     let range = snapshot.record.partition.range.clone().unwrap_or_else(KeyRange::full);
     let start = cursor.strip_prefix(b"d").unwrap_or_default().max(&range.start[..]);
-    let items = query::snapshot_items(&snapshot.state, start, &range.end, (point.revision, snapshot.record.clock));
+    let items =
+        range::items(&snapshot.state, start, &range.end, ReadPoint::recent(&snapshot.record, point.revision), false);
     Box::new(others.chain(item_records(items, &snapshot.record, point)))
 }
 
@@ -260,7 +262,7 @@ impl Store {
                     Err(rejection) => return Ok(Err(rejection.into())),
                 };
                 let state = replica.with_state(StateRecord::clone);
-                let items = query::items(&view.pin, start, &range.end, Some(at));
+                let items = range::items(&view.pin, start, &range.end, at, false);
                 page(Vec::new(), item_records(items, &state, point), bytes_max)?
             }
             _ => return Ok(Err(LocalQueryError::PinLost)),

@@ -50,7 +50,7 @@ impl Store {
         let path = self.dir().join(FILE_NAME);
         let size = fs::metadata(&path).map_or(0, |file| file.len());
         // With more free space, the ballast would hardly help the step that failed, and it would be missed later.
-        let is_blocked = free < 2 * size && self.any_cleanup(Cleanup::needs_ballast);
+        let is_blocked = free < 2 * size && self.any_cleanup(Cleanup::is_out_of_space);
         let target = if is_blocked { 0 } else { target_bytes(size, self.data_bytes(), free, self.reserve().puts) };
         if target == size {
             return;

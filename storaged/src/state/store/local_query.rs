@@ -23,7 +23,7 @@ use std::ops::Bound;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// Maximum fixed overhead of a lease or key in a response.
 const ITEM_OVERHEAD_BYTES: usize = 32;
-/// Maximum number of a lease's items per response. Each item is read with its value.
+/// Maximum number of a lease's items per response.
 const LEASE_ITEMS_MAX: usize = 256;
 
 impl Store {
@@ -117,7 +117,7 @@ impl Store {
             LocalQueryKind::Changes(request) => {
                 let rebuild = replica.integrity.get().rebuilt.map(|rebuilt| rebuilt.suspect);
                 replica.widen_for_changes(&mut view);
-                changes::page(&view, request, bytes_max, rebuild)?
+                changes::page(&view, request, bytes_max, rebuild, &replica.bookmarks)?
                     .map(LocalQueryResponse::Changes)
                     .map_err(LocalQueryError::from)
             }
@@ -241,7 +241,7 @@ fn lease_keys(view: &View, lease: u64, limit: usize, bytes_max: usize) -> Result
 
 fn lease_items(view: &View, lease: u64, from: &[u8], bytes_max: usize) -> Result<LocalQueryResponse, StoreError> {
     let items = keys_of_lease(view, lease, from);
-    let items = items.filter_map(|key| key.and_then(|key| query::get(&view.pin, &key, None)).transpose());
+    let items = items.filter_map(|key| key.and_then(|key| query::get(&view.pin, &key, None, true)).transpose());
     let limits = Limits { items: LEASE_ITEMS_MAX, bytes: bytes_max / 2, keys_only: true };
     query::page(items, &limits).map(|(items, more)| LocalQueryResponse::LeaseItems(items, more))
 }

@@ -295,6 +295,11 @@ impl Store {
         self.0.replicas.read().values().map(|replica| replica.unflushed()).sum()
     }
 
+    /// Estimates the time that a restart would spend applying entries again.
+    pub fn replay_time(&self) -> std::time::Duration {
+        self.0.replicas.read().values().map(|replica| replica.replay_time()).sum()
+    }
+
     /// Flushes all trees with unflushed state. If there is no space for one tree, the others are still flushed.
     ///
     /// # Errors

@@ -2,7 +2,7 @@
 //! opened through a directory of symlinks.
 
 use super::{Store, tree_dir};
-use crate::state::engine::corruption;
+use crate::state::engine::{corruption, file_list};
 use crate::state::error::StoreError;
 use crate::state::manifest::Manifest;
 use crate::state::options::StoreOptions;
@@ -78,7 +78,7 @@ pub fn verify_tables(dir: &Path, on_file: &dyn Fn(&Path)) -> Result<Vec<StoreErr
     }
     let mut found = Vec::new();
     for listed in Manifest::load(dir)?.replicas {
-        match corruption::listed_tables(&tree_dir(dir, listed.tree)) {
+        match file_list::listed_tables(&tree_dir(dir, listed.tree)) {
             Ok(tables) => found.extend(tables.iter().filter_map(|(path, checksum)| {
                 on_file(path);
                 corruption::check_table(path, *checksum).err()
@@ -114,7 +114,7 @@ impl Store {
         let files = tree.files().into_iter();
         let files = files.filter(|(_, content)| matches!(content, Content::Values(_)));
         let damaged = files.filter_map(|(path, content)| tree.check_file(&path, content).err());
-        let (missing, _) = tree.values().find_missing(Vec::new(), u64::MAX, pin.seqno())?;
+        let (missing, _) = tree.values().find_missing(Vec::new(), u64::MAX, pin.stored())?;
         Ok(damaged.chain(missing.into_values()).collect())
     }
 
@@ -126,7 +126,7 @@ impl Store {
         let replica = self.replica(group)?;
         let tree = replica.tree();
         let (pin, state) = replica.pin();
-        let mut sealing = Sealing::new(std::sync::Arc::new(pin.snapshot()), state);
+        let mut sealing = Sealing::new(std::sync::Arc::new(pin), state);
         loop {
             if let Some(sealed) = sealing.step(&replica.range)? {
                 let inconsistency =
@@ -160,7 +160,7 @@ impl Store {
 }
 
 /// Returns the leaf number and leaf of an entry, or `None` if the chain does not have it.
-fn leaf_of(replica: &Replica, index: u64) -> Result<Option<(u64, Leaf)>, StoreError> {
+pub(in crate::state) fn leaf_of(replica: &Replica, index: u64) -> Result<Option<(u64, Leaf)>, StoreError> {
     let Some(reader) = replica.chain_reader() else {
         return Ok(None);
     };

@@ -1,17 +1,14 @@
 //! Tests concurrent access, full disks and garbage collection.
 
 use super::*;
-use crate::state::engine::compaction_horizon::CompactionHorizon;
-use crate::state::engine::{Engine, EngineSnapshot, Keys, Lsm, Pairs};
+use crate::state::engine::Engine;
 use crate::state::manifest::ListedReplica;
 use crate::state::records::chunk::chunk;
 use crate::state::replica::Replica;
 use crate::state::tree::Tree;
 use lsm_tree::Cache;
 use mareedb_ipc::wire::stable::tamperlock::IntegrityStatus;
-use std::io;
 use std::ops::Bound;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -109,110 +106,13 @@ fn listeners_are_called_after_each_batch_and_each_installed_snapshot() {
     assert_eq!(seen.load(Ordering::Acquire), 2);
 }
 
-/// An lsm-tree engine with injected faults. The disk is full while `full` is set, and the reported next sequence number
-/// is too high by `ahead`.
-struct FaultyEngine {
-    lsm: Lsm,
-    full: Arc<AtomicBool>,
-    ahead: u64,
-}
-
-impl FaultyEngine {
-    fn check(&self) -> Result<(), StoreError> {
-        if self.full.load(Ordering::Acquire) {
-            return Err(io::Error::from(io::ErrorKind::StorageFull).into());
-        }
-        Ok(())
-    }
-}
-
-impl Engine for FaultyEngine {
-    fn link_into(&self, dir: &std::path::Path) -> Result<(), StoreError> {
-        self.lsm.link_into(dir)
-    }
-    fn lsm(&self) -> &Lsm {
-        &self.lsm
-    }
-    fn file_list(&self) -> (u64, Vec<(PathBuf, u128)>) {
-        self.lsm.file_list()
-    }
-
-    fn allocate_seqno(&self) -> u64 {
-        self.lsm.allocate_seqno()
-    }
-    fn next_seqno(&self) -> u64 {
-        self.lsm.next_seqno() + self.ahead
-    }
-    fn insert(&self, key: Vec<u8>, value: &[u8], number: u64) {
-        self.lsm.insert(key, value, number);
-    }
-    fn remove(&self, key: Vec<u8>, number: u64) {
-        self.lsm.remove(key, number);
-    }
-    fn get(&self, key: &[u8], number: u64) -> Result<Option<Bytes>, StoreError> {
-        self.lsm.get(key, number)
-    }
-    fn written_at(&self, key: &[u8], number: u64) -> Result<Option<u64>, StoreError> {
-        self.lsm.written_at(key, number)
-    }
-    fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, number: u64) -> Pairs {
-        self.lsm.range(from, to, number)
-    }
-    fn keys_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>, number: u64) -> Keys {
-        self.lsm.keys_backwards(from, to, number)
-    }
-    fn snapshot(&self, number: u64) -> EngineSnapshot {
-        self.lsm.snapshot(number)
-    }
-    fn rotate(&self) {
-        self.lsm.rotate();
-    }
-    fn check_flush(&self, more: u64) -> Result<(), StoreError> {
-        self.lsm.check_flush(more)
-    }
-    fn flush(&self, watermark: u64) -> Result<(), StoreError> {
-        self.check()?;
-        self.lsm.flush(watermark)
-    }
-    fn compact(&self, watermark: u64) -> Result<bool, StoreError> {
-        self.check()?;
-        self.lsm.compact(watermark)
-    }
-    fn rewrite_file_list(&self, watermark: u64) -> Result<(), StoreError> {
-        self.check()?;
-        self.lsm.rewrite_file_list(watermark)
-    }
-    fn has_obsolete(&self) -> bool {
-        self.lsm.has_obsolete()
-    }
-    fn set_horizon(&self, horizon: CompactionHorizon) {
-        self.lsm.set_horizon(horizon);
-    }
-    fn newly_expired_bytes(&self, horizon: CompactionHorizon) -> u64 {
-        self.lsm.newly_expired_bytes(horizon)
-    }
-    fn disk_bytes(&self) -> u64 {
-        self.lsm.disk_bytes()
-    }
-}
-
-#[test]
-#[should_panic(expected = "SM-4")]
-fn batch_below_the_visible_sequence_number_panics() {
-    let dir = TempDir::new().unwrap();
-    let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
-    let engine = FaultyEngine { lsm: Lsm::open(dir.path(), cache).unwrap(), full: Arc::default(), ahead: 1 };
-    let tree = Tree::with_engine(Box::new(engine), dir.path()).unwrap();
-    drop(tree.write([(b"k".to_vec(), None)]));
-}
-
 #[test]
 fn full_disk_loses_nothing_and_does_not_advance_the_persisted_position() {
     let dir = TempDir::new().unwrap();
     let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
-    let full = Arc::new(AtomicBool::new(false));
-    let engine = FaultyEngine { lsm: Lsm::open(dir.path(), cache.clone()).unwrap(), full: full.clone(), ahead: 0 };
-    let tree = Tree::with_engine(Box::new(engine), dir.path()).unwrap();
+    static FREE: AtomicU64 = AtomicU64::new(u64::MAX);
+    let engine = Engine::open(dir.path(), cache.clone()).unwrap().with_free_bytes(|_| Ok(FREE.load(Ordering::Acquire)));
+    let tree = Tree::with_engine(engine, dir.path()).unwrap();
     let options = options(dir.path());
     let replica = |tree| {
         let listed = ListedReplica {
@@ -228,17 +128,17 @@ fn full_disk_loses_nothing_and_does_not_advance_the_persisted_position() {
     first.apply(&[entry(0, 1, &open_session())], 0).unwrap();
     let persisted = first.flush().unwrap();
     assert_eq!(first.unflushed(), 0);
-    full.store(true, Ordering::Release);
+    FREE.store(0, Ordering::Release);
     for index in 1..10 {
         let command = write(index, 1, None, put_both(index));
         first.apply(&[entry(index, index, &command)], 0).unwrap();
         assert!(matches!(first.flush(), Err(StoreError::Io(_))));
-        assert!(first.compact().is_err());
+        first.compact().unwrap();
         assert_eq!(first.persisted(), persisted);
     }
     assert!(first.unflushed() > 0);
     let digest = first.digest();
-    full.store(false, Ordering::Release);
+    FREE.store(u64::MAX, Ordering::Release);
     assert_eq!(first.flush().unwrap(), first.applied());
     assert_eq!(first.unflushed(), 0);
     assert_eq!(first.digest(), digest);
@@ -264,10 +164,10 @@ fn deletion_and_deleted_version_are_collected_together() {
     outcome(&store, &entry_after(4, 100, 50, &Command::Tick));
     let replica = store.replica(GROUP).unwrap();
     let (pin, _) = replica.pin();
-    let horizon = Revision::from_unix_ms(50);
-    let (found, upto) = crate::state::replica::compaction::old_versions::garbage(&pin, Revision(0), horizon).unwrap();
-    assert_eq!(found.len(), 6000, "a revision should be collected completely, regardless of the limit");
-    assert_eq!(upto, horizon);
+    // Starting after the first pair makes the limit fall between the two pairs of a key.
+    let (second, _) = pin.range(Bound::Included(b"g".to_vec()), Bound::Unbounded).nth(1).unwrap().unwrap();
+    let (found, _) = crate::state::replica::compaction::old_versions::garbage(&pin, &second, b"h").unwrap();
+    assert_eq!(found.len(), 4097, "a key should be collected completely, regardless of the limit");
     drop(pin);
     store.maintain().unwrap();
     store.maintain().unwrap();

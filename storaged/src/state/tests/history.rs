@@ -2,13 +2,8 @@
 //! compaction order and crashes.
 
 use super::*;
-use crate::state::engine::compaction_horizon::CompactionHorizon;
-use crate::state::engine::{Engine, Lsm};
-use crate::state::keys;
 use crate::state::records::chunk::chunk;
-use lsm_tree::Cache;
 use std::ops::Bound;
-use std::sync::Arc;
 
 const HISTORY_MS: u32 = 1_000;
 /// The number of flushes that triggers a compaction.
@@ -205,51 +200,6 @@ fn recreated_key_retains_its_history() {
             assert_eq!(&found, value);
         }
     }
-}
-
-/// Regular compactions may never reach such tables in the last level.
-#[test]
-fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
-    let dir = TempDir::new().unwrap();
-    let lsm = Lsm::open(dir.path(), Arc::new(Cache::with_capacity_bytes(0))).unwrap();
-    let table = |pairs: &[(&[u8], bool)]| {
-        let number = lsm.allocate_seqno();
-        for (key, is_insert) in pairs {
-            if *is_insert {
-                lsm.insert(key.to_vec(), b"v", number);
-            } else {
-                lsm.remove(key.to_vec(), number);
-            }
-        }
-        lsm.rotate();
-        lsm.flush(0).unwrap();
-    };
-    let tables = || lsm.tables().iter().sum::<usize>();
-    let get = |key: &[u8], number| lsm.get(key, number).unwrap();
-    let older = |key: &[u8]| keys::superseded(key, Revision(1), Revision(2));
-    let horizon_at = |number| CompactionHorizon { revision: Revision(3), seqno: number };
-    table(&[(&older(b"a"), true), (&older(b"c"), true)]);
-    let next = lsm.allocate_seqno();
-    // The table's batch may have superseded other versions, so the table must stay.
-    lsm.set_horizon(horizon_at(next - 2));
-    lsm.compact(0).unwrap();
-    assert_eq!((tables(), lsm.newly_expired_bytes(horizon_at(next - 2))), (1, 0));
-    assert!(lsm.newly_expired_bytes(horizon_at(next)) > 0);
-    lsm.set_horizon(horizon_at(next));
-    assert!(lsm.compact(0).unwrap());
-    assert_eq!(tables(), 0);
-    // A read that started earlier still sees the table.
-    assert!(get(&older(b"a"), next).is_some());
-    assert!(get(&older(b"a"), lsm.next_seqno() + 1).is_none());
-    // Dropping this tombstone would resurrect a removed key.
-    let removed = keys::history(b"b", Revision(1));
-    table(&[(b"d", true), (&removed, true)]);
-    table(&[(&removed, false)]);
-    table(&[(&older(b"a"), true), (&older(b"c"), true)]);
-    lsm.set_horizon(horizon_at(lsm.next_seqno()));
-    lsm.compact(0).unwrap();
-    assert_eq!(tables(), 3);
-    assert!(get(&removed, lsm.next_seqno()).is_none());
 }
 
 /// SM-6: historical reads run concurrently with garbage collection, flushes and compactions.

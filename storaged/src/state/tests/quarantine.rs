@@ -2,7 +2,7 @@
 
 use super::chain::{head, log, seal};
 use super::*;
-use crate::state::engine::corruption;
+use crate::state::engine::file_list;
 use crate::state::store::tree_dir;
 use mareedb_ipc::wire::stable::tamperlock::{OperatorOrder, QuarantineCause};
 use mareedb_ipc::wire::tamperlock::{ChainError, ChainQuery, ChainStatus, IntegrityChange};
@@ -41,7 +41,7 @@ fn tree_files(dir: &Path) -> Vec<PathBuf> {
     let folders = [tree.clone(), tree.join("tables"), tree.join("values")];
     let entries = folders.iter().flat_map(|it| std::fs::read_dir(it).unwrap());
     let files = entries.map(|entry| entry.unwrap().path());
-    let (number, _) = corruption::read_current(&tree).unwrap();
+    let number = file_list::read(&tree).unwrap().number;
     // Skip superseded file lists.
     let is_used = |path: &PathBuf| {
         let name = path.file_name().unwrap().to_str().unwrap();
@@ -161,7 +161,7 @@ fn value_file_deleted_from_a_closed_store_is_detected() {
         let tree = store.replica(GROUP).unwrap().tree().clone();
         if is_number_reused {
             let version = mareedb_ipc::wire::encode(&(Revision(1), Revision(1), [7_u8; 32]));
-            tree.separate_values();
+            tree.values().set_level(1);
             tree.write([(keys::current(b"new"), Some(version.into()))]).publish();
             tree.flush().unwrap();
             assert!(file.exists());

@@ -1,6 +1,6 @@
 //! Tests a tree's files, which compactions remove unless a read still needs them.
 
-use super::super::engine::{Engine, Lsm};
+use super::super::engine::Engine;
 use super::super::tree::Tree;
 use crate::state::StoreError;
 use bytes::Bytes;
@@ -14,12 +14,12 @@ use tempfile::TempDir;
 /// The number of flushes that triggers a compaction.
 const FLUSHES: u8 = 4;
 
-fn lsm(dir: &Path) -> Lsm {
-    Lsm::open(dir, Arc::new(Cache::with_capacity_bytes(0))).unwrap()
+fn engine(dir: &Path) -> Engine {
+    Engine::open(dir, Arc::new(Cache::with_capacity_bytes(0))).unwrap()
 }
 
 fn tree(dir: &Path) -> Arc<Tree> {
-    Tree::with_engine(Box::new(lsm(dir)), dir).unwrap()
+    Tree::with_engine(engine(dir), dir).unwrap()
 }
 
 fn fill(tree: &Tree, round: u8) {
@@ -46,15 +46,15 @@ fn compacted_files_are_removed_without_further_writes() {
     let tree = tree(dir.path());
     fill(&tree, 1);
     let before = table_bytes(dir.path());
-    tree.compact().unwrap();
+    while tree.compact().unwrap() {}
     let after = table_bytes(dir.path());
     assert!(after < before / 2, "{after} of {before} bytes remain");
     assert_eq!(tree.pin().get(&[7]).unwrap().unwrap()[..], [1, FLUSHES - 1, 7]);
     // No new file list is written if there is nothing to compact.
-    let files = || std::fs::read_dir(dir.path()).unwrap().count();
-    let (lists, visible) = (files(), tree.visible());
+    let list = || std::fs::read(dir.path().join("current")).unwrap();
+    let before = list();
     tree.compact().unwrap();
-    assert_eq!((files(), tree.visible()), (lists, visible));
+    assert_eq!(list(), before);
 }
 
 /// With 256 runs in a level the file list cannot be read.
@@ -80,7 +80,7 @@ fn pinned_read_retains_its_files() {
     let pin = tree.pin();
     tree.compact().unwrap();
     fill(&tree, 2);
-    tree.compact().unwrap();
+    while tree.compact().unwrap() {}
     assert_eq!(pin.get(&[7]).unwrap().unwrap()[..], [1, FLUSHES - 1, 7]);
     let held = table_bytes(dir.path());
     drop(pin);
@@ -99,8 +99,8 @@ fn pinned_read_retains_its_files() {
 fn flush_and_compaction_do_not_start_without_enough_space() {
     static FREE: AtomicU64 = AtomicU64::new(u64::MAX);
     let dir = TempDir::new().unwrap();
-    let lsm = lsm(dir.path()).with_free_bytes(|_| Ok(FREE.load(Ordering::Relaxed)));
-    let tree = Tree::with_engine(Box::new(lsm), dir.path()).unwrap();
+    let engine = engine(dir.path()).with_free_bytes(|_| Ok(FREE.load(Ordering::Relaxed)));
+    let tree = Tree::with_engine(engine, dir.path()).unwrap();
     fill(&tree, 1);
     let before = tables(dir.path());
     let value = Bytes::from(vec![7; 1 << 20]);
@@ -116,26 +116,6 @@ fn flush_and_compaction_do_not_start_without_enough_space() {
     tree.compact().unwrap();
     drop(tree);
     assert_eq!(self::tree(dir.path()).pin().get(b"k").unwrap().unwrap(), value);
-}
-
-/// The tables of a received snapshot do not overlap, and may occupy most of the disk.
-#[test]
-fn disjoint_tables_are_moved_without_extra_space() {
-    static FREE: AtomicU64 = AtomicU64::new(u64::MAX);
-    let dir = TempDir::new().unwrap();
-    let lsm = lsm(dir.path()).with_free_bytes(|_| Ok(FREE.load(Ordering::Relaxed)));
-    for table in 0..5u8 {
-        let value = vec![table; 1 << 20];
-        lsm.insert(vec![table], &value, lsm.allocate_seqno());
-        lsm.rotate();
-        lsm.flush(0).unwrap();
-    }
-    assert_eq!(lsm.tables(), [5, 0, 0, 0, 0, 0, 0]);
-    FREE.store((16 << 20) + 1000, Ordering::Relaxed);
-    assert!(lsm.compact(0).unwrap());
-    assert_eq!(lsm.tables(), [0, 0, 0, 0, 0, 0, 5]);
-    let value = lsm.get(&[3], lsm.next_seqno()).unwrap().unwrap();
-    assert_eq!(value, vec![3_u8; 1 << 20]);
 }
 
 #[test]

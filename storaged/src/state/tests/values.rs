@@ -173,9 +173,9 @@ fn deletion_batches_are_limited_by_bytes_read() {
     }
     fixture.crash();
     let tree = fixture.store.replica(GROUP).unwrap().tree().clone();
-    let before = tree.visible();
+    let before = tree.pin().seqno();
     fixture.delete_many(60);
-    let batches = tree.visible() - before;
+    let batches = tree.pin().seqno() - before;
     assert!(batches >= 3, "60 MiB in {batches} batches");
 }
 

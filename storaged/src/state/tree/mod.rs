@@ -1,18 +1,21 @@
 //! A replica's tree, with atomic batches and reads of pinned versions.
 //!
-//! The Raft log serves as the write-ahead log: a batch is durable in the tree only after [`Tree::flush`]. The engine's
-//! own visible sequence number can expose half a batch if a flush intervenes. Readers therefore use a separate one that
-//! is published after each whole batch, and memtables are sealed only between batches (SM-1).
+//! The Raft log serves as the write-ahead log: a batch is durable in the tree only after [`Tree::flush`]. A batch
+//! becomes visible as a whole, and memtables are sealed only between batches (SM-1).
 
-mod cleanup;
 mod deleted_ranges;
+mod large_batch;
+mod pin;
 mod scan;
 pub(super) mod scrub;
 
+pub(super) use large_batch::LargeBatch;
+pub(super) use pin::Pin;
+
 use super::engine::compaction_horizon::CompactionHorizon;
-use super::engine::{self, Engine, Lsm, Pair, corruption};
+use super::engine::{Engine, Urgency, corruption, file_list};
 use super::error::StoreError;
-use super::values::{ValuePointer, ValueStore};
+use super::values::ValueStore;
 use crate::io::sync_dir;
 use bytes::Bytes;
 use deleted_ranges::Gaps;
@@ -23,7 +26,7 @@ use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 
 /// A key's new value, or its removal.
 pub(super) type Change = (Vec<u8>, Option<Bytes>);
@@ -35,27 +38,6 @@ pub(super) fn change_bytes(key: &[u8], value: Option<&[u8]>) -> u64 {
     (key.len() + value.map_or(0, <[u8]>::len) + 64) as u64
 }
 
-/// The number of readers at each sequence number.
-type Readers = BTreeMap<u64, usize>;
-
-#[derive(Default)]
-struct Pins {
-    /// Short-lived reads. The engine retains every file list since the oldest one, including its memtables.
-    reads: Readers,
-    /// Long-lived snapshots. Each retains only its own file list, which does not cover value files.
-    snapshots: Readers,
-}
-
-/// Removes one reader at `seqno`.
-fn unpin(readers: &mut Readers, seqno: u64) {
-    if let Some(count) = readers.get_mut(&seqno) {
-        *count -= 1;
-        if *count == 0 {
-            readers.remove(&seqno);
-        }
-    }
-}
-
 /// A tree on disk.
 pub(super) struct Tree {
     values: ValueStore,
@@ -64,9 +46,8 @@ pub(super) struct Tree {
     flushing: Mutex<()>,
     /// Locked while a batch is written, and while a memtable is sealed.
     batch: Mutex<()>,
-    /// Readers see the batches below this sequence number.
-    visible: AtomicU64,
-    pins: Mutex<Pins>,
+    /// The number of pins at each sequence number. They keep value files from being removed (SM-13).
+    pins: Mutex<BTreeMap<u64, usize>>,
     /// Ranges of current versions that were deleted.
     gaps: Mutex<Gaps>,
     scrub: Mutex<Scrub>,
@@ -80,13 +61,13 @@ impl Tree {
             // A crash left this directory behind before it was added to the manifest.
             std::fs::remove_dir_all(dir)?;
         }
-        let created = Lsm::open(dir, cache).and_then(|lsm| {
+        let created = Engine::open(dir, cache).and_then(|engine| {
             // The engine syncs the directory but not its entry in the parent, which must be durable before the manifest
             // lists it (SM-2).
             if let Some(parent) = dir.parent() {
                 sync_dir(parent)?;
             }
-            Self::with_engine(Box::new(lsm), dir)
+            Self::with_engine(engine, dir)
         });
         if created.is_err() {
             // The tree is not in the manifest, so if this fails, the next start removes it.
@@ -98,12 +79,12 @@ impl Tree {
     /// Opens a tree that is listed in the manifest.
     ///
     /// # Errors
-    /// Returns an error if the tree is missing or damaged. lsm-tree alone would silently open an empty one (SM-2).
+    /// Returns an error if the tree is missing or damaged. The engine alone would create an empty one (SM-2).
     pub(super) fn open(dir: &Path, cache: Arc<Cache>) -> Result<Arc<Tree>, StoreError> {
         if !dir.join("current").is_file() {
             return Err(StoreError::Damaged(format!("{} has no 'current' file", dir.display())));
         }
-        corruption::check_file_list(dir)?;
+
         // The previous process may have been killed between a change and its sync. The state read here is reported as
         // persisted, and unlisted files are removed, so a machine crash must not be able to undo that change.
         for synced in [&dir.join("tables"), dir] {
@@ -111,7 +92,7 @@ impl Tree {
                 sync_dir(synced)?;
             }
         }
-        Self::with_engine(Box::new(Lsm::open(dir, cache)?), dir)
+        Self::with_engine(Engine::open(dir, cache)?, dir)
     }
 
     /// Clones this tree's on-disk state into `dir`. The two trees share their files, which are immutable.
@@ -134,14 +115,12 @@ impl Tree {
     ///
     /// # Errors
     /// Returns an error if disk I/O fails.
-    pub(super) fn with_engine(engine: Box<dyn Engine>, dir: &Path) -> Result<Arc<Tree>, StoreError> {
-        let visible = AtomicU64::new(engine.next_seqno());
+    pub(super) fn with_engine(engine: Engine, dir: &Path) -> Result<Arc<Tree>, StoreError> {
         let tree = Tree {
             values: ValueStore::with_engine(engine, dir)?,
             dir: dir.to_owned(),
             flushing: Mutex::default(),
             batch: Mutex::new(()),
-            visible,
             pins: Mutex::default(),
             gaps: Mutex::default(),
             scrub: Mutex::default(),
@@ -168,10 +147,10 @@ impl Tree {
     /// concurrently.
     pub(super) fn check_file_list(&self) -> Result<(), StoreError> {
         let (before, _) = self.engine().file_list();
-        let checked = corruption::check_file_list(&self.dir).and_then(|()| corruption::read_current(&self.dir));
+        let checked = file_list::read(&self.dir);
         match checked {
             _ if self.engine().file_list().0 != before => Ok(()),
-            Ok((on_disk, _)) if on_disk < before => {
+            Ok(on_disk) if on_disk.number < before => {
                 Err(corruption::damaged(&self.dir.join("current"), "file is an older copy"))
             }
             checked => checked.map(drop),
@@ -188,64 +167,33 @@ impl Tree {
         scrub.update(&self.files());
     }
 
-    fn engine(&self) -> &dyn Engine {
+    fn engine(&self) -> &Engine {
         self.values.engine()
-    }
-
-    /// Enables separate files for large values, which releases before format level 1 cannot read.
-    pub(super) fn separate_values(&self) {
-        self.values.separate();
     }
 
     /// Writes a batch, which is invisible until [`PendingBatch::publish`].
     pub(super) fn write(&self, changes: impl IntoIterator<Item = Change>) -> PendingBatch<'_> {
+        self.write_rest(None, changes.into_iter().collect())
+    }
+
+    /// Writes a batch that consists of `changes` and of an optional first part with other keys.
+    pub(super) fn write_rest(&self, first: Option<LargeBatch>, mut changes: Vec<Change>) -> PendingBatch<'_> {
         let batch = self.batch.lock();
-        let seqno = self.engine().allocate_seqno();
-        let visible = self.visible.load(Ordering::Acquire);
-        assert!(seqno >= visible, "SM-4: batch {seqno} is below the visible sequence number {visible}");
-        let changes: Vec<Change> = changes.into_iter().collect();
+        let (seqno, mut bytes) = first.map_or_else(|| (self.engine().allocate_seqno(), 0), LargeBatch::write);
         let current = changes.iter().filter(|(key, value)| key.first() == Some(&b'd') && value.is_some());
         // SM-12: split gaps before the batch becomes visible.
         self.gaps.lock().on_batch(seqno, current.map(|(key, _)| key));
-        let mut bytes = 0;
-        for (key, value) in changes {
-            bytes += change_bytes(&key, None);
-            match value {
-                Some(value) => bytes += self.values.insert(key, &value, seqno),
-                None => self.engine().remove(key, seqno),
-            }
-        }
+        bytes += self.separate_values(&mut changes, seqno);
+        self.engine().write(changes, seqno);
         PendingBatch { tree: self, seqno, bytes, _batch: batch }
     }
 
-    /// Pins the newest visible version for reads.
-    pub(super) fn pin(self: &Arc<Self>) -> Pin {
-        let mut pins = self.pins.lock();
-        let seqno = self.visible.load(Ordering::Acquire);
-        *pins.reads.entry(seqno).or_default() += 1;
-        Pin { tree: self.clone(), seqno }
-    }
-
-    /// Returns the sequence numbers of all active readers. Any later reader sees everything that is visible now.
-    pub(super) fn readers(&self) -> Vec<u64> {
-        let pins = self.pins.lock();
-        let numbers = pins.reads.keys().chain(pins.snapshots.keys());
-        numbers.copied().collect()
-    }
-
-    /// Returns the sequence number below which no read goes through the engine.
-    fn watermark(&self) -> u64 {
-        let pins = self.pins.lock();
-        let oldest = pins.reads.keys().next().copied();
-        let oldest = oldest.unwrap_or_else(|| self.visible.load(Ordering::Acquire));
-        oldest.saturating_sub(1)
-    }
-
-    /// Makes the newest file list visible, so that older ones can be removed even if no batch is written.
-    fn publish_files(&self) {
-        // Under this lock, every allocated sequence number belongs to a complete batch or a file list.
-        let _between_batches = self.batch.lock();
-        self.visible.store(self.engine().next_seqno(), Ordering::Release);
+    /// Replaces large values with pointers, and returns the number of bytes that will need flushing.
+    fn separate_values(&self, changes: &mut [Change], seqno: u64) -> u64 {
+        let separate = |(key, value): &mut Change| {
+            change_bytes(key, None) + value.as_mut().map_or(0, |value| self.values.separate(key, value, seqno))
+        };
+        changes.iter_mut().map(separate).sum()
     }
 
     /// Starts a flush, after waiting for any flush in progress.
@@ -257,7 +205,7 @@ impl Tree {
     pub(super) fn flush(&self) -> Result<(), StoreError> {
         let mut flush = self.begin_flush();
         flush.seal();
-        flush.write()
+        flush.write(CompactionHorizon::default(), Urgency::Normal)
     }
 
     /// Runs one compaction and removes its input files unless a read needs them. Returns `true` if there was work, in
@@ -265,22 +213,24 @@ impl Tree {
     pub(super) fn compact(&self) -> Result<bool, StoreError> {
         // Remove value files that reads still needed at the last flush. On a full disk there may be no further flush.
         self.values.remove_unused(0, &self.readers())?;
-        // Remove tables that reads still needed after an earlier compaction.
-        if self.engine().has_obsolete() && self.pins.lock().reads.is_empty() {
-            self.remove_obsolete()?;
+        let has_compacted = self.engine().compact()?;
+        if has_compacted {
+            self.register_files();
         }
-        self.finish_compaction(self.engine().compact(self.watermark()))
+        Ok(has_compacted)
     }
 
-    /// Publishes the result of a compaction and removes the files that it replaced. Returns whether a compaction ran.
-    fn finish_compaction(&self, compacted: Result<bool, StoreError>) -> Result<bool, StoreError> {
-        self.publish_files();
-        if compacted? {
+    /// Returns the ids of all tables, newest first.
+    pub(super) fn table_ids(&self) -> Vec<u64> {
+        self.engine().table_ids()
+    }
+
+    /// See [`Engine::purge`]. Blocks on disk I/O.
+    pub(super) fn purge(&self, table: u64, dead_divisor: u64) -> Result<(), StoreError> {
+        if self.engine().purge(table, dead_divisor)? {
             self.register_files();
-            self.remove_obsolete()?;
-            return Ok(true);
         }
-        Ok(false)
+        Ok(())
     }
 
     /// Returns the size of the tables, excluding value files.
@@ -296,19 +246,6 @@ impl Tree {
     /// See [`Engine::newly_expired_bytes`].
     pub(super) fn newly_expired_bytes(&self, horizon: CompactionHorizon) -> u64 {
         self.engine().newly_expired_bytes(horizon)
-    }
-
-    /// Removes obsolete files. The engine does so only when it writes a new file list, which an idle tree never would.
-    fn remove_obsolete(&self) -> Result<(), StoreError> {
-        // Skip one sequence number, so that the compaction's file list is below the version that readers will see.
-        {
-            let _between_batches = self.batch.lock();
-            self.engine().allocate_seqno();
-        }
-        self.publish_files();
-        let renewed = self.engine().rewrite_file_list(self.watermark());
-        self.publish_files();
-        renewed
     }
 
     /// Checks that no gap holds a key (SM-12).
@@ -331,11 +268,6 @@ impl Tree {
     #[cfg(test)]
     pub(super) fn block_range_reads(&self) -> impl Sized {
         self.gaps.lock()
-    }
-
-    #[cfg(test)]
-    pub(super) fn visible(&self) -> u64 {
-        self.visible.load(Ordering::Acquire)
     }
 
     pub(super) fn disk_bytes(&self) -> u64 {
@@ -375,30 +307,16 @@ impl Flush<'_> {
     /// Seals the memtable, between batches.
     pub(super) fn seal(&mut self) {
         let _between_batches = self.tree.batch.lock();
-        self.tree.values.rotate();
-        self.sealed = self.tree.engine().next_seqno();
+        self.tree.values.seal();
+        self.sealed = self.tree.engine().snapshot().seqno();
     }
 
-    /// Writes sealed memtables to files. Blocks on disk I/O.
-    pub(super) fn write(self) -> Result<(), StoreError> {
-        self.finish(self.tree.values.flush(self.tree.watermark()))
-    }
-
-    /// Writes sealed memtables to files, without the history before `horizon` if the disk has no space for it.
-    pub(super) fn write_for_cleanup(self, horizon: CompactionHorizon) -> Result<(), StoreError> {
-        let (values, watermark) = (&self.tree.values, self.tree.watermark());
-        self.finish(match values.flush(watermark) {
-            Err(error) if error.is_disk_full() => values.flush_for_cleanup(horizon, watermark),
-            result => result,
-        })
-    }
-
-    fn finish(&self, result: Result<(), StoreError>) -> Result<(), StoreError> {
-        let tree = self.tree;
-        tree.publish_files();
-        tree.register_files();
+    /// Writes the sealed memtables to files, without the history before `horizon`. Blocks on disk I/O.
+    pub(super) fn write(self, horizon: CompactionHorizon, urgency: Urgency) -> Result<(), StoreError> {
+        let result = self.tree.values.flush(horizon, urgency);
+        self.tree.register_files();
         result?;
-        tree.values.remove_unused(self.sealed, &tree.readers())
+        self.tree.values.remove_unused(self.sealed, &self.tree.readers())
     }
 }
 
@@ -414,100 +332,8 @@ pub(super) struct PendingBatch<'a> {
 impl PendingBatch<'_> {
     /// Makes the batch visible and returns its size.
     pub(super) fn publish(self) -> u64 {
-        self.tree.visible.store(self.seqno + 1, Ordering::Release);
+        self.tree.engine().publish(self.seqno);
         self.bytes
-    }
-}
-
-/// A pinned version of a tree.
-pub(super) struct Pin {
-    tree: Arc<Tree>,
-    seqno: u64,
-}
-
-impl Pin {
-    pub(super) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
-        self.tree.values.get(key, self.seqno)
-    }
-
-    /// Returns the sequence number of the batch that wrote a key's value.
-    pub(super) fn written_at(&self, key: &[u8]) -> Result<Option<u64>, StoreError> {
-        self.tree.engine().written_at(key, self.seqno)
-    }
-
-    /// Returns the pairs from `from` to `to`, in key order.
-    pub(super) fn range(
-        &self,
-        from: Bound<Vec<u8>>,
-        to: Bound<Vec<u8>>,
-    ) -> impl Iterator<Item = Result<Pair, StoreError>> + '_ {
-        self.tree.values.range(from, to, self.seqno)
-    }
-
-    /// Returns the keys from `from` to `to`, in descending order.
-    pub(super) fn keys_backwards(
-        &self,
-        from: Vec<u8>,
-        to: Bound<Vec<u8>>,
-    ) -> impl Iterator<Item = Result<Vec<u8>, StoreError>> + '_ {
-        self.tree.engine().keys_backwards(from, to, self.seqno)
-    }
-
-    /// Like [`Pin::range`], but skips the keys that `is_wanted` rejects, without loading their values.
-    pub(super) fn filtered_range(
-        &self,
-        from: Bound<Vec<u8>>,
-        to: Bound<Vec<u8>>,
-        is_wanted: impl FnMut(&[u8]) -> bool + 'static,
-    ) -> impl Iterator<Item = Result<Pair, StoreError>> + '_ {
-        self.tree.values.filtered_range(from, to, self.seqno, is_wanted)
-    }
-
-    /// Returns a version's value pointer, or `None` if the value is inline or the version does not exist.
-    pub(super) fn pointer_of(&self, key: &[u8]) -> Result<Option<ValuePointer>, StoreError> {
-        self.tree.values.pointer_of(key, self.seqno)
-    }
-
-    /// Returns the sequence number of the first batch that this pin does not see.
-    pub(super) fn seqno(&self) -> u64 {
-        self.seqno
-    }
-
-    /// Returns a long-lived snapshot of this version. Unlike a pin, it does not keep later memtables alive.
-    pub(super) fn snapshot(&self) -> TreeSnapshot {
-        let seqno = self.seqno;
-        *self.tree.pins.lock().snapshots.entry(seqno).or_default() += 1;
-        TreeSnapshot { pairs: self.tree.values.snapshot(seqno), tree: self.tree.clone(), seqno }
-    }
-}
-
-/// A long-lived view of a tree, created by [`Pin::snapshot`].
-pub(super) struct TreeSnapshot {
-    pairs: engine::EngineSnapshot,
-    tree: Arc<Tree>,
-    seqno: u64,
-}
-
-impl TreeSnapshot {
-    /// Returns the pairs from `from` to `to`, in key order.
-    pub(super) fn range(
-        &self,
-        from: Bound<Vec<u8>>,
-        to: Bound<Vec<u8>>,
-    ) -> impl Iterator<Item = Result<Pair, StoreError>> + '_ {
-        (self.pairs)(from, to)
-    }
-}
-
-impl Drop for TreeSnapshot {
-    fn drop(&mut self) {
-        unpin(&mut self.tree.pins.lock().snapshots, self.seqno);
-    }
-}
-
-impl Drop for Pin {
-    fn drop(&mut self) {
-        unpin(&mut self.tree.pins.lock().reads, self.seqno);
     }
 }
 

@@ -10,9 +10,10 @@ use std::ops::Bound;
 use std::time::{Duration, Instant};
 
 impl Pin {
-    /// Returns the current versions from `from` to `to`, in key order. Long runs of tombstones are scanned only once.
+    /// Returns the current versions from `from` to `to` as they are stored.
+    /// Long runs of tombstones are scanned only once.
     pub(crate) fn current_range(&self, from: Vec<u8>, to: Bound<Vec<u8>>) -> CurrentRange<'_> {
-        let scan = self.tree.gaps.lock().begin(self.seqno);
+        let scan = self.tree.gaps.lock().begin(self.seqno());
         let mut range = CurrentRange {
             pin: self,
             end: match to {
@@ -37,7 +38,7 @@ pub(crate) struct CurrentRange<'a> {
     /// The exclusive end of the range, or `None` if it is unbounded.
     end: Option<Vec<u8>>,
     /// The pairs up to the next gap, or to the end.
-    pairs: Option<Pairs>,
+    pairs: Option<Pairs<'a>>,
     /// The exclusive end of the next gap.
     gap_end: Option<Vec<u8>>,
     /// The start of the empty range that precedes the next pair.
@@ -50,7 +51,7 @@ pub(crate) struct CurrentRange<'a> {
 impl CurrentRange<'_> {
     /// Continues the scan at `from`.
     fn seek(&mut self, from: Vec<u8>) {
-        let seqno = self.pin.seqno;
+        let seqno = self.pin.seqno();
         let (from, gap) = {
             let gaps = self.pin.tree.gaps.lock();
             let from = gaps.skip(&from, seqno).unwrap_or(from);
@@ -70,8 +71,7 @@ impl CurrentRange<'_> {
         };
         self.gap_end = gap_end;
         self.empty_from.clone_from(&from);
-        let values = &self.pin.tree.values;
-        self.pairs = Some(values.range(Bound::Included(from), to, seqno));
+        self.pairs = Some(self.pin.stored().range(Bound::Included(from), to));
     }
 
     /// Records the empty range up to `to` as a gap if it contained many tombstones.
@@ -82,7 +82,7 @@ impl CurrentRange<'_> {
         let cost = stopwatch.lap();
         if cost >= deleted_ranges::GAP_COST_MIN {
             let mut gaps = self.pin.tree.gaps.lock();
-            gaps.add(scan, self.pin.seqno, (&self.empty_from, to), cost);
+            gaps.add(scan, self.pin.seqno(), (&self.empty_from, to), cost);
         }
     }
 }

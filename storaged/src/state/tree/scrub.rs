@@ -147,7 +147,7 @@ impl Tree {
             return Ok(());
         };
         let pin = self.pin();
-        let (missing, next) = self.values().find_missing(from, bytes_max, pin.seqno())?;
+        let (missing, next) = self.values().find_missing(from, bytes_max, pin.stored())?;
         missing.into_values().try_for_each(Err)?;
         self.scrub_state().search_cursor = next;
         Ok(())
@@ -175,7 +175,7 @@ impl Tree {
                 // Reopen the file, because an editor may have replaced it.
                 self.values().close(file);
                 let pin = self.pin();
-                let (references, _) = self.values().references(file, pin.seqno())?;
+                let (references, _) = self.values().references(file, pin.stored())?;
                 let checked = references.iter().try_for_each(|(key, _)| pin.get(key).map(drop));
                 // Idle partitions should not hold file descriptors.
                 self.values().close(file);

@@ -8,15 +8,16 @@ use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::fs::File;
+
+use super::handle::Handle;
 use std::io;
 use std::ops::Range;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-/// Maximum number of cached file handles.
-const OPEN_MAX: usize = 256;
+/// Files are rewritten while more than `1 / DEAD_DIVISOR` of all their values is dead.
+const DEAD_DIVISOR: u64 = 6;
 
 /// Size below which a file counts as small. A flush creates a file even for very few large values.
 const SMALL_BYTES: u64 = 1 << 20;
@@ -50,7 +51,7 @@ pub(super) struct State {
     sealed: Vec<Arc<PendingFile>>,
     /// All files by number.
     pub(super) files: BTreeMap<u64, FileInfo>,
-    handles: HashMap<u64, Arc<File>>,
+    handles: HashMap<u64, Arc<Handle>>,
     /// Unreferenced files, each with the range of sequence numbers at which a read still needs it.
     pub(super) unused: BTreeMap<u64, Range<u64>>,
     /// All batches below this sequence number are durable.
@@ -66,8 +67,9 @@ pub(super) struct FileInfo {
     pub(super) bytes: u64,
     /// See [`PendingFile::first_seqno`]. It is 0 after a restart.
     first_seqno: u64,
-    /// The file's usage, or `None` if it has not been checked since startup.
-    usage: Option<Usage>,
+    usage: Usage,
+    /// Whether `usage` includes the values that died before startup.
+    is_checked: bool,
 }
 
 /// The size of the values in a file.
@@ -81,8 +83,7 @@ struct Usage {
 impl FileInfo {
     /// Returns whether more than half of the file is dead, or more than a sixteenth if disk space is scarce.
     fn is_wasteful(&self, is_space_scarce: bool) -> bool {
-        let values = self.usage;
-        values.is_some_and(|values| values.dead > values.total / if is_space_scarce { 16 } else { 2 })
+        self.usage.dead > self.usage.total / if is_space_scarce { 16 } else { 2 }
     }
 }
 
@@ -98,7 +99,12 @@ impl State {
     fn due(&self) -> Option<u64> {
         let small = || self.live_files().filter(|(_, file)| file.bytes < SMALL_BYTES);
         let wasteful = self.live_files().filter(|(_, file)| file.is_wasteful(self.is_space_scarce));
-        let wasteful = wasteful.min_by_key(|(_, file)| file.usage.map(|it| it.total.saturating_sub(it.dead)));
+        let wasteful =
+            wasteful.min_by_key(|(_, file)| file.usage.total.saturating_sub(file.usage.dead)).or_else(|| {
+                let sum = |of: fn(Usage) -> u64| self.live_files().map(|(_, file)| of(file.usage)).sum::<u64>();
+                let worst = self.live_files().max_by_key(|(_, file)| 1_000 * file.usage.dead / file.usage.total.max(1));
+                worst.filter(|_| sum(|it| it.dead) > SMALL_BYTES.max(sum(|it| it.total) / DEAD_DIVISOR))
+            });
         let due = wasteful.or_else(|| small().next().filter(|_| small().count() > SMALL_MAX));
         due.map(|(number, _)| number)
     }
@@ -121,7 +127,12 @@ impl ValueFiles {
                 match entry.file_name().to_str().map(str::parse) {
                     Some(Ok(number)) => {
                         let bytes = entry.metadata()?.len();
-                        let written = FileInfo { bytes, first_seqno: 0, usage: None };
+                        let written = FileInfo {
+                            bytes,
+                            first_seqno: 0,
+                            usage: Usage { total: bytes, dead: 0 },
+                            is_checked: false,
+                        };
                         files.insert(number, written);
                     }
                     // This is a temporary file left by a crash.
@@ -192,26 +203,28 @@ impl ValueFiles {
                 return Err(error.into());
             }
             let mut state = self.state.lock();
-            let values = Some(Usage { total: bytes - HEADER_BYTES, dead: state.dead.remove(&number).unwrap_or(0) });
-            let written = FileInfo { bytes, first_seqno: next.first_seqno, usage: values };
+            let usage = Usage { total: bytes - HEADER_BYTES, dead: state.dead.remove(&number).unwrap_or(0) };
+            let written = FileInfo { bytes, first_seqno: next.first_seqno, usage, is_checked: true };
             state.files.insert(number, written);
             state.sealed.remove(0);
         }
     }
 
-    fn handle(&self, number: u64) -> Result<Arc<File>, StoreError> {
+    fn handle(&self, number: u64) -> Result<Arc<Handle>, StoreError> {
         if let Some(handle) = self.state.lock().handles.get(&number) {
             return Ok(handle.clone());
         }
         let path = file::path(&self.dir, number);
-        let opened = File::open(&path).map_err(|error| match error.kind() {
+        let opened = Handle::open(&path).map_err(|error| match error.kind() {
             io::ErrorKind::NotFound => StoreError::Damaged(format!("{}: file is missing (SM-13)", path.display())),
             _ => error.into(),
         });
         let opened = Arc::new(opened?);
         let mut state = self.state.lock();
-        if state.handles.len() >= OPEN_MAX {
-            state.handles.clear();
+        if Handle::are_scarce()
+            && let Some(other) = state.handles.keys().next().copied()
+        {
+            state.handles.remove(&other);
         }
         state.handles.insert(number, opened.clone());
         Ok(opened)
@@ -238,7 +251,7 @@ impl ValueFiles {
             StoreError::Damaged(format!("{}: corrupt value at byte {at}", path.display()))
         };
         let mut value = vec![0; pointer.bytes as usize];
-        match self.handle(pointer.file)?.read_exact_at(&mut value, pointer.offset) {
+        match self.handle(pointer.file)?.file().read_exact_at(&mut value, pointer.offset) {
             Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Err(damaged()),
             result => result?,
         }
@@ -257,11 +270,7 @@ impl ValueFiles {
         let mut state = self.state.lock();
         let bytes = u64::from(pointer.bytes);
         match state.files.get_mut(&pointer.file) {
-            Some(file) => {
-                if let Some(values) = &mut file.usage {
-                    values.dead += bytes;
-                }
-            }
+            Some(file) => file.usage.dead += bytes,
             None => *state.dead.entry(pointer.file).or_default() += bytes,
         }
     }
@@ -270,7 +279,7 @@ impl ValueFiles {
     pub(super) fn reset_usage(&self) {
         let State { files, dead, open, sealed, .. } = &mut *self.state.lock();
         for file in files.values_mut() {
-            file.usage = Some(Usage { total: file.bytes, dead: file.bytes });
+            file.usage = Usage { total: file.bytes, dead: file.bytes };
         }
         let pending = sealed.iter().map(|pending| &**pending).chain([&*open]);
         dead.extend(pending.map(|pending| (pending.file, pending.end)));
@@ -281,7 +290,7 @@ impl ValueFiles {
         let dead = total.saturating_sub(used);
         let mut state = self.state.lock();
         if let Some(file) = state.files.get_mut(&number) {
-            file.usage = Some(Usage { total, dead });
+            (file.usage, file.is_checked) = (Usage { total, dead }, true);
         }
         state.due() == Some(number)
     }
@@ -290,7 +299,7 @@ impl ValueFiles {
     /// entirely dead.
     pub(super) fn next_due(&self, include_unknown: bool) -> Option<u64> {
         let state = self.state.lock();
-        let unknown = || state.live_files().find(|(_, file)| file.usage.is_none());
+        let unknown = || state.live_files().find(|(_, file)| !file.is_checked);
         include_unknown.then(unknown).flatten().map(|(number, _)| number).or_else(|| state.due())
     }
 

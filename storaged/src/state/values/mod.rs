@@ -9,24 +9,25 @@
 
 mod file;
 mod files;
+mod handle;
 mod pointer;
 
 pub(super) use pointer::ValuePointer;
 
 use super::engine::compaction_horizon::CompactionHorizon;
-use super::engine::{Engine, EngineSnapshot, Pair, Pairs};
+use super::engine::{Engine, Snapshot, Urgency};
 use super::error::StoreError;
 use super::keys;
 use crate::io::sync_dir;
 use bytes::Bytes;
 use files::ValueFiles;
+use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
 use mareedb_ipc::wire::{Revision, decode_first};
 use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Returns the size at which a version counts as large. It is lower in tests, which mostly write small values.
 pub(super) fn large_bytes() -> usize {
@@ -47,10 +48,10 @@ pub(super) type Missing = BTreeMap<u64, StoreError>;
 
 /// An engine combined with the value files for its large values.
 pub(super) struct ValueStore {
-    engine: Box<dyn Engine>,
-    files: Arc<ValueFiles>,
-    /// Whether large values go to value files, which releases before format level 1 cannot read.
-    separates: AtomicBool,
+    engine: Engine,
+    files: ValueFiles,
+    /// The group's format level, which determines what the oldest release that may open the tree can read.
+    level: AtomicU32,
 }
 
 /// Returns whether the value of `key` may go to a value file. Only versions qualify, except those that compaction
@@ -59,12 +60,9 @@ fn is_separable(key: &[u8]) -> bool {
     matches!(key.first(), Some(b'd' | b'h')) && keys::superseded_at(key).is_none()
 }
 
-/// Replaces a pair's value pointer, if it has one, with the value itself.
-fn resolve(files: &ValueFiles, (key, value): Pair) -> Result<Pair, StoreError> {
-    match ValuePointer::decode(&value).filter(|_| is_separable(&key)) {
-        Some(pointer) => Ok((key, files.read(&pointer)?)),
-        None => Ok((key, value)),
-    }
+/// Returns the value pointer of a stored pair, if it has one.
+pub(super) fn pointer_in(key: &[u8], stored: &[u8]) -> Option<ValuePointer> {
+    ValuePointer::decode(stored).filter(|_| is_separable(key))
 }
 
 impl ValueStore {
@@ -72,38 +70,34 @@ impl ValueStore {
     ///
     /// # Errors
     /// Returns an error if disk I/O fails.
-    pub(super) fn with_engine(engine: Box<dyn Engine>, dir: &Path) -> Result<ValueStore, StoreError> {
-        Ok(ValueStore {
-            engine,
-            files: Arc::new(ValueFiles::open(dir.join("values"))?),
-            separates: AtomicBool::new(false),
-        })
+    pub(super) fn with_engine(engine: Engine, dir: &Path) -> Result<ValueStore, StoreError> {
+        Ok(ValueStore { engine, files: ValueFiles::open(dir.join("values"))?, level: AtomicU32::new(0) })
     }
 
     /// Returns the underlying engine.
-    pub(super) fn engine(&self) -> &dyn Engine {
-        &*self.engine
+    pub(super) fn engine(&self) -> &Engine {
+        &self.engine
     }
 
     /// Returns whether large values go to value files.
     pub(super) fn separates(&self) -> bool {
-        self.separates.load(Ordering::Relaxed)
+        self.level.load(Ordering::Relaxed) > 0
     }
 
-    /// Stores large values in value files from now on.
-    pub(super) fn separate(&self) {
-        self.separates.store(true, Ordering::Relaxed);
+    /// Stores values as a format level allows from now on.
+    pub(super) fn set_level(&self, level: u32) {
+        self.level.store(level, Ordering::Relaxed);
     }
 
-    /// Like [`Engine::insert`], but separates large values. Returns the number of value bytes that now need flushing.
-    pub(super) fn insert(&self, key: Vec<u8>, value: &Bytes, seqno: u64) -> u64 {
-        let is_large = value.len() >= large_bytes() && self.separates();
-        let pointer = (is_large && is_separable(&key)).then(|| self.assign_pointer(&key, value, seqno));
-        let Some((pointer, is_buffered)) = pointer.flatten() else {
-            self.engine.insert(key, value, seqno);
+    /// Replaces a large value that batch `seqno` writes with its pointer. Returns the number of value bytes that now
+    /// need flushing.
+    pub(super) fn separate(&self, key: &[u8], value: &mut Bytes, seqno: u64) -> u64 {
+        let is_large = value.len() >= large_bytes() && self.separates() && is_separable(key);
+        let Some((pointer, is_buffered)) = is_large.then(|| self.assign_pointer(key, value, seqno)).flatten() else {
             return value.len() as u64;
         };
-        self.engine.insert(key, &pointer.encode(), seqno);
+        let has_summary = self.level.load(Ordering::Relaxed) >= SCALE_LEVEL;
+        *value = if has_summary { pointer.encode_with_summary(value) } else { pointer.encode().into() }.into();
         if is_buffered { pointer.bytes.into() } else { 0 }
     }
 
@@ -112,7 +106,7 @@ impl ValueStore {
     fn assign_pointer(&self, key: &[u8], value: &Bytes, seqno: u64) -> Option<(ValuePointer, bool)> {
         if let Some(older) = keys::parse_history(key) {
             // If the version was current until this batch, reuse its pointer.
-            let current = self.engine.get(&keys::current(&older.key), seqno);
+            let current = self.engine.snapshot().get(&keys::current(&older.key));
             let pointer = current.ok().flatten().and_then(|raw| ValuePointer::decode(&raw));
             if let Some(pointer) = pointer.filter(|pointer| pointer.revision == older.revision) {
                 return Some((pointer, false));
@@ -124,43 +118,9 @@ impl ValueStore {
         Some((self.files.add(version, revision, value, seqno), true))
     }
 
-    /// Like [`Engine::get`], but resolves value pointers.
-    pub(super) fn get(&self, key: &[u8], seqno: u64) -> Result<Option<Bytes>, StoreError> {
-        let Some(value) = self.engine.get(key, seqno)? else {
-            return Ok(None);
-        };
-        match ValuePointer::decode(&value).filter(|_| is_separable(key)) {
-            Some(pointer) => self.files.read(&pointer).map(Some),
-            None => Ok(Some(value)),
-        }
-    }
-
-    /// Returns a version's value pointer, or `None` if the value is inline or the version does not exist.
-    pub(super) fn pointer_of(&self, key: &[u8], seqno: u64) -> Result<Option<ValuePointer>, StoreError> {
-        let value = self.engine.get(key, seqno)?;
-        Ok(value.and_then(|value| ValuePointer::decode(&value)))
-    }
-
-    /// Like [`Engine::range`], but resolves value pointers.
-    pub(super) fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, seqno: u64) -> Pairs {
-        self.filtered_range(from, to, seqno, |_| true)
-    }
-
-    /// Like [`Self::range`], but skips the keys that `is_wanted` rejects, without loading their values.
-    pub(super) fn filtered_range(
-        &self,
-        from: Bound<Vec<u8>>,
-        to: Bound<Vec<u8>>,
-        seqno: u64,
-        mut is_wanted: impl FnMut(&[u8]) -> bool + 'static,
-    ) -> Pairs {
-        let files = self.files.clone();
-        let pairs = self.engine.range(from, to, seqno);
-        let wanted = pairs.filter(move |pair| {
-            let key = pair.as_ref().map(|(key, _)| &key[..]);
-            key.map_or(true, &mut is_wanted)
-        });
-        Box::new(wanted.map(move |pair| resolve(&files, pair?)))
+    /// Reads a value. The caller must keep its file from being removed.
+    pub(super) fn read(&self, pointer: &ValuePointer) -> Result<Bytes, StoreError> {
+        self.files.read(pointer)
     }
 
     /// Searches for value files that the tree refers to but that did not exist when it was opened. No file list covers
@@ -174,16 +134,16 @@ impl ValueStore {
         &self,
         from: Vec<u8>,
         bytes_max: u64,
-        seqno: u64,
+        snapshot: &Snapshot,
     ) -> Result<(Missing, Option<Vec<u8>>), StoreError> {
         let (mut missing, mut bytes) = (BTreeMap::new(), 0);
-        for pair in self.engine.range(Bound::Included(from), Bound::Unbounded, seqno) {
+        for pair in snapshot.range(Bound::Included(from), Bound::Unbounded) {
             let (key, value) = pair?;
             if bytes >= bytes_max {
                 return Ok((missing, Some(key)));
             }
             bytes += (key.len() + value.len()) as u64;
-            let pointer = ValuePointer::decode(&value).filter(|_| is_separable(&key));
+            let pointer = pointer_in(&key, &value);
             if let Some(pointer) = pointer.filter(|pointer| !self.files.preexisting.contains(&pointer.file)) {
                 // A file with that number may have been written since. The checksum shows whether it is the right one.
                 bytes += u64::from(pointer.bytes);
@@ -195,44 +155,25 @@ impl ValueStore {
         Ok((missing, None))
     }
 
-    /// Like [`Engine::snapshot`], but resolves value pointers. The caller must keep the value files from being removed.
-    pub(super) fn snapshot(&self, seqno: u64) -> EngineSnapshot {
-        let (view, files) = (self.engine.snapshot(seqno), self.files.clone());
-        Box::new(move |from, to| {
-            let files = files.clone();
-            Box::new(view(from, to).map(move |pair| resolve(&files, pair?)))
-        })
-    }
-
-    /// Like [`Engine::rotate`], but also seals the pending value file. Must not be called during a flush, which would
+    /// Like [`Engine::seal`], but also seals the pending value file. Must not be called during a flush, which would
     /// then write pointers without their values.
-    pub(super) fn rotate(&self) {
+    pub(super) fn seal(&self) {
         self.files.seal();
-        self.engine.rotate();
+        self.engine.seal();
     }
 
     /// Like [`Engine::flush`], but writes the value files first.
-    pub(super) fn flush(&self, watermark: u64) -> Result<(), StoreError> {
+    pub(super) fn flush(&self, horizon: CompactionHorizon, urgency: Urgency) -> Result<(), StoreError> {
         // Check the space for both steps first. A partial flush would not let the log purge anything, and would use
         // space that the log may need.
-        let values = self.files.sealed_bytes();
-        if values > 0 {
-            self.engine.check_flush(values)?;
-        }
+        self.engine.check_flush(horizon, self.files.sealed_bytes(), urgency)?;
         self.files.flush()?;
-        self.engine.flush(watermark)
-    }
-
-    /// Flushes without the history before `horizon`, and with less free space than [`Self::flush`] requires.
-    pub(super) fn flush_for_cleanup(&self, horizon: CompactionHorizon, watermark: u64) -> Result<(), StoreError> {
-        self.engine.lsm().check_cleanup_flush(horizon, self.files.sealed_bytes())?;
-        self.files.flush()?;
-        self.engine.lsm().flush_for_cleanup(horizon, watermark)
+        self.engine.flush(horizon)
     }
 
     /// Returns whether the disk has space for a flush of `bytes` that replaces a value file.
     pub(super) fn can_rewrite(&self, file: u64, bytes: u64) -> bool {
-        self.engine.lsm().can_flush_for_cleanup(bytes, &file::path(&self.files.dir, file))
+        self.engine.can_flush_for_cleanup(bytes, &file::path(&self.files.dir, file))
     }
 
     /// Closes a file's cached handle, so that the next read reopens it.
@@ -260,8 +201,8 @@ impl ValueStore {
         self.files.next_due(include_unknown)
     }
 
-    /// Returns the versions that refer to a file at `seqno`, and whether the file should be rewritten.
-    pub(super) fn references(&self, file: u64, seqno: u64) -> Result<(References, bool), StoreError> {
+    /// Returns the versions that refer to a file, and whether the file should be rewritten.
+    pub(super) fn references(&self, file: u64, snapshot: &Snapshot) -> Result<(References, bool), StoreError> {
         let mut references = Vec::new();
         let (mut total, mut used) = (0, 0);
         for entry in self.files.index(file)? {
@@ -271,7 +212,7 @@ impl ValueStore {
             let bytes = u64::from(entry.bytes);
             total += bytes;
             for key in [keys::current(&user_key), version] {
-                let pointer = self.pointer_of(&key, seqno)?;
+                let pointer = snapshot.get(&key)?.and_then(|stored| ValuePointer::decode(&stored));
                 if pointer.is_some_and(|at| (at.file, at.offset) == (file, entry.offset)) {
                     references.push((key, bytes));
                     used += bytes;

@@ -1,5 +1,4 @@
 use super::*;
-use crate::state::engine::Lsm;
 use crate::state::records::Version;
 use file::HEADER;
 use lsm_tree::Cache;
@@ -8,14 +7,15 @@ use mareedb_ipc::wire::encode;
 use proptest::prelude::*;
 use std::collections::BTreeMap;
 use std::fs;
+use std::sync::Arc;
 use tempfile::TempDir;
 
 const KEYS: u8 = 4;
 
 fn open(dir: &Path) -> ValueStore {
     let cache = Arc::new(Cache::with_capacity_bytes(1 << 20));
-    let values = ValueStore::with_engine(Box::new(Lsm::open(dir, cache).unwrap()), dir).unwrap();
-    values.separate();
+    let values = ValueStore::with_engine(Engine::open(dir, cache).unwrap(), dir).unwrap();
+    values.set_level(1);
     values
 }
 
@@ -35,22 +35,35 @@ fn version(revision: u64, bytes: usize) -> Bytes {
 
 /// Writes the next version of a key, and moves the previous one to the history.
 fn put(values: &ValueStore, key: &[u8], revision: u64, bytes: usize) {
-    let seqno = values.engine().allocate_seqno();
-    let current = keys::current(key);
-    if let Some(before) = values.get(&current, seqno).unwrap() {
-        let ((_, at), _) = decode_first::<(Revision, Revision)>(&before).unwrap();
-        values.insert(keys::history(key, at), &before, seqno);
+    let (seqno, current) = (values.engine().allocate_seqno(), keys::current(key));
+    let old =
+        read(values, &current).map(|before| (keys::history(key, Version::decode(&before).unwrap().modified), before));
+    for (key, mut value) in old.into_iter().chain([(current, version(revision, bytes))]) {
+        values.separate(&key, &mut value, seqno);
+        values.engine().write([(key, Some(value))], seqno);
     }
-    values.insert(current, &version(revision, bytes), seqno);
+    values.engine().publish(seqno);
 }
 
 fn flush(values: &ValueStore) {
-    values.rotate();
-    values.flush(0).unwrap();
+    values.seal();
+    values.flush(CompactionHorizon::default(), Urgency::Normal).unwrap();
+}
+
+fn stored(values: &ValueStore, key: &[u8]) -> Option<Bytes> {
+    values.engine().snapshot().get(key).unwrap()
+}
+
+fn pointer_of(values: &ValueStore, key: &[u8]) -> ValuePointer {
+    ValuePointer::decode(&stored(values, key).unwrap()).unwrap()
 }
 
 fn read(values: &ValueStore, key: &[u8]) -> Option<Bytes> {
-    values.get(key, values.engine().next_seqno()).unwrap()
+    stored(values, key).map(|stored| pointer_in(key, &stored).map_or(stored, |pointer| values.read(&pointer).unwrap()))
+}
+
+fn references(values: &ValueStore, file: u64) -> Result<References, StoreError> {
+    Ok(values.references(file, &values.engine().snapshot())?.0)
 }
 
 #[test]
@@ -73,8 +86,8 @@ fn a_superseded_value_stays_where_it_is_and_is_written_once() {
         put(&values, b"key", revision, 10_000);
         flush(&values);
     }
-    let now = values.engine().next_seqno();
-    let pointer = |key: &[u8]| values.pointer_of(key, now).unwrap().unwrap().file;
+
+    let pointer = |key: &[u8]| pointer_of(&values, key).file;
     assert_eq!(pointer(b"dkey"), 3);
     for revision in 1..=2 {
         let key = keys::history(b"key", Revision(revision));
@@ -91,9 +104,9 @@ fn values_are_readable_when_buffered_flushed_and_after_a_restart() {
     let dir = TempDir::new().unwrap();
     let values = open(dir.path());
     let read_all = |values: &ValueStore| {
-        let now = values.engine().next_seqno();
-        let pairs = values.range(Bound::Unbounded, Bound::Unbounded, now);
-        pairs.map(Result::unwrap).collect::<Vec<_>>()
+        let snapshot = values.engine().snapshot();
+        let pairs = snapshot.range(Bound::Unbounded, Bound::Unbounded).map(Result::unwrap);
+        pairs.map(|(key, _)| (key.clone(), read(values, &key).unwrap())).collect::<Vec<_>>()
     };
     put(&values, b"a", 1, 1000);
     put(&values, b"b", 2, 1);
@@ -101,9 +114,9 @@ fn values_are_readable_when_buffered_flushed_and_after_a_restart() {
     let expected = read_all(&values);
     assert_eq!(expected.len(), 3);
     assert_eq!(expected[0], (b"da".to_vec(), version(3, 2000)));
-    values.rotate();
+    values.seal();
     assert_eq!(read_all(&values), expected);
-    values.flush(0).unwrap();
+    flush(&values);
     assert_eq!(read_all(&values), expected);
     drop(values);
     // Simulate a partial file left by a crash.
@@ -122,7 +135,6 @@ fn corrupt_and_missing_files_are_reported_by_name() {
     drop(values);
     let path = dir.path().join("values/1");
     let original = fs::read(&path).unwrap();
-    let seqno = u64::MAX;
     let names_file = |result: Result<(), StoreError>| match result {
         Err(StoreError::Damaged(reason)) => reason.contains("values/1"),
         _ => false,
@@ -132,17 +144,17 @@ fn corrupt_and_missing_files_are_reported_by_name() {
         bad[bit / 8] ^= 1 << (bit % 8);
         fs::write(&path, bad).unwrap();
         let values = open(dir.path());
-        let read = values.get(b"dkey", seqno).map(drop);
-        let index = values.references(1, seqno).map(drop);
+        let read = values.read(&pointer_of(&values, b"dkey")).map(drop);
+        let index = references(&values, 1).map(drop);
         assert!(names_file(read) || names_file(index), "bit {bit}");
     }
     for bytes in 0..original.len() {
         fs::write(&path, &original[..bytes]).unwrap();
-        assert!(names_file(open(dir.path()).references(1, seqno).map(drop)));
+        assert!(names_file(references(&open(dir.path()), 1).map(drop)));
     }
     let values = open(dir.path());
     fs::remove_file(&path).unwrap();
-    assert!(names_file(values.get(b"dkey", seqno).map(drop)));
+    assert!(names_file(values.read(&pointer_of(&values, b"dkey")).map(drop)));
 }
 
 #[test]
@@ -153,10 +165,11 @@ fn sm_13_a_file_is_removed_once_neither_the_durable_tree_nor_a_read_needs_it() {
     put(&values, b"key", 1, 100);
     flush(&values);
     let seqno = values.engine().allocate_seqno();
-    assert_eq!(values.references(1, seqno).unwrap().0.len(), 1);
-    values.engine().remove(b"dkey".to_vec(), seqno);
+    assert_eq!(references(&values, 1).unwrap().len(), 1);
+    values.engine().write([(b"dkey".to_vec(), None)], seqno);
+    values.engine().publish(seqno);
     let after = seqno + 1;
-    assert!(values.references(1, after).unwrap().0.is_empty());
+    assert!(references(&values, 1).unwrap().is_empty());
     values.set_unused(1, after).unwrap();
     assert_eq!(values.unused_bytes(&[after]), values.files.state.lock().files[&1].bytes);
     for (durable, reader) in [(seqno, after), (after, seqno)] {
@@ -212,9 +225,12 @@ fn pointer_and_file_encodings_are_stable() {
     let values = open(dir.path());
     put(&values, b"k", 1, 20);
     flush(&values);
-    let pointer = values.pointer_of(b"dk", u64::MAX).unwrap().unwrap();
     let encoded = hex("ffffffffffffffffffff 0100000000000000 0100000000000000 0c00000000000000 19000000 7d819b9d");
-    assert_eq!(pointer.encode()[..], encoded);
+    assert_eq!(stored(&values, b"dk").unwrap(), encoded);
+    values.set_level(SCALE_LEVEL);
+    put(&values, b"k", 2, 20);
+    let with_summary = stored(&values, &keys::history(b"k", Revision(1))).unwrap();
+    assert_eq!(with_summary, [encoded, hex("14 01 01 01 01 00")].concat());
     let version = "01 01 01 01 14 0101010101010101010101010101010101010101";
     let index = "01 0c 686b0001fffffffffffffffe 0c 19";
     let file = format!("4d41524545 56414c 00000000 {version} {index} 1000000000000000 42a5d8be");
@@ -230,9 +246,22 @@ fn a_dead_file_is_reclaimed_before_one_that_needs_space_for_a_copy() {
         flush(&values);
     }
     drop(values);
-    let files = open(dir.path()).files.clone();
+    let files = open(dir.path()).files;
     files.set_used(1, 10_000, 4_000);
     assert_eq!((files.next_due(false), files.next_due(true)), (Some(1), Some(2)));
     files.set_used(2, 10_000, 0);
     assert_eq!(files.next_due(false), Some(2));
+}
+
+#[test]
+fn partly_dead_files_are_rewritten_until_little_space_is_wasted() {
+    let dir = TempDir::new().unwrap();
+    let values = open(dir.path());
+    for revision in 1..=2 {
+        put(&values, b"key", revision, 100);
+        flush(&values);
+    }
+    values.files.set_used(1, 100 << 20, 90 << 20);
+    assert!(!values.files.set_used(2, 100 << 20, 80 << 20));
+    assert!(values.files.set_used(2, 100 << 20, 70 << 20));
 }

@@ -8,7 +8,7 @@ mod steps;
 
 use super::batch::Batch;
 use super::txn::Abort;
-use super::{ApplyContext, expiry, restore};
+use super::{ApplyContext, bulk_delete, expiry, restore};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
 use crate::state::records::{EtcdState, StateRecord};
@@ -73,7 +73,7 @@ pub(super) fn transact(batch: &mut Batch, txn: &Txn, context: &ApplyContext) -> 
         Err(Failure::Aborted(Abort::Rejected(outcome))) => return Ok(outcome),
         Err(Failure::Aborted(Abort::Failed(error))) => return Err(error),
     };
-    batch.commit_writes();
+    bulk_delete::commit(batch)?;
     let state = &mut batch.state.extension;
     if was_restoring && state.restore.is_none_or(|restore| restore.records == 0) {
         // A restore that was discarded or had no records leaves the key space unused, so another one may follow.

@@ -4,26 +4,30 @@
 //! selects the steps. Those are checked for errors, and then run in order.
 
 use super::{Failure, at_next_revision, check_revision, leases};
-use crate::state::apply::ApplyContext;
 use crate::state::apply::batch::Batch;
 use crate::state::apply::txn::ranges::{self, DELETE_BATCH_SIZE, SCAN_BYTES_MAX, SCAN_KEYS_MAX};
 use crate::state::apply::txn::{Abort, validation};
 use crate::state::apply::write::{self, Cause};
+use crate::state::apply::{ApplyContext, bulk_delete};
 use crate::state::error::StoreError;
 use crate::state::failpoint::{Failpoint, failpoint};
-use crate::state::keys::BOUND_BYTES_MAX;
-use crate::state::records::Version;
+use crate::state::keys::{self, BOUND_BYTES_MAX};
+use crate::state::read::stored::Stored;
 use bytes::Bytes;
 use mareedb_config::bounds::OUTCOME_BYTES_MAX;
+use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::selector::{Selector, item_bytes};
 use mareedb_ipc::wire::stable::command::{Item, Outcome};
 use mareedb_ipc::wire::stable::etcd::{
-    Condition, EtcdResult, Rejection, Restriction, Selected, Span, Step, StepResult, lease_of,
+    Condition, EtcdResult, Operand, RESPONSE_BYTES_MAX, Rejection, Restriction, Selected, Selection, Span, Step,
+    StepResult, lease_of,
 };
 use mareedb_ipc::wire::stable::expiry::Expiry;
 
 /// Maximum encoded size of a step's result without its items.
 const RESULT_BYTES: usize = 16;
+/// Maximum size of an item in etcd's encoding, without its key and value.
+const RESPONSE_ITEM_BYTES: u64 = 56;
 
 pub(super) fn execute(
     batch: &mut Batch,
@@ -31,17 +35,17 @@ pub(super) fn execute(
     restriction: Option<&Restriction>,
     context: &ApplyContext,
 ) -> Result<EtcdResult, Failure> {
-    let mut budget = Budget::default();
+    let mut budget = Budget { is_scaled: batch.state.is_scaled_etcd(), ..Budget::default() };
     let mut results = select(batch, steps, &mut budget)?;
     check(batch, results.iter().map(|(index, _)| &steps[*index]), restriction)?;
     let (quota, before) = (context.rules.quota_bytes, batch.state.data_bytes);
     let run_all = |batch: &mut Batch| {
         for (index, result) in &mut results {
-            if let StepResult::Keys(selected) = result {
-                *selected = run(batch, &steps[*index], &mut budget)?;
+            if let StepResult::Keys(_) = result {
+                *result = run(batch, &steps[*index], &mut budget)?;
             }
         }
-        if quota > 0 && batch.state.data_bytes > quota.max(before) {
+        if quota > 0 && batch.state.data_bytes.saturating_sub(budget.bulk_bytes) > quota.max(before) {
             return Err(Abort::Rejected(Outcome::QuotaExceeded).into());
         }
         Ok(())
@@ -62,19 +66,27 @@ fn atomically(batch: &mut Batch, run: impl FnOnce(&mut Batch) -> Result<(), Fail
     result
 }
 
-/// Limits what one request reads, because it blocks all other writes, and what it returns, because that is stored.
+/// Accounts for what one request reads and returns.
 #[derive(Default)]
 struct Budget {
+    /// Whether scans are unlimited, and items that do not fit in the outcome are deferred instead of rejected.
+    is_scaled: bool,
     scanned_keys: usize,
     scanned_bytes: usize,
+    /// Size of the outcome, which is stored.
     result_bytes: usize,
+    /// Size of the items in the response to the client.
+    response_bytes: u64,
+    /// Size of the data that bulk deletes will remove.
+    bulk_bytes: u64,
 }
 
 impl Budget {
     fn check(&self) -> Result<(), Rejection> {
-        let fits = self.scanned_keys <= SCAN_KEYS_MAX
-            && self.scanned_bytes <= SCAN_BYTES_MAX
-            && self.result_bytes <= OUTCOME_BYTES_MAX;
+        let is_small = self.scanned_keys <= SCAN_KEYS_MAX && self.scanned_bytes <= SCAN_BYTES_MAX;
+        let fits = (is_small || self.is_scaled)
+            && self.result_bytes <= OUTCOME_BYTES_MAX
+            && self.response_bytes <= RESPONSE_BYTES_MAX;
         if fits { Ok(()) } else { Err(Rejection::TooLarge) }
     }
 
@@ -83,14 +95,23 @@ impl Budget {
         self.check()
     }
 
-    /// Like [`scan`], but counts the items against the budget.
-    fn scan(&mut self, batch: &Batch, span: &Span, mut visit: impl FnMut(Item) -> bool) -> Result<(), Failure> {
-        scan(batch, span, |item| {
-            self.scanned_keys += 1;
-            self.scanned_bytes += item.bytes();
-            self.check().is_ok() && visit(item)
-        })?;
-        Ok(self.check()?)
+    fn defers(&self, bytes: usize) -> bool {
+        self.is_scaled && self.result_bytes + bytes > OUTCOME_BYTES_MAX
+    }
+
+    /// Reads an item and counts it as scanned. Also returns the length of its value.
+    fn load(&mut self, batch: &Batch, stored: &Stored, keys_only: bool) -> Result<(Item, usize), Failure> {
+        let (item, value_bytes) = stored.load(batch.base(), keys_only)?;
+        self.scanned_keys += 1;
+        self.scanned_bytes += item.bytes() - item.value.len() + value_bytes;
+        self.check()?;
+        Ok((item, value_bytes))
+    }
+
+    /// Counts an item of the response, given the size of its key and value.
+    fn add_response(&mut self, bytes: usize) -> Result<(), Rejection> {
+        self.response_bytes += bytes as u64 + RESPONSE_ITEM_BYTES;
+        self.check()
     }
 }
 
@@ -98,17 +119,23 @@ fn get(batch: &Batch, key: &[u8]) -> Result<Option<Item>, StoreError> {
     Ok(write::current(batch, key)?.and_then(|version| version.into_item(key)))
 }
 
-/// Visits the items of a span until `visit` returns `false`.
-fn scan(batch: &Batch, span: &Span, mut visit: impl FnMut(Item) -> bool) -> Result<(), Failure> {
+/// Visits the versions of a span until `visit` returns `false`. Keys that a bulk delete will remove count as deleted.
+fn scan(batch: &Batch, span: &Span, mut visit: impl FnMut(Stored) -> Result<bool, Failure>) -> Result<(), Failure> {
     if span.start.len().max(span.end.len()) > BOUND_BYTES_MAX {
         return Err(Rejection::TooLarge.into());
     }
-    if let Some(key) = span.single_key() {
-        get(batch, key)?.map(visit);
-        return Ok(());
+    let mut result = Ok(true);
+    let mut visit_live = |stored: Stored| {
+        if !bulk_delete::covers(&batch.written.bulk, &stored.key) || stored.revision()? == batch.state.clock {
+            result = visit(stored);
+        }
+        Ok(matches!(result, Ok(true)))
+    };
+    match span.single_key().map(|key| keys::current(key)) {
+        Some(key) => drop(batch.get(&key)?.map(|raw| visit_live(Stored::current((key, raw)))).transpose()?),
+        None => ranges::scan(batch, &span.start, &span.end, visit_live)?,
     }
-    let visit = |key: &[u8], raw| Ok(Version::decode(&raw)?.into_item(key).is_none_or(&mut visit));
-    Ok(ranges::scan(batch, &span.start, &span.end, visit)?)
+    result.map(drop)
 }
 
 /// Evaluates the conditions. Returns the steps to execute, with empty results for all but `If`.
@@ -133,9 +160,10 @@ fn select(batch: &Batch, steps: &[Step], budget: &mut Budget) -> Result<Vec<(usi
 fn all_hold(batch: &Batch, conditions: &[Condition], budget: &mut Budget) -> Result<bool, Failure> {
     for condition in conditions {
         let mut holds = condition.holds(None);
-        budget.scan(batch, &condition.span, |item| {
-            holds = condition.holds(Some(&item));
-            holds
+        let keys_only = !matches!(condition.operand, Operand::Value(_));
+        scan(batch, &condition.span, |stored| {
+            holds = condition.holds(Some(&budget.load(batch, &stored, keys_only)?.0));
+            Ok(holds)
         })?;
         if !holds {
             return Ok(false);
@@ -171,27 +199,56 @@ fn check<'a>(
     Ok(())
 }
 
-fn run(batch: &mut Batch, step: &Step, budget: &mut Budget) -> Result<Selected, Failure> {
-    let selected = match step {
-        Step::If { .. } | Step::Skip(_) | Step::Historical { .. } => Selected::default(),
-        Step::Range(selection) => {
-            let mut selector = Selector::new(selection);
-            budget.scan(batch, &selection.span, |item| {
-                selector.add(item);
-                true
-            })?;
-            selector.finish()
+fn run(batch: &mut Batch, step: &Step, budget: &mut Budget) -> Result<StepResult, Failure> {
+    let mut result = match step {
+        Step::If { .. } | Step::Skip(_) | Step::Historical { .. } => StepResult::Keys(Selected::default()),
+        Step::Range(selection) => range(batch, selection, budget)?,
+        Step::Put { key, value, lease, previous } => {
+            StepResult::Keys(put(batch, key, value.as_ref(), *lease, *previous)?)
         }
-        Step::Put { key, value, lease, previous } => put(batch, key, value.as_ref(), *lease, *previous)?,
-        Step::Delete { span, previous } => return delete(batch, span, *previous, budget),
+        Step::Delete { span, previous } => delete(batch, span, *previous, budget)?,
     };
-    budget.add_result(selected.items.iter().map(item_bytes).sum())?;
-    Ok(selected)
+    if let StepResult::Keys(selected) = &result {
+        match selected.items.iter().map(item_bytes).sum() {
+            bytes if budget.defers(bytes) => {
+                result = StepResult::Deferred { changed: if step.is_write() { selected.count } else { 0 } }
+            }
+            bytes => budget.add_result(bytes)?,
+        }
+    }
+    // ETCD-12: a compaction may follow before the gateway has started to read.
+    let held = match (step, &result) {
+        (Step::Historical { revision, .. }, _) => revision.ok(),
+        (_, StepResult::Deferred { .. }) => Some(Revision(batch.state.clock.0 - 1)),
+        _ => None,
+    };
+    batch.held = batch.held.into_iter().chain(held).min();
+    Ok(result)
+}
+
+fn range(batch: &Batch, selection: &Selection, budget: &mut Budget) -> Result<StepResult, Failure> {
+    let returns_all = selection.limit.min(selection.candidates) == u64::MAX
+        && [selection.created, selection.modified] == [(0, i64::MAX); 2];
+    let mut selector = Some(Selector::new(selection));
+    scan(batch, &selection.span, |stored| {
+        let needs_value = selector.as_ref().is_some_and(|it| it.wanted() > 0 && it.needs_values());
+        let (item, value_bytes) = budget.load(batch, &stored, !needs_value)?;
+        if returns_all {
+            budget.add_response(item.key.len() + if selection.keys_only { 0 } else { value_bytes })?;
+        }
+        if let Some(selector) = &mut selector {
+            selector.add(item);
+        }
+        selector.take_if(|it| budget.defers(it.bytes()));
+        Ok(returns_all || selector.is_some())
+    })?;
+    Ok(selector.map_or(StepResult::Deferred { changed: 0 }, |it| StepResult::Keys(it.finish())))
 }
 
 /// Rejects a second change of a key, because a key has only one version per revision.
-fn check_unwritten(batch: &mut Batch, key: &[u8]) -> Result<(), Rejection> {
-    if batch.written.contains(key) { Err(Rejection::DuplicateKey) } else { Ok(()) }
+fn check_unwritten(batch: &mut Batch, key: &[u8]) -> Result<(), Failure> {
+    let is_deleted = bulk_delete::covers(&batch.written.bulk, key) && get(batch, key)?.is_some();
+    if is_deleted || batch.written.contains(key) { Err(Rejection::DuplicateKey.into()) } else { Ok(()) }
 }
 
 fn put(
@@ -210,28 +267,54 @@ fn put(
     Ok(Selected { items: old.filter(|_| previous).into_iter().collect(), count: 1, more: false })
 }
 
-fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -> Result<Selected, Failure> {
-    let (mut remaining, mut deleted) = (span.clone(), Selected::default());
-    loop {
+fn delete(batch: &mut Batch, span: &Span, previous: bool, budget: &mut Budget) -> Result<StepResult, Failure> {
+    let (mut deleted, mut items_bytes) = (Selected::default(), 0);
+    // Accounts for a key that is about to be deleted, and returns its size.
+    let mut record = |batch: &Batch, stored: &Stored, budget: &mut Budget| -> Result<u64, Failure> {
+        let is_returned = previous && !budget.defers(items_bytes);
+        let (item, value_bytes) = stored.load(batch.base(), !is_returned)?;
+        let bytes = item.key.len() + value_bytes;
+        if item.mod_revision == batch.state.clock {
+            return Err(Rejection::DuplicateKey.into());
+        }
+        if previous {
+            budget.add_response(bytes)?;
+        }
+        if is_returned {
+            items_bytes += item_bytes(&item);
+            deleted.items.push(item);
+        }
+        if !budget.is_scaled && budget.result_bytes + items_bytes > OUTCOME_BYTES_MAX {
+            return Err(Rejection::TooLarge.into());
+        }
+        deleted.count += 1;
+        Ok(bytes as u64)
+    };
+    let mut next = Some(span.start.clone());
+    'keys: while let Some(start) = next {
         let mut found = Vec::new();
-        scan(batch, &remaining, |item| {
-            found.push(item.key);
-            found.len() < DELETE_BATCH_SIZE
+        scan(batch, &Span { start, end: span.end.clone() }, |stored| {
+            found.push(stored);
+            Ok(found.len() < DELETE_BATCH_SIZE)
         })?;
-        for key in &found {
+        next = found.get(DELETE_BATCH_SIZE - 1).map(|last| last.key.clone());
+        for stored in found {
+            if budget.is_scaled && batch.written.is_large() {
+                let rest = Span { start: stored.key, end: span.end.clone() };
+                scan(batch, &rest, |stored| {
+                    budget.bulk_bytes += record(batch, &stored, budget)?;
+                    Ok(true)
+                })?;
+                bulk_delete::add_range(batch, &rest.start, &rest.end);
+                break 'keys;
+            }
             if batch.written.is_full() {
                 return Err(Rejection::TooLarge.into());
             }
-            check_unwritten(batch, key)?;
-            if previous && let Some(item) = get(batch, key)? {
-                budget.add_result(item_bytes(&item))?;
-                deleted.items.push(item);
-            }
-            deleted.count += u64::from(write::delete(batch, key, Cause::Request)?);
-        }
-        match found.get(DELETE_BATCH_SIZE - 1) {
-            Some(last) => remaining.start = last.clone(),
-            None => return Ok(deleted),
+            record(batch, &stored, budget)?;
+            write::delete_version(batch, &stored.key, stored.resolve(batch.base())?, Cause::Request)?;
         }
     }
+    // If items are missing, the others are too large for the outcome already, so the caller defers the step.
+    Ok(StepResult::Keys(deleted))
 }

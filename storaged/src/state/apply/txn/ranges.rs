@@ -6,9 +6,10 @@ use crate::state::apply::batch::Batch;
 use crate::state::apply::write::{self, Cause};
 use crate::state::apply::{ApplyContext, expiry};
 use crate::state::error::StoreError;
-use crate::state::read::query::current_bounds;
+use crate::state::read::range::current_bounds;
 use crate::state::read::sorted::TopKeys;
-use crate::state::records::{Version, VersionRef};
+use crate::state::read::stored::Stored;
+use crate::state::records::Version;
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::{Item, Op, OpResult, Order, Take};
 use mareedb_ipc::wire::stable::expiry::OnExpiry;
@@ -23,29 +24,24 @@ pub(crate) const SCAN_BYTES_MAX: usize = 64 << 20;
 /// Number of keys that a range delete fetches at a time.
 pub(crate) const DELETE_BATCH_SIZE: usize = 64;
 
-/// Visits user keys with their encoded versions, until `visit` returns `false`.
+/// Visits the current versions of a range, until `visit` returns `false`.
 pub(crate) fn scan(
     batch: &Batch,
     start: &[u8],
     end: &[u8],
-    mut visit: impl FnMut(&[u8], Bytes) -> Result<bool, StoreError>,
+    mut visit: impl FnMut(Stored) -> Result<bool, StoreError>,
 ) -> Result<(), StoreError> {
     let (from, to) = current_bounds(start, end);
-    batch.scan(from, to, |key, raw| visit(&key[1..], raw))
+    batch.scan_stored(from, to, |key, raw| visit(Stored::current((key, raw))))
 }
 
-/// Visits all keys of a range, or rejects the transaction if it exceeds the scan limits.
-fn scan_all(
-    batch: &mut Batch,
-    start: &[u8],
-    end: &[u8],
-    mut visit: impl FnMut(&[u8], &VersionRef<'_>),
-) -> Result<(), Abort> {
+/// Visits all items of a range without their values, or rejects the transaction if it exceeds the scan limits.
+fn scan_all(batch: &mut Batch, start: &[u8], end: &[u8], mut visit: impl FnMut(Item)) -> Result<(), Abort> {
     let (mut count, mut bytes) = batch.written.scanned;
     let fits = |count, bytes| count <= SCAN_KEYS_MAX && bytes <= SCAN_BYTES_MAX;
-    scan(batch, start, end, |key, raw| {
-        (count, bytes) = (count + 1, bytes + key.len() + raw.len());
-        visit(key, &VersionRef::decode(&raw)?);
+    scan(batch, start, end, |stored| {
+        (count, bytes) = (count + 1, bytes + stored.key.len() + stored.version_bytes());
+        visit(stored.item(batch.base(), true)?);
         Ok(fits(count, bytes))
     })?;
     batch.written.scanned = (count, bytes);
@@ -72,12 +68,12 @@ pub(super) fn get(batch: &Batch, key: &[u8]) -> Result<Option<Item>, StoreError>
 
 pub(super) fn range(batch: &Batch, start: &[u8], end: &[u8], limit: u32) -> Result<OpResult, StoreError> {
     let (mut items, mut bytes, mut more) = (Vec::new(), 0, false);
-    scan(batch, start, end, |key, raw| {
+    scan(batch, start, end, |stored| {
         more = items.len() == limit as usize || bytes > RANGE_BYTES_MAX;
         if !more {
             // Count the size as stored in the tree, including the keyspace byte.
-            bytes += 1 + key.len() + raw.len();
-            items.extend(item(batch, key, Version::decode(&raw)?)?);
+            bytes += 1 + stored.key.len() + stored.version_bytes();
+            items.extend(item(batch, &stored.key, Version::decode(&stored.resolve(batch.base())?)?)?);
         }
         Ok(!more)
     })?;
@@ -89,7 +85,7 @@ pub(super) fn sorted(batch: &mut Batch, start: &[u8], end: &[u8], limit: u32, or
         return Ok(range(batch, start, end, limit)?);
     }
     let mut first = TopKeys::new(order, limit as usize, None);
-    scan_all(batch, start, end, |key, version| first.add(key, version.create, version.modified))?;
+    scan_all(batch, start, end, |item| first.add(&item.key, item.create_revision, item.mod_revision))?;
     let (keys, mut more) = first.finish();
     let (mut items, mut bytes) = (Vec::new(), 0);
     for key in keys {
@@ -106,7 +102,7 @@ pub(super) fn sorted(batch: &mut Batch, start: &[u8], end: &[u8], limit: u32, or
 
 pub(super) fn count(batch: &mut Batch, start: &[u8], end: &[u8]) -> Result<OpResult, Abort> {
     let mut count = 0;
-    scan_all(batch, start, end, |_, _| count += 1)?;
+    scan_all(batch, start, end, |_| count += 1)?;
     Ok(OpResult::Count { count })
 }
 
@@ -123,9 +119,9 @@ pub(super) fn delete(
     let (mut from, mut deleted) = (start.to_vec(), 0);
     loop {
         let mut found = Vec::new();
-        scan(batch, &from, end, |key, _| {
-            if !skipped.contains(key) {
-                found.push(Bytes::copy_from_slice(key));
+        scan(batch, &from, end, |stored| {
+            if !skipped.contains(&stored.key[..]) {
+                found.push(stored.key);
             }
             Ok(found.len() < DELETE_BATCH_SIZE)
         })?;

@@ -1,35 +1,35 @@
 //! Reclaims the disk space of deleted and overwritten versions that ordinary, write-driven compactions do not reach.
 //!
 //! A replica counts the bytes that it supersedes. A cleanup starts when those that have expired from the history make
-//! up a substantial part of its files. A small tree is compacted whole. A large one is evacuated table by table, so
-//! that each step needs little time and free space.
+//! up a substantial part of its files. It then purges the tables one at a time, oldest first, so that each step needs
+//! little time and free space.
 
 use super::Pressure;
 use crate::state::error::StoreError;
 use crate::state::replica::Replica;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::world::{is_simulated, now};
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
+use std::ops::Range;
 use std::time::{Duration, Instant};
 
 /// A cleanup is due when the superseded data reaches both this size and `1 / DUE_DIVISOR` of the files. Each version
 /// may be on disk twice: as originally written, and in the history.
 const DUE_BYTES_MIN: u64 = 2 << 20;
-const DUE_DIVISOR: u64 = 8;
+const DUE_DIVISOR: u64 = 16;
 /// Dead bytes above which even a small tree is cleaned up after a split.
 const SWEPT_BYTES_MIN: u64 = 32 << 10;
-/// Number of marks into which the cleanup threshold is divided.
-const MARKS: u64 = 4;
-/// The pause after a cleanup is this multiple of its compaction time, up to [`PAUSE_MAX`].
+/// The size from which superseded data gets a new mark.
+const MARK_BYTES: u64 = DUE_BYTES_MIN / 16;
+/// The number of marks at which small neighbours are combined.
+const MARKS_MAX: usize = 512;
+/// The number of marks over which the dead data from before a restart is spread.
+const INITIAL_MARKS: u64 = 16;
+/// The pause after a cleanup is this multiple of its working time, up to [`PAUSE_MAX`].
 const PAUSE_FACTOR: u32 = 10;
 const PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The additional pause after a cleanup that ran out of disk space.
 const NO_SPACE_PAUSE: Duration = Duration::from_secs(10);
-/// Maximum size of a tree that is compacted whole. A full compaction blocks all others, and writes stall if too many
-/// flushes queue up.
-const COMPACT_ALL_BYTES_MAX: u64 = 1 << 30;
-/// The most live data for whose full compaction the ballast is released. Larger trees are evacuated instead.
-const BALLAST_COMPACTION_BYTES_MAX: u64 = 128 << 20;
 /// A cleanup starts only after writes have stayed below this rate for [`QUIET_TIME`]. Under more load, ordinary
 /// compactions do the work.
 const QUIET_BYTES_PER_SECOND: u64 = 8 << 20;
@@ -38,9 +38,6 @@ const QUIET_TIME: Duration = Duration::from_secs(2);
 /// Tracks the data that a replica has superseded since its last cleanup.
 #[derive(Debug, Default)]
 pub(crate) struct Cleanup {
-    /// Bytes superseded since the last mark, up to revision `unmarked_at`.
-    unmarked: u64,
-    unmarked_at: Revision,
     /// Revisions, each with the bytes superseded since the previous mark.
     marks: VecDeque<(Revision, u64)>,
     /// Bytes in the history of retained prefixes, superseded up to revision `retained_at`.
@@ -54,32 +51,57 @@ pub(crate) struct Cleanup {
     is_urgent: bool,
     /// Whether the last cleanup ran out of disk space.
     is_out_of_space: bool,
-    /// Whether a step that lacked disk space is small enough for the ballast to help.
-    needs_ballast: bool,
-    /// The value of `expired` at the last flush of a cleanup that is waiting for disk space.
-    flushed_expired: Option<u64>,
-    /// The tables that the running cleanup has yet to check, with the next one last.
-    unchecked: Vec<u64>,
+    /// Whether a cleanup that is waiting for disk space has already flushed.
+    is_flushed: bool,
+    pass: Option<Pass>,
     /// The start of the current write rate measurement, and the bytes written before it.
     rate_window: Option<(Instant, u64)>,
     paused_until: Option<Instant>,
 }
 
+/// The progress of a running cleanup.
+#[derive(Debug, Default)]
+struct Pass {
+    /// The tables that have been checked or were written by the pass.
+    checked: BTreeSet<u64>,
+    /// Compactions replace tables during a pass, so this keeps it from following new writes forever.
+    steps_left: usize,
+    working_time: Duration,
+    lacked_space: bool,
+}
+
 impl Cleanup {
     /// Creates the tracker. The counters are not persisted, so they start from the disk usage that exceeds the data and
     /// its usual overhead.
-    pub(crate) fn new(disk_bytes: u64, data_bytes: u64, newest: Revision) -> Cleanup {
-        let (mut cleanup, excess) = (Cleanup::default(), disk_bytes.saturating_sub(data_bytes + data_bytes / 2));
-        cleanup.add(excess, excess, newest);
+    pub(crate) fn new(disk_bytes: u64, data_bytes: u64, history: Range<Revision>) -> Cleanup {
+        let (mut cleanup, excess) = (Cleanup::default(), disk_bytes.saturating_sub(data_bytes + data_bytes / 4));
+        let step = history.end.0.saturating_sub(history.start.0) / INITIAL_MARKS;
+        // The process may have stopped between a compaction of the history and its cleanup.
+        cleanup.is_requested = excess >= cleanup.due_bytes(disk_bytes) && history.start > Revision(0);
+        for mark in (0..INITIAL_MARKS).rev().filter(|_| excess > 0) {
+            cleanup.add(excess / INITIAL_MARKS, excess / INITIAL_MARKS, Revision(history.end.0 - mark * step));
+        }
         cleanup
     }
 
     /// Counts the bytes that were superseded by the revision `at`, and the part of them that retained prefixes keep
     /// longer.
     pub(crate) fn add(&mut self, superseded_bytes: u64, retained_bytes: u64, at: Revision) {
-        (self.unmarked, self.unmarked_at) = (self.unmarked + superseded_bytes, at);
+        self.mark(at, superseded_bytes, MARK_BYTES);
+        if self.marks.len() > MARKS_MAX {
+            let bytes_max = 4 * self.marked() / MARKS_MAX as u64;
+            std::mem::take(&mut self.marks).into_iter().for_each(|(at, bytes)| self.mark(at, bytes, bytes_max));
+        }
         if retained_bytes > 0 {
             (self.retained, self.retained_at) = (self.retained + retained_bytes, at);
+        }
+    }
+
+    /// Extends the last mark if it stays within `bytes_max`, so that a later write never postpones much older data.
+    fn mark(&mut self, at: Revision, bytes: u64, bytes_max: u64) {
+        match self.marks.back_mut().filter(|last| last.1 + bytes <= bytes_max) {
+            Some(last) => *last = (at, last.1 + bytes),
+            None => self.marks.push_back((at, bytes)),
         }
     }
 
@@ -94,10 +116,7 @@ impl Cleanup {
     }
 
     /// Counts the versions superseded before `horizon` as expired.
-    fn advance(&mut self, horizon: Revision, disk_bytes: u64) {
-        if self.unmarked >= self.due_bytes(disk_bytes) / MARKS {
-            self.marks.push_back((self.unmarked_at, std::mem::take(&mut self.unmarked)));
-        }
+    fn advance(&mut self, horizon: Revision) {
         while let Some((_, bytes)) = self.marks.front().filter(|(at, _)| *at < horizon) {
             self.expired += bytes;
             self.marks.pop_front();
@@ -120,9 +139,7 @@ impl Cleanup {
     pub(crate) fn is_pending(&self, disk_bytes: u64) -> bool {
         let expired = if self.is_out_of_space { 0 } else { self.expired };
         // Deletes wait while this is true, so count only bytes that will actually trigger a cleanup.
-        let due_bytes = self.due_bytes(disk_bytes);
-        let unmarked = if self.unmarked >= due_bytes / MARKS { self.unmarked } else { 0 };
-        unmarked + self.marked() + expired >= due_bytes || !self.is_out_of_space && !self.unchecked.is_empty()
+        self.marked() + expired >= self.due_bytes(disk_bytes) || !self.is_out_of_space && self.pass.is_some()
     }
 
     /// Whether the last cleanup failed for lack of disk space.
@@ -130,14 +147,9 @@ impl Cleanup {
         self.is_out_of_space
     }
 
-    /// Records that a flush, an evacuation or the rewrite of a value file lacked disk space.
+    /// Records that a flush, a purge or the rewrite of a value file lacked disk space.
     pub(super) fn set_out_of_space(&mut self) {
-        (self.is_out_of_space, self.needs_ballast) = (true, true);
-    }
-
-    /// Whether releasing the ballast could let the cleanup continue.
-    pub(crate) fn needs_ballast(&self) -> bool {
-        self.is_out_of_space && self.needs_ballast
+        self.is_out_of_space = true;
     }
 
     /// Returns whether the write rate has been low for long enough. `written` must be monotonic.
@@ -149,6 +161,18 @@ impl Cleanup {
         }
         self.rate_window = None;
         written - before <= QUIET_BYTES_PER_SECOND * passed.as_secs()
+    }
+
+    /// Ends a pass, and schedules another one if it lacked disk space.
+    fn end(&mut self, lacked_space: bool) {
+        // The first failure releases the ballast, so the first retry does not wait.
+        if lacked_space {
+            self.paused_until =
+                self.paused_until.filter(|_| self.is_out_of_space || !self.is_urgent).map(|at| at + NO_SPACE_PAUSE);
+        }
+        (self.pass, self.is_out_of_space) = (None, lacked_space);
+        self.is_requested |= lacked_space;
+        self.is_flushed &= lacked_space;
     }
 
     fn should_start(&mut self, now: Instant, disk_bytes: u64, written: u64) -> bool {
@@ -164,7 +188,7 @@ impl Replica {
             return false;
         }
         let oldest_retained = self.with_state(|state| state.extension.retained.iter().map(|it| it.oldest).min());
-        if oldest_retained.is_none() && self.cleanup.lock().marks.is_empty() {
+        if oldest_retained.is_none() && !self.cleanup.lock().awaits_history(0, None) {
             return false;
         }
         let disk_bytes = self.disk_bytes();
@@ -178,7 +202,7 @@ impl Replica {
         let mut cleanup = self.cleanup.lock();
         // Hundreds of small partitions would each read their parent's dead keys into the block cache.
         let is_mostly_dead = excess > SWEPT_BYTES_MIN.max(disk_bytes / 2);
-        cleanup.flushed_expired = None;
+        cleanup.is_flushed = false;
         cleanup.is_requested |=
             is_mostly_dead || excess >= cleanup.due_bytes(disk_bytes) || cfg!(test) || is_simulated();
     }
@@ -189,82 +213,50 @@ impl Replica {
         let mut cleanup = self.cleanup.lock();
         cleanup.is_urgent = pressure == Pressure::Full;
         if !cleanup.is_urgent {
-            (cleanup.is_out_of_space, cleanup.flushed_expired) = (false, None);
+            (cleanup.is_out_of_space, cleanup.is_flushed) = (false, false);
         }
-        cleanup.advance(horizon, disk_bytes);
-        let table = cleanup.unchecked.pop();
-        if table.is_none() && !cleanup.should_start(now(), disk_bytes, self.written()) {
-            return Ok(false);
-        }
-        drop(cleanup);
-        let Some(table) = table else {
-            return self.start_cleanup();
+        cleanup.advance(horizon);
+        let Some(pass) = &mut cleanup.pass else {
+            let should_start = cleanup.should_start(now(), disk_bytes, self.written());
+            drop(cleanup);
+            return if should_start { self.start_cleanup().map(|()| true) } else { Ok(false) };
         };
-        let dead_divisor = if pressure >= Pressure::Scarce { 16 } else { 4 };
-        if pressure == Pressure::Full && self.unflushed() >= DUE_BYTES_MIN / MARKS {
-            // An evacuation checks the free space only for its own copies.
-            self.flush_or_stop_cleanup()?;
+        // Older tables come first, because the tombstones that hide their entries are then no longer needed.
+        let tables = self.tree().table_ids();
+        let Some(table) = tables.iter().rfind(|table| pass.steps_left > 0 && pass.checked.insert(**table)) else {
+            let (pause, lacked_space) = (PAUSE_MAX.min(pass.working_time * PAUSE_FACTOR), pass.lacked_space);
+            cleanup.paused_until = Some(now() + pause);
+            cleanup.end(lacked_space);
+            return Ok(true);
+        };
+        drop(cleanup);
+        let started = now();
+        let purged = self.tree().purge(*table, if pressure >= Pressure::Scarce { 16 } else { 8 });
+        // Other tables may need less space. The next pass tries this one again.
+        let lacked_space = purged.as_ref().is_err_and(StoreError::is_disk_full);
+        if let Some(pass) = &mut self.cleanup.lock().pass {
+            pass.checked.extend(self.tree().table_ids().into_iter().filter(|table| !tables.contains(table)));
+            pass.steps_left = pass.steps_left.saturating_sub(1);
+            pass.working_time += now().saturating_duration_since(started);
+            pass.lacked_space |= lacked_space;
         }
-        let evacuated = self.tree().evacuate(table, dead_divisor, || self.flush_or_stop_cleanup());
-        let mut cleanup = self.cleanup.lock();
-        match evacuated {
-            // Another pass follows, because tombstones in other tables may be dead now.
-            Ok(is_dropped) => cleanup.is_requested |= is_dropped,
-            // Other tables may need less space. The next pass tries this one again.
-            Err(error) if error.is_disk_full() => {
-                cleanup.is_requested = true;
-                cleanup.set_out_of_space();
-                cleanup.paused_until = Some(now() + NO_SPACE_PAUSE);
-            }
-            Err(error) => return Err(error),
-        }
-        Ok(true)
+        if lacked_space { Ok(true) } else { purged.map(|()| true) }
     }
 
-    /// Flushes for a step of a cleanup. A failure ends the pass, because more copies would only make the flush larger.
-    fn flush_or_stop_cleanup(&self) -> Result<(), StoreError> {
-        self.flush_for_cleanup().inspect_err(|_| {
-            let cleanup = &mut *self.cleanup.lock();
-            // The first failure releases the ballast, so the first retry does not wait.
-            if cleanup.needs_ballast() {
-                cleanup.paused_until = Some(now() + NO_SPACE_PAUSE);
-            }
-            cleanup.set_out_of_space();
-            (cleanup.is_requested, cleanup.flushed_expired, cleanup.unchecked) = (true, None, Vec::new());
-        })
-    }
-
-    /// Compacts the whole tree if it is small and the disk has space. Otherwise starts a pass over the tables.
-    fn start_cleanup(&self) -> Result<bool, StoreError> {
-        let (tree, started) = (self.tree(), now());
-        // Compaction sees the deletions and the new horizon only after a flush. A retry flushes only if more data has
+    fn start_cleanup(&self) -> Result<(), StoreError> {
+        // A purge sees the deletions and the new horizon only after a flush. A retry flushes only if more data has
         // expired, because each flush adds a run to level 0.
-        let expired = self.cleanup.lock().expired;
-        let needs_flush = self.cleanup.lock().flushed_expired != Some(expired);
-        if needs_flush && let Err(error) = self.flush_or_stop_cleanup() {
-            // Level 0 may be what is full.
-            return if error.is_disk_full() && tree.compact_newest()? { Ok(true) } else { Err(error) };
-        }
-        let was_requested = std::mem::take(&mut self.cleanup.lock().is_requested);
-        let is_small = || tree.table_bytes() <= COMPACT_ALL_BYTES_MAX;
-        let compact_all = || if is_small() { tree.compact_all() } else { Ok(false) };
-        let compact = || Ok::<_, StoreError>(compact_all()? || tree.compact_newest()? && compact_all()?);
-        let is_done = compact().inspect_err(|_| self.cleanup.lock().is_requested |= was_requested)?;
-        let (is_out_of_space, unchecked) = if is_done { (false, Vec::new()) } else { (is_small(), tree.table_ids()) };
-        let live_bytes = tree.table_bytes().min(self.with_state(|state| state.data_bytes));
-        let (ended, mut cleanup) = (now(), self.cleanup.lock());
-        cleanup.needs_ballast = live_bytes <= BALLAST_COMPACTION_BYTES_MAX;
-        let mut pause = PAUSE_MAX.min(ended.saturating_duration_since(started) * PAUSE_FACTOR);
-        cleanup.flushed_expired = is_out_of_space.then_some(expired);
-        if is_out_of_space {
-            cleanup.is_requested |= was_requested;
-            pause += NO_SPACE_PAUSE;
-        } else {
-            cleanup.expired = 0;
-        }
-        (cleanup.is_out_of_space, cleanup.unchecked, cleanup.paused_until) =
-            (is_out_of_space, unchecked, Some(ended + pause));
-        Ok(true)
+        let is_flushed = {
+            let cleanup = &mut *self.cleanup.lock();
+            cleanup.is_requested = false;
+            std::mem::take(&mut cleanup.expired) == 0 && cleanup.is_flushed
+        };
+        let flushed = if is_flushed { Ok(()) } else { self.flush_for_cleanup() };
+        let (mut cleanup, steps_left) = (self.cleanup.lock(), 2 * self.tree().table_ids().len());
+        cleanup.is_flushed = flushed.is_ok();
+        // Even without the flush, the pass may free the space for it.
+        cleanup.pass = Some(Pass { steps_left, lacked_space: flushed.is_err(), ..Pass::default() });
+        flushed
     }
 }
 
@@ -276,16 +268,16 @@ mod tests {
 
     #[test]
     fn superseded_bytes_count_once_their_history_expires() {
-        let mut cleanup = Cleanup::new(80 * MIB, 70 * MIB, Revision(1));
+        let mut cleanup = Cleanup::new(80 * MIB, 70 * MIB, Revision(0)..Revision(1));
         for (revision, awaits_history) in [(10, false), (20, true)] {
-            cleanup.add(6 * MIB, 0, Revision(revision));
-            cleanup.advance(Revision(0), 80 * MIB);
+            cleanup.add(3 * MIB, 0, Revision(revision));
+            cleanup.advance(Revision(0));
             assert_eq!(cleanup.awaits_history(80 * MIB, None), awaits_history);
         }
-        cleanup.advance(Revision(20), 80 * MIB);
-        assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB, None)), (6 * MIB, true));
-        cleanup.advance(Revision(21), 80 * MIB);
-        assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB, None)), (12 * MIB, false));
+        cleanup.advance(Revision(20));
+        assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB, None)), (3 * MIB, true));
+        cleanup.advance(Revision(21));
+        assert_eq!((cleanup.expired, cleanup.awaits_history(80 * MIB, None)), (6 * MIB, false));
     }
 
     #[test]
@@ -294,9 +286,19 @@ mod tests {
             let mut cleanup = Cleanup { is_urgent, expired: expired << 10, ..Cleanup::default() };
             cleanup.add(unmarked << 10, 0, Revision(1));
             let is_pending = cleanup.is_pending(80 * MIB);
-            cleanup.advance(Revision(2), 80 * MIB);
+            cleanup.advance(Revision(2));
             assert_eq!(is_pending, cleanup.expired >= cleanup.due_bytes(80 * MIB), "{cleanup:?}");
         }
+    }
+
+    #[test]
+    fn later_writes_do_not_postpone_a_large_delete() {
+        let mut cleanup = Cleanup::default();
+        cleanup.add(900 * MIB, 0, Revision(1));
+        (2..50_000).for_each(|revision| cleanup.add(10_000, 0, Revision(revision)));
+        assert!(cleanup.marks.len() <= MARKS_MAX);
+        cleanup.advance(Revision(2));
+        assert_eq!(cleanup.expired, 900 * MIB);
     }
 
     #[test]

@@ -4,6 +4,7 @@
 //! get those events, so garbage collection follows the compaction point only after a grace period. The gateway rejects
 //! new watches by the compaction point itself.
 
+use crate::state::failpoint::{Failpoint, failpoint};
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::etcd::HOLD_MS;
 use std::collections::BTreeMap;
@@ -30,9 +31,11 @@ impl DelayedCompaction {
         self.effective
     }
 
-    /// Keeps the effective point from passing `revision` for [`HOLD_MS`].
+    /// Keeps the effective point from passing `revision` for [`HOLD_MS`] (ETCD-12).
     pub(crate) fn hold(&mut self, revision: Revision, now: Instant) {
-        self.holds.insert(revision, now);
+        if !failpoint(Failpoint::HoldIgnored) {
+            self.holds.insert(revision, now);
+        }
     }
 
     /// Records the current compaction point in a round of garbage collection, and returns the effective one.

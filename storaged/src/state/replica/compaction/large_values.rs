@@ -1,8 +1,8 @@
 //! Reclaims the disk space of large values that are no longer referenced.
 //!
-//! An unreferenced value file is removed with the next flush (SM-13). If less than half of a file is in use, its live
-//! values are rewritten. If there are many small files, the oldest are combined. Usage is unknown after a restart, so
-//! the files are then checked one at a time.
+//! An unreferenced value file is removed with the next flush (SM-13). The live values of wasteful
+//! files are rewritten. If there are many small files, the oldest are combined. Usage is unknown after a restart, so the
+//! files are then checked one at a time.
 
 use super::Pressure;
 use crate::state::error::StoreError;
@@ -28,7 +28,7 @@ impl Replica {
                 break;
             };
             let pin = self.tree().pin();
-            let (references, is_due) = values.references(file, pin.seqno())?;
+            let (references, is_due) = values.references(file, pin.stored())?;
             if references.is_empty() {
                 values.set_unused(file, pin.seqno())?;
             } else if is_due {
@@ -43,7 +43,10 @@ impl Replica {
             }
         }
         let unused = values.unused_bytes(&self.tree().readers());
-        if unused >= FLUSH_BYTES || unused > 0 && pressure == Pressure::Full {
+        if unused >= FLUSH_BYTES
+            || unused > 0 && pressure == Pressure::Full
+            || !has_more && unused > CHUNK_BYTES.max(self.disk_bytes() / 16)
+        {
             self.flush_for_cleanup()?;
         }
         Ok(has_more)

@@ -58,13 +58,19 @@ impl Replica {
         let (oldest, newest, pin) = self.history_bounds();
         let seqno = pin.seqno();
         drop(pin);
-        let mut from = self.gc_progress.lock().upto;
-        if from < oldest {
-            while from < oldest {
-                let Some(upto) = self.remove_garbage(from, oldest)? else {
+        let upto = self.gc_progress.lock().upto;
+        if upto < oldest {
+            let (mut from, end, mut flushed) = (keys::garbage(upto, b""), keys::garbage(oldest, b""), self.written());
+            while from < end {
+                let Some(next) = self.remove_garbage(from, &end)? else {
                     return Ok(());
                 };
-                from = upto;
+                from = next;
+                // Tombstones must not accumulate faster than they are flushed.
+                if self.unflushed().min(self.written() - flushed) >= 2 * FLUSH_BYTES {
+                    self.flush_for_cleanup()?;
+                    flushed = self.written();
+                }
             }
             self.gc_progress.lock().advance(oldest, (newest, seqno));
         }
@@ -79,15 +85,15 @@ impl Replica {
         Ok(())
     }
 
-    /// Removes one round of versions that were superseded in `[from, horizon)` and have a garbage pair. Returns the
-    /// revision reached, or `None` if a snapshot has replaced the tree.
-    fn remove_garbage(&self, from: Revision, horizon: Revision) -> Result<Option<Revision>, StoreError> {
+    /// Removes one round of the garbage pairs in `[from, end)` with their versions. Returns the key reached, or `None`
+    /// if a snapshot has replaced the tree.
+    fn remove_garbage(&self, from: Vec<u8>, end: &[u8]) -> Result<Option<Vec<u8>>, StoreError> {
         // Scan without the writer lock. Only a restore that replaces an abandoned one modifies history before the
         // horizon.
         let is_abandoned = || self.with_state(|state| state.partition.has_abandoned_restore);
         let was_abandoned = is_abandoned();
         let pin = self.tree().pin();
-        let (old, upto) = garbage(&pin, from, horizon)?;
+        let (old, upto) = garbage(&pin, &from, end)?;
         let mut changes = Changes::new();
         let mut released = Vec::new();
         for Garbage { key, is_large } in old {
@@ -116,24 +122,18 @@ impl Replica {
     }
 }
 
-/// Returns one round of garbage pairs for versions superseded in `[from, horizon)`, and the revision reached.
-pub(crate) fn garbage(pin: &Pin, from: Revision, horizon: Revision) -> Result<(Vec<Garbage>, Revision), StoreError> {
-    let mut found = Vec::new();
-    let mut last = None;
-    let start = Bound::Included(keys::garbage(from, b""));
-    let end = Bound::Excluded(keys::garbage(horizon, b""));
-    for pair in pin.range(start, end) {
+/// Returns one round of the garbage pairs in `[from, end)`, and the key reached.
+pub(crate) fn garbage(pin: &Pin, from: &[u8], end: &[u8]) -> Result<(Vec<Garbage>, Vec<u8>), StoreError> {
+    let mut found: Vec<Garbage> = Vec::new();
+    for pair in pin.range(Bound::Included(from.to_vec()), Bound::Excluded(end.to_vec())) {
         let (key, value) = pair?;
-        let (revision, _) =
-            keys::parse_garbage(&key).ok_or_else(|| StoreError::Damaged("invalid garbage key".into()))?;
-        // Stop only between revisions. A deletion must be removed together with the version that it hides, or that
-        // version would reappear (SM-6).
-        if found.len() >= GC_BATCH_SIZE && last != Some(revision) {
-            return Ok((found, revision));
+        // A deletion must be removed together with the version that it hides, or that version would reappear (SM-6).
+        // Their garbage keys differ only in the final revision.
+        let shared = &key[..key.len().saturating_sub(size_of::<Revision>())];
+        if found.len() >= GC_BATCH_SIZE && found.last().is_some_and(|last| !last.key.starts_with(shared)) {
+            return Ok((found, key));
         }
-        last = Some(revision);
-        let is_large = value == records::LARGE;
-        found.push(Garbage { key, is_large });
+        found.push(Garbage { key, is_large: value == records::LARGE });
     }
-    Ok((found, horizon))
+    Ok((found, end.to_vec()))
 }

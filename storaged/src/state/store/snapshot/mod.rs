@@ -17,7 +17,7 @@ use crate::state::records::chunk::chunk;
 use crate::state::records::{self, StateRecord};
 use crate::state::replica::Replica;
 use crate::state::seal::totals::Totals;
-use crate::state::tree::{Changes, Tree, TreeSnapshot};
+use crate::state::tree::{Changes, Pin, Tree};
 use crate::state::{engine, keys};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::command::Rules;
@@ -33,17 +33,17 @@ use std::time::{Duration, Instant};
 
 /// Minimum amount of received data that triggers a flush.
 const FLUSH_BYTES_MIN: u64 = 8 << 20;
-/// Maximum amount of received data buffered in memory. The engine may hold the same amount of already flushed data.
-const FLUSH_BYTES_MAX: u64 = 64 << 20;
+/// Maximum amount of received data buffered in memory.
+const FLUSH_BYTES_MAX: u64 = 32 << 20;
 /// Between the two limits, the flush threshold is `1 / FLUSH_DIVISOR` of the bytes received. This limits the number of
-/// files, all of which the engine compares whenever it adds one.
+/// files.
 const FLUSH_DIVISOR: u64 = 64;
 /// Idle time after which a snapshot is closed, on the assumption that its consensusd has exited.
 pub(super) const IDLE_MAX: Duration = Duration::from_secs(600);
 
 /// An open snapshot.
 pub(super) struct OpenSnapshot {
-    pub(super) state: Arc<TreeSnapshot>,
+    pub(super) state: Arc<Pin>,
     /// Set for a sealed snapshot.
     hashing: Option<Mutex<Hashing>>,
     /// The replica that the snapshot was taken from.
@@ -117,7 +117,7 @@ impl IncomingSnapshot {
     fn add_pairs(&mut self, chunk: &SnapshotChunk) -> Result<(), StoreError> {
         let entries = without_level(&chunk.entries)?;
         if entries.len() < chunk.entries.len() {
-            self.tree.separate_values();
+            self.tree.values().set_level(records::read(&chunk.entries[0].1)?);
         }
         // All pairs are checked before any is written.
         let mut last_key = self.last_key.clone();
@@ -195,13 +195,7 @@ impl IncomingSnapshot {
                 state.meta.last_applied, meta.last_applied
             )));
         }
-        self.flush()?;
-        // Compact now, while the tables are disjoint and the engine can simply move them to the last level. The
-        // replica's first flush adds an overlapping table, after which all of them would have to be rewritten.
-        match self.tree.compact() {
-            Err(error) if error.is_disk_full() => Ok(()),
-            result => result.map(drop),
-        }
+        self.flush()
     }
 }
 
@@ -241,7 +235,7 @@ impl Store {
         replica.integrity.check()?;
         let (pin, state) = replica.pin();
         let id = RandomId::generate();
-        let pairs = Arc::new(pin.snapshot());
+        let pairs = Arc::new(pin);
         let snapshot = Arc::new(OpenSnapshot {
             hashing: is_sealed.then(|| Mutex::new(Hashing::new(pairs.clone(), state.clone()))),
             state: pairs,
@@ -543,7 +537,7 @@ mod tests {
         assert_eq!(flush_threshold(0), 8 << 20);
         assert_eq!(flush_threshold(512 << 20), 8 << 20);
         assert_eq!(flush_threshold(1 << 30), 16 << 20);
-        assert_eq!(flush_threshold(4 << 30), 64 << 20);
-        assert_eq!(flush_threshold(1 << 40), 64 << 20);
+        assert_eq!(flush_threshold(4 << 30), 32 << 20);
+        assert_eq!(flush_threshold(1 << 40), 32 << 20);
     }
 }

@@ -12,7 +12,7 @@ use crate::state::keys;
 use crate::state::records::StateRecord;
 use crate::state::seal::{SealTree, Sealing, is_sealed};
 use crate::state::store::Store;
-use crate::state::tree::{Change, TreeSnapshot};
+use crate::state::tree::{Change, Pin};
 use bytes::Bytes;
 use mareedb_ipc::wire::stable::log::SnapshotMeta;
 use mareedb_ipc::wire::stable::tamperlock::Head;
@@ -22,7 +22,7 @@ use std::ops::Bound;
 use std::sync::Arc;
 
 /// Returns the pairs of a sealed snapshot starting at `from`, which excludes keyspaces `a` to `c` and `f` to `h`.
-pub(super) fn pairs<'a>(state: &'a TreeSnapshot, from: &[u8]) -> impl Iterator<Item = Result<Pair, StoreError>> + 'a {
+pub(super) fn pairs<'a>(state: &'a Pin, from: &[u8]) -> impl Iterator<Item = Result<Pair, StoreError>> + 'a {
     let (first, gap, after) = (&b"d"[..], &b"f"[..], &b"i"[..]);
     let before =
         (from < gap).then(|| state.range(Bound::Included(from.max(first).to_vec()), Bound::Excluded(gap.to_vec())));
@@ -38,7 +38,7 @@ pub(super) enum Hashing {
 }
 
 impl Hashing {
-    pub(super) fn new(pairs: Arc<TreeSnapshot>, state: StateRecord) -> Hashing {
+    pub(super) fn new(pairs: Arc<Pin>, state: StateRecord) -> Hashing {
         Hashing::InProgress(Box::new(Sealing::new(pairs, state)))
     }
 }

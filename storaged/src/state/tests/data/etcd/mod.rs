@@ -1,5 +1,7 @@
 //! Tests the rules of the etcd key space that depend on storage. `tests/system/etcd/` compares responses with etcd's.
 
+mod scale;
+
 use super::*;
 use mareedb_ipc::wire::ETCD_GROUP;
 use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, OpResult};
@@ -103,7 +105,7 @@ impl Space {
         replica.collect_old_versions().unwrap();
         replica.collect_old_versions().unwrap();
         replica.flush().unwrap();
-        assert!(replica.tree().compact_all().unwrap());
+        replica.tree().table_ids().into_iter().rev().for_each(|id| replica.tree().purge(id, u64::MAX).unwrap());
         drop((replica, store));
         Space { store: Store::open(options(dir.path())).unwrap(), index, dir }
     }

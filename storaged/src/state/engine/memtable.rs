@@ -1,0 +1,81 @@
+//! Holds recent writes in key order, with every version that a snapshot may need.
+
+use super::merge::{Direction, Entries};
+use bytes::Bytes;
+use lsm_tree::{InternalValue, Slice, ValueType};
+use parking_lot::RwLock;
+use std::collections::VecDeque;
+use std::collections::btree_map::{BTreeMap, Entry};
+use std::ops::Bound;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+/// Maximum number of entries that a scan copies while it holds the lock.
+const SCAN_BATCH_MAX: usize = 128;
+
+/// A sequence number with a value, or with `None` for a tombstone.
+type Write = (u64, Option<Slice>);
+
+struct Writes {
+    newest: Write,
+    /// The earlier writes in ascending order.
+    older: Vec<Write>,
+}
+
+impl Writes {
+    fn below(&self, key: &Slice, seqno: u64) -> Option<InternalValue> {
+        let older = || self.older[..self.older.partition_point(|(at, _)| *at < seqno)].last();
+        Some(match Some(&self.newest).filter(|(at, _)| *at < seqno).or_else(older)? {
+            (at, Some(value)) => InternalValue::from_components(key.clone(), value.clone(), *at, ValueType::Value),
+            (at, None) => InternalValue::new_tombstone(key.clone(), *at),
+        })
+    }
+}
+
+#[derive(Default)]
+pub(super) struct Memtable {
+    pairs: RwLock<BTreeMap<Slice, Writes>>,
+    bytes: AtomicU64,
+}
+
+impl Memtable {
+    /// Returns an upper estimate of the memtable's size as a table.
+    pub(super) fn bytes(&self) -> u64 {
+        self.bytes.load(Ordering::Relaxed)
+    }
+
+    pub(super) fn extend(&self, changes: impl IntoIterator<Item = (Vec<u8>, Option<Bytes>)>, seqno: u64) {
+        for (key, value) in changes {
+            self.bytes
+                .fetch_add(super::table::pair_bytes(&key, value.as_deref().unwrap_or_default()), Ordering::Relaxed);
+            let (key, newest) = (Slice::from(key), (seqno, value.as_deref().map(Slice::from)));
+            match self.pairs.write().entry(key) {
+                Entry::Vacant(entry) => drop(entry.insert(Writes { newest, older: Vec::new() })),
+                Entry::Occupied(entry) => {
+                    let writes = entry.into_mut();
+                    writes.older.push(std::mem::replace(&mut writes.newest, newest));
+                }
+            }
+        }
+    }
+
+    /// Returns the newest write of a key below `seqno`.
+    pub(super) fn get(&self, key: &[u8], seqno: u64) -> Option<InternalValue> {
+        self.pairs.read().get_key_value(key).and_then(|(key, writes)| writes.below(key, seqno))
+    }
+
+    /// Returns the newest write below `seqno` of each key, starting at `from`.
+    pub(super) fn scan(&self, mut from: Bound<Slice>, direction: Direction, seqno: u64) -> Entries<'_> {
+        let (mut batch, mut size) = (VecDeque::new(), 1);
+        Box::new(std::iter::from_fn(move || {
+            while batch.is_empty() {
+                size = SCAN_BATCH_MAX.min(2 * size);
+                let pairs = self.pairs.read();
+                let range = direction.walk(pairs.range::<Slice, _>(direction.bounds(from.clone())));
+                let (last, _) =
+                    range.take(size).inspect(|(key, writes)| batch.extend(writes.below(key, seqno))).last()?;
+                from = Bound::Excluded(last.clone());
+            }
+            batch.pop_front().map(Ok)
+        }))
+    }
+}

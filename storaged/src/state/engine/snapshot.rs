@@ -1,0 +1,148 @@
+//! Reads a tree as of one batch.
+
+use super::levels::{self, Run};
+use super::memtable::Memtable;
+use super::merge::{Direction, Entries, Merge};
+use super::table::Table;
+use super::{Contents, Layer, Pair};
+use crate::state::error::StoreError;
+use bytes::Bytes;
+use lsm_tree::{InternalValue, Slice};
+use std::ops::Bound;
+use std::sync::Arc;
+
+/// An unchanging view of a tree. It keeps its memtables and files alive, but no later ones.
+pub(crate) struct Snapshot {
+    contents: Arc<Contents>,
+    seqno: u64,
+}
+
+enum Source<'a> {
+    Memory(&'a Memtable),
+    Tables(&'a Run),
+}
+
+/// Raw pairs in the order of a scan. A value may keep its whole block in memory.
+pub(crate) struct Pairs<'a> {
+    entries: Merge<'a>,
+    written_at: u64,
+}
+
+fn pair(entry: InternalValue) -> Pair {
+    (entry.key.user_key.to_vec(), Bytes::from_owner(entry.value))
+}
+
+impl Pairs<'_> {
+    /// Returns the sequence number of the batch that wrote the last returned pair.
+    pub(crate) fn written_at(&self) -> u64 {
+        self.written_at
+    }
+}
+
+impl Iterator for Pairs<'_> {
+    type Item = Result<Pair, StoreError>;
+
+    fn next(&mut self) -> Option<Self::Item> {
+        let entry = self.entries.find(|entry| !entry.as_ref().is_ok_and(|it| it.key.is_tombstone()))?;
+        Some(entry.inspect(|entry| self.written_at = entry.key.seqno).map(pair))
+    }
+}
+
+/// Reads consecutive tables, starting at `from` in the first one.
+fn scan_tables(tables: &[Table], mut from: Bound<Slice>, direction: Direction) -> Entries<'_> {
+    let tables = direction.walk(tables.iter());
+    Box::new(tables.flat_map(move |table| table.seek(std::mem::replace(&mut from, Bound::Unbounded), direction)))
+}
+
+impl Snapshot {
+    pub(super) fn new(contents: Arc<Contents>, seqno: u64) -> Snapshot {
+        Snapshot { contents, seqno }
+    }
+
+    /// Returns the sequence number of the first batch that the snapshot does not see.
+    pub(crate) fn seqno(&self) -> u64 {
+        self.seqno
+    }
+
+    /// Returns the unflushed data, newest first. Staged tables become visible with the rest of their batch (SM-1).
+    fn unflushed(&self) -> impl DoubleEndedIterator<Item = Source<'_>> {
+        let layers = self.contents.unflushed.iter().rev().filter_map(|layer| match layer {
+            Layer::Memory(memtable) => Some(Source::Memory(memtable)),
+            Layer::Staged(run) => (run.0.first()?.get_highest_seqno() < self.seqno).then_some(Source::Tables(run)),
+        });
+        std::iter::once(Source::Memory(&self.contents.active)).chain(layers)
+    }
+
+    fn sources(&self) -> impl DoubleEndedIterator<Item = Source<'_>> {
+        self.unflushed().chain(self.contents.levels.runs().map(Source::Tables))
+    }
+
+    fn entry(&self, key: &[u8]) -> Result<Option<InternalValue>, StoreError> {
+        let unflushed = self.unflushed().find_map(|source| match source {
+            Source::Memory(memtable) => memtable.get(key, self.seqno).map(Ok),
+            Source::Tables(run) => levels::find([run], key).transpose(),
+        });
+        let entry = unflushed.or_else(|| levels::find(self.contents.levels.runs(), key).transpose()).transpose()?;
+        Ok(entry.filter(|entry| !entry.key.is_tombstone()))
+    }
+
+    /// Returns a key's value, which may keep its whole block in memory.
+    pub(crate) fn get(&self, key: &[u8]) -> Result<Option<Bytes>, StoreError> {
+        Ok(self.entry(key)?.map(|entry| Bytes::from_owner(entry.value)))
+    }
+
+    /// Returns the sequence number of the batch that wrote a key's value.
+    pub(crate) fn written_at(&self, key: &[u8]) -> Result<Option<u64>, StoreError> {
+        Ok(self.entry(key)?.map(|entry| entry.key.seqno))
+    }
+
+    fn scan(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>, direction: Direction) -> Pairs<'_> {
+        let (from, to) = (from.map(Slice::from), to.map(Slice::from));
+        let (start, end) = if direction == Direction::Forward { (&from, &to) } else { (&to, &from) };
+        let sources = self.sources().filter_map(|source| match source {
+            Source::Memory(memtable) => Some(memtable.scan(start.clone(), direction, self.seqno)),
+            Source::Tables(run) => {
+                let tables = run.within(&from, &to);
+                (!tables.is_empty()).then(|| scan_tables(tables, start.clone(), direction))
+            }
+        });
+        Pairs { entries: Merge::new(sources.collect(), direction, end.clone()), written_at: 0 }
+    }
+
+    /// Returns the pairs from `from` to `to`, in ascending order.
+    pub(crate) fn range(&self, from: Bound<Vec<u8>>, to: Bound<Vec<u8>>) -> Pairs<'_> {
+        self.scan(from, to, Direction::Forward)
+    }
+
+    /// Returns the pairs from `from` to `to`, in descending order.
+    pub(crate) fn range_backwards(&self, from: Vec<u8>, to: Bound<Vec<u8>>) -> Pairs<'_> {
+        self.scan(Bound::Included(from), to, Direction::Backward)
+    }
+
+    /// Searches one run at a time, oldest first, for pairs from `first` to `last` that were written by batch `since` or
+    /// later. Each run yields its leading pairs of that kind. Newer runs are not consulted, so this suits only pairs
+    /// that never change.
+    pub(crate) fn search_since<'a>(
+        &'a self,
+        first: &'a [u8],
+        last: &'a [u8],
+        since: u64,
+    ) -> impl Iterator<Item = impl Iterator<Item = Result<Pair, StoreError>>> {
+        let runs = self.sources().rev().filter_map(move |source| {
+            let from = || Bound::Included(first.into());
+            match source {
+                Source::Memory(memtable) => Some(memtable.scan(from(), Direction::Forward, self.seqno)),
+                Source::Tables(run) => {
+                    let tables = run.between(first, last);
+                    let is_recent = tables.iter().any(|table| table.get_highest_seqno() >= since);
+                    is_recent.then(|| scan_tables(tables, from(), Direction::Forward))
+                }
+            }
+        });
+        let is_match =
+            move |it: &InternalValue| *it.key.user_key <= *last && it.key.seqno >= since && !it.key.is_tombstone();
+        runs.map(move |run| {
+            run.take_while(move |entry| entry.as_ref().map_or(true, is_match)).map(|entry| entry.map(pair))
+        })
+    }
+}

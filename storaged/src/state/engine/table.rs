@@ -1,0 +1,201 @@
+//! Opens, reads and writes table files through lsm-tree.
+
+use super::corruption;
+use super::file_list::ListedTable;
+use super::merge::{Direction, Entries};
+use crate::state::error::StoreError;
+use lsm_tree::table::Writer;
+use lsm_tree::{Cache, Checksum, DescriptorTable, InternalValue, Slice};
+use std::collections::BTreeSet;
+use std::ops::{Bound, Deref};
+use std::path::{Path, PathBuf};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
+use std::{fs, io};
+
+/// Maximum number of open table files per tree.
+const OPEN_MAX: usize = 512;
+
+/// The first keys of all families but the first. A family is a range of keyspaces that are written and dropped in a
+/// similar pattern. The large ones are changes, current versions and old versions.
+const FAMILY_STARTS: [&[u8]; 4] = [b"d", b"e", b"h", b"i"];
+pub(super) const FAMILIES: usize = FAMILY_STARTS.len() + 1;
+
+/// Returns the number of a key's family.
+pub(super) fn family(key: &[u8]) -> usize {
+    FAMILY_STARTS.partition_point(|start| *start <= key)
+}
+
+/// Returns the keys at which tables must end in order to stay within one family.
+pub(super) fn family_fences() -> Vec<Slice> {
+    FAMILY_STARTS.map(Slice::from).into()
+}
+
+/// Returns an upper estimate of a pair's size in a table.
+pub(super) fn pair_bytes(key: &[u8], value: &[u8]) -> u64 {
+    (key.len() + value.len() + 24) as u64
+}
+
+/// Returns the total size of tables.
+pub(super) fn bytes<'a>(tables: impl IntoIterator<Item = &'a Table>) -> u64 {
+    tables.into_iter().map(|table| table.metadata.file_size).sum()
+}
+
+pub(super) type Table = Arc<TableFile>;
+
+/// An open table.
+pub(super) struct TableFile {
+    inner: lsm_tree::Table,
+    /// The first damage that was found. Locating it reads the whole file.
+    damage: OnceLock<String>,
+}
+
+impl Deref for TableFile {
+    type Target = lsm_tree::Table;
+
+    fn deref(&self) -> &lsm_tree::Table {
+        &self.inner
+    }
+}
+
+impl TableFile {
+    pub(super) fn first_key(&self) -> &Slice {
+        self.metadata.key_range.min()
+    }
+
+    pub(super) fn last_key(&self) -> &Slice {
+        self.metadata.key_range.max()
+    }
+
+    /// Returns whether the whole index and filter stay in memory, instead of being read through the cache in parts.
+    pub(super) fn is_pinned(&self) -> bool {
+        self.regions.index.is_none()
+    }
+
+    /// Sets whether the file is removed when the last reference is dropped.
+    pub(super) fn set_temporary(&self, is_temporary: bool) {
+        self.is_deleted.store(is_temporary, Ordering::Release);
+    }
+
+    fn error(&self, error: lsm_tree::Error) -> StoreError {
+        corruption::table_error(error, &self.path, self.checksum().into_u128(), &self.damage)
+    }
+
+    /// Returns the newest entry of a key. `hash` is the key's hash for the filter.
+    pub(super) fn find(&self, key: &[u8], hash: u64) -> Result<Option<InternalValue>, StoreError> {
+        self.get(key, u64::MAX, hash).map_err(|error| self.error(error))
+    }
+
+    /// Reads entries through the cache, starting at `from`.
+    pub(super) fn seek(
+        &self,
+        from: Bound<Slice>,
+        direction: Direction,
+    ) -> impl Iterator<Item = Result<InternalValue, StoreError>> {
+        direction.walk(self.range(direction.bounds(from))).map(|entry| entry.map_err(|error| self.error(error)))
+    }
+
+    /// Reads all entries without the cache.
+    pub(super) fn read_all(&self) -> Entries<'_> {
+        match self.scan() {
+            Ok(entries) => Box::new(entries.map(|entry| entry.map_err(|error| self.error(error)))),
+            Err(error) => Box::new(std::iter::once(Err(self.error(error)))),
+        }
+    }
+}
+
+/// Describes how entries are divided into tables.
+pub(super) struct Layout<'a> {
+    pub(super) table_bytes: u64,
+    /// Ascending keys, each of which ends the table that precedes it.
+    pub(super) fences: Vec<Slice>,
+    /// Decides from a table's first key and next fence whether its index stays in memory.
+    pub(super) is_pinned: &'a dyn Fn(&Slice, Option<&Slice>) -> bool,
+}
+
+/// The directory with a tree's tables.
+pub(super) struct TableDir {
+    path: PathBuf,
+    /// Distinguishes this tree's blocks in the shared cache.
+    tree_id: u64,
+    cache: Arc<Cache>,
+    descriptors: Arc<DescriptorTable>,
+    next_id: AtomicU64,
+}
+
+impl TableDir {
+    /// Creates the directory unless it exists.
+    pub(super) fn create(tree: &Path, cache: Arc<Cache>) -> io::Result<TableDir> {
+        static NEXT_TREE_ID: AtomicU64 = AtomicU64::new(0);
+        let path = tree.join("tables");
+        fs::create_dir_all(&path)?;
+        let tree_id = NEXT_TREE_ID.fetch_add(1, Ordering::Relaxed);
+        Ok(TableDir { path, tree_id, cache, descriptors: Arc::new(DescriptorTable::new(OPEN_MAX)), next_id: 0.into() })
+    }
+
+    pub(super) fn open(&self, ListedTable { id, checksum }: ListedTable) -> Result<Table, StoreError> {
+        self.next_id.fetch_max(id.saturating_add(1), Ordering::Relaxed);
+        let (path, damage) = (self.path.join(id.to_string()), OnceLock::new());
+        corruption::check_section_count(&path, checksum)?;
+        let (cache, descriptors) = (self.cache.clone(), Some(self.descriptors.clone()));
+        let inner = lsm_tree::Table::recover(
+            path.clone(),
+            Checksum::from_raw(checksum),
+            0,
+            self.tree_id,
+            cache,
+            descriptors,
+            true,
+            true,
+        )
+        .map_err(|error| corruption::table_error(error, &path, checksum, &damage))?;
+        if inner.id() != id {
+            return Err(corruption::damaged(&path, "file is a copy of another table"));
+        }
+        Ok(Arc::new(TableFile { inner, damage }))
+    }
+
+    /// Removes the tables that a crash has left behind.
+    pub(super) fn remove_unlisted<'a>(&self, listed: impl Iterator<Item = &'a Table>) -> io::Result<()> {
+        let listed: BTreeSet<u64> = listed.map(|table| table.id()).collect();
+        for entry in fs::read_dir(&self.path)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().parse().is_ok_and(|id| !listed.contains(&id)) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Durably writes entries with ascending keys. The tables are temporary until a file list refers to them.
+    pub(super) fn write(&self, mut entries: Entries<'_>, layout: &Layout<'_>) -> Result<Vec<Table>, StoreError> {
+        let (mut tables, mut next) = (Vec::new(), entries.next().transpose()?);
+        while let Some(first) = next.as_ref().map(|entry| entry.key.user_key.clone()) {
+            let fence = layout.fences.iter().find(|fence| **fence > first);
+            let id = self.next_id.fetch_add(1, Ordering::Relaxed);
+            let path = self.path.join(id.to_string());
+            let failed = |error| corruption::store_error(error, &path);
+            let mut write = || {
+                let mut writer = Writer::new(path.clone(), id, 0).map_err(failed)?;
+                if !(layout.is_pinned)(&first, fence) {
+                    writer = writer.use_partitioned_index().use_partitioned_filter();
+                }
+                let mut bytes = 0;
+                while let Some(entry) =
+                    next.take_if(|it| bytes < layout.table_bytes && fence.is_none_or(|fence| it.key.user_key < *fence))
+                {
+                    bytes += pair_bytes(&entry.key.user_key, &entry.value);
+                    writer.write(entry).map_err(failed)?;
+                    next = entries.next().transpose()?;
+                }
+                let (_, checksum) = writer.finish().map_err(failed)?.expect("the table has an entry");
+                self.open(ListedTable { id, checksum: checksum.into_u128() })
+            };
+            // If the removal fails, the next start cleans up.
+            let table = write().inspect_err(|_| drop(fs::remove_file(&path)))?;
+            table.set_temporary(true);
+            tables.push(table);
+        }
+        Ok(tables)
+    }
+}

@@ -1,0 +1,232 @@
+//! Tests the etcd key space at format level 5. In unit tests, a few keys are enough for bulk deletes and count buckets.
+
+use super::*;
+use mareedb_ipc::wire::stable::command::{Item, SCALE_LEVEL};
+use mareedb_ipc::wire::stable::etcd::{ScanPage, ScanQuery, Selection, SortBy, StepResult};
+use mareedb_ipc::wire::stable::local_query::Change;
+use std::collections::BTreeMap;
+
+fn name(number: u64) -> Bytes {
+    format!("{number:02}").into()
+}
+
+fn span(start: u64, end: u64) -> Span {
+    Span { start: name(start), end: name(end) }
+}
+
+fn put_bytes(key: u64, bytes: u64, lease: u64) -> Step {
+    let value = Some(vec![7; usize::try_from(bytes).unwrap()].into());
+    Step::Put { key: name(key), value, lease: Some(lease), previous: true }
+}
+
+fn range(span: Span) -> Step {
+    let (any, sort) = ((0, i64::MAX), SortBy::Key);
+    Step::Range(Box::new(Selection {
+        span,
+        candidates: u64::MAX,
+        created: any,
+        modified: any,
+        sort,
+        is_descending: false,
+        limit: u64::MAX,
+        keys_only: false,
+    }))
+}
+
+fn op(steps: impl IntoIterator<Item = Step>) -> Op {
+    Op::Etcd(Box::new(EtcdRequest::Steps { steps: steps.into_iter().collect(), restriction: None }))
+}
+
+fn scan(span: Span, revision: u64, limit: u64, keys_only: bool) -> ScanQuery {
+    let page = PageQuery { span, revision: Some(Revision(revision)), limit, keys_only, counts: true };
+    ScanQuery { page, keys: Vec::new(), bytes_max: u32::MAX, is_continued: false }
+}
+
+impl Space {
+    fn at_level(level: u32) -> Space {
+        let mut space = Space::new();
+        space.apply(0, &Command::Raise { level });
+        space
+    }
+
+    fn revision(&self) -> u64 {
+        self.store.newest_revision(ETCD_GROUP).unwrap().0
+    }
+
+    fn scan(&self, query: ScanQuery) -> Option<ScanPage> {
+        let LocalQueryResponse::EtcdScan(page) = self.query(LocalQueryKind::EtcdScan(query))? else { panic!() };
+        Some(page)
+    }
+
+    /// Applies operations in one call, so that they can share a batch.
+    fn run_together(&mut self, ops: &[Op]) -> Vec<(u64, Bytes)> {
+        let first = self.index;
+        self.index += ops.len() as u64;
+        let entry =
+            |(index, op): (u64, &Op)| entry_after(index, 1_000, 0, &write(index, first, None, op.clone().into()));
+        self.store.apply(ETCD_GROUP, &(first..).zip(ops).map(entry).collect::<Vec<_>>(), first).unwrap()
+    }
+
+    /// Reads all changes after a revision, in pages of about three.
+    fn changes(&self, after: u64) -> Vec<Change> {
+        let (mut after, mut found) = (Position::after(Revision(after)), Vec::new());
+        while after.last_complete_revision().0 < self.revision() {
+            let detail = Detail::Items { values: true, previous: true };
+            let query = ChangesQuery {
+                after,
+                until: Revision(u64::MAX),
+                filter: Filter::all(),
+                detail,
+                target_bytes: u32::MAX,
+            };
+            let query = LocalQuery { group: ETCD_GROUP, epoch: 0, min_index: 0, kind: LocalQueryKind::Changes(query) };
+            let Ok(LocalQueryResponse::Changes(page)) = self.store.local_query(&query, 1_000) else { panic!() };
+            found.extend(page.changes);
+            after = page.upto;
+        }
+        found
+    }
+}
+
+/// Returns a seeded generator of numbers below its argument.
+fn random(mut seed: u64) -> impl FnMut(u64) -> u64 {
+    move |below| {
+        seed = xxhash_rust::xxh3::xxh3_64(&seed.to_le_bytes());
+        seed % below
+    }
+}
+
+fn random_op(next: &mut impl FnMut(u64) -> u64, deleted_max: u64) -> Op {
+    let steps = (0..=next(5)).map(|_| match (next(10), next(60)) {
+        (0, start) => Step::Delete { span: span(start, start + next(deleted_max)), previous: next(2) == 0 },
+        (1, start) => range(span(start, start + next(40))),
+        (_, key) => put_bytes(key, next(40), next(2)),
+    });
+    op(steps)
+}
+
+const GRANT: EtcdRequest = EtcdRequest::Grant { lease: 1, ttl_ms: 2_000 };
+
+/// DET-1: level 4 deletes every key at once, so it is the reference for outcomes, pairs and leaves.
+#[test]
+fn bulk_deletes_have_the_same_effect_as_ordinary_ones() {
+    let (mut spaces, mut next) = ([ETCD_LEVEL, SCALE_LEVEL].map(Space::at_level), random(1));
+    for round in 0..41 {
+        let mut ops =
+            vec![Op::Etcd(Box::new(GRANT)), op((next(3)..60).step_by(3).map(|key| put_bytes(key, key, key % 2)))];
+        ops.extend((0..4).map(|_| random_op(&mut next, 40)));
+        ops.extend((round % 9 == 0).then(|| Op::Etcd(Box::new(EtcdRequest::Revoke { lease: 1, restriction: None }))));
+        let [reference, bulk] = spaces.each_mut().map(|space| {
+            let (before, outcomes) = (space.revision(), space.run_together(&ops));
+            let (replica, mut changes) = (space.store.replica(ETCD_GROUP).unwrap(), space.changes(before));
+            changes.sort_by_key(|change| (change.revision, change.key.clone()));
+            let leaves: Vec<_> = outcomes
+                .iter()
+                .map(|(index, _)| crate::state::store::verify::leaf_of(&replica, *index).unwrap().unwrap())
+                .collect();
+            (outcomes, changes, leaves, replica.with_state(|state| (state.digest, state.data_bytes)))
+        });
+        assert_eq!(reference, bulk, "round {round}");
+        if round % 20 == 0 {
+            spaces = spaces.map(Space::collect_and_restart);
+            spaces[1].store.verify_pairs(ETCD_GROUP).unwrap();
+        }
+    }
+}
+
+/// SM-14
+#[test]
+fn counts_lists_and_events_agree_at_every_revision() {
+    let (mut space, mut next) = (Space::at_level(SCALE_LEVEL), random(2));
+    let mut states: Vec<BTreeMap<Bytes, Item>> = vec![BTreeMap::new(); 2];
+    space.request("", GRANT).unwrap();
+    for round in 0..400 {
+        space.run("", random_op(&mut next, if round % 50 == 0 { 40 } else { 5 }));
+        let newest = space.revision();
+        let items = space.scan(scan(all(), newest, u64::MAX, false)).unwrap().page.items;
+        states.resize(usize::try_from(newest).unwrap() + 1, items.into_iter().map(|it| (it.key.clone(), it)).collect());
+        for revision in [newest, newest - next(newest.min(8)), 1 + next(newest) / 100 * 100] {
+            let (start, limit) = (next(40), next(20));
+            let end = start + next(60);
+            let expected =
+                states[usize::try_from(revision).unwrap()].range(name(start)..name(end)).map(|(_, item)| item);
+            let ScanPage { page, value_bytes } = space.scan(scan(span(start, end), revision, limit, true)).unwrap();
+            assert_eq!(page.count, expected.clone().count() as u64, "round {round}");
+            let items = page
+                .items
+                .into_iter()
+                .zip(value_bytes)
+                .map(|(it, bytes)| Item { value: vec![7; bytes as usize].into(), ..it });
+            assert!(items.eq(expected.take(limit.try_into().unwrap()).cloned()), "round {round}");
+        }
+        if round % 25 == 0 {
+            space.store.flush_all().unwrap();
+            space.store.maintain().unwrap();
+        }
+    }
+    for change in space.changes(1) {
+        let at = usize::try_from(change.revision.0).unwrap();
+        assert_eq!([change.previous, change.item], [at - 1, at].map(|at| states[at].get(&change.key).cloned()));
+    }
+}
+
+#[test]
+fn values_that_are_not_returned_are_not_read() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    for _ in 0..2 {
+        space.steps((0..20).map(|key| put_bytes(key, 5_000, 0))).unwrap();
+    }
+    let space = space.collect_and_restart();
+    std::fs::remove_dir_all(space.store.replica(ETCD_GROUP).unwrap().tree().dir().join("values")).unwrap();
+    for revision in [2, 3] {
+        let found = space.scan(scan(all(), revision, 5, true)).unwrap();
+        assert_eq!((found.page.count, found.value_bytes), (20, vec![5_000; 5]));
+    }
+}
+
+#[test]
+fn the_events_of_a_revision_are_in_the_order_of_its_operations() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    space.steps((10..30).map(|key| put_bytes(key, 1, 0))).unwrap();
+    let delete = |start, end| Step::Delete { span: span(start, end), previous: false };
+    space.steps([put_bytes(50, 1, 0), delete(20, 30), put_bytes(5, 1, 0), delete(10, 25)]).unwrap();
+    let expected = [50..51, 20..30, 5..6, 10..20].into_iter().flatten().map(name);
+    assert!(space.changes(2).into_iter().map(|change| change.key).eq(expected));
+}
+
+/// ETCD-12
+#[test]
+fn items_that_do_not_fit_in_an_outcome_stay_readable_despite_a_compaction() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    (0..3).for_each(|key| _ = space.steps([put_bytes(key, 1 << 20, 0)]).unwrap());
+    let Outcome::Done(done) = space.run("", op([range(all()), Step::Delete { span: all(), previous: true }])) else {
+        panic!()
+    };
+    let deferred = vec![(0, StepResult::Deferred { changed: 0 }), (1, StepResult::Deferred { changed: 3 })];
+    assert_eq!(done.results, [OpResult::Etcd(EtcdResult::Steps(deferred))]);
+    space.request("", EtcdRequest::Compact(Revision(5))).unwrap();
+    (0..3).for_each(|_| space.store.replica(ETCD_GROUP).unwrap().collect_old_versions().unwrap());
+    assert_eq!(space.scan(scan(all(), 4, 9, true)), None);
+    assert_eq!(space.scan(ScanQuery { is_continued: true, ..scan(all(), 4, 9, true) }).unwrap().page.count, 3);
+}
+
+/// ETCD-13
+#[test]
+fn each_lease_ends_in_exactly_one_revision_of_its_own() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    for lease in 1..=3 {
+        space.request("", EtcdRequest::Grant { lease, ttl_ms: 2_000 }).unwrap();
+    }
+    space.steps((0..30).map(|key| put_bytes(key, key, 3.min(key + 1)))).unwrap();
+    (0..3).for_each(|_| drop(space.apply(1_000, &Command::Tick)));
+    (0..4).for_each(|_| drop(space.run("", Op::ExpireDue)));
+    assert_eq!(space.revision(), 5);
+    assert_eq!([3, 4, 5].map(|revision| space.count(revision)), [29, 28, 0].map(Some));
+}
+
+#[test]
+fn scale_checks_detect_planted_faults() {
+    assert_detects(Failpoint::CountsMissDeletion, counts_lists_and_events_agree_at_every_revision);
+    assert_detects(Failpoint::HoldIgnored, items_that_do_not_fit_in_an_outcome_stay_readable_despite_a_compaction);
+    assert_detects(Failpoint::LeasesShareRevision, each_lease_ends_in_exactly_one_revision_of_its_own);
+}

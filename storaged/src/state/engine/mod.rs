@@ -221,10 +221,10 @@ impl Engine {
         table::bytes(self.levels().tables())
     }
 
-    /// Returns the number of the current file list, and its tables with their checksums.
-    pub(super) fn file_list(&self) -> (u64, Vec<(PathBuf, u128)>) {
+    /// Returns the number of the current file list, and the ids and checksums of its tables.
+    pub(super) fn file_list(&self) -> (u64, Vec<(u64, u128)>) {
         let levels = self.levels();
-        (levels.number, levels.tables().map(|it| (it.path.to_path_buf(), it.checksum().into_u128())).collect())
+        (levels.number, levels.tables().map(|it| (it.id(), it.checksum().into_u128())).collect())
     }
 }
 

@@ -163,7 +163,7 @@ fn tables_of_an_earlier_release_are_read_and_lose_their_pinned_index() {
 fn any_flipped_bit_in_a_table_is_reported_or_harmless() {
     let (engine, dir) = create();
     write_table(&engine, [1], Some(b"value"));
-    let (path, _) = engine.file_list().1.remove(0);
+    let path = dir.path().join("tables/0");
     drop(engine);
     let original = std::fs::read(&path).unwrap();
     let file = std::fs::File::options().write(true).open(&path).unwrap();

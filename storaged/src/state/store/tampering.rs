@@ -68,7 +68,7 @@ impl Store {
             return Vec::new();
         };
         let tree = replica.tree();
-        let files = tree.files().into_keys();
+        let files = tree.files().into_iter().map(|file| tree.path(file));
         files.chain([tree.dir().join("current")]).collect()
     }
 

@@ -112,8 +112,8 @@ impl Store {
         let replica = self.replica(group)?;
         let (tree, pin) = (replica.tree(), replica.tree().pin());
         let files = tree.files().into_iter();
-        let files = files.filter(|(_, content)| matches!(content, Content::Values(_)));
-        let damaged = files.filter_map(|(path, content)| tree.check_file(&path, content).err());
+        let files = files.filter(|content| matches!(content, Content::Values(_)));
+        let damaged = files.filter_map(|content| tree.check_file(content).err());
         let (missing, _) = tree.values().find_missing(Vec::new(), u64::MAX, pin.stored())?;
         Ok(damaged.chain(missing.into_values()).collect())
     }

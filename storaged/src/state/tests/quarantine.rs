@@ -139,7 +139,7 @@ fn scrub_reports_a_missing_file_once_and_continues() {
     let replica = store.replica(GROUP).unwrap();
     replica.tree().scrub().unwrap();
     // The first two files are tables.
-    let files: Vec<_> = replica.tree().files().into_keys().collect();
+    let files: Vec<_> = replica.tree().files().into_iter().map(|file| replica.tree().path(file)).collect();
     std::fs::remove_file(&files[0]).unwrap();
     edit(&files[1]);
     for file in &files[..2] {

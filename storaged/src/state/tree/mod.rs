@@ -21,7 +21,7 @@ use bytes::Bytes;
 use deleted_ranges::Gaps;
 use lsm_tree::Cache;
 use parking_lot::{Mutex, MutexGuard};
-use scrub::{Content, Scrub};
+use scrub::Scrub;
 use std::collections::BTreeMap;
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
@@ -134,15 +134,6 @@ impl Tree {
         &self.dir
     }
 
-    /// Returns the live tables and value files.
-    pub(super) fn files(&self) -> BTreeMap<PathBuf, Content> {
-        let tables = self.engine().file_list().1.into_iter();
-        let tables = tables.map(|(path, checksum)| (path, Content::Table(checksum)));
-        let values = self.values.files().into_iter();
-        let values = values.map(|(path, seqno)| (path, Content::Values(seqno)));
-        tables.chain(values).collect()
-    }
-
     /// Verifies that the file list on disk is the current one. The check is skipped if a new list is written
     /// concurrently.
     pub(super) fn check_file_list(&self) -> Result<(), StoreError> {
@@ -163,8 +154,7 @@ impl Tree {
 
     /// Registers new files with the scrub, so that later edits are detected. Must be called after files are written.
     fn register_files(&self) {
-        let mut scrub = self.scrub.lock();
-        scrub.update(&self.files());
+        self.scrub.lock().update(self);
     }
 
     fn engine(&self) -> &Engine {

@@ -8,7 +8,7 @@ use super::Tree;
 use crate::state::engine::corruption;
 use crate::state::error::StoreError;
 use mareedb_ipc::world::now;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -21,11 +21,11 @@ const ROUND_BYTES: u64 = 32 << 20;
 /// Maximum number of files whose metadata is checked per round.
 const ROUND_FILES: usize = 512;
 
-/// The expected content of a file.
-#[derive(Clone, Copy)]
+/// Identifies a file and its expected content. A large tree has thousands, so paths are built only when needed.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Content {
-    /// A table, with the checksum of the whole file.
-    Table(u128),
+    /// A table, with its id and the checksum of the whole file.
+    Table(u64, u128),
     /// The value file with this number.
     Values(u64),
 }
@@ -67,48 +67,56 @@ type LastCheck = (Option<Stamp>, Instant);
 #[derive(Default)]
 pub(super) struct Scrub {
     /// The last check of each file, or `None` if it has not been verified since startup.
-    files: BTreeMap<PathBuf, Option<LastCheck>>,
+    files: BTreeMap<Content, Option<LastCheck>>,
     /// The next round starts after this file.
-    last: PathBuf,
+    last: Option<Content>,
     /// The key at which the search for missing value files resumes, or `None` once it has finished.
     search_cursor: Option<Vec<u8>>,
 }
 
 impl Scrub {
     /// Creates the scrub state for files that predate this process.
-    pub(super) fn with_existing(files: BTreeMap<PathBuf, Content>) -> Scrub {
+    pub(super) fn with_existing(files: BTreeSet<Content>) -> Scrub {
         Scrub {
             search_cursor: (!files.is_empty()).then(Vec::new),
-            files: files.into_keys().map(|path| (path, None)).collect(),
-            last: PathBuf::new(),
+            files: files.into_iter().map(|file| (file, None)).collect(),
+            last: None,
         }
     }
 
     /// Updates the set of files. New files were just written and are assumed to be intact.
-    pub(super) fn update(&mut self, files: &BTreeMap<PathBuf, Content>) {
-        self.files.retain(|path, _| files.contains_key(path));
-        for path in files.keys() {
-            if !self.files.contains_key(path) {
-                let last_check = Stamp::of(path).map(|stamp| (Some(stamp), now()));
-                self.files.insert(path.clone(), last_check);
-            }
+    pub(super) fn update(&mut self, tree: &Tree) {
+        let files = tree.files();
+        self.files.retain(|file, _| files.contains(file));
+        for file in files {
+            self.files.entry(file).or_insert_with(|| Stamp::of(&tree.path(file)).map(|stamp| (Some(stamp), now())));
         }
     }
 
     /// Returns the files of the next round, each with its last check.
-    fn next_round(&mut self) -> Vec<(PathBuf, Option<LastCheck>)> {
-        let later = self.files.iter().filter(|(path, _)| **path > self.last);
-        let earlier = self.files.iter().filter(|(path, _)| **path <= self.last);
-        let round = later.chain(earlier).take(ROUND_FILES);
-        let round: Vec<_> = round.map(|(path, last_check)| (path.clone(), *last_check)).collect();
-        if let Some((last, _)) = round.last() {
-            self.last.clone_from(last);
-        }
+    fn next_round(&mut self) -> Vec<(Content, Option<LastCheck>)> {
+        let later = self.files.iter().filter(|(file, _)| Some(**file) > self.last);
+        let earlier = self.files.iter().filter(|(file, _)| Some(**file) <= self.last);
+        let round: Vec<_> = later.chain(earlier).take(ROUND_FILES).map(|(file, check)| (*file, *check)).collect();
+        self.last = round.last().map(|(file, _)| *file);
         round
     }
 }
 
 impl Tree {
+    /// Returns the live tables and value files.
+    pub(crate) fn files(&self) -> BTreeSet<Content> {
+        let tables = self.engine().file_list().1.into_iter().map(|(id, checksum)| Content::Table(id, checksum));
+        tables.chain(self.values.files().into_iter().map(Content::Values)).collect()
+    }
+
+    pub(crate) fn path(&self, file: Content) -> PathBuf {
+        self.dir.join(match file {
+            Content::Table(id, _) => format!("tables/{id}"),
+            Content::Values(number) => format!("values/{number}"),
+        })
+    }
+
     /// Verifies the files that are due. Blocks on disk I/O.
     ///
     /// # Errors
@@ -118,23 +126,22 @@ impl Tree {
         let files = self.files();
         let round = self.scrub_state().next_round();
         let mut read_bytes = 0;
-        for (path, last_check) in round {
-            let stamp = Stamp::of(&path);
+        for (file, last_check) in round {
+            let stamp = Stamp::of(&self.path(file));
             let is_relinked = last_check.and_then(|(previous, _)| Some(stamp?.is_relinked(previous?))) == Some(true);
             let has_changed = !is_relinked && last_check.map_or(stamp.is_none(), |(previous, _)| previous != stamp);
             let is_due =
                 is_relinked || last_check.is_none_or(|(_, at)| now().saturating_duration_since(at) > RECHECK_INTERVAL);
-            let content = files.get(&path);
-            let Some(content) = content.filter(|_| has_changed || is_due && read_bytes < ROUND_BYTES) else {
+            if !(files.contains(&file) && (has_changed || is_due && read_bytes < ROUND_BYTES)) {
                 continue;
-            };
+            }
             read_bytes += stamp.map_or(0, |stamp| stamp.bytes);
-            let checked = self.check_file(&path, *content);
-            if let Some(last_check) = self.scrub_state().files.get_mut(&path) {
+            let checked = self.check_file(file);
+            if let Some(last_check) = self.scrub_state().files.get_mut(&file) {
                 *last_check = Some((stamp, now()));
             }
             // Ignore the error if a concurrent compaction has removed the file.
-            if checked.is_err() && self.files().contains_key(&path) {
+            if checked.is_err() && self.files().contains(&file) {
                 return checked;
             }
         }
@@ -155,14 +162,14 @@ impl Tree {
 
     /// Treats all files as intact until they are next due.
     pub(crate) fn accept_files(&self) {
-        let files = self.files();
         let mut scrub = self.scrub_state();
         scrub.files.clear();
-        scrub.update(&files);
+        scrub.update(self);
     }
 
     /// Verifies one file. In a value file only the referenced values are read, because their checksums are in the tree.
-    pub(crate) fn check_file(self: &Arc<Self>, path: &Path, content: Content) -> Result<(), StoreError> {
+    pub(crate) fn check_file(self: &Arc<Self>, content: Content) -> Result<(), StoreError> {
+        let path = &self.path(content);
         if !path.try_exists()? {
             return Err(corruption::damaged(path, "file is missing"));
         }
@@ -170,7 +177,7 @@ impl Tree {
             return Err(corruption::damaged(path, "path is a directory, not a file"));
         }
         match content {
-            Content::Table(checksum) => corruption::check_table(path, checksum),
+            Content::Table(_, checksum) => corruption::check_table(path, checksum),
             Content::Values(file) => {
                 // Reopen the file, because an editor may have replaced it.
                 self.values().close(file);

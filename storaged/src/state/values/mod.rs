@@ -26,7 +26,7 @@ use mareedb_ipc::wire::{Revision, decode_first};
 use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
 use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Returns the size at which a version counts as large. It is lower in tests, which mostly write small values.
@@ -246,12 +246,9 @@ impl ValueStore {
         Ok(self.files.remove_unused(durable, readers)?)
     }
 
-    /// Returns the live files with their numbers.
-    pub(super) fn files(&self) -> Vec<(PathBuf, u64)> {
-        let path = |number| file::path(&self.files.dir, number);
-        let state = self.files.state.lock();
-        let numbers = state.live_files().map(|(number, _)| number);
-        numbers.map(|number| (path(number), number)).collect()
+    /// Returns the numbers of the live files.
+    pub(super) fn files(&self) -> Vec<u64> {
+        self.files.state.lock().live_files().map(|(number, _)| number).collect()
     }
 
     /// Durably hard-links the files into another tree's directory. This includes files scheduled for removal, because

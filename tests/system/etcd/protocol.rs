@@ -155,7 +155,7 @@ async fn json_matches_etcd(ours: SocketAddr, theirs: SocketAddr) {
 async fn describes_itself(node: &Node) {
     let addr = node.etcd();
     for (path, expected) in [
-        ("/version", json!({"etcdserver": "3.5.16", "etcdcluster": "3.5.0"})),
+        ("/version", json!({"etcdserver": "3.5.30", "etcdcluster": "3.5.0"})),
         ("/health?serializable=true", json!({"health": "true", "reason": ""})),
     ] {
         assert_eq!(http(addr, Method::GET, path, &[], "").await, (200, expected));

@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-/// Returns the path of `etcd` or `etcdctl` in version 3.5 or later. `scripts/etcd` downloads them if necessary.
+/// Returns the path of `etcd` or `etcdctl` in version 3.5.30 or later. `scripts/etcd` downloads them if necessary.
 ///
 /// # Errors
 /// Returns the script's error message if the programs are neither installed nor available for download.

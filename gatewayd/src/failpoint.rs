@@ -15,6 +15,8 @@ pub(crate) enum Failpoint {
     KeySpacesConfused,
     /// A login token does not depend on the user's password (ETCD-10).
     LoginOutlivesPassword,
+    /// A serializable read ignores the revisions that the node has reported (ETCD-14).
+    ResponsesForgotten,
 }
 
 #[cfg(test)]

@@ -21,6 +21,8 @@ const RECORD_BYTES_MAX: usize = 192 << 10;
 pub struct Secrets {
     /// The hash of the new password. An empty string removes the user's password.
     pub(crate) password_hash: Option<String>,
+    /// The user's stored hash, if the new password matches it.
+    pub(crate) matching_hash: Option<String>,
     pub(crate) token: v1::Token,
 }
 
@@ -103,7 +105,9 @@ fn user<'a>(policy: &'a mut v1::Policy, name: &str) -> Result<&'a mut v1::User, 
 
 fn change_user(policy: &mut v1::Policy, change: &v1::UserChange, secrets: &Secrets) -> Result<String, ApiError> {
     let user = user(policy, &change.name)?;
-    let password = secrets.password_hash.as_ref().map_or("", |hash| {
+    // ETCD-10: a new hash of the same password would end the user's logins.
+    let is_unchanged = secrets.matching_hash.as_ref() == Some(&user.password_hash);
+    let password = secrets.password_hash.as_ref().filter(|_| !is_unchanged).map_or("", |hash| {
         user.password_hash.clone_from(hash);
         if hash.is_empty() { "; no password" } else { "; a password" }
     });

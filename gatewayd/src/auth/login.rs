@@ -1,7 +1,7 @@
 //! Login tokens, which clients of the etcd API receive in exchange for a password (ETCD-10).
 //!
 //! A token is `mareelogin_USER:EXPIRY:MAC`. The MAC covers the user name, the expiry time and the password hash under
-//! the policy's login key. Every node can therefore verify a token without a record of the login, and setting a
+//! the policy's login key. Every node can therefore verify a token without a record of the login, and changing a
 //! password invalidates the user's tokens.
 
 use super::{Grant, Policy, unauthenticated};

@@ -40,7 +40,7 @@ pub(crate) fn random<const N: usize>() -> [u8; N] {
 type Tag = [u8; 32];
 
 /// A password presented by a request. It does not implement `Debug` and is dropped with the request (SEC-13). The
-/// plaintext is retained because a watch must verify it again if the same password is set again.
+/// plaintext is retained because a watch must verify it again if an import replaces its hash.
 pub(super) struct Password {
     pub(super) user: String,
     tag: Tag,
@@ -128,6 +128,11 @@ impl Passwords {
     pub(crate) async fn hash(&self, text: String) -> Result<String, ApiError> {
         let hash = self.hash_serially(text, random()).await;
         hash.filter(|hash| salt_of(hash).is_some()).ok_or_else(|| overloaded("not enough memory to hash the password"))
+    }
+
+    /// Returns `stored` if it is a hash of this password. There is no rate limit, so only admins may cause this call.
+    pub(crate) async fn matching(&self, text: &str, stored: &str) -> Option<String> {
+        self.hash_serially(text.into(), salt_of(stored)?).await.filter(|hash| hash == stored)
     }
 
     /// Evicts the cached passwords of removed users.

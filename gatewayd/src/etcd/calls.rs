@@ -4,7 +4,7 @@ use super::decoder::{DecodeError, TXN};
 use super::format::{Format, Reply};
 use crate::auth::Caller;
 use crate::limits::responses::ResponseKind::{self, Read, Status, Written};
-use crate::service::etcd::{EtcdError, EtcdService};
+use crate::service::etcd::{EtcdError, EtcdService, Part};
 use Handler::{Stream, Unary, Waiting};
 use bytes::{Buf, Bytes};
 use futures::future::BoxFuture;
@@ -16,7 +16,7 @@ use tokio::time::Instant;
 pub(super) type Messages<T> = BoxStream<'static, Result<T, EtcdError>>;
 pub(super) type UnaryHandler =
     for<'a> fn(&'a Arc<EtcdService>, &'a Caller, Bytes, Instant) -> BoxFuture<'a, Result<Reply, EtcdError>>;
-pub(super) type StreamHandler = fn(Arc<EtcdService>, Caller, Messages<Bytes>) -> Messages<Reply>;
+pub(super) type StreamHandler = fn(Arc<EtcdService>, Caller, Messages<Bytes>) -> Messages<(Reply, Part)>;
 
 /// Executes a call, given its requests in protobuf encoding.
 #[derive(Clone, Copy)]
@@ -78,17 +78,22 @@ macro_rules! unary {
     };
 }
 
-macro_rules! bidirectional {
-    ($name:ident) => {
-        |service, caller, messages| {
-            service.$name(caller, messages.map(|message| decode_copy(message?)).boxed()).map_ok(reply).boxed()
-        }
-    };
+fn whole(message: impl Message + 'static) -> (Reply, Part) {
+    (reply(message), Part::WHOLE)
 }
 
-fn observe(service: Arc<EtcdService>, caller: Caller, messages: Messages<Bytes>) -> Messages<Reply> {
+fn watch(service: Arc<EtcdService>, caller: Caller, messages: Messages<Bytes>) -> Messages<(Reply, Part)> {
+    let requests = messages.map(|message| decode_copy(message?)).boxed();
+    service.watch(caller, requests).map_ok(|(response, part)| (reply(response), part)).boxed()
+}
+
+fn keep_alive(service: Arc<EtcdService>, caller: Caller, messages: Messages<Bytes>) -> Messages<(Reply, Part)> {
+    service.lease_keep_alive(caller, messages.map(|message| decode_copy(message?)).boxed()).map_ok(whole).boxed()
+}
+
+fn observe(service: Arc<EtcdService>, caller: Caller, messages: Messages<Bytes>) -> Messages<(Reply, Part)> {
     let request = messages.take(1).map(|message| decode_copy(message?));
-    request.map_ok(move |request| service.observe(caller.clone(), request)).try_flatten().map_ok(reply).boxed()
+    request.map_ok(move |request| service.observe(caller.clone(), request)).try_flatten().map_ok(whole).boxed()
 }
 
 const fn call(method: &'static str, routes: &'static [&str], operation: &'static str, handler: Handler) -> Call {
@@ -102,13 +107,8 @@ static CALLS: &[Call] = &[
     call("/etcdserverpb.KV/Put", &["kv/put"], "etcd_put", Unary(Written, unary!(put))),
     call("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], "etcd_delete", Unary(Written, unary!(delete_range))),
     call("/etcdserverpb.KV/Compact", &["kv/compaction"], "etcd_compact", Unary(Written, unary!(compact))),
-    call("/etcdserverpb.Watch/Watch", &["watch"], "etcd_watch", Stream(bidirectional!(watch))),
-    call(
-        "/etcdserverpb.Lease/LeaseKeepAlive",
-        &["lease/keepalive"],
-        "etcd_renew",
-        Stream(bidirectional!(lease_keep_alive)),
-    ),
+    call("/etcdserverpb.Watch/Watch", &["watch"], "etcd_watch", Stream(watch)),
+    call("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], "etcd_renew", Stream(keep_alive)),
     call("/etcdserverpb.Lease/LeaseGrant", &["lease/grant"], "etcd_grant", Unary(Written, unary!(lease_grant))),
     call(
         "/etcdserverpb.Lease/LeaseRevoke",

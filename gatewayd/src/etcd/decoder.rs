@@ -33,7 +33,7 @@ pub enum DecodeError {
 impl From<DecodeError> for EtcdError {
     fn from(error: DecodeError) -> EtcdError {
         match error {
-            DecodeError::TooLarge => EtcdError::TooLarge,
+            DecodeError::TooLarge => EtcdError::MessageTooLarge,
             DecodeError::TooManyOperations => EtcdError::TooManyOperations,
             DecodeError::Malformed(reason) => {
                 EtcdError::Other(Code::InvalidArgument, format!("invalid request: {reason}"))

@@ -1,15 +1,17 @@
 //! Serves the calls that have no deadline: streams, and the calls that wait for a lock or an election. They are not
 //! shed under overload, and they end with `Unavailable` when the node stops, so that clients resume on another node.
 
+use super::admission::requires_leader;
 use super::calls::{Messages, StreamHandler, UnaryHandler};
 use super::decoder::{DecodeError, Decoder};
 use super::format::{Reply, http_status};
 use super::{Exchange, Format, Response};
 use crate::auth::Caller;
+use crate::grpc::PREFIX_BYTES;
 use crate::limits::byte_budget::{BufferCapacity, ByteBudget, OVERHEAD_BYTES, timed_out};
 use crate::limits::responses::{ResponseBody, ResponseKind};
 use crate::limits::shutdown::Phase;
-use crate::service::etcd::EtcdError;
+use crate::service::etcd::{EtcdError, Part};
 use axum::body::Body;
 use axum::extract::Request;
 use bytes::Bytes;
@@ -27,8 +29,6 @@ use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use tonic::Code;
 
-/// The headers with which a client asks that its call end when the node has no leader, over gRPC and JSON.
-const REQUIRE_LEADER: [&str; 2] = ["hasleader", "grpc-metadata-hasleader"];
 /// gRPC messages that are ready together are joined until they reach this size.
 const BATCH_BYTES: usize = 8 << 10;
 
@@ -40,7 +40,7 @@ impl Exchange<'_> {
             router.metrics.count_request(self.call.operation, EtcdError::TooManyRequests.label(), Duration::ZERO);
             return Err(out_of_memory());
         };
-        let needs_leader = REQUIRE_LEADER.iter().any(|name| headers.get(*name).is_some_and(|value| value == "true"));
+        let needs_leader = requires_leader(headers);
         let (service, mut phase) = (self.api.service.clone(), router.shutdown.watch());
         Ok(Box::pin(async move {
             let _slot = slot;
@@ -57,6 +57,7 @@ impl Exchange<'_> {
     pub(super) async fn waiting(&self, handler: UnaryHandler, request: Request) -> Result<Response, EtcdError> {
         let (interruption, deadline) = (self.admit(request.headers())?, self.deadline(request.headers()));
         let response = async {
+            self.check_leader(requires_leader(request.headers())).await?;
             let (message, _) = self.read_message(request).await?;
             let reply = tokio::select! {
                 biased;
@@ -71,6 +72,7 @@ impl Exchange<'_> {
     pub(super) async fn stream(&self, handler: StreamHandler, mut request: Request) -> Result<Response, EtcdError> {
         let (router, format) = (&self.api.router, self.format);
         let (interruption, decoder) = (self.admit(request.headers())?, self.decoder(&mut request));
+        let needs_leader = requires_leader(request.headers());
         let requests = Requests {
             body: request.into_body(),
             decoder,
@@ -81,7 +83,11 @@ impl Exchange<'_> {
         let requests = stream::try_unfold(Box::new(requests), |mut requests| async move {
             Ok(requests.next().await?.map(|message| (message, requests)))
         });
-        let replies = handler(self.api.service.clone(), self.caller.clone(), requests.fuse().boxed());
+        let replies = match self.check_leader(needs_leader).await {
+            Ok(()) => handler(self.api.service.clone(), self.caller.clone(), requests.fuse().boxed()),
+            // In JSON, the error of a stream has its own form.
+            Err(error) => stream::iter([Err(error)]).boxed(),
+        };
         let mut replies = Replies {
             format,
             method: self.call.method,
@@ -175,7 +181,7 @@ impl Requests {
 
 enum State {
     Open {
-        replies: Messages<Reply>,
+        replies: Messages<(Reply, Part)>,
         interruption: BoxFuture<'static, EtcdError>,
     },
     /// The outcome has yet to be sent.
@@ -206,12 +212,36 @@ impl Replies {
                 Poll::Pending => ready!(replies.poll_next_unpin(context)),
             };
             match next {
-                Some(Ok(reply)) => self.format.encode_in_stream(self.method, reply, &mut self.encoded),
+                Some(Ok((reply, part))) => {
+                    let start = self.encoded.len();
+                    self.format.encode_in_stream(self.method, reply, &mut self.encoded);
+                    splice(self.format, part, &mut self.encoded, start);
+                }
                 Some(Err(error)) => self.state = State::Ending(Err(error.for_caller(&self.caller))),
                 None => self.state = State::Ending(Ok(())),
             }
         }
         Poll::Ready(())
+    }
+}
+
+/// Turns the watch response at `encoded[start..]` into a part of a larger one. The events are its last field.
+fn splice(format: Format, Part { is_first, bytes_left }: Part, encoded: &mut Vec<u8>, start: usize) {
+    match format {
+        Format::Grpc if !is_first => drop(encoded.drain(start..start + PREFIX_BYTES)),
+        Format::Grpc => {
+            let bytes = encoded.len() - start - PREFIX_BYTES + bytes_left;
+            let bytes = u32::try_from(bytes).expect("a larger revision is sent in fragments");
+            encoded[start + 1..start + PREFIX_BYTES].copy_from_slice(&bytes.to_be_bytes());
+        }
+        Format::Json => {
+            if !is_first {
+                encoded.splice(start..start + r#"{"result":{"events":["#.len(), *b",");
+            }
+            if bytes_left > 0 {
+                encoded.truncate(encoded.len() - "]}}\n".len());
+            }
+        }
     }
 }
 
@@ -240,6 +270,29 @@ mod tests {
     use crate::grpc::decompression::Encoding;
     use flate2::{Compression, write::GzEncoder};
     use std::io::Write;
+
+    #[test]
+    fn the_parts_of_a_watch_response_add_up_to_the_whole() {
+        use mareedb_api::etcd as pb;
+        use prost::Message;
+        let event = pb::Event { r#type: 1, ..Default::default() };
+        let response =
+            |watch_id, count| pb::WatchResponse { watch_id, events: vec![event.clone(); count], ..Default::default() };
+        for format in [Format::Grpc, Format::Json] {
+            let encode = |response: pb::WatchResponse, out: &mut Vec<u8>| {
+                format.encode_in_stream("/etcdserverpb.Watch/Watch", Box::new(response), out)
+            };
+            let (mut whole, mut parts) = (Vec::new(), Vec::new());
+            encode(response(7, 6), &mut whole);
+            for (id, left) in [(7, 4), (0, 2), (0, 0)] {
+                let (start, part) =
+                    (parts.len(), Part { is_first: id == 7, bytes_left: response(0, left).encoded_len() });
+                encode(response(id, 2), &mut parts);
+                splice(format, part, &mut parts, start);
+            }
+            assert_eq!(parts, whole, "{format:?}");
+        }
+    }
 
     #[tokio::test]
     async fn a_compressed_stream_message_is_charged_at_its_full_size() {

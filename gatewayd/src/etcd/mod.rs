@@ -4,6 +4,7 @@
 //! tonic's generated servers are not used. They would retain two buffers per stream, report errors in words that etcd
 //! clients do not know, and be compiled once for every call.
 
+mod admission;
 mod calls;
 pub mod decoder;
 mod format;
@@ -44,6 +45,8 @@ pub(crate) struct EtcdApi {
     large_responses: Arc<ByteBudget>,
     /// Bounds the memory of long-lived calls, which hold neither an admission slot nor body capacity.
     long_lived_calls: Arc<Semaphore>,
+    /// Bounds the memory of the unary calls that wait for an admission slot.
+    unary_calls: Semaphore,
 }
 
 /// One request for a known call.
@@ -59,6 +62,7 @@ impl EtcdApi {
         let watches = usize::try_from(router.config.limits.watches_max).unwrap_or(usize::MAX);
         let calls = watches.saturating_add(OTHER_LONG_LIVED_CALLS_MAX).min(Semaphore::MAX_PERMITS);
         Arc::new(EtcdApi {
+            unary_calls: admission::unary_places(&router.config),
             router,
             service,
             large_responses: ByteBudget::new(LARGE_RESPONSES_BYTES_MAX),

@@ -42,18 +42,16 @@ impl Exchange<'_> {
                 self.shed_load()?;
             }
             let deadline = self.deadline(request.headers());
+            let _place = self.enter(kind, request.headers()).await?;
             let (message, _capacity) = self.read_message(request).await?;
-            let reply = handler(&self.api.service, &self.caller, message, deadline).await?;
+            let reply = self.execute(handler, message, deadline).await?;
             self.respond(kind, reply).await
         };
         self.api.router.metrics.measure(self.call.operation, response, EtcdError::label)
     }
 
-    /// Rejects a request before its body is read if all slots are in use, or if even an empty response would not fit.
+    /// Rejects a request before its body is read if even an empty response would not fit.
     fn shed_load(&self) -> Result<(), EtcdError> {
-        if self.api.router.admission.is_full() {
-            return Err(EtcdError::TooManyRequests);
-        }
         self.reserve(ResponseKind::Read, 0).map(drop)
     }
 

@@ -1,6 +1,8 @@
 //! Applies the limits on the length of a key and on the number of items in a page.
 
 use mareedb_api::{ApiError, ErrorCode};
+use mareedb_config::bounds::KEY_BYTES_MAX;
+use mareedb_config::{Config, Limits};
 use std::fmt::Arguments;
 
 pub(crate) fn check_length(field: Arguments<'_>, key: &[u8], max: u64) -> Result<(), ApiError> {
@@ -8,6 +10,20 @@ pub(crate) fn check_length(field: Arguments<'_>, key: &[u8], max: u64) -> Result
         return Ok(());
     }
     Err(ApiError::new(ErrorCode::KeyTooLarge, format!("{field} is {} bytes long; the limit is {max}", key.len())))
+}
+
+/// Returns the maximum length of an etcd key. etcd has no such limit, so the setting applies only if it was lowered.
+pub(crate) fn etcd_key_bytes_max(limits: &Limits) -> u64 {
+    if limits.key_bytes_max < Limits::default().key_bytes_max {
+        return limits.key_bytes_max;
+    }
+    // A key and its value must fit in the rings together.
+    limits.request_bytes_max.saturating_sub(limits.value_bytes_max).min(KEY_BYTES_MAX as u64)
+}
+
+/// Returns the memory of the node.
+pub(crate) fn memory_bytes(config: &Config) -> u64 {
+    if config.limits.memory_bytes == 0 { 1 << 30 } else { config.limits.memory_bytes }
 }
 
 pub(crate) fn page_size(limit: u64, max: u64) -> u32 {

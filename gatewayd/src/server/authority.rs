@@ -1,241 +1,216 @@
-//! Repairs the invalid `:authority` headers of two gRPC clients, which hyper would reject. gRPC does not use the
-//! header.
+//! Replaces every `:authority` that is not a valid URI authority, because hyper would reject the request. gRPC does not
+//! use the header, and its clients send URLs, socket paths, lists of addresses or nothing.
 //!
-//! - gRPC's C core, which the C++, Python, Ruby and PHP clients use, lists all of its addresses. The header is found by
-//!   its literal name, which only the C core sends.
-//! - etcd's Go client 3.5.0 sends `#initially=[ADDRESSES]`. The header is found by its position after the path.
-//!
-//! The value is overwritten in place. It never decodes to more bytes than before, so every entry of the client's HPACK
-//! table keeps its index. Scanning stops after the first request unless that request has an invalid header.
+//! The replacement has one byte and is indexed in the same way as the original. hyper's HPACK table (RFC 7541) therefore
+//! keeps the entries of the client's table at the same indexes. Malformed input is passed on for hyper to reject.
 
-use crate::grpc::fast_path::frames::{HEADER_BYTES, kind};
+use crate::grpc::fast_path::frames::{self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, flag, kind};
+use crate::grpc::fast_path::headers::{Reader, STATIC_MAX};
+use bytes::{Buf, BytesMut};
+use std::borrow::Cow;
 
-/// The header name as a length-prefixed HPACK literal.
-const NAME: &[u8; 11] = b"\x0a:authority";
+const NAME: &[u8] = b":authority";
+/// The index of `:authority` in the static table, where its value is empty.
+const STATIC_INDEX: u8 = 1;
+/// The replacement as an HPACK string.
+const VALUE: &[u8] = b"\x01x";
+/// The maximum size of the frames of one header block. It is twice as much as hyper accepts.
+const BLOCK_BYTES_MAX: usize = 32 << 10;
 
-/// The HPACK encodings of `:method: POST`, and of `:scheme: http` and `https`.
-const POST: u8 = 0x83;
-const SCHEMES: [u8; 2] = [0x86, 0x87];
-/// The first byte of a new table entry for `:authority`, and of one for `:path`.
-const NEW_AUTHORITY: u8 = 0x41;
-const NEW_PATHS: [u8; 2] = [0x44, 0x45];
-/// The first byte of the Huffman code of `#`. No host name starts with it.
-const HUFFMAN_PUNCTUATION: u8 = 0xff;
-/// The Huffman code of `X`, which takes exactly one byte.
-const HUFFMAN_LETTER: u8 = 0xfc;
-
-/// Scans the frames that follow the HTTP/2 preface and repairs `:authority`.
+/// Filters the frames that follow the HTTP/2 preface.
 #[derive(Debug, Default)]
 pub struct Authority {
-    header: [u8; HEADER_BYTES],
-    /// The number of frame header bytes received so far.
-    header_len: usize,
-    /// The number of payload bytes remaining in the current frame.
-    payload_left: usize,
-    field: Field,
-    /// Whether the value is Huffman-coded.
-    is_huffman: bool,
-    /// Whether `:authority` was invalid in an earlier request.
-    is_invalid: bool,
-    is_done: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Sender {
-    CCore,
-    Go,
-}
-
-/// The scanner's position in an HPACK block.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum Field {
-    /// Expecting the first field of a Go client. The next three states follow its order.
-    #[default]
-    GoMethod,
-    GoScheme,
-    GoPath,
-    GoPathLength,
-    /// Skipping this many bytes of the path, which `:authority` follows.
-    GoAuthority(u8),
-    /// Expecting the first byte of a Go client's value, which has this length.
-    GoValue(usize),
-    /// Matching [`NAME`], with the number of bytes matched so far.
-    Name(usize),
-    /// Reading the value's length, with the partial length and the shift for the next byte.
-    Length(Sender, usize, Option<u32>),
-    /// Reading the value, with the number of bytes remaining.
-    Value(usize),
-    Past,
+    /// An incomplete frame header or header block.
+    held: BytesMut,
+    /// The number of following bytes that need no inspection.
+    passing: usize,
+    /// Whether each entry of the dynamic table is an `:authority`, with the newest in the lowest bit. The table has
+    /// 4 KiB, and an entry takes at least 32 bytes.
+    entries: u128,
 }
 
 impl Authority {
-    /// Scans the next bytes of the connection and repairs them in place.
-    pub fn correct(&mut self, mut bytes: &mut [u8]) {
-        while !self.is_done && !bytes.is_empty() {
-            if self.header_len < HEADER_BYTES {
-                let (byte, rest) = std::mem::take(&mut bytes).split_at_mut(1);
-                self.header[self.header_len] = byte[0];
-                self.header_len += 1;
-                let [high, middle, low, ..] = self.header;
-                self.payload_left = usize::from(high) << 16 | usize::from(middle) << 8 | usize::from(low);
-                self.field = Field::default();
-                bytes = rest;
-            } else {
-                let here = self.payload_left.min(bytes.len());
-                let (frame, rest) = std::mem::take(&mut bytes).split_at_mut(here);
-                if self.header[3] == kind::HEADERS {
-                    for byte in frame {
-                        self.field = self.next(byte);
-                    }
-                }
-                self.payload_left -= here;
-                bytes = rest;
+    /// Takes the next bytes of the connection, and appends to `out` those that hyper can have now.
+    pub fn correct(&mut self, bytes: &[u8], out: &mut BytesMut) {
+        let mut held = std::mem::take(&mut self.held);
+        if held.is_empty() {
+            self.held = self.filter(bytes, out).into();
+            return;
+        }
+        held.extend_from_slice(bytes);
+        let left = self.filter(&held, out).len();
+        if left > 0 {
+            held.advance(held.len() - left);
+            self.held = held;
+        }
+    }
+
+    /// Returns the end of `input` that has to wait for more bytes.
+    fn filter<'a>(&mut self, mut input: &'a [u8], out: &mut BytesMut) -> &'a [u8] {
+        out.reserve(input.len());
+        loop {
+            let passed = self.passing.min(input.len());
+            out.extend_from_slice(&input[..passed]);
+            (input, self.passing) = (&input[passed..], self.passing - passed);
+            let Some(header) = Header::parse(input) else { return input };
+            if header.kind != kind::HEADERS || header.len > PAYLOAD_BYTES_MAX {
+                self.passing = HEADER_BYTES + header.len;
+                continue;
             }
-            if self.header_len == HEADER_BYTES && self.payload_left == 0 {
-                self.header_len = 0;
-                self.is_done = self.header[3] == kind::HEADERS && !self.is_invalid;
+            match frames::complete_frame_len(&input[..input.len().min(BLOCK_BYTES_MAX)]) {
+                Some(len) => match block_of(header, &input[..len]).and_then(|block| self.replace(&block)) {
+                    Some(block) => {
+                        put_block(out, header, &block);
+                        input = &input[len..];
+                    }
+                    None => self.passing = len,
+                },
+                None if input.len() < BLOCK_BYTES_MAX => return input,
+                None => self.passing = usize::MAX,
             }
         }
     }
 
-    fn next(&mut self, byte: &mut u8) -> Field {
-        match self.field {
-            Field::GoMethod if *byte == POST => Field::GoScheme,
-            Field::GoScheme if SCHEMES.contains(byte) => Field::GoPath,
-            Field::GoPath if NEW_PATHS.contains(byte) => Field::GoPathLength,
-            // An index into the table, which continues in a second byte from 127 on.
-            Field::GoPath if *byte & 128 != 0 => Field::GoAuthority((*byte == u8::MAX).into()),
-            Field::GoPathLength if *byte & 127 < 127 => Field::GoAuthority(*byte & 127),
-            Field::GoAuthority(left @ 1..) => Field::GoAuthority(left - 1),
-            Field::GoAuthority(0) if *byte == NEW_AUTHORITY => Field::Length(Sender::Go, 0, None),
-            Field::Name(len) if *byte == NAME[len] => match len + 1 {
-                11 => Field::Length(Sender::CCore, 0, None),
-                more => Field::Name(more),
-            },
-
-            Field::Length(sender, known, shift) => {
-                // The length has a 7-bit prefix, and 127 means that it continues. The high bit marks Huffman coding.
-                let (part, has_flag) = (usize::from(*byte & 127), *byte & 128 != 0);
-                let (length, next_shift) = match shift {
-                    None => {
-                        self.is_huffman = has_flag;
-                        (part, (part == 127).then_some(0))
-                    }
-                    Some(shift) => {
-                        (known.saturating_add(part.checked_shl(shift).unwrap_or(0)), has_flag.then_some(shift + 7))
-                    }
-                };
-                match sender {
-                    _ if next_shift.is_some() => Field::Length(sender, length, next_shift),
-                    Sender::Go if length > 0 => Field::GoValue(length),
-                    Sender::CCore if length > 0 && !self.is_huffman => Field::Value(length),
-                    _ => Field::Past,
-                }
-            }
-            Field::GoValue(length) if *byte == if self.is_huffman { HUFFMAN_PUNCTUATION } else { b'#' } => {
-                (self.field, self.is_invalid) = (Field::Value(length), true);
-                self.next(byte)
-            }
-            Field::Value(left) => {
-                self.is_invalid |= *byte == b',';
-                if self.is_huffman {
-                    *byte = HUFFMAN_LETTER;
-                } else if !byte.is_ascii_alphanumeric() && *byte != b'-' {
-                    *byte = b'.';
-                }
-                if left > 1 { Field::Value(left - 1) } else { Field::Past }
-            }
-            Field::GoValue(_) | Field::Past => Field::Past,
-            _ => Field::Name(usize::from(*byte == NAME[0])),
+    fn is_authority(&self, index: usize) -> bool {
+        match index.checked_sub(STATIC_MAX + 1) {
+            Some(age) => age < u128::BITS as usize && self.entries >> age & 1 == 1,
+            None => index == usize::from(STATIC_INDEX),
         }
+    }
+
+    /// Tracks the table entries that a block adds. Returns a new block if this one has an invalid `:authority`.
+    fn replace(&mut self, block: &[u8]) -> Option<Vec<u8>> {
+        let (mut rest, mut out, mut copied) = (Reader(block), Vec::new(), 0);
+        while let Some(&first) = rest.0.first() {
+            let (start, adds_entry) = (block.len() - rest.0.len(), first & 0xc0 == 0x40);
+            let is_invalid = match first {
+                0x80.. => rest.number(7)? == usize::from(STATIC_INDEX),
+                // A change of the table's size.
+                0x20..0x40 => rest.number(5).map(|_| false)?,
+                _ => {
+                    let is_authority = match rest.number(if adds_entry { 6 } else { 4 })? {
+                        0 => rest.text()?.decode(NAME.len()).is_some_and(|name| name == NAME),
+                        index => self.is_authority(index),
+                    };
+                    if adds_entry {
+                        self.entries = self.entries << 1 | u128::from(is_authority);
+                    }
+                    let value = rest.text()?;
+                    is_authority && http::uri::Authority::try_from(value.decode(BLOCK_BYTES_MAX)?).is_err()
+                }
+            };
+            if is_invalid {
+                out.extend([&block[copied..start], &[u8::from(adds_entry) << 6 | STATIC_INDEX], VALUE].concat());
+                copied = block.len() - rest.0.len();
+            }
+        }
+        (copied > 0).then(|| [&out, &block[copied..]].concat())
+    }
+}
+
+/// Joins the header block of a HEADERS frame and its CONTINUATION frames. Returns `None` if they are malformed.
+fn block_of(first: Header, all: &[u8]) -> Option<Cow<'_, [u8]>> {
+    let (payload, mut rest) = all[HEADER_BYTES..].split_at(first.len);
+    let padding = if first.has(flag::PADDED) { *payload.first()? } else { 0 };
+    let padded = frames::block(first, payload);
+    let (mut block, mut last) = (Cow::from(&padded[..padded.len().checked_sub(padding.into())?]), first);
+    while !last.has(flag::END_HEADERS) {
+        last = Header::parse(rest).filter(|next| next.stream == first.stream)?;
+        block.to_mut().extend_from_slice(&rest[HEADER_BYTES..][..last.len]);
+        rest = &rest[HEADER_BYTES + last.len..];
+    }
+    Some(block)
+}
+
+fn put_block(out: &mut BytesMut, first: Header, block: &[u8]) {
+    let mut parts = block.chunks(PAYLOAD_BYTES_MAX);
+    let (mut kind, mut flags) = (kind::HEADERS, first.flags & flag::END_STREAM);
+    while let Some(part) = parts.next() {
+        frames::put(out, kind, if parts.len() == 0 { flags | flag::END_HEADERS } else { flags }, first.stream, part);
+        (kind, flags) = (kind::CONTINUATION, 0);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::grpc::fast_path::headers::put_number;
+    use crate::grpc::fast_path::huffman;
     use proptest::prelude::*;
+    use tokio::io::AsyncWriteExt;
 
-    fn frame(kind: u8, payload: &[u8]) -> Vec<u8> {
-        let length = u32::try_from(payload.len()).unwrap().to_be_bytes();
-        [&length[1..], &[kind, 4, 0, 0, 0, 1], payload].concat()
+    fn string(text: &str, is_huffman: bool) -> Vec<u8> {
+        let (mut length, bytes) =
+            (BytesMut::new(), if is_huffman { huffman::encode(text.as_bytes()) } else { text.into() });
+        put_number(&mut length, u8::from(is_huffman) << 7, 7, bytes.len());
+        [&length[..], &bytes].concat()
     }
 
-    /// Encodes a HEADERS frame as gRPC's C core does.
-    fn headers(authority: &str) -> Vec<u8> {
-        let length = match authority.len() {
-            length @ ..127 => vec![u8::try_from(length).unwrap()],
-            length => vec![127, u8::try_from(length - 127).unwrap()],
-        };
-        let field = [b"\x40\x0a:authority", &length[..], authority.as_bytes()].concat();
-        frame(1, &[b"\x40\x05:path\x02/x", &field[..], b"\x83\x86"].concat())
-    }
-
-    fn corrected(sent: &[u8], chunk: usize) -> Vec<u8> {
-        let mut authority = Authority::default();
-        let mut out = sent.to_vec();
-        for chunk in out.chunks_mut(chunk) {
-            authority.correct(chunk);
-        }
+    fn corrected(sent: &[u8], chunk: usize) -> BytesMut {
+        let (mut authority, mut out) = (Authority::default(), BytesMut::new());
+        sent.chunks(chunk).for_each(|chunk| authority.correct(chunk, &mut out));
         out
     }
 
-    #[test]
-    fn several_addresses_become_one_valid_name_and_nothing_else_changes() {
-        let long = ["[2001:db8::1]:7001"; 8].join(",");
-        for (original, expected) in [
-            ("10.0.0.1:7001,10.0.0.2:7001", "10.0.0.1.7001.10.0.0.2.7001"),
-            ("%5B::1%5D:7001,b:1", ".5B..1.5D.7001.b.1"),
-            (&long, &long.replace(['[', ':', ']', ','], ".")),
-        ] {
-            let data = frame(0, &headers(original));
-            let of = |name| [frame(4, b""), headers(name), data.clone(), headers(name)].concat();
-            for chunk in [1, 2, 13, usize::MAX] {
-                assert_eq!(corrected(&of(original), chunk), of(expected), "{original} {chunk}");
+    /// Sends a request with each field, split across two frames, and returns the authorities that h2 accepts.
+    async fn accepted(fields: &[Vec<u8>], chunk: usize) -> Vec<String> {
+        let mut sent = BytesMut::new();
+        frames::put(&mut sent, kind::SETTINGS, 0, 0, b"");
+        for (field, stream) in fields.iter().zip((1..).step_by(2)) {
+            let (start, end) = field.split_at(field.len() / 2);
+            let payload = [b"\x02\0\0\0\0\0\x83\x86\x84", start, b"\0\0"].concat();
+            frames::put(&mut sent, kind::HEADERS, flag::PADDED | flag::PRIORITY | flag::END_STREAM, stream, &payload);
+            frames::put(&mut sent, kind::CONTINUATION, flag::END_HEADERS, stream, end);
+        }
+        let (mut client, server) = tokio::io::duplex(1 << 20);
+        client.write_all(&[&super::super::PREFACE[..], &corrected(&sent, chunk)].concat()).await.unwrap();
+        let (mut server, mut all) = (h2::server::handshake(server).await.unwrap(), Vec::new());
+        while let Some(Some(request)) = futures::FutureExt::now_or_never(tokio::task::unconstrained(server.accept())) {
+            all.push(request.unwrap().0.uri().authority().unwrap().to_string());
+        }
+        all
+    }
+
+    #[tokio::test]
+    async fn any_invalid_authority_is_replaced_in_any_encoding() {
+        let long = ["[2001:db8::1]:7001"; 20].join(",");
+        for invalid in ["http://a:2379", "#initially=[a:1;b:1]", "a:1,b:1", "/run/etcd.sock", "bücher", "", &long] {
+            for (is_huffman, chunk) in [(false, 1), (true, 7), (true, usize::MAX)] {
+                let field = |name: &[u8], value| [name, &string(value, is_huffman)].concat();
+                let (fields, expected): (Vec<_>, Vec<_>) = [
+                    (field(b"\x41", "db:2379"), "db:2379"),
+                    (field(b"\x01", invalid), "x"),
+                    (field(&field(b"\x40", ":authority"), invalid), "x"),
+                    // These refer to the newest table entry, to its name, to the oldest entry and to the static table.
+                    (vec![0xbe], "x"),
+                    (field(b"\x7e", invalid), "x"),
+                    (vec![0xc0], "db:2379"),
+                    (vec![0x81], "x"),
+                ]
+                .into_iter()
+                .unzip();
+                assert_eq!(accepted(&fields, chunk).await, expected, "{invalid}");
             }
-            let name: http::uri::Authority = expected.parse().unwrap();
-            assert_eq!(name, expected);
         }
     }
 
     #[test]
-    fn the_authority_of_etcds_go_client_becomes_valid_in_every_request() {
-        let huffman = |text: &str| {
-            let code = crate::grpc::fast_path::huffman::encode(text.as_bytes());
-            [&[128 | u8::try_from(code.len()).unwrap()], &code[..]].concat()
-        };
-        let requests = |authority: &[u8]| {
-            let first = [b"\x83\x86\x45", &huffman("/etcdserverpb.KV/Range")[..], b"\x41", authority, b"\x90"].concat();
-            [frame(1, &first), frame(1, &[b"\x83\x87\xc0\x41", authority].concat())].concat()
-        };
-        let invalid = huffman("#initially=[http://a:2379;http://b:2379]");
-        for (sent, expected) in [
-            (&invalid[..], huffman(&"X".repeat(invalid.len() - 1))),
-            (b"\x04#i=[", b"\x04.i..".to_vec()),
-            (&huffman("db1:2379"), huffman("db1:2379")),
-        ] {
-            for chunk in [1, 7, usize::MAX] {
-                assert_eq!(corrected(&requests(sent), chunk), requests(&expected));
-            }
-        }
-    }
-
-    #[test]
-    fn only_the_first_request_of_other_clients_is_checked() {
-        let mut authority = Authority::default();
-        authority.correct(&mut frame(1, b"\x82\x86\x41\x04a,:b"));
-        assert!(authority.is_done);
-        let mut authority = Authority::default();
-        authority.correct(&mut headers("db1:7001"));
-        assert!(authority.is_done);
+    fn other_fields_and_frames_are_unchanged() {
+        let mut sent = BytesMut::new();
+        frames::put(&mut sent, kind::HEADERS, flag::END_HEADERS, 1, b"\x41\x01a\x44\x02/x\x7e\x02/y");
+        frames::put(&mut sent, kind::DATA, 0, 1, b"\0\0\x01\x01\x04\0\0\0\x01\x81");
+        frames::put(&mut sent, kind::HEADERS, 0, 3, b"\x81");
+        (0..4).for_each(|_| frames::put(&mut sent, kind::CONTINUATION, 0, 3, &[0; PAYLOAD_BYTES_MAX]));
+        assert_eq!(corrected(&sent, 5), sent);
     }
 
     proptest! {
         #[test]
-        fn hostile_bytes_never_panic(bytes: Vec<u8>, chunk in 1usize..50, headers_first: bool) {
-            let bytes = if headers_first { frame(1, &[&b"\x0a:authority"[..], &bytes].concat()) } else { bytes };
-            let out = corrected(&bytes, chunk);
-            prop_assert_eq!(out.len(), bytes.len());
+        fn the_result_does_not_depend_on_the_chunk_size(block: Vec<u8>, flags: u8, chunk in 1usize..50) {
+            let mut sent = BytesMut::new();
+            frames::put(&mut sent, kind::HEADERS, flags, 1, &block);
+            sent.extend_from_slice(&block);
+            prop_assert_eq!(corrected(&sent, chunk), corrected(&sent, usize::MAX));
         }
     }
 }

@@ -2,6 +2,7 @@
 //! HTTP/2.
 
 use super::authority::Authority;
+use bytes::{Buf, BytesMut};
 use std::io;
 use std::pin::Pin;
 use std::sync::Arc;
@@ -65,7 +66,8 @@ impl Drop for RequestGuard {
 
 /// A connection that replays the bytes already read for protocol detection.
 pub struct ClientStream<S> {
-    first_bytes: Vec<u8>,
+    /// Bytes that are returned before any more are read.
+    unread: BytesMut,
     stream: S,
     protocol: Protocol,
     /// The idle timer and the final deadline of a lingering close. Set once the write side is shut down.
@@ -90,13 +92,13 @@ impl<S> ClientStream<S> {
     pub fn http1(first_bytes: Vec<u8>, stream: S, requests: Arc<Requests>) -> ClientStream<S> {
         let started_at = Some((Instant::now(), requests.started()));
         let protocol = Protocol::Http1(HeaderTimer { requests, started_at, timer: None });
-        ClientStream { first_bytes, stream, protocol, lingering: None }
+        ClientStream { unread: first_bytes[..].into(), stream, protocol, lingering: None }
     }
 
     /// Wraps an HTTP/2 connection. If `grpc` is set, `:authority` is repaired.
     pub fn http2(first_bytes: Vec<u8>, stream: S, grpc: bool) -> ClientStream<S> {
         let protocol = Protocol::Http2(grpc.then(Authority::default));
-        ClientStream { first_bytes, stream, protocol, lingering: None }
+        ClientStream { unread: first_bytes[..].into(), stream, protocol, lingering: None }
     }
 }
 
@@ -130,24 +132,33 @@ impl<S: AsyncRead + Unpin> AsyncRead for ClientStream<S> {
         context: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        if !self.first_bytes.is_empty() {
-            let len = self.first_bytes.len().min(buffer.remaining());
-            buffer.put_slice(&self.first_bytes[..len]);
-            self.first_bytes.drain(..len);
-            return Poll::Ready(Ok(()));
-        }
-        let before = buffer.filled().len();
-        let read = Pin::new(&mut self.stream).poll_read(context, buffer);
-        match &mut self.protocol {
-            Protocol::Http1(headers) if read.is_pending() => {
-                ready!(headers.poll_timeouts(context));
-                return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+        let ClientStream { unread, stream, protocol, .. } = &mut *self;
+        while unread.is_empty() {
+            let before = buffer.filled().len();
+            let read = Pin::new(&mut *stream).poll_read(context, buffer);
+            match protocol {
+                Protocol::Http1(headers) if read.is_pending() => {
+                    ready!(headers.poll_timeouts(context));
+                    return Poll::Ready(Err(io::ErrorKind::TimedOut.into()));
+                }
+                Protocol::Http1(headers) => headers.on_bytes(),
+                Protocol::Http2(Some(authority)) if buffer.filled().len() > before => {
+                    authority.correct(&buffer.filled()[before..], unread);
+                    buffer.set_filled(before);
+                    continue;
+                }
+                Protocol::Http2(_) => {}
             }
-            Protocol::Http1(headers) => headers.on_bytes(),
-            Protocol::Http2(Some(authority)) => authority.correct(&mut buffer.filled_mut()[before..]),
-            Protocol::Http2(None) => {}
+            return read;
         }
-        read
+        let len = unread.len().min(buffer.remaining());
+        buffer.put_slice(&unread[..len]);
+        unread.advance(len);
+        if unread.is_empty() {
+            // An idle connection keeps no buffer.
+            *unread = BytesMut::new();
+        }
+        Poll::Ready(Ok(()))
     }
 }
 

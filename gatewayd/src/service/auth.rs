@@ -85,13 +85,23 @@ impl AuthService {
         ))
     }
 
+    /// Returns the password hash that a change would replace, or an empty string if there is none.
+    async fn replaced_hash(&self, change: &v1::AuthChange, deadline: Instant) -> Result<String, ApiError> {
+        let Some(v1::UserChange { name, password: Some(_), .. }) = &change.change_user else {
+            return Ok(String::new());
+        };
+        let users = Policy::decode(self.router.newest_policy(deadline).await?).document.users;
+        Ok(users.into_iter().find(|user| user.name == *name).map(|user| user.password_hash).unwrap_or_default())
+    }
+
     /// Generates and hashes the secrets of a change. Also returns the new token, which is empty if the change adds
     /// none.
-    async fn secrets(&self, change: &mut v1::AuthChange) -> Result<(Secrets, String), ApiError> {
+    async fn secrets(&self, change: &mut v1::AuthChange, stored_hash: &str) -> Result<(Secrets, String), ApiError> {
         let mut secrets = Secrets::default();
         let user = change.add_user.as_mut().or(change.change_user.as_mut());
         secrets.password_hash = match user.and_then(|user| user.password.take()) {
             Some(password) if PASSWORD_BYTES.contains(&password.len()) => {
+                secrets.matching_hash = self.router.access.passwords.matching(&password, stored_hash).await;
                 Some(self.router.access.passwords.hash(password).await?)
             }
             Some(password) if !password.is_empty() => {
@@ -211,7 +221,9 @@ impl AuthService {
         let timed_out = |_| {
             ApiError::new(ErrorCode::Overloaded, "too many passwords are waiting to be hashed; nothing was changed")
         };
-        let (secrets, token) = timeout_at(deadline, self.secrets(&mut change)).await.map_err(timed_out)??;
+        let stored_hash = self.replaced_hash(&change, deadline).await?;
+        let (secrets, token) =
+            timeout_at(deadline, self.secrets(&mut change, &stored_hash)).await.map_err(timed_out)??;
         let number = self.write_policy(caller, &change, &secrets, deadline).await?;
         let behind = if self.router.is_bft() { Vec::new() } else { self.await_members(number, deadline).await };
         Ok(v1::AuthChanged { number, token, behind, is_local: self.router.is_bft() })

@@ -58,5 +58,6 @@ impl Services {
         tokio::spawn(watch::check_former_sources(self.watches.clone()));
         tokio::spawn(self.watches.clone().wake_on_policy_change());
         tokio::spawn(self.backups.clone().track_restores());
+        tokio::spawn(self.etcd.clone().track_leader());
     }
 }

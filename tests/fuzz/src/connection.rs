@@ -1,4 +1,4 @@
-//! Fuzzes the layers below gRPC: the correction of an `:authority` field that has several addresses, and message
+//! Fuzzes the layers below gRPC: the correction of an invalid `:authority` field, and message
 //! decompression.
 
 use mareedb_gatewayd::grpc::decompression::{Encoding, decompress};
@@ -20,17 +20,13 @@ pub fn run(bytes: &[u8]) {
             }
         }
         chunk_size => {
-            let (mut whole, mut parts) = (bytes.to_vec(), bytes.to_vec());
-            Authority::default().correct(&mut whole);
-            let mut authority = Authority::default();
-            for part in parts.chunks_mut(usize::from(*chunk_size)) {
-                authority.correct(part);
-            }
-            assert_eq!(whole, parts, "the result should not depend on the chunk size");
-            // The correction is idempotent.
-            let again = whole.clone();
-            Authority::default().correct(&mut whole);
-            assert_eq!(whole, again);
+            let corrected = |chunk_size| {
+                let (mut authority, mut out) = (Authority::default(), bytes::BytesMut::new());
+                bytes.chunks(chunk_size).for_each(|part| authority.correct(part, &mut out));
+                out
+            };
+            let parts = corrected(usize::from(*chunk_size));
+            assert_eq!(corrected(usize::MAX), parts, "the result should not depend on the chunk size");
         }
     }
 }

@@ -113,7 +113,7 @@ async fn json_matches_etcd(ours: SocketAddr, theirs: SocketAddr) {
     let leader = r#"{"leader":{"name":"ZQ==","key":"ZS83","rev":9,"lease":7},"value":"Mg=="}"#;
     for (path, body) in [
         ("/v3/lease/grant", r#"{"TTL":600,"ID":"7"}"#),
-        ("/v3/lease/grant", r#"{"TTL":600,"ID":7}"#),
+        ("/v3/lease/grant", r#"{"TTL":6e2,"ID":7.0}"#),
         ("/v3/kv/put", r#"{"key":"YQ==","value":"+/8=","lease":"7","retry":null}"#),
         ("/v3beta/kv/put", r#"{"key":"YQ==","value":"MQ==","prevKv":true}"#),
         ("/v3/kv/put", r#"{"key":"Yg=="}"#),
@@ -200,7 +200,10 @@ async fn rejects_in_etcds_terms(node: &Node) {
         (PUT, framed(1, &gzip.finish().unwrap()), Code::Ok, ""),
         ("/grpc.health.v1.Health/Check", framed(0, b""), Code::Ok, ""),
         (PUT, framed(0, &put("large", 1_700_000)), Code::InvalidArgument, "etcdserver: request is too large"),
-        (PUT, vec![0, 255, 0, 0, 0], Code::InvalidArgument, "etcdserver: request is too large"),
+        (PUT, framed(0, &put("large", 2 << 20)), Code::ResourceExhausted, "grpc: received message larger than max"),
+        (PUT, vec![0, 255, 0, 0, 0], Code::ResourceExhausted, "grpc: received message larger than max"),
+        (PUT, framed(0, &put(&"k".repeat(32_000), 1)), Code::Ok, ""),
+        (PUT, framed(0, &put(&"k".repeat(32_001), 1)), Code::InvalidArgument, "the limit is 32000"),
         (PUT, framed(0, &put("cut", 9))[..10].to_vec(), Code::InvalidArgument, "ends inside a message"),
         (PUT, framed(0, &put("twice", 9)).repeat(2), Code::InvalidArgument, "exactly one message"),
         ("/etcdserverpb.KV/Txn", framed(0, &flood.encode_to_vec()), Code::InvalidArgument, "too many operations"),
@@ -210,7 +213,7 @@ async fn rejects_in_etcds_terms(node: &Node) {
         let status = raw.call(path, body).await;
         assert!(status.code() == code && status.message().contains(text), "{path}: {status:?}");
     }
-    assert_eq!(metric(node, r#"mareedb_requests_total{operation="etcd_put",code="VALUE_TOO_LARGE"}"#).await, 2);
+    assert_eq!(metric(node, r#"mareedb_requests_total{operation="etcd_put",code="VALUE_TOO_LARGE"}"#).await, 3);
 
     let (status, error) = http(addr, Method::POST, "/v3/kv/put", &[("origin", "https://example.com")], "{}").await;
     assert_eq!((status, &error["code"]), (403, &json!(7)));

@@ -245,6 +245,10 @@ impl Fixture<'_> {
         let mut watch = anna.watch(pb::WatchCreateRequest { key: bytes("pay/k"), ..Default::default() }).await.unwrap();
         assert!(!watch.next().await.canceled);
 
+        self.admin_with_input("user password anna", PASSWORD);
+        anna.put("pay/k", "seen").await.unwrap();
+        assert_eq!(watch.next().await.events.len(), 1);
+
         self.admin_with_input("user password anna", "another password");
         assert_eq!(error_of(anna.get("pay/k").await), INVALID_TOKEN);
         self.client(&log_in(anna, "anna", "another password").await.unwrap()).put("pay/k", "unseen").await.unwrap();

@@ -1,6 +1,7 @@
 //! Converts between JSON and the protobuf encoding by the rules of etcd's gateway. The conversion follows the
 //! descriptors of the protos, so no code is generated for a message.
 
+mod numbers;
 mod parse;
 mod print;
 mod scanner;

@@ -1,6 +1,7 @@
 //! Converts a JSON request to the protobuf encoding. Fields may have their proto name or its camel case, and unknown
 //! fields are ignored. Errors never quote a value, because it may be a password (SEC-13).
 
+use super::numbers::{normalize, parse_whole};
 use super::schema::SCHEMA;
 use crate::limits::decoding::check_json;
 use base64::Engine;
@@ -16,8 +17,10 @@ const ELEMENTS_MAX: usize = 1 << 16;
 /// Converts a request for `method`, or returns the reason why it is invalid.
 pub(crate) fn parse_request(method: &str, json: &[u8]) -> Result<Vec<u8>, String> {
     check_json(json, ELEMENTS_MAX).map_err(|error| error.message)?;
-    let object = serde_json::from_slice(json).map_err(|error| error.to_string())?;
-    encode_message(SCHEMA.methods[method].input_type(), &object)
+    let parse = |json: &[u8]| serde_json::from_slice(json).map_err(|error| error.to_string());
+    let encode = |object| encode_message(SCHEMA.methods[method].input_type(), &object);
+    // Few clients write integers in another notation, so only they pay for a second pass.
+    encode(parse(json)?).or_else(|_| encode(parse(&normalize(json))?))
 }
 
 fn encode_message(type_name: &str, object: &Map<String, Value>) -> Result<Vec<u8>, String> {
@@ -58,11 +61,11 @@ fn encode_field(field: &FieldDescriptorProto, value: &Value, out: &mut Vec<u8>) 
             encoding::int32::encode(tag, &number, out);
         }
         Type::Uint64 => {
-            let number = value.as_u64().or_else(|| text?.parse().ok());
+            let number = value.as_u64().or_else(|| parse_whole(text?));
             encoding::uint64::encode(tag, &number.ok_or_else(|| must_be("an unsigned 64-bit integer"))?, out);
         }
         _ => {
-            let number = value.as_i64().or_else(|| text?.parse().ok());
+            let number = value.as_i64().or_else(|| parse_whole(text?));
             encoding::int64::encode(tag, &number.ok_or_else(|| must_be("a 64-bit integer"))?, out);
         }
     }

@@ -18,7 +18,7 @@ const NAME_BYTES_MAX: usize = 64;
 /// The maximum length of an `authorization` value on the fast path.
 const TOKEN_BYTES_MAX: usize = 128;
 /// The number of entries in the HPACK static table.
-const STATIC_MAX: usize = 61;
+pub(crate) const STATIC_MAX: usize = 61;
 /// The HPACK instruction that sets the dynamic table size to 0.
 const NO_TABLE: u8 = 0x20;
 
@@ -236,17 +236,17 @@ fn method_of(path: &[u8]) -> Option<Method> {
 }
 
 /// A cursor over the unread part of a header block.
-struct Reader<'a>(&'a [u8]);
+pub(crate) struct Reader<'a>(pub(crate) &'a [u8]);
 
 /// An HPACK string literal in its wire encoding.
-struct Text<'a> {
+pub(crate) struct Text<'a> {
     bytes: &'a [u8],
     is_huffman: bool,
 }
 
 impl Text<'_> {
     /// Decodes the string. Returns `None` if its Huffman code is invalid or it exceeds `bytes_max`.
-    fn decode(&self, bytes_max: usize) -> Option<Vec<u8>> {
+    pub(crate) fn decode(&self, bytes_max: usize) -> Option<Vec<u8>> {
         if self.is_huffman {
             huffman::decode(self.bytes, bytes_max)
         } else {
@@ -257,7 +257,7 @@ impl Text<'_> {
 
 impl<'a> Reader<'a> {
     /// Reads an HPACK integer with a `prefix`-bit prefix. Returns `None` if it is truncated or longer than three bytes.
-    fn number(&mut self, prefix: u8) -> Option<usize> {
+    pub(crate) fn number(&mut self, prefix: u8) -> Option<usize> {
         let mask = (1 << prefix) - 1;
         let (first, mut rest) = self.0.split_first()?;
         let mut number = usize::from(*first) & mask;
@@ -277,7 +277,7 @@ impl<'a> Reader<'a> {
         Some(number)
     }
 
-    fn text(&mut self) -> Option<Text<'a>> {
+    pub(crate) fn text(&mut self) -> Option<Text<'a>> {
         let is_huffman = self.0.first()? & 0x80 != 0;
         let len = self.number(7)?;
         let (bytes, rest) = self.0.split_at_checked(len)?;

@@ -119,6 +119,16 @@ impl WatchBudget {
         backlog
     }
 
+    /// Returns the size of the largest message that should be held as a whole.
+    pub(crate) fn message_bytes_max(&self) -> usize {
+        self.bytes.max() / 3
+    }
+
+    /// Returns whether less than a quarter of the budget is in use.
+    pub(crate) fn is_mostly_free(&self) -> bool {
+        !self.bytes.is_full(self.bytes.max() / 4 * 3)
+    }
+
     /// Returns whether a message with `bytes` of keys and values fits, and evicts stalled watches if it does not.
     pub(crate) fn has_capacity(&self, bytes: usize) -> bool {
         let sixths = SHARES.iter().find(|(size, _)| bytes <= *size).map_or(0, |(_, sixths)| *sixths);

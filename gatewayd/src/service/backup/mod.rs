@@ -5,6 +5,7 @@ pub mod partitions;
 
 use crate::auth::{Caller, ReadConsistency};
 use crate::limits::admission::Kind;
+use crate::limits::sizes::{check_length, etcd_key_bytes_max};
 use crate::router::{Router, restoring, unexpected_response};
 use crate::service::auth::AuthService;
 use crate::service::kv::KvService;
@@ -96,7 +97,12 @@ impl BackupService {
         Ok(match record {
             Some(Message::Item(item) | Message::EtcdItem(item)) => {
                 // The item must fit in this cluster's rings.
-                self.router.check_key(format_args!("a key in the backup"), &item.key)?;
+                let field = format_args!("a key in the backup");
+                if target == Target::Native || item.key.is_empty() {
+                    self.router.check_key(field, &item.key)?;
+                } else {
+                    check_length(field, &item.key, etcd_key_bytes_max(&self.router.config.limits))?;
+                }
                 let key = crate::text::display_key(&item.key);
                 self.router.check_value(format_args!("the value of {key} in the backup"), item.value.len() as u64)?;
                 let on_expiry = item.on_expiry.map(|v1::OnExpiry { key, value }| OnExpiry { key, value });

@@ -34,7 +34,7 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<Option<pb::ResponseHeader>, EtcdError> {
         self.router.allow_keys(caller, OPERATION, Requirement::AnyPermission, ReadConsistency::Local, deadline).await?;
-        Ok(self.header(self.router.etcd_revision(deadline).await?))
+        Ok(self.header(self.router.etcd_revision(deadline).await?.max(self.reported.revision())))
     }
 
     pub(crate) async fn status(

@@ -18,6 +18,8 @@ pub(crate) enum EtcdError {
     TooManyOperations,
     InvalidSort,
     TooLarge,
+    /// The request is so large that etcd's gRPC server would reject it.
+    MessageTooLarge,
     UserEmpty,
     AuthFailed,
     Compacted,
@@ -49,6 +51,9 @@ impl EtcdError {
             EtcdError::TooManyOperations => (Code::InvalidArgument, "too many operations in txn request"),
             EtcdError::InvalidSort => (Code::InvalidArgument, "invalid sort option"),
             EtcdError::TooLarge => (Code::InvalidArgument, "request is too large"),
+            EtcdError::MessageTooLarge => {
+                (Code::ResourceExhausted, "grpc: received message larger than max (limits.request_bytes_max)")
+            }
             EtcdError::UserEmpty => (Code::InvalidArgument, "user name is empty"),
             EtcdError::AuthFailed => (Code::InvalidArgument, "authentication failed, invalid user ID or password"),
             EtcdError::Compacted => (Code::OutOfRange, "mvcc: required revision has been compacted"),
@@ -83,7 +88,7 @@ impl EtcdError {
 
     fn native_code(&self) -> ErrorCode {
         match (self, self.code()) {
-            (EtcdError::TooLarge, _) => ErrorCode::ValueTooLarge,
+            (EtcdError::TooLarge | EtcdError::MessageTooLarge, _) => ErrorCode::ValueTooLarge,
             (EtcdError::Compacted, _) => ErrorCode::RevisionCompacted,
             (EtcdError::NoSpace, _) => ErrorCode::QuotaExceeded,
             (EtcdError::NoLeader, _) => ErrorCode::NoQuorum,
@@ -110,7 +115,7 @@ impl EtcdError {
 impl fmt::Display for EtcdError {
     fn fmt(&self, out: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            EtcdError::Other(_, message) => out.write_str(message),
+            EtcdError::Other(..) | EtcdError::MessageTooLarge => out.write_str(self.parts().1),
             _ => write!(out, "etcdserver: {}", self.parts().1),
         }
     }

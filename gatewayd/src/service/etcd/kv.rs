@@ -105,12 +105,12 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<Executed, EtcdError> {
         let (fresh, from) = match is_serializable {
-            true => (ReadConsistency::Local, ReadFrom::Index(0)),
+            true => (ReadConsistency::Local, self.serializable_from(deadline).await?),
             false => (ReadConsistency::Linearizable, ReadFrom::Quorum),
         };
         let is_get = !is_serializable && matches!(&steps[..], [Step::Range(one)] if one.span.single_key().is_some());
         let (steps, mut permit) = self.router.authorize(caller, operation, steps, fresh, deadline).await?;
-        let slot = self.router.admit(if is_get { Kind::Get } else { Kind::Other })?;
+        let slot = self.admit(if is_get { Kind::Get } else { Kind::Other }, deadline).await?;
         let executed = Snapshot::execute(self, &steps, from, deadline).await;
         if let Ok((results, _)) = &executed {
             permit.set_executed_steps(results);
@@ -137,7 +137,7 @@ impl EtcdService {
             restriction = grant.etcd_restriction();
         }
         if steps.iter().any(|step| matches!(step, Step::Historical { .. })) {
-            let _slot = self.router.admit(Kind::Other)?;
+            let _slot = self.admit(Kind::Other, deadline).await?;
             // Boxed, because it is rare and would make the future of every write larger.
             history = Box::pin(read_history(&mut snapshot, &mut steps)).await?;
         }

@@ -12,7 +12,7 @@ use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, etcd as pb};
 use mareedb_config::bounds::TTL_MS_MAX;
 use mareedb_ipc::wire::RandomId;
-use mareedb_ipc::wire::stable::command::{Op, OpResult};
+use mareedb_ipc::wire::stable::command::{Op, OpResult, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Rejection, Restriction};
 use mareedb_ipc::wire::stable::local_query::{LeaseStatus, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::world::wall_ms;
@@ -172,11 +172,10 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::LeaseTimeToLiveResponse, EtcdError> {
         self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
-        let _slot = self.router.admit(Kind::Other)?;
+        let _slot = self.admit(Kind::Other, deadline).await?;
         let mut snapshot = Snapshot::new(self, ReadFrom::Quorum, deadline);
         let (id, header) = (request.id, self.header(snapshot.revision().await?));
-        let first = self.leases_from(id.cast_unsigned(), 1, deadline).await?.pop();
-        let Some(lease) = first.filter(|first| first.id == id.cast_unsigned()) else {
+        let Some((lease, remaining_ms)) = self.find_lease(id.cast_unsigned(), deadline).await? else {
             self.reauthorize(caller, deadline).await?;
             return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
         };
@@ -185,7 +184,8 @@ impl EtcdService {
         if !keys.iter().all(|key| grant.can_read_etcd(Keys::One(key))) {
             return Err(self.router.deny(caller, &grant, "etcd_leases", "read all keys of the lease").into());
         }
-        let ttl = seconds(lease.unix_ms.saturating_sub(wall_ms()).min(lease.ttl_ms));
+        // Some time has passed since the last entry, and etcd rounds down.
+        let ttl = seconds(remaining_ms.saturating_sub(1));
         Ok(pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: seconds(lease.ttl_ms), keys })
     }
 
@@ -197,7 +197,7 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<pb::LeaseLeasesResponse, EtcdError> {
         self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
-        let _slot = self.router.admit(Kind::Other)?;
+        let _slot = self.admit(Kind::Other, deadline).await?;
         let mut snapshot = Snapshot::new(self, ReadFrom::Quorum, deadline);
         let header = self.header(snapshot.revision().await?);
         let (mut found, mut next) = (Vec::new(), Some(0));
@@ -218,6 +218,20 @@ impl EtcdService {
 
     async fn query_leases(&self, kind: LocalQueryKind, deadline: Instant) -> Result<LocalQueryResponse, ApiError> {
         self.router.query_etcd(kind, ReadConsistency::Linearizable, deadline).await
+    }
+
+    /// Returns a live lease and the milliseconds until it ends.
+    async fn find_lease(&self, id: u64, deadline: Instant) -> Result<Option<(LeaseStatus, u64)>, ApiError> {
+        if self.router.view().is_none_or(|view| view.level < SCALE_LEVEL) {
+            // MEM-6: the query may be forwarded to a node of release 0.3, which reports only a wall-clock time.
+            let lease = self.leases_from(id, 1, deadline).await?.pop().filter(|first| first.id == id);
+            let remaining_ms = lease.as_ref().map(|it| it.unix_ms.saturating_sub(wall_ms()).min(it.ttl_ms));
+            return Ok(lease.zip(remaining_ms));
+        }
+        match self.query_leases(LocalQueryKind::Lease { id }, deadline).await? {
+            LocalQueryResponse::Lease(lease) => Ok(lease),
+            _ => Err(unexpected_response()),
+        }
     }
 
     async fn leases_from(&self, from: u64, limit: u32, deadline: Instant) -> Result<Vec<LeaseStatus>, ApiError> {

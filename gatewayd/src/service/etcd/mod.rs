@@ -5,7 +5,9 @@ mod cluster;
 mod concurrency;
 mod convert;
 mod error;
+mod freshness;
 mod kv;
+mod leader;
 mod lease;
 mod read;
 mod steps;
@@ -14,9 +16,10 @@ mod tests;
 mod watch;
 
 pub(crate) use error::EtcdError;
+pub(crate) use watch::Part;
 
 use crate::auth::Caller;
-use crate::limits::admission::Kind;
+use crate::limits::admission::{Kind, Slot};
 use crate::router::Router;
 use crate::service::lease::Renewals;
 use crate::service::watch::WatchService;
@@ -27,14 +30,9 @@ use mareedb_ipc::wire::view::ClusterView;
 use mareedb_ipc::wire::{ETCD_GROUP, NodeId, Revision};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Duration;
-use tokio::sync::Semaphore;
-use tokio::time::{Instant, sleep};
 
-/// The interval at which a stream that requires a leader checks for one.
-const LEADER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of consecutive checks without a leader after which such a stream ends.
-const LEADER_CHECKS: u32 = 5;
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, timeout_at};
 
 /// Serves the calls of the etcd API.
 pub(crate) struct EtcdService {
@@ -47,6 +45,9 @@ pub(crate) struct EtcdService {
     /// The highest term in any header. Patroni leaves a node whose term falls, and the view has none while consensusd
     /// restarts.
     term: AtomicU64,
+    reported: freshness::Reported,
+    /// The time since which this node has had no leader.
+    leaderless_since: parking_lot::Mutex<Option<Instant>>,
 }
 
 /// Returns the cluster's id as a non-zero number.
@@ -57,11 +58,13 @@ fn cluster_id(view: &ClusterView) -> u64 {
 impl EtcdService {
     pub(super) fn new(router: Arc<Router>, watches: &WatchService) -> Arc<EtcdService> {
         Arc::new(EtcdService {
-            watches: watch::Watches::new(watches),
+            watches: watch::Watches::new(&router, watches),
             reads: read::Reads::default(),
             renewals: Renewals::new(router.clone()),
             renewal_slots: Arc::new(Semaphore::new(lease::SHARED_RENEWALS_MAX)),
             term: AtomicU64::new(1),
+            reported: freshness::Reported::new(),
+            leaderless_since: None.into(),
             router,
         })
     }
@@ -71,7 +74,9 @@ impl EtcdService {
         node.0
     }
 
+    /// Returns the header of a response. The revision must exist, because later reads will reflect it (ETCD-14).
     fn header(&self, revision: Revision) -> Option<pb::ResponseHeader> {
+        self.reported.add(revision);
         let view = self.router.view();
         let view = view.as_deref();
         let term = view.and_then(|view| view.group(ETCD_GROUP)).map_or(0, |group| group.term);
@@ -83,21 +88,9 @@ impl EtcdService {
         })
     }
 
-    /// Waits until this node has known no working leader for several seconds, or its watches have stopped following it.
-    pub(crate) async fn leader_lost(&self) {
-        let mut failed_checks = 0;
-        while failed_checks < LEADER_CHECKS {
-            sleep(LEADER_CHECK_INTERVAL).await;
-            failed_checks = if self.follows_leader() { 0 } else { failed_checks + 1 };
-        }
-    }
-
-    fn follows_leader(&self) -> bool {
-        let has_leader = self.router.view().is_some_and(|view| {
-            let group = view.group(ETCD_GROUP).filter(|group| group.leader.is_some());
-            group.is_some_and(|group| group.leader != view.me.id || group.quorum_ok)
-        });
-        has_leader && !self.watches.feeds.is_stale()
+    /// Waits for an admission slot, because etcd's clients do not retry after `too many requests`.
+    async fn admit(&self, kind: Kind, deadline: Instant) -> Result<Slot<'_>, EtcdError> {
+        timeout_at(deadline, self.router.admission.acquire(kind)).await.map_err(|_| EtcdError::TooManyRequests)
     }
 
     /// Authorizes a request and applies it exactly once. Returns its result and the revision after it.
@@ -108,10 +101,14 @@ impl EtcdService {
         request: EtcdRequest,
         deadline: Instant,
     ) -> Result<(EtcdResult, Revision), EtcdError> {
-        let slot = self.router.admit(Kind::Write)?;
+        let slot = self.admit(Kind::Write, deadline).await?;
+        let is_compaction = matches!(request, EtcdRequest::Compact(_));
         let txn = Op::Etcd(Box::new(request)).into();
         let mut outcome = self.router.write(caller, operation, txn, None, None, deadline).await?;
         slot.on_served();
+        if is_compaction {
+            self.reported.add_compaction();
+        }
         match outcome.results.pop() {
             Some(OpResult::Etcd(EtcdResult::Rejected(rejection))) => Err(rejection.into()),
             Some(OpResult::Etcd(result)) => Ok((result, outcome.revision)),

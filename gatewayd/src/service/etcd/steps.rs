@@ -2,6 +2,7 @@
 //! request with several faults gets the same error.
 
 use super::EtcdError;
+use crate::limits::sizes::{check_length, etcd_key_bytes_max};
 use crate::router::Router;
 use bytes::Bytes;
 use mareedb_api::etcd as pb;
@@ -63,7 +64,7 @@ pub(super) fn put(router: &Router, request: &pb::PutRequest) -> Result<Step, Etc
         return Err(EtcdError::LeaseProvided);
     }
     router.check_value(format_args!("the value"), request.value.len() as u64)?;
-    router.check_key(format_args!("the key"), &request.key)?;
+    check_length(format_args!("the key"), &request.key, etcd_key_bytes_max(&router.config.limits))?;
     Ok(Step::Put {
         key: request.key.clone(),
         value: (!request.ignore_value).then(|| request.value.clone()),

@@ -22,8 +22,8 @@ use mareedb_ipc::{Channel, Role};
 use pb::request_op::Request;
 use pb::watch_request::RequestUnion;
 use prost::Message;
-use std::pin::pin;
 use std::task::Waker;
+use std::time::Duration;
 
 const LEASE: u64 = 7;
 
@@ -41,6 +41,10 @@ fn respond(read: &Read) -> Option<LocalQueryResponse> {
         LocalQueryKind::Leases { from, .. } => {
             let lease = LeaseStatus { id: LEASE, ttl_ms: 9_000, unix_ms: 0, by: String::new() };
             LocalQueryResponse::Leases((from <= LEASE).then_some(lease).into_iter().collect())
+        }
+        LocalQueryKind::Lease { id } => {
+            let lease = LeaseStatus { id, ttl_ms: 9_000, unix_ms: 0, by: String::new() };
+            LocalQueryResponse::Lease((id == LEASE).then_some((lease, 5_000)))
         }
         LocalQueryKind::LeaseItems { .. } => LocalQueryResponse::LeaseItems(Vec::new(), false),
         LocalQueryKind::LeaseKeys { .. } => LocalQueryResponse::LeaseKeys(Vec::new(), false),
@@ -145,8 +149,8 @@ async fn the_historical_reads_of_a_write_need_an_admission_slot() {
     let read = Request::RequestRange(pb::RangeRequest { key: "a".into(), revision: 1, ..Default::default() });
     let put = Request::RequestPut(pb::PutRequest { key: "a".into(), ..Default::default() });
     let success = [read, put].map(|request| pb::RequestOp { request: Some(request) }).into();
-    let txn = pin!(etcd.txn(Caller::internal(), pb::TxnRequest { success, ..Default::default() }, later()));
-    assert_eq!(txn.now_or_never(), Some(Err(EtcdError::TooManyRequests)));
+    let txn = etcd.txn(Caller::internal(), pb::TxnRequest { success, ..Default::default() }, Instant::now());
+    assert_eq!(txn.await, Err(EtcdError::TooManyRequests));
 }
 
 #[tokio::test]
@@ -154,7 +158,7 @@ async fn a_node_whose_watches_are_stale_counts_as_having_no_leader() {
     for (age_s, follows_leader) in [(0, true), (60, false)] {
         let etcd = start().etcd.clone();
         let filter = Authorized::internal(Filter::new(vec![("a".into(), "b".into())], None));
-        let reservation = Reservation::acquire(&etcd.watches.feeds, &filter).unwrap();
+        let reservation = Reservation::acquire(&etcd.watches.feeds, &filter, true).unwrap();
         let spec = WatchSpec { filter, values: true, previous: false };
         let replica = (Revision(1), Duration::from_secs(age_s));
         let _watch = Subscription::new(reservation, spec, Revision(1), Waker::noop().clone(), replica).unwrap();

@@ -19,6 +19,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which time is logged while anything can expire. The time since the last entry is lost if the leader
 /// fails (LEASE-2).
 const LOG_TIME_INTERVAL: Duration = Duration::from_secs(2);
+/// The same interval for the etcd group, which treats a gap of 1.5 s between entries as an outage (ETCD-15).
+const ETCD_LOG_TIME_INTERVAL: Duration = Duration::from_millis(500);
+/// Maximum number of expiry entries in flight for the etcd group, in which each ends only one lease.
+const ETCD_ENTRIES_MAX: usize = 256;
 /// Minimum interval between expiry entries, unless more is due than one entry can expire.
 const EXPIRY_GAP: Duration = Duration::from_millis(25);
 /// In BFT mode, the extra delay of each node after the previous one, so that usually only one node proposes.
@@ -54,9 +58,19 @@ fn stagger(router: &Router) -> Duration {
 
 /// Expires everything that is due in a partition. After a failure, the next poll retries.
 pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
-    while let Ok(Some(OpResult::Expire { more: true })) =
-        router.write_in(part, "expire", Op::ExpireDue, Instant::now() + PROPOSAL_TIMEOUT).await
-    {}
+    let deadline = || Instant::now() + PROPOSAL_TIMEOUT;
+    // ETCD-15: an entry that is proposed without a quorum would end leases as soon as the quorum returns.
+    if part.group.is_etcd() && router.await_read_index(part.group, deadline()).await.is_err() {
+        return;
+    }
+    let (mut entries, entries_max) = (1, if part.group.is_etcd() { ETCD_ENTRIES_MAX } else { 1 });
+    loop {
+        let results = join_all((0..entries).map(|_| router.write_in(part, "expire", Op::ExpireDue, deadline()))).await;
+        if !results.iter().all(|result| matches!(result, Ok(Some(OpResult::Expire { more: true })))) {
+            return;
+        }
+        entries = entries_max.min(2 * entries);
+    }
 }
 
 /// Proposes `ExpireDue` whenever an expiry is due. Never returns.
@@ -94,7 +108,8 @@ async fn poll_expiries(router: &Router) {
                 *seen = (status.clock_ms, last_entry_at(part.group, &status));
             }
             let remaining = Duration::from_millis(due_ms.saturating_sub(status.clock_ms));
-            let at = seen.1 + remaining.min(LOG_TIME_INTERVAL) + stagger;
+            let interval = if part.group.is_etcd() { ETCD_LOG_TIME_INTERVAL } else { LOG_TIME_INTERVAL };
+            let at = seen.1 + remaining.min(interval) + stagger;
             if at > Instant::now() && !remaining.is_zero() {
                 next_poll = next_poll.min(at);
                 continue;

@@ -5,7 +5,7 @@ use super::feed::Feeds;
 use super::space::KeySpace;
 use super::subscription::UNBOUNDED;
 use super::watchers::WatchSpec;
-use super::{MESSAGE_BYTES_TARGET, RANGES_BYTES_MAX, RANGES_MAX};
+use super::{RANGES_BYTES_MAX, RANGES_MAX};
 use crate::router::about_to_stop;
 use mareedb_api::ApiError;
 use mareedb_ipc::wire::stable::local_query::{ChangesPage, ChangesQuery, Detail, Filter, Position};
@@ -27,6 +27,7 @@ const SHARE_FROM: usize = 8;
 pub(super) struct PageRequest {
     pub(super) spec: Arc<WatchSpec>,
     pub(super) after: Position,
+    pub(super) target_bytes: u32,
 }
 
 /// The result delivered to a waiting watch.
@@ -81,7 +82,7 @@ fn build_query(all: &[&PageRequest]) -> ChangesQuery {
         until: UNBOUNDED,
         filter,
         detail: Detail::Items { values, previous },
-        target_bytes: MESSAGE_BYTES_TARGET,
+        target_bytes: all.iter().fold(u32::MAX, |bytes, request| bytes.min(request.target_bytes)),
     }
 }
 

@@ -201,9 +201,10 @@ async fn newest_revision(feeds: &Feeds, feed: &Feed) -> Option<Revision> {
     try_join_all(queries).await.ok()?.iter().map(|status| status.revision).max()
 }
 
-/// Waits for the next changes and reads them as complete revisions, without their items.
+/// Waits for the next changes and reads them up to the end of a revision, without their items. Only the last page of
+/// a large revision is returned, because it may have millions of changes.
 async fn read_index(feeds: &Feeds, feed: &Feed, after: Revision) -> Result<PageWithAge, LocalQueryError> {
-    let (mut after, mut changes) = (Position::after(after), Vec::new());
+    let mut after = Position::after(after);
     loop {
         let query = ChangesQuery {
             after,
@@ -212,11 +213,11 @@ async fn read_index(feeds: &Feeds, feed: &Feed, after: Revision) -> Result<PageW
             detail: Detail::Index,
             target_bytes: INDEX_BYTES,
         };
-        let (mut page, age) = feeds.try_changes(&query, true, Instant::now() + WAIT).await?;
-        changes.append(&mut page.changes);
+        let (page, age) = feeds.try_changes(&query, true, Instant::now() + WAIT).await?;
         if page.upto.key.is_none() {
-            return Ok((ChangesPage { changes, ..page }, age));
+            return Ok((page, age));
         }
+        feed.watchers.lock().leave_unbuffered(&page.changes);
         after = page.upto;
     }
 }

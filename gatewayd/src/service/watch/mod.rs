@@ -242,7 +242,7 @@ impl Watch {
         if service.router.is_excluded() {
             return Err(service.router.not_ready());
         }
-        let reservation = Reservation::acquire(&service.feeds, &filter)?;
+        let reservation = Reservation::acquire(&service.feeds, &filter, true)?;
         let started = start_revisions(service, caller, &request, &filter, deadline).await;
         let (from, newest) = permit.finish_read(&filter, started, |(from, _)| from.0, deadline).await?;
         let from = if planted("watch-resumes-at-newest") { from.max(newest) } else { from };

@@ -21,6 +21,8 @@ use tokio::time::{Instant, sleep};
 
 /// A revision that no key space reaches.
 pub(crate) const UNBOUNDED: Revision = Revision(u64::MAX);
+/// The largest catch-up page, as a multiple of [`MESSAGE_BYTES_TARGET`]. It must not exceed a stream's slots.
+const PAGE_SCALE_MAX: u32 = 32;
 
 /// Either complete revisions, possibly none, or part of one large revision.
 pub(crate) struct Batch {
@@ -46,6 +48,9 @@ pub(crate) struct Subscription {
     pending: Option<BoxFuture<'static, Result<Option<ChangesPage>, ApiError>>>,
     /// The time since which every read has had to wait for `pending`.
     waiting_since: Option<Instant>,
+    /// The size of the next catch-up page, as a multiple of [`MESSAGE_BYTES_TARGET`]. A read costs as much as dozens of
+    /// its changes, so pages grow while the client keeps reading them and memory is plentiful.
+    page_scale: u32,
 }
 
 impl Drop for Subscription {
@@ -77,7 +82,7 @@ impl Subscription {
     ) -> Result<Subscription, ApiError> {
         let spec = Arc::new(spec);
         let (feed, id) = reservation.feeds.add(spec.clone(), from, waker.clone(), (newest, age))?;
-        Ok(Subscription { reservation, feed, id, spec, waker, pending: None, waiting_since: None })
+        Ok(Subscription { reservation, feed, id, spec, waker, pending: None, waiting_since: None, page_scale: 1 })
     }
 
     pub(super) fn spec(&self) -> &WatchSpec {
@@ -145,14 +150,18 @@ impl Subscription {
         let fits = |bytes| feeds.router.watch_bytes.has_capacity(bytes);
         let next = self.feed.watchers.lock().next(self.id, MESSAGE_BYTES_TARGET as usize, until, fits)?;
         self.pending = Some(match next {
-            Next::Changes(changes, cursor) => return Ok(Some(Batch { changes, cursor })),
+            Next::Changes(changes, cursor) => {
+                self.page_scale = 1;
+                return Ok(Some(Batch { changes, cursor }));
+            }
             Next::NoCapacity => sleep(POLL_INTERVAL).map(|()| Ok(None)).boxed(),
             Next::Behind(after) => {
                 let (feeds, spec, slots) = (feeds.clone(), self.spec.clone(), slots.cloned());
+                let (scale, target_bytes) = (self.page_scale, self.page_scale * MESSAGE_BYTES_TARGET);
                 Box::pin(async move {
-                    let _slot = OptionFuture::from(slots.map(Semaphore::acquire_owned)).await;
+                    let _slot = OptionFuture::from(slots.map(|slots| slots.acquire_many_owned(scale))).await;
                     // Boxed, because thousands of watches may be waiting for a slot.
-                    Box::pin(read_page(&feeds, PageRequest { spec, after })).await.map(Some)
+                    Box::pin(read_page(&feeds, PageRequest { spec, after, target_bytes })).await.map(Some)
                 })
             }
         });
@@ -163,6 +172,8 @@ impl Subscription {
     fn admit(&mut self, page: &ChangesPage) -> bool {
         let bytes = page.changes.iter().map(Change::bytes).sum();
         let feeds = &self.reservation.feeds;
+        let may_grow = bytes >= MESSAGE_BYTES_TARGET as usize && feeds.router.watch_bytes.is_mostly_free();
+        self.page_scale = if may_grow { PAGE_SCALE_MAX.min(2 * self.page_scale) } else { 1 };
         if page.changes.is_empty() || feeds.router.watch_bytes.has_capacity(bytes) {
             return true;
         }
@@ -189,7 +200,8 @@ impl Subscription {
     /// Reads from any position in the large revision of which [`Self::read`] has returned a part, regardless of
     /// capacity. Call that method again only after a batch has completed the revision.
     pub(crate) async fn reread(&mut self, after: Position, revision: Revision) -> Result<Batch, ApiError> {
-        let page = read_page(&self.reservation.feeds, PageRequest { spec: self.spec.clone(), after }).await?;
+        let request = PageRequest { spec: self.spec.clone(), after, target_bytes: MESSAGE_BYTES_TARGET };
+        let page = read_page(&self.reservation.feeds, request).await?;
         if page.upto.last_complete_revision() >= revision {
             return self.accept(page, revision);
         }

@@ -23,7 +23,7 @@ use std::task::Waker;
 
 #[derive(Clone, Debug)]
 enum Step {
-    /// A transaction puts these keys, or deletes those that map to `true`.
+    /// A transaction puts these keys, or deletes those that map to `true`. It does so in descending order.
     Write(std::collections::BTreeMap<u8, bool>),
     /// The feed takes its next step. It either matches changes, or publishes them with the items of this many
     /// revisions.
@@ -94,9 +94,11 @@ impl World {
             Next::NoCapacity => return,
             Next::Changes(changes, cursor) => (changes, cursor),
             Next::Behind(cursor) => {
-                let upto = Position::after(cursor.last_complete_revision().next());
-                let mut page = self.wanted(client, upto.revision);
-                page.retain(|it| cursor.is_before(it.revision, &it.key));
+                let revision = cursor.last_complete_revision().next();
+                let mut page = self.wanted(client, revision);
+                page.retain(|it| it.revision == revision && cursor.key.as_ref().is_none_or(|key| it.key < key));
+                let upto = Position { revision, key: (page.len() > 2).then(|| page[1].key.clone()) };
+                page.truncate(2);
                 self.watchers.advance(client.id, &upto, None).unwrap();
                 (page, upto)
             }
@@ -122,7 +124,7 @@ proptest! {
             match step {
                 Step::Write(keys) => {
                     world.newest = world.newest.next();
-                    world.log.extend(keys.into_iter().map(|(number, is_deletion)| Change {
+                    world.log.extend(keys.into_iter().rev().map(|(number, is_deletion)| Change {
                         revision: world.newest,
                         key: key(number),
                         kind: ChangeKind { is_deletion, is_expiry: false },

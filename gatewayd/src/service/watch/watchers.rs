@@ -194,7 +194,7 @@ impl Watchers {
         });
         self.bytes += read.iter().map(Change::bytes).sum::<usize>();
         self.buffer.extend(read);
-        self.notify(unread, |watcher, _, last| watcher.unbuffered = watcher.unbuffered.max(unread[last].revision));
+        self.leave_unbuffered(unread);
         while self.bytes > BUFFER_BYTES
             && let Some(oldest) = self.buffer.pop_front()
         {
@@ -204,6 +204,12 @@ impl Watchers {
         for (id, _) in self.awaited.extract_if(.., |_, revision| *revision <= upto) {
             self.wakes.push(self.all[&id].waker.clone());
         }
+    }
+
+    /// Makes the watches that match these changes read them on their own, as well as any watch that is added later.
+    pub(super) fn leave_unbuffered(&mut self, changes: &[Change]) {
+        self.matched = changes.last().map_or(self.matched, |last| self.matched.max(last.revision));
+        self.notify(changes, |watcher, _, last| watcher.unbuffered = watcher.unbuffered.max(changes[last].revision));
     }
 
     /// Calls `mark` for each watch with the indices of its first and last matching change. A watch with several ranges
@@ -297,7 +303,12 @@ impl Watchers {
     /// Moves a watch's cursor to the end of a catch-up page.
     pub(super) fn advance(&mut self, id: u64, upto: &Position, rebuild: Option<u64>) -> Result<(), ApiError> {
         self.check_rebuild(rebuild);
-        open_watcher(&mut self.all, id)?.cursor = upto.clone();
+        let watcher = open_watcher(&mut self.all, id)?;
+        watcher.cursor = upto.clone();
+        if upto.key.is_some() {
+            // The changes of a revision need not be in key order, so only the replica can continue after a key.
+            watcher.unbuffered = watcher.unbuffered.max(upto.revision);
+        }
         Ok(())
     }
 
@@ -327,7 +338,7 @@ impl Watchers {
         let mut last_start = (0, 0, 0);
         for number in watcher.pending.clone() {
             let change = &self.buffer[usize::try_from(number - self.first).expect("a buffer offset fits in a usize")];
-            if !watcher.cursor.is_before(change.revision, &change.key)
+            if change.revision <= watcher.cursor.last_complete_revision()
                 || !watcher.spec.filter.matches(&change.key, change.kind)
             {
                 continue;

@@ -14,7 +14,7 @@ use crate::state::keys::{self, Due};
 use crate::state::records::{self, Lease, NEVER, StateRecord};
 use crate::state::tree::after_prefix;
 use bytes::Bytes;
-use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL, WATCH_LEVEL};
+use mareedb_ipc::wire::stable::command::{Item, OpResult, Outcome, PARTITION_LEVEL, SCALE_LEVEL, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::expiry::{Expiry, KeyLifetime, OnExpiry};
 use std::ops::Bound;
 
@@ -25,6 +25,10 @@ const BFT_GRACE_MS: u64 = 2 * mareedb_config::bounds::BFT_CLOCK_OFFSET_MS_MAX;
 /// Maximum advance of the expiry clock per entry. A longer interval means that the group was stalled and clients could
 /// not renew.
 const STEP_MS_MAX: u64 = 15_000;
+/// The same limit for the etcd group, whose leader logs the time at least once per second while it has a quorum.
+const ETCD_STEP_MS_MAX: u64 = 1_500;
+/// Maximum time that the holder of an etcd lease gets to reconnect after an outage or an election.
+const RECONNECT_MS_MAX: u64 = 60_000;
 /// Maximum number of leases per group.
 const LEASES_MAX: u64 = 1_000_000;
 /// Maximum number of `x` pairs that one entry checks.
@@ -40,13 +44,37 @@ const LEASE_KEYS_BATCH_SIZE: usize = 64;
 /// during a restore or a split.
 pub(super) fn advance_clock(state: &mut StateRecord, elapsed_ms: u32) {
     if state.level >= WATCH_LEVEL && !state.extension.is_restoring() && !state.partition.is_frozen() {
+        let step_ms_max = if state.is_scaled_etcd() { ETCD_STEP_MS_MAX } else { STEP_MS_MAX };
         let clock_ms = &mut state.extension.clock_ms;
-        *clock_ms = clock_ms.saturating_add(u64::from(elapsed_ms).min(STEP_MS_MAX));
+        *clock_ms = clock_ms.saturating_add(u64::from(elapsed_ms).min(step_ms_max));
+        if u64::from(elapsed_ms) > step_ms_max {
+            record_interruption(state);
+        }
     }
 }
 
-/// LEASE-2: a leader change does not affect leases.
+/// Records that etcd clients may have been unable to renew their leases until now.
+fn record_interruption(state: &mut StateRecord) {
+    if let Some(etcd) = state.etcd.as_mut().filter(|_| state.level >= SCALE_LEVEL) {
+        etcd.resumed_ms = state.extension.clock_ms;
+    }
+}
+
+/// Returns the time on the expiry clock at which a lease ends unless it is renewed.
+///
+/// ETCD-15: an interruption restarts the TTL of an etcd lease, up to [`RECONNECT_MS_MAX`]. All interruptions since the
+/// last renewal together add no more than that, so an abandoned lease still ends (LEASE-2).
+pub(in crate::state) fn lease_end_ms(state: &StateRecord, lease: &Lease) -> u64 {
+    let Some(etcd) = state.etcd.filter(|etcd| etcd.resumed_ms > 0) else { return lease.due_ms };
+    let reconnect_ms = lease.ttl_ms.min(RECONNECT_MS_MAX);
+    etcd.resumed_ms
+        .saturating_add(reconnect_ms + GRACE_MS)
+        .clamp(lease.due_ms, lease.due_ms.saturating_add(reconnect_ms))
+}
+
+/// LEASE-2: a leader change does not reset the deadlines of leases.
 pub(super) fn on_new_leader(batch: &mut Batch) -> Result<(), StoreError> {
+    record_interruption(&mut batch.state);
     if failpoint(Failpoint::LeasesBeginAnew) {
         for (key, lease) in batch.range(b"l".to_vec(), after_prefix(b"l"), usize::MAX)? {
             let mut lease: Lease = records::read(&lease)?;
@@ -321,10 +349,11 @@ fn check_lease(batch: &mut Batch, id: u64) -> Result<bool, StoreError> {
         return Ok(true);
     }
     // LEASE-1
-    let is_renewed = lease.due_ms > batch.state.extension.clock_ms && !failpoint(Failpoint::RenewalsIgnored);
+    let end_ms = lease_end_ms(&batch.state, &lease);
+    let is_renewed = end_ms > batch.state.extension.clock_ms && !failpoint(Failpoint::RenewalsIgnored);
     if lease.has_expired.is_none() && is_renewed {
         remove_due(batch, lease.check_ms, Due::Lease(id));
-        lease.check_ms = lease.due_ms;
+        lease.check_ms = end_ms;
         add_due(batch, lease.check_ms, Due::Lease(id));
         batch.put(keys::lease(id), &lease)?;
         return Ok(true);

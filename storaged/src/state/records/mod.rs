@@ -39,6 +39,8 @@ const VERSION_PARTITIONED: u8 = 9;
 
 /// The version of the etcd API's group: an [`EtcdState`], followed by a whole record of an earlier version.
 const VERSION_ETCD: u8 = 10;
+/// The version that adds [`EtcdState::resumed_ms`], used once that is above 0.
+const VERSION_ETCD_RESUMED: u8 = 11;
 
 /// The value of a large version's garbage pair above format level 0. Other garbage pairs are empty.
 pub(super) const LARGE: &[u8] = &[1];
@@ -212,6 +214,9 @@ pub(super) struct EtcdState {
     pub(super) hybrid: Revision,
     /// The revision of the last compaction. Its keys and its events remain readable.
     pub(super) compacted: Option<Revision>,
+    /// The expiry clock at the end of the last outage or election, from format level 5 on.
+    #[serde(skip)]
+    pub(super) resumed_ms: u64,
 }
 
 /// A split in progress.
@@ -397,6 +402,10 @@ impl StateRecord {
         let Some(etcd) = &self.etcd else { return record };
         let mut out = vec![VERSION_ETCD, 0, 0, 0, 0];
         encode_into(etcd, &mut out);
+        if etcd.resumed_ms > 0 {
+            out[0] = VERSION_ETCD_RESUMED;
+            encode_into(&etcd.resumed_ms, &mut out);
+        }
         out.extend(record);
         with_checksum(out)
     }
@@ -409,7 +418,7 @@ impl StateRecord {
             return Err(StoreError::Damaged("checksum mismatch in the state record".into()));
         }
         let state = match head[0] {
-            VERSION_ETCD => return StateRecord::decode_etcd(body),
+            VERSION_ETCD | VERSION_ETCD_RESUMED => return StateRecord::decode_etcd(head[0], body),
             VERSION => read(body)?,
             VERSION_WITH_LEVEL => {
                 let (state, level): (StateRecord, _) = read(body)?;
@@ -461,10 +470,13 @@ impl StateRecord {
         Ok(state)
     }
 
-    fn decode_etcd(body: &[u8]) -> Result<StateRecord, StoreError> {
+    fn decode_etcd(version: u8, body: &[u8]) -> Result<StateRecord, StoreError> {
         let damaged = || StoreError::Damaged("the etcd fields of the state record are invalid".into());
-        let (etcd, record) = decode_first::<EtcdState>(body).map_err(|_| damaged())?;
-        if record.first() == Some(&VERSION_ETCD) {
+        let (mut etcd, mut record) = decode_first::<EtcdState>(body).map_err(|_| damaged())?;
+        if version == VERSION_ETCD_RESUMED {
+            (etcd.resumed_ms, record) = decode_first(record).map_err(|_| damaged())?;
+        }
+        if matches!(record.first(), Some(&(VERSION_ETCD | VERSION_ETCD_RESUMED))) {
             return Err(damaged());
         }
         let state = StateRecord { etcd: Some(etcd), ..StateRecord::decode(record)? };

@@ -189,7 +189,9 @@ pub(in crate::state) fn status(replica: &Replica, view: &View) -> ReplicaStatus 
 fn lease(replica: &Replica, view: &View, id: u64) -> Result<LocalQueryResponse, StoreError> {
     let lease = view.pin.get(&keys::lease(id))?.map(|raw| records::read::<Lease>(&raw)).transpose()?;
     Ok(LocalQueryResponse::Lease(lease.filter(|it| it.has_expired.is_none()).map(|it| {
-        let remaining_ms = replica.with_state(|state| expiry::remaining_ms(state, it.due_ms, state.extension.clock_ms));
+        let remaining_ms = replica.with_state(|state| {
+            expiry::remaining_ms(state, expiry::lease_end_ms(state, &it), state.extension.clock_ms)
+        });
         (LeaseStatus { id, ttl_ms: it.ttl_ms, unix_ms: it.unix_ms, by: it.user }, remaining_ms)
     })))
 }

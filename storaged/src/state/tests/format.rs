@@ -164,9 +164,16 @@ fn state_record_encoding_is_stable() {
     assert_eq!(state.encode(), bytes);
     assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
 
-    state.etcd = Some(crate::state::records::EtcdState { hybrid: Revision(300), compacted: Some(Revision(1)) });
+    state.etcd =
+        Some(crate::state::records::EtcdState { hybrid: Revision(300), compacted: Some(Revision(1)), resumed_ms: 0 });
     let body = [hex("ac02 0101"), bytes].concat();
     let bytes = [&[10][..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
+    assert_eq!(state.encode(), bytes);
+    assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
+
+    state.etcd.as_mut().unwrap().resumed_ms = 7;
+    let body = [&body[..4], &[7], &body[4..]].concat();
+    let bytes = [&[11][..], &crc32c::crc32c(&body).to_le_bytes(), &body].concat();
     assert_eq!(state.encode(), bytes);
     assert_eq!(StateRecord::decode(&bytes).unwrap(), state);
 }
@@ -181,7 +188,7 @@ fn state_from_a_newer_version_is_not_reported_as_damage() {
     state.chain = Some(Chain::begin(0, Revision(0)));
     assert!(matches!(decoded(&state), Err(StoreError::Newer(_))));
     let mut bytes = state.encode();
-    bytes[0] = 11;
+    bytes[0] = 12;
     assert!(matches!(StateRecord::decode(&bytes), Err(StoreError::Newer(_))));
     bytes[0] = 3;
     assert!(matches!(StateRecord::decode(&bytes), Err(StoreError::Damaged(_))));

@@ -39,19 +39,6 @@ pub(super) enum Response {
 pub(super) type Outcome = Result<Response, (Code, String)>;
 
 impl Call {
-    /// Returns whether the call allows a node to respond from a replica that lags.
-    pub(super) fn may_be_stale(&self) -> bool {
-        let is_serializable = |op: &pb::RequestOp| match &op.request {
-            Some(pb::request_op::Request::RequestRange(range)) => range.serializable,
-            _ => false,
-        };
-        match self {
-            Call::Range(range) => range.serializable,
-            Call::Txn(txn) => txn.success.iter().chain(&txn.failure).all(is_serializable),
-            _ => false,
-        }
-    }
-
     pub(super) async fn send(&self, client: &EtcdClient) -> Outcome {
         let result = tokio::time::timeout(TIMEOUT, self.clone().execute(client)).await;
         let result = result.unwrap_or_else(|_| panic!("no response to {self:?}"));

@@ -5,12 +5,10 @@
 //! - Unknown enum values. Maree-DB rejects them, whereas etcd ignores some and crashes on others.
 //! - Requests above a limit that only Maree-DB has, such as the size of a key or a TTL of ten years.
 //! - Leases that expire with keys, and periodic progress notifications, because both depend on timing.
-//! - Watches from a negative revision, which the API does not define.
-//! - Progress requests while a watch waits for a future revision. Only etcd reports a revision before its start.
+//! - Progress requests while a watch waits for a future revision, because they get no response.
 //! - More than 12 keys, because etcd's sort is not stable beyond that.
 //!
-//! Of a lease id that the server chooses, only the sign is compared. A serializable read is repeated until its node
-//! has caught up.
+//! Of a lease id that the server chooses, only the sign is compared.
 
 use super::calls::Response;
 use mareedb_api::etcd as pb;

@@ -238,7 +238,7 @@ impl Generator {
             0..3 => 0,
             3 => self.revision + self.between(1, 4),
             4..7 => (self.compacted - self.between(0, 1)).max(0),
-            _ => self.revision().clamp(0, self.revision),
+            _ => self.revision().min(self.revision),
         };
         pb::WatchCreateRequest {
             key,

@@ -10,7 +10,6 @@ mod generator;
 mod watches;
 
 use super::{EtcdClient, etcd_cluster};
-use crate::support::TIMEOUT;
 use crate::support::real_etcd::RealEtcd;
 use calls::{Call, Response};
 use coverage::Coverage;
@@ -73,12 +72,7 @@ impl Round<'_> {
     }
 
     async fn call(&mut self, call: Call) {
-        let (mut expected, mut actual) = join(call.send(&self.expected.client), call.send(&self.actual.client)).await;
-        // The leader may have served the previous call while this node's replica lagged.
-        let started = Instant::now();
-        while call.may_be_stale() && actual != expected && started.elapsed() < TIMEOUT {
-            actual = call.send(&self.actual.client).await;
-        }
+        let (mut expected, actual) = join(call.send(&self.expected.client), call.send(&self.actual.client)).await;
         self.assert_same(&call, &expected, &actual);
         self.coverage.record_outcome(&expected);
         if let Some(header) = expected.as_mut().ok().and_then(Response::header) {

@@ -147,6 +147,6 @@ impl EtcdService {
     /// Opens a stream with these watches.
     fn watch_all(self: &Arc<Self>, caller: &Caller, watches: Vec<pb::WatchCreateRequest>) -> WatchResponses {
         let create = |watch| Ok(pb::WatchRequest { request_union: Some(RequestUnion::CreateRequest(watch)) });
-        self.watch(caller.clone(), iter(watches).map(create).boxed())
+        self.watch(caller.clone(), iter(watches).map(create).boxed()).map(|result| Ok(result?.0)).boxed()
     }
 }

@@ -174,7 +174,7 @@ impl Queue {
             Ok(response) if response.succeeded => response,
             Ok(_) => return Err(failure("mutex: session is expired")),
             // A busy node must not cost the waiter its place.
-            Err(EtcdError::TooManyRequests) => {
+            Err(EtcdError::TooManyRequests | EtcdError::TimedOut) => {
                 sleep(RETRY_DELAY).await;
                 return Ok(None);
             }

@@ -91,6 +91,9 @@ async fn authorize(
     let (span, permit) = router.authorize(caller, CALL, span, ReadConsistency::Local, deadline).await?;
     permit.finish_read(&span, Ok(()), |()| from.0, deadline).await?;
     // These rejections reveal the revision, so they follow the permission check.
+    if request.start_revision < 0 {
+        return Err(Failure::Rejected(EtcdError::Compacted.to_string()));
+    }
     if request.key.len() + request.range_end.len() > RANGES_BYTES_MAX {
         return Err(Failure::Rejected(EtcdError::TooLarge.to_string()));
     }
@@ -108,13 +111,14 @@ async fn is_compacted(router: &Router, revision: Revision) -> Result<bool, ApiEr
 }
 
 impl Watch {
-    /// Opens a watch that signals `waker` when it has work.
+    /// Opens a watch that signals `waker` when it has work. `is_first` means that its stream has no other watch.
     pub(super) async fn open(
         service: &EtcdService,
         caller: &Caller,
         request: &pb::WatchCreateRequest,
         history: History,
         waker: Waker,
+        is_first: bool,
     ) -> Result<Watch, Failure> {
         let from = match request.start_revision {
             0 => history.newest,
@@ -131,8 +135,8 @@ impl Watch {
         let compacted = if may_be_compacted && is_compacted(&service.router, from).await? { from.next() } else { from };
         // The filter matches no key outside the authorized span.
         let filter = Authorized::internal(filter(&span, request));
-        let reservation =
-            Reservation::acquire(&service.watches.feeds, &filter).map_err(|error| Failure::Rejected(error.message))?;
+        let reservation = Reservation::acquire(&service.watches.feeds, &filter, is_first)
+            .map_err(|error| Failure::Rejected(error.message))?;
         let spec = WatchSpec { filter, values: true, previous: request.prev_kv };
         let subscription = Subscription::new(reservation, spec, from, waker, (history.newest, Duration::ZERO))?;
         subscription.wake();

@@ -1,27 +1,55 @@
 //! Builds the messages of one watch.
+//!
+//! A revision is one message unless the client has asked for fragments. If that message is too large to hold, the
+//! revision is read twice: first to measure it, because gRPC starts with the length, and then to send it in parts.
 
 use super::EtcdService;
 use super::create::{Activity, Watch};
 use crate::failpoint::{Failpoint, failpoint};
 use crate::service::etcd::convert::key_value;
 use crate::service::watch::Batch;
-use mareedb_api::{ApiError, etcd as pb};
+use mareedb_api::{ApiError, ErrorCode, etcd as pb};
 use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::etcd::RESPONSE_BYTES_MAX;
 use mareedb_ipc::wire::stable::local_query::{Change, Position};
 use pb::event::EventType;
-use prost::Message as _;
 use std::sync::Arc;
 use tokio::sync::Semaphore;
 
-/// The size, as a multiple of `limits.request_bytes_max`, from which a revision is sent in fragments even to a client
-/// that has not asked for them. This is a third of the watch budget.
-const MESSAGE_REQUESTS_MAX: u64 = 16;
+/// The field number of `WatchResponse.events`.
+const EVENTS_FIELD: u32 = 11;
+/// Events beyond this size do not fit in a gRPC message with its header, so they are always sent in fragments.
+const EVENTS_BYTES_MAX: u64 = RESPONSE_BYTES_MAX - 1024;
+
+/// The place of a response in the message that the client receives. Parts after the first have only events.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) struct Part {
+    pub(crate) is_first: bool,
+    /// The size of the following parts in protobuf encoding.
+    pub(crate) bytes_left: usize,
+}
+
+impl Part {
+    pub(crate) const WHOLE: Part = Part { is_first: true, bytes_left: 0 };
+}
 
 /// Events, or a progress notification if there are none.
 pub(super) struct Message {
     pub(super) events: Vec<pb::Event>,
-    /// The position after the events. If it lies within a revision, the message is a fragment.
+    /// The position after the events. If it lies within a revision, the message is a fragment or a part.
     pub(super) upto: Position,
+    pub(super) part: Part,
+}
+
+/// The unsent events of a revision.
+pub(super) struct Rest {
+    pub(super) after: Position,
+    /// The size that has been announced for them, or 0 if they are sent as fragments.
+    pub(super) bytes: usize,
+}
+
+fn encoded_len(events: &[pb::Event]) -> usize {
+    prost::encoding::message::encoded_len_repeated(EVENTS_FIELD, events)
 }
 
 impl Watch {
@@ -49,39 +77,86 @@ impl Watch {
         if cursor.key.is_none() {
             // ETCD-6: a message reports the watch's own cursor.
             let upto = Position::after(cursor.revision.min(until).max(self.from));
-            return Ok(Some(Message { events: changes.into_iter().map(|it| self.event(it)).collect(), upto }));
+            // A watch that starts in the future has no progress to report yet.
+            let has_started = upto.revision > self.from || self.from <= service.reported.revision();
+            let events = changes.into_iter().map(|it| self.event(it)).collect();
+            return Ok(has_started.then_some(Message { events, upto, part: Part::WHOLE }));
         }
         // Thousands of streams may have to wait for their turn, so they hold nothing until then. ETCD-5: the revision
         // is read again from its start.
         drop(changes);
         let (revision, start) = (cursor.revision, Position::after(cursor.last_complete_revision()));
         let after = if failpoint(Failpoint::FirstPartLost) { cursor } else { start };
-        Box::pin(self.large_message(service, revision, after)).await.map(Some)
+        Box::pin(self.large_message(service, revision, after, None)).await.map(Some)
     }
 
-    /// Returns the events of a large revision after a position: all of them, or the next fragment.
-    pub(super) async fn large_message(
+    /// Returns the next fragment or part of a large revision.
+    pub(super) async fn continue_revision(&mut self, service: &EtcdService, rest: Rest) -> Result<Message, ApiError> {
+        self.large_message(service, rest.after.revision, rest.after, Some(rest.bytes)).await
+    }
+
+    /// Returns events of a large revision. `announced` is [`Rest::bytes`], or `None` at the start of the revision.
+    async fn large_message(
         &mut self,
         service: &EtcdService,
         revision: Revision,
         after: Position,
+        announced: Option<usize>,
     ) -> Result<Message, ApiError> {
-        let whole_bytes = service.router.config.limits.request_bytes_max.saturating_mul(MESSAGE_REQUESTS_MAX);
-        let enough_bytes = if self.accepts_fragments { 1 } else { whole_bytes };
         // Let the transport flush earlier messages. It polls again only if the client reads them, so a stalled client
         // does not take a turn.
         tokio::task::yield_now().await;
         let _turn = service.watches.large_messages.acquire().await;
-        let (mut message, mut bytes) = (Message { events: Vec::new(), upto: after }, 0);
-        while message.upto.last_complete_revision() < revision && (bytes as u64) < enough_bytes {
-            let Batch { changes, cursor } = self.subscription.reread(message.upto, revision).await?;
-            let events = changes.into_iter().map(|change| self.event(change));
-            message.events.extend(events.inspect(|event| bytes += event.encoded_len()));
-            message.upto = cursor;
+        let mut message = self.page(revision, after).await?;
+        match announced {
+            None if !self.accepts_fragments => self.complete(service, &mut message).await?,
+            None | Some(0) => {}
+            Some(bytes) => {
+                // ETCD-5: a compaction may have removed previous values since the revision was measured.
+                let left = bytes.checked_sub(encoded_len(&message.events));
+                let bytes_left = left.filter(|left| *left == 0 || message.upto.key.is_some()).ok_or_else(|| {
+                    ApiError::new(ErrorCode::NotReady, "a revision was compacted while its events were being sent")
+                })?;
+                message.part = Part { is_first: false, bytes_left };
+                message.upto.key.take_if(|_| bytes_left == 0);
+            }
         }
-        // The budget doubles the size to allow for encoding, which `bytes` already includes.
-        service.watches.feeds.wait_for_capacity(bytes / 2).await;
+        // The budget doubles the size to allow for encoding, which this size already includes.
+        service.watches.feeds.wait_for_capacity(encoded_len(&message.events) / 2).await;
         self.subscription.resume();
         Ok(message)
+    }
+
+    /// Reads the next events of a large revision. There are none only at its end.
+    async fn page(&mut self, revision: Revision, mut upto: Position) -> Result<Message, ApiError> {
+        let mut changes = Vec::new();
+        while changes.is_empty() && upto.last_complete_revision() < revision {
+            Batch { changes, cursor: upto } = self.subscription.reread(upto, revision).await?;
+        }
+        let events = changes.into_iter().map(|change| self.event(change)).collect();
+        Ok(Message { events, upto: Position { revision, ..upto }, part: Part::WHOLE })
+    }
+
+    /// Adds the rest of a revision to its first page, or only announces its size if it is too large to hold.
+    async fn complete(&mut self, service: &EtcdService, first: &mut Message) -> Result<(), ApiError> {
+        let (mut upto, mut bytes, mut held) = (first.upto.clone(), 0, Some(Vec::new()));
+        let first_bytes = encoded_len(&first.events);
+        while upto.key.is_some() {
+            let page = self.page(upto.revision, upto).await?;
+            (upto, bytes) = (page.upto, bytes + encoded_len(&page.events));
+            if let Some(events) = &mut held {
+                events.extend(page.events);
+            }
+            held.take_if(|events| bytes + size_of_val(&events[..]) > service.watches.held_bytes_max);
+        }
+        match held {
+            Some(events) => {
+                first.events.extend(events);
+                first.upto = upto;
+            }
+            None if (first_bytes + bytes) as u64 <= EVENTS_BYTES_MAX => first.part.bytes_left = bytes,
+            None => {}
+        }
+        Ok(())
     }
 }

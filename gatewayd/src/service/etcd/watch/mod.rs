@@ -11,8 +11,11 @@ mod stream;
 #[cfg(test)]
 mod tests;
 
+pub(crate) use events::Part;
+
 use super::{EtcdError, EtcdService};
 use crate::auth::Caller;
+use crate::router::Router;
 use crate::service::watch::{Feeds, WatchService};
 use futures::StreamExt;
 use futures::stream::{BoxStream, unfold};
@@ -32,11 +35,18 @@ pub(super) struct Watches {
     pub(super) feeds: Arc<Feeds>,
     /// Bounds the memory of large messages until they are complete and count against the watch budget.
     large_messages: Semaphore,
+    /// The memory from which a message is sent in parts. Some JSON clients expect each message in one HTTP chunk, so
+    /// this is as large as the budget allows. It is small in tests.
+    held_bytes_max: usize,
 }
 
 impl Watches {
-    pub(super) fn new(watches: &WatchService) -> Watches {
-        Watches { feeds: watches.etcd_feeds.clone(), large_messages: Semaphore::new(LARGE_MESSAGES_MAX) }
+    pub(super) fn new(router: &Router, watches: &WatchService) -> Watches {
+        Watches {
+            feeds: watches.etcd_feeds.clone(),
+            large_messages: Semaphore::new(LARGE_MESSAGES_MAX),
+            held_bytes_max: if cfg!(test) { 2_000 } else { router.watch_bytes.message_bytes_max() },
+        }
     }
 }
 
@@ -52,7 +62,7 @@ impl EtcdService {
         self: &Arc<Self>,
         caller: Caller,
         requests: Incoming,
-    ) -> BoxStream<'static, Result<pb::WatchResponse, EtcdError>> {
+    ) -> BoxStream<'static, Result<(pb::WatchResponse, Part), EtcdError>> {
         let stream = Box::new(WatchStream::new(self.clone(), caller, Requests::new(requests)));
         let responses = unfold(Some(stream), |stream| async {
             let mut stream = stream?;

@@ -1,7 +1,7 @@
 //! Executes the requests of a watch stream in order, and interleaves the messages of its watches.
 
 use super::create::{Activity, CALL, Failure, Watch};
-use super::events::Message;
+use super::events::{Message, Part, Rest};
 use super::progress::ProgressRequest;
 use super::ready::ReadyQueue;
 use super::requests::{History, Requests};
@@ -10,7 +10,6 @@ use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::service::watch::UNBOUNDED;
 use mareedb_api::{ApiError, etcd as pb};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::local_query::Position;
 use pb::watch_request::RequestUnion;
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::future::poll_fn;
@@ -20,7 +19,7 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, Interval, MissedTickBehavior, interval_at};
 
-/// Maximum number of catch-up pages that a stream requests or holds at a time.
+/// Maximum number of catch-up pages that a stream requests or holds at a time. A large page counts as several.
 const CATCH_UP_PAGES_MAX: usize = 32;
 /// Maximum number of compacted watches whose ids a stream remembers.
 const COMPACTED_IDS_MAX: usize = 1024;
@@ -30,8 +29,8 @@ enum Work {
     Request(Result<(RequestUnion, History), EtcdError>),
     /// An interval of `etcd.progress_ms` has ended.
     Tick,
-    /// Serve the watch with this id. It continues after the position, if its last message was a fragment.
-    Watch(i64, Option<Position>),
+    /// Serve the watch with this id. It continues a revision if it has sent only some of that.
+    Watch(i64, Option<Rest>),
 }
 
 pub(super) struct WatchStream {
@@ -47,8 +46,8 @@ pub(super) struct WatchStream {
     catch_up_slots: Arc<Semaphore>,
     /// Responses without events, which are sent before any other work is done.
     outbox: VecDeque<pb::WatchResponse>,
-    /// The watch whose last message was a fragment, and the end of that. Clients accept nothing between fragments.
-    fragmented: Option<(i64, Position)>,
+    /// The watch that has sent only some of a revision. Nothing may come between its fragments or parts.
+    fragmented: Option<(i64, Rest)>,
     progress_request: Option<ProgressRequest>,
     /// The highest existing revision that a watch has reported.
     sent: Revision,
@@ -76,22 +75,26 @@ impl WatchStream {
     }
 
     /// Waits for the next response. The futures of the steps are boxed to keep idle streams small.
-    pub(super) async fn next(&mut self) -> Result<pb::WatchResponse, EtcdError> {
+    pub(super) async fn next(&mut self) -> Result<(pb::WatchResponse, Part), EtcdError> {
         loop {
             self.answer_progress_request();
             if let Some(response) = self.outbox.pop_front() {
-                return Ok(response);
+                return Ok((response, Part::WHOLE));
             }
             self.outbox.shrink_to_fit();
             tokio::task::coop::consume_budget().await;
             match poll_fn(|context| self.poll_work(context)).await {
                 Work::Request(request) => Box::pin(self.execute(request?)).await?,
                 Work::Tick => self.end_interval(),
-                Work::Watch(id, after) => match Box::pin(self.serve(id, after)).await.map_err(Failure::from) {
-                    Ok(Some(response)) => return Ok(response),
-                    Ok(None) => {}
-                    Err(failure) => Box::pin(self.close(id, failure)).await?,
-                },
+                Work::Watch(id, rest) => {
+                    let is_within_message = rest.as_ref().is_some_and(|rest| rest.bytes > 0);
+                    match Box::pin(self.serve(id, rest)).await {
+                        Ok(Some(response)) => return Ok(response),
+                        Ok(None) => {}
+                        Err(error) if is_within_message => return Err(interrupted(error)),
+                        Err(error) => Box::pin(self.close(id, error.into())).await?,
+                    }
+                }
             }
         }
     }
@@ -100,8 +103,8 @@ impl WatchStream {
         if let Err(error) = self.requests.read_ahead(&self.service.router, context) {
             return Poll::Ready(Work::Request(Err(error)));
         }
-        if let Some((id, after)) = self.fragmented.take() {
-            return Poll::Ready(Work::Watch(id, Some(after)));
+        if let Some((id, rest)) = self.fragmented.take() {
+            return Poll::Ready(Work::Watch(id, Some(rest)));
         }
         if self.progress_request.is_none()
             && let Poll::Ready(request) = self.requests.poll_next(&self.service.router, context)
@@ -147,7 +150,8 @@ impl WatchStream {
         if id == 0 {
             id = (self.next_id..i64::MAX).find(|id| !self.is_taken(*id)).unwrap_or(i64::MAX);
         }
-        let watch = match Watch::open(&self.service, &self.caller, request, history, self.ready.waker(id)).await {
+        let (waker, is_first) = (self.ready.waker(id), self.watches.is_empty());
+        let watch = match Watch::open(&self.service, &self.caller, request, history, waker, is_first).await {
             Ok(_) | Err(Failure::Compacted) if self.is_taken(id) => {
                 let reason = "mvcc: duplicate watch ID provided on the WatchStream";
                 return self.reject(Failure::Rejected(reason.into()), history);
@@ -218,23 +222,24 @@ impl WatchStream {
     }
 
     /// Returns the next response of a watch, if it has one.
-    async fn serve(&mut self, id: i64, after: Option<Position>) -> Result<Option<pb::WatchResponse>, ApiError> {
+    async fn serve(&mut self, id: i64, rest: Option<Rest>) -> Result<Option<(pb::WatchResponse, Part)>, ApiError> {
         let Some(watch) = self.watches.get_mut(&id) else { return Ok(None) };
         let until = self.progress_request.as_ref().map_or(UNBOUNDED, |request| request.until);
-        let message = match after {
-            Some(after) => Some(Box::pin(watch.large_message(&self.service, after.revision, after)).await?),
+        let message = match rest {
+            Some(rest) => Some(Box::pin(watch.continue_revision(&self.service, rest)).await?),
             None => watch.next_message(&self.service, until, &self.catch_up_slots).await?,
         };
         if message.is_some() || watch.policy_version != self.service.router.access.version() {
             watch.reauthorize(&self.service.router, &self.caller).await?;
         }
-        let Some(Message { events, upto }) = message else { return Ok(None) };
+        let Some(Message { events, upto, part }) = message else { return Ok(None) };
         if upto.revision > watch.from {
             self.sent = self.sent.max(upto.revision);
         }
-        let response = pb::WatchResponse { events, fragment: upto.key.is_some(), ..self.response(id, upto.revision) };
-        self.fragmented = response.fragment.then_some((id, upto));
-        Ok(Some(response))
+        let head = if part.is_first { self.response(id, upto.revision) } else { pb::WatchResponse::default() };
+        let fragment = upto.key.is_some() && part == Part::WHOLE;
+        self.fragmented = upto.key.is_some().then_some((id, Rest { after: upto, bytes: part.bytes_left }));
+        Ok(Some((pb::WatchResponse { events, fragment, ..head }, part)))
     }
 
     /// Schedules a progress notification for each watch that wants one and has been quiet for the whole interval.
@@ -256,16 +261,9 @@ impl WatchStream {
         let Some(reached) = request.and_then(|request| request.check(&self.watches, self.sent)) else { return };
         (self.progress_request, self.sent) = (None, self.sent.max(reached));
         self.watches.values().for_each(|watch| watch.subscription.resume());
-        // A watch that starts in the future must not be resumed before its start. If no revision is right for all
-        // watches, each gets a notification of its own.
-        let revision_of = |watch: &Watch| reached.max(watch.from);
-        let common = self.watches.values().next().map_or(reached, |watch| revision_of(watch));
-        if self.watches.values().all(|watch| revision_of(watch) == common) {
-            self.outbox.push_back(self.response(NO_WATCH, common));
-        } else {
-            for (id, watch) in &self.watches {
-                self.outbox.push_back(self.response(*id, revision_of(watch)));
-            }
+        // A client would resume a watch that starts in the future too early, so etcd ignores the request too.
+        if self.watches.values().all(|watch| watch.from <= reached) {
+            self.outbox.push_back(self.response(NO_WATCH, reached));
         }
     }
 }

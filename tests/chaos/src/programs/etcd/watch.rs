@@ -105,7 +105,11 @@ impl Watcher {
 
     fn record(&self, response: pb::WatchResponse) -> Result<(), Status> {
         let shared = &self.client.shared;
-        let changes: Vec<_> = response.events.into_iter().map(to_change).collect();
+        let mut changes: Vec<_> = response.events.into_iter().map(to_change).collect();
+        // The checker expects key order within a revision. The differential test checks the order of the operations.
+        for revision in changes.chunk_by_mut(|a, b| a.revision == b.revision) {
+            revision.sort_by(|a, b| a.key.cmp(&b.key));
+        }
         // The header is a progress notification only in a response without events.
         let progress = changes.last().map_or(revision_of(response.header), |last| Ok(last.revision))?;
         for deletion in changes.iter().filter(|change| change.value.is_none()) {

@@ -3,7 +3,7 @@
 
 mod replica;
 
-use super::{EtcdError, NO_WATCH};
+use super::{EtcdError, NO_WATCH, Part};
 use crate::auth::Caller;
 use crate::failpoint::{Failpoint, PLANTED};
 use crate::service::Services;
@@ -14,17 +14,18 @@ use mareedb_api::etcd as pb;
 use mareedb_config::Config;
 use mareedb_ipc::wire::Revision;
 use pb::watch_request::RequestUnion;
+use prost::Message;
 use replica::Replica;
 use std::task::Poll;
 
 /// A stream that has produced nothing for this many turns is waiting for the test.
 const TURNS_MAX: usize = 200;
 /// The keys of a revision that exceeds both a page and a message.
-const LARGE: [&str; 11] = ["a0", "a1", "a2", "a3", "a4", "a5", "a6", "a7", "a8", "a9", "b"];
+const LARGE: [&str; 11] = ["a7", "a1", "a9", "a8", "b", "a5", "a6", "a0", "a3", "a2", "a4"];
 
 struct Client {
     requests: mpsc::UnboundedSender<Result<pb::WatchRequest, EtcdError>>,
-    responses: BoxStream<'static, Result<pb::WatchResponse, EtcdError>>,
+    responses: BoxStream<'static, Result<(pb::WatchResponse, Part), EtcdError>>,
 }
 
 fn watch(key: &'static str, end: &'static str, start_revision: i64) -> pb::WatchCreateRequest {
@@ -54,9 +55,15 @@ impl Client {
     }
 
     async fn next(&mut self) -> Option<pb::WatchResponse> {
+        let (response, part) = self.next_part().await?.unwrap();
+        assert_eq!(part, Part::WHOLE);
+        Some(response)
+    }
+
+    async fn next_part(&mut self) -> Option<Result<(pb::WatchResponse, Part), EtcdError>> {
         for _ in 0..TURNS_MAX {
             if let Poll::Ready(response) = poll!(self.responses.next()) {
-                return Some(response.unwrap().unwrap());
+                return Some(response.unwrap());
             }
             tokio::task::yield_now().await;
         }
@@ -178,11 +185,9 @@ async fn a_future_watch_waits_and_reports_no_progress_before_its_start() {
     client.create(watch("a", "", 4));
     client.request_progress();
     client.create(watch("b", "", 2));
-    assert_eq!(client.drain().await, ["0: created", "-1: 0 up to 3", "1: created"]);
+    assert_eq!(client.drain().await, ["0: created", "1: created"]);
     client.request_progress();
-    let mut notifications = client.drain().await;
-    notifications.sort();
-    assert_eq!(notifications, ["0: 0 up to 3", "1: 0 up to 1"]);
+    assert_eq!(client.drain().await, [""; 0]);
     client.requests.close_channel();
     (0..3).for_each(|_| replica.lock().delete(&["a"]));
     assert_eq!(client.drain().await, ["0: 1 up to 4"]);
@@ -260,4 +265,34 @@ async fn watch_6_a_rebuild_makes_etcd_clients_list_again() {
     replica.lock().rebuild = Some(7);
     replica.lock().delete(&["a"]);
     assert_eq!(client.drain().await, ["0: compacted at 1"]);
+}
+
+/// ETCD-5
+#[tokio::test]
+async fn a_message_in_parts_has_the_announced_size_or_ends_the_stream() {
+    let keys: Vec<_> = (0..26).rev().map(|at| &"abcdefghijklmnopqrstuvwxyz"[at..=at]).collect();
+    let faults: [fn(&mut Replica); 3] = [|_| {}, |it| it.oldest = it.newest, |it| drop(it.log.pop())];
+    for (fault, expected) in
+        faults.into_iter().zip([Ok(26), Err(tonic::Code::Unavailable), Err(tonic::Code::Unavailable)])
+    {
+        let (services, replica) = replica::start(Config::default());
+        let mut client = Client::new(&services);
+        replica.lock().delete(&keys);
+        client.create(watch("a", "~", 2));
+        client.request_progress();
+        assert!(client.next().await.unwrap().created);
+        let (first, Part { mut bytes_left, .. }) = client.next_part().await.unwrap().unwrap();
+        fault(&mut replica.lock());
+        let received = async {
+            let mut events = first.events.len();
+            while bytes_left > 0 {
+                let (response, part) = client.next_part().await.unwrap().map_err(|error| error.code())?;
+                (events, bytes_left) = (events + response.events.len(), bytes_left - response.encoded_len());
+                assert_eq!(part, Part { is_first: false, bytes_left });
+            }
+            assert_eq!(client.drain().await, ["-1: 0 up to 2"]);
+            Ok(events)
+        };
+        assert_eq!((first.fragment, received.await), (false, expected));
+    }
 }

@@ -33,7 +33,7 @@ pub(super) struct Replica {
 }
 
 impl Replica {
-    /// Deletes these sorted keys in one revision.
+    /// Deletes these keys in one revision, in the given order.
     pub(super) fn delete(&mut self, keys: &[&'static str]) {
         self.newest = self.newest.next();
         self.log.extend(keys.iter().map(|key| Change {
@@ -47,7 +47,11 @@ impl Replica {
     }
 
     fn page(&self, ChangesQuery { after, until, filter, .. }: &ChangesQuery) -> ChangesPage {
-        let later = self.log.iter().filter(|it| after.is_before(it.revision, &it.key) && it.revision <= *until);
+        let start = match &after.key {
+            Some(key) => self.log.iter().position(|it| it.revision == after.revision && it.key == key).unwrap() + 1,
+            None => self.log.partition_point(|it| it.revision <= after.revision),
+        };
+        let later = self.log[start..].iter().filter(|it| it.revision <= *until);
         let mut matching = later.filter(|it| filter.matches(&it.key, it.kind));
         let mut changes: Vec<Change> = matching.by_ref().take(PAGE_CHANGES).cloned().collect();
         let upto = match matching.next().map(|next| next.revision) {

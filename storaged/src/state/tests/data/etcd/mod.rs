@@ -4,7 +4,7 @@ mod scale;
 
 use super::*;
 use mareedb_ipc::wire::ETCD_GROUP;
-use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, OpResult};
+use mareedb_ipc::wire::stable::command::{ETCD_LEVEL, OpResult, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::etcd::{
     EtcdRequest, EtcdResult, LOST_REVISIONS_MAX, PageQuery, Rejection, Restriction, Span, Step,
 };
@@ -141,6 +141,41 @@ fn only_a_change_of_keys_consumes_a_revision() {
     assert_eq!(space.run("", put(b"native", b"")), Outcome::Unsupported);
 }
 
+/// Grants a lease of 10 s and runs `interrupt` 4 s later. Returns the seconds for which the lease lasts after that.
+fn lifetime_after(level: u32, interrupt: impl Fn(&mut Space)) -> u64 {
+    let mut space = Space::new();
+    space.apply(0, &Command::Raise { level });
+    space.request("", EtcdRequest::Grant { lease: 7, ttl_ms: 10_000 }).unwrap();
+    (0..4).for_each(|_| drop(space.apply(1_000, &Command::Tick)));
+    interrupt(&mut space);
+    let (mut space, mut reported) = (space.collect_and_restart(), Vec::new());
+    space.run("", Op::ExpireDue);
+    while let Some(LocalQueryResponse::Lease(Some((_, left_ms)))) = space.query(LocalQueryKind::Lease { id: 7 }) {
+        reported.push(left_ms);
+        space.apply(1_000, &Command::Tick);
+        space.run("", Op::ExpireDue);
+    }
+    assert!(reported.iter().rev().zip(0..).all(|(left_ms, seconds)| *left_ms == seconds * 1_000), "{reported:?}");
+    reported.len().saturating_sub(1) as u64
+}
+
+/// ETCD-15, LEASE-2
+#[test]
+fn outages_and_elections_restart_a_lease_but_add_at_most_its_ttl() {
+    let outage = |space: &mut Space| drop(space.apply(13_000, &Command::Tick));
+    let election = |space: &mut Space| space.set_rules(0, 0);
+    let elections = |space: &mut Space| {
+        for _ in 0..13 {
+            space.apply(1_000, &Command::Tick);
+            election(space);
+        }
+    };
+    for (level, expected) in [(ETCD_LEVEL, [6, 0, 6, 0]), (SCALE_LEVEL, [6, 10, 10, 3])] {
+        let cases: [&dyn Fn(&mut Space); 4] = [&|_| {}, &outage, &election, &elections];
+        assert_eq!(cases.map(|case| lifetime_after(level, case)), expected, "level {level}");
+    }
+}
+
 /// ETCD-2
 #[test]
 fn a_rejected_request_leaves_no_writes() {
@@ -224,6 +259,7 @@ fn a_reused_lease_id_belongs_to_its_new_owner() {
 #[test]
 fn etcd_checks_detect_planted_faults() {
     assert_detects(Failpoint::EtcdRevisionsSkipped, only_a_change_of_keys_consumes_a_revision);
+    assert_detects(Failpoint::LeasesBeginAnew, outages_and_elections_restart_a_lease_but_add_at_most_its_ttl);
     assert_detects(Failpoint::EtcdStepsKept, a_rejected_request_leaves_no_writes);
     assert_detects(Failpoint::EtcdBoundaryDropped, compaction_drops_old_versions_and_keeps_the_events_of_its_revision);
     assert_detects(Failpoint::EtcdLeasesShared, a_reused_lease_id_belongs_to_its_new_owner);

@@ -8,6 +8,8 @@
 //! no requests are in flight, so that a past overload does not penalise a later burst. Normal latency depends on disks
 //! and network distance, so the threshold is a multiple of the latency measured under light load.
 
+mod queue;
+
 use parking_lot::Mutex;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::{Duration, Instant};
@@ -45,6 +47,7 @@ pub struct Admission {
     /// The target latency. If it is `None`, the limit never falls.
     target: Option<Duration>,
     window: Mutex<Window>,
+    queue: queue::Queue,
 }
 
 #[derive(Debug)]
@@ -80,6 +83,7 @@ impl Admission {
             limit: AtomicUsize::new(max),
             max,
             target: (target > Duration::ZERO).then_some(target),
+            queue: queue::Queue::default(),
             window: Mutex::new(Window {
                 started: now,
                 shortest: [None; 2],
@@ -97,15 +101,17 @@ impl Admission {
     }
 
     fn try_acquire_at(&self, kind: Kind, now: Instant) -> Option<Slot<'_>> {
-        let limit = self.limit_at(now);
-        let in_use = self
-            .in_use
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |in_use| (in_use < limit).then_some(in_use + 1));
-        if in_use.is_err() {
+        if !self.take_below(self.limit_at(now)) {
             self.on_rejection(now);
             return None;
         }
         Some(Slot { admission: self, kind, started: now })
+    }
+
+    /// Counts another slot as in use, unless `limit` already are.
+    fn take_below(&self, limit: usize) -> bool {
+        let taken = |in_use| (in_use < limit).then_some(in_use + 1);
+        self.in_use.fetch_update(Ordering::Relaxed, Ordering::Relaxed, taken).is_ok()
     }
 
     /// Returns whether all slots are in use, and records a rejection if they are.
@@ -125,6 +131,7 @@ impl Admission {
         if in_use >= LIMIT_MIN && self.limit.load(Ordering::Relaxed) < self.max {
             self.window.lock().quiet_since = now();
         }
+        self.admit_waiting();
     }
 
     /// Resets the light-load latencies, which change when leadership moves.

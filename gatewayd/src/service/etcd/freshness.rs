@@ -1,0 +1,136 @@
+//! ETCD-14: a serializable read reflects every earlier response of its node.
+//!
+//! The leader responds to a forwarded request before this node's replica has applied it, and a restarted storaged
+//! returns to an older state. Serializable reads therefore require a log index that covers the reported revisions.
+
+use super::{EtcdError, EtcdService};
+use crate::failpoint::{Failpoint, failpoint};
+use crate::router::ReadFrom;
+use bytes::Bytes;
+use mareedb_ipc::wire::Revision;
+use mareedb_ipc::wire::stable::etcd::{PageQuery, Span};
+use parking_lot::Mutex;
+use std::time::Duration;
+use tokio::time::Instant;
+
+/// The interval at which a read that waits for the leader checks that there still is one.
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
+
+/// What this node has told its clients.
+pub(super) struct Reported(Mutex<State>);
+
+#[derive(Clone, Copy, Default)]
+struct State {
+    /// The highest revision in a response.
+    revision: Revision,
+    /// The number of events that `revision` does not show: compactions, and the responses of the previous process.
+    events: u64,
+    /// A log index, and the revision and the number of events that it is known to cover.
+    index: u64,
+    covered_revision: Revision,
+    covered_events: u64,
+}
+
+impl Reported {
+    pub(super) fn new() -> Reported {
+        Reported(Mutex::new(State { events: 1, ..State::default() }))
+    }
+
+    pub(super) fn revision(&self) -> Revision {
+        self.0.lock().revision
+    }
+
+    pub(super) fn add(&self, revision: Revision) {
+        let mut state = self.0.lock();
+        state.revision = state.revision.max(revision);
+    }
+
+    pub(super) fn add_compaction(&self) {
+        self.0.lock().events += 1;
+    }
+
+    fn cover(&self, index: u64, revision: Revision, events: u64) -> ReadFrom {
+        let mut state = self.0.lock();
+        state.index = state.index.max(index);
+        state.covered_revision = state.covered_revision.max(revision);
+        state.covered_events = state.covered_events.max(events);
+        ReadFrom::Index(index)
+    }
+}
+
+impl EtcdService {
+    /// Returns the state that a serializable read must reflect. It needs a leader only if the local replica lacks a
+    /// revision that this process has reported.
+    pub(super) async fn serializable_from(&self, deadline: Instant) -> Result<ReadFrom, EtcdError> {
+        let known = *self.reported.0.lock();
+        let span = Span::new(Bytes::new(), Bytes::new());
+        let query = PageQuery { span, revision: None, limit: 0, keys_only: true, counts: false };
+        // Boxed, so that it does not enlarge the future of every read.
+        let probe = |from, until| Box::pin(self.router.read_etcd_page(&query, from, until));
+        loop {
+            if known.covered_events == known.events || !self.finds_leader().await {
+                if known.covered_revision >= known.revision || failpoint(Failpoint::ResponsesForgotten) {
+                    return Ok(ReadFrom::Index(known.index));
+                }
+                let page = probe(ReadFrom::Index(known.index), deadline).await??;
+                if page.newest >= known.revision {
+                    return Ok(self.reported.cover(page.applied_index, page.newest, 0));
+                }
+            }
+            let leaderless = async {
+                tokio::time::sleep(CHECK_INTERVAL).await;
+                while self.finds_leader().await {
+                    tokio::time::sleep(CHECK_INTERVAL).await;
+                }
+            };
+            tokio::select! {
+                biased;
+                page = probe(ReadFrom::Quorum, deadline) => {
+                    let page = page??;
+                    return Ok(self.reported.cover(page.applied_index, page.newest, known.events));
+                }
+                () = leaderless => {}
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::daemons::tests::later;
+    use crate::failpoint::PLANTED;
+    use crate::router::tests::{TestNode, view};
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::ETCD_GROUP;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::stable::etcd::Page;
+    use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
+    use mareedb_ipc::wire::view::GroupView;
+
+    /// Returns the index for a read after `prepare`. The replica has revision 5 at index 0, and the leader 9 at index 1.
+    async fn index_after(is_restarted: bool, prepare: fn(&EtcdService)) -> ReadFrom {
+        let (mut node, mut view) = (TestNode::new(Config::default()), view(1, 1));
+        view.groups.push(GroupView { id: ETCD_GROUP, ..view.groups[1].clone() });
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let etcd = node.services.etcd.clone();
+        etcd.reported.cover(0, Revision(0), (!is_restarted).into());
+        prepare(&etcd);
+        let from = node.serve_queries(etcd.serializable_from(later()), |_, query| {
+            let (newest, applied_index) = (Revision(5 + 4 * query.min_index), query.min_index);
+            Ok(LocalQueryResponse::EtcdPage(Page { items: Vec::new(), count: 0, next: None, newest, applied_index }))
+        });
+        from.await.unwrap()
+    }
+
+    #[tokio::test]
+    async fn etcd_14_a_serializable_read_asks_the_leader_only_if_its_replica_may_lack_a_response() {
+        let (local, leader) = (ReadFrom::Index(0), ReadFrom::Index(1));
+        assert_eq!(index_after(false, |etcd| _ = etcd.header(Revision(5))).await, local);
+        assert_eq!(index_after(false, |etcd| _ = etcd.header(Revision(6))).await, leader);
+        assert_eq!(index_after(false, |etcd| etcd.reported.add_compaction()).await, leader);
+        assert_eq!(index_after(true, |_| {}).await, leader);
+        PLANTED.set(Some(Failpoint::ResponsesForgotten));
+        assert_eq!(index_after(false, |etcd| _ = etcd.header(Revision(6))).await, local);
+    }
+}

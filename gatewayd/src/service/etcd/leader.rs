@@ -1,0 +1,74 @@
+//! Decides when a call fails because this node has no leader, so that its client can use another node.
+
+use super::EtcdService;
+use mareedb_ipc::wire::ETCD_GROUP;
+use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::{Instant, sleep};
+
+/// A shorter absence of the leader is hidden from clients. It covers an election or the restart of a daemon.
+const ABSENCE_MIN: Duration = Duration::from_secs(1);
+/// The interval at which a call that is in progress checks for a leader.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of consecutive checks without a leader after which a stream that requires one ends.
+const STREAM_CHECKS: u32 = 5;
+/// The same number for any call that has a deadline. It matches etcd's request timeout.
+const CALL_CHECKS: u32 = 7;
+
+async fn until_failed(checks: u32, check: impl Fn() -> bool) {
+    let mut failed = 0;
+    while failed < checks {
+        sleep(CHECK_INTERVAL).await;
+        failed = if check() { 0 } else { failed + 1 };
+    }
+}
+
+impl EtcdService {
+    fn has_leader(&self) -> bool {
+        self.router.view().is_some_and(|view| {
+            let group = view.group(ETCD_GROUP).filter(|group| group.leader.is_some());
+            group.is_some_and(|group| group.leader != view.me.id || group.quorum_ok)
+        })
+    }
+
+    pub(super) fn follows_leader(&self) -> bool {
+        self.has_leader() && !self.watches.feeds.is_stale()
+    }
+
+    /// Updates and returns the time since which this node has had no leader.
+    fn check_leader(&self) -> Option<Instant> {
+        let mut since = self.leaderless_since.lock();
+        *since = (!self.has_leader()).then(|| since.unwrap_or_else(Instant::now));
+        *since
+    }
+
+    /// Notices the loss of the leader while no calls arrive. Runs until the process exits.
+    pub(crate) async fn track_leader(self: Arc<Self>) {
+        let mut view = self.router.calls().watch_view();
+        self.check_leader();
+        while view.changed().await.is_ok() {
+            self.check_leader();
+        }
+    }
+
+    /// Returns whether this node has a leader. It waits only if the leader has just been lost.
+    pub(crate) async fn finds_leader(&self) -> bool {
+        while let Some(since) = self.check_leader() {
+            if since.elapsed() >= ABSENCE_MIN {
+                return false;
+            }
+            Box::pin(self.router.wait_to_retry(ABSENCE_MIN, since + ABSENCE_MIN)).await;
+        }
+        true
+    }
+
+    /// Waits until this node has known no working leader for several seconds, or its watches have stopped following it.
+    pub(crate) async fn leader_lost(&self) {
+        until_failed(STREAM_CHECKS, || self.follows_leader()).await;
+    }
+
+    /// Waits until a call has been without a leader for so long that it should fail, whatever its deadline.
+    pub(crate) async fn leader_overdue(&self) {
+        until_failed(CALL_CHECKS, || self.has_leader()).await;
+    }
+}

@@ -176,8 +176,11 @@ impl Disk for StdDisk {
 
     fn prefetch(&self, segment: u64) {
         // If the file system does not support this advice, the segment is read on demand.
-        if let Ok(file) = File::open(self.path(segment)) {
-            let _ = posix_fadvise(&file, 0, 0, PosixFadviseAdvice::POSIX_FADV_WILLNEED);
+        let (Ok(file), Ok(bytes)) = (File::open(self.path(segment)), self.bytes(segment)) else { return };
+        // Linux reads no more than the device's largest request for each call.
+        const STEP_BYTES: u32 = 256 << 10;
+        for offset in (0..bytes.cast_signed()).step_by(STEP_BYTES as usize) {
+            let _ = posix_fadvise(&file, offset, STEP_BYTES.into(), PosixFadviseAdvice::POSIX_FADV_WILLNEED);
         }
     }
 

@@ -1,14 +1,17 @@
 //! The thread that applies entries to the state machines, and installs received snapshots.
 
+use super::full_disk::FullDisk;
 use super::threads::{ApplyJob, Installed, Request, Shared};
 use crate::exit::ExitReason;
 use crate::state::StoreError;
+use bytes::Bytes;
 use flume::Receiver;
 use mareedb_ipc::Gauge;
-use mareedb_ipc::wire::stable::log::SnapshotMeta;
+use mareedb_ipc::wire::stable::log::{LogEntry, SnapshotMeta};
 use mareedb_ipc::wire::storage::{StorageRequest, StorageResponse};
 use mareedb_ipc::wire::{GroupId, LogPosition};
 use mareedb_ipc::world::{Failpoint, failpoint, is_simulated};
+use std::time::Duration;
 
 /// Multiple of `storage.unflushed_bytes_max` above which the apply thread blocks on a flush.
 const UNFLUSHED_FACTOR: u64 = 4;
@@ -18,6 +21,8 @@ const RESPONSE_EXTRA_BYTES: usize = 256;
 const OUTCOME_EXTRA_BYTES: usize = 20;
 /// Maximum size of the entries that are applied in one batch.
 const APPLY_BYTES_MAX: usize = 1 << 20;
+/// Delay before a large delete is applied again after the disk was full.
+const FULL_DISK_RETRY: Duration = Duration::from_secs(10);
 
 pub(super) fn serve(shared: &Shared, jobs: &Receiver<ApplyJob>) -> Result<(), ExitReason> {
     jobs.iter().try_for_each(|job| serve_one(shared, job))
@@ -105,6 +110,25 @@ fn check_log_follows(shared: &Shared, group: GroupId, meta: &SnapshotMeta) -> Re
     }
 }
 
+/// Applies entries. A very large delete needs disk space, and a restart would not provide any.
+fn apply_when_space_allows(
+    shared: &Shared,
+    group: GroupId,
+    entries: &[LogEntry],
+    results_from: u64,
+) -> Result<Vec<(u64, Bytes)>, StoreError> {
+    let mut full = FullDisk::default();
+    loop {
+        let result = shared.store.apply(group, entries, results_from);
+        let is_full = result.as_ref().is_err_and(StoreError::is_disk_full);
+        full.report(is_full, format_args!("history of a large delete"));
+        if !is_full {
+            return result;
+        }
+        std::thread::sleep(FULL_DISK_RETRY);
+    }
+}
+
 /// Applies the entries up to `upto`.
 ///
 /// A state machine that cannot apply a committed entry must not continue, so either the process exits or the replica is
@@ -143,7 +167,7 @@ fn apply_entries(
             )));
         }
         from += entries.len() as u64;
-        for outcome in shared.store.apply(group, &entries, results_from)? {
+        for outcome in apply_when_space_allows(shared, group, &entries, results_from)? {
             // consensusd requests the outcomes that do not fit again.
             bytes += outcome.1.len() + OUTCOME_EXTRA_BYTES;
             if bytes > max_bytes {

@@ -76,7 +76,7 @@ impl Engine {
             }
             self.finish(Job { inputs, level: DEPTH }, &[]).map(|()| true)
         })?;
-        self.with_levels(|levels| {
+        let has_changed = self.with_levels(|levels| {
             let mut result = Ok(has_changed);
             for job in compaction_policy::due(levels) {
                 match self.check_space(table::bytes(&job.inputs), Urgency::Normal) {
@@ -85,7 +85,18 @@ impl Engine {
                 }
             }
             result
-        })
+        })?;
+        Ok(has_changed || self.purge_aged()?)
+    }
+
+    /// Purges the next table whose history has all expired, but which cannot be dropped whole. An idle tree would never
+    /// compact it.
+    fn purge_aged(&self) -> Result<bool, StoreError> {
+        let horizon = *self.horizon.lock();
+        let is_due =
+            |table: &&Table| horizon.is_after(table) && compaction_horizon::has_history(table) && table.mark_aged();
+        let id = self.levels().compacted.iter().flat_map(|run| &run.0).find(is_due).map(|table| table.id());
+        id.map_or(Ok(false), |id| self.purge(id, 8))
     }
 
     /// Merges level 0 with itself if it has no room for another flush.

@@ -32,7 +32,10 @@ pub(super) struct Job {
 
 /// Returns the size of the tables that compactions write.
 pub(super) fn table_bytes(levels: &Levels) -> u64 {
-    (bytes(levels.tables()) / 128).clamp(TABLE_BYTES_MIN, TABLE_BYTES_MAX)
+    match bytes(levels.tables()) {
+        ..=SMALL_TREE_BYTES => TABLE_BYTES_MAX,
+        total => (total / 128).clamp(TABLE_BYTES_MIN, TABLE_BYTES_MAX),
+    }
 }
 
 /// Returns the ratio between two levels, in halves, at which the levels have room for a family of this size.

@@ -5,7 +5,7 @@ use super::compaction_policy::TABLE_BYTES_MAX;
 use super::levels::{Run, into_runs};
 use super::memtable::Memtable;
 use super::merge::{Direction, Entries, Merge};
-use super::table::{Layout, Table, family_fences, pair_bytes};
+use super::table::{self, Layout, Table, family, family_fences, pair_bytes};
 use super::{Engine, Layer, Urgency};
 use crate::state::error::StoreError;
 use bytes::Bytes;
@@ -124,11 +124,16 @@ impl Engine {
             let kind = if value.is_some() { ValueType::Value } else { ValueType::Tombstone };
             Ok(InternalValue::from_components(key, value.as_deref().unwrap_or_default(), seqno, kind))
         }));
-        // The first run has all families whose keys arrive in order.
-        let (kept, merged) = staged.0.split_at(if staged.0.len() < STAGED_RUNS_MAX { staged.0.len() } else { 1 });
-        let tables =
-            self.write_staged(Box::new(Merge::all(merged.iter().map(|run| run.read_all(|_| true)).chain([part]))))?;
-        staged.0 = into_runs(kept.iter().flat_map(|run| run.0.clone()).chain(tables));
+        let mut tables: Vec<_> = staged.0.iter().flat_map(|run| run.0.clone()).collect();
+        if let Some(last) = staged.0.get(STAGED_RUNS_MAX) {
+            // Only the lease index has keys that do not arrive in order, so the large families are never merged.
+            let is_merged = |table: &&Table| family(table.first_key()) == family(last.0[0].first_key());
+            self.check_space(bytes + table::bytes(tables.iter().filter(is_merged)), Urgency::Normal)?;
+            tables.retain(|table| !is_merged(&table));
+            tables.extend(self.write_staged(Box::new(Merge::all(staged.0.iter().map(|run| run.read_all(is_merged)))))?);
+        }
+        tables.extend(self.write_staged(part)?);
+        staged.0 = into_runs(tables);
         Ok(())
     }
 

@@ -9,7 +9,7 @@ use lsm_tree::{Cache, Checksum, DescriptorTable, InternalValue, Slice};
 use std::collections::BTreeSet;
 use std::ops::{Bound, Deref};
 use std::path::{Path, PathBuf};
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::{fs, io};
 
@@ -48,6 +48,7 @@ pub(super) struct TableFile {
     inner: lsm_tree::Table,
     /// The first damage that was found. Locating it reads the whole file.
     damage: OnceLock<String>,
+    is_aged: AtomicBool,
 }
 
 impl Deref for TableFile {
@@ -75,6 +76,11 @@ impl TableFile {
     /// Sets whether the file is removed when the last reference is dropped.
     pub(super) fn set_temporary(&self, is_temporary: bool) {
         self.is_deleted.store(is_temporary, Ordering::Release);
+    }
+
+    /// Records that all history in the table has expired. Returns `false` if that was known already.
+    pub(super) fn mark_aged(&self) -> bool {
+        !self.is_aged.swap(true, Ordering::Relaxed)
     }
 
     fn error(&self, error: lsm_tree::Error) -> StoreError {
@@ -152,7 +158,7 @@ impl TableDir {
         if inner.id() != id {
             return Err(corruption::damaged(&path, "file is a copy of another table"));
         }
-        Ok(Arc::new(TableFile { inner, damage }))
+        Ok(Arc::new(TableFile { inner, damage, is_aged: false.into() }))
     }
 
     /// Removes the tables that a crash has left behind.

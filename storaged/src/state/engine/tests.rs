@@ -227,6 +227,8 @@ fn overwriting_a_few_keys_does_not_rewrite_idle_data() {
 fn appended_tables_reach_the_last_level_without_space_and_without_pinned_indexes() {
     let (engine, _dir) = create();
     (0..5).for_each(|number| write_table(&engine, [number], Some(&[number; 10_000])));
+    // The replica's first flush overlaps them all.
+    write_table(&engine, [0, 4], None);
     let engine = engine.with_free_bytes(|_| Ok(0));
     assert!(engine.compact().unwrap());
     assert_eq!(engine.levels().compacted[5].0.iter().filter(|table| !table.is_pinned()).count(), 5);

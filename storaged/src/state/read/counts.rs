@@ -14,8 +14,8 @@ use std::ops::Bound::{Excluded, Included, Unbounded};
 
 /// The number of keys in a new bucket. A bucket is forgotten when it becomes empty or four times as large.
 pub(super) const BUCKET_KEYS: i64 = if cfg!(test) { 3 } else { 256 };
-/// Maximum memory for the buckets of one revision, which is enough for about five million keys.
-const BUCKETS_BYTES_MAX: usize = 4 << 20;
+/// Maximum memory for the buckets of one revision.
+const BUCKETS_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 4 << 20 };
 const RECENT_BYTES_MAX: usize = if cfg!(test) { 1 << 10 } else { 1 << 20 };
 /// The number of old revisions that have buckets.
 const OLD_REVISIONS_MAX: usize = 4;
@@ -29,12 +29,14 @@ pub(crate) type Delta = (Revision, Bytes, i64);
 struct Buckets {
     ranges: BTreeMap<Bytes, (Bytes, i64)>,
     bytes: usize,
+    /// How often neighbours have been combined.
+    doublings: u32,
 }
 
 impl Buckets {
     fn insert(&mut self, start: &[u8], end: &[u8], count: i64) {
         if self.bytes > BUCKETS_BYTES_MAX {
-            *self = Buckets::default();
+            self.coarsen();
         }
         let last = self.ranges.range::<[u8], _>((Unbounded, Excluded(end))).next_back();
         if last.is_none_or(|(_, (last_end, _))| **last_end <= *start) {
@@ -43,11 +45,23 @@ impl Buckets {
         }
     }
 
+    /// Combines adjacent buckets in pairs, and forgets those without a neighbour.
+    fn coarsen(&mut self) {
+        let mut ranges = std::mem::take(&mut self.ranges).into_iter().peekable();
+        (self.bytes, self.doublings) = (0, (self.doublings + 1).min(8));
+        while let Some((start, (middle, first))) = ranges.next() {
+            if let Some((_, (end, second))) = ranges.next_if(|(next, _)| *next == middle) {
+                self.bytes += start.len() + end.len() + OVERHEAD_BYTES;
+                self.ranges.insert(start, (end, first + second));
+            }
+        }
+    }
+
     fn adjust(&mut self, key: &[u8], delta: i64) {
         let last = self.ranges.range_mut::<[u8], _>((Unbounded, Included(key))).next_back();
         let Some((start, (end, count))) = last.filter(|(_, (end, _))| *key < **end) else { return };
         *count += delta;
-        if !(1..4 * BUCKET_KEYS).contains(count) {
+        if !(1..(4 * BUCKET_KEYS) << self.doublings).contains(count) {
             self.bytes -= start.len() + end.len() + OVERHEAD_BYTES;
             let start = start.clone();
             self.ranges.remove(&start);

@@ -8,6 +8,7 @@ use super::stored::Stored;
 use crate::state::error::StoreError;
 use crate::state::keys::{self, HistorySpace};
 use crate::state::tree::Pin;
+use crate::state::values::ValuePointer;
 use bytes::Bytes;
 use mareedb_ipc::wire::Revision;
 
@@ -55,6 +56,10 @@ impl<'a> EventReader<'a> {
                         self.replaced = Some((revision, stored));
                     }
                     break;
+                }
+                if ValuePointer::decode(&stored.raw).is_some() {
+                    // SM-13: a newer run has another pointer if the value has been moved.
+                    return Ok(self.pin.stored().get(&tree_key)?.map(|raw| Stored { raw, ..stored }));
                 }
                 written = Some(stored);
             }

@@ -50,6 +50,9 @@ impl ReadPoint {
     }
 }
 
+/// A key, and its old version if it existed at the revision that is read.
+type Old = (Vec<u8>, Option<Stored>);
+
 /// Versions in key order.
 pub(super) type Versions<'a> = Box<dyn Iterator<Item = Result<Stored, StoreError>> + 'a>;
 
@@ -103,8 +106,9 @@ pub(super) fn versions<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<Re
     let (from, to) = current_bounds(start, end);
     let current = pin.current_range(from, to).map(|pair| pair.map(Stored::current));
     let Some(at) = at else { return Box::new(current) };
-    let old: Versions<'a> = match changed_keys(pin, start, end, at) {
-        Ok(Some(keys)) => Box::new(keys.into_iter().filter_map(move |key| find_old(pin, &key, at).transpose())),
+    // Keys that did not exist are included, so that the search ends soon after the last key that the caller takes.
+    let old: Box<dyn Iterator<Item = Result<Old, StoreError>>> = match changed_keys(pin, start, end, at) {
+        Ok(Some(keys)) => Box::new(keys.into_iter().map(move |key| find_old(pin, &key, at).map(|found| (key, found)))),
         Ok(None) => {
             let (from, to) = history_bounds(start, end, at.space);
             let mut walk = HistoryWalk {
@@ -121,15 +125,21 @@ pub(super) fn versions<'a>(pin: &'a Pin, start: &[u8], end: &[u8], at: Option<Re
     let (mut current, mut old) = (current.peekable(), old.peekable());
     Box::new(std::iter::from_fn(move || {
         loop {
-            let newest = match (current.peek(), old.peek()) {
-                (Some(Ok(newest)), Some(Ok(older))) if older.key < newest.key => return old.next(),
-                (None, _) | (_, Some(Err(_))) => return old.next(),
-                _ => current.next()?,
+            let is_old_next = match (current.peek(), old.peek()) {
+                (Some(Ok(newest)), Some(Ok((key, _)))) => key[..] < newest.key[..],
+                (newest, older) => newest.is_none() || older.is_some_and(Result::is_err),
             };
+            if is_old_next {
+                match old.next()?.map(|(_, found)| found).transpose() {
+                    None => continue,
+                    found => return found,
+                }
+            }
+            let newest = current.next()?;
             match newest.and_then(|it| Ok((it.revision()? <= at.revision).then_some(it))) {
                 Ok(None) => {}
                 Ok(Some(newest)) => {
-                    old.next_if(|older| older.as_ref().is_ok_and(|older| older.key == newest.key));
+                    old.next_if(|older| older.as_ref().is_ok_and(|(key, _)| newest.key == key));
                     return Some(Ok(newest));
                 }
                 Err(error) => return Some(Err(error)),
@@ -171,17 +181,14 @@ struct HistoryWalk<'a> {
 }
 
 impl HistoryWalk<'_> {
-    fn next(&mut self) -> Result<Option<Stored>, StoreError> {
+    fn next(&mut self) -> Result<Option<Old>, StoreError> {
         let (mut skipping, mut steps) = (Vec::new(), 0);
         while let Some((key, raw)) = self.pairs.next().transpose()? {
             let older = self.at.parse(&key)?;
             let is_done = older.key == self.done;
             if !is_done && older.revision <= self.at.revision {
                 self.done.clone_from(&older.key);
-                match self.at.live(older, raw)? {
-                    None => continue,
-                    live => return Ok(live),
-                }
+                return Ok(Some((self.done.clone(), self.at.live(older, raw)?)));
             }
             steps = if older.key == skipping { steps + 1 } else { 1 };
             skipping = older.key;

@@ -79,7 +79,7 @@ fn edit_of_any_file_in_an_open_or_closed_store_is_detected_and_repaired() {
     let source_dir = TempDir::new().unwrap();
     let source = store_with_peers(source_dir.path());
     let files = tree_files(source_dir.path());
-    assert_eq!(files.len(), 4, "{files:?}");
+    assert_eq!(files.len(), 7, "there should be two list files, four tables and a value file: {files:?}");
     for (file, was_open) in files.iter().flat_map(|it| [(it, true), (it, false)]) {
         let dir = TempDir::new().unwrap();
         let mut store = store_with_peers(dir.path());

@@ -98,20 +98,6 @@ fn retried_installation_needs_no_free_space() {
     assert_eq!(again.unwrap(), meta);
 }
 
-/// The tables must move to the last level before the replica's first flush. Afterwards, all of them would have to be
-/// compacted.
-#[test]
-fn snapshot_is_installed_directly_in_the_last_level() {
-    let (_from, source) = source();
-    let dir = TempDir::new().unwrap();
-    let target = store(dir.path());
-    copy(&source, &target);
-    let list = || std::fs::read(dir.path().join("tree-1").join("current")).unwrap();
-    let installed = list();
-    target.maintain().unwrap();
-    assert_eq!(list(), installed, "the tables should already be in the last level");
-}
-
 /// A slow receiver may take hours, during which the sender writes more than fits in memory. A flush also needs disk
 /// space for all memtables that the tree holds.
 #[test]

@@ -19,27 +19,39 @@ pub(crate) struct LargeBatch {
     staged_bytes: u64,
     part: Vec<Change>,
     part_bytes: u64,
+    /// The value of `part_bytes` at which the part is written.
+    stage_at: u64,
 }
 
 impl LargeBatch {
     pub(crate) fn new(base: &Pin) -> LargeBatch {
         let (tree, seqno) = (base.tree.clone(), base.tree.engine().allocate_seqno());
-        LargeBatch { tree, seqno, staged: Staged::default(), staged_bytes: 0, part: Vec::new(), part_bytes: 0 }
+        LargeBatch {
+            tree,
+            seqno,
+            staged: Staged::default(),
+            staged_bytes: 0,
+            part: Vec::new(),
+            part_bytes: 0,
+            stage_at: PART_BYTES,
+        }
     }
 
     /// Adds changes to keys that occur only once in the batch. None of them may write a current version (SM-12).
     pub(crate) fn add(&mut self, mut changes: Vec<Change>) -> Result<(), StoreError> {
         self.part_bytes += self.tree.separate_values(&mut changes, self.seqno);
         self.part.append(&mut changes);
-        if self.part_bytes < PART_BYTES {
+        if self.part_bytes < self.stage_at {
             return Ok(());
         }
+        self.stage_at = self.part_bytes + PART_BYTES;
         match self.tree.engine().stage(&mut self.staged, &mut self.part, self.seqno) {
             Err(error) if error.is_disk_full() && self.part_bytes < UNSTAGED_BYTES_MAX => return Ok(()),
             result => result?,
         }
         self.staged_bytes += std::mem::take(&mut self.part_bytes);
         self.part.clear();
+        self.stage_at = PART_BYTES;
         Ok(())
     }
 

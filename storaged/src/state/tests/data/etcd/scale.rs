@@ -184,6 +184,33 @@ fn values_that_are_not_returned_are_not_read() {
     }
 }
 
+/// SM-13
+#[test]
+fn a_watch_finds_an_old_value_that_has_moved_to_another_file() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    for (key, bytes) in [(1, 9_000), (1, 1), (2, 100), (2, 1)] {
+        space.steps([put_bytes(key, bytes, 0)]).unwrap();
+    }
+    let (expected, replica) = (space.changes(3), space.store.replica(ETCD_GROUP).unwrap());
+    space.request("", EtcdRequest::Compact(Revision(3))).unwrap();
+    for _ in 0..3 {
+        replica.collect_old_versions().unwrap();
+        replica.reclaim(crate::state::replica::compaction::Pressure::None).unwrap();
+        replica.flush().unwrap();
+    }
+    assert!(!replica.tree().dir().join("values/1").exists());
+    assert_eq!(space.changes(3), expected);
+}
+
+#[test]
+fn a_bulk_delete_needs_no_disk_space_while_it_fits_in_memory() {
+    let mut space = Space::at_level(SCALE_LEVEL);
+    space.steps((0..90).map(|key| put_bytes(key, key, 0))).unwrap();
+    let _full = crate::io::injected::FreeBytes::set(0);
+    assert_eq!(space.steps([delete_all()]), Ok(3));
+    assert_eq!((space.count(2), space.count(3)), (Some(90), Some(0)));
+}
+
 #[test]
 fn the_events_of_a_revision_are_in_the_order_of_its_operations() {
     let mut space = Space::at_level(SCALE_LEVEL);

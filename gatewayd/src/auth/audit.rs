@@ -202,7 +202,11 @@ impl Entry<'_> {
             let position = executed.binary_search_by_key(&subject.operation?.index, |(index, _)| *index);
             match position.map(|position| &executed[position].1) {
                 Err(_) => Some("NOT_RUN"),
-                Ok(StepResult::Keys(Selected { count: 0, .. })) if subject.event == Event::Write => Some("NO_CHANGE"),
+                Ok(StepResult::Keys(Selected { count: 0, .. }) | StepResult::Deferred { changed: 0 })
+                    if subject.event == Event::Write =>
+                {
+                    Some("NO_CHANGE")
+                }
                 Ok(_) => None,
             }
         });

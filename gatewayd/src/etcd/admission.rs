@@ -5,7 +5,7 @@ use super::calls::UnaryHandler;
 use super::format::Reply;
 use crate::limits::responses::ResponseKind;
 use crate::limits::sizes::memory_bytes;
-use crate::service::etcd::EtcdError;
+use crate::service::etcd::{EtcdError, Listed};
 use bytes::Bytes;
 use http::HeaderMap;
 use mareedb_config::Config;
@@ -51,7 +51,7 @@ impl Exchange<'_> {
         handler: UnaryHandler,
         message: Bytes,
         deadline: Instant,
-    ) -> Result<Reply, EtcdError> {
+    ) -> Result<Listed<Reply>, EtcdError> {
         let is_oversized = message.len() as u64 > self.api.router.config.limits.request_bytes_max;
         tokio::select! {
             biased;

@@ -4,7 +4,8 @@ use super::decoder::{DecodeError, TXN};
 use super::format::{Format, Reply};
 use crate::auth::Caller;
 use crate::limits::responses::ResponseKind::{self, Read, Status, Written};
-use crate::service::etcd::{EtcdError, EtcdService, Part};
+use crate::service::etcd::{Delivery, EtcdError, EtcdService, Listed, Part};
+use Delivery::Streamed;
 use Handler::{Stream, Unary, Waiting};
 use bytes::{Buf, Bytes};
 use futures::future::BoxFuture;
@@ -13,9 +14,12 @@ use prost::Message;
 use std::sync::Arc;
 use tokio::time::Instant;
 
+/// This call is served like Range, and differs only in how its list is framed.
+pub(super) const RANGE_STREAM: &str = "/etcdserverpb.KV/RangeStream";
+
 pub(super) type Messages<T> = BoxStream<'static, Result<T, EtcdError>>;
 pub(super) type UnaryHandler =
-    for<'a> fn(&'a Arc<EtcdService>, &'a Caller, Bytes, Instant) -> BoxFuture<'a, Result<Reply, EtcdError>>;
+    for<'a> fn(&'a Arc<EtcdService>, &'a Caller, Bytes, Instant) -> BoxFuture<'a, Result<Listed<Reply>, EtcdError>>;
 pub(super) type StreamHandler = fn(Arc<EtcdService>, Caller, Messages<Bytes>) -> Messages<(Reply, Part)>;
 
 /// Executes a call, given its requests in protobuf encoding.
@@ -73,7 +77,20 @@ macro_rules! unary {
     };
     ($name:ident, $decode:ident) => {
         |service, caller, message, deadline| {
-            Box::pin(async move { service.$name(caller, $decode(message)?, deadline).await.map(reply) })
+            Box::pin(
+                async move { service.$name(caller, $decode(message)?, deadline).await.map(reply).map(Listed::whole) },
+            )
+        }
+    };
+}
+
+/// Like `unary`, for a call whose response may have streamed lists.
+macro_rules! listed {
+    ($name:ident $(, $delivery:expr)?) => {
+        |service, caller, message, deadline| {
+            Box::pin(async move {
+                Ok(service.$name(caller, decode(message)?, $($delivery,)? deadline).await?.map(reply))
+            })
         }
     };
 }
@@ -102,10 +119,16 @@ const fn call(method: &'static str, routes: &'static [&str], operation: &'static
 
 /// All calls, the most frequent first.
 static CALLS: &[Call] = &[
-    call("/etcdserverpb.KV/Range", &["kv/range"], "etcd_range", Unary(Read, unary!(range))),
-    call(TXN, &["kv/txn"], "etcd_txn", Unary(Written, unary!(txn))),
-    call("/etcdserverpb.KV/Put", &["kv/put"], "etcd_put", Unary(Written, unary!(put))),
-    call("/etcdserverpb.KV/DeleteRange", &["kv/deleterange"], "etcd_delete", Unary(Written, unary!(delete_range))),
+    call("/etcdserverpb.KV/Range", &["kv/range"], "etcd_range", Unary(Read, listed!(serve_range, Streamed))),
+    call(TXN, &["kv/txn"], "etcd_txn", Unary(Written, listed!(serve_txn, Streamed))),
+    call("/etcdserverpb.KV/Put", &["kv/put"], "etcd_put", Unary(Written, listed!(serve_put, Streamed))),
+    call(
+        "/etcdserverpb.KV/DeleteRange",
+        &["kv/deleterange"],
+        "etcd_delete",
+        Unary(Written, listed!(serve_delete_range, Streamed)),
+    ),
+    call(RANGE_STREAM, &[], "etcd_range", Unary(Read, listed!(serve_range_stream, Streamed))),
     call("/etcdserverpb.KV/Compact", &["kv/compaction"], "etcd_compact", Unary(Written, unary!(compact))),
     call("/etcdserverpb.Watch/Watch", &["watch"], "etcd_watch", Stream(watch)),
     call("/etcdserverpb.Lease/LeaseKeepAlive", &["lease/keepalive"], "etcd_renew", Stream(keep_alive)),
@@ -120,13 +143,13 @@ static CALLS: &[Call] = &[
         "/etcdserverpb.Lease/LeaseTimeToLive",
         &["lease/timetolive", "kv/lease/timetolive"],
         "etcd_leases",
-        Unary(Read, unary!(lease_time_to_live)),
+        Unary(Read, listed!(lease_time_to_live)),
     ),
     call(
         "/etcdserverpb.Lease/LeaseLeases",
         &["lease/leases", "kv/lease/leases"],
         "etcd_leases",
-        Unary(Read, unary!(lease_leases)),
+        Unary(Read, listed!(lease_leases)),
     ),
     call("/v3lockpb.Lock/Lock", &["lock/lock"], "etcd_lock", Waiting(unary!(lock, decode_copy))),
     call("/v3lockpb.Lock/Unlock", &["lock/unlock"], "etcd_lock", Unary(Written, unary!(unlock))),

@@ -14,6 +14,8 @@ use tonic::Code;
 pub const TXN: &str = "/etcdserverpb.KV/Txn";
 /// The maximum nesting depth of transactions. It is below the recursion limits of prost and serde_json.
 const TXN_DEPTH_MAX: u32 = 32;
+/// The memory of a condition or an operation as a message, a step and a result.
+const ELEMENT_BYTES: usize = 512;
 /// The field numbers of `TxnRequest.success` and `TxnRequest.failure`.
 const BRANCH_FIELDS: [u32; 2] = [2, 3];
 /// The field number of `RequestOp.request_txn`.
@@ -50,13 +52,15 @@ pub struct Decoder {
     message_bytes_max: usize,
     buffer: BytesMut,
     objects: json::ObjectScanner,
+    /// The number of conditions and operations in the last message.
+    elements: usize,
 }
 
 impl Decoder {
     /// Creates a decoder for the requests of `method`, which must be one of [`json::methods`].
     pub fn new(format: Format, method: &'static str, encoding: Option<Encoding>, message_bytes_max: usize) -> Decoder {
         let (buffer, objects) = Default::default();
-        Decoder { format, method, encoding, message_bytes_max, buffer, objects }
+        Decoder { format, method, encoding, message_bytes_max, buffer, objects, elements: 0 }
     }
 
     /// Appends a part of the body.
@@ -67,6 +71,22 @@ impl Decoder {
     /// Returns the number of bytes that have not been decoded yet.
     pub(super) fn buffered_bytes(&self) -> usize {
         self.buffer.len()
+    }
+
+    /// Returns the size of the incomplete gRPC message with its prefix, if that has arrived.
+    pub(super) fn announced_bytes(&self) -> Option<usize> {
+        let [_, length @ ..] = self.buffer.first_chunk::<PREFIX_BYTES>().filter(|_| self.format == Format::Grpc)?;
+        Some(PREFIX_BYTES + u32::from_be_bytes(*length) as usize)
+    }
+
+    /// Allocates the buffer for an incomplete message of `bytes` at once, because growing could double it.
+    pub(super) fn expect(&mut self, bytes: usize) {
+        self.buffer.reserve(bytes.saturating_sub(self.buffer.len()));
+    }
+
+    /// Returns the memory that the elements of the last message need once they are decoded.
+    pub(super) fn element_bytes(&self) -> usize {
+        self.elements * ELEMENT_BYTES
     }
 
     /// Frees the memory of the messages that have been decoded.
@@ -81,7 +101,8 @@ impl Decoder {
             Format::Json => self.next_json()?,
         };
         if let Some(txn) = message.as_ref().filter(|_| self.method == TXN) {
-            count_down(txn, REQUEST_LIMIT.max, TXN_DEPTH_MAX).ok_or(DecodeError::TooManyOperations)?;
+            let left = count_down(txn, REQUEST_LIMIT.max, TXN_DEPTH_MAX).ok_or(DecodeError::TooManyOperations)?;
+            self.elements = REQUEST_LIMIT.max - left;
         }
         Ok(message)
     }

@@ -58,13 +58,13 @@ impl Exchange<'_> {
         let (interruption, deadline) = (self.admit(request.headers())?, self.deadline(request.headers()));
         let response = async {
             self.check_leader(requires_leader(request.headers())).await?;
-            let (message, _) = self.read_message(request).await?;
+            let (message, _) = self.read_message(request, deadline).await?;
             let reply = tokio::select! {
                 biased;
                 reply = handler(&self.api.service, &self.caller, message, deadline) => reply?,
                 error = interruption => return Err(error),
             };
-            self.respond(ResponseKind::Written, reply).await
+            self.respond(ResponseKind::Written, reply.message).await
         };
         self.api.router.metrics.measure(self.call.operation, response, EtcdError::label).await
     }

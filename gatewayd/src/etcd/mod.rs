@@ -11,6 +11,7 @@ mod format;
 pub mod json;
 mod long_lived;
 mod probes;
+mod streamed;
 mod unary;
 mod unsupported;
 
@@ -18,7 +19,7 @@ pub use format::Format;
 pub(crate) use probes::Probe;
 
 use crate::auth::{Caller, Client, Credential};
-use crate::limits::byte_budget::ByteBudget;
+use crate::limits::request_queue::RequestQueue;
 use crate::limits::responses::ResponseBody;
 use crate::router::Router;
 use crate::service::etcd::{EtcdError, EtcdService};
@@ -30,9 +31,6 @@ use std::sync::Arc;
 use tokio::sync::Semaphore;
 use tonic::Code;
 
-/// The memory for large responses that clients have not read yet. It holds the largest response while that is converted
-/// to JSON.
-const LARGE_RESPONSES_BYTES_MAX: usize = 640 << 20;
 /// The number of long-lived calls that a node accepts in addition to one for each watch.
 const OTHER_LONG_LIVED_CALLS_MAX: usize = 1 << 16;
 
@@ -42,7 +40,7 @@ type Response = http::Response<ResponseBody>;
 pub(crate) struct EtcdApi {
     router: Arc<Router>,
     service: Arc<EtcdService>,
-    large_responses: Arc<ByteBudget>,
+    requests: RequestQueue,
     /// Bounds the memory of long-lived calls, which hold neither an admission slot nor body capacity.
     long_lived_calls: Arc<Semaphore>,
     /// Bounds the memory of the unary calls that wait for an admission slot.
@@ -63,9 +61,9 @@ impl EtcdApi {
         let calls = watches.saturating_add(OTHER_LONG_LIVED_CALLS_MAX).min(Semaphore::MAX_PERMITS);
         Arc::new(EtcdApi {
             unary_calls: admission::unary_places(&router.config),
+            requests: RequestQueue::new(router.request_bytes.clone(), router.budgets.waiting_requests),
             router,
             service,
-            large_responses: ByteBudget::new(LARGE_RESPONSES_BYTES_MAX),
             long_lived_calls: Arc::new(Semaphore::new(calls)),
         })
     }

@@ -6,13 +6,15 @@ use super::format::Reply;
 use super::{Exchange, Format, Response};
 use crate::grpc::{fill_timeout, parse_timeout_ms};
 use crate::limits::byte_budget::{Metered, RequestCapacity};
-use crate::limits::responses::{ResponseBody, ResponseCapacity, ResponseKind};
+use crate::limits::memory::SMALL_BYTES;
+use crate::limits::responses::{ResponseBody, ResponseCapacity, ResponseKind, wait_for_capacity};
 use crate::rest::convert;
-use crate::service::etcd::EtcdError;
+use crate::service::etcd::{EtcdError, Listed};
 use axum::extract::Request;
 use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 use http_body_util::BodyExt;
+use hyper::body::Body;
 use mareedb_api::ApiError;
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,10 +22,6 @@ use tokio::time::Instant;
 
 /// The timeout of a request without `grpc-timeout`, as in an etcd with default settings.
 const DEFAULT_TIMEOUT_MS: u64 = 7_000;
-/// Larger responses are charged to the budget for large responses.
-const SMALL_RESPONSE_BYTES_MAX: usize = 64 << 10;
-/// Larger gRPC responses are encoded on another thread. JSON is slower, so only its small responses are encoded inline.
-const INLINE_GRPC_BYTES_MAX: usize = 2 << 20;
 
 /// Converts the error of a [`Metered`] body.
 fn body_error(status: tonic::Status) -> EtcdError {
@@ -38,21 +36,42 @@ impl Exchange<'_> {
         request: Request,
     ) -> impl Future<Output = Result<Response, EtcdError>> {
         let response = async move {
-            if kind != ResponseKind::Status {
-                self.shed_load()?;
-            }
             let deadline = self.deadline(request.headers());
             let _place = self.enter(kind, request.headers()).await?;
-            let (message, _capacity) = self.read_message(request).await?;
-            let reply = self.execute(handler, message, deadline).await?;
-            self.respond(kind, reply).await
+            let (message, capacity) = self.read_message(request, deadline).await?;
+            let mut expected_bytes = 0;
+            loop {
+                let room = self.wait_for_room(kind, expected_bytes, deadline).await?.filter(|_| expected_bytes > 0);
+                let Listed { message: reply, lists } = self.execute(handler, message.clone(), deadline).await?;
+                drop(room);
+                if let Some(lists) = lists {
+                    // Boxed, because it would make the future of every call larger.
+                    return Box::pin(self.respond_in_parts(reply, lists, capacity)).await;
+                }
+                // A read is repeated when its response fits, so that it holds no memory while it waits.
+                expected_bytes = if kind == ResponseKind::Read { 2 * reply.encoded_len() } else { 0 };
+                match self.respond(kind, reply).await {
+                    Err(_) if kind == ResponseKind::Read && Instant::now() < deadline => {}
+                    response => return response,
+                }
+            }
         };
         self.api.router.metrics.measure(self.call.operation, response, EtcdError::label)
     }
 
-    /// Rejects a request before its body is read if even an empty response would not fit.
-    fn shed_load(&self) -> Result<(), EtcdError> {
-        self.reserve(ResponseKind::Read, 0).map(drop)
+    /// Waits until a response of `bytes` fits beside the unread ones. That of a write is then never rejected.
+    async fn wait_for_room(
+        &self,
+        kind: ResponseKind,
+        bytes: usize,
+        deadline: Instant,
+    ) -> Result<Option<ResponseCapacity>, EtcdError> {
+        if kind == ResponseKind::Status {
+            return Ok(None);
+        }
+        let budget = &self.api.router.response_bytes;
+        let room = wait_for_capacity(budget, bytes, deadline).await;
+        room.map(Some).ok_or(EtcdError::TooManyRequests).inspect_err(|_| budget.count_rejection())
     }
 
     pub(super) fn deadline(&self, headers: &HeaderMap) -> Instant {
@@ -64,31 +83,45 @@ impl Exchange<'_> {
     }
 
     /// Reads a body to its end (BODY-1). Returns its only message, and the capacity that the message holds.
-    pub(super) async fn read_message(&self, mut request: Request) -> Result<(Bytes, Arc<RequestCapacity>), EtcdError> {
+    pub(super) async fn read_message(
+        &self,
+        mut request: Request,
+        deadline: Instant,
+    ) -> Result<(Bytes, Arc<RequestCapacity>), EtcdError> {
         let router = &self.api.router;
         let not_one = || DecodeError::Malformed("this call needs exactly one message".into());
-        let capacity = router.request_bytes.reserve_request().ok_or(EtcdError::TooManyRequests)?;
+        let (queue, length) = (&self.api.requests, request.body().size_hint().exact());
+        let length = length.and_then(|length| usize::try_from(length).ok());
+        let mut ticket = queue.enter().ok_or(EtcdError::TooManyRequests)?;
         let until = Instant::now() + Duration::from_millis(router.config.limits.timeout_ms_max);
         let (mut decoder, mut found, mut received) = (self.decoder(&mut request), None, 0);
-        let mut body = Metered::request(request, Some(capacity.clone()), until).into_body();
+        let mut body = Metered::request(request, None, until).into_body();
         while let Some(frame) = body.frame().await {
             let data = frame.map_err(body_error)?.into_data().unwrap_or_default();
             received += data.len();
             decoder.push(&data);
             while let Some(message) = decoder.next_offloaded().await? {
-                // A compressed message is larger than the body that has been charged.
-                if message.len() > received && !capacity.grow(message.len()) {
-                    return Err(EtcdError::TooManyRequests);
-                }
                 if found.replace(message).is_some() {
                     return Err(not_one().into());
                 }
+            }
+            // A compressed message is larger than its body.
+            let held = received.max(found.as_ref().map_or(0, Bytes::len));
+            let expected = match decoder.announced_bytes().or(length) {
+                Some(bytes) => bytes.min(router.body_bytes_max()),
+                None if found.is_none() && received > SMALL_BYTES => router.body_bytes_max(),
+                None => 0,
+            };
+            let bytes = expected.max(held) + decoder.element_bytes();
+            ticket = queue.cover(ticket, bytes, held, deadline).await.ok_or(EtcdError::TooManyRequests)?;
+            if found.is_none() {
+                decoder.expect(expected);
             }
         }
         decoder.finish()?;
         // In JSON, an empty body stands for a message without fields.
         let message = found.or_else(|| (self.format == Format::Json).then(Bytes::new));
-        Ok((message.ok_or_else(not_one)?, capacity))
+        Ok((message.ok_or_else(not_one)?, ticket.capacity))
     }
 
     /// Encodes a response, which holds capacity until the client has read it.
@@ -99,15 +132,11 @@ impl Exchange<'_> {
             format.encode(method, reply, &mut encoded);
             encoded
         };
-        let (inline_bytes_max, expected_bytes) = match format {
-            Format::Grpc => (INLINE_GRPC_BYTES_MAX, bytes),
-            Format::Json => (SMALL_RESPONSE_BYTES_MAX, 2 * bytes),
-        };
-        let encoded = if bytes <= inline_bytes_max {
+        let encoded = if format == Format::Grpc || bytes <= SMALL_BYTES {
             encode()
         } else {
             // The other thread holds the capacity, because it continues if the client cancels the call.
-            let capacity = self.reserve(kind, expected_bytes)?;
+            let capacity = self.reserve(kind, 2 * bytes)?;
             convert(bytes, move || (encode(), capacity)).await.0
         };
         let capacity = self.reserve(kind, encoded.len())?;
@@ -116,15 +145,10 @@ impl Exchange<'_> {
 
     fn reserve(&self, kind: ResponseKind, bytes: usize) -> Result<ResponseCapacity, EtcdError> {
         let budget = &self.api.router.response_bytes;
-        let capacity = if bytes <= SMALL_RESPONSE_BYTES_MAX {
-            kind.reserve_for_client(budget, bytes)
-        } else {
-            ResponseKind::Large.reserve_for_client(&self.api.large_responses, bytes)
-        };
-        capacity.ok_or_else(|| {
-            budget.count_rejection();
-            // A write has already taken effect, so it must not be reported as rejected.
-            if kind == ResponseKind::Written { EtcdError::TimedOut } else { EtcdError::TooManyRequests }
+        kind.reserve_for_client(budget, bytes).ok_or(EtcdError::TooManyRequests).inspect_err(|_| {
+            if kind == ResponseKind::Status {
+                budget.count_rejection();
+            }
         })
     }
 }

@@ -18,7 +18,7 @@ const REPLACEMENTS: [(&str, &str, &str); 12] = [
     ("Auth/User", "auth/user/", "use maree-db-cli user"),
     ("Auth/Role", "auth/role/", "use maree-db-cli role"),
     ("Auth/", "auth/", "use maree-db-cli auth"),
-    ("KV/RangeStream", "kv/rangestream", "use Range with a limit"),
+    ("KV/RangeStream", "kv/rangestream", "RangeStream is available only over gRPC"),
 ];
 
 /// Returns the error for a path that is not in the table of calls.

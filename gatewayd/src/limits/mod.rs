@@ -3,8 +3,10 @@
 pub mod admission;
 pub mod byte_budget;
 pub(crate) mod decoding;
+pub(crate) mod memory;
 pub mod pauses;
 pub(crate) mod rate;
+pub(crate) mod request_queue;
 pub mod responses;
 pub mod shutdown;
 pub(crate) mod sizes;

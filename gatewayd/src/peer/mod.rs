@@ -12,7 +12,9 @@ use bytes::Bytes;
 use frame::{Call, Frame, Purpose, Reply};
 use mareedb_ipc::wire::gateway::Target;
 use mareedb_ipc::wire::peer::{DownReason, PeerChannel, PeerIn, PeerOut};
+use mareedb_ipc::wire::selector::item_bytes;
 use mareedb_ipc::wire::stable::command::Item;
+use mareedb_ipc::wire::stable::etcd::ScanPage;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, PEER_PROTOCOL, PeerHello};
 use mareedb_ipc::wire::stable::local_query::{Change, LocalQueryResponse};
 use mareedb_ipc::wire::stable::restore::Record;
@@ -455,6 +457,9 @@ pub(crate) fn approximate_bytes(frame: &Frame) -> usize {
             Reply::LocalQuery(Ok(Ok(LocalQueryResponse::Backup(records, _)))) => {
                 records.iter().map(Record::bytes).sum()
             }
+            Reply::LocalQuery(Ok(Ok(
+                LocalQueryResponse::EtcdPage(page) | LocalQueryResponse::EtcdScan(ScanPage { page, .. }),
+            ))) => page.items.iter().map(item_bytes).sum(),
             Reply::Read(Ok(Ok(response))) => {
                 let items = response.items.iter();
                 items.map(|item| size_of::<Item>() + item.key.len() + item.value.len()).sum::<usize>()

@@ -4,18 +4,20 @@ use super::errors::local_query_error;
 use super::trace::Trace;
 use super::{AttemptError, Leader, Router, unexpected_response};
 use crate::telemetry::metrics::Hop;
+use bytes::Bytes;
 use mareedb_api::{ApiError, ErrorCode};
-use mareedb_ipc::wire::stable::etcd::{Page, PageQuery, Rejection};
+use mareedb_ipc::wire::stable::command::SCALE_LEVEL;
+use mareedb_ipc::wire::stable::etcd::{Page, PageQuery, Rejection, ScanPage, ScanQuery, Span};
 use mareedb_ipc::wire::stable::forwarded::ReadError;
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryError, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::{ETCD_GROUP, NodeId};
 use std::pin::pin;
 use std::time::Duration;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 /// Time allowed for a follower to apply the read index before the leader is asked for the page.
 const APPLY_WAIT: Duration = Duration::from_millis(5);
-/// Time allowed for a follower's storaged, which may be hung or restarting, to read a page.
+/// Time allowed for a follower's storaged, which may be hung or restarting, to read one key.
 const READ_TIMEOUT: Duration = Duration::from_millis(250);
 
 /// The state that a read must reflect.
@@ -27,17 +29,49 @@ pub(crate) enum ReadFrom {
     Index(u64),
 }
 
-type PageResult = Result<Page, Rejection>;
+type PageResult = Result<ScanPage, Rejection>;
+
+fn first_page(page: PageQuery) -> ScanQuery {
+    ScanQuery { page, keys: Vec::new(), bytes_max: u32::MAX, is_continued: false }
+}
+
+/// Returns whether a query is so cheap that a timeout indicates a hung storaged.
+fn is_quick(query: &ScanQuery) -> bool {
+    query.page.revision.is_none() && query.page.span.single_key().is_some()
+}
+
+/// Converts a query for release 0.3.0, which reads only spans and reports the size of a value only by sending it.
+fn to_level_4(query: &ScanQuery) -> PageQuery {
+    let span = query.keys.first().map_or_else(|| query.page.span.clone(), |key| Span::new(key.clone(), Bytes::new()));
+    PageQuery { span, keys_only: false, ..query.page }
+}
+
+/// Converts the response to [`to_level_4`].
+fn from_level_4(query: &ScanQuery, mut page: Page) -> ScanPage {
+    page.next = query.keys.get(1).cloned().or(page.next);
+    let omitted = page.items.iter_mut().filter(|_| query.page.keys_only).map(|item| std::mem::take(&mut item.value));
+    ScanPage { value_bytes: omitted.map(|value| u32::try_from(value.len()).unwrap_or(u32::MAX)).collect(), page }
+}
 
 impl Router {
-    /// Reads a page whose keys the caller has been authorized to read.
+    /// Reads a single page, like [`Router::scan_etcd`].
     pub(crate) async fn read_etcd_page(
         &self,
         query: &PageQuery,
         from: ReadFrom,
         deadline: Instant,
+    ) -> Result<Result<Page, Rejection>, ApiError> {
+        Ok(self.scan_etcd(&first_page(query.clone()), from, deadline).await?.map(|found| found.page))
+    }
+
+    /// Reads a page whose keys the caller has been authorized to read.
+    pub(crate) async fn scan_etcd(
+        &self,
+        query: &ScanQuery,
+        from: ReadFrom,
+        deadline: Instant,
     ) -> Result<PageResult, ApiError> {
-        let trace = Trace::start(self, "etcd_range", &query.span.start);
+        let trace = Trace::start(self, "etcd_range", &query.page.span.start);
         trace.set_route(ETCD_GROUP, None);
         let timed_out = ApiError::new(ErrorCode::OutcomeUnknown, "no replica responded in time");
         self.retry(|| self.try_etcd_page(&trace, query, from, deadline), timed_out, deadline).await
@@ -46,7 +80,7 @@ impl Router {
     async fn try_etcd_page(
         &self,
         trace: &Trace<'_>,
-        query: &PageQuery,
+        query: &ScanQuery,
         from: ReadFrom,
         deadline: Instant,
     ) -> Result<PageResult, AttemptError> {
@@ -68,30 +102,56 @@ impl Router {
             // Leadership moves away if this node's storaged is hung.
             _ => return self.unless_leader_changes(ETCD_GROUP, &Leader::Local, pin!(read(None, deadline))).await,
         };
-        if is_local
-            && let Ok(result @ (Ok(_) | Err(AttemptError::Final(_)))) =
-                timeout(READ_TIMEOUT, read(None, Instant::now() + APPLY_WAIT)).await
-        {
-            return result;
+        let local = match is_local {
+            false => None,
+            true if is_quick(query) => timeout(READ_TIMEOUT, read(None, Instant::now() + APPLY_WAIT)).await.ok(),
+            true => tokio::select! {
+                biased;
+                result = read(None, deadline) => Some(result),
+                () = Box::pin(self.until_replica_lags(min_index)) => None,
+            },
+        };
+        match local {
+            // The leader may still have a revision that this replica has lost in a restart.
+            Some(Ok(Err(Rejection::Compacted))) if query.is_continued => {}
+            Some(result @ (Ok(_) | Err(AttemptError::Final(_)))) => return result,
+            _ => {}
         }
         read(Some(leader), deadline).await
+    }
+
+    /// Waits until the local replica fails to serve a trivial read. A page that is merely slow would be no faster on
+    /// the leader.
+    async fn until_replica_lags(&self, min_index: u64) {
+        sleep(APPLY_WAIT).await;
+        let span = Span::new(Bytes::new(), Bytes::new());
+        let page = PageQuery { span, revision: None, limit: 0, keys_only: true, counts: false };
+        let probe = LocalQuery { group: ETCD_GROUP, epoch: 0, min_index, kind: LocalQueryKind::EtcdPage(page) };
+        let read = || self.try_node(None, probe.clone(), false, Instant::now() + APPLY_WAIT);
+        while let Ok(Ok(Ok(_))) = timeout(READ_TIMEOUT, read()).await {
+            sleep(READ_TIMEOUT).await;
+        }
     }
 
     async fn read_etcd_replica(
         &self,
         trace: &Trace<'_>,
         node: Option<NodeId>,
-        query: &PageQuery,
+        query: &ScanQuery,
         min_index: u64,
         until: Instant,
     ) -> Result<PageResult, AttemptError> {
-        let query =
-            LocalQuery { group: ETCD_GROUP, epoch: 0, min_index, kind: LocalQueryKind::EtcdPage(query.clone()) };
+        let kind = match node.is_none() || self.view().is_some_and(|view| view.level >= SCALE_LEVEL) {
+            true => LocalQueryKind::EtcdScan(query.clone()),
+            false => LocalQueryKind::EtcdPage(to_level_4(query)),
+        };
         let started = self.enter(Some(trace), Hop::Read, node);
-        let response = self.try_node(node, query, false, until).await?;
+        let response =
+            self.try_node(node, LocalQuery { group: ETCD_GROUP, epoch: 0, min_index, kind }, false, until).await?;
         self.leave(Some(trace), Hop::Read, started);
         match response {
-            Ok(LocalQueryResponse::EtcdPage(page)) => Ok(Ok(page)),
+            Ok(LocalQueryResponse::EtcdScan(page)) => Ok(Ok(page)),
+            Ok(LocalQueryResponse::EtcdPage(page)) => Ok(Ok(from_level_4(query, page))),
             Ok(_) => Err(AttemptError::Final(unexpected_response())),
             Err(LocalQueryError::Read(ReadError::Compacted { .. })) => Ok(Err(Rejection::Compacted)),
             Err(LocalQueryError::Read(ReadError::FutureRevision { .. })) => Ok(Err(Rejection::FutureRevision)),

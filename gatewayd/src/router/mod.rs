@@ -33,7 +33,9 @@ pub use staleness::Freshness;
 use crate::daemons::Calls;
 use crate::limits::admission::{Admission, Kind, Slot};
 use crate::limits::byte_budget::ByteBudget;
+use crate::limits::memory::{Budgets, body_bytes_max};
 use crate::limits::pauses::Pauses;
+use crate::limits::responses::{StreamBudget, WatchBudget};
 use crate::limits::shutdown::Shutdown;
 use crate::limits::sizes::{check_length, page_size};
 use crate::peer::{CallError, Peers};
@@ -58,14 +60,6 @@ const BUSY_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Timeout for a forwarded call once it is sent, so that another leader can be tried.
 pub(crate) const FORWARD_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// The byte budget for request bodies, as a multiple of the largest body.
-const LARGEST_BODIES: usize = 16;
-/// The byte budget for responses, as a multiple of the largest body. Responses are larger than requests and are freed
-/// only as fast as clients read.
-const LARGEST_RESPONSES: usize = 32;
-/// The byte budget for watch messages, as a multiple of the largest body.
-const LARGEST_WATCH_MESSAGES: usize = 24;
-
 /// The remedy in errors from a drained node.
 const UNDRAIN: &str =
     "Use another node. To cancel the drain, run maree-db-cli cluster undrain NAME or restart the node.";
@@ -73,11 +67,6 @@ const UNDRAIN: &str =
 pub(crate) fn about_to_stop() -> ApiError {
     let reason = "this node is about to stop";
     ApiError::new(ErrorCode::NotReady, reason).with_remedy("Send the request to another node.")
-}
-
-fn body_bytes_max(config: &Config) -> usize {
-    let max = usize::try_from(config.limits.request_bytes_max).unwrap_or(usize::MAX);
-    max.saturating_mul(2).saturating_add(64 << 10)
 }
 
 /// Routes requests and holds the state that they share: connections to other daemons and nodes, limits and metrics.
@@ -97,7 +86,11 @@ pub struct Router {
     /// Byte budget for responses that clients have not read yet.
     pub response_bytes: Arc<ByteBudget>,
     /// Byte budget for watch messages.
-    pub watch_bytes: crate::limits::responses::WatchBudget,
+    pub watch_bytes: WatchBudget,
+    /// Memory for responses that are read page by page.
+    pub(crate) streams: StreamBudget,
+    /// The sizes of all memory budgets.
+    pub(crate) budgets: Budgets,
     /// The configuration that this process was started with.
     pub config: Config,
     /// Detects pauses of this node.
@@ -172,7 +165,7 @@ impl Router {
         }
         let slots_max = usize::try_from(config.limits.requests_in_flight_max).unwrap_or(usize::MAX);
         let target = Duration::from_millis(config.limits.queueing_target_ms);
-        let largest_bytes = body_bytes_max(&config);
+        let budgets = Budgets::of(&config);
         Arc::new(Router {
             read_indexes: ReadIndexes::over(peers.clone(), calls.clone()),
             calls,
@@ -183,11 +176,11 @@ impl Router {
             revision_waits: Semaphore::new(slots_max.min(Semaphore::MAX_PERMITS)),
             chain_requests: Semaphore::new(chain::CHAIN_REQUESTS_MAX),
             shutdown: Shutdown::default(),
-            request_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_BODIES)),
-            response_bytes: ByteBudget::new(largest_bytes.saturating_mul(LARGEST_RESPONSES)),
-            watch_bytes: crate::limits::responses::WatchBudget::new(
-                largest_bytes.max(1 << 20).saturating_mul(LARGEST_WATCH_MESSAGES),
-            ),
+            request_bytes: ByteBudget::new(budgets.requests),
+            response_bytes: ByteBudget::new(budgets.responses),
+            watch_bytes: WatchBudget::new(budgets.watches),
+            streams: StreamBudget::new(&budgets),
+            budgets,
             access: crate::auth::Access::default(),
             audit: crate::auth::audit::Audit::new(&config),
             disk_space: disk_space::DiskSpace::default(),

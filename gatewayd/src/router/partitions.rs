@@ -6,11 +6,13 @@ use super::scan::merge;
 use super::{AttemptError, Authorized, Freshness, RETRY_DELAY, Router, unexpected_response};
 use crate::auth::ReadConsistency;
 use crate::limits::admission::Kind;
+use crate::limits::responses::{ResponseKind, no_capacity};
 use bytes::Bytes;
 use futures::StreamExt;
 use futures::future::try_join_all;
 use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::planted;
+use mareedb_ipc::wire::selector::item_bytes;
 use mareedb_ipc::wire::stable::command::{Command, Order, Outcome, encode_command};
 use mareedb_ipc::wire::stable::forwarded::{Query, ReadResponse, Sorted};
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse, ReplicaStatus};
@@ -291,6 +293,10 @@ impl Router {
                 continue;
             };
             let start = partition.range.start.clone().max(scan.start.clone());
+            // The items of earlier partitions stay in memory for as long as this one takes.
+            let reserve =
+                |bytes| ResponseKind::Read.reserve_for_client(&self.response_bytes, bytes).ok_or_else(no_capacity);
+            let _capacity = all.items.iter().map(item_bytes).reduce(usize::saturating_add).map(reserve).transpose()?;
             merge(scan, &mut all, self.read_partition(kind, &start, &query, Freshness::Linearizable, deadline).await?);
             if is_by_key && all.more {
                 break;

@@ -12,6 +12,7 @@ use crate::auth::{Client, Transport};
 use crate::grpc::fast_path::ClientSocket;
 use crate::limits::STREAMS_MAX;
 use crate::limits::pauses::{self, AcceptQueue};
+use crate::limits::request_queue::STREAM_WINDOW_BYTES;
 use crate::limits::responses::Watchdog;
 use crate::peer::Peers;
 use crate::peer::frame::MAGIC;
@@ -58,8 +59,6 @@ const ETCD_STREAMS_MAX: u32 = 1 << 15;
 /// The flow-control window of a connection on the etcd port. h2 closes a connection that has more than one unread small
 /// frame per 512 bytes of this window, and clients send a frame for each new watch and each lease renewal.
 const ETCD_WINDOW_BYTES: u32 = 16 << 20;
-/// The flow-control window of a stream on the etcd port. It pauses a burst of small requests below h2's limit.
-const ETCD_STREAM_WINDOW_BYTES: u32 = 256 << 10;
 /// The HTTP/2 ping interval. Pings detect a client that hangs while its kernel still responds.
 const PING_INTERVAL: Duration = Duration::from_secs(20);
 /// The idle time before the first TCP keepalive probe.
@@ -313,12 +312,14 @@ async fn serve_with_hyper(
         .max_pending_accept_reset_streams(PENDING_RESETS_MAX)
         .max_local_error_reset_streams(LATE_FRAMES_MAX);
     if gate.port() == Port::Etcd {
+        // Requests that wait for memory must not use up the window of those that have it.
+        let waiting_bytes = u32::try_from(gate.budgets().waiting_requests)?;
         builder
             .http2()
             .max_concurrent_streams(ETCD_STREAMS_MAX)
             .max_pending_accept_reset_streams(ETCD_STREAMS_MAX as usize)
-            .initial_connection_window_size(ETCD_WINDOW_BYTES)
-            .initial_stream_window_size(ETCD_STREAM_WINDOW_BYTES)
+            .initial_connection_window_size(ETCD_WINDOW_BYTES + waiting_bytes)
+            .initial_stream_window_size(STREAM_WINDOW_BYTES)
             .auto_date_header(false);
     }
     let mut connection = pin!(builder.serve_connection(TokioIo::new(stream), gate));

@@ -4,6 +4,7 @@ mod backup;
 mod clients;
 mod cluster;
 mod differential;
+mod large;
 mod operations;
 mod protocol;
 mod users;

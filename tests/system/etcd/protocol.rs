@@ -30,7 +30,7 @@ async fn http(addr: SocketAddr, method: Method, path: &str, headers: &[(&str, &s
     (response.status.as_u16(), response.json())
 }
 
-async fn post(addr: SocketAddr, path: &str, body: &str) -> (u16, Value) {
+pub(super) async fn post(addr: SocketAddr, path: &str, body: &str) -> (u16, Value) {
     let (status, document) = http(addr, Method::POST, path, &[], body).await;
     (status, without_identity(document))
 }
@@ -60,15 +60,15 @@ async fn json_stream(addr: SocketAddr, path: &str, body: &str, count: usize) -> 
     messages
 }
 
-fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
+pub(super) fn framed(flag: u8, message: &[u8]) -> Vec<u8> {
     [&[flag], &u32::try_from(message.len()).unwrap().to_be_bytes()[..], message].concat()
 }
 
 /// An HTTP/2 connection for gRPC calls that generated clients cannot make.
-struct RawGrpc(h2::client::SendRequest<Bytes>);
+pub(super) struct RawGrpc(h2::client::SendRequest<Bytes>);
 
 impl RawGrpc {
-    async fn connect(addr: SocketAddr) -> RawGrpc {
+    pub(super) async fn connect(addr: SocketAddr) -> RawGrpc {
         let socket = tls::security(addr).open(&addr.to_string(), b"h2").await.unwrap();
         let mut builder = h2::client::Builder::new();
         let (sender, connection) = builder.initial_connection_window_size(1 << 20).handshake(socket).await.unwrap();
@@ -76,7 +76,7 @@ impl RawGrpc {
         RawGrpc(sender)
     }
 
-    async fn start(&self, path: &str) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
+    pub(super) async fn start(&self, path: &str) -> (h2::client::ResponseFuture, h2::SendStream<Bytes>) {
         let request = Request::post(format!("http://node{path}")).header("content-type", "application/grpc");
         let request = request.header("grpc-encoding", "gzip").body(()).unwrap();
         self.0.clone().ready().await.unwrap().send_request(request, false).unwrap()
@@ -91,7 +91,7 @@ impl RawGrpc {
 }
 
 /// Reads a gRPC response, and returns its status and its body.
-async fn outcome(response: http::Response<h2::RecvStream>) -> (Status, Vec<u8>) {
+pub(super) async fn outcome(response: http::Response<h2::RecvStream>) -> (Status, Vec<u8>) {
     let ((head, mut stream), mut body) = (response.into_parts(), Vec::new());
     if let Some(status) = Status::from_header_map(&head.headers) {
         return (status, body);

@@ -8,9 +8,10 @@ mod scanner;
 mod schema;
 
 pub(super) use parse::parse_request;
-pub(super) use print::print_response;
+pub(super) use print::{print_elements, print_response};
 pub(super) use scanner::ObjectScanner;
 pub use schema::methods;
+pub(super) use schema::{Field, field, is_placeholder, response_type};
 
 #[cfg(test)]
 mod tests {

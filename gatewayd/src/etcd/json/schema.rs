@@ -1,7 +1,10 @@
-//! An index of the descriptors of the etcd API, built on the first JSON request.
+//! An index of the descriptors of the etcd API, built on first use.
 
+use crate::limits::decoding::FieldValue;
 use prost::Message;
-use prost_types::{DescriptorProto, EnumValueDescriptorProto, FileDescriptorSet, MethodDescriptorProto};
+use prost_types::{
+    DescriptorProto, EnumValueDescriptorProto, FieldDescriptorProto, FileDescriptorSet, MethodDescriptorProto,
+};
 use std::collections::{BTreeMap, HashMap};
 use std::sync::LazyLock;
 
@@ -36,6 +39,24 @@ pub(super) static SCHEMA: LazyLock<Schema> = LazyLock::new(|| {
 /// Returns the gRPC paths of all methods, in alphabetical order.
 pub fn methods() -> impl Iterator<Item = &'static str> {
     SCHEMA.methods.keys().map(String::as_str)
+}
+
+/// The descriptor of a field.
+pub(crate) type Field = &'static FieldDescriptorProto;
+
+/// Returns the name of the type with which `method` responds.
+pub(crate) fn response_type(method: &str) -> &'static str {
+    SCHEMA.methods[method].output_type()
+}
+
+pub(crate) fn field(type_name: &str, number: u32) -> Option<Field> {
+    SCHEMA.messages[type_name].field.iter().find(|field| field.number().cast_unsigned() == number)
+}
+
+/// Returns whether a value stands for a streamed list (see [`crate::service::etcd::Listed`]).
+pub(crate) fn is_placeholder(field: Field, value: FieldValue<'_>) -> bool {
+    matches!(value, FieldValue::Delimited([]))
+        && matches!(field.name(), "kvs" | "prev_kv" | "prev_kvs" | "keys" | "leases")
 }
 
 #[cfg(test)]

@@ -16,8 +16,9 @@ use mareedb_api::{ApiError, ErrorCode};
 use mareedb_ipc::planted;
 use std::pin::Pin;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
 use std::task::{Context, Poll};
+use tokio::sync::Notify;
 use tokio::time::{Instant, Sleep, sleep_until};
 
 /// Bytes charged for each request or response in addition to its body. This bounds the number of empty messages.
@@ -29,6 +30,9 @@ pub struct ByteBudget {
     reserved: AtomicUsize,
     max: usize,
     rejections: AtomicU64,
+    /// Whether a task waits for `released`.
+    is_awaited: AtomicBool,
+    released: Notify,
 }
 
 /// Capacity reserved for a request, released on drop.
@@ -41,7 +45,8 @@ pub struct RequestCapacity {
 impl ByteBudget {
     /// Creates a budget of `max` bytes.
     pub fn new(max: usize) -> Arc<ByteBudget> {
-        Arc::new(ByteBudget { reserved: AtomicUsize::new(0), max, rejections: AtomicU64::new(0) })
+        let (reserved, rejections, is_awaited, released) = Default::default();
+        Arc::new(ByteBudget { reserved, max, rejections, is_awaited, released })
     }
 
     /// Reserves capacity for a request whose body has not arrived yet. Returns `None` if the budget is exhausted.
@@ -50,9 +55,22 @@ impl ByteBudget {
         capacity.grow(OVERHEAD_BYTES).then_some(capacity)
     }
 
+    /// Waits until a request of `bytes` fits without the total exceeding `max`.
+    pub(crate) async fn wait_for_request(self: &Arc<Self>, bytes: usize, max: usize) -> Arc<RequestCapacity> {
+        let capacity = RequestCapacity { budget: self.clone(), bytes: AtomicUsize::new(0) };
+        loop {
+            let released = self.released.notified();
+            self.is_awaited.store(true, Ordering::SeqCst);
+            if capacity.grow_within(OVERHEAD_BYTES + bytes, max) {
+                return Arc::new(capacity);
+            }
+            released.await;
+        }
+    }
+
     /// Reserves `bytes` of capacity. Returns `false` if the total would exceed `max`.
     pub(crate) fn reserve(&self, bytes: usize, max: usize) -> bool {
-        let result = self.reserved.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |reserved| {
+        let result = self.reserved.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |reserved| {
             let after = reserved.checked_add(bytes)?;
             (after <= max).then_some(after)
         });
@@ -61,7 +79,11 @@ impl ByteBudget {
 
     /// Releases reserved capacity.
     pub(crate) fn release(&self, bytes: usize) {
-        self.reserved.fetch_sub(bytes, Ordering::Relaxed);
+        self.reserved.fetch_sub(bytes, Ordering::SeqCst);
+        if self.is_awaited.load(Ordering::SeqCst) {
+            self.is_awaited.store(false, Ordering::SeqCst);
+            self.released.notify_waiters();
+        }
     }
 
     /// Size of the budget, in bytes.
@@ -91,7 +113,12 @@ impl ByteBudget {
 impl RequestCapacity {
     /// Reserves `bytes` of additional capacity. Returns `false` if the budget is exhausted.
     pub(crate) fn grow(&self, bytes: usize) -> bool {
-        let is_reserved = self.budget.reserve(bytes, self.budget.max);
+        self.grow_within(bytes, self.budget.max)
+    }
+
+    /// Reserves `bytes` of additional capacity, unless the total would exceed `max`.
+    pub(crate) fn grow_within(&self, bytes: usize, max: usize) -> bool {
+        let is_reserved = self.budget.reserve(bytes, max);
         if is_reserved {
             self.bytes.fetch_add(bytes, Ordering::Relaxed);
         }

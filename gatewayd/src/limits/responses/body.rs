@@ -137,6 +137,11 @@ impl ResponseBody {
         ResponseBody::charged(body, capacity.budget.clone(), capacity.kind, Some(capacity))
     }
 
+    /// Wraps a body whose frames hold their own memory, so that only its client's progress is monitored.
+    pub(crate) fn streamed(body: Body, budget: &Arc<ByteBudget>) -> ResponseBody {
+        ResponseBody::charged(body, budget.clone(), ResponseKind::Streamed, None)
+    }
+
     fn charged(body: Body, budget: Arc<ByteBudget>, kind: ResponseKind, capacity: Option<ResponseCapacity>) -> Self {
         let client = CLIENT.try_with(|client| (client.connection.clone(), client.stream.is_none()));
         let (connection, http1) = client.unwrap_or_default();

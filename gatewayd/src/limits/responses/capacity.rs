@@ -27,9 +27,8 @@ pub enum ResponseKind {
     Status,
     /// The messages of a watch, which have [a budget of their own](super::WatchBudget).
     Watch,
-    /// A long response of the etcd API, which returns a whole range in one message. These have their own budget and
-    /// share, so that a client's other calls succeed while it receives one.
-    Large,
+    /// A response whose frames already hold [memory of their own](super::StreamBudget).
+    Streamed,
 }
 
 impl ResponseKind {
@@ -50,7 +49,9 @@ impl ResponseKind {
             ResponseKind::Read | ResponseKind::Watch => (max.saturating_add(max / 2), max / SHARES),
             ResponseKind::Written => (usize::MAX, usize::MAX),
             ResponseKind::Status => (max.saturating_mul(2), max / SHARES),
-            ResponseKind::Large => (max, max / 2),
+            ResponseKind::Streamed => {
+                return ResponseCapacity::reserve(self, budget, connection, 0, usize::MAX, usize::MAX);
+            }
         };
         let bytes = bytes.saturating_add(OVERHEAD_BYTES);
         ResponseCapacity::reserve(self, budget, connection, bytes, max, share)
@@ -78,7 +79,7 @@ impl ResponseCapacity {
         max: usize,
         share: usize,
     ) -> Option<ResponseCapacity> {
-        let own = connection.share_of(kind);
+        let own = &connection.reserved_bytes;
         let reserved = own.fetch_update(Ordering::Relaxed, Ordering::Relaxed, |own| {
             let after = own.checked_add(bytes)?;
             (own == 0 || after <= share).then_some(after)
@@ -118,7 +119,7 @@ impl Drop for ResponseCapacity {
         self.budget.release(self.bytes);
         match &self.backlog {
             Some(backlog) => backlog.release(self.bytes),
-            None => drop(self.connection.share_of(self.kind).fetch_sub(self.bytes, Ordering::Relaxed)),
+            None => drop(self.connection.reserved_bytes.fetch_sub(self.bytes, Ordering::Relaxed)),
         }
     }
 }

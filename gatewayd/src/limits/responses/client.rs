@@ -1,13 +1,14 @@
 //! Tracks the client that a task serves, and the response chunks not yet written to it.
 
 use super::capacity::{ResponseCapacity, ResponseKind};
+use super::streamed::Pool;
 use super::watches::Backlog;
 use crate::limits::byte_budget::ByteBudget;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
 use std::cell::{Cell, OnceCell};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicIsize, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::sync::{Notify, watch};
@@ -37,19 +38,12 @@ pub(super) struct Connection {
     pub(super) unwritten: UnwrittenChunks,
     /// Bytes of the budget reserved by this connection's responses.
     pub(super) reserved_bytes: AtomicUsize,
-    /// Bytes reserved by this connection's responses of the kind [`ResponseKind::Large`].
-    large_bytes: AtomicUsize,
+    /// This connection's share of the memory for streamed responses.
+    pub(super) frames: OnceLock<Pool>,
     /// Notified when a stream's chunks can be freed only by closing the connection.
     pub(super) must_close: Notify,
     /// Has one receiver for each request whose response is not complete.
     pub(super) requests: watch::Sender<()>,
-}
-
-impl Connection {
-    /// Returns the counter of the share to which responses of this kind are charged.
-    pub(super) fn share_of(&self, kind: ResponseKind) -> &AtomicUsize {
-        if kind == ResponseKind::Large { &self.large_bytes } else { &self.reserved_bytes }
-    }
 }
 
 /// A guard that counts a request as open on its connection.

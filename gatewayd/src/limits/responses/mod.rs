@@ -12,6 +12,7 @@
 mod body;
 mod capacity;
 mod client;
+mod streamed;
 #[cfg(test)]
 mod tests;
 mod watchdog;
@@ -22,6 +23,7 @@ pub use capacity::ResponseKind;
 pub(crate) use capacity::{POLL_INTERVAL, ResponseCapacity, wait_for_capacity};
 pub(crate) use client::stall_deadline;
 pub use client::{ClientResponses, OpenRequest};
+pub(crate) use streamed::{Charge, Recipient, StreamBudget};
 pub use watchdog::{StreamExecutor, Watchdog};
 pub use watches::WatchBudget;
 

@@ -70,18 +70,6 @@ fn after(moment: Instant) -> Instant {
     }
 }
 
-#[test]
-fn large_responses_have_a_bounded_share_of_their_own() {
-    let (small, large) = (budget_for(BYTES), ByteBudget::new(10 << 20));
-    let [first, second] = [Arc::default(), Arc::default()];
-    let fits = |connection, bytes| ResponseKind::Large.reserve(&large, connection, bytes).is_some();
-    let unread = ResponseKind::Large.reserve(&large, &first, 6 << 20).unwrap();
-    assert!(ResponseKind::Read.reserve(&small, &first, BYTES).is_some());
-    assert_eq!([fits(&first, 1 << 20), fits(&second, 1 << 20), fits(&second, 6 << 20)], [false, true, false]);
-    drop(unread);
-    assert!(fits(&first, 9 << 20));
-}
-
 #[tokio::test]
 async fn a_response_holds_capacity_until_its_last_chunk_is_written() {
     let budget = budget_for(BYTES);

@@ -19,6 +19,7 @@ use crate::etcd::EtcdApi;
 use crate::grpc;
 use crate::grpc::decompression::{Encoding, Inflated};
 use crate::limits::byte_budget::{self, Metered, RequestCapacity};
+use crate::limits::memory::Budgets;
 use crate::limits::pauses::{self, ConnectedAt};
 use crate::limits::responses::{self, OpenRequest, ResponseBody, ResponseKind};
 use crate::rest;
@@ -130,6 +131,10 @@ impl Gate {
     /// Returns the port that accepted the connection.
     pub fn port(&self) -> Port {
         self.port
+    }
+
+    pub(super) fn budgets(&self) -> &Budgets {
+        &self.router.budgets
     }
 
     /// Returns the client that opened the connection.

@@ -1,5 +1,6 @@
 //! Converts the results of steps into etcd's responses.
 
+use bytes::Bytes;
 use mareedb_api::etcd as pb;
 use mareedb_ipc::wire::Revision;
 use mareedb_ipc::wire::stable::command::Item;
@@ -8,6 +9,17 @@ use pb::request_op::Request;
 use pb::response_op::Response;
 
 type Header = Option<pb::ResponseHeader>;
+
+/// Becomes the empty element that stands for a streamed list.
+pub(super) const PLACEHOLDER: Item = Item {
+    key: Bytes::new(),
+    value: Bytes::new(),
+    create_revision: Revision(0),
+    mod_revision: Revision(0),
+    version: 0,
+    expiry: None,
+    by: String::new(),
+};
 
 pub(super) fn key_value(item: Item) -> pb::KeyValue {
     pb::KeyValue {

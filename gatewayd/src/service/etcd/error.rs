@@ -30,6 +30,7 @@ pub(crate) enum EtcdError {
     AuthNotEnabled,
     NoSpace,
     TooManyRequests,
+    ResponseTooLarge,
     /// The request was not executed.
     NoLeader,
     /// The request may or may not take effect.
@@ -64,6 +65,9 @@ impl EtcdError {
             EtcdError::AuthNotEnabled => (Code::FailedPrecondition, "authentication is not enabled"),
             EtcdError::NoSpace => (Code::ResourceExhausted, "mvcc: database space exceeded"),
             EtcdError::TooManyRequests => (Code::ResourceExhausted, "too many requests"),
+            EtcdError::ResponseTooLarge => {
+                (Code::ResourceExhausted, "the response exceeds 2 GiB; read the range with a limit or with RangeStream")
+            }
             EtcdError::NoLeader => (Code::Unavailable, "no leader"),
             EtcdError::TimedOut => (Code::Unavailable, "request timed out"),
             EtcdError::InvalidToken => (Code::Unauthenticated, "invalid auth token"),
@@ -88,7 +92,9 @@ impl EtcdError {
 
     fn native_code(&self) -> ErrorCode {
         match (self, self.code()) {
-            (EtcdError::TooLarge | EtcdError::MessageTooLarge, _) => ErrorCode::ValueTooLarge,
+            (EtcdError::TooLarge | EtcdError::MessageTooLarge | EtcdError::ResponseTooLarge, _) => {
+                ErrorCode::ValueTooLarge
+            }
             (EtcdError::Compacted, _) => ErrorCode::RevisionCompacted,
             (EtcdError::NoSpace, _) => ErrorCode::QuotaExceeded,
             (EtcdError::NoLeader, _) => ErrorCode::NoQuorum,
@@ -138,8 +144,9 @@ impl From<Rejection> for EtcdError {
             Rejection::FutureRevision => EtcdError::FutureRevision,
             Rejection::LeaseForbidden => EtcdError::PermissionDenied,
             Rejection::TooLarge => {
-                let message = "nothing was written: a write may delete or scan at most 100,000 keys and return about \
-                               1.5 MiB; use smaller ranges, or omit prev_kv (docs/etcd.md#limits)";
+                let message = "nothing was written: the response would exceed 2 GiB, or the request exceeds a lower \
+                               limit of a cluster whose upgrade is not finalized; use smaller ranges, or omit prev_kv \
+                               (docs/etcd.md#limits)";
                 EtcdError::Other(Code::InvalidArgument, message.into())
             }
         }

@@ -1,19 +1,51 @@
 //! The calls of etcd's KV service.
 
-use super::read::Snapshot;
+use super::outcome::{History, read_history};
+use super::read::{self, Executed, Listed, Lists, Origin, Snapshot};
 use super::{EtcdError, EtcdService, convert, steps};
 use crate::auth::{Caller, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
 use crate::router::ReadFrom;
 use mareedb_api::etcd as pb;
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Rejection, Selected, Step, StepResult};
+use mareedb_ipc::wire::stable::etcd::{EtcdRequest, EtcdResult, Selected, Step, StepResult};
 use pb::request_op::Request;
-use std::collections::BTreeMap;
+use std::collections::VecDeque;
 use tokio::time::Instant;
 
 /// The results of the executed steps with their indexes, and the revision after them.
-pub(super) type Executed = (Vec<(usize, StepResult)>, Revision);
+type Results = (Vec<(usize, StepResult)>, Revision);
+
+/// The form in which a call returns its items.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Delivery {
+    /// In the message. This is for the node's own requests, which return few items.
+    Whole,
+    /// As separate lists, unless they are small.
+    Streamed,
+}
+
+impl Executed {
+    /// Puts the items of each list, or its placeholder, into the results.
+    async fn deliver(self, caller: &Caller, origin: Origin, delivery: Delivery) -> Result<Listed<Results>, EtcdError> {
+        let Executed { mut results, lists, revision, mut snapshot } = self;
+        let is_small = snapshot.is_small() && lists.iter().all(|(_, list)| list.is_kept());
+        let mut streamed = VecDeque::new();
+        for (position, mut list) in lists {
+            let (_, StepResult::Keys(Selected { items, .. })) = &mut results[position] else { continue };
+            if is_small {
+                *items = list.take_kept();
+            } else if delivery == Delivery::Whole {
+                *items = Box::pin(list.collect(&mut snapshot)).await.map_err(|error| origin.explain(error))?;
+            } else if list.len() > 0 {
+                *items = vec![convert::PLACEHOLDER];
+                streamed.push_back(list);
+            }
+        }
+        let lists = (!streamed.is_empty()).then(|| Lists::new(streamed, snapshot, caller, origin));
+        Ok(Listed { message: (results, revision), lists })
+    }
+}
 
 /// Returns whether a transaction consists of reads that all accept stale data.
 fn is_serializable(txn: &pb::TxnRequest) -> bool {
@@ -23,52 +55,95 @@ fn is_serializable(txn: &pb::TxnRequest) -> bool {
 }
 
 impl EtcdService {
-    pub(crate) async fn range(
+    pub(super) async fn range(
         &self,
         caller: &Caller,
         request: pb::RangeRequest,
         deadline: Instant,
     ) -> Result<pb::RangeResponse, EtcdError> {
-        let executed = self
-            .read_steps(caller, "etcd_range", vec![steps::range(&request)?], request.serializable, deadline)
-            .await?;
-        self.respond(executed, convert::range)
+        Ok(self.serve_range(caller, request, Delivery::Whole, deadline).await?.message)
     }
 
-    pub(crate) async fn put(
-        &self,
-        caller: &Caller,
-        request: pb::PutRequest,
-        deadline: Instant,
-    ) -> Result<pb::PutResponse, EtcdError> {
-        let steps = vec![steps::put(&self.router, &request)?];
-        self.respond(self.write_steps(caller, "etcd_put", steps, deadline).await?, convert::put)
-    }
-
-    pub(crate) async fn delete_range(
+    pub(super) async fn delete_range(
         &self,
         caller: &Caller,
         request: pb::DeleteRangeRequest,
         deadline: Instant,
     ) -> Result<pb::DeleteRangeResponse, EtcdError> {
-        let steps = vec![steps::delete(&request)?];
-        self.respond(self.write_steps(caller, "etcd_delete", steps, deadline).await?, convert::delete)
+        Ok(self.serve_delete_range(caller, request, Delivery::Whole, deadline).await?.message)
     }
 
-    pub(crate) async fn txn(
+    pub(super) async fn txn(
         &self,
         caller: &Caller,
         request: pb::TxnRequest,
         deadline: Instant,
     ) -> Result<pb::TxnResponse, EtcdError> {
-        let steps = steps::txn(&self.router, &request)?;
-        let (results, revision) = if steps.iter().any(Step::is_write) {
-            self.write_steps(caller, "etcd_txn", steps, deadline).await?
+        Ok(self.serve_txn(caller, request, Delivery::Whole, deadline).await?.message)
+    }
+
+    pub(crate) async fn serve_range(
+        &self,
+        caller: &Caller,
+        request: pb::RangeRequest,
+        delivery: Delivery,
+        deadline: Instant,
+    ) -> Result<Listed<pb::RangeResponse>, EtcdError> {
+        let steps = vec![steps::range(&request)?];
+        let results = self.read_steps(caller, "etcd_range", steps, request.serializable, delivery, deadline).await?;
+        self.respond(results, convert::range)
+    }
+
+    pub(crate) async fn serve_range_stream(
+        &self,
+        caller: &Caller,
+        request: pb::RangeRequest,
+        delivery: Delivery,
+        deadline: Instant,
+    ) -> Result<Listed<pb::RangeStreamResponse>, EtcdError> {
+        let response = self.serve_range(caller, request, delivery, deadline).await?;
+        Ok(response.map(|response| pb::RangeStreamResponse { range_response: Some(response) }))
+    }
+
+    pub(crate) async fn serve_put(
+        &self,
+        caller: &Caller,
+        request: pb::PutRequest,
+        delivery: Delivery,
+        deadline: Instant,
+    ) -> Result<Listed<pb::PutResponse>, EtcdError> {
+        let build = || Ok(vec![steps::put(&self.router, &request)?]);
+        self.respond(self.write_steps(caller, "etcd_put", build()?, &build, delivery, deadline).await?, convert::put)
+    }
+
+    pub(crate) async fn serve_delete_range(
+        &self,
+        caller: &Caller,
+        request: pb::DeleteRangeRequest,
+        delivery: Delivery,
+        deadline: Instant,
+    ) -> Result<Listed<pb::DeleteRangeResponse>, EtcdError> {
+        let build = || Ok(vec![steps::delete(&request)?]);
+        let results = self.write_steps(caller, "etcd_delete", build()?, &build, delivery, deadline).await?;
+        self.respond(results, convert::delete)
+    }
+
+    pub(crate) async fn serve_txn(
+        &self,
+        caller: &Caller,
+        request: pb::TxnRequest,
+        delivery: Delivery,
+        deadline: Instant,
+    ) -> Result<Listed<pb::TxnResponse>, EtcdError> {
+        let build = || steps::txn(&self.router, &request);
+        let steps = build()?;
+        let Listed { message: (results, revision), lists } = if steps.iter().any(Step::is_write) {
+            self.write_steps(caller, "etcd_txn", steps, &build, delivery, deadline).await?
         } else {
-            self.read_steps(caller, "etcd_txn", steps, is_serializable(&request), deadline).await?
+            self.read_steps(caller, "etcd_txn", steps, is_serializable(&request), delivery, deadline).await?
         };
         let response = convert::txn(&request, results, revision).ok_or(EtcdError::TimedOut)?;
-        Ok(pb::TxnResponse { header: self.header(revision), ..response })
+        Ok(Listed { message: pb::TxnResponse { header: self.header(revision), ..response }, lists })
     }
 
     pub(crate) async fn compact(
@@ -86,11 +161,13 @@ impl EtcdService {
     /// Builds the response to a request that has a single step.
     fn respond<T>(
         &self,
-        (mut results, revision): Executed,
+        Listed { message: (mut results, revision), lists }: Listed<Results>,
         convert: fn(Option<pb::ResponseHeader>, Selected) -> T,
-    ) -> Result<T, EtcdError> {
+    ) -> Result<Listed<T>, EtcdError> {
         match results.pop() {
-            Some((_, StepResult::Keys(selected))) => Ok(convert(self.header(revision), selected)),
+            Some((_, StepResult::Keys(selected))) => {
+                Ok(Listed { message: convert(self.header(revision), selected), lists })
+            }
             _ => Err(EtcdError::TimedOut),
         }
     }
@@ -102,8 +179,9 @@ impl EtcdService {
         operation: &'static str,
         steps: Vec<Step>,
         is_serializable: bool,
+        delivery: Delivery,
         deadline: Instant,
-    ) -> Result<Executed, EtcdError> {
+    ) -> Result<Listed<Results>, EtcdError> {
         let (fresh, from) = match is_serializable {
             true => (ReadConsistency::Local, self.serializable_from(deadline).await?),
             false => (ReadConsistency::Linearizable, ReadFrom::Quorum),
@@ -111,25 +189,29 @@ impl EtcdService {
         let is_get = !is_serializable && matches!(&steps[..], [Step::Range(one)] if one.span.single_key().is_some());
         let (steps, mut permit) = self.router.authorize(caller, operation, steps, fresh, deadline).await?;
         let slot = self.admit(if is_get { Kind::Get } else { Kind::Other }, deadline).await?;
-        let executed = Snapshot::execute(self, &steps, from, deadline).await;
-        if let Ok((results, _)) = &executed {
-            permit.set_executed_steps(results);
+        let executed = read::execute(self, &steps, from, deadline).await;
+        if let Ok(executed) = &executed {
+            permit.set_executed_steps(&executed.results);
             slot.on_served();
         }
-        let outcome = executed.as_ref().map(|(_, revision)| revision.0).map_err(EtcdError::to_native);
+        let outcome = executed.as_ref().map(|executed| executed.revision.0).map_err(EtcdError::to_native);
+        let deadline = deadline.max(self.router.deadline(0)?);
         let permitted = permit.finish_read(&steps, outcome, |revision| *revision, deadline).await;
-        executed.and_then(|executed| Ok(permitted.and(Ok(executed))?))
+        let executed = executed.and_then(|executed| Ok(permitted.and(Ok(executed))?))?;
+        executed.deliver(caller, Origin { operation, fresh, is_applied: false }, delivery).await
     }
 
+    /// Executes steps through the log. `rebuild` returns the same steps, which only a large response needs again.
     async fn write_steps(
         &self,
         caller: &Caller,
         operation: &'static str,
         mut steps: Vec<Step>,
+        rebuild: &(dyn Fn() -> Result<Vec<Step>, EtcdError> + Sync),
+        delivery: Delivery,
         deadline: Instant,
-    ) -> Result<Executed, EtcdError> {
-        let (mut restriction, mut history) = (None, BTreeMap::new());
-        // Holds the memory budget of `history`.
+    ) -> Result<Listed<Results>, EtcdError> {
+        let (mut restriction, mut history) = (None, History::new());
         let mut snapshot = Snapshot::new(self, ReadFrom::Quorum, deadline);
         if steps.iter().any(|step| matches!(step, Step::Put { lease: Some(1..), .. } | Step::Historical { .. })) {
             let need = Requirement::EtcdSteps(&steps);
@@ -145,26 +227,12 @@ impl EtcdService {
         let (EtcdResult::Steps(results), revision) = self.write(caller, operation, request, deadline).await? else {
             return Err(EtcdError::TimedOut);
         };
-        let results = results.into_iter().map(|(index, result)| (index, history.remove(&index).unwrap_or(result)));
-        Ok((results.collect(), revision))
-    }
-}
-
-/// Executes the historical reads of all branches, and returns their results by index. An unreadable revision is
-/// recorded in its step, because it fails the transaction only if that branch is taken.
-async fn read_history(
-    snapshot: &mut Snapshot<'_>,
-    steps: &mut [Step],
-) -> Result<BTreeMap<usize, StepResult>, EtcdError> {
-    let mut results = BTreeMap::new();
-    for (index, step) in steps.iter_mut().enumerate() {
-        let Step::Historical { selection, revision } = step else { continue };
-        match snapshot.select(selection, Some((*revision)?)).await {
-            Ok(selected) => drop(results.insert(index, StepResult::Keys(selected))),
-            Err(EtcdError::Compacted) => *revision = Err(Rejection::Compacted),
-            Err(EtcdError::FutureRevision) => *revision = Err(Rejection::FutureRevision),
-            Err(error) => return Err(error),
+        let mut executed = Executed { results, lists: Vec::new(), revision, snapshot };
+        if history.is_empty() && executed.is_small_outcome() {
+            return Ok(Listed::whole((executed.results, revision)));
         }
+        let origin = Origin { operation, fresh: ReadConsistency::Linearizable, is_applied: true };
+        Box::pin(executed.complete(rebuild()?, history)).await.map_err(|error| origin.explain(error))?;
+        executed.deliver(caller, origin, delivery).await
     }
-    Ok(results)
 }

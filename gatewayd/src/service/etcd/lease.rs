@@ -1,14 +1,13 @@
 //! The calls of etcd's Lease service. Leases expire as native ones do: possibly late, never early (ADR 41).
 
-use super::read::Snapshot;
+use super::read::{Listed, Snapshot};
 use super::{EtcdError, EtcdService};
-use crate::auth::{Caller, Grant, Keys, ReadConsistency, Requirement};
+use crate::auth::{Caller, Grant, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
 use crate::router::{PartitionRef, ReadFrom, unexpected_response};
 use crate::service::lease::{Renewal, expire_due};
 use bytes::Bytes;
 use futures::stream::{BoxStream, StreamExt, TryStreamExt};
-use mareedb_api::keys::next_key;
 use mareedb_api::{ApiError, etcd as pb};
 use mareedb_config::bounds::TTL_MS_MAX;
 use mareedb_ipc::wire::RandomId;
@@ -71,7 +70,7 @@ impl EtcdService {
     }
 
     /// ACCESS-2: checks the caller's permissions again after a read of leases, which may have waited.
-    async fn reauthorize(&self, caller: &Caller, deadline: Instant) -> Result<Arc<Grant>, ApiError> {
+    pub(super) async fn reauthorize(&self, caller: &Caller, deadline: Instant) -> Result<Arc<Grant>, ApiError> {
         self.router.allow(caller, "etcd_leases", Requirement::EtcdAnyKey, ReadConsistency::Linearizable, deadline).await
     }
 
@@ -170,23 +169,24 @@ impl EtcdService {
         caller: &Caller,
         request: pb::LeaseTimeToLiveRequest,
         deadline: Instant,
-    ) -> Result<pb::LeaseTimeToLiveResponse, EtcdError> {
+    ) -> Result<Listed<pb::LeaseTimeToLiveResponse>, EtcdError> {
         self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
         let _slot = self.admit(Kind::Other, deadline).await?;
         let mut snapshot = Snapshot::new(self, ReadFrom::Quorum, deadline);
         let (id, header) = (request.id, self.header(snapshot.revision().await?));
         let Some((lease, remaining_ms)) = self.find_lease(id.cast_unsigned(), deadline).await? else {
             self.reauthorize(caller, deadline).await?;
-            return Ok(pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() });
+            return Ok(Listed::whole(pb::LeaseTimeToLiveResponse { header, id, ttl: -1, ..Default::default() }));
         };
-        let keys = if request.keys { self.keys_of_lease(lease.id, &mut snapshot, deadline).await? } else { Vec::new() };
-        let grant = self.reauthorize(caller, deadline).await?;
-        if !keys.iter().all(|key| grant.can_read_etcd(Keys::One(key))) {
-            return Err(self.router.deny(caller, &grant, "etcd_leases", "read all keys of the lease").into());
-        }
+        self.reauthorize(caller, deadline).await?;
+        let keys = if request.keys {
+            self.keys_of_lease(caller, lease.id, snapshot).await?
+        } else {
+            Listed::whole(Vec::new())
+        };
         // Some time has passed since the last entry, and etcd rounds down.
         let ttl = seconds(remaining_ms.saturating_sub(1));
-        Ok(pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: seconds(lease.ttl_ms), keys })
+        Ok(keys.map(|keys| pb::LeaseTimeToLiveResponse { header, id, ttl, granted_ttl: seconds(lease.ttl_ms), keys }))
     }
 
     /// Lists the leases in the order in which they expire.
@@ -195,28 +195,19 @@ impl EtcdService {
         caller: &Caller,
         _: pb::LeaseLeasesRequest,
         deadline: Instant,
-    ) -> Result<pb::LeaseLeasesResponse, EtcdError> {
+    ) -> Result<Listed<pb::LeaseLeasesResponse>, EtcdError> {
         self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
         let _slot = self.admit(Kind::Other, deadline).await?;
         let mut snapshot = Snapshot::new(self, ReadFrom::Quorum, deadline);
         let header = self.header(snapshot.revision().await?);
-        let (mut found, mut next) = (Vec::new(), Some(0));
-        while let Some(from) = next {
-            let page = self.leases_from(from, u32::MAX, deadline).await?;
-            next = page.last().and_then(|last| last.id.checked_add(1));
-            let grant = self.reauthorize(caller, deadline).await?;
-            let visible = page.iter().filter(|lease| lease.by == grant.user || grant.can_read_etcd(Keys::Prefix(b"")));
-            found.extend(visible.map(|lease| (lease.unix_ms, lease.id.cast_signed())));
-            snapshot.reserve(size_of_val(&found[..]))?;
-        }
-        found.sort_unstable();
-        Ok(pb::LeaseLeasesResponse {
-            header,
-            leases: found.into_iter().map(|(_, id)| pb::LeaseStatus { id }).collect(),
-        })
+        Ok(self.visible_leases(caller, snapshot).await?.map(|leases| pb::LeaseLeasesResponse { header, leases }))
     }
 
-    async fn query_leases(&self, kind: LocalQueryKind, deadline: Instant) -> Result<LocalQueryResponse, ApiError> {
+    pub(super) async fn query_leases(
+        &self,
+        kind: LocalQueryKind,
+        deadline: Instant,
+    ) -> Result<LocalQueryResponse, ApiError> {
         self.router.query_etcd(kind, ReadConsistency::Linearizable, deadline).await
     }
 
@@ -234,31 +225,15 @@ impl EtcdService {
         }
     }
 
-    async fn leases_from(&self, from: u64, limit: u32, deadline: Instant) -> Result<Vec<LeaseStatus>, ApiError> {
+    pub(super) async fn leases_from(
+        &self,
+        from: u64,
+        limit: u32,
+        deadline: Instant,
+    ) -> Result<Vec<LeaseStatus>, ApiError> {
         match self.query_leases(LocalQueryKind::Leases { from, limit }, deadline).await? {
             LocalQueryResponse::Leases(leases) => Ok(leases),
             _ => Err(unexpected_response()),
         }
-    }
-
-    /// Reads all keys of a lease, and charges their memory to `snapshot`.
-    async fn keys_of_lease(
-        &self,
-        lease: u64,
-        snapshot: &mut Snapshot<'_>,
-        deadline: Instant,
-    ) -> Result<Vec<Bytes>, EtcdError> {
-        let (mut keys, mut bytes, mut next) = (Vec::new(), 0, Some(Bytes::new()));
-        while let Some(from) = next {
-            let response = self.query_leases(LocalQueryKind::LeaseItems { lease, from }, deadline).await?;
-            let LocalQueryResponse::LeaseItems(items, more) = response else {
-                return Err(unexpected_response().into());
-            };
-            next = items.last().filter(|_| more).map(|last| next_key(&last.key));
-            bytes += items.iter().map(|item| size_of::<Bytes>() + item.key.len()).sum::<usize>();
-            snapshot.reserve(bytes)?;
-            keys.extend(items.into_iter().map(|item| item.key));
-        }
-        Ok(keys)
     }
 }

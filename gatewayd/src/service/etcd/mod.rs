@@ -9,6 +9,8 @@ mod freshness;
 mod kv;
 mod leader;
 mod lease;
+mod lease_lists;
+mod outcome;
 mod read;
 mod steps;
 #[cfg(test)]
@@ -16,6 +18,8 @@ mod tests;
 mod watch;
 
 pub(crate) use error::EtcdError;
+pub(crate) use kv::Delivery;
+pub(crate) use read::{Elements, ListPart, Listed, Lists};
 pub(crate) use watch::Part;
 
 use crate::auth::Caller;
@@ -38,7 +42,6 @@ use tokio::time::{Instant, timeout_at};
 pub(crate) struct EtcdService {
     router: Arc<Router>,
     watches: watch::Watches,
-    reads: read::Reads,
     renewals: Arc<Renewals<lease::EtcdRenewal>>,
     /// Bounds the memory of the renewals that streams read ahead.
     renewal_slots: Arc<Semaphore>,
@@ -59,7 +62,6 @@ impl EtcdService {
     pub(super) fn new(router: Arc<Router>, watches: &WatchService) -> Arc<EtcdService> {
         Arc::new(EtcdService {
             watches: watch::Watches::new(&router, watches),
-            reads: read::Reads::default(),
             renewals: Renewals::new(router.clone()),
             renewal_slots: Arc::new(Semaphore::new(lease::SHARED_RENEWALS_MAX)),
             term: AtomicU64::new(1),

@@ -15,7 +15,7 @@ use mareedb_config::Config;
 use mareedb_ipc::testing::NodeInProcess;
 use mareedb_ipc::wire::gateway::{FromConsensus, ToConsensus};
 use mareedb_ipc::wire::read::{Read, ReadReply, SentReadCall};
-use mareedb_ipc::wire::stable::etcd::Page;
+use mareedb_ipc::wire::stable::etcd::{Page, ScanPage};
 use mareedb_ipc::wire::stable::local_query::{Filter, LeaseStatus, LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::wire::view::GroupView;
 use mareedb_ipc::{Channel, Role};
@@ -31,12 +31,9 @@ const LEASE: u64 = 7;
 fn respond(read: &Read) -> Option<LocalQueryResponse> {
     let Read::LocalQuery(query) = read else { return None };
     Some(match query.kind {
-        LocalQueryKind::EtcdPage(_) => LocalQueryResponse::EtcdPage(Page {
-            items: Vec::new(),
-            count: 0,
-            next: None,
-            newest: Revision(1),
-            applied_index: 1,
+        LocalQueryKind::EtcdScan(_) => LocalQueryResponse::EtcdScan(ScanPage {
+            value_bytes: Vec::new(),
+            page: Page { items: Vec::new(), count: 0, next: None, newest: Revision(1), applied_index: 1 },
         }),
         LocalQueryKind::Leases { from, .. } => {
             let lease = LeaseStatus { id: LEASE, ttl_ms: 9_000, unix_ms: 0, by: String::new() };

@@ -1,0 +1,87 @@
+//! Divides the node's memory among the gateway's budgets (ADR 53).
+
+use super::sizes::memory_bytes;
+use mareedb_config::Config;
+
+/// The memory for which the default caches are sized.
+const STANDARD_BYTES: usize = 512 << 20;
+/// The part of [`STANDARD_BYTES`] that the other daemons and the rings need. It shrinks with the caches.
+const OTHERS_BYTES: usize = 270 << 20;
+/// Larger budgets would only lengthen queues.
+const USEFUL_BYTES_MAX: usize = 4 << 30;
+/// The size at which storaged ends a page that has more than one item.
+pub(crate) const PAGE_BYTES: usize = 1 << 20;
+/// Requests and responses up to this size never queue behind larger ones.
+pub(crate) const SMALL_BYTES: usize = 64 << 10;
+
+fn size(bytes: u64) -> usize {
+    usize::try_from(bytes).unwrap_or(usize::MAX)
+}
+
+/// Returns the maximum size of a request body.
+pub(crate) fn body_bytes_max(config: &Config) -> usize {
+    size(config.limits.request_bytes_max).saturating_mul(2).saturating_add(64 << 10)
+}
+
+/// The size of each budget in bytes. None is too small for the largest message that the configuration allows.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Budgets {
+    /// Request bodies. Each is held a second time as a command.
+    pub(crate) requests: usize,
+    /// What has arrived of the etcd requests that wait for `requests`.
+    pub(crate) waiting_requests: usize,
+    /// Unread responses that are not streamed. Short ones may exceed this by half.
+    pub(crate) responses: usize,
+    /// Unread watch messages.
+    pub(crate) watches: usize,
+    /// Unread parts of streamed responses.
+    pub(crate) streamed: usize,
+    /// Pages that are being read or encoded.
+    pub(crate) pages: usize,
+    /// The keys that are being sorted.
+    pub(crate) sorts: usize,
+    /// The largest page, which may be a single item.
+    pub(crate) largest_page: usize,
+}
+
+impl Budgets {
+    pub(crate) fn of(config: &Config) -> Budgets {
+        let limits = &config.limits;
+        let memory = size(memory_bytes(config));
+        let own = memory.min(USEFUL_BYTES_MAX) - OTHERS_BYTES * memory.min(STANDARD_BYTES) / STANDARD_BYTES;
+        let (body, page) =
+            (body_bytes_max(config), size(limits.value_bytes_max + limits.key_bytes_max).max(PAGE_BYTES));
+        let event = body.max(PAGE_BYTES);
+        Budgets {
+            requests: (own / 12).clamp(2 * body, 16 * body),
+            waiting_requests: own / 12,
+            responses: (own / 8).clamp(2 * body, 32 * body),
+            watches: (own / 8).clamp(6 * event, 24 * event),
+            streamed: (own / 8).max(6 * page),
+            // More pages at a time would only delay short reads in storaged.
+            pages: (own / 16).clamp(4 * page, 16 * page),
+            sorts: (own / 12).max(4 * page),
+            largest_page: page,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::limits::responses::WatchBudget;
+
+    #[test]
+    fn all_budgets_and_their_copies_fit_beside_the_other_daemons() {
+        const WATCH_FEED_BYTES: usize = 16 << 20;
+        for memory in [STANDARD_BYTES, 700 << 20, 1 << 30, 64 << 30] {
+            let mut config = Config::default();
+            config.limits.memory_bytes = memory as u64;
+            let it = Budgets::of(&config);
+            let requests = 2 * it.requests + it.waiting_requests;
+            let responses = it.responses * 3 / 2 + it.streamed + it.pages + it.sorts;
+            let watches = it.watches + 2 * WatchBudget::new(it.watches).message_bytes_max() + WATCH_FEED_BYTES;
+            assert!(OTHERS_BYTES + requests + responses + watches <= memory, "{memory}: {it:?}");
+        }
+    }
+}

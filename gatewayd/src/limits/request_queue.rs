@@ -1,0 +1,94 @@
+//! Lets etcd requests wait for the budget for request bodies, because their clients do not retry a rejection.
+//!
+//! A request reserves its whole size at once, and holds none of that budget while it waits. Otherwise partly received
+//! requests could fill it and wait for each other. What has arrived of a waiting request has a separate budget.
+
+use super::byte_budget::{ByteBudget, OVERHEAD_BYTES, RequestCapacity};
+use super::memory::SMALL_BYTES;
+use std::sync::Arc;
+use tokio::sync::Mutex;
+use tokio::time::{Instant, timeout_at};
+
+/// The flow-control window of a stream on the etcd port, and thus the most that arrives of a request while it waits.
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 64 << 10;
+
+/// The requests that wait for a budget.
+pub(crate) struct RequestQueue {
+    budget: Arc<ByteBudget>,
+    waiting: Arc<ByteBudget>,
+    /// The queues of small and of large requests. The first request of each holds the lock.
+    lanes: [Mutex<()>; 2],
+}
+
+/// The memory of one request.
+pub(crate) struct Ticket {
+    pub(crate) capacity: Arc<RequestCapacity>,
+    /// The size of the request that `capacity` covers, or `None` if it belongs to the budget for waiting requests.
+    bytes: Option<usize>,
+}
+
+impl RequestQueue {
+    pub(crate) fn new(budget: Arc<ByteBudget>, waiting_bytes: usize) -> RequestQueue {
+        RequestQueue { budget, waiting: ByteBudget::new(waiting_bytes), lanes: Default::default() }
+    }
+
+    /// Admits a request of unknown size, unless both budgets are full.
+    pub(crate) fn enter(&self) -> Option<Ticket> {
+        let admitted = self.budget.reserve_request().map(|capacity| Ticket { capacity, bytes: Some(0) });
+        admitted.or_else(|| Some(Ticket { capacity: self.waiting.reserve_request()?, bytes: None }))
+    }
+
+    /// Makes a ticket cover `bytes`, of which `received` are in memory. Returns `None` if too many requests are
+    /// waiting, or at the deadline.
+    pub(crate) async fn cover(
+        &self,
+        ticket: Ticket,
+        bytes: usize,
+        received: usize,
+        deadline: Instant,
+    ) -> Option<Ticket> {
+        // Large requests leave an eighth of the budget to small ones.
+        let is_large = bytes > SMALL_BYTES;
+        let max = self.budget.max() - if is_large { self.budget.max() / 8 } else { 0 };
+        let (bytes, lane) = (bytes.min(max - OVERHEAD_BYTES), &self.lanes[usize::from(is_large)]);
+        let fits = match ticket.bytes {
+            Some(0) => lane.try_lock().is_ok() && ticket.capacity.grow_within(bytes, max),
+            Some(covered) => ticket.capacity.grow(bytes.saturating_sub(covered)),
+            None => false,
+        };
+        if fits {
+            return Some(Ticket { bytes: ticket.bytes.max(Some(bytes)), ..ticket });
+        }
+        drop(ticket);
+        let buffered = bytes.min(received + STREAM_WINDOW_BYTES as usize);
+        let _waiting = self.waiting.reserve_request().filter(|capacity| capacity.grow(buffered))?;
+        let turn = async {
+            let _first = lane.lock().await;
+            self.budget.wait_for_request(bytes, max).await
+        };
+        // Boxed, because it is rare and would make the future of every request larger.
+        Some(Ticket { capacity: Box::pin(timeout_at(deadline, turn)).await.ok()?, bytes: Some(bytes) })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use futures::{FutureExt, poll};
+    use std::pin::pin;
+    use std::time::Duration;
+
+    #[tokio::test]
+    async fn large_requests_wait_in_order_while_small_ones_pass() {
+        let queue = RequestQueue::new(ByteBudget::new(1_000_000), 150_000);
+        let request = |bytes, s| queue.cover(queue.enter().unwrap(), bytes, 0, Instant::now() + Duration::from_secs(s));
+        let first = request(600_000, 60).await.unwrap();
+        assert!(request(600_000, 0).await.is_none());
+        let (mut second, mut third) = (pin!(request(600_000, 60)), pin!(request(100_000, 60)));
+        assert!(poll!(&mut second).is_pending() && poll!(&mut third).is_pending());
+        assert!(request(100_000, 60).now_or_never().unwrap().is_none(), "the queue should be full");
+        assert!(request(1_000, 60).now_or_never().unwrap().is_some());
+        drop(first);
+        assert!(second.await.is_some() && third.await.is_some());
+    }
+}

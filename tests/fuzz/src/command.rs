@@ -365,8 +365,8 @@ fn etcd_steps() -> Vec<Step> {
             steps.push(Step::Apply(1, write(number, None, Op::Etcd(Box::new(request)).into())));
         }
         steps.push(Step::Flush);
-        for number in (&mut numbers).take(2) {
-            steps.push(Step::Apply(5_000, write(number, None, Op::ExpireDue.into())));
+        for number in (&mut numbers).take(3) {
+            steps.push(Step::Apply(1_400, write(number, None, Op::ExpireDue.into())));
         }
         steps.extend([Step::Apply(1, Command::Seal), Step::Reopen]);
     }

@@ -2,9 +2,10 @@
 
 use super::{EtcdClient, bytes, etcd_cluster};
 use crate::support::{await_one_leader, poll_until};
-use futures::future::try_join_all;
+use futures::future::{join_all, try_join_all};
 use futures::stream;
 use mareedb_api::etcd as pb;
+use pb::watch_create_request::FilterType;
 use std::time::Duration;
 use tonic::{Code, Request, Status};
 
@@ -41,6 +42,22 @@ async fn a_burst_waits_for_its_slots_and_each_writer_reads_its_write() {
     for number in 0..60 {
         write_and_read(number).await.unwrap();
     }
+    each_lease_ends_in_its_own_revision(&clients[0]).await;
+}
+
+/// ETCD-13
+async fn each_lease_ends_in_its_own_revision(client: &EtcdClient) {
+    let (key, range_end, filters) = (bytes("leased/"), bytes("leased0"), vec![FilterType::Noput.into()]);
+    let mut watch =
+        client.watch(pb::WatchCreateRequest { key, range_end, filters, ..Default::default() }).await.unwrap();
+    assert!(watch.next().await.created);
+    // On a slow machine, a lease may end before it gets its key.
+    let leased = join_all((1..=300).map(|id| put_leased(client, id, 3))).await.iter().flatten().count();
+    let mut revisions = Vec::new();
+    while revisions.len() < leased {
+        revisions.extend(watch.next().await.events.into_iter().map(|event| event.kv.unwrap().mod_revision));
+    }
+    assert!(leased > 1 && revisions.is_sorted_by(|earlier, later| earlier < later), "{revisions:?}");
 }
 
 async fn calls_that_require_a_leader_fail(client: &EtcdClient) {
@@ -104,4 +121,29 @@ async fn a_revision_above_the_watch_budget_is_one_message() {
     assert_eq!((response.events.len(), response.fragment), (KEYS, false));
     assert!(response.events.iter().all(|event| event.prev_kv.as_ref().unwrap().value == value));
     assert_eq!(watch.next().await.events.len(), 1);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "runs in ./test --long"]
+async fn a_watch_receives_a_million_deletions_as_one_message_in_little_memory() {
+    let testbed = etcd_cluster(1, "[limits]\ntxn_operations_max = 4000\nmemory_bytes = 536870912\n").await;
+    let node = &testbed.cluster.nodes[0];
+    let client = EtcdClient::new(node.etcd());
+    for batch in 0..250 {
+        let put = |number| pb::PutRequest { key: format!("a/{batch:03}/{number:04}").into(), ..Default::default() };
+        let op = |put| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put)) };
+        let success = (0..4_000).map(put).map(op).collect();
+        client.kv().txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+    }
+    let create = pb::WatchCreateRequest { key: bytes("a"), range_end: bytes("b"), prev_kv: true, ..Default::default() };
+    let mut watch = client.watch(create).await.unwrap();
+    assert!(watch.next().await.created);
+    let mut all = Request::new(pb::DeleteRangeRequest { key: bytes("a"), range_end: bytes("b"), prev_kv: false });
+    all.set_timeout(crate::support::TIMEOUT);
+    client.kv().delete_range(all).await.unwrap();
+    let response = watch.responses.message().await.unwrap().unwrap();
+    assert_eq!((response.events.len(), response.fragment), (1_000_000, false));
+    let status = std::fs::read_to_string(format!("/proc/{}/status", node.daemon_pid("gatewayd").unwrap())).unwrap();
+    let peak = status.split_whitespace().skip_while(|word| *word != "VmHWM:").nth(1).unwrap();
+    assert!(peak.parse::<u64>().unwrap() < 160 << 10, "gatewayd has used {peak} KiB");
 }

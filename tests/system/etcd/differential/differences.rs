@@ -6,7 +6,7 @@
 //! - Requests above a limit that only Maree-DB has, such as the size of a key or a TTL of ten years.
 //! - Leases that expire with keys, and periodic progress notifications, because both depend on timing.
 //! - Progress requests while a watch waits for a future revision, because they get no response.
-//! - More than 12 keys, because etcd's sort is not stable beyond that.
+//! - Sorts of more than 12 keys with ties, because etcd's sort is not stable beyond that.
 //!
 //! Of a lease id that the server chooses, only the sign is compared.
 
@@ -58,11 +58,6 @@ pub(super) fn normalize_watch(mut response: pb::WatchResponse) -> Vec<pb::WatchR
         pb::WatchResponse { header: Some(header), events: events.to_vec(), ..response.clone() }
     };
     events.chunk_by(|a, b| revision_of(a) == revision_of(b)).map(single).collect()
-}
-
-/// Maree-DB sends the events of a revision in key order, and etcd in the order of the operations.
-pub(super) fn sort_events_by_key(response: &mut pb::WatchResponse) {
-    response.events.sort_by_key(|event| event.kv.as_ref().map(|kv| (kv.mod_revision, kv.key.clone())));
 }
 
 /// Only in etcd, a compacted watch blocks progress responses until it is canceled. The test cancels it on both servers.

@@ -130,7 +130,7 @@ impl Generator {
         bounds.into()
     }
 
-    fn range(&mut self) -> pb::RangeRequest {
+    pub(super) fn range(&mut self) -> pb::RangeRequest {
         let (key, range_end) = self.span(20);
         pb::RangeRequest {
             key,
@@ -206,6 +206,18 @@ impl Generator {
 
     fn comparable_txn(&mut self) -> pb::TxnRequest {
         std::iter::repeat_with(|| self.txn(2)).find(|txn| !differences::is_excluded(txn)).unwrap()
+    }
+
+    /// Returns a transaction that creates a revision unless it is rejected.
+    pub(super) fn writing_txn(&mut self) -> pb::TxnRequest {
+        let candidate = || {
+            let requests = [Request::RequestTxn(self.txn(1)), Request::RequestPut(self.plain_put())];
+            pb::TxnRequest {
+                success: requests.map(|it| pb::RequestOp { request: Some(it) }).into(),
+                ..Default::default()
+            }
+        };
+        std::iter::repeat_with(candidate).find(|txn| !differences::is_excluded(txn)).unwrap()
     }
 
     /// Returns a value that is too large, or a transaction near the limit on operations.

@@ -7,6 +7,7 @@ mod calls;
 mod coverage;
 mod differences;
 mod generator;
+mod scale;
 mod watches;
 
 use super::{EtcdClient, etcd_cluster};
@@ -108,8 +109,10 @@ impl Round<'_> {
         assert!(
             expected == actual,
             "the responses differ at revision {revision}, compacted at {compacted}\n\
-             request:  {:.20000}\netcd:     {expected:?}\nMaree-DB: {actual:?}",
+             request:  {:.20000}\netcd:     {:.20000}\nMaree-DB: {:.20000}",
             format!("{request:?}"),
+            format!("{expected:?}"),
+            format!("{actual:?}"),
         );
     }
 }

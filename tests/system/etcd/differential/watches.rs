@@ -104,7 +104,7 @@ impl Watches {
         response
     }
 
-    fn record(&mut self, mut response: pb::WatchResponse) {
+    fn record(&mut self, response: pb::WatchResponse) {
         let watch_id = response.watch_id;
         if differences::blocks_progress(&response) {
             self.start_cancel(watch_id);
@@ -113,9 +113,6 @@ impl Watches {
             self.canceling.remove(&watch_id);
         } else if response.created {
             self.active.insert(watch_id);
-        }
-        if self.server == Server::Etcd {
-            differences::sort_events_by_key(&mut response);
         }
         self.received.extend(differences::normalize_watch(response));
     }

@@ -1,6 +1,6 @@
 //! Divides the node's memory among the gateway's budgets (ADR 53).
 
-use super::sizes::memory_bytes;
+use super::sizes::{etcd_key_bytes_max, memory_bytes};
 use mareedb_config::Config;
 
 /// The memory for which the default caches are sized.
@@ -50,7 +50,7 @@ impl Budgets {
         let memory = size(memory_bytes(config));
         let own = memory.min(USEFUL_BYTES_MAX) - OTHERS_BYTES * memory.min(STANDARD_BYTES) / STANDARD_BYTES;
         let (body, page) =
-            (body_bytes_max(config), size(limits.value_bytes_max + limits.key_bytes_max).max(PAGE_BYTES));
+            (body_bytes_max(config), size(limits.value_bytes_max + etcd_key_bytes_max(limits)).max(PAGE_BYTES));
         let event = body.max(PAGE_BYTES);
         Budgets {
             requests: (own / 12).clamp(2 * body, 16 * body),

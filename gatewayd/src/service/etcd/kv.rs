@@ -182,13 +182,11 @@ impl EtcdService {
         delivery: Delivery,
         deadline: Instant,
     ) -> Result<Listed<Results>, EtcdError> {
-        let (fresh, from) = match is_serializable {
-            true => (ReadConsistency::Local, self.serializable_from(deadline).await?),
-            false => (ReadConsistency::Linearizable, ReadFrom::Quorum),
-        };
+        let fresh = if is_serializable { ReadConsistency::Local } else { ReadConsistency::Linearizable };
         let is_get = !is_serializable && matches!(&steps[..], [Step::Range(one)] if one.span.single_key().is_some());
         let (steps, mut permit) = self.router.authorize(caller, operation, steps, fresh, deadline).await?;
         let slot = self.admit(if is_get { Kind::Get } else { Kind::Other }, deadline).await?;
+        let from = if is_serializable { self.serializable_from(deadline).await? } else { ReadFrom::Quorum };
         let executed = read::execute(self, &steps, from, deadline).await;
         if let Ok(executed) = &executed {
             permit.set_executed_steps(&executed.results);

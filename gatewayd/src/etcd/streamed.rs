@@ -99,7 +99,7 @@ enum Framing {
 
 impl Framing {
     async fn template(self, method: &str, reply: Reply, lists: &mut Lists) -> Result<Template, EtcdError> {
-        let sizes = if self == Framing::RangeStream { Vec::new() } else { lists.measure().await? };
+        let sizes = if self == Framing::Message { lists.measure().await? } else { Vec::new() };
         let (mut framed, mut out) = (Vec::new(), Template::default());
         reply.append_to(&mut framed);
         let message = &framed[PREFIX_BYTES..];

@@ -162,3 +162,25 @@ impl Router {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use mareedb_ipc::wire::Revision;
+    use mareedb_ipc::wire::stable::command::Item;
+
+    #[test]
+    fn release_0_3_is_asked_for_one_key_at_a_time_and_for_the_values_to_measure() {
+        let (span, at) = (Span::new("a".into(), "z".into()), Revision(7));
+        let page = PageQuery { span, revision: Some(at), limit: 9, keys_only: true, counts: false };
+        let query = ScanQuery { keys: vec!["c".into(), "b".into()], ..first_page(page) };
+        let sent = to_level_4(&query);
+        assert_eq!((sent.span.single_key(), sent.revision, sent.keys_only), (query.keys.first(), Some(at), false));
+
+        let (key, value, by) = ("c".into(), "123".into(), String::new());
+        let items = vec![Item { key, value, create_revision: at, mod_revision: at, version: 1, expiry: None, by }];
+        let found = from_level_4(&query, Page { items, count: 1, next: None, newest: at, applied_index: 1 });
+        assert!(found.page.items[0].value.is_empty());
+        assert_eq!((found.value_bytes, found.page.next.as_ref()), (vec![3], query.keys.last()));
+    }
+}

@@ -49,6 +49,13 @@ async fn fill(client: &EtcdClient, step: usize) {
     }
 }
 
+async fn range_stream(client: &EtcdClient, request: pb::RangeRequest) -> tonic::Streaming<pb::RangeStreamResponse> {
+    let mut grpc = tonic::client::Grpc::new(client.channel.clone()).max_decoding_message_size(2 << 20);
+    grpc.ready().await.unwrap();
+    let (path, codec) = ("/etcdserverpb.KV/RangeStream".parse().unwrap(), tonic_prost::ProstCodec::default());
+    grpc.server_streaming(tonic::Request::new(request), path, codec).await.unwrap().into_inner()
+}
+
 /// Starts a Range whose response is not read yet.
 async fn start_list(raw: &RawGrpc) -> http::Response<h2::RecvStream> {
     let (response, mut request) = raw.start("/etcdserverpb.KV/Range").await;
@@ -67,9 +74,9 @@ async fn assert_same_range(ours: &EtcdClient, theirs: &EtcdClient, request: pb::
     let expected = theirs.kv().range(request.clone()).await.unwrap().into_inner();
     assert!(found == pb::RangeResponse { header: found.header, ..expected }, "{request:?}");
 
-    let mut stream = ours.kv().max_decoding_message_size(2 << 20).range_stream(request.clone()).await.unwrap();
+    let mut stream = range_stream(ours, request.clone()).await;
     let mut merged = pb::RangeResponse::default();
-    while let Some(message) = stream.get_mut().message().await.unwrap() {
+    while let Some(message) = stream.message().await.unwrap() {
         assert_eq!((merged.header, merged.more, merged.count), (None, false, 0), "only the last message has these");
         merged.merge(&message.range_response.unwrap().encode_to_vec()[..]).unwrap();
     }
@@ -231,7 +238,7 @@ async fn access_2_a_streamed_response_ends_with_its_permission() {
     run_as_root(node, "auth close");
     let anna = EtcdClient::secured(node.etcd(), &ca.security(token(&secret)).unwrap());
     fill(&anna, 2_000).await;
-    let stream = anna.kv().range_stream(range("big/")).await.unwrap().into_inner();
+    let stream = range_stream(&anna, range("big/")).await;
     run_as_root(node, "user remove anna");
     let rest = futures::TryStreamExt::try_collect::<Vec<_>>(stream).await;
     assert_eq!(rest.map(drop).unwrap_err().code(), Code::Unauthenticated);

@@ -133,6 +133,14 @@ impl DiskSpace {
         reports.retain(|name, _| is_member(name));
     }
 
+    /// Returns the space that every member has for the history of a delete, or `None` if all stored data would fit. The
+    /// history of very short keys can be several times as large as they are in a table.
+    pub(crate) fn scarce_bytes(&self) -> Option<u64> {
+        let (local, reports) = (self.local(), self.reports.read());
+        let spaces = reports.values().map(|report| report.estimate(local)).chain([local]);
+        spaces.filter(|space| (1..space.used.saturating_mul(4)).contains(&space.free)).map(|space| space.free / 2).min()
+    }
+
     /// Whether any member has less free space than its reserve for puts.
     pub(crate) fn is_any_low(&self) -> bool {
         let (local, reports) = (self.local(), self.reports.read());

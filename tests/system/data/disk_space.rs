@@ -1,7 +1,9 @@
 //! Tests that disk usage tracks the amount of live data.
 
 use super::{client_at, cluster, run_ok};
+use crate::etcd::{EtcdClient, serving_etcd};
 use crate::support::{TestCluster, healthy, poll_until, test_cluster};
+use mareedb_api::etcd as pb;
 use mareedb_client::{Client, Error, ErrorCode, prefix};
 use mareedb_testbed::cluster::Node;
 use mareedb_testbed::disk::Disk;
@@ -56,7 +58,7 @@ async fn idle_partitions_reclaim_the_space_of_deleted_keys_and_retained_history(
 
 /// Starts a node on a new file system in `dir` that has `free_bytes` of free space. Returns `None` if file systems
 /// cannot be mounted. The caller must drop the cluster before the disk.
-async fn node_on_small_disk(dir: &Path, free_bytes: u64) -> Option<(Disk, TestCluster)> {
+async fn node_on_small_disk(dir: &Path, free_bytes: u64, has_etcd: bool) -> Option<(Disk, TestCluster)> {
     if !Disk::is_available(dir) {
         eprintln!("SKIPPED: mounting a file system needs root");
         return None;
@@ -68,14 +70,14 @@ async fn node_on_small_disk(dir: &Path, free_bytes: u64) -> Option<(Disk, TestCl
     std::fs::write(&node.config, config.replace(node.data.to_str().unwrap(), data.to_str().unwrap())).unwrap();
     node.data = data;
     disk.fill(free_bytes).unwrap();
-    let testbed = healthy(testbed).await;
+    let testbed = if has_etcd { serving_etcd(testbed).await } else { healthy(testbed).await };
     Some((disk, testbed))
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn deletes_free_space_after_another_program_has_filled_the_disk() {
     let dir = tempfile::tempdir().unwrap();
-    let Some((disk, testbed)) = node_on_small_disk(dir.path(), u64::MAX / 2).await else { return };
+    let Some((disk, testbed)) = node_on_small_disk(dir.path(), u64::MAX / 2, false).await else { return };
     let (node, db) = (&testbed.cluster.nodes[0], client_at(&testbed, 0));
     fill(&db, "live/", 1).await.unwrap();
     fill(&db, "old/", 72).await.unwrap();
@@ -93,7 +95,7 @@ async fn deletes_free_space_after_another_program_has_filled_the_disk() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_node_that_has_filled_its_disk_accepts_deletes_and_then_puts_again() {
     let dir = tempfile::tempdir().unwrap();
-    let Some((_disk, testbed)) = node_on_small_disk(dir.path(), 200 * MIB).await else { return };
+    let Some((_disk, testbed)) = node_on_small_disk(dir.path(), 200 * MIB, false).await else { return };
     let (node, db) = (&testbed.cluster.nodes[0], client_at(&testbed, 0));
 
     let error = fill(&db, "old/", 600).await.unwrap_err();
@@ -106,4 +108,25 @@ async fn a_node_that_has_filled_its_disk_accepts_deletes_and_then_puts_again() {
     assert_eq!(db.count(prefix("")).await, Ok(0));
     poll_until(async || db.put("first", "").await.map_err(|error| error.to_string())).await;
     fill(&db, "new/", 24).await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_etcd_delete_whose_history_would_not_fit_is_rejected() {
+    let dir = tempfile::tempdir().unwrap();
+    let Some((disk, testbed)) = node_on_small_disk(dir.path(), u64::MAX / 2, true).await else { return };
+    let client = EtcdClient::new(testbed.cluster.nodes[0].etcd());
+    // Long keys have the most history for their size.
+    for batch in 0..110 {
+        let put = |number| pb::PutRequest { key: format!("{batch:03}{number:4000}").into(), ..Default::default() };
+        let success =
+            (0..100).map(|it| pb::RequestOp { request: Some(pb::request_op::Request::RequestPut(put(it))) }).collect();
+        client.kv().txn(pb::TxnRequest { success, ..Default::default() }).await.unwrap();
+    }
+    disk.fill(90 * MIB).unwrap();
+    poll_until(async || client.put("probe", "").await.err().ok_or("the disk still has space".to_owned())).await;
+
+    let below = |end: &'static str| pb::DeleteRangeRequest { key: "0".into(), range_end: end.into(), prev_kv: false };
+    let error = client.kv().delete_range(below("2")).await.unwrap_err();
+    assert!(error.message().contains("too little disk space"), "{error}");
+    assert_eq!(client.kv().delete_range(below("001")).await.unwrap().into_inner().deleted, 100);
 }

@@ -221,6 +221,9 @@ impl EtcdService {
             // Boxed, because it is rare and would make the future of every write larger.
             history = Box::pin(read_history(&mut snapshot, &mut steps)).await?;
         }
+        if super::delete_space::deleted_ranges(&steps).next().is_some() {
+            Box::pin(self.check_delete_space(caller, operation, &steps, deadline)).await?;
+        }
         let request = EtcdRequest::Steps { steps, restriction };
         let (EtcdResult::Steps(results), revision) = self.write(caller, operation, request, deadline).await? else {
             return Err(EtcdError::TimedOut);

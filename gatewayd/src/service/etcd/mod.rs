@@ -4,6 +4,7 @@ mod auth;
 mod cluster;
 mod concurrency;
 mod convert;
+mod delete_space;
 mod error;
 mod freshness;
 mod kv;

@@ -1,6 +1,6 @@
 use super::flush::RUNS_MAX;
 use super::*;
-use lsm_tree::{AbstractTree, Guard, SequenceNumberCounter};
+use lsm_tree::{AbstractTree, SequenceNumberCounter};
 use mareedb_ipc::wire::Revision;
 use proptest::prelude::*;
 use std::collections::{BTreeMap, BTreeSet};
@@ -132,7 +132,7 @@ fn check_against_a_map(steps: &[[u8; 4]]) {
     // A node can be rolled back to an earlier release.
     let library = open_with_library(&dir);
     library.compact(Arc::new(lsm_tree::compaction::Leveled::default().with_l0_threshold(1)), 0).unwrap();
-    assert_eq!(library.iter(u64::MAX, None).map(|it| it.key().unwrap()).count(), map.len());
+    assert_eq!(library.len(u64::MAX, None).unwrap(), map.len());
     for (key, value) in map {
         assert_eq!(library.get(key, u64::MAX).unwrap().unwrap(), value);
     }
@@ -280,7 +280,7 @@ fn staged_parts_are_invisible_and_temporary_until_their_batch_is_complete() {
     engine.publish(seqno);
     assert_eq!(pairs(&engine.snapshot()).len(), 40);
     // A crash before the flush runs no destructors.
-    std::mem::forget(engine);
+    let _crashed = std::mem::ManuallyDrop::new(engine);
     assert_eq!((pairs(&try_open(&dir).unwrap().snapshot()), files(&dir)), (vec![], 0));
 }
 

@@ -23,6 +23,9 @@ use tokio::time::Instant;
 /// The timeout of a request without `grpc-timeout`, as in an etcd with default settings.
 const DEFAULT_TIMEOUT_MS: u64 = 7_000;
 
+/// A large request has reserved memory for which others may be waiting, so its body must keep arriving.
+const UPLOAD_PAUSE_MAX: Duration = Duration::from_secs(5);
+
 /// Converts the error of a [`Metered`] body.
 fn body_error(status: tonic::Status) -> EtcdError {
     ApiError::from_status(&status).map_or_else(|| EtcdError::Other(status.code(), status.message().into()), Into::into)
@@ -96,7 +99,13 @@ impl Exchange<'_> {
         let until = Instant::now() + Duration::from_millis(router.config.limits.timeout_ms_max);
         let (mut decoder, mut found, mut received) = (self.decoder(&mut request), None, 0);
         let mut body = Metered::request(request, None, until).into_body();
-        while let Some(frame) = body.frame().await {
+        let mut is_large = false;
+        loop {
+            let frame = match is_large {
+                true => tokio::time::timeout(UPLOAD_PAUSE_MAX, body.frame()).await.map_err(|_| EtcdError::TimedOut)?,
+                false => body.frame().await,
+            };
+            let Some(frame) = frame else { break };
             let data = frame.map_err(body_error)?.into_data().unwrap_or_default();
             received += data.len();
             decoder.push(&data);
@@ -113,6 +122,7 @@ impl Exchange<'_> {
                 None => 0,
             };
             let bytes = expected.max(held) + decoder.element_bytes();
+            is_large = bytes > SMALL_BYTES;
             ticket = queue.cover(ticket, bytes, held, deadline).await.ok_or(EtcdError::TooManyRequests)?;
             if found.is_none() {
                 decoder.expect(expected);

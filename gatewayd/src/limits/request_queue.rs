@@ -32,9 +32,16 @@ impl RequestQueue {
         RequestQueue { budget, waiting: ByteBudget::new(waiting_bytes), lanes: Default::default() }
     }
 
+    /// Returns how much of the budget may be in use. An eighth is left to native requests, which cannot wait, and large
+    /// requests leave another eighth to small ones.
+    fn share(&self, is_large: bool) -> usize {
+        self.budget.max() - self.budget.max() / if is_large { 4 } else { 8 }
+    }
+
     /// Admits a request of unknown size, unless both budgets are full.
     pub(crate) fn enter(&self) -> Option<Ticket> {
-        let admitted = self.budget.reserve_request().map(|capacity| Ticket { capacity, bytes: Some(0) });
+        let capacity = self.budget.reserve_request().filter(|capacity| capacity.grow_within(0, self.share(false)));
+        let admitted = capacity.map(|capacity| Ticket { capacity, bytes: Some(0) });
         admitted.or_else(|| Some(Ticket { capacity: self.waiting.reserve_request()?, bytes: None }))
     }
 
@@ -47,13 +54,12 @@ impl RequestQueue {
         received: usize,
         deadline: Instant,
     ) -> Option<Ticket> {
-        // Large requests leave an eighth of the budget to small ones.
         let is_large = bytes > SMALL_BYTES;
-        let max = self.budget.max() - if is_large { self.budget.max() / 8 } else { 0 };
+        let max = self.share(is_large);
         let (bytes, lane) = (bytes.min(max - OVERHEAD_BYTES), &self.lanes[usize::from(is_large)]);
         let fits = match ticket.bytes {
             Some(0) => lane.try_lock().is_ok() && ticket.capacity.grow_within(bytes, max),
-            Some(covered) => ticket.capacity.grow(bytes.saturating_sub(covered)),
+            Some(covered) => bytes <= covered || ticket.capacity.grow_within(bytes - covered, max),
             None => false,
         };
         if fits {
@@ -77,6 +83,13 @@ mod tests {
     use futures::{FutureExt, poll};
     use std::pin::pin;
     use std::time::Duration;
+
+    #[test]
+    fn a_burst_leaves_room_for_native_requests() {
+        let queue = RequestQueue::new(ByteBudget::new(1_000_000), 150_000);
+        let _tickets: Vec<_> = std::iter::from_fn(|| queue.enter()).collect();
+        assert!(queue.budget.reserve_request().unwrap().grow(100_000));
+    }
 
     #[tokio::test]
     async fn large_requests_wait_in_order_while_small_ones_pass() {

@@ -219,7 +219,8 @@ impl EtcdService {
         if steps.iter().any(|step| matches!(step, Step::Historical { .. })) {
             let _slot = self.admit(Kind::Other, deadline).await?;
             // Boxed, because it is rare and would make the future of every write larger.
-            history = Box::pin(read_history(&mut snapshot, &mut steps)).await?;
+            let read = Box::pin(tokio::time::timeout_at(deadline, read_history(&mut snapshot, &mut steps)));
+            history = read.await.map_err(|_| EtcdError::TimedOut)??;
         }
         if super::delete_space::deleted_ranges(&steps).next().is_some() {
             Box::pin(self.check_delete_space(caller, operation, &steps, deadline)).await?;

@@ -197,9 +197,11 @@ impl EtcdService {
         deadline: Instant,
     ) -> Result<Listed<pb::LeaseLeasesResponse>, EtcdError> {
         self.allow_leases(caller, "etcd_leases", Requirement::EtcdAnyKey, deadline).await?;
-        let _slot = self.admit(Kind::Other, deadline).await?;
+        let slot = self.admit(Kind::Other, deadline).await?;
         let mut snapshot = Snapshot::new(self, ReadFrom::Quorum, deadline);
         let header = self.header(snapshot.revision().await?);
+        // A long list may have to wait for memory.
+        drop(slot);
         Ok(self.visible_leases(caller, snapshot).await?.map(|leases| pb::LeaseLeasesResponse { header, leases }))
     }
 

@@ -74,7 +74,8 @@ impl EtcdService {
         let (mut found, mut next, mut memory) = (Vec::new(), Some(0), None::<Charge>);
         while let Some(from) = next {
             if found.len() >= PAGE_LEASES as usize && memory.is_none() {
-                memory = Some(self.router.streams.sort(ALL_LEASES_BYTES).await);
+                let turn = tokio::time::timeout_at(snapshot.deadline(), self.router.streams.sort(ALL_LEASES_BYTES));
+                memory = Some(turn.await.map_err(|_| EtcdError::TooManyRequests)?);
             }
             let page = self.leases_from(from, PAGE_LEASES, snapshot.deadline()).await?;
             next = page.last().and_then(|last| last.id.checked_add(1));

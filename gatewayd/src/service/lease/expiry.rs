@@ -6,7 +6,7 @@ use futures::future::join_all;
 use mareedb_ipc::planted;
 use mareedb_ipc::wire::stable::command::{Op, OpResult, WATCH_LEVEL};
 use mareedb_ipc::wire::stable::local_query::{LocalQuery, LocalQueryKind, LocalQueryResponse, ReplicaStatus};
-use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId};
+use mareedb_ipc::wire::{ETCD_GROUP, FIRST_DATA_GROUP, GroupId};
 use mareedb_ipc::world::wall_ms;
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -78,7 +78,9 @@ pub(crate) async fn expire_due(router: &Router, part: &PartitionRef) {
 /// A proposal only triggers a check. The state machine decides what expires, so a stalled or deposed leader cannot
 /// expire anything early (LEASE-1).
 pub(crate) async fn run_expiry(service: Arc<LeaseService>) {
-    tokio::join!(biased; poll_expiries(&service.router), adopted::run_adopted_expiry(&service, POLL_INTERVAL));
+    // A backlog in one key space must not delay the other.
+    let [native, etcd] = [false, true].map(|is_etcd| poll_expiries(&service.router, is_etcd));
+    tokio::join!(biased; native, etcd, adopted::run_adopted_expiry(&service, POLL_INTERVAL));
 }
 
 /// Estimates when a partition's last entry was written, which may be up to one poll before this node noticed it.
@@ -92,13 +94,14 @@ fn last_entry_at(group: GroupId, status: &ReplicaStatus) -> Instant {
     now.checked_sub(age.min(POLL_INTERVAL)).unwrap_or(now)
 }
 
-async fn poll_expiries(router: &Router) {
+async fn poll_expiries(router: &Router, is_etcd: bool) {
     // Each partition's expiry clock and the time at which it reached that value.
     let mut clocks: BTreeMap<GroupId, (u64, Instant)> = BTreeMap::new();
     loop {
-        let (all, stagger) = (expiring(router).await, stagger(router));
+        let all = if is_etcd && !router.leads(ETCD_GROUP) { Vec::new() } else { expiring(router).await };
+        let stagger = stagger(router);
         let (mut next_poll, mut expiries) = (Instant::now() + POLL_INTERVAL, Vec::new());
-        for (part, status) in all {
+        for (part, status) in all.into_iter().filter(|(part, _)| part.group.is_etcd() == is_etcd) {
             let Some(due_ms) = status.due_ms.filter(|_| !planted("expiry-not-proposed")) else {
                 continue;
             };

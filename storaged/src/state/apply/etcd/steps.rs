@@ -26,6 +26,8 @@ use mareedb_ipc::wire::stable::expiry::Expiry;
 
 /// Maximum encoded size of a step's result without its items.
 const RESULT_BYTES: usize = 16;
+/// A gateway that is short of memory may drop a larger outcome, and read its items from the history.
+const HELD_RESULT_BYTES: usize = 16 << 10;
 /// Maximum size of an item in etcd's encoding, without its key and value.
 const RESPONSE_ITEM_BYTES: u64 = 56;
 
@@ -219,8 +221,8 @@ fn run(batch: &mut Batch, step: &Step, budget: &mut Budget) -> Result<StepResult
     // ETCD-12: a compaction may follow before the gateway has started to read.
     let held = match (step, &result) {
         (Step::Historical { revision, .. }, _) => revision.ok(),
-        (_, StepResult::Deferred { .. }) => Some(Revision(batch.state.clock.0 - 1)),
-        _ => None,
+        (_, StepResult::Keys(_)) if budget.result_bytes < HELD_RESULT_BYTES => None,
+        _ => Some(Revision(batch.state.clock.0 - 1)),
     };
     batch.held = batch.held.into_iter().chain(held).min();
     Ok(result)

@@ -88,7 +88,7 @@ fn detects_an_unsynced_file_list() {
 
 #[test]
 fn detects_an_unsynced_current_file() {
-    assert_detected("current", |path| path.ends_with("/current") || path.contains("/.tmp"));
+    assert_detected("current", |path| path.ends_with("/current.new"));
 }
 
 #[test]

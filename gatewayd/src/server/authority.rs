@@ -2,7 +2,8 @@
 //! use the header, and its clients send URLs, socket paths, lists of addresses or nothing.
 //!
 //! The replacement has one byte and is indexed in the same way as the original. hyper's HPACK table (RFC 7541) therefore
-//! keeps the entries of the client's table at the same indexes. Malformed input is passed on for hyper to reject.
+//! keeps the entries of the client's table at the same indexes, unless an empty value is indexed in a
+//! completely full table. Malformed input is passed on for hyper to reject.
 
 use crate::grpc::fast_path::frames::{self, HEADER_BYTES, Header, PAYLOAD_BYTES_MAX, flag, kind};
 use crate::grpc::fast_path::headers::{Reader, STATIC_MAX};

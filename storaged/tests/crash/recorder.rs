@@ -78,8 +78,6 @@ pub struct Recorder {
     live: Files,
     next: Id,
     fds: BTreeMap<c_int, Opened>,
-    /// Device and inode of the files that tempfile will rename without being intercepted.
-    temporary: BTreeMap<(Id, String), (u64, u64)>,
     /// The scheduled failures, if any.
     pub fault_plan: Option<FaultPlan>,
     /// Number of calls that have failed.
@@ -112,7 +110,6 @@ impl Recorder {
             live,
             next,
             fds: BTreeMap::new(),
-            temporary: BTreeMap::new(),
             fault_plan: None,
             failed: 0,
             partial: false,
@@ -122,7 +119,6 @@ impl Recorder {
 
     /// Finishes recording, and checks that no change was missed.
     pub fn finish(mut self) -> History {
-        self.find_renames();
         self.live.check(&self.root);
         self.history
     }
@@ -176,33 +172,6 @@ impl Recorder {
         None
     }
 
-    /// Records the renames that tempfile has made.
-    fn find_renames(&mut self) {
-        let gone: Vec<(Id, String, (u64, u64))> = self
-            .temporary
-            .iter()
-            .filter(|((dir, name), _)| {
-                let path = self.path_of(*dir).map(|path| path.join(name));
-                path.is_some_and(|path| inode_of(&path).is_none())
-            })
-            .map(|((dir, name), inode)| (*dir, name.clone(), *inode))
-            .collect();
-        for (dir, name, inode) in gone {
-            self.temporary.remove(&(dir, name.clone()));
-            let Some(path) = self.path_of(dir) else {
-                continue;
-            };
-            let to = std::fs::read_dir(path)
-                .expect("failed to list the directory")
-                .flatten()
-                .find(|entry| inode_of(&entry.path()) == Some(inode))
-                .map(|entry| entry.file_name().to_string_lossy().into_owned());
-            if let Some(to) = to {
-                self.apply(Op::Rename(dir, name, to));
-            }
-        }
-    }
-
     /// Counts a mutating call, and returns an error if the call is scheduled to fail.
     fn inject_fault(&mut self) -> Result<(), c_int> {
         let Some(fault_plan) = &mut self.fault_plan else {
@@ -222,7 +191,6 @@ impl Recorder {
     }
 
     pub(crate) fn before_open(&mut self, at: c_int, path: &Path, flags: c_int) -> Result<(), c_int> {
-        self.find_renames();
         if flags & O_CREAT != 0 && self.resolve(at, path).is_some() && self.find(at, path).is_none() {
             return self.inject_fault();
         }
@@ -245,11 +213,6 @@ impl Recorder {
             (None, Some(name)) if flags & O_CREAT != 0 => {
                 let id = self.next;
                 self.next += 1;
-                if name.starts_with(".tmp")
-                    && let Some(inode) = inode_of_fd(fd)
-                {
-                    self.temporary.insert((dir, name.clone()), inode);
-                }
                 self.apply(Op::Create(dir, name, id));
                 id
             }
@@ -278,7 +241,6 @@ impl Recorder {
         if !self.is_tracked(fd) {
             return Ok(len);
         }
-        self.find_renames();
         match self.inject_fault() {
             Err(libc::ENOSPC) if len > 1 && !self.partial => {
                 // Write half of the data, and fail the call for the rest.
@@ -317,7 +279,6 @@ impl Recorder {
         if !self.is_tracked(fd) {
             return Ok(());
         }
-        self.find_renames();
         self.inject_fault()?;
         let id = self.fds[&fd].id;
         let skipped = self.skip_sync.is_some_and(|skip_sync| {
@@ -332,7 +293,6 @@ impl Recorder {
     }
 
     pub(crate) fn before_change(&mut self, call: &Call) -> Result<(), c_int> {
-        self.find_renames();
         let watched = match call {
             Call::Rename(from, _) => self.find(AT_FDCWD, from).is_some(),
             Call::Remove(..) => false,
@@ -354,7 +314,6 @@ impl Recorder {
             }
             Call::Remove(at, path) => {
                 if let Some((dir, Some(name))) = self.resolve(*at, path) {
-                    self.temporary.remove(&(dir, name.clone()));
                     self.apply(Op::Remove(dir, name));
                 }
             }

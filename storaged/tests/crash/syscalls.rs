@@ -1,9 +1,8 @@
 //! Intercepts the C library functions that modify files, and reports the calls to a [`Recorder`].
 //!
 //! The test executable defines these functions, so the linker prefers them to the C library's. Each makes the system
-//! call and reports it to the thread's recorder, if any, which also captures the calls of lsm-tree. Some changes bypass
-//! these functions; tempfile, for example, renames with a raw system call. The recorder finds those by inspecting the
-//! directory, and its final check fails if it missed one.
+//! call and reports it to the thread's recorder, if any, which also captures the calls of lsm-tree. The recorder's
+//! final check fails if it has missed a change.
 //!
 //! No sync reaches the real disk, because the recorder tracks durability and no data has to outlive the test.
 

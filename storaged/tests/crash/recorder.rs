@@ -88,11 +88,6 @@ pub struct Recorder {
     pub skip_sync: Option<SkipSync>,
 }
 
-fn inode_of(path: &Path) -> Option<(u64, u64)> {
-    let meta = std::fs::symlink_metadata(path).ok()?;
-    Some((meta.dev(), meta.ino()))
-}
-
 fn inode_of_fd(fd: c_int) -> Option<(u64, u64)> {
     let meta = std::fs::metadata(format!("/proc/self/fd/{fd}")).ok()?;
     Some((meta.dev(), meta.ino()))

@@ -113,7 +113,7 @@ impl Recorder {
     }
 
     /// Finishes recording, and checks that no change was missed.
-    pub fn finish(mut self) -> History {
+    pub fn finish(self) -> History {
         self.live.check(&self.root);
         self.history
     }

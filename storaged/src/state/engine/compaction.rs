@@ -9,6 +9,7 @@ use super::table::{self, Layout, Table, family_fences, pair_bytes};
 use super::{Engine, Urgency};
 use crate::state::error::StoreError;
 use lsm_tree::InternalValue;
+use mareedb_ipc::world::now;
 use std::collections::BTreeSet;
 use xxhash_rust::xxh3::xxh3_64;
 
@@ -78,7 +79,8 @@ impl Engine {
         })?;
         let has_changed = self.with_levels(|levels| {
             let mut result = Ok(has_changed);
-            for job in compaction_policy::due(levels) {
+            let since_flush = now().saturating_duration_since(*self.flushed_at.lock());
+            for job in compaction_policy::due(levels, since_flush) {
                 match self.check_space(table::bytes(&job.inputs), Urgency::Normal) {
                     Ok(()) => return self.run(levels, job, Vec::new()).map(|()| true),
                     Err(error) => result = Err(error),

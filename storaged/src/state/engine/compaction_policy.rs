@@ -6,6 +6,7 @@
 
 use super::levels::{DEPTH, Levels, Run};
 use super::table::{FAMILIES, Table, bytes, family};
+use std::time::Duration;
 
 /// Unit tests scale all sizes down, so that small trees have several levels.
 const MIB: u64 = if cfg!(test) { 256 } else { 1 << 20 };
@@ -17,6 +18,9 @@ pub(super) const SMALL_TREE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 2 * M
 const SMALL_TREE_RUNS: usize = 4;
 /// The number of runs at which level 0 is compacted. Every lookup checks each of them.
 pub(super) const FLUSHED_RUNS: usize = if cfg!(test) { 3 } else { 8 };
+/// Level 0 is also compacted if it has this size when flushes pause, so that a burst leaves no work to later writes.
+const BURST_BYTES: u64 = 12 << 20;
+const BURST_PAUSE: Duration = Duration::from_secs(1);
 /// The size that a family may reach in level 1, which most compactions of level 0 rewrite.
 const FIRST_LEVEL_BYTES: u64 = 4 * MIB;
 /// Maximum number of tables that one compaction takes from a level other than 0.
@@ -62,13 +66,14 @@ fn merge_into(levels: &Levels, mut inputs: Vec<Table>, level: usize) -> Job {
 }
 
 /// Returns the compactions that are due, the most urgent first.
-pub(super) fn due(levels: &Levels) -> Vec<Job> {
+pub(super) fn due(levels: &Levels, since_flush: Duration) -> Vec<Job> {
     if bytes(levels.tables()) <= SMALL_TREE_BYTES {
         let is_due = levels.runs().filter(|run| !run.0.is_empty()).count() >= SMALL_TREE_RUNS;
         return Vec::from_iter(is_due.then(|| Job { inputs: levels.tables().cloned().collect(), level: DEPTH }));
     }
     let mut jobs = merges(levels);
-    if levels.flushed.len() >= FLUSHED_RUNS {
+    let has_burst_ended = since_flush >= BURST_PAUSE && bytes(&levels.flushed_tables()) >= BURST_BYTES;
+    if levels.flushed.len() >= FLUSHED_RUNS || has_burst_ended {
         let job = merge_into(levels, levels.flushed_tables(), 1);
         // Under sustained writes, level 1 must be drained first, or it would grow and be rewritten each time.
         let is_cheap = bytes(&job.inputs) <= 2 * bytes(&levels.flushed_tables());

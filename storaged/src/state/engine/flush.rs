@@ -10,6 +10,7 @@ use super::{Engine, Layer, Urgency};
 use crate::state::error::StoreError;
 use bytes::Bytes;
 use lsm_tree::{InternalValue, Slice, ValueType};
+use mareedb_ipc::world::now;
 use std::ops::Bound;
 
 /// Number of level 0 runs at which a flush compacts first. The file list stores that number in one byte.
@@ -81,6 +82,7 @@ impl Engine {
             return Ok(());
         }
         self.limit_runs()?;
+        *self.flushed_at.lock() = now();
         let levels = self.levels();
         // Every lookup checks the tables of level 0, so their filters are pinned. One that overlaps nothing moves to the
         // last level instead, where it stays for long.

@@ -31,6 +31,7 @@ use bytes::Bytes;
 use compaction_horizon::CompactionHorizon;
 use levels::{Levels, Run};
 use lsm_tree::Cache;
+use mareedb_ipc::world::now;
 use memtable::Memtable;
 use parking_lot::Mutex;
 use std::io;
@@ -93,6 +94,8 @@ pub(super) struct Engine {
     /// Replaced tables that snapshots may still read. Removing a file can take seconds, so readers never do it.
     obsolete: Mutex<Vec<Table>>,
     horizon: Mutex<CompactionHorizon>,
+    /// The start of the last flush.
+    flushed_at: Mutex<std::time::Instant>,
     /// Returns the free space on the directory's disk.
     free_bytes: fn(&Path) -> io::Result<u64>,
 }
@@ -123,6 +126,7 @@ impl Engine {
             compacting: Mutex::default(),
             obsolete: Mutex::default(),
             horizon: Mutex::default(),
+            flushed_at: Mutex::new(now()),
             free_bytes,
         })
     }

@@ -337,3 +337,12 @@ fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
     assert_eq!((stored(&engine.snapshot()), stored(&before).len()), ([key(0)].into(), 2));
     assert_eq!(engine.levels().tables().map(|table| table.tombstone_count()).sum::<u64>(), 1);
 }
+
+#[test]
+fn the_rest_of_a_burst_is_compacted_once_flushes_pause() {
+    let (engine, _dir) = create();
+    (0..2).for_each(|_| write_table(&engine, 0..7, Some(&vec![7; 1 << 20])));
+    let jobs =
+        [0, 5].map(|seconds| compaction_policy::due(&engine.levels(), std::time::Duration::from_secs(seconds)).len());
+    assert_eq!(jobs, [0, 1]);
+}

@@ -83,6 +83,18 @@ pub trait Disk {
     fn prefetch(&self, segment: u64) {
         let _ = segment;
     }
+    /// Appends to a segment's hint file, which is removed when the segment is renamed or deleted. Hints are a cache, so
+    /// any part of them may be lost.
+    fn append_hints(&mut self, segment: u64, bytes: &[u8]) {
+        let _ = (segment, bytes);
+    }
+
+    /// Returns a segment's hint file, or nothing if it cannot be read.
+    fn read_hints(&self, segment: u64) -> Vec<u8> {
+        let _ = segment;
+        Vec::new()
+    }
+
     /// Durably records in the `end` file that `batch` was acknowledged (LOG-10). On a full disk, the file may keep an
     /// earlier batch.
     ///

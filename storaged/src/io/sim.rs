@@ -30,6 +30,9 @@ pub struct SimDisk {
     capacity: Option<u64>,
     /// Content of the `end` file.
     saved_end: u64,
+    /// The hint file of each segment.
+    pub hints: BTreeMap<u64, Vec<u8>>,
+    read_bytes: Cell<usize>,
 }
 
 /// The outcome of a mutating call. A failed call may have taken partial effect.
@@ -83,6 +86,11 @@ impl SimDisk {
     /// Sets the capacity in bytes. It is enforced when segments are created or renamed.
     pub fn limit(&mut self, bytes: Option<u64>) {
         self.capacity = bytes;
+    }
+
+    /// Returns the number of bytes that were read from segments since the last call.
+    pub fn take_read_bytes(&self) -> usize {
+        self.read_bytes.take()
     }
 
     /// Returns the total size of all segments.
@@ -200,6 +208,7 @@ impl Disk for SimDisk {
             }
             left => self.reads_to_failure.set(left.map(|left| left - 1)),
         }
+        self.read_bytes.update(|total| total + bytes);
         let at = usize::try_from(offset).map_err(io::Error::other)?;
         self.file(segment)?
             .get(at..at + bytes)
@@ -224,6 +233,7 @@ impl Disk for SimDisk {
         }
         let result = self.next_call_result()?;
         if result.is_done() || self.random(2) == 0 {
+            self.hints.remove(&segment);
             let file = self.files.remove(&segment).ok_or(io::ErrorKind::NotFound)?;
             self.files.insert(to, file);
         }
@@ -232,6 +242,7 @@ impl Disk for SimDisk {
     fn delete(&mut self, segment: u64) -> io::Result<()> {
         let result = self.next_call_result()?;
         if result.is_done() || self.random(2) == 0 {
+            self.hints.remove(&segment);
             self.files.remove(&segment).ok_or(io::ErrorKind::NotFound)?;
         }
         result.into_result()
@@ -239,6 +250,14 @@ impl Disk for SimDisk {
     fn bytes(&self, segment: u64) -> io::Result<u64> {
         Ok(self.file(segment)?.len() as u64)
     }
+    fn append_hints(&mut self, segment: u64, bytes: &[u8]) {
+        self.hints.entry(segment).or_default().extend(bytes);
+    }
+
+    fn read_hints(&self, segment: u64) -> Vec<u8> {
+        self.hints.get(&segment).cloned().unwrap_or_default()
+    }
+
     fn save_end(&mut self, batch: u64) -> io::Result<()> {
         let result = self.next_call_result()?;
         if result.is_done() {

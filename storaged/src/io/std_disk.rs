@@ -9,7 +9,7 @@ use std::io;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-/// A log directory, which contains the files `segment-NUMBER`, `key` and `end`.
+/// A log directory, which contains the files `segment-NUMBER`, `hints-NUMBER`, `key` and `end`.
 pub struct StdDisk {
     dir: PathBuf,
 }
@@ -30,13 +30,8 @@ impl StdDisk {
             }
         }
         let disk = StdDisk { dir: dir.to_owned() };
-        for entry in fs::read_dir(dir)? {
-            let entry = entry?;
-            // Remove files that a crash left incomplete.
-            if entry.file_name().to_string_lossy().starts_with("new-") {
-                fs::remove_file(entry.path())?;
-            }
-        }
+        // A crash left these files incomplete.
+        disk.remove_files("new-")?;
         let mut segments = disk.segments()?;
         segments.sort_unstable_by(|a, b| b.cmp(a));
         for (age, segment) in segments.into_iter().enumerate() {
@@ -61,6 +56,28 @@ impl StdDisk {
     /// Returns the path of a segment's file.
     pub fn path(&self, segment: u64) -> PathBuf {
         self.dir.join(format!("segment-{segment:010}"))
+    }
+
+    fn hints_path(&self, segment: u64) -> PathBuf {
+        self.dir.join(format!("hints-{segment:010}"))
+    }
+
+    /// Removes all hint files, so that the next recovery verifies every batch.
+    ///
+    /// # Errors
+    /// Returns an error if the directory cannot be listed or a file cannot be removed.
+    pub fn remove_hints(&self) -> io::Result<()> {
+        self.remove_files("hints-")
+    }
+
+    fn remove_files(&self, prefix: &str) -> io::Result<()> {
+        for entry in fs::read_dir(&self.dir)? {
+            let entry = entry?;
+            if entry.file_name().to_string_lossy().starts_with(prefix) {
+                fs::remove_file(entry.path())?;
+            }
+        }
+        Ok(())
     }
 
     fn sync_dir(&self) -> io::Result<()> {
@@ -161,11 +178,13 @@ impl Disk for StdDisk {
     }
 
     fn rename(&mut self, segment: u64, to: u64) -> io::Result<()> {
+        let _ = fs::remove_file(self.hints_path(segment));
         fs::rename(self.path(segment), self.path(to))?;
         self.sync_dir()
     }
 
     fn delete(&mut self, segment: u64) -> io::Result<()> {
+        let _ = fs::remove_file(self.hints_path(segment));
         fs::remove_file(self.path(segment))?;
         self.sync_dir()
     }
@@ -182,6 +201,17 @@ impl Disk for StdDisk {
         for offset in (0..bytes.cast_signed()).step_by(STEP_BYTES as usize) {
             let _ = posix_fadvise(&file, offset, STEP_BYTES.into(), PosixFadviseAdvice::POSIX_FADV_WILLNEED);
         }
+    }
+
+    fn append_hints(&mut self, segment: u64, bytes: &[u8]) {
+        let file = File::options().append(true).create(true).open(self.hints_path(segment));
+        if let Err(error) = file.and_then(|mut file| io::Write::write_all(&mut file, bytes)) {
+            tracing::debug!(segment, %error, "cannot write hints; a restart will read the segment instead");
+        }
+    }
+
+    fn read_hints(&self, segment: u64) -> Vec<u8> {
+        fs::read(self.hints_path(segment)).unwrap_or_default()
     }
 
     fn save_end(&mut self, batch: u64) -> io::Result<()> {

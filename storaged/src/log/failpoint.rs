@@ -28,6 +28,8 @@ pub(crate) enum Failpoint {
     /// A state machine that is ahead of the log is always treated as a received snapshot that is not logged yet
     /// (LOG-10).
     Ahead,
+    /// A batch gets its hint before it is durable (LOG-12).
+    HintEarly,
 }
 
 #[cfg(not(test))]

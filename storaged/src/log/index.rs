@@ -5,13 +5,14 @@ use super::failpoint::{Failpoint, failpoint};
 use super::live_bytes::LiveBytes;
 use mareedb_ipc::wire::stable::log::{KeyRange, LogEntry, NodeRecord};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId, Vote};
+use serde::{Deserialize, Serialize};
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 /// Approximate overhead of an entry, in memory and in its batch.
 const ENTRY_EXTRA_BYTES: usize = 48;
 
 /// The location of a batch on disk.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Location {
     /// Number of the segment file.
     pub segment: u64,
@@ -21,6 +22,13 @@ pub struct Location {
     pub bytes: usize,
     /// Log sequence number.
     pub lsn: u64,
+}
+
+impl Location {
+    /// Returns the offset of the next batch.
+    pub(super) fn end(self) -> u64 {
+        self.offset.saturating_add(self.bytes as u64)
+    }
 }
 
 /// An entry's location on disk, and its cached copy.
@@ -34,6 +42,15 @@ pub struct Slot {
     pub cached: Option<LogEntry>,
     /// Approximate size of the entry.
     pub bytes: usize,
+}
+
+fn cached_slots(entries: Vec<LogEntry>, location: Location) -> impl Iterator<Item = Slot> {
+    entries.into_iter().map(move |it| Slot {
+        position: it.position,
+        location,
+        bytes: entry_bytes(&it),
+        cached: Some(it),
+    })
 }
 
 /// A group's log.
@@ -127,19 +144,22 @@ impl Index {
         match record {
             Record::Operation { id, change } => {
                 self.change(id, change, location)?;
-                // Commit positions are logged late (LOG-9).
-                let is_later = |last: &OperationId| last.generation == id.generation && last.position > id.position;
-                if !self.last.as_ref().is_some_and(is_later) {
-                    self.last = Some(id);
-                }
+                self.record_operation(id);
             }
             Record::Checkpoint(checkpoint) => self.restore(checkpoint)?,
-            Record::Moved { group, entries } => self.moved(group, entries, location)?,
+            Record::Moved { group, entries } => self.moved(group, cached_slots(entries, location))?,
             Record::Installed { group, upto, discard_later } => self.installed(group, upto, discard_later)?,
             Record::Mark => {}
             Record::Dropped(dropped) => self.dropped.extend(dropped),
         }
         Ok(())
+    }
+
+    pub(super) fn record_operation(&mut self, id: OperationId) {
+        // Commit positions are logged late (LOG-9).
+        if !self.last.is_some_and(|last| last.generation == id.generation && last.position > id.position) {
+            self.last = Some(id);
+        }
     }
 
     fn group(&mut self, group: GroupId) -> Result<&mut Group, String> {
@@ -162,7 +182,7 @@ impl Index {
                 }
             }
             Change::Vote { group, vote } => self.group(group)?.vote = Some((vote, id)),
-            Change::Append { group, entries } => self.append(group, entries, location)?,
+            Change::Append { group, entries } => self.append(group, cached_slots(entries, location))?,
             Change::Truncate { group, last } => self.truncate(group, last)?,
             Change::Purge { group, upto } => self.purge(group, upto)?,
             Change::Committed { group, committed } => self.group(group)?.committed = committed,
@@ -239,21 +259,21 @@ impl Index {
         self.purge(group, upto)
     }
 
-    fn moved(&mut self, group: GroupId, entries: Vec<LogEntry>, location: Location) -> Result<(), String> {
+    pub(super) fn moved(&mut self, group: GroupId, slots: impl Iterator<Item = Slot>) -> Result<(), String> {
         self.group(group)?;
         let Some(state) = self.groups.get_mut(&group) else {
             return Ok(());
         };
-        for entry in entries {
-            let index = entry.position.index;
+        for moved in slots {
+            let index = moved.position.index;
             let is_needed = state.contains(index);
             match state.entries.get_mut(&index) {
-                Some(slot) if slot.position == entry.position => {
+                Some(slot) if slot.position == moved.position => {
                     self.live.remove(slot.location.segment, slot.bytes);
-                    slot.location = location;
-                    self.live.add(location.segment, slot.bytes);
-                    if slot.cached.is_none() {
-                        slot.cached = Some(entry);
+                    slot.location = moved.location;
+                    self.live.add(slot.location.segment, slot.bytes);
+                    if slot.cached.is_none() && moved.cached.is_some() {
+                        slot.cached = moved.cached;
                         self.cached_bytes += slot.bytes;
                         self.cache_order.push_back((group, index, slot.bytes));
                     }
@@ -261,15 +281,13 @@ impl Index {
                 Some(slot) => {
                     return Err(format!(
                         "{group}: moved entry {} conflicts with entry {}",
-                        entry.position, slot.position
+                        moved.position, slot.position
                     ));
                 }
                 // The entry's original batch was overwritten before this recovery.
                 None if is_needed => {
-                    let bytes = entry_bytes(&entry);
-                    self.live.add(location.segment, bytes);
-                    let slot = Slot { position: entry.position, location, cached: None, bytes };
-                    state.entries.insert(index, slot);
+                    self.live.add(moved.location.segment, moved.bytes);
+                    state.entries.insert(index, Slot { cached: None, ..moved });
                 }
                 None => {}
             }
@@ -277,23 +295,24 @@ impl Index {
         Ok(())
     }
 
-    fn append(&mut self, group: GroupId, entries: Vec<LogEntry>, location: Location) -> Result<(), String> {
-        for entry in entries {
-            let bytes = entry_bytes(&entry);
-            let index = entry.position.index;
+    pub(super) fn append(&mut self, group: GroupId, slots: impl Iterator<Item = Slot>) -> Result<(), String> {
+        for slot in slots {
+            let (index, segment, bytes, is_cached) =
+                (slot.position.index, slot.location.segment, slot.bytes, slot.cached.is_some());
             let state = self.group(group)?;
             let expected = next_index(state.last)?;
             // RAFT-2
             if index != expected {
                 return Err(format!("RAFT-2: {group}: got entry {index}, expected entry {expected}"));
             }
-            next_index(Some(entry.position))?;
-            state.last = Some(entry.position);
-            let slot = Slot { position: entry.position, location, cached: Some(entry), bytes };
+            next_index(Some(slot.position))?;
+            state.last = Some(slot.position);
             state.entries.insert(index, slot);
-            self.live.add(location.segment, bytes);
-            self.cached_bytes += bytes;
-            self.cache_order.push_back((group, index, bytes));
+            self.live.add(segment, bytes);
+            if is_cached {
+                self.cached_bytes += bytes;
+                self.cache_order.push_back((group, index, bytes));
+            }
         }
         self.evict();
         Ok(())
@@ -406,7 +425,8 @@ impl Index {
         self.groups.iter().find_map(|(group, state)| {
             let from = state.purged.map_or(0, |purged| purged.index + 1);
             let to = state.last.map_or(0, |last| last.index + 1);
-            (from..to).find(|index| !state.entries.contains_key(index)).map(|index| (*group, index))
+            let mut present = state.entries.range(from..).map(|(index, _)| index);
+            (from..to).find(|index| present.next() != Some(index)).map(|index| (*group, index))
         })
     }
 

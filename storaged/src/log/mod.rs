@@ -19,6 +19,7 @@
 
 pub mod batch;
 pub(crate) mod failpoint;
+mod hints;
 pub mod index;
 mod live_bytes;
 mod open;
@@ -31,6 +32,7 @@ pub use read::Plan;
 use crate::io::Disk;
 use batch::{LogBatch, Record};
 use failpoint::{Failpoint, failpoint};
+use hints::{Chunk, Hint, PendingHints};
 use index::{Index, Location};
 use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId};
@@ -44,6 +46,8 @@ pub const BATCH_BYTES_MAX: usize = 2 << 20;
 const MOVE_BYTES_MAX: usize = 256 << 10;
 /// Maximum number of old segment files that are kept for recycling.
 const SPARES_MAX: usize = 4;
+/// Amount of log whose hints are written together. A restart reads about this much of the last segment.
+const HINTED_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 512 << 10 };
 
 /// A batch to be written.
 #[derive(Clone, Debug)]
@@ -58,7 +62,7 @@ pub struct Write {
 
 /// An operation on segment files. Operations must run in the order in which the log returned them. Otherwise the old
 /// files could have a gap, and recovery would treat some of them as leftovers (LOG-11).
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum FileWork {
     /// Prepares the next segment's file.
     Prepare {
@@ -76,20 +80,20 @@ pub enum FileWork {
     },
     /// Updates the `end` file once the open segment holds more than its checkpoint.
     Begun {
-        /// The previous, full segment. It is prefetched because a restart reads it and writes bypass the page cache.
-        before: Option<u64>,
         /// A durable batch after the checkpoint. Its absence reveals a copy that is missing the open segment (LOG-10).
         batch: u64,
     },
+    /// Appends to a hint file.
+    Hints(Chunk),
 }
 
 impl FileWork {
-    /// Performs the operation durably.
+    /// Performs the operation, durably unless it writes hints.
     ///
     /// # Errors
     /// Returns any I/O error from `disk`.
-    pub fn run(self, disk: &mut dyn Disk) -> std::io::Result<()> {
-        match self {
+    pub fn run(&self, disk: &mut dyn Disk) -> std::io::Result<()> {
+        match *self {
             FileWork::Prepare { number, from: Some(from), bytes } => {
                 if disk.bytes(from)? == bytes {
                     return disk.rename(from, number);
@@ -100,11 +104,10 @@ impl FileWork {
             }
             FileWork::Prepare { number, from: None, bytes } => disk.create(number, bytes),
             FileWork::Delete { number } => disk.delete(number),
-            FileWork::Begun { before, batch } => {
-                if let Some(before) = before {
-                    disk.prefetch(before);
-                }
-                disk.save_end(batch)
+            FileWork::Begun { batch } => disk.save_end(batch),
+            FileWork::Hints(ref chunk) => {
+                chunk.write(disk);
+                Ok(())
             }
         }
     }
@@ -156,6 +159,7 @@ pub struct Log {
     /// The oldest segment, once it has no live entries, and the last LSN that was issued at that time.
     obsolete: Option<(u64, u64)>,
     pins: Arc<Pins>,
+    hints: PendingHints,
     /// The last segment for which [`Log::segment_start_work`] has returned work.
     last_started: Option<u64>,
 }
@@ -169,7 +173,8 @@ pub struct LogOptions {
     pub cache_bytes_max: usize,
     /// The attachment number of the log ring, which identifies this run of storaged.
     pub writer: u64,
-    /// The last acknowledged batch according to the status page, or 0 if unknown.
+    /// The last acknowledged batch according to the status page, or 0 if the whole node is starting. In that case,
+    /// recovery ignores the hints and verifies every batch.
     pub acknowledged: u64,
 }
 
@@ -256,13 +261,17 @@ impl Log {
 
     /// Returns the work that is due, once per segment, when a durable batch follows the open segment's checkpoint.
     pub fn segment_start_work(&mut self) -> Option<FileWork> {
-        let mut newest = self.segments.iter().rev().copied();
-        let open = newest.next()?;
+        let open = *self.segments.last()?;
         if self.last_started == Some(open) || self.durable <= self.first {
             return None;
         }
         self.last_started = Some(open);
-        Some(FileWork::Begun { before: newest.next(), batch: self.first + 1 })
+        Some(FileWork::Begun { batch: self.first + 1 })
+    }
+
+    /// Returns the next hints to write, if enough have accumulated.
+    pub fn hint_work(&mut self) -> Option<FileWork> {
+        self.hints.take(&self.segments, self.durable, HINTED_BYTES).map(FileWork::Hints)
     }
 
     /// Reports that the work from [`Log::prepare`] has failed. The file that was to be recycled becomes the oldest
@@ -330,6 +339,7 @@ impl Log {
         let location = Location { segment, offset: self.offset, bytes: bytes.len(), lsn };
         self.offset += bytes.len() as u64;
         assert!(self.offset <= self.open_bytes(), "LOG-2: batch {lsn} extends past the end of segment {segment}");
+        self.hints.push(Hint::of(&batch, location));
         let write = Write { lsn, location, bytes };
         (write, batch.records)
     }

@@ -86,7 +86,7 @@ impl Unsealed {
     pub fn read(disk: &mut dyn Disk, options: LogOptions, beat: &dyn Fn()) -> Result<Unsealed, LogError> {
         let key = disk.key().map_err(LogError::from_key_error)?;
         // LOG-3: detect missing data before any write can hide it.
-        let recovered = recover(disk, key, options.cache_bytes_max, options.acknowledged.max(disk.load_end()?), beat)?;
+        let recovered = recover(disk, key, options.cache_bytes_max, options.acknowledged, beat)?;
         if recovered.discarded > 0 {
             tracing::info!(bytes = recovered.discarded, "discarded the end of the log, which was never acknowledged");
         }
@@ -119,6 +119,7 @@ impl Unsealed {
             first: recovered.first,
             obsolete: None,
             pins: Arc::default(),
+            hints: recovered.hints,
             last_started: None,
         };
         log.index.set_durable(log.durable);

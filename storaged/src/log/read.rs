@@ -136,7 +136,9 @@ impl Plan {
     pub fn fetch(self, disk: &dyn Disk) -> Result<Vec<LogEntry>, LogError> {
         let mut out = Vec::with_capacity(self.sources.len());
         let mut batch: Option<(Location, Vec<LogEntry>)> = None;
-        for source in self.sources {
+        let mut span = Span::default();
+        let mut sources = self.sources.into_iter();
+        while let Some(source) = sources.next() {
             let (position, location) = match source {
                 Source::Cached(entry) => {
                     out.push(entry);
@@ -146,7 +148,8 @@ impl Plan {
             };
             // Adjacent entries usually share a batch, which is read only once.
             if batch.as_ref().is_none_or(|(at, _)| *at != location) {
-                batch = Some((location, entries_at(disk, self.key, self.group, location)?));
+                let bytes = span.read(disk, location, sources.as_slice())?;
+                batch = Some((location, entries_in(bytes, self.key, self.group, location)?));
             }
             let found = batch.iter().flat_map(|(_, entries)| entries).find(|entry| entry.position == position);
             let entry = found.cloned().ok_or_else(|| LogError::Damaged {
@@ -160,14 +163,50 @@ impl Plan {
     }
 }
 
-/// Reads all entries of a group in a batch, in order.
-fn entries_at(disk: &dyn Disk, key: u64, group: GroupId, location: Location) -> Result<Vec<LogEntry>, LogError> {
-    let bytes = match disk.read_at(location.segment, location.offset, location.bytes) {
-        // The file was truncated.
-        Err(error) if error.kind() == ErrorKind::UnexpectedEof => Vec::new(),
-        read => read?,
-    };
-    let batch = match LogBatch::decode(&bytes, key) {
+/// Neighbouring batches that were read together. Writes bypass the page cache, so each read may wait for the disk.
+#[derive(Default)]
+struct Span {
+    segment: u64,
+    offset: u64,
+    bytes: Vec<u8>,
+}
+
+impl Span {
+    const BYTES_MAX: u64 = 1 << 20;
+    /// The largest distance between two batches that one read covers.
+    const GAP_MAX: u64 = 64 << 10;
+
+    fn get(&self, location: Location) -> Option<&[u8]> {
+        let from = usize::try_from(location.offset.checked_sub(self.offset)?).ok()?;
+        self.bytes.get(from..from + location.bytes).filter(|_| self.segment == location.segment)
+    }
+
+    /// Returns the bytes of a batch. If they have to be read, nearby batches of the `later` entries are read too.
+    fn read(&mut self, disk: &dyn Disk, location: Location, later: &[Source]) -> std::io::Result<&[u8]> {
+        if self.get(location).is_none() {
+            let (Location { segment, offset, .. }, mut end) = (location, location.end());
+            for source in later {
+                let Source::OnDisk(_, next) = source else { break };
+                if next.segment != segment || next.offset > end + Self::GAP_MAX || next.end() > offset + Self::BYTES_MAX
+                {
+                    break;
+                }
+                end = end.max(next.end());
+            }
+            let bytes = match disk.read_at(segment, offset, (end - offset).try_into().map_err(std::io::Error::other)?) {
+                // The file was truncated.
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof => Vec::new(),
+                read => read?,
+            };
+            *self = Span { segment, offset, bytes };
+        }
+        Ok(self.get(location).unwrap_or_default())
+    }
+}
+
+/// Decodes all entries of a group in a batch, in order.
+fn entries_in(bytes: &[u8], key: u64, group: GroupId, location: Location) -> Result<Vec<LogEntry>, LogError> {
+    let batch = match LogBatch::decode(bytes, key) {
         Decoded::Batch(batch, _) if batch.segment == location.segment && batch.lsn == location.lsn => batch,
         _ => {
             return Err(LogError::Damaged {

@@ -13,15 +13,18 @@
 
 use super::batch::{self, BLOCK, Decoded, LogBatch};
 use super::failpoint::{Failpoint, failpoint};
+use super::hints::{Hint, PendingHints, StoredHints};
 use super::index::{Index, Location};
 use crate::io::Disk;
 use std::io;
 
-/// Size of the read buffer.
+/// Maximum size of the read buffer.
 const WINDOW_BYTES: u64 = 512 << 10;
 /// Number of bytes that are searched for batches in a file that does not start with one. If none is found, the file is
 /// a spare, because a segment starts with a small batch and is used only once that batch is durable.
 const SPARE_SEARCH_BYTES: u64 = 1 << 20;
+/// Number of bytes that are searched for batches when the status page already says where the log must reach (LOG-10).
+const RESTART_SEARCH_BYTES: u64 = 128 << 10;
 
 /// An error in opening or reading a log.
 #[derive(Debug, thiserror::Error)]
@@ -73,6 +76,8 @@ pub struct Recovered {
     pub end: (u64, u64),
     /// Number of ignored bytes after the end of the log.
     pub discarded: u64,
+    /// The hints of the batches that had none.
+    pub(super) hints: PendingHints,
 }
 
 impl LogError {
@@ -92,9 +97,17 @@ impl LogError {
 /// The run of valid batches from a segment's start.
 struct Scanned {
     segment: u64,
+    hinted: Vec<Hint>,
+    /// The batches that follow `hinted`.
     batches: Vec<(LogBatch, Location)>,
     /// Offset where the run ends.
     end: u64,
+}
+
+impl Scanned {
+    fn lsns(&self) -> impl DoubleEndedIterator<Item = u64> {
+        self.hinted.iter().map(|hint| hint.location.lsn).chain(self.batches.iter().map(|(batch, _)| batch.lsn))
+    }
 }
 
 /// Valid batches after the end of the run.
@@ -106,7 +119,7 @@ struct TrailingBatches {
     end: u64,
 }
 
-/// Reads all segments of the log with the given key, calling `beat` regularly. See [`LogOptions`](super::LogOptions)
+/// Reads the segments of the log with the given key, calling `beat` regularly. See [`LogOptions`](super::LogOptions)
 /// for `acknowledged`.
 ///
 /// # Errors
@@ -129,8 +142,14 @@ pub fn recover(
         next_lsn: 1,
         end: (0, 0),
         discarded: 0,
+        hints: PendingHints::default(),
     };
-    for number in &numbers {
+    let is_restart = acknowledged > 0;
+    let acknowledged = acknowledged.max(disk.load_end()?);
+    let mut hints = if is_restart { StoredHints::load(disk, &numbers)? } else { StoredHints::default() };
+    let search_bytes = if is_restart { RESTART_SEARCH_BYTES } else { u64::MAX };
+    recovered.spare.extend(numbers.extract_if(.., |number| *number < hints.oldest_segment));
+    for number in numbers.iter().filter(|_| !is_restart) {
         // Prefetch, so that later segments are read while the first ones are processed.
         let header = batch::HEADER_BYTES.min(usize::try_from(disk.bytes(*number)?).unwrap_or(0));
         let peeked = LogBatch::peek_header(&disk.read_at(*number, 0, header)?, key);
@@ -142,9 +161,9 @@ pub fn recover(
     for number in numbers {
         beat();
         let mut source = SegmentReader::new(disk, key, number, beat)?;
-        let scanned = scan(&mut source)?;
-        let is_spare =
-            scanned.batches.is_empty() && trailing_batches(&mut source, 0, SPARE_SEARCH_BYTES, 0)?.durable.is_none();
+        let scanned = scan(&mut source, hints.segments.remove(&number).unwrap_or_default())?;
+        let is_spare = scanned.end == 0
+            && trailing_batches(&mut source, 0, SPARE_SEARCH_BYTES.min(search_bytes), 0)?.durable.is_none();
         if is_spare {
             recovered.spare.push(number);
         } else {
@@ -152,7 +171,7 @@ pub fn recover(
         }
     }
     beat();
-    let gap_error = replay.finish(disk, key, beat, &mut recovered)?;
+    let gap_error = replay.finish(disk, key, search_bytes, beat, &mut recovered)?;
     let (segment, end) = recovered.end;
     if recovered.next_lsn <= acknowledged {
         let expected_lsn = recovered.next_lsn;
@@ -202,7 +221,7 @@ impl Replay {
     }
 
     fn add(&mut self, scanned: Scanned, recovered: &mut Recovered) -> Result<(), LogError> {
-        let first = scanned.batches.first().map(|(batch, _)| batch.lsn);
+        let first = scanned.lsns().next();
         let before = self.waiting.take();
         let Some(first) = first else {
             let segments = before.iter().map(|before| before.segment);
@@ -249,11 +268,17 @@ impl Replay {
     /// Applies a segment's batches with LSNs below `limit`.
     fn apply(&mut self, scanned: Scanned, limit: u64, recovered: &mut Recovered) -> Result<(), LogError> {
         recovered.segments.push(scanned.segment);
+        for hint in scanned.hinted.into_iter().take_while(|hint| hint.location.lsn < limit) {
+            let Location { segment, offset, lsn, .. } = hint.location;
+            hint.apply(&mut recovered.index).map_err(|message| LogError::damaged(segment, offset, message))?;
+            recovered.next_lsn = lsn + 1;
+        }
         for (batch, location) in scanned.batches {
             if batch.lsn >= limit {
                 break;
             }
             self.durable = self.durable.max(batch.durable);
+            recovered.hints.push(Hint::of(&batch, location));
             for record in batch.records {
                 recovered
                     .index
@@ -271,6 +296,7 @@ impl Replay {
         mut self,
         disk: &dyn Disk,
         key: u64,
+        search_bytes: u64,
         beat: &dyn Fn(),
         recovered: &mut Recovered,
     ) -> Result<Option<LogError>, LogError> {
@@ -278,10 +304,10 @@ impl Replay {
             return self.gap_error.map_or(Ok(None), Err);
         };
         let (segment, end) = (last.segment, last.end);
-        let next = last.batches.last().map_or(0, |(batch, _)| batch.lsn + 1);
-        recovered.first = last.batches.first().map_or(0, |(batch, _)| batch.lsn);
+        let next = last.lsns().next_back().map_or(0, |lsn| lsn + 1);
+        recovered.first = last.lsns().next().unwrap_or(0);
         let trailing_batches =
-            trailing_batches(&mut SegmentReader::new(disk, key, segment, beat)?, end, u64::MAX, next)?;
+            trailing_batches(&mut SegmentReader::new(disk, key, segment, beat)?, end, search_bytes, next)?;
         recovered.end = (segment, end);
         recovered.discarded = trailing_batches.end.saturating_sub(end);
         self.apply(last, u64::MAX, recovered)?;
@@ -318,7 +344,9 @@ impl<'a> SegmentReader<'a> {
         let offset = offset.min(end);
         let held = self.start + self.window.len() as u64;
         if offset < self.start || end > held {
-            let len = (end - offset).max(WINDOW_BYTES).min(self.bytes - offset);
+            // The window starts small, because a segment with hints needs a single block.
+            let window = (8 * self.window.len() as u64).clamp(BLOCK as u64, WINDOW_BYTES);
+            let len = (end - offset).max(window).min(self.bytes - offset);
             let len = usize::try_from(len).map_err(io::Error::other)?;
             (self.beat)();
             self.window = self.disk.read_at(self.segment, offset, len)?;
@@ -341,12 +369,14 @@ impl<'a> SegmentReader<'a> {
     }
 }
 
-fn scan(source: &mut SegmentReader) -> Result<Scanned, LogError> {
+/// Reads the batches that follow the hinted ones.
+fn scan(source: &mut SegmentReader, hinted: Vec<Hint>) -> Result<Scanned, LogError> {
     let segment = source.segment;
     let mut batches: Vec<(LogBatch, Location)> = Vec::new();
-    let mut at = 0;
+    let last_hinted = hinted.last().map(|hint| hint.location);
+    let mut at = last_hinted.map_or(0, Location::end);
     loop {
-        let expected_lsn = batches.last().map(|(batch, _)| batch.lsn + 1);
+        let expected_lsn = batches.last().map(|(_, location)| *location).or(last_hinted).map(|last| last.lsn + 1);
         match source.batch(at)? {
             Decoded::Batch(batch, len)
                 if (batch.segment == segment || failpoint(Failpoint::Segment))
@@ -368,7 +398,7 @@ fn scan(source: &mut SegmentReader) -> Result<Scanned, LogError> {
             _ => break,
         }
     }
-    Ok(Scanned { segment, batches, end: at })
+    Ok(Scanned { segment, hinted, batches, end: at })
 }
 
 /// Searches `bytes` bytes, starting at `from`, for valid batches with an LSN of at least `next`.

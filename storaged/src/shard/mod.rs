@@ -145,7 +145,12 @@ async fn run_on(parts: Parts, writer: impl BatchWriter, runtime: impl Runtime) -
         threads,
         writer,
     };
-    main_loop::ShardLoop::new(&shared, loop_parts).run(runtime).await
+    let exit_reason = main_loop::ShardLoop::new(&shared, loop_parts).run(runtime).await;
+    if matches!(exit_reason, ExitReason::Failed(ExitCode::LogDamaged, _)) {
+        // The next storaged must find the damage at startup (LOG-3). If this fails, it finds it at the same read.
+        let _ = StdDisk::unlocked(&shared.log_dir).remove_hints();
+    }
+    exit_reason
 }
 
 /// Returns the exit code for a failure to create the executor. A shortage of memory or descriptors may be transient, so

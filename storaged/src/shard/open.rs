@@ -47,6 +47,10 @@ pub(crate) fn open_shard_log(
     signals: &SignalFd,
 ) -> Result<Log, ExitReason> {
     let mut disk = StdDisk::open(log_dir).map_err(|error| log_exit_reason(log_dir, LogError::Io(error)))?;
+    if options.acknowledged == 0 {
+        // LOG-12: the directory may have been copied or changed while the node was stopped.
+        disk.remove_hints().map_err(|error| log_exit_reason(log_dir, LogError::Io(error)))?;
+    }
     let beat = || status_page.heartbeat();
     beat();
     let (full, stopped) = (RefCell::new(FullDisk::default()), Cell::new(false));

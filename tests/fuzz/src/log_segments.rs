@@ -35,6 +35,9 @@ enum Step {
     ForgeAbsolute(u8, u8, u64, u64, Vec<Record>),
     /// Copies a block, given the source segment and block and the destination segment and block.
     Copy(u8, u8, u8, u8),
+    /// Opens a copy of the disk as a restarted storaged does, after adding a chunk with a valid checksum to the hints of
+    /// a segment.
+    Hints(u8, Vec<u8>),
 }
 
 fn options() -> LogOptions {
@@ -185,6 +188,13 @@ impl Run {
         self.log = Some(log);
     }
 
+    fn restart_with_hints(&self, segment: u8, chunk: &[u8]) {
+        let mut disk = self.disk.clone();
+        let file = [&(chunk.len() as u64).to_le_bytes()[..], &crc32c::crc32c(chunk).to_le_bytes(), chunk].concat();
+        disk.append_hints(self.pick_segment(segment).unwrap_or(0), &file);
+        drop(Log::open(&mut disk, LogOptions { acknowledged: 1, ..options() }, &|| ()));
+    }
+
     fn step(&mut self, step: Step) {
         let newest = self.log.as_ref().map_or(1, Log::issued);
         match step {
@@ -198,6 +208,7 @@ impl Run {
             }
             Step::Recycle => drop(self.recycle()),
             Step::Reopen => self.reopen(),
+            Step::Hints(segment, chunk) => self.restart_with_hints(segment, &chunk),
             Step::Bytes(segment, offset, bytes) => {
                 self.overwrite(segment, u64::from(offset), &bytes);
             }
@@ -261,6 +272,8 @@ pub fn seeds() -> Vec<Vec<u8>> {
     let truncate = Change::Truncate { group, last: Some(last) };
     vec![
         stream(&whole),
+        // The hint says that the first block of the first segment is a mark.
+        many(vec![Step::Hints(0, vec![1, 1, 1, 0, 0x80, 0x20, 1, 1, 2, 3])]),
         many(vec![purge(60), Step::Recycle, Step::Recycle, Step::Reopen]),
         many(vec![Step::Reopen, purge(90), Step::Recycle, Step::Entries(15, 4000), Step::Reopen]),
         many(vec![Step::Bytes(0, 5000, vec![1, 2, 3]), Step::Reopen]),

@@ -66,6 +66,8 @@ impl Harness {
         let batches = batches_on_disk(&self.disk);
         let mut corrupted = self.disk.clone();
         corrupted.limit(None);
+        // Damage to a hinted batch is found only when its entries are read.
+        corrupted.hints.clear();
         let (segment, bit) = self.random_bit(&batches);
         corrupted.flip(segment, usize::try_from(bit).unwrap());
         let known_acknowledged = acknowledged * self.random(2);

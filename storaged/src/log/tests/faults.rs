@@ -88,3 +88,9 @@ fn detects_recycling_of_a_pinned_segment() {
 fn detects_premature_eviction() {
     assert_detected(Failpoint::Evicted, &["LOG-8"]);
 }
+
+/// LOG-12
+#[test]
+fn detects_a_hint_for_a_batch_in_flight() {
+    assert_detected(Failpoint::HintEarly, &["DUR-2", "LOG-3", "LOG-8"]);
+}

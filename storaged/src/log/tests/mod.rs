@@ -16,6 +16,7 @@ mod disk_space;
 mod faults;
 mod format;
 mod harness;
+mod hints;
 mod invalid_positions;
 mod model;
 mod recovery;

@@ -140,6 +140,12 @@ impl Harness {
     /// Recycles segments and moves cold entries, as the shard does in each loop iteration.
     pub(super) fn manage_segments(&mut self) -> Result<(), StepError> {
         self.log.recycle();
+        // Some hints are lost, as on a full disk.
+        while let Some(hints) = self.log.hint_work() {
+            if self.random(8) != 0 {
+                hints.run(&mut self.disk).unwrap();
+            }
+        }
         self.files.extend(self.log.segment_start_work());
         self.files.extend(self.log.prepare());
         self.files.extend(self.log.delete_surplus());

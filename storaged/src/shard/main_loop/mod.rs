@@ -19,7 +19,7 @@ use mareedb_config::Config;
 use mareedb_ipc::wire::stable::log::LogEntry;
 use mareedb_ipc::wire::storage::{FromStorage, StorageRequest, ToStorage};
 use mareedb_ipc::wire::{GroupId, LogPosition, OperationId, ReplicaId};
-use mareedb_ipc::world::{Failpoint, failpoint, now};
+use mareedb_ipc::world::{Failpoint, failpoint, is_simulated, now};
 use mareedb_ipc::{ExitCode, Gauge, Receiver, StatusPageWriter};
 use parking_lot::Mutex;
 use requests::enqueue;
@@ -415,7 +415,9 @@ impl<W: BatchWriter> ShardLoop<W> {
             && log.used_bytes() < self.config.storage.segment_bytes / 4;
         let surplus = log.delete_surplus();
         let prepare = if starting { None } else { log.prepare() };
-        let file_work = [log.segment_start_work(), surplus, prepare];
+        // The simulation's disk stores no hints. The log's crash tests cover them.
+        let hints = log.hint_work().filter(|_| !is_simulated());
+        let file_work = [hints, log.segment_start_work(), surplus, prepare];
         // Run one move at a time, and none while the previous one waits to be logged.
         let idle = !self.moving && self.internal.is_empty() && self.pending.is_none();
         let cold = if idle { log.plan_cold_moves() } else { Vec::new() };

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 /// log.
 const FLUSH_INTERVAL: Duration = Duration::from_secs(2);
 /// The work since the last flush, which a restart would repeat, that triggers the next flush (LIVE-1).
-const REPLAY_TIME_MAX: Duration = Duration::from_millis(60);
+pub(super) const REPLAY_TIME_MAX: Duration = Duration::from_millis(50);
 /// Replaces [`CHECK_INTERVAL`] while entries are being applied.
 const BUSY_CHECK_INTERVAL: Duration = Duration::from_millis(20);
 /// Interval at which the amount of unflushed data is checked.

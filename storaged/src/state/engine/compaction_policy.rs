@@ -2,7 +2,7 @@
 //!
 //! Levels have no target sizes. Tables sink as far as they can, and one is merged into the next level only when what it
 //! overlaps there is not much larger than itself. The bytes written thus follow the bytes that have changed, and idle
-//! data stays where it is.
+//! data stays where it is. Merges wait until the levels are used up, so that one compaction can combine several.
 
 use super::levels::{DEPTH, Levels, Run};
 use super::table::{FAMILIES, Table, bytes, family};
@@ -17,18 +17,21 @@ pub(super) const SMALL_TREE_BYTES: u64 = if cfg!(test) { 16 << 10 } else { 2 * M
 /// The number of runs at which a small tree is compacted.
 const SMALL_TREE_RUNS: usize = 4;
 /// The number of runs at which level 0 is compacted. Every lookup checks each of them.
-pub(super) const FLUSHED_RUNS: usize = if cfg!(test) { 3 } else { 8 };
-/// Level 0 is also compacted if it has this size when flushes pause, so that a burst leaves no work to later writes.
-const BURST_BYTES: u64 = 12 << 20;
+pub(super) const FLUSHED_RUNS: usize = if cfg!(test) { 3 } else { 16 };
+/// At this size, half as many runs suffice. So does a pause of the flushes, so that a burst leaves no work to later
+/// writes.
+const BURST_BYTES: u64 = 24 << 20;
 const BURST_PAUSE: Duration = Duration::from_secs(1);
 /// The size that a family may reach in level 1, which most compactions of level 0 rewrite.
 const FIRST_LEVEL_BYTES: u64 = 4 * MIB;
 /// Maximum number of tables that one compaction takes from a level other than 0.
 const GROUP_MAX: usize = 4;
+/// Maximum size of a compaction that combines more than two levels.
+const CASCADE_BYTES_MAX: u64 = 128 * MIB;
 /// The number of adjacent small tables that are combined.
 const SMALL_TABLES: usize = 8;
 
-/// A compaction. Its inputs include every table of the target level that another input overlaps.
+/// A compaction. Down to the target level, its inputs include every table that an input from a higher level overlaps.
 pub(super) struct Job {
     pub(super) inputs: Vec<Table>,
     pub(super) level: usize,
@@ -72,8 +75,8 @@ pub(super) fn due(levels: &Levels, since_flush: Duration) -> Vec<Job> {
         return Vec::from_iter(is_due.then(|| Job { inputs: levels.tables().cloned().collect(), level: DEPTH }));
     }
     let mut jobs = merges(levels);
-    let has_burst_ended = since_flush >= BURST_PAUSE && bytes(&levels.flushed_tables()) >= BURST_BYTES;
-    if levels.flushed.len() >= FLUSHED_RUNS || has_burst_ended {
+    let (runs, is_burst) = (levels.flushed.len(), bytes(&levels.flushed_tables()) >= BURST_BYTES);
+    if runs >= FLUSHED_RUNS || is_burst && (2 * runs >= FLUSHED_RUNS || since_flush >= BURST_PAUSE) {
         let job = merge_into(levels, levels.flushed_tables(), 1);
         // Under sustained writes, level 1 must be drained first, or it would grow and be rewritten each time.
         let is_cheap = bytes(&job.inputs) <= 2 * bytes(&levels.flushed_tables());
@@ -83,23 +86,42 @@ pub(super) fn due(levels: &Levels, since_flush: Duration) -> Vec<Job> {
     jobs
 }
 
-/// Returns the merges of tables that are large compared with what they overlap in the next level. Those with the least
-/// overlap come first, so that no level falls far behind.
+/// Returns the merges of tables that are large compared with what they overlap in the next level, from the top down.
+/// A family has none while level 1 is free for its next table.
 fn merges(levels: &Levels) -> Vec<Job> {
-    let mut families = [0; FAMILIES];
+    let (mut families, mut is_crowded) = ([0; FAMILIES], [false; FAMILIES]);
     levels.tables().for_each(|table| families[family(table.first_key())] += bytes([table]));
-    let (halves, mut groups) = (families.map(ratio_in_halves), Vec::new());
+    levels.compacted[0].0.iter().for_each(|table| is_crowded[family(table.first_key())] = true);
+    let halves = families.map(ratio_in_halves);
+    let limit = |tables: &[Table]| halves[family(tables[0].first_key())] * bytes(tables) / 2;
+    let mut jobs = Vec::new();
     for (level, pair) in (2..).zip(levels.compacted.windows(2)) {
-        let percent =
-            |table: &Table| 200 * bytes_below(table, &pair[1]) / (halves[family(table.first_key())] * bytes([table]));
-        let is_due = |table: &Table| percent(table) <= 100;
-        let adjacent = pair[0].0.chunk_by(|a, b| is_due(a) && is_due(b)).filter(|tables| is_due(&tables[0]));
-        groups.extend(
-            adjacent.flat_map(|tables| tables.chunks(GROUP_MAX)).map(|group| (percent(&group[0]), group, level)),
-        );
+        let is_due = |table: &Table| {
+            is_crowded[family(table.first_key())..=family(table.last_key())].contains(&true)
+                && bytes_below(table, &pair[1]) <= limit(std::slice::from_ref(table))
+        };
+        let adjacent = pair[0]
+            .0
+            .chunk_by(|a, b| is_due(a) && is_due(b) && family(a.first_key()) == family(b.first_key()))
+            .filter(|tables| is_due(&tables[0]));
+        for group in adjacent.flat_map(|tables| tables.chunks(GROUP_MAX)) {
+            jobs.extend(cascade(levels, group, level, limit).into_iter().rev());
+        }
     }
-    groups.sort_by_key(|(percent, ..)| *percent);
-    groups.into_iter().map(|(_, group, level)| merge_into(levels, group.to_vec(), level)).collect()
+    jobs
+}
+
+/// Returns the merge of `group` into `level`, followed by larger ones that each include the merge into one more level.
+/// The smaller ones remain as alternatives for a disk with little space.
+fn cascade(levels: &Levels, group: &[Table], level: usize, limit: impl Fn(&[Table]) -> u64) -> Vec<Job> {
+    let mut above = group.len();
+    let deeper = |job: &Job| {
+        let lowest = &job.inputs[std::mem::replace(&mut above, job.inputs.len())..];
+        let next =
+            (job.level < DEPTH && !lowest.is_empty()).then(|| merge_into(levels, job.inputs.clone(), job.level + 1))?;
+        (bytes(&next.inputs[above..]) <= limit(lowest) && bytes(&next.inputs) <= CASCADE_BYTES_MAX).then_some(next)
+    };
+    std::iter::successors(Some(merge_into(levels, group.to_vec(), level)), deeper).collect()
 }
 
 /// Returns the rewrites within a level: of many small tables, and of a pinned one that an earlier release has moved

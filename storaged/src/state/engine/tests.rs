@@ -341,8 +341,26 @@ fn a_table_that_has_nothing_but_expired_versions_is_dropped() {
 #[test]
 fn the_rest_of_a_burst_is_compacted_once_flushes_pause() {
     let (engine, _dir) = create();
-    (0..2).for_each(|_| write_table(&engine, 0..7, Some(&vec![7; 1 << 20])));
+    write_table(&engine, 0..25, Some(&vec![7; 1 << 20]));
     let jobs =
         [0, 5].map(|seconds| compaction_policy::due(&engine.levels(), std::time::Duration::from_secs(seconds)).len());
     assert_eq!(jobs, [0, 1]);
+}
+
+#[test]
+fn growing_history_is_rewritten_only_a_few_times() {
+    let (engine, _dir) = create();
+    write_table(&engine, 0..200, Some(&[6; 100]));
+    let mut written = BTreeMap::new();
+    for revision in 1..=60 {
+        write(&engine, [b"a", b"z"].map(|key| history(key, revision)), Some(b"v"));
+        flush(&engine);
+        while engine.compact().unwrap() {
+            let levels = engine.levels();
+            let tables = levels.compacted.iter().flat_map(|run| &run.0).filter(|table| table.first_key()[0] == b'h');
+            written.extend(tables.map(|table| (table.id(), table.metadata.item_count)));
+        }
+    }
+    let copies = written.values().sum::<u64>();
+    assert!((120..3 * 120).contains(&copies), "{copies} copies of 120 versions");
 }

@@ -441,3 +441,18 @@ fn corruption_found_by_a_reader_stops_the_shard() {
         other => panic!("{other:?}"),
     }
 }
+
+/// LIVE-1
+#[test]
+fn entries_that_write_little_are_flushed_once_they_are_slow_to_replay() {
+    let fixture = Fixture::new();
+    let (shared, store) = (&fixture.shard.shared, &fixture.shard.shared.store);
+    let mut maintainer = crate::shard::maintenance::Maintainer::new();
+    store.create_replica(GROUP, ReplicaId(1), KeyRange::full()).unwrap();
+    for index in (0..).take_while(|_| store.replay_time() <= crate::shard::maintenance::REPLAY_TIME_MAX) {
+        store.apply(GROUP, &entries(index..=index), u64::MAX).unwrap();
+    }
+    assert!(store.unflushed_bytes() < shared.unflushed_bytes_max / 8);
+    maintainer.flush_due(shared).unwrap();
+    assert_eq!(store.persisted(GROUP), store.applied(GROUP));
+}

@@ -34,6 +34,8 @@ pub(crate) struct Budgets {
     pub(crate) responses: usize,
     /// Unread watch messages.
     pub(crate) watches: usize,
+    /// Recent changes that the watches of one key space share.
+    pub(crate) watch_feeds: usize,
     /// Unread parts of streamed responses.
     pub(crate) streamed: usize,
     /// Pages that are being read or encoded.
@@ -57,6 +59,7 @@ impl Budgets {
             waiting_requests: own / 12,
             responses: (own / 8).clamp(2 * body, 32 * body),
             watches: (own / 8).clamp(6 * event, 24 * event),
+            watch_feeds: (own / 32).min(16 << 20),
             streamed: (own / 8).max(6 * page),
             // More pages at a time would only delay short reads in storaged.
             pages: (own / 16).clamp(4 * page, 16 * page),
@@ -73,14 +76,13 @@ mod tests {
 
     #[test]
     fn all_budgets_and_their_copies_fit_beside_the_other_daemons() {
-        const WATCH_FEED_BYTES: usize = 16 << 20;
         for memory in [STANDARD_BYTES, 700 << 20, 1 << 30, 64 << 30] {
             let mut config = Config::default();
             config.limits.memory_bytes = memory as u64;
             let it = Budgets::of(&config);
             let requests = 2 * it.requests + it.waiting_requests;
             let responses = it.responses * 3 / 2 + it.streamed + it.pages + it.sorts;
-            let watches = it.watches + 2 * WatchBudget::new(it.watches).message_bytes_max() + WATCH_FEED_BYTES;
+            let watches = it.watches + 2 * WatchBudget::new(it.watches).message_bytes_max() + 2 * it.watch_feeds;
             assert!(OTHERS_BYTES + requests + responses + watches <= memory, "{memory}: {it:?}");
         }
     }

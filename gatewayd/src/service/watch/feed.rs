@@ -7,7 +7,7 @@ use super::pages::PageWithAge;
 use super::sources::Sources;
 use super::space::KeySpace;
 use super::subscription::UNBOUNDED;
-use super::watchers::{BUFFER_BYTES, WatchSpec, Watchers};
+use super::watchers::{WatchSpec, Watchers};
 use crate::auth::ReadConsistency;
 use crate::limits::responses::POLL_INTERVAL;
 use crate::limits::shutdown::Phase;
@@ -27,6 +27,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Waker;
 use std::time::Duration;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep};
 
 /// The time for which one long-polling call waits for a change.
@@ -42,6 +43,8 @@ const QUERY_BYTES_MAX: usize = 1 << 20;
 /// The number of watches to wake before yielding to their connections, so that clients read the first events while the
 /// rest are encoded.
 const WAKE_BATCH_SIZE: usize = 128;
+/// The number of feeds that may read items at a time. One write can wake thousands of feeds.
+const ITEM_READS_MAX: usize = 4;
 
 /// The feeds and other shared state of this node's watches in one key space.
 pub(crate) struct Feeds {
@@ -53,6 +56,7 @@ pub(crate) struct Feeds {
     pub(super) usage: Arc<Mutex<Usage>>,
     pub(super) catch_up: CatchUpQueue,
     pub(super) sources: Mutex<Sources>,
+    item_reads: Semaphore,
 }
 
 type Ranges = Vec<(Bytes, Bytes)>;
@@ -68,7 +72,12 @@ pub(super) struct Feed {
 impl Feeds {
     pub(super) fn new(router: Arc<Router>, space: KeySpace, usage: Arc<Mutex<Usage>>) -> Arc<Feeds> {
         let (running, catch_up, sources) = Default::default();
-        Arc::new(Feeds { router, space, running, usage, catch_up, sources })
+        Arc::new(Feeds { router, space, running, usage, catch_up, sources, item_reads: Semaphore::new(ITEM_READS_MAX) })
+    }
+
+    /// Returns the capacity of each feed's buffer. It is small in tests, so that watches fall behind it.
+    fn buffer_bytes(&self) -> usize {
+        if cfg!(test) { 2_000 } else { self.router.budgets.watch_feeds / self.running.lock().len().max(1) }
     }
 
     /// Waits until the watch budget has capacity for a message with `bytes` of keys and values.
@@ -230,11 +239,12 @@ async fn publish(feeds: &Feeds, feed: &Feed, index: ChangesPage) {
         watchers.check_rebuild(index.rebuild);
         watchers.retain_matching(&mut wanted, upto)
     };
-    let (read, read_upto) = read_items(feeds, leading_revisions(&wanted), previous).await;
+    let capacity = feeds.buffer_bytes();
+    let (read, read_upto) = read_items(feeds, leading_revisions(&wanted), previous, capacity).await;
     let unread = &wanted[wanted.partition_point(|change| change.revision <= read_upto)..];
     let wakes = {
         let mut watchers = feed.watchers.lock();
-        watchers.publish(read, unread, upto);
+        watchers.publish(read, unread, upto, capacity);
         watchers.take_wakes()
     };
     for batch in wakes.chunks(WAKE_BATCH_SIZE) {
@@ -255,14 +265,18 @@ fn leading_revisions(changes: &[Change]) -> &[Change] {
 
 /// Reads the items for as many leading revisions of these changes as fit in the buffer. Returns them and the last
 /// revision that they cover.
-async fn read_items(feeds: &Feeds, wanted: &[Change], previous: bool) -> (Vec<Change>, Revision) {
+async fn read_items(feeds: &Feeds, wanted: &[Change], previous: bool, capacity: usize) -> (Vec<Change>, Revision) {
     let (Some(first), Some(last)) = (wanted.first(), wanted.last()) else {
+        return (Vec::new(), Revision(0));
+    };
+    // Feeds that wait for a failed node must not hold up the others, whose watches then read on their own.
+    let Ok(_turn) = tokio::time::timeout(WAIT / 10, feeds.item_reads.acquire()).await else {
         return (Vec::new(), Revision(0));
     };
     let keys = wanted.iter().map(|change| (change.key.clone(), next_key(&change.key)));
     let (filter, deadline) = (Filter::new(keys.collect(), None), Instant::now() + WAIT);
     let (mut after, mut read, mut bytes) = (Position::after(Revision(first.revision.0 - 1)), Vec::<Change>::new(), 0);
-    while after.last_complete_revision() < last.revision && bytes < BUFFER_BYTES / 4 {
+    while after.last_complete_revision() < last.revision && bytes < capacity / 4 {
         let detail = Detail::Items { values: true, previous };
         let query = ChangesQuery {
             after: after.clone(),

@@ -86,7 +86,7 @@ impl World {
         let all: BTreeSet<Revision> = read.iter().map(|it| it.revision).collect();
         let first_unread = all.iter().nth(revisions);
         let unread = read.split_off(read.partition_point(|it| first_unread.is_none_or(|first| it.revision < *first)));
-        self.watchers.publish(read, &unread, upto);
+        self.watchers.publish(read, &unread, upto, [2_000, 2_000, 0][revisions % 3]);
     }
 
     fn read(&mut self, client: &mut Client, fits: bool) {

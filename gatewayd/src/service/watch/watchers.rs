@@ -13,8 +13,6 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::task::Waker;
 
-/// The capacity of the shared buffer. It is small in tests so that watches fall behind it.
-pub(super) const BUFFER_BYTES: usize = if cfg!(test) { 2_000 } else { 16 << 20 };
 /// Maximum message size. A larger revision is split across messages.
 const MESSAGE_BYTES_MAX: usize = if cfg!(test) { 400 } else { 1 << 20 };
 
@@ -184,8 +182,8 @@ impl Watchers {
     }
 
     /// Publishes the matching changes up to `upto`. `read` holds complete revisions with their items, and `unread`
-    /// holds the later changes that were too large for the shared read.
-    pub(super) fn publish(&mut self, read: Vec<Change>, unread: &[Change], upto: Revision) {
+    /// holds the later changes that were too large for the shared read. The buffer then shrinks to `capacity` bytes.
+    pub(super) fn publish(&mut self, read: Vec<Change>, unread: &[Change], upto: Revision, capacity: usize) {
         let next = self.first + self.buffer.len() as u64;
         self.notify(&read, |watcher, first, last| {
             let (start, end) = (next + first as u64, next + last as u64 + 1);
@@ -195,10 +193,13 @@ impl Watchers {
         self.bytes += read.iter().map(Change::bytes).sum::<usize>();
         self.buffer.extend(read);
         self.leave_unbuffered(unread);
-        while self.bytes > BUFFER_BYTES
+        while self.bytes > capacity
             && let Some(oldest) = self.buffer.pop_front()
         {
             (self.first, self.bytes, self.evicted) = (self.first + 1, self.bytes - oldest.bytes(), oldest.revision);
+        }
+        if self.buffer.capacity() > 4 * self.buffer.len() {
+            self.buffer.shrink_to_fit();
         }
         self.published = self.published.max(upto);
         for (id, _) in self.awaited.extract_if(.., |_, revision| *revision <= upto) {

@@ -5,7 +5,7 @@
 //! - SM-1: readers see only whole batches.
 //! - SM-2: a tree that the manifest lists must exist; a missing one is damage.
 //! - SM-3: entries are applied in order.
-//! - SM-4: batches and file lists share one sequence counter.
+//! - SM-4: a read holds the memtables and tables of its batch.
 //! - SM-5: the data size is updated with every change.
 //! - SM-6: garbage collection of old versions is invisible to reads.
 //! - SM-7: a snapshot is installed by a single manifest update.

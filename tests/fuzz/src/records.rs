@@ -41,6 +41,8 @@ enum Disk {
     Values { index: Vec<(Bytes, u64, u32)>, suffix: Vec<u8> },
     /// A value file with arbitrary bytes.
     RawValues(Vec<u8>),
+    /// A tree's file list with a valid checksum, after flipping bits as in `Current`.
+    FileList(Vec<(u16, u8)>),
 }
 
 fn record(name: &str, value: Option<Bytes>) -> Option<NodeRecord> {
@@ -105,6 +107,25 @@ fn check_current(change: impl FnOnce(Vec<u8>) -> Vec<u8>) {
         Ok(_) => assert_eq!(file, written),
         Err(StoreError::Damaged(_)) => assert_ne!(file, written),
         Err(error) => panic!("expected StoreError::Damaged, got: {error}"),
+    }
+}
+
+/// Changes a tree's file list and its checksum. The store must open or report damage.
+fn check_file_list(flips: &[(u16, u8)]) {
+    let dir = tempfile::tempdir().expect("failed to create a directory");
+    make_tree(dir.path());
+    let tree = dir.path().join("tree-0");
+    let mut current = std::fs::read(tree.join("current")).expect("failed to read the file");
+    let path = tree.join(format!("v{}", current[0]));
+    let mut list = std::fs::read(&path).expect("failed to read the list");
+    for (at, bits) in flips {
+        let at = usize::from(*at) % list.len();
+        list[at] ^= bits;
+    }
+    current[8..24].copy_from_slice(&xxhash_rust::xxh3::xxh3_128(&list).to_le_bytes());
+    std::fs::write(path, list).and(std::fs::write(tree.join("current"), current)).expect("failed to write the list");
+    if let Err(error) = try_open(dir.path()) {
+        assert!(matches!(error, StoreError::Damaged(_)) && !flips.is_empty(), "{error}");
     }
 }
 
@@ -217,6 +238,7 @@ pub fn run(mut bytes: &[u8]) {
             check_values(&values_file(&[encode(&index), suffix].concat()));
         }
         Some(Disk::RawValues(file)) => check_values(&file),
+        Some(Disk::FileList(flips)) => check_file_list(&flips),
         None => {}
     }
 }
@@ -291,6 +313,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
     ] {
         seeds.push(encode(&Disk::Current { flips, trim, suffix }));
     }
+    seeds.extend((8..36).map(|at| encode(&Disk::FileList(vec![(at, 0x81)]))));
     seeds.push(encode(&Disk::RawCurrent(vec![0; 25])));
     for suffix in [vec![], vec![0]] {
         seeds.push(encode(&Disk::Key { key: 7, suffix }));

@@ -65,7 +65,10 @@ pub(super) fn check_section_count(path: &Path, checksum: u128) -> Result<(), Sto
         file.read_exact_at(&mut count, u64::from_le_bytes(offset).saturating_add(4))?;
         Ok(u32::from_le_bytes(count) > SECTIONS_MAX)
     };
-    if is_too_large(path).unwrap_or(false) { check_table(path, checksum) } else { Ok(()) }
+    if !is_too_large(path).unwrap_or(false) {
+        return Ok(());
+    }
+    check_table(path, checksum).and(Err(damaged(path, "file has too many sections")))
 }
 
 /// Classifies an error of lsm-tree as either a disk failure or damage to the file `path`.

@@ -1,7 +1,7 @@
 //! Reads and writes the list of a tree's tables. The format is that of lsm-tree 3.1, through which earlier releases
 //! open the tree (docs/formats/state.md).
 
-use super::corruption::damaged;
+use super::corruption::{check_section_count, damaged};
 use super::levels::{DEPTH, Levels};
 use crate::io::sync_dir;
 use crate::state::error::StoreError;
@@ -58,6 +58,7 @@ pub(crate) fn read(dir: &Path) -> Result<FileList, StoreError> {
     if xxh3_128(&bytes) != pointer.get_u128_le() {
         return Err(damaged(&path, "checksum mismatch"));
     }
+    check_section_count(&path, xxh3_128(&bytes))?;
     Ok(FileList { number, levels: decode(&bytes).ok_or_else(|| damaged(&path, "file is corrupt"))? })
 }
 

@@ -170,7 +170,9 @@ impl Engine {
     pub(super) fn snapshot(&self) -> Snapshot {
         // SM-4: under the lock, the contents have every visible batch, and no later batch has replaced any of it.
         let contents = self.contents.lock();
-        Snapshot::new(contents.clone(), self.visible.load(Ordering::Acquire))
+        let visible =
+            if mareedb_ipc::planted("snapshot-moves") { u64::MAX } else { self.visible.load(Ordering::Acquire) };
+        Snapshot::new(contents.clone(), visible)
     }
 
     /// Durably replaces the file list. `added` are its new tables, which hold the first `flushed` layers.

@@ -4,6 +4,23 @@ use libtest_mimic::{Arguments, Failed, Trial};
 use std::collections::BTreeSet;
 use std::process::{Command, Stdio};
 
+/// The planted faults that need a long simulated run. They are checked by `./test --long`.
+const SLOW_FAULTS: [&str; 13] = [
+    "DropsUnconfirmed",
+    "ForeignKeysRead",
+    "ForeignKeysWritten",
+    "GapsKept",
+    "HistoryEarly",
+    "ImpatientAppends",
+    "JointStays",
+    "PreviousReportCounts",
+    "RedeliveryTaken",
+    "RejectedSealsCount",
+    "RepeatsApplied",
+    "RestoreAlways",
+    "SleepsUnconfirmed",
+];
+
 /// Runs the simulator and returns its output. It uses one thread, because other tests run concurrently.
 fn output_of(arguments: &[&str]) -> Result<String, Failed> {
     let mut command = Command::new(env!("CARGO_BIN_EXE_mareedb-sim"));
@@ -86,7 +103,8 @@ fn main() {
     ];
     for line in include_str!("../planted-seeds.txt").lines() {
         let (fault, seed) = line.split_once(' ').expect("each line has a fault and a seed");
-        trials.push(Trial::test(format!("planted::{fault}"), move || planted_fault_is_detected(fault, seed)));
+        let trial = Trial::test(format!("planted::{fault}"), move || planted_fault_is_detected(fault, seed));
+        trials.push(trial.with_ignored_flag(SLOW_FAULTS.contains(&fault)));
     }
     libtest_mimic::run(&Arguments::from_args(), trials).exit();
 }

@@ -116,6 +116,11 @@ def docs(_: int) -> list[Step]:
     return [fixed("rustdoc", "env -u RUSTC_WORKSPACE_WRAPPER scripts/lints docs")]
 
 
+def models(_: int) -> list[Step]:
+    """Checks the models of protocols with Spin."""
+    return [fixed("all models", "tests/models/run")]
+
+
 def libraries(_: int) -> list[Step]:
     """Compares the public items of the Rust libraries with each release."""
     return [fixed("public items", "env -u RUSTC_WORKSPACE_WRAPPER scripts/semver")]
@@ -125,6 +130,7 @@ def libraries(_: int) -> list[Step]:
 JOBS: dict[str, tuple[int, Callable[[int], list[Step]]]] = {
     "docs": (1, docs),
     "libraries": (3, libraries),
+    "models": (1, models),
     "rules": (1, rules),
     "system": (1, system),
     "planted": (3, planted),

@@ -1,6 +1,7 @@
 //! Feeds changes to watches. While a partition is watched, a single long-polling call to a reader serves all of its
 //! watches. The call returns the changed keys, and items are then read only for the keys that a watch matches.
 
+use super::buffer_budget::{BufferBudget, BufferShare};
 use super::catch_up::CatchUpQueue;
 use super::limits::Usage;
 use super::pages::PageWithAge;
@@ -57,6 +58,7 @@ pub(crate) struct Feeds {
     pub(super) catch_up: CatchUpQueue,
     pub(super) sources: Mutex<Sources>,
     item_reads: Semaphore,
+    buffers: Arc<BufferBudget>,
 }
 
 type Ranges = Vec<(Bytes, Bytes)>;
@@ -72,12 +74,18 @@ pub(super) struct Feed {
 impl Feeds {
     pub(super) fn new(router: Arc<Router>, space: KeySpace, usage: Arc<Mutex<Usage>>) -> Arc<Feeds> {
         let (running, catch_up, sources) = Default::default();
-        Arc::new(Feeds { router, space, running, usage, catch_up, sources, item_reads: Semaphore::new(ITEM_READS_MAX) })
-    }
-
-    /// Returns the capacity of each feed's buffer. It is small in tests, so that watches fall behind it.
-    fn buffer_bytes(&self) -> usize {
-        if cfg!(test) { 2_000 } else { self.router.budgets.watch_feeds / self.running.lock().len().max(1) }
+        // The budget is small in tests, so that watches fall behind it.
+        let buffers = BufferBudget::new(if cfg!(test) { 2_000 } else { router.budgets.watch_feeds });
+        Arc::new(Feeds {
+            buffers,
+            router,
+            space,
+            running,
+            usage,
+            catch_up,
+            sources,
+            item_reads: Semaphore::new(ITEM_READS_MAX),
+        })
     }
 
     /// Waits until the watch budget has capacity for a message with `bytes` of keys and values.
@@ -152,6 +160,7 @@ async fn run(feeds: Arc<Feeds>, feed: Arc<Feed>, parts: usize, age: Duration) {
 async fn read_loop(feeds: &Feeds, feed: &Feed, parts: usize, age: Duration) {
     // The last known staleness of the replicas, and the time at which it was measured.
     let mut known = (age, Instant::now());
+    let mut share = feeds.buffers.share();
     loop {
         let is_split = parts == 1 && feeds.space.partitions_of(&feeds.router, feed.filter.ranges()).len() > 1;
         let after = {
@@ -176,7 +185,7 @@ async fn read_loop(feeds: &Feeds, feed: &Feed, parts: usize, age: Duration) {
         let error = match read_index(feeds, feed, after).await {
             Ok((page, age)) => {
                 known = age.map_or(known, |age| (age, Instant::now()));
-                publish(feeds, feed, page).await;
+                publish(feeds, feed, &mut share, page).await;
                 continue;
             }
             Err(error) => error,
@@ -232,19 +241,20 @@ async fn read_index(feeds: &Feeds, feed: &Feed, after: Revision) -> Result<PageW
 }
 
 /// Reads the items of the changes that any watch matches, and publishes them.
-async fn publish(feeds: &Feeds, feed: &Feed, index: ChangesPage) {
+async fn publish(feeds: &Feeds, feed: &Feed, share: &mut BufferShare, index: ChangesPage) {
     let (mut wanted, upto) = (index.changes, index.upto.revision);
     let previous = {
         let mut watchers = feed.watchers.lock();
         watchers.check_rebuild(index.rebuild);
         watchers.retain_matching(&mut wanted, upto)
     };
-    let capacity = feeds.buffer_bytes();
-    let (read, read_upto) = read_items(feeds, leading_revisions(&wanted), previous, capacity).await;
+
+    let (read, read_upto) = read_items(feeds, leading_revisions(&wanted), previous, share.capacity()).await;
     let unread = &wanted[wanted.partition_point(|change| change.revision <= read_upto)..];
     let wakes = {
         let mut watchers = feed.watchers.lock();
-        watchers.publish(read, unread, upto, capacity);
+        watchers.publish(read, unread, upto, share.capacity());
+        share.set_used(watchers.buffered_bytes());
         watchers.take_wakes()
     };
     for batch in wakes.chunks(WAKE_BATCH_SIZE) {

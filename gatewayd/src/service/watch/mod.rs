@@ -2,6 +2,7 @@
 //! while it lags behind that buffer, from paged reads ([`catch_up`]). A slow client therefore costs only a cursor, and
 //! no change is lost if this process exits.
 
+mod buffer_budget;
 mod catch_up;
 mod feed;
 mod index;

@@ -134,6 +134,10 @@ impl Watchers {
         self.all.len()
     }
 
+    pub(super) fn buffered_bytes(&self) -> usize {
+        self.bytes
+    }
+
     pub(super) fn published(&self) -> Revision {
         self.published
     }

@@ -207,6 +207,8 @@ impl Disk for StdDisk {
         let file = File::options().append(true).create(true).open(self.hints_path(segment));
         if let Err(error) = file.and_then(|mut file| io::Write::write_all(&mut file, bytes)) {
             tracing::debug!(segment, %error, "cannot write hints; a restart will read the segment instead");
+            // A partial chunk would hide all later ones.
+            let _ = fs::remove_file(self.hints_path(segment));
         }
     }
 

@@ -194,7 +194,10 @@ impl Span {
                 end = end.max(next.end());
             }
             let bytes = match disk.read_at(segment, offset, (end - offset).try_into().map_err(std::io::Error::other)?) {
-                // The file was truncated.
+                // The file was truncated, but perhaps only after this batch.
+                Err(error) if error.kind() == ErrorKind::UnexpectedEof && end > location.end() => {
+                    return self.read(disk, location, &[]);
+                }
                 Err(error) if error.kind() == ErrorKind::UnexpectedEof => Vec::new(),
                 read => read?,
             };

@@ -146,8 +146,8 @@ async fn run_on(parts: Parts, writer: impl BatchWriter, runtime: impl Runtime) -
         writer,
     };
     let exit_reason = main_loop::ShardLoop::new(&shared, loop_parts).run(runtime).await;
-    if matches!(exit_reason, ExitReason::Failed(ExitCode::LogDamaged, _)) {
-        // The next storaged must find the damage at startup (LOG-3). If this fails, it finds it at the same read.
+    if matches!(exit_reason, ExitReason::Stopped | ExitReason::Failed(ExitCode::LogDamaged, _)) {
+        // The next storaged must find any damage at startup (LOG-3), and an earlier release would never remove hints.
         let _ = StdDisk::unlocked(&shared.log_dir).remove_hints();
     }
     exit_reason

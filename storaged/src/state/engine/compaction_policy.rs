@@ -87,11 +87,17 @@ pub(super) fn due(levels: &Levels, since_flush: Duration) -> Vec<Job> {
 }
 
 /// Returns the merges of tables that are large compared with what they overlap in the next level, from the top down.
-/// A family has none while level 1 is free for its next table.
+/// A family has none while level 1 is free for its next table, unless most of it may have been overwritten.
 fn merges(levels: &Levels) -> Vec<Job> {
     let (mut families, mut is_crowded) = ([0; FAMILIES], [false; FAMILIES]);
     levels.tables().for_each(|table| families[family(table.first_key())] += bytes([table]));
     levels.compacted[0].0.iter().for_each(|table| is_crowded[family(table.first_key())] = true);
+    let mut upper = families;
+    levels.compacted[DEPTH - 1].0.iter().for_each(|table| upper[family(table.first_key())] -= bytes([table]));
+    // Old versions are never overwritten.
+    for at in (0..FAMILIES).filter(|at| *at != family(b"h")) {
+        is_crowded[at] |= upper[at] > CASCADE_BYTES_MAX.max(families[at] / 2);
+    }
     let halves = families.map(ratio_in_halves);
     let limit = |tables: &[Table]| halves[family(tables[0].first_key())] * bytes(tables) / 2;
     let mut jobs = Vec::new();

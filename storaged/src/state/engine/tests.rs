@@ -364,3 +364,15 @@ fn growing_history_is_rewritten_only_a_few_times() {
     let copies = written.values().sum::<u64>();
     assert!((120..3 * 120).contains(&copies), "{copies} copies of 120 versions");
 }
+
+#[test]
+fn overwritten_data_does_not_accumulate_in_free_levels() {
+    let (engine, _dir) = create();
+    for _ in 0..5 {
+        (0..compaction_policy::FLUSHED_RUNS).for_each(|_| write_table(&engine, 0..50, Some(&[6; 1_000])));
+        compact(&engine);
+        let levels = engine.levels();
+        let copies = levels.compacted.iter().flat_map(|run| &run.0).map(|table| table.metadata.item_count);
+        assert!(copies.sum::<u64>() <= 2 * 50);
+    }
+}

@@ -291,7 +291,7 @@ impl Default for Ipc {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub struct Limits {
-    /// Maximum key length. At most 32,000.
+    /// Maximum key length. At most 32,000. [etcd keys](etcd.md#limits) may be longer unless you lower it.
     pub key_bytes_max: u64,
     /// Maximum size of a value in a request. This setting plus `key_bytes_max` must not exceed `request_bytes_max`, so
     /// the upper bound is 7,340,032 minus `key_bytes_max`. If you raise it, `--check` reports which rings must grow. If
@@ -306,7 +306,7 @@ pub struct Limits {
     /// Maximum size of one page of a scan. Between 1,024 and 2,097,152.
     pub page_bytes_max: u64,
     /// Maximum number of client requests in flight on a node. Further requests fail with `OVERLOADED`. At most
-    /// 1,048,576.
+    /// 1,048,576. [etcd calls](etcd.md#limits) wait instead.
     pub requests_in_flight_max: u64,
     /// Latency target for load shedding. While even the fastest request exceeds both this target and four times the
     /// latency of an idle node, the node serves fewer requests concurrently and rejects the excess with `OVERLOADED`. 0
@@ -327,7 +327,7 @@ pub struct Limits {
     /// at least twice `timeout_ms_max`.
     pub session_ttl_ms: u64,
     /// Maximum number of watches on a node, including requests that wait for a lock. Further watches fail with
-    /// `OVERLOADED`. At most 1,048,576. Since 0.2.
+    /// `OVERLOADED`. At most 1,048,576. [etcd watches](etcd.md#limits) may exceed it unless you lower it. Since 0.2.
     pub watches_max: u64,
     /// Memory of the node, from which the budgets for requests, responses and watches are derived. 0 means the limit of
     /// its container, systemd unit or `ulimit -d`, or 1 GiB if there is none. Otherwise at least 67,108,864. Since 0.4.

@@ -34,14 +34,9 @@ impl Exchange<'_> {
     }
 
     /// Admits a unary call before its body is read. A status call needs no place.
-    pub(super) async fn enter(
-        &self,
-        kind: ResponseKind,
-        headers: &HeaderMap,
-    ) -> Result<Option<SemaphorePermit<'_>>, EtcdError> {
+    pub(super) fn enter(&self, kind: ResponseKind) -> Result<Option<SemaphorePermit<'_>>, EtcdError> {
         let place = (kind != ResponseKind::Status).then(|| self.api.unary_calls.try_acquire());
-        let place = place.transpose().map_err(|_| EtcdError::TooManyRequests)?;
-        self.check_leader(requires_leader(headers)).await.and(Ok(place))
+        place.transpose().map_err(|_| EtcdError::TooManyRequests)
     }
 
     /// Executes a unary call, unless the node is without a leader for too long. A write may have been proposed by then,

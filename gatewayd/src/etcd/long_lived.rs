@@ -57,8 +57,9 @@ impl Exchange<'_> {
     pub(super) async fn waiting(&self, handler: UnaryHandler, request: Request) -> Result<Response, EtcdError> {
         let (interruption, deadline) = (self.admit(request.headers())?, self.deadline(request.headers()));
         let response = async {
-            self.check_leader(requires_leader(request.headers())).await?;
+            let needs_leader = requires_leader(request.headers());
             let (message, _) = self.read_message(request, deadline).await?;
+            self.check_leader(needs_leader).await?;
             let reply = tokio::select! {
                 biased;
                 reply = handler(&self.api.service, &self.caller, message, deadline) => reply?,
@@ -103,7 +104,7 @@ impl Exchange<'_> {
                 status = http_status(error.code());
             }
         }
-        let body = ResponseBody::for_watch(Body::new(replies), &router.watch_bytes).ok_or_else(out_of_memory)?;
+        let body = ResponseBody::for_etcd_stream(Body::new(replies), &router.watch_bytes).ok_or_else(out_of_memory)?;
         let body = body.with_whole_messages().with_rejection(match format {
             Format::Grpc => || Format::Grpc.last_frame(Err(out_of_memory())),
             Format::Json => || Format::Json.last_frame(Err(out_of_memory())),

@@ -1,5 +1,6 @@
 //! Serves the calls that have one request and one response, within the node's limits on load, memory and time.
 
+use super::admission::requires_leader;
 use super::calls::UnaryHandler;
 use super::decoder::DecodeError;
 use super::format::Reply;
@@ -40,8 +41,10 @@ impl Exchange<'_> {
     ) -> impl Future<Output = Result<Response, EtcdError>> {
         let response = async move {
             let deadline = self.deadline(request.headers());
-            let _place = self.enter(kind, request.headers()).await?;
+            let (_place, needs_leader) = (self.enter(kind)?, requires_leader(request.headers()));
             let (message, capacity) = self.read_message(request, deadline).await?;
+            // curl would lose an error that precedes the end of its request.
+            self.check_leader(needs_leader).await?;
             let mut expected_bytes = 0;
             loop {
                 let room = self.wait_for_room(kind, expected_bytes, deadline).await?.filter(|_| expected_bytes > 0);

@@ -3,7 +3,7 @@
 use super::capacity::{ResponseCapacity, ResponseKind};
 use super::client::{CLIENT, Client, Connection, OpenRequest, UnwrittenChunks};
 use super::no_capacity;
-use super::watches::{Backlog, WatchBudget};
+use super::watches::{Backlog, Eviction, WatchBudget};
 use crate::limits::byte_budget::ByteBudget;
 use axum::body::Body;
 use bytes::Bytes;
@@ -167,9 +167,19 @@ impl ResponseBody {
 
     /// Wraps the message stream of a watch and charges it to the watch budget.
     pub fn for_watch(body: Body, budget: &WatchBudget) -> Option<ResponseBody> {
+        ResponseBody::evictable(body, budget, Eviction::ResetStream)
+    }
+
+    /// Like [`ResponseBody::for_watch`], but for a stream that must never be reset.
+    pub(crate) fn for_etcd_stream(body: Body, budget: &WatchBudget) -> Option<ResponseBody> {
+        ResponseBody::evictable(body, budget, Eviction::CloseSharedConnection)
+    }
+
+    fn evictable(body: Body, budget: &WatchBudget, over_http2: Eviction) -> Option<ResponseBody> {
         let mut response = ResponseBody::with_capacity(body, &budget.bytes, ResponseKind::Read)?;
         if let Some(outgoing) = &mut response.outgoing {
-            let backlog = budget.new_backlog(outgoing.connection.clone(), !outgoing.http1);
+            let eviction = if outgoing.http1 { Eviction::CloseConnection } else { over_http2 };
+            let backlog = budget.new_backlog(outgoing.connection.clone(), eviction);
             let _ = CLIENT.try_with(|client| client.serve_watch(&backlog));
             outgoing.backlog = Some(backlog);
         }

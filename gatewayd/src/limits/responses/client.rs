@@ -2,7 +2,7 @@
 
 use super::capacity::{ResponseCapacity, ResponseKind};
 use super::streamed::Pool;
-use super::watches::Backlog;
+use super::watches::{Backlog, Eviction};
 use crate::limits::byte_budget::ByteBudget;
 use futures::task::AtomicWaker;
 use parking_lot::Mutex;
@@ -40,6 +40,8 @@ pub(super) struct Connection {
     pub(super) reserved_bytes: AtomicUsize,
     /// This connection's share of the memory for streamed responses.
     pub(super) frames: OnceLock<Pool>,
+    /// The frames of streamed responses that wait for the client.
+    pub(super) unsent_frames: UnwrittenChunks,
     /// Notified when a stream's chunks can be freed only by closing the connection.
     pub(super) must_close: Notify,
     /// Has one receiver for each request whose response is not complete.
@@ -213,6 +215,12 @@ impl Client {
     pub(super) fn is_evicted(&self, context: &Context<'_>) -> bool {
         let backlog = self.stream.as_ref().and_then(|stream| stream.backlog.get());
         backlog.is_some_and(|backlog| backlog.poll_evicted(context).is_ready())
+    }
+
+    /// Returns whether a stalled stream may be reset, instead of losing its connection.
+    pub(super) fn may_reset(&self) -> bool {
+        let backlog = self.stream.as_ref().and_then(|stream| stream.backlog.get());
+        backlog.is_none_or(|backlog| backlog.eviction == Eviction::ResetStream)
     }
 
     /// Returns the unwritten chunks if the stream carries a long response.

@@ -8,8 +8,16 @@ use super::client::{CLIENT, Connection};
 use crate::limits::memory::Budgets;
 use bytes::Bytes;
 use mareedb_ipc::planted;
-use std::sync::Arc;
+use parking_lot::Mutex;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::timeout;
+
+/// While other responses wait for memory, a client that holds some is disconnected if it reads nothing for this long.
+const STALL_LIMIT: Duration = Duration::from_secs(10);
+/// The interval at which a waiting response looks for such clients.
+const EVICTION_INTERVAL: Duration = Duration::from_secs(1);
 
 /// A number of bytes for which tasks queue.
 pub(super) struct Pool {
@@ -41,6 +49,7 @@ pub(crate) struct Charge {
     node: Option<OwnedSemaphorePermit>,
     connection: Option<OwnedSemaphorePermit>,
     _response: Option<ResponseCapacity>,
+    recipient: Option<Recipient>,
 }
 
 impl From<OwnedSemaphorePermit> for Charge {
@@ -57,7 +66,15 @@ impl From<ResponseCapacity> for Charge {
 
 struct ChargedFrame {
     bytes: Vec<u8>,
-    _charge: Charge,
+    charge: Charge,
+}
+
+impl Drop for ChargedFrame {
+    fn drop(&mut self) {
+        if let Some(recipient) = &self.charge.recipient {
+            recipient.0.unsent_frames.on_written();
+        }
+    }
 }
 
 impl AsRef<[u8]> for ChargedFrame {
@@ -78,7 +95,10 @@ impl Charge {
     pub(crate) fn attach(mut self, mut bytes: Vec<u8>) -> Bytes {
         bytes.shrink_to_fit();
         self.shrink_to(bytes.len());
-        Bytes::from_owner(ChargedFrame { bytes, _charge: self })
+        if let Some(recipient) = &self.recipient {
+            recipient.0.unsent_frames.on_queued();
+        }
+        Bytes::from_owner(ChargedFrame { bytes, charge: self })
     }
 }
 
@@ -99,6 +119,8 @@ pub(crate) struct StreamBudget {
     frames: Pool,
     pages: Pool,
     largest_page: usize,
+    /// The connections that have used frames.
+    recipients: Mutex<Vec<Weak<Connection>>>,
 }
 
 /// Returns an upper bound on the size of items in any encoding.
@@ -109,29 +131,51 @@ fn frame_bytes(item_bytes: usize) -> usize {
 impl StreamBudget {
     pub(crate) fn new(budgets: &Budgets) -> StreamBudget {
         let [sorts, frames, pages] = [budgets.sorts, budgets.streamed, budgets.pages].map(Pool::new);
-        StreamBudget { sorts, frames, pages, largest_page: budgets.largest_page }
+        StreamBudget { sorts, frames, pages, largest_page: budgets.largest_page, recipients: Mutex::default() }
     }
 
     pub(crate) async fn sort(&self, bytes: usize) -> Charge {
-        self.sorts.acquire(bytes).await.into()
+        self.acquire_evicting(&self.sorts, bytes).await
+    }
+
+    /// Waits for memory that clients may hold, and disconnects those that have stopped reading.
+    async fn acquire_evicting(&self, pool: &Pool, bytes: usize) -> Charge {
+        let mut turn = std::pin::pin!(pool.acquire(bytes));
+        loop {
+            if let Ok(permit) = timeout(EVICTION_INTERVAL, &mut turn).await {
+                return permit.into();
+            }
+            for connection in self.recipients.lock().iter().filter_map(Weak::upgrade) {
+                let stalled = connection.unsent_frames.stalled_since();
+                if stalled.is_some_and(|since| since.max(connection.unwritten.last_progress()).elapsed() >= STALL_LIMIT)
+                {
+                    connection.must_close.notify_one();
+                }
+            }
+        }
     }
 
     fn share<'a>(&self, recipient: &'a Recipient) -> &'a Pool {
-        recipient.0.frames.get_or_init(|| Pool::new(self.frames.max / 2))
+        recipient.0.frames.get_or_init(|| {
+            let mut all = self.recipients.lock();
+            all.retain(|connection| connection.strong_count() > 0);
+            all.push(Arc::downgrade(&recipient.0));
+            Pool::new(self.frames.max / 2)
+        })
     }
 
     /// Waits for the memory of an encoded page.
     pub(crate) async fn frame(&self, recipient: &Recipient) -> Charge {
         let bytes = frame_bytes(self.largest_page);
         let connection = Some(self.share(recipient).acquire(bytes).await);
-        Charge { connection, ..self.frames.acquire(bytes).await.into() }
+        Charge { connection, recipient: Some(recipient.clone()), ..self.acquire_evicting(&self.frames, bytes).await }
     }
 
     /// Takes spare memory for items, which also covers the frame that will replace them.
     pub(crate) fn spare_frame(&self, recipient: &Recipient, item_bytes: usize) -> Option<Charge> {
         let bytes = frame_bytes(item_bytes);
         let connection = Some(self.share(recipient).spare(bytes)?);
-        Some(Charge { connection, ..self.frames.spare(bytes)?.into() })
+        Some(Charge { connection, recipient: Some(recipient.clone()), ..self.frames.spare(bytes)?.into() })
     }
 
     /// Waits for the memory of a page, which exists both as a message and as items.
@@ -167,5 +211,20 @@ mod tests {
         assert!(unread(&first).is_none() && unread(&second).is_some());
         drop(stalled);
         assert!(unread(&first).is_some());
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_waiting_response_disconnects_only_the_clients_that_do_not_read() {
+        let budget =
+            StreamBudget::new(&Budgets { streamed: 900, largest_page: 200, ..Budgets::of(&Default::default()) });
+        let [stalled, reading, unserved, waiting] = std::array::from_fn(|_| Recipient::current());
+        let _frames = [budget.frame(&stalled).await, budget.frame(&reading).await].map(|it| it.attach(vec![0; 300]));
+        let _unencoded = budget.frame(&unserved).await;
+        for _ in 0..3 {
+            reading.0.unwritten.set_progress(tokio::time::Instant::now());
+            assert!(timeout(STALL_LIMIT / 2, budget.frame(&waiting)).await.is_err());
+        }
+        let is_closed = |it: Recipient| futures::FutureExt::now_or_never(it.0.must_close.notified()).is_some();
+        assert_eq!([stalled, reading, unserved, waiting].map(is_closed), [true, false, false, false]);
     }
 }

@@ -342,3 +342,22 @@ async fn a_connection_is_closed_when_a_reset_does_not_free_the_response() {
         }
     }
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_stalled_etcd_stream_loses_its_connection_and_is_not_reset() {
+    for is_memory_short in [true, false] {
+        let (watchdog, budget) = (Watchdog::new(LATER), Arc::new(WatchBudget::new(10 * BYTES)));
+        let (alive, mut reset) = oneshot::channel::<()>();
+        let (own, started) = (budget.clone(), Instant::now());
+        watchdog.stream_executor().execute(async move {
+            let mut watch = ResponseBody::for_etcd_stream(pages(&[BYTES]), &own).unwrap();
+            let _held = (alive, chunk(&mut watch).await);
+            pending::<()>().await;
+        });
+        tokio::time::sleep(2 * watches::SHARED_STALL_LIMIT).await;
+        assert_eq!(budget.has_capacity(if is_memory_short { 10 * BYTES } else { 1 }), !is_memory_short);
+        timeout(2 * LATER, watchdog.unread_response()).await.unwrap();
+        assert_eq!(started.elapsed() < LATER, is_memory_short);
+        assert!(poll!(&mut reset).is_pending());
+    }
+}

@@ -120,6 +120,12 @@ where
             let progress_at_reset = {
                 let mut stream = pin!(stream);
                 let ended = poll_unless_stalled(limit, |context| stream.as_mut().poll(context)).await;
+                if ended.is_none() && !CLIENT.with(Client::may_reset) {
+                    // The stream ends with its connection. Dropping it earlier would reset it.
+                    connection.must_close.notify_one();
+                    drop(tokio::time::timeout(limit, stream).await);
+                    return;
+                }
                 ended.is_none().then(|| connection.unwritten.last_progress())
             };
             if let Some(last_progress) = progress_at_reset {

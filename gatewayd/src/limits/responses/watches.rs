@@ -18,9 +18,21 @@ use tokio::time::Instant;
 const BACKLOG_BYTES_MAX: usize = 32 << 10;
 /// Under memory pressure, a watch is evicted if its client has read nothing for this long.
 pub(super) const STALL_LIMIT: Duration = Duration::from_secs(1);
+/// The same limit for a watch whose eviction also interrupts the other calls of its connection.
+pub(super) const SHARED_STALL_LIMIT: Duration = Duration::from_secs(5);
 /// Pairs of a maximum message size and the sixths of the budget that such messages may fill. Large messages leave
 /// capacity for smaller ones.
 const SHARES: [(usize, usize); 3] = [(16 << 10, 6), (128 << 10, 5), (usize::MAX, 4)];
+
+/// How a watch ends if its client does not read.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Eviction {
+    ResetStream,
+    /// The watch has its own HTTP/1.1 connection.
+    CloseConnection,
+    /// etcd's clients resume after a lost connection, but take a reset for their own cancellation.
+    CloseSharedConnection,
+}
 
 struct Unwritten {
     bytes: usize,
@@ -34,8 +46,7 @@ struct Unwritten {
 pub(super) struct Backlog {
     unwritten: Mutex<Unwritten>,
     connection: Arc<Connection>,
-    /// Whether the watch is an HTTP/2 stream, which can be reset without closing its connection.
-    is_stream: bool,
+    pub(super) eviction: Eviction,
     must_reset: AtomicBool,
     /// The task that serves the watch.
     task: AtomicWaker,
@@ -75,15 +86,16 @@ impl Backlog {
         if self.must_reset.swap(false, Ordering::AcqRel) { Poll::Ready(()) } else { Poll::Pending }
     }
 
-    /// Resets the stream of a stalled client. Closes the connection instead if an earlier reset freed nothing or there
-    /// is no stream.
+    /// Resets the stream of a stalled client. Closes the connection instead if an earlier reset freed nothing or the
+    /// watch cannot be reset.
     fn evict_if_stalled(&self, now: Instant) {
         let mut unwritten = self.unwritten.lock();
-        if unwritten.bytes == 0 || now < unwritten.progress_at + STALL_LIMIT {
+        let limit = if self.eviction == Eviction::CloseSharedConnection { SHARED_STALL_LIMIT } else { STALL_LIMIT };
+        if unwritten.bytes == 0 || now < unwritten.progress_at + limit {
             return;
         }
         unwritten.progress_at = now;
-        if std::mem::replace(&mut unwritten.is_evicted, true) || !self.is_stream {
+        if std::mem::replace(&mut unwritten.is_evicted, true) || self.eviction != Eviction::ResetStream {
             self.connection.must_close.notify_one();
         } else {
             self.must_reset.store(true, Ordering::Release);
@@ -105,10 +117,10 @@ impl WatchBudget {
         WatchBudget { bytes: ByteBudget::new(max), backlogs: Mutex::default(), next_eviction: Instant::now().into() }
     }
 
-    pub(super) fn new_backlog(&self, connection: Arc<Connection>, is_stream: bool) -> Arc<Backlog> {
+    pub(super) fn new_backlog(&self, connection: Arc<Connection>, eviction: Eviction) -> Arc<Backlog> {
         let unwritten = Mutex::new(Unwritten { bytes: 0, progress_at: Instant::now(), is_evicted: false });
         let backlog =
-            Arc::new(Backlog { unwritten, connection, is_stream, must_reset: false.into(), task: AtomicWaker::new() });
+            Arc::new(Backlog { unwritten, connection, eviction, must_reset: false.into(), task: AtomicWaker::new() });
         let mut all = self.backlogs.lock();
         if all.len() == all.capacity() {
             all.retain(|backlog| backlog.strong_count() > 0);

@@ -170,7 +170,13 @@ impl Snapshot {
         let total = self.kept_bytes + bytes;
         let small = if is_last || total <= OVERHEAD_BYTES { self.charge_small(bytes) } else { None };
         let spare = || self.router.streams.spare_frame(&Recipient::current(), bytes);
-        let charge = small.or_else(spare).filter(|_| !self.has_kept_enough())?;
+        // A response of one page, such as a large value, passes the queue of the lists.
+        let single_page = || {
+            let budget = &self.router.response_bytes;
+            let may_pass = is_last && self.kept_bytes == 0 && !budget.is_full(budget.max() / 2);
+            may_pass.then(|| ResponseKind::Read.reserve_for_client(budget, bytes / 2 * 3))?.map(Charge::from)
+        };
+        let charge = small.or_else(spare).or_else(single_page).filter(|_| !self.has_kept_enough())?;
         self.kept_bytes = total;
         Some(charge)
     }

@@ -92,7 +92,10 @@ pub enum Command {
         /// Only check whether the cluster could continue without the node.
         #[arg(long)]
         dry_run: bool,
-        /// Do not wait for spread partitions to move to other nodes. Use this for a short stop, such as an upgrade.
+        /// Also move the node's spread replicas to other nodes. Use this before a long stop.
+        #[arg(long)]
+        move_replicas: bool,
+        /// With --move-replicas, do not wait for the replicas to move.
         #[arg(long)]
         no_wait: bool,
     },
@@ -170,8 +173,9 @@ impl Command {
             }
             Command::RemoveNode { name, force } => members::remove(&connection, name, force, format).await,
             Command::Jobs => members::jobs(&connection, format).await,
-            Command::Drain { name, dry_run, no_wait } => {
-                members::drain(&connection, name, (dry_run, no_wait), format).await
+            Command::Drain { name, dry_run, move_replicas, no_wait } => {
+                let request = v1::DrainNodeRequest { name, dry_run, move_replicas, ..Default::default() };
+                members::drain(&connection, request, no_wait, format).await
             }
             Command::Undrain { name } => members::undrain(&connection, name, format).await,
             Command::Finalize => members::finalize(&connection, format).await,

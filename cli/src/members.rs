@@ -392,13 +392,13 @@ async fn set_drained(connection: &Connection, request: v1::DrainNodeRequest) -> 
 /// Runs `cluster drain`.
 pub async fn drain(
     connection: &Connection,
-    name: String,
-    (dry_run, no_wait): (bool, bool),
+    request: v1::DrainNodeRequest,
+    no_wait: bool,
     format: Format,
 ) -> Result<Exit, Failure> {
-    let request = v1::DrainNodeRequest { name: name.clone(), dry_run, ..v1::DrainNodeRequest::default() };
+    let v1::DrainNodeRequest { name, dry_run, move_replicas, .. } = request.clone();
     set_drained(connection, request).await?;
-    if !dry_run && !no_wait {
+    if move_replicas && !dry_run && !no_wait {
         crate::partition::await_moved_from(connection, &name).await?;
     }
     if format == Format::Json {
@@ -406,7 +406,7 @@ pub async fn drain(
     }
     output::line(&if dry_run {
         format!("{name} can be drained: the cluster can continue without it.")
-    } else if no_wait && crate::partition::is_spread(connection).await {
+    } else if move_replicas && no_wait && crate::partition::is_spread(connection).await {
         format!("{name} is being drained. Its replicas move in the background: see maree-db-cli partition list.")
     } else {
         format!("{name} is drained: it is not a leader and can be stopped. Restarting it clears the drain.")

@@ -106,6 +106,7 @@ pub(crate) fn known_keys() -> Vec<(String, Vec<String>)> {
     let mut full = Config::default();
     full.server.advertise_addr = Some(String::new());
     full.cluster.node_id = Some(String::new());
+    full.cluster.zone = Some(String::new());
     full.tls.public_file = Some(String::new());
     full.audit.file = Some(String::new());
     let Ok(toml::Value::Table(sections)) = toml::Value::try_from(&full) else {

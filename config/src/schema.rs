@@ -109,6 +109,9 @@ pub struct Cluster {
     /// Time for which a node may be offline before its replicas are recreated on other nodes. Applies only with
     /// `placement = "spread"`. Since 0.3.
     pub heal_after_ms: u64,
+    /// The rack or data centre of this node. Voters are spread over [zones](partitions.md#zones). A node without one
+    /// counts as a zone of its own. Since 0.4.
+    pub zone: Option<String>,
     /// Whether the cluster tolerates Byzantine nodes. Requires at least 7 nodes, must be the same on all of them, and
     /// cannot be changed once the cluster has formed. See [BFT mode](bft.md). Since 0.2.
     pub bft_mode: bool,
@@ -152,6 +155,7 @@ impl Default for Cluster {
             placement: Placement::Everywhere,
             split_bytes: 0,
             heal_after_ms: 600_000,
+            zone: None,
             bft_mode: false,
             auto_discover: false,
             name: "mareedb".into(),

@@ -109,6 +109,7 @@ fn check_cluster(config: &Config, findings: &mut Findings) {
         check_bft(cluster, findings);
     }
     check_name(cluster.node_id.as_deref(), "cluster.node_id", findings);
+    check_name(cluster.zone.as_deref(), "cluster.zone", findings);
     check_name(Some(&cluster.name), "cluster.name", findings);
     if config.server.rest_port == cluster.consensus_port && cluster.consensus_port != 0 {
         add_finding(

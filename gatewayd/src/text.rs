@@ -77,6 +77,14 @@ pub(crate) fn list(names: &[&str]) -> String {
     }
 }
 
+/// Lists the first few items and counts the rest: `a, b, c and 2 more`.
+pub(crate) fn some_of(items: impl IntoIterator<Item: ToString>) -> String {
+    let mut items = items.into_iter();
+    let mut names: Vec<String> = items.by_ref().take(3).map(|item| item.to_string()).collect();
+    names.extend(Some(items.count()).filter(|rest| *rest > 0).map(|rest| format!("{rest} more")));
+    list(&Vec::from_iter(names.iter().map(String::as_str)))
+}
+
 /// Turns a message into a sentence by capitalising it and adding a full stop if needed.
 pub(crate) fn sentence(message: &str) -> String {
     let mut chars = message.chars();

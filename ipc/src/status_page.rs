@@ -63,7 +63,7 @@ pub enum Gauge {
     AwakeUs,
     /// 1 if the log is written by I/O threads instead of io_uring.
     UsesIoThreads,
-    /// 1 if an operator has drained the node. Set by consensusd.
+    /// 1 if an operator has drained the node, or 2 if its replicas should move too. Set by consensusd.
     Draining,
     /// The free space in bytes below which writes that add data are rejected. Set by storaged.
     PutReserveBytes,

@@ -8,7 +8,7 @@ use super::timer::Timer;
 use crate::bootstrap::Bootstrap;
 use crate::members::steps::{Group, Step};
 use crate::members::{InitialCluster, Metadata, NodeState, Observation, Observations, plan, voters};
-use crate::messages::node_report::NodeReport;
+use crate::messages::node_report::{NodePlacement, NodeReport};
 use crate::messages::raft::Membership;
 use crate::raft::{Members, Status};
 use crate::replica::Replica;
@@ -98,6 +98,7 @@ impl Host {
             free_bytes: self.storage_status_page.get(Gauge::FreeBytes),
             is_draining: self.is_draining(),
             is_bft: self.bft.is_some(),
+            placement: NodePlacement { zone: self.config.cluster.zone.clone(), is_evacuating: self.is_evacuating() },
         })
     }
 

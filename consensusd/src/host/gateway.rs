@@ -1,5 +1,6 @@
 //! Handles calls from gatewayd: proposals, read index requests and leadership transfers.
 
+use super::leadership::Drain;
 use super::{BATCH, Host};
 use crate::group::Proposal;
 use crate::rt;
@@ -55,7 +56,11 @@ impl Host {
                     let result = match request {
                         AdminRequest::TransferLeadership { to } => self.transfer_leadership(to),
                         AdminRequest::Drain { drains } => {
-                            self.drain(drains);
+                            self.drain(if drains { Drain::Leaders } else { Drain::Nothing });
+                            Ok(String::new())
+                        }
+                        AdminRequest::Evacuate => {
+                            self.drain(Drain::Replicas);
                             Ok(String::new())
                         }
                     };

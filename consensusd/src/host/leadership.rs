@@ -37,6 +37,14 @@ pub(super) enum TransferReason {
     Leaving,
 }
 
+/// What an operator wants moved away from this node. These are the values of [`Gauge::Draining`].
+#[derive(Clone, Copy)]
+pub(super) enum Drain {
+    Nothing = 0,
+    Leaders = 1,
+    Replicas = 2,
+}
+
 #[derive(Default)]
 pub(super) struct Leadership {
     is_leaving: bool,
@@ -143,13 +151,18 @@ impl Host {
     /// Whether an operator has drained this node. The flag is on the status page, so it survives a restart of this
     /// process but not of the supervisor.
     pub(super) fn is_draining(&self) -> bool {
-        self.status_page.reader().get(Gauge::Draining) == 1
+        self.status_page.reader().get(Gauge::Draining) != Drain::Nothing as u64
+    }
+
+    /// Whether this node's drain includes its replicas.
+    pub(super) fn is_evacuating(&self) -> bool {
+        self.status_page.reader().get(Gauge::Draining) == Drain::Replicas as u64
     }
 
     /// Drains or undrains this node. A drained node transfers and avoids all leadership until it is undrained or
     /// restarted.
-    pub(super) fn drain(&mut self, drains: bool) {
-        self.status_page.set(Gauge::Draining, u64::from(drains));
+    pub(super) fn drain(&mut self, drain: Drain) {
+        self.status_page.set(Gauge::Draining, drain as u64);
         self.clocks.check_now();
         self.announcer.ping_now();
         self.leadership.transfer_retry.expire();

@@ -75,6 +75,11 @@ pub fn next(metadata: &Metadata, observed: &Observations, me: NodeId) -> Option<
             record.replaces = record.replaces.filter(|old| *old != me);
         }
     }
+    let zone = |id: &NodeId| match observed.get(id).and_then(|observed| observed.report.as_ref()) {
+        Some(report) => report.placement.zone.clone(),
+        None => metadata.zones.get(id).cloned(),
+    };
+    next.zones = next.current_nodes().filter_map(|(id, _)| Some((*id, zone(id)?))).collect();
     next.cluster.next_level = next_level(metadata, observed);
     if is_saved(metadata, observed) {
         next.cluster.level = metadata.cluster.next_level;

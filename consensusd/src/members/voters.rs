@@ -85,7 +85,15 @@ pub fn desired(
     if count < later && current.iter().any(leaves) {
         return current.clone();
     }
-    let next: BTreeSet<NodeId> = ranked.into_iter().take(count).map(|(.., id)| id).collect();
+    let mut next = BTreeSet::new();
+    for _ in 0..count {
+        // PART-8: an available node in the zone with the fewest voters comes first.
+        let best = ranked
+            .iter()
+            .filter(|(.., id)| !next.contains(id))
+            .min_by_key(|(rank, .., id)| (*rank == Rank::Unavailable, metadata.zone_mates(*id, next.iter().copied())));
+        next.extend(best.map(|(.., id)| *id));
+    }
     // A healthy leaving voter also stays while its replacement is offline, so that the voter set does not shrink.
     let mut successors = eligible.filter(|(id, _)| !next.contains(id));
     let is_early = successors.any(|(_, record)| {
@@ -127,6 +135,19 @@ mod tests {
             let actual = desired(&ids(current), NodeId(1), &metadata, &all_healthy(&metadata));
             assert_eq!(actual, ids(expected), "{nodes} nodes, {current:?} vote");
         }
+    }
+
+    /// PART-8
+    #[test]
+    fn voters_spread_over_zones_and_return_after_an_outage() {
+        let mut metadata = metadata_of(4);
+        metadata.zones = (1..).map(NodeId).zip(["a", "a", "b", "c"].map(String::from)).collect();
+        let mut observed = all_healthy(&metadata);
+        for current in [[1, 2, 3], [1, 3, 4]] {
+            assert_eq!(desired(&ids(&current), NodeId(1), &metadata, &observed), ids(&[1, 3, 4]));
+        }
+        observed.insert(NodeId(4), Observation { unavailable_ms: UNAVAILABLE_MS, ..Observation::default() });
+        assert_eq!(desired(&ids(&[1, 3, 4]), NodeId(1), &metadata, &observed), ids(&[1, 2, 3]));
     }
 
     /// Otherwise the data would be on one disk.

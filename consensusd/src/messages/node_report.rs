@@ -23,12 +23,24 @@ pub struct NodeReport {
     pub is_draining: bool,
     /// Whether the node runs in BFT mode.
     pub is_bft: bool,
+    /// The node's wishes for placement. If it has none, the report ends before this field.
+    #[serde(skip)]
+    pub placement: NodePlacement,
+}
+
+/// The part of a report that was added in release 0.4.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct NodePlacement {
+    /// `cluster.zone`
+    pub zone: Option<String>,
+    /// Whether the node's drain includes its replicas.
+    pub is_evacuating: bool,
 }
 
 impl NodeReport {
     /// Encodes the report for a frame.
     pub fn encode(&self) -> Bytes {
-        encode(self).into()
+        if self.placement == NodePlacement::default() { encode(self) } else { encode(&(self, &self.placement)) }.into()
     }
 
     /// Decodes a report, ignoring fields added by newer versions.
@@ -36,6 +48,8 @@ impl NodeReport {
     /// # Errors
     /// Returns an error if the bytes are not a valid report.
     pub fn decode(bytes: &[u8]) -> Result<NodeReport, WireError> {
-        decode_first(bytes).map(|(report, _)| report)
+        let (report, rest): (NodeReport, _) = decode_first(bytes)?;
+        let placement = if rest.is_empty() { NodePlacement::default() } else { decode_first(rest)?.0 };
+        Ok(NodeReport { placement, ..report })
     }
 }

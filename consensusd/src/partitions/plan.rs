@@ -1,9 +1,10 @@
 //! The planner, which chooses the nodes and the leader of each partition. It is a pure function of the metadata, the
 //! leaders' reports and the observed state of the nodes.
 //!
-//! The planner first restores missing replicas, then removes surplus ones, and then balances the load. It converges
-//! because every balancing move lowers the sum of the squared loads. It only sets the desired state: [`super::steps`]
-//! keeps a replica in its group until its replacement has caught up.
+//! The planner first restores missing replicas, then removes surplus ones, then spreads voters over zones, and then
+//! balances the load. It converges because every balancing move lowers the sum of the squared loads, and none crowds a
+//! zone. It only sets the desired state: [`super::steps`] keeps a voter in its group until its replacement has caught
+//! up.
 
 use super::Reports;
 use super::leader_balance::{Choice, even_out};
@@ -133,28 +134,39 @@ impl<'a> Planner<'a> {
 
     /// Whether a node may keep its voters, tolerating an outage shorter than `offline_ms`.
     fn may_keep_voters(&self, node: NodeId, offline_ms: u64) -> bool {
-        let is_drained = |observed: &Observation| {
-            observed.is_responsive() && observed.report.as_ref().is_some_and(|report| report.is_draining)
+        let is_evacuating = |observed: &Observation| {
+            observed.is_responsive() && observed.report.as_ref().is_some_and(|report| report.placement.is_evacuating)
         };
         self.node(node).is_some_and(|(record, observed)| {
-            record.may_vote() && !is_drained(observed) && observed.unavailable_ms < offline_ms
+            record.may_vote() && !is_evacuating(observed) && observed.unavailable_ms < offline_ms
         })
     }
 
     /// Whether a node can accept a voter of this partition now.
     fn can_accept_voter(&self, node: NodeId, group: GroupId) -> bool {
-        let free =
-            self.node(node).and_then(|(_, observed)| observed.report.as_ref()).map_or(0, |report| report.free_bytes);
+        let report = self.node(node).and_then(|(_, observed)| observed.report.as_ref());
+        let (free, is_drained) = report.map_or((0, false), |report| (report.free_bytes, report.is_draining));
         let has_space = free == 0 || free / 2 >= self.weight(group) || self.record(group).on(node).is_some();
         self.may_keep_voters(node, u64::MAX)
             && self.is_healthy(node)
             && has_space
+            && !is_drained
             && self.record(group).role(node) != Some(Role::Voter)
     }
 
     /// Whether an operator has pinned the partition's leader to this node. Balancing does not move that replica.
     fn is_pinned_leader(&self, group: GroupId, node: NodeId) -> bool {
         self.record(group).is_leader_pinned && self.record(group).leader == Some(node)
+    }
+
+    /// Counts the partition's lasting voters in the zone of `node`, other than those on `node` and `without`.
+    fn crowding(&self, group: GroupId, node: NodeId, without: NodeId) -> usize {
+        if planted("zones-ignored") {
+            return 0;
+        }
+        let voters = self.record(group).with_role(Role::Voter).map(|it| it.node);
+        self.metadata
+            .zone_mates(node, voters.filter(|it| *it != without && self.may_keep_voters(*it, self.input.heal_after_ms)))
     }
 
     fn may_copy(&self, group: GroupId) -> bool {
@@ -216,7 +228,7 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Gives each partition `factor` voters, plus a learner on every read-only node.
+    /// Gives each partition `factor` replicas, or one on every member, plus a learner on every read-only node.
     fn spread(&mut self, factor: usize) {
         let metadata = self.input.metadata;
         let members: Vec<NodeId> =
@@ -226,7 +238,8 @@ impl<'a> Planner<'a> {
             .filter(|(_, record)| record.reads_only && record.state != NodeState::Leaving)
             .map(|(id, _)| *id)
             .collect();
-        let count = voter_count(factor.min(members.len()));
+        let replicas = factor.min(members.len());
+        let count = voter_count(replicas);
         for (group, report) in self.changeable.clone() {
             self.heal(group, report, &members, count);
         }
@@ -235,21 +248,53 @@ impl<'a> Planner<'a> {
         heaviest.sort_by_key(|(_, report)| std::cmp::Reverse(report.bytes));
         for (group, report) in heaviest {
             self.trim(group, report, count);
-            for node in self.nodes(group, Role::Learner).into_iter().filter(|node| !readers.contains(node)) {
+            let learners = [self.spares(group, &members, replicas - count), readers.clone()].concat();
+            for node in self.nodes(group, Role::Learner).into_iter().filter(|node| !learners.contains(node)) {
                 self.set_role(group, node, Role::Leaving);
             }
-            for node in &readers {
+            for node in &learners {
                 self.add_learner(group, *node);
             }
         }
         let unmeasured = self.unmeasured_nodes();
-        let measured: Vec<NodeId> = members.into_iter().filter(|node| !unmeasured.contains(node)).collect();
+        let measured: Vec<NodeId> = members.iter().copied().filter(|node| !unmeasured.contains(node)).collect();
+        // Zones of different sizes never reach the same load, so each is also balanced by itself.
+        let mut zones: BTreeMap<&str, Vec<NodeId>> = BTreeMap::new();
+        for (node, zone) in metadata.zones.iter().filter(|(node, _)| measured.contains(node)) {
+            zones.entry(zone).or_default().push(*node);
+        }
         while self.copying.len() < COPIES_MAX
-            && let Some((group, from, to)) = self.next_move(&measured)
+            && let Some((group, from, to)) = self
+                .next_zone_move(&members)
+                .or_else(|| [&measured].into_iter().chain(zones.values()).find_map(|nodes| self.next_move(nodes)))
         {
             self.set_role(group, to, Role::Voter);
             self.set_role(group, from, Role::Leaving);
         }
+    }
+
+    /// Chooses the members for the replicas that exceed [`voter_count`].
+    fn spares(&self, group: GroupId, members: &[NodeId], count: usize) -> Vec<NodeId> {
+        if count == 0 {
+            return Vec::new();
+        }
+        let record = self.record(group);
+        let is_eligible = |node: &NodeId| match record.role(*node) {
+            Some(role) => role != Role::Voter,
+            None => self.can_accept_voter(*node, group),
+        };
+        let mut nodes: Vec<NodeId> = members.iter().copied().filter(is_eligible).collect();
+        nodes.sort_by_key(|node| {
+            let role = record.role(*node);
+            (
+                !self.may_keep_voters(*node, self.input.heal_after_ms),
+                role != Some(Role::Learner),
+                role.is_none(),
+                self.load(*node),
+            )
+        });
+        nodes.truncate(count);
+        nodes
     }
 
     /// Returns the nodes whose load is currently unknown. A partition without a leader reports no size, and both halves
@@ -284,7 +329,9 @@ impl<'a> Planner<'a> {
                 .iter()
                 .copied()
                 .filter(|node| self.can_accept_voter(*node, group) && (has_data(*node) || self.may_copy(group)));
-            let Some(node) = eligible.min_by_key(|node| (!has_data(*node), self.load(*node))) else {
+            let Some(node) =
+                eligible.min_by_key(|node| (self.crowding(group, *node, *node), !has_data(*node), self.load(*node)))
+            else {
                 break;
             };
             self.set_role(group, node, Role::Voter);
@@ -302,20 +349,44 @@ impl<'a> Planner<'a> {
         }
     }
 
-    /// Marks surplus voters as leaving: first those whose node may not keep them, then unhealthy ones, then those on
-    /// the most loaded node.
+    /// Marks surplus voters as leaving: first those whose node may not keep them, then unhealthy ones, then those in
+    /// the fullest zone, then those on the most loaded node.
     fn trim(&mut self, group: GroupId, report: &PartitionReport, count: usize) {
         while self.record(group).with_role(Role::Voter).count() > count.max(1) {
             let worst = self.record(group).with_role(Role::Voter).max_by_key(|it| {
                 let is_down = report.is_voter(it.id) && !is_healthy(report, self.input.observed, it.id);
                 let is_unwanted = !self.may_keep_voters(it.node, self.input.heal_after_ms);
-                (is_unwanted, is_down, !self.is_pinned_leader(group, it.node), self.load(it.node))
+                let crowding = self.crowding(group, it.node, it.node);
+                (is_unwanted, is_down, !self.is_pinned_leader(group, it.node), crowding, self.load(it.node))
             });
             let Some(node) = worst.map(|it| it.node) else {
                 return;
             };
             self.set_role(group, node, Role::Leaving);
         }
+    }
+
+    /// Whether a partition is neither pinned, changing nor short of a healthy replica.
+    fn is_movable(&self, group: GroupId, report: &PartitionReport) -> bool {
+        let record = self.record(group);
+        !record.are_replicas_pinned
+            && record.is_satisfied(report)
+            && record.replicas.iter().all(|it| is_healthy(report, self.input.observed, it.id))
+    }
+
+    /// PART-8: returns a move `(partition, from, to)` of a voter to a zone that has fewer of them.
+    fn next_zone_move(&self, members: &[NodeId]) -> Option<(GroupId, NodeId, NodeId)> {
+        self.changeable.iter().find_map(|&(group, report)| {
+            let voters = self.record(group).with_role(Role::Voter).map(|it| it.node);
+            let (crowding, _, from) = voters
+                .filter(|node| !self.is_pinned_leader(group, *node))
+                .map(|node| (self.crowding(group, node, node), self.load(node), node))
+                .max()
+                .filter(|(crowding, ..)| *crowding > 0 && self.is_movable(group, report))?;
+            let targets = members.iter().copied().filter(|node| self.can_accept_voter(*node, group));
+            let (after, _, to) = targets.map(|node| (self.crowding(group, node, from), self.load(node), node)).min()?;
+            (after < crowding).then_some((group, from, to))
+        })
     }
 
     /// Returns a move `(partition, from, to)` that narrows the gap between an overloaded and an underloaded node.
@@ -327,12 +398,6 @@ impl<'a> Planner<'a> {
             .collect();
         nodes.sort_by_key(|node| self.load(*node));
         let mean = nodes.iter().map(|node| self.load(*node)).sum::<u64>().checked_div(nodes.len() as u64)?;
-        let is_movable = |(group, report): &&(GroupId, &PartitionReport)| {
-            let record = self.record(*group);
-            !record.are_replicas_pinned
-                && record.is_satisfied(report)
-                && record.replicas.iter().all(|it| is_healthy(report, self.input.observed, it.id))
-        };
         for to in nodes.iter().copied().filter(|node| self.load(*node) < mean) {
             for from in nodes.iter().rev().copied().filter(|node| self.load(*node) > mean) {
                 let gap = self.load(from) - self.load(to);
@@ -346,13 +411,16 @@ impl<'a> Planner<'a> {
                         && !self.is_pinned_leader(*group, from)
                         && gains(*group)
                         && self.can_accept_voter(to, *group)
+                        && self.record(*group).on(to).is_none()
+                        && self.crowding(*group, to, from) <= self.crowding(*group, from, from)
                 });
                 // Prefer a partition of average size. Otherwise a node keeps all the small ones and has to lead them.
                 let count =
                     self.metadata.partitions.values().filter(|record| record.role(from) == Some(Role::Voter)).count();
                 let desired = (gap / 2).min(self.load(from) / count.max(1) as u64);
-                if let Some((group, _)) =
-                    held.filter(is_movable).min_by_key(|(group, _)| self.weight(*group).abs_diff(desired))
+                if let Some((group, _)) = held
+                    .filter(|(group, report)| self.is_movable(*group, report))
+                    .min_by_key(|(group, _)| self.weight(*group).abs_diff(desired))
                 {
                     return Some((*group, from, to));
                 }

@@ -44,6 +44,15 @@ pub fn start(metadata: &mut Metadata, reports: &Reports<'_>, at: &Bytes) -> bool
     true
 }
 
+/// Returns how long size-based splits of a partition are suspended after it has rejected one.
+pub fn backoff_ms(reason: SplitRejection) -> u64 {
+    match reason {
+        SplitRejection::Restoring => 5_000,
+        // Each attempt scans all expiring keys, and blocks writes meanwhile.
+        SplitRejection::OnExpiry | SplitRejection::Outside => 600_000,
+    }
+}
+
 /// Finishes the splits that were rejected or whose child has a leader. Returns the rejected ones, each with its parent
 /// and key. Both outcomes are final, so a stale report does no harm.
 pub fn finish(metadata: &mut Metadata, reports: &Reports<'_>) -> Vec<(GroupId, Bytes, SplitRejection)> {

@@ -10,6 +10,7 @@ mod explain;
 mod findings;
 mod headline;
 mod node_reports;
+mod placement;
 mod security;
 
 pub(crate) use chains::{CHAIN_MISMATCH, tamperlock};
@@ -236,6 +237,9 @@ pub(crate) fn diagnose(input: &DiagnosticInput<'_>, view: &ClusterView, report_f
     };
     let mut notices = findings::notices(view, verdict != Verdict::NoQuorum);
     notices.extend(report_findings);
+    if verdict != Verdict::NoQuorum {
+        notices.extend(placement::notices(view));
+    }
     notices.extend(chains::notices(&input.chains, input.now_ms));
     let etcd = etcd::status(input, view);
     notices.extend(etcd.iter().flat_map(|status| etcd::notices(input, view, status)));

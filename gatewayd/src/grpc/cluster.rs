@@ -72,10 +72,9 @@ impl Cluster for Handlers {
     async fn drain_node(&self, request: Request<v1::DrainNodeRequest>) -> GrpcResult<v1::DrainNodeResponse> {
         let (caller, request) = self.unpack(request, |it| &mut it.timeout_ms);
         let drained = async {
-            let deadline = self.router.deadline(request.timeout_ms)?;
             let (drains, dry_run) = (!request.undrain, request.dry_run);
             caller.record_action(format_args!("drain {}: {drains}, dry run: {dry_run}", request.name));
-            self.services.cluster.drain(&request.name, drains, dry_run, deadline).await?;
+            self.services.cluster.drain(&request, self.router.deadline(request.timeout_ms)?).await?;
             Ok(v1::DrainNodeResponse {})
         };
         self.measure("drain_node", drained).await

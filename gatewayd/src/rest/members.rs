@@ -129,10 +129,16 @@ pub(super) async fn install_licence(
 }
 
 async fn set_drained(app: &App, name: &str, params: Params, drains: bool) -> Result<Response, Failure> {
-    let dry_run = params.flag("dry_run")?;
-    let deadline = app.router.deadline(params.timeout_ms())?;
+    let request = mareedb_api::v1::DrainNodeRequest {
+        name: name.into(),
+        undrain: !drains,
+        dry_run: params.flag("dry_run")?,
+        move_replicas: drains && params.flag("move_replicas")?,
+        timeout_ms: params.timeout_ms(),
+    };
+    let deadline = app.router.deadline(request.timeout_ms)?;
     params.finish()?;
-    app.measure_call("drain_node", app.services.cluster.drain(name, drains, dry_run, deadline)).await?;
+    app.measure_call("drain_node", app.services.cluster.drain(&request, deadline)).await?;
     Ok(json(&serde_json::json!({})))
 }
 

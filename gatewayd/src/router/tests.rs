@@ -153,6 +153,7 @@ impl TestNode {
 
 pub(crate) fn view(meta: u64, data: u64) -> ClusterView {
     let member = |id: u64| MemberView {
+        zone: None,
         etcd_url: String::new(),
         id: NodeId(id),
         name: format!("node{id}"),

@@ -188,7 +188,7 @@ fn deny_call(router: &Router, (caller, has_tls): (&NodeIdentity, bool), call: &C
             Reply::Chain(Err(ChainError::NotReady("the remote node does not recognise this node as a member".into())))
         }
         Call::Chains(_) => Reply::Chains(Vec::new()),
-        Call::Transfer { .. } | Call::Drain(_) => Reply::Transferred(Err(ConsensusError::NotReady)),
+        Call::Transfer { .. } | Call::Drain(_) | Call::Evacuate => Reply::Transferred(Err(ConsensusError::NotReady)),
         Call::Members(_) => Reply::Members(Err(MembersError::new(
             MembersErrorKind::NotReady,
             "the leader does not recognise this node as a member",
@@ -348,6 +348,10 @@ async fn execute(router: &Router, call: Call, until: Instant) -> Reply {
         Call::Drain(drains) => {
             // The drain takes effect immediately, and the cluster view reports the result.
             let _ = router.calls().admin(AdminRequest::Drain { drains }).await;
+            Reply::Drained
+        }
+        Call::Evacuate => {
+            let _ = router.calls().admin(AdminRequest::Evacuate).await;
             Reply::Drained
         }
         Call::Transfer { to } => {

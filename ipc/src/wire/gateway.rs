@@ -117,6 +117,8 @@ pub enum AdminRequest {
         /// Whether the node is to be drained.
         drains: bool,
     },
+    /// Drains this node, and has its spread replicas moved to other nodes.
+    Evacuate,
 }
 
 /// The durations of the consecutive stages of a write in the leader's consensusd, in microseconds.

@@ -136,6 +136,8 @@ pub struct MemberView {
     pub rest_addr: String,
     /// The URL at which the member serves the etcd API, or empty if it does not.
     pub etcd_url: String,
+    /// The member's `cluster.zone`, if it has one.
+    pub zone: Option<String>,
     /// The last reported version of the member's executable, or empty if unknown.
     pub version: String,
     /// The highest format level that the member supports, as last reported, or `None` if unknown.

@@ -271,6 +271,7 @@ pub fn seeds() -> Vec<Vec<u8>> {
         forming: Some(Forming { message: "m".into(), awaited: vec!["n2".into()] }),
         blocked: Some(Reason { code: "CODE".into(), message: "why".into() }),
         members: vec![MemberView {
+            zone: None,
             id: NodeId(1),
             name: "n1".into(),
             addr: "a:1".into(),

@@ -166,7 +166,11 @@ impl Operator {
             9 => self.change_address(member).await,
             _ => {
                 let drains = self.rng.chance(500);
-                let request = AdminRequest::Drain { drains };
+                let request = if drains && member.is_multiple_of(2) {
+                    AdminRequest::Evacuate
+                } else {
+                    AdminRequest::Drain { drains }
+                };
                 let _ = gateway::call(&self.cluster, member, |call| ToConsensus::Admin { call, request });
             }
         }

@@ -73,7 +73,7 @@ async fn partitions_are_rebalanced_as_nodes_join_and_leave() {
     );
     assert_eq!(run_ok(&nodes[1], &["partition", "move", &id, "--leader", to]), format!("{to} leads partition {id}.\n"));
 
-    run_ok(&nodes[0], &["cluster", "drain", "node3"]);
+    run_ok(&nodes[0], &["cluster", "drain", "node3", "--move-replicas"]);
     assert_eq!(held_by(&await_partitions(&nodes[0], "any response", |_| true).await, "node3"), 0);
     assert!(run_ok(&nodes[0], &["cluster", "remove-node", "node3"]).contains("node3 removed"));
 

@@ -31,8 +31,6 @@ const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_MS: u64 = 500;
 /// Maximum number of concurrent size-based splits.
 const SPLITS_MAX: usize = 2;
-/// How long size-based splits of a partition are suspended after it rejects a split.
-const SPLIT_BACKOFF_MS: u64 = 600_000;
 
 #[derive(Default)]
 pub(super) struct Coordinator {
@@ -169,8 +167,9 @@ impl Host {
                 steps::remove_departed(record, report);
             }
         }
-        let is_allowed =
-            |group: &GroupId| coordinator.rejected_splits.get(group).is_none_or(|(.., at)| now - at > SPLIT_BACKOFF_MS);
+        let is_allowed = |group: &GroupId| {
+            coordinator.rejected_splits.get(group).is_none_or(|(_, reason, at)| now - at > splits::backoff_ms(*reason))
+        };
         for (_, (_, report)) in
             reports.iter().filter(|(group, _)| metadata.placement.split_bytes > 0 && is_allowed(group))
         {

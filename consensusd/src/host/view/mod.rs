@@ -199,6 +199,7 @@ fn member_view(sources: &Sources<'_>, member: &Member, voters: &[NodeId]) -> Mem
         addr: shown.clone(),
         rest_addr: member.info.rest_addr.clone(),
         etcd_url: etcd_url.cloned().unwrap_or_default(),
+        zone: sources.metadata.and_then(|metadata| metadata.zones.get(&member.id).cloned()),
         version,
         known_level: if own { Some(LEVEL) } else { report.map(|report| report.known_level) },
         voter: voters.contains(&member.id),

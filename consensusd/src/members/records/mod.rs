@@ -25,6 +25,7 @@ const LICENCE: &str = "licence";
 const PARTITION: &str = "partition/";
 const PLACEMENT: &str = "placement";
 const PREDECESSORS: &str = "predecessors";
+const ZONES: &str = "zones";
 const VERSION: u8 = 1;
 /// Number of metadata changes after which an audit record is overwritten.
 const AUDIT_RECORDS_MAX: u64 = 10_000;
@@ -125,6 +126,8 @@ pub struct Metadata {
     pub predecessors: Vec<RandomId>,
     /// The `etcd` record, or `None` if no member has served that API yet.
     pub etcd: Option<Box<EtcdRecord>>,
+    /// The `zones` record: the `cluster.zone` of each member that has one.
+    pub zones: BTreeMap<NodeId, String>,
 }
 
 fn value<T: Serialize>(record: &T) -> Bytes {
@@ -148,6 +151,7 @@ impl Metadata {
             placement: PartitionSettings::default(),
             predecessors: Vec::new(),
             etcd: None,
+            zones: BTreeMap::new(),
         }
     }
 
@@ -155,23 +159,15 @@ impl Metadata {
     pub fn initial(formed: &InitialCluster) -> Metadata {
         let record = |member: &Member| MemberRecord::new(member.info.clone(), NodeState::Member);
         let last = formed.members.iter().map(|member| member.id.0).max();
-        Metadata {
-            cluster: ClusterRecord {
-                changes: 0,
-                level: 0,
-                next_level: 0,
-                next_node: NodeId(last.unwrap_or_default() + 1),
-                next_group: u32::try_from(InitialCluster::groups().len()).expect("the initial group count fits in u32"),
-                next_replica: FIRST_REPLICA_NUMBER,
-            },
-            nodes: formed.members.iter().map(|member| (member.id, record(member))).collect(),
-            licence: String::new(),
-            policy: Bytes::new(),
-            partitions: BTreeMap::new(),
-            placement: PartitionSettings::default(),
-            predecessors: Vec::new(),
-            etcd: None,
-        }
+        let cluster = ClusterRecord {
+            changes: 0,
+            level: 0,
+            next_level: 0,
+            next_node: NodeId(last.unwrap_or_default() + 1),
+            next_group: u32::try_from(InitialCluster::groups().len()).expect("the initial group count fits in u32"),
+            next_replica: FIRST_REPLICA_NUMBER,
+        };
+        Metadata::new(cluster, formed.members.iter().map(|member| (member.id, record(member))).collect())
     }
 
     /// Decodes the metadata from key-value pairs. Returns `None` if it does not exist yet.
@@ -182,7 +178,7 @@ impl Metadata {
         let (mut cluster, mut policy) = (None, Bytes::new());
         let (mut nodes, mut licence) = (BTreeMap::new(), String::new());
         let (mut partitions, mut placement) = (BTreeMap::new(), PartitionSettings::default());
-        let (mut predecessors, mut etcd) = (Vec::new(), None);
+        let (mut predecessors, mut etcd, mut zones) = (Vec::new(), None, BTreeMap::new());
         for (key, value) in items {
             // Skip keys written by newer versions.
             let Ok(key) = std::str::from_utf8(key) else {
@@ -200,6 +196,8 @@ impl Metadata {
                 predecessors = parse(value)?;
             } else if key == ETCD_RECORD_KEY {
                 etcd = Some(parse(value)?);
+            } else if key == ZONES {
+                zones = parse(value)?;
             } else if key == LICENCE {
                 licence = parse(value).unwrap_or_default();
             } else if let Some(id) = key.strip_prefix(NODE).and_then(|id| id.parse().ok()) {
@@ -215,6 +213,7 @@ impl Metadata {
             placement,
             predecessors,
             etcd,
+            zones,
         }))
     }
 
@@ -239,6 +238,9 @@ impl Metadata {
         }
         if self.predecessors != before.predecessors {
             txn.success.push(Op::Put { key: PREDECESSORS.into(), value: value(&self.predecessors) });
+        }
+        if self.zones != before.zones {
+            txn.success.push(Op::Put { key: ZONES.into(), value: value(&self.zones) });
         }
         if self.etcd != before.etcd {
             txn.success.push(match &self.etcd {
@@ -318,6 +320,12 @@ impl Metadata {
             record.state == NodeState::Joining && record.reads_only && record.replaces == Some(node)
         };
         self.nodes.get(&node).is_some_and(MemberRecord::may_vote) && !self.current_nodes().any(ends)
+    }
+
+    /// Counts the other nodes among `nodes` that are in the zone of `node`.
+    pub fn zone_mates(&self, node: NodeId, nodes: impl IntoIterator<Item = NodeId>) -> usize {
+        let Some(zone) = self.zones.get(&node) else { return 0 };
+        nodes.into_iter().filter(|other| *other != node && self.zones.get(other) == Some(zone)).count()
     }
 
     /// Whether a node has been removed from the cluster.

@@ -3,7 +3,7 @@
 
 use crate::bootstrap::{Identity, Message};
 use crate::members::{InitialCluster, Member, NodeInfo};
-use crate::messages::node_report::NodeReport;
+use crate::messages::node_report::{NodePlacement, NodeReport};
 use crate::messages::raft::{
     AppendError, AppendRequest, AppendResponse, Body, Entry, Membership, ReplicaLocation, TransferError, VoteRequest,
     VoteResponse,
@@ -183,7 +183,12 @@ fn frames() {
         free_bytes: 5,
         is_draining: true,
         is_bft: false,
+        placement: NodePlacement::default(),
     };
+    let placed =
+        NodeReport { placement: NodePlacement { zone: Some("z".into()), is_evacuating: true }, ..report.clone() };
+    assert_eq!(placed.encode(), [&report.encode()[..], &hex("01 017a 01")].concat());
+    assert_eq!(NodeReport::decode(&placed.encode()).unwrap(), placed);
     assert_encodings(vec![
         (Frame::Ping { run: 1, report: None }, "000100"),
         (Frame::Ping { run: 1, report: Some(LeaderReport { term: 2, lags: vec![(NodeId(3), 4)] }) }, "00010102010304"),
@@ -199,8 +204,8 @@ fn frames() {
         // 0.2.0
         (Frame::Report(report.encode()), "070a016b0101010104050100"),
     ]);
-    let newer = [&report.encode()[..], b"more"].concat();
-    assert_eq!(NodeReport::decode(&newer).unwrap(), report);
+    let newer = [&placed.encode()[..], b"more"].concat();
+    assert_eq!(NodeReport::decode(&newer).unwrap(), placed);
 }
 
 #[test]

@@ -1,6 +1,8 @@
 //! Tests the partition planner and its steps against a model. Partitions have a size but no data, so the cluster can be
 //! larger than any test machine could run.
 
+mod placement;
+
 use mareedb_consensusd::members::testing::{healthy_node, metadata_of};
 use mareedb_consensusd::members::{Metadata, NodeState, Observation, Observations, PartitionRecord, Role};
 use mareedb_consensusd::messages::partition_report::{PartitionReport, ReportedReplica};
@@ -318,13 +320,10 @@ fn planner_keeps_healthy_voters_and_converges_under_random_events() {
                     .values_mut()
                     .filter(|observation| !observation.is_responsive())
                     .for_each(|observation| *observation = healthy_observation()),
-                2 => model
-                    .observations
-                    .get_mut(&NodeId(node))
-                    .unwrap()
-                    .report
-                    .iter_mut()
-                    .for_each(|it| it.is_draining ^= true),
+                2 => model.observations.get_mut(&NodeId(node)).unwrap().report.iter_mut().for_each(|it| {
+                    it.is_draining ^= true;
+                    it.placement.is_evacuating = it.is_draining && seed % 2 == 0;
+                }),
                 3 => model.metadata.placement.spread = (model.random_below(4) > 0).then_some(3),
                 _ => {}
             }

@@ -1,5 +1,6 @@
 mod chains;
 mod etcd;
+mod placement;
 
 use super::findings::slow_link;
 use super::*;

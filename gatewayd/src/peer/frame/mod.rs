@@ -139,6 +139,8 @@ pub enum Call {
     },
     /// Request the receiver's view of the chains of these groups. Since format level 4.
     Chains(Vec<GroupId>),
+    /// Drain the receiver, including its replicas. Since format level 5.
+    Evacuate,
 }
 
 /// The reply to a [`Call`]. This type is sent between nodes, so add variants only at the end.

@@ -86,7 +86,8 @@ async fn a_drain_waits_for_the_first_message_of_each_member() {
     let mut restarted = healthy.clone();
     (restarted.members[1].online, restarted.members[1].last_contact_ms) = (false, None);
     report(&mut node, restarted.clone());
-    let dry_run = |deadline| cluster.drain("node3", true, true, deadline);
+    let request = mareedb_api::v1::DrainNodeRequest { name: "node3".into(), dry_run: true, ..Default::default() };
+    let dry_run = |deadline| cluster.drain(&request, deadline);
     assert_eq!(dry_run(Instant::now()).await.unwrap_err().code, ErrorCode::NotReady);
     assert_eq!(dry_run(later()).await.unwrap_err().code, ErrorCode::PreconditionFailed, "node2 stayed silent");
     assert_eq!(dry_run(Instant::now()).await.unwrap_err().code, ErrorCode::PreconditionFailed, "the wait is over");

@@ -11,7 +11,7 @@ use http::uri::Authority;
 use mareedb_api::values::{AuthMode, JobKind, Power};
 use mareedb_api::{ApiError, ErrorCode, v1};
 use mareedb_ipc::wire::gateway::AdminRequest;
-use mareedb_ipc::wire::stable::command::LEVEL;
+use mareedb_ipc::wire::stable::command::{LEVEL, SCALE_LEVEL};
 use mareedb_ipc::wire::stable::members;
 use mareedb_ipc::wire::stable::members::{
     Job, MembersAction, MembersError, MembersErrorKind, MembersReply, MembersRequest,
@@ -224,7 +224,12 @@ impl ClusterAdmin {
     ///
     /// # Errors
     /// Returns an error if the member is unknown, does not respond, or is needed for a quorum.
-    pub async fn drain(&self, name: &str, drains: bool, dry_run: bool, deadline: Instant) -> Result<(), ApiError> {
+    pub async fn drain(&self, request: &v1::DrainNodeRequest, deadline: Instant) -> Result<(), ApiError> {
+        let (name, drains, dry_run) = (request.name.as_str(), !request.undrain, request.dry_run);
+        let evacuates = drains && request.move_replicas;
+        if evacuates {
+            self.router.await_level(SCALE_LEVEL, deadline).await?;
+        }
         let view = match self.router.view() {
             // An undrain needs only its member, so it also works if the metadata is damaged.
             Some(view) if !drains && view.member_named(name).is_some_and(|member| member.online) => view,
@@ -265,7 +270,7 @@ impl ClusterAdmin {
         // Leave time for `confirm_drain`.
         let latest = if drains { deadline - DRAIN_REPORT_DELAY } else { deadline };
         loop {
-            let attempt = self.set_drained(&view, member, drains, deadline).await;
+            let attempt = self.set_drained(&view, member, (drains, evacuates), deadline).await;
             if let Err(AttemptError::Final(error)) = attempt {
                 return Err(error);
             }
@@ -293,15 +298,19 @@ impl ClusterAdmin {
         &self,
         view: &ClusterView,
         member: &MemberView,
-        drains: bool,
+        (drains, evacuates): (bool, bool),
         deadline: Instant,
     ) -> Result<(), AttemptError> {
+        let (request, call) = match evacuates {
+            true => (AdminRequest::Evacuate, Call::Evacuate),
+            false => (AdminRequest::Drain { drains }, Call::Drain(drains)),
+        };
         if view.me.id == Some(member.id) {
-            let drained = self.router.calls().admin(AdminRequest::Drain { drains }).await;
+            let drained = self.router.calls().admin(request).await;
             return drained.map(drop).map_err(crate::router::errors::consensus_error);
         }
         self.router.check_release(&member.addr)?;
-        let attempt = self.router.forward(&member.addr, deadline, Call::Drain(drains));
+        let attempt = self.router.forward(&member.addr, deadline, call);
         attempt.await.map(drop)
     }
 
@@ -316,7 +325,7 @@ impl ClusterAdmin {
         let Some(reason) = now.and_then(|now| self.quorum_risk(&now, member.id, u64::MAX)) else {
             return Ok(());
         };
-        let reverted = self.set_drained(view, member, false, deadline).await;
+        let reverted = self.set_drained(view, member, (false, false), deadline).await;
         let remedy = match reverted {
             Ok(()) => {
                 "Another member was drained or went down at the same time. Drain one member at a time.".to_owned()

@@ -324,7 +324,8 @@ async fn the_last_healthy_replica_cannot_be_drained_or_transfer_leadership() {
         group.replicas = [1, 2, 3].map(|id| (ReplicaId(id), NodeId(id), true)).into();
     }
     node.consensus_sends(&FromConsensus::View(Box::new(view)));
-    node.services.cluster.drain("node1", true, true, later()).await.unwrap();
+    let request = v1::DrainNodeRequest { name: "node1".into(), dry_run: true, ..Default::default() };
+    node.services.cluster.drain(&request, later()).await.unwrap();
     let mut data = healthy_chain(FIRST_DATA_GROUP);
     for node in [2, 3] {
         let waits = Healing::Waiting("a moment".into());
@@ -333,7 +334,7 @@ async fn the_last_healthy_replica_cannot_be_drained_or_transfer_leadership() {
     node.consensus_sends(&FromConsensus::Chains(vec![data]));
     let rejected = node.services.cluster.transfer_to("", later()).await.unwrap_err();
     assert_eq!(rejected.code, ErrorCode::PreconditionFailed);
-    let rejected = node.services.cluster.drain("node1", true, true, later()).await.unwrap_err();
+    let rejected = node.services.cluster.drain(&request, later()).await.unwrap_err();
     assert_eq!(rejected.code, ErrorCode::PreconditionFailed);
 }
 

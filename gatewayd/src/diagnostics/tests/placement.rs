@@ -1,0 +1,37 @@
+use super::*;
+use mareedb_ipc::wire::ReplicaId;
+use mareedb_ipc::wire::partition::PartitionView;
+
+fn in_zones(zones: [Option<&str>; 3]) -> Fixture {
+    let mut fixture = Fixture::healthy();
+    for (member, zone) in fixture.view.members.iter_mut().zip(zones) {
+        member.zone = zone.map(String::from);
+    }
+    for group in &mut fixture.view.groups {
+        group.replicas = (1..=3).map(|id| (ReplicaId(id), NodeId(id), true)).collect();
+    }
+    fixture
+}
+
+#[test]
+fn the_status_says_whether_a_zone_may_be_lost() {
+    assert_eq!(in_zones([None; 3]).diagnose().0.notices, []);
+    let apart = in_zones([Some("a"), Some("b"), None]);
+    assert_eq!(apart.diagnose().0.notices[0].code, "ZONE_LOSS_TOLERATED");
+    let notice = apart.without(3, DownReason::Refused).diagnose().0.notices.remove(0);
+    assert!(notice.message.starts_with("the loss of zone a or zone b would stop"), "{notice:?}");
+
+    let mut together = in_zones([Some("a"), Some("a"), Some("b")]);
+    together.view.groups[1].partition = Some(PartitionView { are_replicas_pinned: true, ..Default::default() });
+    assert_eq!(together.title(), "Available, but the loss of a zone is not tolerated");
+    assert_eq!(together.diagnose().0.notices[0].steps[0].command, "maree-db-cli partition move 1 --unpin");
+}
+
+#[test]
+fn a_shortfall_of_replicas_is_reported() {
+    let mut fixture = in_zones([None; 3]);
+    for (factor, title) in [(3, "The cluster is healthy"), (5, "Available, but the replication factor is not met")] {
+        fixture.view.partition_settings.spread = Some(factor);
+        assert_eq!(fixture.title(), title);
+    }
+}

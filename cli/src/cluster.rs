@@ -7,6 +7,7 @@ use crate::failure::{Exit, Failure};
 use crate::members;
 use crate::monitor;
 use crate::output::{self, Format};
+use crate::partition;
 use crate::wait::Condition;
 use clap::Subcommand;
 use mareedb_api::rest::{ClusterStatus, Elections, Encoding, TransferAnswer};
@@ -233,12 +234,28 @@ fn raft_lines(status: &v1::ClusterStatusResponse) -> String {
         Ok(Verdict::Forming) => out.push_str("Cluster is forming.\n"),
         // The node belongs to no cluster, or does not know the members.
         _ if status.members.is_empty() => {}
+        _ if let Some(lines) = partial_outage(status) => out.push_str(&lines),
         _ => out.push_str(&format!(
             "Cluster not operational: writes and linearizable reads wait. Quorum: {}/{}.\n",
             status.quorum, voters
         )),
     }
     out
+}
+
+/// Lists the keys that have no leader, provided that the cluster and some other keys have one.
+fn partial_outage(status: &v1::ClusterStatusResponse) -> Option<String> {
+    let groups = status.groups.iter().filter(|group| group.id != 0);
+    let (down, up): (Vec<_>, Vec<_>) = groups.partition(|group| group.leader.is_none());
+    let line = |group: &&v1::Group| {
+        // A caller who may not see the boundaries gets an empty range.
+        let keys = if group.start == group.end { "its keys".into() } else { partition::keys(&group.start, &group.end) };
+        format!("Unavailable: {} ({keys})\n", partition::name(group.id))
+    };
+    (status.leader.is_some() && !down.is_empty() && !up.is_empty()).then(|| {
+        let lines: String = down.iter().map(line).collect();
+        format!("Cluster partly operational: all keys are served except the following.\n{lines}")
+    })
 }
 
 /// Formats the status summary in BFT mode.
@@ -325,13 +342,24 @@ fn election_table(response: &v1::ElectionsResponse) -> String {
         out.push_str(&format!(
             "{:<20}  {:>5}  {:>6}  {:<leader$}  {}\n",
             humantime::format_rfc3339_seconds(at),
-            crate::partition::label(election.group),
+            partition::label(election.group),
             election.term,
             election.leader,
             election.reason
         ));
     }
     out
+}
+
+/// Describes the role of the node that has handed over the cluster's leadership.
+fn former_leader(old: &str, groups: &[v1::Group]) -> String {
+    let led = groups.iter().filter(|group| group.id != 0 && group.leader.as_deref() == Some(old));
+    let led = match &Vec::from_iter(led.map(|group| partition::name(group.id)))[..] {
+        [] => return format!(" {old} is now follower."),
+        few @ ([_] | [_, _]) => few.join(" and "),
+        many => format!("{} partitions", many.len()),
+    };
+    format!(" {old} still leads {led}. Before you stop it, run: maree-db-cli cluster drain {old}")
 }
 
 async fn transfer(connection: &Connection, to: Option<String>, format: Format) -> Result<Exit, Failure> {
@@ -351,7 +379,9 @@ async fn transfer(connection: &Connection, to: Option<String>, format: Format) -
     }
     let mut text = format!("Leader transferred to {}.", response.leader);
     if let Some(old) = before.leader.filter(|old| *old != response.leader) {
-        text.push_str(&format!(" {old} is now follower."));
+        // The transfer has succeeded even if the status is unavailable.
+        let groups = get_status(connection).await.map_or(before.groups, |after| after.groups);
+        text.push_str(&former_leader(&old, &groups));
     }
     output::line(&text)
 }
@@ -359,6 +389,13 @@ async fn transfer(connection: &Connection, to: Option<String>, format: Format) -
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_transfer_reports_what_the_former_leader_still_leads() {
+        let groups = [v1::Group { id: 2, leader: Some("node1".into()), ..Default::default() }];
+        assert!(former_leader("node1", &groups).starts_with(" node1 still leads partition 2. "));
+        assert_eq!(former_leader("node2", &groups), " node2 is now follower.");
+    }
 
     fn member(name: &str, addr: &str, role: &str, status: &str) -> v1::Member {
         v1::Member {

@@ -34,6 +34,21 @@ pub fn label(id: u64) -> String {
     if id == u64::from(ETCD_GROUP) { "etcd".into() } else { id.to_string() }
 }
 
+/// Names a group that holds keys, for use in a sentence.
+pub fn name(id: u64) -> String {
+    if id == u64::from(ETCD_GROUP) { "the etcd group".into() } else { format!("partition {id}") }
+}
+
+/// Describes the keys of a partition.
+pub fn keys(start: &[u8], end: &[u8]) -> String {
+    match (start, end) {
+        ([], []) => "all native keys".into(),
+        ([], end) => format!("keys before {}", readable(end)),
+        (start, []) => format!("keys from {}", readable(start)),
+        (start, end) => format!("keys from {} and before {}", readable(start), readable(end)),
+    }
+}
+
 /// Returns the partitions, followed by the etcd group.
 pub fn groups(list: &v1::PartitionList) -> impl Iterator<Item = &v1::PartitionStatus> {
     list.partitions.iter().chain(&list.etcd)

@@ -179,7 +179,7 @@ async fn resume(
 
 /// Advances `request` past `page`. Returns `true` if the limit has been reached.
 fn advance(request: &mut v1::RangeRequest, page: &v1::RangeResponse) -> bool {
-    mareedb_client::continue_after(request, page.revision, page.items.last());
+    mareedb_client::continue_after(request, if page.mixed_revisions { 0 } else { page.revision }, page.items.last());
     if request.limit == 0 {
         return false;
     }

@@ -30,6 +30,14 @@ pub(crate) fn count_voters(
     (voters().filter(|(_, node, _)| view.member(*node).is_some_and(&predicate)).count(), quorum)
 }
 
+/// Returns whether a partition has no leader, and too few online voters to elect one.
+pub(crate) fn has_lost_majority(view: &ClusterView, group: &GroupView) -> bool {
+    group.leader.is_none() && group.partition.is_some() && {
+        let (online, quorum) = count_voters(view, group, |member| member.online);
+        online < quorum
+    }
+}
+
 /// Returns whether a node last reported its replica as quarantined.
 pub(crate) fn is_quarantined(chain: &ChainView, node: NodeId) -> bool {
     let mut replicas = chain.replicas.iter();

@@ -113,7 +113,7 @@ pub struct Group {
     pub leader: Option<String>,
     /// Latest term known to the responding node.
     pub term: Decimal,
-    /// Commit index known to the responding node; null if that node has no replica of the group.
+    /// Commit index known to the responding node; null if it has no replica and no leader's report.
     pub commit_index: Option<Decimal>,
     /// The group's replicas, one per member that hosts it.
     pub replicas: Vec<Replica>,

@@ -38,8 +38,9 @@ pub async fn run(connection: &Connection, interval: Duration, count: u64, format
     }
     let mut refreshes = 0;
     loop {
-        let view =
-            view(get_status(connection).await, format, |status| table::draw(status, interval, writes.rate(status)))?;
+        let view = view(get_status(connection).await, format, |status| {
+            table::draw(status, interval, writes.rate(status).as_ref())
+        })?;
         let mut screen = String::new();
         if format == Format::Table && std::io::stdout().is_terminal() {
             screen.push_str("\u{1b}[H\u{1b}[2J");

@@ -18,7 +18,7 @@ pub struct Sample {
     /// The cluster status, which every release provides.
     pub status: v1::ClusterStatusResponse,
     /// Writes per second since the previous sample. The caller fills this in.
-    pub rate: Option<f64>,
+    pub rate: Option<super::table::Rates>,
     /// The verdict and per-node details, or `None` if the queried node does not provide them.
     pub overview: Option<v1::Overview>,
     /// History of the last few minutes, for the charts.

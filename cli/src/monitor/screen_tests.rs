@@ -105,8 +105,11 @@ fn degraded() -> Sample {
         ..v1::Point::default()
     };
     Sample {
-        status,
-        rate: Some(14_203.0),
+        status: v1::ClusterStatusResponse {
+            groups: vec![v1::Group { id: 1, leader: status.leader.clone(), ..Default::default() }],
+            ..status
+        },
+        rate: Some([(1, 14_203.0)].into()),
         overview: Some(overview),
         recent: Some(v1::History {
             from_unix_ms: NOW - 600_000,

@@ -53,7 +53,7 @@ pub async fn run(connection: &Connection, interval: Duration, count: u64, writes
         event_loop(&mut screen.0, connection, &mut controls, count, writes, &mut last).await?
     };
     let (text, last_exit) = match &last {
-        Some(Ok(sample)) => (table::draw(&sample.status, controls.interval, sample.rate), Exit::Success),
+        Some(Ok(sample)) => (table::draw(&sample.status, controls.interval, sample.rate.as_ref()), Exit::Success),
         Some(Err(failure)) => (failure.text(), failure.exit()),
         None => (String::new(), Exit::Success),
     };

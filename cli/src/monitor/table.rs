@@ -14,6 +14,9 @@ pub const HEADERS: [&str; 5] = ["Node", "Role", "Lag", "Writes/s", "Status"];
 /// Number of lines above the first member's row.
 pub const HEAD_LINES: usize = 5;
 
+/// The writes per second of each group.
+pub type Rates = BTreeMap<u64, f64>;
+
 /// Measures the write rate between two samples.
 #[derive(Default)]
 pub struct WriteRate {
@@ -23,19 +26,28 @@ pub struct WriteRate {
 
 impl WriteRate {
     /// Returns the writes per second since the last successful sample, or `None` for the first sample.
-    pub fn rate(&mut self, status: &v1::ClusterStatusResponse) -> Option<f64> {
+    pub fn rate(&mut self, status: &v1::ClusterStatusResponse) -> Option<Rates> {
         let now = Instant::now();
         let data = status.groups.iter().filter(|group| group.kind != GroupKind::Meta.as_str());
         let commits: BTreeMap<u64, u64> = data.filter_map(|group| Some((group.id, group.commit_index?))).collect();
         let rate = self.previous.as_ref().map(|(at, then)| {
             // Skip replicas that are new since the previous sample, or their entire history would count as new writes.
-            let grown = commits.iter().filter_map(|(group, index)| Some(index.saturating_sub(*then.get(group)?)));
+            let grown =
+                commits.iter().filter_map(|(group, index)| Some((*group, index.saturating_sub(*then.get(group)?))));
+            let seconds = now.duration_since(*at).as_secs_f64().max(0.001);
             // An `f64` is precise enough for display.
-            (grown.sum::<u64>() as f64 / now.duration_since(*at).as_secs_f64().max(0.001)).round()
+            grown.map(|(group, entries)| (group, entries as f64 / seconds)).collect()
         });
         self.previous = Some((now, commits));
         rate
     }
+}
+
+/// Returns the writes per second that a member orders, or `None` if it leads no keys.
+pub fn rate_of(status: &v1::ClusterStatusResponse, rates: &Rates, member: &v1::Member) -> Option<f64> {
+    // In BFT mode, every node orders all writes.
+    let led = status.groups.iter().filter(|it| status.bft.is_some() || it.leader.as_ref() == Some(&member.name));
+    led.filter_map(|group| rates.get(&group.id).copied()).reduce(|sum, rate| sum + rate)
 }
 
 /// Formats an interval, for example as `2s`.
@@ -45,11 +57,10 @@ pub fn interval_text(interval: Duration) -> String {
 }
 
 /// Returns each member's cells, in the order of [`HEADERS`].
-pub fn rows(status: &v1::ClusterStatusResponse, rate: Option<f64>) -> Vec<[String; 5]> {
+pub fn rows(status: &v1::ClusterStatusResponse, rate: Option<&Rates>) -> Vec<[String; 5]> {
     let row = |member: &v1::Member| {
         let is_leader = Some(&member.name) == status.leader.as_ref();
-        // In BFT mode, every node orders all writes.
-        let writes = rate.filter(|_| is_leader || status.bft.is_some()).map(|rate| {
+        let writes = rate.and_then(|rates| rate_of(status, rates, member)).map(|rate| {
             let rate = format!("{rate:.0}").parse().unwrap_or(0);
             thousands(rate)
         });
@@ -111,7 +122,7 @@ pub fn boxed(rows: &[&[String]], interval: Duration) -> String {
 }
 
 /// Renders the member table of a cluster.
-pub fn draw(status: &v1::ClusterStatusResponse, interval: Duration, rate: Option<f64>) -> String {
+pub fn draw(status: &v1::ClusterStatusResponse, interval: Duration, rate: Option<&Rates>) -> String {
     let rows = rows(status, rate);
     let rows: Vec<&[String]> = rows.iter().map(<[_; 5]>::as_slice).collect();
     boxed(&rows, interval)
@@ -130,12 +141,14 @@ mod tests {
             lag_ms: Some(lag),
             ..v1::Member::default()
         };
-        let status = v1::ClusterStatusResponse {
+        let group = |id, leader: &str| v1::Group { id, leader: Some(leader.into()), ..Default::default() };
+        let mut status = v1::ClusterStatusResponse {
+            groups: vec![group(1, "node1")],
             leader: Some("node1".into()),
             members: vec![member("node1", "leader", 0), member("node2", "follower", 1), member("node3", "follower", 2)],
             ..v1::ClusterStatusResponse::default()
         };
-        let text = draw(&status, Duration::from_secs(2), Some(14_203.0));
+        let text = draw(&status, Duration::from_secs(2), Some(&[(1, 14_203.0)].into()));
         let expected = "\
 ┌─────────────────────────────────────────────────────────┐
 │ Maree-DB Cluster Monitor — refreshes every 2s           │
@@ -148,6 +161,10 @@ mod tests {
 └──────────┴───────────┴──────────┴───────────┴───────────┘
 ";
         assert_eq!(text, expected);
+
+        status.groups.extend([group(2, "node3"), group(3, "node3")]);
+        let rows = rows(&status, Some(&[(1, 0.0), (2, 5.0), (3, 7.0)].into()));
+        assert_eq!(Vec::from_iter(rows.iter().map(|row| &*row[3])), ["0", "—", "12"]);
     }
 
     #[test]
@@ -167,11 +184,11 @@ mod tests {
         };
         let mut writes = WriteRate::default();
         assert_eq!(writes.rate(&status(5)), None);
-        assert!(writes.rate(&status(5_000_000)).unwrap() > 0.0);
+        assert!(writes.rate(&status(5_000_000)).unwrap()[&0] > 0.0);
         // This status comes from a node that lags behind the previous one.
-        assert_eq!(writes.rate(&status(4_999_999)), Some(0.0));
+        assert_eq!(writes.rate(&status(4_999_999)), Some([(0, 0.0)].into()));
         let mut with_new_replica = status(4_999_999);
         with_new_replica.groups.push(v1::Group { id: 2, ..with_new_replica.groups[0].clone() });
-        assert_eq!(writes.rate(&with_new_replica), Some(0.0));
+        assert_eq!(writes.rate(&with_new_replica), Some([(0, 0.0)].into()));
     }
 }

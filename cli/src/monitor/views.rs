@@ -121,11 +121,11 @@ pub fn page(sample: &Sample, controls: &Controls) -> Page {
 }
 
 fn nodes(sample: &Sample) -> Vec<Row> {
-    let rows = table::rows(&sample.status, sample.rate).into_iter();
+    let rows = table::rows(&sample.status, sample.rate.as_ref()).into_iter();
     let rows = rows.zip(&sample.status.members).map(|(texts, member)| {
         let [name, role, lag, writes, status] = texts;
         let lag_ms = member.lag_ms.filter(|_| lag != UNKNOWN);
-        let rate = sample.rate.filter(|_| writes != UNKNOWN);
+        let rate = sample.rate.as_ref().and_then(|rates| table::rate_of(&sample.status, rates, member));
         let is_ok = status == "ok";
         let cells = vec![
             Cell::text(name),

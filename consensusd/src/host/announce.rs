@@ -200,6 +200,7 @@ impl Host {
             ages: self.groups.ages(),
             ready: self.groups.are_complete() && !self.awaits_first_leaf(),
             quarantine: self.tamperlock.any_quarantine().map(|it| it.cause.to_string()),
+            quarantined: self.tamperlock.quarantined(),
             round_trips: self.clocks.round_trips(),
             heartbeat_ms: self.config.cluster.heartbeat_interval_ms(),
             lease_ms: self.config.cluster.election_timeout_max_ms,
@@ -306,7 +307,7 @@ fn differs(before: &ClusterView, after: &ClusterView) -> bool {
         for group in &mut view.groups {
             group.local = None;
             if let Some(partition) = &mut group.partition {
-                (partition.bytes, partition.is_asleep) = (None, false);
+                (partition.bytes, partition.committed, partition.is_asleep) = (None, None, false);
             }
         }
         if let Some(bft) = &mut view.bft {

@@ -41,6 +41,8 @@ const DIAGNOSE_INTERVAL: Duration = Duration::from_secs(1);
 const FETCH_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long a slow-disk finding is retained after the disk has recovered.
 const SLOW_DISK_HOLD_MS: u64 = 60_000;
+/// Age at which the chains of other nodes are no longer shown.
+const REMOTE_CHAINS_MS: u64 = 30_000;
 const DAY_MS: u64 = 86_400_000;
 
 /// The console's data sources and cached state.
@@ -58,6 +60,8 @@ pub struct Console {
     /// The last elections that were read successfully. They remain available while storaged restarts.
     elections: Mutex<Vec<v1::Election>>,
     jobs: Mutex<Vec<v1::Job>>,
+    /// The chains of the partitions that have no replica on this node, and when they were fetched.
+    remote_chains: Mutex<(Vec<v1::Chain>, u64)>,
     viewers: Viewers,
 }
 
@@ -82,6 +86,7 @@ impl Console {
             reports: Mutex::default(),
             elections: Mutex::default(),
             jobs: Mutex::default(),
+            remote_chains: Mutex::default(),
             viewers: Viewers::default(),
         })
     }
@@ -219,9 +224,13 @@ impl Console {
             };
         };
         let reports = self.stats.reports();
-        let input = self.diagnostic_input(&view, &reports, now_ms);
+        let mut input = self.diagnostic_input(&view, &reports, now_ms);
         let diagnosis = self.diagnose(&input, &view);
         let headline = diagnostics::headline(&input, &view, &diagnosis);
+        let (remote, fetched_ms) = self.remote_chains.lock().clone();
+        input.chains.extend(remote.into_iter().filter(|_| now_ms.abs_diff(fetched_ms) < REMOTE_CHAINS_MS));
+        input.chains.sort_by_key(|chain| chain.group);
+        input.chains.dedup_by_key(|chain| chain.group);
         let mut overview = overview::overview(&input, &view, &diagnosis, headline);
         overview.title = title;
         if !self.router.config.server.show_keys {
@@ -245,7 +254,7 @@ impl Console {
             ApiError::bad_request(message).with_remedy("Use 10m, 1h, 6h or 7d.")
         })?;
         let now_ms = wall_ms();
-        self.refresh_elections().await;
+        tokio::join!(biased; self.refresh_elections(), self.refresh_remote_chains());
         let hour = self.stats.hour();
         let samples =
             if window == HOUR { hour.clone() } else { self.stats.series(window.series, now_ms, window.ms).await };
@@ -265,6 +274,18 @@ impl Console {
         let deadline = Instant::now() + FETCH_TIMEOUT;
         if let Ok(response) = elections::elections(&self.router, deadline).await {
             *self.elections.lock() = response.items;
+        }
+    }
+
+    async fn refresh_remote_chains(&self) {
+        let groups = self.router.view().map_or_else(Vec::new, |view| {
+            view.groups.iter().filter(|it| !it.is_local()).map(|it| u64::from(it.id.0)).collect()
+        });
+        if !groups.is_empty()
+            && let Ok(mut status) = tamperlock::status(&self.router).await
+        {
+            status.groups.retain(|chain| groups.contains(&chain.group));
+            *self.remote_chains.lock() = (status.groups, wall_ms());
         }
     }
 

@@ -2,8 +2,8 @@
 
 use super::DiagnosticInput;
 use super::explain::{Explain, finding, level};
-use crate::text::{count, data_group, list, sentence};
-use crate::view::quorum_size;
+use crate::text::{count, list, sentence, some_of};
+use crate::view::{has_lost_majority, quorum_size};
 use mareedb_api::v1;
 use mareedb_api::values::{MemberStatus, Verdict};
 use mareedb_ipc::wire::META_GROUP;
@@ -174,12 +174,9 @@ fn rejected(input: &DiagnosticInput<'_>, me: &NodeIdentity, reason: &Reason) -> 
 
 /// Returns a finding if a partition or the etcd group has too few online voters for a quorum.
 fn partition_without_quorum(view: &ClusterView) -> Option<v1::Reason> {
-    let mut lost = view.data_groups().iter().filter(|group| {
-        let (online, quorum) = crate::view::count_voters(view, group, |member| member.online);
-        group.partition.is_some() && group.leader.is_none() && online < quorum
-    });
-    let (first, more) = (data_group(lost.next()?.id.0.into()), lost.count());
-    let which = if more == 0 { first } else { format!("{first} and {more} more") };
+    let lost = view.data_groups().iter().filter(|group| has_lost_majority(view, group)).map(|group| group.id);
+    lost.clone().next()?;
+    let which = some_of(lost);
     let explanation = "The affected keys cannot be read or written. Other partitions remain available. No acknowledged writes \
          are lost.";
     let found = finding("NO_QUORUM", format!("too few voters of {which} are online: start the nodes that are down"))
@@ -199,7 +196,7 @@ fn no_leadership(input: &DiagnosticInput<'_>, view: &ClusterView, voters: &Voter
         .groups
         .iter()
         .filter(|group| group.leader.is_none() || !group.quorum_ok)
-        .map(|group| if group.id.is_etcd() { data_group(group.id.0.into()) } else { group.id.to_string() })
+        .map(|group| group.id.to_string())
         .collect();
     let meta = view.group(META_GROUP);
     let meta_leader = meta.and_then(|meta| meta.leader);
@@ -238,7 +235,7 @@ fn no_leadership(input: &DiagnosticInput<'_>, view: &ClusterView, voters: &Voter
             found.with_link(format!("Open the console on {}, if you can reach it:", other.name), page)
         }))
     } else if meta_leader.is_none() || !leaderless.is_empty() {
-        let message = format!("no leader for {}", leaderless.join(", "));
+        let message = format!("no leader for {}", some_of(&leaderless));
         if let Some((other, leader)) = input.unreachable_leader(view) {
             let page = format!("{}://{}/cluster", if input.requires_tls { "https" } else { "http" }, other.rest_addr);
             return Some(

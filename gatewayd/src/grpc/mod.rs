@@ -239,10 +239,15 @@ impl RemainingRange {
         let bytes: usize = page.items.iter().map(approximate_bytes).sum();
         let left = left.saturating_sub(page.items.len() as u64);
         let remaining = page.next.filter(|_| left > 0).map(|next| {
-            crate::service::kv::continue_at(&mut request, page.revision, next);
+            crate::service::kv::continue_at(&mut request, page.next_revision, next);
             RemainingRange { request, left, last_page_bytes: Some(bytes) }
         });
-        let response = v1::RangeResponse { items: page.items, revision: page.revision, age_ms: page.age_ms };
+        let response = v1::RangeResponse {
+            items: page.items,
+            revision: page.revision,
+            age_ms: page.age_ms,
+            mixed_revisions: page.next_revision != page.revision,
+        };
         Ok((response, remaining))
     }
 }

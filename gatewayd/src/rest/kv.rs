@@ -321,8 +321,8 @@ pub(super) async fn list(
         }
         let limit = app.router.page_items(request.limit);
         let page = app.services.kv.page(&caller, &request, limit).await?;
-        let Page { items, revision, next, age_ms } = page;
-        let token = next.map(|next| token::write(revision, &next));
+        let Page { items, revision, next_revision, next, age_ms } = page;
+        let token = next.map(|next| token::write(next_revision, &next));
         let encoding = params.encoding();
         let bytes = items.iter().map(|item| item.key.len() + item.value.len()).sum();
         let document = convert_response(&app.router, bytes, move || {

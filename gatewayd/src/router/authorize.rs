@@ -126,10 +126,10 @@ impl Authorized<Query> {
     }
 
     /// Returns the part of a list that lies in `range`, read at `revision`, or `None` if the two do not overlap.
-    pub(crate) fn within(&self, range: &KeyRange, revision: Revision, limit: u32) -> Option<Authorized<Query>> {
+    pub(crate) fn within(&self, range: &KeyRange, revision: Option<Revision>, limit: u32) -> Option<Authorized<Query>> {
         let list = self.as_sorted()?;
         let (start, end) = range.clip(&list.start, &list.end)?;
-        let (revision, Sorted { max_bytes, keys_only, .. }) = (Some(revision), &list);
+        let Sorted { max_bytes, keys_only, .. } = &list;
         Some(Authorized(match list.order {
             Order::Key => Query::Range { start, end, limit, max_bytes: *max_bytes, revision, keys_only: *keys_only },
             _ => Query::Sorted(Box::new(Sorted { start, end, limit, revision, ..list })),

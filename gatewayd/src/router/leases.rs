@@ -106,8 +106,16 @@ impl Router {
             LeaseUse::Renew => ReadConsistency::Local,
             _ => ReadConsistency::Linearizable,
         };
-        let forbidden =
-            self.lease_items(lease, |item| is_forbidden(item, &grant, &owner, usage), 1, fresh, || deadline).await?;
+        let forbidden = self
+            .lease_items(
+                lease,
+                |keys| !grant.can_write(keys),
+                |item| is_forbidden(item, &grant, &owner, usage),
+                1,
+                fresh,
+                || deadline,
+            )
+            .await?;
         if forbidden.is_empty() { Ok(grant) } else { Err(self.deny_keys_of_lease(caller, &grant, lease, usage)) }
     }
 
@@ -187,7 +195,9 @@ impl Router {
         let has_audited = |item: &Item| keys_changed_on_expiry(item).any(|key| is_audited(&key));
         let (limit, fresh) = (AUDITED_ITEMS_MAX, ReadConsistency::Linearizable);
         let items = match space {
-            Space::Native => self.lease_items(lease, has_audited, limit, fresh, || deadline).await?,
+            Space::Native => {
+                self.lease_items(lease, |keys| self.is_audited(keys), has_audited, limit, fresh, || deadline).await?
+            }
             Space::Etcd => {
                 self.lease_items_in(PartitionRef::etcd(), lease, has_audited, limit, fresh, || deadline).await?
             }
@@ -220,15 +230,22 @@ impl Router {
 
     /// Returns the items of a lease that match `is_wanted`, without their values. Each partition is read until it has
     /// yielded `limit` items. `deadline` is called for each page.
+    ///
+    /// PART-9: only partitions whose range `matters` are read. An expiry changes no key outside its own partition.
     pub(crate) async fn lease_items(
         &self,
         lease: u64,
+        matters: impl Fn(Keys<'_>) -> bool,
         is_wanted: impl Fn(&Item) -> bool,
         limit: usize,
         fresh: ReadConsistency,
         deadline: impl Fn() -> Instant,
     ) -> Result<Vec<Item>, ApiError> {
-        let read = |partition| self.lease_items_in(partition, lease, &is_wanted, limit, fresh, &deadline);
+        let read = |partition: PartitionRef| {
+            let matters = matters(Keys::Range(&partition.range.start, &partition.range.end));
+            let items = self.lease_items_in(partition, lease, &is_wanted, limit, fresh, &deadline);
+            async move { if matters { items.await } else { Ok(Vec::new()) } }
+        };
         Ok(self.for_each_partition(&[Default::default()], deadline(), read).await?.concat())
     }
 

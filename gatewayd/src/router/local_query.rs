@@ -1,6 +1,7 @@
 //! Local queries, which read replica state other than keys, from this node's replica if it has one.
 
 use super::errors::{consensus_error, local_query_error};
+use super::outage::LeaderWait;
 use super::{AttemptError, Leader, PartitionRef, RETRY_DELAY, Router};
 use crate::auth::ReadConsistency;
 use crate::peer::CallError;
@@ -84,7 +85,15 @@ impl Router {
         let timed_out = ApiError::new(ErrorCode::NotReady, "this node's replica did not respond in time")
             .with_remedy("Retry with a larger timeout_ms, or use another node.");
         let query = LocalQuery { group, epoch, min_index: 0, kind };
-        self.retry(|| self.try_query(query.clone(), fresh, without_data, deadline), timed_out, deadline).await
+        // PART-9: a request across partitions must not depend on each of this node's replicas.
+        let is_quarantined = self.view().is_some_and(|view| view.quarantine.is_some());
+        let without_data = if is_quarantined && self.is_partitioned() { WithoutData::AskLeader } else { without_data };
+        let leader_wait = LeaderWait::new(self);
+        let attempt = || async {
+            let response = self.try_query(query.clone(), fresh, without_data, deadline).await;
+            response.map_err(|failure| leader_wait.limit(group, failure))
+        };
+        self.retry(attempt, timed_out, deadline).await
     }
 
     async fn try_query(
@@ -94,7 +103,7 @@ impl Router {
         without_data: WithoutData,
         deadline: Instant,
     ) -> Result<LocalQueryResponse, AttemptError> {
-        let lacks_data = self.lacks_data();
+        let lacks_data = self.lacks_data_of(query.group);
         if lacks_data && without_data == WithoutData::Reject {
             return Err(AttemptError::Final(self.not_ready()));
         }
@@ -202,6 +211,22 @@ impl Router {
             Ok(Ok(response)) => response,
             _ => Err(ReadError::NotApplied.into()),
         }
+    }
+
+    /// Queries the leader of a sleeping partition without waking it, and therefore without confirming that it still
+    /// leads. Returns `None` if the partition is awake or the query fails.
+    pub(crate) async fn query_asleep(
+        &self,
+        partition: &PartitionRef,
+        kind: LocalQueryKind,
+        deadline: Instant,
+    ) -> Option<LocalQueryResponse> {
+        let view = self.view()?;
+        let group = view.group(partition.group)?;
+        let min_index = group.partition.as_ref().filter(|it| it.is_asleep)?.committed?;
+        let query = LocalQuery { group: group.id, epoch: partition.range.epoch, min_index, kind };
+        let until = deadline.min(Instant::now() + RESPONSE_GRACE);
+        timeout_at(until, self.try_node(Some(group.leader?), query, false, until)).await.ok()?.ok()?.ok()
     }
 
     /// Returns the replica status of the first partition.

@@ -4,6 +4,7 @@
 mod authorize;
 mod chain;
 mod disk_space;
+mod elections;
 pub(crate) mod errors;
 mod etcd;
 mod format_level;
@@ -11,6 +12,7 @@ mod leader;
 pub(crate) mod leases;
 mod local_query;
 mod metadata;
+mod outage;
 mod partitions;
 mod policy;
 mod read;
@@ -79,6 +81,8 @@ pub struct Router {
     pub admission: Admission,
     /// Slots for reads that wait for a future revision.
     revision_waits: Semaphore,
+    leader_waits: outage::LeaderWaits,
+    remote_elections: elections::RemoteElections,
     /// Slots for chain requests.
     chain_requests: Semaphore,
     /// Byte budget for request bodies.
@@ -174,6 +178,8 @@ impl Router {
             sessions,
             admission: Admission::new(slots_max, target),
             revision_waits: Semaphore::new(slots_max.min(Semaphore::MAX_PERMITS)),
+            leader_waits: outage::LeaderWaits::default(),
+            remote_elections: elections::RemoteElections::default(),
             chain_requests: Semaphore::new(chain::CHAIN_REQUESTS_MAX),
             shutdown: Shutdown::default(),
             request_bytes: ByteBudget::new(budgets.requests),

@@ -213,7 +213,11 @@ impl Router {
         for fresh in [ReadConsistency::Local, ReadConsistency::Linearizable] {
             while revision > self.highest_seen() {
                 let query = |partition: PartitionRef| async move { self.status_of(&partition, fresh, deadline).await };
-                let queries: Vec<_> = self.partitions(b"", b"").into_iter().map(query).collect();
+                let mut partitions = self.partitions(b"", b"");
+                // PART-9: partitions without a leader must not delay the others.
+                partitions.retain(|it| fresh == ReadConsistency::Linearizable || self.node_for(it.group).is_some());
+                partitions.sort_by_cached_key(|it| self.leader_of(it.group).is_err());
+                let queries: Vec<_> = partitions.into_iter().map(query).collect();
                 let mut queries = futures::stream::iter(queries).buffer_unordered(CONCURRENCY_MAX);
                 let mut failed = None;
                 while let Some(response) = queries.next().await {
@@ -250,19 +254,46 @@ impl Router {
     /// Reads a range that spans partitions. All partitions are read at one revision, so this page and the following
     /// ones form a consistent snapshot. That requires their leaders, so the read is linearizable even if the client
     /// allowed stale data.
+    ///
+    /// Only if a partition has lost its majority does a stale read return the latest state of each replica. Its
+    /// revision is then the oldest of theirs, so that a watch from it misses nothing.
     pub(super) async fn scan(
         &self,
         kind: Kind,
         query: &Authorized<Query>,
+        freshness: Freshness,
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
         let scan = query.as_sorted().ok_or_else(outdated)?;
-        let revision = match scan.revision {
-            Some(revision) => revision,
-            None => self.common_revision(&[(scan.start.clone(), scan.end.clone())], deadline).await?,
+        let ranges = [(scan.start.clone(), scan.end.clone())];
+        let snapshot = async {
+            let revision = match scan.revision {
+                Some(revision) => revision,
+                None => self.common_revision(&ranges, deadline).await?,
+            };
+            self.scan_at(kind, query, &scan, (Some(revision), Freshness::Linearizable), deadline).await
         };
+        if freshness != Freshness::Stale {
+            return snapshot.await;
+        }
+        if let Some(result) = self.unless_outage(&scan.start, &scan.end, snapshot).await {
+            return result;
+        }
+        let oldest = self.clocks(&ranges, ReadConsistency::Local, deadline).await?.into_iter().min();
+        let page = self.scan_at(kind, query, &scan, (scan.revision, freshness), deadline).await?;
+        Ok(ReadResponse { revision: scan.revision.or(oldest).unwrap_or_default(), ..page })
+    }
+
+    async fn scan_at(
+        &self,
+        kind: Kind,
+        query: &Authorized<Query>,
+        scan: &Sorted,
+        at: (Option<Revision>, Freshness),
+        deadline: Instant,
+    ) -> Result<ReadResponse, ApiError> {
         loop {
-            match self.scan_at(kind, query, &scan, revision, deadline).await {
+            match self.try_scan(kind, query, scan, at, deadline).await {
                 Err(error) if is_outdated(&error) && Instant::now() < deadline => {
                     self.wait_to_retry(RETRY_DELAY, deadline).await
                 }
@@ -271,12 +302,12 @@ impl Router {
         }
     }
 
-    async fn scan_at(
+    async fn try_scan(
         &self,
         kind: Kind,
         query: &Authorized<Query>,
         scan: &Sorted,
-        revision: Revision,
+        (at, freshness): (Option<Revision>, Freshness),
         deadline: Instant,
     ) -> Result<ReadResponse, ApiError> {
         let mut partitions = self.partitions(&scan.start, &scan.end);
@@ -284,12 +315,13 @@ impl Router {
             partitions.reverse();
         }
         let is_by_key = matches!(scan.order, Order::Key | Order::KeyDescending);
+        let revision = at.unwrap_or_default();
         let mut all =
             ReadResponse { items: Vec::new(), elections: Vec::new(), more: false, revision, applied_index: 0 };
         for partition in partitions {
             // Reading one item beyond a full page reveals whether there are more.
             let taken = if is_by_key { u32::try_from(all.items.len()).unwrap_or(u32::MAX) } else { 0 };
-            let Some(query) = query.within(&partition.range, revision, scan.limit.saturating_sub(taken).max(1)) else {
+            let Some(query) = query.within(&partition.range, at, scan.limit.saturating_sub(taken).max(1)) else {
                 continue;
             };
             let start = partition.range.start.clone().max(scan.start.clone());
@@ -297,7 +329,7 @@ impl Router {
             let reserve =
                 |bytes| ResponseKind::Read.reserve_for_client(&self.response_bytes, bytes).ok_or_else(no_capacity);
             let _capacity = all.items.iter().map(item_bytes).reduce(usize::saturating_add).map(reserve).transpose()?;
-            merge(scan, &mut all, self.read_partition(kind, &start, &query, Freshness::Linearizable, deadline).await?);
+            merge(scan, &mut all, self.read_partition(kind, &start, &query, freshness, deadline).await?);
             if is_by_key && all.more {
                 break;
             }

@@ -3,6 +3,7 @@
 //! ([`Freshness`]).
 
 use super::errors::{consensus_error, read_error};
+use super::outage::LeaderWait;
 use super::trace::Trace;
 use super::{AttemptError, Authorized, BUSY_RETRY_DELAY, Freshness, Leader, RETRY_DELAY, Router, about_to_stop};
 use crate::auth::{Caller, ReadConsistency};
@@ -107,7 +108,7 @@ impl Router {
         let (query, permit) = self.authorize(caller, operation(&query), query, fresh, deadline).await?;
         let found = match self.read_partition(kind, key, &query, freshness, deadline).await {
             // Boxed, because this path is rare and would dominate the size of every read's future.
-            Err(error) if super::is_outdated(&error) => Box::pin(self.scan(kind, &query, deadline)).await,
+            Err(error) if super::is_outdated(&error) => Box::pin(self.scan(kind, &query, freshness, deadline)).await,
             found => found,
         };
         permit.finish_read(&query, found, |found| found.revision.0, deadline).await
@@ -124,7 +125,7 @@ impl Router {
     ) -> Result<ReadResponse, ApiError> {
         let trace = Trace::start(self, operation(query), key);
         let mut slot = Some(self.admit(kind)?);
-        let mut revision_slot = None;
+        let (mut revision_slot, leader_wait) = (None, LeaderWait::new(self));
         loop {
             // Wait in short calls, because a reader holds each call until its deadline even if it is cancelled here.
             let (until, reader_until) = match revision_slot {
@@ -165,9 +166,9 @@ impl Router {
                     continue;
                 }
                 Ok(Err(AttemptError::Uncertain)) | Err(_) => no_response(freshness == Freshness::Stale),
-                Ok(Err(not_proposed)) => not_proposed,
+                Ok(Err(not_proposed)) => leader_wait.limit(self.partition_of(key).group, not_proposed),
             };
-            if Instant::now() >= deadline {
+            if Instant::now() >= deadline || matches!(failure, AttemptError::Final(_)) {
                 return Err(freshness.final_error(failure.into_api_error()));
             }
             trace.on_wait();
@@ -184,7 +185,7 @@ impl Router {
         awaits_revision: bool,
         deadline: Instant,
     ) -> Result<ReadResponse, AttemptError> {
-        if freshness == Freshness::Stale && self.lacks_data() {
+        if freshness == Freshness::Stale && self.lacks_data() && self.lacks_data_of(self.partition_of(key).group) {
             return Err(AttemptError::Final(self.no_replica()));
         }
         let (partition, is_local) = self.group_of(key)?;
@@ -312,7 +313,7 @@ impl Router {
         leader: &Leader,
         read: &ReadRequest,
     ) -> Result<Option<ReadResponse>, AttemptError> {
-        if self.lacks_data() || !self.has_local_replica(read.group) {
+        if self.lacks_data_of(read.group) || !self.has_local_replica(read.group) {
             return Ok(None);
         }
         let node = match leader {
@@ -368,7 +369,7 @@ impl Router {
         max_age: Duration,
         limit: Duration,
     ) -> Option<ReadResponse> {
-        if self.lacks_data() {
+        if self.lacks_data_of(read.group) {
             return None;
         }
         let min_index = match read.query.revision() {

@@ -1,6 +1,7 @@
 //! The write path, which proposes a write and retries until its outcome is known.
 
 use super::errors::{consensus_error, outcome_error};
+use super::outage::LeaderWait;
 use super::session::Request;
 use super::trace::Trace;
 use super::{AttemptError, Authorized, FORWARD_TIMEOUT, Leader, PartitionRef, RETRY_DELAY, Router};
@@ -168,6 +169,7 @@ impl Router {
         let trace = Trace::start(self, operation, &key);
         let (mut uncertain, mut is_retry, mut rejected_by) = (false, false, None);
         let mut request: Option<(GroupId, Request, Bytes)> = None;
+        let leader_wait = LeaderWait::new(self);
         loop {
             // ACCESS-2: the caller's permissions may have been revoked while the write waited.
             let allowed = match std::mem::replace(&mut is_retry, true) {
@@ -268,9 +270,13 @@ impl Router {
                     request.take_if(|_| planted("retry-renumbered"));
                     AttemptError::Uncertain
                 }
-                Err(not_proposed) => not_proposed,
+                Err(not_proposed) => match self.route(write, &key, None) {
+                    // A write that may have been proposed keeps waiting for its outcome.
+                    Ok(partition) if !uncertain => leader_wait.limit(partition.group, not_proposed),
+                    _ => not_proposed,
+                },
             };
-            if Instant::now() >= deadline {
+            if Instant::now() >= deadline || matches!(failure, AttemptError::Final(_)) {
                 return Err(if uncertain {
                     ApiError::new(
                         ErrorCode::OutcomeUnknown,

@@ -1,16 +1,18 @@
-//! Builds the response to `GET /v1/cluster/elections` from this node's replicas.
+//! Builds the response to `GET /v1/cluster/elections`.
 
 use crate::router::Router;
+use futures::StreamExt;
 use mareedb_api::{ApiError, v1};
 use mareedb_ipc::wire::NodeId;
 use mareedb_ipc::wire::stable::command::{Cause, Election};
-use mareedb_ipc::wire::stable::forwarded::Query;
 use mareedb_ipc::wire::view::ClusterView;
 use std::time::Duration;
 use tokio::time::Instant;
 
 /// Maximum number of elections in a response.
 const ITEMS_MAX: usize = 1_000;
+/// Maximum number of groups that are read concurrently.
+const READS_MAX: usize = 32;
 /// Time limit for the reads, even if the request's deadline is later.
 const READ_LIMIT: Duration = Duration::from_secs(2);
 
@@ -24,9 +26,12 @@ pub async fn elections(router: &Router, deadline: Instant) -> Result<v1::Electio
     let view = view.ok_or_else(|| router.not_ready())?;
     let mut items = Vec::new();
     // BFT mode has no elections.
-    for group in view.groups.iter().filter(|group| !router.is_bft() && group.is_local()) {
-        let response = router.read_local(group.id, Query::Elections, deadline).await?;
-        items.extend(response.elections.into_iter().map(|(at, election)| v1::Election {
+    let groups = view.groups.iter().filter(|_| !router.is_bft());
+    let reads: Vec<_> =
+        groups.map(|group| async move { (group, router.elections_of(group, deadline).await) }).collect();
+    let mut reads = futures::stream::iter(reads).buffer_unordered(READS_MAX);
+    while let Some((group, elections)) = reads.next().await {
+        items.extend(elections?.into_iter().map(|(at, election)| v1::Election {
             at_unix_ms: at.unix_ms(),
             group: group.id.0.into(),
             term: election.term,

@@ -103,7 +103,11 @@ fn group_status(view: &ClusterView, group: &GroupView) -> v1::Group {
         epoch: group.range.epoch,
         leader: group.leader.map(name),
         term: group.term,
-        commit_index: group.local.as_ref().and_then(|local| local.committed).map(|at| at.index),
+        commit_index: group
+            .local
+            .as_ref()
+            .and_then(|local| Some(local.committed?.index))
+            .or_else(|| group.partition.as_ref()?.committed),
         replicas: group
             .replicas
             .iter()

@@ -80,6 +80,8 @@ describe("console behaviour", { concurrency: 4 }, () => {
     node.publish(changed(STATES.healthy, { chains }));
     await row(/^node2 consistent Rebuilt.*<b>rot<\/b>/).waitFor();
     assert.equal(await integrity.getByRole("table").count(), 2);
+    node.publish(changed(STATES.healthy, { chains: [1, 2, 3].map((group) => chain(group, [chainReplica("node2")])) }));
+    await integrity.getByRole("rowheader", { name: "3", exact: true }).waitFor();
     assert.deepEqual(errors, []);
   });
 

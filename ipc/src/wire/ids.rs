@@ -47,10 +47,12 @@ impl GroupId {
 }
 impl fmt::Display for GroupId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_journal() {
-            return write!(f, "the journal of g{}", self.0 & !JOURNAL_BIT);
+        match *self {
+            META_GROUP => f.write_str("the meta group"),
+            ETCD_GROUP => f.write_str("the etcd group"),
+            GroupId(id) if self.is_journal() => write!(f, "the journal of {}", GroupId(id & !JOURNAL_BIT)),
+            GroupId(id) => write!(f, "partition {id}"),
         }
-        write!(f, "g{}", self.0)
     }
 }
 

@@ -59,4 +59,8 @@ pub struct PartitionView {
     pub is_asleep: bool,
     /// Whether this node has a readable replica.
     pub is_local: bool,
+    /// Whether this node's replica of the partition, or of the metadata that describes it, is in quarantine.
+    pub is_quarantined: bool,
+    /// The commit index that a leader last reported.
+    pub committed: Option<u64>,
 }

@@ -189,8 +189,8 @@ impl Client {
             let request = v1::RangeRequest { timeout_ms, ..request.clone() };
             async move { Connection::kv(channel).range(request).await?.into_inner().message().await }
         });
-        let v1::RangeResponse { items, revision, .. } = first.await?.unwrap_or_default();
-        continue_after(request, revision, items.last());
+        let v1::RangeResponse { items, revision, mixed_revisions, .. } = first.await?.unwrap_or_default();
+        continue_after(request, if mixed_revisions { 0 } else { revision }, items.last());
         Ok(List { items, revision })
     }
 }

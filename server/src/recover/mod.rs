@@ -193,7 +193,7 @@ fn table(survivor: &Survivor) -> String {
     text.push_str("GROUP  TERM  LAST ENTRY  KNOWN TO BE COMMITTED\n");
     for end in &survivor.groups {
         let group = GroupId(end.group);
-        let name = if group.is_etcd() { group.label() } else { group.to_string() };
+        let name = if group.is_meta() { "meta".into() } else { group.label() };
         text.push_str(&format!(
             "{name:<6} {:>4}  {:>10}  {:>21}\n",
             end.last_term, end.last_index, end.committed_index
@@ -447,8 +447,10 @@ mod tests {
 
     #[test]
     fn an_intact_replica_is_preferred_to_a_damaged_one() {
-        let damaged =
-            |index| Survivor { damage: Some("g1 is in quarantine".into()), ..survivor("node1", "a", 4, index) };
+        let damaged = |index| Survivor {
+            damage: Some("partition 1 is in quarantine".into()),
+            ..survivor("node1", "a", 4, index)
+        };
         let advice_for = |index| advice(&[damaged(index), survivor("node2", "a", 4, 20)], "").unwrap();
         assert!(advice_for(20).starts_with("node2 has most"), "{}", advice_for(20));
         assert!(

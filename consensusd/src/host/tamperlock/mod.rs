@@ -207,6 +207,10 @@ impl TamperLock {
         self.quarantine(*self.quarantined.first()?)
     }
 
+    pub(super) fn quarantined(&self) -> &BTreeSet<GroupId> {
+        &self.quarantined
+    }
+
     /// Whether a replica of a data group is in quarantine.
     pub(super) fn has_data_in_quarantine(&self) -> bool {
         self.quarantined.last() >= Some(&FIRST_DATA_GROUP)

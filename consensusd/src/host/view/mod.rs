@@ -15,7 +15,7 @@ use mareedb_ipc::wire::stable::command::LEVEL;
 use mareedb_ipc::wire::stable::hello::{NodeIdentity, Reason};
 use mareedb_ipc::wire::view::{ClusterView, GroupView, LocalReplica, MemberView};
 use mareedb_ipc::wire::{FIRST_DATA_GROUP, GroupId, META_GROUP, NodeId, ReplicaId};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 /// The state from which the view is built.
 pub struct Sources<'a> {
@@ -49,6 +49,8 @@ pub struct Sources<'a> {
     pub ready: bool,
     /// See [`ClusterView::quarantine`].
     pub quarantine: Option<String>,
+    /// The groups whose local replicas are in quarantine.
+    pub quarantined: &'a BTreeSet<GroupId>,
     /// Whether this node's disk is stalled.
     pub disk_stalled: bool,
     /// Whether this node's wall clock is ahead of a majority's.
@@ -358,6 +360,7 @@ mod tests {
         let (replicas, ages) = (BTreeMap::new(), EntryAges::default());
         let leaders = Leaders::default();
         let sources = Sources {
+            quarantined: &BTreeSet::new(),
             me: identity(1),
             leaders: &leaders,
             bootstrap: None,

@@ -7,7 +7,7 @@ use crate::rpc::peers::OFFLINE_MS;
 use mareedb_ipc::wire::partition::PartitionView;
 use mareedb_ipc::wire::stable::log::KeyRange;
 use mareedb_ipc::wire::view::GroupView;
-use mareedb_ipc::wire::{ETCD_GROUP, GroupId, ReplicaId};
+use mareedb_ipc::wire::{ETCD_GROUP, GroupId, META_GROUP, ReplicaId};
 
 /// Returns all partitions in key order, followed by the etcd group. A pending partition is included once it has had a
 /// leader, which proves that the split took place.
@@ -80,6 +80,8 @@ fn view(sources: &Sources<'_>, id: GroupId, record: &PartitionRecord) -> GroupVi
         is_sweeping: last.is_some_and(|report| report.is_sweeping),
         is_asleep: current.is_some_and(|(_, report)| report.is_asleep),
         is_local: record.replicas.iter().find(is_own).is_some_and(is_complete),
+        is_quarantined: [id, META_GROUP].iter().any(|group| sources.quarantined.contains(group)),
+        committed: last.map(|report| report.committed),
     };
     GroupView {
         range: KeyRange { start: record.start.clone(), ..KeyRange::full() },

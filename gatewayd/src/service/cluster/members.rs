@@ -358,10 +358,7 @@ impl ClusterAdmin {
                 count_voters(view, group, |member| member.id != id && impairment(member).is_none());
             available < quorum
         })?;
-        let mut details = vec![match group.id.0 {
-            0 => "the meta group".to_owned(),
-            _ => format!("partition {}", group.id.label()),
-        }];
+        let mut details = vec![group.id.to_string()];
         let others = group.replicas.iter().filter(|(_, node, votes)| *votes && *node != id);
         let others = others.filter_map(|(_, node, _)| view.member(*node));
         details.extend(others.filter_map(|member| Some(format!("{} {}", member.name, impairment(member)?))));

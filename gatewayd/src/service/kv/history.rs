@@ -4,10 +4,10 @@ use super::KvService;
 use super::convert::to_change;
 use crate::auth::{Caller, Keys, ReadConsistency, Requirement};
 use crate::limits::admission::Kind;
-use crate::router::{ReadKey, unexpected_response};
+use crate::router::{PartitionRef, ReadKey, unexpected_response};
 use mareedb_api::{ApiError, time, v1};
 use mareedb_ipc::wire::Revision;
-use mareedb_ipc::wire::stable::command::{Op, Txn};
+use mareedb_ipc::wire::stable::command::{Compare, CompareOp, CompareTarget, Op, Txn};
 use mareedb_ipc::wire::stable::local_query::{LocalQueryKind, LocalQueryResponse};
 use mareedb_ipc::world::wall_ms;
 use std::time::Duration;
@@ -48,14 +48,19 @@ impl KvService {
             return Err(future());
         }
         let target = Revision(Revision::from_unix_ms(unix_ms + 1).0 - 1);
-        let local =
-            self.router.replica_status(ReadConsistency::Local, deadline.min(Instant::now() + LOCAL_TIMEOUT)).await;
+        // PART-9: any partition can issue the revision, and a read advances the others to it.
+        let mut partitions = self.router.partitions(b"", b"");
+        let led = partitions.iter().position(|it| self.router.leader_of(it.group).is_ok());
+        let partition = partitions.swap_remove(led.unwrap_or(0));
+        let local = self
+            .router
+            .status_of(&partition, ReadConsistency::Local, deadline.min(Instant::now() + LOCAL_TIMEOUT))
+            .await;
         if local.is_ok_and(|status| status.revision >= target) {
             return Ok(target);
         }
         loop {
-            let reached = self.execute(caller, "txn", Txn::default(), None, None, deadline).await;
-            let reached = reached.map_err(crate::router::as_read_error)?.revision;
+            let reached = self.tick(caller, &partition, deadline).await.map_err(crate::router::as_read_error)?;
             if reached >= target {
                 return Ok(target);
             }
@@ -65,6 +70,19 @@ impl KvService {
             }
             sleep(behind).await;
         }
+    }
+
+    /// Logs a transaction without writes in a partition, and returns its revision.
+    async fn tick(&self, caller: &Caller, partition: &PartitionRef, deadline: Instant) -> Result<Revision, ApiError> {
+        let (mut txn, mut caller) = (Txn::default(), caller);
+        if !partition.is_first() {
+            // The comparison only selects the partition, so the caller needs no permission for its key.
+            self.router.allow_keys(caller, "txn", Requirement::AnyKey, ReadConsistency::Linearizable, deadline).await?;
+            let key = partition.range.start.clone();
+            txn.compare.push(Compare { key, target: CompareTarget::Version(0), op: CompareOp::Equal });
+            caller = Caller::internal();
+        }
+        Ok(self.execute(caller, "txn", txn, None, None, deadline).await?.revision)
     }
 
     /// Reads the retained changes of one key.
@@ -129,7 +147,7 @@ impl KvService {
             let op = &Op::Retain { prefix, history_ms };
             // The first partition has all prefixes, and so checks the limits.
             self.write_one(caller, "retention", op.clone(), "", deadline).await?;
-            let retain = |part: crate::router::PartitionRef| async move {
+            let retain = |part: PartitionRef| async move {
                 if part.is_first() {
                     self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await.map(drop)
                 } else {
@@ -144,7 +162,7 @@ impl KvService {
         let mut status = self.router.replica_status(ReadConsistency::Linearizable, deadline).await?;
         if self.router.is_partitioned() {
             // Report only the history that all partitions can serve.
-            let query = |part: crate::router::PartitionRef| async move {
+            let query = |part: PartitionRef| async move {
                 Ok((self.router.status_of(&part, ReadConsistency::Linearizable, deadline).await?, part.range))
             };
             for (other, range) in self.router.for_each_partition(&[Default::default()], deadline, query).await? {

@@ -42,9 +42,16 @@ impl LeaseService {
         }
     }
 
-    /// Deletes the keys of a revoked lease in the partitions that have adopted it.
+    /// Deletes the keys of a revoked lease in the partitions that have adopted it. Keys that this misses, for example
+    /// in a partition without a majority, are expired by their partition's leader.
     pub(super) async fn revoke_adopted(&self, lease: u64, by: &str, deadline: Instant) -> Result<(), ApiError> {
         let revoke = |part: PartitionRef| async move {
+            let asleep =
+                self.router.query_asleep(&part, LocalQueryKind::Leases { from: lease, limit: 1 }, deadline).await;
+            if matches!(asleep, Some(LocalQueryResponse::Leases(found)) if found.iter().all(|it| it.id != lease)) {
+                return Ok(());
+            }
+
             if self.leases_in(&part, (lease, 1), ReadConsistency::Linearizable, deadline).await? == [lease] {
                 match self.router.write_in_for(by, &part, "revoke", Op::Revoke { lease }, deadline).await {
                     Ok(Some(OpResult::Expire { more: true })) => expire_due(&self.router, &part).await,
@@ -55,7 +62,11 @@ impl LeaseService {
             }
             Ok(())
         };
-        self.router.for_each_partition(&[Default::default()], deadline, revoke).await.map(drop)
+        let if_available = |part: PartitionRef| async move {
+            let range = part.range.clone();
+            self.router.unless_outage(&range.start, &range.end, revoke(part)).await.unwrap_or(Ok(()))
+        };
+        self.router.for_each_partition(&[Default::default()], deadline, if_available).await.map(drop)
     }
 
     /// Returns the first page of a lease's keys across all partitions, and whether there are more.

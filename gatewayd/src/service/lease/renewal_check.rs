@@ -53,7 +53,10 @@ impl LeaseService {
         // A local read cannot lift a denial, because a restarted replica may not have replayed the forbidden key yet.
         let is_denied = self.router.checked_leases.is_denied(lease) && !planted("denial-lifted-locally");
         let fresh = if is_denied { ReadConsistency::Linearizable } else { ReadConsistency::Local };
-        let forbidden = self.router.lease_items(lease, is_forbidden, 1, fresh, || Instant::now() + PAGE_TIMEOUT).await;
+        let forbidden = self
+            .router
+            .lease_items(lease, |keys| !grant.can_write(keys), is_forbidden, 1, fresh, || Instant::now() + PAGE_TIMEOUT)
+            .await;
         self.router.checked_leases.finish(
             policy_version,
             lease,

@@ -5,13 +5,15 @@ import { ETCD_GROUP } from "../etcd/group";
 import { Icon } from "../ui/icon";
 import { Panel } from "../ui/panel";
 import { ChainReplicas, hasIncident } from "./chain";
+import { ChainSummary } from "./summary";
 
 export function IntegrityPanel({ overview, names }: { overview: Overview; names: Map<string, string> }) {
   const { tamperlock, bft, chains } = overview;
   if (!tamperlock && !bft) return null;
-  // The first partition represents all partitions without incidents. Nodes of earlier releases report no chains.
-  const first = chains?.find((chain) => chain.kind === "data");
-  const shown = chains?.filter((chain) => chain === first || chain.group === ETCD_GROUP || hasIncident(chain));
+  // Several partitions share one table, and have their own only after an incident. Earlier releases report no chains.
+  const data = chains?.filter((chain) => chain.kind === "data") ?? [];
+  const isSplit = data.filter((chain) => chain.group !== ETCD_GROUP).length > 1;
+  const shown = chains?.filter((chain) => (chain.kind === "data" && !isSplit) || hasIncident(chain));
   return (
     <Panel id="integrity" title="Integrity">
       {tamperlock && (
@@ -19,6 +21,7 @@ export function IntegrityPanel({ overview, names }: { overview: Overview; names:
           {shown?.map((chain) => (
             <ChainReplicas key={chain.group} chain={chain} names={names} now={overview.at_unix_ms} />
           ))}
+          {isSplit && <ChainSummary chains={data} now={overview.at_unix_ms} />}
         </FeatureStatus>
       )}
       {bft && <FeatureStatus title="Byzantine fault tolerance" subtitle="BFT" feature={bft} />}

@@ -40,7 +40,7 @@ export function Elections({ changes, names, now, hasGroups }: Props) {
               </tr>
             </thead>
             <tbody>
-              {changes.slice(0, MAX_ROWS).map((change) => (
+              {changes.slice(0, hasGroups ? undefined : MAX_ROWS).map((change) => (
                 <tr key={`${change.at_unix_ms} ${change.group}`}>
                   <td>{formatTimestamp(change.at_unix_ms, now)}</td>
                   {hasGroups && <td class="num">{change.group === ETCD_GROUP ? "etcd" : change.group}</td>}

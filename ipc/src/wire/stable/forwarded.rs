@@ -100,7 +100,7 @@ pub struct ReadResponse {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize, thiserror::Error)]
 pub enum ReadError {
     /// The group has no replica on this node.
-    #[error("group {0} has no replica on this node")]
+    #[error("{0} has no replica on this node")]
     NoReplica(GroupId),
     /// The range epoch is stale, or the key is outside the group's range.
     #[error("the partition's range has changed; the current epoch is {epoch}")]

@@ -13,7 +13,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 fn placeholder_dir(options: &StoreOptions, group: GroupId) -> PathBuf {
-    options.dir.join(format!("stand-in-{group}"))
+    options.dir.join(format!("stand-in-g{}", group.0))
 }
 
 /// Creates a quarantined replica with an empty placeholder tree. `reason` explains why the real tree is unusable.

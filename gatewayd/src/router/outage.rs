@@ -1,0 +1,135 @@
+//! Keeps the outage of one partition from affecting requests for the others (PART-9).
+
+use super::{AttemptError, Router};
+use crate::view::has_lost_majority;
+use mareedb_ipc::planted;
+use mareedb_ipc::wire::GroupId;
+use parking_lot::Mutex;
+use std::collections::BTreeMap;
+use std::sync::OnceLock;
+
+/// The number of requests that wait for each group to get a leader.
+#[derive(Default)]
+pub(super) struct LeaderWaits(Mutex<BTreeMap<GroupId, u64>>);
+
+/// A request's place in [`LeaderWaits`], which it takes when it first finds no leader.
+pub(super) struct LeaderWait<'a> {
+    router: &'a Router,
+    group: OnceLock<GroupId>,
+}
+
+impl<'a> LeaderWait<'a> {
+    pub(super) fn new(router: &'a Router) -> LeaderWait<'a> {
+        LeaderWait { router, group: OnceLock::new() }
+    }
+
+    /// Makes the failure of an attempt final if its group has no leader and too many requests already wait for one.
+    pub(super) fn limit(&self, group: GroupId, failure: AttemptError) -> AttemptError {
+        let router = self.router;
+        let starts_waiting = matches!(failure, AttemptError::NotProposed(..))
+            && self.group.get().is_none()
+            && router.is_partitioned()
+            && router.view().is_some_and(|view| view.group(group).is_some_and(|group| group.leader.is_none()));
+        if !starts_waiting || planted("leader-waits-unlimited") {
+            return failure;
+        }
+        let mut waits = router.leader_waits.0.lock();
+        // A group's own requests count twice, which leaves room for an election in another group.
+        let counted = waits.values().chain(waits.get(&group)).sum::<u64>();
+        if counted >= router.config.limits.requests_in_flight_max.saturating_mul(3) / 4 {
+            return AttemptError::Final(failure.into_api_error());
+        }
+        *waits.entry(*self.group.get_or_init(|| group)).or_default() += 1;
+        failure
+    }
+}
+
+impl Drop for LeaderWait<'_> {
+    fn drop(&mut self) {
+        if let Some(group) = self.group.get() {
+            self.router.leader_waits.0.lock().entry(*group).and_modify(|count| *count -= 1);
+        }
+    }
+}
+
+impl Router {
+    /// Whether a partition of `[start, end)` has lost its majority.
+    pub(crate) fn has_outage(&self, start: &[u8], end: &[u8]) -> bool {
+        self.view().is_some_and(|view| view.partitions_of(start, end).iter().any(|it| has_lost_majority(&view, it)))
+    }
+
+    /// Runs `work`, but returns `None` as soon as a partition of `[start, end)` has lost its majority.
+    pub(crate) async fn unless_outage<T>(&self, start: &[u8], end: &[u8], work: impl Future<Output = T>) -> Option<T> {
+        let (mut views, mut work) = (self.calls.watch_view(), std::pin::pin!(work));
+        while !self.has_outage(start, end) {
+            tokio::select! {
+                biased;
+                result = &mut work => return Some(result),
+                Ok(()) = views.changed() => {}
+            }
+        }
+        None
+    }
+
+    /// Like [`Router::lacks_data`], but ignores the quarantine of other partitions.
+    pub(super) fn lacks_data_of(&self, group: GroupId) -> bool {
+        self.lacks_data()
+            && self.view().is_none_or(|view| {
+                let partition = view.partitions().iter().find(|it| it.id == group).and_then(|it| it.partition.as_ref());
+                view.is_missing_data || partition.is_none_or(|partition| partition.is_quarantined)
+            })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::auth::{Caller, ReadConsistency};
+    use crate::daemons::tests::later;
+    use crate::router::tests::{TestNode, split_view, status_at};
+    use mareedb_api::{ErrorCode, v1};
+    use mareedb_config::Config;
+    use mareedb_ipc::wire::gateway::FromConsensus;
+    use mareedb_ipc::wire::partition::PartitionView;
+    use mareedb_ipc::wire::stable::local_query::LocalQueryResponse;
+    use std::task::Poll;
+
+    #[tokio::test]
+    async fn part_9_requests_for_a_leaderless_partition_leave_slots_free() {
+        let mut config = Config::default();
+        config.limits.requests_in_flight_max = 16;
+        let (mut node, mut view) = (TestNode::new(config), split_view());
+        view.groups[2].leader = None;
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let (kv, caller) = (&node.services.kv, Caller::internal());
+        // Each round also shows that the previous one has released its places.
+        for kind in ["get", "put", "versions"] {
+            let request = async || match kind {
+                "get" => kv.get(caller, v1::GetRequest { key: "z".into(), ..Default::default() }).await.err(),
+                "put" => kv.put(caller, v1::PutRequest { key: "z".into(), ..Default::default() }).await.err(),
+                _ => kv.versions(caller, v1::VersionsRequest { key: "z".into(), ..Default::default() }).await.err(),
+            };
+            let mut requests: Vec<_> = (0..20).map(|_| Box::pin(tokio::task::unconstrained(request()))).collect();
+            for request in &mut requests {
+                if let Poll::Ready(error) = futures::poll!(request) {
+                    assert_eq!(error.unwrap().code, ErrorCode::NoQuorum, "PART-9: {kind}");
+                }
+            }
+            assert_eq!(node.router.admission.usage().0, 6, "{kind}");
+        }
+    }
+
+    #[tokio::test]
+    async fn a_quarantine_leaves_the_other_partitions_readable() {
+        let (mut node, mut view) = (TestNode::new(Config::default()), split_view());
+        view.quarantine = Some("damaged".into());
+        for (at, is_quarantined) in [(1, true), (2, false)] {
+            view.groups[at].partition = Some(PartitionView { is_local: true, is_quarantined, ..Default::default() });
+        }
+        node.consensus_sends(&FromConsensus::View(Box::new(view)));
+        let (router, intact) = (node.router.clone(), node.router.partition_of(b"z"));
+        assert!(router.lacks_data_of(GroupId(1)) && !router.lacks_data_of(intact.group));
+        let status = router.status_of(&intact, ReadConsistency::Linearizable, later());
+        node.serve_queries(status, |_, _| Ok(LocalQueryResponse::Status(status_at(1)))).await.unwrap();
+    }
+}
